@@ -176,7 +176,7 @@ pub(crate) fn identity_files(config: &Config) -> IdentityFiles {
 }
 
 /// Returns the cluster named in the certificate; `None` if there is no readable certificate.
-pub fn cluster(config: &Config) -> Option<ClusterId> {
+pub(crate) fn cluster(config: &Config) -> Option<ClusterId> {
     certificate_subject(config).map(|(cluster, _)| cluster)
 }
 

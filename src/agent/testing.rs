@@ -21,7 +21,7 @@ pub(crate) const DEVICE: DeviceId = DeviceId::from_bytes([0xd1; 16]);
 pub(crate) const CLUSTER: ClusterId = ClusterId::from_bytes([0xc1; 16]);
 pub(crate) const NOW: Timestamp = Timestamp::from_millis(1_800_000_000_000);
 
-pub fn dir() -> &'static Path {
+pub(crate) fn dir() -> &'static Path {
     Path::new(DIR)
 }
 
@@ -34,7 +34,7 @@ pub(crate) fn disk() -> SimFs {
     fs
 }
 
-pub fn open(fs: &SimFs) -> Spool {
+pub(crate) fn open(fs: &SimFs) -> Spool {
     Spool::open(fs.clone(), dir(), DEVICE).unwrap()
 }
 
@@ -51,7 +51,7 @@ pub(crate) fn sealed_part(fill: u8, bytes: usize) -> v1::SealedKey {
 }
 
 /// Returns an escrow request for this version of a volume's key.
-pub fn request(of: u8, version: u8) -> v1::EscrowRecoveryKeyRequest {
+pub(crate) fn request(of: u8, version: u8) -> v1::EscrowRecoveryKeyRequest {
     v1::EscrowRecoveryKeyRequest {
         request_id: holdfast_client::new_request_id(),
         device_id: DEVICE.to_string(),
@@ -72,7 +72,7 @@ pub(crate) fn sealed(of: u8, version: u8) -> SealedEscrow {
 }
 
 /// Returns a receipt as the client returns it after verification.
-pub fn receipt(escrow: &SealedEscrow) -> Receipt {
+pub(crate) fn receipt(escrow: &SealedEscrow) -> Receipt {
     let key = escrow.message().sealed_key.as_ref().unwrap();
     let part = Sealed::new(
         "sealed_key",
@@ -97,7 +97,7 @@ pub fn receipt(escrow: &SealedEscrow) -> Receipt {
     Receipt { cluster: escrow.cluster(), fields: facts, node: NodeId::new(1), message }
 }
 
-pub fn report(host: &str) -> v1::ReportComplianceRequest {
+pub(crate) fn report(host: &str) -> v1::ReportComplianceRequest {
     v1::ReportComplianceRequest {
         request_id: holdfast_client::new_request_id(),
         device_id: DEVICE.to_string(),

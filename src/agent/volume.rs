@@ -313,7 +313,7 @@ impl Volume {
 pub struct Fingerprint([u8; 32]);
 
 impl Fingerprint {
-    pub const fn new(bytes: [u8; 32]) -> Self {
+    pub(crate) const fn new(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
 
@@ -339,7 +339,7 @@ pub struct KeyVerification {
 
 impl KeyVerification {
     /// Creates the evidence. Only a provider that has just verified the key may call this.
-    pub const fn new(volume: VolumeId, key: KeyName, fingerprint: Fingerprint) -> Self {
+    pub(crate) const fn new(volume: VolumeId, key: KeyName, fingerprint: Fingerprint) -> Self {
         Self { volume, key, fingerprint }
     }
 

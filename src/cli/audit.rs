@@ -172,7 +172,7 @@ fn parse_known(text: &str) -> Result<(u64, [u8; 32]), CliError> {
 
 /// Streams all audit records and verifies the hash chain, which must contain the record `known`
 /// (sequence number and hash).
-pub async fn verify(
+pub(crate) async fn verify(
     client: &Client,
     known: Option<(u64, [u8; 32])>,
 ) -> Result<VerifiedView, CliError> {
@@ -224,7 +224,7 @@ impl Show for HeadView {
 #[derive(Debug, Serialize)]
 pub struct VerifiedView {
     verified: bool,
-    pub records: u64,
+    pub(crate) records: u64,
     pub(crate) head_hash: String,
 }
 

@@ -85,13 +85,13 @@ pub enum ClusterCommand {
 pub struct InitArgs {
     /// PKI directory created by `holdfast pki init`
     #[arg(long, value_name = "DIR")]
-    pub pki: PathBuf,
+    pub(crate) pki: PathBuf,
     /// Server, as ID=CLIENT_HOST:PORT,PEER_HOST:PORT (repeat for each server)
     #[arg(long = "node", value_name = "ID=CLIENT,PEER", required = true)]
-    pub nodes: Vec<NodeArg>,
+    pub(crate) nodes: Vec<NodeArg>,
     /// Operator who becomes the first administrator
     #[arg(long, value_name = "NAME")]
-    pub admin: OperatorName,
+    pub(crate) admin: OperatorName,
 }
 
 /// Maximum wait for the servers of a new cluster to unseal. `cluster status` reports any server

@@ -112,7 +112,7 @@ impl ConnectionArgs {
     }
 
     /// Returns the operator name in the client certificate, or `None` if it is not an operator's.
-    pub fn caller(&self) -> Option<String> {
+    pub(crate) fn caller(&self) -> Option<String> {
         let identity = Identity::load(self.cert.as_deref()?, self.key.as_deref()?).ok()?;
         identity.leaf().uri.split_once("/operator/").map(|(_, name)| name.to_owned())
     }
@@ -121,7 +121,7 @@ impl ConnectionArgs {
     ///
     /// # Errors
     /// Fails if a flag is missing, the address is invalid, or a file cannot be read.
-    pub fn client_of(&self, address: &str) -> Result<Client, CliError> {
+    pub(crate) fn client_of(&self, address: &str) -> Result<Client, CliError> {
         Self { addr: Some(address.to_owned()), ..self.clone() }.client()
     }
 

@@ -143,7 +143,7 @@ impl Show for ReportedView {
     }
 }
 
-pub async fn run(context: &Context, args: ReportArgs) -> CommandResult {
+pub(crate) async fn run(context: &Context, args: ReportArgs) -> CommandResult {
     let report = message(args)?;
     let answer = context.connection.client()?.report_compliance(report).await?;
     context.printer.print(&ReportedView {

@@ -111,7 +111,7 @@ impl From<VolumeUse> for VolumeKind {
     }
 }
 
-pub async fn run(context: &Context, client: &Client, args: EscrowArgs) -> CommandResult {
+pub(crate) async fn run(context: &Context, client: &Client, args: EscrowArgs) -> CommandResult {
     for path in [&args.key_file, &args.package_file].into_iter().flatten() {
         if let Some(warning) = permission_warning(path) {
             context.printer.progress(warning);
@@ -211,15 +211,15 @@ fn permission_warning(path: &Path) -> Option<String> {
 /// A verified receipt.
 #[derive(Serialize)]
 pub(crate) struct ReceiptView {
-    pub cluster_id: String,
-    pub device_id: String,
-    pub volume_id: String,
-    pub protector_id: String,
-    pub version: u32,
-    pub sealed_digest: String,
+    pub(crate) cluster_id: String,
+    pub(crate) device_id: String,
+    pub(crate) volume_id: String,
+    pub(crate) protector_id: String,
+    pub(crate) version: u32,
+    pub(crate) sealed_digest: String,
     index: u64,
     term: u64,
-    pub audit_sequence: u64,
+    pub(crate) audit_sequence: u64,
     pub(crate) escrowed_at_ms: u64,
     signed_by_node: u64,
     verified: bool,

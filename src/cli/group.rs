@@ -41,7 +41,7 @@ pub struct GroupArgs {
     devices: Vec<NamedDevice>,
 }
 
-pub async fn run(context: &Context, command: GroupCommand) -> CommandResult {
+pub(crate) async fn run(context: &Context, command: GroupCommand) -> CommandResult {
     let client = context.connection.client()?;
     match command {
         GroupCommand::Add(args) => return change(context, &client, args, true).await,

@@ -111,7 +111,7 @@ impl Show for HostNameMatchesView {
     }
 }
 
-pub async fn run(context: &Context, args: JoinArgs) -> CommandResult {
+pub(crate) async fn run(context: &Context, args: JoinArgs) -> CommandResult {
     let client = context.connection.client()?;
     let mut found = client.host_name_matches().await?;
     if let Some(name) = &args.host_name {

@@ -106,7 +106,7 @@ pub struct KeyRequestArgs {
 
 impl KeyRequestArgs {
     /// Converts the arguments to a request.
-    pub fn request(self) -> Result<ApprovalRequest, CliError> {
+    pub(crate) fn request(self) -> Result<ApprovalRequest, CliError> {
         Ok(ApprovalRequest {
             protector: self.id,
             version: self.key_version,

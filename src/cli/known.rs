@@ -13,7 +13,7 @@ use crate::Context;
 
 /// A name that the cluster does not know.
 #[derive(Debug, Serialize)]
-pub struct UnknownName {
+pub(crate) struct UnknownName {
     name: String,
     /// A human-readable explanation.
     note: String,
@@ -36,7 +36,7 @@ impl Show for NamedView {
 
 /// Prints the result of a change and its unknown names. A failed lookup is reported, but does not
 /// undo the change.
-pub fn print(
+pub(crate) fn print(
     context: &Context,
     changed: ChangedView,
     unknown: Result<Vec<UnknownName>, ClientError>,

@@ -22,7 +22,7 @@ pub enum NamedDevice {
 }
 
 /// Parses a device id, with or without braces. Any other text is treated as a host name.
-pub fn device(text: &str) -> Result<NamedDevice, String> {
+pub(crate) fn device(text: &str) -> Result<NamedDevice, String> {
     let text = text.trim();
     match guid::<DeviceId>(text) {
         Ok(id) => Ok(NamedDevice::Id(id)),
@@ -33,7 +33,7 @@ pub fn device(text: &str) -> Result<NamedDevice, String> {
 
 impl NamedDevice {
     /// Returns the device id. A host name is looked up among the devices in the caller's scope.
-    pub async fn id(&self, client: &Client) -> Result<DeviceId, CliError> {
+    pub(crate) async fn id(&self, client: &Client) -> Result<DeviceId, CliError> {
         match self {
             Self::Id(id) => Ok(*id),
             Self::HostName(name) => unique_device(name, client.devices_by_host_name(name).await?),
@@ -85,7 +85,7 @@ pub enum NamedSubject {
 }
 
 /// Parses a deny-list subject, or `agent/` followed by a host name.
-pub fn subject(text: &str) -> Result<NamedSubject, String> {
+pub(crate) fn subject(text: &str) -> Result<NamedSubject, String> {
     DenialSubject::from_str(text).map(NamedSubject::Known).or_else(|error| {
         let device = text.strip_prefix(AGENT_PREFIX).map(device);
         device.and_then(Result::ok).map(NamedSubject::Device).ok_or_else(|| error.to_string())

@@ -23,14 +23,14 @@ impl OutFile {
     }
 
     /// Writes the content and renames the file to its final path.
-    pub fn write(mut self, bytes: &[u8]) -> Result<(), CliError> {
+    pub(crate) fn write(mut self, bytes: &[u8]) -> Result<(), CliError> {
         let written = self.file.write_all(bytes);
         written.map_err(|error| CliError::failed(format!("{}: {error}", self.path.display())))?;
         self.finish()
     }
 
     /// Returns the final path.
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 

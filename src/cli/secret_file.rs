@@ -16,7 +16,7 @@ pub(crate) struct SecretFile {
 
 impl SecretFile {
     /// Creates the file, which must not exist.
-    pub fn create(path: &Path) -> Result<Self, CliError> {
+    pub(crate) fn create(path: &Path) -> Result<Self, CliError> {
         let file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
         match file {
             Ok(file) => Ok(Self { path: path.to_owned(), file }),
@@ -28,7 +28,7 @@ impl SecretFile {
     }
 
     /// Writes the secret, and returns a message that names the file.
-    pub fn write(mut self, bytes: &[u8]) -> Result<String, CliError> {
+    pub(crate) fn write(mut self, bytes: &[u8]) -> Result<String, CliError> {
         let written = self.file.write_all(bytes).and_then(|()| self.file.sync_all());
         match written {
             Ok(()) => Ok(format!("the key package is in {}", self.path.display())),

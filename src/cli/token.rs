@@ -88,7 +88,7 @@ pub fn ttl(text: &str) -> Result<Duration, String> {
     number.checked_mul(seconds).map(Duration::from_secs).ok_or_else(bad)
 }
 
-pub async fn run(context: &Context, command: TokenCommand) -> CommandResult {
+pub(crate) async fn run(context: &Context, command: TokenCommand) -> CommandResult {
     let client = context.connection.client()?;
     match command {
         TokenCommand::Create(args) => {

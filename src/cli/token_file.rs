@@ -14,7 +14,7 @@ use crate::pki::create_private_dir;
 const NAME: &str = "holdfast/access-token";
 
 /// Returns the path of the token file: the one given on the command line, or the default.
-pub fn path(connection: &ConnectionArgs) -> Result<PathBuf, CliError> {
+pub(crate) fn path(connection: &ConnectionArgs) -> Result<PathBuf, CliError> {
     let path = connection.access_token_file.clone().or_else(default_path);
     path.ok_or_else(|| {
         CliError::usage("give --access-token-file or set HOLDFAST_ACCESS_TOKEN_FILE: there is no home directory")
@@ -39,7 +39,7 @@ fn path_from_env(variable: impl Fn(&str) -> Option<PathBuf>) -> Option<PathBuf> 
 }
 
 /// Writes the token, replacing any previous one.
-pub fn write(path: &Path, token: &str) -> Result<(), CliError> {
+pub(crate) fn write(path: &Path, token: &str) -> Result<(), CliError> {
     let dir = parent(path);
     if !dir.exists() {
         create_private_dir(dir)?;

@@ -3,7 +3,7 @@
 use std::str::FromStr;
 
 /// Strips the braces that other programs, such as manage-bde, print around GUIDs.
-pub fn strip_braces(text: &str) -> &str {
+pub(crate) fn strip_braces(text: &str) -> &str {
     let text = text.trim();
     text.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')).unwrap_or(text)
 }

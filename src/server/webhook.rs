@@ -48,7 +48,7 @@ impl Webhook {
     ///
     /// # Errors
     /// The error names the setting whose file cannot be used.
-    pub fn new(config: &WebhookConfig) -> Result<Self, ConfigError> {
+    pub(crate) fn new(config: &WebhookConfig) -> Result<Self, ConfigError> {
         let WebhookConfig { url, ca, secret_file } = config;
         let fetcher = Fetcher::new(ca, REQUEST_TIMEOUT);
         let fetcher =

@@ -24,14 +24,14 @@ pub(crate) const CERTIFICATE: u32 = 7;
 
 #[derive(Debug, Clone)]
 pub(crate) struct FakeProtector {
-    pub id: String,
+    pub(crate) id: String,
     pub(crate) kind: u32,
-    pub name: String,
+    pub(crate) name: String,
     pub(crate) password: String,
 }
 
 impl FakeProtector {
-    pub fn new(kind: u32, name: &str, password: &str) -> Self {
+    pub(crate) fn new(kind: u32, name: &str, password: &str) -> Self {
         let id = format!("{{{}}}", uuid::Uuid::new_v4()).to_uppercase();
         Self { id, kind, name: name.to_owned(), password: password.to_owned() }
     }
@@ -93,7 +93,7 @@ pub(crate) struct FakeMachine {
     /// If false, every recovery password is rejected as invalid.
     pub(crate) accepts_passwords: bool,
     /// Percentage by which an encryption advances with each status query.
-    pub percent_per_poll: u32,
+    pub(crate) percent_per_poll: u32,
     /// The next call of the named method fails with this error.
     pub(crate) fails: Option<(&'static str, BitLockerError)>,
     /// The next call hangs until the sender is dropped.
@@ -130,7 +130,7 @@ fn volume(number: u8, letter: Option<&str>, volume_type: u32) -> FakeVolume {
 impl FakeWindows {
     /// Creates a machine with four unencrypted volumes: `C:` (Windows), `D:` (data), `E:`
     /// (removable) and a recovery volume.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let volumes = vec![
             volume(1, Some("C:"), 0),
             volume(2, Some("D:"), 1),

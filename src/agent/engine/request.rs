@@ -39,7 +39,7 @@ pub(crate) enum ControlRequest {
 impl ControlRequest {
     /// Returns true if the request is followed by a report, so that the servers learn what it
     /// changed.
-    pub const fn sends_report(&self) -> bool {
+    pub(crate) const fn sends_report(&self) -> bool {
         match self {
             Self::Protect { .. } | Self::Rotate { .. } | Self::Prove | Self::Report => true,
             Self::Status | Self::Look | Self::RequestExemption { .. } => false,

@@ -20,7 +20,7 @@ const INCOMPAT_64BIT: u32 = 0x80;
 pub(crate) struct FileSystem {
     pub(super) bytes: u64,
     pub(super) clean: bool,
-    pub uuid: [u8; 16],
+    pub(crate) uuid: [u8; 16],
 }
 
 impl FileSystem {

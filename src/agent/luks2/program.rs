@@ -17,14 +17,18 @@ pub(crate) const TPM2_PCRS: &str = "--tpm2-pcrs=7";
 
 /// A systemd program, with its timeout.
 pub(crate) struct Program<'a> {
-    pub path: &'a Path,
+    pub(crate) path: &'a Path,
     pub(crate) deadline: Duration,
 }
 
 impl Program<'_> {
     /// Runs the program with `input` on its standard input, and returns its standard output. On
     /// failure, returns a message for the user.
-    pub async fn run(&self, args: &[OsString], input: &[u8]) -> Result<Zeroizing<Vec<u8>>, String> {
+    pub(crate) async fn run(
+        &self,
+        args: &[OsString],
+        input: &[u8],
+    ) -> Result<Zeroizing<Vec<u8>>, String> {
         self.call(args, input, None).await
     }
 

@@ -11,7 +11,7 @@ pub(crate) struct StatusView {
     /// True if an agent is running.
     pub(crate) running: bool,
     #[serde(flatten)]
-    pub status: Status,
+    pub(crate) status: Status,
 }
 
 impl Show for StatusView {

@@ -18,7 +18,7 @@ pub(crate) struct TimeArgs {
 
 impl TimeArgs {
     /// Returns `[since, until]` in milliseconds since the Unix epoch; 0 means unbounded.
-    pub fn millis(self) -> [u64; 2] {
+    pub(crate) fn millis(self) -> [u64; 2] {
         [self.since, self.until].map(|time| {
             time.map_or(0, |time| u64::try_from(time.as_millisecond()).unwrap_or(0).max(1))
         })

@@ -59,14 +59,14 @@ fn unlock_method(method: v1::UnlockMethod) -> &'static str {
 /// A volume of a device.
 #[derive(Debug, Clone, Serialize)]
 pub struct VolumeView {
-    pub volume_id: String,
+    pub(crate) volume_id: String,
     pub volume_kind: &'static str,
-    pub key_version: u32,
+    pub(crate) key_version: u32,
     pub protector_id: String,
     pub(crate) key_state: &'static str,
     /// MBAM's reason codes for why the volume does not meet the device's policy.
     pub reasons: Vec<u32>,
-    pub encryption: &'static str,
+    pub(crate) encryption: &'static str,
     pub cipher: String,
     pub(crate) unlocked_by: Vec<&'static str>,
     pub mount_point: String,

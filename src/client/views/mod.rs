@@ -23,7 +23,7 @@ pub fn spaced(name: &str) -> String {
 }
 
 /// Returns the name of a protector kind.
-pub fn protector_kind(kind: i32) -> &'static str {
+pub(crate) fn protector_kind(kind: i32) -> &'static str {
     match v1::ProtectorKind::try_from(kind) {
         Ok(v1::ProtectorKind::BitlockerRecoveryPassword) => "bitlocker",
         Ok(v1::ProtectorKind::Luks2RecoveryKey) => "luks2",

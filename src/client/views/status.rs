@@ -11,7 +11,7 @@ pub struct StatusView {
     cluster_id: String,
     answered_by: u64,
     /// 0 if the responding node has had no evidence of a leader within the last second.
-    pub leader_id: u64,
+    pub(crate) leader_id: u64,
     /// Whether a majority of the voters responds.
     pub(crate) quorum: bool,
     /// Increases by one once all members support the next version.

@@ -12,7 +12,7 @@ use super::Secret;
 use crate::fs::text::{self, NotText};
 
 /// Label of a certificate block.
-pub const CERTIFICATE: &str = "CERTIFICATE";
+pub(crate) const CERTIFICATE: &str = "CERTIFICATE";
 /// Label of a PKCS #8 private key block.
 pub(crate) const PRIVATE_KEY: &str = "PRIVATE KEY";
 
@@ -81,7 +81,10 @@ pub(crate) fn read_any_private_key(bytes: &[u8]) -> Result<PrivateKeyDer<'static
 ///
 /// # Errors
 /// Fails if a block is incomplete or has an unexpected label.
-pub fn read<T: PemObject>(bytes: &[u8], allowed_labels: &[&str]) -> Result<Vec<T>, PemFault> {
+pub(crate) fn read<T: PemObject>(
+    bytes: &[u8],
+    allowed_labels: &[&str],
+) -> Result<Vec<T>, PemFault> {
     let text = match text::decode(bytes) {
         // Text around blocks may be in a legacy encoding, such as the names that `openssl pkcs12`
         // writes. The blocks themselves are ASCII.

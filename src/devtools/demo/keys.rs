@@ -23,8 +23,8 @@ const BITLOCKER: [(&str, &str); 4] = [
 pub(crate) struct DemoKey {
     pub(super) name: &'static str,
     pub(super) reason: &'static str,
-    pub escrow: NewEscrow,
-    pub key: RecoveryKey,
+    pub(crate) escrow: NewEscrow,
+    pub(crate) key: RecoveryKey,
     pub(super) receipt: Option<Receipt>,
 }
 
@@ -84,7 +84,7 @@ impl DemoKey {
 }
 
 /// Returns four published BitLocker passwords and a new LUKS2 recovery key in systemd's format.
-pub fn all(device: DeviceId) -> Result<Vec<DemoKey>, CliError> {
+pub(crate) fn all(device: DeviceId) -> Result<Vec<DemoKey>, CliError> {
     let mut keys = Vec::new();
     for (text, reason) in BITLOCKER {
         let key = RecoveryKey::parse(ProtectorKind::BitLockerRecoveryPassword, text)

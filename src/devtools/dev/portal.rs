@@ -32,7 +32,7 @@ pub(crate) struct DevPortal {
 }
 
 impl DevPortal {
-    pub fn new(dir: &Path) -> Result<Self, LocalError> {
+    pub(crate) fn new(dir: &Path) -> Result<Self, LocalError> {
         let ((own, claim), (providers, other)) = (choose_one()?, choose_one()?);
         let dir = std::path::absolute(dir)
             .map_err(|source| LocalError::Io { path: dir.to_owned(), source })?;

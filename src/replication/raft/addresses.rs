@@ -31,13 +31,13 @@ struct AddressFile {
 }
 
 impl AddressBook {
-    pub fn new(metrics: MetricsWatch<Metrics>, addresses: Addresses) -> Self {
+    pub(crate) fn new(metrics: MetricsWatch<Metrics>, addresses: Addresses) -> Self {
         let known = AddressFile { addresses, written: true, failure_logged: false };
         Self { metrics, known: Mutex::new(known) }
     }
 
     /// Returns a member's address, or `None` while its address change is uncommitted.
-    pub fn address(&self, member: &Member) -> Option<String> {
+    pub(crate) fn address(&self, member: &Member) -> Option<String> {
         let metrics = self.metrics.current();
         let committed = recorded(&metrics.committed_membership_config, member);
         let last = recorded(&metrics.membership_config, member);
@@ -45,13 +45,13 @@ impl AddressBook {
     }
 
     /// Returns the address that an administrator set for a member to override `recorded`.
-    pub fn address_override(&self, id: NodeId, recorded: &str) -> Option<String> {
+    pub(crate) fn address_override(&self, id: NodeId, recorded: &str) -> Option<String> {
         self.known.lock().addresses.override_for(id, recorded).map(str::to_owned)
     }
 
     /// Updates the addresses from the committed membership, and returns them if they still have to
     /// be written to the file.
-    pub fn sync_with_membership(&self) -> Option<Addresses> {
+    pub(crate) fn sync_with_membership(&self) -> Option<Addresses> {
         let metrics = self.metrics.current();
         let committed = &metrics.committed_membership_config;
         let members = committed.nodes().map(|(_, member)| (member.id, &*member.peer_address));

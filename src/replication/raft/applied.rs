@@ -23,7 +23,7 @@ pub(crate) type IndexedDigest = (u64, [u8; 32]);
 pub(crate) struct DigestRing(VecDeque<IndexedDigest>);
 
 impl DigestRing {
-    pub fn push(&mut self, at: IndexedDigest) {
+    pub(crate) fn push(&mut self, at: IndexedDigest) {
         if self.0.len() == MAX_DIGESTS {
             self.0.pop_front();
         }
@@ -36,10 +36,10 @@ impl DigestRing {
 }
 
 /// The data shared between the apply task and the readers of the applied state.
-pub struct AppliedState {
-    pub state_store: Arc<StateStore>,
+pub(crate) struct AppliedState {
+    pub(crate) state_store: Arc<StateStore>,
     /// Newest state version that this binary supports.
-    pub supported_version: StateVersion,
+    pub(crate) supported_version: StateVersion,
     meta: RwLock<StateMeta>,
     index: watch::Sender<Option<u64>>,
     /// Digests of earlier states, for comparison with other nodes.
@@ -47,7 +47,7 @@ pub struct AppliedState {
 }
 
 impl AppliedState {
-    pub fn new(
+    pub(crate) fn new(
         state_store: Arc<StateStore>,
         supported_version: StateVersion,
         meta: StateMeta,
@@ -63,11 +63,11 @@ impl AppliedState {
     }
 
     /// Returns a consistent copy of the state metadata.
-    pub fn meta(&self) -> StateMeta {
+    pub(crate) fn meta(&self) -> StateMeta {
         self.meta.read().clone()
     }
 
-    pub fn version(&self) -> StateVersion {
+    pub(crate) fn version(&self) -> StateVersion {
         self.meta.read().version
     }
 
@@ -77,7 +77,7 @@ impl AppliedState {
     }
 
     /// Returns the number of deny-list entries and the number of changes to the deny-list.
-    pub fn denials(&self) -> (u64, u64) {
+    pub(crate) fn denials(&self) -> (u64, u64) {
         let meta = self.meta.read();
         (meta.denials, meta.denial_changes)
     }
@@ -98,12 +98,12 @@ impl AppliedState {
     }
 
     /// Returns the last applied index.
-    pub fn index(&self) -> Option<u64> {
+    pub(crate) fn index(&self) -> Option<u64> {
         *self.index.borrow()
     }
 
     /// Returns a watch on the applied index.
-    pub fn subscribe(&self) -> watch::Receiver<Option<u64>> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Option<u64>> {
         self.index.subscribe()
     }
 

@@ -19,14 +19,14 @@ type Waiter = oneshot::Sender<Result<Position, RaftError>>;
 
 /// Batches readers into ReadIndex rounds.
 #[derive(Clone)]
-pub struct ReadBarrier {
+pub(crate) struct ReadBarrier {
     queue: mpsc::Sender<Waiter>,
 }
 
 impl ReadBarrier {
     /// Starts the batching task. `round` asks the leader, locally or over the network, for an index
     /// that covers all acknowledged writes.
-    pub fn start<R, Fut>(round: R) -> Self
+    pub(crate) fn start<R, Fut>(round: R) -> Self
     where
         R: Fn() -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<Position, RaftError>> + Send,
@@ -47,7 +47,7 @@ impl ReadBarrier {
     }
 
     /// Returns a log position that covers every write acknowledged before this call.
-    pub async fn read_index(&self) -> Result<Position, RaftError> {
+    pub(crate) async fn read_index(&self) -> Result<Position, RaftError> {
         let (sender, receiver) = oneshot::channel();
         let stopped = || RaftError::Stopped("the read index task has stopped".into());
         self.queue.send(sender).await.map_err(|_| stopped())?;

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 pub(crate) struct LogicalTime(u64);
 
 impl LogicalTime {
-    pub fn now() -> Self {
+    pub(crate) fn now() -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         Self(NEXT.fetch_add(1, Ordering::SeqCst))
     }
@@ -31,7 +31,7 @@ pub(crate) struct Confirmations(watch::Sender<BTreeMap<u64, (u64, LogicalTime)>>
 
 impl Confirmations {
     /// Records that `member` has accepted a request.
-    pub fn record(&self, member: NodeId, term: u64, sent: LogicalTime) {
+    pub(crate) fn record(&self, member: NodeId, term: u64, sent: LogicalTime) {
         self.0.send_modify(|all| {
             let newest = all.entry(member.get()).or_insert((term, sent));
             *newest = (term, sent).max(*newest);

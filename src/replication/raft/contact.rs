@@ -71,7 +71,7 @@ impl Node {
         (self.quorum_ack_age(metrics) <= LEADER_VALIDITY_WINDOW).then_some(leader)
     }
 
-    pub fn role(&self, metrics: &Metrics) -> MemberRole {
+    pub(crate) fn role(&self, metrics: &Metrics) -> MemberRole {
         match consensus::role(metrics) {
             MemberRole::Leader if self.quorum_ack_age(metrics) > LEADER_VALIDITY_WINDOW => {
                 MemberRole::IsolatedLeader

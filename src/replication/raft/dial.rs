@@ -44,7 +44,7 @@ pub(crate) struct TlsDial {
 }
 
 impl TlsDial {
-    pub fn new(identity: Identity, files: &PeerTls) -> Result<Self, TlsError> {
+    pub(crate) fn new(identity: Identity, files: &PeerTls) -> Result<Self, TlsError> {
         let authority = Authority::from_pem_file("tls.node_ca", &files.node_ca)?;
         let certificate = tls::Identity::load(&files.cert, &files.key)?;
         certificate.expect(identity.cluster, &Actor::Node(identity.id))?;

@@ -47,12 +47,12 @@ pub(crate) struct Forwarder {
 }
 
 impl Forwarder {
-    pub fn new(peers: Arc<Peers>) -> Self {
+    pub(crate) fn new(peers: Arc<Peers>) -> Self {
         Self { peers, current: Mutex::new(None) }
     }
 
     /// Forwards one encoded command to `leader` and waits for its outcome.
-    pub async fn forward(
+    pub(crate) async fn forward(
         &self,
         leader: &Member,
         command: Bytes,

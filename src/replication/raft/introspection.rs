@@ -37,7 +37,7 @@ impl Node {
     }
 
     /// Returns this node's own status report.
-    pub fn report(&self) -> MemberReport {
+    pub(crate) fn report(&self) -> MemberReport {
         let meta = self.0.applied.meta();
         let metrics = self.0.link.raft.current_metrics();
         MemberReport {

@@ -34,25 +34,25 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Finds the leader and sends requests to it.
 pub(crate) struct LeaderLink {
-    pub raft: Consensus,
+    pub(crate) raft: Consensus,
     pub(crate) peers: Arc<Peers>,
-    pub wal: Wal,
-    pub applied: Arc<AppliedState>,
+    pub(crate) wal: Wal,
+    pub(crate) applied: Arc<AppliedState>,
     /// Held during a membership change.
     pub(crate) membership_lock: tokio::sync::Mutex<()>,
-    pub time: TimeGuard,
+    pub(crate) time: TimeGuard,
     /// The snapshot scheduling state that this node reports to the other members.
-    pub snapshot_turn: Mutex<pb::SnapshotTurn>,
+    pub(crate) snapshot_turn: Mutex<pb::SnapshotTurn>,
     /// Whether this node has transferred leadership because of a disk stall. Until the disk
     /// responds, it cannot even record the new leader.
     pub(crate) disk_stalled: watch::Sender<bool>,
     forwarder: Forwarder,
     #[cfg(any(test, feature = "testing"))]
-    pub staged: super::staged::TestHooks,
+    pub(crate) staged: super::staged::TestHooks,
 }
 
 impl LeaderLink {
-    pub fn new(
+    pub(crate) fn new(
         raft: Consensus,
         peers: Arc<Peers>,
         wal: Wal,
@@ -76,13 +76,13 @@ impl LeaderLink {
         }
     }
 
-    pub fn id(&self) -> NodeId {
+    pub(crate) fn id(&self) -> NodeId {
         self.peers.identity().id
     }
 
     /// Returns the leader as known to this node. A leader on the deny-list is ignored, because the
     /// other nodes no longer follow it.
-    pub fn leader(&self) -> Option<Member> {
+    pub(crate) fn leader(&self) -> Option<Member> {
         let metrics = self.raft.current_metrics();
         let leader = metrics.current_leader?;
         let leader = metrics.membership_config.get_node(&leader).cloned()?;
@@ -90,19 +90,19 @@ impl LeaderLink {
     }
 
     /// Returns true if the WAL or the state store has too little disk space for commands (I9).
-    pub fn disk_low(&self) -> bool {
+    pub(crate) fn disk_low(&self) -> bool {
         self.wal.space() == Space::Low || self.applied.state_store.is_disk_full()
     }
 
     /// Returns true if the node has a cluster membership.
-    pub fn initialized(&self) -> bool {
+    pub(crate) fn initialized(&self) -> bool {
         let metrics = self.raft.current_metrics();
         metrics.membership_config.nodes().next().is_some()
     }
 
     /// Proposes an encoded command locally or through the leader, and retries until the deadline.
     /// Retries are safe, because the state machine deduplicates commands.
-    pub async fn propose(&self, command: Bytes) -> Result<Applied, RaftError> {
+    pub(crate) async fn propose(&self, command: Bytes) -> Result<Applied, RaftError> {
         match self.retry(PROPOSE_TIMEOUT, || self.propose_once(command.clone())).await? {
             RetryOutcome::Done(applied) => Ok(applied),
             RetryOutcome::Failed { error, maybe_proposed } => {
@@ -155,7 +155,10 @@ impl LeaderLink {
 
     /// Proposes a command that another node has forwarded, or returns the reason for not doing so.
     /// Never forwards the command again.
-    pub async fn propose_forwarded(&self, command: Bytes) -> Result<Applied, pb::ForwardError> {
+    pub(crate) async fn propose_forwarded(
+        &self,
+        command: Bytes,
+    ) -> Result<Applied, pb::ForwardError> {
         use pb::forward_error::Kind;
         let refuse = |kind: Kind, message: String| pb::ForwardError {
             kind: kind.into(),
@@ -180,7 +183,7 @@ impl LeaderLink {
     }
 
     /// Returns a log position that covers every write acknowledged before this call.
-    pub async fn read_index(&self) -> Result<Position, RaftError> {
+    pub(crate) async fn read_index(&self) -> Result<Position, RaftError> {
         match self.retry(READ_TIMEOUT, || self.read_index_once()).await? {
             RetryOutcome::Done(position) => Ok(position),
             RetryOutcome::Failed { error, .. } => Err(error),

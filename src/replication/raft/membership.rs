@@ -38,7 +38,7 @@ const MAJORITY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A membership change or a leadership transfer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Change {
+pub(crate) enum Change {
     AddLearner(Member),
     /// Promotes a learner to a voter.
     Promote(NodeId),
@@ -51,11 +51,11 @@ pub enum Change {
 
 /// The result of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ChangeOutcome {
+pub(crate) struct ChangeOutcome {
     /// The position of the membership entry. `None` for a leadership transfer.
-    pub position: Option<Position>,
+    pub(crate) position: Option<Position>,
     /// The leader after the change.
-    pub leader: Option<NodeId>,
+    pub(crate) leader: Option<NodeId>,
 }
 
 pub(crate) fn change_to_wire(change: &Change) -> pb::MembershipRequest {
@@ -94,7 +94,7 @@ pub(crate) fn changed_to_wire(changed: ChangeOutcome) -> pb::MembershipResponse 
 impl LeaderLink {
     /// Performs a change locally if this node is the leader, and otherwise forwards it to the
     /// leader.
-    pub async fn change(&self, change: Change) -> Result<ChangeOutcome, RaftError> {
+    pub(crate) async fn change(&self, change: Change) -> Result<ChangeOutcome, RaftError> {
         let leader = self.leader().ok_or(RaftError::NoLeader)?;
         if leader.id == self.id() {
             return self.change_here(change).await;

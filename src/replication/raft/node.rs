@@ -19,28 +19,28 @@ use crate::storage::snapshot::Snapshots;
 use crate::storage::state_store::StateStore;
 
 pub struct Inner {
-    pub identity: Identity,
-    pub options: NodeOptions,
+    pub(crate) identity: Identity,
+    pub(crate) options: NodeOptions,
     pub(crate) link: Arc<LeaderLink>,
     pub(crate) snapshots: Arc<Snapshots>,
-    pub applied: Arc<AppliedState>,
+    pub(crate) applied: Arc<AppliedState>,
     /// Also holds the lock on the data directory.
-    pub data_dir: DataDir,
-    pub failed: watch::Sender<Option<String>>,
+    pub(crate) data_dir: DataDir,
+    pub(crate) failed: watch::Sender<Option<String>>,
     pub(crate) elections: AtomicU64,
     pub(crate) draining: AtomicBool,
-    pub divergence: Mutex<Option<String>>,
+    pub(crate) divergence: Mutex<Option<String>>,
     /// Number of pending requests to check whether the leader has died; see `lost_leader.rs`.
     pub(crate) pending_leader_checks: AtomicU32,
-    pub started: Instant,
+    pub(crate) started: Instant,
     /// When a quorum last acknowledged a leader, in milliseconds since `started`. 0 means never.
     pub(crate) last_quorum_ack_ms: AtomicU64,
-    pub barrier: ReadBarrier,
-    pub unsealed: AtomicBool,
+    pub(crate) barrier: ReadBarrier,
+    pub(crate) unsealed: AtomicBool,
     pub(crate) freezer: Freezer,
     /// Whether the node was started from a disk copy and has not yet caught up with a leader; see
     /// `guard/disk_copy.rs`.
-    pub from_disk_copy: AtomicBool,
+    pub(crate) from_disk_copy: AtomicBool,
 }
 
 /// A node of the cluster. Cheap to clone.
@@ -200,7 +200,7 @@ impl Node {
     }
 
     /// Returns true if the node has failed or is shutting down.
-    pub fn is_stopping(&self) -> bool {
+    pub(crate) fn is_stopping(&self) -> bool {
         self.0.failed.borrow().is_some() || self.0.draining.load(Ordering::Relaxed)
     }
 }

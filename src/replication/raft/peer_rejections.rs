@@ -20,7 +20,7 @@ const REJECTION_TTL: Duration = Duration::from_secs(10);
 
 /// Tracks the peer calls that this node refused, and its own calls that were refused.
 #[derive(Default)]
-pub struct PeerRejections {
+pub(crate) struct PeerRejections {
     logged: Mutex<BTreeMap<String, Instant>>,
     last_rejection: Mutex<Option<(Instant, String)>>,
 }
@@ -28,7 +28,7 @@ pub struct PeerRejections {
 impl PeerRejections {
     /// Records that this node refused a call. If this node has a majority, the caller is at fault,
     /// for example a server left over from before a restore.
-    pub fn on_refused_call(&self, sender: &Sender, refusal: &PeerRefusal, alone: bool) {
+    pub(crate) fn on_refused_call(&self, sender: &Sender, refusal: &PeerRefusal, alone: bool) {
         if self.should_log(format!("{} {refusal}", sender.id), Instant::now()) {
             tracing::warn!(from = sender.id.get(), %refusal, event = "peer.call_refused", "a call on the peer port is refused");
         }
@@ -82,7 +82,7 @@ impl PeerRejections {
     }
 
     /// Returns the reason why the other members reject this node, if they have done so recently.
-    pub fn reason(&self) -> Option<String> {
+    pub(crate) fn reason(&self) -> Option<String> {
         self.reason_at(Instant::now())
     }
 

@@ -82,7 +82,7 @@ pub(crate) type PeerClient = PeerServiceClient<IdentifiedChannel>;
 
 /// Interceptor that adds the sender's and the recipient's identity to each call.
 #[derive(Clone)]
-pub struct IdentityInterceptor {
+pub(crate) struct IdentityInterceptor {
     values: Arc<[(&'static str, MetadataValue<Ascii>)]>,
 }
 
@@ -125,17 +125,17 @@ pub(crate) struct Peers {
     /// Which members have acknowledged this node as the leader, and when.
     pub(crate) confirmations: Confirmations,
     /// Tracks refused peer calls.
-    pub rejections: PeerRejections,
+    pub(crate) rejections: PeerRejections,
     /// The runtime on which the node was started. All connections are driven there, regardless of
     /// which task uses one first.
-    pub runtime: Handle,
+    pub(crate) runtime: Handle,
 }
 
 /// Callback that returns the time since a quorum last acknowledged this node as the leader.
 type QuorumAge = Box<dyn Fn() -> Option<Duration> + Send + Sync>;
 
 impl Peers {
-    pub fn new(identity: Identity, dial: Arc<dyn Dial>, clock: SharedClock) -> Self {
+    pub(crate) fn new(identity: Identity, dial: Arc<dyn Dial>, clock: SharedClock) -> Self {
         Self {
             identity,
             process_id: holdfast_core::runtime::random_uuid(),
@@ -156,7 +156,7 @@ impl Peers {
     }
 
     /// Probes whether a process is listening at a member's address.
-    pub async fn probe(&self, member: &Member) -> std::io::Result<()> {
+    pub(crate) async fn probe(&self, member: &Member) -> std::io::Result<()> {
         let address =
             self.address(member).map_err(|error| std::io::Error::other(error.into_reason()))?;
         self.dial.probe(&address).await
@@ -173,7 +173,7 @@ impl Peers {
 
     /// Returns a member's current address, which may have changed since the caller obtained
     /// `member`.
-    pub fn address(&self, member: &Member) -> Result<String, RaftError> {
+    pub(crate) fn address(&self, member: &Member) -> Result<String, RaftError> {
         let Some(book) = self.book.get() else { return Ok(member.peer_address.clone()) };
         let moving = || RaftError::Membership(format!("node {} is moving", member.id));
         book.address(member).ok_or_else(moving)
@@ -181,7 +181,7 @@ impl Peers {
 
     /// Returns true if responses from a member at `address` are still valid: the member has not
     /// moved and is not on the deny-list.
-    pub fn is_valid_at(&self, member: &Member, address: &str) -> bool {
+    pub(crate) fn is_valid_at(&self, member: &Member, address: &str) -> bool {
         !self.is_denied(member.id) && self.address(member).is_ok_and(|now| now == address)
     }
 
@@ -192,7 +192,7 @@ impl Peers {
 
     /// Replaces the certificate and CA for all new calls. Cached connections are dropped, because
     /// they would be refused once the old certificates expire.
-    pub fn renew(&self, authority: Authority, certificate: holdfast_core::tls::Identity) {
+    pub(crate) fn renew(&self, authority: Authority, certificate: holdfast_core::tls::Identity) {
         self.dial.renew(authority, certificate);
         self.channels.lock().clear();
     }
@@ -226,22 +226,26 @@ impl Peers {
         self.refused.notified().await;
     }
 
-    pub fn identity(&self) -> Identity {
+    pub(crate) fn identity(&self) -> Identity {
         self.identity
     }
 
     /// Returns the id that distinguishes this process from another one that runs on a copy of its
     /// data directory.
-    pub fn process_id(&self) -> Uuid {
+    pub(crate) fn process_id(&self) -> Uuid {
         self.process_id
     }
 
-    pub fn now(&self) -> Timestamp {
+    pub(crate) fn now(&self) -> Timestamp {
         self.clock.now()
     }
 
     /// Returns a client for a member. It connects on first use and reconnects after each failure.
-    pub fn client(&self, member: &Member, class: ConnectionClass) -> Result<PeerClient, RaftError> {
+    pub(crate) fn client(
+        &self,
+        member: &Member,
+        class: ConnectionClass,
+    ) -> Result<PeerClient, RaftError> {
         self.client_at(member.id, &self.address(member)?, Some(member.incarnation), class)
     }
 
@@ -375,13 +379,13 @@ impl Peers {
     /// Performs a handshake with a member, and sends it the position that it acknowledged to this
     /// leader in `term`. Fails if the member's log ends before that position, as it does after a
     /// rollback to an older copy of its data (I7). The member then stops itself.
-    pub async fn handshake(&self, member: &Member, term: u64) -> Result<(), String> {
+    pub(crate) async fn handshake(&self, member: &Member, term: u64) -> Result<(), String> {
         let address = self.address(member).map_err(RaftError::into_reason)?;
         self.handshake_at(&address, member, term).await.map(drop)
     }
 
     /// Returns the last position that a member acknowledged to this leader in `term`.
-    pub fn acknowledged(&self, member: NodeId, term: u64) -> Option<Position> {
+    pub(crate) fn acknowledged(&self, member: NodeId, term: u64) -> Option<Position> {
         let acknowledged = self.acknowledged.lock();
         acknowledged.get(&member).filter(|(of, _)| *of == term).map(|(_, position)| *position)
     }
@@ -440,7 +444,7 @@ impl Peers {
     }
 
     /// Performs a handshake with a running node that may not be a member yet.
-    pub async fn hello(&self, to: NodeId, address: &str) -> Result<Hello, RaftError> {
+    pub(crate) async fn hello(&self, to: NodeId, address: &str) -> Result<Hello, RaftError> {
         let client = self.client_at(to, address, None, ConnectionClass::Control)?;
         let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
         loop {

@@ -1,6 +1,6 @@
-//! Injected bugs (`holdfast_core::bug_injection`) that respond to a command before it is committed, as soon as it
-//! is in the leader's own log. The result is predicted by applying the log to the local state and
-//! discarding the changes.
+//! Injected bugs (`holdfast_core::bug_injection`) that respond to a command before it is committed,
+//! as soon as it is in the leader's own log. The result is predicted by applying the log to the
+//! local state and discarding the changes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,5 +54,5 @@ fn predict_result(link: &LeaderLink, command: &Bytes) -> Option<Applied> {
         Payload::Command(bytes) => (entry.id, Entry::Command(bytes)),
         Payload::Blank | Payload::Membership(_) => (entry.id, Entry::Blank),
     });
-    dry_run(&link.applied.store, entries)
+    dry_run(&link.applied.state_store, entries)
 }

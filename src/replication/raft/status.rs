@@ -15,7 +15,7 @@ use super::peers::{ConnectionClass, Peers};
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Requests a member's status report. The error is human-readable.
-pub async fn query(peers: &Peers, member: &Member) -> Result<MemberReport, String> {
+pub(crate) async fn query(peers: &Peers, member: &Member) -> Result<MemberReport, String> {
     let mut client =
         peers.client(member, ConnectionClass::Control).map_err(RaftError::into_reason)?;
     let mut request = tonic::Request::new(pb::StatusRequest {});
@@ -28,7 +28,7 @@ pub async fn query(peers: &Peers, member: &Member) -> Result<MemberReport, Strin
 
 /// Encodes a report as a holdfast.v1.MemberStatus, without the fields that the requester already
 /// knows.
-pub fn encode(report: &MemberReport) -> Bytes {
+pub(crate) fn encode(report: &MemberReport) -> Bytes {
     let role = match report.role {
         MemberRole::Leader => api::MemberRole::Leader,
         MemberRole::Follower => api::MemberRole::Follower,

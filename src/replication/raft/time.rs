@@ -29,11 +29,11 @@ pub(crate) struct TimeGuard {
 }
 
 impl TimeGuard {
-    pub fn new(clock: SharedClock) -> Self {
+    pub(crate) fn new(clock: SharedClock) -> Self {
         Self { clock, clock_is_ahead: AtomicBool::new(false), behind_ms: AtomicU64::new(0) }
     }
 
-    pub fn now(&self) -> Timestamp {
+    pub(crate) fn now(&self) -> Timestamp {
         self.clock.now()
     }
 
@@ -49,7 +49,7 @@ impl TimeGuard {
 
     /// Refuses a command whose timestamp is far ahead. Called on the leader. A command without a
     /// timestamp passes, because it cannot be applied and does not advance time.
-    pub fn check(&self, command: &Bytes) -> Result<(), Refusal> {
+    pub(crate) fn check(&self, command: &Bytes) -> Result<(), Refusal> {
         if self.clock_is_ahead() {
             return Err(Refusal::ClockAhead);
         }
@@ -69,7 +69,7 @@ impl TimeGuard {
     /// the skew, although it cannot reach any peer because it considers every certificate not yet
     /// valid. It is ignored if another clock agrees with this node's, because a clock that was once
     /// ahead for an hour has advanced it permanently.
-    pub fn compare(&self, others: &[Timestamp], members: usize, recorded: Timestamp) {
+    pub(crate) fn compare(&self, others: &[Timestamp], members: usize, recorded: Timestamp) {
         let now = self.now();
         let later: Vec<_> =
             others.iter().copied().filter(|other| is_far_ahead(*other, now)).collect();

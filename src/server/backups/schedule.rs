@@ -47,7 +47,7 @@ pub(crate) struct BackupScheduler {
 }
 
 impl BackupScheduler {
-    pub fn new(context: Arc<Context>, service: BackupService, config: BackupConfig) -> Self {
+    pub(crate) fn new(context: Arc<Context>, service: BackupService, config: BackupConfig) -> Self {
         Self { context, service, config, failing: AtomicBool::new(false) }
     }
 
@@ -74,7 +74,7 @@ impl BackupScheduler {
     }
 
     /// Creates backups when they are due. Runs until the state store fails.
-    pub async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         let mut tick = tokio::time::interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut not_before = Instant::now();

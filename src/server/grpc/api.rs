@@ -45,7 +45,7 @@ macro_rules! serve {
 
         /// Decodes the bytes as each request type of the service. Returns true if any is valid.
         #[cfg(any(test, feature = "testing"))]
-        pub fn fuzz(bytes: &[u8]) -> bool {
+        pub(crate) fn fuzz(bytes: &[u8]) -> bool {
             [$($crate::grpc::authorizer::is_valid::<v1::$request>(bytes)),+].contains(&true)
         }
     };

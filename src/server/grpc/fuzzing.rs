@@ -4,10 +4,10 @@
 use super::authorizer::is_valid;
 
 pub(crate) use super::admin::fuzz as admin;
-pub use super::cluster::fuzz as cluster;
-pub use super::escrow::fuzz as escrow;
-pub use super::operator::fuzz as operator;
-pub use super::recovery::fuzz as recovery;
+pub(crate) use super::cluster::fuzz as cluster;
+pub(crate) use super::escrow::fuzz as escrow;
+pub(crate) use super::operator::fuzz as operator;
+pub(crate) use super::recovery::fuzz as recovery;
 
 /// Fuzzes the requests of `DisclosureService` and `ChangeService`.
 pub(crate) fn disclosure(bytes: &[u8]) -> bool {
@@ -15,14 +15,14 @@ pub(crate) fn disclosure(bytes: &[u8]) -> bool {
 }
 
 /// Fuzzes the requests of `ComplianceService`, of the compliance policy, and of reports.
-pub fn compliance(bytes: &[u8]) -> bool {
+pub(crate) fn compliance(bytes: &[u8]) -> bool {
     super::compliance::fuzz(bytes)
         | super::policy::fuzz(bytes)
         | is_valid::<holdfast_proto::v1::RunReportRequest>(bytes)
 }
 
 /// Fuzzes the requests of the streaming RPCs `ListRecords`, `RunRecoveryAudit` and `CreateBackup`.
-pub fn audit(bytes: &[u8]) -> bool {
+pub(crate) fn audit(bytes: &[u8]) -> bool {
     is_valid::<holdfast_proto::v1::ListRecordsRequest>(bytes)
         | is_valid::<holdfast_proto::v1::CreateBackupRequest>(bytes)
         | is_valid::<holdfast_proto::v1::RunRecoveryAuditRequest>(bytes)

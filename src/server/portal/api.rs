@@ -16,7 +16,7 @@ use super::response::Failure;
 use crate::grpc::{CallGuard, Observed};
 
 /// This server's public API, with the same metrics and per-caller limits as on the client port.
-pub type LocalApi = Observed<CallGuard<Routes>>;
+pub(crate) type LocalApi = Observed<CallGuard<Routes>>;
 
 /// Maximum number of devices in a search by name.
 const MAX_DEVICES: u32 = 20;

@@ -41,15 +41,15 @@ use zeroize::Zeroizing;
 use crate::grpc::BearerAuthLayer;
 use crate::service::{Context, ReportService, Sealing};
 
-pub use api::LocalApi;
-pub use branding::Branding;
+pub(crate) use api::LocalApi;
+pub(crate) use branding::Branding;
 use client_address::AddressRateLimiter;
 
 /// Maximum size of a request body, in bytes.
 const MAX_FORM_BYTES: usize = 16 * 1024;
 
 /// The portal's configuration and shared state.
-pub struct Portal {
+pub(crate) struct Portal {
     /// The portal's only URL, such as `https://keys.example.org`.
     pub url: String,
     /// A notice that users see first; may be empty.
@@ -99,7 +99,7 @@ pub struct PortCounters {
 }
 
 /// The OIDC provider that users log in with.
-pub struct Provider {
+pub(crate) struct Provider {
     /// The provider's metadata and token verifier.
     pub tokens: Arc<TokenVerifier>,
     /// The portal's client registration at the provider.
@@ -109,7 +109,7 @@ pub struct Provider {
 }
 
 /// Returns the routes of a port: all pages, or only those for users.
-pub fn router(portal: Portal) -> Router {
+pub(crate) fn router(portal: Portal) -> Router {
     let portal = Arc::new(portal);
     let retry = from_fn_with_state(Arc::clone(&portal), failover::offer_retry);
     let pages = if portal.self_service_only {

@@ -18,7 +18,7 @@ use crate::webhook::Webhook;
 #[derive(Default)]
 pub(crate) struct AuditExports {
     /// The checkpoint file.
-    pub file: Option<Arc<CheckpointFile>>,
+    pub(crate) file: Option<Arc<CheckpointFile>>,
     /// The sender of checkpoints to the syslog server.
     pub(crate) syslog: Option<Arc<SyslogSender>>,
     /// One forwarder for each destination of audit records.

@@ -61,7 +61,7 @@ pub(crate) struct SyslogClient {
 }
 
 impl SyslogClient {
-    pub fn new(target: SyslogTarget, ca: Option<PathBuf>) -> Self {
+    pub(crate) fn new(target: SyslogTarget, ca: Option<PathBuf>) -> Self {
         Self { target, ca, closes_cleanly: AtomicBool::new(false) }
     }
 

@@ -19,7 +19,7 @@ const DUAL_CONTROL_RIGHTS: [Right; 3] =
 
 /// The part of the state that a command sets. Each has at most one pending change.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Setting<'a> {
+pub(crate) enum Setting<'a> {
     Grant(&'a OperatorName, Role),
     Denial(&'a DenialSubject),
     GroupMembership(DeviceId, &'a GroupName),
@@ -30,7 +30,7 @@ pub enum Setting<'a> {
 impl CommandBody {
     /// Returns the setting that the command changes, if that setting is under the loosening rule.
     #[expect(clippy::wildcard_enum_match_arm, reason = "most commands change no such setting")]
-    pub const fn setting(&self) -> Option<Setting<'_>> {
+    pub(crate) const fn setting(&self) -> Option<Setting<'_>> {
         match self {
             Self::Grant { operator, role, .. } | Self::Revoke { operator, role } => {
                 Some(Setting::Grant(operator, *role))

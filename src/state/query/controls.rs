@@ -57,7 +57,7 @@ pub fn approvals(
     approvals_from(store, after_approval, limit)
 }
 
-pub fn approvals_from(
+pub(crate) fn approvals_from(
     source: &impl Source,
     after_approval: Option<ApprovalId>,
     limit: usize,

@@ -19,7 +19,7 @@ pub fn denial_of(
     denied_by(store, actor, certificate)
 }
 
-pub fn denied_by(
+pub(crate) fn denied_by(
     source: &impl Source,
     actor: &Actor,
     certificate: Option<PresentedCertificate>,

@@ -104,9 +104,9 @@ impl MassRecovery {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Tallies {
     /// The counts per minute.
-    pub minutes: Tally,
+    pub(crate) minutes: Tally,
     /// The counts per hour; empty for the cluster-wide counters.
-    pub hours: Tally,
+    pub(crate) hours: Tally,
 }
 
 /// Pairs of bucket number and event count, in ascending bucket order.
@@ -143,7 +143,7 @@ impl QuotaWindow {
 
 impl Tally {
     /// Counts one event and drops the buckets that have left the window.
-    pub fn add(&mut self, window: QuotaWindow, now: Timestamp) {
+    pub(crate) fn add(&mut self, window: QuotaWindow, now: Timestamp) {
         let span = window.span(now);
         self.0.retain(|(old, _)| old.saturating_add(window.spans) >= span);
         match self.0.last_mut() {

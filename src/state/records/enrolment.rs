@@ -119,7 +119,7 @@ impl Enrolment {
     }
 
     /// Returns the index of the replaced enrolment to which a certificate belongs.
-    pub fn replaced_index_of(&self, shown: &Fingerprint) -> Option<usize> {
+    pub(crate) fn replaced_index_of(&self, shown: &Fingerprint) -> Option<usize> {
         self.replaced.iter().position(|one| one.certificates.contains(shown))
     }
 

@@ -15,16 +15,16 @@ pub type InstallationId = Fingerprint;
 /// What one installation last reported about itself. No other installation can change it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Installation {
-    pub host_name: Text,
+    pub(crate) host_name: Text,
     /// The users who may obtain this installation's keys through self-service.
-    pub users: Vec<User>,
+    pub(crate) users: Vec<User>,
     /// The ids of the recovery keys on its volumes, including keys that it did not escrow.
-    pub recovery_keys: BTreeSet<ProtectorId>,
+    pub(crate) recovery_keys: BTreeSet<ProtectorId>,
 }
 
 impl Installation {
     /// Returns the entries that the index of claims holds for this installation.
-    pub fn claims(&self) -> BTreeSet<Claim> {
+    pub(crate) fn claims(&self) -> BTreeSet<Claim> {
         let users = self.users.iter().map(Claim::user);
         let keys = self.recovery_keys.iter().copied().map(Claim::key);
         users.chain(keys).chain(Claim::host_name(&self.host_name)).collect()
@@ -34,23 +34,23 @@ impl Installation {
 /// A hash of one thing that an installation reports about itself. Any device can claim anything,
 /// so claims are used to find records and to restrict access, and never to grant it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Claim(pub(crate) [u8; 16]);
+pub(crate) struct Claim(pub(crate) [u8; 16]);
 
 impl Claim {
     /// Returns the claim to have this user. It ignores case as [`User::is_same`] does.
-    pub fn user(user: &User) -> Self {
+    pub(crate) fn user(user: &User) -> Self {
         let account = format!("{}\0{}", user.domain(), user.name());
         Self::new(b"user", account.to_ascii_lowercase().as_bytes())
     }
 
     /// Returns the claim to have this host name, without its domain; `None` for an empty name.
-    pub fn host_name(name: &Text) -> Option<Self> {
+    pub(crate) fn host_name(name: &Text) -> Option<Self> {
         let short = name.as_str().split('.').next().filter(|short| !short.is_empty())?;
         Some(Self::new(b"host", short.to_ascii_lowercase().as_bytes()))
     }
 
     /// Returns the claim to have a recovery key with this id on a volume.
-    pub fn key(id: ProtectorId) -> Self {
+    pub(crate) fn key(id: ProtectorId) -> Self {
         Self::new(b"key ", id.as_bytes())
     }
 

@@ -8,7 +8,7 @@ use super::{Bytes, Claim, DeviceId, InstallationId, KeyRef, OperatorName, Protec
 
 pub(crate) const STATE_META: &[u8] = b"heads";
 pub(crate) const ROOT: &[u8] = b"root";
-pub const SIGNER: &[u8] = b"signer";
+pub(crate) const SIGNER: &[u8] = b"signer";
 pub(crate) const SHARES: &[u8] = b"shares";
 pub(crate) const SEAL: &[u8] = b"seal";
 pub(crate) const EPOCH_PREFIX: &[u8] = b"epoch";
@@ -23,11 +23,11 @@ pub(crate) const CLUSTER_TALLIES: &[u8] = b"cluster";
 /// The key of the cluster-wide self-service counters.
 pub(crate) const SELF_SERVICE_TALLIES: &[u8] = b"own";
 
-pub fn device(id: DeviceId) -> Bytes {
+pub(crate) fn device(id: DeviceId) -> Bytes {
     Bytes::copy_from_slice(id.as_bytes())
 }
 
-pub fn key(at: KeyRef) -> Bytes {
+pub(crate) fn key(at: KeyRef) -> Bytes {
     let mut key = Vec::with_capacity(20);
     key.extend_from_slice(at.protector.as_bytes());
     // An imported key is older than all keys that the device escrows, so it is stored as version 0,
@@ -48,7 +48,7 @@ pub(crate) fn key_ref(key: &[u8]) -> Option<KeyRef> {
 }
 
 /// Returns the index key of an imported key.
-pub fn import(device: DeviceId, protector: ProtectorId) -> Bytes {
+pub(crate) fn import(device: DeviceId, protector: ProtectorId) -> Bytes {
     [*device.as_bytes(), *protector.as_bytes()].concat().into()
 }
 
@@ -56,7 +56,7 @@ pub(crate) fn installation(device: DeviceId, id: InstallationId) -> Bytes {
     [device.as_bytes().as_slice(), id.as_bytes()].concat().into()
 }
 
-pub fn claim(claim: Claim, device: DeviceId, id: InstallationId) -> Bytes {
+pub(crate) fn claim(claim: Claim, device: DeviceId, id: InstallationId) -> Bytes {
     [claim.0.as_slice(), &installation(device, id)].concat().into()
 }
 
@@ -66,7 +66,7 @@ pub(crate) fn claimant(key: &[u8]) -> Option<(DeviceId, InstallationId)> {
     Some((DeviceId::from_slice(device).ok()?, InstallationId::from_slice(id).ok()?))
 }
 
-pub fn sequence(sequence: u64) -> Bytes {
+pub(crate) fn sequence(sequence: u64) -> Bytes {
     Bytes::copy_from_slice(&sequence.to_be_bytes())
 }
 
@@ -77,18 +77,18 @@ pub(crate) fn grants_of(operator: &OperatorName) -> Vec<u8> {
     key
 }
 
-pub fn epoch(epoch: Epoch) -> Bytes {
+pub(crate) fn epoch(epoch: Epoch) -> Bytes {
     let mut key = Vec::with_capacity(9);
     key.extend_from_slice(EPOCH_PREFIX);
     key.extend_from_slice(&epoch.get().to_be_bytes());
     key.into()
 }
 
-pub fn agent_ca(number: u32) -> Bytes {
+pub(crate) fn agent_ca(number: u32) -> Bytes {
     [AGENT_CA_PREFIX, number.to_be_bytes().as_slice()].concat().into()
 }
 
-pub fn token(id: TokenId) -> Bytes {
+pub(crate) fn token(id: TokenId) -> Bytes {
     Bytes::copy_from_slice(id.as_bytes())
 }
 
@@ -108,7 +108,7 @@ pub(crate) fn denied_agent_ca(number: u32) -> Bytes {
     [&[AGENT_CA], number.to_be_bytes().as_slice()].concat().into()
 }
 
-pub fn denial(subject: &DenialSubject) -> Bytes {
+pub(crate) fn denial(subject: &DenialSubject) -> Bytes {
     match subject {
         DenialSubject::Identity(actor) => denied_identity(actor),
         DenialSubject::Certificate(certificate) => denied_certificate(certificate),
@@ -133,7 +133,7 @@ pub(crate) fn denial_subject(key: &[u8]) -> Option<DenialSubject> {
     }
 }
 
-pub fn approval(id: ApprovalId) -> Bytes {
+pub(crate) fn approval(id: ApprovalId) -> Bytes {
     Bytes::copy_from_slice(&id.get().to_be_bytes())
 }
 
@@ -141,13 +141,13 @@ pub(crate) fn pending_change(id: u64) -> Bytes {
     [CHANGE_PREFIX, id.to_be_bytes().as_slice()].concat().into()
 }
 
-pub fn day(day: u32) -> Bytes {
+pub(crate) fn day(day: u32) -> Bytes {
     Bytes::copy_from_slice(&day.to_be_bytes())
 }
 
 /// Returns the key of a user's exemption. It ignores case, as Windows does, but only for ASCII
 /// letters, because programs disagree about the others.
-pub fn exemption(user: &User) -> Bytes {
+pub(crate) fn exemption(user: &User) -> Bytes {
     let key = [user.domain().as_bytes(), &[0], user.name().as_bytes()].concat();
     key.to_ascii_lowercase().into()
 }
@@ -171,6 +171,6 @@ pub(crate) fn self_service_quota(actor: &Actor) -> Bytes {
     Bytes::from(format!("own/{actor}").into_bytes())
 }
 
-pub fn quota(actor: &Actor) -> Bytes {
+pub(crate) fn quota(actor: &Actor) -> Bytes {
     Bytes::from(actor.to_string().into_bytes())
 }

@@ -24,7 +24,6 @@ use windows_service::{Error, define_windows_service, service_dispatcher};
 use super::STATE_DIR;
 use super::log::log_to_files;
 
-/// The service name.
 const NAME: &str = "holdfast-agent";
 /// Time that the service may take to stop. At most one WMI call is in progress, and it can be
 /// interrupted at any point.
@@ -163,7 +162,7 @@ pub(crate) fn install(arguments: Vec<OsString>) -> Result<(), CliError> {
         // installation attempt.
         if let Err(error) = service.delete() {
             let left = with_causes(&error);
-            why.add(format!("it is partly installed, and can't be rolled back ({left}): remove it (holdfast-agent service uninstall)"));
+            why.add_advice(format!("it is partly installed, and can't be rolled back ({left}): remove it (holdfast-agent service uninstall)"));
         }
         why
     })

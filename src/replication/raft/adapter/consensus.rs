@@ -57,13 +57,13 @@ pub(crate) struct MetricsWatch<T: OptionalSend + OptionalSync>(WatchReceiverOf<T
 
 impl<T: OptionalSend + OptionalSync> MetricsWatch<T> {
     /// Returns the current value.
-    pub fn current(&self) -> impl Deref<Target = T> + '_ {
+    pub(crate) fn current(&self) -> impl Deref<Target = T> + '_ {
         self.0.borrow_watched()
     }
 
     /// Returns the current value and marks it as seen, so that [`MetricsWatch::changed`] waits for
     /// a later one.
-    pub fn current_and_mark_seen(&mut self) -> impl Deref<Target = T> + '_ {
+    pub(crate) fn current_and_mark_seen(&mut self) -> impl Deref<Target = T> + '_ {
         self.0.borrow_and_update()
     }
 
@@ -72,7 +72,7 @@ impl<T: OptionalSend + OptionalSync> MetricsWatch<T> {
     /// # Errors
     /// Fails if Raft has stopped. The value will never change again, so a caller that retried would
     /// spin on the CPU.
-    pub async fn changed(&mut self) -> Result<(), RaftError> {
+    pub(crate) async fn changed(&mut self) -> Result<(), RaftError> {
         self.0.changed().await.map_err(|ended| RaftError::Stopped(ended.to_string()))
     }
 
@@ -87,7 +87,7 @@ impl<T: OptionalSend + OptionalSync> MetricsWatch<T> {
 
 /// Handle to this node's Raft instance. Cheap to clone.
 #[derive(Clone)]
-pub struct Consensus {
+pub(crate) struct Consensus {
     raft: Raft<TypeConfig, StateMachine>,
     batches: ProposalBatcher,
     metrics: Arc<MetricsWatch<Metrics>>,
@@ -118,7 +118,7 @@ impl Consensus {
     }
 
     /// Returns the current metrics. The guard blocks metrics updates, so hold it only briefly.
-    pub fn current_metrics(&self) -> impl Deref<Target = Metrics> + '_ {
+    pub(crate) fn current_metrics(&self) -> impl Deref<Target = Metrics> + '_ {
         self.metrics.current()
     }
 
@@ -128,17 +128,17 @@ impl Consensus {
     }
 
     /// Returns a watch on the leadership metrics.
-    pub fn watch_leadership(&self) -> MetricsWatch<Leadership> {
+    pub(crate) fn watch_leadership(&self) -> MetricsWatch<Leadership> {
         MetricsWatch(self.raft.server_metrics())
     }
 
     /// Returns true if this node believes that it is the leader.
-    pub fn is_leader(&self) -> bool {
+    pub(crate) fn is_leader(&self) -> bool {
         self.raft.is_leader()
     }
 
     /// Returns the timeout of one heartbeat.
-    pub fn heartbeat_timeout(&self) -> Duration {
+    pub(crate) fn heartbeat_timeout(&self) -> Duration {
         Duration::from_millis(self.raft.config().heartbeat_interval)
     }
 
@@ -154,14 +154,14 @@ impl Consensus {
     }
 
     /// Proposes a command as the leader and waits until it has been applied on this node.
-    pub async fn write(&self, command: Bytes) -> Result<Applied, AttemptError> {
+    pub(crate) async fn write(&self, command: Bytes) -> Result<Applied, AttemptError> {
         self.batches.write(command).await
     }
 
     /// Asks a quorum to confirm that this node is the leader (ReadIndex, never a lease), and
     /// returns the log position that a read must observe. The actual leadership confirmation is in
     /// `confirm.rs`.
-    pub async fn read_index(&self) -> Result<Position, AttemptError> {
+    pub(crate) async fn read_index(&self) -> Result<Position, AttemptError> {
         // Boxed because this future is nested so deeply that the compiler fails on the futures that
         // contain it.
         match Box::pin(self.raft.get_read_log_id(ReadPolicy::ReadIndex)).await {
@@ -177,7 +177,7 @@ impl Consensus {
     }
 
     /// Initialises a cluster from empty nodes.
-    pub async fn initialize(&self, members: Vec<Member>) -> Result<(), RaftError> {
+    pub(crate) async fn initialize(&self, members: Vec<Member>) -> Result<(), RaftError> {
         let members = members.into_iter().map(|member| (member.id.get(), member));
         let members: BTreeMap<u64, Member> = members.collect();
         let made = self.raft.initialize(members).await;
@@ -185,7 +185,7 @@ impl Consensus {
     }
 
     /// Adds a learner, as the leader. Returns the log id of the membership entry.
-    pub async fn add_learner(&self, member: Member) -> Result<LogId, RaftError> {
+    pub(crate) async fn add_learner(&self, member: Member) -> Result<LogId, RaftError> {
         membership_log_id(self.raft.add_learner(member.id.get(), member, false).await)
     }
 
@@ -228,13 +228,16 @@ impl Consensus {
     }
 
     /// Handles a candidate's vote request.
-    pub async fn vote(&self, request: RequestVote) -> Result<VoteResponse<TypeConfig>, RaftError> {
+    pub(crate) async fn vote(
+        &self,
+        request: RequestVote,
+    ) -> Result<VoteResponse<TypeConfig>, RaftError> {
         self.check_voting()?;
         self.raft.vote(request).await.map_err(stopped)
     }
 
     /// Handles a pre-vote request: reports whether a vote would be granted.
-    pub async fn pre_vote(
+    pub(crate) async fn pre_vote(
         &self,
         request: RequestVote,
     ) -> Result<VoteResponse<TypeConfig>, RaftError> {
@@ -243,7 +246,7 @@ impl Consensus {
     }
 
     /// Appends the batches that a leader sends, and responds to each in order.
-    pub fn append(
+    pub(crate) fn append(
         &self,
         batches: impl Stream<Item = AppendBatch> + Send + 'static,
     ) -> impl Stream<Item = Result<StreamAppendResult<TypeConfig>, Fatal<TypeConfig>>> + Send + 'static
@@ -252,7 +255,7 @@ impl Consensus {
     }
 
     /// Installs a snapshot from the leader identified by `vote`. Returns this node's vote.
-    pub async fn install(
+    pub(crate) async fn install(
         &self,
         vote: Vote,
         meta: SnapshotMeta,
@@ -269,7 +272,7 @@ impl Consensus {
         self.raft.trigger().snapshot().await.map_err(stopped)
     }
 
-    pub async fn shutdown(&self) -> Result<(), RaftError> {
+    pub(crate) async fn shutdown(&self) -> Result<(), RaftError> {
         self.raft.shutdown().await.map_err(stopped)
     }
 }
@@ -295,7 +298,7 @@ pub(crate) fn last_response_ages(metrics: &Metrics) -> impl Iterator<Item = (u64
 }
 
 /// Returns the node's role according to its own metrics.
-pub fn role(metrics: &Metrics) -> MemberRole {
+pub(crate) fn role(metrics: &Metrics) -> MemberRole {
     match metrics.state {
         ServerState::Leader => MemberRole::Leader,
         ServerState::Candidate => MemberRole::Candidate,
@@ -304,7 +307,7 @@ pub fn role(metrics: &Metrics) -> MemberRole {
     }
 }
 
-pub fn stopped(error: impl std::fmt::Display) -> RaftError {
+pub(crate) fn stopped(error: impl std::fmt::Display) -> RaftError {
     RaftError::Stopped(error.to_string())
 }
 

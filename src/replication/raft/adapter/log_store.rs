@@ -43,7 +43,7 @@ impl Clone for LogStore {
 impl LogStore {
     /// Creates the store from the WAL and the marker which records that the node has joined a
     /// cluster.
-    pub fn new(wal: Wal, joined: JoinedMarker) -> Self {
+    pub(crate) fn new(wal: Wal, joined: JoinedMarker) -> Self {
         Self { wal, joined: Arc::new(joined), joined_recorded: false }
     }
 

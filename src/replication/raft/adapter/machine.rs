@@ -46,7 +46,7 @@ pub(crate) struct StateMachine {
 }
 
 impl StateMachine {
-    pub fn open(
+    pub(crate) fn open(
         view: Arc<StateStore>,
         snapshots: Arc<Snapshots>,
         wal: &Wal,

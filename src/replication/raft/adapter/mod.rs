@@ -3,15 +3,15 @@
 
 mod batches;
 mod chunks;
-pub mod consensus;
+pub(crate) mod consensus;
 pub(crate) mod log_store;
 pub(crate) mod machine;
-pub mod network;
+pub(crate) mod network;
 mod outgoing;
 mod runtime;
-pub mod start;
+pub(crate) mod start;
 pub(crate) mod types;
-pub mod wire;
+pub(crate) mod wire;
 
 /// Log filter directives for openraft that apply when the log filter is a bare level.
 ///

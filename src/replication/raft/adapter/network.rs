@@ -44,7 +44,7 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    pub fn new(peers: Arc<Peers>) -> Self {
+    pub(crate) fn new(peers: Arc<Peers>) -> Self {
         Self { peers }
     }
 

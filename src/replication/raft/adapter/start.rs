@@ -47,7 +47,7 @@ impl Consensus {
     ///
     /// # Errors
     /// Returns a human-readable message if the log or the state cannot be read.
-    pub async fn start(
+    pub(crate) async fn start(
         id: NodeId,
         config: Arc<Config>,
         network: Network,

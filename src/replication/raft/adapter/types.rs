@@ -31,7 +31,7 @@ impl fmt::Display for CommandBytes {
 
 /// The result of applying an entry. `None` for blank and membership entries.
 #[derive(Debug, Clone, Default)]
-pub struct Response(pub Option<Applied>);
+pub(crate) struct Response(pub Option<Applied>);
 
 openraft::declare_raft_types!(
     /// Openraft's type parameters. There is at most one leader per term, as in the Raft paper.
@@ -45,21 +45,21 @@ openraft::declare_raft_types!(
         AsyncRuntime = super::runtime::Runtime,
 );
 
-pub type LogId = LogIdOf<TypeConfig>;
+pub(crate) type LogId = LogIdOf<TypeConfig>;
 pub(crate) type Vote = VoteOf<TypeConfig>;
 pub(crate) type Entry = EntryOf<TypeConfig>;
-pub type Membership = openraft::Membership<u64, Member>;
+pub(crate) type Membership = openraft::Membership<u64, Member>;
 pub(crate) type StoredMembership = StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = SnapshotMetaOf<TypeConfig>;
 pub(crate) type CommittedLeaderId = CommittedLeaderIdOf<TypeConfig>;
 
 /// Converts a position to openraft's log id.
-pub fn log_id(position: Position) -> LogId {
+pub(crate) fn log_id(position: Position) -> LogId {
     LogId { leader_id: CommittedLeaderId::new(position.term), index: position.index }
 }
 
 /// Converts openraft's log id to a position.
-pub fn position(log_id: &LogId) -> Position {
+pub(crate) fn position(log_id: &LogId) -> Position {
     Position { term: log_id.leader_id.term, index: log_id.index }
 }
 

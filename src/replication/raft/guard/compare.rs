@@ -34,7 +34,7 @@ fn first_difference(own: &[IndexedDigest], theirs: &[IndexedDigest]) -> Option<u
 }
 
 /// Builds this node's response to a comparison request.
-pub fn encode_response(
+pub(crate) fn encode_response(
     states: Vec<IndexedDigest>,
     now: Timestamp,
     turn: pb::SnapshotTurn,
@@ -51,7 +51,7 @@ pub fn encode_response(
 
 /// Returns the digests in a response. They are comparable even across different binaries, because
 /// the same entries produce the same bytes.
-pub fn decode_digests(response: &pb::CompareResponse) -> Vec<IndexedDigest> {
+pub(crate) fn decode_digests(response: &pb::CompareResponse) -> Vec<IndexedDigest> {
     let states = response.states.iter();
     states.filter_map(|state| Some((state.index, state.digest.as_ref().try_into().ok()?))).collect()
 }
@@ -82,7 +82,7 @@ pub(crate) async fn query_other_members(
 }
 
 /// Periodically compares this node with all other members. Runs until the node stops.
-pub async fn watch(node: Node) {
+pub(crate) async fn watch(node: Node) {
     let mut tick = Ticker::new(node.0.started, COMPARE_INTERVAL);
     while !node.is_stopping() {
         tick.tick().await;

@@ -39,7 +39,7 @@ enum Change {
 }
 
 /// Logs changes. Runs until the node stops.
-pub async fn watch(node: Node) {
+pub(crate) async fn watch(node: Node) {
     let mut tick = Ticker::new(node.0.started, POLL_INTERVAL);
     let mut logged = LeadershipSample::default();
     // When this node became the leader. Members had no opportunity to respond to it before then.

@@ -1,6 +1,6 @@
 //! The background monitors of a node, one module per failure mode.
 
-pub mod compare;
+pub(crate) mod compare;
 mod disk_copy;
 mod disk_stall;
 mod heartbeat;
@@ -22,7 +22,7 @@ use super::api::MemberRole;
 use super::node::Node;
 
 /// Starts the monitors. They run until the node stops.
-pub fn start(node: &Node) {
+pub(crate) fn start(node: &Node) {
     tokio::spawn(watch_raft(node.clone()));
     tokio::spawn(heartbeat::watch(node.clone()));
     tokio::spawn(leader_health::watch(node.clone()));

@@ -25,7 +25,7 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Keeps the address file up to date, and announces this node's address if it has changed. Runs
 /// until the node stops.
-pub async fn watch(node: Node) {
+pub(crate) async fn watch(node: Node) {
     let mut tick = Ticker::new(node.0.started, POLL_INTERVAL);
     let own = Member {
         id: node.0.identity.id,
@@ -139,7 +139,7 @@ async fn announce(
 }
 
 /// Writes the members' addresses to the data directory if they have changed.
-pub async fn persist_addresses(node: &Node) {
+pub(crate) async fn persist_addresses(node: &Node) {
     let Some(book) = node.0.link.peers.book() else { return };
     let Some(now) = book.sync_with_membership() else { return };
     let writing = node.clone();

@@ -107,7 +107,7 @@ struct Voter {
 }
 
 /// Monitors replication while this node is the leader. Runs until the node stops.
-pub async fn watch(node: Node) {
+pub(crate) async fn watch(node: Node) {
     let mut tick = tokio::time::interval(POLL_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut tenure: Option<ReplicationStallDetector> = None;

@@ -34,7 +34,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// Takes a snapshot whenever the log has grown by the size of the last snapshot, and verifies
 /// snapshots that other members refuse. Runs until the node stops.
-pub async fn watch(node: Node) {
+pub(crate) async fn watch(node: Node) {
     let mut tick = Ticker::new(node.0.started, POLL_INTERVAL);
     let mut growth = LogGrowth::default();
     let mut not_before = Instant::now();

@@ -11,7 +11,7 @@ use super::{frozen, partitions, record};
 /// Decodes an engine key with its value, a value log batch, a key list segment or the section
 /// checksums, depending on the first byte. The value and the batch are tried both as is and with
 /// their checksums recomputed.
-pub fn reads(bytes: &[u8]) -> bool {
+pub(crate) fn reads(bytes: &[u8]) -> bool {
     let Some((kind, rest)) = bytes.split_first() else { return false };
     match kind {
         0 => pair(rest),

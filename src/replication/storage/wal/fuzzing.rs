@@ -42,7 +42,7 @@ fn contents(wal: &Wal) -> Result<WalContents, WalError> {
 
 /// Opens a WAL of one segment. A WAL that opens must be readable to its end, accept appends, and
 /// have the same contents when it is reopened.
-pub fn opens(bytes: &[u8]) -> bool {
+pub(crate) fn opens(bytes: &[u8]) -> bool {
     let Ok(fs) = crate::storage::fuzzing::disk(Path::new(FILE), bytes) else { return false };
     let wal = match open(&fs) {
         Ok(wal) => wal,
