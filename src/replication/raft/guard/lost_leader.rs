@@ -21,12 +21,17 @@ use crate::raft::node::Node;
 /// Delays between probes of the leader's port, in milliseconds. A dying process closes its files
 /// one at a time, which can be slow on a busy machine.
 const PROBE_DELAYS_MS: [u64; 8] = [10, 20, 20, 50, 100, 200, 400, 800];
-/// Timeout of one probe. A port that takes longer to refuse a connection is not considered closed.
+/// Timeout of one probe of the leader's port. A port that takes longer to refuse a connection is
+/// not considered closed.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Delay between the voters' elections, so that they do not split the vote.
 const ELECTION_STAGGER_DELAY: Duration = Duration::from_millis(40);
-/// Maximum number of election attempts. After that, the normal election timeouts apply.
+/// Maximum number of early election attempts after the leader's process has died. After that, the
+/// normal election timeouts apply.
 const MAX_ELECTION_ATTEMPTS: u32 = 8;
+/// Number of stagger delays (one second in total) that the first voter waits for an election to
+/// finish before it assumes a split vote. Each later voter waits that much longer.
+const SPLIT_VOTE_POLLS: u32 = 25;
 
 /// A leader that is suspected to have died.
 struct SuspectedLeader {
@@ -34,11 +39,11 @@ struct SuspectedLeader {
     vote: Vote,
     /// Number of voters that start an election before this node.
     before: u32,
-    /// Number of voters that can start an election.
+    /// Number of voters that can start an election: all except the suspected leader.
     voters: u32,
 }
 
-/// Checks whether the leader has died, after its replication stream has ended.
+/// Spawns a check of whether the leader has died, after its replication stream has ended.
 ///
 /// Only one check runs at a time. If another stream ends during a check, a further check follows,
 /// because the running check may have just seen the leader alive.
@@ -127,11 +132,32 @@ async fn replace_leader(node: &Node, suspect: &SuspectedLeader) {
     tokio::time::sleep(ELECTION_STAGGER_DELAY * suspect.before).await;
     for _ in 0..MAX_ELECTION_ATTEMPTS {
         // A changed vote means that an election is in progress or has finished.
-        let same = raft.current_metrics().vote == suspect.vote;
-        if !same || node.is_stopping() || raft.start_election().await.is_err() {
+        if raft.current_metrics().vote != suspect.vote {
+            return retry_after_split_vote(node, suspect).await;
+        }
+        if node.is_stopping() || raft.start_election().await.is_err() {
             return;
         }
         tokio::time::sleep(ELECTION_STAGGER_DELAY * suspect.voters.max(1)).await;
+    }
+}
+
+/// Waits for the running election, and starts another if it ends without a leader.
+///
+/// On a busy machine, two voters can become candidates at once despite the stagger. With a long
+/// configured election timeout, the cluster would then stay without a leader for that long.
+async fn retry_after_split_vote(node: &Node, suspect: &SuspectedLeader) {
+    let raft = &node.0.link.raft;
+    for _ in 0..MAX_ELECTION_ATTEMPTS {
+        for _ in 0..SPLIT_VOTE_POLLS * (suspect.before + 1) {
+            if node.is_stopping() || raft.current_metrics().current_leader.is_some() {
+                return;
+            }
+            tokio::time::sleep(ELECTION_STAGGER_DELAY).await;
+        }
+        if raft.start_election().await.is_err() {
+            return;
+        }
     }
 }
 
