@@ -10,7 +10,7 @@ use holdfast_core::domain::{ProtectorId, Timestamp, VolumeKind};
 use super::directory::REQUIRED_RIGHTS;
 use super::{Computer, FoundKey, ImportResult, IncompleteSource, RefusedKey, SourceLocation};
 
-/// Merges the results after the last source was read: resolves computer names, and removes
+/// Merges the import results after the last source was read: resolves computer names, and removes
 /// duplicate keys within and across sources. An id with two different keys is refused at each of
 /// its locations. Afterwards the keys are sorted by id.
 pub fn merge(results: &mut ImportResult) {
@@ -59,8 +59,8 @@ pub fn merge(results: &mut ImportResult) {
     }
 }
 
-/// Returns the computers that have no key, given a merged result. Sources write a domain as `CORP`
-/// or as `corp.example`, or omit it.
+/// Returns the computers of a merged import result that are not deleted and have no recovery key.
+/// The match allows for sources that write a domain as `CORP` or as `corp.example`, or omit it.
 pub fn computers_without_key(results: &ImportResult) -> Vec<&Computer> {
     let plain =
         |computer: &Computer| (computer.name.to_lowercase(), computer.domain.to_lowercase());
@@ -173,7 +173,8 @@ impl FoundKey {
     }
 }
 
-/// Refuses ids that appear with several different keys. The keys must be sorted by id.
+/// Moves found keys to the refused list if their id appears with several different secrets. The
+/// keys must be sorted by id.
 fn refuse_ambiguous(results: &mut ImportResult) {
     let mut locations: BTreeMap<ProtectorId, [SourceLocation; 2]> = BTreeMap::new();
     for (one, other) in results.keys.iter().zip(results.keys.iter().skip(1)) {
@@ -204,7 +205,11 @@ fn refuse_ambiguous(results: &mut ImportResult) {
 /// This is known only for the operating system volume: a computer may have several volumes of the
 /// other kinds.
 fn clear_superseded_disclosures(keys: &mut [FoundKey]) {
-    let is_system = |found: &FoundKey| found.volume_kind == VolumeKind::OperatingSystem;
+    // Keys without a computer may come from different computers, so none replaces another.
+    let is_system = |found: &FoundKey| {
+        let has_computer = !found.computer.name.is_empty() || found.computer.device.is_some();
+        has_computer && found.volume_kind == VolumeKind::OperatingSystem
+    };
     let mut newest: BTreeMap<Computer, Option<Timestamp>> =
         keys.iter().filter(|key| key.disclosed).map(|key| (key.computer.clone(), None)).collect();
     for found in keys.iter().filter(|found| is_system(found)) {

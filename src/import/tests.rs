@@ -381,6 +381,8 @@ fn disclosed_key_that_was_replaced_needs_no_rotation() {
     let due = |imported: ImportResult| imported.keys.iter().any(|key| key.disclosed);
     assert!(!due(imported(&[&table("2025-02-01")])));
     assert!(due(imported(&[&table("2024-02-01")])));
+    // Two keys without a computer name may belong to different computers.
+    assert!(due(imported(&[&table("2025-02-01").replace("PC1", "")])));
 }
 
 #[test]
