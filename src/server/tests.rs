@@ -113,7 +113,6 @@ fn config(bench: &Bench, max_requests: usize) -> Config {
             heartbeat_ms: 50,
             election_min_ms: 200,
             election_max_ms: 350,
-            snapshot_chunk_ms: 30_000,
             propose_ms: 5000,
         },
         storage: StorageConfig {

@@ -39,7 +39,6 @@ fn options(id: u64, knows: StateVersion) -> NodeOptions {
             heartbeat: Duration::from_millis(100),
             election_min: Duration::from_millis(200),
             election_max: Duration::from_millis(350),
-            snapshot_chunk: Duration::from_secs(10),
         },
         // All small, so that a short run has many segments, snapshots and purges.
         sizes: StorageSizes {

@@ -17,7 +17,8 @@ pub struct Member {
     pub peer_address: String,
     /// The `host:port` at which clients reach the member.
     pub client_address: String,
-    /// The incarnation of the data directory that holds the membership.
+    /// The incarnation of the data directory with which the member joined. It changes if the
+    /// directory is lost and recreated.
     pub incarnation: Incarnation,
 }
 
@@ -39,7 +40,7 @@ pub struct Sender {
     pub id: NodeId,
     /// The incarnation that the sender claims for its data directory.
     pub incarnation: Incarnation,
-    /// The intended recipient.
+    /// The id of the node that the peer call is intended for.
     pub to: NodeId,
     /// The recipient's expected incarnation. `None` only before the recipient is a member.
     pub to_incarnation: Option<Incarnation>,
@@ -79,7 +80,7 @@ pub enum PeerRefusal {
 }
 
 impl PeerRefusal {
-    /// Returns the reason in UPPER_SNAKE_CASE, for audit records.
+    /// Returns the reason for refusing a peer call as an UPPER_SNAKE_CASE code, for audit records.
     pub const fn reason(&self) -> &'static str {
         match self {
             Self::OtherCluster(_) => "OTHER_CLUSTER",
@@ -117,7 +118,7 @@ pub enum MemberRole {
     IsolatedLeader,
 }
 
-/// The status that a member reports about itself.
+/// The status that a cluster member reports about itself: its role, log progress and health.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberReport {
     pub role: MemberRole,
@@ -129,7 +130,7 @@ pub struct MemberReport {
     pub applied_index: u64,
     /// Index of the last entry in the newest snapshot, or 0 if there is no snapshot.
     pub snapshot_index: u64,
-    /// Whether the member has the root key in memory.
+    /// Whether the member is unsealed, that is, has the root key in memory.
     pub unsealed: bool,
     /// Digest of the state at `applied_index`.
     pub state_digest: [u8; 32],
@@ -168,7 +169,7 @@ pub struct MemberStatus {
 /// The status of the cluster, as known to this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterView {
-    /// The state version, as known to this node.
+    /// The cluster's active state version, according to this node's applied state.
     pub state_version: StateVersion,
     /// The leader, or `None` if no leader is known.
     pub leader: Option<NodeId>,
@@ -182,11 +183,12 @@ pub struct ClusterView {
 /// A running node's response to a handshake, whether or not it is a member yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hello {
-    /// The node that responded.
+    /// The id of the node that responded to the handshake.
     pub id: NodeId,
     /// The incarnation of the node's data directory.
     pub incarnation: Incarnation,
-    /// The last entry in the node's log, or `None` if the node has never been in a cluster.
+    /// The position of the last entry in the node's log, or `None` if the node has never been in a
+    /// cluster.
     pub last_log: Option<Position>,
     /// A random id generated at process start. It distinguishes two servers that run on copies of
     /// the same data directory.
@@ -217,7 +219,7 @@ pub enum Refusal {
     /// produces such a command.
     #[error("the command is too large for a log entry")]
     TooLarge,
-    /// The command needs a newer state version than this member is known to support.
+    /// The command needs a newer state version than the given member is known to support.
     #[error(
         "node {0} does not answer, or its program is too old for this: start or upgrade that server, and remove it only if it is lost"
     )]
@@ -242,7 +244,7 @@ pub enum RaftError {
     /// A membership change is not possible. Contains a human-readable reason.
     #[error("the membership can't be changed: {0}")]
     Membership(String),
-    /// The id belonged to a member that was removed.
+    /// The node id cannot be reused, because it belonged to a member that was removed.
     #[error(
         "node id {0} belonged to a server that was removed from this cluster, and is never given again; \
          take an id that was never used"
@@ -263,7 +265,7 @@ impl RaftError {
     }
 }
 
-/// The values that a node exports as metrics.
+/// The Raft, WAL and state store values that a node exports as metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct NodeMetrics {
     /// The node's current term.
@@ -323,8 +325,6 @@ pub struct RaftTimeouts {
     pub heartbeat: Duration,
     pub election_min: Duration,
     pub election_max: Duration,
-    /// Timeout for one snapshot chunk.
-    pub snapshot_chunk: Duration,
 }
 
 /// Size limits for data on disk and in memory.
@@ -343,7 +343,8 @@ pub struct StorageSizes {
     pub overlay_age: Duration,
     /// Size of the state store's caches, in bytes.
     pub view_cache_bytes: u64,
-    /// Minimum log size, in bytes, before a snapshot is taken.
+    /// Minimum growth of the WAL between snapshots, in bytes. If the last snapshot is larger, its
+    /// size applies instead.
     pub snapshot_floor_bytes: u64,
 }
 

@@ -16,9 +16,9 @@ const MINUTE_MS: u64 = 60_000;
 /// Settings for scheduled backups.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct BackupConfig {
-    /// A directory, or `s3://BUCKET/PREFIX`.
+    /// Location where scheduled backups are stored: a directory, or `s3://BUCKET/PREFIX`.
     pub to: String,
-    /// Times of day at which a backup is due.
+    /// Times of day, in UTC, at which a backup is due.
     pub at: Vec<TimeOfDay>,
     /// Number of most recent days whose last backup is kept.
     pub keep_days: u64,

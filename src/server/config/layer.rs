@@ -129,9 +129,6 @@ layer! {
         /// raft.election_min_ms. Default: 350.
         #[arg(id = "raft-election-max-ms", long = "raft-election-max-ms", env = "HOLDFAST_RAFT_ELECTION_MAX_MS")]
         election_max_ms: u64,
-        /// Timeout for transferring one chunk of a snapshot, in milliseconds. Default: 30000.
-        #[arg(id = "raft-snapshot-chunk-ms", long = "raft-snapshot-chunk-ms", env = "HOLDFAST_RAFT_SNAPSHOT_CHUNK_MS")]
-        snapshot_chunk_ms: u64,
         /// Timeout for committing a write, in milliseconds. After it, the outcome of the write is
         /// reported as unknown. Default: 5000.
         #[arg(id = "raft-propose-ms", long = "raft-propose-ms", env = "HOLDFAST_RAFT_PROPOSE_MS")]
@@ -163,8 +160,8 @@ layer! {
         /// Size of the state store's caches, in bytes. Default: 67108864 (64 MiB).
         #[arg(id = "storage-view-cache-bytes", long = "storage-view-cache-bytes", env = "HOLDFAST_STORAGE_VIEW_CACHE_BYTES")]
         view_cache_bytes: u64,
-        /// Minimum size of the WAL before a snapshot is taken, in bytes. Default: 268435456 (256
-        /// MiB).
+        /// Minimum growth of the WAL between snapshots, in bytes. If the last snapshot is larger,
+        /// its size applies instead. Default: 268435456 (256 MiB).
         #[arg(id = "storage-snapshot-floor-bytes", long = "storage-snapshot-floor-bytes", env = "HOLDFAST_STORAGE_SNAPSHOT_FLOOR_BYTES")]
         snapshot_floor_bytes: u64,
     }

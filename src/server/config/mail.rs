@@ -14,19 +14,20 @@ use crate::mailer::{Mailer, NAME_PLACEHOLDER};
 pub struct MailConfig {
     /// URL of the mail server, without a password.
     pub server: String,
-    /// Sender address.
+    /// Sender address of the disclosure notification emails.
     pub from: String,
     /// User name for SMTP authentication.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
-    /// File with the password of `user`.
+    /// File with the password for SMTP authentication; `None` if no user is configured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub password_file: Option<PathBuf>,
-    /// The address template for each account domain.
+    /// For each account domain, the template that turns an account name into an email address, such
+    /// as `{name}@corp.example`.
     pub addresses: BTreeMap<String, String>,
 }
 
-/// Returns whether the transport enforces TLS for this URL before it sends anything sensitive.
+/// Returns whether this SMTP server URL enforces TLS before anything sensitive is sent.
 /// `tls=opportunistic` does not qualify, because a man in the middle can strip STARTTLS.
 fn is_encrypted(server: &str) -> bool {
     let Ok(url) = server.parse::<http::Uri>() else { return false };

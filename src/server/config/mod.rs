@@ -78,14 +78,15 @@ pub struct Config {
     /// Listen address of the portal. `None` disables the portal.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub portal_listen: Option<SocketAddr>,
-    /// Listen address that serves only the portal's self-service pages.
+    /// Listen address that serves only the portal's self-service pages. `None` disables this port.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub portal_self_service_listen: Option<SocketAddr>,
     /// The `host:port` that is advertised to clients.
     pub client_address: String,
     /// The `host:port` that is advertised to other nodes.
     pub peer_address: String,
-    /// File with the root key.
+    /// File from which the server loads the root key to unseal automatically after a restart;
+    /// `None` if there is no such file.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub auto_unseal_key_file: Option<PathBuf>,
     /// Whether this node requests the root key from unsealed nodes after a restart, and sends it to
@@ -99,19 +100,20 @@ pub struct Config {
     pub storage: StorageConfig,
     pub limits: LimitsConfig,
     pub audit: AuditConfig,
-    /// `None` disables scheduled backups.
+    /// Settings for scheduled backups. `None` disables them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupConfig>,
-    /// `None` disables authentication with access tokens.
+    /// Settings for authenticating users with OIDC access tokens. `None` disables such
+    /// authentication.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub oidc: Option<OidcConfig>,
-    /// `None` disables the portal.
+    /// Settings of the web portal. `None` disables the portal.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub portal: Option<PortalConfig>,
-    /// `None` disables self-service recovery.
+    /// Settings for self-service recovery. `None` disables it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub self_service: Option<SelfServiceConfig>,
-    /// `None` disables email notifications of disclosures.
+    /// Settings for email notifications of key disclosures. `None` disables them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mail: Option<MailConfig>,
 }
@@ -139,34 +141,36 @@ pub struct LogConfig {
 /// Raft timeouts, in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct RaftConfig {
-    /// Heartbeat timeout. The heartbeat interval is derived from it.
+    /// Raft heartbeat timeout, in milliseconds. The heartbeat interval is derived from it.
     pub heartbeat_ms: u64,
-    /// Lower bound of the election timeout.
+    /// Lower bound of the Raft election timeout, in milliseconds.
     pub election_min_ms: u64,
-    /// Upper bound of the election timeout.
+    /// Upper bound of the Raft election timeout, in milliseconds.
     pub election_max_ms: u64,
-    /// Timeout for transferring one chunk of a snapshot.
-    pub snapshot_chunk_ms: u64,
-    /// Timeout after which the outcome of a write is reported as unknown.
+    /// Timeout for committing a write, in milliseconds. After it, the write's outcome is reported
+    /// as unknown.
     pub propose_ms: u64,
 }
 
 /// Storage sizes on disk and in memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct StorageConfig {
-    /// Size of one WAL segment.
+    /// Size of one WAL segment file, in bytes.
     pub wal_segment_bytes: u64,
     /// Number of WAL entries retained after a snapshot, for followers that were briefly offline.
     pub wal_keep_entries: u64,
-    /// Size of the in-memory cache of recent WAL entries.
+    /// Size of the in-memory cache of recent WAL entries, in bytes.
     pub wal_cache_bytes: u64,
-    /// Maximum size of the applied changes that have not been written to the storage engine.
+    /// Maximum size of the applied changes held in memory before they are written to the state
+    /// store's database, in bytes.
     pub overlay_bytes: u64,
-    /// Maximum time before an applied change is written to the storage engine.
+    /// Maximum time before an applied change is written to the state store's database, in
+    /// milliseconds.
     pub overlay_age_ms: u64,
-    /// Size of the state store's caches.
+    /// Size of the state store's caches, in bytes.
     pub view_cache_bytes: u64,
-    /// Minimum size of the WAL before a snapshot is taken.
+    /// Minimum growth of the WAL between snapshots, in bytes. If the last snapshot is larger, its
+    /// size applies instead.
     pub snapshot_floor_bytes: u64,
 }
 
@@ -175,22 +179,23 @@ pub struct StorageConfig {
 pub struct LimitsConfig {
     /// Maximum number of concurrent connections to the client port.
     pub max_connections: usize,
-    /// Maximum number of concurrent connections from one address.
+    /// Maximum number of concurrent connections from one IPv4 address or one IPv6 /64 network.
     pub max_connections_per_address: usize,
     /// Maximum number of concurrent requests.
     pub max_requests: usize,
-    /// Maximum number of permanent records that one device may create per day.
+    /// Maximum number of permanent records (keys, certificate renewals and refusals) that one
+    /// device may create per day on this server.
     pub records_per_device: u64,
-    /// TLS handshake timeout.
+    /// TLS handshake timeout, in milliseconds.
     pub handshake_ms: u64,
-    /// Time allowed for running requests to finish during shutdown.
+    /// Time allowed for running requests to finish during shutdown, in milliseconds.
     pub drain_ms: u64,
 }
 
 /// Settings for checkpoints and forwarding of the audit log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct AuditConfig {
-    /// File that checkpoints are appended to.
+    /// File to which signed audit checkpoints are appended; `None` if no such file is written.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub checkpoint_file: Option<PathBuf>,
     /// Number of audit records after which a checkpoint is written.
@@ -204,7 +209,8 @@ pub struct AuditConfig {
     /// Spool directory for checkpoints that have not reached the syslog server yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub syslog_spool: Option<PathBuf>,
-    /// File that audit records are appended to.
+    /// File to which the leader appends audit records as JSON lines; `None` if no such file is
+    /// written.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub records_file: Option<PathBuf>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -214,11 +220,11 @@ pub struct AuditConfig {
 /// The webhook that audit records are posted to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct WebhookConfig {
-    /// An `https://` URL.
+    /// The `https://` URL to which audit records are posted.
     pub url: String,
     /// PEM file with the CAs that verify the webhook server.
     pub ca: PathBuf,
-    /// File with the secret that signs the requests.
+    /// File with the secret that signs the webhook requests.
     pub secret_file: PathBuf,
 }
 
@@ -256,7 +262,6 @@ impl Config {
                 heartbeat: Duration::from_millis(self.raft.heartbeat_ms),
                 election_min: Duration::from_millis(self.raft.election_min_ms),
                 election_max: Duration::from_millis(self.raft.election_max_ms),
-                snapshot_chunk: Duration::from_millis(self.raft.snapshot_chunk_ms),
             },
             sizes: StorageSizes {
                 wal_segment_bytes: storage.wal_segment_bytes,

@@ -14,39 +14,39 @@ use serde::{Serialize, Serializer};
 
 use super::{ConfigError, OidcLayer};
 
-/// Timeout for a request to the provider.
+/// Timeout for a request to the OIDC provider.
 const PROVIDER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum length of an audience, claim or group name, in bytes.
 const MAX_NAME_BYTES: usize = 256;
-/// Maximum number of groups in the role mapping.
+/// Maximum number of OIDC groups that `oidc.roles` may map to roles.
 const MAX_GROUPS: usize = 1000;
 
 /// Settings for authenticating users with access tokens from an OIDC provider.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct OidcConfig {
-    /// URL of the provider.
+    /// Issuer URL of the OIDC provider, as it appears in the `iss` claim of its tokens.
     #[serde(serialize_with = "printed")]
     pub issuer: Issuer,
-    /// The audience that tokens must have.
+    /// The audience (`aud` claim) that access tokens must have.
     pub audience: String,
-    /// The accepted signature algorithms.
+    /// The signature algorithms accepted for access tokens.
     #[serde(serialize_with = "algorithm_names")]
     pub algorithms: BTreeSet<SigningAlgorithm>,
-    /// PEM file with the CA that verifies the provider.
+    /// PEM file with the CA that verifies the OIDC provider's TLS certificate.
     pub ca_file: PathBuf,
-    /// The claim that identifies a user.
+    /// Name of the access token claim that permanently identifies a user.
     pub subject_claim: String,
-    /// The claim that lists a user's groups.
+    /// Name of the access token claim that lists a user's groups.
     pub group_claim: String,
-    /// Maximum age of a token, in seconds.
+    /// Maximum age of an access token, regardless of its own expiry time, in seconds.
     pub max_age_s: u64,
-    /// Allowed clock skew, in seconds.
+    /// Allowed clock skew between the OIDC provider and this server, in seconds.
     pub leeway_s: u64,
     /// Interval at which the provider's signing keys are refreshed, in seconds.
     pub keys_refresh_s: u64,
     /// Time for which cached signing keys stay valid while they cannot be refreshed, in seconds.
     pub keys_max_age_s: u64,
-    /// The roles of each group.
+    /// For each OIDC group, the roles that its members have.
     #[serde(serialize_with = "role_names")]
     pub roles: BTreeMap<String, BTreeSet<Role>>,
 }
@@ -160,7 +160,8 @@ fn name(key: &'static str, text: String) -> Result<String, ConfigError> {
     }
 }
 
-/// Parses the algorithm names. The default is RS256 and ES256, which cover nearly every provider.
+/// Parses `oidc.algorithms`, the accepted token signature algorithms. The default is RS256 and
+/// ES256, which cover nearly every provider.
 fn algorithms(names: Option<Vec<String>>) -> Result<BTreeSet<SigningAlgorithm>, ConfigError> {
     let Some(names) = names else {
         return Ok([SigningAlgorithm::Rs256, SigningAlgorithm::Es256].into());

@@ -23,24 +23,24 @@ pub struct PortalConfig {
     pub url: String,
     /// PEM file with the portal's certificate chain, which browsers must trust.
     pub cert: PathBuf,
-    /// PEM file with the private key of `cert`.
+    /// PEM file with the private key of the portal's certificate.
     pub key: PathBuf,
     /// The portal's OIDC client id. With `None`, users can log in only with certificates.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_id: Option<String>,
-    /// File with the OIDC client secret.
+    /// File with the portal's OIDC client secret; `None` if the provider requires none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_secret_file: Option<PathBuf>,
-    /// OAuth scopes to request from the provider.
+    /// OAuth scopes that the portal requests from the OIDC provider at login.
     pub scope: String,
     /// Resource indicator (RFC 8707), if the provider requires one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resource: Option<String>,
-    /// Notice that users see first. May be empty.
+    /// Notice that portal users see first, such as the help desk's opening hours. May be empty.
     pub notice: String,
     /// Telephone number or URL of the help desk. May be empty.
     pub help_desk: String,
-    /// Colour of links and buttons, as `#rrggbb`.
+    /// Colour of the portal's links and buttons, as `#rrggbb`. `None` selects the default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub color: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -140,8 +140,8 @@ pub(super) fn portal(
     Ok(Some(config))
 }
 
-/// Validates and normalises a public URL, which is later compared with the host that browsers
-/// request.
+/// Validates a public `https://` URL of the portal and converts it to lower case, because it is
+/// later compared with the host that browsers request.
 fn public_url(key: &'static str, url: String) -> Result<String, ConfigError> {
     let host = url.strip_prefix("https://").unwrap_or_default();
     let named = |port| is_host_and_port(&format!("{host}{port}"));

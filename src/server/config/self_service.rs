@@ -8,7 +8,7 @@ use serde::{Serialize, Serializer};
 
 use super::{ConfigError, OidcConfig, SelfServiceLayer};
 
-/// Maximum number of account domains.
+/// Maximum number of account domains in `self_service.claims`.
 const MAX_DOMAINS: usize = 100;
 
 /// Settings that decide which users may retrieve a key without the help desk.

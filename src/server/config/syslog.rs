@@ -9,9 +9,9 @@ use serde::{Serialize, Serializer};
 /// A syslog server: `tls://HOST:PORT` or `tcp://HOST:PORT`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SyslogTarget {
-    /// Whether the connection uses TLS.
+    /// Whether the connection to the syslog server uses TLS rather than plain TCP.
     pub tls: bool,
-    /// A host name or an IP address. An IPv6 address is in brackets.
+    /// Host name or IP address of the syslog server. An IPv6 address is in brackets.
     pub host: String,
     pub port: u16,
 }

@@ -97,7 +97,8 @@ fn count(
 }
 
 impl Config {
-    /// Applies the defaults and validates every setting.
+    /// Builds the server configuration from a merged layer by applying the defaults and validating
+    /// every setting.
     ///
     /// # Errors
     /// Returns the first invalid setting.
@@ -183,7 +184,8 @@ fn check_distinct(
     Ok(())
 }
 
-/// Parses an optional listen address, checks that it is not in `taken`, and adds it to `taken`.
+/// Validates an optional listen address, checks that it is not among the addresses in `taken`, and
+/// adds it to them.
 fn optional_listen(
     key: &'static str,
     address: Option<SocketAddr>,
@@ -236,12 +238,6 @@ fn raft(layer: RaftLayer) -> Result<RaftConfig, ConfigError> {
         heartbeat_ms,
         election_min_ms,
         election_max_ms,
-        snapshot_chunk_ms: between(
-            "raft.snapshot_chunk_ms",
-            layer.snapshot_chunk_ms,
-            30_000,
-            1000..=3_600_000,
-        )?,
         propose_ms: between("raft.propose_ms", layer.propose_ms, 5000, 100..=60_000)?,
     })
 }
@@ -345,8 +341,9 @@ fn webhook(
     Ok(Some(WebhookConfig { url, ca, secret_file }))
 }
 
-/// Checks that a path for checkpoints or backups is absolute and outside the data directory.
-/// Replacing the data directory with an old copy must not roll these files back too.
+/// Checks that a path for checkpoints, forwarded audit records or backups is absolute and outside
+/// the data directory. Replacing the data directory with an old copy must not roll these files back
+/// too.
 pub(super) fn check_outside_data_dir(
     key: &'static str,
     path: &Path,

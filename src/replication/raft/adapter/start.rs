@@ -26,7 +26,6 @@ pub(crate) fn configure(times: &RaftTimeouts, sizes: &StorageSizes) -> Result<Ar
         heartbeat_interval: ms(times.heartbeat),
         election_timeout_min: ms(times.election_min),
         election_timeout_max: ms(times.election_max),
-        install_snapshot_timeout: ms(times.snapshot_chunk),
         max_payload_entries: MAX_PAYLOAD_ENTRIES,
         // Snapshots are triggered by log size; see `guard/snapshots.rs`.
         snapshot_policy: SnapshotPolicy::Never,
@@ -43,7 +42,7 @@ pub(crate) fn configure(times: &RaftTimeouts, sizes: &StorageSizes) -> Result<Ar
 }
 
 impl Consensus {
-    /// Starts Raft.
+    /// Starts this node's openraft instance and returns a handle to it.
     ///
     /// # Errors
     /// Returns a human-readable message if the log or the state cannot be read.

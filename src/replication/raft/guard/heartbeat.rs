@@ -24,7 +24,9 @@ fn period(times: &RaftTimeouts, is_idle: bool) -> Duration {
     MAX_HEARTBEAT_INTERVAL.min(if is_idle { idle } else { times.heartbeat })
 }
 
-/// Runs until Raft stops, because a draining leader must still send heartbeats.
+/// Sends heartbeats while this node is the leader, and enables the election timer only while no
+/// leader is in contact. Runs until Raft stops, because a draining leader must still send
+/// heartbeats.
 pub(super) async fn watch(node: Node) {
     let (raft, times) = (&node.0.link.raft, &node.0.options.times);
     let (mut leadership, mut committed) = (raft.watch_leadership(), None);
@@ -66,8 +68,8 @@ mod tests {
     /// Returns the heartbeat intervals of a busy and an idle leader, in milliseconds.
     fn periods(heartbeat: u64, election_max: u64) -> [u128; 2] {
         let [heartbeat, election_max] = [heartbeat, election_max].map(Duration::from_millis);
-        let (election_min, snapshot_chunk) = (2 * heartbeat, Duration::ZERO);
-        let times = RaftTimeouts { heartbeat, election_min, election_max, snapshot_chunk };
+        let election_min = 2 * heartbeat;
+        let times = RaftTimeouts { heartbeat, election_min, election_max };
         [false, true].map(|is_idle| period(&times, is_idle).as_millis())
     }
 
