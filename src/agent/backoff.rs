@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use holdfast_core::backoff::Backoff;
 
-/// Upper bound of the delay after the first failure.
+/// Upper bound of the random backoff delay after the first failed call to the servers.
 const INITIAL_DELAY: Duration = Duration::from_secs(2);
-/// Maximum delay, not counting a delay that a server requests.
+/// Maximum backoff delay between calls to the servers, not counting a delay that a server requests.
 const MAX_DELAY: Duration = Duration::from_secs(15 * 60);
 /// Minimum delay, so that no fault makes the agent retry in a tight loop.
 const MIN_DELAY: Duration = Duration::from_millis(250);
-/// Maximum delay that a server may request.
+/// Upper limit on the retry delay that a server may request of the agent.
 const MAX_REQUESTED_DELAY: Duration = Duration::from_secs(3600);
 
 /// The backoff for calls to the servers. It is used with full jitter, so that machines that an

@@ -24,13 +24,14 @@ use super::reconciler::UnlockInput;
 use super::status::Status;
 use super::volume::{MAX_UNLOCK_SECRET_BYTES, UnlockOrigin, UnlockSecret};
 
-/// Maximum size of a request's JSON frame, in bytes.
+/// Maximum size of a control request's JSON frame, in bytes.
 const MAX_REQUEST_BYTES: usize = 16 * 1024;
-/// Maximum size of a response, in bytes. The status of 64 volumes is far smaller.
+/// Maximum size of a response on the control socket, in bytes. The status of 64 volumes is far
+/// smaller.
 const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
-/// Maximum number of concurrent connections.
+/// Maximum number of concurrent connections to the agent's control socket.
 const MAX_CONNECTIONS: usize = 16;
-/// Timeout for a client to send its request.
+/// Timeout for a client of the control socket to send its request.
 const REQUEST_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A control request, with the channel for its response.
@@ -130,8 +131,8 @@ pub(super) fn secret_of(mut bytes: Zeroizing<Vec<u8>>) -> Result<UnlockSecret, C
     Ok(UnlockSecret::new(UnlockOrigin::Passphrase, secret)?)
 }
 
-/// Sends a request to the running agent. Returns `None` if no agent is running; the secret has then
-/// not been used.
+/// Sends a control request to the running agent, and returns the outcome and the agent's status.
+/// Returns `None` if no agent is running; the secret has then not been used.
 pub(super) async fn send_request(
     socket: &Path,
     order: &ControlRequest,

@@ -32,13 +32,13 @@ const REOPEN_DELAY: Duration = Duration::from_secs(60);
 /// Interval between polls of an encryption's progress.
 const PROGRESS_POLL_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Delay before retrying after a local failure.
+/// Delay before the next reconciliation round after a local failure, such as a full disk.
 const LOCAL_RETRY_DELAY: Duration = Duration::from_secs(15 * 60);
 
 /// The reason reported while the first call is delayed by the startup jitter.
 const STARTUP_DELAY_REASON: &str = "the agent has just started, and delays its first call to the servers, so that machines that boot together do not all call at once";
 
-/// Runs the service until it is told to stop.
+/// Runs the agent as a service, with its control socket, until a shutdown signal arrives.
 pub(super) async fn run(config: Config) -> CommandResult {
     let mut stop = ShutdownSignal::new()?;
     let status: SharedStatus = Arc::new(Mutex::new(Status::default()));
@@ -153,11 +153,13 @@ struct Schedule {
     report_at: Instant,
     next: Instant,
     backoff: Backoff,
-    /// False until the startup jitter has elapsed or a control request arrives.
+    /// True once the agent may call the servers: after the startup jitter has elapsed or a control
+    /// request has arrived.
     may_call: bool,
     /// True if the current round may call the servers.
     calling: bool,
-    /// After a failed call: the end of the backoff, and the error.
+    /// When the backoff after a failed call ends, and the reason for it; `None` if there is no
+    /// backoff.
     backoff_until: Option<(Instant, String)>,
 }
 

@@ -17,11 +17,12 @@ use super::volume_store::VolumeRecord;
 /// A volume that has the same id as another volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Duplicate {
-    /// The duplicate's device or file.
+    /// Path of the duplicate volume's block device or file.
     pub(super) path: PathBuf,
-    /// The volume that is managed instead.
+    /// Path of the volume with the same id that is managed instead of the duplicate.
     pub(super) of: PathBuf,
-    /// True if both are the same storage: a file and the loop device that it backs.
+    /// True if the duplicate and the managed volume are the same storage: a file and the loop
+    /// device that it backs.
     pub(super) is_same_storage: bool,
 }
 

@@ -39,13 +39,13 @@ use super::volume_store::VolumeStateStore;
 
 pub(super) use request::ControlRequest;
 
-/// The current status, readable while a round is in progress.
+/// The agent's current status, shared so that it can be read while a round is in progress.
 pub(super) type SharedStatus = Arc<Mutex<Status>>;
 
 /// An error that prevents the agent from starting.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum EngineError {
-    /// Another agent is running.
+    /// Another agent process is running and holds the spool's lock.
     #[error("another agent is running: {0}")]
     InUse(SpoolError),
     /// The machine cannot be identified.
@@ -67,7 +67,7 @@ impl From<EngineError> for CliError {
     }
 }
 
-/// The agent of this machine.
+/// The agent of this machine, which runs reconciliation rounds and executes control requests.
 pub(super) struct Agent {
     config: Config,
     machine: Machine,
@@ -88,10 +88,12 @@ struct DiscoveredVolumes {
     duplicate_volumes: Vec<Duplicate>,
 }
 
-/// The work that remains after a round.
+/// The result of a reconciliation round: the work that remains, which determines when the next
+/// round runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct RoundOutcome {
-    /// The error that keeps pending entries from reaching the servers.
+    /// The error that keeps spooled entries or a certificate request from reaching the servers;
+    /// `None` if there is none.
     pub(super) delivery_error: Option<DeliveryError>,
     /// True if a volume is being encrypted.
     pub(super) encrypting: bool,

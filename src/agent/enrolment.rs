@@ -28,24 +28,24 @@ use super::platform;
 /// Maximum size of a key or token file, in bytes.
 const MAX_FILE_BYTES: u64 = 64 * 1024;
 
-/// An error from enrolment or renewal.
+/// An error from enrolling this device or renewing its certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum EnrolmentError {
-    /// No enrolment port is configured.
+    /// The configuration lists no `enrolment_servers`, so the device cannot enrol.
     #[error("enrolment_servers: is missing")]
     NoServers,
     /// The token file does not contain a valid token.
     #[error("{}: {source}", path.display())]
     Token {
-        /// The token file.
+        /// Path of the file with the invalid enrolment token.
         path: PathBuf,
-        /// The parse error.
+        /// The error from parsing the enrolment token.
         source: FieldError,
     },
-    /// A file can't be read or written.
+    /// A key, certificate or token file can't be read or written.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// The private key can't be generated or read.
+    /// The device's private key can't be generated or read.
     #[error("the device's private key: {0}")]
     Key(#[from] CryptoError),
     /// The certificate is due for renewal according to the local clock, but not according to the
@@ -59,7 +59,7 @@ pub enum EnrolmentError {
     /// one. No server could confirm the expiry.
     #[error("{}. {}", expired_message(*.at), with_causes(.unanswered))]
     Expired {
-        /// The expiry time.
+        /// The time at which the device's certificate expired.
         at: Timestamp,
         /// The error from calling the servers.
         unanswered: ClientError,
@@ -76,9 +76,9 @@ pub enum EnrolmentError {
         hint(.source)
     )]
     AlternativeIdRejected {
-        /// The id derived from the machine id.
+        /// The rejected alternative device id, which is derived from the machine id.
         own: DeviceId,
-        /// The servers' rejection.
+        /// The error with which the servers rejected the alternative device id.
         source: ClientError,
     },
     /// The servers rejected the request or did not respond.
@@ -113,19 +113,19 @@ pub(crate) fn expired_message(at: Timestamp) -> String {
     )
 }
 
-/// A certificate of this device.
+/// A summary of this device's certificate: its device id, validity and fingerprint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Certificate {
     /// The device that the certificate identifies.
     pub device: DeviceId,
-    /// The expiry time.
+    /// The time at which the certificate expires.
     pub not_after: Timestamp,
     /// The earliest time at which the certificate can be renewed.
     pub renewable_from: Timestamp,
     pub fingerprint: Fingerprint,
 }
 
-/// Returns the path of the file with the key and the certificate.
+/// Returns the path of the PEM file with the device's private key and certificate.
 pub(crate) fn identity_path(state_dir: &Path) -> PathBuf {
     state_dir.join("identity.pem")
 }
@@ -175,12 +175,13 @@ pub(crate) fn identity_files(config: &Config) -> IdentityFiles {
     IdentityFiles { cert: path.clone(), key: path }
 }
 
-/// Returns the cluster named in the certificate; `None` if there is no readable certificate.
+/// Returns the cluster id in the device's certificate; `None` if there is no readable certificate.
 pub(crate) fn cluster(config: &Config) -> Option<ClusterId> {
     certificate_subject(config).map(|(cluster, _)| cluster)
 }
 
-/// Returns the device named in the certificate; `None` if there is no readable certificate.
+/// Returns the device id in the stored certificate; `None` if there is no readable agent
+/// certificate.
 pub(crate) fn certified_device(config: &Config) -> Option<DeviceId> {
     match certificate_subject(config)? {
         (_, Actor::Agent(device)) => Some(device),

@@ -15,28 +15,28 @@ pub enum VolumeError {
     /// cryptsetup cannot be started, usually because it is not installed.
     #[error("{} can't be started: {source}; install the package cryptsetup-bin, or name the program in the configuration", path.display())]
     ToolMissing {
-        /// The program's path.
+        /// Path of the cryptsetup program that could not be started.
         path: PathBuf,
-        /// The error from starting it.
+        /// The I/O error from starting cryptsetup.
         source: std::io::Error,
     },
     /// The installed cryptsetup is too old.
     #[error("{} is version {found}; {needed} or newer is needed: upgrade the package cryptsetup-bin", path.display())]
     ToolTooOld {
-        /// The program's path.
+        /// Path of the outdated cryptsetup program.
         path: PathBuf,
-        /// The installed version.
+        /// The installed version of cryptsetup.
         found: String,
-        /// The minimum required version.
+        /// The minimum version of cryptsetup that the agent requires.
         needed: &'static str,
     },
     /// cryptsetup timed out and was killed, or was asked to terminate if it must not be killed. The
     /// operation may have completed anyway.
     #[error("cryptsetup did not {what} within {} s and was stopped: is the disk failing?", after.as_secs_f32())]
     ToolTimedOut {
-        /// The attempted operation.
+        /// The operation that timed out, worded to follow "cryptsetup did not".
         what: &'static str,
-        /// The timeout that elapsed.
+        /// The timeout after which cryptsetup was stopped.
         after: Duration,
     },
     /// An encryption that an earlier agent started has stalled. This agent does not know the
@@ -46,31 +46,31 @@ pub enum VolumeError {
         after.as_secs_f32()
     )]
     EarlierEncryptionStalled {
-        /// The timeout that elapsed.
+        /// The stall timeout that elapsed without any progress of the encryption.
         after: Duration,
     },
     /// cryptsetup produced unexpected output.
     #[error("unexpected output from cryptsetup when asked to {what}: {why}")]
     UnexpectedToolOutput {
-        /// The attempted operation.
+        /// The operation that cryptsetup was asked to perform, such as "read the header".
         what: &'static str,
-        /// What is wrong with the output.
+        /// A description of what is wrong with cryptsetup's output.
         why: String,
     },
     /// cryptsetup failed with an exit code that does not identify the cause.
     #[error("cryptsetup could not {what} (exit code {code}){}", colon(said))]
     ToolFailed {
-        /// The attempted operation.
+        /// The operation that failed, worded to follow "cryptsetup could not".
         what: &'static str,
-        /// The exit code; -1 if a signal terminated the program.
+        /// cryptsetup's exit code; -1 if a signal terminated it.
         code: i32,
-        /// The beginning of its error output, for display.
+        /// The beginning of cryptsetup's error output, for display.
         said: String,
     },
     /// cryptsetup ran out of memory.
     #[error("cryptsetup ran out of memory when asked to {what}: free some memory, then try again")]
     OutOfMemory {
-        /// The attempted operation.
+        /// The operation during which cryptsetup ran out of memory, such as "add a key".
         what: &'static str,
     },
     /// The passphrase, key file or key unlocks no key slot of the volume.
@@ -91,7 +91,7 @@ pub enum VolumeError {
     /// The volume is of a kind that can't be protected.
     #[error("{}: {why}", path.display())]
     Unsupported { path: PathBuf, why: Unsupported },
-    /// The header is damaged.
+    /// The volume's LUKS2 header or BitLocker metadata is damaged.
     #[error("the header of {} is damaged: restore it from a backup (cryptsetup luksHeaderRestore) before anything else", path.display())]
     Damaged { path: PathBuf },
     /// The volume can't be encrypted in place in its current condition.
@@ -101,7 +101,7 @@ pub enum VolumeError {
     #[error("{} is {is}: nothing was changed", path.display())]
     WrongState {
         path: PathBuf,
-        /// The current state, worded to follow "is".
+        /// The volume's current state, worded to follow "is", such as "being encrypted".
         is: &'static str,
     },
     /// All key slots are used, or the key slot area has no space for another one.
@@ -111,9 +111,9 @@ pub enum VolumeError {
     #[error("the header of {} has {left} bytes left for the metadata of keys, and another key needs {needed}: remove a key that is no longer needed (cryptsetup luksKillSlot), and only then its token (cryptsetup token remove)", path.display())]
     HeaderFull {
         path: PathBuf,
-        /// Free bytes in the metadata area.
+        /// Free bytes in the JSON metadata area of the LUKS2 header.
         left: u64,
-        /// Bytes that a key needs.
+        /// Bytes of LUKS2 metadata that another key needs.
         needed: u64,
     },
     /// All LUKS2 tokens are in use.
@@ -126,10 +126,10 @@ pub enum VolumeError {
     /// the volume.
     #[error("the recovery key {id} of {} can't be removed: {why}", path.display())]
     RemovalRefused {
-        /// The key that was to be removed.
+        /// Id of the recovery key whose removal was refused.
         id: ProtectorId,
         path: PathBuf,
-        /// The precondition that is not met.
+        /// The reason why the key may not be removed.
         why: &'static str,
     },
     /// The interrupted encryption recorded for this path belongs to a different volume.
@@ -142,14 +142,14 @@ pub enum VolumeError {
     /// The path now refers to a different volume than the one that was to be protected.
     #[error("{path} holds another volume than the one that the agent was told to protect, and was not changed: to protect this one as well, run holdfast-agent protect {path}", path = path.display())]
     Replaced { path: PathBuf },
-    /// The TPM can't be enrolled.
+    /// The TPM can't be set up to unlock the volume.
     #[error("the TPM can't be set up to unlock {}: {why}", path.display())]
     Tpm { path: PathBuf, why: String },
     /// One of the agent's secrets can't be saved or read as a systemd credential.
     #[error("the credential {name} can't be {what}: {why}")]
     Credential {
         name: String,
-        /// The attempted operation, as a past participle.
+        /// The failed operation on the credential, as a past participle that follows "can't be".
         what: &'static str,
         why: String,
     },
@@ -160,14 +160,14 @@ pub enum VolumeError {
     #[error("{}: could not {what}: {fault}", path.display())]
     BitLocker {
         path: PathBuf,
-        /// The attempted operation.
+        /// The BitLocker operation that failed, worded to follow "could not".
         what: &'static str,
         fault: BitLockerError,
     },
     /// A local file can't be read or written.
     #[error("{what}: {source}")]
     Io {
-        /// The attempted operation, or the file concerned.
+        /// The operation or file path that the I/O error concerns.
         what: String,
         source: std::io::Error,
     },

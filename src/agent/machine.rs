@@ -35,7 +35,8 @@ const PLACEHOLDER_UUIDS: [Uuid; 4] = [
 /// An error from identifying the machine.
 #[derive(Debug, thiserror::Error)]
 pub enum MachineError {
-    /// Neither the firmware nor the system has an id.
+    /// No device id can be determined: the machine has neither a firmware UUID nor a machine id,
+    /// and none is configured.
     #[error(
         "this machine has neither a firmware UUID nor a machine id: set device_id in the configuration"
     )]
@@ -48,12 +49,13 @@ pub enum MachineError {
 /// Raw information about this machine from the firmware and the operating system.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MachineInfo {
-    /// The firmware UUID.
+    /// The machine's UUID as reported by its firmware; `None` if unavailable.
     pub firmware_id: Option<String>,
     /// The id of this operating system installation: 32 hexadecimal digits, with or without dashes.
     pub system_id: Option<String>,
     pub host_name: Option<String>,
-    /// The operating system's own name.
+    /// The name that the operating system reports for itself, usually with its version; `None` if
+    /// unknown.
     pub operating_system: Option<String>,
     pub manufacturer: Option<String>,
     pub model: Option<String>,
@@ -66,9 +68,9 @@ pub struct MachineInfo {
 /// The candidate device ids of a machine, where available.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct CandidateIds {
-    /// The firmware UUID.
+    /// The device id given by the firmware UUID; `None` if that is missing or a known placeholder.
     firmware: Option<DeviceId>,
-    /// The id derived from the machine id.
+    /// The device id derived from the operating system's machine id; `None` if that is unavailable.
     system: Option<DeviceId>,
 }
 
@@ -99,8 +101,9 @@ impl State for EnrolledMachine {
 }
 
 impl EnrolledMachine {
-    /// Returns true if another machine enrolled. An id that was unknown then, or is unreadable now,
-    /// is ignored.
+    /// Returns true if the ids saved at enrolment differ from this machine's current ids, which
+    /// means that another machine enrolled. An id that was unknown then, or is unreadable now, is
+    /// ignored.
     fn is_other_than(&self, now: CandidateIds) -> bool {
         let differs = |was: Option<DeviceId>, is: Option<DeviceId>| {
             was.is_some_and(|was| is.is_some_and(|is| was != is))
@@ -113,8 +116,8 @@ impl EnrolledMachine {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Machine {
     pub device: DeviceId,
-    /// The device whose state was found on this disk, if a different machine enrolled as that
-    /// device.
+    /// The device id under which a different machine enrolled, if this disk holds a copy of that
+    /// machine's state; `None` otherwise.
     pub copied_from: Option<DeviceId>,
     /// The id derived from the machine id, which is used if other machines share the firmware UUID.
     /// `None` if it is already in use or unavailable, or if the device id is configured.
@@ -219,7 +222,7 @@ fn system_id(id: &str) -> Option<DeviceId> {
 pub struct DeviceProfile {
     /// The device's id, host name and users.
     pub device: DeviceIdentity,
-    /// The operating system's own name.
+    /// The name that the operating system reports for itself; empty if unknown.
     pub operating_system: Text,
     pub manufacturer: Text,
     pub model: Text,

@@ -32,14 +32,15 @@ impl State for ManagedVolumesFile {
 #[derive(Debug)]
 pub(super) struct ManagedVolumes {
     file: StateFile<ManagedVolumesFile>,
-    /// Volumes by persistent name, which survives a reboot.
+    /// The persistent names, which survive a reboot, of the volumes that a user has added.
     persistent: Vec<PathBuf>,
     /// The id of the volume last seen under each persistent name, once it had an id.
     seen: Mutex<BTreeMap<PathBuf, VolumeId>>,
     /// Volumes whose names the system reassigns at each boot. These are not saved: after a reboot
     /// another disk may have the name, and must not be encrypted by mistake.
     transient: Vec<PathBuf>,
-    /// The error from reading the file. Cleared when a volume is added again.
+    /// The error from reading the saved list of managed volumes, if any. Cleared when a volume is
+    /// added again.
     read_error: Option<String>,
 }
 
@@ -62,7 +63,8 @@ impl ManagedVolumes {
         })
     }
 
-    /// Adds a volume, given its canonical path and its id, if it has one.
+    /// Adds a volume to the managed volumes, given its canonical path and its id, if it has one.
+    /// The entry is saved only if the volume has a persistent name.
     pub(super) fn add(&mut self, path: &Path, id: Option<VolumeId>) -> io::Result<()> {
         let name = platform::persistent_name(path, id);
         if name.is_none() && !self.transient.iter().any(|known| known == path) {

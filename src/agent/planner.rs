@@ -71,7 +71,7 @@ pub struct ObservedState {
     pub verified: Option<KeyName>,
     /// True if an encrypted key of this volume is pending in the spool.
     pub escrow_pending: bool,
-    /// The key whose plaintext is in memory.
+    /// The id and version of the recovery key whose plaintext is in memory, if any.
     pub key_in_memory: Option<KeyName>,
     /// True if a new key is due although the newest one is verified: it was disclosed, it is too
     /// old, or an administrator requested a rotation.
@@ -87,14 +87,14 @@ pub enum Step {
     /// Encrypt the in-memory key again under this version, and add it to the spool: the servers
     /// have lost the only key of a partly encrypted volume.
     EscrowAgain(KeyVersion),
-    /// Wait until a server has responded to the pending key.
+    /// Wait until a server has accepted or rejected the key that is pending in the spool.
     AwaitReceipt,
     /// Wait until the volume is usable, with the reason for the user.
     AwaitVolume(String),
     /// Create the volume's header with the in-memory key. This encrypts no data.
     BeginEncryption,
-    /// Remove the header: its key has been lost, locally or by the servers, and no data is
-    /// encrypted yet.
+    /// Roll back the encryption by removing the volume's header: its key has been lost, locally or
+    /// by the servers, and no data is encrypted yet.
     AbandonEncryption,
     /// Add the in-memory key to the volume.
     AddKey,

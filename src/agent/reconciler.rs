@@ -48,7 +48,7 @@ const MAX_DELIVERIES: u32 = 8;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeviceIdentity {
     pub id: DeviceId,
-    /// The host name; may be empty.
+    /// The device's host name; may be empty.
     pub host_name: Text,
     /// The users of the device.
     pub users: Vec<User>,
@@ -75,13 +75,13 @@ impl Default for ReconcilerOptions {
 }
 
 pub struct ReconcilerParts<P, S, U> {
-    /// Discovers and modifies the volumes.
+    /// The volume provider, which discovers and modifies the volumes.
     pub provider: P,
     /// The connection to the servers.
     pub servers: S,
-    /// Provides secrets other than the recovery keys.
+    /// The provider of secrets other than the recovery keys, such as passphrases and admin keys.
     pub unlocks: U,
-    /// Keys and reports that are pending delivery.
+    /// The spool, which stores encrypted keys and reports until they are delivered.
     pub spool: Spool,
     /// The persistent state of the volumes.
     pub volume_store: VolumeStateStore,
@@ -89,14 +89,14 @@ pub struct ReconcilerParts<P, S, U> {
     pub clock: SharedClock,
 }
 
-/// An error from executing a step.
+/// An error from executing a reconciliation step on a volume.
 #[derive(Debug, thiserror::Error)]
 pub enum ReconcileError {
     #[error(transparent)]
     Volume(#[from] VolumeError),
     #[error(transparent)]
     Spool(#[from] SpoolError),
-    /// Encrypting the key, or fetching the escrow key, failed.
+    /// Encrypting a recovery key for escrow, or fetching the servers' escrow key, failed.
     #[error("{}", with_causes(.0))]
     EncryptKey(#[from] ClientError),
     /// The volume state store could not be written.
@@ -117,7 +117,8 @@ pub enum ReconcileError {
         "the secret given does not open it, with or without a line end: give its passphrase or key file again, or its recovery key from the help desk (holdfast-agent protect). If it is right, its key slot is damaged"
     )]
     WrongSecret,
-    /// The planner requires a key that is not in memory, or its steps never end.
+    /// An internal error in the agent, such as a step that needs a key that is not in memory, or a
+    /// plan that never ends.
     #[error("this is a bug in the agent: {0}")]
     Bug(&'static str),
 }
@@ -164,9 +165,11 @@ pub struct Reconciler<P, S, U> {
     /// True if a report follows the next round. Its response may request a new key, which needs the
     /// secret that the user supplied.
     pub(super) report_follows: bool,
-    /// The error of the last delivery attempt.
+    /// The error of the last attempt to deliver the spool's entries; `None` if that attempt left
+    /// nothing pending.
     delivery_error: Option<DeliveryError>,
-    /// The outcome of the last report that the servers responded to.
+    /// Whether the servers accepted the last compliance report or, if not, why; `None` if they have
+    /// responded to none since startup.
     report: Option<Result<(), String>>,
 }
 
@@ -269,7 +272,8 @@ where
         self.encryptions.next_finished().await;
     }
 
-    /// Delivers pending entries. Returns true if no server currently accepts anything.
+    /// Delivers the spool's pending keys and report, and records the outcomes. Returns true if no
+    /// server currently accepts anything.
     async fn deliver(&mut self) -> Result<bool, ReconcileError> {
         let round = deliver(&mut self.parts.spool, &self.parts.servers).await?;
         for event in &round.events {
@@ -367,8 +371,8 @@ where
         Ok(self.parts.volume_store.put(record)?)
     }
 
-    /// Returns a copy of the volume's record, or a new record. If the record is missing, the
-    /// receipts show what was escrowed.
+    /// Returns a copy of the volume's stored record, or a new empty record if there is none. If
+    /// `path` is given, it replaces the record's path.
     fn record(&self, volume: VolumeId, path: Option<&Path>) -> VolumeRecord {
         let known = self.parts.volume_store.get(volume).cloned();
         let mut record = known

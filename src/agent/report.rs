@@ -16,8 +16,8 @@ use super::machine::DeviceProfile;
 use super::reconciler::VolumeReport;
 use super::volume::{Protector, ProtectorType, Volume, VolumeState};
 
-/// Builds the report from the discovered volumes and the reconciler's reports on the managed
-/// volumes.
+/// Builds the compliance report from the discovered volumes and the reconciler's reports on the
+/// managed volumes.
 pub fn compliance(
     profile: &DeviceProfile,
     volumes: &[Volume],

@@ -21,7 +21,7 @@ use super::state_file::{State, StateFile};
 #[serde(deny_unknown_fields)]
 struct ServerState {
     escrow_key: Option<SavedEpoch>,
-    /// The policy in TOML, as the servers sent it.
+    /// The cluster's policy for this device in TOML, as the servers sent it.
     policy: String,
 }
 
@@ -44,8 +44,9 @@ pub(super) struct ServerCache {
 }
 
 impl ServerCache {
-    /// Loads the cache. An unreadable file is treated as missing: keys can still be escrowed, to
-    /// whichever escrow key the servers present next, and no rules apply until a server sends them.
+    /// Loads the saved escrow key epoch and policy from the state directory. An unreadable file is
+    /// treated as missing: keys can still be escrowed, to whichever escrow key the servers present
+    /// next, and no rules apply until a server sends them.
     pub(super) fn open(state_dir: &Path) -> Self {
         let file = StateFile::<ServerState>::new(StdFs, state_dir.join("servers.json"));
         let state = file.read().unwrap_or_else(|error| {

@@ -26,7 +26,7 @@ struct Inner {
     config: Config,
     client: Mutex<Option<Client>>,
     cache: ServerCache,
-    /// The reason why calls are currently deferred.
+    /// The reason why calls to the servers are currently deferred; `None` if they are allowed.
     deferral_reason: Mutex<Option<String>>,
     /// The reason why the certificate on disk must not be used.
     foreign_certificate_reason: Mutex<Option<String>>,
@@ -42,7 +42,7 @@ struct Inner {
 }
 
 impl ServerLink {
-    /// Creates a link without connecting.
+    /// Creates the agent's link to the configured servers, without connecting yet.
     pub fn new(config: Config) -> Self {
         Self(Arc::new(Inner {
             cache: ServerCache::open(&config.state_dir),
@@ -57,7 +57,8 @@ impl ServerLink {
         }))
     }
 
-    /// Makes every call fail with this reason, until it is cleared with `None`.
+    /// Defers calls to the servers: every call fails with this reason, until it is cleared with
+    /// `None`.
     pub fn defer_calls(&self, why: Option<&str>) {
         *self.0.deferral_reason.lock() = why.map(str::to_owned);
     }

@@ -17,11 +17,12 @@ const MAX_FILE_BYTES: u64 = 1024 * 1024;
 
 /// The content of a state file. It must serialise as a JSON object.
 pub(super) trait State: Serialize + DeserializeOwned {
-    /// The value of the file's `format` field.
+    /// The value of the state file's `format` field, which names its content and version.
     const FORMAT: &'static str;
 }
 
-/// A file that stores one `T`. Only one writer may use a path at a time.
+/// A JSON file in the agent's state directory that stores one `T` and is replaced atomically. Only
+/// one writer may use a path at a time.
 #[derive(Debug)]
 pub(super) struct StateFile<T> {
     fs: Fs,
@@ -38,8 +39,8 @@ impl<T: State> StateFile<T> {
         &self.path
     }
 
-    /// Returns the content, or `None` if the file does not exist. Fails if the file is unreadable,
-    /// damaged, too large or of another format.
+    /// Reads the state file's content; `None` if the file does not exist. Fails if the file is
+    /// unreadable, damaged, too large or of another format.
     pub(super) fn read(&self) -> io::Result<Option<T>> {
         match self.fs.file_len(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),

@@ -24,18 +24,18 @@ pub(super) use view::StatusView;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ProtectionStatus {
-    /// Encrypted, and a key that unlocks it is escrowed and verified.
+    /// The volume is encrypted, and a key that unlocks it is escrowed and verified.
     Protected,
-    /// Being encrypted, with a key that is escrowed and verified.
+    /// The volume is being encrypted, with a key that is escrowed and verified.
     Encrypting,
-    /// Left unchanged until the servers have its key.
+    /// The volume is left unchanged until the servers have its recovery key.
     WaitingForEscrow,
     /// The volume has no regular unlock method, or no available secret unlocks it: a user must
     /// supply one once.
     WaitingForPerson,
     /// A problem with the volume prevents progress.
     Blocked,
-    /// An operation failed and will be retried.
+    /// An operation on the volume failed and will be retried.
     Retrying,
     /// The volume is not managed by the agent.
     NotInCare,
@@ -58,15 +58,15 @@ impl ProtectionStatus {
 /// The status of one volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeStatus {
-    /// The volume's device or file.
+    /// Path of the volume's block device or file.
     pub path: PathBuf,
     /// The volume's id, once it has one.
     pub volume_id: Option<VolumeId>,
-    /// The protection status.
+    /// Whether the volume is protected or, if not, what it is waiting for.
     pub standing: ProtectionStatus,
-    /// The time at which the status last changed, in milliseconds since the Unix epoch.
+    /// When the volume's protection status last changed, in milliseconds since the Unix epoch.
     pub since_ms: u64,
-    /// The status as a sentence, with the reason.
+    /// A sentence for the user that describes the volume's status and the reason for it.
     pub says: String,
     /// True if no work remains for the volume.
     pub finished: bool,
@@ -76,9 +76,10 @@ pub struct VolumeStatus {
     pub news: Option<KeyEvent>,
     /// The volume's unlock methods, other than the agent's keys.
     pub opened_by: Vec<String>,
-    /// The id of the recovery key. The help desk looks it up by its first eight digits.
+    /// The id of the volume's verified recovery key; `None` if there is none. The help desk looks
+    /// the key up by the first eight digits.
     pub key_id: Option<ProtectorId>,
-    /// The version of the recovery key.
+    /// The version of the volume's verified recovery key; 0 if there is none.
     pub version: u32,
     /// The time of the key's last verification, in milliseconds since the Unix epoch.
     pub proven_at_ms: Option<u64>,
@@ -86,54 +87,58 @@ pub struct VolumeStatus {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CertificateStatus {
-    /// The expiry time, in milliseconds since the Unix epoch.
+    /// When the device's certificate expires, in milliseconds since the Unix epoch.
     pub not_after_ms: u64,
 }
 
-/// An encrypted key in the spool.
+/// A summary of an encrypted key in the spool, for the agent's status.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpooledKey {
     /// The volume that the key is for.
     pub volume_id: VolumeId,
     pub version: u32,
-    /// Creation time, in milliseconds since the Unix epoch.
+    /// When the key was added to the spool, in milliseconds since the Unix epoch.
     pub made_at_ms: u64,
     /// True if the servers rejected the key permanently; otherwise it is pending.
     pub refused: bool,
 }
 
-/// The contents of the spool.
+/// A summary of the spool for the agent's status: its keys, any pending report, and damaged files.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpoolStatus {
-    /// Encrypted keys, oldest first.
+    /// The spooled keys: the rejected ones, then the pending ones, each oldest first.
     pub keys: Vec<SpooledKey>,
     /// True if a compliance report is pending.
     pub report: bool,
-    /// Unusable files, each with the reason.
+    /// The paths of unusable spool files, each with the reason.
     pub damaged: Vec<String>,
 }
 
-/// A fault of the agent itself.
+/// An ongoing problem of one of the agent's components, such as its certificate or spool, as shown
+/// in the status.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fault {
-    /// The affected component, such as `certificate`.
+    /// The agent's component that has the fault, such as `certificate`.
     pub of: String,
-    /// A description for the user.
+    /// A description of the fault for the user.
     pub what: String,
     /// The time at which the fault appeared, in milliseconds since the Unix epoch.
     pub since_ms: u64,
 }
 
-/// The status of this machine.
+/// The agent's status, as `holdfast-agent status` shows it: the device, its certificate, the spool,
+/// faults and volumes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 // The JSON output of `status` names its format too.
 #[serde(tag = "format", rename = "holdfast agent status v1")]
 pub struct Status {
-    /// The time of this status, in milliseconds since the Unix epoch.
+    /// When a round last updated the status, in milliseconds since the Unix epoch; 0 if none has
+    /// yet.
     pub as_of_ms: u64,
     pub device_id: Option<DeviceId>,
     pub host_name: String,
-    /// The device's certificate. Without one, the servers accept nothing from the device.
+    /// The expiry of the device's certificate; `None` if it has none, in which case the servers
+    /// accept nothing from the device.
     pub certificate: Option<CertificateStatus>,
     /// The time of the last response from a server, in milliseconds since the Unix epoch.
     pub served_at_ms: Option<u64>,
@@ -160,7 +165,7 @@ impl Status {
         file(state_dir).read().ok().flatten()
     }
 
-    /// Saves the status to disk.
+    /// Saves the agent's status to `status.json` in the state directory.
     ///
     /// # Errors
     /// Fails if the file cannot be written.

@@ -20,7 +20,8 @@ use holdfast_proto::v1;
 use super::spool::{Spool, SpoolError, SpooledEscrow};
 use super::volume::KeyName;
 
-/// Error reasons that reject the bytes permanently: resending them cannot succeed.
+/// Server error reasons that reject an escrow request permanently: resending the same bytes cannot
+/// succeed.
 const PERMANENT_REASONS: [&str; 4] =
     ["STALE_VERSION", "UNKNOWN_EPOCH", "FOREIGN_VOLUME", "REQUEST_ID_REUSED"];
 
@@ -79,14 +80,14 @@ impl Servers for Client {
 pub enum UploadEvent {
     /// A quorum of servers has stored the key, and its receipt is on the local disk.
     Escrowed {
-        /// The number of the spool entry.
+        /// The number of the spool entry whose key was escrowed.
         number: u64,
-        /// The verified receipt.
+        /// The servers' verified receipt for the escrowed key.
         receipt: Box<Receipt>,
     },
-    /// The servers rejected the entry permanently. The volume needs a new key.
+    /// The servers rejected a spooled key permanently. The volume needs a new key.
     Refused {
-        /// The number of the spool entry.
+        /// The number of the spool entry whose key was rejected.
         number: u64,
         /// The volume that needs a new key.
         volume: VolumeId,
@@ -95,7 +96,8 @@ pub enum UploadEvent {
         /// The servers' current version of the volume's key, if a version conflict was the reason.
         current: Option<KeyVersion>,
     },
-    /// The servers accepted the report.
+    /// The servers accepted the compliance report, and responded with the state of the device's
+    /// keys.
     Reported {
         /// Volumes whose key must be rotated.
         rotation_due: Vec<VolumeId>,
@@ -111,14 +113,14 @@ pub enum UploadEvent {
 /// The reason why spool entries could not be delivered.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeliveryError {
-    /// The category of the error.
+    /// The category of the delivery error, such as unavailable or denied.
     pub kind: ErrorKind,
-    /// A message for the user.
+    /// A description of the delivery error for the user.
     pub message: String,
     /// The delay after which a retry may succeed, if a server specified one.
     pub retry_after: Option<Duration>,
-    /// True if only the individual keys or the report named in `what` are affected, and everything
-    /// else was delivered.
+    /// True if only the individual keys or the report named in `message` are affected, and
+    /// everything else was delivered.
     pub partial: bool,
 }
 
@@ -143,9 +145,9 @@ impl DeliveryError {
 /// The result of one upload round.
 #[derive(Debug, Default)]
 pub struct UploadRound {
-    /// The outcomes of the entries, in order.
+    /// The outcomes of the spool entries that the servers accepted or rejected, in order.
     pub events: Vec<UploadEvent>,
-    /// The delivery error; `None` if nothing is pending any more.
+    /// The reason why spool entries are still undelivered; `None` if nothing is pending any more.
     pub delivery_error: Option<DeliveryError>,
 }
 

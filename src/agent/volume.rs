@@ -73,22 +73,23 @@ pub enum ProtectorType {
     AdminKey,
     /// A passphrase or a key file, which are indistinguishable.
     Passphrase,
-    /// A recovery password that the agent did not add.
+    /// A BitLocker recovery password that the agent did not add, with its id.
     RecoveryPassword(ProtectorId),
     Tpm,
-    /// The TPM and a PIN.
+    /// A protector that unlocks the volume with the TPM and a PIN.
     TpmPin,
-    /// The TPM and a startup key.
+    /// A protector that unlocks the volume with the TPM and a startup key.
     TpmStartupKey,
-    /// The TPM, a PIN and a startup key.
+    /// A protector that unlocks the volume with the TPM, a PIN and a startup key.
     TpmPinStartupKey,
     /// A key in a file, including the key with which a data volume is unlocked automatically.
     ExternalKey,
     Fido2,
     SmartCard,
-    /// A network unlock server.
+    /// A protector that unlocks the volume through a network server (Clevis or BitLocker Network
+    /// Unlock).
     Network,
-    /// Another type, with its name.
+    /// A protector of any other type, with the type's name for display.
     Other(String),
 }
 
@@ -116,9 +117,9 @@ impl fmt::Display for ProtectorType {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Protector {
     pub kind: ProtectorType,
-    /// The key's name and status, if the agent created the protector.
+    /// The key's id, version and status if the agent created the protector; `None` otherwise.
     pub own: Option<(KeyName, KeyStatus)>,
-    /// The key slot, if the protector has one.
+    /// The number of the protector's LUKS2 key slot; `None` if it has none, as with BitLocker.
     pub slot: Option<u8>,
 }
 
@@ -127,14 +128,14 @@ pub struct Protector {
 pub struct Progress {
     /// Bytes encrypted so far; 0 only while no data is encrypted.
     pub done: u64,
-    /// Total bytes.
+    /// Total number of bytes to encrypt.
     pub total: u64,
 }
 
 /// The reason why a volume cannot be protected at all.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unsupported {
-    /// LUKS1 has no tokens.
+    /// The volume uses LUKS1, which has no tokens in which to record a recovery key's id.
     #[error(
         "it is LUKS1, which has no room for the id of a recovery key: convert it (cryptsetup convert --type luks2)"
     )]
@@ -145,12 +146,12 @@ pub enum Unsupported {
     /// The LUKS UUID is not a valid UUID.
     #[error("its LUKS UUID is not a UUID: give it one (cryptsetup luksUUID --uuid)")]
     Uuid,
-    /// A decryption or re-encryption is in progress.
+    /// A LUKS2 decryption or re-encryption of the volume is in progress.
     #[error(
         "it is being decrypted or re-encrypted: let that finish first (cryptsetup reencrypt --resume-only)"
     )]
     Conversion,
-    /// The header has a requirement that the agent does not know.
+    /// The LUKS2 header has a mandatory requirement, with this name, that the agent does not know.
     #[error("its header requires {0}, which this agent does not know")]
     Requirement(String),
     /// Windows is decrypting the volume.
@@ -167,7 +168,8 @@ pub enum Unsupported {
 /// The reason why an unencrypted volume cannot currently be encrypted in place.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EncryptionBlocker {
-    /// The volume is in use.
+    /// The volume cannot be encrypted while it is in use, for example mounted. Contains a
+    /// description of its uses.
     #[error("it is in use ({0}): unmount or detach it first")]
     InUse(String),
     #[error("it is read-only")]
@@ -188,7 +190,7 @@ pub enum EncryptionBlocker {
     NoSpace {
         /// The size of the file system, in bytes.
         has: u64,
-        /// The maximum allowed size, in bytes.
+        /// The maximum size of the file system that leaves space for the LUKS2 header, in bytes.
         may: u64,
     },
     /// The drive is removable, so its user decides how it is unlocked on other machines.
@@ -216,54 +218,56 @@ pub enum EncryptionBlocker {
 /// The encryption state of a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum VolumeState {
-    /// Not encrypted.
+    /// The volume is not encrypted, or is a BitLocker volume whose key is in the clear and that has
+    /// no regular unlock method.
     Plain {
         /// The condition that prevents in-place encryption, if any.
         blocker: Option<EncryptionBlocker>,
     },
-    /// Being encrypted, including an encryption that is paused or has not processed any data yet.
+    /// The volume is being encrypted. This includes an encryption that is paused or has not
+    /// processed any data yet.
     Encrypting(Progress),
-    /// Encrypted and unlocked.
+    /// The volume is encrypted and currently unlocked.
     Protected,
-    /// Encrypted and locked.
+    /// The volume is encrypted and currently locked.
     Locked,
-    /// Of a kind that can't be protected.
+    /// The agent can't protect the volume, for the given reason.
     Unsupported(Unsupported),
-    /// Encrypted, but the header is damaged.
+    /// The volume is encrypted, but its header is damaged.
     Damaged,
-    /// The state could not be determined, with the reason.
+    /// The volume's state could not be determined, for the given reason.
     Unknown(String),
 }
 
 /// The key slot usage of a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Slots {
-    /// The number of slots in use.
+    /// The number of key slots in use on the volume.
     pub used: u8,
-    /// The number of free slots for which there is space.
+    /// The number of free key slots for which the volume's header has space.
     pub free: u8,
 }
 
-/// A discovered volume.
+/// A volume of this machine as inspected: its path, id, encryption state, cipher and protectors.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Volume {
-    /// The volume's device or file.
+    /// Path of the volume's block device or file; on Windows, its drive letter or GUID path.
     pub path: PathBuf,
     /// The volume's id. On Linux, an unencrypted volume has none yet.
     pub id: Option<VolumeId>,
     pub kind: VolumeKind,
-    /// The size in bytes.
+    /// The volume's size in bytes; 0 if unknown.
     pub bytes: u64,
     /// Mount points of the volume itself or of its unlocked mapping.
     pub mount_points: Vec<PathBuf>,
     pub state: VolumeState,
-    /// Cipher and mode, as the volume names them.
+    /// The volume's cipher and mode, such as `aes-xts-plain64`; `None` if unencrypted or unknown.
     pub cipher: Option<String>,
     /// The size of the volume key, in bits.
     pub key_bits: Option<u32>,
     /// The volume's unlock methods.
     pub protectors: Vec<Protector>,
-    /// The key slot usage.
+    /// The numbers of used and free LUKS2 key slots; both 0 for other volumes.
     pub slots: Slots,
 }
 
@@ -317,7 +321,7 @@ impl Fingerprint {
         Self(bytes)
     }
 
-    /// Returns the hash bytes.
+    /// Returns the 32 bytes of the key slot's fingerprint.
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
@@ -338,7 +342,8 @@ pub struct KeyVerification {
 }
 
 impl KeyVerification {
-    /// Creates the evidence. Only a provider that has just verified the key may call this.
+    /// Creates the evidence that a key unlocks a volume. Only a provider that has just verified the
+    /// key may call this.
     pub(crate) const fn new(volume: VolumeId, key: KeyName, fingerprint: Fingerprint) -> Self {
         Self { volume, key, fingerprint }
     }
@@ -348,7 +353,7 @@ impl KeyVerification {
         self.volume
     }
 
-    /// Returns the verified key's name.
+    /// Returns the id and version of the verified key.
     pub const fn key(&self) -> KeyName {
         self.key
     }
@@ -365,7 +370,7 @@ impl KeyVerification {
 pub struct EncryptionPlan {
     /// The id that the volume will get.
     pub volume: VolumeId,
-    /// The key that the volume will get.
+    /// The id and version of the recovery key with which the volume will be encrypted.
     pub key: KeyName,
 }
 
@@ -375,13 +380,16 @@ pub enum RecoveryOutcome {
     /// A key had no slot, because it was never added or its slot was removed. Its token has been
     /// removed.
     NoSlot(KeyName),
-    /// A key had been added. It is now one of the agent's protectors, but is not verified.
+    /// The interrupted addition of this key has been completed. The key is now one of the agent's
+    /// protectors, but is not verified.
     Added(KeyName),
     /// A key's slot had lost its required priority, which has been restored.
     Preferred(KeyName),
-    /// An encryption was about to start. The volume is unencrypted, as before.
+    /// An encryption was interrupted before its header took effect, or was being rolled back. The
+    /// volume is unencrypted, as before.
     NeverBegun(EncryptionPlan),
-    /// An encryption had started, and its header has been restored.
+    /// An encryption was interrupted while its header was being written, and the header has been
+    /// restored from the saved copy.
     Begun(EncryptionPlan),
     /// An encryption is complete, and its key now has its token.
     Encrypted(KeyName),

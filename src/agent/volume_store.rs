@@ -40,11 +40,13 @@ pub struct VolumeRecord {
     pub path: PathBuf,
     /// The newest key version that the servers are known to have; 0 for none.
     pub known: u32,
-    /// The id of that key, if this agent escrowed it and has the receipt.
+    /// The id of the servers' newest key for the volume, if this agent escrowed it and has the
+    /// receipt.
     pub receipt: Option<ProtectorId>,
-    /// The time at which the receipt arrived, in milliseconds since the Unix epoch.
+    /// When the last escrow receipt for the volume arrived, in milliseconds since the Unix epoch;
+    /// `None` if none has.
     pub escrowed_at_ms: Option<u64>,
-    /// The last key verification.
+    /// The last verification that a recovery key unlocks the volume; `None` if no key is verified.
     pub proof: Option<VerificationRecord>,
     /// The pending rotation request, with its time and the version to replace.
     pub rotation_due: Option<RotationDue>,
@@ -63,11 +65,11 @@ pub struct VolumeRecord {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RotationDue {
-    /// The version to replace.
+    /// The version of the recovery key that the rotation is to replace.
     pub version: u32,
-    /// The time of the request, in milliseconds since the Unix epoch.
+    /// When the rotation was requested, in milliseconds since the Unix epoch.
     pub since_ms: u64,
-    /// The reason for the request.
+    /// The reason why the rotation was requested.
     pub cause: RotationCause,
 }
 
@@ -77,7 +79,7 @@ pub struct RotationDue {
 pub enum RotationCause {
     /// The servers requested it: the key was disclosed, or an administrator requested a rotation.
     Servers,
-    /// A user requested it on this machine.
+    /// A user on this machine requested the rotation (`holdfast-agent rotate`).
     Person,
     /// The key has reached its maximum age.
     Age,
@@ -90,7 +92,7 @@ pub enum RotationCause {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KeyEvent {
-    /// A description for the user.
+    /// A description of the key event for the user.
     pub what: String,
     /// The time at which the event was noticed, in milliseconds since the Unix epoch.
     pub at_ms: u64,
@@ -117,7 +119,7 @@ impl VolumeRecord {
         }
     }
 
-    /// Returns the newest version that the servers are known to have.
+    /// Returns the newest version of the volume's key that the servers are known to have.
     pub const fn known(&self) -> KeyVersion {
         KeyVersion::new(self.known)
     }
@@ -131,7 +133,8 @@ impl VolumeRecord {
         self.lost = self.lost.filter(|lost| *lost != protector);
     }
 
-    /// Records the version that the servers report, which overrides the local value.
+    /// Records the newest key version that the servers report for the volume. If it differs from
+    /// the local value, the receipt and any rotation request are dropped.
     pub fn set_server_version(&mut self, version: KeyVersion) {
         if self.known != version.get() {
             self.known = version.get();
@@ -224,7 +227,7 @@ impl VolumeStateStore {
         self.records.values()
     }
 
-    /// Stores a record. It is durable when this returns.
+    /// Saves a volume's record, replacing the previous one. It is durable when this returns.
     ///
     /// # Errors
     /// Fails if the record cannot be written. The previous record then stays in effect.

@@ -23,7 +23,7 @@ use rustls::ClientConfig;
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const FORM: HeaderValue = HeaderValue::from_static("application/x-www-form-urlencoded");
 
-/// The reason why a request failed.
+/// The reason why an HTTP request to a third-party server failed.
 #[derive(Debug, thiserror::Error)]
 pub enum FetchError {
     /// The URL is not an acceptable `https://` URL.
@@ -38,7 +38,7 @@ pub enum FetchError {
     /// The connection broke, or the response is not HTTP.
     #[error("no answer: {0}")]
     Http(String),
-    /// The response status is not 200.
+    /// The HTTP response's status is not 200.
     #[error("the answer is {0}")]
     Status(StatusCode),
     /// The response body exceeds the size limit.
@@ -51,9 +51,10 @@ pub enum FetchError {
 /// Timeouts and connection handling of a [`Fetcher`].
 #[derive(Debug, Clone, Copy)]
 pub struct FetchOptions {
-    /// Timeout for establishing a connection, including the proxy tunnel and the TLS handshake.
+    /// Timeout for establishing an HTTP connection, including the proxy tunnel and the TLS
+    /// handshake.
     pub connect_timeout: Duration,
-    /// Timeout for a whole request, including the connection.
+    /// Timeout for a whole HTTP request, including connecting.
     pub request_timeout: Duration,
     /// Whether connections are reused. A request can then fail with [`FetchError::Http`] because
     /// the server has just closed an idle connection.
@@ -77,7 +78,8 @@ impl std::fmt::Debug for Fetcher {
 }
 
 impl Fetcher {
-    /// Creates a client that trusts the CAs of a PEM file. `timeout` covers each whole request.
+    /// Creates an HTTPS client that trusts the CAs of a PEM file. `timeout` covers each whole
+    /// request.
     ///
     /// # Errors
     /// Fails if the file is unreadable or contains no CA.

@@ -19,7 +19,7 @@ use rustls_pki_types::CertificateDer;
 
 use super::token::TokenError;
 
-/// The CAs of the three kinds of actors. Clones share the CAs and see replacements.
+/// The trusted CAs for nodes, agents and operators. Clones share the CAs and see replacements.
 #[derive(Debug, Clone)]
 pub struct Authorities(Arc<RwLock<AuthoritySet>>);
 
@@ -30,10 +30,11 @@ struct AuthoritySet {
     agent: Authority,
     /// The agent CAs that the cluster created.
     own_agents: Vec<CertificateDer<'static>>,
-    /// The union of `agent` and `own_agents`.
+    /// All trusted agent CAs: the configured ones (`agent`) and the cluster's own (`own_agents`).
     agents: Authority,
     operator: Authority,
-    /// Incremented each time the CAs are replaced.
+    /// Number of times that the configured CAs have been replaced. A change invalidates cached
+    /// authentications.
     generation: u64,
 }
 
@@ -52,7 +53,8 @@ impl AuthoritySet {
 }
 
 impl Authorities {
-    /// Creates the set from three CAs, which must not share a key.
+    /// Creates the set of trusted CAs from the node, agent and operator CAs, which must not share a
+    /// key.
     ///
     /// # Errors
     /// Returns [`IdentityError::SharedCa`] if two of them do.
@@ -141,7 +143,7 @@ impl Authorities {
 /// The reason why a caller could not be authenticated.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IdentityError {
-    /// The certificate is missing or not valid for its kind.
+    /// The caller's certificate is missing or not valid for its kind of actor.
     #[error("{0}")]
     Certificate(#[from] CertificateError),
     /// The certificate's URI is not a valid identity in this cluster.
@@ -198,7 +200,7 @@ impl Caller {
         }
     }
 
-    /// Adds the accounts that the provider attributes to the user.
+    /// Adds the device accounts that the OIDC provider attributes to the user.
     #[must_use]
     pub fn with_accounts(self, accounts: Vec<User>) -> Self {
         Self { accounts, ..self }
@@ -215,7 +217,7 @@ impl Caller {
         Self { not_before, ..Self::authenticated(actor, not_after, serial) }
     }
 
-    /// Sets the client address.
+    /// Sets the IP address from which the caller connected.
     #[must_use]
     pub fn with_address(self, remote: SocketAddr) -> Self {
         Self { address: Some(remote.ip().to_canonical()), ..self }
@@ -225,17 +227,19 @@ impl Caller {
         &self.actor
     }
 
-    /// Returns the start of the certificate's validity.
+    /// Returns the start of the validity of the caller's certificate; zero for a caller with a
+    /// token.
     pub const fn not_before(&self) -> Timestamp {
         self.not_before
     }
 
-    /// Returns the end of the certificate's validity.
+    /// Returns the time at which the caller's certificate or access token expires.
     pub const fn not_after(&self) -> Timestamp {
         self.not_after
     }
 
-    /// Returns the certificate's serial number in hexadecimal.
+    /// Returns the serial number of the caller's certificate in hexadecimal; empty for a caller
+    /// with a token.
     pub fn serial(&self) -> &str {
         &self.serial
     }
@@ -245,30 +249,30 @@ impl Caller {
         self.certificate
     }
 
-    /// Returns the client address, if known.
+    /// Returns the IP address from which the caller connected, if known.
     pub const fn address(&self) -> Option<IpAddr> {
         self.address
     }
 
-    /// Returns the actor and the client address.
+    /// Returns the caller's identity and, if known, its IP address.
     pub const fn origin(&self) -> (&Actor, Option<IpAddr>) {
         (&self.actor, self.address)
     }
 
-    /// Returns the roles from the token. Empty for a caller with a certificate, whose roles come
-    /// from grants.
+    /// Returns the roles that the caller's access token grants. Empty for a caller with a
+    /// certificate, whose roles come from grants.
     pub const fn roles(&self) -> &BTreeSet<Role> {
         &self.roles
     }
 
-    /// Returns the accounts that the provider attributes to the user. Empty for a caller with a
-    /// certificate.
+    /// Returns the device accounts that the OIDC provider attributes to the user. Empty for a
+    /// caller with a certificate.
     pub fn accounts(&self) -> &[User] {
         &self.accounts
     }
 
-    /// Checks that the certificate is still valid. Called for each request, because a connection
-    /// may outlive its certificate.
+    /// Checks that the caller's certificate or token has not expired. Called for each request,
+    /// because a connection may outlive its certificate.
     ///
     /// # Errors
     /// Returns [`IdentityError::Expired`].

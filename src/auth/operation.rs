@@ -6,20 +6,20 @@ use holdfast_core::domain::Right;
 /// The callers that may invoke an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rule {
-    /// Any agent.
+    /// Any agent may call the operation.
     AnyAgent,
-    /// Any agent, or a user with this permission.
+    /// Any agent, or a user with this permission, may call the operation.
     AnyAgentOr(Right),
-    /// The agent of the device that the request names.
+    /// Only the agent of the device that the request names may call the operation.
     OwnAgent,
-    /// The agent of the device that the request names, or a user who has this permission with that
-    /// device in scope.
+    /// The operation may be called by the agent of the device that the request names, or by a user
+    /// who has this permission with that device in scope.
     OwnAgentOr(Right),
-    /// Any user, with or without a grant.
+    /// Any user, with or without a grant, may call the operation.
     AnyOperator,
-    /// A user with an access token, regardless of its roles.
+    /// Any user with an access token, regardless of its roles, may call the operation.
     Person,
-    /// A user with this permission.
+    /// Only a user with this permission may call the operation.
     Has(Right),
 }
 

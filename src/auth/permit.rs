@@ -19,7 +19,7 @@ pub struct Denied {
     /// `FOREIGN_DEVICE`, `ROLE_MISSING`, `OUTSIDE_GROUPS`, `CERTIFICATE_DENIED` or
     /// `AGENT_CA_WITHDRAWN`; or the reason why another node may not have the root key.
     pub reason: &'static str,
-    /// The human-readable reason.
+    /// The human-readable explanation of why the caller is not authorised.
     pub message: String,
 }
 

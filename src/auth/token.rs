@@ -6,7 +6,7 @@ use holdfast_core::domain::FieldError;
 /// permission. No variant reveals any of the token's content.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// This server accepts only certificates.
+    /// OIDC is not configured on this server, so it accepts only certificates and no access tokens.
     #[error("this server takes no access tokens: it has no [oidc] in its configuration")]
     Off,
     /// The call does not have exactly one `authorization: Bearer <JWT>` header, or the token is not
@@ -25,19 +25,19 @@ pub enum TokenError {
     /// The provider's keys are unavailable, or the cached keys are too old.
     #[error("the provider's keys could not be read for too long")]
     NoKeys,
-    /// The signature does not verify with the key.
+    /// The access token's signature does not verify with the provider's key.
     #[error("the access token's signature is not valid")]
     Signature,
-    /// The token is of another type, such as an ID token.
+    /// The token is not an access token but another type, such as an ID token.
     #[error("the token is not an access token")]
     NotAnAccessToken,
     /// A required claim is missing or malformed.
     #[error("the access token's claim {0} is missing or malformed")]
     Claim(&'static str),
-    /// The token is from another issuer.
+    /// The access token's issuer is not the configured OIDC provider.
     #[error("the access token is from another issuer")]
     Issuer,
-    /// The token is for another audience.
+    /// The access token's audience does not include this service.
     #[error("the access token is for another audience")]
     Audience,
     #[error("the access token has expired; log in again")]
@@ -48,19 +48,20 @@ pub enum TokenError {
     /// The token is not valid yet, or was issued in the future.
     #[error("the access token is not valid yet: check the clocks")]
     NotYetValid,
-    /// The configured subject claim is missing.
+    /// The access token lacks the claim that is configured to identify the user.
     #[error(
         "the access token doesn't say whose it is: it has no claim {0:?}. The provider has to add it, or oidc.subject_claim on the servers \
          has to name another one"
     )]
     NoSubject(String),
-    /// The subject is not a name that can be recorded.
+    /// The access token's subject is not 1 to 255 bytes of visible ASCII, so it cannot be recorded.
     #[error("the access token's subject: {0}")]
     Subject(#[from] FieldError),
     /// The token is bound to a certificate other than this connection's.
     #[error("the access token is bound to another client certificate than that of this connection")]
     Binding,
-    /// The token arrived on a connection from a device or a server.
+    /// The access token is rejected because it arrived on a connection with a device's or a
+    /// server's certificate.
     #[error("access tokens are for people: this connection's certificate is not an operator's")]
     ForeignCertificate,
     /// None of the token's groups maps to a role.

@@ -220,7 +220,7 @@ impl Show for HeadView {
     }
 }
 
-/// The result of a successful hash chain verification.
+/// Output of `holdfast audit verify` after the hash chain on the servers has been verified.
 #[derive(Debug, Serialize)]
 pub struct VerifiedView {
     verified: bool,
@@ -235,7 +235,7 @@ impl Show for VerifiedView {
     }
 }
 
-/// An audit record in the command output.
+/// One audit record as printed by `holdfast audit list`.
 #[derive(Debug, Serialize)]
 pub struct RecordView {
     sequence: u64,
@@ -291,7 +291,7 @@ impl From<v1::AuditRecord> for RecordView {
 }
 
 impl RecordView {
-    /// Returns a short summary of the record's subject and details.
+    /// Returns a one-line summary of the audit record's subject and details, for the listing.
     fn summary(&self) -> String {
         let mut parts = Vec::new();
         if !self.protector_id.is_empty() {

@@ -41,8 +41,8 @@ pub async fn run(context: &Context, command: ChangeCommand) -> CommandResult {
     Ok(Exit::Ok)
 }
 
-/// Approves or cancels the changes in order. The output repeats each change's summary, so that a
-/// mistyped number is noticed.
+/// Approves or cancels the given pending changes in order. The output repeats each change's
+/// summary, so that a mistyped number is noticed.
 async fn decide(
     client: &Client,
     numbers: &[u64],
@@ -81,12 +81,13 @@ struct ChangesView {
 #[derive(Debug, Serialize)]
 struct ChangeView {
     change_id: u64,
-    /// `pending`, `applied` or `cancelled`.
+    /// State of the change: `pending`, `applied` or `cancelled`.
     state: &'static str,
     summary: String,
     proposed_by: String,
     proposed_at_ms: u64,
-    /// Null unless the change is pending.
+    /// When the change takes effect, in milliseconds since the Unix epoch; `None` unless it is
+    /// pending.
     effective_at_ms: Option<u64>,
 }
 

@@ -98,7 +98,7 @@ pub struct InitArgs {
 /// that is still sealed.
 const UNSEAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A server and its addresses, as written on the command line.
+/// A server's node id and addresses, parsed from `ID=CLIENT_HOST:PORT,PEER_HOST:PORT`.
 #[derive(Debug, Clone)]
 pub struct NodeArg(pub v1::NodeSpec);
 
@@ -172,7 +172,8 @@ async fn wait_until_unsealed(client: &Client) {
     }
 }
 
-/// Prints a note if the operator who initialised the cluster has no role in it.
+/// Prints a note if the operator who initialised the cluster is not its first administrator, and
+/// therefore has no role in it.
 pub(crate) fn note_caller(context: &Context, admin: &OperatorName) {
     if let Some(caller) = context.connection.caller()
         && caller != admin.as_str()

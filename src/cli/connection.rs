@@ -111,7 +111,8 @@ impl ConnectionArgs {
         Ok(ClientOptions::new(addr, ca)?.with_deadline(deadline))
     }
 
-    /// Returns the operator name in the client certificate, or `None` if it is not an operator's.
+    /// Returns the operator name in the client certificate, or `None` if no certificate can be
+    /// loaded or it is not an operator's.
     pub(crate) fn caller(&self) -> Option<String> {
         let identity = Identity::load(self.cert.as_deref()?, self.key.as_deref()?).ok()?;
         identity.leaf().uri.split_once("/operator/").map(|(_, name)| name.to_owned())
@@ -125,7 +126,7 @@ impl ConnectionArgs {
         Self { addr: Some(address.to_owned()), ..self.clone() }.client()
     }
 
-    /// Creates a client.
+    /// Creates a client for the configured servers, with the caller's credentials.
     ///
     /// # Errors
     /// Fails if a flag is missing or a file cannot be read.

@@ -12,7 +12,7 @@ use crate::named::{self, NamedDevice};
 use crate::values::guid;
 use crate::{Context, device_report, group, join};
 
-/// Number of devices per page of a listing.
+/// Number of devices that `holdfast device list` requests per page.
 const PAGE_SIZE: u32 = 1000;
 
 /// Subcommands of `holdfast device`.

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::Context;
 use crate::values::guid;
 
-/// Maximum size of a report file in bytes, which is the maximum size of a request.
+/// Maximum size of a compliance report file in bytes, which is the maximum size of a request.
 const MAX_REPORT_BYTES: u64 = 1024 * 1024;
 
 /// Arguments of `holdfast device report`.
@@ -63,7 +63,7 @@ enum FileEncryption {
     Unknown,
 }
 
-/// The JSON format of a report file.
+/// A compliance report as read from the JSON file of `holdfast device report --file`.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct FileReport {
@@ -126,7 +126,8 @@ impl From<FileVolume> for v1::VolumeCompliance {
     }
 }
 
-/// The server's response to a report, with the key rotations that it requests.
+/// Output of `holdfast device report`: the report's log index and the volumes whose keys must be
+/// rotated.
 #[derive(Debug, Serialize)]
 struct ReportedView {
     rotation_due_volume_ids: Vec<String>,

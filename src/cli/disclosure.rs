@@ -180,7 +180,7 @@ struct StatusView {
     revision: u64,
     set_by: String,
     set_at_ms: u64,
-    /// Null if there has never been a mass recovery.
+    /// The most recent mass recovery or proposal for one; `None` if there has never been any.
     mass_recovery: Option<MassRecoveryView>,
 }
 
@@ -196,7 +196,8 @@ struct PolicyView {
 #[derive(Debug, Serialize)]
 struct MassRecoveryView {
     number: u64,
-    /// `proposed`, `lapsed`, `on`, `apply_to` or `ended`.
+    /// State of the mass recovery: `proposed`, `lapsed` (not confirmed in time), `on`, `over`
+    /// (expired) or `ended` (by an administrator).
     state: &'static str,
     reason: String,
     duration_ms: u64,

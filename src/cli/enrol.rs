@@ -101,8 +101,8 @@ async fn renew(context: &Context, out: &Path) -> CommandResult {
     finish(context, target, device, got)
 }
 
-/// Adds a retry hint if the outcome is unknown. A retry is safe, because it uses the saved private
-/// key.
+/// Adds a retry hint to the error of an enrolment or renewal whose outcome is unknown. A retry is
+/// safe, because it uses the saved private key.
 fn with_retry_hint(error: ClientError) -> CliError {
     let unknown = matches!(error, ClientError::Unreachable { outcome_unknown: true, .. });
     let mut error = CliError::from(error);
@@ -119,7 +119,8 @@ fn device_of(leaf: &Leaf) -> Result<DeviceId, CliError> {
     device.ok_or_else(|| CliError::usage(format!("--cert is not a device's: {}", leaf.uri)))
 }
 
-/// The output paths of a new certificate, and its key pair.
+/// The key pair for a requested device certificate, and the paths where the certificate and private
+/// key are saved.
 struct CertificateTarget {
     certificate: PathBuf,
     private_key: PathBuf,
@@ -127,8 +128,9 @@ struct CertificateTarget {
 }
 
 impl CertificateTarget {
-    /// Generates the key, or loads the key of an interrupted attempt, for which the cluster returns
-    /// the same certificate again. The certificate file must not exist yet.
+    /// Generates and saves the device's private key, or loads the key of an interrupted attempt,
+    /// for which the cluster returns the same certificate again. The certificate file must not
+    /// exist yet.
     fn prepare(out: &Path, device: DeviceId) -> Result<Self, CliError> {
         create_private_dir(out)?;
         let certificate = out.join(format!("agent-{device}.pem"));
@@ -169,7 +171,8 @@ fn finish(
     Ok(Exit::Ok)
 }
 
-/// The result of an enrolment or a renewal.
+/// Output of an enrolment or a renewal: the files, fingerprint and expiry of the new device
+/// certificate.
 #[derive(Debug, Serialize)]
 struct EnrolledView {
     device: DeviceId,

@@ -19,7 +19,8 @@ use crate::Context;
 use crate::out_file::OutFile;
 use crate::values::guid;
 
-/// Maximum size of a key file in bytes. A recovery key has at most 71 characters.
+/// Maximum size in bytes of the recovery key input (a file or standard input). A recovery key has
+/// at most 71 characters.
 const MAX_KEY_FILE_BYTES: u64 = 4096;
 
 /// Arguments of `holdfast key escrow`. The key itself is read from a file or from standard input.
@@ -152,8 +153,9 @@ fn save_receipt(receipt: &Receipt, file: OutFile) -> Result<(), CliError> {
     })
 }
 
-/// Adds recovery advice to an error. A retry encrypts the key again, and a different ciphertext is
-/// a different request, so the user must check the stored state first.
+/// Adds advice on how to proceed to the error of a failed escrow. A retry encrypts the key again,
+/// and a different ciphertext is a different request, so the user must check the stored state
+/// first.
 fn with_recovery_hint(error: ClientError, escrow: &NewEscrow) -> CliError {
     let unknown = matches!(error, ClientError::Unreachable { outcome_unknown: true, .. });
     let stale = error.reason() == "STALE_VERSION";
@@ -208,7 +210,7 @@ fn permission_warning(path: &Path) -> Option<String> {
     })
 }
 
-/// A verified receipt.
+/// A verified escrow receipt in the command output.
 #[derive(Serialize)]
 pub(crate) struct ReceiptView {
     pub(crate) cluster_id: String,

@@ -105,7 +105,7 @@ struct ChangesView {
 #[derive(Debug, Serialize)]
 struct ChangeView {
     device_id: String,
-    /// Whether this call changed the membership.
+    /// Whether this call changed the device's group membership.
     changed: bool,
     /// The server's message if the change is pending instead of applied.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -125,7 +125,7 @@ impl Show for ChangesView {
     }
 }
 
-/// The groups of a device.
+/// Output of `holdfast device group list`: the groups that a device belongs to.
 #[derive(Debug, Serialize)]
 struct GroupsView {
     device_id: String,

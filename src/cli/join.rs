@@ -44,7 +44,7 @@ pub struct UnjoinArgs {
 struct UnjoinView {
     imported: String,
     imported_id: String,
-    /// False if the name was not joined.
+    /// False if the imported device had not been joined, so that nothing was changed.
     changed: bool,
 }
 
@@ -81,7 +81,8 @@ struct HostNameMatchView {
     imported_id: String,
     host_name: String,
     device_id: String,
-    /// True if the machine must be verified before the join.
+    /// True if the host name match is ambiguous, so that an operator must verify the machine before
+    /// the join.
     ambiguous: bool,
     joined: bool,
 }

@@ -105,7 +105,8 @@ pub struct KeyRequestArgs {
 }
 
 impl KeyRequestArgs {
-    /// Converts the arguments to a request.
+    /// Validates the arguments and converts them to an approval request, whose fields a disclosure
+    /// also uses.
     pub(crate) fn request(self) -> Result<ApprovalRequest, CliError> {
         Ok(ApprovalRequest {
             protector: self.id,
@@ -117,7 +118,7 @@ impl KeyRequestArgs {
     }
 }
 
-/// Parses a key version as shown in listings.
+/// Parses a key version as shown in listings: a number, or `imported`.
 fn version(text: &str) -> Result<KeyVersion, String> {
     match text {
         "imported" => Ok(KeyVersion::IMPORTED),
@@ -169,15 +170,16 @@ pub async fn run(context: &Context, command: KeyCommand) -> CommandResult {
     }
 }
 
-/// The target of a key search.
+/// The parsed argument of `holdfast key find`: a key id or its prefix, or a device.
 #[derive(Debug)]
 enum SearchTerm {
     Key(KeyQuery),
     Device(NamedDevice),
 }
 
-/// Parses a search term. Hexadecimal digits are always treated as a key id, so that a mistyped id
-/// is not searched for as a host name.
+/// Parses the argument of `holdfast key find` as a key id, a key id prefix or a host name.
+/// Hexadecimal digits are always treated as a key id, so that a mistyped id is not searched for as
+/// a host name.
 fn wanted(text: &str) -> Result<SearchTerm, CliError> {
     let id = strip_braces(text);
     if let Ok(prefix) = id.parse::<KeyIdPrefix>() {
@@ -333,7 +335,8 @@ impl Show for HistoryView {
     }
 }
 
-/// A disclosed key. It exists only to be printed once to the requester.
+/// Output of `holdfast key disclose`, with the plaintext recovery key. It exists only to be printed
+/// once to the requester.
 #[derive(Serialize)]
 struct DisclosureView<'a> {
     recovery_key: &'a str,

@@ -11,11 +11,11 @@ use serde::Serialize;
 
 use crate::Context;
 
-/// A name that the cluster does not know.
+/// An identity or group name that was given in a command but that the cluster does not know.
 #[derive(Debug, Serialize)]
 pub(crate) struct UnknownName {
     name: String,
-    /// A human-readable explanation.
+    /// A warning for the user that explains why the name counts as unknown.
     note: String,
 }
 
@@ -49,8 +49,9 @@ pub(crate) fn print(
     context.printer.print(&NamedView { changed, unknown })
 }
 
-/// Returns the subject of a denial if the cluster does not know it. The cluster has no list of
-/// access token users or of individual certificates, so those are never reported.
+/// Returns a warning if the cluster does not know the subject of a denial; otherwise an empty list.
+/// The cluster has no list of access token users or of individual certificates, so those are never
+/// reported.
 pub(crate) async fn unknown_subject(
     client: &Client,
     subject: &DenialSubject,
@@ -78,7 +79,8 @@ pub(crate) async fn unknown_subject(
         .collect())
 }
 
-/// Returns a note if the operator has no role. Names are case-sensitive.
+/// Returns a warning text if no grant names the operator, or `None` if one does. Names are
+/// case-sensitive.
 fn unknown_operator(grants: &[v1::Grant], name: &str) -> Option<String> {
     if grants.iter().any(|grant| grant.operator == name) {
         return None;
@@ -107,7 +109,7 @@ async fn knows_device(client: &Client, device: DeviceId) -> Result<bool, ClientE
     Ok(client.tokens().await?.iter().any(|token| token.device_id == id))
 }
 
-/// Returns the groups that contain no device that has checked in.
+/// Returns a warning for each of the given groups that contains no device that has checked in.
 pub(crate) async fn unknown_groups(
     client: &Client,
     groups: impl IntoIterator<Item = &GroupName>,

@@ -22,10 +22,10 @@ use self::callback::{AuthorizationResponse, Callback};
 use crate::Context;
 use crate::token_file;
 
-/// Timeout for a request to the provider.
+/// Timeout for a request to the OIDC provider.
 const PROVIDER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the callback is still served after a login. A browser that has prefetched the page
-/// requests it again when the user opens it.
+/// How long the loopback redirect endpoint is still served after a login. A browser that has
+/// prefetched the page requests it again when the user opens it.
 const CALLBACK_LINGER_WINDOW: Duration = Duration::from_secs(3);
 
 /// Arguments of `holdfast login`.

@@ -13,7 +13,7 @@ use crate::values::guid;
 /// The prefix of a device's actor name.
 const AGENT_PREFIX: &str = "agent/";
 
-/// A device as given on the command line.
+/// A reference to a device on the command line: its id or its host name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NamedDevice {
     Id(DeviceId),
@@ -41,8 +41,8 @@ impl NamedDevice {
     }
 }
 
-/// Returns the only device with this host name. If there are several, the caller must choose one by
-/// id.
+/// Returns the id of the only device in `found`, the matches for host name `name`. Fails if there
+/// is none, or if there are several: the user must then choose one by id.
 fn unique_device(name: &str, mut found: Vec<v1::Device>) -> Result<DeviceId, CliError> {
     // An id that several machines shared keeps the host name of one of them, which has its own id
     // by now.
@@ -78,7 +78,7 @@ fn unique_device(name: &str, mut found: Vec<v1::Device>) -> Result<DeviceId, Cli
 /// The subject of a deny-list entry, as given on the command line.
 #[derive(Debug, Clone)]
 pub enum NamedSubject {
-    /// A subject in the deny-list's own format.
+    /// A subject that is already in the deny-list's format and needs no lookup.
     Known(DenialSubject),
     /// A device given by host name.
     Device(NamedDevice),

@@ -7,14 +7,16 @@ use std::path::{Path, PathBuf};
 use holdfast_client::console::{CliError, Exit};
 use tempfile::NamedTempFile;
 
-/// A file that is written under a temporary name.
+/// An output file that is written under a temporary name and gets its final name only when
+/// complete.
 pub struct OutFile {
     path: PathBuf,
     file: NamedTempFile,
 }
 
 impl OutFile {
-    /// Creates the temporary file. Call this before making any request. `path` must not exist.
+    /// Creates a temporary file beside the output path `path`, which must not exist. Call this
+    /// before making any request.
     pub fn create(path: &Path) -> Result<Self, CliError> {
         refuse_existing(path)?;
         let file = NamedTempFile::new_in(directory_of(path));
@@ -22,24 +24,24 @@ impl OutFile {
         Ok(Self { path: path.to_owned(), file })
     }
 
-    /// Writes the content and renames the file to its final path.
+    /// Writes `bytes` to the temporary file, syncs it, and renames it to its final path.
     pub(crate) fn write(mut self, bytes: &[u8]) -> Result<(), CliError> {
         let written = self.file.write_all(bytes);
         written.map_err(|error| CliError::failed(format!("{}: {error}", self.path.display())))?;
         self.finish()
     }
 
-    /// Returns the final path.
+    /// Returns the path that the output file will have once it is complete.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Returns the temporary path, for writers that need a path.
+    /// Returns the path of the temporary file, for writers that need a path.
     pub(crate) fn content_path(&self) -> &Path {
         self.file.path()
     }
 
-    /// Returns a writer for the content.
+    /// Returns a writer for the temporary file.
     pub fn content(&mut self) -> &mut impl std::io::Write {
         &mut self.file
     }
@@ -54,7 +56,7 @@ impl OutFile {
     }
 }
 
-/// Fails if `path` exists.
+/// Fails if `path` exists, so that a command never overwrites a file.
 pub fn refuse_existing(path: &Path) -> Result<(), CliError> {
     match std::fs::symlink_metadata(path) {
         Ok(_) => {

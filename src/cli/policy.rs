@@ -16,11 +16,11 @@ use serde::Serialize;
 use crate::Context;
 use crate::named::{self, NamedDevice};
 
-/// The column of a summary that counts all devices.
+/// Name of the column of the enterprise compliance report that counts all devices.
 const ALL_DEVICES_COLUMN: &str = "Managed Computers";
-/// MBAM's code for rules that contradict each other.
+/// MBAM's non-compliance code for policy rules that contradict each other.
 const CONTRADICTION: u32 = 11;
-/// Shown with a policy that the server has filtered for a caller who is limited to groups.
+/// The note shown with a policy that the server has filtered for a caller who is limited to groups.
 const FILTERED: &str = "Rules of groups outside your grants are not shown.";
 
 /// Subcommands of `holdfast policy`.
@@ -177,7 +177,8 @@ async fn summary(
     Ok(counts)
 }
 
-/// Returns the policy text of a version number or a file.
+/// Returns the text of the compliance policy that `name` refers to: a stored version number or a
+/// file path.
 async fn named_text(client: &Client, name: &str) -> Result<String, CliError> {
     let Ok(version) = name.parse::<u64>() else { return read(Path::new(name)) };
     let versions = client.compliance_policies(false).await?;
@@ -207,7 +208,8 @@ fn rules(text: &str) -> Result<BTreeMap<String, String>, CliError> {
 
 #[derive(Serialize)]
 struct PolicyView {
-    /// 0 for the default policy, which applies if none has been set.
+    /// Version number of the compliance policy; 0 for the default policy, which applies if none has
+    /// been set.
     version: u64,
     policy: String,
     /// Whether the rules of groups outside the caller's grants are left out.
@@ -224,7 +226,7 @@ impl From<v1::CompliancePolicy> for PolicyView {
 }
 
 impl Show for PolicyView {
-    /// Prints the policy in a form that `policy set` accepts.
+    /// Renders the policy in a form that `policy set` accepts.
     fn text_output(&self) -> TextOutput {
         let head = match self.version {
             0 => "# No policy has been set. This default applies:".to_owned(),
@@ -321,7 +323,7 @@ impl Show for DiffView {
 #[derive(Serialize)]
 struct TestView {
     policy_version: u64,
-    /// The rules that apply to this device.
+    /// The compliance policy rules that apply to the tested device, by name.
     rules: BTreeMap<String, String>,
     /// Whether the rules of groups outside the caller's grants are left out.
     filtered: bool,

@@ -87,7 +87,7 @@ pub fn run(context: &Context, command: ReceiptCommand) -> CommandResult {
     Ok(Exit::Ok)
 }
 
-/// Reads and verifies a receipt.
+/// Reads a saved escrow receipt from `path`, and verifies it against `ca` and the expected values.
 pub fn read_receipt(
     path: &Path,
     ca: Authority,
@@ -99,7 +99,7 @@ pub fn read_receipt(
     verified.map_err(|error| failed(path, "the receipt doesn't verify", &error))
 }
 
-/// Loads the CA that all offline verification trusts.
+/// Loads the node CA from `--cacert`, which is the trust anchor of all offline verification.
 pub fn pinned_ca(context: &Context) -> Result<Authority, CliError> {
     let path = context.connection.cacert.as_deref().ok_or_else(|| {
         CliError::usage(
@@ -119,7 +119,8 @@ pub fn open(path: &Path) -> Result<File, CliError> {
     Ok(file)
 }
 
-/// Builds an error from a verdict, the file's path and the cause.
+/// Builds the CLI error for a failed check of a receipt, checkpoint or audit export, from a
+/// verdict, the file's path and the cause.
 pub fn failed(path: &Path, verdict: &str, error: &EvidenceError) -> CliError {
     CliError::failed(format!("{verdict}: {}: {}", path.display(), with_causes(error)))
 }

@@ -210,7 +210,8 @@ fn with_stale_hint(error: ClientError, stale: bool) -> CliError {
     error
 }
 
-/// Streams the report part by part, so that a large report is never held in memory.
+/// Streams a report to standard output as CSV, part by part, so that a large report is never held
+/// in memory.
 async fn write_csv(
     context: &Context,
     mut report: ReportStream,
@@ -224,7 +225,7 @@ async fn write_csv(
     Ok(())
 }
 
-/// Reads a whole report.
+/// Collects all parts of a streamed report in memory, for table or JSON output.
 pub async fn read(mut report: ReportStream, heading: String) -> Result<ReportView, CliError> {
     let mut view = ReportView::new(&report.head, heading);
     while let Some(part) = report.next().await? {

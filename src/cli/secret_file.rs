@@ -8,14 +8,14 @@ use std::path::{Path, PathBuf};
 
 use holdfast_client::console::CliError;
 
-/// An empty owner-only file.
+/// A newly created, empty, owner-only file that will receive a disclosed key package.
 pub(crate) struct SecretFile {
     path: PathBuf,
     file: File,
 }
 
 impl SecretFile {
-    /// Creates the file, which must not exist.
+    /// Creates an empty file with mode 0600 at `path`, which must not exist.
     pub(crate) fn create(path: &Path) -> Result<Self, CliError> {
         let file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
         match file {
@@ -27,7 +27,8 @@ impl SecretFile {
         }
     }
 
-    /// Writes the secret, and returns a message that names the file.
+    /// Writes the key package to the file and syncs it. Returns a message for the user that names
+    /// the file.
     pub(crate) fn write(mut self, bytes: &[u8]) -> Result<String, CliError> {
         let written = self.file.write_all(bytes).and_then(|()| self.file.sync_all());
         match written {
@@ -39,7 +40,7 @@ impl SecretFile {
         }
     }
 
-    /// Removes the empty file. Returns a message for the user if that fails.
+    /// Removes the unused, empty secret file. Returns a message for the user if that fails.
     pub(crate) fn discard(self) -> Option<String> {
         let removed = std::fs::remove_file(&self.path);
         removed.err().map(|error| format!("{} was not removed: {error}", self.path.display()))

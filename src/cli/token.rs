@@ -129,7 +129,7 @@ pub(crate) async fn run(context: &Context, command: TokenCommand) -> CommandResu
     Ok(Exit::Ok)
 }
 
-/// A token that was just issued.
+/// Output of `holdfast enrol token create`: the new enrolment token, or the file that holds it.
 #[derive(Serialize)]
 struct NewTokenView {
     token_id: TokenId,

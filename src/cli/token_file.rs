@@ -13,7 +13,7 @@ use crate::pki::create_private_dir;
 
 const NAME: &str = "holdfast/access-token";
 
-/// Returns the path of the token file: the one given on the command line, or the default.
+/// Returns the path of the access token file: the one given on the command line, or the default.
 pub(crate) fn path(connection: &ConnectionArgs) -> Result<PathBuf, CliError> {
     let path = connection.access_token_file.clone().or_else(default_path);
     path.ok_or_else(|| {
@@ -21,7 +21,8 @@ pub(crate) fn path(connection: &ConnectionArgs) -> Result<PathBuf, CliError> {
     })
 }
 
-/// Returns the path of the token saved by a login, if it exists.
+/// Returns the default path of the access token saved by `holdfast login`, or `None` if no file is
+/// there.
 pub(crate) fn saved_by_login() -> Option<PathBuf> {
     default_path().filter(|path| path.exists())
 }
@@ -38,7 +39,7 @@ fn path_from_env(variable: impl Fn(&str) -> Option<PathBuf>) -> Option<PathBuf> 
         .map(|dir| dir.join(NAME))
 }
 
-/// Writes the token, replacing any previous one.
+/// Writes the access token to an owner-only file, replacing any previous one.
 pub(crate) fn write(path: &Path, token: &str) -> Result<(), CliError> {
     let dir = parent(path);
     if !dir.exists() {

@@ -8,7 +8,7 @@ pub(crate) fn strip_braces(text: &str) -> &str {
     text.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')).unwrap_or(text)
 }
 
-/// Parses an id, with or without braces.
+/// Parses a UUID-based id, with or without surrounding braces.
 pub(crate) fn guid<T: FromStr>(text: &str) -> Result<T, T::Err> {
     strip_braces(text).parse()
 }

@@ -10,7 +10,7 @@ use super::wire;
 use super::{Client, new_request_id};
 
 impl Client {
-    /// Grants a role for all devices. Returns whether the grant changed.
+    /// Grants a user a role for all devices. Returns whether the grant changed.
     ///
     /// # Errors
     /// Fails if the caller is not an administrator or no server responds.
@@ -18,8 +18,8 @@ impl Client {
         self.grant_for(operator, role, &DeviceScope::ALL).await
     }
 
-    /// Grants a role for the devices in `reach`, replacing the scope of any earlier grant of that
-    /// role. Returns whether the grant changed.
+    /// Grants a user a role within a scope of devices, replacing the scope of any earlier grant of
+    /// that role. Returns whether the grant changed.
     ///
     /// # Errors
     /// Fails if the caller is not an administrator, the role cannot be limited to devices, or no
@@ -63,7 +63,7 @@ impl Client {
         Ok(answer.changed)
     }
 
-    /// Returns all grants, following pagination.
+    /// Returns all role grants, following pagination.
     ///
     /// # Errors
     /// Fails if the caller may not read grants or no server responds.

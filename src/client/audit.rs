@@ -16,31 +16,34 @@ use super::error::ClientError;
 use super::evidence::Checkpoint;
 use super::{wire, with_causes};
 
-/// Maximum number of times that a broken stream is reopened without receiving a new record.
+/// Maximum number of times that a broken stream of audit records is reopened without receiving a
+/// new record.
 const MAX_REOPENS_WITHOUT_PROGRESS: u32 = 5;
 
 /// Filter for audit records. A field that is zero or empty matches every record.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AuditFilter {
-    /// First sequence number; 0 for the start of the log.
+    /// Sequence number of the first audit record to list; 0 for the start of the log.
     pub first: u64,
-    /// Last sequence number, inclusive; 0 for the newest record at the time of the call.
+    /// Sequence number of the last audit record to list; 0 for the newest record at the time of the
+    /// call.
     pub last: u64,
-    /// Only this actor, such as `operator/alice`.
+    /// Lists only audit records of this actor, such as `operator/alice`; empty for any.
     pub actor: String,
-    /// Only this action, such as `disclose`.
+    /// Lists only audit records with this action, such as `disclose`; empty for any.
     pub action: String,
-    /// Only this device (UUID).
+    /// Lists only audit records about this device (UUID); empty for any.
     pub device: String,
-    /// Only this key id.
+    /// Lists only audit records about this key id; empty for any.
     pub protector: String,
     /// Only records at or after this time, in milliseconds since the Unix epoch; 0 for no bound.
     pub since_ms: u64,
     /// Only records before this time, in milliseconds since the Unix epoch; 0 for no bound.
     pub until_ms: u64,
-    /// Read the called node's local state, which may be stale, without contacting the cluster.
+    /// Whether to read the audit log from the called node's local state, which may be stale,
+    /// without contacting the cluster.
     pub stale: bool,
-    /// Also fetch the host names of the devices.
+    /// Whether to also fetch the host names of the devices in the listed audit records.
     pub host_names: bool,
 }
 
@@ -63,7 +66,8 @@ impl std::fmt::Debug for AuditListing {
 }
 
 impl Client {
-    /// Lists records in sequence order. No request is sent before the first [`AuditListing::next`].
+    /// Creates a listing of the audit records that match the filter, in sequence order. No request
+    /// is sent before the first [`AuditListing::next`].
     pub fn audit_records(&self, filter: &AuditFilter) -> AuditListing {
         let request = v1::ListRecordsRequest {
             first_sequence: filter.first.max(1),
@@ -88,7 +92,7 @@ impl Client {
         }
     }
 
-    /// Returns the sequence number and hash of the newest record.
+    /// Returns the head of the audit log: the sequence number and hash of its newest record.
     ///
     /// # Errors
     /// Fails if the caller is not an auditor or no server responds.
@@ -133,7 +137,8 @@ impl AuditListing {
         &self.host_names
     }
 
-    /// Returns the next batch of records, or `None` at the end.
+    /// Returns the next batch of audit records, or `None` at the end of the listing. Reopens the
+    /// stream if it breaks.
     ///
     /// # Errors
     /// Fails if the caller is not an auditor or no server can resume the listing.

@@ -8,7 +8,7 @@ use super::call::stream_error;
 use super::error::ClientError;
 use super::{Client, new_request_id, wire};
 
-/// A backup that is being received.
+/// A backup download in progress: its manifest and the stream of snapshot chunks.
 pub struct IncomingBackup {
     client: Client,
     /// The signed description of the backup's contents.
@@ -44,7 +44,7 @@ impl Client {
 }
 
 impl IncomingBackup {
-    /// Returns the next chunk of the snapshot, or `None` at the end.
+    /// Returns the next chunk of the backup's snapshot, or `None` at the end.
     ///
     /// # Errors
     /// Fails if the server stopped or the connection broke.

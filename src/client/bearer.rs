@@ -9,11 +9,12 @@ use zeroize::Zeroizing;
 
 use super::ClientError;
 
-/// Maximum file size: the longest token, in UTF-16 at worst, plus surrounding whitespace.
+/// Maximum size of an access token file, in bytes: the longest token, in UTF-16 at worst, plus
+/// surrounding whitespace.
 const MAX_FILE_BYTES: u64 = 3 * MAX_ACCESS_TOKEN_BYTES as u64;
 
-/// Reads a token. Only the file's owner may have access, because anyone who holds the token can act
-/// as its subject.
+/// Reads an access token from a file and returns it as a `Bearer` metadata value. Only the file's
+/// owner may have access, because anyone who holds the token can act as its subject.
 pub(super) fn read(path: &Path) -> Result<MetadataValue<Ascii>, ClientError> {
     let failed = |what: String| ClientError::File { path: path.to_owned(), what };
     let text =

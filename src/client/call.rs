@@ -23,14 +23,14 @@ use self::retry_state::{
 use super::endpoint::{Endpoint, LocalFailure, local_failure};
 use super::error::{ClientError, Refusal};
 
-/// Metadata key that carries the access token.
+/// gRPC metadata key that carries the bearer access token.
 const AUTHORIZATION: &str = "authorization";
 /// Error reason of a server that temporarily accepts no more calls.
 const OVERLOADED: &str = "OVERLOADED";
 /// Error reason of a server that has failed.
 const NODE_STOPPED: &str = "NODE_STOPPED";
 
-/// The configured servers, and the one that is currently preferred.
+/// The client's pool of configured servers, which tracks the server to call next.
 pub(super) struct Pool {
     endpoints: Vec<Endpoint>,
     /// The bearer token sent with every call in addition to the client certificate, if any.
@@ -44,12 +44,12 @@ struct Preferred {
     channel: Option<Channel>,
 }
 
-/// The time limits of a call.
+/// The overall deadline and the per-attempt timeout of a client call.
 #[derive(Clone, Copy)]
 pub(super) struct CallTimeouts {
-    /// Total limit across all servers and attempts.
+    /// Time limit for the whole call, across all servers and attempts.
     pub(super) deadline: Duration,
-    /// Limit for a single attempt.
+    /// Time limit for one attempt of a call, at one server.
     pub(super) attempt: Duration,
 }
 

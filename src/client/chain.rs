@@ -14,7 +14,7 @@ use holdfast_proto::v1;
 
 use super::error::ClientError;
 
-/// An incremental verifier of the hash chain.
+/// An incremental verifier of the audit log's hash chain.
 #[derive(Debug, Clone, Default)]
 pub struct ChainVerifier {
     head: AuditPosition,
@@ -22,22 +22,24 @@ pub struct ChainVerifier {
 }
 
 impl ChainVerifier {
-    /// Creates a verifier that starts at the beginning of the chain.
+    /// Creates a verifier that starts at the beginning of the audit log's hash chain.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Creates a verifier that starts after the trusted position `head`.
+    /// Creates a verifier that continues the audit log's hash chain after the trusted position
+    /// `head`.
     pub const fn after(head: AuditPosition) -> Self {
         Self { head, last_time: Timestamp::from_millis(0) }
     }
 
-    /// Returns the position of the last verified record.
+    /// Returns the sequence number and hash of the last verified audit record, or the starting
+    /// position if none has been verified.
     pub const fn head(&self) -> AuditPosition {
         self.head
     }
 
-    /// Verifies the next record.
+    /// Verifies the next audit record against the hash chain, and advances the verifier.
     ///
     /// # Errors
     /// Fails if the record does not continue the chain, or its fields differ from the bytes that
@@ -46,7 +48,7 @@ impl ChainVerifier {
         self.verify_message(record).map(drop)
     }
 
-    /// Verifies the next record and returns it as a domain type.
+    /// Verifies the next audit record against the hash chain, and returns it as a domain type.
     pub(super) fn verify_message(
         &mut self,
         record: &v1::AuditRecord,
@@ -62,7 +64,8 @@ impl ChainVerifier {
         Ok(parse_record)
     }
 
-    /// Verifies the next record, given only its fields and its expected hash.
+    /// Verifies the next audit record against the hash chain, given only its fields and its
+    /// expected hash.
     pub(super) fn verify_record(
         &mut self,
         record: &AuditRecord,
@@ -74,10 +77,11 @@ impl ChainVerifier {
         Ok(())
     }
 
-    /// Checks that the chain ends at the head that a server reported, and returns that position.
+    /// Checks that the verified audit records end at the head that a server reported, and returns
+    /// that position.
     ///
     /// # Errors
-    /// Fails if the chain ends elsewhere.
+    /// Fails if the hash chain ends elsewhere.
     pub fn finish(&self, head: &v1::AuditHead) -> Result<AuditPosition, ClientError> {
         if self.head.sequence == head.sequence && self.head.hash.as_slice() == head.hash.as_ref() {
             return Ok(self.head);
@@ -105,8 +109,8 @@ fn address(text: &str) -> Result<Option<IpAddr>, FieldError> {
     parsed.map_err(|_| FieldError::new("address", "must be an IP address"))
 }
 
-/// Converts a record to the domain type. The result is unverified until it has been checked against
-/// the chain.
+/// Converts a protobuf audit record to the domain type. The result is unverified until it has been
+/// checked against the hash chain.
 pub(super) fn parse_record(record: &v1::AuditRecord) -> Result<AuditRecord, FieldError> {
     let position = record.position.unwrap_or_default();
     let actor: Option<Actor> = optional(&record.actor)?;

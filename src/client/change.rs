@@ -15,10 +15,10 @@ impl ClientError {
 }
 
 impl Client {
-    /// Returns all pending changes in the order of their numbers.
+    /// Returns all administrative changes that are still pending, ordered by change id.
     ///
     /// # Errors
-    /// If the caller is neither an administrator nor an auditor, or no server answers.
+    /// Fails if the caller is neither an administrator nor an auditor, or no server responds.
     pub async fn pending_changes(&self) -> Result<Vec<v1::PendingChange>, ClientError> {
         pages::all(|page_token| async move {
             let message = v1::ListChangesRequest { page_size: PAGE_SIZE, page_token };
@@ -31,11 +31,11 @@ impl Client {
         .await
     }
 
-    /// Applies a pending change that another administrator has proposed.
+    /// Approves and applies a pending change that another administrator has proposed.
     ///
     /// # Errors
-    /// If the caller is no administrator or is the proposer, the change is not pending, or no
-    /// server answers.
+    /// Fails if the caller is not an administrator or is the proposer, the change is not pending,
+    /// or no server responds.
     pub async fn approve_change(&self, change_id: u64) -> Result<(), ClientError> {
         let message = v1::ApproveChangeRequest { request_id: new_request_id(), change_id };
         self.call(&message, |channel, request| async move {
@@ -45,10 +45,11 @@ impl Client {
         .map(drop)
     }
 
-    /// Discards a pending change.
+    /// Cancels a pending administrative change, so that it is never applied.
     ///
     /// # Errors
-    /// If the caller is no administrator, the change is not pending, or no server answers.
+    /// Fails if the caller is not an administrator, the change is not pending, or no server
+    /// responds.
     pub async fn cancel_change(&self, change_id: u64) -> Result<(), ClientError> {
         let message = v1::CancelChangeRequest { request_id: new_request_id(), change_id };
         self.call(&message, |channel, request| async move {

@@ -100,8 +100,8 @@ impl Client {
     /// fingerprint. The cluster denies the certificate until [`Client::allow`].
     ///
     /// # Errors
-    /// If the caller is no administrator, the cluster is sealed, a present or former member has the
-    /// id, or no server answers.
+    /// Fails if the caller is not an administrator, the cluster is sealed, a present or former
+    /// member has the node id, or no server responds.
     pub async fn admit_node(
         &self,
         node: NodeId,
@@ -149,7 +149,7 @@ impl Client {
         .await
     }
 
-    /// Removes a node permanently.
+    /// Removes a node from the cluster permanently.
     ///
     /// # Errors
     /// Fails if the caller is not an administrator, the node does not exist, or no server responds.

@@ -75,8 +75,8 @@ impl Client {
         .await
     }
 
-    /// Requests an exemption for a user, optionally naming a device that they use. Returns whether
-    /// the request is new.
+    /// Requests an exemption from the compliance policy for a user, optionally naming a device that
+    /// they use. Returns whether the request is new.
     ///
     /// # Errors
     /// Fails if the caller is not authorised or no server responds.
@@ -100,7 +100,8 @@ impl Client {
         Ok(answer.changed)
     }
 
-    /// Approves a user's exemption for `days` days, or denies it if `days` is `None`.
+    /// Approves a user's exemption from the compliance policy for `days` days, or denies it if
+    /// `days` is `None`.
     ///
     /// # Errors
     /// Fails if the caller is not an administrator or no server responds.
@@ -123,7 +124,7 @@ impl Client {
         answer.await.map(drop)
     }
 
-    /// Returns all exemptions, ordered by user.
+    /// Returns all exemptions from the compliance policy, ordered by user.
     ///
     /// # Errors
     /// Fails if the caller may not read exemptions or no server responds.

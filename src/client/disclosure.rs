@@ -16,12 +16,12 @@ use super::{Client, new_request_id, wire};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApprovalRequest {
     pub protector: ProtectorId,
-    /// The key version; [`KeyVersion::NONE`] for the newest with this id.
+    /// The version of the key to disclose; [`KeyVersion::NONE`] for the newest with this key id.
     pub version: KeyVersion,
     pub reason: Reason,
     /// The user who needs the key. Required for the help-desk role.
     pub user: Option<User>,
-    /// Ticket number; may be empty.
+    /// The help-desk ticket number for the disclosure; may be empty.
     pub ticket: Text,
 }
 
@@ -49,8 +49,8 @@ impl Client {
         .await
     }
 
-    /// Approves or denies another user's request. Returns the approval's expiry time, in
-    /// milliseconds since the Unix epoch.
+    /// Approves or denies another user's request to disclose a key. Returns the approval's expiry
+    /// time, in milliseconds since the Unix epoch.
     ///
     /// # Errors
     /// Fails if the caller is not authorised or is the requester, the request was already decided
@@ -75,7 +75,7 @@ impl Client {
         Ok(answer.expires_at_ms)
     }
 
-    /// Returns all retained approval requests, following pagination.
+    /// Returns all retained requests for approval to disclose a key, following pagination.
     ///
     /// # Errors
     /// Fails if the caller may not read approvals or no server responds.
@@ -126,8 +126,8 @@ impl Client {
         Ok(answer.changed)
     }
 
-    /// Proposes lifting the quotas for `duration`. Returns the proposal number, which a second
-    /// administrator confirms.
+    /// Proposes a mass recovery, which lifts the disclosure quotas for `duration`. Returns the
+    /// proposal number, which a second administrator confirms.
     ///
     /// # Errors
     /// Fails if the caller is not an administrator, quotas are already lifted, or no server
@@ -150,8 +150,8 @@ impl Client {
         Ok(answer.number)
     }
 
-    /// Confirms another administrator's proposal. Returns the time until which quotas are lifted,
-    /// in milliseconds since the Unix epoch.
+    /// Confirms another administrator's mass recovery proposal. Returns the time until which the
+    /// disclosure quotas are lifted, in milliseconds since the Unix epoch.
     ///
     /// # Errors
     /// Fails if the caller is not an administrator or is the proposer, the proposal does not exist,

@@ -33,7 +33,7 @@ pub(super) struct Endpoint {
     tls: Arc<rustls::ClientConfig>,
 }
 
-/// A failure to establish a connection.
+/// A failure to establish the TCP, TLS or HTTP/2 connection to a server.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ConnectError {
     #[error("connecting failed: {0}")]
@@ -48,7 +48,8 @@ pub(super) enum ConnectError {
     Protocol,
 }
 
-/// A failure detected by the client, as opposed to a status returned by a server.
+/// A connection or certificate failure detected by the client, as opposed to a gRPC status returned
+/// by a server.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum LocalFailure {
     /// The connection could not be established, or it broke. Another server or a later attempt may
@@ -61,7 +62,7 @@ pub(super) enum LocalFailure {
 }
 
 impl Endpoint {
-    /// Creates an endpoint without connecting.
+    /// Creates the endpoint for a server address, without connecting.
     pub(super) fn new(
         address: Address,
         tls: Arc<rustls::ClientConfig>,
@@ -78,8 +79,8 @@ impl Endpoint {
         &self.address
     }
 
-    /// Creates a channel that connects on its first call. Clones share the connection, which closes
-    /// once the last clone is dropped and all calls have ended.
+    /// Creates a gRPC channel to the server that connects on its first call. Clones share the
+    /// connection, which closes once the last clone is dropped and all calls have ended.
     pub(super) fn channel(&self) -> Channel {
         let connector = TlsConnector::from(Arc::clone(&self.tls));
         let (name, target) = (self.name.clone(), self.address.clone());
@@ -202,8 +203,8 @@ fn is_identity_alert(alert: &str) -> bool {
     .any(|name| alert.starts_with(name))
 }
 
-/// Describes an alert. TLS uses the same alert for an expired certificate and for one that is not
-/// yet valid.
+/// Describes the TLS alert with which a server rejected the client's certificate. TLS uses the same
+/// alert for an expired certificate and for one that is not yet valid.
 fn describe_alert(alert: &str) -> String {
     if alert.starts_with("CertificateExpired") {
         format!(

@@ -16,29 +16,30 @@ use super::error::ClientError;
 use super::pages::{self, PAGE_SIZE};
 use super::{Client, new_request_id};
 
-/// Maximum certificate lifetime that the client accepts: four times what clusters issue now, in
-/// case later versions issue longer ones.
+/// Maximum lifetime of a device certificate that the client accepts, in milliseconds: four times
+/// what clusters issue now, in case later versions issue longer ones.
 const MAX_LIFETIME_MS: u64 = 4 * limits::AGENT_CERTIFICATE_DAYS as u64 * 24 * 3600 * 1000;
 
 /// Error reason with which servers refuse a certificate for a device id that several machines use.
 pub const DEVICE_ID_SHARED: &str = "DEVICE_ID_SHARED";
 
-/// A certificate that the cluster issued to a device.
+/// The result of a device's enrolment or certificate renewal: the new chain, its expiry, and
+/// whether the device re-enrolled.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewCertificate {
-    /// The certificate and its issuer, DER.
+    /// The new device certificate followed by its issuer, in DER.
     pub chain: Vec<Bytes>,
-    /// Expiry time, in milliseconds since the Unix epoch.
+    /// Expiry time of the device certificate, in milliseconds since the Unix epoch.
     pub not_after_ms: u64,
-    /// Whether the device had enrolled before.
+    /// Whether this enrolment was of a device that had enrolled before. Always false for a renewal.
     pub re_enrolled: bool,
 }
 
-/// An enrolment token to be issued.
+/// The parameters for issuing an enrolment token: the token, who may use it, and its lifetime.
 #[derive(Debug)]
 pub struct NewToken {
     pub token: EnrolmentToken,
-    /// The device or group that may use the token.
+    /// The device or group that may use the enrolment token.
     pub binding: TokenBinding,
     pub ttl: Duration,
 }
@@ -216,8 +217,8 @@ impl Client {
     }
 }
 
-/// Derives the request id from the request's contents, so that a process that restarts after a
-/// crash repeats the same request.
+/// Derives a certificate request's id from the device key and the token digest or old certificate
+/// fingerprint, so that a process that restarts after a crash repeats the same request.
 fn derived_id(with: &[u8; 32], key: &DeviceKey) -> String {
     let hash = Sha256::new()
         .chain_update(b"holdfast certificate request v1\0")
@@ -231,8 +232,9 @@ fn derived_id(with: &[u8; 32], key: &DeviceKey) -> String {
     RequestId::new(uuid::Builder::from_custom_bytes(id).into_uuid()).to_string()
 }
 
-/// Checks that the certificate belongs to this device and key, as far as that is possible without
-/// the CA. Returns the expiry time, in milliseconds since the Unix epoch.
+/// Checks that a newly issued certificate belongs to this device and key and has an acceptable
+/// lifetime, as far as that is possible without the CA. Returns the expiry time, in milliseconds
+/// since the Unix epoch.
 fn check(chain: &[Bytes], device: DeviceId, key: &DeviceKey) -> Result<u64, ClientError> {
     let fault = |what: &str| Err(ClientError::BadResponse(what.to_owned()));
     let Some(first) = chain.first() else { return fault("there is no certificate in it") };

@@ -16,7 +16,7 @@ use tonic_types::StatusExt as _;
 /// `docs/reference/errors.md`.
 const CURRENT_VERSION: &str = "current_version";
 
-/// The category of a failure. Commands map it to their exit code.
+/// The category of a client error. Commands map it to their exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ErrorKind {
     /// No server responded or could serve the request: no quorum, no leader, or a timeout. Retry
@@ -24,7 +24,7 @@ pub enum ErrorKind {
     Unavailable,
     /// The requested object does not exist.
     NotFound,
-    /// The caller has no grant or no valid certificate.
+    /// The caller is not authorised: it lacks a role grant or a valid certificate.
     Denied,
     /// The state differs from what the caller expected, for example a stale version or a reused
     /// request id.
@@ -40,7 +40,7 @@ pub enum ErrorKind {
 }
 
 impl ErrorKind {
-    /// Returns the name used in reports, such as those of the load generator.
+    /// Returns the error category's name for reports, such as those of the load generator.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Unavailable => "unavailable",
@@ -55,27 +55,28 @@ impl ErrorKind {
     }
 }
 
-/// An error returned by a server.
+/// An error response from a server, decoded from its gRPC status and details.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
     pub kind: ErrorKind,
-    /// Reason in UPPER_SNAKE, as listed in `docs/reference/errors.md`; empty if the server sent
-    /// none.
+    /// The server's machine-readable error reason in UPPER_SNAKE, as listed in
+    /// `docs/reference/errors.md`; empty if the server sent none.
     pub reason: String,
     pub message: String,
-    /// Malformed fields, as pairs of name and description.
+    /// The request fields that the server rejected as malformed, as pairs of name and description.
     pub fields: Box<[(String, String)]>,
-    /// With `STALE_VERSION`: the current version of the volume's key on the servers.
+    /// The current version of the volume's key on the servers, sent with a `STALE_VERSION` error;
+    /// otherwise `None`.
     pub current_version: Option<KeyVersion>,
-    /// The delay after which a retry may succeed.
+    /// The delay after which a retry may succeed; `None` if the server specified none.
     pub retry_after: Option<Duration>,
-    /// Whether an earlier attempt may have been executed. If so, this refusal does not apply to
-    /// that attempt.
+    /// Whether an earlier attempt of the call may have been executed. If so, this refusal does not
+    /// apply to that attempt.
     pub outcome_unknown: bool,
 }
 
 impl Refusal {
-    /// Converts a status, including its google.rpc details.
+    /// Creates a refusal from a server's gRPC status, including its google.rpc details.
     pub fn from_status(status: &Status) -> Self {
         let details = status.get_error_details();
         let info = details.error_info();
@@ -142,35 +143,36 @@ pub enum ClientError {
         unknown(*outcome_unknown)
     )]
     Unreachable {
-        /// Total time spent on the call.
+        /// Total time spent on the call before giving up; zero for a broken stream.
         waited: Duration,
         attempts: u32,
         /// Each server's address with its last error.
         answers: String,
         /// Whether a server may have executed the request although no response arrived.
         outcome_unknown: bool,
-        /// The longest retry delay requested in the servers' last responses.
+        /// The longest retry delay requested in the servers' last responses; `None` if none was
+        /// requested.
         retry_after: Option<Duration>,
     },
     /// A server refused the client's certificate in the TLS handshake.
     #[error("{endpoint} refused this client's certificate: {what}")]
     IdentityRefused {
-        /// The server's address.
+        /// The address of the server that refused the client's certificate.
         endpoint: String,
-        /// The TLS alert.
+        /// A description of the TLS alert with which the server refused the client's certificate.
         what: String,
-        /// Whether an earlier attempt may have been executed.
+        /// Whether a server may have executed the request in an earlier attempt.
         outcome_unknown: bool,
     },
     /// A server's certificate doesn't chain to the pinned node CA, or isn't for the address that
     /// was dialled.
     #[error("{endpoint} is not trusted: {what}")]
     ServerNotTrusted {
-        /// The server's address.
+        /// The address of the server whose certificate is not trusted.
         endpoint: String,
-        /// What is wrong with the certificate.
+        /// What is wrong with the server's certificate.
         what: String,
-        /// Whether an earlier attempt may have been executed.
+        /// Whether a server may have executed the request in an earlier attempt.
         outcome_unknown: bool,
     },
     /// The caller is deferring the call, for the given human-readable reason. Nothing was sent.
@@ -180,22 +182,23 @@ pub enum ClientError {
     #[error("{}", describe_file_error(path, what))]
     File {
         path: PathBuf,
-        /// What is wrong with the file.
+        /// A description of why the local file cannot be read or used.
         what: String,
     },
-    /// A field is malformed. Nothing was sent.
+    /// The client found a request field malformed. Nothing was sent.
     #[error(transparent)]
     Field(#[from] FieldError),
     /// The recovery key is malformed. Nothing was sent.
     #[error("the recovery key is not well-formed: {0}")]
     Format(#[from] holdfast_core::domain::FormatError),
-    /// Encryption failed. Nothing was sent.
+    /// Encryption on the client failed. Nothing was sent.
     #[error("encryption failed: {0}")]
     Encryption(#[from] holdfast_core::crypto::CryptoError),
     /// The escrow key that a server returned is not the cluster's. Nothing was encrypted to it.
     #[error("the escrow key doesn't verify: {0}")]
     EscrowKey(String),
-    /// The receipt doesn't prove that the key is stored. Don't use the key for encryption.
+    /// The escrow receipt fails verification, so it doesn't prove that the key is stored. Don't use
+    /// the key for encryption.
     #[error("the receipt doesn't verify: {0}")]
     Receipt(String),
     /// The audit log's hash chain does not verify.
@@ -212,8 +215,8 @@ fn describe_file_error(path: &Path, what: &str) -> String {
     if what.contains(&path) { what.to_owned() } else { format!("{path}: {what}") }
 }
 
-/// Describes how long a call was retried. A zero duration means a broken stream, which is not
-/// retried.
+/// Describes how long a failed call was retried, for its error message. A zero duration means a
+/// broken stream, which is not retried.
 fn describe_attempts(waited: Duration, attempts: u32) -> String {
     if waited.is_zero() {
         return "the server ended before its answer was complete".to_owned();
@@ -293,7 +296,8 @@ impl ClientError {
         }
     }
 
-    /// Returns the server's error reason in UPPER_SNAKE; empty if no server responded.
+    /// Returns the server's error reason in UPPER_SNAKE; empty unless the error is a server's
+    /// refusal.
     pub fn reason(&self) -> &str {
         self.refusal().map_or("", |refusal| &refusal.reason)
     }

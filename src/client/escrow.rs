@@ -21,10 +21,11 @@ use super::receipt::{ExpectedReceipt, Receipt};
 use super::wire;
 use super::{Client, new_request_id, with_causes};
 
-/// Error reason of a server that does not know the epoch.
+/// Error reason of a server that does not know the escrow key epoch to which a key was encrypted.
 pub(super) const UNKNOWN_EPOCH: &str = "UNKNOWN_EPOCH";
 
-/// An escrow key whose signature and chain were verified against the pinned CA.
+/// The cluster's public escrow key, to which recovery keys are encrypted. Its signature and chain
+/// were verified against the pinned CA.
 #[derive(Clone)]
 pub struct EscrowKey {
     pub(super) public: EscrowPublicKey,
@@ -37,7 +38,7 @@ impl std::fmt::Debug for EscrowKey {
     }
 }
 
-/// The identity of an escrow key, without the key itself.
+/// The cluster id and epoch that identify an escrow key, without the key itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EscrowEpoch {
     pub cluster: ClusterId,
@@ -45,7 +46,7 @@ pub struct EscrowEpoch {
 }
 
 impl EscrowKey {
-    /// Returns the cluster and epoch that identify this key.
+    /// Returns the cluster and epoch that identify this escrow key.
     pub const fn identity(&self) -> EscrowEpoch {
         EscrowEpoch { cluster: self.public.cluster, epoch: self.public.epoch }
     }
@@ -58,7 +59,7 @@ impl EscrowKey {
         self.public.epoch
     }
 
-    /// Returns the X25519 public key.
+    /// Returns the escrow key's raw X25519 public key.
     pub const fn public_key(&self) -> &[u8; 32] {
         &self.public.key
     }
@@ -67,7 +68,7 @@ impl EscrowKey {
 /// The metadata of a key to be escrowed, without the key itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewEscrow {
-    /// The device: the caller itself, or one that the caller imports for.
+    /// The device whose key is escrowed: the caller itself, or one that the caller imports for.
     pub device: DeviceId,
     /// The volume that the key unlocks.
     pub volume: VolumeId,
@@ -76,7 +77,7 @@ pub struct NewEscrow {
     /// The volume's current key version, which the new key succeeds; [`KeyVersion::NONE`] for the
     /// first key.
     pub expected_version: KeyVersion,
-    /// Name of the device; may be empty.
+    /// Host name of the device whose key is escrowed; may be empty.
     pub host_name: Text,
     /// Users of the device, at most [`holdfast_core::domain::limits::MAX_DEVICE_USERS`].
     pub users: Vec<User>,
@@ -144,7 +145,7 @@ impl SealedEscrow {
         Ok(Self { message, expected })
     }
 
-    /// Returns the cluster that the key is encrypted for.
+    /// Returns the id of the cluster that the recovery key is encrypted for.
     pub const fn cluster(&self) -> ClusterId {
         self.expected.cluster
     }
@@ -166,12 +167,12 @@ impl SealedEscrow {
         ExpectedReceipt::of_receipt(receipt) == self.expected
     }
 
-    /// Returns the request as it is sent.
+    /// Returns the escrow request's protobuf message, exactly as it is sent.
     pub const fn message(&self) -> &v1::EscrowRecoveryKeyRequest {
         &self.message
     }
 
-    /// Returns the version that the key will have once stored.
+    /// Returns the version that the escrowed key will have once the cluster has stored it.
     pub const fn version(&self) -> KeyVersion {
         self.expected.version
     }

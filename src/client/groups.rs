@@ -118,7 +118,7 @@ impl Client {
     /// device was not joined.
     ///
     /// # Errors
-    /// If the caller is not an administrator, the device is unknown, or no server answers.
+    /// Fails if the caller is not an administrator, the device is unknown, or no server responds.
     pub async fn unjoin_device(&self, imported: DeviceId) -> Result<bool, ClientError> {
         let imported_id = imported.to_string();
         let message = v1::UnjoinDeviceRequest { request_id: new_request_id(), imported_id };

@@ -15,7 +15,8 @@ use super::escrow::{UNKNOWN_EPOCH, encryption_error, sealed_message};
 use super::{Client, ClientError, EscrowKey, wire};
 pub use v1::ImportOutcome;
 
-/// A key to import from another system.
+/// A plaintext recovery key from another system, with its metadata, to be imported into the
+/// cluster.
 #[derive(Debug)]
 pub struct NewImport {
     /// The device id: [`DeviceId::of_name`] if the source system has no UUID for the device.
@@ -25,9 +26,9 @@ pub struct NewImport {
     pub protector: ProtectorId,
     pub volume_kind: VolumeKind,
     pub key: RecoveryKey,
-    /// BitLocker's key package.
+    /// The imported key's BitLocker key package; `None` if the source has none.
     pub package: Option<Zeroizing<Vec<u8>>>,
-    /// When the source system received the key; zero if unknown.
+    /// When the source system received the imported key; zero if unknown.
     pub created: Timestamp,
     /// Whether the key was disclosed in the source system and has not been replaced since.
     pub disclosed: bool,
@@ -63,8 +64,8 @@ impl NewImport {
 }
 
 impl Client {
-    /// Imports keys and returns the outcome for each. A dry run returns the outcomes without
-    /// storing anything.
+    /// Encrypts recovery keys from another system, imports them in batches, and returns the outcome
+    /// for each. A dry run returns the outcomes without storing anything.
     ///
     /// # Errors
     /// Fails if the caller may not import, a value is out of range, or no server responds. Keys
@@ -112,7 +113,8 @@ impl Client {
     }
 }
 
-/// Splits keys into batches that each fit in one message.
+/// Splits encrypted keys into batches that each fit the count and size limits of one import
+/// request.
 fn into_batches(keys: Vec<v1::ImportedKey>) -> Vec<Vec<v1::ImportedKey>> {
     let (mut parts, mut part, mut bytes) = (Vec::new(), Vec::new(), 0);
     for key in keys {

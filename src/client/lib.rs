@@ -72,7 +72,8 @@ use holdfast_core::tls::{Identity, TlsError, client_config};
 use call::{CallTimeouts, Pool};
 use endpoint::Endpoint;
 
-/// A client of a cluster. Clones share the connection and cached state.
+/// A gRPC client of a Holdfast cluster, with retries and failover. Clones share the connection and
+/// cached state.
 #[derive(Clone)]
 pub struct Client {
     inner: Arc<Inner>,
@@ -81,10 +82,10 @@ pub struct Client {
 struct Inner {
     pool: Pool,
     timeouts: CallTimeouts,
-    /// The pinned node CA.
+    /// The pinned node CA: the client's only trust anchor for servers, receipts and the escrow key.
     anchors: Authority,
     clock: SharedClock,
-    /// The newest verified escrow key.
+    /// The cached, most recently verified escrow key; `None` before the first fetch.
     escrow_key: Mutex<Option<EscrowKey>>,
     /// The newest escrow epoch seen before this client was created; see
     /// [`ClientOptions::escrow_epoch`].
@@ -119,7 +120,7 @@ fn tls_config(
     })
 }
 
-/// Generates a request id in its wire format.
+/// Generates a random request id (a UUID) as text, by which servers deduplicate retries.
 pub fn new_request_id() -> String {
     RequestId::new(Uuid::new_v4()).to_string()
 }
@@ -160,7 +161,7 @@ impl Client {
         self.inner.timeouts
     }
 
-    /// Makes a call with the client's configured timeouts.
+    /// Makes a unary gRPC call with retries and failover, under the client's configured timeouts.
     async fn call<Q, R, F, Fut>(&self, message: &Q, attempt: F) -> Result<R, ClientError>
     where
         Q: Clone,
@@ -195,7 +196,8 @@ impl Client {
         self.pool().call(timeouts, message, true, attempt).await
     }
 
-    /// Opens a read-only stream. The timeout applies only to opening the stream.
+    /// Opens a read-only gRPC response stream, with retries and failover. The timeout applies only
+    /// to opening the stream.
     async fn read_stream<Q, R, F, Fut>(
         &self,
         message: &Q,

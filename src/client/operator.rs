@@ -29,8 +29,8 @@ impl Client {
         .await
     }
 
-    /// Submits a key share. The client should have only one address, because each server needs its
-    /// own shares.
+    /// Submits a share of the root key to unseal a server. The client should have only one address,
+    /// because each server needs its own shares.
     ///
     /// # Errors
     /// Fails if the share is rejected, the caller has no role, or the server does not respond.
@@ -46,8 +46,8 @@ impl Client {
         .await
     }
 
-    /// Creates the epoch after `current`, with a number that is also greater than `above`. Returns
-    /// the newest epoch and whether this call created it.
+    /// Rotates the escrow key by creating the epoch after `current`, with a number that is also
+    /// greater than `above`. Returns the newest epoch and whether this call created it.
     ///
     /// # Errors
     /// Fails if the caller is not an administrator, `current` is not the newest epoch, or no
@@ -65,8 +65,8 @@ impl Client {
         .await
     }
 
-    /// Re-wraps everything under the root key with a new root key. Returns whether the root key
-    /// changed.
+    /// Replaces the cluster's root key, re-wrapping everything that the old one protects. Returns
+    /// whether the root key changed.
     ///
     /// # Errors
     /// Fails if the caller is not an administrator, `current` is not the current root key, or no
@@ -118,8 +118,8 @@ impl Client {
         Ok(answer.changed)
     }
 
-    /// Re-encrypts the next batch of keys to the newest epoch. `page_token` is empty at first, and
-    /// then comes from the previous response.
+    /// Re-encrypts the next batch of stored recovery keys to the newest escrow key epoch.
+    /// `page_token` is empty at first, and then comes from the previous response.
     ///
     /// # Errors
     /// Fails if the caller is not an administrator or no unsealed server responds.
@@ -134,7 +134,8 @@ impl Client {
         .await
     }
 
-    /// Seals all nodes. Returns false if the cluster was already sealed.
+    /// Seals all nodes, so that they cannot decrypt recovery keys. Returns false if the cluster was
+    /// already sealed.
     ///
     /// # Errors
     /// Fails if the caller is not an administrator or no server responds.
@@ -149,8 +150,8 @@ impl Client {
         Ok(answer.changed)
     }
 
-    /// Allows nodes to read the root key from their files again. Returns whether the cluster was
-    /// sealed.
+    /// Lifts the cluster-wide seal, which allows nodes to read the root key from their files again.
+    /// Returns whether the cluster was sealed.
     ///
     /// # Errors
     /// Fails if the caller is not an administrator or no server responds.

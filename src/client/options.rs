@@ -8,38 +8,41 @@ use holdfast_core::domain::FieldError;
 use super::address::Address;
 use super::escrow::EscrowEpoch;
 
-/// Files of a client certificate.
+/// The paths of a client's TLS certificate and private key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IdentityFiles {
-    /// Certificate and its issuers, PEM, the certificate first.
+    /// Path of the PEM file with the client certificate followed by its issuers.
     pub cert: PathBuf,
-    /// Private key, PEM (PKCS #8).
+    /// Path of the PEM file with the client certificate's private key (PKCS #8).
     pub key: PathBuf,
 }
 
 /// The server addresses, credentials and timeouts of a client.
 #[derive(Debug, Clone)]
 pub struct ClientOptions {
-    /// Servers, in the order in which they are first tried.
+    /// The addresses of the cluster's servers, in the order in which the client first tries them.
     pub endpoints: Vec<Address>,
-    /// The node CA, PEM: servers, receipts and the escrow key must chain to it.
+    /// Path of the pinned node CA's PEM file. Servers, receipts and the escrow key must chain to
+    /// this CA.
     pub ca: PathBuf,
-    /// The client's certificate. Without one, only calls that need no identity succeed.
+    /// The client's certificate and key files. With `None`, only calls that need no client
+    /// certificate succeed.
     pub identity: Option<IdentityFiles>,
-    /// File with an access token that is sent with every call. Only its owner may have access.
+    /// Path of a file with a bearer access token that is sent with every call; `None` for no token.
+    /// Only the file's owner may have access.
     pub access_token: Option<PathBuf>,
     /// Total time limit of a call across all servers.
     pub deadline: Duration,
-    /// Timeout of one attempt, after which the next server is tried.
+    /// Timeout of one attempt of a call, after which the next server is tried.
     pub attempt: Duration,
-    /// The newest escrow key seen before. Escrow keys of another cluster or an older epoch are
-    /// rejected. Epoch 0 is older than all others.
+    /// The cluster and epoch of the newest escrow key seen before; `None` if none was. Escrow keys
+    /// of another cluster or an older epoch are rejected. Epoch 0 is older than all others.
     pub escrow_epoch: Option<EscrowEpoch>,
 }
 
 impl ClientOptions {
-    /// Creates options for a comma-separated list of servers, with a deadline of 15 s and 5 s per
-    /// attempt.
+    /// Creates client options for a comma-separated list of servers, with a deadline of 15 s per
+    /// call and a timeout of 5 s per attempt.
     ///
     /// # Errors
     /// Fails if the list is empty or an address is not `host:port`.
@@ -55,21 +58,21 @@ impl ClientOptions {
         })
     }
 
-    /// Sets the client certificate and its private key.
+    /// Sets the paths of the client certificate and its private key.
     #[must_use]
     pub fn with_identity(mut self, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
         self.identity = Some(IdentityFiles { cert: cert.into(), key: key.into() });
         self
     }
 
-    /// Sets the access token file.
+    /// Sets the path of the file whose bearer access token the client sends with every call.
     #[must_use]
     pub fn with_access_token(mut self, file: impl Into<PathBuf>) -> Self {
         self.access_token = Some(file.into());
         self
     }
 
-    /// Sets the deadline of each call.
+    /// Sets the total time limit of each client call, across all servers and attempts.
     #[must_use]
     pub const fn with_deadline(mut self, deadline: Duration) -> Self {
         self.deadline = deadline;

@@ -2,11 +2,11 @@
 
 use super::ClientError;
 
-/// The page size that list calls request.
+/// The number of items per page that the client requests in list calls.
 pub(super) const PAGE_SIZE: u32 = 1000;
 
-/// Collects all items of a listing. `page` receives the previous page's token, and returns its
-/// items and the next token.
+/// Fetches every page of a paginated listing and collects the items. `page` receives the previous
+/// page's token, and returns its items and the next token, which is empty after the last page.
 pub(super) async fn all<T, F: Future<Output = Result<(Vec<T>, String), ClientError>>>(
     page: impl Fn(String) -> F,
 ) -> Result<Vec<T>, ClientError> {

@@ -17,18 +17,20 @@ use super::escrow::{EscrowKey, SealedEscrow};
 use super::receipt::{ExpectedReceipt, Receipt};
 use super::{Client, wire};
 
-/// A method that takes an encoded message.
+/// A gRPC method that the client can call with a pre-encoded protobuf message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Method {
-    /// `EscrowService.EscrowRecoveryKey`.
+    /// The gRPC method `EscrowService.EscrowRecoveryKey`, which stores an encrypted recovery key.
     EscrowRecoveryKey,
-    /// `RecoveryService.FindKeys`.
+    /// The gRPC method `RecoveryService.FindKeys`, which searches for keys without returning
+    /// secrets.
     FindKeys,
-    /// `RecoveryService.DiscloseKey`.
+    /// The gRPC method `RecoveryService.DiscloseKey`, which returns a decrypted recovery key.
     DiscloseKey,
-    /// `ComplianceService.ReportCompliance`.
+    /// The gRPC method `ComplianceService.ReportCompliance`, which submits a device's compliance
+    /// report.
     ReportCompliance,
-    /// `AdminService.GetDevice`.
+    /// The gRPC method `AdminService.GetDevice`, which returns a device and its volumes.
     GetDevice,
 }
 
@@ -52,7 +54,8 @@ pub struct EncodedEscrow {
 }
 
 impl EncodedEscrow {
-    /// Encodes an encrypted escrow.
+    /// Encodes an encrypted escrow request as protobuf bytes, keeping the values that its receipt
+    /// must contain.
     pub fn new(sealed: &SealedEscrow) -> Self {
         let bytes = Bytes::from(sealed.message().encode_to_vec());
         Self { bytes, expected: *sealed.expected() }
@@ -63,7 +66,7 @@ impl EncodedEscrow {
         self.bytes.clone()
     }
 
-    /// Verifies the receipt in an encoded response.
+    /// Decodes the response to this escrow request, and verifies and returns its receipt.
     ///
     /// # Errors
     /// Fails if the response is malformed or the receipt does not verify.
@@ -81,7 +84,8 @@ impl EncodedEscrow {
 }
 
 impl Client {
-    /// Sends an encoded message and returns the encoded response.
+    /// Calls a gRPC method with a pre-encoded protobuf message, and returns the response without
+    /// decoding it.
     ///
     /// # Errors
     /// Fails if the request is refused or no server responds.

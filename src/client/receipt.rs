@@ -9,8 +9,8 @@ use holdfast_proto::v1;
 
 use super::error::ClientError;
 
-/// Maximum total size of a receipt's certificates. It keeps the receipt file within the size limit
-/// for reading.
+/// Maximum total size of a receipt's certificates, in bytes. It keeps the receipt file within the
+/// size limit for reading.
 const MAX_CHAIN_BYTES: usize = 32 * 1024;
 
 /// The values that a receipt must contain to match an escrow.
@@ -25,7 +25,8 @@ pub(super) struct ExpectedReceipt {
 }
 
 impl ExpectedReceipt {
-    /// Returns the values of the escrow that a receipt is for.
+    /// Extracts from a receipt the values that identify its escrow, for comparison with a
+    /// request's.
     pub(super) const fn of_receipt(receipt: &Receipt) -> Self {
         Self::from_fields(receipt.cluster, &receipt.fields)
     }
@@ -41,7 +42,7 @@ impl ExpectedReceipt {
         }
     }
 
-    /// Returns the values that the receipt for a request must contain.
+    /// Returns the values that the receipt for an escrow request must contain.
     pub(super) fn of_request(
         cluster: ClusterId,
         request: &v1::EscrowRecoveryKeyRequest,
@@ -70,13 +71,15 @@ fn sealed(field: &'static str, message: &v1::SealedKey, most: usize) -> Result<S
     Sealed::new(field, epoch, &message.encapsulated_key, ciphertext, most)
 }
 
-/// A verified receipt: it matches the request, and a node of the cluster signed it.
+/// A verified escrow receipt: evidence, signed by a node of the cluster, that a quorum has stored
+/// the encrypted key.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Receipt {
     pub cluster: ClusterId,
-    /// What was stored, where and when.
+    /// The receipt's signed fields: which key was stored, at which Raft and audit log positions,
+    /// and when.
     pub fields: ReceiptFields,
-    /// The node that signed.
+    /// The node that signed the receipt.
     pub node: NodeId,
     /// The receipt as received, to be kept as evidence.
     pub message: v1::Receipt,

@@ -13,16 +13,16 @@ use super::pages::{self, PAGE_SIZE};
 use super::wire;
 use super::{Client, new_request_id};
 
-/// The criterion of a key search.
+/// The criterion of a search for escrowed keys: a key id or its prefix, a device, or a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyQuery {
-    /// First eight digits of the key id.
+    /// Searches for keys by the first eight digits of the key id.
     Prefix(KeyIdPrefix),
-    /// The whole key id.
+    /// Searches for a key by its whole key id.
     Protector(ProtectorId),
-    /// All keys of a device.
+    /// Searches for all keys of a device.
     Device(DeviceId),
-    /// All keys of a volume.
+    /// Searches for all keys of one volume of a device.
     Volume(DeviceId, VolumeId),
 }
 
@@ -30,32 +30,35 @@ pub enum KeyQuery {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DisclosureRequest {
     pub protector: ProtectorId,
-    /// The key version; [`KeyVersion::NONE`] for the newest with this id.
+    /// The version of the key to disclose; [`KeyVersion::NONE`] for the newest with this key id.
     pub version: KeyVersion,
     pub reason: Reason,
     /// The user who needs the key. Required for the help-desk role.
     pub user: Option<User>,
-    /// Ticket number; may be empty.
+    /// The help-desk ticket number for the disclosure; may be empty.
     pub ticket: Text,
-    /// Whether to return the key package too.
+    /// Whether the disclosure also returns the BitLocker key package.
     pub with_package: bool,
-    /// The approval that authorises the disclosure. The disclosure consumes it.
+    /// The approval that authorises the disclosure, which consumes it; `None` to disclose without
+    /// one.
     pub approval: Option<ApprovalId>,
 }
 
-/// A disclosed key. Its audit record was committed before the key was decrypted.
+/// The result of a disclosure: the plaintext recovery key and its metadata. The audit record was
+/// committed before the key was decrypted.
 pub struct Disclosure {
     /// The recovery key exactly as it has to be typed.
     pub recovery_key: SecretString,
-    /// The key package, if it was requested and has been escrowed.
+    /// The disclosed key's BitLocker key package; `None` unless it was requested and has been
+    /// escrowed.
     pub package: Option<Zeroizing<Vec<u8>>>,
-    /// The state of the key version after this disclosure.
+    /// The disclosed key version's metadata and state after this disclosure.
     pub key: v1::KeySummary,
-    /// The position of the disclosure's audit record.
+    /// The sequence number and hash of the disclosure's audit record.
     pub audit: v1::AuditHead,
-    /// Whether the text is not a well-formed key of its kind.
+    /// Whether the decrypted text is not a well-formed recovery key of its kind.
     pub malformed: bool,
-    /// Whether this is the response to a retry of an earlier request.
+    /// Whether the server recognised the disclosure request as a retry of an earlier one.
     pub repeated: bool,
 }
 

@@ -11,7 +11,7 @@ use super::error::ClientError;
 
 type Parts = BoxStream<'static, Result<v1::RunReportResponse, Status>>;
 
-/// A streamed report.
+/// A report that is being streamed from a server: its metadata and the remaining batches of rows.
 pub struct ReportStream {
     client: Client,
     parts: Parts,
@@ -20,7 +20,7 @@ pub struct ReportStream {
 }
 
 impl Client {
-    /// Starts a report.
+    /// Runs a report on a server, and returns the stream of its rows.
     ///
     /// # Errors
     /// Fails if the report does not exist, the caller may not read it, or no server responds.
@@ -34,7 +34,7 @@ impl Client {
         self.read_report_header(parts.await?.boxed()).await
     }
 
-    /// Starts the Recovery Audit report.
+    /// Runs the Recovery Audit report on a server, and returns the stream of its rows.
     ///
     /// # Errors
     /// Fails if the caller is not an auditor or no server responds.
@@ -65,7 +65,7 @@ pub struct ExportStream {
 }
 
 impl Client {
-    /// Starts an export of the report data.
+    /// Starts a streamed export of the tables that reports are built from.
     ///
     /// # Errors
     /// Fails if the caller may not read all devices or no server responds.
@@ -84,7 +84,8 @@ impl Client {
 }
 
 impl ExportStream {
-    /// Returns the next batch of rows, which may be empty, or `None` at the end.
+    /// Returns the next batch of exported report data rows, which may be empty, or `None` at the
+    /// end.
     ///
     /// # Errors
     /// Fails if the stream ends prematurely.
@@ -96,7 +97,7 @@ impl ExportStream {
 }
 
 impl ReportStream {
-    /// Returns the next batch of rows, which may be empty, or `None` at the end.
+    /// Returns the report's next batch of rows, which may be empty, or `None` at the end.
     ///
     /// # Errors
     /// Fails if the stream ends prematurely.

@@ -91,12 +91,13 @@ pub fn parse_user(text: &str) -> Result<User, FieldError> {
     }
 }
 
-/// Unwraps a required field of a response.
+/// Unwraps a required field of a server's response, or returns a malformed-response error that
+/// names the field.
 pub(super) fn present<T>(part: Option<T>, name: &'static str) -> Result<T, ClientError> {
     part.ok_or_else(|| ClientError::BadResponse(format!("{name} is missing")))
 }
 
-/// Reports a field that failed to parse as a malformed response.
+/// Converts a field's parse error into an error that reports a malformed server response.
 pub(super) fn well_formed<T>(field: Result<T, FieldError>) -> Result<T, ClientError> {
     field.map_err(|error| ClientError::BadResponse(error.to_string()))
 }

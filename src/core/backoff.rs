@@ -49,7 +49,7 @@ impl Backoff {
         self.max = max;
     }
 
-    /// Returns to the initial delay after a success.
+    /// Resets the backoff after a success: restores the initial delay and clears the failure count.
     pub const fn reset(&mut self) {
         self.nominal = self.initial;
         self.failures = 0;

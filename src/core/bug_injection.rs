@@ -10,7 +10,7 @@ compile_error!(
     "the feature inject-bugs is for debug builds: a release must not have injected bugs"
 );
 
-/// The environment variable that names the active bug.
+/// The environment variable that names the injected bug to activate.
 #[cfg(feature = "inject-bugs")]
 pub const VARIABLE: &str = "HOLDFAST_INJECT_BUG";
 
@@ -70,7 +70,7 @@ fn names() -> String {
     InjectedBug::ALL.iter().map(|bug| bug.name()).collect::<Vec<_>>().join(", ")
 }
 
-/// Returns the bug called `name`.
+/// Returns the injected bug called `name`.
 ///
 /// # Errors
 /// Fails if there is no such bug.
@@ -80,7 +80,7 @@ pub fn find(name: &str) -> Result<InjectedBug, UnknownBug> {
     found.ok_or_else(|| UnknownBug(name.to_owned()))
 }
 
-/// Returns the bug that is active in this process, if any.
+/// Returns the injected bug that is active in this process, or `None` if none is selected.
 ///
 /// # Errors
 /// Fails if the environment variable names an unknown bug.
@@ -95,7 +95,7 @@ pub fn chosen() -> Result<Option<InjectedBug>, UnknownBug> {
     CHOSEN.get_or_init(read).clone()
 }
 
-/// Returns true if `bug` is the active bug.
+/// Returns true if `bug` is the injected bug that is active in this process.
 #[cfg(feature = "inject-bugs")]
 pub fn is(bug: InjectedBug) -> bool {
     chosen() == Ok(Some(bug))

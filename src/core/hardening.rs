@@ -43,8 +43,8 @@ pub fn restrict_umask(bits: u32) {
     rustix::process::umask(inherited | bits);
 }
 
-/// Locks all current and future pages, so that none is swapped out. The allocator can then no
-/// longer return memory to the kernel.
+/// Locks all current and future memory pages of the process, so that none is swapped out. The
+/// allocator can then no longer return memory to the kernel.
 ///
 /// # Errors
 /// Fails if the system call fails, usually because `RLIMIT_MEMLOCK` is too low.
@@ -68,9 +68,9 @@ pub fn lock_memory_if_unlimited() -> io::Result<()> {
     lock_memory()
 }
 
-/// Does nothing on Windows, where only administrators can read the memory of a system service.
-/// Crash dumps depend on a Windows Error Reporting setting (`LocalDumps`; without it none are
-/// kept), which is not checked.
+/// Stands in for the Unix protection against core dumps and tracing. Does nothing on Windows, where
+/// only administrators can read the memory of a system service. Crash dumps depend on a Windows
+/// Error Reporting setting (`LocalDumps`; without it none are kept), which is not checked.
 ///
 /// # Errors
 /// Never fails.
@@ -79,8 +79,9 @@ pub const fn keep_memory_private() -> io::Result<()> {
     Ok(())
 }
 
-/// Does nothing on Windows, where only individual pages can be locked. The page file is on the
-/// Windows volume, which the agent protects first.
+/// Stands in for locking the process's memory against swapping. Does nothing on Windows, where only
+/// individual pages can be locked. The page file is on the Windows volume, which the agent protects
+/// first.
 ///
 /// # Errors
 /// Never fails.

@@ -31,7 +31,8 @@ pub fn slow_disks() {
     SLOW.set(true);
 }
 
-/// Returns the delay for a write, or `None` unless this is a simulation with slow disks.
+/// Returns a random delay for a simulated disk write, or `None` unless this is a simulation with
+/// slow disks.
 pub fn simulated_write_delay() -> Option<std::time::Duration> {
     (SLOW.get() && simulated())
         .then(|| std::time::Duration::from_millis(1 + random_u64() % MAX_WRITE_DELAY_MS))

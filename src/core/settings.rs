@@ -29,7 +29,7 @@ macro_rules! layer {
         }
 
         impl $name {
-            /// Merges two layers, taking the values that `self` lacks from `lower`.
+            /// Merges two configuration layers, taking the values that `self` lacks from `lower`.
             #[must_use]
             pub fn over(self, lower: Self) -> Self {
                 Self {
@@ -57,22 +57,23 @@ pub use crate::layer;
 /// A configuration error.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// A key is missing or has an invalid value.
+    /// A configuration key is missing or has an invalid value.
     #[error("{key}: {what}")]
     Key {
-        /// The key, such as `tls.cert`.
+        /// The missing or invalid configuration key, such as `tls.cert`.
         key: &'static str,
-        /// A human-readable description of the problem.
+        /// A human-readable description of what is wrong with the setting.
         what: String,
     },
-    /// The file cannot be read.
+    /// The configuration file cannot be read.
     #[error("{}: {source}", path.display())]
     Read { path: PathBuf, source: std::io::Error },
-    /// The file is not a valid configuration.
+    /// The configuration file is not valid TOML, or has an unknown key or a value of the wrong
+    /// type.
     #[error("{}: {}", path.display(), source.to_string().trim_end())]
     Parse {
         path: PathBuf,
-        /// The parse error, with its position.
+        /// The TOML parse error, with its position in the configuration file.
         source: Box<toml::de::Error>,
     },
 }
@@ -85,12 +86,12 @@ pub fn read_file<T: DeserializeOwned>(path: &Path) -> Result<T, ConfigError> {
         .map_err(|source| ConfigError::Parse { path: path.to_owned(), source: Box::new(source) })
 }
 
-/// Creates the error for a key without a valid value.
+/// Creates the error for a configuration key without a valid value.
 pub fn invalid_setting(key: &'static str, what: impl Into<String>) -> ConfigError {
     ConfigError::Key { key, what: what.into() }
 }
 
-/// Returns the value of a key that has no default, or an error if it is missing.
+/// Returns the value of a configuration key that has no default, or an error if it is missing.
 pub fn required<T>(key: &'static str, value: Option<T>) -> Result<T, ConfigError> {
     value.ok_or_else(|| invalid_setting(key, "is missing"))
 }
@@ -125,7 +126,8 @@ fn check_readable(key: &'static str, path: &Path) -> Result<(), ConfigError> {
     }
 }
 
-/// Returns `value` or `default` after checking that it is within `range`.
+/// Returns a numeric setting's value, or `default` if it is unset. Fails if the result is outside
+/// `range`.
 pub fn between(
     key: &'static str,
     value: Option<u64>,

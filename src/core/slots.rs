@@ -20,7 +20,7 @@ struct SlotCounts<K> {
     by_key: BTreeMap<K, usize>,
 }
 
-/// An occupied slot, which is released when dropped.
+/// An occupied slot of a concurrency limiter, which is released when dropped.
 #[derive(Debug)]
 pub struct Slot<K: Ord> {
     key: K,
@@ -29,12 +29,12 @@ pub struct Slot<K: Ord> {
     taken: Arc<Mutex<SlotCounts<K>>>,
 }
 
-/// The limit that prevented taking a slot.
+/// The concurrency limit that prevented taking a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SlotLimit {
-    /// The total limit is reached.
+    /// All slots of the concurrency limiter are taken.
     Total,
-    /// The limit for this key is reached.
+    /// This address or caller already holds its maximum number of slots.
     PerKey,
 }
 

@@ -18,10 +18,10 @@ use tracing_subscriber::fmt::MakeWriter;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// Human-readable text.
+    /// Log lines are human-readable text.
     #[default]
     Text,
-    /// One JSON object per line.
+    /// Each log line is one JSON object.
     Json,
 }
 
@@ -40,11 +40,11 @@ impl FromStr for LogFormat {
 /// An error in setting up logging.
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
-    /// The level or filter cannot be parsed.
+    /// The configured log level or filter cannot be parsed.
     #[error("log.level: {0}")]
     Filter(#[source] tracing_subscriber::filter::ParseError),
-    /// A bare word is not a level. If it were treated as a module name, it would silence all other
-    /// logging.
+    /// A bare word in the log filter is not a log level. If it were treated as a module name, it
+    /// would silence all other logging.
     #[error(
         "log.level: {0:?} is not a level (off, error, warn, info, debug, trace); for one part of the program \
          it is written as in 'info,holdfast_replication::raft=debug'"
@@ -53,7 +53,7 @@ pub enum TelemetryError {
     /// The log files cannot be written.
     #[error("the log can't be written to {}: {}", .0.display(), .1)]
     Files(PathBuf, String),
-    /// A subscriber is already installed.
+    /// Logging is already set up: the process has a global tracing subscriber.
     #[error("logging is already set up: {0}")]
     Installed(String),
 }
@@ -72,7 +72,8 @@ fn filter(level: &str, quieter: &str) -> Result<EnvFilter, TelemetryError> {
     EnvFilter::try_new(text).map_err(TelemetryError::Filter)
 }
 
-/// Validates a level such as `info`, or a filter such as `info,holdfast_replication::raft=debug`.
+/// Validates a log level such as `info`, or a log filter such as
+/// `info,holdfast_replication::raft=debug`.
 ///
 /// # Errors
 /// Fails if it cannot be parsed.

@@ -32,11 +32,11 @@ const SUPERVISE_INTERVAL: Duration = Duration::from_millis(200);
 /// Delay before an exited server is restarted: long enough to see the other two continue without
 /// it.
 const RESTART_DELAY: Duration = Duration::from_secs(10);
-/// Volume id and key id in the commands printed on the first start. The documentation uses them
-/// too.
+/// Volume id in the example commands that `holdfast dev` prints on its first start. The
+/// documentation uses it too, as it does the key id `PROTECTOR`.
 const VOLUME: u128 = 0x0b9f_9d8e_5d0b_4a0e_9d57_6c1f_0c6f_3a10;
 const PROTECTOR: u128 = 0x1854_c11f_6b44_08b0_91db_121a_2fbf_9ac0;
-/// Device id, volume id and key id of the sample key for the portal.
+/// The UUID that serves as device id, volume id and key id of the sample key for the portal.
 const SAMPLE: u128 = 0x4812_e034_2a5d_4c1b_8f0e_63d1_7ab2_95c4;
 
 /// Arguments of `holdfast dev`.
@@ -207,7 +207,7 @@ async fn escrow_sample(cluster: &LocalCluster) -> Result<(), CliError> {
     }
 }
 
-/// The key used in the printed example commands.
+/// The volume id and key id in the example commands that `holdfast dev` prints.
 #[derive(Debug, Clone)]
 struct Example {
     volume: VolumeId,
@@ -215,7 +215,8 @@ struct Example {
 }
 
 impl Example {
-    /// Uses new ids on each later start, because the volume of an earlier start already has a key.
+    /// Returns the documented example ids on the first start. Returns random ids if `again` is set,
+    /// because the volume of an earlier start already has a key.
     fn new(again: bool) -> Self {
         let (volume, protector) = if again {
             (Uuid::new_v4(), Uuid::new_v4())
@@ -226,7 +227,8 @@ impl Example {
     }
 }
 
-/// The identities needed to try out the cluster.
+/// The certificate and key paths of the administrator, help desk user, auditor and device that
+/// `holdfast dev` creates.
 struct Identities {
     administrator: IssuedPaths,
     help_desk: IssuedPaths,
@@ -269,7 +271,8 @@ struct IdentityView {
     key: PathBuf,
 }
 
-/// Everything needed to use the cluster. `dev.json` has the same content.
+/// Output of `holdfast dev`: the addresses, files and identities needed to use the cluster.
+/// `dev.json` has the same content.
 #[derive(Debug, Serialize)]
 struct DevView {
     cluster_id: String,

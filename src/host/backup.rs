@@ -176,8 +176,8 @@ fn cluster_of(manifest: &BackupManifest) -> Result<ClusterId, CliError> {
     cluster.map_err(|error| CliError::failed(format!("the backup's manifest: {error}")))
 }
 
-/// Verifies the manifest's signature and returns the signing node, or `None` if no server signed
-/// the backup.
+/// Verifies the signature of a backup's manifest and returns the signing node, or `None` if no
+/// server signed the backup.
 pub(crate) fn signer_of(
     manifest: &BackupManifest,
     node_ca: Authority,

@@ -83,8 +83,9 @@ fn is_running(config: &Config) -> Result<bool, CliError> {
     used.map_err(|error| CliError::failed(error.to_string()))
 }
 
-/// Sends a freeze or thaw request to the server's peer port, using the server's own certificate.
-/// Any user who can read the server's private key is therefore authorised.
+/// Asks this host's server to freeze for `at_most`, or to thaw if that is `None`. The request goes
+/// to the peer port with the server's own certificate, so any user who can read the server's
+/// private key is authorised.
 async fn request_freeze(config: &Config, at_most: Option<Duration>) -> Result<bool, CliError> {
     let listen = config.peer_listen;
     let ip = match listen.ip() {
@@ -132,7 +133,8 @@ struct IdentifyView {
     components: Vec<Component>,
 }
 
-/// A set of paths that are restored together. Components are listed in restore order.
+/// A set of a server's paths that are backed up and restored together, as listed in restore order
+/// by `holdfast backup-writer identify`.
 #[derive(Serialize)]
 struct Component {
     name: &'static str,

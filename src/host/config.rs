@@ -24,7 +24,8 @@ pub(crate) enum ConfigCommand {
     Show(Box<ConfigSources>),
 }
 
-/// The result of a successful check. A failed check returns an error instead.
+/// Output of `holdfast config check` for a valid configuration. An invalid one returns an error
+/// instead.
 #[derive(Serialize)]
 struct ValidView {
     valid: bool,
@@ -35,7 +36,8 @@ struct ValidView {
     known_at: Option<String>,
     #[serde(skip)]
     peer_address: String,
-    /// The URL for the Windows recovery screen, if users can get their key from the portal.
+    /// The self-service URL for the Windows recovery screen; `None` unless the portal and
+    /// self-service are configured.
     #[serde(skip_serializing_if = "Option::is_none")]
     recovery_url: Option<String>,
 }
@@ -106,7 +108,8 @@ fn differing_recorded_address(config: &Config) -> Result<Option<String>, CliErro
     Ok(own.filter(|address| *address != config.peer_address))
 }
 
-/// Returns the self-service URL where users get the key of their own device.
+/// Returns the self-service URL where users get the key of their own device, or `None` unless the
+/// portal and self-service are configured.
 fn recovery_url(config: &Config) -> Option<String> {
     let portal = config.portal.as_ref().filter(|_| config.self_service.is_some())?;
     Some(portal.self_service_url.clone().unwrap_or_else(|| format!("{}/me", portal.url)))

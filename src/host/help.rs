@@ -2,7 +2,7 @@
 
 use clap::builder::StyledStr;
 
-/// The heading of each audience, and the names of its commands.
+/// The sections of `holdfast --help`: each audience's heading, and the names of its commands.
 pub(crate) const GROUPS: [(&str, &[&str]); 6] = [
     ("Help desk", &["key", "approval", "login", "logout"]),
     (

@@ -23,20 +23,24 @@ pub(crate) struct EvidenceArgs {
     receipts: Vec<PathBuf>,
 }
 
-/// The data that a backup is known to lack.
+/// The audit records and keys that a backup lacks, as far as saved checkpoints and receipts prove
+/// it.
 #[derive(Serialize)]
 pub(crate) struct Missing {
-    /// Number of missing audit records; `None` if no checkpoints were given.
+    /// Number of audit records that the newest checkpoint covers but the backup lacks; `None` if no
+    /// checkpoints were given.
     audit_records: Option<u64>,
-    /// When the newest checkpoint was signed.
+    /// When the newest checkpoint was signed, in milliseconds since the Unix epoch; 0 if none was
+    /// given.
     checkpoint_ms: u64,
-    /// Missing keys that have a receipt, formatted as `KEY_ID version N`.
+    /// Keys that have a receipt but are not in the backup, formatted as `KEY_ID version N`.
     keys: Vec<String>,
     receipts: usize,
 }
 
 impl EvidenceArgs {
-    /// Compares the checkpoints and receipts with a restored state.
+    /// Verifies the given checkpoints and receipts, and returns the audit records and keys that the
+    /// restored state lacks.
     pub(crate) fn check_against(
         &self,
         state: &impl Store,
@@ -82,7 +86,7 @@ impl EvidenceArgs {
 }
 
 impl Missing {
-    /// Appends the findings to the text output.
+    /// Appends lines about what the backup lacks to the text output.
     pub(crate) fn add_to(&self, sheet: TextOutput) -> TextOutput {
         let sheet = match self.audit_records {
             None => sheet,

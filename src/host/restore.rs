@@ -32,7 +32,7 @@ use crate::backup::{load_backup, signer_of};
 use crate::missing::{EvidenceArgs, Missing};
 use crate::server::check_user;
 
-/// Number of bytes copied at a time.
+/// Number of bytes copied at a time from a salvaged snapshot into the backup file.
 const COPY_CHUNK_BYTES: usize = 1024 * 1024;
 
 /// The backup to restore, and the configuration of the target server.
@@ -65,7 +65,8 @@ pub(crate) struct FromDataDirArgs {
 }
 
 impl RestoreArgs {
-    /// Returns the arguments for a newly set up server with the configuration file `config`.
+    /// Returns the restore arguments for a newly set up server with the configuration file
+    /// `config`.
     pub(crate) fn for_new_host(file: &str, unsigned: bool, config: PathBuf) -> Self {
         let sources = ConfigSources { config: Some(config), ..ConfigSources::default() };
         Self { file: file.to_owned(), unsigned, evidence: EvidenceArgs::default(), sources }
@@ -320,8 +321,8 @@ pub(crate) struct RestoredView {
     node_id: u64,
     log_index: u64,
     newest_command_ms: u64,
-    /// Whether agents can continue immediately. Otherwise a new epoch must be created after
-    /// unsealing.
+    /// Whether the restore created a new escrow key epoch, so that agents can continue immediately.
+    /// Otherwise an operator must create one after unsealing.
     epoch_made: bool,
     devices: u64,
     keys: u64,

@@ -61,7 +61,7 @@ impl std::str::FromStr for PeerAddressArg {
     }
 }
 
-/// Runs the command and returns the exit code.
+/// Runs `holdfast server` or its `set-address` subcommand, and returns the exit code.
 pub(crate) fn run(args: ServerArgs, printer: Printer) -> ExitCode {
     match args.command {
         None => holdfast_server::run(args.run, StateVersion::NEWEST),
@@ -118,7 +118,8 @@ pub(crate) fn check_user(config: &Config) -> Result<(), CliError> {
     Err(CliError::failed(what))
 }
 
-/// Returns all members with their current addresses. Fails if two have the same address.
+/// Returns all cluster members with their peer addresses, including overrides. Fails if two have
+/// the same address.
 fn member_addresses(addresses: &Addresses) -> Result<Vec<MemberAddressView>, CliError> {
     let mut taken = BTreeMap::new();
     addresses

@@ -10,7 +10,7 @@ use super::table::{ColumnOverrides, TableImporter};
 use super::text::{RecordLimiter, RecordSize, TextReader};
 use super::{ImportResult, ReadError, Row, SourceLocation};
 
-/// Reads all rows of a file.
+/// Reads all rows of a delimited text file, and adds their keys and computers to the import result.
 pub(super) fn read(
     source: &Arc<str>,
     mut text: TextReader<'_>,
@@ -51,12 +51,13 @@ pub(super) fn read(
     Ok(())
 }
 
-/// Properties of the header line, which holds the column names.
+/// The position, delimiter and line ending of a CSV file's header line, which holds the column
+/// names.
 struct Header {
-    /// Number of lines before the header.
+    /// Number of comment or blank lines before the CSV header line.
     skipped: u64,
     delimiter: u8,
-    /// True if the header ends with CRLF.
+    /// True if the CSV header line ends with CRLF.
     is_crlf: bool,
 }
 

@@ -9,7 +9,8 @@ use super::key::{self, KeyMetadata};
 use super::names::{self, ParsedDn};
 use super::{Computer, Entry, ImportResult, IncompleteSource};
 
-/// The permissions that an account needs to read recovery passwords.
+/// Advice text that names the Active Directory permissions and server needed to read recovery
+/// passwords.
 pub(super) const REQUIRED_RIGHTS: &str = "the rights \"read all properties\" and \"control access\" on msFVE-RecoveryInformation objects, which only domain \
     administrators have by default; and a domain controller on port 389 or 636, since a global catalogue (3268, 3269) has no passwords";
 
@@ -17,7 +18,8 @@ const PASSWORD: &str = "msfve-recoverypassword";
 const GUID: &str = "msfve-recoveryguid";
 const MULTIPLE_KEYS_REASON: &str = "is in an entry with several recovery passwords or ids, and none of them is imported: export whole entries, each with its dn";
 
-/// The attributes that the importer uses, in lower case. Sources may omit all others.
+/// The Active Directory attributes that the importer uses, in lower case. Sources may omit all
+/// others.
 pub const ATTRIBUTES: [&str; 12] = [
     "cn",
     "distinguishedname",
@@ -37,7 +39,8 @@ pub const ATTRIBUTES: [&str; 12] = [
 /// for one attribute.
 const SERVER_LIMITS: [u64; 2] = [1000, 1500];
 
-/// Importer for the entries of one directory, read over LDAP or from a file.
+/// Importer of BitLocker keys and computers from the entries of one Active Directory source, read
+/// over LDAP or from a file.
 #[derive(Debug)]
 pub struct DirectoryImporter {
     source: Arc<str>,
@@ -46,12 +49,14 @@ pub struct DirectoryImporter {
 }
 
 impl DirectoryImporter {
-    /// Creates an importer. `source` is the server address or the file name.
+    /// Creates an importer of Active Directory entries. `source` is the server address or the file
+    /// name.
     pub fn new(source: Arc<str>) -> Self {
         Self { source, entries: 0, objects: 0 }
     }
 
-    /// Imports an entry, which may be a recovery key, a computer, or neither.
+    /// Adds a directory entry to the import result if it is a BitLocker recovery object or a
+    /// computer. Ignores other entries.
     pub fn add_entry(&mut self, entry: Entry, results: &mut ImportResult) {
         self.entries = self.entries.saturating_add(1);
         let text =
@@ -129,8 +134,8 @@ impl DirectoryImporter {
         }
     }
 
-    /// Reports signs of missing data after the last entry. `complete` is true if the server
-    /// confirmed that its response is complete.
+    /// Records signs of missing keys in the import result, after the directory's last entry.
+    /// `complete` is true if the server confirmed that its response is complete.
     pub fn finish(self, complete: bool, results: &mut ImportResult) {
         let mut short = |what: String, remedy: &str| {
             let source = Arc::clone(&self.source);
@@ -164,12 +169,12 @@ impl DirectoryImporter {
     }
 }
 
-/// Returns the first value of an attribute.
+/// Returns the first value of a directory entry's attribute, or `None` if the entry lacks it.
 fn value<'a>(entry: &'a Entry, name: &str) -> Option<&'a [u8]> {
     values(entry, name).next()
 }
 
-/// Returns all values of an attribute.
+/// Returns all values of a directory entry's attribute.
 fn values<'a>(entry: &'a Entry, name: &str) -> impl Iterator<Item = &'a [u8]> {
     let all = entry.attributes.iter().filter(move |(other, _)| other == name);
     all.map(|(_, value)| value.as_slice())

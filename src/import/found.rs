@@ -9,77 +9,82 @@ use zeroize::Zeroizing;
 
 use super::unread::HandledKeys;
 
-/// Everything that was read from all sources.
+/// Everything that was read from the import sources: keys, computers, refused records and warnings.
 #[derive(Debug, Default)]
 pub struct ImportResult {
     pub keys: Vec<FoundKey>,
-    /// Every computer that was seen, with or without a key.
+    /// Every computer found in the import sources, with or without a key.
     pub computers: BTreeSet<Computer>,
-    /// Records that should hold a key but cannot be imported.
+    /// Source records that should hold a recovery key but cannot be imported.
     pub refused: Vec<RefusedKey>,
-    /// Signs that a source holds more keys than it returned.
+    /// Signs that an import source holds more keys than it returned.
     pub incomplete: Vec<IncompleteSource>,
-    /// Additional information for the administrator, one sentence each.
+    /// Informational notes about the import for the administrator.
     pub notes: Vec<String>,
-    /// Keys that a source lists without their secret. [`super::merge`] reports a
-    /// [`IncompleteSource`] for those that no source provides.
+    /// Keys that an import source lists without their secret, by key id. [`super::merge`] reports
+    /// an [`IncompleteSource`] for those that no source provides.
     pub listed: BTreeMap<ProtectorId, ListedKey>,
     /// Maps a source's alias for a computer, such as an Entra device id, to the computer's name.
     /// [`super::merge`] applies the mapping.
     pub aliases: BTreeMap<Computer, Computer>,
-    /// The keys of the current file that were accepted or refused.
+    /// The keys of the current import file that were accepted or refused, used to detect keys that
+    /// its reader missed.
     pub(super) handled: HandledKeys,
 }
 
-/// A key that a source lists without its secret.
+/// A recovery key whose id an import source lists without its secret.
 #[derive(Debug)]
 pub struct ListedKey {
     pub location: SourceLocation,
     pub computer: Computer,
     pub volume_kind: VolumeKind,
-    /// When the key was stored in the source.
+    /// When the listed key was stored in the import source; `None` if unknown.
     pub created: Option<Timestamp>,
-    /// What is needed to obtain the key, such as a permission or a further request.
+    /// Advice on what is needed to obtain the listed key's secret, such as a permission or a
+    /// further request.
     pub remedy: &'static str,
 }
 
-/// A recovery key that was read from a source.
+/// A recovery key that was read from an import source, with its metadata and location.
 #[derive(Debug)]
 pub struct FoundKey {
     pub location: SourceLocation,
     pub computer: Computer,
     /// The key protector id, or `None` if the source has none.
     pub protector: Option<ProtectorId>,
-    /// Defaults to the operating system volume if the source does not specify a kind.
+    /// The kind of volume that the found key unlocks. Defaults to the operating system volume if
+    /// the source does not specify a kind.
     pub volume_kind: VolumeKind,
-    /// When the key was stored in the source.
+    /// When the found key was stored in the import source; `None` if unknown.
     pub created: Option<Timestamp>,
     pub key: RecoveryKey,
-    /// Describes the damage that was repaired, or `None` if the key was intact.
+    /// Describes the damage to the key's text that the importer repaired; `None` if the key was
+    /// intact.
     pub repaired: Option<&'static str>,
-    /// BitLocker's key package.
+    /// The found key's BitLocker key package; `None` if the source has none.
     pub package: Option<Zeroizing<Vec<u8>>>,
     /// True if the source has disclosed the key and the key has not been replaced since.
     pub disclosed: bool,
 }
 
-/// A computer as identified by a source.
+/// A computer as identified by an import source: its domain, host name and optional firmware UUID.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Computer {
-    /// The domain as the source writes it (`corp.example` or `CORP`); empty if unknown.
+    /// The computer's domain as the import source writes it (`corp.example` or `CORP`); empty if
+    /// unknown.
     pub domain: String,
-    /// The host name without the domain; empty if unknown.
+    /// The computer's host name without the domain; empty if unknown.
     pub name: String,
-    /// The firmware UUID, if the source has it.
+    /// The computer's firmware UUID, used as its device id; `None` if the import source lacks it.
     pub device: Option<DeviceId>,
     /// True if the computer was deleted in the source.
     pub deleted: bool,
 }
 
-/// The location of a record in a source.
+/// The location of a record in an import source: the file or server, and the line or record number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SourceLocation {
-    /// The file name or the server address.
+    /// The import source's file name or server address.
     pub source: Arc<str>,
     /// The 1-based line number in a text file, or the record number if the source has no lines.
     pub line: u64,
@@ -91,24 +96,26 @@ impl fmt::Display for SourceLocation {
     }
 }
 
-/// A key that cannot be imported.
+/// A source record whose recovery key cannot be imported, with its location and the reason.
 #[derive(Debug)]
 pub struct RefusedKey {
     pub location: SourceLocation,
-    /// The computer's name; empty if unknown.
+    /// The name of the computer that the refused key belongs to; empty if unknown.
     pub computer: String,
     pub protector: Option<ProtectorId>,
-    /// The reason, as a predicate that follows the location and "the key": "is wrong: group 8 has 5
-    /// digits, not 6".
+    /// Why the key cannot be imported, as a predicate that follows the location and "the key": "is
+    /// wrong: group 8 has 5 digits, not 6".
     pub reason: String,
 }
 
-/// A sign that a source holds more keys than it returned. The import then ends with exit code 7.
+/// A sign that an import source holds more keys than it returned. The import then ends with exit
+/// code 7.
 #[derive(Debug)]
 pub struct IncompleteSource {
-    /// The file name or the server address.
+    /// The file name or server address of the incomplete import source.
     pub source: Arc<str>,
-    /// What was observed.
+    /// The observation that suggests that the import source is incomplete, such as a link to a
+    /// further page.
     pub symptom: String,
     /// What is needed for a complete import, such as a permission, an option or another server.
     pub remedy: String,

@@ -19,12 +19,12 @@ use super::table::{ColumnOverrides, TableImporter};
 use super::text::{RecordLimiter, RecordSize, TextReader};
 use super::{Entry, ImportResult, IncompleteSource, ReadError, Row, SourceLocation};
 
-/// Fields of a wrapper object that hold the actual records.
+/// Names of the JSON fields in which a wrapper object holds the actual records to import.
 const WRAPPER_FIELDS: [&str; 9] =
     ["value", "entries", "hosts", "host", "result", "results", "data", "responses", "body"];
 
-/// Reads all objects of a file. The file holds one or more documents, each either a list of objects
-/// or an object that contains such a list.
+/// Reads all objects of a JSON file into the import result. The file holds one or more documents,
+/// each either a list of objects or an object that contains such a list.
 pub(super) fn read(
     source: &Arc<str>,
     mut text: TextReader<'_>,
@@ -129,7 +129,8 @@ impl<R: Read> Read for LongNumberQuoter<R> {
     }
 }
 
-/// A streaming visitor that passes on each object of a document as soon as it is parsed.
+/// A streaming serde visitor that passes each object of a JSON document to the importer as soon as
+/// it is parsed.
 struct DocumentVisitor<'o, 'a> {
     objects: &'o mut ObjectImporter<'a>,
     is_top: bool,
@@ -186,12 +187,13 @@ impl<'de> Visitor<'de> for DocumentVisitor<'_, '_> {
     }
 }
 
-/// Imports the objects of one file.
+/// Importer for the objects of one JSON file, which treats each as a table row or a directory
+/// entry.
 struct ObjectImporter<'a> {
     source: Arc<str>,
     meter: RecordSize,
     number: u64,
-    /// True if the last page read has a link to a further page.
+    /// True if the last JSON page read has an `@odata.nextLink` to a further page.
     has_more: bool,
     table: TableImporter<'a>,
     rows: u64,
@@ -201,8 +203,8 @@ struct ObjectImporter<'a> {
 }
 
 impl ObjectImporter<'_> {
-    /// Imports a value. Fails if the rest of the file need not be read; [`Self::fault`] then holds
-    /// the reason.
+    /// Imports the records in a JSON value, descending into lists and wrapper objects. Fails if the
+    /// rest of the file need not be read; [`Self::fault`] then holds the reason.
     fn add_value(&mut self, value: Value) -> Result<(), &'static str> {
         self.meter.reset();
         let mut object = match value {
@@ -275,7 +277,8 @@ impl ObjectImporter<'_> {
         Ok(())
     }
 
-    /// Imports the recovery passwords of a volume, or only its computer if it has none.
+    /// Imports the recovery passwords of a volume in `Get-BitLockerVolume` output, or only its
+    /// computer if it has none.
     fn add_volume(
         &mut self,
         volume: Map<String, Value>,
@@ -337,8 +340,8 @@ impl ObjectImporter<'_> {
     }
 }
 
-/// Flattens an object so that its fields are table columns. A computer that is referenced by number
-/// gets an id prefixed with the system that assigned the number.
+/// Flattens a Fleet or Crypt-Server JSON object so that its fields are table columns. A computer
+/// that is referenced by number gets an id prefixed with the system that assigned the number.
 fn flatten_object(mut object: Map<String, Value>) -> Map<String, Value> {
     let id = |of: &str, number: &Value| Value::String(format!("{of} {number}"));
     if let Some(Value::Object(key)) = object.remove("encryption_key") {
@@ -363,7 +366,8 @@ fn flatten_object(mut object: Map<String, Value>) -> Map<String, Value> {
     object
 }
 
-/// Converts a JSON value to a table cell.
+/// Converts a JSON value to the text of a table cell; `None` for null or an object that wraps no
+/// value.
 fn text(value: &Value) -> Option<String> {
     match value {
         Value::Null => None,
@@ -377,8 +381,8 @@ fn text(value: &Value) -> Option<String> {
     }
 }
 
-/// Converts the attributes of an ldap3 entry. Each has one value or a list, with binary values in
-/// base64.
+/// Converts the JSON attributes of an ldap3 entry to name-value pairs, keeping those that the
+/// importer uses. Each has one value or a list, with binary values in base64.
 fn attributes_of(attributes: &Map<String, Value>) -> Vec<(String, Zeroizing<Vec<u8>>)> {
     let bytes = |value: &Value| {
         let encoded = value.get("encoded").and_then(Value::as_str);

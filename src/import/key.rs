@@ -20,7 +20,8 @@ const LAST_DIGIT_REPAIR: &str =
 const NUMBER_REASON: &str = "was converted to a number and lost most of its digits: export it again, with dashes or as text";
 const AMBIGUOUS_REASON: &str = "has 5 digits in group 8: either a leading zero or the last digit is missing, and both would fit. Export it again as text";
 
-/// The metadata that a source provides for a key.
+/// The metadata that an import source provides for a recovery key, such as its computer, id and
+/// creation time.
 #[derive(Debug)]
 pub(super) struct KeyMetadata {
     pub(super) location: SourceLocation,
@@ -33,7 +34,8 @@ pub(super) struct KeyMetadata {
 }
 
 impl KeyMetadata {
-    /// Creates metadata with the required fields and defaults for the others.
+    /// Creates the metadata of a key to import from its location, computer and id, with defaults
+    /// for the other fields.
     pub(super) fn new(
         location: SourceLocation,
         computer: Computer,
@@ -62,14 +64,14 @@ impl KeyMetadata {
         });
     }
 
-    /// Refuses the key in `text` because of its id or its record. A fault of the key itself is
-    /// reported instead, if it has one.
+    /// Records the key in `text` as refused by the import because of its id or its record. A fault
+    /// of the key itself is reported instead, if it has one.
     pub(super) fn refuse_key(self, text: &str, reason: &str, results: &mut ImportResult) {
         results.handled.add(text);
         self.refuse(parse_key(text, true).err().unwrap_or_else(|| reason.to_owned()), results);
     }
 
-    /// Records that the source lists this key without its secret.
+    /// Records in the import result that the source lists this key without its secret.
     pub(super) fn record_listed(
         self,
         id: ProtectorId,
@@ -104,7 +106,7 @@ impl KeyMetadata {
 }
 
 impl ImportResult {
-    /// Records a computer, unless its name is unknown.
+    /// Adds a computer to the import result, unless its name is unknown.
     pub(super) fn add_computer(&mut self, computer: &Computer) {
         if !computer.name.is_empty() && !self.computers.contains(computer) {
             self.computers.insert(computer.clone());
@@ -112,13 +114,13 @@ impl ImportResult {
     }
 }
 
-/// Parses `text` and records the key as found or as refused.
+/// Parses a recovery key from `text`, and adds it to the import result as found or as refused.
 pub(super) fn add(metadata: KeyMetadata, text: &str, results: &mut ImportResult) {
     parse_and_add(metadata, text, false, results);
 }
 
-/// Like [`add`], but for LDIF: if the last group has five digits, the sixth was folded onto the
-/// next line.
+/// Parses a recovery key and adds it to the import result like [`add`], but for LDIF: if the last
+/// group has five digits, the sixth was folded onto the next line.
 pub(super) fn add_folded(metadata: KeyMetadata, text: &str, results: &mut ImportResult) {
     parse_and_add(metadata, text, true, results);
 }
@@ -151,7 +153,7 @@ pub(super) fn is_scientific_notation(text: &str) -> bool {
         && text.chars().all(|c| c.is_ascii_digit() || "eE+,.".contains(c))
 }
 
-/// A key and a description of its repair, if any.
+/// A parsed recovery key, and a description of the repair that it needed, if any.
 type ParsedKey = (RecoveryKey, Option<&'static str>);
 
 fn parse_key(text: &str, is_folded: bool) -> Result<ParsedKey, String> {

@@ -16,7 +16,7 @@ use super::{Entry, ImportResult, IncompleteSource, RefusedKey, SourceLocation};
 
 const PAGED_SEARCH_REMEDY: &str = "a paged search (ldapsearch -E pr=1000/noprompt)";
 
-/// Reads all entries of a file.
+/// Reads all entries of an LDIF file or similar directory listing into the import result.
 pub(super) fn read(
     source: &Arc<str>,
     text: &mut impl BufRead,
@@ -49,16 +49,16 @@ struct LdifParser {
     source: Arc<str>,
     directory: DirectoryImporter,
     entry: Entry,
-    /// Size of the current entry so far, in bytes.
+    /// Size of the LDIF entry being parsed so far, in bytes.
     bytes: usize,
-    /// True if the current entry's password is stored in a separate file.
+    /// True if the current LDIF entry's recovery password is stored in a separate file.
     is_password_external: bool,
     /// Number of key packages that were skipped because they are in separate files or in AdFind's
     /// format.
     skipped_packages: u64,
-    /// True if the last search result reported success.
+    /// True if the last LDAP search result in the LDIF file reported success.
     is_complete: bool,
-    /// True if the last page indicates that more pages follow.
+    /// True if the last page of search results in the LDIF file indicates that more pages follow.
     has_more: bool,
 }
 
@@ -139,7 +139,8 @@ impl LdifParser {
         }
     }
 
-    /// Adds a note that another domain has its own entries, as the LDAP reader does.
+    /// Handles an LDAP referral in an LDIF file by adding a note that another domain must be
+    /// queried too, as the LDAP reader does.
     fn referral(&self, url: &str, results: &mut ImportResult) {
         let Some(domain) = other_domain(url.trim()) else { return };
         let (source, domain) = (&self.source, displayable(&domain));
@@ -149,8 +150,9 @@ impl LdifParser {
         }
     }
 
-    /// Handles the result line that ends a response. The file may continue, because each page has
-    /// such a line.
+    /// Handles the `result:` line that ends an LDAP response in an LDIF file, reporting the source
+    /// as incomplete if the search failed. The file may continue, because each page has such a
+    /// line.
     fn result(&mut self, result: &str, results: &mut ImportResult) {
         self.is_complete = result.split(' ').next() == Some("0");
         if !self.is_complete {
@@ -168,7 +170,7 @@ impl LdifParser {
         }
     }
 
-    /// Imports the current entry and starts a new one.
+    /// Imports the LDIF entry that was just parsed, and starts a new one.
     fn end_entry(&mut self, results: &mut ImportResult) {
         let entry = mem::replace(&mut self.entry, entry(&self.source));
         self.bytes = 0;

@@ -1,4 +1,4 @@
-//! Imports recovery keys from other systems. Each format has a reader, and all readers produce a
+//! Imports recovery keys from other systems. Each format has a reader, and all readers produce an
 //! [`ImportResult`].
 //!
 //! Errors and notes never contain any part of a key. They give only its location, the group number
@@ -44,17 +44,17 @@ pub enum ReadError {
         #[source]
         error: io::Error,
     },
-    /// The content of the file is invalid.
+    /// The import file has an unsupported format or invalid content.
     #[error("{place}: {what}")]
     Format {
         place: SourceLocation,
-        /// The problem and how to fix it.
+        /// A description of what is wrong with the import file, and how to fix it.
         what: String,
     },
 }
 
-/// Reads a file in any supported format into `results`. `columns` identifies table columns that
-/// cannot be recognised by their names.
+/// Reads the recovery keys and computers of an import file in any supported format into `results`.
+/// `columns` identifies table columns that cannot be recognised by their names.
 ///
 /// # Errors
 /// Fails if the file cannot be read, has an unsupported format, or contains a record of more than 1
@@ -100,7 +100,8 @@ enum Format {
     Csv,
 }
 
-/// Detects the format of a file from its first bytes.
+/// Detects the format of an import file from its first bytes. For an unsupported format, returns a
+/// message for the user.
 fn detect_format(head: &[u8]) -> Result<Format, &'static str> {
     if head.starts_with(b"PK") {
         return Err("this is a workbook or an archive: save the table as CSV");

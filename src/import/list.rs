@@ -9,7 +9,8 @@ use super::table::{ColumnOverrides, TableImporter};
 use super::text::{self, TextReader};
 use super::{ImportResult, ReadError, Row, SourceLocation};
 
-/// Returns true if a line is a property: a name, spaces, a colon and the value.
+/// Returns true if a line is a property in PowerShell's `Format-List` output: a name, spaces, a
+/// colon and the value.
 pub(super) fn is_property(line: &[u8]) -> bool {
     let mut parts = line.splitn(2, |byte| *byte == b':');
     let (name, value) = (parts.next().unwrap_or_default(), parts.next());
@@ -22,7 +23,8 @@ pub(super) fn is_property(line: &[u8]) -> bool {
         && value.is_some_and(|value| value.is_empty() || value.starts_with(b" "))
 }
 
-/// Reads all objects of a file.
+/// Reads all objects of a file with PowerShell's `Format-List` output into the import result, each
+/// as a table row.
 pub(super) fn read(
     source: &Arc<str>,
     mut text: TextReader<'_>,

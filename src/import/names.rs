@@ -8,23 +8,26 @@ use uuid::Uuid;
 use super::Computer;
 use super::unread::holds_key;
 
-/// The refusal reason for a key whose id cannot be parsed, worded to follow its location.
+/// The reason for refusing to import a key whose id cannot be parsed, worded to follow its
+/// location.
 pub(super) const INCOMPLETE_ID_REASON: &str = "has an incomplete id: export all 32 digits of it";
 
-/// The information in a distinguished name.
+/// The information parsed from an Active Directory distinguished name: the computer and, for a
+/// recovery object, the key id and creation time.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ParsedDn {
     /// The key id in the name of a recovery object; `None` for other objects.
     pub(super) id: Option<ProtectorId>,
-    /// When the key was stored, if this is a recovery object.
+    /// When the key was stored, according to the recovery object's name; `None` for other objects
+    /// or an unparsable time.
     pub(super) created: Option<Timestamp>,
-    /// The object itself, or the parent computer of a recovery object. Its name is empty if the
-    /// distinguished name was truncated.
+    /// The computer that the distinguished name identifies: the object itself, or the parent of a
+    /// recovery object. Its name is empty if the distinguished name was truncated.
     pub(super) computer: Computer,
 }
 
 impl ParsedDn {
-    /// Parses a distinguished name (RFC 4514).
+    /// Extracts the computer, key id and creation time from a distinguished name (RFC 4514).
     pub(super) fn new(dn: &str) -> Self {
         let parts = parts(dn);
         let id = parts.first().and_then(|(_, name)| id_in_name(name));
@@ -187,7 +190,8 @@ pub(super) fn volume_kind(text: &str) -> Option<VolumeKind> {
     }
 }
 
-/// Parses a boolean cell. Returns `None` for other text.
+/// Parses a table cell as a boolean: `1`, `true` or `yes`, or `0`, `false` or `no`, in any case.
+/// Returns `None` for other text.
 pub(super) fn flag(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "1" | "true" | "yes" => Some(true),
@@ -196,8 +200,8 @@ pub(super) fn flag(text: &str) -> Option<bool> {
     }
 }
 
-/// Returns the domain that a referral points to, or `None` for the partitions that every domain has
-/// and that hold no computers.
+/// Returns the DNS name of the domain that an LDAP referral URL points to, or `None` for the
+/// partitions that every domain has and that hold no computers.
 pub(super) fn other_domain(url: &str) -> Option<String> {
     let (_, dn) = url.split_once("://")?.1.split_once('/')?;
     let dn = dn.split('?').next()?.replace("dc=", "DC=");

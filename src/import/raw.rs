@@ -6,13 +6,14 @@ use super::SourceLocation;
 
 #[derive(Debug)]
 pub struct Entry {
-    /// The entry's location. Over LDAP, this is its sequence number.
+    /// The directory entry's location in its import source. Over LDAP, the line is the entry's
+    /// sequence number.
     pub location: SourceLocation,
-    /// The distinguished name (RFC 4514).
+    /// The directory entry's distinguished name (RFC 4514).
     pub dn: String,
-    /// The attributes in source order, with one pair per value. Names are in lower case and without
-    /// options such as `;binary`. A GUID is either 16 bytes in Microsoft's byte order or 36
-    /// characters of text.
+    /// The directory entry's attributes in source order, with one pair per value. Names are in
+    /// lower case and without options such as `;binary`. A GUID is either 16 bytes in Microsoft's
+    /// byte order or 36 characters of text.
     pub attributes: Vec<(String, Zeroizing<Vec<u8>>)>,
 }
 
@@ -20,6 +21,6 @@ pub struct Entry {
 #[derive(Debug)]
 pub struct Row {
     pub location: SourceLocation,
-    /// The cells in column order; `None` for SQL NULL.
+    /// The table row's cells in column order; `None` for SQL NULL or JSON null.
     pub cells: Vec<Option<Zeroizing<String>>>,
 }

@@ -26,7 +26,8 @@ fn is_like_id(word: &str) -> bool {
     first.len() == 8 && first.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Reads all keys of a file. This format does not identify the computer.
+/// Reads all keys of a saved BitLocker recovery key file, or of `manage-bde` output, into the
+/// import result. This format does not identify the computer.
 pub(super) fn read(
     source: &Arc<str>,
     text: &mut impl BufRead,

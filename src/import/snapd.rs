@@ -15,14 +15,16 @@ use zeroize::Zeroizing;
 use super::key::{self, KeyMetadata, is_snapd};
 use super::{Computer, ImportResult, SourceLocation, names};
 
-/// The file names that snapd and Ubuntu's installer use on every device.
+/// The key file names that snapd and Ubuntu's installer use on every device, which therefore cannot
+/// serve as computer names.
 const COMMON_NAMES: [&str; 3] = ["recovery", "reinstall", "recovery-key"];
 const FILE_NAME_NOTE: &str = "the names of snapd key files are used as computer names";
 
-/// The keys of one device.
+/// The snapd recovery key of one device, and its reinstall key if it has one.
 pub(super) struct SnapdKeys {
     recovery: Zeroizing<String>,
-    /// The key of the `ubuntu-save` partition, on early Ubuntu Core 20.
+    /// The snapd key of the `ubuntu-save` partition on early Ubuntu Core 20; `None` if the file has
+    /// none.
     reinstall: Option<Zeroizing<String>>,
 }
 
@@ -40,8 +42,9 @@ struct ApiResult<'a> {
 }
 
 impl SnapdKeys {
-    /// Parses the keys in a file, or returns `None` if the file has another format. Any 16 bytes
-    /// are a valid key, so a binary key is accepted only if the file name ends in `.key`.
+    /// Parses the snapd recovery keys in a file, or returns `None` if the file has another format.
+    /// Any 16 bytes are a valid key, so a binary key is accepted only if the file name ends in
+    /// `.key`.
     pub(super) fn parse(name: &str, file: &[u8]) -> Option<Self> {
         let owned = |text: &str| Zeroizing::new(text.to_owned());
         let keys = |recovery, reinstall: Option<&str>| {
@@ -65,7 +68,8 @@ impl SnapdKeys {
         }
     }
 
-    /// Imports the keys for the computer after which the file is named.
+    /// Adds the snapd keys to the import result, for the computer after which their file is named.
+    /// Refuses them if the file name is not a computer name.
     pub(super) fn add_to(self, source: &Arc<str>, results: &mut ImportResult) {
         let file = Path::new(&**source).file_name().and_then(|name| name.to_str());
         let file = file.unwrap_or_default();

@@ -11,8 +11,8 @@ use super::key::{self, KeyMetadata, is_key, is_scientific_notation, is_snapd};
 use super::names::{self, ParsedDn};
 use super::{Computer, ImportResult, IncompleteSource, Row};
 
-/// Each field with the column names that hold it in known exports, in order of preference. The
-/// names are in lower case, with only letters and digits.
+/// The fields that the table importer reads, each with the column names that hold it in known
+/// exports, in order of preference. The names are in lower case, with only letters and digits.
 const FIELDS: [(&str, &[&str]); 11] = [
     (
         "key",
@@ -93,7 +93,8 @@ const FIELDS: [(&str, &[&str]); 11] = [
 /// Row counts at which scripts and servers truncate a table.
 const TRUNCATION_LIMITS: [u64; 2] = [1000, 10_000];
 
-/// Maximum number of keys in one cell. A cell with more parts is not a list of keys.
+/// Maximum number of recovery keys in one cell of an imported table. A cell with more parts is not
+/// a list of keys.
 const MAX_KEYS_PER_CELL: usize = 100;
 
 const EXTRA_CELLS_REASON: &str = "is in a row with more cells than the table has columns: put cells that hold the separator in quotes";
@@ -105,7 +106,8 @@ const SELECT_KEY_REMEDY: &str = "a request for each key: GET /informationProtect
 /// `domain`, `time`, `kind` or `disclosed`) to a column name.
 pub type ColumnOverrides = BTreeMap<String, String>;
 
-/// Importer for the rows of one table.
+/// Importer that extracts recovery keys and computers from the rows of one table, identifying
+/// columns by name.
 #[derive(Debug)]
 pub struct TableImporter<'a> {
     source: Arc<str>,
@@ -120,13 +122,14 @@ pub struct TableImporter<'a> {
 }
 
 impl<'a> TableImporter<'a> {
-    /// Creates an importer whose columns are not yet known.
+    /// Creates a table importer whose columns are not known until the header is set.
     pub fn new(source: Arc<str>, overrides: &'a ColumnOverrides) -> Self {
         let (names, columns) = (Vec::new(), BTreeMap::new());
         Self { source, overrides, names, columns, rows: 0, with_key: 0, ignored: BTreeMap::new() }
     }
 
-    /// Sets the column names for the rows that follow.
+    /// Sets the table's column names for the rows that follow, and maps the importer's fields to
+    /// them.
     ///
     /// # Errors
     /// Fails if an overridden column is missing, or if `names` contains a key instead of column
@@ -162,7 +165,8 @@ impl<'a> TableImporter<'a> {
         Ok(())
     }
 
-    /// Imports a row, which holds one key, several keys, or a computer without a key.
+    /// Adds a table row to the import result. The row holds one key, several keys, or a computer
+    /// without a key.
     pub fn add_row(&mut self, row: &Row, results: &mut ImportResult) {
         self.rows = self.rows.saturating_add(1);
         if !self.columns.contains_key("key") {
@@ -214,7 +218,8 @@ impl<'a> TableImporter<'a> {
         }
     }
 
-    /// Counts the metadata values of a row that cannot be interpreted.
+    /// Counts the time, volume kind and disclosed values of a key's row that cannot be interpreted,
+    /// for a note at the end of the import.
     fn count_ignored(&mut self, row: &Row) {
         let cell = |field: &str| cell(&self.columns, row, field);
         for (field, is_ignored) in [
@@ -229,7 +234,7 @@ impl<'a> TableImporter<'a> {
         }
     }
 
-    /// Returns the name of the column for a field; empty if there is none.
+    /// Returns the name of the table column that holds an import field; empty if there is none.
     fn name_of(&self, field: &str) -> &str {
         self.columns.get(field).and_then(|at| self.names.get(*at)).map_or("", String::as_str)
     }
@@ -291,7 +296,7 @@ impl<'a> TableImporter<'a> {
         ))
     }
 
-    /// Returns the key ids that a row without a key lists.
+    /// Returns the ids of the keys that a table row lists without their secrets.
     fn listed_ids(
         &self,
         row: &Row,
@@ -334,7 +339,7 @@ impl<'a> TableImporter<'a> {
         results.add_computer(&metadata.computer);
     }
 
-    /// Reports signs of missing data after the last row.
+    /// Records notes and signs of missing keys in the import result, after the table's last row.
     pub fn finish(self, results: &mut ImportResult) {
         let mut short = |what: String, remedy: &str| {
             let source = Arc::clone(&self.source);

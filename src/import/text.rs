@@ -10,14 +10,14 @@ use zeroize::Zeroizing;
 
 use super::unread::SeenKeys;
 
-/// Number of bytes that are inspected to detect a file's format.
+/// Number of bytes at the start of an import file that are inspected to detect its format.
 pub(super) const HEAD_BYTES: usize = 64 * 1024;
-/// Maximum size of a record (an entry, a row or an object) in bytes. A computer with all its
-/// attributes takes about 20 kB.
+/// Maximum size of a record (an entry, a row or an object) in an import file, in bytes. A computer
+/// with all its attributes takes about 20 kB.
 pub(super) const MAX_RECORD_BYTES: usize = 1024 * 1024;
 
-/// The text of a source as UTF-8, without a byte order mark. UTF-16 is detected by its byte order
-/// mark, or by the zero bytes in its first two characters.
+/// A buffered reader of an import file's text as UTF-8, without a byte order mark. UTF-16 is
+/// detected by its byte order mark, or by the zero bytes in its first two characters.
 pub(super) type TextReader<'a> = BufReader<Box<dyn Read + 'a>>;
 
 /// Reads the first [`HEAD_BYTES`] of a source, or all of a shorter source.
@@ -61,12 +61,13 @@ pub(super) fn line(text: &mut impl BufRead) -> io::Result<Option<Zeroizing<Vec<u
     Ok((read > 0).then_some(line))
 }
 
-/// Counts the bytes read for the current record. The consumer resets it after each complete record.
+/// A shared counter of the bytes read for the current record of an import file, used to limit the
+/// record's size. The consumer resets it after each complete record.
 #[derive(Clone, Default)]
 pub(super) struct RecordSize(Rc<Cell<usize>>);
 
 impl RecordSize {
-    /// Resets the count at the start of a record.
+    /// Resets the count of bytes read to zero at the start of a new import record.
     pub(super) fn reset(&self) {
         self.0.set(0);
     }

@@ -15,9 +15,10 @@ use zeroize::Zeroizing;
 use super::IncompleteSource;
 use super::key::is_key;
 
-/// The length of the longest key, which is systemd's, in bytes.
+/// The length of the longest recovery key format, which is systemd's, in bytes.
 const MAX_KEY_BYTES: usize = 71;
-/// Maximum number of line numbers in a report.
+/// Maximum number of line numbers listed in the warning about recovery keys that an import did not
+/// read.
 const MAX_LINES: usize = 20;
 
 /// Returns a hash of a word that has the shape of a recovery key, valid or not. The first and last
@@ -42,7 +43,8 @@ fn fingerprint(word: &[u8]) -> Option<u64> {
     })
 }
 
-/// Splits a stream of bytes into words, and calls back for those that look like keys.
+/// A scanner that splits a byte stream into words, and calls back for those that look like recovery
+/// keys.
 #[derive(Default)]
 struct KeyScanner {
     word: Zeroizing<Vec<u8>>,
@@ -84,12 +86,12 @@ pub(super) fn holds_key(text: &str) -> bool {
     holds
 }
 
-/// The keys that a reader has accepted or refused.
+/// Hashes of the recovery keys that an import file's reader has accepted or refused.
 #[derive(Default)]
 pub(super) struct HandledKeys(BTreeSet<u64>);
 
 impl HandledKeys {
-    /// Adds every key in `text`.
+    /// Marks every recovery key in `text` as handled, so that it is not reported as unread.
     pub(super) fn add(&mut self, text: &str) {
         each_key(text, |key| {
             self.0.insert(key);
@@ -103,17 +105,20 @@ impl fmt::Debug for HandledKeys {
     }
 }
 
-/// The keys in the text of a file, each with its first line.
+/// Hashes of all words in an import file that look like recovery keys, each with the line where it
+/// first appears.
 #[derive(Clone, Default)]
 pub(super) struct SeenKeys(Rc<RefCell<BTreeMap<u64, u64>>>);
 
 impl SeenKeys {
-    /// Wraps UTF-8 text, so that the keys in it are noted while it is read.
+    /// Wraps a reader of UTF-8 text, so that every recovery key in the text is recorded as seen
+    /// while it is read.
     pub(super) fn watch<R: Read>(&self, text: R) -> impl Read + use<R> {
         ScanningReader { text, words: KeyScanner::default(), seen: self.clone() }
     }
 
-    /// Returns the report on the keys that were seen and not handled, if there are any.
+    /// Returns a warning about the recovery keys that appear in an import file but were neither
+    /// accepted nor refused; `None` if there are none.
     pub(super) fn unread(
         &self,
         source: &Arc<str>,

@@ -18,14 +18,15 @@ use crate::service::{
     apply_seal, check_key_file, refresh_sealing,
 };
 
-/// Interval between polls of the state while no entries are applied. A root key that did not match
-/// is tried again, and CAs may have been replaced.
+/// Interval at which background tasks poll the replicated state while no log entries are applied.
+/// Polling is still needed then, because a root key that did not match is tried again, and CAs may
+/// have been replaced.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum interval between polls of the replicated keyring while entries are applied.
 const KEYRING_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Interval between requests to other servers for the root key while this server lacks it, and the
-/// maximum backoff when they refuse. Backoff is needed because each refusal is counted for the
-/// audit log.
+/// Interval between requests to other servers for the root key while this server lacks it. If they
+/// refuse, the delay backs off up to `MAX_ROOT_KEY_RETRY_DELAY`, because each refusal is counted
+/// for the audit log.
 const ROOT_KEY_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_ROOT_KEY_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Minimum interval between polls of the deny-list. Open calls of a denied caller must end within a
@@ -33,7 +34,8 @@ const MAX_ROOT_KEY_RETRY_DELAY: Duration = Duration::from_secs(60);
 const DENY_LIST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between self-tests, which decrypt a sample of the stored keys.
 const SELF_TEST_INTERVAL: Duration = Duration::from_secs(3600);
-/// Delay between startup and the first self-test.
+/// Delay before the first self-test of the stored keys after startup, and before the next one after
+/// a test has failed.
 const FIRST_SELF_TEST_DELAY: Duration = Duration::from_secs(60);
 /// Interval at which the device table for reports is refreshed, whether or not a report is
 /// requested.
@@ -43,8 +45,8 @@ const DUE_CHANGES_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which refused calls are written to the audit log.
 const REFUSAL_FLUSH_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Timer for polling the state. Fires at the start, when entries have been applied, and
-/// periodically when idle, but at most once per `pause`.
+/// Timer that tells a background task when to poll the replicated state. Fires at the start, when
+/// log entries have been applied, and periodically when idle, but at most once per `pause`.
 struct StatePoller {
     applied: watch::Receiver<Option<u64>>,
     idle_timer: Interval,

@@ -31,11 +31,12 @@ use crate::service::{
 
 pub(super) use file::{CheckpointFile, open_or_create};
 
-/// Interval between polls of the audit log.
+/// Interval at which the checkpoint writer polls the audit log for new records.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum time for which a record waits for a checkpoint.
+/// Maximum time between a new audit record and the signed checkpoint that covers it.
 const MAX_CHECKPOINT_DELAY: Duration = Duration::from_secs(60);
-/// Interval at which the error about an audit log conflict is logged again.
+/// Interval at which the error that the audit log conflicts with a signed checkpoint is logged
+/// again.
 const CONFLICT_LOG_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
 /// Error from storing checkpoints in a sink.
@@ -47,11 +48,11 @@ pub enum CheckpointFileError {
     /// The file contains something other than checkpoints.
     #[error("{}: not a checkpoint file: {source}", path.display())]
     Content { path: PathBuf, source: EvidenceError },
-    /// The file belongs to another cluster.
+    /// The checkpoint file contains another cluster's checkpoints.
     #[error("{}: it has the checkpoints of another cluster, {found}", path.display())]
     WrongCluster {
         path: PathBuf,
-        /// The cluster that the file belongs to.
+        /// The cluster whose checkpoints the file contains.
         found: ClusterId,
     },
     /// This server's clock is wrong. A checkpoint with a wrong time would invalidate the other
@@ -64,7 +65,7 @@ pub enum CheckpointFileError {
     Unverifiable(EvidenceError),
 }
 
-/// A destination that stores checkpoints.
+/// A destination that stores signed audit checkpoints: the checkpoint file or the syslog spool.
 pub(super) trait CheckpointSink: Send + Sync + 'static {
     /// Returns the path of the sink's file or directory.
     fn path(&self) -> &Path;
@@ -76,7 +77,8 @@ pub(super) trait CheckpointSink: Send + Sync + 'static {
     fn failing(&self) -> &AtomicBool;
 }
 
-/// Decides when the next checkpoint is due.
+/// Decides when the next audit checkpoint is due: after a number of new audit records, or within a
+/// minute of any new record.
 #[derive(Debug)]
 struct CheckpointSchedule {
     records: u64,
@@ -98,12 +100,14 @@ pub(super) struct CheckpointWriter<S> {
     signer: watch::Receiver<Arc<NodeSigner>>,
     authorities: Arc<Authorities>,
     sink: Arc<S>,
-    /// The newest checkpoint in the sink.
+    /// The newest checkpoint in the sink; `None` if the sink has none yet.
     newest: Option<Checkpoint>,
-    /// Whether the audit log has been confirmed to contain `newest` since startup.
+    /// Whether the audit log has been confirmed, since startup, to contain the record that the
+    /// sink's newest checkpoint signs. True from the start if the sink is empty.
     compared: bool,
     schedule: CheckpointSchedule,
-    /// When the audit log conflict was last logged.
+    /// When the conflict between the audit log and a signed checkpoint was last logged; `None` if
+    /// never.
     conflict_logged_at: Option<Instant>,
 }
 
@@ -184,8 +188,9 @@ impl<S: CheckpointSink> CheckpointWriter<S> {
         Ok(())
     }
 
-    /// Returns whether the audit log contains the newest stored checkpoint. If it never will,
-    /// reports a conflict to the shared context.
+    /// Returns whether the audit log contains the record that the newest stored checkpoint signs,
+    /// or true if there is no checkpoint. If the log never will contain it, reports a conflict to
+    /// the shared context.
     async fn is_contained(&self) -> Result<bool, ServiceError> {
         let Some(newest) = &self.newest else { return Ok(true) };
         Ok(match self.context.chain_contains(newest.fields.head).await? {
@@ -240,7 +245,7 @@ impl<S: CheckpointSink> CheckpointWriter<S> {
     }
 }
 
-/// Logs once when the sink starts to fail, and once when it recovers.
+/// Logs once when writing checkpoints to the sink starts to fail, and once when it recovers.
 fn log_sink_status(sink: &impl CheckpointSink, error: Option<&CheckpointFileError>) {
     let failed_before = sink.failing().swap(error.is_some(), Ordering::Relaxed);
     match error {

@@ -21,8 +21,9 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Loads the credentials from their files. Checks that they belong to this node and are valid
-    /// for every purpose that the server uses them for. `config check` runs the same checks.
+    /// Loads the node's certificate, key and trusted CAs from their files. Checks that the
+    /// certificate belongs to this node and that all are valid for every purpose that the server
+    /// uses them for. `config check` runs the same checks.
     ///
     /// # Errors
     /// The error names the setting whose file cannot be used.

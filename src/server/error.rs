@@ -15,7 +15,7 @@ pub enum ServeError {
     /// A listen address cannot be bound.
     #[error("{key}: can't listen on {address}")]
     Listen {
-        /// The name of the setting.
+        /// Name of the setting whose listen address cannot be bound.
         key: &'static str,
         address: SocketAddr,
         #[source]
@@ -26,19 +26,19 @@ pub enum ServeError {
         "{key}: no permission to listen on {address}. A port below 1024 needs CAP_NET_BIND_SERVICE in both CapabilityBoundingSet= and AmbientCapabilities= of the unit (docs/install/portal.md, \"Configure the servers\")"
     )]
     PrivilegedPort {
-        /// The name of the setting.
+        /// Name of the setting that specifies the port below 1024.
         key: &'static str,
         address: SocketAddr,
     },
-    /// A CA can't be used.
+    /// The file of the node, agent or operator CA cannot be loaded.
     #[error("{key}: the CA can't be used")]
     Authority {
-        /// The name of the setting.
+        /// Name of the setting whose CA file cannot be loaded, such as `tls.node_ca`.
         key: &'static str,
         #[source]
         source: CertificateError,
     },
-    /// Two CAs are the same.
+    /// Two of the node, agent and operator CAs are the same, but they must be distinct.
     #[error("tls")]
     Authorities(#[source] IdentityError),
     /// The node's certificate or key can't be used.

@@ -17,22 +17,26 @@ use super::tls_reload::TlsReloader;
 use crate::service::Context;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(60 * 60);
-/// Number of checks between two warnings while expiry is not imminent.
+/// Number of hourly expiry checks between two warnings about a certificate whose renewal is due but
+/// whose expiry is not imminent.
 const CHECKS_PER_DAY: u64 = 24;
-/// Remaining lifetime at which every check logs an error.
+/// Remaining lifetime of a certificate, in milliseconds, at or below which every expiry check logs
+/// an error.
 const IMMINENT_WINDOW_MS: u64 = 3 * DAY_MS;
-/// Upper bound on the warning period. A third of a CA's lifetime would be years, and a daily
-/// warning for that long would be ignored.
+/// Maximum time before a certificate's expiry at which warnings begin, in milliseconds. A third of
+/// a CA's lifetime would be years, and a daily warning for that long would be ignored.
 const MAX_WARNING_WINDOW_MS: u64 = 180 * DAY_MS;
 
 /// How close a certificate is to expiry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ExpiryStage {
-    /// More than a third of the lifetime, or more than half a year, is left.
+    /// More than a third of the certificate's lifetime, or more than half a year, is left. Nothing
+    /// is logged.
     Distant,
-    /// At most a third of the lifetime, and at most half a year, is left.
+    /// At most a third of the certificate's lifetime, and at most half a year, is left. A warning
+    /// is logged daily.
     RenewalDue,
-    /// At most three days are left, or the certificate has expired.
+    /// The certificate expires within three days, or has expired. An error is logged hourly.
     Imminent,
 }
 
@@ -64,7 +68,8 @@ impl From<&Leaf> for ValidityPeriod {
     }
 }
 
-/// Returns whether to log a warning at check number `check`, counted from server startup.
+/// Returns whether to log a certificate's approaching expiry at hourly check number `check`,
+/// counted from server startup.
 const fn is_due(left: ExpiryStage, check: u64) -> bool {
     match left {
         ExpiryStage::Distant => false,
@@ -80,14 +85,15 @@ pub(super) struct LongLivedCertificates {
     /// Validity of the escrow signer's certificate, or the reason why devices that trust the same
     /// node CAs reject it. `None` before the cluster is initialised.
     pub(super) signer: Option<Result<ValidityPeriod, CertificateError>>,
-    /// The CAs by name. For each file, this is the CA that expires first, because the certificates
-    /// that it issued become invalid with it. `enrolment` is the CA with which the cluster itself
-    /// issues device certificates.
+    /// Validity period of each CA, by name. For a file with several CAs, this is the one that
+    /// expires first, because the certificates that it issued become invalid with it. `enrolment`
+    /// is the CA with which the cluster itself issues device certificates.
     pub(super) cas: Vec<(&'static str, ValidityPeriod)>,
 }
 
 impl LongLivedCertificates {
-    /// Returns the validity periods as this node currently knows them.
+    /// Returns the validity periods of the escrow signer's certificate and of the CAs, as this node
+    /// currently knows them.
     ///
     /// # Errors
     /// Fails if the state store cannot be read.

@@ -25,10 +25,10 @@ use super::tls_reload::TlsReloader;
 use super::webhook::{Webhook, WebhookError};
 use crate::service::{Context, Destination, ServiceError};
 
-/// Interval between polls of the audit log.
+/// Interval at which the forwarder polls the audit log for new records.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum size of a batch, unless a single record is larger. This is below the usual request size
-/// limit of web servers.
+/// Maximum size of a batch of forwarded audit records, in bytes, unless a single record is larger.
+/// This is below the usual request size limit of web servers.
 const MAX_BATCH_BYTES: usize = 512 * 1024;
 
 /// Error from forwarding audit records.
@@ -50,38 +50,41 @@ enum ForwardError {
     ShuttingDown(#[from] holdfast_core::runtime::TaskInterrupted),
 }
 
-/// The transport to a destination.
+/// The means by which audit records are forwarded to one destination.
 pub(super) enum ForwardTransport {
-    /// Appends JSON lines to this file.
+    /// Appends audit records to this file as JSON lines.
     File(PathBuf),
-    /// Sends messages to the syslog server.
+    /// Sends audit records to the syslog server.
     Syslog(Arc<SyslogClient>, SyslogOrigin),
-    /// Posts a JSON array.
+    /// Posts audit records to the webhook as a JSON array.
     Webhook(Box<Webhook>),
     /// Notifies users of disclosures by email.
     Mail(Arc<Mailer>),
 }
 
-/// This server's forwarding position, as audit sequence numbers.
+/// This server's progress in forwarding the audit log to one destination, as audit sequence
+/// numbers.
 #[derive(Default)]
 struct ForwardProgress {
     sent: u64,
-    /// The position that has been replicated to the cluster.
+    /// Sequence number up to which the cluster has recorded the audit log as forwarded to this
+    /// destination.
     replicated: u64,
     /// The state of mail delivery, while this server is the leader.
     mail: Option<Delivery>,
 }
 
-/// Outcome of one forwarding step.
+/// Outcome of one attempt to forward a batch of audit records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ForwardOutcome {
-    /// This server had nothing to send.
+    /// This server had no audit records to forward.
     Nothing,
-    /// Records were sent. `more` is set if others may be waiting.
+    /// Audit records were forwarded. `more` is set if others may be waiting.
     Some { more: bool },
 }
 
-/// A batch of records, encoded for the destination.
+/// A batch of audit records, encoded for the forwarding destination, with the position of its last
+/// record.
 struct Batch {
     last: AuditPosition,
     bytes: Vec<u8>,
@@ -91,7 +94,7 @@ struct Batch {
 pub(super) struct Forwarder {
     context: Arc<Context>,
     transport: ForwardTransport,
-    /// The error of this server's last attempt, if it failed.
+    /// The error message of this server's last forwarding attempt; `None` unless it failed.
     failure: Mutex<Option<String>>,
 }
 
@@ -109,12 +112,14 @@ impl Forwarder {
         }
     }
 
-    /// Returns whether this server's last attempt failed.
+    /// Returns whether this server's last attempt to forward audit records to this destination
+    /// failed.
     pub(super) fn failing(&self) -> bool {
         self.failure.lock().is_some()
     }
 
-    /// Returns the age of the oldest record that no server has forwarded to this destination yet.
+    /// Returns the age of the oldest audit record that no server has forwarded to this destination
+    /// yet.
     ///
     /// # Errors
     /// Fails if the state cannot be read.
@@ -122,7 +127,8 @@ impl Forwarder {
         self.context.forwarding_lag(self.destination())
     }
 
-    /// Forwards records until the state store fails.
+    /// Forwards new audit records to the destination, retrying with backoff. Runs until the state
+    /// store fails.
     pub(super) async fn run(self: Arc<Self>, renewal: Arc<TlsReloader>) {
         let mut tick = tokio::time::interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -150,7 +156,8 @@ impl Forwarder {
         }
     }
 
-    /// Sends the next batch, if this server is the leader.
+    /// Sends the next batch of audit records to the destination and replicates the forwarding
+    /// position, if this server is the leader.
     async fn forward(
         &self,
         renewal: &TlsReloader,
@@ -193,7 +200,8 @@ impl Forwarder {
         delivery.outage().map_or(Ok(ForwardOutcome::Some { more }), |error| Err(error.into()))
     }
 
-    /// Encodes as many waiting records as fit in one batch. Returns `None` if none are waiting.
+    /// Encodes as many waiting audit records as fit in one batch for the destination. Returns
+    /// `None` if none are waiting.
     fn batch(&self, waiting: &[(AuditRecord, Text)]) -> Result<Option<Batch>, ForwardError> {
         let Some((first, _)) = waiting.first() else { return Ok(None) };
         let mut batch = Batch { last: first.head(), bytes: Vec::new() };
@@ -249,8 +257,9 @@ impl Forwarder {
         }
     }
 
-    /// Logs each new error once, and logs recovery once. A step with nothing to send, for example
-    /// because another server is now the leader, counts as neither a failure nor a recovery.
+    /// Logs each new forwarding error once, and logs recovery once. A step with nothing to send,
+    /// for example because another server is now the leader, is logged as neither a failure nor a
+    /// recovery.
     fn log_status(&self, sent: &Result<ForwardOutcome, ForwardError>) {
         let (to, failure) =
             (self.destination().as_str(), sent.as_ref().err().map(|error| with_causes(error)));
@@ -272,8 +281,8 @@ impl Forwarder {
     }
 }
 
-/// Appends lines and syncs them to disk. Reopens the file on each call, so that the file can be
-/// rotated.
+/// Appends lines to the file of forwarded audit records and syncs them to disk. Reopens the file on
+/// each call, so that the file can be rotated.
 fn append(path: &Path, lines: &[u8]) -> std::io::Result<()> {
     let (mut file, _) = open_or_create(path)?;
     let before = file.metadata()?.len();

@@ -19,11 +19,13 @@ use tokio::sync::Semaphore;
 
 use super::readiness::Readiness;
 
-/// Maximum number of concurrent connections. A monitoring system needs only a few.
+/// Maximum number of concurrent connections to the monitoring port. A monitoring system needs only
+/// a few.
 const MAX_CONNECTIONS: usize = 64;
-/// Timeout for reading a request's headers.
+/// Timeout for reading a request's headers on the monitoring port.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay after a failed accept, so that the loop does not spin.
+/// Delay after the monitoring port fails to accept a connection, so that the accept loop does not
+/// spin.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 const OPENMETRICS: HeaderValue =
     HeaderValue::from_static("application/openmetrics-text; version=1.0.0; charset=utf-8");

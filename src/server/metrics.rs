@@ -36,7 +36,7 @@ pub(super) struct Sources {
     pub(super) client_port: Arc<ConnectionCounters>,
     pub(super) peer_port: Arc<ConnectionCounters>,
     pub(super) enrolment_port: Arc<ConnectionCounters>,
-    /// The internal port of the portal, and the self-service port.
+    /// Counters of the portal's internal port and of its self-service port, in that order.
     pub(super) portal_ports: [Arc<PortCounters>; 2],
     pub(super) renewal: Arc<TlsReloader>,
     pub(super) checkpoints: AuditExports,

@@ -141,8 +141,8 @@ fn report_outcome(ended: Result<Outcome, Box<dyn Error + Send + Sync>>) -> ExitC
     }
 }
 
-/// Restarts the server in the same process with `exec`, unless it was stopped. Otherwise returns
-/// only if `exec` fails.
+/// Restarts the server in the same process with `exec`. Returns only if the server was stopped on
+/// request, in which case it is not restarted, or if `exec` fails.
 fn reexec(ended: &Result<Outcome, Box<dyn Error + Send + Sync>>) {
     let error = match ended {
         Ok(Outcome::Stopped) => return,

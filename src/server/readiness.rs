@@ -52,7 +52,8 @@ impl Readiness {
         *self.stopping.borrow()
     }
 
-    /// Returns warnings about conditions that do not affect readiness.
+    /// Returns warnings for `/readyz` about conditions that do not affect readiness: a sealed
+    /// server, low disk space, or a conflict between the audit log and a checkpoint.
     pub(super) fn notes(&self) -> Vec<String> {
         let sealed = self.sealing.lacks_keys_because().map(|why| format!("sealed: {why}"));
         let disk = self.context.consensus().metrics().disk_low;

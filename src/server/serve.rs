@@ -55,11 +55,11 @@ const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The server's sockets, bound but not yet serving.
 pub struct Listeners {
-    /// The port for agents and users.
+    /// Listening socket of the client port, for agents and users.
     pub client: TcpListener,
-    /// The port for the other nodes.
+    /// Listening socket of the peer port, for the other nodes.
     pub peer: TcpListener,
-    /// The monitoring port.
+    /// Listening socket of the monitoring port, for metrics and health checks.
     pub http: TcpListener,
     /// The port for enrolling devices, if enrolment is enabled.
     pub enrolment: Option<TcpListener>,
@@ -156,7 +156,8 @@ impl Server {
         Self { config, node, context, sealing, reports, credentials, clock }
     }
 
-    /// Serves until `stop` completes or the node fails.
+    /// Serves all ports and runs the background tasks until `stop` completes, which starts a
+    /// graceful shutdown, or the node fails.
     ///
     /// # Errors
     /// Fails if serving cannot start.

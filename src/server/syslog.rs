@@ -37,10 +37,10 @@ pub(super) use collector::{SyslogClient, SyslogClientError};
 pub(super) use format::SyslogOrigin;
 pub(super) use spool::Spool;
 
-/// Maximum number of checkpoints sent over one connection.
+/// Maximum number of checkpoints sent to the syslog server over one connection.
 const MAX_BATCH_CHECKPOINTS: usize = 64;
-/// The backoff after a failed delivery. It is used with equal jitter, so that servers do not all
-/// retry at once.
+/// The backoff after a failed delivery of checkpoints or audit records to an external destination.
+/// It is used with equal jitter, so that servers do not all retry at once.
 pub(super) const DELIVERY_BACKOFF: Backoff =
     Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
@@ -87,12 +87,13 @@ impl SyslogSender {
         self.failing.load(Ordering::Relaxed) || self.spool.failing().load(Ordering::Relaxed)
     }
 
-    /// Returns the number of failed attempts since startup.
+    /// Returns the number of failed attempts to send checkpoints to the syslog server since
+    /// startup.
     pub(super) fn failures(&self) -> u64 {
         self.failures.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of checkpoints sent since startup.
+    /// Returns the number of checkpoints sent to the syslog server since startup.
     pub(super) fn sent(&self) -> u64 {
         self.sent.load(Ordering::Relaxed)
     }
@@ -108,7 +109,8 @@ impl SyslogSender {
         u64::try_from(self.spool.waiting()).unwrap_or(u64::MAX)
     }
 
-    /// Returns the number of spooled checkpoints that were replaced by newer ones since startup.
+    /// Returns the number of spooled checkpoints that were replaced by newer ones since startup
+    /// because the spool was full.
     pub(super) fn replaced(&self) -> u64 {
         self.spool.replaced()
     }
@@ -118,7 +120,8 @@ impl SyslogSender {
         self.spool.lost()
     }
 
-    /// Returns the age of the oldest checkpoint that has not been sent.
+    /// Returns the age of the oldest checkpoint that has not been sent to the syslog server, or
+    /// zero if none is waiting.
     pub(super) fn lag(&self) -> Duration {
         let waited = |signed: Timestamp| {
             Duration::from_millis(self.clock.now().as_millis().saturating_sub(signed.as_millis()))
@@ -126,7 +129,7 @@ impl SyslogSender {
         self.spool.oldest_signed().map_or(Duration::ZERO, waited)
     }
 
-    /// Sends checkpoints whenever the spool has any.
+    /// Sends checkpoints to the syslog server whenever the spool has any, retrying with backoff.
     pub(super) async fn forward(self: Arc<Self>, renewal: Arc<TlsReloader>) {
         let lock = self.spool.take_lock();
         let mut count = self.spool.count();
@@ -146,7 +149,8 @@ impl SyslogSender {
         drop(lock);
     }
 
-    /// Sends the oldest waiting checkpoints over one connection.
+    /// Sends the oldest spooled checkpoints to the syslog server over one connection, and marks
+    /// them as sent.
     async fn send_batch(self: &Arc<Self>, identity: Identity) -> Result<(), CheckpointSendError> {
         let this = Arc::clone(self);
         let batch =
@@ -171,7 +175,8 @@ impl SyslogSender {
         Ok(())
     }
 
-    /// Logs once when sending starts to fail, and once when it recovers.
+    /// Counts a failed attempt to send checkpoints to the syslog server. Logs once when sending
+    /// starts to fail, and once when it recovers.
     fn log_status(&self, error: Option<&CheckpointSendError>) {
         let failed_before = self.failing.swap(error.is_some(), Ordering::Relaxed);
         let collector = self.collector.target();

@@ -45,8 +45,8 @@ impl Threads {
         &self.consensus
     }
 
-    /// Runs `server` to completion, and then shuts down both runtimes without waiting. After a
-    /// graceful shutdown everything is already closed, and after a fatal error nothing may
+    /// Runs the `server` future to completion, and then shuts down both runtimes without waiting.
+    /// After a graceful shutdown everything is already closed, and after a fatal error nothing may
     /// continue.
     pub(super) fn run<T>(self, server: impl Future<Output = T>) -> T {
         let ended = self.callers.block_on(server);

@@ -25,28 +25,29 @@ use super::config::{Config, TlsPaths};
 use super::credentials::Credentials;
 use super::error::ServeError;
 
-/// Interval between checks for changed files.
+/// Interval between checks whether the TLS certificate, key or CA files have changed.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The current TLS configurations and signer, rebuilt whenever the files are reloaded.
 #[derive(Debug)]
 pub(super) struct TlsReloader {
-    /// The CAs in use.
+    /// The node, agent and operator CAs that the server currently trusts.
     authorities: Arc<Authorities>,
-    /// The identity that the other fields were built from. The lock is held during a rebuild, so
-    /// that the newest result is published last.
+    /// The node's certificate and key, from which the TLS configurations and the signer were built.
+    /// The lock is held during a rebuild, so that the newest result is published last.
     identity: Mutex<Identity>,
     client_port: watch::Sender<Arc<ServerConfig>>,
     peer_port: watch::Sender<Arc<ServerConfig>>,
     enrolment_port: watch::Sender<Arc<ServerConfig>>,
-    /// `None` without a portal.
+    /// Publishes the portal's current TLS configuration; `None` if the portal is disabled.
     portal: Option<watch::Sender<Arc<ServerConfig>>>,
     signer: watch::Sender<Arc<NodeSigner>>,
     leaf: watch::Sender<Leaf>,
     failed: AtomicBool,
 }
 
-/// The TLS configurations and signer that are built from one load of the files.
+/// The TLS configurations and signer that are built from one load of the certificate, key and CA
+/// files.
 struct TlsMaterial {
     client_port: Arc<ServerConfig>,
     peer_port: Arc<ServerConfig>,
@@ -133,17 +134,17 @@ impl TlsReloader {
         self.signer.subscribe()
     }
 
-    /// Returns the identity in use.
+    /// Returns the node's current TLS identity: its certificate chain and private key.
     pub(super) fn identity(&self) -> Identity {
         self.identity.lock().clone()
     }
 
-    /// Returns the CAs in use.
+    /// Returns the node, agent and operator CAs that the server currently trusts.
     pub(super) fn authorities(&self) -> &Authorities {
         &self.authorities
     }
 
-    /// Returns the parsed fields of the certificate in use.
+    /// Returns the parsed fields of this node's current certificate.
     pub(super) fn leaf(&self) -> Leaf {
         self.leaf.borrow().clone()
     }
@@ -200,7 +201,8 @@ impl TlsReloader {
     }
 }
 
-/// Reloads the files whenever they change or the process receives SIGHUP.
+/// Reloads the TLS certificates, keys and CAs whenever their files change or the process receives
+/// SIGHUP.
 pub(super) async fn watch(
     renewal: Arc<TlsReloader>,
     config: Config,
@@ -260,7 +262,8 @@ async fn wait_for_sighup(hangups: &mut Option<Signal>) {
     }
 }
 
-/// File metadata that reveals a write or a replacement: inode, size and modification time.
+/// File metadata that reveals a write or a replacement: inode, size and modification time (seconds
+/// and nanoseconds). `None` if the metadata cannot be read.
 type FileStamp = Option<(u64, u64, i64, i64)>;
 
 fn file_stamps(config: &Config) -> Vec<FileStamp> {

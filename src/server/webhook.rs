@@ -14,24 +14,25 @@ use http::{Method, Request, StatusCode};
 
 use crate::config::WebhookConfig;
 
-/// Timeout for a request to the receiver.
+/// Timeout for one request to the webhook receiver.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum size of a response body, which is ignored.
+/// Maximum size of the webhook receiver's response body that is read, in bytes. The content is
+/// ignored.
 const MAX_RESPONSE_BYTES: usize = 64 * 1024;
-/// Maximum size of the secret file.
+/// Maximum size of the file with the webhook's signing secret, in bytes.
 const MAX_SECRET_BYTES: u64 = 1024;
 
 /// Error from posting records to the webhook.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WebhookError {
-    /// The request could not be completed.
+    /// The HTTPS request to the webhook receiver could not be completed.
     #[error("{0}")]
     Fetch(#[from] FetchError),
     /// The receiver redirected the request. Records are never sent to a URL that was not
     /// configured.
     #[error("the receiver returned {0}, and redirects are not followed")]
     Redirect(StatusCode),
-    /// The receiver returned an error status.
+    /// The webhook receiver returned an HTTP error status.
     #[error("the receiver returned {0}")]
     Refused(StatusCode),
 }
@@ -44,7 +45,7 @@ pub(crate) struct Webhook {
 }
 
 impl Webhook {
-    /// Creates the client, loading the CA and the secret from their files.
+    /// Creates the webhook client, loading the CA and the signing secret from their files.
     ///
     /// # Errors
     /// The error names the setting whose file cannot be used.
@@ -60,7 +61,8 @@ impl Webhook {
         Ok(Self { url: url.clone(), fetcher, key })
     }
 
-    /// Posts a JSON array of records.
+    /// Posts a JSON array of audit records to the webhook, signed together with the message id and
+    /// time.
     ///
     /// # Errors
     /// Fails unless the receiver returns a success status.

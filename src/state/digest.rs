@@ -17,7 +17,7 @@ use super::{Record, Table};
 pub struct Digest([u64; 4]); // least significant first
 
 impl Digest {
-    /// The sum of no records.
+    /// The digest of an empty set of records.
     pub const ZERO: Self = Self([0; 4]);
 
     /// Returns the digest of one record, or zero for [`Table::Meta`], which is excluded from the
@@ -35,7 +35,7 @@ impl Digest {
         Self::from_bytes(&hash.finalize().into())
     }
 
-    /// Adds a record's digest, or another sum.
+    /// Adds a record's digest, or another sum, to this state digest, modulo 2^256.
     pub fn add(&mut self, other: Self) {
         let mut carry = false;
         for (mine, theirs) in self.0.iter_mut().zip(other.0) {
@@ -46,7 +46,7 @@ impl Digest {
         }
     }
 
-    /// Subtracts a record's digest, or another sum.
+    /// Subtracts a record's digest, or another sum, from this state digest, modulo 2^256.
     pub fn remove(&mut self, other: Self) {
         let mut borrow = false;
         for (mine, theirs) in self.0.iter_mut().zip(other.0) {
@@ -77,8 +77,8 @@ impl Digest {
         Self(limbs)
     }
 
-    /// Returns the digest sum and the number of all records outside [`Table::Meta`]. Both must
-    /// match the values in [`super::Heads`].
+    /// Recomputes the digest sum and the number of all records outside [`Table::Meta`]. Both must
+    /// match the values in `StateMeta`.
     pub fn recount(records: impl IntoIterator<Item = (Table, Record)>) -> (Self, u64) {
         let mut sum = Self::ZERO;
         let mut count = 0;

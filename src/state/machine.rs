@@ -12,7 +12,7 @@ use super::query::{SCAN_RECORDS, corruption_error};
 use super::records::RequestRecord;
 use super::{Applied, Digest, Position, StateMeta, StateVersion, Store, StoreError, Table, codec};
 
-/// The content of a log entry.
+/// The content of a Raft log entry: blank, a command or a membership change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Entry {
     /// An empty entry, which a new leader writes first.
@@ -20,7 +20,8 @@ pub enum Entry {
     /// A command, encoded by [`codec::encode_command`].
     Command(Bytes),
     Membership {
-        /// The membership with its log position, as opaque bytes.
+        /// The Raft membership with its log position, as bytes that are opaque to the state
+        /// machine.
         bytes: Bytes,
         /// The nodes in the membership, both voters and learners.
         members: BTreeSet<NodeId>,
@@ -34,24 +35,26 @@ pub(super) struct RequestIndex {
     /// The sequence number of each request, by request id and actor. The id comes first because it
     /// is faster to compare.
     sequences: BTreeMap<(RequestId, Actor), u64>,
-    /// The actor, id and record digest of each request, in sequence order.
+    /// The actor, id and record digest of each remembered request, oldest first.
     in_order: VecDeque<(Actor, RequestId, Digest)>,
 }
 
 impl RequestIndex {
-    /// Returns the sequence number of a request's record.
+    /// Returns the sequence number of a remembered request's record, or `None` if the request is
+    /// not remembered.
     pub(super) fn sequence(&self, actor: &Actor, request_id: RequestId) -> Option<u64> {
         self.sequences.get(&(request_id, actor.clone())).copied()
     }
 
-    /// Adds the newest request.
+    /// Adds a request to the index of remembered requests as its newest.
     pub(super) fn push(&mut self, sequence: u64, request: RequestRecord, digest: Digest) {
         let RequestRecord { actor, request_id, .. } = request;
         self.sequences.insert((request_id, actor.clone()), sequence);
         self.in_order.push_back((actor, request_id, digest));
     }
 
-    /// Removes the oldest request and returns the digest of its record.
+    /// Removes the oldest remembered request from the index and returns the digest of its record;
+    /// `None` if the index is empty.
     pub(super) fn pop(&mut self) -> Option<Digest> {
         let (actor, request_id, digest) = self.in_order.pop_front()?;
         self.sequences.remove(&(request_id, actor));

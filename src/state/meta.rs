@@ -16,14 +16,14 @@ use super::{
 /// "heads" in [`Table::Meta`], and is identical on all nodes at the same log entry.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct StateMeta {
-    /// The last applied log entry.
+    /// The position of the last applied log entry; `None` if none has been applied.
     pub position: Option<Position>,
     /// The state version, which determines the commands and fields that may be written.
     pub version: StateVersion,
-    /// The last membership with its log position, as opaque bytes; empty before the first
+    /// The last Raft membership with its log position, as opaque bytes; empty before the first
     /// membership.
     pub membership: Bytes,
-    /// The state's monotonic clock.
+    /// The state machine's monotonic clock: the latest time of any applied command.
     pub time: Timestamp,
     /// The head of the audit log.
     pub audit: AuditPosition,
@@ -54,7 +54,7 @@ pub struct StateMeta {
     pub tokens: u64,
     /// Number of devices that have enrolled.
     pub enrolled: u64,
-    /// The number of re-enrolments.
+    /// The number of enrolments that replaced an earlier installation of the same device.
     pub enrolled_again: u64,
     /// The id of the last approval request.
     pub approvals: u64,
@@ -62,8 +62,8 @@ pub struct StateMeta {
     pub approvals_kept: u64,
     /// Number of the last mass recovery that was proposed.
     pub mass_recoveries: u64,
-    /// The time until which the quotas are suspended. It is zero if they are not suspended, or in
-    /// the past once the suspension has expired.
+    /// The time until which a mass recovery suspends the disclosure quotas. It is zero if they are
+    /// not suspended, or in the past once the suspension has expired.
     pub mass_recovery_until: Timestamp,
     /// Number of the last pending change that was proposed.
     pub changes_proposed: u64,
@@ -75,7 +75,8 @@ pub struct StateMeta {
     pub exemptions: u64,
 }
 
-/// A restore of the state from a backup.
+/// The status of a restore from a backup: the backup's time, how many of its devices have been in
+/// contact since, and whether the restore is confirmed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RestoreStatus {
     /// The log index of the restore command.
@@ -84,9 +85,9 @@ pub struct RestoreStatus {
     pub state_time: Timestamp,
     /// The number of devices in the backup.
     pub devices: u64,
-    /// The number of those devices that have checked in since the restore.
+    /// The number of devices in the backup that have checked in since the restore.
     pub called: u64,
-    /// The number of those devices that have escrowed a key since the restore.
+    /// The number of devices in the backup that have escrowed a key since the restore.
     pub newer: u64,
     /// Whether an administrator has confirmed that denials, revoked roles and seals since the
     /// backup were repeated.
@@ -127,12 +128,12 @@ impl StateMeta {
         (Table::Meta, keys::STATE_META)
     }
 
-    /// Encodes the metadata in its stored form.
+    /// Encodes the state metadata in its stored form.
     pub fn encode(&self) -> Bytes {
         codec::encode(self)
     }
 
-    /// Decodes the metadata from its stored form.
+    /// Decodes the state metadata from its stored form.
     ///
     /// # Errors
     /// Returns an error if the bytes are corrupt.

@@ -132,7 +132,7 @@ pub fn device(store: &impl Store, id: DeviceId) -> Result<Option<Device>, StoreE
     device_from(store, id)
 }
 
-/// Decodes a device record.
+/// Decodes a device from the key and value of its stored record.
 ///
 /// # Errors
 /// Returns an error if the record is corrupt.

@@ -33,7 +33,7 @@ pub(super) use installation::{Claim, Installation};
 pub use pending::PendingChange;
 pub use session::Session;
 
-/// A device with its volumes.
+/// The stored record of a device: its reported attributes, its users and its volumes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Device {
     pub id: DeviceId,
@@ -45,13 +45,14 @@ pub struct Device {
     pub manufacturer: Text,
     /// The most recently reported model; empty before the first report.
     pub model: Text,
-    /// The most recently reported users, at most 32.
+    /// The device's most recently reported users, at most 32.
     pub users: Vec<User>,
-    /// The volumes in ascending id order, at most 64.
+    /// The device's volumes in ascending id order: at most 64 with a key and 64 without.
     pub volumes: Vec<Volume>,
     /// The time of the device's first write, or of the first import of a key for it.
     pub first_seen: Timestamp,
-    /// The time of the device's last write; zero if only operators have written for it.
+    /// The time of the device's last escrow or report; zero if only operators have imported keys
+    /// for it.
     pub last_contact: Timestamp,
     /// Whether the device id belongs to a single machine.
     pub identity: Identity,
@@ -60,12 +61,14 @@ pub struct Device {
     /// Whether the device is portable; `None` if not reported.
     pub is_portable: Option<bool>,
     /// For a device that an import knew only by host name, the device into which it was merged and
-    /// which now has its keys.
+    /// which now has its keys; `None` if it was not merged.
     pub joined: Option<DeviceId>,
-    /// The membership that its keys received when it was joined ([`Membership::since`]). Keys that
-    /// are imported under its name later receive the same one.
+    /// The group membership that this imported device's keys received when it was merged
+    /// ([`Membership::since`]), if any. Keys that are imported under its name later receive the
+    /// same one.
     pub joined_membership: Option<u64>,
-    /// The installation that wrote last, which is the source of `host_name` and `users`.
+    /// The installation that last escrowed or reported for the device, which is the source of
+    /// `host_name` and `users`; `None` if none has.
     pub installation: Option<InstallationId>,
 }
 
@@ -83,25 +86,27 @@ pub enum Identity {
     Shared,
 }
 
-/// A volume of a device.
+/// The stored record of one volume of a device: its newest key, rotation status and last reported
+/// compliance state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Volume {
     /// The volume id, which is unique only within its device.
     pub id: VolumeId,
     pub kind: VolumeKind,
-    /// The newest key; `None` if none was escrowed.
+    /// The id and version of the volume's newest recovery key; `None` if none was escrowed.
     pub key: Option<KeyRef>,
     /// Whether the newest key must be rotated, because it was disclosed or an administrator ordered
     /// a rotation.
     pub rotation_due: bool,
-    /// The last compliance report and the time at which it was received.
+    /// The volume's last reported compliance state and when it was received; `None` if never
+    /// reported.
     pub compliance: Option<(VolumeCompliance, Timestamp)>,
     /// Other recovery passwords on the volume that were disclosed. The agent removes them, because
     /// each one unlocks the volume.
     pub exposed: BTreeSet<ProtectorId>,
 }
 
-/// A reference to a key version.
+/// A reference to one version of a stored recovery key: its key id and version number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KeyRef {
     pub protector: ProtectorId,
@@ -158,27 +163,29 @@ impl Volume {
         self.key.map_or(KeyVersion::NONE, |key| key.version)
     }
 
-    /// Returns the state of the newest key, if there is one.
+    /// Returns whether the volume's newest key is active or due for rotation; `None` if no key was
+    /// escrowed.
     pub fn key_state(&self) -> Option<KeyState> {
         let state = if self.rotation_due { KeyState::RotationDue } else { KeyState::Active };
         self.key.map(|_| state)
     }
 }
 
-/// A key version with its secret still encrypted.
+/// One version of a stored recovery key, as a query returns it: the ciphertext, summary and receipt
+/// fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredKey {
-    /// The summary that a search shows.
+    /// The key's metadata, as a key search shows it.
     pub summary: KeySummary,
-    /// The encrypted key.
+    /// The encrypted recovery key.
     pub sealed: Sealed,
     /// The fields of the key's receipt.
     pub receipt: ReceiptBody,
-    /// The request that stored the key.
+    /// The id of the request that stored the key.
     pub request_id: RequestId,
-    /// The volume's previous key.
+    /// The volume's key that this one superseded; `None` if there was none.
     pub previous: Option<KeyRef>,
-    /// The users who were known when the key was stored.
+    /// The device's users at the time when the key was stored.
     pub users_at_escrow: Vec<User>,
 }
 
@@ -186,7 +193,7 @@ pub struct StoredKey {
 /// be decrypted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SealedKey {
-    /// The key id and version.
+    /// The id and version of the encrypted key.
     pub at: KeyRef,
     /// The device for which the key is encrypted.
     pub device: DeviceId,
@@ -220,16 +227,19 @@ pub(super) struct KeyRecord {
     pub(super) previous: Option<KeyRef>,
     /// The operator who imported the key; `None` if the device escrowed it.
     pub(super) imported_by: Option<OperatorName>,
-    /// For a key from another system, the device for which it was encrypted.
+    /// For a key imported from another system, the device id for which it was encrypted; `None` for
+    /// any other key.
     pub(super) sealed_for: Option<DeviceId>,
     /// The installation that escrowed the key. For an imported key, the installation that had
     /// written last when the key was imported or joined, if any.
     pub(super) installation: Option<InstallationId>,
-    /// The one token-created membership of the device that the key is in ([`Membership::since`]).
+    /// The token-created group membership of the device that covers this key
+    /// ([`Membership::since`]); `None` if none does.
     pub(super) membership: Option<u64>,
-    /// The host name when the key was stored.
+    /// The device's host name at the time when the key was stored.
     pub(super) host_name: Text,
-    /// The users who were known when the key was stored. They are notified of every disclosure.
+    /// The device's users at the time when the key was stored. They are notified of every
+    /// disclosure.
     pub(super) users: Vec<User>,
 }
 
@@ -286,7 +296,8 @@ impl KeyRecord {
     }
 }
 
-/// A remembered request.
+/// The record of an accepted request, kept so that a retry is recognised and gets the same
+/// response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct RequestRecord {
     pub(super) actor: Actor,
@@ -309,17 +320,17 @@ impl RequestRecord {
 /// The data, in addition to the request body, that is needed to answer a repeated request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RememberedResponse {
-    /// The body is sufficient.
+    /// No extra data is remembered: the request body is sufficient to answer a retry.
     Body,
-    /// The key that was stored or disclosed.
+    /// The key version that the remembered request stored or disclosed.
     Key(KeyRef),
     /// Whether a change, such as a grant, revocation, denial, seal or unseal, modified the state.
     GrantedChanged(bool),
-    /// The number of re-encrypted keys.
+    /// The number of re-encrypted keys that the remembered request stored.
     Resealed(u32),
-    /// The approval request that was created.
+    /// The id of the approval request that the remembered request created.
     Approval(ApprovalId),
-    /// The mass recovery that was proposed.
+    /// The number of the mass recovery that the remembered request proposed.
     MassRecovery(u64),
     /// The pending change that the request was stored as.
     Held(Held),
@@ -344,20 +355,22 @@ pub struct Denial {
     pub denied_by: Actor,
     pub denied_at: Timestamp,
     pub reason: Text,
-    /// The new server to which the certificate was issued, if the denial was created by that
-    /// server's admission.
+    /// The invited server whose certificate is denied until it has joined the cluster; `None` for
+    /// an ordinary denial.
     pub joining_node: Option<NodeId>,
 }
 
-/// The stored escrow keys and related keys. Private keys are encrypted with the root key.
+/// The cluster's keyring: the escrow key epochs, the escrow signer and the agent CAs. Private keys
+/// are encrypted with the root key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Keyring {
     pub cluster: ClusterId,
-    /// The check value derived from the root key.
+    /// The check value derived from the root key, which distinguishes the correct root key from a
+    /// wrong one.
     pub root_check: [u8; 32],
-    /// The signer of escrow keys.
+    /// The certificate chain and wrapped private key that sign the public escrow keys.
     pub signer: Signer,
-    /// All epochs, ascending; the last is the current one.
+    /// All epochs of the escrow key in ascending order; the last is the current one.
     pub epochs: Vec<EpochRecord>,
     /// How the root key is split into key shares; `None` if it is not split and each node has it in
     /// a file.

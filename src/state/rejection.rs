@@ -10,17 +10,17 @@ use holdfast_core::domain::{
 /// The category of a rejection. The transport layer maps it to status codes and error details.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RejectionKind {
-    /// The caller is not permitted to do this.
+    /// The command was rejected because the caller lacks permission.
     Permission,
-    /// The object does not exist.
+    /// The command was rejected because an object that it names does not exist.
     NotFound,
-    /// The object already exists.
+    /// The command was rejected because an id that it uses is already taken.
     Exists,
-    /// The named subject is not in the required state.
+    /// The command was rejected because the named subject is not in the required state.
     Precondition(&'static str),
-    /// The named request field is invalid.
+    /// The command was rejected because the named request field is invalid.
     Field(&'static str),
-    /// The limit on the named resource is reached.
+    /// The command was rejected because the limit on the named resource is reached.
     Limit(&'static str),
 }
 
@@ -93,10 +93,10 @@ macro_rules! rejections {
 }
 
 rejections! {
-    /// The keyring has already been created.
+    /// A bootstrap was rejected because the cluster is already initialised.
     #[error("the cluster is already initialised")]
     AlreadyBootstrapped => "ALREADY_BOOTSTRAPPED", Precondition("cluster");
-    /// The keyring has not been created yet.
+    /// The command was rejected because the cluster has not been initialised yet.
     #[error("the cluster is not initialised")]
     NotBootstrapped => "NOT_BOOTSTRAPPED", Precondition("cluster");
     /// The actor has no grant for this action, or is a kind of actor that may not perform it.
@@ -108,28 +108,30 @@ rejections! {
     /// An agent wrote or named a device that is not its own.
     #[error("the device is not the caller's own")]
     ForeignDevice => "FOREIGN_DEVICE", Permission;
-    /// The protector id already belongs to a volume of another device, or another volume.
+    /// An escrow was rejected because its key id already belongs to another volume, device or
+    /// installation.
     #[error("the key id belongs to another volume")]
     ForeignVolume => "FOREIGN_VOLUME", Precondition("protector_id");
     /// The volume's key version differs from the expected one.
     #[error("the volume's key version is {current}, not {expected}")]
     StaleVersion {
-        /// The version that the client expected.
+        /// The key version that the client expected the volume to have.
         expected: KeyVersion,
-        /// The volume's current version.
+        /// The volume's current key version.
         current: KeyVersion,
     } => "STALE_VERSION", Precondition("expected_version"),
         "expected_version": expected, "current_version": current;
-    /// No such epoch.
+    /// A key in the command is encrypted to an epoch of the escrow key that does not exist.
     #[error("the escrow key has no epoch {0}")]
     UnknownEpoch(epoch: Epoch) => "UNKNOWN_EPOCH", Precondition("sealed_key.epoch");
-    /// No such device.
+    /// The command names a device that is not stored.
     #[error("no such device")]
     UnknownDevice => "UNKNOWN_DEVICE", NotFound;
-    /// No such volume of the device.
+    /// The command names a volume that the device does not have, or orders a rotation for a volume
+    /// without a key.
     #[error("no such volume")]
     UnknownVolume => "UNKNOWN_VOLUME", NotFound;
-    /// No such key.
+    /// The requested recovery key does not exist or, in self-service, is not available to the user.
     #[error("no such key")]
     UnknownKey => "UNKNOWN_KEY", NotFound;
     /// The caller has already used the request id for a different request.
@@ -156,11 +158,11 @@ rejections! {
         scope: QuotaScope,
         /// The number of disclosures that the quota allows.
         limit: u32,
-        /// The time at which the next disclosure is allowed.
+        /// The time at which the exhausted quota allows the next disclosure.
         until: Timestamp,
     } => "QUOTA_EXCEEDED", Limit("disclosures"),
         "scope": scope.as_str(), "limit": limit, "until_ms": until;
-    /// The last administrator cannot be removed.
+    /// The command would revoke or deny the last administrator.
     #[error("the last administrator can't be removed")]
     LastAdministrator => "LAST_ADMINISTRATOR", Precondition("operator");
     /// The actor or its certificate is on the deny-list.
@@ -206,22 +208,23 @@ rejections! {
     /// The enrolment token has expired.
     #[error("the enrolment token has expired")]
     TokenExpired(at: Timestamp) => "TOKEN_EXPIRED", Permission, "expired_ms": at;
-    /// The maximum number of devices has enrolled with the token.
+    /// The enrolment token has been used for its maximum number of enrolments.
     #[error("the enrolment token is used up")]
     TokenUsed => "TOKEN_USED", Permission;
-    /// An administrator revoked the token.
+    /// An administrator revoked the enrolment token.
     #[error("the enrolment token was revoked")]
     TokenRevoked => "TOKEN_REVOKED", Permission;
-    /// The token is for another device.
+    /// The enrolment token is bound to another device.
     #[error("the enrolment token is for another device")]
     TokenForeignDevice => "TOKEN_FOREIGN_DEVICE", Permission;
-    /// A token with this id already exists.
+    /// An enrolment token with this id already exists.
     #[error("an enrolment token with this id exists already")]
     TokenExists => "TOKEN_EXISTS", Exists;
     /// The token table is full, and no token has expired or been revoked.
     #[error("there are {0} enrolment tokens, the maximum: revoke those that are not needed")]
     TooManyTokens(count: u64) => "TOO_MANY_TOKENS", Limit("tokens");
-    /// The certificate is not old enough to be renewed.
+    /// The device's certificate is not yet in the last third of its lifetime, and so cannot be
+    /// renewed.
     #[error("the certificate can only be renewed in the last third of its lifetime")]
     RenewalTooEarly(from: Timestamp) => "RENEWAL_TOO_EARLY", Precondition("certificate"),
         "from_ms": from;
@@ -237,7 +240,8 @@ rejections! {
     /// The CA that signed the device's certificate was withdrawn.
     #[error(fmt = fmt_withdrawn)]
     AgentCaWithdrawn(number: u32) => "AGENT_CA_WITHDRAWN", Permission;
-    /// Without this CA, devices could not obtain valid certificates.
+    /// The newest agent CA cannot be withdrawn, because devices could then not obtain valid
+    /// certificates.
     #[error(
         "agent CA {0} is the last one: create the next one first (`holdfast agent-ca create --replace`), and let the devices renew"
     )]
@@ -253,7 +257,8 @@ rejections! {
     /// key.
     #[error("the device has escrowed a key of this volume itself: an older one can't be imported")]
     EscrowedByDevice => "ESCROWED_BY_DEVICE", Precondition("volume_id");
-    /// One of the two devices is not eligible for the merge.
+    /// A device merge was rejected: the first device was not imported by host name or is merged
+    /// elsewhere, or the second has never checked in.
     #[error(
         "only a device imported by host name can be joined, and only with a device that has reported: see `holdfast device join`"
     )]
@@ -276,40 +281,45 @@ rejections! {
         "several machines use this device id, because their firmware has the same UUID: this one needs an id of its own"
     )]
     DeviceIdShared => "DEVICE_ID_SHARED", Precondition("device_id");
-    /// The machine requests a new id that is already taken, or it has already received one.
+    /// The device id is already taken or is reserved for imported keys, or the machine has already
+    /// received another new id.
     #[error("another machine uses that device id already, or it is reserved for imported keys")]
     DeviceIdTaken => "DEVICE_ID_TAKEN", Precondition("device_id");
-    /// The approval cannot be used, or the request cannot be decided.
+    /// The disclosure approval cannot be used, or the approval request cannot be decided.
     #[error("{0}")]
     ApprovalUnusable(why: Unusable) => why.reason(), why.kind();
     /// The approval, or the deadline for deciding the request, has expired.
     #[error("the approval has expired; ask for another one")]
     ApprovalExpired(at: Timestamp) => "APPROVAL_EXPIRED", Precondition("approval_id"),
         "expired_ms": at;
-    /// The approver has lost the role or is denied.
+    /// The approval is no longer valid, because the approver has lost the role or scope, or is on
+    /// the deny-list.
     #[error("{0}, who approved it, is no longer allowed to approve; ask for another approval")]
     ApproverRevoked(actor: Actor) => "APPROVER_REVOKED", Permission;
     /// Too many approval requests are open.
     #[error("there are {0} requests for approval, the maximum: decide on some first")]
     TooManyApprovals(count: u64) => "TOO_MANY_APPROVALS", Limit("approvals");
-    /// The action requires two people, and the actor is the first of them.
+    /// The action must be done by a second person: an actor cannot approve or confirm their own
+    /// request, nor remove their own administrator access.
     #[error("a second person has to do this, not the requester")]
     SecondPersonRequired => "SECOND_PERSON_REQUIRED", Permission;
-    /// The policy was changed concurrently.
+    /// The disclosure or compliance policy was changed concurrently, and no longer has the revision
+    /// that the command expects.
     #[error("the policy was changed at the same time; check it, and set it again")]
     PolicyChanged(revision: u64) => "POLICY_CHANGED", Precondition("revision"),
         "revision": revision;
     /// No mass recovery with this number exists, or it can no longer be confirmed or ended.
     #[error("there is no such mass recovery to confirm or end (`holdfast disclosure status`)")]
     NoMassRecovery => "NO_MASS_RECOVERY", Precondition("mass_recovery");
-    /// The quotas are already suspended.
+    /// A mass recovery cannot be proposed, because an active one already suspends the quotas.
     #[error("a mass recovery is active already; end it first")]
     MassRecoveryOn(until: Timestamp) => "MASS_RECOVERY_ON", Precondition("mass_recovery"),
         "until_ms": until;
     /// No pending change has this number.
     #[error("there is no pending change {0}: it may have been applied or cancelled (`holdfast change list`)")]
     UnknownChange(id: u64) => "UNKNOWN_CHANGE", NotFound;
-    /// The maximum number of changes is pending.
+    /// The command cannot be held as a pending change, because the maximum number of changes is
+    /// pending.
     #[error("{0} changes are pending, the maximum: approve or cancel some first (`holdfast change list`)")]
     TooManyChanges(count: usize) => "TOO_MANY_CHANGES", Limit("changes");
     /// An exemption was requested for a user whom the device has not reported.
@@ -322,10 +332,10 @@ rejections! {
     /// The exemption table is full, and no exemption has expired.
     #[error("there are {0} exemptions, the maximum: refuse those that are not needed")]
     TooManyExemptions(count: u64) => "TOO_MANY_EXEMPTIONS", Limit("exemptions");
-    /// One device, or all devices together, have reached the limit of undecided requests.
+    /// One device, or all devices together, have reached the limit of undecided exemption requests.
     #[error("the limit of {0} undecided requests for exemptions by devices is reached: ask the help desk to request it (`holdfast exemption request`)")]
     TooManyExemptionRequests(limit: usize) => "TOO_MANY_EXEMPTION_REQUESTS", Limit("exemptions");
-    /// The command was written by a newer version.
+    /// The log entry's command cannot be decoded, or requires a newer state version.
     #[error("the command can't be read by this version")]
     Unreadable => "UNREADABLE", Precondition("version");
 }
@@ -344,22 +354,22 @@ pub enum Unusable {
     /// The approval is for another requester, key or key version.
     #[error("the approval is for another requester, or for another key or version of it")]
     Mismatch,
-    /// The request has not been decided yet.
+    /// The approval cannot be used, because its request has not been decided yet.
     #[error("the request has not been approved yet")]
     Pending,
-    /// The request was denied.
+    /// The approval cannot be used, because its request was denied.
     #[error("the approval was refused")]
     Denied,
     /// The approval was already used. Each approval permits one disclosure.
     #[error("the approval was used; ask for another one")]
     Used,
-    /// The request has already been decided.
+    /// The approval request cannot be decided, because it has already been decided or used.
     #[error("the request has already been decided (`holdfast approval list`)")]
     Decided,
 }
 
 impl Unusable {
-    /// Returns the reason in UPPER_SNAKE case.
+    /// Returns the rejection's reason code in UPPER_SNAKE case, such as `APPROVAL_USED`.
     pub const fn reason(self) -> &'static str {
         match self {
             Self::Mismatch => "APPROVAL_MISMATCH",

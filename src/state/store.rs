@@ -7,10 +7,11 @@ use parking_lot::RwLock;
 
 use super::StateVersion;
 
-/// A key and its value.
+/// A record of a state table, as the raw bytes of its key and value.
 pub type Record = (Bytes, Bytes);
 
-/// A table of records. The tag is stored: never change or reuse one.
+/// A table of the replicated state's key-value store. Its numeric tag is stored: never change or
+/// reuse one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Table {
@@ -47,7 +48,7 @@ pub enum Table {
     /// Approval requests; key: number from 1 (8 bytes, big-endian).
     Approvals = 14,
     /// Disclosure counters in time buckets; key: the actor's display form, or `cluster` for the
-    /// cluster-wide counters.
+    /// cluster-wide counters. Self-service uses `own/` before the actor, and `own` for the cluster.
     Tallies = 15,
     /// Disclosure controls and other single records; keys: `policy`, `mass-recovery` once one was
     /// proposed, `backups` once a scheduled backup was started, and `forwarded` once audit records
@@ -121,7 +122,7 @@ impl Table {
 /// be trusted or persisted.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// The disk or the engine failed.
+    /// The state store failed because of a disk or storage engine error.
     #[error("the store failed: {0}")]
     Engine(String),
     /// There is too little free disk space. Nothing was changed, and the operation can be retried.
@@ -136,15 +137,16 @@ pub enum StoreError {
     #[error("record of table {table:?} is damaged: {what}")]
     Corrupt {
         table: Table,
-        /// A description of the corruption.
+        /// A description of how the table's record is corrupt.
         what: String,
     },
-    /// Entries were submitted out of order, which is a bug in the calling layer.
+    /// Log entries were submitted to the state machine out of order, which is a bug in the calling
+    /// layer.
     #[error("entry {next} was applied after entry {last}")]
     OutOfOrder {
-        /// Index of the last entry.
+        /// The index of the last applied log entry.
         last: u64,
-        /// Index of the entry that was submitted next.
+        /// The index of the log entry that was submitted out of order.
         next: u64,
     },
     /// The state has a version that this program does not support.
@@ -152,12 +154,13 @@ pub enum StoreError {
         "the cluster's state has version {needs}, and this program knows versions up to {knows}: install a newer one on this server"
     )]
     NewerState {
-        /// The version of the state.
+        /// The version of the cluster's state, which this program does not support.
         needs: StateVersion,
-        /// The newest version that this program supports.
+        /// The newest state version that this program supports.
         knows: StateVersion,
     },
-    /// An earlier call failed, so the in-memory state cannot be trusted.
+    /// An earlier batch failed, so the state machine's in-memory state cannot be trusted and it
+    /// must be reopened.
     #[error("the state machine failed before; open it again")]
     Failed,
 }
@@ -168,7 +171,8 @@ pub struct WriteSet(pub BTreeMap<(Table, Bytes), Option<Bytes>>);
 
 /// An ordered key-value store with one writer and many readers. Reads see the last commit.
 pub trait Store: Send + Sync + 'static {
-    /// Returns the value of `key`.
+    /// Returns the value of `key` in `table` as of the last commit, or `None` if there is no such
+    /// record.
     ///
     /// # Errors
     /// Returns a local fault if the record cannot be read or is corrupt.
@@ -200,7 +204,7 @@ pub trait Store: Send + Sync + 'static {
 pub struct MemoryStore(RwLock<BTreeMap<(Table, Bytes), Bytes>>);
 
 impl MemoryStore {
-    /// Returns all records in order.
+    /// Returns all records of the in-memory store, ordered by table and key.
     pub fn records(&self) -> Vec<(Table, Record)> {
         self.0
             .read()

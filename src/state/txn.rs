@@ -14,16 +14,17 @@ use super::{Digest, Record, StateMeta, Store, StoreError, Table, WriteSet};
 /// A record that the batch has read or changed.
 #[derive(Debug)]
 struct CachedRecord {
-    /// The record in the store.
+    /// What is known about the record's committed value in the store, before the batch's change.
     stored: Stored,
-    /// The batch's change, if any; `Some(None)` if the batch deleted the record.
+    /// The batch's change to the record: `None` if unchanged, `Some(None)` if the batch deleted it.
     changed: Option<Option<Bytes>>,
 }
 
-/// What is known about a record in the store.
+/// What a transaction knows about a record's committed value in the store: the value itself, or
+/// only its digest.
 #[derive(Debug)]
 enum Stored {
-    /// The record was read, or is known to be absent.
+    /// The record's value as read from the store; `None` if the record is known to be absent.
     Read(Option<Bytes>),
     /// The record was not read, but its digest is known.
     Unread(Digest),
@@ -40,7 +41,8 @@ impl CachedRecord {
     }
 }
 
-/// The uncommitted changes of a batch.
+/// A transaction on the state store that buffers the changes of one batch of log entries. Its reads
+/// see those changes.
 #[derive(Debug)]
 pub(super) struct Txn<'a, S> {
     store: &'a S,
@@ -58,7 +60,8 @@ impl<'a, S: Store> Txn<'a, S> {
         Ok(self.cell(table, key)?.current().cloned())
     }
 
-    /// Reads and decodes a record.
+    /// Reads and decodes a record, including the transaction's uncommitted changes; `None` if it
+    /// does not exist.
     pub(super) fn record<T: TableValue>(
         &mut self,
         table: Table,
@@ -68,7 +71,8 @@ impl<'a, S: Store> Txn<'a, S> {
         value.map(|value| codec::decode(key, &value)).transpose().map_err(corruption_error(table))
     }
 
-    /// Writes a record.
+    /// Writes a record in the transaction, after reading its old value so that the commit can
+    /// update the state digest.
     pub(super) fn put(
         &mut self,
         table: Table,

@@ -1,6 +1,6 @@
 //! The checkers. Each reads only the history and reports whether one property held.
 //!
-//! A checker is a pure function of the [`index::History`], so a recorded run can be checked again,
+//! A checker is a pure function of the `index::History`, so a recorded run can be checked again,
 //! including by a later version of this program. A property that could not be decided is reported
 //! as such and never counts as a pass.
 

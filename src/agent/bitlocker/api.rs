@@ -31,7 +31,7 @@ pub struct Conversion {
     /// 0 decrypted, 1 encrypted, 2 encrypting, 3 decrypting, 4 encryption paused, 5 decryption
     /// paused.
     pub status: u32,
-    /// Encrypted percentage, 0 to 100, rounded.
+    /// Percentage of the volume that is encrypted, from 0 to 100, rounded.
     pub percentage: u32,
 }
 
@@ -54,7 +54,7 @@ pub trait EncryptableVolumes: Send + Sync + 'static {
     /// Returns the encryption status and progress of the volume.
     fn get_conversion_status(&self, volume: &str) -> Result<Conversion, BitLockerError>;
 
-    /// Returns the protection status: 0 off, 1 on, 2 unknown.
+    /// Returns the volume's BitLocker protection status: 0 off, 1 on, 2 unknown.
     fn get_protection_status(&self, volume: &str) -> Result<u32, BitLockerError>;
 
     /// Returns the numeric code of the volume's cipher.
@@ -65,7 +65,7 @@ pub trait EncryptableVolumes: Send + Sync + 'static {
     /// suspended.
     fn get_suspend_count(&self, volume: &str) -> Result<u32, BitLockerError>;
 
-    /// Returns the ids of all key protectors.
+    /// Returns the ids of all key protectors of the volume.
     fn get_key_protectors(&self, volume: &str) -> Result<Vec<String>, BitLockerError>;
 
     /// Returns the numeric type of a key protector.
@@ -112,7 +112,7 @@ pub trait EncryptableVolumes: Send + Sync + 'static {
         friendly_name: &str,
     ) -> Result<String, BitLockerError>;
 
-    /// Adds an external key that Windows generates.
+    /// Adds an external key protector, whose key Windows generates, and returns the protector's id.
     fn protect_key_with_external_key(
         &self,
         volume: &str,
@@ -130,7 +130,7 @@ pub trait EncryptableVolumes: Send + Sync + 'static {
     /// Removes a key protector.
     fn delete_key_protector(&self, volume: &str, protector: &str) -> Result<(), BitLockerError>;
 
-    /// Starts or continues the encryption. Returns immediately.
+    /// Starts or continues the volume's BitLocker encryption, without waiting for it to finish.
     fn encrypt(&self, volume: &str, method: u32, flags: u32) -> Result<(), BitLockerError>;
 
     /// Resumes a paused encryption or decryption.

@@ -30,7 +30,7 @@ macro_rules! codes {
 }
 
 codes! {
-    /// An argument is invalid.
+    /// An argument of the WMI call is invalid.
     E_INVALIDARG = 0x8007_0057, "Windows rejected a parameter of the call";
     /// Keys can be neither read from nor added to a locked volume.
     FVE_E_LOCKED_VOLUME = 0x8031_0000, "the volume is locked: unlock it first";
@@ -38,31 +38,32 @@ codes! {
     FVE_E_SECURE_KEY_REQUIRED = 0x8031_0007, "the volume has no key protector";
     /// The volume has no BitLocker metadata: it is unencrypted and has no protectors.
     FVE_E_NOT_ACTIVATED = 0x8031_0008, "BitLocker is not enabled on the volume";
-    /// Another request is in progress.
+    /// BitLocker is busy with another request; a retry may succeed.
     FVE_E_ACTION_NOT_ALLOWED = 0x8031_0009, "another program is using BitLocker now";
-    /// The metadata are damaged.
+    /// The volume's BitLocker metadata is damaged.
     FVE_E_BAD_INFORMATION = 0x8031_0010, "the BitLocker metadata of the volume are damaged";
-    /// The volume has too little free space.
+    /// The volume has too little free space to be encrypted.
     FVE_E_TOO_SMALL = 0x8031_0011, "the volume has too little free space to be encrypted";
-    /// The volume contains the boot files.
+    /// The volume cannot be encrypted, because it contains the boot files.
     FVE_E_SYSTEM_VOLUME = 0x8031_0012, "the volume contains the boot files and can't be encrypted";
     /// BitLocker does not support the file system.
     FVE_E_FAILED_WRONG_FS = 0x8031_0013, "BitLocker does not support the file system of the volume";
-    /// The TPM is not ready.
+    /// The TPM has not been initialised, so BitLocker cannot use it.
     FVE_E_TPM_NOT_OWNED = 0x8031_0018, "the TPM has to be initialised first (Initialize-Tpm)";
-    /// Not valid for the operating system volume, which is unlocked by the TPM.
+    /// The operation is valid only for data volumes, not for the operating system volume.
     FVE_E_NOT_DATA_VOLUME = 0x8031_0019, "the operation is only valid for data volumes";
     /// The last protector of an encrypted volume cannot be removed.
     FVE_E_KEY_REQUIRED = 0x8031_001D, "it is the last key protector of the volume";
-    /// The machine is a member of a cluster.
+    /// BitLocker refuses the operation because the machine is a member of a Windows cluster.
     FVE_E_CLUSTERING_NOT_SUPPORTED = 0x8031_001E, "the machine belongs to a cluster";
     /// The protector is in use for automatic unlocking.
     FVE_E_VOLUME_BOUND_ALREADY = 0x8031_001F, "the volume is unlocked automatically already";
-    /// The key that unlocks a data volume would be stored unencrypted.
+    /// The operating system volume is not protected, so a data volume's auto-unlock key would be
+    /// stored unencrypted.
     FVE_E_OS_NOT_PROTECTED = 0x8031_0020, "the Windows volume has to be protected first";
     /// The TPM can protect only the operating system volume.
     FVE_E_FOREIGN_VOLUME = 0x8031_0023, "the TPM can only protect the volume that Windows runs from";
-    /// Another process is writing the metadata.
+    /// Another process is writing the volume's BitLocker metadata; a retry may succeed.
     FVE_E_OVERLAPPED_UPDATE = 0x8031_0024, "another process is changing the BitLocker metadata";
     /// The password does not unlock the volume.
     FVE_E_FAILED_AUTHENTICATION = 0x8031_0027, "the password does not open the volume";
@@ -70,11 +71,11 @@ codes! {
     FVE_E_POLICY_PASSWORD_REQUIRED = 0x8031_002C, "Group Policy requires a recovery password first";
     /// The requested cipher differs from that of the data that is already encrypted.
     FVE_E_CANNOT_SET_FVEK_ENCRYPTED = 0x8031_002D, "the volume is encrypted with another method";
-    /// The volume has no key protector.
+    /// The volume cannot be encrypted, because it has no key protector.
     FVE_E_CANNOT_ENCRYPT_NO_KEY = 0x8031_002E, "the volume has no key protector to be encrypted with";
-    /// A bootable disc is in the drive.
+    /// BitLocker refuses the operation while a bootable CD or DVD is in the drive.
     FVE_E_BOOTABLE_CDDVD = 0x8031_0030, "there is a bootable CD or DVD in the machine: take it out and restart";
-    /// A volume can have at most one TPM protector.
+    /// The volume already has a key protector of this type; it can have at most one TPM protector.
     FVE_E_PROTECTOR_EXISTS = 0x8031_0031, "the volume has a key protector of this type already";
     /// The protector was removed in the meantime, or never existed.
     FVE_E_PROTECTOR_NOT_FOUND = 0x8031_0033, "the volume has no such key protector";
@@ -82,19 +83,20 @@ codes! {
     FVE_E_INVALID_PASSWORD_FORMAT = 0x8031_0035, "Windows rejected the recovery password as invalid";
     /// FIPS mode forbids recovery passwords.
     FVE_E_FIPS_PREVENTS_RECOVERY_PASSWORD = 0x8031_0037, "FIPS mode forbids recovery passwords on this volume";
-    /// The protector is not a numerical password.
+    /// The key protector has the wrong type for the operation, such as a TPM protector for a key
+    /// package.
     FVE_E_INVALID_PROTECTOR_TYPE = 0x8031_003A, "the key protector is of another type";
     /// The TPM is disabled.
     FVE_E_TPM_DISABLED = 0x8031_003F, "the TPM is disabled: turn it on in the firmware";
-    /// Windows is running in safe mode.
+    /// BitLocker refuses the operation while Windows is running in safe mode.
     FVE_E_NOT_ALLOWED_IN_SAFE_MODE = 0x8031_0040, "Windows runs in safe mode";
     /// This edition of Windows does not include BitLocker.
     FVE_E_NO_LICENSE = 0x8031_0049, "this edition of Windows has no BitLocker";
-    /// A reboot is pending.
+    /// Windows must be restarted before BitLocker can perform the operation.
     FVE_E_REBOOT_REQUIRED = 0x8031_004E, "Windows has to be restarted first";
-    /// Not available in Windows PE.
+    /// The BitLocker operation is not available in Windows PE (recovery or installation).
     FVE_E_NOT_ALLOWED_IN_VERSION = 0x8031_0053, "Windows is running in a recovery or installation environment";
-    /// This edition of Windows does not include the feature.
+    /// This edition of Windows does not include the requested BitLocker feature.
     FVE_E_NO_FEATURE_LICENSE = 0x8031_005A, "this edition of Windows does not support the feature";
     /// Group Policy forbids recovery passwords.
     FVE_E_POLICY_RECOVERY_PASSWORD_NOT_ALLOWED = 0x8031_005C, "Group Policy forbids recovery passwords: allow the 48-digit recovery password";
@@ -118,7 +120,7 @@ codes! {
 }
 
 impl Code {
-    /// Wraps a non-zero return value.
+    /// Creates an error code from the non-zero return value of a WMI method.
     pub const fn new(value: u32) -> Self {
         Self(value)
     }
@@ -147,14 +149,14 @@ impl fmt::Debug for Code {
 /// An error from a BitLocker WMI call. Never contains any part of a secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BitLockerError {
-    /// The method returned an error code.
+    /// The WMI method ran and returned a non-zero error code.
     #[error("{0}")]
     Code(Code),
     /// WMI failed before it reached the method: the namespace is missing, access is denied, or the
     /// service is not running.
     #[error("WMI failed: {0}")]
     Wmi(String),
-    /// The response does not match the documentation.
+    /// Windows returned a value that does not match Microsoft's documentation of the WMI method.
     #[error("unexpected answer from Windows: {0}")]
     UnexpectedResponse(String),
     #[error("Windows did not answer within {} s", .0.as_secs_f32())]

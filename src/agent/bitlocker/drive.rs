@@ -15,7 +15,7 @@ use crate::volume::{EncryptionBlocker, Progress, Slots, Unsupported, Volume, Vol
 const SYSTEM: u32 = 0;
 const REMOVABLE: u32 = 2;
 
-/// The `ConversionStatus` returned by `GetConversionStatus`.
+/// Whether a volume is decrypted, encrypted or in transition, as returned by `GetConversionStatus`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ConversionStatus {
     FullyDecrypted,

@@ -12,11 +12,11 @@ use super::own::{ProtectorInfo, REGULAR_UNLOCK_NAME};
 use crate::VolumeError;
 use crate::volume::{EncryptionPlan, KeyVerification, Progress, RecoveryOutcome, VolumeState};
 
-/// For this long after Windows boots, an indefinite suspension is assumed to date from before the
-/// boot.
+/// Time after a Windows boot during which an indefinite BitLocker suspension is assumed to date
+/// from before the boot, so that the agent resumes protection.
 const RECENT_BOOT_WINDOW: Duration = Duration::from_secs(30 * 60);
 
-/// Settings for a new encryption.
+/// The cipher and the scope (used space or whole volume) for a new BitLocker encryption.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct EncryptionSettings {
     pub(super) method: Option<Method>,

@@ -96,11 +96,11 @@ pub(crate) struct FakeMachine {
     pub(crate) percent_per_poll: u32,
     /// The next call of the named method fails with this error.
     pub(crate) fails: Option<(&'static str, BitLockerError)>,
-    /// The next call hangs until the sender is dropped.
+    /// If set, the next fake WMI call hangs until this channel's sender is dropped.
     pub(crate) hangs: Option<Receiver<()>>,
     /// Simulates an agent crash after this many more mutating calls.
     pub(crate) crash_after: Option<u32>,
-    /// The mutating methods that succeeded, in call order.
+    /// The names of the mutating WMI methods that succeeded, in call order.
     pub(crate) changes: Vec<&'static str>,
     /// Overrides the next protector id, as on a self-encrypting drive.
     pub(crate) next_id: Option<String>,
@@ -151,7 +151,8 @@ impl FakeWindows {
         })))
     }
 
-    /// Accesses a volume directly, without the agent's knowledge.
+    /// Runs a closure on the fake volume with this drive letter, to inspect or change it without
+    /// the agent's knowledge.
     pub(crate) fn with<T>(&self, letter: &str, act: impl FnOnce(&mut FakeVolume) -> T) -> T {
         let mut machine = self.0.lock();
         let is_match =

@@ -51,17 +51,17 @@ use super::volume::{
 /// omitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Method {
-    /// XTS-AES with 128 bits.
+    /// XTS-AES with a 128-bit key.
     XtsAes128,
-    /// XTS-AES with 256 bits.
+    /// XTS-AES with a 256-bit key.
     XtsAes256,
 }
 
 /// Options of the BitLocker provider.
 #[derive(Debug, Clone)]
 pub struct BitLockerOptions {
-    /// The cipher; `None` leaves the choice to Group Policy or Windows. Windows refuses a cipher
-    /// that conflicts with Group Policy.
+    /// The cipher for new encryptions; `None` leaves the choice to Group Policy or Windows. Windows
+    /// refuses a cipher that conflicts with Group Policy.
     pub method: Option<Method>,
     /// Encrypt only used space. This is faster, but suitable only for new disks, because deleted
     /// data stays readable in the free space.
@@ -93,7 +93,7 @@ pub struct BitLocker<W> {
 }
 
 impl<W: EncryptableVolumes> BitLocker<W> {
-    /// Creates a provider that uses the given WMI interface.
+    /// Creates a BitLocker volume provider that uses the given WMI interface.
     pub fn new(windows: W, options: BitLockerOptions) -> Self {
         Self { windows: Arc::new(windows), options, call_lock: Arc::default() }
     }
@@ -227,8 +227,8 @@ impl<W: EncryptableVolumes> VolumeProvider for BitLocker<W> {
         self.with_drive(path, move |drive| drive.begin(&plan, &key, settings)).await
     }
 
-    /// Always fails, because this is never necessary: Windows continues automatically, and the key
-    /// can be read back.
+    /// Always fails: a BitLocker encryption never needs to be abandoned, because Windows continues
+    /// it automatically and the key can be read back.
     async fn abandon_encryption(&self, path: &Path) -> Result<(), VolumeError> {
         Err(VolumeError::WrongState { path: path.to_owned(), is: "encrypted by Windows itself" })
     }

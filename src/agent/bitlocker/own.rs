@@ -31,7 +31,7 @@ mod kind {
 /// A key protector found on a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ProtectorInfo {
-    /// The protector id, in the format that Windows uses.
+    /// The key protector's id as Windows writes it: a GUID in braces.
     pub(super) id: String,
     kind: u32,
     /// The key's id and version, if the agent created this protector.

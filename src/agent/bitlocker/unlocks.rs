@@ -14,7 +14,8 @@ use crate::volume::{UnlockSecret, Volume};
 pub struct WindowsUnlocks;
 
 impl WindowsUnlocks {
-    /// Accepts the user's input for a volume that becomes managed.
+    /// Checks the unlock input that a user gave for a newly managed volume. Windows needs none, so
+    /// nothing is stored.
     ///
     /// # Errors
     /// Fails if a secret is supplied.
@@ -41,8 +42,9 @@ impl UnlockProvider for WindowsUnlocks {
         Ok(Some(UnlockSecret::placeholder()))
     }
 
-    /// Always returns the TPM. A data volume uses a key stored on the operating system volume
-    /// instead; the volume provider chooses between the two.
+    /// Returns the TPM as the regular unlock method to add, for every volume. A data volume uses a
+    /// key stored on the operating system volume instead; the volume provider chooses between the
+    /// two.
     async fn pending_regular_unlock(
         &self,
         _: &Volume,

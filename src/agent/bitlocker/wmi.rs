@@ -71,7 +71,7 @@ fn connect() -> Result<WMIConnection, BitLockerError> {
     Ok(connection)
 }
 
-/// The output parameters of a method that returned 0.
+/// The output parameters of a successful WMI method call.
 struct OutParams(IWbemClassWrapper);
 
 impl OutParams {

@@ -30,9 +30,9 @@ use super::platform;
 
 /// One day in seconds: the maximum report interval and the maximum jitter.
 const DAY_S: u64 = 24 * 3600;
-/// Overall timeout of a call, across all servers.
+/// Overall timeout of a call from the agent, including its attempts on all servers.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// Timeout of one attempt on one server.
+/// Timeout of one attempt of a call on one server.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The sources of the configuration.
@@ -54,7 +54,8 @@ pub struct Sources {
 }
 
 impl Sources {
-    /// Reads the file, if there is one, and validates the merged configuration.
+    /// Loads the agent's configuration: reads the file, if any, applies flags and environment
+    /// variables over it, and validates the result.
     ///
     /// # Errors
     /// Returns the first error, which names its file or key.
@@ -69,18 +70,18 @@ impl Sources {
     }
 }
 
-/// A valid configuration.
+/// The agent's validated configuration, with defaults filled in.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Config {
     /// The file that the configuration was read from, if any.
     #[serde(skip)]
     pub file: Option<PathBuf>,
-    /// Servers as `host:port`.
+    /// Addresses of the Holdfast servers, as `host:port`.
     pub servers: Vec<String>,
     /// The servers' enrolment ports as `host:port`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub enrolment_servers: Vec<String>,
-    /// Path of the node CA certificate.
+    /// Path of the node CA certificate, with which the agent verifies the servers.
     pub node_ca: PathBuf,
     /// Directory for the agent's state.
     pub state_dir: PathBuf,
@@ -92,44 +93,45 @@ pub struct Config {
     /// Overrides the host name in reports.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host_name: Option<String>,
-    /// Users of this device.
+    /// Names of the users that the agent reports for this device.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub users: Vec<String>,
-    /// File with an enrolment token.
+    /// Path of the file with a one-time token for automatic enrolment, if configured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token_file: Option<PathBuf>,
-    /// Devices and files to protect.
+    /// Paths of the block devices and files that the agent is configured to protect.
     pub volumes: Vec<PathBuf>,
-    /// Reporting schedule.
+    /// Settings for when compliance reports are sent.
     pub report: ReportConfig,
-    /// Recovery keys and the agent's own keys.
+    /// Settings for verifying and rotating recovery keys, and for storing the agent's own keys.
     pub keys: KeysConfig,
-    /// LUKS2 volumes.
+    /// Settings for LUKS2 volumes.
     pub luks2: Luks2Config,
-    /// Logging.
+    /// Format and level of the agent's log.
     pub log: LogConfig,
 }
 
-/// The reporting schedule.
+/// Settings for when the agent sends compliance reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct ReportConfig {
-    /// Interval between reports, in seconds.
+    /// Interval between compliance reports, in seconds.
     pub every_s: u64,
-    /// Maximum random delay after startup, in seconds.
+    /// Maximum random delay between the agent's startup and its first call to the servers, in
+    /// seconds.
     pub jitter_s: u64,
 }
 
 /// Settings for recovery keys and the agent's own keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct KeysConfig {
-    /// Interval between key verifications, in seconds.
+    /// Interval between checks that the escrowed keys still unlock their volumes, in seconds.
     pub prove_every_s: u64,
-    /// Age in days at which a recovery key is rotated.
+    /// Age in days at which a recovery key is rotated; `None` disables rotation by age.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rotate_after_days: Option<u64>,
     /// How the agent's own keys are encrypted on disk.
     pub seal_with: SealWith,
-    /// The TPM2 device.
+    /// The TPM2 device to use, as for `systemd-creds --tpm2-device`; `auto` by default.
     pub tpm2_device: String,
 }
 
@@ -137,23 +139,23 @@ pub struct KeysConfig {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SealWith {
-    /// Use the TPM2. Without one, use systemd's host key if that is on an encrypted disk; otherwise
-    /// store no key.
+    /// Encrypt stored keys with the TPM2. Without a TPM2, use systemd's host key if that is on an
+    /// encrypted disk; otherwise store no key.
     #[default]
     Auto,
-    /// Use the TPM2, or store no key.
+    /// Encrypt stored keys with the TPM2; without a TPM2, store no key.
     Tpm2,
-    /// Use systemd's host key, wherever it is stored. If that disk is unencrypted, an attacker who
-    /// steals the disks can unlock the volumes.
+    /// Encrypt stored keys with systemd's host key, wherever it is stored. If that disk is
+    /// unencrypted, an attacker who steals the disks can unlock the volumes.
     Host,
-    /// Store no keys.
+    /// Never store the agent's unlock keys on disk.
     Never,
 }
 
 /// Settings for LUKS2 volumes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Luks2Config {
-    /// Path of cryptsetup.
+    /// Absolute path of the cryptsetup program.
     pub cryptsetup: PathBuf,
 }
 
@@ -167,10 +169,11 @@ pub struct LogConfig {
 }
 
 impl Config {
-    /// Fills in defaults and validates every key.
+    /// Builds the configuration from a merged layer, filling in defaults and validating every
+    /// setting.
     ///
     /// # Errors
-    /// Returns an error for the first invalid key.
+    /// Returns an error for the first invalid setting.
     pub fn from_layer(layer: Layer) -> Result<Self, ConfigError> {
         let servers = addresses("servers", layer.servers.unwrap_or_default())?;
         if servers.is_empty() {
@@ -212,7 +215,7 @@ impl Config {
         })
     }
 
-    /// Serialises the configuration in the format of its file.
+    /// Serialises the configuration as TOML, in the format of the configuration file.
     ///
     /// # Errors
     /// Fails if a path is not UTF-8.

@@ -7,29 +7,29 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "order", rename_all = "kebab-case", deny_unknown_fields)]
 pub(crate) enum ControlRequest {
-    /// Returns the status. Does not need a working agent.
+    /// Requests the agent's status. Is answered even while the agent cannot run rounds.
     Status,
-    /// Schedules a round; the response does not wait for it.
+    /// Asks the agent to run a reconciliation round; the response does not wait for the round.
     Look,
-    /// Protects a volume. The request may carry a secret.
+    /// Asks the agent to manage and protect a volume. The request may carry an unlock secret.
     Protect {
-        /// The volume's device or file.
+        /// Path of the block device or file to protect.
         path: PathBuf,
         /// True if the TPM2 should unlock the volume.
         tpm2: bool,
     },
-    /// Rotates the key of one volume or of all volumes.
+    /// Asks the agent to rotate the recovery key of one volume or of all volumes.
     Rotate {
-        /// The volume's device or file; `None` for all volumes.
+        /// Path of the volume whose key is to be rotated; `None` for all volumes.
         path: Option<PathBuf>,
     },
-    /// Verifies the keys of all volumes again.
+    /// Asks the agent to verify again that the escrowed keys unlock their volumes.
     Prove,
-    /// Sends a report now.
+    /// Asks the agent to send a compliance report now.
     Report,
-    /// Requests an exemption from the policy.
+    /// Asks the agent to request an exemption from the encryption policy for users of this machine.
     RequestExemption {
-        /// The user; `None` for all users of this machine.
+        /// The user to be exempted; `None` for all users of this machine.
         user: Option<String>,
         /// The justification for the exemption.
         reason: String,
@@ -37,8 +37,8 @@ pub(crate) enum ControlRequest {
 }
 
 impl ControlRequest {
-    /// Returns true if the request is followed by a report, so that the servers learn what it
-    /// changed.
+    /// Returns true if the agent sends a compliance report after this control request, so that the
+    /// servers learn what it changed.
     pub(crate) const fn sends_report(&self) -> bool {
         match self {
             Self::Protect { .. } | Self::Rotate { .. } | Self::Prove | Self::Report => true,

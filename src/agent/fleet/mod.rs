@@ -2,7 +2,7 @@
 //!
 //! Enrolment, planner, key encryption, spool, volume state store and uploader are the agent's real
 //! code, and each device has its own directory and certificate. Only the volume is simulated: see
-//! [`volume`].
+//! `volume`.
 
 mod volume;
 
@@ -36,7 +36,7 @@ pub enum FleetError {
     /// The device's state can't be read or written.
     #[error("the device's state can't be read or written: {0}")]
     State(#[from] std::io::Error),
-    /// The spool can't be opened.
+    /// The simulated device's spool can't be opened.
     #[error(transparent)]
     Spool(#[from] SpoolError),
     #[error(transparent)]
@@ -45,12 +45,13 @@ pub enum FleetError {
     Volume(#[from] VolumeError),
     #[error(transparent)]
     Reconciler(#[from] ReconcileError),
-    /// Work is still pending, with the reason as `holdfast-agent status` would print it.
+    /// The simulated device's session ended with work still pending. Contains the reason as
+    /// `holdfast-agent status` would print it.
     #[error("{0}")]
     Pending(String),
 }
 
-/// A simulated device.
+/// A simulated device for load tests, which runs the agent's real code on an in-memory volume.
 pub struct FleetDevice {
     config: Config,
     machine: Machine,

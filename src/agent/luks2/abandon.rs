@@ -17,7 +17,7 @@ use super::token::read_label;
 use super::{Luks2, Luks2Volume};
 use crate::VolumeError;
 
-/// Bytes copied at a time.
+/// Size in bytes of the chunks in which the moved start of the data is copied back.
 const CHUNK_BYTES: u64 = 1024 * 1024;
 
 impl Luks2 {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::disks::KernelPaths;
 
-/// Maximum depth of stacked devices that is followed.
+/// Maximum depth of stacked block devices that is searched for an encryption layer.
 const MAX_DEPTH: u8 = 16;
 
 /// Returns true if this file, or its nearest existing parent directory, is encrypted against an

@@ -17,17 +17,17 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::run::{Call, ProcessOutput, RunError, command, feed, group, process_output, signal};
 
-/// Interval between polls of the output file.
+/// Interval between polls of the file to which cryptsetup writes its encryption progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Time that the program gets after SIGTERM to finish its hotzone, before the agent stops waiting.
+/// Time that cryptsetup gets after SIGTERM to finish its hotzone, before the agent stops waiting.
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of bytes written between two polls, and the size at which the file is truncated
-/// after reading. A day of progress lines is larger.
+/// Maximum number of bytes that cryptsetup may write to its output file between two polls, and the
+/// size at which that file is truncated after reading. A day of progress lines is larger.
 const MAX_UNREAD_BYTES: u64 = 5 * 1024 * 1024;
 /// Maximum number of bytes of non-progress output that are kept for error messages.
 const MAX_MESSAGE_BYTES: usize = 4096;
 
-/// A callback that receives each progress line.
+/// A callback that receives each progress line that cryptsetup writes during an encryption.
 pub(super) type LineHandler<'a> = &'a (dyn Fn(&[u8]) + Send + Sync);
 
 /// Runs the program to completion, however long that takes, provided that it keeps producing
@@ -84,7 +84,8 @@ pub(super) async fn wait_for_earlier(
     watch.until(ended, None).await.map(drop)
 }
 
-/// Returns true if a process holds the lock on the output file.
+/// Returns true if a process holds the lock on cryptsetup's output file, which means that the
+/// encryption is still running.
 pub(super) fn is_locked(log: &Path) -> io::Result<bool> {
     match File::open(log) {
         Ok(file) => match file.try_lock_shared() {
@@ -117,15 +118,15 @@ impl Drop for TerminateOnDrop {
     }
 }
 
-/// Follows a program's output file.
+/// A reader that follows cryptsetup's output file, passes on progress lines and detects stalls.
 struct OutputWatcher<'a> {
     file: File,
     at: u64,
-    /// An incomplete line.
+    /// The output read since the last newline.
     partial_line: Vec<u8>,
     messages: Vec<u8>,
     line: LineHandler<'a>,
-    /// Maximum time without output.
+    /// Maximum time that cryptsetup may run without output before it counts as stalled.
     stall_timeout: Duration,
     last_output_at: Instant,
 }

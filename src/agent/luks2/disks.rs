@@ -39,7 +39,7 @@ impl Default for KernelPaths {
     }
 }
 
-/// A device or file that may be a volume.
+/// A block device or file that may hold a volume, with its size, mounts and current uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Disk {
     pub(super) path: PathBuf,
@@ -49,7 +49,7 @@ pub(super) struct Disk {
     pub(super) is_file: bool,
     /// Mount points of the device itself or of its unlocked mapping.
     pub(super) mounts: Vec<PathBuf>,
-    /// Descriptions of its direct uses: mounts, swap, and devices stacked on it.
+    /// Descriptions of what directly uses the disk: mounts, swap, and devices stacked on it.
     pub(super) users: Vec<String>,
     /// True if the volume is unlocked.
     pub(super) unlocked: bool,
@@ -76,7 +76,7 @@ pub(super) fn list(kernel: &KernelPaths) -> io::Result<Vec<Disk>> {
     Ok(disks)
 }
 
-/// Looks up one device or file.
+/// Returns the description of the block device or file at `path`. Fails if it cannot hold a volume.
 pub(super) fn look_up(kernel: &KernelPaths, path: &Path) -> io::Result<Disk> {
     let path = path.canonicalize()?;
     let about = path.metadata()?;

@@ -32,10 +32,11 @@ use crate::volume::{
 
 /// File name of the intent record, which is stored next to the header being created.
 const INTENT_FILE: &str = "begin.json";
-/// Bytes compared at a time.
+/// Size in bytes of the chunks in which the start of a volume is compared with its copy.
 const CHUNK_BYTES: usize = 1024 * 1024;
 
-/// The intent record: which volume and key a header is being created for.
+/// The record, saved before a volume is modified, of the volume and key for which a LUKS2 header is
+/// being created or removed. Used for recovery after a crash.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct IntentRecord {
     pub(super) path: PathBuf,
@@ -44,8 +45,8 @@ pub(super) struct IntentRecord {
     pub(super) volume: VolumeId,
     pub(super) key: ProtectorId,
     pub(super) version: KeyVersion,
-    /// Set while a header is being removed again: the offset and length of the moved start of the
-    /// data.
+    /// The offset and length, in bytes, of the moved start of the data while an encryption is being
+    /// rolled back; `None` while a header is being created.
     pub(super) back: Option<(u64, u64)>,
 }
 
@@ -189,8 +190,8 @@ impl Luks2 {
         Ok(HeaderAttempt { directory, intent })
     }
 
-    /// Removes an attempt. Its intent record is durably removed first, because no recovery touches
-    /// the volume without it.
+    /// Deletes the work directory of a header attempt. Its intent record is durably removed first,
+    /// because no recovery touches the volume without it.
     pub(super) async fn remove_attempt(&self, attempt: HeaderAttempt) -> Result<(), VolumeError> {
         let above = self.options.work_dir.clone();
         let inside = attempt.directory.clone();
@@ -368,7 +369,7 @@ pub(crate) fn file_system_at(volume: &File, at: u64) -> io::Result<Option<FileSy
     Ok(FileSystem::read(&superblock))
 }
 
-/// Returns the unfinished attempts.
+/// Returns the unfinished header creations and removals that are recorded in the work directory.
 fn attempts(work_dir: &Path) -> io::Result<Vec<HeaderAttempt>> {
     if !StdFs.exists(work_dir)? {
         return Ok(Vec::new());
@@ -398,13 +399,16 @@ fn attempts(work_dir: &Path) -> io::Result<Vec<HeaderAttempt>> {
 /// The state of the start of a volume, compared with the copy at its end.
 #[derive(Debug, PartialEq, Eq)]
 enum HeadState {
-    /// Identical to the copy: nothing has overwritten it.
+    /// The start of the volume is identical to its copy: nothing has overwritten it.
     Intact,
-    /// Partly overwritten by the header, and the copy is that of the file system.
+    /// The start of the volume is partly overwritten by the LUKS2 header, and the copy at the end
+    /// belongs to the expected file system.
     Torn,
-    /// A file system that has been used or created since the copy was made.
+    /// The start of the volume holds a file system that has been used or created since the copy was
+    /// made.
     Used,
-    /// The copy is missing, or something else has been written there.
+    /// The expected copy is missing from the end of the volume, or the start holds unrecognised
+    /// data.
     Foreign,
 }
 

@@ -3,19 +3,19 @@
 
 use super::header::number;
 
-/// Offset of the superblock, in bytes.
+/// Offset of the ext2/3/4 superblock from the start of the file system, in bytes.
 pub(super) const SUPERBLOCK_OFFSET: u64 = 1024;
-/// Size of the superblock, in bytes.
+/// Size of the ext2/3/4 superblock, in bytes.
 pub(super) const SUPERBLOCK_BYTES: usize = 1024;
 const MAGIC: u16 = 0xef53;
-/// State: unmounted cleanly, and without known errors.
+/// The superblock state of a file system that was unmounted cleanly and has no known errors.
 const CLEAN: u16 = 1;
-/// Incompatible feature: the journal has to be replayed.
+/// The ext feature flag which indicates that the journal has to be replayed.
 const INCOMPAT_RECOVER: u32 = 0x4;
-/// Incompatible feature: block numbers have 64 bits.
+/// The ext feature flag which indicates that block numbers have 64 bits.
 const INCOMPAT_64BIT: u32 = 0x80;
 
-/// An ext2, ext3 or ext4 file system.
+/// The size, cleanliness and UUID of an ext2, ext3 or ext4 file system, read from its superblock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FileSystem {
     pub(super) bytes: u64,
@@ -24,7 +24,7 @@ pub(crate) struct FileSystem {
 }
 
 impl FileSystem {
-    /// Parses a superblock. Returns `None` if it is not valid.
+    /// Parses an ext2/3/4 superblock. Returns `None` if it is not valid.
     pub(super) fn read(superblock: &[u8]) -> Option<Self> {
         let half = |at| number::<2>(superblock, at).map(u16::from_le_bytes);
         let word = |at| number::<4>(superblock, at).map(u32::from_le_bytes);

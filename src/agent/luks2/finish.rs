@@ -22,11 +22,12 @@ use super::metadata::MovedHead;
 use super::{Luks2, Luks2Volume, header};
 use crate::VolumeError;
 
-/// Bytes overwritten at a time.
+/// Size in bytes of the chunks in which the leftover copy of the start of the data is wiped.
 const CHUNK_BYTES: u64 = 1024 * 1024;
 
 impl Luks2 {
-    /// Finishes the encryption. The caller has already tested the volume's key.
+    /// Finishes an encryption whose data is all encrypted, by removing the re-encryption metadata
+    /// from the LUKS2 header. The caller has already tested the volume's key.
     pub(super) async fn finish(&self, volume: &Luks2Volume) -> Result<(), VolumeError> {
         let what = "encrypt the volume";
         let unexpected =

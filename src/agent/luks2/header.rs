@@ -15,13 +15,14 @@ use super::ext::{FileSystem, SUPERBLOCK_BYTES, SUPERBLOCK_OFFSET};
 const FIRST_MAGIC: &[u8] = b"LUKS\xba\xbe";
 const SECOND_MAGIC: &[u8] = b"SKUL\xba\xbe";
 const BITLOCKER_MAGIC: &[u8] = b"-FVE-FS-";
-/// The valid header sizes. The second copy immediately follows the first.
+/// The valid sizes of one LUKS2 header copy, in bytes. The second copy immediately follows the
+/// first.
 const HEADER_BYTES: [u64; 9] =
     [0x4000, 0x8000, 0x1_0000, 0x2_0000, 0x4_0000, 0x8_0000, 0x10_0000, 0x20_0000, 0x40_0000];
-/// Size of the binary part of a header.
+/// Size of the binary part of a LUKS2 header, in bytes.
 const BINARY_BYTES: usize = 4096;
 
-/// The fields of the binary header that are not in the JSON.
+/// The fields of the binary LUKS2 header that are not in its JSON metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Header {
     pub(super) uuid: String,
@@ -33,7 +34,7 @@ pub(super) struct Header {
 #[derive(Debug)]
 pub(super) enum Content {
     Luks2(Header),
-    /// The start of a LUKS2 header or of its second copy is present, but no intact copy.
+    /// The device starts with the LUKS magic number, but has no intact copy of a LUKS2 header.
     DamagedLuks2,
     Luks1,
     BitLocker,
@@ -70,7 +71,7 @@ pub(super) fn first_uuid(file: &File) -> io::Result<Option<String>> {
     Ok(if sector.starts_with(FIRST_MAGIC) { text(&sector, 168, 40) } else { None })
 }
 
-/// Returns the newer of the intact header copies.
+/// Returns the newest LUKS2 header copy with a valid checksum; `None` if there is none.
 fn intact_header(file: &File) -> io::Result<Option<Header>> {
     let mut found = read_copy(file, 0, FIRST_MAGIC)?;
     for at in HEADER_BYTES {
@@ -94,7 +95,7 @@ fn read_copy(file: &File, at: u64, magic: &[u8]) -> io::Result<Option<Header>> {
     Ok(decode(whole, bytes))
 }
 
-/// Decodes a header copy. Returns `None` if its checksum is wrong.
+/// Decodes one copy of a LUKS2 header. Returns `None` if it is incomplete or its checksum is wrong.
 fn decode(mut copy: Vec<u8>, bytes: u64) -> Option<Header> {
     if copy.len() as u64 != bytes || text(&copy, 72, 32)? != "sha256" {
         return None;

@@ -11,19 +11,19 @@ use sha2::{Digest as _, Sha256};
 
 use crate::volume::{Fingerprint, Progress};
 
-/// Number of key slots in a header.
+/// Maximum number of key slots in a LUKS2 header.
 pub(super) const MAX_SLOTS: u8 = 32;
-/// Number of tokens in a header.
+/// Maximum number of tokens in a LUKS2 header.
 pub(super) const MAX_TOKENS: u8 = 32;
-/// Stripes of the anti-forensic splitter.
+/// Number of stripes into which LUKS2's anti-forensic splitter expands the key in a key slot.
 const STRIPES: u64 = 4000;
-/// Alignment of key slot areas, and the size of the binary header.
+/// Alignment of LUKS2 key slot areas, and the size of the binary header, in bytes.
 const BLOCK: u64 = 4096;
-/// Maximum size of a key slot area that is read.
+/// Maximum size in bytes of a LUKS2 key slot area that the agent reads.
 const MAX_AREA_BYTES: u64 = 16 * 1024 * 1024;
-/// Maximum size of a header, including its key slots, that is copied.
+/// Maximum size in bytes of a LUKS2 header, including its key slots, that the agent copies.
 const MAX_HEADER_BYTES: usize = 128 * 1024 * 1024;
-/// The priority of a slot that is tried before others.
+/// The LUKS2 priority value of a key slot that is tried before others.
 const PREFERRED: u8 = 2;
 /// Flag prefix of segments that describe the previous or final layout instead of the current one.
 const BACKUP: &str = "backup-";
@@ -57,9 +57,10 @@ pub(super) struct Keyslot {
     pub(super) kdf: Option<Kdf>,
     /// Size of the stored key, in bytes.
     pub(super) key_size: u32,
-    /// The mode of a re-encryption slot.
+    /// The mode of a re-encryption key slot, such as `encrypt`; `None` for an ordinary slot.
     pub(super) mode: Option<String>,
-    /// The priority, which determines the order in which slots are tried.
+    /// The key slot's priority, which determines the order in which slots are tried; `None` for
+    /// normal priority.
     pub(super) priority: Option<u8>,
 }
 
@@ -156,7 +157,7 @@ struct Json {
 /// The kind of re-encryption that is in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Conversion {
-    /// In-place encryption.
+    /// An unencrypted volume is being encrypted in place.
     Encryption,
     Other,
 }
@@ -171,13 +172,13 @@ pub(super) struct MovedHead {
 /// The error for a JSON area that has no space for another key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct JsonAreaFull {
-    /// Free bytes.
+    /// Free bytes in the JSON area of the LUKS2 header.
     pub(super) left: u64,
-    /// Bytes that the key needs.
+    /// Bytes of the JSON area that another key slot and its token need.
     pub(super) needed: u64,
 }
 
-/// The metadata of a header.
+/// The parsed JSON metadata of a LUKS2 header: key slots, tokens, segments and digests.
 #[derive(Debug)]
 pub(super) struct Metadata {
     raw: Value,
@@ -185,7 +186,8 @@ pub(super) struct Metadata {
 }
 
 impl Metadata {
-    /// Parses the metadata. Errors describe the problem, but never quote the content.
+    /// Parses the JSON metadata of a LUKS2 header. Errors describe the problem, but never quote the
+    /// content.
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
         // serde's error messages may quote the content.
         let describe_error = |error: serde_json::Error| {

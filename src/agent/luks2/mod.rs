@@ -1,6 +1,6 @@
 //! LUKS2 volumes, managed with the machine's cryptsetup.
 //!
-//! - `run` starts a subprocess, and `lasting` the one that encrypts. `tool` wraps cryptsetup's
+//! - `run` starts a subprocess, and `detached` the one that encrypts. `tool` wraps cryptsetup's
 //!   actions and exit codes. `program` and `tpm` run systemd's programs.
 //! - `metadata` parses a header's JSON, `header` and `ext` read the raw bytes of a volume, and
 //!   `disks` lists the block devices.
@@ -142,8 +142,8 @@ impl Luks2Volume {
 }
 
 impl Luks2 {
-    /// Creates a provider without doing any I/O. The first call checks that cryptsetup is
-    /// available.
+    /// Creates a LUKS2 volume provider without doing any I/O. Its first operation checks that
+    /// cryptsetup is available.
     pub fn new(options: Luks2Options) -> Self {
         Self { tool: Cryptsetup::new(options.clone()), options }
     }

@@ -13,10 +13,10 @@ use super::metadata::{Metadata, Token};
 use super::token::{OwnToken, RECOVERY_TYPE, has_marker, read_label};
 use crate::volume::{KeyName, KeyStatus, Protector, ProtectorType};
 
-/// The location of one of the agent's keys.
+/// The LUKS2 key slot, if any, that holds one of the agent's keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum KeyLocation {
-    /// The key is in a slot.
+    /// The key is in a key slot that is known to be the agent's.
     Slot {
         number: u8,
         /// True if the key's token is bound to the slot.
@@ -36,8 +36,8 @@ pub(super) enum KeyLocation {
 pub(super) struct OwnKey {
     pub(super) name: KeyName,
     pub(super) location: KeyLocation,
-    /// The number of the agent's token. A volume that the agent encrypts has no token until the
-    /// encryption is complete.
+    /// The number of the key's LUKS2 token; `None` on a volume that the agent encrypts, which has
+    /// no token until the encryption is complete.
     pub(super) token: Option<u8>,
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The program leads its own process group. Whatever aborts the call (the timeout, too much output,
 //! or cancellation by the caller) kills the whole group. The one call that must not be killed is in
-//! `lasting`.
+//! `detached`.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -17,8 +17,8 @@ use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
-/// Maximum number of bytes read from either output stream: the largest LUKS2 metadata area plus a
-/// margin.
+/// Maximum number of bytes read from a subprocess's standard output or error output: the largest
+/// LUKS2 metadata area plus a margin.
 const MAX_OUTPUT_BYTES: usize = 5 * 1024 * 1024;
 /// Initial size of an output buffer in bytes, which is enough for most programs.
 const INITIAL_BUFFER_BYTES: usize = 16 * 1024;
@@ -27,13 +27,13 @@ const MAX_STDERR_CHARS: usize = 300;
 /// Timeout for a killed program to exit. A process that is blocked on a dead disk cannot be killed.
 const REAP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A program invocation.
+/// The parameters for running a subprocess: program, arguments, input, directory and timeout.
 pub(super) struct Call<'a> {
     pub(super) program: &'a Path,
     pub(super) args: &'a [OsString],
-    /// Written to standard input, which is then closed.
+    /// The bytes written to the program's standard input, which is then closed.
     pub(super) input: &'a [u8],
-    /// Used as standard input instead of `input`, for a program that reopens it as a file.
+    /// A file to use as standard input instead of `input`, for a program that reopens it by path.
     pub(super) file: Option<&'a File>,
     /// The working directory, in which the program creates its own files.
     pub(super) directory: &'a Path,
@@ -66,7 +66,8 @@ pub(super) enum RunError {
     Pipe(#[source] io::Error),
 }
 
-/// Runs the program to completion.
+/// Runs a subprocess to completion and returns its exit code and output. Kills its process group on
+/// a timeout or too much output.
 pub(super) async fn run(call: &Call<'_>) -> Result<ProcessOutput, RunError> {
     let mut running = Running::start(call)?;
     let Pipes { input, output, errors } = running.pipes()?;
@@ -123,7 +124,7 @@ pub(super) fn group(leader: &Child) -> Option<Pid> {
 }
 
 struct Pipes {
-    /// `None` if a file is the standard input.
+    /// The pipe to the child's standard input; `None` if a file is the standard input.
     input: Option<ChildStdin>,
     output: ChildStdout,
     errors: ChildStderr,
@@ -156,7 +157,8 @@ impl Running {
         })
     }
 
-    /// Records that the leader has been reaped.
+    /// Records that the child process has been reaped, so that its process group is not signalled
+    /// any more.
     fn mark_reaped(&mut self) {
         self.group = None;
     }

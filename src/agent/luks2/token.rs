@@ -17,9 +17,9 @@ pub(super) const RECOVERY_TYPE: &str = "systemd-recovery";
 const ADMIN_TYPE: &str = "holdfast-admin";
 /// The JSON key under which the agent's fields are stored in a token.
 const FIELDS: &str = "holdfast";
-/// Format version of those fields.
+/// Format version of the agent's fields in a LUKS2 token.
 const FORMAT: u32 = 1;
-/// Maximum size of the agent's token, as JSON.
+/// Maximum size of the agent's LUKS2 token as JSON, in bytes.
 pub(super) const MAX_TOKEN_BYTES: usize = 144;
 /// The PBKDF2 hash of the agent's slots.
 pub(super) const PBKDF_HASH: &str = "sha512";
@@ -112,7 +112,8 @@ pub(super) fn label(name: KeyName) -> String {
     format!("{LABEL_PREFIX}{}:{}", name.id.uuid().simple(), name.version)
 }
 
-/// Parses the key name from a label.
+/// Parses the key id and version from a LUKS2 header's subsystem label; `None` if the agent did not
+/// write the label.
 pub(super) fn read_label(label: &str) -> Option<KeyName> {
     let (id, version) = label.strip_prefix(LABEL_PREFIX)?.split_once(':')?;
     let version = KeyVersion::new(version.parse().ok()?);

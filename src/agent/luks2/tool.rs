@@ -27,15 +27,17 @@ use crate::volume::{Progress, UnlockSecret};
 /// Minimum cryptsetup version, which introduced `--new-key-slot` and `--progress-json`.
 const MIN_VERSION: (u32, u32) = (2, 6);
 const MIN_VERSION_TEXT: &str = "2.6";
-/// A token type that no token has.
+/// A LUKS2 token type that does not exist. Passed to cryptsetup so that a key test cannot succeed
+/// through a token.
 const NO_TOKEN: &str = "holdfast-none";
 /// The operation name of the long-running encryption, for error messages.
 const ENCRYPT: &str = "encrypt the volume";
 /// The cipher and key size of new encryptions.
 const CIPHER: &str = "aes-xts-plain64";
 const KEY_BITS: &str = "512";
-/// Twice the size of the header and key slots: one half becomes the header, and the other
-/// temporarily holds the start of the data.
+/// Bytes by which cryptsetup reduces the data area for an in-place encryption. This is twice the
+/// size of the header and key slots: one half becomes the header, and the other temporarily holds
+/// the start of the data.
 pub(super) const REDUCE_BYTES: u64 = 32 * 1024 * 1024;
 
 /// The cryptsetup program, whose version is checked once.
@@ -50,7 +52,7 @@ pub(super) struct NewSlot {
     pub(super) iterations: u32,
 }
 
-/// The parameters of a new header.
+/// The parameters of the LUKS2 header that is created when an in-place encryption starts.
 pub(super) struct NewHeader<'a> {
     pub(super) volume: VolumeId,
     pub(super) subsystem: &'a str,
@@ -78,7 +80,8 @@ impl Cryptsetup {
         Self { options, checked: OnceCell::new() }
     }
 
-    /// Checks cryptsetup's version. Only a successful check is cached.
+    /// Checks that cryptsetup can be started and is recent enough. Only a successful check is
+    /// cached.
     pub(super) async fn check(&self) -> Result<(), VolumeError> {
         let check = || async {
             let answer = self.call("print its version", &words(["--version"]), &[], None).await?;
@@ -97,7 +100,7 @@ impl Cryptsetup {
         Ok(())
     }
 
-    /// Reads the volume's metadata.
+    /// Reads and parses the JSON metadata of a LUKS2 header, using `cryptsetup luksDump`.
     pub(super) async fn metadata(&self, path: &Path) -> Result<Metadata, VolumeError> {
         let what = "read the header";
         let mut args = words(["luksDump", "--dump-json-metadata"]);
@@ -187,7 +190,7 @@ impl Cryptsetup {
         self.call_checked("remove a key slot", path, args, key).await.map(drop)
     }
 
-    /// Writes a new token, or replaces an existing one.
+    /// Writes a token into the LUKS2 header, or replaces an existing token.
     pub(super) async fn write_token(
         &self,
         path: &Path,
@@ -285,7 +288,8 @@ impl Cryptsetup {
         self.options.run_dir.join(format!("encrypt-{volume}.log"))
     }
 
-    /// Encrypts the remaining data.
+    /// Runs cryptsetup to encrypt the rest of a volume whose encryption has been started, and
+    /// reports the progress.
     pub(super) async fn resume_encryption(
         &self,
         (volume, path): (VolumeId, &Path),
@@ -379,7 +383,7 @@ fn report_progress(line: &[u8], progress: &(dyn Fn(Progress) + Send + Sync)) {
     }
 }
 
-/// Maps an exit code to a result (cryptsetup(8), "RETURN CODES").
+/// Maps cryptsetup's exit code to success or a volume error (cryptsetup(8), "RETURN CODES").
 fn check_exit_code(
     what: &'static str,
     path: &Path,

@@ -12,7 +12,8 @@ use super::program::{Program, TPM2_PCRS};
 use crate::VolumeError;
 use crate::volume::UnlockSecret;
 
-/// Maximum size of a systemd TPM2 token, including the public key of a signed policy.
+/// Maximum size in bytes of systemd's TPM2 token in a LUKS2 header, including the public key of a
+/// signed policy.
 const MAX_TPM_TOKEN_BYTES: usize = 2048;
 
 impl Luks2 {

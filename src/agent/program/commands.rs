@@ -272,7 +272,7 @@ fn outcome(context: &Context, status: &Status, path: Option<&Path>) -> CommandRe
     Ok(if done { Exit::Ok } else { Exit::Partial })
 }
 
-/// The contents of the spool.
+/// The output of `holdfast-agent spool`: the spooled keys, any pending report, and damaged files.
 #[derive(Debug, Serialize)]
 struct SpoolView {
     #[serde(flatten)]

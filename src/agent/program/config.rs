@@ -15,7 +15,8 @@ pub(super) enum ConfigCommand {
     Show,
 }
 
-/// The result of a successful check. An invalid configuration is reported as an error instead.
+/// The output of a successful `holdfast-agent config check`. An invalid configuration is reported
+/// as an error instead.
 #[derive(Serialize)]
 struct ValidView {
     valid: bool,

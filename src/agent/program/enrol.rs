@@ -27,7 +27,8 @@ pub(super) struct EnrolArgs {
     again: bool,
 }
 
-/// The result of an enrolment.
+/// The output of `holdfast-agent enrol`: the device id, the certificate's expiry, and whether the
+/// device had enrolled before.
 #[derive(Debug, Serialize)]
 struct EnrolledView {
     device: DeviceId,

@@ -83,7 +83,7 @@ struct Context {
     printer: Printer,
 }
 
-/// Runs the command in the process's arguments.
+/// Runs `holdfast-agent` with the process's command-line arguments, and returns its exit code.
 pub fn run() -> ExitCode {
     run_line(std::env::args_os())
 }
@@ -93,7 +93,8 @@ pub fn command() -> clap::Command {
     <Cli as clap::CommandFactory>::command()
 }
 
-/// Runs the command in the given arguments.
+/// Runs `holdfast-agent` with the given arguments, which exclude the program name, and returns its
+/// exit code.
 pub fn run_with(args: Vec<OsString>) -> ExitCode {
     run_line([OsString::from("holdfast-agent")].into_iter().chain(args))
 }

@@ -62,7 +62,8 @@ impl Encryptions {
         self.running.get(&id).map(|encryption| *encryption.progress.lock())
     }
 
-    /// Returns the error of the volume's last encryption; `None` if it may be retried.
+    /// Returns the error of the volume's failed encryption; `None` if there is no failure, or the
+    /// retry delay has elapsed.
     pub(super) fn failure(&mut self, id: VolumeId, now: Timestamp) -> Option<&VolumeError> {
         let (_, since) = self.failed.get_mut(&id)?;
         let since = since.get_or_insert(now).as_millis();

@@ -12,9 +12,9 @@ use crate::volume::{KeyName, UnlockSecret, Volume};
 /// A regular unlock method to add to a volume.
 #[derive(Debug)]
 pub enum RegularUnlock {
-    /// A passphrase or a key file.
+    /// A passphrase or key file as the volume's regular unlock method.
     Secret(UnlockSecret),
-    /// The machine's TPM.
+    /// The machine's TPM as the volume's regular unlock method.
     Tpm,
 }
 
@@ -34,7 +34,7 @@ pub struct UnlockInput {
 pub enum AdminKeyStatus {
     /// The platform gives the agent access without an admin key.
     NotNeeded,
-    /// The admin key is stored on this machine.
+    /// The admin key with this id is stored on this machine.
     Stored(ProtectorId),
     /// There is no admin key yet, but one could be stored.
     Possible,
@@ -53,7 +53,8 @@ pub struct UnlockAvailability {
     pub unlock_method_pending: bool,
 }
 
-/// A recovery key that is saved while a volume is being encrypted.
+/// A key that the agent stores locally, with its id and version: an admin key, or a recovery key
+/// that is saved while its volume is being encrypted.
 pub type SavedKey = (KeyName, RecoveryKey);
 
 /// A source of secrets other than the recovery keys. It never prompts the user: a secret that is
@@ -67,7 +68,8 @@ pub trait UnlockProvider: Send + Sync {
     /// that it will get. Must be fast, because it is called on every observation.
     fn availability(&self, volume: &Volume, id: VolumeId) -> UnlockAvailability;
 
-    /// Returns a secret that unlocks the volume in its current state.
+    /// Returns a secret that should unlock the volume in its current state; `None` if none is
+    /// available.
     fn unlock_secret(
         &self,
         volume: &Volume,
@@ -101,7 +103,8 @@ pub trait UnlockProvider: Send + Sync {
         async { Ok(false) }
     }
 
-    /// Returns the key that was saved for the encryption.
+    /// Returns the recovery key that was saved for the duration of the volume's encryption; `None`
+    /// if there is none.
     fn saved_key(
         &self,
         _volume: &Volume,
@@ -120,7 +123,8 @@ pub trait UnlockProvider: Send + Sync {
         async { Ok(()) }
     }
 
-    /// Wipes the saved secrets, because the volume now has another key.
+    /// Wipes the secrets that were saved temporarily for a volume, once it has another key or no
+    /// work remains.
     fn wipe_saved(&self, _id: VolumeId) -> Result<(), VolumeError> {
         Ok(())
     }

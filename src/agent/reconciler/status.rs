@@ -16,22 +16,24 @@ use crate::volume_store::KeyEvent;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "for", content = "why", rename_all = "snake_case")]
 pub enum WaitReason {
-    /// Nothing: the volume is protected.
+    /// The volume is waiting for nothing: it is protected.
     Nothing,
-    /// The servers must accept its key. The volume stays unchanged until then.
+    /// The volume is waiting for the servers to accept its new key, and stays unchanged until then.
+    /// Contains the delivery error, if any.
     Escrow(Option<String>),
-    /// Its encryption is in progress.
+    /// The volume is waiting for its running encryption to finish.
     Encryption {
         /// Bytes encrypted so far.
         done: u64,
-        /// Total bytes.
+        /// Total number of bytes to encrypt.
         total: u64,
     },
-    /// A user must supply a secret once. The agent never prompts.
+    /// The volume is waiting for a user to supply a secret once, as the message explains. The agent
+    /// never prompts.
     Person(String),
     /// A problem with the volume or its disk must be resolved.
     Volume(String),
-    /// An operation failed and will be retried.
+    /// An operation on the volume failed with this error, and will be retried.
     Retry(String),
     /// Inspecting the volume failed and will be retried. The other fields of the report hold the
     /// last known values.
@@ -71,7 +73,7 @@ impl WaitReason {
 /// The state of a volume after a round.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct VolumeReport {
-    /// The volume's device or file.
+    /// Path of the volume's block device or file.
     pub path: PathBuf,
     /// The volume's id, once it has one.
     pub volume_id: Option<VolumeId>,
@@ -80,11 +82,13 @@ pub struct VolumeReport {
     pub protected: bool,
     /// True if the servers have lost the verified key, or have a different key as their newest.
     pub key_lost: bool,
-    /// The id of the verified key. The help desk looks it up by its first eight digits.
+    /// The id of the volume's verified recovery key; `None` if there is none. The help desk looks
+    /// the key up by the first eight digits.
     pub key_id: Option<ProtectorId>,
-    /// Version of that key; 0 if there is none.
+    /// Version of the volume's verified recovery key; 0 if there is none.
     pub version: u32,
-    /// The time of the last verification, in milliseconds since the Unix epoch.
+    /// When the recovery key was last verified, in milliseconds since the Unix epoch; `None` if
+    /// there is no verified key.
     pub proven_at_ms: Option<u64>,
     /// The volume's unlock methods, other than the agent's keys.
     pub opened_by: Vec<String>,
@@ -97,7 +101,8 @@ pub struct VolumeReport {
 }
 
 impl VolumeReport {
-    /// Returns a one-line summary for the user.
+    /// Returns a one-line summary for the user of whether the volume is protected and what it is
+    /// waiting for.
     pub fn summary(&self) -> String {
         let path = self.path.display();
         let is = if self.protected {
@@ -230,8 +235,8 @@ where
         }
     }
 
-    /// Returns true if this version has a receipt. An older key may be the one that unlocks the
-    /// volume while the newest is still being added.
+    /// Returns true if an escrow receipt is stored for this version of the volume's key. An older
+    /// key may be the one that unlocks the volume while the newest is still being added.
     pub(super) fn has_receipt(&self, id: VolumeId, version: KeyVersion) -> bool {
         self.parts.spool.receipts_of(id).is_ok_and(|versions| versions.contains(&version))
     }

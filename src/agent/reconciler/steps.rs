@@ -224,8 +224,8 @@ where
         self.tested_secret(volume, id).await.map(drop)
     }
 
-    /// Generates a key, encrypts it, and adds it to the spool. Only this process has seen its
-    /// plaintext.
+    /// Generates a recovery key for the volume, encrypts it for escrow, and adds it to the spool.
+    /// The plaintext stays in memory.
     async fn generate_key(
         &mut self,
         volume: &Volume,
@@ -303,7 +303,8 @@ where
         }
     }
 
-    /// Creates the header. The regular unlock method must be known first.
+    /// Starts the volume's encryption by creating its header with the in-memory key, and saves that
+    /// key locally if possible. Fails if no regular unlock method is available.
     async fn begin(&mut self, volume: &Volume, id: VolumeId) -> Result<(), ReconcileError> {
         if self.parts.unlocks.pending_regular_unlock(volume).await?.is_none() {
             return Err(ReconcileError::NoUnlockMethod);

@@ -18,7 +18,7 @@ use prost::Message;
 
 use super::error::Damage;
 
-/// The format version that is written, and the newest that can be read.
+/// The version of the spool file format that is written, and the newest that can be read.
 pub(super) const FORMAT: u16 = 1;
 const MAGIC: &[u8; 4] = b"HFSP";
 const HEADER_BYTES: usize = 16;
@@ -32,10 +32,10 @@ struct EscrowMessage {
     /// The 16-byte id of the cluster that the key is encrypted for.
     #[prost(bytes = "bytes", tag = "1")]
     cluster: Bytes,
-    /// Creation time, in milliseconds since the Unix epoch.
+    /// When the key was added to the spool, in milliseconds since the Unix epoch.
     #[prost(uint64, tag = "2")]
     made_at_ms: u64,
-    /// The request, which is resent byte for byte on every attempt.
+    /// The escrow request, which is resent byte for byte on every attempt.
     #[prost(message, optional, tag = "3")]
     request: Option<v1::EscrowRecoveryKeyRequest>,
 }
@@ -46,7 +46,7 @@ struct ReportMessage {
     /// The report's sequence number in this spool.
     #[prost(uint64, tag = "1")]
     number: u64,
-    /// Creation time, in milliseconds since the Unix epoch.
+    /// When the report was added to the spool, in milliseconds since the Unix epoch.
     #[prost(uint64, tag = "2")]
     made_at_ms: u64,
     #[prost(message, optional, tag = "3")]
@@ -56,9 +56,9 @@ struct ReportMessage {
 /// An encrypted key that is waiting for its receipt.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SpooledEscrow {
-    /// The entry's sequence number, in order of creation.
+    /// The spool entry's sequence number, in order of creation.
     pub number: u64,
-    /// The creation time.
+    /// The time at which the key was added to the spool.
     pub made_at: Timestamp,
     /// The encrypted key to send.
     pub sealed: SealedEscrow,
@@ -69,13 +69,14 @@ pub struct SpooledEscrow {
 pub struct SpooledReport {
     /// The report's sequence number in this spool. A later report replaces an earlier one.
     pub number: u64,
-    /// The creation time.
+    /// The time at which the report was added to the spool.
     pub made_at: Timestamp,
     pub request: v1::ReportComplianceRequest,
 }
 
 impl SpooledEscrow {
-    /// Encodes the entry's file. The sequence number is stored in the file name.
+    /// Encodes an encrypted key as the contents of a spool file. The sequence number is stored in
+    /// the file name.
     pub(super) fn encode(sealed: &SealedEscrow, made_at: Timestamp) -> Vec<u8> {
         let message = EscrowMessage {
             cluster: Bytes::copy_from_slice(sealed.cluster().as_bytes()),
@@ -85,7 +86,8 @@ impl SpooledEscrow {
         frame(ESCROW, &message)
     }
 
-    /// Decodes an entry's file.
+    /// Decodes and validates the spool file of an encrypted key. Fails if the file is damaged or
+    /// belongs to another device.
     pub(super) fn decode(number: u64, bytes: &[u8], device: DeviceId) -> Result<Self, Damage> {
         let message: EscrowMessage = unframe(ESCROW, bytes)?;
         let cluster = ClusterId::from_slice(&message.cluster).map_err(malformed)?;
@@ -99,7 +101,7 @@ impl SpooledEscrow {
 }
 
 impl SpooledReport {
-    /// Encodes the report's file.
+    /// Encodes the compliance report as the contents of a spool file.
     pub(super) fn encode(&self) -> Vec<u8> {
         let message = ReportMessage {
             number: self.number,
@@ -109,7 +111,8 @@ impl SpooledReport {
         frame(REPORT, &message)
     }
 
-    /// Decodes a report's file.
+    /// Decodes and validates the spool file of a compliance report. Fails if the file is damaged or
+    /// belongs to another device.
     pub(super) fn decode(bytes: &[u8], device: DeviceId) -> Result<Self, Damage> {
         let message: ReportMessage = unframe(REPORT, bytes)?;
         let request = message.request.ok_or_else(|| missing("request"))?;

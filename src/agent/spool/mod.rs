@@ -62,7 +62,8 @@ pub struct DamagedFile {
     pub damage: Damage,
 }
 
-/// The spool of one device. Only one process can have it open at a time.
+/// The durable queue of one device's encrypted keys and compliance report until they are delivered,
+/// and the store of its receipts. Only one process can have it open at a time.
 #[derive(Debug)]
 pub struct Spool {
     fs: Fs,
@@ -70,7 +71,7 @@ pub struct Spool {
     device: DeviceId,
     waiting: BTreeMap<u64, SpooledEscrow>,
     refused: BTreeMap<u64, SpooledEscrow>,
-    /// Total size of the files of pending and rejected keys.
+    /// Total size in bytes of the files of pending and rejected keys.
     bytes: u64,
     report: Option<SpooledReport>,
     damaged: Vec<DamagedFile>,
@@ -165,7 +166,7 @@ impl Spool {
         self.refused.values()
     }
 
-    /// Returns the pending report.
+    /// Returns the compliance report that is waiting to be delivered, if any.
     pub const fn report(&self) -> Option<&SpooledReport> {
         self.report.as_ref()
     }
@@ -175,11 +176,12 @@ impl Spool {
         self.broken.as_deref()
     }
 
-    /// Stores an encrypted key. When this returns, the key is durable and may be sent.
+    /// Adds an encrypted key to the spool, and returns its entry number. When this returns, the key
+    /// is durable and may be sent.
     ///
     /// # Errors
-    /// Fails if the key belongs to another device or is not a later version than the volume's
-    /// pending keys, if the spool is full, or if the write fails.
+    /// Fails if the key belongs to another device, or if it is for another cluster or not a later
+    /// version than the volume's pending keys. Also fails if the spool is full or the write fails.
     pub fn put_escrow(&mut self, sealed: &SealedEscrow, now: Timestamp) -> Result<u64, SpoolError> {
         if sealed.device() != self.device {
             return Err(SpoolError::ForeignDevice(sealed.device()));
@@ -302,7 +304,8 @@ impl Spool {
         Ok(versions)
     }
 
-    /// Stores a report, replacing the pending one. It is durable when this returns.
+    /// Adds a compliance report to the spool, replacing the pending one, and returns its sequence
+    /// number. The report is durable when this returns.
     ///
     /// # Errors
     /// Fails if the report belongs to another device or the write fails. The previous report then
@@ -326,8 +329,8 @@ impl Spool {
         Ok(number)
     }
 
-    /// Removes a report that a server has accepted. A newer report that was stored in the meantime
-    /// is kept.
+    /// Removes the pending report with this number, after a server has accepted it or rejected it
+    /// permanently. A newer report that was stored in the meantime is kept.
     pub fn report_delivered(&mut self, number: u64) {
         if self.report.as_ref().is_none_or(|report| report.number != number) {
             return;

@@ -9,9 +9,9 @@ use super::{
     length,
 };
 
-/// Maximum size of a file that is read. A request is at most 1 MiB.
+/// Maximum size in bytes of a spool file that is read. A request is at most 1 MiB.
 const MAX_FILE_BYTES: u64 = 2 * 1024 * 1024;
-/// File name suffix of an interrupted write.
+/// File name suffix of the temporary file that an interrupted spool write leaves behind.
 const TEMPORARY: &str = ".tmp";
 
 impl Spool {

@@ -22,7 +22,7 @@ use crate::luks2::{Program, TPM2_PCRS, is_encrypted_at_rest};
 use crate::volume::KeyName;
 
 const FORMAT: &str = "holdfast agent credential v1";
-/// Maximum size of a file that is read, in bytes.
+/// Maximum size of a credential file that is read, in bytes.
 const MAX_FILE_BYTES: u64 = 1024 * 1024;
 /// systemd's host key, from which systemd-creds derives its key if there is no TPM.
 const HOST_KEY: &str = "/var/lib/systemd/credential.secret";
@@ -74,7 +74,7 @@ impl KeySource {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum SavedUnlockMethod {
-    /// A secret, which is stored after the key.
+    /// A passphrase or key file, which is stored in the credential after the recovery key, if any.
     Secret,
     Tpm2,
 }
@@ -88,7 +88,8 @@ pub(super) struct CredentialMetadata {
     pub(super) contents: Vec<ContentId>,
 }
 
-/// The on-disk form of a credential.
+/// The on-disk form of one of the agent's stored secrets: the systemd-creds ciphertext, and
+/// metadata that is not secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Credential {
@@ -110,7 +111,7 @@ impl Credential {
     }
 }
 
-/// The credential store of this machine.
+/// The store of the agent's secrets on this machine, each encrypted with systemd-creds.
 pub(super) struct Credentials {
     options: UnlockOptions,
 }

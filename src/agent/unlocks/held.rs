@@ -53,13 +53,15 @@ fn file_system(path: &Path) -> io::Result<Option<String>> {
 #[derive(Default)]
 pub(super) struct HeldInput {
     pub(super) secret: Option<UnlockSecret>,
-    /// A recovery key. It unlocks the volume now, but must not become its regular unlock method.
+    /// A recovery key that the user supplied. It unlocks the volume now, but must not become its
+    /// regular unlock method.
     pub(super) recovery: Option<UnlockSecret>,
     pub(super) tpm2: bool,
     /// The volume's content when the input was supplied, and its content once it is encrypted.
     /// Empty if the input was saved by an agent that did not record this.
     pub(super) contents: Vec<ContentId>,
-    /// The volume's id, if the input is also saved on disk.
+    /// The volume id under which the user's input is also saved on disk; `None` if it is only in
+    /// memory.
     pub(super) saved_for: Option<VolumeId>,
 }
 

@@ -47,7 +47,7 @@ pub const MAX_SAVED_SECRET_BYTES: usize = 64 * 1024;
 
 #[derive(Debug, Clone)]
 pub struct UnlockOptions {
-    /// A dedicated directory on persistent storage.
+    /// A dedicated directory on persistent storage for the agent's encrypted credentials.
     pub directory: PathBuf,
     /// How stored keys are encrypted.
     pub seal_with: SealWith,
@@ -78,12 +78,13 @@ impl Default for UnlockOptions {
 pub struct SystemUnlocks {
     credentials: Credentials,
     held: Mutex<BTreeMap<PathBuf, HeldInput>>,
-    /// Credentials that can never be decrypted again, because the TPM or the host key has changed.
+    /// Ids of admin keys that are permanently unusable: their credential cannot be decrypted
+    /// because the TPM or host key has changed, or they no longer unlock the volume.
     lost: Mutex<BTreeSet<ProtectorId>>,
 }
 
 impl SystemUnlocks {
-    /// Creates a provider without doing any I/O.
+    /// Creates the Linux unlock provider without doing any I/O.
     pub fn new(options: UnlockOptions) -> Self {
         Self {
             credentials: Credentials::new(options),

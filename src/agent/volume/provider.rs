@@ -21,7 +21,7 @@ pub trait VolumeProvider: Send + Sync {
     /// inspected has the state [`super::VolumeState::Unknown`].
     fn discover(&self) -> impl Future<Output = Result<Vec<Volume>, VolumeError>> + Send;
 
-    /// Inspects one volume.
+    /// Returns the current state and protectors of the volume at a path.
     fn inspect(&self, path: &Path) -> impl Future<Output = Result<Volume, VolumeError>> + Send;
 
     /// Completes or rolls back operations that a previous agent left incomplete. Must be called for
@@ -63,7 +63,7 @@ pub trait VolumeProvider: Send + Sync {
         name: KeyName,
     ) -> impl Future<Output = Result<(), VolumeError>> + Send;
 
-    /// Reclaims an externally changed slot of the agent ([`super::Standing::Changed`]) if the
+    /// Reclaims an externally changed slot of the agent ([`super::KeyStatus::Changed`]) if the
     /// secret is the recovery key that the slot was created for. The slot can then be removed like
     /// any other. Does nothing for any other secret.
     fn reclaim_changed_slot(

@@ -30,7 +30,7 @@ pub struct UnlockSecret {
 }
 
 impl UnlockSecret {
-    /// Takes ownership of a secret.
+    /// Creates a volume unlock secret from its origin and bytes.
     ///
     /// # Errors
     /// Fails if the secret is empty (which cryptsetup interprets as "don't ask") or longer than

@@ -7,7 +7,8 @@ use reqwest::{NoProxy, Proxy, Url};
 
 /// Destinations that never use a proxy, because the proxy would connect to its own host.
 const LOOPBACK: &str = "localhost,127.0.0.0/8,::1";
-/// All IP addresses. In `reqwest`, the `NO_PROXY` entry `*` matches only host names.
+/// A `NO_PROXY` list that matches all IP addresses. In `reqwest`, the entry `*` matches only host
+/// names.
 const ALL_ADDRESSES: &str = "0.0.0.0/0,::/0";
 
 /// The error for an `HTTPS_PROXY` that is not an `http://` or `https://` URL.
@@ -31,7 +32,8 @@ pub(super) fn is_loopback(host: &str) -> bool {
     host == "localhost" || address.is_ok_and(|address| address.is_loopback())
 }
 
-/// Returns a variable's value, or that of its lower-case form if the variable is unset or empty.
+/// Returns an environment variable's value, or that of its lower-case form if the variable is unset
+/// or empty.
 fn variable(name: &str) -> Option<String> {
     let mut values =
         [name.to_owned(), name.to_lowercase()].into_iter().filter_map(std::env::var_os);

@@ -19,41 +19,42 @@ use crate::{Caller, TokenError};
 /// other callers.
 const MAX_WAITING_CALLS: usize = 16;
 
-/// The refresh schedule and the lifetime of the cached keys.
+/// The refresh schedule and the lifetime of the OIDC provider's cached signing keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeyRefreshTimes {
-    /// Interval between scheduled refreshes.
+    /// Interval between scheduled refreshes of the OIDC provider's signing keys.
     pub refresh: Duration,
-    /// How long cached keys stay valid if refreshes fail.
+    /// How long the OIDC provider's cached signing keys stay valid if refreshes fail.
     pub max_age: Duration,
-    /// Minimum interval between two refreshes, whatever triggers them.
+    /// Minimum interval between two refreshes of the OIDC provider's keys, when a call requests one
+    /// or the last one failed.
     pub min_interval: Duration,
-    /// How long a call waits for a refresh when its key is unknown.
+    /// How long a call waits for a key refresh when its token's signing key is unknown.
     pub wait_timeout: Duration,
 }
 
 impl KeyRefreshTimes {
-    /// Combines the configured times with the fixed ones: at least ten seconds between refreshes,
-    /// and a wait of at most two seconds per call.
+    /// Creates the key refresh schedule from the configured times and two fixed ones: at least ten
+    /// seconds between refreshes, and a wait of at most two seconds per call.
     pub const fn new(refresh: Duration, max_age: Duration) -> Self {
         let (pause, wait_timeout) = (Duration::from_secs(10), Duration::from_secs(2));
         Self { refresh, max_age, min_interval: pause, wait_timeout }
     }
 }
 
-/// The result of the last successful refresh.
+/// The OIDC provider's metadata and signing keys from the last successful refresh.
 struct CachedProvider {
     metadata: Metadata,
     signer: Arc<Signer>,
     at: Instant,
 }
 
-/// Whether a refresh is running, and when the last one started.
+/// Whether a refresh of the OIDC provider's keys is running, and when the last one started.
 #[derive(Debug, Default)]
 struct RefreshState {
     running: bool,
     began: Option<Instant>,
-    /// True if the last refresh failed.
+    /// True if the last refresh of the OIDC provider's keys failed.
     failed: bool,
 }
 
@@ -64,9 +65,9 @@ pub struct TokenVerifier {
     times: KeyRefreshTimes,
     cached: RwLock<Option<CachedProvider>>,
     refresh_state: Mutex<RefreshState>,
-    /// Signals that a call requests a refresh.
+    /// Wakes the background task when a call requests a refresh of the OIDC provider's keys.
     refresh_requested: Notify,
-    /// Number of completed refreshes, successful or not.
+    /// Number of completed key refreshes, successful or not. Calls watch it to wait for a refresh.
     rounds: watch::Sender<u64>,
     waiting: Semaphore,
     failures: AtomicU64,
@@ -79,7 +80,8 @@ impl std::fmt::Debug for TokenVerifier {
 }
 
 impl TokenVerifier {
-    /// Creates a verifier. It has no keys until [`TokenVerifier::refresh_loop`] has fetched them.
+    /// Creates an access token verifier. It has no keys until [`TokenVerifier::refresh_loop`] has
+    /// fetched them.
     pub fn new(rules: TokenRules, fetcher: Fetcher, times: KeyRefreshTimes) -> Self {
         Self {
             rules,
@@ -94,7 +96,8 @@ impl TokenVerifier {
         }
     }
 
-    /// Returns the age of the cached keys, or `None` before the first successful refresh.
+    /// Returns the age of the OIDC provider's cached keys, or `None` before the first successful
+    /// refresh.
     pub fn keys_age(&self) -> Option<Duration> {
         self.cached.read().as_ref().map(|cached| cached.at.elapsed())
     }
@@ -117,13 +120,13 @@ impl TokenVerifier {
         &self.fetcher
     }
 
-    /// Returns the number of failed refreshes since startup.
+    /// Returns the number of failed refreshes of the OIDC provider's keys since startup.
     pub fn failures(&self) -> u64 {
         self.failures.load(Ordering::Relaxed)
     }
 
-    /// Authenticates a caller by its token and the connection's certificate, if any. Waits briefly
-    /// for a refresh only if the token's key is unknown.
+    /// Authenticates a caller by its access token and the connection's certificate, if any. Waits
+    /// briefly for a key refresh only if no cached key verifies the token.
     ///
     /// # Errors
     /// Returns the reason why the token is rejected.
@@ -149,15 +152,16 @@ impl TokenVerifier {
         self.rules.check(&signer, token, now)
     }
 
-    /// Returns the cached keys, unless they are too old.
+    /// Returns the OIDC provider's cached issuer name and keys, or `None` if there are none or they
+    /// are too old.
     fn signer(&self) -> Option<Arc<Signer>> {
         let cached = self.cached.read();
         let cached = cached.as_ref().filter(|cached| cached.at.elapsed() <= self.times.max_age)?;
         Some(Arc::clone(&cached.signer))
     }
 
-    /// Requests a refresh and waits for it. Returns `false` if the request is rate-limited or the
-    /// wait times out.
+    /// Requests a refresh of the OIDC provider's keys and waits for it. Returns `false` if too many
+    /// calls are waiting, the request is rate-limited or the wait times out.
     async fn wait_for_refresh(&self) -> bool {
         let Ok(_permit) = self.waiting.try_acquire() else { return false };
         let mut rounds = self.rounds.subscribe();
@@ -168,8 +172,8 @@ impl TokenVerifier {
         matches!(changed, Ok(Ok(())))
     }
 
-    /// Triggers a refresh unless one has just been done. Returns true if a refresh is running or
-    /// was triggered.
+    /// Triggers a refresh of the OIDC provider's keys unless one has just been done. Returns true
+    /// if a refresh is running or was triggered.
     fn request_refresh(&self) -> bool {
         let refresh_state = self.refresh_state.lock();
         if refresh_state.running {
@@ -182,7 +186,7 @@ impl TokenVerifier {
         true
     }
 
-    /// Refreshes the keys periodically and on request. Never returns.
+    /// Refreshes the OIDC provider's keys periodically and on request. Never returns.
     pub async fn refresh_loop(self: Arc<Self>) {
         loop {
             let pause = match self.refresh().await {
@@ -199,7 +203,8 @@ impl TokenVerifier {
         }
     }
 
-    /// Performs one refresh.
+    /// Fetches the OIDC provider's metadata and keys once, updates the cache on success, and wakes
+    /// waiting calls.
     async fn refresh(&self) -> Result<(), ProviderError> {
         {
             let mut refresh_state = self.refresh_state.lock();

@@ -28,7 +28,7 @@ macro_rules! algorithms {
         impl SigningAlgorithm {
             pub const ALL: &[Self] = &[$(Self::$variant),*];
 
-            /// Returns the `alg` value.
+            /// Returns the algorithm's name as it appears in a JWT's `alg` header.
             pub const fn as_str(self) -> &'static str {
                 match self { $(Self::$variant => $name,)* }
             }
@@ -76,21 +76,21 @@ impl FromStr for SigningAlgorithm {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TokenRules {
     pub issuer: Issuer,
-    /// The audience that tokens must name.
+    /// The audience (`aud` claim) that access tokens must name.
     pub audience: String,
-    /// The allowed signature algorithms.
+    /// The signature algorithms that access tokens may use.
     pub algorithms: BTreeSet<SigningAlgorithm>,
-    /// The claim that identifies the user.
+    /// Name of the token claim that identifies the user.
     pub subject_claim: String,
-    /// The claim that lists the user's groups.
+    /// Name of the token claim that lists the user's groups.
     pub group_claim: String,
-    /// The roles of each group.
+    /// The roles that each of the OIDC provider's groups grants, by group name.
     pub roles: BTreeMap<String, BTreeSet<Role>>,
     /// For each account domain, the claim that holds the user's account name in it.
     pub accounts: BTreeMap<String, String>,
     /// Maximum age of a token, regardless of its own expiry, in seconds.
     pub max_age_s: u64,
-    /// Allowed skew of the provider's clock, in seconds.
+    /// Allowed skew between the OIDC provider's clock and the server's, in seconds.
     pub leeway_s: u64,
 }
 
@@ -109,7 +109,7 @@ impl From<TokenError> for TokenRejection {
     }
 }
 
-/// A validated token.
+/// The identity, roles and expiry from an access token whose signature and claims are valid.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ValidatedToken {
     subject: OidcSubject,
@@ -118,12 +118,14 @@ pub(super) struct ValidatedToken {
     /// The error to report if the token grants no roles.
     no_role_error: TokenError,
     not_after: Timestamp,
-    /// The certificate that must be presented with the token.
+    /// Fingerprint of the client certificate that must be presented with the token; `None` if the
+    /// token is not bound to one.
     binding: Option<Fingerprint>,
 }
 
 impl ValidatedToken {
-    /// Returns the caller for a connection with `certificate`, or with none.
+    /// Converts the validated token to a caller. Fails if the token is bound to a certificate other
+    /// than the connection's `certificate`, or grants neither roles nor accounts.
     pub(super) fn caller(self, certificate: Option<Fingerprint>) -> Result<Caller, TokenRejection> {
         let Self { subject, roles, accounts, no_role_error, not_after, binding } = self;
         let refused = |error| Err(TokenRejection { error, subject: Some(subject.clone()) });
@@ -145,7 +147,8 @@ struct Header {
     kid: Option<String>,
     #[serde(default)]
     typ: Option<String>,
-    /// Critical extensions. None is supported.
+    /// The critical extensions (`crit`) of a JWT header. None is supported, so a token that has any
+    /// is rejected.
     #[serde(default)]
     crit: Option<Value>,
 }
@@ -183,7 +186,7 @@ impl TokenRules {
         Ok(ValidatedToken { subject, roles, accounts, no_role_error, not_after, binding })
     }
 
-    /// Verifies the header and the signature, and returns the claims.
+    /// Verifies an access token's header and signature, and returns its claims.
     fn verify_signature(
         &self,
         signer: &Signer,
@@ -254,7 +257,8 @@ impl TokenRules {
         Ok(OidcSubject::new(self.issuer.clone(), subject)?)
     }
 
-    /// Checks the time claims, and returns the time until which the token is valid.
+    /// Checks a token's time claims (`exp`, `iat`, `nbf`), and returns the time until which it is
+    /// valid.
     fn check_time(&self, claims: &Claims, now: Timestamp) -> Result<Timestamp, TokenError> {
         let now = now.as_millis() / 1000;
         let latest = now.saturating_add(self.leeway_s);
@@ -321,7 +325,7 @@ fn signature_only(algorithm: Algorithm) -> Validation {
     validation
 }
 
-/// Claims whose signature has been verified.
+/// The claims of a JWT whose signature has been verified.
 pub(super) struct Claims(pub(super) Map<String, Value>);
 
 impl Claims {

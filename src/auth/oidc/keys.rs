@@ -13,21 +13,21 @@ const MAX_KEYS: usize = 100;
 /// The reason why a provider's key set cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum KeySetError {
-    /// The document is not a key set.
+    /// The OIDC provider's document is not a valid key set (JWKS).
     #[error("this is not a valid key set (JWKS): {0}")]
     Json(#[from] serde_json::Error),
-    /// The set has too many keys.
+    /// The OIDC provider's key set has more keys than the limit.
     #[error("there are {0} keys, at most {MAX_KEYS} are read")]
     TooMany(usize),
-    /// The set has no usable key.
+    /// The OIDC provider's key set has no asymmetric signature key.
     #[error("no key in it is for signatures by RSA, EC or EdDSA")]
     NoneUsable,
 }
 
-/// A public key.
+/// One of an OIDC provider's public keys for verifying tokens.
 #[derive(Debug, Clone)]
 pub(super) struct Key {
-    /// The key id (`kid`).
+    /// The id (`kid`) by which tokens name this key; `None` if the provider gives none.
     id: Option<String>,
     pub(super) decoding: DecodingKey,
     family: AlgorithmFamily,

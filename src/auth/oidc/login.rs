@@ -21,10 +21,10 @@ use crate::fetch::{FetchError, Fetcher};
 
 /// Maximum size of a token endpoint's response, in bytes.
 const MAX_RESPONSE_BYTES: usize = 64 * 1024;
-/// Maximum length of provider-supplied text that is displayed.
+/// Maximum number of bytes of text from the OIDC provider that is displayed to the user.
 const MAX_DISPLAYED_BYTES: usize = 300;
 
-/// The reason why a login failed.
+/// The reason why a login at the OIDC provider failed.
 #[derive(Debug, thiserror::Error)]
 pub enum LoginError {
     /// The provider's metadata lacks a usable endpoint.
@@ -33,7 +33,8 @@ pub enum LoginError {
     /// The provider rejected the login.
     #[error("the provider refused: {0}")]
     Refused(String),
-    /// The response does not belong to this login.
+    /// The OIDC provider's response does not belong to this login: for example, its state, nonce or
+    /// issuer differs.
     #[error("the answer is not for this login ({0}); nothing of it was used")]
     Foreign(&'static str),
     /// The authorization code could not be exchanged for a token.
@@ -50,13 +51,13 @@ pub struct LoginClient {
     pub issuer: Issuer,
     /// The id under which this program is registered at the provider.
     pub client_id: String,
-    /// The requested scopes, such as `openid`.
+    /// The OAuth scopes that the login requests, such as `openid`.
     pub scope: String,
     /// The resource indicator (RFC 8707), if the provider requires one.
     pub resource: Option<String>,
 }
 
-/// A login in progress.
+/// An OIDC login in progress (authorization code flow with PKCE).
 pub struct Login {
     client: LoginClient,
     redirect_uri: String,
@@ -87,12 +88,12 @@ impl LoginSecret {
         Self(Zeroizing::new(URL_SAFE_NO_PAD.encode(bytes.as_ref())))
     }
 
-    /// Restores a secret from the text that a browser returns.
+    /// Restores a login secret from the text that a browser returns.
     pub fn from_text(text: &str) -> Self {
         Self(Zeroizing::new(text.to_owned()))
     }
 
-    /// Returns the secret's text. Give it only to the browser that started the login.
+    /// Returns the login secret's text. Give it only to the browser that started the login.
     pub fn as_text(&self) -> &str {
         &self.0
     }
@@ -146,7 +147,7 @@ impl Login {
         Ok(Self { client, redirect_uri, token_endpoint, url, state, nonce, verifier })
     }
 
-    /// Returns the URL that the user opens in a browser.
+    /// Returns the OIDC provider's authorization URL, which the user opens in a browser to log in.
     pub fn url(&self) -> &str {
         &self.url
     }
@@ -277,7 +278,7 @@ fn claims_of(token: &str) -> Option<serde_json::Map<String, Value>> {
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(payload).ok()?).ok()
 }
 
-/// Converts a token endpoint's error response (RFC 6749 5.2).
+/// Converts a token endpoint's error response (RFC 6749 5.2) to a login error.
 fn refusal(status: StatusCode, answer: &[u8]) -> LoginError {
     #[derive(Deserialize)]
     struct Refusal {

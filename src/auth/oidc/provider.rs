@@ -6,22 +6,22 @@ use serde::Deserialize;
 use super::keys::{KeySet, KeySetError};
 use crate::fetch::{FetchError, Fetcher};
 
-/// Maximum size of a provider's metadata, in bytes.
+/// Maximum size of an OIDC provider's discovery document, in bytes.
 const MAX_METADATA_BYTES: usize = 64 * 1024;
-/// Maximum size of a key set, in bytes.
+/// Maximum size of an OIDC provider's key set (JWKS), in bytes.
 const MAX_KEY_SET_BYTES: usize = 256 * 1024;
 const WELL_KNOWN: &str = ".well-known/openid-configuration";
 
-/// The reason why a provider cannot be used.
+/// The reason why an OIDC provider's metadata or keys cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum ProviderError {
-    /// A request to the provider failed.
+    /// An HTTP request to the OIDC provider failed.
     #[error("{url}: {source}")]
     Fetch { url: String, source: FetchError },
-    /// The provider's metadata is invalid.
+    /// The OIDC provider's discovery document is invalid or names another issuer.
     #[error("{url}: this is not a valid description of a provider: {what}")]
     Metadata { url: String, what: String },
-    /// The provider's key set is invalid.
+    /// The OIDC provider's key set (JWKS) is invalid.
     #[error("{url}: {source}")]
     Keys { url: String, source: KeySetError },
 }
@@ -29,12 +29,12 @@ pub enum ProviderError {
 /// The issuer that an access token must name, and the keys that may sign it.
 #[derive(Debug, Clone)]
 pub struct Signer {
-    /// The expected `iss` claim.
+    /// The issuer name (`iss` claim) that access tokens must carry.
     pub issuer: String,
     pub keys: KeySet,
 }
 
-/// A provider's discovery document.
+/// An OIDC provider's discovery document.
 #[derive(Debug, Clone, Deserialize)]
 pub struct Metadata {
     issuer: String,

@@ -40,7 +40,7 @@ pub struct VerifyArgs {
     pub(super) known: Option<String>,
 }
 
-/// Fetches a signed checkpoint and writes it to `out`.
+/// Fetches a signed checkpoint of the audit log and writes it to the new file `out`.
 pub(super) async fn checkpoint(
     context: &Context,
     client: &Client,
@@ -56,7 +56,7 @@ pub(super) async fn checkpoint(
     Ok(Exit::Ok)
 }
 
-/// Verifies an export against all given checkpoints, receipts and known records.
+/// Verifies an audit export offline against all given checkpoints, receipts and known records.
 pub(super) fn verify(
     context: &Context,
     path: &Path,
@@ -134,7 +134,7 @@ impl Show for CheckpointView {
     }
 }
 
-/// The result of successfully verifying an exported file.
+/// Output of `holdfast audit verify` after an exported file has been verified.
 #[derive(Debug, Serialize)]
 struct FileView {
     verified: bool,

@@ -108,8 +108,8 @@ fn verify_complete(part: &PartialExport) -> Result<VerifiedExport, CliError> {
     verify_export(BufReader::new(&part.file), &[]).map_err(|error| part.unusable(&error))
 }
 
-/// Copies records into the file. If `writer` is `None`, creates one as soon as the hash preceding
-/// the first record is known.
+/// Copies audit records from the servers into the partial export file and finishes the export. If
+/// `writer` is `None`, creates one as soon as the hash preceding the first record is known.
 async fn copy<'a>(
     client: &Client,
     part: &'a PartialExport,
@@ -154,14 +154,15 @@ fn previous_hash(bytes: &[u8]) -> Result<[u8; 32], CliError> {
     bytes.try_into().map_err(|_| CliError::failed("the server's previous_hash has not 32 bytes"))
 }
 
-/// The `.part` file that holds an export until it is complete.
+/// The `.part` file that holds an audit export until the export is complete.
 struct PartialExport {
     path: PathBuf,
     file: File,
 }
 
 impl PartialExport {
-    /// Opens or creates the file and locks it. Fails if another process is writing it.
+    /// Opens or creates the `.part` file for the export `out` and locks it. Fails if another
+    /// process is writing it.
     fn open(out: &Path) -> Result<Self, CliError> {
         let mut path = out.as_os_str().to_owned();
         path.push(".part");
@@ -223,7 +224,7 @@ impl PartialExport {
         ))
     }
 
-    /// Syncs the file and gives it its final name, which must not exist.
+    /// Syncs the completed `.part` file and moves it to `out`, which must not exist.
     fn publish(self, out: &Path) -> Result<(), CliError> {
         self.file.sync_all().map_err(|error| self.error(&error))?;
         let named = |error: std::io::Error| CliError::failed(format!("{}: {error}", out.display()));
@@ -241,15 +242,15 @@ impl PartialExport {
     }
 }
 
-/// Returns true if the partial file `resume_state` belongs to the requested export. An unbounded
-/// export runs to the newest record, which may have changed since. In that case the partial export
-/// must end at the record that was the newest when it started.
+/// Returns true if the partial export with the header `left` matches the requested export. An
+/// unbounded export runs to the newest record, which may have changed since. In that case the
+/// partial export must end at the record that was the newest when it started.
 fn is_same_export(left: &ExportHead, requested: &ExportHead, bounded: bool) -> bool {
     let last = if bounded { requested.last } else { left.head_sequence };
     left.cluster_id == requested.cluster_id && left.first == requested.first && left.last == last
 }
 
-/// A finished export.
+/// Output of `holdfast audit export`: the file written and the range of records in it.
 #[derive(Debug, Serialize)]
 struct ExportedView {
     file: String,

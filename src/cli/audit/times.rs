@@ -25,8 +25,8 @@ impl TimeArgs {
     }
 }
 
-/// Returns the sequence number of the first record at or after `since_ms`, or `newest + 1` if there
-/// is none.
+/// Returns the sequence number of the first audit record at or after `since_ms`, or `newest + 1` if
+/// there is none.
 pub(super) async fn first_at(
     client: &Client,
     since_ms: u64,

@@ -7,7 +7,8 @@ use holdfast_client::{Client, ClientError};
 use holdfast_core::domain::NodeId;
 use holdfast_proto::v1;
 
-/// Number of retries, and the interval between them, while the responding server sees no leader.
+/// Maximum number of times the cluster status is read again while the responding server sees no
+/// leader.
 const MAX_STATUS_RETRIES: u32 = 10;
 const STATUS_RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
@@ -28,12 +29,12 @@ pub(super) fn member_state(status: &v1::GetStatusResponse, id: u64) -> MemberSta
     }
 }
 
-/// A membership or leadership change.
+/// A requested change to the cluster's membership or leadership.
 pub(super) enum Change {
     Add(v1::NodeSpec),
     Promote(u64),
     Remove(u64),
-    /// Transfers leadership. `None` selects the most up-to-date server.
+    /// Transfers leadership to the given node id. `None` selects the most up-to-date server.
     Transfer(Option<u64>),
 }
 
@@ -86,7 +87,8 @@ async fn status_with_leader(client: &Client) -> Result<v1::GetStatusResponse, Cl
 }
 
 impl Change {
-    /// Applies the change.
+    /// Sends the membership or leadership change to the cluster, and reports whether this call
+    /// changed anything.
     pub(super) async fn apply(self, client: &Client) -> Result<ChangedView, ClientError> {
         let status = status_with_leader(client).await?;
         let before = Baseline::of(&status);

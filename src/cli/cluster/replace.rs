@@ -11,7 +11,8 @@ use holdfast_proto::v1;
 use super::change::{MemberState, member_state};
 use crate::Context;
 
-/// Maximum time for the new server to catch up.
+/// Maximum time to wait for a replacement server to catch up with the log before its promotion
+/// fails.
 const CATCH_UP_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3600);
 
 pub(super) async fn run(

@@ -19,14 +19,14 @@ use sources::Sources;
 
 /// Number of concurrent import requests.
 const IN_FLIGHT: usize = 4;
-/// Number of keys per request. A server processes imports slowly while agents are writing, and all
-/// concurrent requests must be answered before their deadline.
+/// Number of keys per import request. A server processes imports slowly while agents are writing,
+/// and all concurrent requests must be answered before their deadline.
 const BATCH_SIZE: usize = limits::MAX_IMPORTED_KEYS / 4;
 /// Maximum size of a key package in bytes, chosen so that the encrypted package fits its limit.
 const MAX_PACKAGE_BYTES: usize = 60 * 1024;
-/// Maximum number of keys without an id per computer.
+/// Maximum number of derived ids that are tried for one computer's imported keys that have no id.
 const MAX_KEYS_WITHOUT_ID: u32 = 1000;
-/// Maximum number of lines per list in the text output. JSON output is complete.
+/// Maximum number of lines per list in the text output of an import. JSON output is complete.
 const MAX_LISTED_LINES: usize = 20;
 
 /// Arguments of `holdfast import`.
@@ -45,12 +45,12 @@ pub struct ImportArgs {
     compare: bool,
 }
 
-/// The import result for the keys of all sources.
+/// Output of `holdfast import`: the counts and problems for the keys of all sources.
 #[derive(Debug, Default, Serialize)]
 struct ImportView {
-    /// True if nothing was changed.
+    /// True if the import was only simulated, so that nothing was changed.
     dry_run: bool,
-    /// Number of distinct keys that were read.
+    /// Number of distinct keys that were read from the import sources.
     keys: usize,
     computers: usize,
     taken: usize,
@@ -59,12 +59,12 @@ struct ImportView {
     refused: Vec<RefusedView>,
     /// Keys that have no id in their source. They can be found only by their computer.
     without_id: Vec<WithoutIdView>,
-    /// Computers without any key in the sources.
+    /// Names of the computers for which the import sources contain no key.
     without_key: Vec<String>,
-    /// Signs that a source holds more keys than it returned.
+    /// Signs that an import source holds more keys than it returned, each with a remedy.
     short: Vec<ShortView>,
     notes: Vec<String>,
-    /// Keys that the servers do not have. Present only with `--compare`.
+    /// Keys that are in the import sources but not on the servers. `None` without `--compare`.
     #[serde(skip_serializing_if = "Option::is_none")]
     missing: Option<Vec<MissingView>>,
 }
@@ -234,7 +234,8 @@ pub async fn run(context: &Context, args: ImportArgs) -> CommandResult {
     })
 }
 
-/// Sends all keys and records their outcomes in `view`.
+/// Sends all keys to the servers in concurrent import batches, and records their outcomes in
+/// `view`.
 async fn send(
     context: &Context,
     keys: Vec<FoundKey>,
@@ -295,7 +296,7 @@ impl ImportView {
     }
 }
 
-/// A key that was sent, and its outcome.
+/// A key that was sent in an import request, and the outcome that the server reported for it.
 struct SentKey {
     location: String,
     computer: String,
@@ -303,7 +304,7 @@ struct SentKey {
     outcome: ImportOutcome,
 }
 
-/// A key that is ready to be sent.
+/// A key from an import source that is ready to be sent to the servers.
 struct PendingKey {
     location: String,
     key: NewImport,
@@ -351,8 +352,8 @@ fn derive_key_id(host_name: &str, number: u32) -> ProtectorId {
     ProtectorId::new(DeviceId::of_name(&format!("{name}/{number}")).uuid())
 }
 
-/// Sends a batch of keys. A key without an id gets the first derived id of its computer that does
-/// not already hold a different key.
+/// Sends a batch of keys for import and returns their outcomes. A key without an id gets the first
+/// derived id of its computer that does not already hold a different key.
 async fn send_batch(
     client: &Client,
     mut part: Vec<PendingKey>,

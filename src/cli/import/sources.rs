@@ -18,9 +18,9 @@ use holdfast_import::{ColumnOverrides, DirectoryImporter, ImportResult, TableImp
 use rustls_pki_types::CertificateDer;
 use zeroize::Zeroizing;
 
-/// The fields that a column can be mapped to.
+/// The field names that `--column` accepts for mapping a column of an import source.
 const COLUMNS: [&str; 7] = ["id", "key", "computer", "domain", "time", "kind", "disclosed"];
-/// Maximum size of a password or secret in bytes.
+/// Maximum size in bytes of the file with an import source's password or application secret.
 const MAX_SECRET_BYTES: u64 = 4096;
 /// Timeout for a response from a domain controller.
 const LDAP_RESPONSE_TIMEOUT: Duration = Duration::from_secs(130);
@@ -98,7 +98,8 @@ fn column(text: &str) -> Result<(String, String), String> {
 }
 
 impl Sources {
-    /// Reads all sources.
+    /// Reads the recovery keys from all import sources: files, domain controllers, MBAM and Entra
+    /// ID.
     pub(super) async fn read(self, printer: Printer) -> Result<ImportResult, CliError> {
         let columns: ColumnOverrides = self.columns.iter().cloned().collect();
         let mut imported = ImportResult::default();
@@ -130,7 +131,8 @@ impl Sources {
         Ok(imported)
     }
 
-    /// Returns the password. It is read or prompted for once, and cached in `known`.
+    /// Returns the password of `--user` for the import sources. It is read from `--password-file`
+    /// or prompted for once, and cached in `known`.
     fn password(
         &self,
         known: &mut Option<Zeroizing<String>>,

@@ -28,38 +28,41 @@ use tokio::sync::mpsc;
 use zeroize::Zeroizing;
 
 const PATH: &str = "/callback";
-/// Timeout for reading a request's headers.
+/// Timeout for reading the headers of a request to the OAuth redirect endpoint.
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of concurrent connections. Browsers open one or two more than they use.
+/// Maximum number of concurrent connections to the OAuth redirect endpoint. Browsers open one or
+/// two more than they use.
 const MAX_CONNECTIONS: usize = 16;
 const ALLOW_PRIVATE_NETWORK: HeaderName =
     HeaderName::from_static("access-control-allow-private-network");
 const METHODS: HeaderValue = HeaderValue::from_static("GET, OPTIONS");
 
-/// The provider's authorization response: a code, or the reason why there is none.
+/// The OIDC provider's authorization response: an authorization code, or the reason why there is
+/// none.
 pub(super) type AuthorizationResponse = Result<Zeroizing<String>, LoginError>;
 
-/// A loopback listener for the browser redirect.
+/// A loopback listener that receives the browser's OAuth redirect during a login.
 pub(super) struct Callback {
     listener: TcpListener,
     url: String,
 }
 
 impl Callback {
-    /// Listens on `port`, or on any free port if it is 0.
+    /// Binds the OAuth redirect endpoint to `port` on 127.0.0.1, or to any free port if `port`
+    /// is 0.
     pub(super) async fn listen(port: u16) -> io::Result<Self> {
         let listener = TcpListener::bind(("127.0.0.1", port)).await?;
         let url = format!("http://127.0.0.1:{}{PATH}", listener.local_addr()?.port());
         Ok(Self { listener, url })
     }
 
-    /// Returns the redirect URI.
+    /// Returns the loopback URL to which the OIDC provider must redirect the browser.
     pub(super) fn url(&self) -> &str {
         &self.url
     }
 
-    /// Serves requests until the future is dropped. The first response to `login` is sent to
-    /// `answers` after the browser has received its page.
+    /// Serves the OAuth redirect endpoint until the future is dropped. The first authorization
+    /// response for `login` is sent to `answers` after the browser has received its page.
     ///
     /// # Errors
     /// Fails if the listener can no longer accept connections.

@@ -61,7 +61,7 @@ impl CurrentKeyArgs {
     }
 }
 
-/// Prompts for shares until the threshold is reached.
+/// Prompts for shares of the current root key until the threshold is reached.
 fn prompt_shares(context: &Context, set: &v1::ShareSet) -> Result<Vec<Share>, CliError> {
     let mut shares = Vec::new();
     while shares.len() < set.threshold as usize {
@@ -110,7 +110,8 @@ fn check_share(share: Share, set: &str, others: &[Share]) -> Result<Share, Strin
     Ok(share)
 }
 
-/// Reads a share from a file, from standard input (`-`), or from the terminal without echo.
+/// Reads a root key share from a file, from standard input (`-`), or, if `path` is `None`, from the
+/// terminal without echo.
 pub fn read_share(path: Option<&Path>) -> Result<Share, CliError> {
     let (text, from) = match path {
         None => {

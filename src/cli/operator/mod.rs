@@ -116,7 +116,7 @@ async fn status(context: &Context) -> CommandResult {
     Ok(if all_well { Exit::Ok } else { Exit::Partial })
 }
 
-/// The seal status of all servers.
+/// Output of `holdfast operator status`: the seal status of the cluster and of each server.
 #[derive(Debug, Serialize)]
 struct SealStatusView {
     /// Whether an operator has sealed the cluster, according to any responding server.
@@ -144,8 +144,8 @@ struct SealedNodeView {
     unsealed: Option<bool>,
     shares_given: Option<u32>,
     reads_key_file: Option<bool>,
-    /// Why the server cannot decrypt keys, cannot decrypt those of a newer epoch, or does not
-    /// respond.
+    /// Why the server cannot decrypt keys, cannot decrypt those of a newer epoch, cannot reach a
+    /// quorum, or does not respond. Empty if there is no problem.
     why: String,
 }
 

@@ -67,8 +67,8 @@ async fn seal_status(
     short_timeout.client_of(address)?.seal_status(false).await.map_err(single_server_error)
 }
 
-/// Converts the error of a single server. Omits the advice for an unreachable cluster, which does
-/// not apply.
+/// Converts the error of a call to a single server into a CLI error. Omits the advice for an
+/// unreachable cluster, which does not apply.
 pub(super) fn single_server_error(error: ClientError) -> CliError {
     match error {
         ClientError::Unreachable { .. } => CliError::new(exit_of(error.kind()), error.to_string()),

@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use crate::Context;
 
-/// Number of batches between progress messages.
+/// Number of re-encryption batches between progress messages of `holdfast operator reseal`.
 const BATCHES_PER_PROGRESS_LINE: u32 = 16;
 
 #[derive(Debug, clap::Args)]
@@ -95,9 +95,9 @@ struct ResealView {
     epoch: u32,
     looked_at: u64,
     resealed: u64,
-    /// Keys that another request changed concurrently. They keep that change.
+    /// Number of keys that another request changed during re-encryption. They keep that change.
     changed_meanwhile: u64,
-    /// Keys that cannot be decrypted. They are left unchanged.
+    /// Number of keys that could not be decrypted for re-encryption. They are left unchanged.
     failed: u64,
 }
 

@@ -144,7 +144,7 @@ fn encrypt(recipient: &str, text: &[u8], file: &File) -> io::Result<()> {
     }
 }
 
-/// Prints the shares, once.
+/// Prints new root key shares to standard output. Fails if the output format is JSON.
 fn show(shares: &[Share], printer: Printer) -> Result<(), CliError> {
     if printer.format() == Format::Json {
         return Err(CliError::usage("--share-dir: is needed with -o json"));
@@ -158,7 +158,8 @@ fn show(shares: &[Share], printer: Printer) -> Result<(), CliError> {
     })
 }
 
-/// Removes the files of shares that are not valid.
+/// Removes the files of root key shares that never became valid, and warns about any that cannot be
+/// removed.
 fn remove(files: &[PathBuf], printer: Printer) {
     for path in files {
         if let Err(error) = std::fs::remove_file(path) {
@@ -168,8 +169,8 @@ fn remove(files: &[PathBuf], printer: Printer) {
     }
 }
 
-/// New shares that their holders have received or can retrieve. Only then may the root key be sent
-/// to a server.
+/// New root key shares that their holders have received or can retrieve. Only then may the root key
+/// be sent to a server.
 pub(super) struct DistributedShares {
     /// The share files; `None` if the shares were printed.
     pub(super) files: Option<Vec<PathBuf>>,
@@ -177,9 +178,10 @@ pub(super) struct DistributedShares {
 }
 
 impl DistributedShares {
-    /// Handles the shares after the call that should have activated them has failed. The files are
-    /// removed if the shares are certainly invalid. Otherwise they may be the only copy of the root
-    /// key. `done` describes the operation for the error message.
+    /// Converts the error of the call that should have activated the new shares, and cleans up. The
+    /// share files are removed if the shares are certainly invalid. Otherwise they are kept,
+    /// because they may be the only copy of the root key. `done` describes the operation for the
+    /// error message.
     pub(super) fn after_failure(
         self,
         error: ClientError,

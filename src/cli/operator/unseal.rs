@@ -71,13 +71,14 @@ async fn from_files(context: &Context) -> CommandResult {
     Ok(Exit::Ok)
 }
 
-/// Returns true unless a responding server reports that the root key is not split.
+/// Returns true unless the first responding server reports that the root key is not split.
 fn may_be_split(members: &[MemberSealStatus]) -> bool {
     let first = members.iter().find_map(|(_, status)| status.as_ref().ok());
     first.is_none_or(|status| status.share_set.is_some() || status.epoch == 0)
 }
 
-/// Submits the share to a server, unless it was unreachable just now.
+/// Submits a key share to one server, unless the preceding status query found that server
+/// unreachable.
 async fn submit_share(
     context: &Context,
     (member, status): &MemberSealStatus,
@@ -109,7 +110,8 @@ struct NodeView {
     unsealed: Option<bool>,
     /// True if the server was already unsealed and needed no share.
     was_unsealed: bool,
-    /// Number of shares that the server holds; absent if it did not accept the share.
+    /// Number of key shares that the server has collected; `None` if it did not accept the
+    /// submitted share.
     shares_given: Option<u32>,
     /// Why the server did not accept the share; empty if it did.
     error: String,

@@ -13,7 +13,7 @@ use super::PkiError;
 use super::files::{PRIVATE, write_new};
 use super::issue::Issued;
 
-/// Number of random bytes in a password. Each becomes two hexadecimal digits.
+/// Number of random bytes in the password of a PKCS #12 file. Each becomes two hexadecimal digits.
 const PASSWORD_BYTES: usize = 10;
 
 /// Writes an owner-only PKCS #12 file and returns its password. The password is newly generated and

@@ -98,7 +98,7 @@ pub struct IssueArgs {
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
 pub enum PkiView {
-    /// Newly created certificate authorities.
+    /// The result of `holdfast pki init`: the cluster id and the paths of the new CA certificates.
     Authorities {
         /// The id of the new cluster.
         cluster_id: ClusterId,
@@ -109,37 +109,38 @@ pub enum PkiView {
         /// Path of the operator CA certificate.
         operator_ca: PathBuf,
     },
-    /// A new certificate.
+    /// The result of `holdfast pki issue`: the paths of the new certificate and its private key.
     Issued {
         /// Path of the certificate.
         certificate: PathBuf,
         /// Path of the private key.
         private_key: PathBuf,
-        /// For an operator: the PKCS #12 file that holds both, for browsers.
+        /// The PKCS #12 file with the certificate and private key, for browsers; `None` unless the
+        /// subject is an operator.
         #[serde(flatten)]
         browser: Option<BrowserView>,
     },
-    /// A new root key.
+    /// The result of `holdfast pki root-key`: the path of the new root key file.
     RootKey {
         /// Path of the root key file.
         root_key: PathBuf,
     },
-    /// The certificates in a PEM file.
+    /// The result of `holdfast pki show`: the certificates in a PEM file.
     Certificates {
         /// The certificates, in file order.
         certificates: Vec<CertificateView>,
     },
 }
 
-/// A PKCS #12 file for browsers.
+/// The path and password of an operator's PKCS #12 file, in the output of `holdfast pki issue`.
 #[derive(Debug, Serialize)]
 pub struct BrowserView {
     browser_file: PathBuf,
-    /// The file's password. It is shown once and not stored.
+    /// The password of the PKCS #12 file. It is shown once and not stored.
     browser_password: String,
 }
 
-/// A certificate in the command output.
+/// One certificate as printed by `holdfast pki show`.
 #[derive(Debug, Serialize)]
 pub struct CertificateView {
     subject: String,

@@ -13,9 +13,9 @@ pub enum PkiError {
     /// A file or directory can't be read or written.
     #[error("{}: {what}", path.display())]
     Io {
-        /// The file or directory.
+        /// Path of the file or directory on which the I/O operation failed.
         path: PathBuf,
-        /// The operation that failed.
+        /// Description of the failed I/O operation, such as "can't be read".
         what: &'static str,
         #[source]
         source: std::io::Error,
@@ -28,32 +28,33 @@ pub enum PkiError {
     /// The directory has no PKI, or its creation was interrupted.
     #[error("{} has no CAs (cluster.json is missing): name the directory that has those of the cluster", .0.display())]
     NoPki(PathBuf),
-    /// `cluster.json` is malformed.
+    /// The PKI directory's `cluster.json` is malformed.
     #[error("{} is damaged", path.display())]
     ClusterFile {
         /// Path of `cluster.json`.
         path: PathBuf,
-        /// The parse error.
+        /// The error from parsing `cluster.json`.
         #[source]
         source: serde_json::Error,
     },
-    /// `cluster.json` was written by a newer version.
+    /// The PKI directory's `cluster.json` has an unsupported format version, presumably from a
+    /// newer release.
     #[error("{} has format {format}; this program knows format 1", path.display())]
     NewerFormat {
         /// Path of `cluster.json`.
         path: PathBuf,
-        /// The format version in the file.
+        /// The unsupported format version found in `cluster.json`.
         format: u32,
     },
-    /// A CA's private key file is accessible to users other than its owner.
+    /// A private key file or other secret file is accessible to users other than its owner.
     #[error(
         "private key file {} has mode {mode:04o}, so others than its owner may use it: run chmod 0600",
         path.display()
     )]
     KeyMode {
-        /// Path of the key file.
+        /// Path of the secret file whose permissions are too open.
         path: PathBuf,
-        /// The file's permission bits.
+        /// The Unix permission bits of the secret file.
         mode: u32,
     },
     /// A CA's key file does not contain its private key.
@@ -62,13 +63,13 @@ pub enum PkiError {
     /// A certificate can't be read.
     #[error(transparent)]
     Certificate(#[from] CertificateError),
-    /// Two of the CAs are the same.
+    /// Two of the node, agent and operator CAs are the same; they must be distinct.
     #[error(transparent)]
     Authorities(#[from] holdfast_auth::IdentityError),
-    /// An argument is invalid.
+    /// An argument for a certificate, such as a host name or the validity period, is invalid.
     #[error(transparent)]
     Field(#[from] FieldError),
-    /// The CA itself has expired.
+    /// The CA that should issue the certificate has expired. Holds the CA's kind.
     #[error("the {0} CA has expired")]
     CaExpired(&'static str),
     /// The PKCS #12 file could not be created.

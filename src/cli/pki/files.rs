@@ -11,9 +11,9 @@ use zeroize::Zeroizing;
 
 use super::PkiError;
 
-/// Mode of world-readable files.
+/// Unix mode of public PKI files, such as certificates: readable by all users.
 pub(super) const PUBLIC: u32 = 0o644;
-/// Mode of a private key.
+/// Unix mode of a private key file: accessible only to its owner.
 pub(super) const PRIVATE: u32 = 0o600;
 /// Maximum size of a secret file in bytes.
 const MAX_SECRET_BYTES: u64 = 64 * 1024;
@@ -69,7 +69,8 @@ pub fn create_private_dir(path: &Path) -> Result<(), PkiError> {
     holdfast_core::fs::private::create_private_dir(path).map_err(io(path, "can't be created"))
 }
 
-/// Reads a private key. Fails if users other than the owner can access the file.
+/// Reads a secret file, such as a private key or an enrolment token. Fails if users other than the
+/// owner can access the file.
 pub fn read_private(path: &Path) -> Result<Zeroizing<String>, PkiError> {
     let metadata = std::fs::metadata(path).map_err(io(path, "can't be read"))?;
     let mode = metadata.permissions().mode() & 0o7777;

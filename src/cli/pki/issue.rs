@@ -22,7 +22,7 @@ use super::{PkiError, show};
 const DOCUMENT_SIGNING: &[u64] = &[1, 3, 6, 1, 5, 5, 7, 3, 36];
 /// Maximum length of a common name (RFC 5280, ub-common-name).
 const MAX_COMMON_NAME_LEN: usize = 64;
-/// Maximum validity of a certificate: ten years.
+/// Maximum validity of a certificate in days (ten years).
 const MAX_VALIDITY_DAYS: u32 = 3653;
 
 /// The subject of a certificate.
@@ -31,12 +31,12 @@ pub enum Subject {
     /// A server, with its DNS names and IP addresses.
     Node {
         id: NodeId,
-        /// DNS names and IP addresses; at least one.
+        /// The DNS names and IP addresses for the server's certificate; at least one.
         hosts: Vec<String>,
     },
-    /// A device's agent.
+    /// The agent of the device with this id.
     Agent(DeviceId),
-    /// A person.
+    /// An operator (a person), identified by name.
     Operator(OperatorName),
 }
 
@@ -66,7 +66,7 @@ impl Subject {
         }
     }
 
-    /// Returns the name of the subject's files, without extension.
+    /// Returns the base name of the subject's certificate and key files, such as `node-1`.
     pub(super) fn stem(&self) -> String {
         match self {
             Self::Node { id, .. } => format!("node-{id}"),
@@ -78,11 +78,11 @@ impl Subject {
 
 /// A new certificate with its private key.
 pub struct Issued {
-    /// The certificate, DER.
+    /// The issued certificate in DER.
     pub certificate: CertificateDer<'static>,
-    /// The certificate, PEM.
+    /// The issued certificate in PEM.
     pub certificate_pem: String,
-    /// The private key, PKCS #8, DER.
+    /// The issued certificate's private key, as PKCS #8 in DER.
     pub private_key: Secret,
     private_key_pem: Zeroizing<String>,
 }
@@ -97,9 +97,9 @@ impl Issued {
 /// The paths of a new certificate and its private key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IssuedPaths {
-    /// The certificate, PEM.
+    /// Path of the certificate file (PEM).
     pub certificate: PathBuf,
-    /// The private key, PEM, mode 0600.
+    /// Path of the private key file (PEM, mode 0600).
     pub private_key: PathBuf,
 }
 
@@ -119,7 +119,8 @@ impl Pki {
         self.issue_and_keep(subject, days, out, now).map(|(paths, _)| paths)
     }
 
-    /// Like [`Pki::issue`], but also returns the certificate and the key.
+    /// Issues a certificate and writes its files like [`Pki::issue`], but also returns the
+    /// certificate and its private key.
     pub(super) fn issue_and_keep(
         &self,
         subject: &Subject,

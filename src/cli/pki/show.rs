@@ -17,7 +17,7 @@ pub struct CertificateSummary {
     pub subject: String,
     /// The issuer's distinguished name.
     pub issuer: String,
-    /// The serial number in hexadecimal.
+    /// The certificate's serial number in hexadecimal.
     pub serial: String,
     /// True for a CA certificate.
     pub is_ca: bool,
@@ -25,13 +25,13 @@ pub struct CertificateSummary {
     pub uris: Vec<String>,
     /// The DNS names and IP addresses among the subject alternative names.
     pub hosts: Vec<String>,
-    /// Start of the validity period.
+    /// Start of the certificate's validity period.
     pub not_before: Timestamp,
-    /// End of the validity period.
+    /// End of the certificate's validity period.
     pub not_after: Timestamp,
 }
 
-/// Reads all certificates in a PEM file.
+/// Reads a PEM file and returns a summary of each certificate in it.
 ///
 /// # Errors
 /// Fails if the file cannot be read, contains no certificate, or contains a malformed one.

@@ -18,27 +18,27 @@ use super::files::{PRIVATE, PUBLIC, create_private_dir, io, read_private, write_
 
 const CLUSTER_FILE: &str = "cluster.json";
 const FORMAT: u32 = 1;
-/// Validity of a CA: ten years.
+/// Validity of a CA certificate in days (ten years).
 const CA_DAYS: u32 = 3653;
 /// How far a certificate's validity is backdated, to allow for clock skew.
 const CLOCK_SKEW_WINDOW: Duration = Duration::from_secs(300);
 
-/// The kind of certificates that a CA issues.
+/// One of a cluster's three CAs, named after the kind of certificates that it issues.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CaKind {
-    /// Servers and the escrow signer.
+    /// The CA that issues the certificates of servers and of the escrow signer.
     Node,
-    /// Devices.
+    /// The CA that issues the certificates of devices.
     Agent,
-    /// People.
+    /// The CA that issues the certificates of operators (people).
     Operator,
 }
 
 impl CaKind {
-    /// All kinds.
+    /// All three kinds of CA.
     pub const ALL: [Self; 3] = [Self::Node, Self::Agent, Self::Operator];
 
-    /// Returns the name used in file names and errors.
+    /// Returns the name of the CA kind, as used in file names and errors.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Node => "node",
@@ -55,7 +55,7 @@ struct ClusterFile {
     cluster_id: ClusterId,
 }
 
-/// The PKI of one cluster, in a directory.
+/// A handle to the directory that holds a cluster's three CAs, used to issue certificates.
 #[derive(Debug, Clone)]
 pub struct Pki {
     directory: PathBuf,

@@ -73,8 +73,8 @@ pub(super) async fn run(context: &Context, args: ExportArgs) -> CommandResult {
     Ok(Exit::Ok)
 }
 
-/// Validates table and column names. They come from the server and become part of SQL statements
-/// and paths.
+/// Rejects exported table and column names that contain anything but lowercase letters and
+/// underscores. They come from the server and become part of SQL statements and paths.
 fn check(tables: &[v1::ExportedTable]) -> Result<(), CliError> {
     let columns = tables.iter().flat_map(|table| &table.columns).map(|column| &column.name);
     let mut names = tables.iter().map(|table| &table.name).chain(columns);
@@ -215,7 +215,7 @@ fn sql_value(cell: &v1::ReportCell) -> Value {
 #[derive(Serialize)]
 struct ExportView {
     to: String,
-    /// Number of rows in each table.
+    /// Number of exported rows, by table name.
     lines: BTreeMap<String, u64>,
 }
 

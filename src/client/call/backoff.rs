@@ -4,19 +4,21 @@ use std::time::Duration;
 
 use holdfast_core::backoff::Backoff;
 
-/// Initial upper bound of the delay, used once every server has failed.
+/// Initial upper bound of the random retry delay, used once every server has failed.
 const INITIAL_DELAY: Duration = Duration::from_millis(10);
-/// Maximum delay between rounds while the outage may be just a leader election.
+/// Upper bound of the random delay between retry rounds while the outage may be just a leader
+/// election.
 const MAX_ELECTION_DELAY: Duration = Duration::from_millis(250);
-/// Maximum delay between rounds over the servers.
+/// Upper bound of the random delay between retry rounds in a long outage. A delay that a server
+/// requests is added to it.
 const MAX_DELAY: Duration = Duration::from_secs(1);
 /// Cap on the retry delay that a server may request.
 const MAX_REQUESTED_DELAY: Duration = Duration::from_secs(2);
 
-/// Retry timing. There is no delay until every server has been tried. After that, the delay is
-/// random between zero and a growing bound, plus any delay that the server requested. Above 250 ms
-/// the bound is at most a quarter of the time already waited, so a long outage is polled less often
-/// and a short one is not prolonged.
+/// The schedule of delays between a call's attempts. There is no delay until every server has been
+/// tried. After each such round, the delay is random between zero and a growing bound, plus any
+/// delay that the server requested. Above 250 ms the bound is at most a quarter of the time already
+/// waited, so a long outage is polled less often and a short one is not prolonged.
 pub(super) struct RetrySchedule {
     waited: Duration,
     untried: usize,

@@ -13,7 +13,7 @@ pub(super) const SEALED: &str = "SEALED";
 /// counts separately.
 pub(super) const TOO_MANY_RECORDS: &str = "TOO_MANY_RECORDS";
 
-/// The last failure of one server.
+/// The last error from one server during a call, with the retry delay that the server requested.
 pub(super) struct ServerError {
     pub(super) what: String,
     /// The retry delay that the server requested, if any.
@@ -23,16 +23,16 @@ pub(super) struct ServerError {
 /// Each server's last failure, by its index in the pool.
 pub(super) type LastErrors = BTreeMap<usize, ServerError>;
 
-/// The classification of one failed attempt.
+/// The classification of a call's failed attempt: give up, skip this server, or retry.
 pub(super) enum Failure {
-    /// No other attempt can have a different result.
+    /// A failure that ends the call, because no retry can have a different result.
     Final(ClientError),
     /// Retrying this server is pointless, but another may succeed. The server is not in a cluster
     /// (it may be waiting to be added), one side does not trust the other's certificate (the
     /// server's clock or certificate may be wrong), the server is sealed, or this device has used
     /// up its quota there. Final once it applies to every server.
     SkipServer(ClientError, Option<Duration>),
-    /// Retry, on another server or on the same one.
+    /// A transient failure: the call is retried, on another server or on the same one.
     Retry {
         what: String,
         outcome_unknown: bool,
@@ -44,11 +44,11 @@ pub(super) enum Failure {
 /// The state of the connection after a retryable failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ConnectionState {
-    /// No connection could be established.
+    /// No connection to the server could be established, so the request was not sent.
     Unreachable,
     /// The connection broke before a response arrived.
     Dropped,
-    /// The connection did not fail.
+    /// No connection failure was detected: the server returned an error, or the attempt timed out.
     Healthy,
 }
 
@@ -56,13 +56,14 @@ pub(super) enum ConnectionState {
 pub(super) struct RetryState {
     servers: usize,
     skipped: BTreeSet<usize>,
-    /// Servers where one side does not trust the other's certificate.
+    /// Pool indexes of the servers where one side does not trust the other's certificate.
     untrusted: BTreeSet<usize>,
-    /// Servers that were unreachable on their last attempt.
+    /// Pool indexes of the servers that were unreachable on their last attempt.
     unreachable: BTreeSet<usize>,
-    /// The index and error of a server whose failure needs manual intervention.
+    /// The pool index and error of the latest server whose failure cannot be waited out within the
+    /// call (sealed, quota used up, or untrusted certificate); `None` if there is none.
     persistent_error: Option<(usize, ClientError)>,
-    /// Whether any attempt may have been executed.
+    /// Whether a server may have executed the request in any of the failed attempts.
     pub(super) outcome_unknown: bool,
     pub(super) last_errors: LastErrors,
 }

@@ -7,13 +7,13 @@ use holdfast_core::domain::FieldError;
 
 use crate::{ClientError, ErrorKind};
 
-/// Exit codes. Scripts rely on them; they never change.
+/// The process exit codes of the command-line programs. Scripts rely on them; they never change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Exit {
-    /// Success.
+    /// The command succeeded.
     Ok = 0,
-    /// A failure that has no specific code.
+    /// The command failed for a reason that has no more specific exit code.
     Failed = 1,
     /// The command line or one of its values is invalid.
     Usage = 2,
@@ -23,9 +23,11 @@ pub enum Exit {
     NotFound = 4,
     /// The caller is not authorised.
     Denied = 5,
-    /// The state differs from what was expected.
+    /// The request conflicts with the cluster's current state, for example because of a stale
+    /// version.
     Conflict = 6,
-    /// Partial success: a member did not respond, or an export verifies only as far as it goes.
+    /// The command succeeded only in part, or found something that needs attention: for example, a
+    /// member is unreachable or sealed, or an audit export is valid but may be incomplete.
     Partial = 7,
     /// The change is not in force yet: it waits for a second administrator or for its delay.
     Pending = 8,
@@ -50,7 +52,7 @@ impl Exit {
         Self::ALL.into_iter().find(|exit| *exit as u8 == number).unwrap_or(Self::Failed)
     }
 
-    /// Returns the name used in JSON output.
+    /// Returns the exit code's name, used as the error's `kind` in JSON output.
     const fn as_str(self) -> &'static str {
         match self {
             Self::Ok => "ok",
@@ -72,13 +74,13 @@ impl From<Exit> for ExitCode {
     }
 }
 
-/// The error of a failed command.
+/// The error of a failed command: its exit code, message and machine-readable reason.
 #[derive(Debug, Clone)]
 pub struct CliError {
     exit: Exit,
     what: String,
-    /// Machine-readable reason: the server's, such as `UNKNOWN_KEY`, or the command's own. May be
-    /// empty.
+    /// Machine-readable error reason: the server's, such as `UNKNOWN_KEY`, or the command's own.
+    /// May be empty.
     reason: String,
 }
 
@@ -109,31 +111,31 @@ impl CliError {
         serde_json::json!({ "error": error }).to_string()
     }
 
-    /// Sets the machine-readable reason, in UPPER_SNAKE.
+    /// Sets the error's machine-readable reason, in UPPER_SNAKE.
     #[must_use]
     pub fn with_reason(mut self, reason: &str) -> Self {
         reason.clone_into(&mut self.reason);
         self
     }
 
-    /// Prefixes the message with its subject.
+    /// Prefixes the error message with its subject, as `subject: message`.
     #[must_use]
     pub fn about(mut self, what: &str) -> Self {
         self.what = format!("{what}: {}", self.what);
         self
     }
 
-    /// Appends advice to the message.
+    /// Appends advice on what to do to the error message.
     pub fn add_advice(&mut self, advice: String) {
         self.what = format!("{}; {advice}", self.what);
     }
 
-    /// Returns the machine-readable reason, which may be empty.
+    /// Returns the error's machine-readable reason, which may be empty.
     pub fn reason(&self) -> &str {
         &self.reason
     }
 
-    /// Returns the exit code.
+    /// Returns the process exit code for this error.
     pub const fn exit(&self) -> Exit {
         self.exit
     }
@@ -181,7 +183,8 @@ pub const fn exit_of(kind: ErrorKind) -> Exit {
     }
 }
 
-/// Returns advice for errors whose message does not already include it.
+/// Returns advice on how to resolve a client error; `None` if there is none or the message already
+/// includes it.
 fn advice(error: &ClientError) -> Option<&'static str> {
     match error {
         ClientError::Unreachable { outcome_unknown: false, .. } => {

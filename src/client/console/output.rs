@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::exit::CliError;
 
-/// The output format of results.
+/// The format in which a command prints its result: table, JSON or CSV.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub enum Format {
     /// Human-readable tables.
@@ -23,9 +23,9 @@ pub enum Format {
     Csv,
 }
 
-/// A result that can be shown as a table and serialised as JSON.
+/// A command result that can be printed as human-readable text or serialised as JSON.
 pub trait Show: Serialize {
-    /// Returns the human-readable form.
+    /// Returns the command result as human-readable text.
     fn text_output(&self) -> TextOutput;
 }
 
@@ -40,7 +40,7 @@ impl TextOutput {
         Self::default()
     }
 
-    /// Appends a line of text.
+    /// Appends a line of text to the output, escaped for safe display on a terminal.
     #[must_use]
     pub fn line(mut self, line: impl AsRef<str>) -> Self {
         self.text.push_str(&escape_for_terminal(line.as_ref()));
@@ -63,7 +63,8 @@ impl TextOutput {
         self.lines(&table)
     }
 
-    /// Appends a table with one column per name. Each row must have that many cells.
+    /// Appends a table whose columns are known only at run time. Each row must have one cell per
+    /// column name.
     #[must_use]
     pub fn columns(self, names: Vec<String>, rows: impl Iterator<Item = Vec<String>>) -> Self {
         let mut table = plain_table();
@@ -117,7 +118,7 @@ fn plain_table() -> Table {
     table
 }
 
-/// The printer of results and progress.
+/// Prints a command's results to stdout in the chosen format, and its progress to stderr.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Printer {
     format: Format,
@@ -132,10 +133,11 @@ impl Printer {
         self.format
     }
 
-    /// Prints a result to stdout.
+    /// Prints a command's result to stdout, as text or as JSON.
     ///
     /// # Errors
-    /// Fails if stdout cannot be written. A broken pipe is not an error.
+    /// Fails if the format is CSV, or the result cannot be serialised or written. A broken pipe is
+    /// not an error.
     pub fn print(self, result: &impl Show) -> Result<(), CliError> {
         match self.format {
             Format::Table => self.raw(result.text_output().as_str().as_bytes()),
@@ -213,10 +215,10 @@ pub fn time(ms: u64) -> String {
     stamp.map_or_else(|| "-".to_owned(), |stamp| stamp.strftime("%Y-%m-%dT%H:%M:%SZ").to_string())
 }
 
-/// Parses a timestamp, or a date, which means midnight UTC.
+/// Parses an RFC 3339 timestamp, or a date, which means midnight UTC.
 ///
 /// # Errors
-/// The error describes the accepted formats.
+/// Fails for any other text, with a message that shows the accepted formats.
 pub fn parse_time(text: &str) -> Result<jiff::Timestamp, String> {
     let day = text.parse::<jiff::civil::Date>().ok().filter(|_| !text.contains(['T', 't', ' ']));
     let time = match day {

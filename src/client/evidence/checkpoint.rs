@@ -16,7 +16,7 @@ use crate::receipt::hash;
 const FORMAT: &str = "holdfast audit checkpoint v1";
 const WHAT: &str = "checkpoint";
 
-/// The JSON form of a checkpoint.
+/// The JSON form of an audit checkpoint: one line of a checkpoint file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct CheckpointLine {
@@ -40,17 +40,17 @@ struct CheckpointLine {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Checkpoint {
     pub cluster: ClusterId,
-    /// The signed fields.
+    /// The checkpoint's signed fields: the audit log's head, the Raft log position and the time.
     pub fields: CheckpointFields,
-    /// The node that signed.
+    /// The node that signed the checkpoint.
     pub node: NodeId,
     pub signature: Bytes,
-    /// The node's certificate followed by its issuers, DER.
+    /// The signing node's certificate followed by its issuers, in DER.
     pub signer_chain: Vec<Bytes>,
 }
 
 impl Checkpoint {
-    /// Converts a checkpoint from a server's response.
+    /// Creates an unverified audit checkpoint from the protobuf message in a server's response.
     ///
     /// # Errors
     /// Fails if a field is missing or malformed.
@@ -95,7 +95,7 @@ impl Checkpoint {
         serde_json::to_string(&line).map(|text| text + "\n")
     }
 
-    /// Parses one line, given without its newline.
+    /// Parses an unverified audit checkpoint from one line of JSON, given without its newline.
     ///
     /// # Errors
     /// Fails if the line is not a checkpoint.

@@ -12,41 +12,41 @@ pub enum EvidenceError {
     Read(#[source] std::io::Error),
     #[error("it can't be written: {0}")]
     Write(#[source] std::io::Error),
-    /// The file exceeds the size limit for its kind.
+    /// The evidence file, or one of its lines, exceeds the size limit.
     #[error("it is too large for a {what}: it has more than {most} bytes")]
     TooLarge {
-        /// The expected kind of file.
+        /// The expected kind of evidence, such as "receipt", for the error message.
         what: &'static str,
-        /// The size limit, in bytes.
+        /// The size limit that the evidence file or line exceeded, in bytes.
         most: u64,
     },
-    /// The file is not the expected JSON.
+    /// The evidence file is empty or cannot be decoded as the expected kind of file.
     #[error("it is not a well-formed {what}: {fault}")]
     Malformed {
-        /// The expected kind of file.
+        /// The expected kind of evidence, such as "receipt", for the error message.
         what: &'static str,
-        /// The location and description of the fault.
+        /// The parser's description of what is malformed in the evidence file, and where.
         fault: String,
     },
-    /// The file has another format, or an unknown version of the format.
+    /// The evidence file declares another format, or an unknown version of the format.
     #[error("its format is {found:?}, not {expected:?}")]
     Format { expected: &'static str, found: String },
-    /// A field has an invalid value.
+    /// A field of the evidence file has an invalid value.
     #[error(transparent)]
     Field(#[from] FieldError),
     /// The evidence belongs to another cluster.
     #[error("it is from cluster {stated}, not {expected}")]
     Cluster {
-        /// The cluster named in the file.
+        /// The cluster that the evidence file names, which is not the expected one.
         stated: ClusterId,
         expected: ClusterId,
     },
-    /// A field differs from its expected value.
+    /// A field of the evidence file differs from its expected value.
     #[error("its {what} is {stated}, not {expected}")]
     Mismatch {
-        /// The name of the field.
+        /// The name of the evidence field that differs from its expected value.
         what: &'static str,
-        /// The value in the file.
+        /// The mismatching value, as found in the evidence file.
         stated: String,
         expected: String,
     },
@@ -57,39 +57,39 @@ pub enum EvidenceError {
         format_time(*now)
     )]
     Future {
-        /// The time stated in the file.
+        /// The future time stated in the evidence file.
         stated: Timestamp,
         now: Timestamp,
     },
     /// The named node did not sign the evidence with a valid certificate.
     #[error("its signature by node {node} does not verify")]
     Signature {
-        /// The node named in the file.
+        /// The node that the evidence file names as its signer.
         node: NodeId,
-        /// The check that failed.
+        /// The signature or certificate check that failed.
         #[source]
         source: CryptoError,
     },
-    /// An error in one line.
+    /// An error in one line of an evidence file, with the line number.
     #[error("line {line}: {source}")]
     Line {
-        /// The line number, starting at 1.
+        /// The number of the evidence file's faulty line, starting at 1.
         line: u64,
         source: Box<Self>,
     },
-    /// The file is truncated in the middle of a line.
+    /// The evidence file is truncated in the middle of a line.
     #[error("it was cut off in the middle of a line")]
     TruncatedLine,
-    /// The hash chain is broken at the record that the error names.
+    /// The audit export's hash chain is broken at the record that the error names.
     #[error(transparent)]
     Chain(ClientError),
-    /// The export lacks the end line that marks it as complete.
+    /// The audit export lacks the end line that marks it as complete.
     #[error("it was cut off after record {last}: the line that ends an export is missing")]
     MissingEndLine {
-        /// The last record in the file.
+        /// Sequence number of the last record in the audit export.
         last: u64,
     },
-    /// A line appears where it does not belong.
+    /// A header, record or end line appears in the wrong place in the audit export.
     #[error("{0}")]
     Misplaced(&'static str),
     /// The export ends before a record that, by the export's own date, already existed when it was
@@ -99,13 +99,14 @@ pub enum EvidenceError {
         format_time(*exported)
     )]
     Truncated {
-        /// The last record in the file.
+        /// Sequence number of the last record in the audit export.
         last: u64,
-        /// The record that is known to exist.
+        /// Sequence number of the audit record that an anchor proves to exist but the export lacks.
         known: u64,
-        /// A description of the anchor that shows this.
+        /// A description of the anchor (a trusted record hash) that proves that the missing record
+        /// exists.
         source_of: String,
-        /// The export time stated in the file.
+        /// The export time stated in the audit export's header.
         exported: Timestamp,
     },
     /// The export ends before a record that is known to exist, but may have been written before
@@ -116,52 +117,55 @@ pub enum EvidenceError {
         up_to(*good)
     )]
     PossiblyTruncated {
-        /// The last record in the file.
+        /// Sequence number of the last record in the audit export.
         last: u64,
-        /// The record that is known to exist.
+        /// Sequence number of the audit record that an anchor proves to exist but the export lacks.
         known: u64,
-        /// A description of the anchor that shows this.
+        /// A description of the anchor (a trusted record hash) that proves that the missing record
+        /// exists.
         source_of: String,
-        /// The last record whose hash matches an anchor; 0 for none.
+        /// Sequence number of the last exported record whose hash matches an anchor; 0 for none.
         good: u64,
     },
-    /// The export covers only a range of records, and an anchor refers to a later record.
+    /// The audit export cannot be verified: it covers only a range of records, and an anchor refers
+    /// to a later record.
     #[error(
         "it is an export of records {first} to {last} only, and {source_of} is for record {known}: verifying it requires a checkpoint of a record in that range"
     )]
     PartialExport {
-        /// The first record in the file.
+        /// Sequence number of the first record in the audit export.
         first: u64,
-        /// The last record in the file.
+        /// Sequence number of the last record in the audit export.
         last: u64,
-        /// The record that the anchor refers to.
+        /// Sequence number of the anchor's record, which lies after the exported range.
         known: u64,
-        /// A description of the anchor.
+        /// A description of the anchor (a trusted record hash) that lies after the exported range.
         source_of: String,
     },
-    /// A record's hash differs from the hash in an anchor.
+    /// An exported audit record's hash differs from the trusted hash in an anchor: the log was
+    /// rewritten at or before that record.
     #[error(
         "record {known} has another hash than {source_of} shows: the chain was rewritten at this record or before{}",
         after(*good)
     )]
     Rewritten {
-        /// The record's sequence number.
+        /// Sequence number of the audit record whose hash differs from the anchor's.
         known: u64,
-        /// A description of the anchor.
+        /// A description of the anchor (a trusted record hash) that the audit export contradicts.
         source_of: String,
-        /// The last record whose hash matches an anchor; 0 for none.
+        /// Sequence number of the last exported record whose hash matches an anchor; 0 for none.
         good: u64,
     },
-    /// No anchor refers to a record in the file.
+    /// The audit export cannot be verified, because its anchors refer to records before its first.
     #[error(
         "it cannot be verified: {source_of} is about record {known}, which comes before record {first}, the first of the file"
     )]
     NotCovered {
-        /// The record that the anchor refers to.
+        /// Sequence number of the anchor's record, which lies before the exported range.
         known: u64,
-        /// A description of the anchor.
+        /// A description of the anchor (a trusted record hash) that lies before the exported range.
         source_of: String,
-        /// The first record in the file.
+        /// Sequence number of the first record in the audit export.
         first: u64,
     },
 }
@@ -182,7 +186,7 @@ pub fn format_time(time: Timestamp) -> String {
 }
 
 impl EvidenceError {
-    /// Adds a line number to the error.
+    /// Wraps the error with the number of the evidence file's line in which it occurred.
     pub(super) fn at_line(self, line: u64) -> Self {
         Self::Line { line, source: Box::new(self) }
     }

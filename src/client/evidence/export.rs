@@ -17,22 +17,24 @@ use crate::chain::parse_record;
 pub(super) const FORMAT: &str = "holdfast audit export v1";
 pub(super) const WHAT: &str = "audit export";
 
-/// The header line of an export.
+/// The header line of an audit export: the cluster, the range of records, and the log's head at
+/// export time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ExportHead {
     format: String,
     pub cluster_id: ClusterId,
-    /// Sequence number of the first record.
+    /// Sequence number of the first record in the audit export.
     pub first: u64,
-    /// Sequence number of the last record.
+    /// Sequence number of the last record in the audit export.
     pub last: u64,
-    /// Hash of the record before `first`; zeros if `first` is 1.
+    /// Hash of the audit record just before the first exported one; zeros if the export starts at
+    /// record 1.
     #[serde(with = "hex_bytes")]
     pub previous_hash: [u8; 32],
-    /// The newest record in the audit log when the export began.
+    /// Sequence number of the newest record in the audit log when the export began.
     pub head_sequence: u64,
-    /// Hash of the record `head_sequence`.
+    /// Hash of the newest record in the audit log when the export began.
     #[serde(with = "hex_bytes")]
     pub head_hash: [u8; 32],
     /// Start time of the export, in milliseconds since the Unix epoch.
@@ -40,7 +42,7 @@ pub struct ExportHead {
 }
 
 impl ExportHead {
-    /// Creates the header for an export of all records up to `head`.
+    /// Creates the header for an audit export of all records from 1 up to `head`.
     pub fn new(cluster_id: ClusterId, head: AuditPosition, exported_at_ms: u64) -> Self {
         Self {
             format: FORMAT.to_owned(),
@@ -70,12 +72,13 @@ impl ExportHead {
         Ok(())
     }
 
-    /// Returns the chain position before the first record.
+    /// Returns the hash chain position just before the audit export's first record.
     pub(super) const fn before(&self) -> AuditPosition {
         AuditPosition { sequence: self.first.saturating_sub(1), hash: self.previous_hash }
     }
 
-    /// Checks that the records end where the header specifies.
+    /// Checks that the exported audit records end at the sequence number that the header specifies
+    /// and, if that is the log's head, with the head's hash.
     pub(super) fn check_end(&self, end: AuditPosition) -> Result<(), EvidenceError> {
         let differs = |what, stated: String, expected: String| {
             Err(EvidenceError::Mismatch { what, stated, expected })
@@ -113,7 +116,8 @@ pub(super) struct RecordLine {
     user_name: String,
     ticket: String,
     detail: String,
-    /// Omitted if the record has no address.
+    /// The client IP address in the audit record; empty, and omitted from the JSON, if there is
+    /// none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     address: String,
     #[serde(with = "hex_bytes")]
@@ -203,8 +207,8 @@ struct Event<'a> {
     record: RecordLine,
 }
 
-/// Formats a record as one JSON object without a line break. `host_name` is the device's current
-/// host name, or empty if there is none.
+/// Formats an audit record for forwarding, as one JSON object without a line break. `host_name` is
+/// the device's current host name, or empty if there is none.
 ///
 /// # Errors
 /// Fails if the record cannot be serialised.
@@ -221,7 +225,8 @@ pub fn event(
     serde_json::to_string(&Event { time, cluster_id, host_name, record })
 }
 
-/// The end line of an export.
+/// The end line that marks an audit export as complete: the record count and the last record's
+/// sequence number and hash.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct ExportEnd {
@@ -231,7 +236,7 @@ pub(super) struct ExportEnd {
     pub(super) hash: [u8; 32],
 }
 
-/// A line of an export.
+/// A JSON line of an audit export: the header, a record or the end line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "line", rename_all = "lowercase")]
 pub(super) enum ExportLine {
@@ -240,7 +245,7 @@ pub(super) enum ExportLine {
     End(ExportEnd),
 }
 
-/// Writes an export, record by record.
+/// A writer of an audit export that verifies the hash chain record by record.
 #[derive(Debug)]
 pub struct ExportWriter<W> {
     out: W,
@@ -250,7 +255,7 @@ pub struct ExportWriter<W> {
 }
 
 impl<W: Write> ExportWriter<W> {
-    /// Starts an export by writing its header.
+    /// Starts an audit export by writing its header line.
     ///
     /// # Errors
     /// Fails if the header is inconsistent or cannot be written.
@@ -262,19 +267,20 @@ impl<W: Write> ExportWriter<W> {
         Ok(writer)
     }
 
-    /// Resumes an interrupted export after its last complete record.
+    /// Creates a writer that resumes an interrupted audit export after its last complete record.
     pub fn resume(out: W, left: ResumableExport) -> Self {
         let ResumableExport { head, chain, records, .. } = left;
         Self { out, head, chain, records }
     }
 
-    /// Returns the sequence number of the next record, or `None` after the last.
+    /// Returns the sequence number of the next audit record to export, or `None` once all are
+    /// written.
     pub fn next(&self) -> Option<u64> {
         let next = self.chain.head().sequence.saturating_add(1);
         (next <= self.head.last).then_some(next)
     }
 
-    /// Verifies and writes the next record.
+    /// Verifies the next audit record against the hash chain and writes it to the export.
     ///
     /// # Errors
     /// Fails if the record does not continue the chain or cannot be written.
@@ -284,8 +290,8 @@ impl<W: Write> ExportWriter<W> {
         self.line(&ExportLine::Record(Box::new(RecordLine::of(&record))))
     }
 
-    /// Writes the end line after the last record. Returns the writer, the record count and the
-    /// final position.
+    /// Completes the audit export by writing its end line. Returns the underlying writer, the
+    /// record count and the final chain position.
     ///
     /// # Errors
     /// Fails if records are missing, the last record's hash is not the head's, or writing fails.

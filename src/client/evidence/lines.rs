@@ -6,7 +6,7 @@ use holdfast_core::fs::text::first_line;
 
 use super::{EvidenceError, MAX_STATEMENT_BYTES};
 
-/// The lines of a file.
+/// A reader that yields an evidence file's lines, with a limit on their length.
 pub(super) struct Lines<R> {
     reader: R,
     number: u64,
@@ -14,16 +14,17 @@ pub(super) struct Lines<R> {
 }
 
 pub(super) struct Line {
-    /// The line number, starting at 1.
+    /// The line's number in the evidence file, starting at 1.
     pub(super) number: u64,
-    /// File offset of the end of the line, including its newline.
+    /// Byte offset in the evidence file just past this line, including its newline.
     pub(super) end: u64,
     text: Vec<u8>,
     complete: bool,
 }
 
 impl Line {
-    /// Returns the line's text, or an error if the line has no newline.
+    /// Returns the line's bytes without the line ending, or a truncation error if the line has no
+    /// newline.
     pub(super) fn complete_text(&self) -> Result<&[u8], EvidenceError> {
         if self.complete { Ok(&self.text) } else { Err(EvidenceError::TruncatedLine) }
     }
@@ -39,8 +40,8 @@ impl<R: BufRead> Lines<R> {
         Self { reader, number: 0, end: 0 }
     }
 
-    /// Returns the next line, or `None` at the end. An overlong line is an error, because Holdfast
-    /// never writes one.
+    /// Returns the evidence file's next line, or `None` at the end. An overlong line is an error,
+    /// because Holdfast never writes one.
     pub(super) fn next_line(&mut self) -> Result<Option<Line>, EvidenceError> {
         let mut text = Vec::new();
         let most = MAX_STATEMENT_BYTES;

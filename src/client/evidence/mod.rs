@@ -30,13 +30,15 @@ pub use verify::{Anchor, ResumableExport, VerifiedExport, resumable, verify_expo
 use holdfast_core::domain::Timestamp;
 use holdfast_core::fs::text;
 
-/// Maximum size, in bytes, of a file with one statement, and of a line in any evidence file.
+/// Maximum size, in bytes, of a file with one signed statement, such as a receipt, and of a line in
+/// any evidence file.
 const MAX_STATEMENT_BYTES: u64 = 64 * 1024;
 /// Maximum time, in milliseconds, that a statement may be dated ahead of the local clock. Equal to
 /// the clock skew that a cluster tolerates.
 const MAX_CLOCK_SKEW_MS: u64 = 10 * 60 * 1000;
 
-/// Reads a file that holds one statement.
+/// Reads and decodes the text of a file that holds one signed statement, such as a receipt,
+/// enforcing the size limit.
 fn read_statement(
     reader: impl Read,
     what: &'static str,

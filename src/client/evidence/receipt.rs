@@ -20,7 +20,7 @@ use crate::receipt::{ExpectedReceipt, fields};
 const FORMAT: &str = "holdfast receipt v1";
 const WHAT: &str = "receipt";
 
-/// The JSON form of a receipt.
+/// The JSON form of an escrow receipt, as stored in a receipt file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ReceiptFile {
@@ -99,24 +99,26 @@ impl Receipt {
     }
 }
 
-/// The values that a receipt must contain. A field that is `None` matches any value.
+/// The values that a saved escrow receipt must contain to pass verification. A field that is `None`
+/// matches any value.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ReceiptExpectations {
     pub cluster: Option<ClusterId>,
-    /// The device that escrowed the key.
+    /// The device that the receipt must name; `None` accepts any.
     pub device: Option<DeviceId>,
-    /// The volume that the key unlocks.
+    /// The volume that the receipt must name; `None` accepts any.
     pub volume: Option<VolumeId>,
     pub protector: Option<ProtectorId>,
-    /// The version assigned to the key.
+    /// The key version that the receipt must state; `None` accepts any.
     pub version: Option<KeyVersion>,
-    /// The digest of the ciphertext.
+    /// The digest of the encrypted key and key package that the receipt must state; `None` accepts
+    /// any.
     pub sealed_digest: Option<[u8; 32]>,
 }
 
 impl ReceiptExpectations {
-    /// Derives the expected values from an encoded `EscrowRecoveryKeyRequest`, which an agent keeps
-    /// until it has the receipt.
+    /// Derives the values that a receipt must contain from an encoded `EscrowRecoveryKeyRequest`,
+    /// which an agent keeps until it has the receipt.
     ///
     /// # Errors
     /// Fails if the input cannot be read, is too large, or is not such a request.
@@ -139,7 +141,8 @@ impl ReceiptExpectations {
         })
     }
 
-    /// Returns an error for the first field of the receipt that does not match.
+    /// Compares a receipt's fields with the expected values, and returns an error for the first
+    /// mismatch.
     fn compare(&self, facts: &ReceiptFields) -> Result<(), EvidenceError> {
         fn same<T: PartialEq>(
             what: &'static str,
@@ -175,7 +178,7 @@ pub struct SavedReceipt {
     message: v1::Receipt,
 }
 
-/// A receipt from a file that passed verification.
+/// The result of verifying a receipt file: the receipt and its signer's certificate.
 #[derive(Debug, Clone, PartialEq)]
 pub struct VerifiedReceipt {
     pub receipt: Receipt,
@@ -184,7 +187,7 @@ pub struct VerifiedReceipt {
 }
 
 impl SavedReceipt {
-    /// Reads a receipt file.
+    /// Reads and parses a receipt file, without verifying the receipt.
     ///
     /// # Errors
     /// Fails if the file cannot be read, is too large, or is not a receipt.

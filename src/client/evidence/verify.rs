@@ -10,16 +10,17 @@ use super::lines::Lines;
 use super::{Checkpoint, EvidenceError, ExportHead, MAX_CLOCK_SKEW_MS, error};
 use crate::{ChainVerifier, Receipt};
 
-/// A position in the hash chain that is known from an independent source, such as a checkpoint.
+/// A trusted position in the audit log's hash chain, known from an independent source such as a
+/// checkpoint or receipt. Audit exports are verified against it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Anchor {
-    /// The record and its hash.
+    /// The sequence number and trusted hash of the audit record that the anchor refers to.
     pub position: AuditPosition,
-    /// The cluster that the chain belongs to, if known.
+    /// The cluster whose audit log the anchor refers to; `None` if unknown.
     pub cluster: Option<ClusterId>,
-    /// A time at which the record already existed, if known.
+    /// A time at which the anchor's audit record already existed; `None` if unknown.
     pub time: Option<Timestamp>,
-    /// A human-readable description of the source.
+    /// A description of where the anchor comes from, such as a checkpoint, for error messages.
     pub source: String,
 }
 
@@ -52,53 +53,56 @@ impl From<&Receipt> for Anchor {
     }
 }
 
-/// The result of verifying an export successfully.
+/// The result of successfully verifying an audit export: its header, its extent, and how far
+/// anchors confirm it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VerifiedExport {
     pub head: ExportHead,
-    /// The number of records.
+    /// The number of records in the verified audit export.
     pub records: u64,
-    /// The position of the last record.
+    /// The sequence number and hash of the audit export's last record.
     pub end: AuditPosition,
-    /// The number of anchors that matched.
+    /// The number of anchors (trusted record hashes) that matched the audit export.
     pub anchors: u64,
-    /// The last record up to which an anchor shows that nothing was changed; 0 if there is no
-    /// anchor.
+    /// Sequence number of the last record up to which an anchor proves the audit export unchanged;
+    /// 0 if there is no anchor.
     pub known_to: u64,
 }
 
-/// The verified header and records of an interrupted export.
+/// The state needed to resume an interrupted audit export: its header and how much of the file is
+/// verified.
 #[derive(Debug, Clone)]
 pub struct ResumableExport {
     pub head: ExportHead,
-    /// Length of the valid prefix, in bytes. Anything after it is a partially written line.
+    /// Length of the export file's verified prefix, in bytes. Anything after it is a partially
+    /// written line.
     pub length: u64,
     pub(super) chain: ChainVerifier,
     pub(super) records: u64,
-    /// Whether the end line is already present.
+    /// Whether the audit export already has its end line, so that nothing is left to write.
     pub complete: bool,
 }
 
-/// The lines of an export, each verified as it is read.
+/// A reader of an audit export that verifies each line as it is read.
 struct Scanner<R> {
     lines: Lines<R>,
     head: ExportHead,
     chain: ChainVerifier,
     records: u64,
-    /// Number of bytes up to and including the last valid line.
+    /// Number of bytes of the audit export up to and including its last valid line.
     length: u64,
 }
 
 enum Step {
     Record(AuditPosition),
     End,
-    /// The file is truncated within the line with this number.
+    /// The audit export is truncated within the line with this number.
     TruncatedLine(u64),
     Eof,
 }
 
 impl<R: BufRead> Scanner<R> {
-    /// Reads the header.
+    /// Creates a scanner by reading and validating the audit export's header line.
     fn open(reader: R) -> Result<Self, EvidenceError> {
         let mut lines = Lines::new(reader);
         let Some(line) = lines.next_line()? else {
@@ -160,8 +164,8 @@ impl<R: BufRead> Scanner<R> {
     }
 }
 
-/// Parses a line, which must be exactly what an export writes, so that no byte can be changed
-/// undetected.
+/// Parses a line of an audit export. The line must be exactly what the exporter writes, so that no
+/// byte can be changed undetected.
 fn parse(line: &[u8]) -> Result<ExportLine, EvidenceError> {
     let malformed = |fault: String| EvidenceError::Malformed { what: WHAT, fault };
     let parsed: ExportLine =
@@ -208,10 +212,10 @@ pub fn verify_export(
     Ok(VerifiedExport { head, records: scanner.records, end, anchors, known_to })
 }
 
-/// Reads and verifies the contents of an interrupted export.
+/// Reads and verifies an interrupted audit export, and returns the state needed to resume it.
 ///
 /// # Errors
-/// Fails if the input is not the beginning of an export.
+/// Fails if the input cannot be read or is not a valid beginning of an export.
 pub fn resumable(reader: impl BufRead) -> Result<ResumableExport, EvidenceError> {
     let mut scanner = Scanner::open(reader)?;
     let complete = loop {
@@ -225,7 +229,8 @@ pub fn resumable(reader: impl BufRead) -> Result<ResumableExport, EvidenceError>
     Ok(ResumableExport { head, length, chain, records, complete })
 }
 
-/// The anchors, indexed by sequence number.
+/// The anchors that an audit export is verified against, indexed by sequence number, with a tally
+/// of the matches so far.
 struct Anchors<'a> {
     anchors: BTreeMap<u64, Vec<&'a Anchor>>,
     agreed: u64,
@@ -260,8 +265,8 @@ impl<'a> Anchors<'a> {
         Ok(())
     }
 
-    /// Checks that no anchor lies after the end and, if there are anchors, that at least one
-    /// matched.
+    /// Checks that no anchor lies after the audit export's last record and, if there are anchors,
+    /// that at least one matched.
     fn check_reached(&self, end: AuditPosition, head: &ExportHead) -> Result<(), EvidenceError> {
         self.check_end(end, head)?;
         let Some((known, anchors)) = self.anchors.last_key_value() else { return Ok(()) };
@@ -273,8 +278,8 @@ impl<'a> Anchors<'a> {
         Ok(())
     }
 
-    /// Checks that no anchor lies after the end. The export's date is unsigned, so it cannot prove
-    /// that the export is complete, but it can prove truncation.
+    /// Checks that no anchor lies after the audit export's last record. The export's date is
+    /// unsigned, so it cannot prove that the export is complete, but it can prove truncation.
     fn check_end(&self, end: AuditPosition, head: &ExportHead) -> Result<(), EvidenceError> {
         let last = end.sequence;
         let mut later = self.anchors.range(last.saturating_add(1)..).flat_map(|(_, them)| them);

@@ -6,13 +6,13 @@ use serde::Serialize;
 use super::user_text;
 use crate::console::{Show, TextOutput, dash, time};
 
-/// A list of approval requests.
+/// The output form of a list of requests for approval to disclose a key.
 #[derive(Debug, Serialize)]
 pub struct ApprovalsView {
     pub approvals: Vec<ApprovalView>,
 }
 
-/// An approval request.
+/// The output form of a request for approval to disclose a key, with its state and decision.
 #[derive(Debug, Serialize)]
 pub struct ApprovalView {
     pub approval_id: u64,
@@ -34,7 +34,8 @@ pub struct ApprovalView {
 }
 
 impl ApprovalView {
-    /// Creates the output for the request's state at `now_ms`.
+    /// Creates the output form of an approval request. A pending or approved request is shown as
+    /// expired if its expiry is not after `now_ms`.
     pub fn new(approval: v1::Approval, now_ms: u64) -> Self {
         let expired = approval.expires_at_ms <= now_ms;
         let state = match v1::ApprovalState::try_from(approval.state) {
@@ -67,7 +68,7 @@ impl ApprovalView {
         }
     }
 
-    /// Returns whether the request can still be decided or used.
+    /// Returns whether the approval request can still be decided or used.
     pub fn open(&self) -> bool {
         matches!(self.state, "waiting" | "approved")
     }

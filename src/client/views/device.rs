@@ -7,7 +7,7 @@ use serde::Serialize;
 use super::{SHARED, key_state, user_text, volume_kind};
 use crate::console::{Show, TextOutput, dash, time};
 
-/// Returns the name of a compliance status.
+/// Returns the display name of a protobuf compliance status, such as `non-compliant`.
 fn compliance_status(status: i32) -> &'static str {
     match v1::ComplianceStatus::try_from(status) {
         Ok(v1::ComplianceStatus::Compliant) => "compliant",
@@ -56,7 +56,7 @@ fn unlock_method(method: v1::UnlockMethod) -> &'static str {
     .as_str()
 }
 
-/// A volume of a device.
+/// The output form of a device's volume: its key, encryption state and policy violations.
 #[derive(Debug, Clone, Serialize)]
 pub struct VolumeView {
     pub(crate) volume_id: String,
@@ -91,16 +91,17 @@ pub struct DeviceView {
     pub groups: Vec<String>,
     /// Whether several machines use or have used the device id.
     pub shared: bool,
-    /// The compliance status.
+    /// The name of the device's compliance status, such as `compliant` or `exempt`.
     pub compliance: &'static str,
-    /// MBAM's reason codes for non-compliance.
+    /// MBAM's reason codes for why the device does not comply with the policy.
     pub reasons: Vec<u32>,
-    /// The reasons as text.
+    /// The reasons for the device's compliance status, as human-readable text.
     pub(crate) details: String,
 }
 
 impl DeviceView {
-    /// Describes the compliance status and the reasons for it.
+    /// Returns a sentence with the device's name, its compliance status and the reasons for that
+    /// status.
     pub fn compliance_in_words(&self) -> String {
         let name = if self.host_name.is_empty() { &self.device_id } else { &self.host_name };
         match self.details.as_str() {
@@ -109,7 +110,8 @@ impl DeviceView {
         }
     }
 
-    /// Returns one line for each volume in the device's last report.
+    /// Returns a summary line (mount point, encryption, policy violations) for each volume in the
+    /// device's last report.
     pub fn volume_summaries(&self) -> Vec<String> {
         let volumes = self.volumes.iter().filter(|volume| volume.in_last_report);
         let line = |volume: &VolumeView| {
@@ -170,7 +172,7 @@ impl From<v1::Device> for DeviceView {
     }
 }
 
-/// A device, with the log index and staleness of the read.
+/// The output of a device lookup: the device, with the log index and staleness of the read.
 #[derive(Debug, Serialize)]
 pub struct DeviceAnswerView {
     pub device: DeviceView,
@@ -233,7 +235,7 @@ impl Show for DeviceAnswerView {
     }
 }
 
-/// A list of devices.
+/// The output form of a list of devices, shown as a table with one row per device.
 #[derive(Debug, Serialize)]
 pub struct DevicesView {
     pub devices: Vec<DeviceView>,

@@ -22,7 +22,7 @@ pub fn spaced(name: &str) -> String {
     name.replace('-', " ")
 }
 
-/// Returns the name of a protector kind.
+/// Returns the display name of a protobuf key protector kind, such as `bitlocker`.
 pub(crate) fn protector_kind(kind: i32) -> &'static str {
     match v1::ProtectorKind::try_from(kind) {
         Ok(v1::ProtectorKind::BitlockerRecoveryPassword) => "bitlocker",
@@ -32,7 +32,7 @@ pub(crate) fn protector_kind(kind: i32) -> &'static str {
     }
 }
 
-/// Returns the name of a volume kind.
+/// Returns the display name of a protobuf volume kind, such as `fixed-data`.
 pub fn volume_kind(kind: i32) -> &'static str {
     match v1::VolumeKind::try_from(kind) {
         Ok(v1::VolumeKind::OperatingSystem) => "operating-system",
@@ -42,7 +42,8 @@ pub fn volume_kind(kind: i32) -> &'static str {
     }
 }
 
-/// Returns the name of a key state, or a dash if there is no key.
+/// Returns the display name of a protobuf key state, such as `active`, or a dash if there is no
+/// key.
 pub(crate) fn key_state(state: i32) -> &'static str {
     match v1::KeyState::try_from(state) {
         Ok(v1::KeyState::Active) => "active",
@@ -53,7 +54,7 @@ pub(crate) fn key_state(state: i32) -> &'static str {
     }
 }
 
-/// Returns the name of a role.
+/// Returns the display name of a protobuf role, such as `help-desk`.
 pub fn role(role: i32) -> &'static str {
     match v1::Role::try_from(role) {
         Ok(v1::Role::HelpDesk) => "help-desk",
@@ -80,7 +81,7 @@ pub(crate) const SHARED: &str = "several machines have used this device id: the 
 /// The warning that the help desk sees with a key whose device is on the deny-list.
 pub const DENIED: &str = "This device is on the deny-list and may be stolen. Ask an administrator before you give its key to anybody.";
 
-/// Formats a key version for display.
+/// Formats a key version for display: its number, or `imported` for an imported key.
 pub fn key_version(version: u32) -> String {
     match KeyVersion::new(version) {
         KeyVersion::IMPORTED => "imported".to_owned(),
@@ -98,7 +99,8 @@ pub fn key_path(protector_id: &str, version: u32) -> String {
     format!("{protector_id}{}", if is_imported { IMPORTED } else { "" })
 }
 
-/// Parses a segment created by `key_path` into a key id and a version (0 for the newest).
+/// Parses a portal URL path segment created by `key_path` into a key id and a version (0 for the
+/// newest).
 pub fn key_of_path(path: &str) -> (&str, u32) {
     match path.strip_suffix(IMPORTED) {
         Some(id) => (id, KeyVersion::IMPORTED.get()),
@@ -106,7 +108,7 @@ pub fn key_of_path(path: &str) -> (&str, u32) {
     }
 }
 
-/// A key version without its secret.
+/// The output form of one version of an escrowed key: its metadata, without the secret.
 #[derive(Debug, Clone, Serialize)]
 pub struct KeyView {
     pub protector_id: String,
@@ -130,7 +132,7 @@ pub struct KeyView {
 }
 
 impl KeyView {
-    /// Returns whether the key's volume may have a newer key.
+    /// Returns true if the key is superseded or disclosed, so that its volume may have a newer key.
     pub fn is_older(&self) -> bool {
         matches!(self.state, "superseded" | "disclosed")
     }
@@ -172,7 +174,8 @@ impl From<v1::KeySummary> for KeyView {
     }
 }
 
-/// The result of a search.
+/// The output of a key search: the matching keys without their secrets, and hints for finding the
+/// right one.
 #[derive(Debug, Serialize)]
 pub struct FoundView {
     pub keys: Vec<KeyView>,
@@ -232,7 +235,7 @@ pub struct GrantView {
     pub role: &'static str,
     pub granted_by: String,
     pub granted_at_ms: u64,
-    /// Empty for all devices.
+    /// The device groups that the role grant is limited to; empty if it covers all devices.
     pub groups: Vec<String>,
 }
 
@@ -303,12 +306,12 @@ impl Show for DenialsView {
     }
 }
 
-/// The result of an idempotent change.
+/// The output of an idempotent administrative command: a description, and whether anything changed.
 #[derive(Debug, Serialize)]
 pub struct ChangedView {
-    /// A human-readable description of the change.
+    /// A human-readable description of the change that the command requested.
     pub what: String,
-    /// Whether this call changed anything.
+    /// Whether the command changed anything; false if the requested state was already in place.
     pub changed: bool,
 }
 

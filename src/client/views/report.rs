@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 
 use crate::console::{Show, TextOutput, dash, time};
 
-/// Number of days shown in a trend.
+/// Maximum number of most recent days in a report's compliance sparkline.
 const TREND_DAYS: usize = 90;
 /// Sparkline characters, each with the lowest percentage that it represents.
 const BARS: [(f64, char); 8] = [
@@ -41,7 +41,7 @@ pub fn describe_freshness(head: &v1::RunReportResponse) -> String {
     format!("log index {}, {age}", head.applied_index)
 }
 
-/// Formats a cell for display.
+/// Formats a report cell as text. An absent value or a zero time becomes an empty string.
 pub fn cell_text(cell: &v1::ReportCell) -> String {
     use v1::report_cell::Value as Cell;
     match &cell.value {
@@ -63,14 +63,15 @@ fn cell_json(cell: &v1::ReportCell) -> Value {
     }
 }
 
-/// A complete report.
+/// The output form of a complete report: its metadata and all rows, for text or JSON.
 #[derive(serde::Serialize)]
 pub struct ReportView {
     made_at: String,
     policy_version: u64,
     applied_index: u64,
     linearizable: bool,
-    /// `None` if the server has had no contact with a quorum since it started.
+    /// Staleness of the report's state, in milliseconds without contact with a quorum; `None` if
+    /// the server has had no such contact since it started.
     age_ms: Option<u64>,
     lines: Vec<Map<String, Value>>,
     #[serde(skip)]
@@ -82,7 +83,7 @@ pub struct ReportView {
 }
 
 impl ReportView {
-    /// Creates an empty report from the first response's metadata.
+    /// Creates a report without rows from the metadata in the report stream's first response.
     pub fn new(head: &v1::RunReportResponse, heading: String) -> Self {
         Self {
             made_at: time(head.time_ms),

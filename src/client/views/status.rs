@@ -5,38 +5,44 @@ use serde::Serialize;
 
 use crate::console::{Exit, Show, TextOutput, dash, time};
 
-/// The cluster as one node sees it.
+/// The output form of the cluster status (leader, quorum and members), as the responding node
+/// reports it.
 #[derive(Debug, Serialize)]
 pub struct StatusView {
     cluster_id: String,
     answered_by: u64,
-    /// 0 if the responding node has had no evidence of a leader within the last second.
+    /// The leader's node id; 0 if the responding node has had no evidence of a leader within the
+    /// last second.
     pub(crate) leader_id: u64,
     /// Whether a majority of the voters responds.
     pub(crate) quorum: bool,
-    /// Increases by one once all members support the next version.
+    /// The cluster's state version. It increases by one once all members support the next version.
     state_version: u32,
     pub members: Vec<MemberView>,
-    /// The time until which disclosure quotas are lifted; 0 if they are not.
+    /// The time until which a mass recovery lifts the disclosure quotas, in milliseconds since the
+    /// Unix epoch; 0 if they are not lifted.
     mass_recovery_until_ms: u64,
     restored: Option<RestoredView>,
 }
 
-/// The last restore from a backup.
+/// The status of the cluster's last restore from a backup: the backup's time and how many devices
+/// have caught up.
 #[derive(Debug, Serialize)]
 struct RestoredView {
     state_time_ms: u64,
     devices: u64,
-    /// Number of those devices that have checked in since. For the others, the newest key may be
-    /// missing.
+    /// Number of the restored devices that have checked in since the restore. For the others, the
+    /// newest key may be missing.
     called: u64,
-    /// Number of those devices that have escrowed a key since.
+    /// Number of the restored devices that have escrowed a key since the restore.
     newer: u64,
-    /// Whether the changes that the restore undid have been repeated.
+    /// Whether an administrator has confirmed that the changes that the restore undid have been
+    /// repeated.
     confirmed: bool,
 }
 
-/// One member. For an unreachable member, only its configuration is known.
+/// The output form of one cluster member's status. For an unreachable member, only its
+/// configuration is known.
 #[derive(Debug, Serialize)]
 pub struct MemberView {
     pub node_id: u64,
@@ -58,12 +64,14 @@ pub struct MemberView {
     log_bytes: Option<u64>,
     pub version: String,
     newest_state_version: Option<u32>,
-    /// Where the member's state differs from another member's; empty if it does not.
+    /// A description of where the member's replicated state differs from another member's; empty if
+    /// it does not.
     divergence: String,
     disk_low: Option<bool>,
-    /// Whether the member started from a disk copy and cannot vote yet.
+    /// Whether the member started from a disk copy and cannot vote yet; `None` if it is
+    /// unreachable.
     copied: Option<bool>,
-    /// Whether the member is frozen for a disk copy.
+    /// Whether the member is frozen for a disk copy; `None` if it is unreachable.
     frozen: Option<bool>,
 }
 
@@ -136,7 +144,8 @@ impl From<v1::GetStatusResponse> for StatusView {
 }
 
 impl StatusView {
-    /// Returns the exit code of a command that shows this status.
+    /// Returns the exit code for this cluster status: failed on divergence, unavailable without a
+    /// leader or quorum, partial if a member needs attention, otherwise success.
     pub fn exit(&self) -> Exit {
         if self.members.iter().any(|member| !member.divergence.is_empty()) {
             Exit::Failed
@@ -170,7 +179,8 @@ impl StatusView {
         format!("there is no leader: no majority of the voters answers: {}", names.join("; "))
     }
 
-    /// Describes the problems that need attention, one sentence each.
+    /// Describes each cluster member that is unreachable, sealed, low on disk space or started from
+    /// a disk copy.
     pub fn problems(&self) -> String {
         let mut problems = Vec::new();
         for member in &self.members {
@@ -207,7 +217,8 @@ impl MemberView {
             || self.copied == Some(true)
     }
 
-    /// Returns the text for the table's error column.
+    /// Returns the member's most important problem for the status table's error column; empty if
+    /// there is none.
     pub fn fault(&self) -> &str {
         if !self.divergence.is_empty() {
             &self.divergence

@@ -19,7 +19,7 @@ use super::certificate::{Leaf, ca_not_after};
 use super::key_pair::{IssuerKey, new_pkcs8, public_key_info};
 use super::root::{RootKey, WrapPurpose};
 
-/// Validity period of a CA: ten years.
+/// Validity period of an agent CA's certificate, in days (ten years).
 const CA_VALIDITY_DAYS: u64 = 3653;
 const DAY_MS: u64 = 86_400_000;
 /// Certificates are backdated by this many milliseconds, to tolerate clocks that are behind.
@@ -38,7 +38,8 @@ pub struct AgentCaParts {
 }
 
 impl AgentCaParts {
-    /// Generates a CA. It takes effect once the cluster has stored it.
+    /// Generates a self-signed agent CA and wraps its private key with the root key. The CA takes
+    /// effect once the cluster has stored it.
     ///
     /// # Errors
     /// Fails only on an unexpected library error.
@@ -76,7 +77,7 @@ pub struct SignedDeviceCertificate {
     pub der: Bytes,
     /// The parsed fields of the certificate.
     pub leaf: Leaf,
-    /// Number of the issuing CA.
+    /// Number of the agent CA that issued the device certificate.
     pub agent_ca: u32,
 }
 
@@ -89,7 +90,8 @@ pub struct AgentCaSigner {
 }
 
 impl AgentCaSigner {
-    /// Unlocks a CA and checks that its key matches its certificate.
+    /// Unwraps an agent CA's private key with the root key and checks that it matches the CA's
+    /// certificate.
     ///
     /// # Errors
     /// Returns [`CryptoError::DamagedKeyring`] if the key cannot be unwrapped or does not match.

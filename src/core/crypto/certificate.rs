@@ -33,17 +33,17 @@ const DOCUMENT_SIGNING: &[u8] = &[43, 6, 1, 5, 5, 7, 3, 36];
 /// The extended key usage that a certificate must have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
-    /// TLS client.
+    /// The certificate authenticates a TLS client.
     Client,
-    /// TLS server.
+    /// The certificate authenticates a TLS server.
     Server,
-    /// Signing of escrow keys.
+    /// The certificate belongs to the escrow signer, which signs escrow public keys.
     EscrowSigner,
 }
 
 impl Purpose {
-    /// Returns the usage as mandatory, so a certificate that lists no extended key usage is
-    /// rejected for every purpose.
+    /// Returns the extended key usage for this purpose. It is marked as required, so a certificate
+    /// that lists none is rejected for every purpose.
     const fn usage(self) -> KeyUsage {
         KeyUsage::required(match self {
             Self::Client => CLIENT_AUTH,
@@ -61,14 +61,14 @@ pub fn escrow_signer_uri(cluster: ClusterId) -> String {
 /// The fields of an end-entity certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Leaf {
-    /// The only URI SAN.
+    /// The certificate's only URI SAN, which identifies its holder.
     pub uri: String,
-    /// Start of the validity period.
+    /// Start of the certificate's validity period.
     pub not_before: Timestamp,
-    /// End of the validity period. After verification, the earliest expiry of the certificate and
-    /// its intermediates.
+    /// End of the certificate's validity period. After verification, the earliest expiry of the
+    /// certificate and its intermediates.
     pub not_after: Timestamp,
-    /// The serial number in hexadecimal.
+    /// The certificate's serial number in hexadecimal.
     pub serial: String,
     pub public_key: CertificateKey,
 }
@@ -152,7 +152,8 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// Creates an authority. `name` (`node`, `agent` or `operator`) appears in errors.
+    /// Creates a set of trust anchors from CA certificates in DER. `name` (`node`, `agent` or
+    /// `operator`) appears in errors.
     ///
     /// # Errors
     /// Fails if there is no certificate, or if one is malformed or not a CA certificate.
@@ -175,7 +176,7 @@ impl Authority {
         Ok(Self { name, certificates, anchors })
     }
 
-    /// Reads an authority from a PEM file.
+    /// Creates a set of trust anchors from the CA certificates in a PEM file.
     ///
     /// # Errors
     /// See [`Authority::from_der`]. The error names the file.

@@ -22,7 +22,7 @@ pub struct DeviceKey {
 }
 
 impl DeviceKey {
-    /// Generates a key.
+    /// Generates a new P-256 private key for a device.
     ///
     /// # Errors
     /// Fails only on an unexpected library error.
@@ -30,7 +30,7 @@ impl DeviceKey {
         Self::from_pkcs8(new_pkcs8()?)
     }
 
-    /// Parses a key from the content of its PEM file.
+    /// Parses a device's private key from the content of its PEM file.
     ///
     /// # Errors
     /// Returns [`CryptoError::BadPrivateKey`] if the content is not a valid key.

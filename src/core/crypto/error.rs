@@ -7,14 +7,14 @@ use crate::domain::{Epoch, FieldError};
 /// A failure to encrypt, decrypt, unlock, sign or verify.
 #[derive(Debug, thiserror::Error)]
 pub enum CryptoError {
-    /// The plaintext has an invalid length.
+    /// The recovery key or key package to be encrypted is empty or too long.
     #[error("{what} of {bytes} bytes can't be encrypted; {allowed} are allowed")]
     PlaintextLength {
-        /// The recovery key or the key package.
+        /// Names the secret that has the invalid length: "a recovery key" or "a key package".
         what: &'static str,
-        /// The actual length.
+        /// Length of the rejected plaintext, in bytes.
         bytes: usize,
-        /// A description of the allowed lengths.
+        /// The allowed plaintext lengths in bytes, as text for the error message.
         allowed: &'static str,
     },
     /// A recovery key to be encrypted ends in a zero byte, which is indistinguishable from padding.
@@ -27,13 +27,13 @@ pub enum CryptoError {
     /// volume, key id, kind, version, epoch or part.
     #[error("decryption failed: the ciphertext is damaged or belongs to another key or context")]
     DecryptionFailed,
-    /// The keyring holds no such epoch.
+    /// The keyring has no escrow key for the requested epoch.
     #[error("the keyring has no epoch {0}")]
     UnknownEpoch(Epoch),
     /// The keyring has no epochs, or they do not ascend from 1.
     #[error("the keyring's epochs must start at 1 and increase (gaps are allowed)")]
     BadEpochs,
-    /// The last epoch has the highest possible number.
+    /// No further epoch can be created, because the last one has the highest possible number.
     #[error("there is no epoch after {0}")]
     EpochsExhausted(Epoch),
     /// The root key file can't be used.
@@ -48,7 +48,7 @@ pub enum CryptoError {
         "it is not this cluster's current root key: it belongs to another cluster, or was replaced by `holdfast operator rekey`"
     )]
     WrongRootKey,
-    /// The share count or threshold is invalid.
+    /// The root key cannot be split with this share count or threshold.
     #[error("the root key can't be split into such shares")]
     InvalidShareParameters(#[source] FieldError),
     /// The key shares are too few, duplicated, or from different share sets.
@@ -70,18 +70,18 @@ pub enum CryptoError {
     /// A signer's certificate is not acceptable.
     #[error("the signer's certificate is not acceptable")]
     Signer(#[from] CertificateError),
-    /// The certificate is valid but belongs to another identity.
+    /// The signer's certificate is valid but names an identity that may not sign this statement.
     #[error("signed by {found}, expected {expected}")]
     WrongSigner {
         /// The identity that may sign this statement.
         expected: String,
-        /// The identity that signed it.
+        /// The identity (URI) in the certificate of the actual signer.
         found: String,
     },
     /// The signature does not match the statement.
     #[error("the signature is wrong")]
     BadSignature,
-    /// The statement is about another cluster.
+    /// A signed statement, escrow key or key binding belongs to another cluster.
     #[error("the statement is from another cluster")]
     ForeignCluster,
     /// No agent CA has been created yet.
@@ -98,7 +98,7 @@ pub enum CryptoError {
 /// The reason why a certificate is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateError {
-    /// A file is unreadable or contains no certificate.
+    /// A certificate file is unreadable or does not contain valid certificates.
     #[error("{}: {what}", path.display())]
     File { path: PathBuf, what: String },
     #[error("no certificate was presented")]
@@ -121,7 +121,8 @@ pub enum CertificateError {
     /// The certificate lacks the required extended key usage.
     #[error("the certificate was not issued for this purpose")]
     WrongPurpose,
-    /// The certificate was issued by the right CA but is invalid for another reason.
+    /// The certificate chain failed verification for a reason that has no variant of its own; the
+    /// text describes it.
     #[error("the certificate is not valid: {0}")]
     Invalid(String),
     /// The certificate has no URI SAN, or more than one.
@@ -141,19 +142,21 @@ pub enum CertificateError {
 /// The reason why a root key file cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum RootKeyFault {
-    /// The file cannot be opened or read.
+    /// The root key file cannot be opened or read.
     #[error("can't be read: {0}")]
     Io(#[source] std::io::Error),
-    /// The path is a directory, a pipe or another special file.
+    /// The root key's path is a directory, a pipe or another special file.
     #[error("is not a regular file")]
     NotAFile,
-    /// The file is writable, or readable by users other than its owner.
+    /// The root key file's mode is not 0400: for example, it is writable, or readable by users
+    /// other than its owner.
     #[error("has mode {0:04o}; only its owner may read it and nobody may write it: run chmod 0400")]
     Mode(u32),
-    /// The file is inside the data directory, so every copy of the data would include the root key.
+    /// The root key file is inside the data directory, so every copy of the data would include the
+    /// root key.
     #[error("lies inside the data directory; keep it elsewhere, preferably on another device")]
     InsideDataDirectory,
-    /// The content is not a root key.
+    /// The root key file does not contain the root key prefix followed by 64 hexadecimal digits.
     #[error("must hold holdfast-root-key-v1: and 64 hexadecimal digits, and nothing else")]
     Content,
 }

@@ -49,9 +49,9 @@ const SPKI_PREFIX: [u8; 27] = [
     0x00,
     UNCOMPRESSED,
 ];
-/// First byte of an uncompressed point.
+/// First byte of an elliptic curve point in uncompressed encoding (SEC 1).
 const UNCOMPRESSED: u8 = 4;
-/// Half of the order of the curve, rounded down.
+/// Half of the order of the P-256 curve, rounded down: the largest s of a low-S signature.
 const HALF_ORDER: [u8; 32] = [
     0x7f, 0xff, 0xff, 0xff, 0x80, 0x00, 0x00, 0x00, 0x7f, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff,
     0xde, 0x73, 0x7d, 0x56, 0xd3, 0x8b, 0xcf, 0x42, 0x79, 0xdc, 0xe5, 0x61, 0x7e, 0x31, 0x92, 0xa8,
@@ -137,7 +137,7 @@ pub(super) fn is_low_s(signature: &[u8]) -> bool {
 pub struct IssuerKey(KeyPair);
 
 impl IssuerKey {
-    /// Parses a PKCS #8 key.
+    /// Parses a CA's private key from PKCS #8 DER.
     ///
     /// # Errors
     /// Fails if it is not a P-256 key.
@@ -156,7 +156,7 @@ impl IssuerKey {
         KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map(Self)
     }
 
-    /// Parses a PKCS #8 key from PEM.
+    /// Parses a CA's private key from PKCS #8 PEM.
     ///
     /// # Errors
     /// Fails if it is not a P-256 key.
@@ -164,7 +164,7 @@ impl IssuerKey {
         KeyPair::from_pkcs8_pem_and_sign_algo(pem, &PKCS_ECDSA_P256_SHA256).map(Self)
     }
 
-    /// Returns the key as PKCS #8 in PEM.
+    /// Returns the CA's private key as PKCS #8 in PEM.
     pub fn expose_pem(&self) -> zeroize::Zeroizing<String> {
         zeroize::Zeroizing::new(self.0.serialize_pem())
     }

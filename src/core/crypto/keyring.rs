@@ -22,7 +22,7 @@ use super::signing::Signer;
 use super::statement::escrow_key_statement;
 use super::{CryptoError, Secret};
 
-/// Plaintext of the self-test; not secret.
+/// Plaintext that the keyring's self-test encrypts and decrypts; not secret.
 const CANARY: &[u8] = b"holdfast canary";
 
 /// The escrow signer's certificate and private key, which an operator generates for a new cluster.
@@ -48,13 +48,13 @@ pub struct SignerParts {
     pub private_key: Bytes,
 }
 
-/// The stored form of an epoch.
+/// The stored form of one epoch (generation) of the escrow key pair.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EpochParts {
     pub epoch: Epoch,
-    /// X25519 public key.
+    /// The epoch's X25519 public key, to which recovery keys are encrypted.
     pub public_key: [u8; 32],
-    /// X25519 private key, wrapped by the root key.
+    /// The epoch's X25519 private key, wrapped by the root key.
     pub private_key: Bytes,
     /// The signer's signature over the escrow key statement.
     pub signature: Bytes,
@@ -65,7 +65,7 @@ pub struct EpochParts {
 pub struct KeyringParts {
     /// Key check value that identifies the correct root key.
     pub root_check: [u8; 32],
-    /// Signs escrow keys.
+    /// The escrow signer, which signs the public key of each epoch.
     pub signer: SignerParts,
     /// All epochs in ascending order. Numbers may be skipped but are never reused.
     pub epochs: Vec<EpochParts>,

@@ -19,7 +19,7 @@ pub(crate) const PRIVATE_KEY: &str = "PRIVATE KEY";
 /// The reason why a PEM file cannot be used. Contains none of the file's text except a block label.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PemFault {
-    /// The file is not text.
+    /// The PEM file cannot be decoded as text.
     #[error("{0}")]
     NotText(#[from] NotText),
     /// A line resembles a BEGIN or END line but is malformed.
@@ -27,26 +27,26 @@ pub enum PemFault {
         "line {0} is damaged: the begin and the end of a block are lines of their own, with five dashes on each side"
     )]
     Marker(usize),
-    /// A block has no END line, or one with another label.
+    /// A PEM block has no END line, or one with another label.
     #[error("the block that begins in line {0} has no end: a part of the file is missing")]
     NoEnd(usize),
     /// An END line has no matching BEGIN line.
     #[error("line {0} ends a block that has not begun: a part of the file is missing")]
     NoBegin(usize),
-    /// A block has an unexpected label.
+    /// A PEM block has a label that is not allowed in this file.
     #[error("the block that begins in line {line} is a {found}, where {wanted} is expected")]
     Kind {
-        /// The line on which the block begins.
+        /// Number of the line on which the unexpected PEM block begins, starting at 1.
         line: usize,
-        /// The block's label.
+        /// The label of the unexpected PEM block.
         found: String,
-        /// The allowed labels.
+        /// The PEM labels that are allowed in this file, joined by "or".
         wanted: String,
     },
-    /// The content of a block is corrupt.
+    /// The base64 content of a PEM block is corrupt.
     #[error("the block that begins in line {0} is damaged: it is not base64, or a part is missing")]
     Content(usize),
-    /// There is no private key, or there are several.
+    /// The PEM file contains no private key, or more than one.
     #[error("it holds {0} private keys (BEGIN PRIVATE KEY), not one")]
     Keys(usize),
 }
@@ -106,7 +106,7 @@ pub(crate) fn read<T: PemObject>(
         .collect()
 }
 
-/// Returns each block with the number of its first line, starting at 1.
+/// Splits PEM text into blocks, and returns each with the number of its first line, starting at 1.
 fn blocks<'a>(text: &'a str, allowed_labels: &[&str]) -> Result<Vec<(usize, &'a str)>, PemFault> {
     let mut blocks = Vec::new();
     // Line number, byte offset and label of the currently open block.

@@ -35,11 +35,11 @@ const TAG_BYTES: usize = 16;
 /// cannot be substituted for another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WrapPurpose {
-    /// Private key of the escrow signer.
+    /// The wrapped key is the escrow signer's private key.
     Signer,
-    /// Private key of an epoch.
+    /// The wrapped key is the escrow private key of this epoch.
     Epoch(Epoch),
-    /// Private key of the agent CA with this number.
+    /// The wrapped key is the private key of the agent CA with this number.
     AgentCa(u32),
 }
 
@@ -65,7 +65,7 @@ impl RootKey {
         &self.0
     }
 
-    /// Returns the key bytes, for the one request that initialises a cluster with them.
+    /// Returns the root key's bytes, for the one request that initialises a cluster with them.
     pub fn expose_secret(&self) -> &[u8] {
         self.0.as_ref()
     }

@@ -12,7 +12,7 @@ use crate::domain::{ClusterId, NodeId};
 use super::seal::{TAG_BYTES, decrypt, encrypt};
 use super::{CryptoError, PrivateKey, ROOT_KEY_BYTES, RootKey};
 
-/// HPKE's `info`: product and version of the format.
+/// HPKE's `info` parameter for root key transfers. It names the product and the format version.
 const INFO: &[u8] = b"holdfast root key handover v1";
 
 /// The context of a root key transfer: sender, recipient and seal count.
@@ -32,7 +32,7 @@ pub struct RootKeyTransfer {
 pub struct SealedRootKey {
     /// HPKE's encapsulated key.
     pub encapsulated_key: [u8; 32],
-    /// Ciphertext and tag.
+    /// The encrypted root key, followed by its authentication tag.
     pub ciphertext: Bytes,
 }
 

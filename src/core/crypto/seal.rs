@@ -22,16 +22,17 @@ use crate::domain::{
 
 use super::{CryptoError, Secret};
 
-/// HPKE's `info`: product and version of the format.
+/// HPKE's `info` parameter for recovery keys and key packages. It names the product and the format
+/// version.
 const INFO: &[u8] = b"holdfast seal v1";
-/// Length of AES-GCM's tag.
+/// Length of AES-GCM's authentication tag, in bytes.
 pub(super) const TAG_BYTES: usize = 16;
 /// Length to which a recovery key is padded before encryption, so that the ciphertext length does
 /// not reveal its kind.
 pub const KEY_PLAINTEXT_BYTES: usize = 128;
-/// Maximum plaintext size of a key package.
+/// Maximum plaintext size of a key package, in bytes.
 const MAX_PACKAGE_BYTES: usize = limits::MAX_SEALED_PACKAGE_BYTES - TAG_BYTES;
-/// Length of the associated data.
+/// Length in bytes of the associated data that binds a ciphertext to its key record.
 const AAD_BYTES: usize = 4 * 16 + 1 + 4 + 4 + 1;
 
 /// The public key to which recovery keys are encrypted.
@@ -40,7 +41,7 @@ pub struct EscrowPublicKey {
     /// The cluster that holds the private key.
     pub cluster: ClusterId,
     pub epoch: Epoch,
-    /// X25519 public key.
+    /// The X25519 public key to which recovery keys of this epoch are encrypted.
     pub key: [u8; 32],
 }
 
@@ -58,7 +59,7 @@ pub struct Binding {
     pub version: KeyVersion,
 }
 
-/// One of the two secrets of a key record.
+/// Selects one of the two secrets of a key record: the recovery key or the key package.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {
     Key,
@@ -75,7 +76,7 @@ impl PrivateKey {
         Self(X25519HkdfSha256::derive_keypair(seed.as_ref()).0)
     }
 
-    /// Creates a key from its 32 bytes.
+    /// Creates an X25519 private key from its 32 bytes.
     ///
     /// # Errors
     /// Fails if the length is wrong.
@@ -164,8 +165,8 @@ fn plaintext(
     Ok(buffer)
 }
 
-/// Encrypts `buffer` in place and returns the encapsulated key. The buffer should have spare
-/// capacity for the tag.
+/// Encrypts `buffer` in place with HPKE, appends the tag and returns the encapsulated key. The
+/// buffer should have spare capacity for the tag.
 pub(super) fn encrypt(
     public_key: &[u8; 32],
     buffer: &mut Vec<u8>,

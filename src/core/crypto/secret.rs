@@ -9,8 +9,8 @@ use zeroize::Zeroizing;
 pub struct Secret(Zeroizing<Vec<u8>>);
 
 impl Secret {
-    /// Takes ownership of the bytes. The vector must not have been reallocated since it first held
-    /// secret data, because reallocation leaves a copy in memory.
+    /// Creates a secret that takes ownership of `bytes`. The vector must not have been reallocated
+    /// since it first held secret data, because reallocation leaves a copy in memory.
     pub fn new(bytes: Vec<u8>) -> Self {
         Self(Zeroizing::new(bytes))
     }

@@ -22,12 +22,14 @@ pub const SHARE_PREFIX: &str = "holdfast-share-v1:";
 /// Domain separation label that the checksum covers before the share's content.
 const LABEL: &[u8] = b"holdfast share v1\0";
 const CHECKSUM_BYTES: usize = 5;
-/// Length of the content: cluster id, set id, number, share count, threshold and value.
+/// Length in bytes of a key share without its checksum: cluster id, set id, number, share count,
+/// threshold and value.
 const CONTENT_BYTES: usize = 16 + 8 + 1 + 1 + 1 + ROOT_KEY_BYTES;
 const SHARE_BYTES: usize = CONTENT_BYTES + CHECKSUM_BYTES;
-/// Number of digits between two dashes.
+/// Number of hexadecimal digits between two dashes in a key share's text.
 const GROUP_DIGITS: usize = 8;
-/// Maximum accepted text length: every digit with a space next to it.
+/// Maximum accepted length of a key share's text after the prefix, in bytes. It allows for a space
+/// next to every digit.
 const MAX_TEXT_BYTES: usize = 4 * SHARE_BYTES + 64;
 
 /// The reason why a text is not a valid key share.
@@ -36,16 +38,17 @@ pub enum ShareFault {
     /// The text lacks the share prefix.
     #[error("must begin with holdfast-share-v1:")]
     NotAShare,
-    /// A character is not a hexadecimal digit.
+    /// The key share contains a character that is not a hexadecimal digit.
     #[error("has a character that is not a hexadecimal digit")]
     NotHexadecimal,
-    /// Digits are missing, or there are too many.
+    /// The key share has too few or too many digits.
     #[error("must have 128 hexadecimal digits, and has {0}")]
     Length(usize),
-    /// The checksum does not match.
+    /// The key share's checksum does not match, so it was probably mistyped.
     #[error("is mistyped: its checksum is wrong")]
     Checksum,
-    /// The share's numbers are inconsistent, although the checksum matches.
+    /// The key share's number, share count or threshold is impossible, although the checksum
+    /// matches.
     #[error("is not well-formed: its number or threshold is impossible")]
     Numbers,
 }
@@ -143,7 +146,8 @@ impl Share {
         &self.label
     }
 
-    /// Parses a share. Whitespace and dashes between digits, and upper-case digits, are accepted.
+    /// Parses a key share from its text. Whitespace and dashes between digits, and upper-case
+    /// digits, are accepted.
     ///
     /// # Errors
     /// Returns the defect, without any of the text.
@@ -215,8 +219,8 @@ impl fmt::Debug for Share {
     }
 }
 
-/// Returns the first bytes of SHA-256 over the label and the content. The checksum detects typing
-/// errors; it does not authenticate the share.
+/// Returns a key share's checksum: the first bytes of SHA-256 over the domain separation label and
+/// the content. It detects typing errors; it does not authenticate the share.
 fn checksum_of(content: &[u8]) -> [u8; CHECKSUM_BYTES] {
     let digest = Sha256::new().chain_update(LABEL).chain_update(content).finalize();
     let mut checksum = [0; CHECKSUM_BYTES];

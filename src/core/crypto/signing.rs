@@ -34,7 +34,7 @@ const MAX_VERIFIED_BATCH: usize = 16;
 /// 1,024 bytes, from which size h2 sends each one separately; that costs as much as a signature.
 const SIGNING_BATCH_SIZE: usize = 5;
 
-/// A key pair with its certificate.
+/// An ECDSA key pair that signs statements, with its parsed certificate.
 pub(super) struct Signer {
     pair: EcdsaKeyPair,
     leaf: Leaf,

@@ -16,7 +16,7 @@ const RECEIPT_BATCH: &[u8] = b"holdfast receipt batch v1\0";
 const CHECKPOINT: &[u8] = b"holdfast audit checkpoint v1\0";
 const BACKUP: &[u8] = b"holdfast backup v1\0";
 
-/// The signed fields of a receipt.
+/// The signed fields of a receipt, by which a node attests that the cluster stores an escrowed key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReceiptFields {
     /// Device that escrowed the key.
@@ -32,9 +32,9 @@ pub struct ReceiptFields {
     pub term: u64,
     /// Index of the Raft log entry that stored the key.
     pub index: u64,
-    /// Sequence number of that entry's audit record.
+    /// Sequence number of the audit record for the escrow of the key.
     pub audit_sequence: u64,
-    /// Hash of that entry's audit record.
+    /// Hash of the audit record for the escrow of the key.
     pub audit_hash: [u8; 32],
     /// Time at which the key was stored.
     pub escrowed_at: Timestamp,
@@ -45,11 +45,11 @@ pub struct ReceiptFields {
 pub struct CheckpointFields {
     /// Sequence number and hash of the newest audit record.
     pub head: AuditPosition,
-    /// Term of the last entry that the node had applied.
+    /// Term of the last Raft log entry that the node had applied when it signed the checkpoint.
     pub term: u64,
-    /// Index of the last entry that the node had applied.
+    /// Index of the last Raft log entry that the node had applied when it signed the checkpoint.
     pub index: u64,
-    /// Time of signing, by the node's clock.
+    /// Time at which the checkpoint was signed, by the signing node's clock.
     pub time: Timestamp,
 }
 
@@ -58,7 +58,7 @@ pub struct CheckpointFields {
 pub struct BackupFields {
     /// SHA-256 of the backup's snapshot, as stored at the end of the snapshot file.
     pub sha256: [u8; 32],
-    /// Time of creation, by the node's clock.
+    /// Time at which the backup was created, by the signing node's clock.
     pub created_at: Timestamp,
 }
 

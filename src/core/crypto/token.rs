@@ -9,7 +9,7 @@ use zeroize::Zeroizing;
 
 use crate::domain::{FieldError, TokenId};
 
-/// Prefix of a token's text; 96 hexadecimal digits follow.
+/// Prefix of an enrolment token's text; 96 hexadecimal digits follow.
 pub const TOKEN_PREFIX: &str = "holdfast-enrol-v1:";
 const LABEL: &[u8] = b"holdfast enrolment token v1\0";
 const ID_BYTES: usize = 16;
@@ -33,13 +33,13 @@ impl EnrolmentToken {
         TokenId::from_bytes(id)
     }
 
-    /// Returns the digest that the cluster stores. The secret has 256 bits of entropy, so a fast
-    /// hash is sufficient.
+    /// Returns the SHA-256 digest that the cluster stores in place of the enrolment token. The
+    /// secret has 256 bits of entropy, so a fast hash is sufficient.
     pub fn digest(&self) -> [u8; 32] {
         Sha256::new().chain_update(LABEL).chain_update(self.0.as_ref()).finalize().into()
     }
 
-    /// Returns the token's text form.
+    /// Returns the enrolment token as text, including its secret.
     pub fn expose_text(&self) -> Zeroizing<String> {
         let mut digits = Zeroizing::new([0; 2 * TOKEN_BYTES]);
         let mut text = Zeroizing::new(String::with_capacity(TOKEN_PREFIX.len() + 2 * TOKEN_BYTES));

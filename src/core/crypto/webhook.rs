@@ -8,9 +8,9 @@ use zeroize::Zeroizing;
 
 use crate::domain::{FieldError, Timestamp};
 
-/// Prefix of a secret's text.
+/// Prefix of a webhook signing secret's text.
 const PREFIX: &str = "whsec_";
-/// Allowed length of a secret, in bytes.
+/// Allowed length of a decoded webhook signing secret, in bytes.
 const SECRET_BYTES: std::ops::RangeInclusive<usize> = 24..=64;
 
 /// The secret that a webhook's sender and receiver share.
@@ -18,7 +18,7 @@ const SECRET_BYTES: std::ops::RangeInclusive<usize> = 24..=64;
 pub struct WebhookKey(hmac::Key);
 
 impl WebhookKey {
-    /// Parses a secret: `whsec_` followed by 24 to 64 bytes in base64.
+    /// Parses a webhook signing secret: `whsec_` followed by 24 to 64 bytes in base64.
     ///
     /// # Errors
     /// Fails on any other input. The error contains none of the input.

@@ -8,56 +8,57 @@ use super::Role;
 /// A permission that a user holds through a role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Right {
-    /// Search for keys.
+    /// Permission to search for recovery keys.
     FindKeys,
-    /// Disclose a key.
+    /// Permission to disclose a recovery key.
     DiscloseKeys,
-    /// Read the audit log.
+    /// Permission to read the audit log.
     ReadAudit,
-    /// List role grants.
+    /// Permission to list role grants.
     ReadGrants,
-    /// See devices and their compliance, without secrets.
+    /// Permission to view devices and their compliance, without secrets.
     ReadDevices,
-    /// Grant and revoke roles.
+    /// Permission to grant and revoke roles.
     ChangeGrants,
-    /// Change cluster membership and transfer leadership.
+    /// Permission to change cluster membership, transfer leadership, and back up or restore the
+    /// cluster.
     ChangeCluster,
-    /// Add identities and certificates to the deny-list, and remove them.
+    /// Permission to add identities and certificates to the deny-list, and to remove them.
     ChangeDenials,
-    /// Read the deny-list.
+    /// Permission to read the deny-list.
     ReadDenials,
-    /// Seal the cluster, allow nodes to read the root key again, and rotate the keys that encrypt
-    /// escrowed keys.
+    /// Permission to seal the cluster, allow nodes to read the root key again, and rotate the keys
+    /// that encrypt escrowed keys.
     ChangeKeyring,
-    /// Submit key shares of the root key. Share holders are already trusted; the role check only
-    /// keeps outsiders out.
+    /// Permission to submit key shares of the root key. Share holders are already trusted; the role
+    /// check only keeps outsiders out.
     SubmitShares,
-    /// Create the agent CA, and issue and revoke enrolment tokens.
+    /// Permission to create agent CAs, and to issue and revoke enrolment tokens.
     ChangeEnrolment,
-    /// See the agent CA and enrolment tokens, without their secrets.
+    /// Permission to view agent CAs and enrolment tokens, without their secrets.
     ReadEnrolment,
-    /// Add devices to groups and remove them.
+    /// Permission to add devices to groups and remove them.
     ChangeGroups,
-    /// Order devices to rotate their recovery keys.
+    /// Permission to order devices to rotate their recovery keys.
     OrderRotations,
-    /// Escrow keys on behalf of devices.
+    /// Permission to import recovery keys on behalf of devices.
     ImportKeys,
-    /// Read the cluster status, the seal status and the list of disclosure reasons.
+    /// Permission to read the cluster status, the seal status and the list of disclosure reasons.
     ReadStatus,
-    /// Approve or deny other users' disclosure requests.
+    /// Permission to approve or deny other users' disclosure requests.
     ApproveDisclosures,
-    /// List approval requests.
+    /// Permission to list requests for the approval of a disclosure.
     ReadApprovals,
-    /// Set the disclosure quotas and the devices under dual control; lift the quotas together with
-    /// a second administrator.
+    /// Permission to set the disclosure quotas and the groups under dual control, and to lift the
+    /// quotas together with a second administrator.
     ChangeDisclosureControls,
-    /// Request user exemptions from the compliance policy.
+    /// Permission to request user exemptions from the compliance policy.
     RequestExemptions,
-    /// Set the compliance policy, and approve or deny exemptions.
+    /// Permission to set the compliance policy, and to approve or deny exemptions.
     ChangeCompliance,
-    /// See pending changes.
+    /// Permission to view pending changes, which wait for a second administrator or a delay.
     ReadPendingChanges,
-    /// Approve and cancel pending changes.
+    /// Permission to approve and cancel pending changes.
     DecidePendingChanges,
 }
 

@@ -23,7 +23,8 @@ pub enum Actor {
 /// The reason why a certificate's URI is not a valid identity in this cluster.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SpiffeError {
-    /// Not `spiffe://<cluster>/{node/<id>,agent/<device>,operator/<name>}`.
+    /// The certificate's URI does not have the form
+    /// `spiffe://<cluster>/{node/<id>,agent/<device>,operator/<name>}`.
     #[error("the URI is not spiffe://<cluster>/{{node/<id>,agent/<device>,operator/<name>}}")]
     Malformed,
     /// The URI is well-formed but names another cluster.

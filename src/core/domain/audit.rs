@@ -20,21 +20,21 @@ use super::{
 pub use action::{AuditAction, AuditOutcome};
 pub use chain::{ChainError, ChainFault, verify_chain, verify_hashed_record};
 
-/// Prefix of the canonical bytes: the name and version of the layout.
+/// Prefix of an audit record's canonical bytes: the name and version of the layout.
 pub const AUDIT_LABEL: &[u8; 18] = b"holdfast audit v1\0";
 
 /// A position in the audit log: the head of the hash chain after some record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct AuditPosition {
-    /// Sequence number of the record, starting at 1; 0 for an empty log.
+    /// Sequence number of the audit record at this position, starting at 1; 0 for an empty log.
     pub sequence: u64,
-    /// Hash of the record; all zeros for an empty log.
+    /// Hash of the audit record at this position; all zeros for an empty log.
     pub hash: [u8; 32],
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AuditRecord {
-    /// Sequence number, starting at 1, without gaps.
+    /// The record's sequence number in the audit log, starting at 1, without gaps.
     pub sequence: u64,
     /// Time of the event; never earlier than the previous record's.
     pub time: Timestamp,
@@ -44,17 +44,18 @@ pub struct AuditRecord {
     pub log_index: u64,
     /// Number of identical refusals aggregated in this record; 1 for all other records.
     pub count: u64,
-    /// The caller; `None` only if the command could not be decoded.
+    /// The caller who performed the audited action; `None` only if the command could not be
+    /// decoded.
     pub actor: Option<Actor>,
     pub action: AuditAction,
     pub outcome: AuditOutcome,
-    /// `None` only if the command could not be decoded.
+    /// The id of the audited request; `None` only if the command could not be decoded.
     pub request_id: Option<RequestId>,
-    /// The affected device, if any.
+    /// The device that the audited action concerned, if any.
     pub device: Option<DeviceId>,
-    /// The affected volume, if any.
+    /// The volume that the audited action concerned, if any.
     pub volume: Option<VolumeId>,
-    /// The id of the affected key, if any.
+    /// The id of the recovery key that the audited action concerned, if any.
     pub protector: Option<ProtectorId>,
     /// Version of the affected key; [`KeyVersion::NONE`] if there is none.
     pub version: KeyVersion,
@@ -62,7 +63,7 @@ pub struct AuditRecord {
     pub reason: Option<Reason>,
     /// The user for whom a key was disclosed, if named.
     pub user: Option<User>,
-    /// Ticket number; may be empty.
+    /// The help desk ticket number that the caller gave; may be empty.
     pub ticket: Text,
     /// Human-readable details of the search, grant or change; may be empty.
     pub detail: Text,

@@ -11,13 +11,13 @@ use super::{KeyVersion, ProtectorId, Text, Timestamp, VolumeId, VolumeKind};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum EncryptionState {
     NotEncrypted,
-    /// Encryption is in progress.
+    /// The volume is being encrypted.
     Encrypting,
     /// The volume is fully encrypted.
     Encrypted,
-    /// Decryption is in progress.
+    /// The volume is being decrypted.
     Decrypting,
-    /// The state could not be determined.
+    /// The device could not determine whether the volume is encrypted.
     Unknown,
 }
 
@@ -71,7 +71,7 @@ impl CipherStrength {
         }
     }
 
-    /// Returns the display name.
+    /// Returns the cipher's display name, such as `XTS-AES 256`.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Aes128 => "AES 128",
@@ -86,23 +86,25 @@ impl CipherStrength {
 /// A method of unlocking a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum UnlockMethod {
-    /// A recovery password or key.
+    /// The volume unlocks with a recovery password or recovery key.
     RecoveryKey,
-    /// The machine's TPM alone.
+    /// The volume unlocks with the device's TPM alone.
     Tpm,
-    /// TPM and PIN.
+    /// The volume unlocks with the TPM and a PIN.
     TpmPin,
-    /// TPM and startup key.
+    /// The volume unlocks with the TPM and a startup key.
     TpmStartupKey,
-    /// TPM, PIN and startup key.
+    /// The volume unlocks with the TPM, a PIN and a startup key.
     TpmPinStartupKey,
-    /// A password, or a key file that cannot be distinguished from one.
+    /// The volume unlocks with a password, or with a key file that cannot be distinguished from
+    /// one.
     Password,
-    /// A key file, including the key that unlocks a data volume automatically.
+    /// The volume unlocks with a key file, such as the key that unlocks a data volume
+    /// automatically.
     ExternalKey,
     SmartCard,
     Fido2,
-    /// A network server.
+    /// The volume unlocks with the help of a server on the network.
     Network,
     Other,
 }
@@ -122,7 +124,7 @@ impl UnlockMethod {
         Self::Other,
     ];
 
-    /// Returns the display name.
+    /// Returns the unlock method's display name.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::RecoveryKey => "recovery key",
@@ -152,19 +154,19 @@ pub fn host_name_matches(host_name: &str, expected: &str) -> bool {
 pub struct VerifiedKey {
     pub protector: ProtectorId,
     pub version: KeyVersion,
-    /// Time of the last verification, by the device's clock.
+    /// Time at which the key was last verified to unlock its volume, by the device's clock.
     pub at: Timestamp,
 }
 
-/// What a device reports about one volume.
+/// The encryption state of one volume, as its device reports it for compliance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VolumeCompliance {
     pub volume: VolumeId,
     pub kind: VolumeKind,
-    /// Drive letter or mount point.
+    /// The volume's drive letter or mount point.
     pub mount_point: Text,
     pub encryption: EncryptionState,
-    /// Whether protection is on (not suspended).
+    /// True if the volume's protection is on (not suspended).
     pub protection_on: bool,
     /// Cipher and key length, as the volume reports them.
     pub cipher: Text,

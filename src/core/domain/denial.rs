@@ -33,7 +33,7 @@ impl Fingerprint {
         Self(bytes)
     }
 
-    /// Creates a fingerprint from a slice.
+    /// Creates a certificate fingerprint from the bytes of a SHA-256 digest.
     ///
     /// # Errors
     /// Fails unless the slice has 32 bytes.
@@ -88,11 +88,11 @@ pub fn ca_withdrawn_message(agent_ca: u32) -> String {
 /// The subject of a deny-list entry: an identity, a single certificate or an agent CA.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum DenialSubject {
-    /// Any caller that authenticates as this identity, with any certificate or token.
+    /// Denies any caller that authenticates as this identity, with any certificate or token.
     Identity(Actor),
-    /// Any caller that presents this certificate.
+    /// Denies any caller that presents this certificate.
     Certificate(Fingerprint),
-    /// Any caller that presents a certificate signed by this agent CA: the CA is withdrawn.
+    /// Denies any caller that presents a certificate signed by this agent CA: the CA is withdrawn.
     /// Numbered as in [`PresentedCertificate::agent_ca`].
     AgentCa(u32),
 }
@@ -110,8 +110,8 @@ impl fmt::Display for DenialSubject {
 impl FromStr for DenialSubject {
     type Err = FieldError;
 
-    /// Parses exactly the displayed form, except that a fingerprint may have colons between its
-    /// bytes and upper-case digits, as other tools print it.
+    /// Parses a deny-list subject in exactly its displayed form, except that a fingerprint may have
+    /// colons between its bytes and upper-case digits, as other tools print it.
     fn from_str(text: &str) -> Result<Self, FieldError> {
         let bad = || {
             let what = "must be node/<id>, agent/<device>, operator/<name>, oidc/<issuer>#<subject>, agent-ca/<number> or sha256:<64 hex digits>";

@@ -13,7 +13,7 @@ use super::{DeviceScope, FieldError, GroupName, limits};
 pub struct ApprovalId(u64);
 
 impl ApprovalId {
-    /// Creates an id from its number.
+    /// Creates an approval request's id from its number.
     ///
     /// # Errors
     /// Fails if `number` is 0.
@@ -24,7 +24,7 @@ impl ApprovalId {
         Ok(Self(number))
     }
 
-    /// Returns the id that follows `last`, which is 0 if no id has been assigned yet.
+    /// Returns the approval id that follows `last`. Pass 0 if no id has been assigned yet.
     pub const fn after(last: u64) -> Self {
         Self(last.saturating_add(1))
     }
@@ -50,19 +50,19 @@ impl FromStr for ApprovalId {
     }
 }
 
-/// The requesters and the time window that a quota applies to.
+/// The requesters and the time window that a disclosure quota applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum QuotaScope {
-    /// One requester in an hour.
+    /// The quota on disclosures by one requester in an hour.
     RequesterHour,
-    /// One requester in a day.
+    /// The quota on disclosures by one requester in a day.
     RequesterDay,
-    /// All requesters in an hour.
+    /// The quota on disclosures by all requesters together in an hour.
     ClusterHour,
 }
 
 impl QuotaScope {
-    /// Returns the name used in responses.
+    /// Returns the quota's name as it appears in API responses, such as `requester-hour`.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::RequesterHour => "requester-hour",
@@ -108,7 +108,7 @@ pub struct PolicyParts {
 }
 
 impl DisclosurePolicy {
-    /// Validates `parts` and creates a policy.
+    /// Validates `parts` and creates a disclosure policy.
     ///
     /// # Errors
     /// Returns an error that names the field that is out of range.

@@ -10,9 +10,9 @@ pub type CertificateKey = [u8; 65];
 /// The devices that may use an enrolment token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TokenBinding {
-    /// One specific device, once.
+    /// The enrolment token is valid once, for this device only.
     Device(DeviceId),
-    /// Up to `count` arbitrary devices.
+    /// The enrolment token is valid for up to `count` arbitrary devices, which join a group.
     Group {
         /// The group that is stored in the records of the enrolled devices.
         name: GroupName,
@@ -21,7 +21,7 @@ pub enum TokenBinding {
 }
 
 impl TokenBinding {
-    /// Creates a binding for up to `count` devices of a group.
+    /// Creates an enrolment token binding for up to `count` devices of a group.
     ///
     /// # Errors
     /// Fails if `count` is 0 or exceeds the limit.
@@ -33,7 +33,7 @@ impl TokenBinding {
         }
     }
 
-    /// Returns the number of devices that may enrol.
+    /// Returns the total number of devices that may enrol with the token.
     pub const fn count(&self) -> u32 {
         match self {
             Self::Device(_) => 1,
@@ -42,7 +42,8 @@ impl TokenBinding {
     }
 }
 
-/// This text appears in audit records and must never change.
+/// Formats which devices may use the enrolment token. The text appears in audit records and must
+/// never change.
 impl fmt::Display for TokenBinding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -2,11 +2,12 @@
 
 use std::borrow::Cow;
 
-/// A malformed field of a request. `what` never contains the value of a secret field.
+/// The error for a malformed field of a request. `what` never contains the value of a secret field.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {what}")]
 pub struct FieldError {
-    /// Name of the field as in the API, with a path if it is nested, such as `users[3].name`.
+    /// Name of the invalid field as in the API, with a path if it is nested, such as
+    /// `users[3].name`.
     pub field: Cow<'static, str>,
     /// Human-readable description of the problem and of the valid values.
     pub what: Cow<'static, str>,

@@ -48,7 +48,7 @@ impl<'de> Deserialize<'de> for GroupName {
 pub struct DeviceScope(Option<BTreeSet<GroupName>>);
 
 impl DeviceScope {
-    /// All devices.
+    /// The unrestricted scope, which includes all devices.
     pub const ALL: Self = Self(None);
 
     /// Creates a scope from a list of groups, as requests and the Raft log carry it. An empty list

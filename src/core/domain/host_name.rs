@@ -15,11 +15,11 @@ fn is_allowed(character: char) -> bool {
 }
 
 impl Text {
-    /// Checks a host name: labels of letters, digits, `-` and `_`, joined by dots. An empty name
+    /// Validates a host name: labels of letters, digits, `-` and `_`, joined by dots. An empty name
     /// means that the device has none.
     ///
     /// # Errors
-    /// If it has another character or an empty label, a label is longer than
+    /// Fails if the name has another character or an empty label, a label is longer than
     /// [`limits::MAX_HOST_LABEL_BYTES`], or the name is longer than
     /// [`limits::MAX_HOST_NAME_BYTES`].
     pub fn host_name(field: &'static str, text: impl Into<String>) -> Result<Self, FieldError> {

@@ -34,7 +34,7 @@ macro_rules! uuid_id {
                 Uuid::from_slice(bytes).map(Self).map_err(|_| FieldError::new($field, "must have 16 bytes"))
             }
 
-            /// Returns the 16 bytes in printed order.
+            /// Returns the id's 16 bytes in printed order.
             pub const fn as_bytes(&self) -> &[u8; 16] {
                 self.0.as_bytes()
             }
@@ -59,8 +59,8 @@ macro_rules! uuid_id {
         impl FromStr for $name {
             type Err = FieldError;
 
-            /// Accepts only 32 hexadecimal digits of either case, bare or with dashes in the usual
-            /// positions.
+            /// Parses a UUID. Accepts only 32 hexadecimal digits of either case, bare or with
+            /// dashes in the usual positions.
             fn from_str(text: &str) -> Result<Self, FieldError> {
                 let shape = matches!(text.len(), 32 | 36)
                     && text.bytes().all(|b| b.is_ascii_hexdigit() || b == b'-');
@@ -129,7 +129,7 @@ impl DeviceId {
 }
 
 impl ProtectorId {
-    /// Returns the first eight digits, which are all that logs may show.
+    /// Returns the first eight hexadecimal digits of the key id, which are all that logs may show.
     pub fn prefix(&self) -> KeyIdPrefix {
         let [a, b, c, d, ..] = *self.as_bytes();
         KeyIdPrefix([a, b, c, d])
@@ -234,7 +234,7 @@ number_id!(
     KeyVersion(u32)
 );
 number_id!(
-    /// Milliseconds since the Unix epoch.
+    /// A point in time, in milliseconds since the Unix epoch.
     Timestamp(u64)
 );
 
@@ -256,13 +256,13 @@ impl Timestamp {
 }
 
 impl KeyVersion {
-    /// No key has been escrowed yet.
+    /// The key version (0) of a volume for which no key has been escrowed yet.
     pub const NONE: Self = Self(0);
     /// Marks a key imported from another system. It is outside the sequence of versions that the
     /// device escrows, and counts as older than all of them.
     pub const IMPORTED: Self = Self(u32::MAX);
 
-    /// Returns the next version, or `None` after 4,294,967,294.
+    /// Returns the next key version, or `None` after 4,294,967,294.
     pub fn next(self) -> Option<Self> {
         self.0.checked_add(1).map(Self).filter(|next| *next != Self::IMPORTED)
     }

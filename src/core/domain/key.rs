@@ -29,11 +29,11 @@ pub enum VolumeKind {
 /// The lifecycle state of a key version. Key versions are never deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum KeyState {
-    /// The newest key of its volume, never disclosed.
+    /// The key is the newest of its volume and has never been disclosed.
     Active,
-    /// Disclosed after a newer key had replaced it, so no rotation is needed.
+    /// The key was disclosed after a newer key had replaced it, so no rotation is needed.
     Disclosed,
-    /// The newest key of its volume, disclosed: the agent has to rotate it.
+    /// The key is the newest of its volume and was disclosed, so the agent has to rotate it.
     RotationDue,
     /// A newer key of the same volume was escrowed.
     Superseded,
@@ -42,7 +42,7 @@ pub enum KeyState {
 /// Data encrypted to an escrow key with HPKE (RFC 9180). Servers store it as received.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Sealed {
-    /// Epoch of the escrow key.
+    /// Epoch of the escrow key to which the data is encrypted.
     pub epoch: Epoch,
     /// HPKE encapsulated key.
     pub encapsulated_key: [u8; 32],

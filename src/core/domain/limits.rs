@@ -53,11 +53,14 @@ pub const MAX_PAGE_ITEMS: usize = 1000;
 pub const MAX_CONNECTION_STREAMS: u32 = 100;
 /// Timeout for receiving the request message of a call.
 pub const REQUEST_BODY_TIMEOUT: Duration = Duration::from_secs(20);
-/// One device, or one OIDC user without a role, may use 1/N of the concurrent request limit.
+/// Divisor of a server's concurrent request limit that gives the share of one device, or of one
+/// OIDC user without a role.
 pub const DEVICE_CALLS_DIVISOR: usize = 16;
-/// Any other caller may use 1/N of the concurrent request limit.
+/// Divisor of a server's concurrent request limit that gives the share of one caller other than a
+/// device or an OIDC user without a role.
 pub const CALLER_CALLS_DIVISOR: usize = 4;
-/// 1/N of the concurrent request limit is withheld from devices and OIDC users without a role.
+/// Divisor of a server's concurrent request limit that gives the share withheld from devices and
+/// from OIDC users without a role.
 pub const RESERVED_CALLS_DIVISOR: usize = 8;
 /// Minimum number of concurrent calls allowed per caller, however low the overall limit is.
 pub const MIN_CONCURRENT_CALLS: usize = 4;
@@ -109,12 +112,12 @@ pub const MAX_REMEMBERED_REQUESTS: u64 = 65_536;
 pub const DISCLOSURE_RETRY_WINDOW_MS: u64 = 120_000;
 /// Default quota of disclosures per requester per hour.
 pub const DEFAULT_REQUESTER_PER_HOUR: u32 = 200;
-/// Highest hourly quota per requester that a policy may set. More requires a mass recovery, which
-/// takes two administrators.
+/// Highest hourly disclosure quota per requester that a policy may set. More requires a mass
+/// recovery, which takes two administrators.
 pub const MAX_REQUESTER_PER_HOUR: u32 = 1000;
-/// Highest daily quota per requester that a policy may set.
+/// Highest daily disclosure quota per requester that a policy may set.
 pub const MAX_REQUESTER_PER_DAY: u32 = 10_000;
-/// Highest cluster-wide hourly quota that a policy may set.
+/// Highest cluster-wide hourly disclosure quota that a policy may set.
 pub const MAX_CLUSTER_PER_HOUR: u32 = 10_000;
 /// Allowed validity period of an approval, in milliseconds: one minute to 24 hours.
 pub const APPROVAL_TTL_MS: std::ops::RangeInclusive<u64> = 60_000..=24 * 3_600_000;

@@ -14,8 +14,8 @@ fn is_visible_ascii(text: &str) -> bool {
     text.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
-/// A provider's URL, exactly as it appears in its tokens: `https://`, at most 256 bytes of visible
-/// ASCII, no query and no fragment.
+/// An OIDC provider's issuer URL, exactly as it appears in its tokens: `https://`, at most 256
+/// bytes of visible ASCII, no query and no fragment.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Issuer(String);
 

@@ -112,7 +112,7 @@ impl User {
         Ok(user)
     }
 
-    /// Returns the Windows domain or realm, which may be empty.
+    /// Returns the user's Windows domain or realm; empty for a local user.
     pub fn domain(&self) -> &str {
         self.domain.as_str()
     }
@@ -134,17 +134,17 @@ impl User {
 /// A user's role. Roles are grants in the replicated state, never a property of a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Role {
-    /// Finds and discloses keys; must name the user and the domain.
+    /// The role that finds and discloses keys, but must name the device's user and their domain.
     HelpDesk,
-    /// Finds and discloses keys; need not name the user.
+    /// The role that finds and discloses keys without having to name the device's user.
     AdvancedHelpDesk,
-    /// Reads compliance reports and devices.
+    /// The role that reads compliance reports and devices.
     ReportReader,
-    /// Reads the audit log.
+    /// The role that reads the audit log.
     Auditor,
-    /// Grants roles and changes the cluster. Reads no keys.
+    /// The role that grants roles and changes the cluster. It cannot read keys.
     Administrator,
-    /// Imports recovery keys on behalf of devices. Reads nothing.
+    /// The role that imports recovery keys on behalf of devices. It cannot read anything.
     DataMigration,
 }
 
@@ -158,7 +158,7 @@ impl Role {
         Self::DataMigration,
     ];
 
-    /// Returns the name used on the command line and in audit records.
+    /// Returns the role's name as used on the command line and in audit records.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::HelpDesk => "help-desk",

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{CipherStrength, DeviceScope, FieldError, GroupName, VolumeKind, limits};
 
-/// Whether a feature is required or forbidden.
+/// Whether a compliance rule requires or forbids a feature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Requirement {
@@ -22,42 +22,43 @@ pub enum Requirement {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum TpmRequirement {
-    /// The TPM, alone or with any other factor.
+    /// Unlocking must use the TPM, alone or with any other factor.
     Required,
-    /// The TPM and a PIN.
+    /// Unlocking must use the TPM and a PIN.
     WithPin,
 }
 
-/// The requirements for a device. An omitted rule imposes no requirement.
+/// The compliance rules for a device. An omitted rule imposes no requirement.
 ///
 /// Older servers cannot parse a policy with an unknown rule. When adding a rule, raise the state
 /// version and reject the rule below that version.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Rules {
-    /// Encryption of the operating system volume.
+    /// Whether encryption of the operating system volume is required or forbidden; `None` allows
+    /// both.
     pub encrypt_operating_system: Option<Requirement>,
-    /// Encryption of fixed data volumes.
+    /// Whether encryption of fixed data volumes is required or forbidden; `None` allows both.
     pub encrypt_fixed_data: Option<Requirement>,
-    /// Encryption of removable data volumes.
+    /// Whether encryption of removable data volumes is required or forbidden; `None` allows both.
     pub encrypt_removable_data: Option<Requirement>,
-    /// The minimum cipher strength.
+    /// The minimum cipher strength of volumes that must be encrypted; `None` accepts any cipher.
     pub cipher: Option<CipherStrength>,
     /// The TPM requirement for the operating system volume.
     pub tpm: Option<TpmRequirement>,
-    /// A password for data volumes.
+    /// Whether a password on data volumes is required or forbidden; `None` allows both.
     pub password: Option<Requirement>,
-    /// Automatic unlocking of data volumes.
+    /// Whether automatic unlocking of data volumes is required or forbidden; `None` allows both.
     pub auto_unlock: Option<Requirement>,
     /// Grace period from a device's first check-in until the policy is enforced, in days.
     pub grace_days: Option<u16>,
-    /// Maximum interval between two reports, in minutes.
+    /// Maximum interval between two compliance reports of a device, in minutes.
     pub report_minutes: Option<u16>,
     /// Whether BitLocker key packages are escrowed with recovery passwords. Defaults to true.
     pub escrow_key_packages: Option<bool>,
 }
 
-/// The effective policy of one device.
+/// The effective compliance policy of one device.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DevicePolicy {
     /// The strictest combination of all rules that apply to the device.
@@ -66,12 +67,13 @@ pub struct DevicePolicy {
     pub conflict: bool,
 }
 
-/// The stored text of a policy. It has been parsed successfully before it is stored.
+/// The TOML text of a compliance policy, as stored. It has been parsed successfully before it is
+/// stored.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PolicyText(String);
 
 impl PolicyText {
-    /// Wraps the text of a policy.
+    /// Wraps the text of a compliance policy, without parsing it.
     ///
     /// # Errors
     /// Fails if the text is too long.
@@ -87,7 +89,7 @@ impl PolicyText {
         Ok(Self(text))
     }
 
-    /// Returns the text verbatim.
+    /// Returns the policy's text verbatim.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -102,7 +104,7 @@ pub struct CompliancePolicy {
 }
 
 impl CompliancePolicy {
-    /// Parses a policy from TOML.
+    /// Parses a compliance policy from TOML.
     ///
     /// # Errors
     /// Returns an error that names the line or key if a key is unknown or has an invalid value.
@@ -130,7 +132,7 @@ impl CompliancePolicy {
         Self { all: rules, groups: BTreeMap::new() }
     }
 
-    /// Returns the sections with their names.
+    /// Returns the name and rules of each policy section: `all` first, then `groups.<name>`.
     pub fn sections(&self) -> impl Iterator<Item = (String, &Rules)> {
         let groups = self.groups.iter().map(|(group, rules)| (format!("groups.{group}"), rules));
         std::iter::once(("all".to_owned(), &self.all)).chain(groups)
@@ -143,7 +145,7 @@ impl CompliancePolicy {
         self
     }
 
-    /// Returns the groups that have a section.
+    /// Returns the device groups that have their own section in the policy.
     pub fn groups(&self) -> impl Iterator<Item = &GroupName> {
         self.groups.keys()
     }

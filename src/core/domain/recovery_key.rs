@@ -11,7 +11,7 @@ use zeroize::{Zeroize as _, Zeroizing};
 
 use super::ProtectorKind;
 
-/// Number of groups in every format.
+/// Number of character groups in a recovery key, in every format.
 const GROUPS: usize = 8;
 /// Digits per group of a BitLocker password.
 const BITLOCKER_GROUP_LEN: usize = 6;
@@ -42,15 +42,15 @@ pub enum GroupFault {
         "lacks a digit; where ldapsearch wrote the key, it is on the next line (-o ldif-wrap=no keeps lines whole)"
     )]
     Truncated,
-    /// A character is not an ASCII digit (BitLocker, snapd) or not one of `cbdefghijklnrtuv`
-    /// (LUKS2).
+    /// A character of the group is not an ASCII digit (BitLocker, snapd) or not one of
+    /// `cbdefghijklnrtuv` (LUKS2).
     #[error("contains an invalid character")]
     Character,
-    /// The number is not divisible by 11: a digit is wrong, two are swapped, or one is missing from
-    /// a key written without separators.
+    /// A BitLocker group is not divisible by 11: a digit is wrong, two are swapped, or one is
+    /// missing from a key written without separators.
     #[error("is mistyped: a digit is wrong or missing, or two are swapped")]
     Checksum,
-    /// The number is greater than 720,885 (BitLocker) or 65,535 (snapd).
+    /// The group's value is greater than 720,885 (BitLocker) or 65,535 (snapd).
     #[error("is too large")]
     Range,
 }
@@ -58,16 +58,16 @@ pub enum GroupFault {
 /// The reason why a text is not a valid recovery key. Never contains any of the text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum FormatError {
-    /// The number of groups is not eight.
+    /// The recovery key does not have eight groups. Holds the number found.
     #[error("the recovery key must have 8 groups, not {0}")]
     Groups(usize),
-    /// The groups are separated by different characters.
+    /// The recovery key mixes dashes and spaces as group separators.
     #[error("the groups of the recovery key must all be separated by the same character")]
     Separators,
-    /// One group is invalid.
+    /// One group of the recovery key is invalid.
     #[error("group {group} of the recovery key {fault}")]
     Group {
-        /// Position of the group, starting at 1.
+        /// Position of the invalid group in the recovery key, from 1 to 8.
         group: usize,
         fault: GroupFault,
     },
@@ -208,7 +208,7 @@ impl RecoveryKey {
         self.kind
     }
 
-    /// Returns the key as it has to be typed.
+    /// Returns the recovery key's plaintext, as it has to be typed.
     pub fn expose_secret(&self) -> &str {
         &self.text
     }

@@ -15,7 +15,7 @@ impl ShareSetId {
         Self(bytes)
     }
 
-    /// Creates an id from a slice.
+    /// Creates a share set's id from a slice.
     ///
     /// # Errors
     /// Fails unless the slice has 8 bytes.
@@ -64,7 +64,7 @@ impl ShareSet {
         self.id
     }
 
-    /// Returns the number of shares, which are numbered from 1.
+    /// Returns the number of key shares that the root key was split into. They are numbered from 1.
     pub const fn shares(&self) -> u8 {
         self.shares
     }

@@ -20,7 +20,8 @@ pub enum ComplianceStatus {
     /// The device violates its policy, but each of its users is exempt or has a pending exemption
     /// request.
     TemporarilyExempt,
-    /// The grace period has not ended, or an encrypted volume has no escrowed key.
+    /// The device violates its policy but is still in the grace period, or it meets the policy but
+    /// a volume that must be encrypted has no escrowed key.
     PolicyNotEnforced,
     /// The device has not reported, or could not determine its encryption state.
     Unknown,
@@ -36,7 +37,7 @@ impl ComplianceStatus {
         Self::Unknown,
     ];
 
-    /// Returns the display name, as in Configuration Manager's dashboard.
+    /// Returns the compliance status's display name, as in Configuration Manager's dashboard.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Compliant => "Compliant",
@@ -76,7 +77,7 @@ const CODE_DESCRIPTIONS: [&str; 17] = [
 pub struct ViolationCodes(u32);
 
 impl ViolationCodes {
-    /// Number of defined codes.
+    /// Number of non-compliance codes that MBAM defines.
     pub const COUNT: u32 = 17;
 
     fn add(&mut self, code: u32, applies: bool) {
@@ -92,14 +93,14 @@ impl ViolationCodes {
         code < Self::COUNT && self.0 & (1 << code) != 0
     }
 
-    /// Returns the codes in ascending order.
+    /// Returns the non-compliance codes in the set, in ascending order.
     pub fn iter(self) -> impl Iterator<Item = u32> {
         (0..Self::COUNT).filter(move |code| self.contains(*code))
     }
 }
 
 impl FromIterator<u32> for ViolationCodes {
-    /// Ignores numbers that are not valid codes.
+    /// Collects non-compliance codes into a set, ignoring numbers that are not valid codes.
     fn from_iter<I: IntoIterator<Item = u32>>(codes: I) -> Self {
         let known = codes.into_iter().filter(|code| *code < Self::COUNT);
         Self(known.fold(0, |bits, code| bits | 1 << code))
@@ -107,7 +108,7 @@ impl FromIterator<u32> for ViolationCodes {
 }
 
 impl fmt::Display for ViolationCodes {
-    /// Writes the descriptions of the codes.
+    /// Writes the descriptions of the non-compliance codes, separated by semicolons.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let meanings = (0..).zip(CODE_DESCRIPTIONS).filter(|(code, _)| self.contains(*code));
         let meanings: Vec<_> = meanings.map(|(_, meaning)| meaning).collect();
@@ -135,14 +136,14 @@ impl FromIterator<UnlockMethod> for UnlockMethodSet {
     }
 }
 
-/// The state of one volume that its verdict depends on, packed into eight bytes.
+/// The state of one volume that its compliance verdict depends on, packed into eight bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct VolumePosture {
     pub kind: VolumeKind,
     pub encryption: EncryptionState,
-    /// Whether protection is on (not suspended).
+    /// True if the volume's protection is on (not suspended).
     pub protection_on: bool,
-    /// The cipher; `None` if the volume reports none.
+    /// The strength of the volume's cipher; `None` if the volume reports no cipher.
     pub strength: Option<CipherStrength>,
     pub unlocks: UnlockMethodSet,
     /// True if a key of the volume is escrowed.
@@ -150,7 +151,7 @@ pub struct VolumePosture {
 }
 
 impl VolumePosture {
-    /// Extracts the state from a volume's report.
+    /// Extracts the state that the compliance verdict depends on from a volume's report.
     pub fn new(report: &VolumeCompliance, escrowed: bool) -> Self {
         Self {
             kind: report.kind,
@@ -171,26 +172,27 @@ impl VolumePosture {
     }
 }
 
-/// Whether the users of a device are exempt.
+/// Whether the users of a device are exempt from the compliance policy.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Exemption {
-    /// At least one user is not exempt, or the device has no users.
+    /// The device is not exempt: at least one user has neither an exemption nor a pending request,
+    /// or the device has no users.
     #[default]
     None,
-    /// At least one user has a pending request, and the others are exempt.
+    /// At least one user of the device has a pending exemption request, and the others are exempt.
     Temporary,
-    /// All users are exempt.
+    /// All users of the device are exempt from the compliance policy.
     Granted,
 }
 
-/// The state of a device that its verdict depends on.
+/// The state of a device that its compliance verdict depends on.
 #[derive(Debug, Clone, Copy)]
 pub struct DevicePosture<'a> {
-    /// The volumes of the last report.
+    /// The volumes in the device's last compliance report.
     pub drives: &'a [VolumePosture],
     /// Whether the device has a TPM; `None` if unknown.
     pub has_tpm: Option<bool>,
-    /// Time of the first check-in.
+    /// Time of the device's first check-in, at which the grace period starts.
     pub first_seen: Timestamp,
     pub exemption: Exemption,
 }
@@ -224,7 +226,7 @@ impl Verdict {
 }
 
 impl DevicePosture<'_> {
-    /// Evaluates the device against `policy`.
+    /// Evaluates the device against the compliance policy, and returns its status and violations.
     pub fn evaluate(&self, policy: &DevicePolicy, now: Timestamp) -> Verdict {
         let rules = &policy.rules;
         let mut codes = ViolationCodes::default();
@@ -265,7 +267,7 @@ impl DevicePosture<'_> {
         self.drives.iter().any(|drive| drive.kind == VolumeKind::OperatingSystem)
     }
 
-    /// Returns the codes of the rules that a volume violates.
+    /// Returns the non-compliance codes of the rules that a volume violates.
     pub fn evaluate_volume(&self, drive: VolumePosture, rules: &Rules) -> ViolationCodes {
         use UnlockMethod::{
             ExternalKey, Network, Password, Tpm, TpmPin, TpmPinStartupKey, TpmStartupKey,

@@ -39,9 +39,9 @@ pub const SECTOR: usize = 512;
 /// Selects which unsynced changes survive a power cut.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Survivors {
-    /// Only synced data survives.
+    /// Only synced data survives the simulated power cut.
     None,
-    /// Everything survives, as if it had been synced in time.
+    /// All changes survive the simulated power cut, as if they had been synced in time.
     All,
     /// Each sector, length and directory entry survives independently, as determined by this seed.
     Random(u64),
@@ -85,7 +85,7 @@ impl SimFs {
         self.0.lock().faults.power_cut_at = Some(n);
     }
 
-    /// Cuts the power now.
+    /// Simulates a power cut now: all further operations on this disk fail.
     pub fn power_cut(&self) {
         self.0.lock().dead = true;
     }
@@ -102,7 +102,7 @@ impl SimFs {
         Self(Arc::new(Mutex::new(self.0.lock().restart())))
     }
 
-    /// Sets the capacity in bytes; `None` means unlimited.
+    /// Sets the simulated disk's capacity in bytes; `None` means unlimited.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.0.lock().faults.capacity = bytes;
     }

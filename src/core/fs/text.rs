@@ -15,13 +15,14 @@ use super::private::{read_private, read_secret};
 use super::utf16::ByteOrder;
 use super::with_path;
 
-/// U+FEFF. It is never part of the text, wherever it appears.
+/// The byte order mark (U+FEFF). It is removed from decoded text wherever it appears.
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// The reason why bytes are not valid text. Never contains any of the bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NotText {
-    /// The bytes are in a legacy encoding or are corrupt.
+    /// The bytes are neither valid UTF-8 nor valid UTF-16. Holds the offset of the first invalid
+    /// byte.
     #[error("is neither UTF-8 nor UTF-16 text (byte {0} does not fit): save it as UTF-8")]
     Encoding(usize),
     /// The text contains zero bytes, as does UTF-16 without a byte order mark, or a file with
@@ -30,7 +31,7 @@ pub enum NotText {
         "is not plain text, or a part of it is UTF-16, as Windows PowerShell adds with >>: save all of it as UTF-8"
     )]
     Zeros,
-    /// The input is UTF-16 but is read line by line.
+    /// The input is UTF-16, which is not supported for input that is read line by line.
     #[error("is UTF-16 text: save it as UTF-8")]
     Utf16,
 }

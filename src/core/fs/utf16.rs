@@ -50,13 +50,14 @@ impl ByteOrder {
 pub struct LossyReader<R> {
     bytes: R,
     order: ByteOrder,
-    /// The bytes of an incomplete character.
+    /// Input bytes of an incomplete UTF-16 character, kept until the next read.
     pending: Vec<u8>,
     text: Cursor<Vec<u8>>,
 }
 
 impl<R> LossyReader<R> {
-    /// Creates a reader for `bytes`, from which the caller has removed any byte order mark.
+    /// Creates a reader that converts the UTF-16 in `bytes` to UTF-8. The caller must have removed
+    /// any byte order mark.
     pub fn new(bytes: R, order: ByteOrder) -> Self {
         Self { bytes, order, pending: Vec::new(), text: Cursor::default() }
     }

@@ -25,51 +25,52 @@ macro_rules! reports {
 }
 
 reports! {
-    /// The number of devices that comply with their policy.
+    /// The summary report of how many devices comply with their policy.
     EnterpriseCompliance: "enterprise-compliance" [
         "Managed Computers", "% Compliant", "% Non-Compliant", "% Exempt", "% Non-Exempt",
         "Compliant", "Non-Compliant", "Exempt", "Non-Exempt", "Not Enforced", "Unknown",
     ];
-    /// The compliance status of each device.
+    /// The report that lists the compliance status of each device.
     EnterpriseComplianceDetails: "enterprise-compliance-details" [
         "Computer Name", "Domain Name", "Compliance Status", "Exemption", "Compliance Status Details",
         "Last Contact", "Device ID",
     ];
-    /// Full details of each device.
+    /// The report that lists each device's compliance, policy, users and hardware.
     ComputerCompliance: "computer-compliance" [
         "Computer Name", "Domain Name", "Computer Type", "Operating System", "Compliance Status",
         "Policy Cipher Strength", "Policy Operating System Drive", "Policy Fixed Data Drive",
         "Policy Removable Data Drive", "Device Users", "Exemption", "Manufacturer", "Model",
         "Compliance Status Details", "Last Contact", "Device ID",
     ];
-    /// The volumes of each device, except removable volumes.
+    /// The report that lists the volumes of each device, except removable volumes.
     ComputerDrives: "computer-drives" [
         "Computer Name", "Drive Letter", "Drive Type", "Cipher Strength", "Protector Type",
         "Protector State", "Encryption State", "Compliance Status", "Compliance Status Details",
         "Last Contact", "Device ID",
     ];
-    /// Encrypted volumes that have no escrowed key.
+    /// The report that lists encrypted volumes without an escrowed key.
     NoKeyHere: "encrypted-without-key" [
         "Computer Name", "Drive Letter", "Recovery Key IDs", "Device Users", "Last Contact", "Device ID",
     ];
-    /// Volumes whose newest key was disclosed, or is due for rotation for another reason, and still
-    /// unlocks them.
+    /// The report that lists volumes whose newest key was disclosed, or is due for rotation for
+    /// another reason, and still unlocks them.
     NotRotated: "disclosed-not-rotated" [
         "Computer Name", "Drive Letter", "Recovery Key ID", "Disclosed", "Device Users", "Last Contact",
         "Device ID",
     ];
-    /// Volumes whose newest key cannot be decrypted, is encrypted to an old epoch, or has not been
-    /// verified for a long time.
+    /// The report that lists volumes whose newest key cannot be decrypted, is encrypted to an old
+    /// epoch, or has not been verified for a long time.
     KeyHealth: "key-health" [
         "Computer Name", "Drive Letter", "Recovery Key ID", "Epoch", "Last Proven", "Problem", "Last Contact",
         "Device ID",
     ];
-    /// The number of devices that complied with their policy on each day.
+    /// The report of how many devices complied with their policy on each day.
     OverTime: "compliance-over-time" [
         "Day", "Managed Computers", "% Compliant", "Compliant", "Non-Compliant", "Exempt", "Not Enforced",
         "Unknown", "Policy Version", "Log Index",
     ];
-    /// Devices that have not checked in for a long time, with the longest silence last.
+    /// The report that lists devices that have not checked in for a long time, with the longest
+    /// silence last.
     SilentDevices: "silent-devices" [
         "Computer Name", "Domain Name", "Days Silent", "Compliance Status", "Last Contact", "Device ID",
     ];

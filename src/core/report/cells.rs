@@ -5,17 +5,17 @@ use crate::domain::Timestamp;
 /// One value in a report.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Cell {
-    /// Text, which may be empty.
+    /// A report cell that holds text, which may be empty.
     Text(String),
     Number(u64),
     Percent(f64),
-    /// A timestamp. Zero means never.
+    /// A report cell that holds a timestamp. Zero means never.
     Time(Timestamp),
 }
 
 /// A sink that receives the lines of a report cell by cell and stores them in some output format.
 pub trait LineSink: Default + Send + 'static {
-    /// Appends a cell to the current line.
+    /// Appends a cell to the current line of the report.
     fn cell(&mut self, cell: Cell);
 
     /// Appends a text cell. Implementations can avoid copying the text.
@@ -23,20 +23,20 @@ pub trait LineSink: Default + Send + 'static {
         self.cell(text.into());
     }
 
-    /// Ends the current line.
+    /// Ends the current line of the report.
     fn end(&mut self);
 
-    /// Appends cells and ends the line.
+    /// Appends cells to the current line of the report, and ends the line.
     fn line(&mut self, cells: impl IntoIterator<Item = Cell>) {
         cells.into_iter().for_each(|cell| self.cell(cell));
         self.end();
     }
 }
 
-/// A sink that stores the lines as unformatted cells.
+/// A sink that stores the lines of a report as unformatted cells.
 #[derive(Debug, Default, PartialEq)]
 pub struct Cells {
-    /// The completed lines.
+    /// The completed lines of the report.
     pub lines: Vec<Vec<Cell>>,
     open: Vec<Cell>,
 }

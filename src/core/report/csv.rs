@@ -20,7 +20,7 @@ pub struct Csv {
 }
 
 impl Csv {
-    /// Creates the header line.
+    /// Creates a CSV sink that contains one line with the column names.
     pub fn header(columns: impl IntoIterator<Item: AsRef<str>>) -> Self {
         let mut head = Self::default();
         columns.into_iter().for_each(|column| head.text(column.as_ref()));
@@ -28,7 +28,7 @@ impl Csv {
         head
     }
 
-    /// Returns all lines as UTF-8.
+    /// Returns the CSV written so far, as UTF-8 bytes.
     pub fn into_bytes(self) -> Vec<u8> {
         self.bytes
     }

@@ -22,7 +22,8 @@ use crate::domain::{Actor, ClusterId, NodeId, Timestamp};
 use super::identity::read_key_file;
 use super::{Identity, TlsError};
 
-/// The versions for all connections except those of the portal port and outgoing HTTPS.
+/// The allowed TLS versions (1.3 only) for all connections except those of the portal port and
+/// outgoing HTTPS.
 static VERSIONS: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13];
 const HTTP2: &[u8] = b"h2";
 const HTTP1: &[u8] = b"http/1.1";
@@ -242,7 +243,7 @@ pub fn peer_client_config(
     Ok(Arc::new(config))
 }
 
-/// A verifier that accepts only one specific node.
+/// A TLS server certificate verifier that accepts only one specific node of the cluster.
 #[derive(Debug)]
 struct PeerVerifier {
     node: Authority,

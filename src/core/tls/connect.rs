@@ -41,7 +41,8 @@ impl Connector {
         Self { config: Arc::new(config), timeout }
     }
 
-    /// Connects to a host (a DNS name or an IP address; IPv6 with or without brackets).
+    /// Opens a TLS connection to a host (a DNS name or an IP address; IPv6 with or without
+    /// brackets).
     ///
     /// # Errors
     /// Returns an error that names the host and port.

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use crate::crypto::{CertificateError, CryptoError, PemFault};
 
-/// An unusable certificate, key or TLS configuration.
+/// The error for an unusable certificate, key or TLS configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A private key file can't be read.
@@ -52,13 +52,14 @@ pub enum TlsError {
     /// A certificate and its private key can't be used together.
     #[error("the certificate and its private key can't be used")]
     Crypto(#[from] CryptoError),
-    /// The certificate names another identity.
+    /// The certificate names an identity other than the expected one.
     #[error("the certificate is that of {found}, expected {expected}")]
     WrongName { expected: String, found: String },
-    /// The agent CA and the operator CA share a key.
+    /// The agent CA and the operator CA share a key, so devices could not be distinguished from
+    /// users.
     #[error("the agent CA and the operator CA must be different")]
     SharedCa,
-    /// rustls rejected the configuration.
+    /// rustls rejected the TLS configuration.
     #[error("TLS configuration")]
     Rustls(#[from] rustls::Error),
     /// rustls rejected a CA for client certificates.

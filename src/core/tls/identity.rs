@@ -40,7 +40,8 @@ impl Identity {
         Ok(Self { chain, leaf, private_key: Arc::new(private_key) })
     }
 
-    /// Loads the chain and the key from PEM files. The key file must be owner-only.
+    /// Loads a TLS identity, a certificate chain and its private key, from PEM files. The key file
+    /// must be owner-only.
     ///
     /// # Errors
     /// Returns an error that names the file and the problem, or both files if the key does not
@@ -60,7 +61,7 @@ impl Identity {
         &self.leaf
     }
 
-    /// Returns the chain, leaf first.
+    /// Returns the identity's certificate chain, leaf first.
     pub fn chain(&self) -> &[CertificateDer<'static>] {
         &self.chain
     }
@@ -77,7 +78,7 @@ impl Identity {
         Err(TlsError::WrongName { expected, found: self.leaf.uri.clone() })
     }
 
-    /// Returns a receipt signer that uses this key.
+    /// Returns a signer of receipts, checkpoints and backups that uses this identity's private key.
     ///
     /// # Errors
     /// Fails if the certificate is not this node's, or the key does not match it.
@@ -86,7 +87,7 @@ impl Identity {
         Ok(NodeSigner::new(cluster, node, chain, self.private_key.expose_secret())?)
     }
 
-    /// Returns a copy of the key for rustls to own.
+    /// Returns a copy of the identity's private key for rustls to own.
     pub(super) fn rustls_key(&self) -> PrivateKeyDer<'static> {
         PrivatePkcs8KeyDer::from(self.private_key.expose_secret().to_vec()).into()
     }

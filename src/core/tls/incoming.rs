@@ -31,11 +31,12 @@ use crate::slots::{Slot, SlotLimit, Slots, origin};
 const READY_QUEUE_CAPACITY: usize = 64;
 /// Delay after a failed accept (usually no free file descriptors), so that the loop does not spin.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Interval between attempts to listen again after a pause.
+/// Interval between attempts to bind the listening port again after a pause.
 const REBIND_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a rejected client is given to read the TLS alert.
 const LINGER_TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum number of bytes drained from a rejected client during that time.
+/// Maximum number of bytes drained from a rejected client while it is given time to read the TLS
+/// alert.
 const MAX_LINGER_BYTES: usize = 64 * 1024;
 
 /// Connection counters of a port since startup.
@@ -52,22 +53,23 @@ pub struct ConnectionCounters {
 /// A snapshot of [`ConnectionCounters`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ConnectionCounts {
-    /// Connections whose handshake succeeded.
+    /// Number of connections that completed the TLS handshake and were admitted.
     pub accepted: u64,
-    /// Handshakes that failed: a missing or invalid certificate, another TLS version, or no TLS.
+    /// Number of TLS handshakes that failed: a missing or invalid certificate, another TLS version,
+    /// or no TLS.
     pub handshake_failed: u64,
-    /// Handshakes that timed out.
+    /// Number of TLS handshakes that timed out.
     pub handshake_timed_out: u64,
-    /// Connections closed immediately because a connection limit was reached.
+    /// Number of connections that were closed because a connection limit was reached.
     pub refused: u64,
-    /// The subset of `refused` that hit the per-address limit.
+    /// Number of connections, among `refused`, that hit the per-address limit.
     pub refused_per_address: u64,
-    /// Failures of the accept call itself.
+    /// Number of failures to accept a TCP connection, or to bind the port again after a pause.
     pub accept_failed: u64,
 }
 
 impl ConnectionCounters {
-    /// Returns a snapshot of the counters.
+    /// Returns a snapshot of the port's connection counters.
     pub fn counts(&self) -> ConnectionCounts {
         ConnectionCounts {
             accepted: self.accepted.load(Ordering::Relaxed),
@@ -93,7 +95,7 @@ fn count(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
-/// Limits of a port.
+/// The connection limits, timeouts and counters of a TLS listener.
 #[derive(Debug, Clone)]
 pub struct IncomingOptions {
     pub handshake_timeout: Duration,
@@ -101,9 +103,11 @@ pub struct IncomingOptions {
     pub max_connections: usize,
     /// Maximum number of concurrent connections from one address.
     pub max_per_address: usize,
-    /// Proxies, to which `max_per_address` does not apply because they carry many clients.
+    /// Addresses of proxies, to which `max_per_address` does not apply because they carry many
+    /// clients.
     pub proxies: Vec<IpAddr>,
-    /// The time until which the port does not listen. Open connections are not affected.
+    /// A channel that pauses the port: it stops listening until the time that is sent. Open
+    /// connections are not affected. `None` if the port is never paused.
     pub paused_until: Option<watch::Receiver<Instant>>,
     /// Limits on connections without a client certificate.
     pub anonymous: AnonymousLimits,
@@ -166,7 +170,7 @@ impl PeerCertificates {
         Self { remote, ..self }
     }
 
-    /// Returns the chain, leaf first; empty if none was presented.
+    /// Returns the peer's certificate chain in DER, leaf first; empty if none was presented.
     pub fn chain(&self) -> &[Vec<u8>] {
         &self.chain
     }
@@ -204,12 +208,13 @@ impl std::fmt::Debug for PeerCertificates {
     }
 }
 
-/// A TLS connection. Counts against the limit until it is dropped.
+/// An accepted TLS connection. It counts against the port's connection limits until it is dropped.
 #[derive(Debug)]
 pub struct Conn {
     stream: TlsStream<TcpStream>,
     peer: PeerCertificates,
-    /// A deadline at which the connection is closed, regardless of activity.
+    /// The deadline at which an anonymous connection is closed, regardless of activity; `None` if
+    /// its lifetime is unlimited.
     end: Option<Pin<Box<Sleep>>>,
     _slots: (Slot<IpAddr>, Option<Slot<IpAddr>>),
 }
@@ -343,7 +348,8 @@ async fn accept_loop(
     }
 }
 
-/// Waits until a pause is requested, and returns its end. Returns `None` if none can be requested.
+/// Waits until a pause of the listener is requested, and returns the time at which the pause ends.
+/// Returns `None` if no pause can be requested.
 async fn next_pause(paused_until: Option<&mut watch::Receiver<Instant>>) -> Option<Instant> {
     let paused_until = paused_until?;
     paused_until.changed().await.ok()?;

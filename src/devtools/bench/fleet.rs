@@ -36,14 +36,15 @@ use super::usage::{UsageDelta, UsageSample};
 use super::{BenchArgs, directory};
 use crate::local_cluster::{LocalCluster, LocalOptions};
 
-/// Maximum number of attempts before a device counts as failed.
+/// Maximum number of attempts per phase before a simulated device counts as failed.
 const MAX_ATTEMPTS: u32 = 8;
-/// File descriptors needed in addition to one spool lock per device and three per call.
+/// Number of file descriptors that the fleet benchmark needs in addition to one spool lock per
+/// device and three per call.
 const EXTRA_FILE_DESCRIPTORS: u64 = 256;
 /// The agent's default report interval: 90 minutes.
 const DEFAULT_REPORT_INTERVAL: Duration = Duration::from_secs(5400);
 
-/// A workload phase. All devices complete one phase before the next begins.
+/// A phase of the fleet benchmark. All devices complete one phase before the next begins.
 enum WorkloadPhase {
     Enrol(EnrolmentToken),
     Protect,
@@ -68,13 +69,13 @@ impl WorkloadPhase {
     }
 }
 
-/// The measurements of one phase.
+/// The measurements of one phase of the fleet benchmark.
 #[derive(Debug, Serialize)]
 struct PhaseResult {
     errand: &'static str,
     devices: u64,
     failed: u64,
-    /// Number of calls that had to be retried.
+    /// Total number of retries that the devices made in this phase.
     repeated: u64,
     seconds: f64,
     devices_per_second: f64,
@@ -90,11 +91,12 @@ struct Report {
     devices: u32,
     clients: u64,
     phases: Vec<PhaseResult>,
-    /// Memory use of this process per device.
+    /// Resident memory of the benchmark process at the end of the run, in bytes, divided by the
+    /// number of devices.
     bytes_per_device: u64,
 }
 
-/// The counters that are updated while a phase runs.
+/// The latencies and failure counts that are collected while a phase of the fleet benchmark runs.
 struct PhaseCounters {
     latency: Histogram<u64>,
     failed: u64,
@@ -277,8 +279,9 @@ fn call_all(
     Ok((tally.into_inner(), started.elapsed()))
 }
 
-/// Retries with the agent's backoff until the call succeeds or attempts run out. Returns the error
-/// of each failed attempt, and whether the call finally succeeded.
+/// Runs one phase for one simulated device, retrying with the agent's backoff until it succeeds or
+/// attempts run out. Returns the error of each failed attempt, and whether the phase finally
+/// succeeded.
 async fn call(device: &mut FleetDevice, errand: &WorkloadPhase) -> (Vec<String>, bool) {
     let (mut backoff, mut troubles) = (CALL_BACKOFF, Vec::new());
     loop {

@@ -11,35 +11,35 @@ use parking_lot::Mutex;
 
 /// Upper bound of the latency histogram, in microseconds.
 const MAX_LATENCY_MICROS: u64 = 120_000_000;
-/// A client gives up after this many consecutive errors.
+/// Number of consecutive errors after which a benchmark client gives up.
 const MAX_CONSECUTIVE_ERRORS: u32 = 50;
-/// Gaps between acknowledged writes of at least this length are reported individually.
+/// Minimum length of a gap between successful requests for the benchmark to report it individually.
 pub(super) const MIN_REPORTED_GAP: Duration = Duration::from_millis(100);
 
-/// The workload of one client.
+/// One benchmark client, which sends its workload's requests one at a time.
 pub(super) trait Worker: Send + 'static {
     /// Sends one request and waits for the response.
     fn step(&mut self) -> impl Future<Output = Step> + Send;
 }
 
-/// The outcome of one request.
+/// The outcome of one benchmark request.
 pub(super) enum Step {
     /// The request succeeded.
     Done,
-    /// The request failed.
+    /// The request failed, but the client may send further requests.
     Failed(ClientError),
     /// The request failed, and the client cannot continue.
     Finished(ClientError),
 }
 
-/// The measurements of all clients that share a connection.
+/// The latencies and errors of all benchmark clients that share a connection.
 struct ConnectionStats {
     latency: Histogram<u64>,
     errors: BTreeMap<&'static str, u64>,
     samples: BTreeMap<&'static str, String>,
 }
 
-/// Tracks the periods without an acknowledged write.
+/// Tracks the periods of a benchmark run in which no request succeeded.
 #[derive(Debug, Default)]
 struct Gaps {
     last: Option<Instant>,
@@ -47,7 +47,7 @@ struct Gaps {
     over_floor: Vec<(Duration, Duration)>,
 }
 
-/// The combined measurements of a run.
+/// The measurements of a benchmark run, combined over all connections.
 pub(super) struct Measurements {
     /// Latencies of all successful requests, in microseconds.
     pub(super) latency: Histogram<u64>,
@@ -63,12 +63,13 @@ pub(super) struct Measurements {
     pub(super) gaps: Vec<(Duration, Duration)>,
 }
 
-/// Creates an empty histogram. Its bounds are valid constants.
+/// Creates an empty histogram for latencies in microseconds. Its bounds are valid constants.
 pub(super) fn histogram() -> Result<Histogram<u64>, hdrhistogram::CreationError> {
     Histogram::new_with_bounds(1, MAX_LATENCY_MICROS, 3)
 }
 
-/// Runs all workers for `time`. Worker `n` records into the statistics of connection `n % lanes`.
+/// Runs all benchmark workers for `time` and returns their combined measurements. Worker `n`
+/// records into the statistics of connection `n % lanes`.
 pub(super) async fn run<W: Worker>(
     workers: Vec<W>,
     lanes: usize,

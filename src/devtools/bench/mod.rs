@@ -28,7 +28,7 @@ use crate::local_cluster::{ADMINISTRATOR, LocalCluster, LocalOptions};
 use setup::Target;
 use usage::UsageSample;
 
-/// Maximum number of clients, and of connections.
+/// Upper limit of the benchmark's `--clients` and `--connections`.
 const MAX_CLIENTS: u64 = 4096;
 
 /// Arguments of `holdfast bench`.
@@ -196,8 +196,8 @@ pub async fn run(context: &Context, args: BenchArgs) -> CommandResult {
     report.verdict()
 }
 
-/// Returns the working directory. Without `--dir` it is temporary, and the returned guard removes
-/// it.
+/// Returns the benchmark's working directory. Without `--dir` it is temporary, and the returned
+/// guard removes it.
 fn directory(args: &BenchArgs) -> Result<(PathBuf, Option<tempfile::TempDir>), CliError> {
     if let Some(dir) = &args.dir {
         return Ok((dir.clone(), None));

@@ -17,7 +17,7 @@ use uuid::Uuid;
 /// Maximum number of escrows that are prepared in advance, at about 700 bytes each.
 const MAX_PREPARED_ESCROWS: u64 = 400_000;
 
-/// Generates the consecutive escrows of one volume.
+/// Generates the consecutive escrow requests of one benchmark volume.
 #[derive(Clone)]
 pub(super) struct VolumeKeys {
     key: EscrowKey,
@@ -39,7 +39,8 @@ impl VolumeKeys {
         Ok(Self { key, next })
     }
 
-    /// Generates and encrypts a key for the next version.
+    /// Generates a recovery key for the volume's next key version, and returns its id and the
+    /// encrypted escrow request.
     pub(super) fn seal(&mut self) -> Result<(ProtectorId, SealedEscrow), ClientError> {
         let kind = ProtectorKind::BitLockerRecoveryPassword;
         let secret = RecoveryKey::generate(kind, &mut system_rng());
@@ -51,7 +52,7 @@ impl VolumeKeys {
     }
 }
 
-/// The prepared escrows of one client.
+/// The escrow requests that were encrypted in advance for one benchmark client.
 pub(super) struct Pool {
     ready: std::vec::IntoIter<EncodedEscrow>,
     more: VolumeKeys,
@@ -72,7 +73,8 @@ impl Pool {
     }
 }
 
-/// Prepares the escrows of all clients, using all CPUs. `devices` holds each client's device.
+/// Encrypts about `total` escrow requests in advance, using all CPUs, and returns one pool per
+/// benchmark client. `devices` holds each client's device.
 pub(super) async fn fill(
     key: &EscrowKey,
     devices: &[DeviceId],

@@ -32,13 +32,13 @@ use super::{BenchArgs, directory, load};
 use crate::dev::DevPortal;
 use crate::local_cluster::{LocalCluster, LocalOptions};
 
-/// Each simulated browser keeps its connection open.
+/// HTTP options of a simulated browser, which keeps its connection open.
 const BROWSER_OPTIONS: FetchOptions = FetchOptions {
     connect_timeout: Duration::from_secs(5),
     request_timeout: Duration::from_secs(120),
     keep_alive: true,
 };
-/// Maximum size of a page, in bytes.
+/// Maximum size in bytes of a portal page that a simulated browser reads.
 const MAX_PAGE_BYTES: usize = 16 << 20;
 /// Duration of the mass recovery: longer than the preparation and run time of any measurement.
 const MASS_RECOVERY_WINDOW: Duration = Duration::from_secs(24 * 3600);
@@ -147,7 +147,8 @@ struct HelpDesk {
     keys: Arc<[ProtectorId]>,
     /// Sequence numbers of the audit records named on the disclosure pages.
     records: Arc<Mutex<BTreeSet<u64>>>,
-    /// The key that was found, and the encoded form that requests its disclosure.
+    /// The key found by the last search, and the encoded form that requests its disclosure; `None`
+    /// if the next step is a search.
     found: Option<(ProtectorId, String)>,
 }
 
@@ -202,14 +203,14 @@ struct Page {
 }
 
 impl Page {
-    /// Returns the text between `before` and `after`.
+    /// Returns the page's text between the first `before` and the following `after`.
     fn between(&self, before: &str, after: &str) -> Result<&str, ClientError> {
         let rest = self.text.split_once(before).map(|(_, rest)| rest);
         let found = rest.and_then(|rest| rest.split_once(after)).map(|(found, _)| found);
         found.ok_or_else(|| ClientError::BadResponse(format!("the page has no {before:?}")))
     }
 
-    /// Returns the redirect target.
+    /// Returns the redirect target from the response's `Location` header.
     fn location(&self) -> Result<Uri, ClientError> {
         let to = self.headers.get(LOCATION).and_then(|to| to.to_str().ok()?.parse().ok());
         to.ok_or_else(|| ClientError::BadResponse("the page leads nowhere".to_owned()))

@@ -27,14 +27,15 @@ pub(super) struct Report {
     longest_gap_ms: f64,
     #[serde(skip_serializing_if = "Option::is_none")]
     gaps: Option<Vec<Gap>>,
-    /// `None` if the caller may not read the cluster status, or if no server responds.
+    /// The leader and term before the measurement; `None` if the caller may not read the cluster
+    /// status, or if no server responds.
     leadership_before: Option<Leadership>,
     leadership_after: Option<Leadership>,
     cpu: UsageDelta,
     cpu_micros_per_operation: CpuPerOperation,
 }
 
-/// Latencies in milliseconds.
+/// Mean, percentiles and maximum of a benchmark's request latencies, in milliseconds.
 #[derive(Debug, Serialize)]
 pub(super) struct Latency {
     mean: f64,
@@ -45,7 +46,8 @@ pub(super) struct Latency {
     pub(super) max: f64,
 }
 
-/// A period without an acknowledged write.
+/// A period of a benchmark run without an acknowledged write: its start offset and length in
+/// milliseconds.
 #[derive(Debug, Serialize)]
 struct Gap {
     at_ms: f64,
@@ -55,7 +57,8 @@ struct Gap {
 /// CPU time per operation, in microseconds.
 #[derive(Debug, Serialize)]
 struct CpuPerOperation {
-    /// `None` if the benchmark did not start the servers.
+    /// CPU time of all servers together per operation, in microseconds; `None` if the benchmark did
+    /// not start the servers.
     servers: Option<f64>,
     client: f64,
 }
@@ -118,8 +121,8 @@ impl Report {
         }
     }
 
-    /// Returns the command's result. Some calls may fail, for example while a leader is killed, but
-    /// at least one must succeed.
+    /// Returns success if at least one benchmark call succeeded, and otherwise an error. Some calls
+    /// may fail, for example while a leader is killed.
     pub(super) fn verdict(&self) -> CommandResult {
         if self.operations > 0 {
             return Ok(Exit::Ok);
@@ -128,7 +131,8 @@ impl Report {
         Err(CliError::failed(format!("nothing was measured, since no call succeeded: {failures}")))
     }
 
-    /// Returns one line for each error kind.
+    /// Returns one line for each kind of error in the benchmark run, with its count and a sample
+    /// message.
     fn failures(&self) -> impl Iterator<Item = String> {
         self.errors.iter().map(|(kind, count)| {
             let sample = self.error_samples.get(kind).map(String::as_str).unwrap_or_default();

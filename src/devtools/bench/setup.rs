@@ -16,13 +16,14 @@ use tempfile::TempDir;
 use super::{BenchArgs, Spread, temporary_dir};
 use crate::local_cluster::LocalCluster;
 
-/// How long a request is retried before it counts as failed.
+/// How long a benchmark request is retried before it counts as failed.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Timeout for the status request that identifies the leader.
 const LEADER_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The leader and term. A changed term means that an election took place.
+/// The cluster's leader and Raft term at one moment. A changed term means that an election took
+/// place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub(super) struct Leadership {
     /// Node id of the leader; 0 if there is none.
@@ -31,7 +32,7 @@ pub(super) struct Leadership {
     pub(super) term: u64,
 }
 
-/// The cluster under test.
+/// The addresses of the cluster that a benchmark runs against, and the credentials for calling it.
 pub(super) struct Target {
     endpoints: Vec<Address>,
     ca: PathBuf,
@@ -57,7 +58,7 @@ pub(super) struct Identities<'a> {
 }
 
 impl Target {
-    /// Returns the cluster given by flags and environment.
+    /// Returns the benchmark target for the existing cluster given by flags and environment.
     pub(super) fn remote(context: &Context, args: &BenchArgs) -> Result<Self, CliError> {
         let mut connection = context.connection.clone();
         if args.pki.is_some() {
@@ -85,7 +86,7 @@ impl Target {
         })
     }
 
-    /// Returns the target for a cluster on this machine.
+    /// Returns the benchmark target for a local cluster that the benchmark started.
     pub(super) fn local(cluster: &LocalCluster, args: &BenchArgs) -> Self {
         Self {
             endpoints: Address::parse_list(&cluster.endpoints()).unwrap_or_default(),
@@ -97,7 +98,8 @@ impl Target {
         }
     }
 
-    /// Opens the certificate authority and, for `--spread leader`, determines the leader.
+    /// Returns the factory for the benchmark's clients. Opens the PKI, if any, and determines the
+    /// leader for `--spread leader`.
     pub(super) async fn identities(&self) -> Result<Identities<'_>, CliError> {
         let issuer = match &self.pki {
             Some(dir) => Some((Pki::open(dir)?, temporary_dir()?)),
@@ -144,7 +146,8 @@ impl Identities<'_> {
         self.target.identity.clone().ok_or_else(|| CliError::usage("give --cert and --key"))
     }
 
-    /// Returns true if certificates, grants and keys can be created.
+    /// Returns true if the benchmark has a PKI, so that it can create its own certificates, grants
+    /// and test keys.
     pub(super) const fn can_issue(&self) -> bool {
         self.issuer.is_some()
     }

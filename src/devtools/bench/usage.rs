@@ -14,20 +14,21 @@ pub(super) struct UsageSample {
 /// The resource usage of one process.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 pub(super) struct ProcessUsage {
-    /// Node id; 0 for the load generator.
+    /// Node id of the server process; 0 for the load generator.
     pub(super) node_id: u64,
-    /// User and system CPU time.
+    /// User and system CPU time of the process, in seconds.
     pub(super) cpu_seconds: f64,
-    /// Current resident set size.
+    /// Resident set size of the process when it was sampled, in bytes.
     pub(super) rss_bytes: u64,
 }
 
-/// The resources used between two samples.
+/// The CPU time that the benchmark's processes used between two samples, and their memory use at
+/// the later sample.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(super) struct UsageDelta {
-    /// The servers, if they run on this machine and were started by the benchmark.
+    /// Resource usage of each server; empty unless the benchmark started the servers.
     pub(super) servers: Vec<ProcessUsage>,
-    /// The load generator.
+    /// Resource usage of the load generator, which is this process.
     pub(super) client: ProcessUsage,
 }
 
@@ -38,7 +39,7 @@ impl UsageSample {
         Self { servers, client: read_usage(0, std::process::id()) }
     }
 
-    /// Returns the resources used since an earlier sample.
+    /// Returns the CPU time used since an earlier sample, together with this sample's memory use.
     pub(super) fn since(&self, earlier: &Self) -> UsageDelta {
         let minus = |now: &ProcessUsage, then: &ProcessUsage| ProcessUsage {
             cpu_seconds: (now.cpu_seconds - then.cpu_seconds).max(0.0),

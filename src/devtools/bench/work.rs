@@ -19,10 +19,10 @@ use super::pool::{Pool, VolumeKeys, fill};
 use super::setup::{AgentClient, Identities};
 use super::{BenchArgs, Workload};
 
-/// Number of concurrent escrows during preparation.
+/// Number of concurrent escrow requests while a benchmark's test keys are created.
 const SETUP_IN_FLIGHT: usize = 32;
 
-/// A workload that is ready to run.
+/// A prepared benchmark workload: its workers and the number of connections that they share.
 pub(super) enum Work {
     Escrow(Vec<EscrowWorker>, usize),
     Call(Vec<CallWorker>, usize),
@@ -225,7 +225,7 @@ fn calls(args: &BenchArgs, makers: Vec<(Client, RequestBuilder)>) -> Work {
     Work::Call(workers.collect(), lanes)
 }
 
-/// A worker that escrows keys for one volume.
+/// A benchmark client that repeatedly escrows keys for one volume.
 pub(super) struct EscrowWorker {
     client: Client,
     pool: Pool,
@@ -270,7 +270,7 @@ impl Worker for EscrowWorker {
     }
 }
 
-/// Builds a client's requests and checks the responses.
+/// Builds the requests of a find, disclose, compliance or read benchmark, and checks the responses.
 #[derive(Clone)]
 enum RequestBuilder {
     Find(Arc<[ProtectorId]>),
@@ -279,7 +279,8 @@ enum RequestBuilder {
     Read(Bytes, DeviceId),
 }
 
-/// A worker that repeats one kind of call.
+/// A benchmark client that repeats one kind of call: find, disclose, compliance report or device
+/// read.
 pub(super) struct CallWorker {
     client: Client,
     maker: RequestBuilder,
@@ -308,14 +309,15 @@ impl Worker for CallWorker {
     }
 }
 
-/// Picks a random key id.
+/// Returns a random key id from `keys`, or the all-zero id if there are none.
 pub(super) fn pick(keys: &[ProtectorId]) -> ProtectorId {
     let index = rand::rng().random_range(0..keys.len().max(1));
     keys.get(index).copied().unwrap_or(ProtectorId::from_bytes([0; 16]))
 }
 
 impl RequestBuilder {
-    /// Returns the next request, and the id of the key that it refers to.
+    /// Returns the next request's method and encoded message, and the id of the key that it refers
+    /// to, if any.
     fn next(&mut self) -> (Method, Bytes, Option<ProtectorId>) {
         match self {
             Self::Find(keys) => {

@@ -29,7 +29,7 @@ use super::{LocalCluster, LocalOptions, STEP_TIMEOUT, wait_for};
 /// Prefix of the environment variables that configure a real agent.
 const AGENT_ENV_PREFIX: &[u8] = b"HOLDFAST_AGENT_";
 const CRYPTSETUP: &str = "/usr/sbin/cryptsetup";
-/// The user's regular passphrase.
+/// The passphrase with which the demo's user normally unlocks the disk.
 const PASSPHRASE: &str = "correct horse battery staple";
 const MIB: u64 = 1024 * 1024;
 const HOST_NAME: &str = "laptop-0042";
@@ -61,7 +61,7 @@ pub(super) async fn run_agent(story: &mut Narrator, dir: PathBuf) -> Result<(), 
     Ok(())
 }
 
-/// Checks this scenario's prerequisites, which a minimal installation lacks.
+/// Checks the prerequisites of the agent demo: root privileges, cryptsetup and mkfs.ext4.
 fn check_machine() -> Result<(), CliError> {
     let skipped = |what: &str| {
         let line = format!("SKIPPED: {what}; `holdfast demo` tells the servers' story without it");

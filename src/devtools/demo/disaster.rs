@@ -86,7 +86,8 @@ async fn restore(
     Ok(())
 }
 
-/// Runs a command as the administrator, and prints the command line and its output.
+/// Runs a `holdfast` command as the demo's administrator, and prints the command line and its
+/// output.
 async fn holdfast(story: &Narrator, stage: &DemoState, args: &[&str]) -> Result<(), CliError> {
     story.note(format!("$ holdfast {}", args.join(" ")))?;
     let administrator = stage.cluster.operator(&"admin".parse::<OperatorName>()?)?;

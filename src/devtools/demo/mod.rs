@@ -27,9 +27,9 @@ use keys::DemoKey;
 use story::Narrator;
 use writer::Writers;
 
-/// Maximum time that a step waits for a condition.
+/// Maximum time that a demo step waits for a condition.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Number of background writers.
+/// Number of background tasks that escrow keys continuously during the demo.
 const WRITERS: usize = 4;
 /// Number of writes that must be acknowledged before and after a server is killed.
 const REQUIRED_WRITES: u64 = 50;
@@ -85,7 +85,7 @@ pub async fn run(context: &Context, args: DemoArgs) -> CommandResult {
     Ok(Exit::Ok)
 }
 
-/// The state that all steps share.
+/// The local cluster, clients and keys that all steps of the demo share.
 struct DemoState {
     cluster: LocalCluster,
     help_desk: Client,

@@ -44,7 +44,7 @@ impl Narrator {
         Self { printer, started: now, step_started: now, steps: Vec::new() }
     }
 
-    /// Prints a line.
+    /// Prints one line of the demo's narration: to stdout, or to stderr in JSON mode.
     pub(super) fn line(&self, line: impl AsRef<str>) -> Result<(), CliError> {
         match self.printer.format() {
             Format::Table | Format::Csv => {
@@ -57,7 +57,7 @@ impl Narrator {
         }
     }
 
-    /// Prints a result with indentation.
+    /// Prints a command's text output as an indented part of the demo's narration.
     pub(super) fn show(&self, result: &impl Show) -> Result<(), CliError> {
         result.text_output().as_str().lines().try_for_each(|line| self.line(format!("     {line}")))
     }
@@ -75,7 +75,7 @@ impl Narrator {
         self.line(format!("    {}", line.as_ref()))
     }
 
-    /// Marks the current step as passed.
+    /// Marks the current demo step as passed, and prints how long it took.
     pub(super) fn pass(&mut self) -> Result<(), CliError> {
         let seconds = self.step_started.elapsed().as_secs_f64();
         if let Some(step) = self.steps.last_mut() {
@@ -85,7 +85,7 @@ impl Narrator {
         self.note(format!("ok ({seconds:.1} s)"))
     }
 
-    /// Adds the step that was running to an error.
+    /// Adds the number and title of the demo step that was running to an error.
     pub(super) fn failed(&self, error: &CliError) -> CliError {
         let step = self.steps.last().filter(|step| !step.held);
         match step {
@@ -102,7 +102,7 @@ impl Narrator {
         CliError::failed(format!("stopped by a signal, in step {}", self.steps.len()))
     }
 
-    /// Prints the summary.
+    /// Prints the summary of a successful demo: its steps and total duration.
     pub(super) fn end(self) -> Result<(), CliError> {
         let seconds = self.started.elapsed().as_secs_f64();
         self.printer.print(&Summary { ok: true, seconds, steps: self.steps })

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use uuid::Uuid;
 
-/// Statistics shared by all writers.
+/// The write count, longest gap and first failure of the demo's background writers.
 #[derive(Debug, Default)]
 struct WriteStats {
     acknowledged: u64,
@@ -22,14 +22,15 @@ struct WriteStats {
     failure: Option<String>,
 }
 
-/// A set of writers, each with its own volume. They stop when this is dropped.
+/// The demo's background tasks that escrow keys continuously, each for its own volume. They stop
+/// when this is dropped.
 pub(super) struct Writers {
     log: Arc<Mutex<WriteStats>>,
     tasks: Vec<JoinHandle<()>>,
 }
 
 impl Writers {
-    /// Starts `count` writers.
+    /// Starts `count` background tasks that escrow keys for `device` continuously.
     pub(super) fn start(client: &Client, device: DeviceId, count: usize) -> Self {
         let log = Arc::new(Mutex::new(WriteStats::default()));
         let tasks = (0..count).map(|_| {

@@ -24,19 +24,20 @@ use sha2::{Digest as _, Sha256};
 pub(super) const AUDIENCE: &str = "https://holdfast.localhost";
 /// The portal's OAuth client id.
 pub(super) const CLIENT: &str = "portal";
-/// The users and their groups. A name can take a suffix: `hugo-2` is also in the help desk.
+/// The development identity provider's users and their groups. A name can take a suffix: `hugo-2`
+/// is also in the help desk.
 pub(super) const USERS: [(&str, &str); 4] =
     [("alice", "staff"), ("hugo", "help-desk"), ("ada", "auditors"), ("root", "administrators")];
 /// The claim that holds a user's account name in the domain CORP.
 pub(super) const ACCOUNT: &str = "account";
 const KEY_ID: &str = "dev";
-/// Token lifetime in seconds.
+/// Lifetime of the development identity provider's tokens, in seconds.
 const TOKEN_TTL_SECS: u64 = 900;
 
 pub(super) struct Provider {
     issuer: String,
     key: EncodingKey,
-    /// The public key, encoded as in a JWK.
+    /// The public key that verifies the provider's tokens, in base64url as in a JWK.
     public: String,
     /// Logins whose authorization code has not been redeemed yet.
     codes: Mutex<BTreeMap<String, (AuthorizationRequest, String)>>,
@@ -63,7 +64,7 @@ struct TokenRequest {
     code_verifier: String,
 }
 
-/// Returns the provider's HTTP routes.
+/// Creates the development identity provider with a new signing key, and returns its HTTP routes.
 pub(super) fn router(issuer: String) -> Result<Router, CliError> {
     let pair = KeyPair::generate_for(&PKCS_ED25519);
     let pair = pair.map_err(|error| CliError::failed(format!("a key can't be made: {error}")))?;

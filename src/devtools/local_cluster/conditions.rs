@@ -13,8 +13,8 @@ use super::error::LocalError;
 use super::{LocalCluster, LocalNode, POLL_INTERVAL, START_TIMEOUT};
 
 impl LocalCluster {
-    /// Waits until a running node has applied every entry that the leader had committed at the
-    /// first poll.
+    /// Waits until the cluster is healthy and node `id` has reached the highest log index that any
+    /// member had applied at that time. Returns the node's applied index.
     ///
     /// # Errors
     /// Fails if a node exits unexpectedly, or on timeout.
@@ -41,10 +41,10 @@ impl LocalCluster {
     }
 
     /// Waits until all members have applied the same entry and have equal state digests. Returns
-    /// the log index and the digest.
+    /// the log index and the digest in hexadecimal.
     ///
     /// # Errors
-    /// Fails if the digests differ at the same index, or on timeout.
+    /// Fails on timeout, which includes digests that keep differing at the same index.
     pub async fn wait_same_digest(&self, limit: Duration) -> Result<(u64, String), LocalError> {
         let client = self.administrator()?;
         wait_for("all members have the same state at the same log index", limit, || async {
@@ -54,8 +54,8 @@ impl LocalCluster {
         .await
     }
 
-    /// Waits until there is a leader and every running member is reachable, is unsealed, and knows
-    /// the leader.
+    /// Waits until there is a leader and every running member is reachable, is unsealed, and is not
+    /// catching up from a disk copy. Returns the cluster status.
     ///
     /// # Errors
     /// Fails if a node exits unexpectedly, or on timeout.
@@ -83,7 +83,7 @@ impl LocalCluster {
         }
     }
 
-    /// Returns the node id of the leader.
+    /// Waits until the local cluster has a leader, and returns its node id.
     ///
     /// # Errors
     /// Fails if no leader is elected before the deadline.

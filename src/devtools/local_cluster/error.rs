@@ -12,29 +12,30 @@ pub enum LocalError {
     /// A file or directory can't be read or written.
     #[error("{}: {source}", path.display())]
     Io {
-        /// The file or directory.
+        /// Path of the file or directory on which the I/O operation failed.
         path: PathBuf,
         #[source]
         source: std::io::Error,
     },
-    /// The cluster description file is corrupt.
+    /// The local cluster's description file is malformed or has an unknown format, or a JSON file
+    /// could not be encoded.
     #[error("{}: {what}", path.display())]
     Description {
-        /// The description file.
+        /// Path of the local cluster's JSON file that could not be decoded or encoded.
         path: PathBuf,
-        /// A description of the problem.
+        /// Why the JSON file could not be decoded or encoded.
         what: String,
     },
     /// Another process runs a cluster in the directory.
     #[error("{} is in use: another `holdfast dev` or `demo` runs there", dir.display())]
     InUse {
-        /// The cluster directory.
+        /// The cluster directory that another process has locked.
         dir: PathBuf,
     },
     /// The directory is not empty and does not contain a cluster.
     #[error("{} is not empty, and no cluster is in it: give a new or empty directory", dir.display())]
     Foreign {
-        /// The rejected directory.
+        /// The non-empty directory that contains no local cluster.
         dir: PathBuf,
     },
     /// Another process listens on one of the cluster's ports. The ports cannot change, because the
@@ -50,7 +51,7 @@ pub enum LocalError {
     /// There are not enough free ports.
     #[error("no free ports on 127.0.0.1")]
     NoPorts,
-    /// There is no such node.
+    /// The local cluster has no node with this id.
     #[error("there is no node {0}")]
     NoNode(u64),
     /// A server exited unexpectedly.
@@ -58,30 +59,30 @@ pub enum LocalError {
     Exited {
         node: u64,
         status: String,
-        /// The last lines of its log.
+        /// The last lines of the exited server's log.
         last: String,
     },
-    /// A condition did not hold in time.
+    /// An awaited condition of the local cluster did not hold before its deadline.
     #[error("{what}: timed out after {waited:?}{}", because(last))]
     Timeout {
-        /// The awaited condition.
+        /// Description of the condition that was awaited.
         what: String,
-        /// The time spent waiting.
+        /// How long the condition was awaited before the timeout.
         waited: Duration,
         /// Why the condition did not hold at the last poll.
         last: String,
     },
-    /// A server received the stop signal but did not exit in time.
+    /// A server that was expected to stop did not exit in time.
     #[error("node {node} did not stop within {waited:?}")]
     NotStopped {
         node: u64,
-        /// The time spent waiting.
+        /// How long the server was given to exit.
         waited: Duration,
     },
     /// Certificates could not be created.
     #[error("making certificates: {0}")]
     Pki(#[from] PkiError),
-    /// The cluster returned an error.
+    /// An API call to the local cluster failed, or its client could not be created.
     #[error(transparent)]
     Client(#[from] ClientError),
 }

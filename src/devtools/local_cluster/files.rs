@@ -9,12 +9,13 @@ use serde::{Deserialize, Serialize};
 
 use super::error::LocalError;
 
-/// Format version of the description file.
+/// Format version of a local cluster's description file, `local.json`.
 const FORMAT: u32 = 1;
 /// Number of bytes read from the end of a log to find its last lines.
 const TAIL_BYTES: u64 = 16 * 1024;
 
-/// The persistent description from which a later start finds the cluster again.
+/// The contents of `local.json`, from which a later start finds a local cluster's nodes and ports
+/// again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Description {
@@ -62,7 +63,7 @@ impl Description {
         Self { format: FORMAT, initialised: false, nodes, device }
     }
 
-    /// Reads the description, or returns `None` if the file does not exist.
+    /// Reads a local cluster's description file, or returns `None` if it does not exist.
     pub(super) fn read(path: &Path) -> Result<Option<Self>, LocalError> {
         let text = match std::fs::read(path) {
             Ok(text) => text,

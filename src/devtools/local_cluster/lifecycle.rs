@@ -9,7 +9,8 @@ use super::{LocalCluster, LocalNode, POLL_INTERVAL, START_TIMEOUT, administrator
 
 /// The error code for a cluster that is already initialised.
 const ALREADY_INITIALISED: &str = "CLUSTER_ALREADY_INITIALISED";
-/// The error code for a server that does not respond to another server.
+/// The error code with which cluster initialisation fails if one of the servers does not respond to
+/// another.
 const NODE_NOT_READY: &str = "NODE_NOT_READY";
 
 impl LocalCluster {

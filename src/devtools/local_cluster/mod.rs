@@ -34,13 +34,14 @@ use holdfast_core::domain::{ClusterId, DeviceId, NodeId, OperatorName, Role};
 
 use files::{Description, check_own, io, lock};
 
-/// Name of the first administrator.
+/// Operator name of a local cluster's first administrator.
 pub const ADMINISTRATOR: &str = "admin";
-/// Interval between polls of a condition.
+/// Interval between polls while waiting for a condition of the local cluster.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Validity of local certificates, in days.
 const CERTIFICATE_DAYS: u32 = 3653;
-/// Maximum time for a server to start listening.
+/// Maximum time for a local server to start listening or the cluster to become healthy; also the
+/// deadline of client requests.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The options of a local cluster.
@@ -195,10 +196,10 @@ impl LocalCluster {
     }
 
     /// Creates the files of an additional node with free ports. The node is neither started nor
-    /// added as a member.
+    /// added as a member. `id` must be unused; this is not checked.
     ///
     /// # Errors
-    /// Fails if a file cannot be created, or a node with this id exists.
+    /// Fails if no ports are free or a file cannot be created.
     pub fn add_node(&mut self, id: u64) -> Result<&LocalNode, LocalError> {
         let (chosen, claims) = ports::choose(&[id])?;
         self.claims.extend(claims);

@@ -17,7 +17,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Number of log lines that are shown when a server exits unexpectedly.
 const LAST_LINES: usize = 12;
 
-/// A server's files, and its process while it runs.
+/// One server of a local cluster: its ports, its files, and its child process while it runs.
 pub struct LocalNode {
     ports: NodePorts,
     dir: PathBuf,
@@ -144,7 +144,8 @@ impl LocalNode {
         }
     }
 
-    /// Waits for a successful exit after [`LocalNode::request_stop`].
+    /// Waits for the server to exit successfully after [`LocalNode::request_stop`]. Kills it and
+    /// fails if it does not exit in time.
     pub(super) async fn wait_stopped(&mut self) -> Result<(), LocalError> {
         let Some(mut child) = self.child.take() else { return Ok(()) };
         // Keep the child's stdin open until it exits, because closing it would be a second stop

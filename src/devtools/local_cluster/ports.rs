@@ -13,10 +13,10 @@ use rand::Rng as _;
 use super::error::LocalError;
 use super::files::NodePorts;
 
-/// The candidate ports. They are below the kernel's ephemeral range, so that no outgoing connection
-/// takes the port of a node that is briefly down.
+/// The range from which local clusters choose their ports. It is below the kernel's ephemeral
+/// range, so that no outgoing connection takes the port of a node that is briefly down.
 const PORT_RANGE: std::ops::Range<u16> = 20_000..32_000;
-/// Maximum number of ports to try.
+/// Maximum number of random ports to try when searching for a free one.
 const MAX_ATTEMPTS: usize = 2000;
 
 /// A reservation that keeps other local clusters from using a port.

@@ -22,9 +22,9 @@ const USER: &str = "holdfast";
 const HEALTH: &str = "127.0.0.1:7403";
 /// The ports that a server listens on: clients, peers, monitoring.
 const PORTS: [u16; 3] = [7401, 7402, 7403];
-/// Maximum time for the service to start.
+/// Maximum time to wait for the server's systemd service to answer `/livez` after it is started.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum time for a new member to receive the state.
+/// Maximum time to wait for a newly set up server to receive the cluster state and become ready.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(3600);
 
 const UNIT: &str = include_str!("../../../deploy/systemd/holdfast.service");
@@ -91,7 +91,7 @@ pub(super) fn user(steps: &mut Steps) -> Result<(), CliError> {
     run("chown", &["root:holdfast", ETC])
 }
 
-/// Writes a configuration file that only the server can read.
+/// Writes a secret file with `mode` to `/etc/holdfast`, and makes the server's user its owner.
 pub(super) fn secret(
     steps: &mut Steps,
     name: &str,
@@ -103,7 +103,7 @@ pub(super) fn secret(
     run("chown", &["holdfast:holdfast", &path.display().to_string()])
 }
 
-/// Writes a world-readable configuration file.
+/// Writes a world-readable file to `/etc/holdfast`.
 pub(super) fn public(steps: &mut Steps, name: &str, text: &[u8]) -> Result<(), CliError> {
     steps.file(&etc(name), text, 0o644)
 }
@@ -192,13 +192,13 @@ pub(super) fn config() -> Result<Config, CliError> {
     sources.load().map_err(|error| CliError::usage(error.to_string()))
 }
 
-/// Creates the server's data directory, as its service would.
+/// Creates `/var/lib/holdfast`, owned by the server's user, as the systemd service would.
 pub(super) fn data(steps: &mut Steps) -> Result<(), CliError> {
     steps.directory(Path::new(DATA), 0o700)?;
     own_data()
 }
 
-/// Makes the server's user the owner of all data.
+/// Makes the server's user the owner of everything in `/var/lib/holdfast`.
 pub(super) fn own_data() -> Result<(), CliError> {
     run("chown", &["-R", "holdfast:holdfast", DATA])
 }

@@ -43,9 +43,9 @@ pub(super) use protocol::Invitation;
 
 /// Time from printing an invitation until its code must be confirmed.
 const INVITATION_LIFETIME: Duration = Duration::from_secs(3600);
-/// Time that the listener gets at the end to deliver a refusal.
+/// Maximum time that the join listener gets at shutdown to deliver a refusal to the candidate.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum time for an admitted server to start, and the interval between attempts to add it.
+/// Maximum time to wait for an admitted server to start, so that it can be added as a learner.
 const START_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Time before failed attempts to add the new server are reported.
@@ -90,13 +90,13 @@ fn failed(error: impl std::error::Error) -> CliError {
     CliError::failed(with_causes(&error))
 }
 
-/// The inviting side of one join.
+/// The state of `holdfast cluster invite` while it admits one new server.
 struct Inviter {
     printer: Printer,
     client: Client,
     config: Config,
     pki: Pki,
-    /// Id of the new server.
+    /// Node id assigned to the invited server.
     node: NodeId,
     args: InviteArgs,
 }
@@ -258,8 +258,9 @@ impl Inviter {
         }
     }
 
-    /// Prepares the answer to the candidate, and returns it only after its audit record is
-    /// committed.
+    /// Issues the candidate's certificate and builds the join response, which includes the
+    /// encrypted root key if the servers read it from a file. Returns the response and the
+    /// certificate's fingerprint only after the admission's audit record is committed.
     async fn admit(
         &self,
         candidate: &Candidate,
@@ -293,7 +294,8 @@ impl Inviter {
         Ok((answer, fingerprint))
     }
 
-    /// Makes the new server a member as soon as it runs, unless the cluster is sealed first.
+    /// Adds the invited server as a learner as soon as it runs. Fails if the cluster is sealed
+    /// first, or the server does not start in time.
     async fn add_learner(&self) -> Result<(), CliError> {
         let (node, host) = (self.node, &self.args.host);
         self.printer.progress(format!("{host} has its certificate; waiting until it runs"));

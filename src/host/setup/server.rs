@@ -182,8 +182,8 @@ async fn first(
     Ok(SetupView { node_id: 1, cluster_id: pki.cluster().to_string(), first: true })
 }
 
-/// Grants the help desk role, so that the first key can be disclosed before there is a help desk.
-/// Administrators can grant themselves any role anyway.
+/// Grants the help desk role to the first administrator, so that the first key can be disclosed
+/// before there is a help desk. Administrators can grant themselves any role anyway.
 async fn grant(client: &Client, admin: &OperatorName) -> Result<(), CliError> {
     Ok(client.grant(admin, Role::HelpDesk).await.map(drop)?)
 }

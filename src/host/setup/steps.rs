@@ -11,12 +11,12 @@ use holdfast_core::fs::text;
 
 type Undo = Box<dyn FnOnce() -> Result<(), CliError> + Send>;
 
-/// Lists how to undo the completed steps, in case the setup is interrupted. It is removed at the
-/// end.
+/// Path of the setup journal, which lists how to undo the completed steps in case the setup is
+/// interrupted. It is removed when the setup ends.
 const JOURNAL: &str = "/etc/holdfast.setup";
 const MAX_JOURNAL_BYTES: u64 = 64 * 1024;
 
-/// The steps completed so far, with their undo actions.
+/// The steps of `holdfast setup server` completed so far, with their undo actions.
 pub(super) struct Steps {
     printer: Printer,
     undo: Vec<(String, Undo)>,
@@ -53,12 +53,13 @@ impl Steps {
         std::fs::remove_file(JOURNAL).map_err(failed(Path::new(JOURNAL)))
     }
 
-    /// Prints the current step.
+    /// Prints a progress message about the current setup step.
     pub(super) fn announce(&self, what: impl AsRef<str>) {
         self.printer.progress(what);
     }
 
-    /// Registers the undo action of a completed step.
+    /// Registers the undo action of a completed setup step, and writes its description to the
+    /// journal.
     pub(super) fn on_undo(
         &mut self,
         what: impl Into<String>,

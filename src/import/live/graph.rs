@@ -17,11 +17,13 @@ use zeroize::Zeroizing;
 
 use crate::{ImportResult, RefusedKey, SourceLocation};
 
-/// Maximum number of concurrent requests. Graph responds to more with 429.
+/// Maximum number of concurrent requests to Microsoft Graph, which responds to more with HTTP 429.
 const MAX_CONCURRENT_REQUESTS: usize = 4;
-/// Maximum number of attempts for a request that Graph throttles.
+/// Maximum number of attempts for a Microsoft Graph or login request that is throttled or whose
+/// connection fails.
 const MAX_ATTEMPTS: u32 = 10;
-/// Upper limit on the delay before a retry, whatever `Retry-After` specifies.
+/// Upper limit on the delay before a throttled Microsoft Graph request is retried, whatever
+/// `Retry-After` specifies.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
 /// Options for [`EntraConfig::fetcher`]. Connections are reused: for 50,000 keys, one handshake per
 /// key would take longer than the requests themselves.
@@ -30,39 +32,46 @@ pub const FETCH_OPTIONS: FetchOptions = FetchOptions {
     request_timeout: Duration::from_secs(60),
     keep_alive: true,
 };
-/// Maximum size of a response in bytes. A page of 1,000 devices is about half a megabyte.
+/// Maximum size of a Microsoft Graph response, in bytes. A page of 1,000 devices is about half a
+/// megabyte.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
-/// The client name. Graph refuses requests for recovery keys without one.
+/// The client name sent in request headers to Microsoft Graph, which refuses requests for recovery
+/// keys without one.
 const CLIENT_NAME: HeaderValue = HeaderValue::from_static("holdfast");
 const KEYS_PATH: &str = "/v1.0/informationProtection/bitlocker/recoveryKeys";
 const DEVICES_PATH: &str = "/v1.0/devices?$select=deviceId,displayName&$top=999";
 
 /// Connection settings for an Entra tenant.
 pub struct EntraConfig {
-    /// The tenant's id or one of its domains.
+    /// The Entra tenant's id or one of its domains.
     pub tenant: String,
-    /// The id of the registered application.
+    /// The OAuth client id of the application registered in Entra.
     pub client: String,
-    /// The application's client secret. If `None`, a user logs in with a device code.
+    /// The Entra application's OAuth client secret. If `None`, a user logs in with a device code.
     pub secret: Option<Zeroizing<String>>,
-    /// `https://login.microsoftonline.com`, or the equivalent URL of a national cloud.
+    /// Base URL of the Entra login service: `https://login.microsoftonline.com`, or its equivalent
+    /// in a national cloud.
     pub login: String,
-    /// `https://graph.microsoft.com`, or the equivalent URL of a national cloud.
+    /// Base URL of Microsoft Graph: `https://graph.microsoft.com`, or its equivalent in a national
+    /// cloud.
     pub graph: String,
-    /// The HTTP client for both endpoints, created with [`FETCH_OPTIONS`].
+    /// The HTTP client for the Entra login service and Microsoft Graph, created with
+    /// [`FETCH_OPTIONS`].
     pub fetcher: Fetcher,
 }
 
-/// An error from reading a tenant. The last field of each variant is the reason.
+/// An error from reading an Entra tenant through Microsoft Graph. The last field of each variant is
+/// the reason.
 #[derive(Debug, thiserror::Error)]
 pub enum GraphError {
-    /// A URL returned no response, or an unusable one.
+    /// A request to Microsoft Graph or the login service got no response, or an unusable one. Holds
+    /// the URL and the reason.
     #[error("{0}: {1}")]
     GraphResponse(String, String),
-    /// The login to a tenant failed.
+    /// The OAuth login to an Entra tenant failed. Holds the tenant and the reason.
     #[error("cannot log in to {0}: {1}")]
     Login(String, String),
-    /// Access to a URL was denied.
+    /// Microsoft Graph denied access (HTTP 401 or 403). Holds the URL and the reason.
     #[error(
         "{0} is refused: {1}. The application needs BitlockerKey.Read.All and Device.Read.All, granted by an administrator; a person \
          needs a role besides, such as Security Reader"
@@ -107,7 +116,7 @@ pub async fn read(
     Ok(())
 }
 
-/// An access token and its refresh token.
+/// An OAuth access token for Microsoft Graph, and its refresh token if there is one.
 #[derive(Default)]
 struct Token {
     access: Zeroizing<String>,
@@ -141,7 +150,7 @@ impl GraphResponse {
         Ok(Self { status, retry_after: seconds.map(Duration::from_secs), body })
     }
 
-    /// Returns the status and the error message from OAuth or Graph.
+    /// Formats a failed response's HTTP status and its error message from OAuth or Microsoft Graph.
     fn error_message(&self) -> String {
         let text = |at: &str| self.body.pointer(at).and_then(Value::as_str);
         let why = text("/error_description")
@@ -153,8 +162,8 @@ impl GraphResponse {
 }
 
 impl Client<'_> {
-    /// Obtains the first token, with the client credentials or with a device code that a user
-    /// enters in a browser (RFC 8628).
+    /// Obtains the first access token for Microsoft Graph, with the client credentials or with a
+    /// device code that a user enters in a browser (RFC 8628).
     async fn log_in(&self, prompt: impl FnOnce(&str)) -> Result<(), GraphError> {
         if self.entra.secret.is_some() {
             return self.renew("").await;
@@ -183,7 +192,8 @@ impl Client<'_> {
         }
     }
 
-    /// Obtains a new token, unless another request has already done so since `old` was rejected.
+    /// Obtains a new access token for Microsoft Graph, unless another request has already done so
+    /// since `old` was rejected.
     async fn renew(&self, old: &str) -> Result<(), GraphError> {
         let mut token = self.token.lock().await;
         if token.access.as_str() != old {
@@ -286,8 +296,9 @@ impl Client<'_> {
         }
     }
 
-    /// Fetches the key for each entry of a page. A key that was deleted in the meantime is recorded
-    /// as refused.
+    /// Fetches the recovery key's secret for each entry of a page of Microsoft Graph's key list,
+    /// and inserts it into the entry. A key that was deleted in the meantime is recorded as
+    /// refused.
     async fn add_keys(
         &self,
         page: &mut Value,
@@ -336,8 +347,9 @@ impl Client<'_> {
         Ok(())
     }
 
-    /// Sends a request and retries while it is throttled. A pooled connection may have been closed
-    /// unnoticed, in which case the next connection is tried.
+    /// Sends an HTTP request to Microsoft Graph or the login service, and retries while it is
+    /// throttled. A pooled connection may have been closed unnoticed, in which case the next
+    /// connection is tried.
     async fn send_with_retries(
         &self,
         url: &str,

@@ -21,11 +21,13 @@ use zeroize::Zeroizing;
 use crate::names::other_domain;
 use crate::{Entry, ImportResult, IncompleteSource, SourceLocation};
 
-/// Entries per page, which is the most that a domain controller returns.
+/// Number of entries per page of an LDAP search, which is the most that a domain controller
+/// returns.
 const PAGE_SIZE: i32 = 1000;
-/// Timeout for connecting, including the TLS handshake.
+/// Timeout for connecting to a domain controller, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The control that includes deleted objects (LDAP_SERVER_SHOW_DELETED_OID).
+/// OID of the LDAP control that includes deleted objects in a search
+/// (LDAP_SERVER_SHOW_DELETED_OID).
 const SHOW_DELETED: &str = "1.2.840.113556.1.4.417";
 const SEARCH_FILTER: &str = "(|(objectClass=msFVE-RecoveryInformation)(objectClass=computer))";
 const ATTRIBUTES: &[&str] = &[
@@ -43,33 +45,35 @@ const ATTRIBUTES: &[&str] = &[
     "msFVE-RecoveryPassword",
     "msFVE-KeyPackage",
 ];
-/// Requests distinguished names only (RFC 4511, 4.5.1.8).
+/// The LDAP attribute list that requests no attributes, only distinguished names (RFC 4511,
+/// 4.5.1.8).
 const NO_ATTRIBUTES: &[&str] = &["1.1"];
 
 /// Connection settings for a domain controller.
 pub struct LdapConfig {
-    /// `ldaps://host[:port]`, or `ldap://host[:port]` for StartTLS.
+    /// The domain controller's URL: `ldaps://host[:port]`, or `ldap://host[:port]` for StartTLS.
     pub address: String,
-    /// `name@domain` or `DOMAIN\name`.
+    /// The account for the LDAP bind, as `name@domain` or `DOMAIN\name`.
     pub user: String,
     pub password: Zeroizing<String>,
     pub trust: Trust,
-    /// Whether to include deleted computers and their keys.
+    /// Whether the LDAP search includes deleted computers and their keys.
     pub deleted: bool,
-    /// Timeout for a response. A domain controller's own limit is two minutes.
+    /// Timeout for each LDAP response. A domain controller's own limit is two minutes.
     pub timeout: Duration,
 }
 
 /// How the domain controller's certificate is verified.
 pub enum Trust {
-    /// The certificate must chain to one of these CAs and match the host name.
+    /// The domain controller's certificate must chain to one of these CAs and match the host name.
     Cas(Vec<CertificateDer<'static>>),
-    /// The certificate must have this fingerprint. Its content is not checked.
+    /// The domain controller's certificate must have this pinned fingerprint. Its content is not
+    /// checked.
     Pinned(Fingerprint),
 }
 
-/// An error from reading a directory. The first field of each variant is the server address. A
-/// "step" is the operation that failed.
+/// An error from reading Active Directory over LDAP. The first field of each variant is the server
+/// address. A "step" is the operation that failed.
 #[derive(Debug, thiserror::Error)]
 pub enum DirectoryError {
     /// The address is not a supported LDAP URL.
@@ -80,32 +84,38 @@ pub enum DirectoryError {
     /// The user name or password is empty, which the server would treat as an anonymous bind.
     #[error("{0} requires a user (name@domain or DOMAIN\\name) and a password")]
     MissingCredentials(String),
-    /// There is no trusted CA.
+    /// No trusted CA is available to verify the domain controller's certificate.
     #[error(
         "{0}: no CA is known for its certificate: specify the domain's CA, or pin the certificate"
     )]
     NoCa(Arc<str>),
-    /// The connection failed, with the reason.
+    /// Connecting to the domain controller failed. Holds its address and the reason.
     #[error("{0}: no connection: {1}")]
     Connection(Arc<str>, String),
-    /// The certificate is not trusted, with the reason and its fingerprint.
+    /// The domain controller's certificate is not trusted. Holds its address, the reason and the
+    /// certificate's fingerprint.
     #[error(
         "{0}: its certificate is refused: {1}. If the domain controller itself shows the same fingerprint, give --pin {2}"
     )]
     Certificate(Arc<str>, String, Fingerprint),
-    /// The bind failed, with the user name and the reason.
+    /// The domain controller rejected the credentials of the LDAP bind. Holds its address, the user
+    /// name and the reason.
     #[error("{0} refused the login of {1}: {2}")]
     Login(Arc<str>, String, &'static str),
-    /// The server refused a step, with the reason.
+    /// The domain controller returned an LDAP error. Holds its address, the operation (connection,
+    /// login or search) and the reason.
     #[error("{0} refuses the {1}: {2}")]
     Refused(Arc<str>, &'static str, String),
-    /// A step timed out.
+    /// An LDAP operation (connection, login or search) timed out. Holds the server address and the
+    /// operation.
     #[error("{0}: the {1} timed out")]
     Timeout(Arc<str>, &'static str),
-    /// The connection closed during a step, or the response was malformed.
+    /// The LDAP connection closed during an operation, or the response was malformed. Holds the
+    /// server address and the operation.
     #[error("{0}: the connection broke during the {1}: start again")]
     Broken(Arc<str>, &'static str),
-    /// The server is not Active Directory.
+    /// The LDAP server is not an Active Directory domain controller: it has no
+    /// `defaultNamingContext`.
     #[error("{0} has no defaultNamingContext: it is not a domain controller")]
     NotActiveDirectory(Arc<str>),
 }
@@ -170,15 +180,16 @@ fn is_recovery_key(dn: &str) -> bool {
     time(4, b'-') && time(10, b'T') && id.is_some_and(|(id, _)| uuid::Uuid::try_parse(id).is_ok())
 }
 
-/// One item of a search response.
+/// One item of an LDAP search response: an entry or a referral.
 enum SearchItem {
     Entry(Entry),
-    /// The URL of another server that has more entries.
+    /// An LDAP referral: the URL of another server that has more entries.
     Referral(String),
 }
 
 impl SearchItem {
-    /// Parses a search result. Returns `None` if it is malformed.
+    /// Parses a raw LDAP search result into an entry or a referral. Returns `None` if it is
+    /// malformed.
     fn read(raw: ResultEntry, location: SourceLocation) -> Option<Self> {
         let reference = raw.is_ref();
         let mut parts = raw.0.expect_constructed()?.into_iter();
@@ -265,8 +276,8 @@ impl Session {
         base.ok_or_else(|| DirectoryError::NotActiveDirectory(Arc::clone(&self.server)))
     }
 
-    /// Runs a paged search of the subtree at `base`. A response that the server truncates is
-    /// reported as a [`IncompleteSource`].
+    /// Runs a paged LDAP search of the subtree at `base`, and passes each item to `each`. A
+    /// response that the server truncates is reported as an [`IncompleteSource`].
     async fn search(
         &mut self,
         base: &str,

@@ -17,11 +17,12 @@ use zeroize::Zeroizing;
 use crate::{Computer, ImportResult, Row, SourceLocation};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
-/// Maximum time to wait for the next data from the server.
+/// Maximum time to wait for the next data from SQL Server during a query.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// MBAM's schema name, and the prefix of ConfigMgr's tables and functions.
 const SCHEMA: &str = "RecoveryAndHardwareCore";
-/// The columns of every row.
+/// The column names of the recovery key rows read from an MBAM or ConfigMgr database, in cell
+/// order.
 pub const COLUMNS: [&str; 7] = [
     "ComputerName",
     "DomainName",
@@ -32,19 +33,20 @@ pub const COLUMNS: [&str; 7] = [
     "Disclosed",
 ];
 
-/// An error from reading a database.
+/// An error from reading recovery keys from an MBAM or ConfigMgr database on SQL Server.
 #[derive(Debug, thiserror::Error)]
 pub enum SqlError {
-    /// The connection string is invalid, with the reason.
+    /// The SQL Server connection string is invalid or unsupported. Holds the reason.
     #[error(
         "the connection string must be like server=HOST;database='MBAM Recovery and Hardware';user=NAME;password=...: {0}"
     )]
     Connection(String),
-    /// The server returned an error or did not respond. Holds its address, the reason, and a hint
-    /// that starts with a colon.
+    /// SQL Server returned an error or did not respond. Holds its address, the reason, and a hint
+    /// that is empty or starts with a colon.
     #[error("{0}: {1}{2}")]
     Server(Arc<str>, String, &'static str),
-    /// The expected tables were not found. Holds the server address and what is missing.
+    /// The database lacks the expected MBAM or ConfigMgr tables, or the login cannot see them.
+    /// Holds the server address and what is missing.
     #[error(
         "{0}: there is no {1}, or the login may not see it: the database must be MBAM's \"MBAM Recovery and Hardware\" or ConfigMgr's \
          CM_<site>, and the login needs SELECT on {SCHEMA}"
@@ -164,7 +166,7 @@ fn failed(server: &Arc<str>, error: tiberius::error::Error) -> SqlError {
     SqlError::Server(Arc::clone(server), why, hint)
 }
 
-/// Returns the hint for a SQL Server error code.
+/// Returns advice to append to the message for a SQL Server error code; empty if there is none.
 const fn hint(code: u32) -> &'static str {
     match code {
         18456 => {
@@ -178,13 +180,13 @@ const fn hint(code: u32) -> &'static str {
     }
 }
 
-/// The tables that the login can see, without their prefix, and their columns. All names are in
-/// lower case.
+/// The MBAM or ConfigMgr tables that the SQL login can see, without their prefix, and their
+/// columns. All names are in lower case.
 #[derive(Default)]
 struct Tables {
     columns: BTreeMap<String, BTreeSet<String>>,
-    /// True for ConfigMgr, which keeps the tables in `dbo` with prefixed names and encrypts the
-    /// keys.
+    /// True if the database is ConfigMgr's rather than MBAM's. ConfigMgr keeps the tables in `dbo`
+    /// with prefixed names and encrypts the keys.
     configmgr: bool,
 }
 
@@ -221,8 +223,8 @@ impl Tables {
         }
     }
 
-    /// Returns the SQL expression for the domain name and the join that it needs, if computers have
-    /// a domain.
+    /// Returns the SQL expression for a computer's domain name and the join that it needs; NULL and
+    /// no join if the database stores no domains.
     fn domain(&self) -> (&'static str, String) {
         if self.has("Machines", &["DomainId"]) && self.has("Domains", &["Id", "DomainName"]) {
             ("d.DomainName", format!(" LEFT JOIN {} d ON d.Id = m.DomainId", self.name("Domains")))
@@ -231,13 +233,14 @@ impl Tables {
         }
     }
 
-    /// Returns the query for all computers, with or without a key.
+    /// Returns the SQL query for the name and domain of all computers, with or without a key.
     fn computers_query(&self) -> String {
         let (domain, join) = self.domain();
         format!("SELECT m.Name, {domain} FROM {} m{join}", self.name("Machines"))
     }
 
-    /// Returns the query for [`COLUMNS`]. Dates are in SQL Server's ISO 8601 format.
+    /// Returns the SQL query that selects all recovery keys with the [`COLUMNS`]. Dates are in SQL
+    /// Server's ISO 8601 format.
     ///
     /// # Errors
     /// Returns a description of a required table that is missing or lacks a column.

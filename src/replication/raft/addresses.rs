@@ -23,8 +23,8 @@ pub(crate) struct AddressBook {
 
 /// The current or pending contents of the address file.
 struct AddressFile {
-    /// Includes the overrides that an administrator set for members that moved while there was no
-    /// leader.
+    /// The members' peer addresses, including the overrides that an administrator set for members
+    /// that moved while there was no leader.
     addresses: Addresses,
     written: bool,
     failure_logged: bool,
@@ -63,7 +63,8 @@ impl AddressBook {
         (!known.written).then(|| known.addresses.clone())
     }
 
-    /// Records whether the file was written. Returns true for the first of a series of failures.
+    /// Records whether writing the address file succeeded. Returns true for the first of a series
+    /// of failures.
     pub(crate) fn record_write_result(&self, written: bool) -> bool {
         let mut known = self.known.lock();
         let first = !written && !known.failure_logged;

@@ -13,7 +13,7 @@ use crate::storage::state_store::StateStore;
 /// A state digest is recorded at every multiple of this log index. Must be the same on all nodes of
 /// a cluster.
 pub(crate) const DIGEST_STRIDE: u64 = 1024;
-/// Maximum number of digests that are retained.
+/// Maximum number of state digests that are retained for comparison with other nodes.
 const MAX_DIGESTS: usize = 64;
 /// A log index and the digest of the state after that entry was applied.
 pub(crate) type IndexedDigest = (u64, [u8; 32]);
@@ -97,7 +97,7 @@ impl AppliedState {
         }
     }
 
-    /// Returns the last applied index.
+    /// Returns the index of the last applied log entry, or `None` if none has been applied.
     pub(crate) fn index(&self) -> Option<u64> {
         *self.index.borrow()
     }

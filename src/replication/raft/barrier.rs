@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::api::RaftError;
 
-/// Maximum number of readers that can wait for a round.
+/// Maximum number of linearizable reads that can be queued for a ReadIndex round.
 const MAX_WAITING_READERS: usize = 4096;
 
 type Waiter = oneshot::Sender<Result<Position, RaftError>>;

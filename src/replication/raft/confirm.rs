@@ -30,7 +30,8 @@ impl LogicalTime {
 pub(crate) struct Confirmations(watch::Sender<BTreeMap<u64, (u64, LogicalTime)>>);
 
 impl Confirmations {
-    /// Records that `member` has accepted a request.
+    /// Records that `member` has accepted a replication request or heartbeat of `term` that was
+    /// sent at `sent`.
     pub(crate) fn record(&self, member: NodeId, term: u64, sent: LogicalTime) {
         self.0.send_modify(|all| {
             let newest = all.entry(member.get()).or_insert((term, sent));

@@ -19,7 +19,8 @@ use super::node::Node;
 const LEADER_VALIDITY_WINDOW: Duration = Duration::from_secs(1);
 
 impl Node {
-    /// Records a message from a leader that a quorum had acknowledged `age` earlier.
+    /// Records a message from a leader that a quorum had acknowledged `age` earlier. Does nothing
+    /// if `age` is `None` (never acknowledged).
     pub(crate) fn record_leader_contact(&self, age: Option<Duration>) {
         // A leader that no quorum has acknowledged yet is not trusted.
         let Some(age) = age else { return };
@@ -54,8 +55,8 @@ impl Node {
         self.known_leader(&self.0.link.raft.current_metrics()).is_some()
     }
 
-    /// Waits until the leader changes, or until the current quorum acknowledgement is `age` old.
-    /// Returns immediately if there is no leader.
+    /// Waits until the leader changes, or until the last quorum acknowledgement is `age` old (at
+    /// most one second). Returns immediately if there is no leader.
     pub async fn wait_for_leader_change(&self, age: Duration) {
         let mut leadership = self.0.link.raft.watch_leadership();
         if leadership.current_and_mark_seen().current_leader.is_some() {

@@ -30,7 +30,7 @@ pub trait Dial: Send + Sync + 'static {
         within: Duration,
     ) -> Result<Channel, RaftError>;
 
-    /// Replaces the certificate and CA used for new connections.
+    /// Replaces the certificate and CA used for new connections to other nodes.
     fn renew(&self, _authority: Authority, _certificate: tls::Identity) {}
 
     /// Probes whether a process is listening at `host:port`.

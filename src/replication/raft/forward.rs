@@ -19,13 +19,14 @@ use super::api::{Member, RaftError, Refusal};
 use super::group_commit::{BatchCollector, MAX_BATCH_COMMANDS};
 use super::peers::{ConnectionClass, Peers};
 
-/// Maximum number of commands that can wait for the stream.
+/// Maximum number of commands that can be queued for forwarding to the leader.
 const MAX_QUEUED_COMMANDS: usize = 2 * MAX_BATCH_COMMANDS;
 
 /// The reason why a forwarded command has no result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ForwardFailure {
-    /// The receiver is not the leader; nothing was proposed.
+    /// The receiver is not the leader, or the command could not be sent to it; nothing was
+    /// proposed.
     NotLeader,
     /// It is unknown whether the command will commit.
     Unknown,
@@ -79,7 +80,8 @@ impl Forwarder {
     }
 }
 
-/// Drives one stream until it breaks or all senders of the queue are dropped.
+/// Drives one forwarding stream to the leader until it breaks or all senders of the queue are
+/// dropped.
 async fn run_stream(
     peers: Arc<Peers>,
     leader: Member,

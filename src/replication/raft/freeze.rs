@@ -26,7 +26,7 @@ use crate::storage::layout::{DataDir, ExpectedIdentity};
 
 /// Maximum duration of a freeze, regardless of the requested duration.
 pub const MAX_FREEZE_DURATION: Duration = Duration::from_secs(600);
-/// Timeout for all writes to stop.
+/// Timeout for all disk writes to stop at the start of a freeze.
 const QUIESCE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Guard held by the owner of the current freeze. The freeze ends when the guard is dropped, even
@@ -196,7 +196,8 @@ pub async fn request_local_freeze(
     Ok(answer.into_inner().was_frozen)
 }
 
-/// Returns the `at_most_ms` of a request. 0 means thaw, so no duration may be encoded as 0.
+/// Returns the `at_most_ms` field of a freeze request. 0 means thaw (`None`), so a duration is
+/// encoded as at least 1 ms.
 fn encode_duration(at_most: Option<Duration>) -> u64 {
     at_most.map_or(0, |at_most| u64::try_from(at_most.as_millis()).unwrap_or(u64::MAX).max(1))
 }

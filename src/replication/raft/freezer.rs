@@ -10,14 +10,15 @@ use tokio::sync::watch;
 #[derive(Default)]
 pub(crate) struct Freezer {
     pub(super) write_barrier: WriteBarrier,
-    /// Set from the start of a freeze until the node writes again.
+    /// The current freeze: `Some` from its start until the node writes again.
     pub(super) freeze: Mutex<Option<Freeze>>,
 }
 
 pub(super) struct Freeze {
-    /// Dropped to end the freeze.
+    /// Sender that is dropped to make the freeze thread end the freeze. `None` once a thaw was
+    /// requested.
     pub(super) thaw: Option<Sender<()>>,
-    /// Closed when the freeze has ended.
+    /// Channel that is closed when the freeze has ended.
     pub(super) over: watch::Receiver<()>,
 }
 

@@ -12,14 +12,15 @@ pub(super) const MAX_BATCH_COMMANDS: usize = 512;
 /// With fewer commands than this in flight, a batch is sent without delay, so that a lightly loaded
 /// cluster responds as quickly as possible.
 const BUSY_THRESHOLD: usize = 4;
-/// Maximum delay of a batch. With distant servers or slow disks, several batches must be in flight
-/// at once.
+/// Maximum time for which a batch of commands waits for earlier batches. With distant servers or
+/// slow disks, several batches must be in flight at once.
 const LINGER_DELAY: Duration = Duration::from_millis(20);
 
-/// Takes batches from a queue.
+/// Collects queued commands into batches for group commit, delaying a batch while many commands are
+/// in flight.
 #[derive(Debug, Default)]
 pub(super) struct BatchCollector {
-    /// The latest time until which the next batch is delayed.
+    /// The latest time until which the next batch is delayed; `None` before the first batch.
     until: Option<Instant>,
 }
 

@@ -62,9 +62,9 @@ impl PeerHandle {
         Ok(pb::InstallSnapshotResponse { vote: Some(vote_to_wire(&vote)) })
     }
 
-    /// Writes the chunks to a file. The file is never accessed on this thread, not even to remove
-    /// it: file operations block during a freeze, and the call that ends the freeze is served by
-    /// this thread too.
+    /// Writes the chunks of an incoming snapshot to a file and verifies it. The file is never
+    /// accessed on this thread, not even to remove it: file operations block during a freeze, and
+    /// the call that ends the freeze is served by this thread too.
     async fn receive(
         self,
         mut chunk: pb::SnapshotChunk,
@@ -95,9 +95,9 @@ impl PeerHandle {
         }
     }
 
-    /// Converts a receive error to the status for the sender, and stops the node on an I/O fault.
-    /// After a failed fsync the contents of the disk are unknown, and the next fsync may still
-    /// report success.
+    /// Converts an error in receiving a snapshot to the status for the sender, and stops the node
+    /// on an I/O fault. After a failed fsync the contents of the disk are unknown, and the next
+    /// fsync may still report success.
     fn on_receive_error(&self, error: &SnapshotError) -> Status {
         match error {
             SnapshotError::Damaged { .. } => return Status::data_loss(error.to_string()),

@@ -89,7 +89,7 @@ impl Node {
         self.0.link.peers.rejections.reason()
     }
 
-    /// Returns the values exported as metrics.
+    /// Returns the node's current Raft, WAL and state store values for export as metrics.
     pub fn metrics(&self) -> NodeMetrics {
         let metrics = self.0.link.raft.current_metrics();
         let leader = self.known_leader(&metrics);

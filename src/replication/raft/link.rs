@@ -38,7 +38,7 @@ pub(crate) struct LeaderLink {
     pub(crate) peers: Arc<Peers>,
     pub(crate) wal: Wal,
     pub(crate) applied: Arc<AppliedState>,
-    /// Held during a membership change.
+    /// Lock that serialises membership changes on the leader.
     pub(crate) membership_lock: tokio::sync::Mutex<()>,
     pub(crate) time: TimeGuard,
     /// The snapshot scheduling state that this node reports to the other members.
@@ -133,7 +133,8 @@ impl LeaderLink {
         self.propose_supported(command).await
     }
 
-    /// Proposes a command whose version all members support.
+    /// Proposes a command as the leader, after checking disk space, size and timestamp. The caller
+    /// must have checked that all members support the command's state version.
     pub(super) async fn propose_supported(&self, command: Bytes) -> Result<Applied, AttemptError> {
         if self.disk_low() {
             return Err(AttemptError::Final(RaftError::Refused(Refusal::DiskLow)));
@@ -309,10 +310,10 @@ fn proposal_error(error: RaftError, maybe_proposed: bool) -> RaftError {
     if maybe_proposed { RaftError::OutcomeUnknown } else { error }
 }
 
-/// The result of a series of attempts.
+/// The result of retrying a proposal or read index request until its deadline.
 enum RetryOutcome<T> {
     Done(T),
-    /// A non-retryable error.
+    /// The retries ended with a non-retryable error.
     Failed {
         /// The error of the last attempt.
         error: RaftError,

@@ -26,12 +26,13 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a promotion waits for the learner to catch up before it fails and reports the learner's
 /// lag.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
-/// Interval between checks of the learner's progress during that wait.
+/// Interval between checks of a learner's progress while a promotion waits for it to catch up.
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A member that has not responded to the leader within this window counts as unavailable. An idle
 /// leader sends a heartbeat every 200 ms.
 const RESPONSIVE_WINDOW: Duration = Duration::from_millis(600);
-/// The same window in heartbeat timeouts, used if that is longer.
+/// The window within which a member must have responded to count as available, in heartbeat
+/// timeouts. Applies if it is longer than the fixed window.
 const RESPONSIVE_WINDOW_HEARTBEATS: u32 = 4;
 /// How long a membership change waits for a responsive majority.
 const MAJORITY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -43,13 +44,13 @@ pub(crate) enum Change {
     /// Promotes a learner to a voter.
     Promote(NodeId),
     Remove(NodeId),
-    /// Transfers leadership.
+    /// Transfers leadership to the given voter, or to the most up-to-date one if `None`.
     Transfer(Option<NodeId>),
     /// Records new addresses for a member.
     Relocate(Member),
 }
 
-/// The result of a change.
+/// The result of a membership change or leadership transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ChangeOutcome {
     /// The position of the membership entry. `None` for a leadership transfer.
@@ -92,8 +93,8 @@ pub(crate) fn changed_to_wire(changed: ChangeOutcome) -> pb::MembershipResponse 
 }
 
 impl LeaderLink {
-    /// Performs a change locally if this node is the leader, and otherwise forwards it to the
-    /// leader.
+    /// Performs a membership change or leadership transfer locally if this node is the leader, and
+    /// otherwise forwards it to the leader.
     pub(crate) async fn change(&self, change: Change) -> Result<ChangeOutcome, RaftError> {
         let leader = self.leader().ok_or(RaftError::NoLeader)?;
         if leader.id == self.id() {
@@ -124,7 +125,7 @@ impl LeaderLink {
         }
     }
 
-    /// Performs a change as the leader.
+    /// Performs a membership change or leadership transfer as the leader.
     pub(crate) async fn change_here(&self, change: Change) -> Result<ChangeOutcome, RaftError> {
         let work = async {
             match change {
@@ -259,8 +260,8 @@ impl LeaderLink {
         RESPONSIVE_WINDOW.max(self.raft.heartbeat_timeout() * RESPONSIVE_WINDOW_HEARTBEATS)
     }
 
-    /// Rejects a change after which no majority would be responsive. Nothing could be written after
-    /// such a change, not even its reversal.
+    /// Rejects a membership change after which no majority would be responsive. Nothing could be
+    /// written after such a change, not even its reversal.
     ///
     /// `change` is given the set of voters and the set of responsive members to modify. A member
     /// that is merely slow, or was only just added, gets a short time to respond.

@@ -24,7 +24,7 @@ pub struct Inner {
     pub(crate) link: Arc<LeaderLink>,
     pub(crate) snapshots: Arc<Snapshots>,
     pub(crate) applied: Arc<AppliedState>,
-    /// Also holds the lock on the data directory.
+    /// The node's open data directory. It also holds the lock that keeps other processes out.
     pub(crate) data_dir: DataDir,
     pub(crate) failed: watch::Sender<Option<String>>,
     pub(crate) elections: AtomicU64,
@@ -43,7 +43,7 @@ pub struct Inner {
     pub(crate) from_disk_copy: AtomicBool,
 }
 
-/// A node of the cluster. Cheap to clone.
+/// Handle to this server's running Raft node. Cheap to clone.
 pub struct Node(pub Arc<Inner>);
 
 impl Clone for Node {

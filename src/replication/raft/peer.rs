@@ -164,7 +164,7 @@ impl PeerHandle {
     /// Handles a candidate's vote request.
     ///
     /// # Errors
-    /// Fails if the request is malformed or the node has stopped.
+    /// Fails if the request is malformed, or if the node has stopped or cannot vote yet.
     pub async fn vote(
         &self,
         sender: NodeId,
@@ -178,7 +178,7 @@ impl PeerHandle {
     /// Handles a pre-vote request: reports whether a vote would be granted.
     ///
     /// # Errors
-    /// Fails if the request is malformed or the node has stopped.
+    /// Fails if the request is malformed, or if the node has stopped or cannot vote yet.
     pub async fn pre_vote(
         &self,
         sender: NodeId,
@@ -242,12 +242,14 @@ impl PeerHandle {
         self.0.0.link.propose_forwarded(command).await
     }
 
-    /// Returns the read index if this node is the leader.
+    /// Returns the log position that a linearizable read must observe, or `None` if a quorum does
+    /// not confirm this node as the leader.
     pub async fn read_index(&self) -> Option<Position> {
         self.0.0.link.read_index_as_leader().await
     }
 
-    /// Returns this node's state digests and current time.
+    /// Returns this node's state digests, current time and snapshot turn, for comparison by another
+    /// member.
     pub fn compare(&self) -> pb::CompareResponse {
         let link = &self.0.0.link;
         super::guard::compare::encode_response(
@@ -312,8 +314,8 @@ impl PeerHandle {
     }
 }
 
-/// Decodes one batch, and refuses it if it contains new commands while disk space is low (I9),
-/// because openraft treats a failed append as fatal.
+/// Decodes and validates one replication batch from the leader. Refuses it if it contains new
+/// commands while disk space is low (I9), because openraft treats a failed append as fatal.
 ///
 /// A new leader starts with a batch from the middle of the log to find where the logs diverge.
 /// Entries that are already stored need no disk space.

@@ -12,7 +12,7 @@ use super::api::{PeerRefusal, Sender};
 
 /// Minimum interval between two log lines for the same refusal.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum number of distinct refusals that are tracked.
+/// Maximum number of distinct refusal messages that are remembered to rate-limit their logging.
 const MAX_TRACKED_REFUSALS: usize = 64;
 /// How long a node counts as rejected after the last refusal. Pre-votes are sent more often than
 /// this.
@@ -26,8 +26,8 @@ pub(crate) struct PeerRejections {
 }
 
 impl PeerRejections {
-    /// Records that this node refused a call. If this node has a majority, the caller is at fault,
-    /// for example a server left over from before a restore.
+    /// Records that this node refused a peer call. `alone` means that it knows no leader. Otherwise
+    /// the caller is at fault, for example a server left over from before a restore.
     pub(crate) fn on_refused_call(&self, sender: &Sender, refusal: &PeerRefusal, alone: bool) {
         if self.should_log(format!("{} {refusal}", sender.id), Instant::now()) {
             tracing::warn!(from = sender.id.get(), %refusal, event = "peer.call_refused", "a call on the peer port is refused");

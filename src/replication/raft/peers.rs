@@ -67,13 +67,13 @@ const HANDSHAKE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// heartbeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ConnectionClass {
-    /// Log replication.
+    /// The connection for replicating log entries.
     Log,
-    /// Heartbeats, votes, status.
+    /// The connection for heartbeats, votes, status queries and other small calls.
     Control,
-    /// Snapshots.
+    /// The connection for snapshot transfers.
     Bulk,
-    /// Forwarded commands and read indexes.
+    /// The connection for commands and read index requests that are forwarded to the leader.
     Forward,
 }
 
@@ -120,7 +120,7 @@ pub(crate) struct Peers {
     quorum_age: OnceLock<QuorumAge>,
     /// The source of the members' addresses.
     book: OnceLock<AddressBook>,
-    /// The source of the deny-list.
+    /// The applied state, from which the deny-list is read. Unset until startup provides it.
     applied: OnceLock<Arc<AppliedState>>,
     /// Which members have acknowledged this node as the leader, and when.
     pub(crate) confirmations: Confirmations,
@@ -209,7 +209,7 @@ impl Peers {
     }
 
     /// Returns the time since a quorum last acknowledged this node as the leader, in milliseconds,
-    /// rounded up.
+    /// rounded up. `None` if none has, or if this node is not the leader.
     pub(crate) fn quorum_age_ms(&self) -> Option<u64> {
         let age = self.quorum_age.get()?()?;
         u64::try_from(age.as_millis()).ok().map(|age| age.saturating_add(1))
@@ -221,7 +221,8 @@ impl Peers {
         self.refused.notify_one();
     }
 
-    /// Waits until a snapshot is refused.
+    /// Waits until one of this node's snapshots could not be read or was refused as corrupt by its
+    /// receiver.
     pub(crate) async fn snapshot_refused(&self) {
         self.refused.notified().await;
     }
@@ -378,7 +379,8 @@ impl Peers {
 
     /// Performs a handshake with a member, and sends it the position that it acknowledged to this
     /// leader in `term`. Fails if the member's log ends before that position, as it does after a
-    /// rollback to an older copy of its data (I7). The member then stops itself.
+    /// rollback to an older copy of its data (I7). The member then stops itself, unless it knows
+    /// that it was started from a disk copy.
     pub(crate) async fn handshake(&self, member: &Member, term: u64) -> Result<(), String> {
         let address = self.address(member).map_err(RaftError::into_reason)?;
         self.handshake_at(&address, member, term).await.map(drop)
@@ -390,8 +392,8 @@ impl Peers {
         acknowledged.get(&member).filter(|(of, _)| *of == term).map(|(_, position)| *position)
     }
 
-    /// Performs the same handshake as `greet`, at an address that the member has announced as its
-    /// new one.
+    /// Performs the same handshake as `handshake`, but at `address`, which may be one that the
+    /// member has announced as its new one.
     pub(crate) async fn handshake_at(
         &self,
         address: &str,

@@ -13,7 +13,7 @@ use super::link::LeaderLink;
 use super::scratch::dry_run;
 use crate::storage::wal::{LogEntry, Payload};
 
-/// Interval between polls of the log.
+/// Interval between checks of whether the proposed command has reached the leader's own log.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Returns the predicted result of a command that is only in this leader's own log, if the

@@ -28,7 +28,8 @@ use crate::storage::snapshot::{SnapshotError, SnapshotFile, Snapshots};
 use crate::storage::state_store::{StateStore, StateStoreError, StateStoreOptions};
 use crate::storage::wal::{DurableCallback, Vote, Wal, WalError, WalOptions};
 
-/// Maximum number of bytes that are read, copied or applied in one step.
+/// Maximum number of bytes that a restore, or a backup from a data directory, reads, copies or
+/// applies in one step.
 const STEP_BYTES: usize = 1024 * 1024;
 
 /// The reason why a restore, or a backup from a data directory, failed.
@@ -47,7 +48,7 @@ pub enum RestoreError {
     /// The data directory does not contain the complete state.
     #[error(transparent)]
     Recovery(#[from] RecoveryError),
-    /// The state can't be read.
+    /// The restored state cannot be read or written, or is newer than this binary supports.
     #[error(transparent)]
     State(#[from] StoreError),
     /// The state store cannot be closed.
@@ -62,14 +63,14 @@ pub enum RestoreError {
     /// The backup cannot be read to its end.
     #[error("the backup is damaged or cut off: take another one")]
     Unreadable(#[source] io::Error),
-    /// There is not enough free disk space.
+    /// There is not enough free disk space to restore the backup.
     #[error(
         "{needed} bytes are needed where it is restored (TMPDIR, if it is only verified), and {free} are free"
     )]
     InsufficientSpace {
         /// Bytes needed for the snapshot and the state store.
         needed: u64,
-        /// Bytes available.
+        /// Free disk space at the restore location, in bytes.
         free: u64,
     },
     /// The backup belongs to another cluster.
@@ -80,7 +81,7 @@ pub enum RestoreError {
         /// The configured cluster id.
         expected: ClusterId,
     },
-    /// The state contains no initialised cluster.
+    /// The backup or data directory contains no initialised cluster.
     #[error("there is no cluster in it")]
     Empty,
     /// The node id was already used by a server of the cluster.
@@ -94,7 +95,7 @@ pub enum RestoreError {
         /// A node id that has never been used.
         free: NodeId,
     },
-    /// The restored state rejected a command of its first administrator.
+    /// The restored state machine rejected one of the commands that complete the restore.
     #[error("the state in the backup refuses it")]
     Refused(#[from] Rejection),
 }
@@ -113,8 +114,7 @@ pub struct RestoreTarget {
     pub client_address: String,
 }
 
-/// A restore in progress. No server starts on the data directory until [`Restoring::finish`] has
-/// succeeded.
+/// A restore in progress. No server starts on the data directory until `finish` has succeeded.
 pub struct PendingRestore {
     fs: Fs,
     target: RestoreTarget,

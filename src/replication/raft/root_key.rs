@@ -14,7 +14,8 @@ use super::adapter::wire::{WireError, log_id_from_wire};
 use super::api::{Member, RaftError};
 use super::node::Node;
 
-/// Timeout for the other node's response. That node must commit an audit record first.
+/// Timeout for another node's response to a root key request. That node must commit an audit record
+/// first.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The root key as received from another node.
@@ -22,13 +23,13 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct GivenRootKey {
     /// The root key, encrypted to the public key in the request.
     pub sealed: SealedRootKey,
-    /// The number of times that the cluster had been sealed at that point.
+    /// The number of times that the cluster had been sealed when the root key was transferred.
     pub seals: u64,
-    /// The position of the log entry that recorded the transfer.
+    /// The position of the log entry that recorded the root key transfer.
     pub position: Position,
 }
 
-/// Returns the public key in a request.
+/// Returns the X25519 public key in a root key request.
 ///
 /// # Errors
 /// Fails if the key is not 32 bytes long.

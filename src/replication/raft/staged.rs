@@ -47,11 +47,13 @@ pub enum Log {
 /// A function with which a malicious leader tampers with a result.
 pub type ResultTamperer = Arc<dyn Fn(Applied) -> BoxFuture<'static, Applied> + Send + Sync>;
 
-/// The behaviour that a test has configured.
+/// Test hooks that simulate proposal outcomes, concurrent writes and clock or quorum states on a
+/// node.
 #[derive(Default)]
 pub struct TestHooks {
-    /// Set by `Node::staged`. Cargo also turns the `testing` feature on for the server processes
-    /// of integration tests, which must not keep every proposal in memory.
+    /// Whether the hooks are active; set by `Node::staged`. Cargo also turns the `testing` feature
+    /// on for the server processes of integration tests, which must not keep every proposal in
+    /// memory.
     enabled: AtomicBool,
     pub log: Mutex<Log>,
     pub tamper: Mutex<Option<ResultTamperer>>,
@@ -59,7 +61,7 @@ pub struct TestHooks {
     pub age: Mutex<Option<Duration>>,
     /// Overrides whether the clock is known to be far ahead, and far behind.
     pub clock_off: Mutex<Option<(bool, bool)>>,
-    /// All commands that were proposed.
+    /// All commands that were proposed since the test hooks were enabled.
     pub proposed: Mutex<Vec<Command>>,
     /// Commands of other clients that are committed between the next proposal and its commit.
     pub concurrent_writes: Mutex<Vec<Command>>,

@@ -44,16 +44,16 @@ pub enum StartError {
     /// The data directory is not usable.
     #[error(transparent)]
     Layout(#[from] LayoutError),
-    /// The log is not usable.
+    /// The WAL cannot be opened, for example because it is damaged.
     #[error(transparent)]
     Wal(#[from] WalError),
-    /// The snapshots are not usable.
+    /// The snapshot directory cannot be opened.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
     /// The state store can be neither opened nor rebuilt.
     #[error(transparent)]
     Recovery(#[from] recovery::RecoveryError),
-    /// The state can't be read.
+    /// The applied state cannot be read, or is newer than this binary supports.
     #[error(transparent)]
     State(#[from] holdfast_state::StoreError),
     /// The certificates for the peer port are not usable.

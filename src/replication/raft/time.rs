@@ -15,7 +15,8 @@ use holdfast_state::codec;
 
 use super::api::Refusal;
 
-/// Maximum tolerated clock skew.
+/// Maximum tolerated skew between two members' clocks, or between a command's timestamp and the
+/// leader's clock.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(600);
 
 /// Validates the timestamps of commands, and tracks this node's clock skew.
@@ -63,7 +64,8 @@ impl TimeGuard {
         }
     }
 
-    /// Compares this node's clock with the clocks of other members. `members` includes this node.
+    /// Compares this node's clock with the clocks of other members, and records whether it is far
+    /// ahead or behind. `members` includes this node.
     ///
     /// `recorded` is the state's replicated time. It lets a node whose clock is years behind detect
     /// the skew, although it cannot reach any peer because it considers every certificate not yet

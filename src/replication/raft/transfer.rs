@@ -44,8 +44,8 @@ impl LeaderLink {
         Ok(ChangeOutcome { position: None, leader: Some(leader) })
     }
 
-    /// Returns `to` if it is a responsive voter. Without `to`, returns the most up-to-date
-    /// responsive voter.
+    /// Chooses the target of a leadership transfer: `to` if it is a responsive voter, or without
+    /// `to`, the most up-to-date responsive voter. Fails if there is no such voter.
     pub(super) fn transfer_target(&self, to: Option<NodeId>) -> Result<NodeId, RaftError> {
         let metrics = self.raft.current_metrics();
         let own = self.id().get();

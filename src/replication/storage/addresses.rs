@@ -27,7 +27,8 @@ struct MemberAddress {
     overridden: Option<String>,
 }
 
-/// Peer addresses of the members.
+/// The contents of the `ADDRESSES` file: each member's peer address and any administrator's
+/// override.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Addresses {
     /// Index of the log entry that established this membership.
@@ -74,8 +75,8 @@ impl Addresses {
         true
     }
 
-    /// Returns the addresses updated to the membership of log entry `log_index`. They are unchanged
-    /// if a later membership is already known or `members` is empty.
+    /// Returns the addresses updated to the membership of the log entry at index `at`. They are
+    /// unchanged if a later membership is already known or `members` is empty.
     #[must_use]
     pub fn with_membership<'a>(
         &self,

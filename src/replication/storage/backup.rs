@@ -17,7 +17,7 @@ use holdfast_proto::v1::BackupManifest;
 use prost::Message as _;
 
 const MAGIC: &[u8; 8] = b"HFBACK01";
-/// Maximum accepted size of a manifest.
+/// Maximum accepted size of a backup's manifest, in bytes.
 const MAX_MANIFEST_BYTES: u32 = 64 * 1024;
 /// A fast zstd level. A snapshot consists almost entirely of encrypted keys and hashes, which
 /// compress poorly at any level.
@@ -42,7 +42,7 @@ impl<W: Write> BackupWriter<W> {
         Ok(Self(content))
     }
 
-    /// Appends the next bytes of the snapshot.
+    /// Compresses the next bytes of the snapshot and appends them to the backup.
     ///
     /// # Errors
     /// Fails if the write fails.
@@ -50,7 +50,8 @@ impl<W: Write> BackupWriter<W> {
         self.0.write_all(data)
     }
 
-    /// Completes the file. Without this call the backup is truncated and will be rejected.
+    /// Completes the backup file and returns the underlying writer. Without this call the backup is
+    /// truncated and will be rejected.
     ///
     /// # Errors
     /// Fails if the write fails.
@@ -60,7 +61,7 @@ impl<W: Write> BackupWriter<W> {
 }
 
 impl BackupWriter<Vec<u8>> {
-    /// Removes and returns the bytes written since the previous call.
+    /// Removes and returns the bytes of the backup file that were buffered since the previous call.
     pub fn take_written(&mut self) -> Vec<u8> {
         std::mem::take(self.0.get_mut())
     }
@@ -95,7 +96,7 @@ impl<R: Read> BackupReader<R> {
         Ok(Self { manifest, content: zstd::Decoder::new(from)?.take(max_bytes) })
     }
 
-    /// Returns the manifest, as read from the file.
+    /// Returns the backup's manifest as read from the file, without verifying it.
     pub const fn manifest(&self) -> &BackupManifest {
         &self.manifest
     }

@@ -11,12 +11,13 @@ thread_local! {
     static DEPTH: Cell<usize> = const { Cell::new(0) };
 }
 
-/// Returns true if a panic on this thread would be caught.
+/// Returns true if this thread is in a storage engine call whose panics are caught instead of
+/// terminating the process.
 pub fn panics_are_caught() -> bool {
     DEPTH.get() > 0
 }
 
-/// Runs `call` and returns a panic as an error.
+/// Runs a call into the state store's engine, and returns a panic as an error.
 pub(super) fn catch_engine_panic<T>(call: impl FnOnce() -> T) -> std::thread::Result<T> {
     struct DepthGuard;
     impl Drop for DepthGuard {

@@ -14,7 +14,8 @@ use super::layout::{DataDir, Identity, LayoutError, field, read_checked, with_ch
 const FROZEN_FILE: &str = "FROZEN";
 
 impl DataDir {
-    /// Writes the marker, recording that the node is frozen and what its disk holds at that moment.
+    /// Writes the `FROZEN` marker, which records the node's identity, the time and maximum duration
+    /// of the freeze, and the last log index.
     ///
     /// # Errors
     /// Fails if the marker cannot be written.
@@ -37,7 +38,8 @@ impl DataDir {
         self.fs().sync_dir(self.path())
     }
 
-    /// Returns true if the directory is in the state that it had while the node was frozen.
+    /// Returns true if the data directory has the `FROZEN` marker: the node is frozen, was killed
+    /// while frozen, or the directory was copied during a freeze.
     ///
     /// # Errors
     /// Fails if the existence of the marker cannot be checked.

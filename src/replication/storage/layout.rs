@@ -33,7 +33,7 @@ use holdfast_core::domain::{ClusterId, Incarnation, NodeId};
 use holdfast_core::fs::{self, File, Fs, OpenMode};
 pub use joined::JoinedMarker;
 
-/// The layout version that this program writes, and the newest that it can read.
+/// The data directory layout version that this program writes, and the newest that it can read.
 pub const FORMAT: u32 = 1;
 
 const LOCK_FILE: &str = "LOCK";
@@ -44,14 +44,15 @@ const JOINED_FILE: &str = "JOINED";
 /// filled up in the meantime does not stop the server (I9).
 const READY_FILE: &str = "JOINED.ready";
 const OUTDATED_FILE: &str = "OUTDATED";
-/// See [`super::restoring`].
+/// Name of the marker file that exists while a backup is being restored; see [`super::restoring`].
 pub(super) const RESTORING_FILE: &str = "RESTORING";
 pub(super) const DIRECTORIES: [&str; 3] = ["wal", "view", "snapshots"];
-/// Names that may exist in a directory whose creation was interrupted, or on a new file system.
+/// File names allowed in a data directory that has no `IDENTITY` yet, because its creation was
+/// interrupted or the file system is new.
 const ALLOWED_WITHOUT_IDENTITY: [&str; 5] =
     [LOCK_FILE, FORMAT_FILE, "FORMAT.tmp", "IDENTITY.tmp", "lost+found"];
 
-/// The owner of the data directory according to the configuration.
+/// The cluster and node that the data directory must belong to, according to the configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ExpectedIdentity {
     pub cluster: ClusterId,
@@ -77,8 +78,8 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Locks the directory and checks that it belongs to this node. Initialises it if it is empty
-    /// or missing.
+    /// Locks the data directory and checks that it belongs to this node. Initialises it if it is
+    /// empty or missing.
     ///
     /// # Errors
     /// Returns a [`LayoutError`], whose message includes the remedy.

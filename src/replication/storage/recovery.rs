@@ -25,7 +25,7 @@ use super::watchdog::{Progress, STALL_TIMEOUT, run_with_watchdog};
 /// The range of entries in the Raft log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LogBounds {
-    /// The last entry that was purged from the front of the log.
+    /// The last entry that was purged from the front of the log, or `None` if none was.
     pub purged: Option<Position>,
     /// The last entry, or the last purged entry if the log is empty.
     pub last: Option<Position>,
@@ -33,10 +33,11 @@ pub struct LogBounds {
     pub committed: Option<Position>,
 }
 
-/// The reason why the state cannot be recovered.
+/// The reason why the state store can be neither opened nor rebuilt at startup.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
-    /// Even a new state store cannot be created.
+    /// A new state store cannot be created or filled, or the old one's files cannot be updated or
+    /// deleted.
     #[error("the state store in {path} can't be rebuilt")]
     StateStore {
         path: PathBuf,
@@ -74,14 +75,14 @@ pub enum RecoveryError {
          (docs/operate/replace-server.md)"
     )]
     Unrecoverable {
-        /// The last index that was purged.
+        /// The index of the last entry that was purged from the log.
         purged: u64,
         /// Number of snapshots that were tried or were too old.
         tried: usize,
     },
 }
 
-/// The reason why a state store is not used.
+/// The reason why an existing state store is not used at startup.
 #[derive(Debug, thiserror::Error)]
 enum DiscardReason {
     #[error("it can't be opened or checked: {0}")]
@@ -266,7 +267,8 @@ fn rebuild(
     }
 }
 
-/// Returns the index by which positions are compared. `None` sorts before index 0.
+/// Returns the log index of a position, for comparisons that ignore the term. `None` sorts before
+/// index 0.
 fn index(position: Option<Position>) -> Option<u64> {
     position.map(|position| position.index)
 }

@@ -12,12 +12,12 @@ pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Number of times that the watchdog polls for progress within one stall timeout.
 const POLLS_PER_TIMEOUT: u32 = 20;
 
-/// A counter that the work increments to show that it is making progress.
+/// A counter that work under the watchdog increments to show that it is making progress.
 #[derive(Debug, Default)]
 pub(super) struct Progress(AtomicU64);
 
 impl Progress {
-    /// Reports progress. The stall timeout applies only after the first call.
+    /// Reports progress to the watchdog. The stall timeout applies only after the first call.
     pub(super) fn tick(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
@@ -27,8 +27,8 @@ impl Progress {
     }
 }
 
-/// Runs `work` on a dedicated thread, and returns `None` if it makes no progress for
-/// `stall_timeout`. A thread cannot be killed, so after `None` it keeps running and the process
+/// Runs `work` on a dedicated thread, and returns `None` if it panics or makes no progress for
+/// `stall_timeout`. A thread cannot be killed, so a stalled one keeps running and the process
 /// should exit.
 pub(super) fn run_with_watchdog<T: Send + 'static>(
     stall_timeout: Duration,

@@ -12,8 +12,8 @@ use object_store::{BackoffConfig, ObjectStore, RetryConfig};
 use super::BackupLocationError;
 use super::http::Http;
 
-/// Initial and maximum backoff before a request is retried. An object store that restarts is
-/// unavailable for several seconds.
+/// Initial backoff before a failed S3 request is retried. It grows up to `MAX_RETRY_DELAY`, because
+/// an object store that restarts is unavailable for several seconds.
 const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(500);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(15);
 /// S3 error codes, each with the advice that is appended to the error message.
@@ -25,7 +25,8 @@ const ADVICE: [(&str, &str); 5] = [
     ("AccessDenied", ": AWS_ACCESS_KEY_ID has no permission for this"),
 ];
 
-/// Opens `BUCKET/PREFIX`. Each setting is validated separately, so that an error can name it.
+/// Creates the S3 client for `BUCKET/PREFIX` from the `AWS_*` environment variables, and returns it
+/// with the key prefix. Each setting is validated separately, so that an error can name it.
 pub(super) fn open(location: &str) -> Result<(Arc<dyn ObjectStore>, Key), BackupLocationError> {
     let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
     let named = |letter: char| letter.is_ascii_alphanumeric() || ".-_".contains(letter);

@@ -13,15 +13,16 @@ use object_store::client::{
     HttpResponseBody, HttpService,
 };
 
-/// Timeout for establishing a connection.
+/// Timeout for connecting to the S3 object store.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for a request and its response. Includes the time to upload a whole part.
+/// Timeout for one S3 request and its response. Includes the time to upload a whole part of a
+/// backup.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 /// Standard environment variable that names a file of trusted CA certificates for S3.
 const CA_BUNDLE_ENV: &str = "AWS_CA_BUNDLE";
 
-/// HTTP client that opens one connection per request. Each request sends megabytes, so pooling
-/// would gain nothing.
+/// HTTP client for S3 that opens one connection per request. Each request sends megabytes, so
+/// pooling would gain nothing.
 #[derive(Debug, Clone)]
 pub(super) struct Http(Fetcher);
 
@@ -42,7 +43,8 @@ impl Http {
     }
 }
 
-/// Classifies an error. `object_store` decides by the kind whether to retry the request.
+/// Converts a fetch error into an `object_store` HTTP error, whose kind decides whether the request
+/// is retried.
 fn http_error(error: FetchError) -> HttpError {
     let kind = match error {
         FetchError::Connect(_) => HttpErrorKind::Connect,

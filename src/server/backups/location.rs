@@ -35,7 +35,7 @@ pub enum BackupLocationError {
     /// A file or directory cannot be read or written.
     #[error("{}: {source}", path.display())]
     Io { path: PathBuf, source: io::Error },
-    /// The location is neither an existing directory nor a valid `s3://` URL.
+    /// The backup location is neither an existing directory nor a valid `s3://` URL.
     #[error("{0} is not a directory; specify an existing directory or s3://BUCKET/PREFIX")]
     Malformed(String),
     /// The object store rejected the request or is unreachable.
@@ -47,7 +47,7 @@ pub enum BackupLocationError {
     /// The CA certificates for verifying the object store cannot be loaded.
     #[error("failed to load the object store's CA certificates (AWS_CA_BUNDLE, or the system's)")]
     Trust(#[from] TlsError),
-    /// The received data does not have the size that the manifest specifies.
+    /// The backup data received from the server does not have the size that its manifest specifies.
     #[error("the server ended before the backup was complete")]
     Truncated,
 }
@@ -71,7 +71,7 @@ pub enum BackupLocation {
     Directory(PathBuf),
     /// The objects under a key prefix in an S3 bucket.
     Bucket(Arc<dyn ObjectStore>, Key),
-    /// Standard output. Write-only: it never lists any backups.
+    /// Standard output as a backup destination. Write-only: it never lists any backups.
     Stdout,
 }
 
@@ -85,9 +85,9 @@ pub struct ListedBackup {
 }
 
 impl BackupLocation {
-    /// Opens an existing directory, or `s3://BUCKET/PREFIX`. The bucket's endpoint and credentials
-    /// come from the standard environment variables: `AWS_ENDPOINT_URL`, `AWS_REGION`,
-    /// `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, `AWS_CA_BUNDLE`.
+    /// Opens a backup location: an existing directory, or `s3://BUCKET/PREFIX`. The bucket's
+    /// endpoint and credentials come from the standard environment variables: `AWS_ENDPOINT_URL`,
+    /// `AWS_REGION`, `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, `AWS_CA_BUNDLE`.
     ///
     /// # Errors
     /// Fails if `text` is neither, or if one of the variables is missing or invalid.

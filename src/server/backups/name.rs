@@ -17,11 +17,11 @@ const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BackupName {
     pub cluster: ClusterId,
-    /// Time at which the state was captured, truncated to seconds.
+    /// Time at which the backup's state was captured, truncated to seconds.
     pub taken_at: Timestamp,
-    /// The sequence number of the newest audit record at that time.
+    /// Sequence number of the newest audit record when the backup was taken.
     audit_sequence: u64,
-    /// The first bytes of that record's hash.
+    /// The first 8 bytes of the hash of the newest audit record when the backup was taken.
     audit_hash: [u8; 8],
     /// The node that created the backup.
     pub node: NodeId,

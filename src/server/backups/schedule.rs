@@ -19,12 +19,12 @@ use crate::config::BackupConfig;
 use crate::grpc::manifest;
 use crate::service::{BackupService, Context, ServiceError};
 
-/// Interval between checks whether a backup is due.
+/// Interval at which the scheduler checks whether a backup is due.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Delay between the turns of consecutive servers, in milliseconds. The previous server may be down
-/// or may not have backups configured.
+/// Delay between consecutive servers' turns to start a due backup, in milliseconds. The previous
+/// server may be down or may not have backups configured.
 const TURN_DELAY_MS: u64 = 60_000;
-/// Delay before a server retries after a failure.
+/// Delay before a server retries a scheduled backup that failed.
 const RETRY_DELAY: Duration = Duration::from_secs(10 * 60);
 /// Number of bytes that are read from the snapshot at a time.
 const CHUNK_BYTES: usize = 1024 * 1024;
@@ -51,12 +51,14 @@ impl BackupScheduler {
         Self { context, service, config, failing: AtomicBool::new(false) }
     }
 
-    /// Returns whether this server's last attempt failed.
+    /// Returns whether this server's last attempt at a scheduled backup failed, or the backup
+    /// location was unusable at startup.
     pub(crate) fn failing(&self) -> bool {
         self.failing.load(Ordering::Relaxed)
     }
 
-    /// Returns when the newest backup was taken, and for how long the next one has been overdue.
+    /// Returns when the newest scheduled backup was taken (the Unix epoch if there is none), and
+    /// for how long the next one has been overdue.
     ///
     /// # Errors
     /// Fails if the state cannot be read.
@@ -152,7 +154,8 @@ impl BackupScheduler {
         self.apply_retention(&place).await
     }
 
-    /// Removes the backups of this history that the retention policy no longer covers.
+    /// Removes the backups that the retention policy no longer covers. Backups of another history
+    /// of this cluster, such as those from before a restore, are never removed.
     async fn apply_retention(&self, place: &BackupLocation) -> Result<(), ScheduledBackupError> {
         let BackupConfig { keep_days, keep_weeks, keep_months, .. } = self.config;
         let keep = RetentionPolicy { days: keep_days, weeks: keep_weeks, months: keep_months };

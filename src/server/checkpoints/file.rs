@@ -12,10 +12,11 @@ use holdfast_core::fs::parent;
 
 use super::{CheckpointFileError, CheckpointSink};
 
-/// Upper bound on the length of a line, including its newline.
+/// Maximum length of a line in the checkpoint file, in bytes, including its newline.
 const MAX_LINE_BYTES: u64 = 64 * 1024 + 1;
 
-/// The prefix of every line.
+/// The prefix of every line in the checkpoint file. Distinguishes a torn checkpoint from foreign
+/// content.
 const LINE_PREFIX: &[u8] = b"{\"format\":\"holdfast audit checkpoint ";
 
 /// The file that checkpoints are appended to.
@@ -38,8 +39,8 @@ impl CheckpointFile {
         Ok((file, last))
     }
 
-    /// Opens the file for appending, and truncates a torn last line left by a crash or a full disk.
-    /// Also returns the last checkpoint.
+    /// Opens and locks the checkpoint file for appending, and truncates a torn last line left by a
+    /// crash or a full disk. Also returns the file's last checkpoint, if any.
     fn open(&self) -> Result<(File, Option<Checkpoint>), CheckpointFileError> {
         let opened = open_or_create(&self.path);
         let (mut file, created) = opened.map_err(|source| self.io(source))?;
@@ -91,7 +92,8 @@ impl CheckpointSink for CheckpointFile {
         &self.path
     }
 
-    /// Reopens the file on each call, so that the file can be rotated.
+    /// Appends a checkpoint to the file and syncs it to disk. Reopens the file on each call, so
+    /// that the file can be rotated.
     fn append(&self, checkpoint: &Checkpoint) -> Result<(), CheckpointFileError> {
         let line = checkpoint.to_line().map_err(|error| self.io(error.into()))?;
         let (mut file, _) = self.open()?;

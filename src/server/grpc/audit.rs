@@ -124,7 +124,8 @@ impl ApiRequest for v1::ListRecordsRequest {
     }
 }
 
-/// Returns the next page as messages. Host names, if requested, are sent in a separate message.
+/// Returns the next page of an audit listing as response messages, or `None` at the end. Host
+/// names, if requested, are sent in a separate message.
 async fn next_messages(
     listing: &mut Listing,
     with_names: bool,
@@ -146,7 +147,7 @@ async fn next_messages(
     Ok(Some(messages))
 }
 
-/// Splits a page into messages that fit the size budget.
+/// Splits a page of audit records into response messages that fit the size budget.
 fn messages(page: &[AuditRecord], head: &Head) -> Vec<v1::ListRecordsResponse> {
     let mut out = Vec::new();
     let mut budget = MessageBudget::default();

@@ -57,7 +57,7 @@ macro_rules! ask {
 }
 pub(super) use ask;
 
-/// The decoded form of a request that changes state.
+/// The decoded form of a request that changes state: its request id and the command to propose.
 pub(super) type ChangeRequest = (RequestId, CommandBody);
 
 /// Authenticates and authorises requests. Callers are identified by their access token, or else by

@@ -16,7 +16,7 @@ use super::authorizer::ask;
 use super::decode;
 use crate::service::{ServiceError, SignedBackup};
 
-/// Maximum number of snapshot bytes in one message.
+/// Maximum number of snapshot bytes in one message of a backup stream.
 const CHUNK_BYTES: usize = 256 * 1024;
 
 type ChunkStream = Pin<Box<dyn Stream<Item = Result<v1::CreateBackupResponse, Status>> + Send>>;

@@ -43,12 +43,12 @@ struct ResultLabels {
     result: &'static str,
 }
 
-/// Counts verified access tokens by result.
+/// Metric that counts presented access tokens by result: `OK` or the reason for the refusal.
 #[derive(Debug, Clone, Default)]
 pub struct TokenMetrics(Family<ResultLabels, Counter>);
 
 impl TokenMetrics {
-    /// Registers the metrics in `registry`.
+    /// Registers the access token counter (`oidc_tokens`) in `registry`.
     pub fn register(&self, registry: &mut Registry) {
         let help = "Access tokens that were shown, by OK or the reason of the refusal";
         registry.register("oidc_tokens", help, self.0.clone());
@@ -59,12 +59,12 @@ impl TokenMetrics {
     }
 }
 
-/// Layer that wraps a router in [`BearerAuth`].
+/// Tower layer that adds bearer token authentication to a router by wrapping it in [`BearerAuth`].
 #[derive(Clone)]
 pub struct BearerAuthLayer {
     context: Arc<Context>,
     authorities: Arc<Authorities>,
-    /// `None` if token authentication is disabled.
+    /// The verifier of OIDC access tokens; `None` if token authentication is disabled.
     tokens: Option<Arc<TokenVerifier>>,
     metrics: TokenMetrics,
 }
@@ -77,7 +77,7 @@ pub fn on_behalf_of<M>(caller: &Arc<Caller>, message: M) -> tonic::Request<M> {
     request
 }
 
-/// The reason why authentication failed.
+/// The reason why bearer authentication failed: the token, or the certificate presented with it.
 enum AuthFailure {
     Token(TokenRejection),
     Other(ServiceError),
@@ -90,8 +90,8 @@ impl From<TokenError> for AuthFailure {
 }
 
 impl BearerAuthLayer {
-    /// Creates the layer. Tokens are verified by `tokens`. Certificates presented with a token are
-    /// checked against `authorities` and the deny-list.
+    /// Creates the bearer authentication layer. Tokens are verified by `tokens`. Certificates
+    /// presented with a token are checked against `authorities` and the deny-list.
     pub fn new(
         context: Arc<Context>,
         authorities: Arc<Authorities>,
@@ -188,7 +188,7 @@ impl BearerAuthLayer {
         Ok(holder)
     }
 
-    /// Converts an error to a gRPC status, and reports it if it is a fault of this server.
+    /// Converts an error to a gRPC status, and reports it if it is a storage fault.
     pub fn status(&self, error: &ServiceError) -> Status {
         if let ServiceError::Store(fault) = error {
             self.context.report_fault(fault);

@@ -8,16 +8,18 @@ use holdfast_core::slots::{Slot, Slots};
 /// each refusal to be audited under the name of the requested operation.
 const MAX_DENIED_CALLS: usize = 4;
 
-/// Slots for concurrent calls, by caller. Clones share the same slots.
+/// Per-caller limits on the number of concurrent calls. Clones share the same slots.
 #[derive(Clone)]
 pub struct CallerLimits {
-    /// Devices and OIDC users without a role. Both are numerous, so they share a total limit.
+    /// Call slots for devices and for OIDC users without a role. Both are numerous, so they share a
+    /// total limit.
     unprivileged: Slots<Actor>,
-    /// All unauthenticated callers count as one caller.
+    /// Call slots for staff, nodes and unauthenticated callers. All unauthenticated callers count
+    /// as one (`None`).
     others: Slots<Option<Actor>>,
 }
 
-/// A slot that is held until this value is dropped.
+/// One call's slot in its caller's concurrency limit, held until this value is dropped.
 pub(super) enum CallSlot {
     Unprivileged(Slot<Actor>),
     Other(Slot<Option<Actor>>),
@@ -48,7 +50,8 @@ impl CallerLimits {
         }
     }
 
-    /// Acquires a slot for one more call. Returns `None` if the caller is at its limit.
+    /// Acquires a concurrency slot for one more call. Returns `None` if the caller, or all
+    /// unprivileged callers together, are at their limit.
     pub(super) fn take(&self, caller: Option<&Caller>) -> Option<CallSlot> {
         let acquired = match caller {
             Some(caller) if is_unprivileged(caller) => {

@@ -15,11 +15,11 @@ use super::authorizer::{ApiRequest, ChangeRequest, ask};
 use super::{decode, encode, operator};
 use crate::service::{self, InitCluster, MAX_INITIAL_NODES, NodeSpec, ServiceError, SplitRootKey};
 
-/// Maximum number of certificates in a signer's chain.
+/// Maximum number of certificates in the escrow signer's chain in a request.
 pub(super) const MAX_CHAIN_CERTIFICATES: usize = 4;
-/// Maximum size of a certificate, in bytes.
+/// Maximum size of each certificate in the escrow signer's chain in a request, in bytes.
 pub(super) const MAX_CERTIFICATE_BYTES: usize = 8192;
-/// Maximum size of a private key, in bytes.
+/// Maximum size of the escrow signer's private key in an `InitCluster` request, in bytes.
 pub(super) const MAX_PRIVATE_KEY_BYTES: usize = 4096;
 
 serve! { cluster_service_server::ClusterService {
@@ -126,21 +126,23 @@ impl ApiRequest for v1::InitClusterRequest {
         Ok((request_id, init))
     }
 
-    /// Stale state must be allowed, because there is no quorum before initialisation.
+    /// Returns true: `InitCluster` must be served from stale state, because there is no quorum
+    /// before initialisation.
     fn stale(&self) -> bool {
         true
     }
 }
 
 impl ApiRequest for v1::GetStatusRequest {
-    /// Whether to query all members.
+    /// True if the status request asks to query all cluster members.
     type DecodedRequest = bool;
 
     fn read(self) -> Result<bool, ServiceError> {
         Ok(self.all_members)
     }
 
-    /// Stale state is allowed, because the status is needed most when there is no quorum.
+    /// Returns true: `GetStatus` may be served from stale state, because the cluster status is
+    /// needed most when there is no quorum.
     fn stale(&self) -> bool {
         true
     }

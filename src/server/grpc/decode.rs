@@ -21,7 +21,7 @@ pub(super) fn at(path: impl Into<String>) -> impl FnOnce(FieldError) -> FieldErr
     move |error| FieldError::new(path, error.what)
 }
 
-/// Parses an identifier.
+/// Parses an identifier from a request field. An error names the field `path`.
 pub(super) fn id<T: FromStr<Err = FieldError>>(
     path: impl Into<String>,
     text: &str,
@@ -47,7 +47,8 @@ pub(super) fn request_id(text: &str) -> Result<RequestId, FieldError> {
     Ok(id)
 }
 
-/// Parses the bounds of a time range. 0 means unbounded.
+/// Parses the bounds of a time range, in Unix milliseconds. 0 means unbounded (`None`). Fails if
+/// the end is not after the start.
 pub(super) fn time_range(
     since_ms: u64,
     until_ms: u64,
@@ -58,7 +59,7 @@ pub(super) fn time_range(
     Ok([since_ms, until_ms].map(|ms| (ms != 0).then_some(Timestamp::from_millis(ms))))
 }
 
-/// Unwraps a required message field.
+/// Returns the value of a required message field, or an error that names `path` if it is missing.
 pub(super) fn required<T>(path: &'static str, message: Option<T>) -> Result<T, FieldError> {
     message.ok_or_else(|| FieldError::new(path, "is missing"))
 }
@@ -81,7 +82,7 @@ pub(super) fn optional_approval(number: u64) -> Result<Option<ApprovalId>, Field
     if number == 0 { Ok(None) } else { ApprovalId::new(number).map(Some) }
 }
 
-/// Parses a user name.
+/// Parses the name of an operator (a user with a certificate) from the request field `path`.
 pub(super) fn operator(path: &str, text: &str) -> Result<OperatorName, FieldError> {
     text.parse().map_err(at(path))
 }
@@ -100,12 +101,12 @@ pub(super) fn scope(
     Ok(scope)
 }
 
-/// Validates a name of at most 256 bytes.
+/// Validates the request field `path` as a name of at most 256 bytes.
 pub(super) fn name(path: &'static str, text: String) -> Result<Text, FieldError> {
     Text::name(path, text)
 }
 
-/// Validates a mandatory, non-empty reason.
+/// Validates a request's mandatory `reason` field: non-empty text of at most 256 bytes.
 pub(super) fn required_reason(reason: String) -> Result<Text, FieldError> {
     if reason.is_empty() {
         return Err(FieldError::new("reason", "must not be empty"));
@@ -217,7 +218,8 @@ fn verified_key(path: &str, proven: &v1::ProvenKey) -> Result<VerifiedKey, Field
     })
 }
 
-/// Validates a page size. 0 selects the default of 100.
+/// Validates the page size of a listing request against the maximum. 0 selects the default of 100
+/// items.
 pub(super) fn page_size(size: u32) -> Result<usize, FieldError> {
     let size = usize::try_from(size).unwrap_or(usize::MAX);
     match size {

@@ -193,7 +193,7 @@ pub fn approvals_from(first: ApprovalId) -> String {
     before.map(|before| token_after(&before)).unwrap_or_default()
 }
 
-/// Validates the number of a mass recovery.
+/// Validates the number that identifies a mass recovery in a request, which must be 1 or more.
 fn number(number: u64) -> Result<u64, FieldError> {
     if number == 0 { Err(FieldError::new("number", "must be 1 or more")) } else { Ok(number) }
 }

@@ -11,7 +11,7 @@ pub(super) fn position(position: Position) -> v1::LogPosition {
     v1::LogPosition { term: position.term, index: position.index }
 }
 
-/// Encodes the head of the audit log's hash chain.
+/// Encodes an audit log position (sequence number and hash) as an `AuditHead` message.
 pub(super) fn audit_head(audit: &AuditPosition) -> v1::AuditHead {
     v1::AuditHead { sequence: audit.sequence, hash: Bytes::copy_from_slice(&audit.hash) }
 }
@@ -24,7 +24,7 @@ pub(super) fn users(list: &[User]) -> Vec<v1::User> {
     list.iter().map(user).collect()
 }
 
-/// Encodes group names, preserving their order.
+/// Converts device group names to strings for a response, preserving their order.
 pub(super) fn names<'a>(groups: impl IntoIterator<Item = &'a GroupName>) -> Vec<String> {
     groups.into_iter().map(ToString::to_string).collect()
 }

@@ -18,7 +18,7 @@ use super::page::Page;
 use super::{decode, encode};
 use crate::service::{AgentCaView, EnrolmentService, ServiceError};
 
-/// Serves devices that have no certificate yet.
+/// The gRPC service of the enrolment port, for devices that have a token but no certificate yet.
 pub(super) struct EnrolmentApi {
     pub(super) gate: RequestAuthorizer,
     pub(super) service: EnrolmentService,

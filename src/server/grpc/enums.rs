@@ -21,7 +21,7 @@ macro_rules! own {
 
 macro_rules! words {
     ($($(#[$doc:meta])* $name:ident: $type:ident { $($variant:ident $(($own:ident))?),+ $(,)? })+) => {
-        /// Conversions to the wire format.
+        /// Conversions from domain enums to the API's protobuf enums.
         pub(super) mod encode {
             use super::*;
 
@@ -31,7 +31,8 @@ macro_rules! words {
         }
 
         #[allow(dead_code, reason = "some enums are only encoded, never decoded")]
-        /// Conversions from the wire format. An unknown value is an error for the field at `path`.
+        /// Conversions from the API's protobuf enums to domain enums. An unknown or unspecified
+        /// value is an error for the field at `path`.
         pub(super) mod decode {
             use super::*;
 
@@ -48,29 +49,29 @@ macro_rules! words {
 }
 
 words! {
-    /// Converts a key protector kind.
+    /// Converts a key protector kind between its domain and protobuf enums.
     protector_kind: ProtectorKind {
         BitlockerRecoveryPassword(BitLockerRecoveryPassword), Luks2RecoveryKey, SnapdRecoveryKey,
     }
-    /// Converts a volume kind.
+    /// Converts a volume kind between its domain and protobuf enums.
     volume_kind: VolumeKind { OperatingSystem, FixedData, RemovableData }
-    /// Converts a key state.
+    /// Converts a recovery key's state between its domain and protobuf enums.
     key_state: KeyState { Active, Disclosed, RotationDue, Superseded }
-    /// Converts a role.
+    /// Converts a user's role between its domain and protobuf enums.
     role: Role { HelpDesk, AdvancedHelpDesk, ReportReader, Auditor, Administrator, DataMigration }
-    /// Converts a device's compliance status.
+    /// Converts a device's compliance status between its domain and protobuf enums.
     compliance_status: ComplianceStatus {
         Compliant, NonCompliant, Exempt, TemporarilyExempt, PolicyNotEnforced, Unknown,
     }
-    /// Converts a volume's encryption state.
+    /// Converts a volume's encryption state between its domain and protobuf enums.
     encryption_state: EncryptionState { NotEncrypted, Encrypting, Encrypted, Decrypting, Unknown }
-    /// Converts a cipher and key length.
+    /// Converts a cipher and key length between its domain and protobuf enums.
     cipher_strength: CipherStrength { Aes128, Aes256, XtsAes128, XtsAes256, Other }
-    /// Converts a volume unlock method.
+    /// Converts a volume unlock method between its domain and protobuf enums.
     unlock_method: UnlockMethod {
         RecoveryKey, Tpm, TpmPin, TpmStartupKey, TpmPinStartupKey, Password, ExternalKey, SmartCard,
         Fido2, Network, Other,
     }
-    /// Converts an exemption's state.
+    /// Converts an exemption's state between its domain and protobuf enums.
     exemption_state: ExemptionState { Requested, Approved, Refused }
 }

@@ -64,8 +64,8 @@ impl ApiRequest for v1::GetEscrowKeyRequest {
         Ok(())
     }
 
-    /// Stale state is allowed: every agent may make this call and the key is signed, so up-to-date
-    /// grants are not needed.
+    /// Returns true: `GetEscrowKey` may be served from stale state. Every agent may make this call
+    /// and the key is signed, so up-to-date grants are not needed.
     fn stale(&self) -> bool {
         true
     }

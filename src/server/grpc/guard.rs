@@ -39,12 +39,13 @@ const SELF_CHECKING_PATHS: [&str; 2] = ["/holdfast.v1.", "/holdfast.peer.v1.Unse
 /// of the public API.
 const OPEN_CALL: &str = "OpenCall";
 
-/// Layer that wraps a router in [`CallGuard`].
+/// Tower layer that enforces the deny-list and per-caller concurrency limits on a router by
+/// wrapping it in [`CallGuard`].
 #[derive(Clone)]
 pub struct CallGuardLayer {
     context: Arc<Context>,
     authorities: Arc<Authorities>,
-    /// `None` if there are no per-caller limits.
+    /// The per-caller concurrency limits; `None` if this port has none.
     limits: Option<CallerLimits>,
 }
 
@@ -57,8 +58,8 @@ struct IdentifiedCaller {
 }
 
 impl CallGuardLayer {
-    /// Creates the layer. Callers are authenticated against `authorities`, and checked against the
-    /// deny-list of `context`.
+    /// Creates the call guard layer, without concurrency limits. Callers are authenticated against
+    /// `authorities`, and checked against the deny-list of `context`.
     pub fn new(context: Arc<Context>, authorities: Arc<Authorities>) -> Self {
         Self { context, authorities, limits: None }
     }
@@ -68,8 +69,8 @@ impl CallGuardLayer {
         Self { limits: Some(limits), ..self }
     }
 
-    /// Identifies the caller. An unidentifiable caller is passed on to the call's handler, which
-    /// refuses it.
+    /// Identifies a request's caller by its token or certificate. Returns `None` if that fails; the
+    /// call is then passed on to its handler, which refuses it.
     fn caller(&self, request: &Request<Body>) -> Option<IdentifiedCaller> {
         let peer = request.extensions().get::<PeerCertificates>();
         if let Some(TokenCaller(caller)) = request.extensions().get() {
@@ -84,13 +85,14 @@ impl CallGuardLayer {
         identify_cached(peer, &self.authorities, self.context.cluster(), self.context.now())
     }
 
-    /// Returns the status with which a caller is refused, if any, and counts the refusal for the
-    /// audit log.
+    /// Returns the gRPC status that refuses a caller who is denied or whose certificate is no
+    /// longer trusted, or `None` if the call may continue. A denial is counted for the audit log.
     fn refusal(&self, known: &IdentifiedCaller) -> Option<Status> {
         self.check(known, |caller| self.context.refuse_denied(caller, OPEN_CALL))
     }
 
-    /// Like `refusal`, but does not count the refusal.
+    /// Returns the gRPC status that refuses a denied or no longer trusted caller, if any. Unlike
+    /// `refusal`, it does not count the refusal for the audit log.
     fn refusal_uncounted(&self, known: &IdentifiedCaller) -> Option<Status> {
         self.check(known, |caller| self.context.check_denied(caller))
     }
@@ -205,7 +207,8 @@ where
     }
 }
 
-/// Detects when a caller is added to the deny-list.
+/// Watches one direction of an open call, and detects when its caller is added to the deny-list or
+/// its CA is no longer trusted.
 struct DenialWatch {
     changes: WatchStream<(u64, u64)>,
     refusal: Box<dyn Fn() -> Option<Status> + Send>,
@@ -229,9 +232,10 @@ enum Side {
     Response,
 }
 
-/// A body that ends when its caller is denied.
+/// An HTTP request or response body that is cut off with an error status when its caller is denied.
 struct GuardedBody {
-    /// `None` once the body has been cut off. Dropping the body also drops its producer.
+    /// The wrapped HTTP body; `None` once it has been cut off. Dropping the body also drops its
+    /// producer.
     inner: Option<Body>,
     watch: DenialWatch,
     side: Side,

@@ -44,7 +44,8 @@ struct CallLabels {
     code: &'static str,
 }
 
-/// RPC metrics, by method.
+/// Prometheus metrics of gRPC calls: counts and durations by method, calls in flight, and calls
+/// refused for overload.
 #[derive(Debug, Clone)]
 pub struct RpcMetrics {
     methods: Arc<BTreeSet<String>>,
@@ -73,7 +74,7 @@ impl RpcMetrics {
         }
     }
 
-    /// Registers the metrics in `registry`.
+    /// Registers the gRPC call metrics in `registry`.
     pub fn register(&self, registry: &mut Registry) {
         registry.register("rpc", "Calls by method and status code", self.calls.clone());
         registry.register(
@@ -120,7 +121,8 @@ pub(super) fn code_name(code: Code) -> &'static str {
     }
 }
 
-/// Layer that wraps a router in [`Observed`].
+/// Tower layer that adds request ids, tracing, metrics and a total concurrency limit to a router by
+/// wrapping it in [`Observed`].
 #[derive(Debug, Clone)]
 pub struct ObserveLayer {
     metrics: RpcMetrics,
@@ -220,8 +222,8 @@ where
     }
 }
 
-/// Returns true for health checks. They must be answered under any load, because they are what
-/// directs clients to other servers.
+/// Returns true if `path` is a gRPC health check. Health checks must be answered under any load,
+/// because they are what directs clients to other servers.
 pub(super) fn is_health_check(path: &str) -> bool {
     path.starts_with("/grpc.health.")
 }
@@ -247,7 +249,7 @@ async fn request_timeout(arrived: oneshot::Receiver<Infallible>) {
     }
 }
 
-/// Counts a call as in flight until it is answered or cancelled.
+/// Guard that decrements the gauge of calls in flight when a call is answered or cancelled.
 struct InFlight(Gauge);
 
 impl Drop for InFlight {

@@ -119,8 +119,8 @@ impl ApiRequest for v1::GetSealStatusRequest {
         Ok(self.stale())
     }
 
-    /// Stale state is allowed by default, because the seal status is needed most when there is no
-    /// quorum.
+    /// Returns true unless the request sets `confirmed`: the seal status is served from stale state
+    /// by default, because it is needed most when there is no quorum.
     fn stale(&self) -> bool {
         !self.confirmed
     }

@@ -12,9 +12,10 @@ use prost::Message;
 
 use super::{decode, encode};
 
-/// Bytes reserved for the parts of a message other than its items.
+/// Bytes of a response message's size limit that are reserved for the fields other than its list of
+/// items.
 const RESERVED_BYTES: usize = 4096;
-/// The remaining size budget for the items of one message.
+/// The remaining size budget, in bytes, for the list items of one response message.
 pub(super) struct MessageBudget {
     left: usize,
     taken: usize,
@@ -27,8 +28,8 @@ impl Default for MessageBudget {
 }
 
 impl MessageBudget {
-    /// Charges an item to the budget, and returns false if it does not fit. The first item always
-    /// fits, because a single item is far below the limit.
+    /// Charges a list item to the message's size budget, and returns false if it does not fit. The
+    /// first item always fits, because a single item is far below the limit.
     pub(super) fn try_add(&mut self, item: &impl Message) -> bool {
         let length = item.encoded_len();
         // Each item is preceded by its tag and length.
@@ -45,13 +46,14 @@ impl MessageBudget {
 
 /// A cursor from which a listing resumes. It identifies the last item that was returned.
 pub(super) trait PageCursor: Sized {
-    /// The first byte of this cursor type's page tokens.
+    /// The tag that identifies this cursor type, stored as the first byte of its page tokens.
     const KIND: u8;
 
-    /// Encodes the remaining bytes of the page token.
+    /// Encodes the cursor as the bytes that follow the type tag in a page token.
     fn write(&self) -> Vec<u8>;
 
-    /// Decodes a cursor. Returns `None` if the bytes are not a valid encoding.
+    /// Decodes a cursor from the bytes that follow the type tag in a page token. Returns `None` if
+    /// they are not a valid encoding.
     fn read(bytes: &[u8]) -> Option<Self>;
 }
 
@@ -134,7 +136,7 @@ impl PageCursor for ApprovalId {
     }
 }
 
-/// A compliance policy version, or the number of a pending change.
+/// A page cursor that is a compliance policy version or the number of a pending change.
 impl PageCursor for u64 {
     const KIND: u8 = 9;
 
@@ -147,7 +149,7 @@ impl PageCursor for u64 {
     }
 }
 
-/// The scope and the user of an exemption.
+/// The page cursor for listing exemptions: the device scope and user of the last one returned.
 impl PageCursor for (Option<DeviceId>, User) {
     const KIND: u8 = 10;
 
@@ -165,7 +167,7 @@ impl PageCursor for (Option<DeviceId>, User) {
     }
 }
 
-/// The sort order of a report, and a device's position in it.
+/// The page cursor for a report: its sort order and the position of the last device returned.
 impl PageCursor for (Order, DeviceCursor) {
     const KIND: u8 = 11;
 
@@ -211,9 +213,9 @@ pub(super) fn decode_page_token<P: PageCursor>(token: &str) -> Result<Option<P>,
 /// The requested page of a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Page<P> {
-    /// The page starts after this cursor.
+    /// The cursor after which the requested page starts; `None` for the first page.
     pub(super) after: Option<P>,
-    /// Maximum number of items.
+    /// Maximum number of items on the requested page.
     pub(super) size: usize,
 }
 
@@ -229,8 +231,8 @@ impl<P: PageCursor> Page<P> {
         self.size.saturating_add(1)
     }
 
-    /// Returns the items that fit in one message, and the next page token, which is empty on the
-    /// last page.
+    /// Builds a page from `found`: returns the encoded items that fit the page size and one
+    /// message, and the next page token, which is empty on the last page.
     pub(super) fn cut<T, M: Message>(
         &self,
         found: &[T],

@@ -36,8 +36,8 @@ pub struct PeerApi {
 }
 
 impl PeerApi {
-    /// Creates the service for `node`. Callers are authenticated against `authorities` at the time
-    /// given by `clock`.
+    /// Creates the peer port's gRPC service for `node`. Callers are authenticated against
+    /// `authorities` at the time given by `clock`.
     pub fn new(
         node: &holdfast_replication::raft::Node,
         authorities: Arc<Authorities>,
@@ -46,14 +46,14 @@ impl PeerApi {
         Self { node: PeerHandle::new(node), authorities, clock }
     }
 
-    /// Wraps the service for use in a tonic server.
+    /// Wraps the peer service for use in a tonic server, with the size limit for peer messages.
     pub fn into_server(self) -> PeerServiceServer<Self> {
         PeerServiceServer::new(self)
             .max_decoding_message_size(MAX_PEER_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_PEER_MESSAGE_BYTES)
     }
 
-    /// Authenticates and authorises a call, and returns the sender's node id.
+    /// Authenticates and authorises a call from another node, and returns the sender's node id.
     fn check<T>(&self, request: &Request<T>, call: Call) -> Result<NodeId, Status> {
         let (cluster, now) = (self.node.cluster(), self.clock.now());
         let (sender, _) = sender(request, &self.authorities, cluster, now)?;
@@ -285,8 +285,8 @@ impl PeerService for PeerApi {
     }
 }
 
-/// Converts a refused change to a status. The caller must correct the request, so the message is
-/// passed back to the user.
+/// Converts a refused membership change or freeze request to a gRPC status. The caller must correct
+/// the request, so the message is passed back to the user.
 fn malformed_change(error: &holdfast_replication::raft::RaftError) -> Status {
     let holdfast_replication::raft::RaftError::Membership(what) = error else {
         return malformed(error);

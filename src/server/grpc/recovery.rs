@@ -156,7 +156,7 @@ impl ApiRequest for v1::ListReasonsRequest {
     }
 }
 
-/// Encodes a search result, truncated to fit in one message.
+/// Encodes the result of a key search as a `FindKeys` response, truncated to fit in one message.
 pub(super) fn encode_found(answer: &ProposalResult) -> Result<v1::FindKeysResponse, ServiceError> {
     let Accepted::Found { keys: found, truncated } = &answer.accepted else {
         return Err(ServiceError::Unexpected("a search has another answer"));
@@ -173,8 +173,8 @@ pub(super) fn encode_found(answer: &ProposalResult) -> Result<v1::FindKeysRespon
     })
 }
 
-/// Encodes a key for self-service. The device's other users are omitted, because the caller must
-/// not see them.
+/// Encodes a key's metadata for self-service. The device's users are omitted, because the caller
+/// must not see the others.
 fn own_key(key: &KeySummary) -> v1::KeySummary {
     v1::KeySummary { users: Vec::new(), ..encode::key_summary(key) }
 }

@@ -91,13 +91,14 @@ impl ReportService for Api {
 
 /// A wire format for report lines.
 trait WireFormat: LineSink {
-    /// Returns the first message, without the report's metadata.
+    /// Returns the first message of a report stream, with the column names but without the report's
+    /// metadata.
     fn head(columns: &[&str]) -> v1::RunReportResponse {
         let columns = columns.iter().map(ToString::to_string).collect();
         v1::RunReportResponse { columns, ..Default::default() }
     }
 
-    /// Splits the lines into parts that each fit in one message.
+    /// Splits the collected report lines into response messages that each fit the size limit.
     fn parts(self) -> Vec<v1::RunReportResponse>;
 }
 
@@ -170,8 +171,8 @@ fn audit_parts<F: WireFormat>(
     })
 }
 
-/// Returns the report lines for the next page of audit records, which may be empty. Returns `None`
-/// at the end.
+/// Returns the recovery audit report's lines (possibly none) for the next page of audit records, or
+/// `None` at the end.
 async fn requests<L: LineSink>(
     query: &RecoveryAuditFilter,
     listing: &mut Listing,
@@ -313,7 +314,7 @@ impl ApiRequest for v1::RunReportRequest {
     }
 }
 
-/// Splits lines into parts that each fit in one message.
+/// Splits encoded report or export lines into groups that each fit in one response message.
 fn split_into_messages<M: Message>(lines: impl Iterator<Item = M>) -> Vec<Vec<M>> {
     let (mut out, mut budget, mut part) = (Vec::new(), MessageBudget::default(), Vec::new());
     for line in lines {

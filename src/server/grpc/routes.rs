@@ -33,7 +33,8 @@ use crate::service::{
     OperatorService, RecoveryService, ReportService, Sealing,
 };
 
-/// Maximum size of a message on the enrolment port, whose callers are not yet authenticated.
+/// Maximum size, in bytes, of a request on the enrolment port, whose callers are not yet
+/// authenticated.
 const MAX_ENROLMENT_MESSAGE_BYTES: usize = 16 * 1024;
 /// The protobuf package of the public API.
 const PUBLIC_PACKAGE: &str = "holdfast.v1";
@@ -42,9 +43,9 @@ const PUBLIC_PACKAGE: &str = "holdfast.v1";
 pub struct Services {
     /// The shared context: Raft, the clock and deadlines.
     pub context: Arc<Context>,
-    /// The keyring of this node.
+    /// This node's seal state, including its unlocked keyring.
     pub sealing: Arc<Sealing>,
-    /// A watch on the current signer of receipts and checkpoints.
+    /// A watch on this node's current key for signing receipts, checkpoints and backups.
     pub signer: watch::Receiver<Arc<NodeSigner>>,
     /// The trusted CAs for each kind of caller.
     pub authorities: Arc<Authorities>,
@@ -52,7 +53,7 @@ pub struct Services {
     pub reports: Arc<ReportService>,
 }
 
-/// Returns the routes of the public API.
+/// Builds the tonic routes for the public gRPC API on the client port, with message size limits.
 pub fn routes(services: Services) -> Routes {
     let Services { context, sealing, signer, authorities, reports } = services;
     let (shared, keys) = (|| Arc::clone(&context), || Arc::clone(&sealing));
@@ -109,7 +110,8 @@ pub fn enrolment_routes(
     Routes::new(enrolment)
 }
 
-/// Returns the descriptors of the public API, without those of peer calls and stored messages.
+/// Returns the protobuf file descriptors of the public API, without those of peer calls and stored
+/// messages.
 ///
 /// # Errors
 /// Fails only if the compiled-in descriptors are corrupt, which is not expected.

@@ -17,10 +17,10 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 
 use crate::service::{ServiceError, TOO_MANY_RECORDS};
 
-/// The `domain` of every `ErrorInfo`.
+/// The `domain` value in the `google.rpc.ErrorInfo` detail of the server's gRPC error statuses.
 pub const DOMAIN: &str = "holdfast";
 
-/// Suggested delay before a retry, on this node or another.
+/// Retry delay suggested to clients for transient errors, on this node or another.
 const SHORT_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Suggested retry delay for conditions that need an operator or take a while to clear.
 const LONG_RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -28,7 +28,7 @@ const LONG_RETRY_DELAY: Duration = Duration::from_secs(5);
 #[allow(clippy::disallowed_types, reason = "the library requires it; order is irrelevant")]
 type Metadata = std::collections::HashMap<String, String>;
 
-/// The parts of a gRPC status: one row of the mapping.
+/// Builder for a gRPC error status: its code, reason, message and `google.rpc` details.
 struct StatusBuilder {
     code: Code,
     reason: &'static str,

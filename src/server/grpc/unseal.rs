@@ -13,7 +13,7 @@ use super::peer::sender;
 use super::status;
 use crate::service::{Context, PeerUnsealing, ServiceError};
 
-/// Provides the root key to members that have restarted.
+/// The gRPC service on the peer port that sends the root key to members that have restarted.
 pub struct UnsealApi {
     context: Arc<Context>,
     authorities: Arc<Authorities>,
@@ -21,7 +21,8 @@ pub struct UnsealApi {
 }
 
 impl UnsealApi {
-    /// Creates the service. Callers are authenticated against `authorities`.
+    /// Creates the gRPC service for peer unsealing. Callers are authenticated against
+    /// `authorities`.
     pub fn new(
         context: Arc<Context>,
         authorities: Arc<Authorities>,
@@ -30,7 +31,7 @@ impl UnsealApi {
         Self { context, authorities, service }
     }
 
-    /// Wraps the service for use in a tonic server.
+    /// Wraps the peer unsealing service for use in a tonic server.
     pub fn into_server(self) -> UnsealServiceServer<Self> {
         UnsealServiceServer::new(self)
     }

@@ -13,7 +13,7 @@ use super::outbox::{MailId, Outbox};
 use super::{Mail, MailError, Mailer, SendError, is_disclosure};
 use crate::service::{Context, ServiceError};
 
-/// Maximum time for which one step waits for the mail server.
+/// Maximum time for which one step of mail delivery waits for the mail server.
 const STEP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state of mail delivery during one period of leadership.
@@ -21,18 +21,19 @@ pub(crate) struct Delivery {
     mailer: Arc<Mailer>,
     outbox: Outbox<Mail>,
     sending: JoinSet<(MailId, Mail, Result<(), SendError>)>,
-    /// The last audit record whose mail is in the outbox or finished.
+    /// Sequence number of the last audit record that was processed: its mail, if any, is in the
+    /// outbox or finished.
     read: u64,
-    /// Why the mail server was unavailable at the last attempt.
+    /// Why the mail server was unavailable at the last attempt; `None` if it was available.
     outage: Option<Arc<MailError>>,
 }
 
 impl Delivery {
-    /// Continues where the previous leader stopped. Every recipient of a disclosure with
-    /// undelivered mail is queued again, so some may get that mail twice.
+    /// Resumes mail delivery where the previous leader stopped. Every recipient of a disclosure
+    /// with undelivered mail is queued again, so some may get that mail twice.
     ///
     /// # Errors
-    /// If the state can't be read.
+    /// Fails if the state cannot be read.
     pub(crate) async fn resume(
         context: &Context,
         mailer: &Arc<Mailer>,
@@ -51,11 +52,11 @@ impl Delivery {
         self.outage.clone()
     }
 
-    /// Queues new disclosures, sends for up to a second, and replicates the progress. Returns
-    /// whether the next step should follow without a pause.
+    /// Queues the mail about new disclosures, sends mail for up to a second, and replicates the
+    /// progress. Returns whether the next step should follow without a pause.
     ///
     /// # Errors
-    /// If the state can't be read, or no majority records the progress.
+    /// Fails if the state cannot be read, or no quorum commits the progress.
     pub(crate) async fn step(&mut self, context: &Context) -> Result<bool, ServiceError> {
         let mut taken = 0;
         // Not from the replicated position: another leader may have moved it past undelivered mail.
@@ -82,7 +83,8 @@ impl Delivery {
         Ok(())
     }
 
-    /// Sends what is due. Attempts that outlast the step continue in the background.
+    /// Sends the queued mail that is due, waiting up to `STEP_TIMEOUT`. Attempts that take longer
+    /// continue in the background.
     async fn send(&mut self) -> Result<(), ServiceError> {
         let crashed = |_| ServiceError::Unexpected("the task that sends a mail has failed");
         // An outage that these report is older than the caller's pause, so it stops no new attempt.

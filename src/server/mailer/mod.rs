@@ -24,7 +24,8 @@ pub(super) use delivery::Delivery;
 const MAX_PASSWORD_BYTES: u64 = 4096;
 /// The timeout of one SMTP session. The transport's own timeout covers only the TCP connection.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
-/// The longest account name that gets mail, in bytes: the limit of a local part (RFC 5321).
+/// Maximum length of an account name that is sent mail, in bytes: the limit of an address's local
+/// part (RFC 5321).
 const MAX_ACCOUNT_BYTES: usize = 64;
 /// The placeholder for the account name in an address template.
 pub(super) const NAME_PLACEHOLDER: &str = "{name}";
@@ -35,17 +36,17 @@ pub(super) enum MailError {
     /// The SMTP transport failed, or the mail server did not accept the mail.
     #[error("the mail server did not accept the mail")]
     Server(#[from] lettre::transport::smtp::Error),
-    /// The message cannot be built.
+    /// The mail message cannot be built.
     #[error("failed to build the mail message")]
     Message(#[from] lettre::error::Error),
-    /// The session took longer than [`SESSION_TIMEOUT`].
+    /// The SMTP session took longer than [`SESSION_TIMEOUT`].
     #[error("the mail server did not answer in time")]
     Timeout(#[from] tokio::time::error::Elapsed),
 }
 
-/// A failed attempt, classified by what it means for the next one.
+/// Error from one attempt to send a mail, classified by whether and how to retry.
 enum SendError {
-    /// The mail will never be accepted.
+    /// The mail failed permanently and is not retried.
     Rejected(MailError),
     /// The mail server works, and may accept this mail later.
     Deferred(MailError),
@@ -53,7 +54,7 @@ enum SendError {
     Unavailable(MailError),
 }
 
-/// A notification for one recipient.
+/// An email that notifies one recipient of a key disclosure.
 #[derive(Clone)]
 struct Mail {
     to: Mailbox,

@@ -6,10 +6,12 @@ use std::time::Duration;
 use holdfast_core::domain::limits;
 use tokio::time::Instant;
 
-/// The pause after the first deferral. It doubles up to [`MAX_RETRY_INTERVAL`].
+/// Delay before a mail is retried after the mail server first defers it. It doubles with each
+/// deferral, up to [`MAX_RETRY_INTERVAL`].
 const FIRST_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(15 * 60);
-/// Deferrals after which a mail may be dropped from a full queue; they take about 9 minutes.
+/// Minimum number of deferrals before a mail may be dropped from a full outbox. That many take
+/// about 9 minutes.
 const MIN_DEFERRALS: u32 = 10;
 /// Maximum number of concurrent connections to the mail server. Retries use at most half of them,
 /// so that a first attempt never waits for slow retries.
@@ -25,8 +27,8 @@ struct Entry<M> {
     is_sending: bool,
 }
 
-/// The mail that is not delivered yet, for at most [`limits::MAX_PENDING_NOTIFICATIONS`]
-/// disclosures.
+/// The retry queue of undelivered notification mail, for at most
+/// [`limits::MAX_PENDING_NOTIFICATIONS`] disclosures.
 pub(super) struct Outbox<M> {
     disclosures: BTreeMap<u64, BTreeMap<usize, Entry<M>>>,
 }
@@ -100,8 +102,8 @@ impl<M: Clone> Outbox<M> {
         }
     }
 
-    /// Schedules the next attempt and returns how often the mail has been deferred. Returns `None`
-    /// and removes the mail if that was its last attempt.
+    /// Schedules the next attempt for a mail that the mail server deferred, and returns how often
+    /// it has been deferred. Returns `None` and removes the mail if that was its last attempt.
     pub(super) fn defer(&mut self, id: MailId, now: Instant) -> Option<u32> {
         let entry = self.entry(id)?;
         let pause = FIRST_RETRY_INTERVAL.saturating_mul(2_u32.saturating_pow(entry.deferrals));

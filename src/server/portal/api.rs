@@ -18,13 +18,14 @@ use crate::grpc::{CallGuard, Observed};
 /// This server's public API, with the same metrics and per-caller limits as on the client port.
 pub(crate) type LocalApi = Observed<CallGuard<Routes>>;
 
-/// Maximum number of devices in a search by name.
+/// Maximum number of devices that one report query of the portal's search, by host name or by user,
+/// returns.
 const MAX_DEVICES: u32 = 20;
 /// Maximum number of disclosures on a device's page, which links to the full list.
 const MAX_RECENT_DISCLOSURES: usize = 5;
 /// How far before a device's newest disclosure to search for others, in milliseconds.
 const DISCLOSURE_WINDOW_MS: u64 = 30 * 24 * 3600 * 1000;
-/// The columns read from the Recovery Audit report.
+/// The columns of the Recovery Audit report from which a device's recent disclosures are listed.
 const DISCLOSURE_COLUMNS: [&str; 5] =
     ["Device ID", "Request Date and Time", "Helpdesk User", "End User", "Ticket"];
 
@@ -45,7 +46,8 @@ impl Portal {
         DisclosureServiceClient::new(self.api.clone())
     }
 
-    /// Runs a report and returns the given columns as text for the first devices, one row each.
+    /// Runs a report as this user and returns the given columns as text, for at most `MAX_DEVICES`
+    /// rows.
     pub(super) async fn devices<const N: usize>(
         &self,
         person: &PortalUser,
@@ -57,8 +59,8 @@ impl Portal {
         cells(parts, column_names).await
     }
 
-    /// Returns the disclosures of a device's keys, newest first: time, requester, end user and
-    /// ticket. Searches only the 30 days up to `until_ms`, because the audit log is long.
+    /// Returns the most recent disclosures of a device's keys, newest first: time, requester, end
+    /// user and ticket. Searches only the 30 days up to `until_ms`, because the audit log is long.
     pub(super) async fn disclosed(
         &self,
         person: &PortalUser,

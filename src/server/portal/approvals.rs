@@ -35,7 +35,7 @@ struct ApprovalPage {
     frame: Frame,
     #[serde(flatten)]
     approval: ApprovalView,
-    /// Whether the viewer is the requester.
+    /// Whether the user who views the page is the one who requested the approval.
     #[serde(skip)]
     own: bool,
     /// The form with which the key is disclosed once the request is approved.
@@ -115,13 +115,13 @@ pub(super) async fn one(
     Ok(show(&person, &ApprovalPage { frame: portal.frame(&person)?, approval, own, asked }))
 }
 
-/// The form that approves or denies a request.
+/// The form with which a second user approves or denies a request to disclose a key.
 #[derive(Deserialize)]
 pub(super) struct DecisionForm {
-    /// Makes resubmitting the form idempotent.
+    /// Request id of the decision, which makes resubmitting the form idempotent.
     #[serde(default)]
     request_id: String,
-    /// `grant` or `deny`.
+    /// The decision on the approval request: `grant` or `deny`.
     decision: String,
     #[serde(default)]
     reason: String,

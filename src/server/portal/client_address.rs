@@ -19,11 +19,12 @@ use parking_lot::Mutex;
 use super::PortCounters;
 use super::response::Failure;
 
-/// Maximum number of requests per address and minute on the public port. A household or office may
-/// share one address, and each user needs a few pages.
+/// Maximum number of requests per client address and minute on the portal's self-service port. A
+/// household or office may share one address, and each user needs a few pages.
 const MAX_REQUESTS_PER_MINUTE: u32 = 300;
 
-/// Whether the connection of a request comes from one of `portal.proxies`.
+/// Request extension that records whether the connection comes from a trusted reverse proxy
+/// (`portal.proxies`).
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ViaProxy(pub(super) bool);
 
@@ -62,7 +63,8 @@ pub(super) fn client_address(
 pub(super) struct AddressRateLimiter(Mutex<(u64, BTreeMap<IpAddr, u32>)>);
 
 impl AddressRateLimiter {
-    /// Counts a request. Returns false if the address has exceeded the limit.
+    /// Counts a request from this address. Returns false if the address has exceeded its limit for
+    /// the current minute.
     pub(super) fn count(&self, address: IpAddr, now: Timestamp) -> bool {
         let minute = now.as_millis() / 60_000;
         let (counted, calls) = &mut *self.0.lock();
@@ -75,7 +77,8 @@ impl AddressRateLimiter {
     }
 }
 
-/// Middleware that rejects requests over the rate limit.
+/// Middleware that rejects a request with HTTP 429 if its client address has exceeded the
+/// per-minute rate limit.
 pub(super) async fn rate_limit(
     State((calls, counters)): State<(Arc<AddressRateLimiter>, Arc<PortCounters>)>,
     Extension(peer): Extension<PeerCertificates>,

@@ -23,14 +23,16 @@ use super::response::{Failure, HandlerResult, show};
 #[derive(Debug, Clone, Deserialize)]
 #[serde(default)]
 pub(super) struct DiscloseForm {
-    /// Unique for each page load, so that a double click causes only one disclosure.
+    /// Request id of the disclosure. Unique for each page load, so that a double click causes only
+    /// one disclosure.
     #[serde(default)]
     pub(super) request_id: String,
     pub(super) reason: String,
     pub(super) reason_text: String,
     pub(super) user: String,
     pub(super) ticket: String,
-    /// How the caller was verified.
+    /// How the help desk verified the identity of the person who asks for the key. Appended to the
+    /// audited reason.
     pub(super) verified: String,
     /// The number of the approval that authorises the disclosure; 0 for none.
     pub(super) approval_id: u64,
@@ -61,7 +63,8 @@ impl Default for DiscloseForm {
 }
 
 impl DiscloseForm {
-    /// Creates a form with the values of an approved request.
+    /// Creates a disclosure form that is prefilled with the reason, user, ticket and id of an
+    /// approval request.
     pub(super) fn from_approval(approval: &ApprovalView) -> Self {
         Self {
             reason: approval.reason.clone(),
@@ -103,8 +106,8 @@ impl DiscloseForm {
         Ok(Some(wire::user(&known.find(is_it).unwrap_or(user))))
     }
 
-    /// Returns the reason with the caller verification appended, so that the audit record includes
-    /// it.
+    /// Returns the reason for the disclosure, with a note on how the help desk verified the caller
+    /// appended, so that the audit record includes it.
     pub(super) fn reason(&self) -> v1::Reason {
         let verified = match self.verified.trim() {
             "" => String::new(),
@@ -147,7 +150,7 @@ struct Position {
     index: u64,
 }
 
-/// A disclosed key.
+/// The portal page, or JSON response, that shows a disclosed recovery key to the help desk.
 #[derive(Template, Serialize)]
 #[template(path = "disclosed.html")]
 struct DisclosedPage {
@@ -172,8 +175,8 @@ impl DisclosedPage {
         self.key.protector_kind == "snapd"
     }
 
-    /// Returns the groups that are read out one by one, with their dashes, which must be typed for
-    /// LUKS2.
+    /// Splits the recovery key into the groups that are read out one by one. Each keeps its
+    /// trailing dash, which must be typed for LUKS2.
     fn groups(&self) -> impl Iterator<Item = &str> {
         self.recovery_key.split_inclusive('-')
     }

@@ -27,11 +27,13 @@ use super::person::Submitted;
 use super::response::{Failure, NextAction, Retry};
 use super::words::{english, words};
 
-/// Path of the health check.
+/// URL path of the portal's health check.
 pub(super) const HEALTH_PATH: &str = "/healthz";
-/// How long the port refuses connections. Windows repeats a refused SYN for two seconds.
+/// How long an unhealthy server's portal port refuses connections, so that a browser tries another
+/// server. Windows repeats a refused SYN for two seconds.
 const PAUSE_DURATION: Duration = Duration::from_millis(2500);
-/// Interval of the probes that run while a request is pending.
+/// Interval between checks, while a portal request is pending, that this server is still caught up
+/// with the cluster.
 const WATCHDOG_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Middleware that aborts a request if this server falls behind the cluster, and turns a 503 into
@@ -74,8 +76,8 @@ pub(super) async fn offer_retry(
     Ok(response)
 }
 
-/// Returns when this server is cut off or has stopped applying entries. A request would otherwise
-/// wait for its own timeout of five seconds.
+/// Waits until this server is cut off from the cluster or has stopped applying log entries, and
+/// returns that error. A portal request would otherwise wait for its own timeout of five seconds.
 async fn watchdog(portal: &Portal) -> ServiceError {
     loop {
         tokio::time::sleep(WATCHDOG_INTERVAL).await;
@@ -98,13 +100,15 @@ impl Portal {
     }
 }
 
-/// Answers 200 if this server can disclose keys, and 503 otherwise.
+/// Handles the portal's health check: responds with 200 if this server can disclose keys, and 503
+/// otherwise.
 pub(super) async fn health(State(portal): State<Arc<Portal>>) -> Response {
     health_response(portal.check_health().await.is_ok())
 }
 
-/// Answers like [`health`]. An unhealthy server also stops listening for [`PAUSE_DURATION`], unless
-/// the request came through a proxy, which chooses the server.
+/// Handles `POST /failover`, and responds like [`health`]. An unhealthy server also stops listening
+/// for [`PAUSE_DURATION`], so that the browser tries another server, unless the request came
+/// through a proxy, which chooses the server.
 pub(super) async fn leave(
     State(portal): State<Arc<Portal>>,
     Extension(ViaProxy(via_proxy)): Extension<ViaProxy>,
@@ -135,7 +139,8 @@ pub(super) async fn leave(
     health_response(false)
 }
 
-/// Builds the answer of a health check. It is anonymous, so it does not include the cause.
+/// Builds the response to a health check: 200, or 503 with the connection closed. The check is
+/// unauthenticated, so the response does not include the cause.
 fn health_response(healthy: bool) -> Response {
     let body = Json(serde_json::json!({ "can_disclose": healthy }));
     if healthy {

@@ -19,7 +19,7 @@ use super::frame::Frame;
 use super::person::PortalUser;
 use super::response::{Failure, HandlerResult, show};
 
-/// The report that a search by name reads, and the columns that it uses.
+/// The report in which the portal searches for devices by host name or user.
 const REPORT: &str = "computer-compliance";
 const COLUMNS: [&str; 4] = ["Device ID", "Computer Name", "Device Users", "Last Contact"];
 
@@ -29,7 +29,7 @@ pub(super) struct Search {
     q: String,
 }
 
-/// A device found by a search by name.
+/// A device in the results of a portal search by host name or user.
 #[derive(Debug, Serialize)]
 struct FoundDevice {
     device_id: String,
@@ -59,13 +59,13 @@ struct KeyPage {
     #[serde(skip)]
     frame: Frame,
     key: KeyView,
-    /// The volume's newest key, if `key` is an older one.
+    /// The volume's newest key, if the page shows an older one; otherwise `None`.
     newest: Option<KeyView>,
     #[serde(skip)]
     asked: DiscloseForm,
     #[serde(skip)]
     reasons: &'static [ReasonCode],
-    /// The form's validation error, if any.
+    /// The error or warning to show with the disclosure form; empty if there is none.
     #[serde(skip)]
     fault: String,
 }

@@ -22,7 +22,8 @@ pub(super) struct Frame {
     pub(super) reads_grants: bool,
     /// Whether the user must name the end user for a disclosure.
     pub(super) names_user: bool,
-    /// The time until which quotas are lifted; empty if they are not, or if the user has no role.
+    /// The formatted time until which mass recovery lifts the disclosure quotas; empty if it is not
+    /// active, or if the user has no role.
     pub(super) mass_recovery: String,
 }
 

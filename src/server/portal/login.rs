@@ -17,7 +17,7 @@ use super::person::{Cookie, Submitted, cookie, session_key, wants_json};
 use super::response::{Failure, HandlerResult, NextAction};
 use super::{Portal, Provider};
 
-/// Maximum length of the path to return to after a login.
+/// Maximum length of the URL path to return to after a login, in bytes.
 const MAX_RETURN_PATH_BYTES: usize = 1000;
 /// Path of the OIDC callback (the redirect URI).
 pub(super) const CALLBACK_PATH: &str = "/login/answer";
@@ -51,7 +51,7 @@ impl Portal {
     }
 }
 
-/// Returns the error for an unreachable provider.
+/// Returns the 503 error page for an unreachable OIDC provider.
 fn provider_unreachable() -> Failure {
     let message = "The identity provider can't be reached: nothing is wrong with your account. Try again in a minute. Existing sessions remain valid for an hour, and the command line still works with an operator's certificate.";
     let failure = Failure::new(StatusCode::SERVICE_UNAVAILABLE, "OIDC_KEYS_UNAVAILABLE", message);

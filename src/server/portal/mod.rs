@@ -45,16 +45,16 @@ pub(crate) use api::LocalApi;
 pub(crate) use branding::Branding;
 use client_address::AddressRateLimiter;
 
-/// Maximum size of a request body, in bytes.
+/// Maximum size of the body of a portal request, in bytes.
 const MAX_FORM_BYTES: usize = 16 * 1024;
 
 /// The portal's configuration and shared state.
 pub(crate) struct Portal {
     /// The portal's only URL, such as `https://keys.example.org`.
     pub url: String,
-    /// A notice that users see first; may be empty.
+    /// A notice that portal users see first, such as the help desk's opening hours; may be empty.
     pub notice: String,
-    /// Telephone number or address of the help desk; may be empty.
+    /// Telephone number or URL of the help desk; may be empty.
     pub help_desk: String,
     pub branding: Branding,
     /// Trusted proxies, whose `X-Forwarded-For` header is used.
@@ -65,28 +65,32 @@ pub(crate) struct Portal {
     pub authorities: Arc<Authorities>,
     /// The verifier of access tokens.
     pub bearer: BearerAuthLayer,
-    /// The public API of this server.
+    /// In-process handle to this server's public gRPC API, which the portal calls on behalf of
+    /// users.
     pub api: LocalApi,
     /// The OIDC provider. Without one, only client certificates are accepted.
     pub provider: Option<Provider>,
-    /// Whether this is the Internet-facing port, which serves only the pages for users.
+    /// Whether this is the Internet-facing port, which serves only the self-service pages.
     pub self_service_only: bool,
-    /// The keyring of this server, for the health check.
+    /// This server's seal state and keys, which the portal's health check uses to decide whether
+    /// keys can be disclosed.
     pub sealing: Arc<Sealing>,
-    /// The table in which users' devices are looked up, for the health check.
+    /// The report service, in whose device table users' devices are looked up. The portal's health
+    /// check requires the table to be ready.
     pub report_table: Arc<ReportService>,
     /// The time until which the port refuses connections, so that browsers try another server.
     pub paused_until: watch::Sender<Instant>,
-    /// When a request was last aborted because this server was behind the cluster.
+    /// When a portal request was last aborted because this server was behind the cluster; `None` if
+    /// never.
     pub watchdog_fired_at: Mutex<Option<Instant>>,
-    /// The counters of the port.
+    /// Connection and request counters of this portal port, exported as metrics.
     pub counters: Arc<PortCounters>,
 }
 
 /// Counters of one of the portal's ports since the start of the server.
 #[derive(Debug, Default)]
 pub struct PortCounters {
-    /// Accepted and refused connections.
+    /// Counts of the connections that the portal port accepted or refused.
     pub connections: Arc<ConnectionCounters>,
     /// Connections that were closed because they reached the maximum age.
     pub expired: AtomicU64,
@@ -108,7 +112,8 @@ pub(crate) struct Provider {
     pub secret: Option<Zeroizing<String>>,
 }
 
-/// Returns the routes of a port: all pages, or only those for users.
+/// Returns the router of a portal port: all pages, or only the self-service pages with a
+/// per-address rate limit.
 pub(crate) fn router(portal: Portal) -> Router {
     let portal = Arc::new(portal);
     let retry = from_fn_with_state(Arc::clone(&portal), failover::offer_retry);

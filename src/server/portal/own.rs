@@ -20,7 +20,7 @@ use super::words::{Translation, words};
 struct OwnDevice {
     device_id: String,
     host_name: String,
-    /// Grouped by volume, newest first.
+    /// The device's keys, grouped by volume, newest first.
     keys: Vec<KeyView>,
 }
 
@@ -48,7 +48,7 @@ struct OwnPage<'a> {
     devices: Vec<OwnDevice>,
     #[serde(skip)]
     request_id: String,
-    /// The form's validation error, if any.
+    /// The error message to show on the self-service page; empty if there is none.
     #[serde(skip)]
     fault: String,
 }
@@ -64,7 +64,7 @@ struct TypingPage<'a> {
 }
 
 impl TypingPage<'_> {
-    /// Returns how to type this kind of key.
+    /// Returns translated instructions for typing this kind of recovery key at the boot prompt.
     fn instructions(&self) -> &str {
         let words = self.about.words;
         match self.key.protector_kind {
@@ -74,7 +74,8 @@ impl TypingPage<'_> {
         }
     }
 
-    /// Returns the groups with their dashes, which are part of a LUKS2 key.
+    /// Splits the recovery key into groups for display. Each keeps its trailing dash, because
+    /// dashes are part of a LUKS2 key.
     fn groups(&self) -> impl Iterator<Item = &str> {
         self.recovery_key.split_inclusive('-')
     }
@@ -89,8 +90,9 @@ pub(super) struct SelfServiceForm {
     reason_text: String,
 }
 
-/// Returns a message for an error that the user can act on. Other errors, and all errors for JSON
-/// clients, are passed through.
+/// Returns the message that a self-service page shows for an API error that the user can act on:
+/// invalid input or an exhausted quota. Other errors, and all errors for JSON clients, are returned
+/// as `Err`.
 fn user_message(
     status: tonic::Status,
     words: &Translation,

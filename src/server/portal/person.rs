@@ -20,19 +20,21 @@ use super::response::{Failure, NextAction};
 use crate::grpc::on_behalf_of;
 use crate::service::SessionKey;
 
-/// Maximum age of a session's roles, in milliseconds, when a page is opened. It is shorter than the
-/// limit for forms, so that a freshly opened form can still be submitted.
+/// Maximum time since a session's roles were refreshed by a login, in milliseconds, for opening a
+/// page without a new login. It is shorter than the limit for forms, so that a freshly opened form
+/// can still be submitted.
 const MAX_ROLE_AGE_FOR_PAGE_MS: u64 = 5 * 60_000;
-/// Maximum age of a session's roles, in milliseconds, when a form is submitted.
+/// Maximum time since a session's roles were refreshed by a login, in milliseconds, for submitting
+/// a form without a new login.
 const MAX_ROLE_AGE_FOR_FORM_MS: u64 = 15 * 60_000;
 
 /// The portal's cookies. Each can be set only by this host, and only over TLS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Cookie {
     Session,
-    /// The state of a login in progress.
+    /// The cookie that holds the secret and return path of an OIDC login in progress.
     Login,
-    /// The CSRF token that every portal form carries.
+    /// The cookie that holds the CSRF token, which every portal form must also carry.
     Form,
 }
 
@@ -117,7 +119,8 @@ impl PortalUser {
     }
 }
 
-/// The user of a request once authenticated, kept for the layout of an error page.
+/// Request extension that is filled with the user once they are authenticated, so that an error
+/// page can show their menu.
 #[derive(Clone, Default)]
 pub(super) struct AuthenticatedUserSlot(pub(super) Arc<OnceLock<PortalUser>>);
 

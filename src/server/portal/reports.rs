@@ -22,7 +22,7 @@ use super::frame::Frame;
 use super::person::PortalUser;
 use super::response::{Failure, HandlerResult, show};
 
-/// Number of devices per page. With all columns, a page is about 40 kB.
+/// Number of rows on one page of a report in the portal. With all columns, a page is about 40 kB.
 const PAGE_SIZE: u32 = 80;
 /// The periods without a check-in, in days, for which the overview counts devices.
 const SILENT_DAYS: [u32; 3] = [7, 30, 90];
@@ -41,32 +41,35 @@ pub(super) struct ReportQuery {
     computer: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     user: String,
-    /// Such as `non-compliant`.
+    /// Compliance status to filter the report by, such as `non-compliant`; empty for any.
     #[serde(skip_serializing_if = "String::is_empty")]
     status: String,
-    /// MBAM's code, 0 to 16.
+    /// Reason for non-compliance to filter the report by, as MBAM's error code from 0 to 16; empty
+    /// for any.
     #[serde(skip_serializing_if = "String::is_empty")]
     error: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     group: String,
-    /// Minimum number of days without a check-in.
+    /// Restricts the report to devices that have not checked in for at least this many days; empty
+    /// for no restriction.
     #[serde(skip_serializing_if = "String::is_empty")]
     silent: String,
-    /// `last-contact` or `status`. The default is to sort by name.
+    /// Sort order of the report: `last-contact` or `status`. The default is to sort by name.
     #[serde(skip_serializing_if = "String::is_empty")]
     sort: String,
-    /// The page token.
+    /// Token of the report page to show; empty for the first page.
     #[serde(skip_serializing_if = "String::is_empty")]
     after: String,
-    /// `yes` to read this server's local state without contacting the others.
+    /// `yes` to generate the report from this server's local, possibly stale state, without
+    /// contacting the other servers.
     #[serde(skip_serializing_if = "String::is_empty")]
     stale: String,
-    /// `csv` to download all rows as CSV.
+    /// Output format of the report: `csv` to download all rows as CSV.
     #[serde(skip_serializing)]
     format: String,
 }
 
-/// Parses an optional number.
+/// Parses the value of a numeric query parameter. Returns `None` if it is empty.
 fn number(field: &'static str, text: &str) -> Result<Option<u32>, FieldError> {
     let bad = |_| FieldError::new(field, "must be a number");
     if text.is_empty() { Ok(None) } else { text.parse().map(Some).map_err(bad) }
@@ -109,8 +112,8 @@ impl ReportQuery {
         })
     }
 
-    /// Encodes the options as a query string with the page token `after`, optionally requesting
-    /// CSV.
+    /// Encodes the report's options as a URL query string with the page token `after`, optionally
+    /// requesting CSV.
     fn query(&self, csv: bool, after: &str) -> String {
         let own = Self { after: after.to_owned(), ..self.clone() };
         let query = serde_urlencoded::to_string(own).unwrap_or_default();
@@ -129,10 +132,10 @@ struct ReportPage {
     report: ReportView,
     #[serde(skip)]
     wanted: ReportQuery,
-    /// The query string of the next page; empty on the last page.
+    /// The URL query string of the report's next page; empty on the last page.
     #[serde(skip)]
     next: String,
-    /// The query string of the CSV download.
+    /// The URL query string that downloads the report as CSV.
     #[serde(skip)]
     csv: String,
     /// Index of the device id column, which links to the device's page; `usize::MAX` if there is
@@ -155,7 +158,8 @@ struct OverviewPage {
     frame: Frame,
     summary: ReportView,
     days: ReportView,
-    /// The points of the trend line, in a box of 600 by 100.
+    /// The SVG points of the line that plots the daily percentage of compliant devices, in a box of
+    /// 600 by 100.
     #[serde(skip)]
     line: String,
     #[serde(skip)]
@@ -169,14 +173,14 @@ struct AuditPage {
     frame: Frame,
     #[serde(flatten)]
     report: ReportView,
-    /// Whether older rows also match.
+    /// Whether the audit page omits older rows that also match the filter.
     #[serde(skip)]
     more: bool,
     #[serde(skip)]
     wanted: RecoveryAuditQuery,
     #[serde(skip)]
     csv: String,
-    /// Index of the device id column, as in `ReportPage`.
+    /// Always `usize::MAX`, which means that no column of the audit page links to a device's page.
     #[serde(skip)]
     device: usize,
 }
@@ -188,11 +192,12 @@ pub(super) struct RecoveryAuditQuery {
     helpdesk_user: String,
     end_user: String,
     computer: String,
-    /// `successful` or `failed`.
+    /// Result of the recovery request to filter by: `successful` or `failed`; empty for both.
     result: String,
-    /// `password` or `id`.
+    /// Type of the requested key information to filter by: `password` or `id`; empty for both.
     key_type: String,
-    /// A timestamp or a date, like `until`.
+    /// Start of the period that the Recovery Audit report covers, as a timestamp or a date; empty
+    /// for no lower bound.
     since: String,
     until: String,
     #[serde(skip_serializing)]
@@ -233,7 +238,8 @@ impl RecoveryAuditQuery {
     }
 }
 
-/// Reads a report and the next page's token. Keeps only the last `most` rows for display.
+/// Collects a streamed report for display, keeping only the last `most` rows. Also returns the next
+/// page's token.
 async fn read(
     mut parts: Parts,
     heading: impl Fn(&v1::RunReportResponse) -> String,

@@ -26,39 +26,41 @@ const ASSET_CACHE_CONTROL: HeaderValue = HeaderValue::from_static("public, max-a
 /// The next action that an error page offers.
 #[derive(Debug, Clone)]
 pub(super) enum NextAction {
-    /// Link to the search or start page.
+    /// The error page links to the search or start page.
     Home,
-    /// Link to the login, which returns to this path.
+    /// The error page links to the login, which returns to this path afterwards.
     LogIn(String),
-    /// Redirect to the login immediately, returning to this path.
+    /// The browser is redirected to the login immediately, and returns to this path afterwards.
     RedirectToLogin(String),
-    /// Load the login through a `Refresh` header, returning to this path. Used for requests from a
-    /// portal page.
+    /// The error page loads the login through a `Refresh` header, and returns to this path
+    /// afterwards. Used for requests from a portal page, because browsers do not follow a form's
+    /// redirect to another host.
     RefreshLogin(String),
-    /// Link to this path, which shows this server's possibly stale state.
+    /// The error page links to this path, which shows this server's possibly stale state.
     Stale(String),
-    /// Resend the request, to another server if there is one.
+    /// The retry page resends the failed request, to another server if there is one.
     Retry(Box<Retry>),
 }
 
 /// A failed request, in the form in which the retry page sends it again.
 #[derive(Debug, Clone)]
 pub(super) struct Retry {
-    /// Path and query.
+    /// URL path and query of the request to resend.
     pub(super) target: String,
-    /// The submitted form; `None` for a GET request.
+    /// Names and values of the submitted form's fields, to be resent; `None` for a GET request.
     pub(super) fields: Option<Vec<(String, String)>>,
-    /// Language tag and texts of the page.
+    /// Language tag and translated texts of the retry page.
     pub(super) language: &'static (&'static str, Translation),
-    /// Whether the page links to the reports, which need no majority.
+    /// Whether the retry page links to the reports, which work without a quorum.
     pub(super) links_reports: bool,
 }
 
-/// A failed request. [`super::middleware::wrap_request`] renders it as a page or as JSON.
+/// The error of a failed portal request. [`super::middleware::wrap_request`] renders it as a page
+/// or as JSON.
 #[derive(Debug, Clone)]
 pub(super) struct Failure {
     pub(super) status: StatusCode,
-    /// The reason in UPPER_SNAKE, as listed in `docs/reference/errors.md`.
+    /// Machine-readable error code in UPPER_SNAKE_CASE, as listed in `docs/reference/errors.md`.
     pub(super) reason: String,
     pub(super) message: String,
     pub(super) retry_after_s: Option<u64>,

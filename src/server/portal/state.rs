@@ -24,8 +24,8 @@ struct DevicePage {
     device: DeviceView,
     /// All keys that the device has ever had, grouped by volume, newest first.
     keys: Vec<KeyView>,
-    /// The newest disclosures of the keys: time, requester, end user and ticket. Only for users who
-    /// may read the audit log.
+    /// The most recent disclosures of the device's keys: time, requester, end user and ticket.
+    /// Empty unless the user may read the audit log.
     #[serde(skip)]
     disclosed: Vec<[String; 4]>,
 }
@@ -37,7 +37,7 @@ struct ClusterPage {
     frame: Frame,
     #[serde(flatten)]
     status: StatusView,
-    /// The problems that need attention; empty if there are none.
+    /// Description of the cluster's problems that need attention; empty if there are none.
     #[serde(skip)]
     care: String,
 }

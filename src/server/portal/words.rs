@@ -15,7 +15,7 @@ const FILES: [(&str, &str); 5] = [
     ("ko", include_str!("languages/ko.toml")),
 ];
 
-/// The texts of the pages in one language.
+/// The texts of the self-service pages in one language.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Translation {

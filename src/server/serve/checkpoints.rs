@@ -17,9 +17,9 @@ use crate::webhook::Webhook;
 /// The configured destinations of checkpoints and audit records.
 #[derive(Default)]
 pub(crate) struct AuditExports {
-    /// The checkpoint file.
+    /// The file to which signed audit checkpoints are appended; `None` if none is configured.
     pub(crate) file: Option<Arc<CheckpointFile>>,
-    /// The sender of checkpoints to the syslog server.
+    /// The sender of checkpoints to the syslog server; `None` if syslog is not configured.
     pub(crate) syslog: Option<Arc<SyslogSender>>,
     /// One forwarder for each destination of audit records.
     pub(crate) forwarders: Vec<Arc<Forwarder>>,

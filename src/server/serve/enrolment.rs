@@ -11,13 +11,14 @@ use tonic::transport::server::Server as GrpcServer;
 use super::{KEEPALIVE_INTERVAL, MAX_HEADER_BYTES, Server, TlsReloader};
 use crate::grpc::{ObserveLayer, RpcMetrics, enrolment_routes};
 
-/// Maximum number of connections to the enrolment port, each limited to one call at a time. A
-/// device enrols only once, and unauthenticated clients get no further allowance.
+/// Maximum number of concurrent connections to the enrolment port, each limited to one call at a
+/// time. The limit is low because a device enrols only once and the clients are unauthenticated.
 const MAX_ENROLMENT_CONNECTIONS: usize = 256;
-/// Maximum number of connections from one address. Many devices may share an address.
+/// Maximum number of concurrent connections to the enrolment port from one address. Many devices
+/// may share an address.
 const MAX_ENROLMENT_CONNECTIONS_PER_ADDRESS: usize = 64;
-/// Maximum age of a connection, and then the grace period for its running call, so that lingering
-/// unauthenticated clients cannot keep out new ones.
+/// Maximum age of a connection to the enrolment port, and also the grace period for its running
+/// call, so that lingering unauthenticated clients cannot keep out new ones.
 const ENROLMENT_CONNECTION_TTL: Duration = Duration::from_secs(30);
 
 impl Server {

@@ -11,15 +11,16 @@ use super::Server;
 use crate::error::ServeError;
 use crate::grpc::{BearerAuthLayer, TokenMetrics};
 
-/// Maximum number of connections without a client certificate, and the divisor that limits them to
-/// a fraction of all connections. This reserves capacity for clients with a certificate.
+/// Maximum number of concurrent client port connections without a client certificate.
+/// `ANONYMOUS_CONNECTION_DIVISOR` also limits them to a fraction of all connections. This reserves
+/// capacity for clients with a certificate.
 const MAX_ANONYMOUS_CONNECTIONS: usize = 256;
 const ANONYMOUS_CONNECTION_DIVISOR: usize = 4;
-/// Maximum number of connections without a certificate from one address. Many users may share an
-/// address.
+/// Maximum number of concurrent client port connections without a client certificate from one
+/// address. Many users may share an address.
 const MAX_ANONYMOUS_CONNECTIONS_PER_ADDRESS: usize = 64;
-/// Maximum age of a connection without a certificate. It does not exceed the maximum age of a
-/// token.
+/// Maximum age of a client port connection without a client certificate. It does not exceed the
+/// maximum age of an access token.
 const ANONYMOUS_CONNECTION_TTL: Duration = Duration::from_secs(15 * 60);
 
 impl Server {

@@ -34,7 +34,7 @@ use crate::portal::{LocalApi, PortCounters, Portal, Provider, router};
 /// Maximum number of connections from one address at the self-service port. A browser opens six.
 const MAX_SELF_SERVICE_CONNECTIONS_PER_ADDRESS: usize = 32;
 
-/// Time limits of the HTTP connections of a port.
+/// Time limits of the HTTP connections to one of the portal's ports.
 #[derive(Debug, Clone, Copy)]
 pub struct HttpLimits {
     /// How long a request header may take to arrive. This also limits idle connections.
@@ -46,13 +46,14 @@ pub struct HttpLimits {
 }
 
 impl HttpLimits {
-    /// The limits of the internal port, where the download of a report may take long.
+    /// The connection time limits of the portal's internal port. There is no maximum age, because
+    /// the download of a report may take long.
     pub const INTERNAL: Self = Self {
         header_timeout: Duration::from_secs(30),
         max_age: None,
         grace_period: limits::REQUEST_BODY_TIMEOUT,
     };
-    /// The limits of the Internet-facing port.
+    /// The connection time limits of the portal's Internet-facing self-service port.
     const SELF_SERVICE: Self = Self {
         header_timeout: Duration::from_secs(10),
         max_age: Some(Duration::from_secs(60)),
@@ -141,7 +142,8 @@ impl Server {
     }
 }
 
-/// Serves `pages` until `drained` is set, and then finishes the requests in progress.
+/// Serves the portal's router `pages` over HTTP/1.1 on incoming connections until `drained` is set,
+/// and then finishes the requests in progress.
 pub async fn serve_pages(
     mut connections: Incoming,
     pages: Router,
@@ -173,7 +175,8 @@ async fn wait_for_drain(drained: &mut watch::Receiver<bool>) {
     drop(drained.wait_for(|drained| *drained).await);
 }
 
-/// Serves one connection. A request that began before the shutdown is still answered.
+/// Serves the HTTP requests of one portal connection until it closes, reaches its maximum age, or
+/// the server shuts down. A request that began before the shutdown is still answered.
 async fn serve_connection(
     conn: Conn,
     pages: Router,

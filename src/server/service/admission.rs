@@ -7,7 +7,8 @@ use holdfast_state::{CommandBody, Position};
 use super::{Context, ServiceError};
 
 impl Context {
-    /// Commits a [`CommandBody::AdmitNode`], and returns its log position.
+    /// Commits the [`CommandBody::AdmitNode`] that audits the admission of a new server, and
+    /// returns its log position.
     ///
     /// The caller releases the root key after this call, so the conditions of a disclosure apply:
     /// the record must be in this node's own audit log, and that log must match its checkpoints.

@@ -27,17 +27,19 @@ const MAX_CHECKPOINT_SKEW_MS: u64 = 300_000;
 /// Selects the audit records to list. All fields that are set must match.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Filter {
-    /// First sequence number, or 0 to start at the first record.
+    /// Sequence number of the first audit record to list, or 0 to start at the beginning of the
+    /// log.
     pub first: u64,
-    /// Last sequence number (inclusive), or 0 for the newest record when the listing begins.
+    /// Sequence number of the last audit record to list (inclusive), or 0 for the newest record
+    /// when the listing begins.
     pub last: u64,
     pub actor: Option<Actor>,
     pub action: Option<AuditAction>,
     pub device: Option<DeviceId>,
     pub protector: Option<ProtectorId>,
-    /// Earliest time (inclusive).
+    /// Earliest time of the audit records to list (inclusive); `None` for no lower bound.
     pub since: Option<Timestamp>,
-    /// Latest time (exclusive).
+    /// Time before which listed audit records must lie (exclusive); `None` for no upper bound.
     pub until: Option<Timestamp>,
 }
 
@@ -76,7 +78,7 @@ impl Filter {
 /// The head of the audit log, and the point at which it was read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Head {
-    /// Sequence number and hash of the newest record.
+    /// Sequence number and hash of the newest audit record.
     pub audit: AuditPosition,
     pub read: ReadPoint,
 }
@@ -85,17 +87,19 @@ pub struct Head {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignedCheckpoint {
     pub cluster: ClusterId,
-    /// The signed fields.
+    /// The fields that the checkpoint's signature covers: audit log head, Raft term and index, and
+    /// time.
     pub facts: CheckpointFields,
-    /// The signing node.
+    /// The node that signed the checkpoint.
     pub node: NodeId,
     pub signature: Bytes,
-    /// The node's certificate chain in DER, leaf first.
+    /// The signing node's certificate chain in DER, leaf first.
     pub signer_chain: Vec<Bytes>,
 }
 
 impl SignedCheckpoint {
-    /// Signs the head of the audit log. Returns `None` if the log is empty.
+    /// Creates a checkpoint by signing the head of the audit log. Returns `None` if the log is
+    /// empty.
     fn sign(
         heads: &StateMeta,
         now: Timestamp,
@@ -150,14 +154,14 @@ pub struct Listing {
     pub head: Head,
 }
 
-/// Use cases for auditors.
+/// The service that lists audit records and returns the signed head of the audit log.
 pub struct AuditService {
     context: Arc<Context>,
     signer: watch::Receiver<Arc<NodeSigner>>,
 }
 
 impl AuditService {
-    /// Creates the service. `signer` provides the node's current key for signing checkpoints.
+    /// Creates the audit service. `signer` provides the node's current key for signing checkpoints.
     pub fn new(context: Arc<Context>, signer: watch::Receiver<Arc<NodeSigner>>) -> Self {
         Self { context, signer }
     }
@@ -178,10 +182,12 @@ impl AuditService {
         Ok((Head { audit: heads.audit, read }, checkpoint))
     }
 
-    /// Starts a listing. Unless `stale` is set, the listing is audited.
+    /// Starts a listing of the audit records that match `filter`. Unless `stale` is set, the
+    /// listing is itself audited.
     ///
     /// # Errors
-    /// Fails if no quorum is reachable or commits the audit record, unless `stale` is set.
+    /// Unless `stale` is set, fails if no quorum is reachable or the listing's audit record is not
+    /// committed.
     pub async fn list(
         &self,
         permit: &Permit,
@@ -216,10 +222,11 @@ impl AuditService {
 }
 
 impl Listing {
-    /// Returns the next matching records (at most one page, possibly empty), or `None` at the end.
+    /// Returns the listing's next matching audit records (at most one page, possibly empty), or
+    /// `None` at the end.
     ///
     /// # Errors
-    /// Fails if the state store fails.
+    /// Fails if the state store fails or a record is missing.
     pub async fn next_page(&mut self) -> Result<Option<Vec<AuditRecord>>, ServiceError> {
         if self.next > self.last {
             return Ok(None);

@@ -21,18 +21,19 @@ use super::keyring_parts::keyring_parts;
 use super::self_test::decrypt_sample;
 use super::{Context, ServiceError};
 
-/// A snapshot, signed by the node that created it.
+/// A backup: a snapshot of the replicated state, signed by the node that created it.
 #[derive(Debug, Clone)]
 pub struct SignedBackup {
-    /// The snapshot. It stays readable after newer snapshots have replaced it.
+    /// The snapshot file that holds the backup's data. It stays readable after newer snapshots have
+    /// replaced it.
     pub file: SnapshotFile,
     pub cluster: ClusterId,
-    /// The signed fields.
+    /// The fields that the backup's signature covers: the snapshot's SHA-256 and the creation time.
     pub facts: BackupFields,
-    /// The signing node.
+    /// The node that created and signed the backup.
     pub node: NodeId,
     pub signature: Bytes,
-    /// The node's certificate chain in DER, leaf first.
+    /// The signing node's certificate chain in DER, leaf first.
     pub signer_chain: Vec<Bytes>,
     /// A node id that no server has ever used.
     pub free_node: NodeId,
@@ -41,14 +42,14 @@ pub struct SignedBackup {
     pub audit: AuditPosition,
 }
 
-/// Creates backups.
+/// The service that audits, creates and signs backups of the replicated state.
 pub struct BackupService {
     context: Arc<Context>,
     signer: watch::Receiver<Arc<NodeSigner>>,
 }
 
 impl BackupService {
-    /// Creates the service. `signer` provides the node's current signing key.
+    /// Creates the backup service. `signer` provides the node's current key for signing backups.
     pub fn new(context: Arc<Context>, signer: watch::Receiver<Arc<NodeSigner>>) -> Self {
         Self { context, signer }
     }
@@ -90,10 +91,10 @@ impl BackupService {
         self.context.propose_as(own, id, CommandBody::FinishBackup(stored)).await.map(drop)
     }
 
-    /// Takes and signs a snapshot of the current state.
+    /// Creates a backup by taking and signing a snapshot of the current state.
     ///
     /// # Errors
-    /// Fails if no snapshot can be taken.
+    /// Fails if the snapshot cannot be taken, read back or signed.
     pub async fn take(&self) -> Result<SignedBackup, ServiceError> {
         // Any failure other than low disk space stops the server.
         let full = RaftError::Refused(Refusal::DiskLow);
@@ -120,10 +121,11 @@ impl BackupService {
     }
 }
 
-/// A logical inconsistency in a state whose bytes are intact.
+/// An error from checking the contents of a backup: its state is unreadable or inconsistent, or the
+/// root key does not unlock it.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupCheckError {
-    /// A record cannot be read.
+    /// A record of the backup's state cannot be read.
     #[error(transparent)]
     Store(#[from] holdfast_state::StoreError),
     /// The audit log's hash chain is broken.
@@ -132,10 +134,10 @@ pub enum BackupCheckError {
     /// The audit log does not end at the head recorded in the state metadata.
     #[error("its audit chain does not end where it should")]
     ChainEnd,
-    /// The root key does not unlock the keyring.
+    /// The given root key does not unlock the backup's keyring.
     #[error("its keys don't open")]
     Keys(#[from] CryptoError),
-    /// The state contains no cluster.
+    /// The backup's state has no keyring, so it contains no initialised cluster.
     #[error("there is no cluster in it")]
     Empty,
 }

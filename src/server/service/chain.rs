@@ -18,29 +18,32 @@ use super::{Context, ServiceError};
 /// The result of checking the audit log for an externally known record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RecordPresence {
-    /// The log contains the record.
+    /// The audit log contains the expected record, with the same hash.
     Yes,
-    /// The local log is too short, and this node cannot prove that the other nodes' logs are too.
+    /// Undecided: the local audit log ends before the expected record, and without a quorum this
+    /// node cannot prove that the other nodes' logs do too.
     NotYet,
-    /// The log does not contain the record.
+    /// The audit log does not contain the expected record: it was rewritten or truncated.
     No(ChainMismatch),
 }
 
 /// How the audit log differs from an externally known record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ChainMismatch {
-    /// The record with that sequence number has a different hash.
+    /// The audit record with the expected sequence number has a different hash, so the log was
+    /// rewritten.
     #[error("that record has another hash here: the chain was rewritten at it or before it")]
     DifferentHash,
-    /// The log ends before that record on a majority of the servers.
+    /// The audit log ends before the expected record on a majority of the servers.
     #[error("the chain ends at record {ends}: the records after it are gone")]
     Truncated {
-        /// Sequence number of the last record.
+        /// Sequence number of the last record in the truncated audit log.
         ends: u64,
     },
 }
 
-/// Maximum number of concurrently appended records that are searched for an expected record.
+/// Maximum number of audit records, appended while a command was being proposed, that are searched
+/// for that command's record.
 const MAX_CONCURRENT_RECORDS: usize = 100_000;
 
 /// Tracks whether this node's audit log conflicts with a signed checkpoint. A conflict is never
@@ -120,8 +123,9 @@ impl Context {
         Err(not_recorded())
     }
 
-    /// Like [`Self::check_recorded`], for a command that is audited only once however often it is
-    /// proposed, so that the response may refer to a later record.
+    /// Verifies that this node's own audit log has an expected record after sequence number
+    /// `before`. Unlike [`Self::check_recorded`], it searches for the record: the command is
+    /// audited only once however often it is proposed, so the response may refer to a later record.
     pub(super) fn check_recorded_since(
         &self,
         before: u64,
@@ -141,7 +145,8 @@ impl Context {
         self.chain.pending_comparisons.fetch_add(1, Ordering::Release);
     }
 
-    /// Completes a pending comparison: the audit log contains the checkpoint's record.
+    /// Marks one pending checkpoint comparison as successful: the audit log contains the
+    /// checkpoint's record. Key decryption is unblocked once none is pending.
     pub fn chain_compared(&self) {
         self.chain.pending_comparisons.fetch_sub(1, Ordering::Release);
     }

@@ -26,7 +26,7 @@ use super::{Context, Sealing, ServiceError};
 pub const MAX_INITIAL_NODES: usize = 9;
 /// How long a new cluster may take to elect its first leader.
 const FIRST_ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// Delay between proposal attempts while the cluster has no leader yet.
+/// Delay between attempts to propose the bootstrap command while a new cluster has no leader yet.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A node's id and addresses.
@@ -42,13 +42,13 @@ pub struct NodeSpec {
 /// The parameters of a new cluster.
 #[derive(Debug)]
 pub struct InitCluster {
-    /// The initial voters.
+    /// The nodes that become the new cluster's initial voters.
     pub nodes: Vec<NodeSpec>,
     pub administrator: OperatorName,
     /// The key and certificate chain that sign the escrow keys.
     pub signer: SigningMaterial,
-    /// A root key that is split into key shares, or `None` if this node reads the root key from a
-    /// file.
+    /// The new cluster's root key if it is split into key shares, or `None` if this node reads the
+    /// root key from a file.
     pub split: Option<SplitRootKey>,
 }
 
@@ -56,26 +56,27 @@ pub struct InitCluster {
 #[derive(Debug)]
 pub struct SplitRootKey {
     pub root: Arc<RootKey>,
-    /// Describes the share set. Only the operators hold the shares themselves.
+    /// The description of how the root key was split. Only the operators hold the key shares
+    /// themselves.
     pub set: ShareSet,
 }
 
 /// The cluster status as seen by this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
-    /// `None` before the cluster is initialised.
+    /// The cluster's id; `None` before the cluster is initialised.
     pub cluster: Option<ClusterId>,
-    /// The responding node.
+    /// The node that reports this cluster status.
     pub node: NodeId,
-    /// The leader and the members.
+    /// The cluster's leader and members, as known to the responding node.
     pub view: ClusterView,
-    /// The time until which disclosure quotas are lifted, if they are.
+    /// The time until which a mass recovery lifts the disclosure quotas; `None` if they apply.
     pub mass_recovery_until: Option<Timestamp>,
-    /// The most recent restore from a backup.
+    /// The cluster's most recent restore from a backup; `None` if it was never restored.
     pub restored: Option<holdfast_state::RestoreStatus>,
 }
 
-/// Use cases for cluster administration.
+/// The service that initialises the cluster, reports its status and changes its membership.
 pub struct ClusterService {
     context: Arc<Context>,
     sealing: Arc<Sealing>,
@@ -84,7 +85,8 @@ pub struct ClusterService {
 }
 
 impl ClusterService {
-    /// Creates the service. `node_ca` is the CA that the escrow signer's certificate must chain to.
+    /// Creates the cluster service. `node_ca` is the CA that the escrow signer's certificate must
+    /// chain to.
     pub fn new(context: Arc<Context>, sealing: Arc<Sealing>, node_ca: Authority) -> Self {
         Self { context, sealing, node_ca, init_lock: tokio::sync::Mutex::new(()) }
     }
@@ -282,7 +284,8 @@ impl ClusterService {
         }
     }
 
-    /// Returns what this node knows about each member. If `all` is set, the members are queried.
+    /// Returns the cluster status, including what this node knows about each member. If `all` is
+    /// set, the members are queried.
     ///
     /// # Errors
     /// Returns [`ServiceError::ShutOut`] if the members reject this node, since another node is
@@ -341,7 +344,7 @@ impl ClusterService {
         self.with_membership_timeout(self.context.consensus().promote(node)).await
     }
 
-    /// Removes a member permanently.
+    /// Audits the removal of a member, then removes it from the cluster permanently.
     ///
     /// # Errors
     /// Fails if the change is not possible or the outcome is unknown.

@@ -15,25 +15,28 @@ pub struct ReportResponse {
     pub rotation_due: Vec<VolumeId>,
     /// The newest key of each of the device's volumes, or `None` if no key was escrowed.
     pub newest: Vec<(VolumeId, Option<KeyRef>)>,
-    /// Disclosed recovery passwords that are not the newest keys. The agent removes them.
+    /// Ids of the device's disclosed recovery passwords that are not their volumes' newest keys.
+    /// The agent removes them.
     pub exposed: Vec<ProtectorId>,
     /// True if the device should renew its certificate now, because there is a newer agent CA than
     /// its issuer or other machines use the same device id.
     pub renew: bool,
-    /// The rules that apply to the device, formatted as a policy section.
+    /// The compliance rules that apply to the device, as the `key = value` lines of a policy
+    /// section.
     pub policy: String,
-    /// Position of the log entry that stored the report.
+    /// Position of the Raft log entry that stored the compliance report.
     pub position: Position,
 }
 
 /// A version of the compliance policy, restricted to what the caller may see.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VisiblePolicy {
-    /// The version number, starting at 1.
+    /// The version number of the compliance policy, starting at 1.
     pub version: u64,
-    /// The policy in TOML.
+    /// The text of the compliance policy, in TOML.
     pub text: String,
-    /// True if comments and the sections of groups outside the caller's grants were omitted.
+    /// True if the policy text omits comments and the sections of groups outside the caller's
+    /// grants.
     pub filtered: bool,
     pub set_by: Actor,
     pub set_at: Timestamp,
@@ -70,7 +73,8 @@ impl Context {
         .await
     }
 
-    /// Replaces the device's last report.
+    /// Stores a device's compliance report in place of its previous one, and returns what the agent
+    /// should do next.
     ///
     /// # Errors
     /// Fails if the command is rejected or the outcome is unknown.

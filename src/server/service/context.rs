@@ -25,16 +25,16 @@ use super::{Counters, Refusals, ServiceError};
 /// reads, because its grants may be outdated.
 pub const QUORUM_FRESHNESS_WINDOW: Duration = Duration::from_secs(1);
 
-/// The timeouts of the use cases.
+/// The timeouts for proposals, linearizable reads, local applies and membership changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Deadlines {
-    /// Total time for a proposal. After that, its outcome counts as unknown.
+    /// Timeout for a whole Raft proposal. After it, the proposal's outcome counts as unknown.
     pub propose: Duration,
     /// Time to wait for a linearizable read to become possible.
     pub read: Duration,
     /// Time to wait for the local state to apply a committed entry.
     pub apply: Duration,
-    /// Time for a membership change, for which a learner may first have to catch up.
+    /// Timeout for a membership change, for which a learner may first have to catch up.
     pub membership: Duration,
 }
 
@@ -60,7 +60,7 @@ pub struct Context {
     pub(super) chain: ChainConflict,
     /// Device groups whose users cannot use self-service and must ask the help desk.
     without_self_service: Vec<GroupName>,
-    /// Limits the number of concurrent exports.
+    /// Semaphore that limits the number of concurrent report data exports on this node.
     pub(super) exports: Arc<Semaphore>,
     /// Newest keys of volumes that failed to decrypt when they were last tried.
     pub(super) undecryptable_keys: Mutex<BTreeSet<KeyRef>>,
@@ -68,7 +68,7 @@ pub struct Context {
     pub(super) denials: watch::Sender<(u64, u64)>,
 }
 
-/// Describes the state that a read was served from.
+/// The freshness of the state that a read was served from: its applied log index and its age.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReadPoint {
     /// A lower bound on the log index that the local state had applied.
@@ -106,8 +106,8 @@ impl Context {
         }
     }
 
-    /// Sets the number of records that a device may store per day, instead of
-    /// [`limits::DEFAULT_RECORDS_PER_DEVICE`].
+    /// Sets the rate limit on the records that a device may store per day, instead of
+    /// [`limits::DEFAULT_RECORDS_PER_DEVICE`]. The limit on compliance reports is derived from it.
     pub fn with_records_per_device(self, per_day: u64) -> Self {
         let (record_limiter, report_limiter) =
             (RateLimiter::for_records(per_day), RateLimiter::for_reports(per_day));
@@ -239,8 +239,9 @@ impl Context {
         Ok(ReadPoint { applied_index, age: Duration::ZERO })
     }
 
-    /// Like [`Self::read`], but also re-checks `permit` unless `stale` is set. A node that was
-    /// still catching up may have issued the permit from outdated grants and an outdated deny-list.
+    /// Prepares a read like [`Self::read`], then re-checks the caller's `permit` unless `stale` is
+    /// set. A node that was still catching up may have issued the permit from outdated grants and
+    /// an outdated deny-list.
     pub(super) async fn read_permitted(
         &self,
         permit: &Permit,
@@ -266,7 +267,8 @@ impl Context {
         self.scan(read).await
     }
 
-    /// Runs a large read on a blocking thread, so that it does not delay other calls.
+    /// Runs a large read of the state store on a blocking thread, so that it does not delay other
+    /// calls.
     pub(super) async fn scan<T: Send + 'static>(
         &self,
         read: impl FnOnce(&StateStore) -> Result<T, StoreError> + Send + 'static,
@@ -289,7 +291,8 @@ impl Context {
         StateMeta::load(self.consensus.state_store()).map_err(ServiceError::from)
     }
 
-    /// Reports a local fault that a use case encountered. The node must stop.
+    /// Reports a state store error that a use case encountered as a local fault, which makes the
+    /// node stop. An aborted export is ignored.
     pub fn report_fault(&self, error: &StoreError) {
         // The state store is healthy: only an export was aborted.
         if matches!(error, StoreError::Abandoned(_)) {
@@ -304,7 +307,7 @@ impl Context {
         });
     }
 
-    /// Waits for the first reported local fault.
+    /// Waits until a state store fault is reported, and returns the message of the first one.
     pub async fn wait_for_fault(&self) -> String {
         let mut fault = self.fault.subscribe();
         loop {

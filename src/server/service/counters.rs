@@ -45,7 +45,8 @@ impl Counters {
         self.by_approval.load(Ordering::Relaxed)
     }
 
-    /// Counts a disclosure that the state machine rejected.
+    /// Counts a disclosure that the state machine rejected because of a quota or for lack of a
+    /// usable approval. Other rejections are not counted.
     pub(super) fn disclosure_refused(&self, why: &Rejection) {
         match why {
             Rejection::QuotaExceeded { .. } => self.over_quota.fetch_add(1, Ordering::Relaxed),
@@ -57,7 +58,8 @@ impl Counters {
         };
     }
 
-    /// Returns the number of calls refused for lack of a grant since startup.
+    /// Returns the number of refusals that this node has counted for auditing since startup, such
+    /// as calls without a grant, with invalid credentials or over a rate limit.
     pub fn refusals(&self) -> u64 {
         self.refusals.load(Ordering::Relaxed)
     }
@@ -89,7 +91,8 @@ impl Counters {
         self.enrolments.load(Ordering::Relaxed)
     }
 
-    /// Returns how many of those enrolments were re-enrolments.
+    /// Returns the number of enrolments through this node since startup in which the device had
+    /// enrolled before.
     pub fn reenrolments(&self) -> u64 {
         self.reenrolments.load(Ordering::Relaxed)
     }
@@ -139,18 +142,21 @@ impl Counters {
 /// The result of a self-test of stored keys.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SelfTest {
-    /// Number of newest volume keys that were tested, successfully or not.
+    /// Number of volumes' newest keys that the self-test tried to decrypt, successfully or not.
     pub tested: u64,
-    /// The first eight digits of the ids of newest keys that failed to decrypt.
+    /// The first eight digits of the id of each volume's newest key that failed to decrypt in the
+    /// self-test.
     pub failed: Vec<String>,
-    /// The same id prefixes for superseded keys that failed to decrypt.
+    /// The first eight digits of the id of each superseded key that failed to decrypt in the
+    /// self-test.
     pub replaced_failed: Vec<String>,
     /// True if data encrypted to the escrow key that this node publishes can be decrypted.
     pub escrow_key_opens: bool,
 }
 
 impl SelfTest {
-    /// Returns true if every key that is still needed can be decrypted.
+    /// Returns true if the self-test passed: the escrow key works and every tested newest key was
+    /// decrypted. Superseded keys do not count.
     pub fn passed(&self) -> bool {
         self.failed.is_empty() && self.escrow_key_opens
     }

@@ -28,8 +28,8 @@ impl Context {
         })
     }
 
-    /// Like [`Context::refuse_denied`], but does not count the refusal. For code that checks the
-    /// same call twice.
+    /// Refuses a caller that is on the deny-list, but unlike [`Context::refuse_denied`] does not
+    /// count the refusal. For code that checks the same call twice.
     ///
     /// # Errors
     /// See [`Context::refuse_denied`].
@@ -92,8 +92,8 @@ impl Context {
         .into())
     }
 
-    /// Counts a rejected token. It is attributed to the user that it authenticates, or to this node
-    /// if it authenticates no user.
+    /// Counts a rejected access token for later auditing. It is attributed to the user that it
+    /// authenticates, or to this node if it authenticates no user.
     pub fn count_rejected_token(
         &self,
         (proven, address): (Option<OidcSubject>, Option<IpAddr>),

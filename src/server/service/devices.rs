@@ -11,7 +11,7 @@ use holdfast_state::{Device, ExemptionRecord, StoreError};
 use super::context::ReadPoint;
 use super::{Context, ServiceError};
 
-/// Maximum number of devices that one call scans when filtering.
+/// Maximum number of devices that one filtered device listing call scans.
 const MAX_SCANNED_DEVICES: usize = 10_000;
 
 /// A device with its groups and its compliance verdict.
@@ -20,7 +20,7 @@ pub struct KnownDevice {
     /// The device, including its volumes.
     pub device: Device,
     pub groups: BTreeSet<GroupName>,
-    /// Whether the device complies with its policy.
+    /// The result of evaluating the device against its compliance policy.
     pub judged: DeviceEvaluation,
 }
 
@@ -39,9 +39,10 @@ impl KnownDevice {
 /// One page of a device listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DevicePage {
-    /// The devices, ordered by id.
+    /// The devices on this page of the listing, ordered by id.
     pub devices: Vec<KnownDevice>,
-    /// The last device scanned, if the call stopped at its scan limit.
+    /// The last device scanned if the listing stopped at its scan limit, so that the next page can
+    /// resume after it; otherwise `None`.
     pub last_scanned: Option<DeviceId>,
     pub read: ReadPoint,
 }

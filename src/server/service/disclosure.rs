@@ -14,18 +14,18 @@ use super::{Context, ServiceError};
 /// The limits that currently apply to disclosures.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DisclosureStatus {
-    /// The policy in force.
+    /// The disclosure policy in force, without the groups outside the caller's grants.
     pub policy: PolicyRecord,
-    /// The most recently proposed mass recovery.
+    /// The most recently proposed mass recovery, if there is one.
     pub mass_recovery: Option<MassRecovery>,
-    /// The later of the state's time and this node's clock. The state's time does not advance while
-    /// nothing is written.
+    /// The current time: the later of the state's time and this node's clock. The state's time does
+    /// not advance while nothing is written.
     pub time: Timestamp,
 }
 
 impl Context {
-    /// Approves or denies a request. Returns the expiry time of the approval, if the request was
-    /// approved.
+    /// Approves or denies a request to disclose a key under dual control. Returns the approval's
+    /// expiry time (`None` if denied or already removed) and the log position.
     ///
     /// # Errors
     /// Fails if the command is rejected or the outcome is unknown.
@@ -61,8 +61,8 @@ impl Context {
         self.scan(move |view| approvals_in_scope(view, after, limit, &scope)).await
     }
 
-    /// Returns the policy in force and the most recently proposed mass recovery. Groups outside the
-    /// caller's grants are omitted from the policy.
+    /// Returns the disclosure policy in force and the most recently proposed mass recovery. Groups
+    /// outside the caller's grants are omitted from the policy.
     ///
     /// # Errors
     /// Fails if no quorum is reachable.

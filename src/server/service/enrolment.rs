@@ -25,7 +25,7 @@ use super::{Context, KeyDecryptor, Sealing, ServiceError};
 /// from.
 const ENROL_OPERATION: &str = "Enrol";
 
-/// A certificate issued to a device.
+/// The result of issuing a certificate to a device: its chain, expiry and log position.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IssuedCertificate {
     /// The device certificate and its CA's certificate, in DER.
@@ -41,7 +41,7 @@ pub struct IssuedCertificate {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AgentCaView {
     pub number: u32,
-    /// The CA certificate in DER.
+    /// The agent CA's certificate in DER.
     pub certificate: Bytes,
 }
 
@@ -49,12 +49,12 @@ pub struct AgentCaView {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IssuedToken {
     pub expires_at: Timestamp,
-    /// Position of the log entry that issued the token.
+    /// Position of the Raft log entry that issued the enrolment token.
     pub position: Position,
 }
 
-/// Use cases for devices that request certificates, and for the users who authorise their
-/// enrolment.
+/// The service that enrols devices, renews their certificates, and creates agent CAs and enrolment
+/// tokens.
 pub struct EnrolmentService {
     context: Arc<Context>,
     sealing: Arc<Sealing>,
@@ -66,7 +66,7 @@ impl EnrolmentService {
     }
 
     /// Enrols a device: signs its certificate, commits it, and only then returns it. `shared_id` is
-    /// the shared id that the machine would otherwise have used.
+    /// the device id that the machine would have used if other machines did not share it.
     ///
     /// # Errors
     /// Fails if the token does not admit the device, the CSR is invalid, this node is sealed, or
@@ -256,7 +256,8 @@ impl EnrolmentService {
         }
     }
 
-    /// Rejects a renewal that is too early, as the state machine would. Devices may try every day,
+    /// Rejects a device certificate renewal before two thirds of the certificate's lifetime, unless
+    /// the device must move to a newer CA, as the state machine would. Devices may try every day,
     /// and those attempts must not add records.
     fn refuse_early(&self, caller: &Caller) -> Result<(), ServiceError> {
         let from = caller.not_before().two_thirds_to(caller.not_after());
@@ -272,8 +273,8 @@ impl EnrolmentService {
         Ok(())
     }
 
-    /// Looks up `token`, and rejects it if it is unknown. On a local miss this node catches up
-    /// first; a token that it still does not know is unknown to the whole cluster.
+    /// Looks up an enrolment token, and rejects it if it is unknown. On a local miss this node
+    /// catches up first; a token that it still does not know is unknown to the whole cluster.
     async fn find_token(
         &self,
         token: &EnrolmentToken,
@@ -325,8 +326,8 @@ impl EnrolmentService {
         })
     }
 
-    /// Proposes the command, and returns the certificate that was committed: the new one, or that
-    /// of the earlier attempt if this is a retry.
+    /// Proposes an enrolment or renewal command, and returns the device certificate that was
+    /// committed. The flag is true for a retry, which gets the certificate of the earlier attempt.
     async fn commit_certificate(
         &self,
         proposer: Proposer,

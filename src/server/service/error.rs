@@ -8,7 +8,7 @@ use holdfast_core::domain::{FieldError, NodeId, Timestamp};
 use holdfast_replication::raft::RaftError;
 use holdfast_state::{Held, Rejection, StoreError};
 
-/// The reason why a use case failed.
+/// The error returned by the server's use cases (the service layer).
 #[derive(Debug, thiserror::Error)]
 pub enum ServiceError {
     /// The caller could not be identified.
@@ -17,7 +17,7 @@ pub enum ServiceError {
     /// A field of the request is malformed.
     #[error("a field is not well-formed")]
     Field(#[from] FieldError),
-    /// A key share is invalid.
+    /// A submitted share of the root key was refused, or required shares are missing.
     #[error("the share was refused")]
     Share(#[from] ShareError),
     /// The caller is not authorised.
@@ -26,8 +26,8 @@ pub enum ServiceError {
     /// The state machine rejected the command. Nothing changed except the audit log.
     #[error("refused")]
     Rejected(#[from] Rejection),
-    /// The command was not applied: it is stored as a pending change. This is an error so that no
-    /// client can take it for success.
+    /// The command loosens dual control, so it was stored as a pending change instead of being
+    /// applied. This is an error so that no client can take it for success.
     #[error(
         "NOT APPLIED YET: this loosens dual control, so it is pending as change {id}. It takes effect when another administrator runs \
          `holdfast change approve {id}`, or at {} unless an administrator runs `holdfast change cancel {id}`",
@@ -42,19 +42,21 @@ pub enum ServiceError {
         wait.as_secs().saturating_add(1)
     )]
     TooManyRecords {
-        /// Time until the next request is allowed.
+        /// Time until the rate limit allows the next request.
         wait: Duration,
     },
     /// The Raft layer failed to complete the request.
     #[error("no consensus")]
     Raft(#[from] RaftError),
-    /// The local state is too stale to base a decision on.
+    /// This node has had no recent contact with a quorum, so its state is too stale to base a
+    /// decision on.
     #[error("no contact with a quorum {}", since(*age))]
     NoQuorumContact {
-        /// Time since the last quorum contact.
+        /// Time since this node's last quorum contact; `Duration::MAX` if there has been none since
+        /// startup.
         age: Duration,
     },
-    /// The node has no unsealed keyring.
+    /// This node is sealed: it lacks the unlocked keys that the request needs. Holds the reason.
     #[error("this node is sealed: {0}")]
     Sealed(String),
     /// This node's audit log conflicts with a previously signed checkpoint.
@@ -82,22 +84,23 @@ pub enum ServiceError {
     AlreadyInitialised,
     #[error("no such device")]
     NoSuchDevice,
-    /// A node named in the request did not respond as required.
+    /// A node named in a cluster initialisation or membership request is unreachable or cannot
+    /// join.
     #[error("node {node}: {why}")]
     Member {
         node: NodeId,
-        /// A human-readable description of the problem.
+        /// A human-readable description of why the node cannot join the cluster.
         why: String,
     },
-    /// Stored data failed to decrypt or verify.
+    /// An integrity check failed: stored data is missing, or could not be decrypted or verified.
     #[error("an integrity check failed: {0}")]
     Integrity(String),
-    /// The table that reports are generated from is still loading.
+    /// The server has just started and is still loading the table that reports are generated from.
     #[error(
         "this server has just started and is still loading the devices: retry the report shortly"
     )]
     ReportsNotReady,
-    /// The maximum number of concurrent exports is reached.
+    /// The export was refused because this server is already running the maximum number of exports.
     #[error(
         "this server is already running {} exports: use another server, or retry later",
         holdfast_core::domain::limits::MAX_CONCURRENT_EXPORTS
@@ -106,7 +109,8 @@ pub enum ServiceError {
     /// The state store failed. The node stops.
     #[error("the local store failed")]
     Store(#[from] StoreError),
-    /// The state machine returned a result that does not match the command. This is a bug.
+    /// An internal failure that indicates a bug, such as a state machine result that does not match
+    /// the command.
     #[error("unexpected: {0}")]
     Unexpected(&'static str),
 }
@@ -122,22 +126,22 @@ impl ServiceError {
     }
 }
 
-/// The reason why a key share is invalid.
+/// The reason why submitted shares of the root key were refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ShareErrorKind {
     /// The cluster's root key is not split into shares.
     NotSplit,
-    /// The share belongs to another cluster.
+    /// The key share belongs to another cluster.
     OtherCluster,
-    /// The share belongs to another split of the root key.
+    /// The key share belongs to another split of the root key.
     OtherSet,
-    /// The share was already submitted.
+    /// The same key share was already submitted.
     Repeated,
-    /// The share is not authentic.
+    /// At least one submitted key share is forged.
     Forged,
     /// The shares combine to a key that is not the current root key.
     OtherRootKey,
-    /// Shares are required, but none were submitted.
+    /// The operation requires shares of the root key, but none were submitted.
     SharesNeeded,
 }
 
@@ -152,7 +156,8 @@ impl ShareErrorKind {
         Self::SharesNeeded,
     ];
 
-    /// Returns the reason code in UPPER_SNAKE_CASE, for the submitter and for audit records.
+    /// Returns the reason code for a refused key share, in UPPER_SNAKE_CASE, for the submitter and
+    /// for audit records.
     pub const fn reason(self) -> &'static str {
         match self {
             Self::NotSplit => "ROOT_KEY_NOT_SPLIT",
@@ -166,12 +171,12 @@ impl ShareErrorKind {
     }
 }
 
-/// The rejection of a key share.
+/// The error for a refused share of the root key: the kind of problem and a message for the user.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{what}")]
 pub struct ShareError {
     pub kind: ShareErrorKind,
-    /// The message for the user who submitted the share.
+    /// The message that tells the submitting user why the key share was refused.
     pub what: String,
 }
 

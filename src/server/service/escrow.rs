@@ -17,26 +17,26 @@ use super::{Context, Sealing, ServiceError};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignedEscrowKey {
     pub key: EscrowPublicKey,
-    /// The escrow signer's signature.
+    /// The escrow signer's signature over the escrow public key.
     pub signature: Bytes,
     /// The escrow signer's certificate chain in DER, leaf first.
     pub signer_chain: Vec<Bytes>,
 }
 
-/// A receipt, signed by this node.
+/// A receipt for an escrowed recovery key, signed by this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignedReceipt {
     pub cluster: ClusterId,
-    /// Describes the stored key.
+    /// The receipt's contents: which key was stored, when, and at which log and audit positions.
     pub body: ReceiptBody,
-    /// The signing node.
+    /// The node that signed the receipt.
     pub node: NodeId,
     pub signature: Bytes,
-    /// The node's certificate chain in DER, leaf first.
+    /// The signing node's certificate chain in DER, leaf first.
     pub signer_chain: Vec<Bytes>,
 }
 
-/// Use cases for agents that escrow keys and for users who import them.
+/// The service through which agents escrow recovery keys and users import them.
 pub struct EscrowService {
     pub(super) context: Arc<Context>,
     pub(super) sealing: Arc<Sealing>,
@@ -45,7 +45,7 @@ pub struct EscrowService {
 }
 
 impl EscrowService {
-    /// Creates the service. `signer` provides the node's current key for signing receipts.
+    /// Creates the escrow service. `signer` provides the node's current key for signing receipts.
     pub fn new(
         context: Arc<Context>,
         sealing: Arc<Sealing>,
@@ -82,7 +82,8 @@ impl EscrowService {
         })
     }
 
-    /// Stores an encrypted recovery key, and returns once a majority has it on disk.
+    /// Stores an encrypted recovery key, and returns a signed receipt once a majority has it on
+    /// disk.
     ///
     /// # Errors
     /// Fails if the command is rejected or the outcome is unknown.

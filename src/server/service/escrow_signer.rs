@@ -9,7 +9,8 @@ use holdfast_state::{CommandBody, RenewSigner};
 use super::context::new_request_id;
 use super::{OperatorService, ServiceError};
 
-/// The request field that holds the new certificate.
+/// Name of the request field that holds the escrow signer's new certificate chain, for error
+/// messages.
 const SIGNER_CHAIN_FIELD: &str = "signer_chain";
 
 impl OperatorService {
@@ -41,8 +42,8 @@ impl OperatorService {
         Ok(self.change(permit, new_request_id(), body).await?.changed)
     }
 
-    /// Verifies that devices will accept the new certificate if they trust the node CAs that this
-    /// node currently trusts, and returns the leaf.
+    /// Verifies that devices will accept the escrow signer's new certificate chain if they trust
+    /// the node CAs that this node currently trusts, and returns the leaf.
     fn verify_signer_chain(
         &self,
         chain: &[Bytes],

@@ -12,26 +12,28 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::context::new_request_id;
 use super::{Context, ServiceError};
 
-/// Number of records read per batch.
+/// Maximum number of state store records that an export reads per batch.
 const RECORDS_PER_BATCH: usize = 1000;
 
 pub struct Export {
     context: Arc<Context>,
-    /// The parts still to be read: devices and keys, then the audit log if the caller may read it.
+    /// The frozen table ranges that the export has yet to read: devices and keys, then the audit
+    /// log if the caller may read it.
     rest: Vec<FrozenState>,
     exporter: Arc<Exporter>,
     _slot: OwnedSemaphorePermit,
-    /// The leading lines, which do not come from the parts in `rest`.
+    /// The export's header and rule lines, which are returned before the records in `rest`.
     leading_lines: Vec<ExportLine>,
 }
 
 impl Export {
-    /// Starts an export, which requires a grant for all devices. If the caller may read the audit
-    /// log, the export includes it, and that read is audited.
+    /// Starts an export of the data behind reports, which requires a grant for all devices. If the
+    /// caller may read the audit log, the export includes it, and that read is audited unless
+    /// `stale` is set.
     ///
     /// # Errors
-    /// Fails if no quorum is reachable and `stale` is not set, or if the caller's grants are
-    /// limited to groups.
+    /// Fails if no quorum is reachable and `stale` is not set, the caller's grants are limited to
+    /// groups, or too many exports are running.
     pub async fn begin(
         context: Arc<Context>,
         permit: &Permit,
@@ -55,7 +57,7 @@ impl Export {
         Ok(Self { context, rest, exporter: Arc::new(exporter), _slot: slot, leading_lines: first })
     }
 
-    /// Returns the next lines (possibly none), or `None` at the end.
+    /// Returns the next lines of the export (possibly none), or `None` at the end.
     ///
     /// # Errors
     /// Fails if the state store fails, or if so much has been written since the export began that
@@ -84,8 +86,9 @@ impl Export {
     }
 }
 
-/// Freezes the state, and first reads the rules that devices are evaluated against, because they
-/// are stored after the devices.
+/// Freezes the state for an export, and returns the ranges to read, the exporter and the leading
+/// lines. The rules that devices are evaluated against are read first, because they are stored
+/// after the devices.
 fn begin(
     view: &StateStore,
     now: Timestamp,

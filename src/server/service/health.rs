@@ -6,7 +6,8 @@ use holdfast_replication::raft::{RaftError, Refusal};
 
 use super::{Context, Sealing, ServiceError};
 
-/// How long a probe waits for the quorum and for the local apply. It outlasts a normal election.
+/// How long a readiness probe waits for the quorum and for the local apply. It outlasts a normal
+/// election.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Context {

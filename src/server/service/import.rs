@@ -14,33 +14,36 @@ use super::recovery::decryption_error;
 use super::rotation::binding_of;
 use super::{EscrowService, KeyDecryptor, ServiceError};
 
-/// Maximum number of keys per log entry while other clients are writing. This is about as much work
-/// as an escrow has to wait for anyway.
+/// Maximum number of imported keys per log entry while other clients are writing. This is about as
+/// much work as an escrow has to wait for anyway.
 const MAX_THROTTLED_BATCH_KEYS: usize = 20;
-/// The pause after a throttled entry, as a multiple of the time that the entry took.
+/// The pause after a throttled import entry, as a multiple of the time that the entry took.
 const THROTTLE_PAUSE_FACTOR: u32 = 6;
-/// How long after another client's log entry further writes are expected.
+/// How long an import stays throttled after it last detected another client's log entry.
 const CONTENTION_WINDOW: Duration = Duration::from_millis(100);
 
-/// Maximum number of a device's imported keys that a key without an id is compared with.
+/// Maximum number of a device's stored keys that an imported key without an id of its own is
+/// compared with to detect a duplicate.
 const MAX_COMPARED_KEYS: usize = 32;
 
 /// Detects concurrent writers, so that imports through this server can be throttled.
 #[derive(Debug, Default)]
 pub(super) struct ImportThrottle {
-    /// Log index of the last import entry.
+    /// Raft log index of the last import entry proposed through this server; `None` before the
+    /// first.
     index: Option<u64>,
-    /// When another client's entry was last found between two import entries.
+    /// When another client's log entry was last found between two import entries; `None` if never.
     last_contention: Option<Instant>,
 }
 
 impl ImportThrottle {
-    /// Returns true if other clients have written recently.
+    /// Returns true if other clients have written so recently that imports should be throttled.
     fn is_contended(&self, now: Instant) -> bool {
         self.last_contention.is_some_and(|at| now - at < CONTENTION_WINDOW)
     }
 
-    /// Records the log index of an import entry.
+    /// Records the log index of an import entry. A gap since the previous import entry counts as
+    /// contention from other clients.
     fn record_entry(&mut self, index: u64, now: Instant) {
         if self.index.replace(index).is_some_and(|last| index > last + 1) {
             self.last_contention = Some(now);
@@ -51,16 +54,17 @@ impl ImportThrottle {
 /// The result of importing one key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ImportOutcome {
-    /// The key was stored, or would be in a dry run.
+    /// The imported key is new: it was stored, or would be in a dry run.
     Stored,
-    /// The same key was already stored.
+    /// The imported key was skipped because the same key is already stored.
     Duplicate,
     /// A different key was already imported under this id, and is kept.
     Different,
 }
 
 impl EscrowService {
-    /// Stores the keys that are new, and returns the outcome for each key. The call is idempotent.
+    /// Imports recovery keys: stores those that are new, unless `dry_run` is set, and returns the
+    /// outcome for each key. The call is idempotent.
     ///
     /// # Errors
     /// Returns [`ServiceError::Sealed`] if keys must be compared and this node cannot decrypt them.
@@ -100,8 +104,8 @@ impl EscrowService {
         Ok(outcomes)
     }
 
-    /// Proposes the keys. Later log entries must wait until an import entry is applied, so while
-    /// other clients are writing, the entries are small and separated by pauses.
+    /// Commits imported keys through Raft. Later log entries must wait until an import entry is
+    /// applied, so while other clients are writing, the entries are small and separated by pauses.
     async fn store(&self, permit: &Permit, mut keys: &[ImportedKey]) -> Result<(), ServiceError> {
         let mut throttle = self.import_throttle.lock().await;
         while !keys.is_empty() {
@@ -127,8 +131,9 @@ impl EscrowService {
         Ok(())
     }
 
-    /// Audits that keys will be compared, before the comparison: learning whether a key matches
-    /// reveals something about the stored key. Returns false if none of the ids is known.
+    /// Audits in advance that imported keys will be compared with stored ones: learning whether a
+    /// key matches reveals something about the stored key. Returns false, and audits nothing, if
+    /// there is no stored key to compare with.
     async fn record_comparison(
         &self,
         permit: &Permit,
@@ -203,7 +208,8 @@ fn candidates(
     Ok(candidates)
 }
 
-/// Returns the newest key with this id, and the imported version if that is a different one.
+/// Returns the newest stored version of the key `protector`, and its imported version if that is a
+/// different one.
 fn keys_by_id(view: &StateStore, protector: ProtectorId) -> Result<Vec<SealedKey>, StoreError> {
     let newest = query::sealed_key(view, KeyRef { protector, version: KeyVersion::NONE })?;
     let Some(newest) = newest else { return Ok(Vec::new()) };
@@ -214,7 +220,8 @@ fn keys_by_id(view: &StateStore, protector: ProtectorId) -> Result<Vec<SealedKey
     Ok([newest].into_iter().chain(imported).collect())
 }
 
-/// Decrypts and compares the keys. A stored key that fails to decrypt counts as different.
+/// Determines an imported key's outcome by decrypting it and comparing it with the stored
+/// `candidates`. A stored key that fails to decrypt counts as different.
 fn compare(
     decryptor: &dyn KeyDecryptor,
     new: &ImportedKey,

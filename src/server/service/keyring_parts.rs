@@ -34,7 +34,7 @@ pub(super) fn keyring_parts(keyring: &Keyring) -> KeyringParts {
     }
 }
 
-/// Converts a new epoch to its stored representation.
+/// Converts a new escrow key epoch from the crypto layer's representation to the stored one.
 pub(super) fn epoch_record(parts: EpochParts) -> EpochRecord {
     EpochRecord {
         epoch: parts.epoch,

@@ -21,11 +21,12 @@ pub struct SealStatus {
     pub node: NodeId,
     /// Why the node cannot decrypt keys, or `None` if it can.
     pub sealed_because: Option<String>,
-    /// Why the node cannot unlock what was created since it was unsealed, or `None` if it can.
+    /// Why the node cannot unlock keys that were added to the keyring since it was unsealed, or
+    /// `None` if it can.
     pub trouble: Option<String>,
-    /// Who sealed the whole cluster, if it is sealed.
+    /// The record of who sealed the whole cluster; `None` if the cluster is not sealed.
     pub seal: Option<Seal>,
-    /// How the root key is split, if it is.
+    /// How the root key is split into key shares; `None` if it is not split.
     pub shares: Option<ShareSet>,
     /// Number of key shares that the node has received so far.
     pub given: u8,
@@ -35,24 +36,25 @@ pub struct SealStatus {
     pub epoch: Option<Epoch>,
     /// The escrow signer's certificate chain in DER, leaf first. Empty before initialisation.
     pub signer_chain: Vec<Bytes>,
-    /// How fresh this status is.
+    /// The freshness of the state that this seal status was read from.
     pub read: ReadPoint,
 }
 
 /// The unseal progress after a key share was submitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UnsealProgress {
-    /// The node that received the share.
+    /// The node that received the key share.
     pub node: NodeId,
     /// True if the node can now decrypt keys.
     pub unsealed: bool,
-    /// Number of shares received. Equals the threshold if the node is unsealed.
+    /// Number of key shares that the node has received. Equals the threshold if the node is
+    /// unsealed.
     pub given: u8,
-    /// Number of shares required.
+    /// Number of key shares required to unseal the node.
     pub threshold: u8,
 }
 
-/// Use cases for the holders of the root key.
+/// The service for the holders of the root key: sealing, unsealing and key management.
 pub struct OperatorService {
     pub(super) context: Arc<Context>,
     pub(super) sealing: Arc<Sealing>,
@@ -61,7 +63,7 @@ pub struct OperatorService {
 }
 
 impl OperatorService {
-    /// Creates the service. `authorities` tracks the CAs that the node currently trusts.
+    /// Creates the operator service. `authorities` tracks the CAs that the node currently trusts.
     pub fn new(context: Arc<Context>, sealing: Arc<Sealing>, authorities: Authorities) -> Self {
         Self { context, sealing, authorities, share_lock: tokio::sync::Mutex::new(()) }
     }
@@ -191,7 +193,8 @@ impl OperatorService {
         Ok(done)
     }
 
-    /// Allows nodes to read the root key from their files again.
+    /// Unseals a cluster whose root key is not split, by allowing nodes to read the root key from
+    /// their files again.
     ///
     /// # Errors
     /// Returns [`ServiceError::Share`] if the root key is split, because nodes then need key

@@ -21,8 +21,8 @@ use super::proposing::Proposer;
 use super::sealing::refresh_sealing;
 use super::{Context, Sealing, ServiceError};
 
-/// The operation name in audit records of a refused request, which has no permit to take the name
-/// from.
+/// The operation name in audit records of a peer's refused request for the root key, which has no
+/// permit to take the name from.
 const GET_ROOT_KEY_OPERATION: &str = "GetRootKey";
 
 /// The result of requesting the root key from the other members.
@@ -30,11 +30,12 @@ const GET_ROOT_KEY_OPERATION: &str = "GetRootKey";
 pub enum PeerUnsealOutcome {
     /// This node does not need the root key, or no node may have it at present.
     NotNeeded,
-    /// No other member reports that it is unsealed.
+    /// The root key could not be requested because no other member reports that it is unsealed.
     NoUnsealedPeer,
     /// This node received the root key from the given member and is unsealed.
     Received(NodeId),
-    /// Every unsealed member refused. Holds the last such member and its reason.
+    /// Every unsealed member refused to send the root key. Holds the last such member and its
+    /// reason.
     Refused(NodeId, String),
 }
 
@@ -46,7 +47,8 @@ pub struct PeerUnsealing {
 }
 
 impl PeerUnsealing {
-    /// Creates the service. The node sends the root key to others only if `gives` is set.
+    /// Creates the peer unsealing service. The node sends the root key to others only if `gives` is
+    /// set.
     pub fn new(context: Arc<Context>, sealing: Arc<Sealing>, gives: bool) -> Self {
         Self { context, sealing, gives }
     }

@@ -15,9 +15,9 @@ use super::{Context, ServiceError};
 /// The result of an accepted command, and its position in the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProposalResult {
-    /// Position of the log entry that produced the result.
+    /// Position of the Raft log entry that holds the accepted command.
     pub position: Position,
-    /// The head of the audit log after that entry.
+    /// The head of the audit log after the proposed command was applied.
     pub audit: AuditPosition,
     pub accepted: Accepted,
 }
@@ -37,7 +37,7 @@ pub(super) struct Proposer {
     certificate: Option<PresentedCertificate>,
     address: Option<IpAddr>,
     roles: BTreeSet<Role>,
-    /// The operation name.
+    /// The operation name under which a rate-limit refusal of the proposal is audited.
     operation: &'static str,
 }
 
@@ -61,14 +61,14 @@ impl From<&Permit> for Proposer {
 }
 
 impl Context {
-    /// Returns this node as the proposer, acting for a possibly unauthenticated client at
-    /// `address`.
+    /// Returns a proposer identity for a command that this node proposes for a possibly
+    /// unauthenticated client at `address`.
     pub(super) fn node_proposer_for(&self, address: Option<IpAddr>) -> Proposer {
         let (certificate, roles) = (None, BTreeSet::new());
         Proposer { actor: Actor::Node(self.node()), certificate, address, roles, operation: "Node" }
     }
 
-    /// Returns this node as the proposer.
+    /// Returns the proposer identity for commands that this node proposes on its own behalf.
     pub(super) fn node_proposer(&self) -> Proposer {
         self.node_proposer_for(None)
     }
@@ -120,7 +120,8 @@ impl Context {
         self.propose_as(permit.into(), request_id, body).await
     }
 
-    /// Like [`Self::propose`], on behalf of `proposer`.
+    /// Proposes a command on behalf of `proposer`, subject to its rate limits, and waits for the
+    /// outcome until the proposal timeout.
     pub(super) async fn propose_as(
         &self,
         proposer: Proposer,

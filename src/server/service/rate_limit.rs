@@ -15,20 +15,21 @@ use tokio::time::Instant;
 /// Reason code for a call that was refused by the rate limit.
 pub const TOO_MANY_RECORDS: &str = "TOO_MANY_RECORDS";
 const DAY: Duration = Duration::from_secs(24 * 3600);
-/// Minimum number of tracked sources before a sweep for expired entries is worthwhile.
+/// Minimum number of sources that the rate limiter tracks before it sweeps for expired entries.
 const MIN_ENTRIES_FOR_EVICTION: usize = 1024;
 
 /// The rate-limit key: the party that a stored record is charged to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RateLimitKey {
-    /// A device that authenticated with its certificate.
+    /// Charges the rate limit of a device, which authenticated with its certificate or is
+    /// enrolling.
     Device(DeviceId),
-    /// The holder of an enrolment token that admits no device, or not the requested device.
+    /// Charges the rate limit of an enrolment token, for an enrolment that will be rejected.
     Token(TokenId),
-    /// A user. Charged for refused calls and for self-service key requests.
+    /// Charges a user's rate limit, for refused calls and for self-service key requests.
     User(Actor),
-    /// A user's portal logins. Counted separately, so that they do not use up self-service key
-    /// requests.
+    /// Charges a user's rate limit for portal logins. It is separate, so that logins do not use up
+    /// self-service key requests.
     Logins(Actor),
 }
 
@@ -48,9 +49,9 @@ impl RateLimitKey {
 /// `interval`.
 #[derive(Debug)]
 pub(super) struct RateLimiter {
-    /// The time that one request consumes (the emission interval).
+    /// The time in which the rate-limit budget regains one request (the GCRA emission interval).
     interval: Duration,
-    /// The time in which an exhausted budget refills completely.
+    /// The time in which an exhausted rate-limit budget refills completely.
     window: Duration,
     state: Mutex<LimiterState>,
     refused: AtomicU64,
@@ -58,9 +59,10 @@ pub(super) struct RateLimiter {
 
 #[derive(Debug, Default)]
 struct LimiterState {
-    /// When each source's budget is full again. A source without an entry has its full budget.
+    /// When each source's rate-limit budget is full again. A source without an entry has its full
+    /// budget.
     full_at: BTreeMap<RateLimitKey, Instant>,
-    /// The number of entries at which those with a full budget are next evicted.
+    /// The size of `full_at` at which the sources with a full budget are next evicted.
     evict_at_len: usize,
 }
 
@@ -83,8 +85,8 @@ impl RateLimiter {
         Self { interval, window, state: Mutex::default(), refused: AtomicU64::new(0) }
     }
 
-    /// Reserves capacity for one record. The caller refunds it only if it is certain that nothing
-    /// was stored, so a call that the client cancels still counts.
+    /// Reserves rate-limit capacity for one record of `source`. The caller refunds it only if it is
+    /// certain that nothing was stored, so a call that the client cancels still counts.
     ///
     /// # Errors
     /// Returns the time until the next record is allowed if the budget is exhausted.
@@ -96,8 +98,8 @@ impl RateLimiter {
         claimed
     }
 
-    /// Like [`Self::reserve`], but does not count a failure. For use where an exhausted budget does
-    /// not cause a call to be refused.
+    /// Reserves rate-limit capacity like [`Self::reserve`], but does not count a failure as a
+    /// refusal. For use where an exhausted budget does not cause a call to be refused.
     pub(super) fn reserve_uncounted(
         &self,
         source: RateLimitKey,
@@ -117,19 +119,19 @@ impl RateLimiter {
         Ok(Reservation { limiter: self, source })
     }
 
-    /// Returns the number of refused reservations.
+    /// Returns the number of reservations that this rate limiter has refused since startup.
     pub(super) fn refused(&self) -> u64 {
         self.refused.load(Ordering::Relaxed)
     }
 }
 
-/// Returns one day divided by `number`. Zero is treated as one.
+/// Returns the interval between requests at a rate of `number` per day. Zero is treated as one.
 fn interval_for_daily_rate(number: u64) -> Duration {
     let day = u64::try_from(DAY.as_micros()).unwrap_or(u64::MAX);
     Duration::from_micros(day / number.max(1))
 }
 
-/// Reserved capacity for one record.
+/// Rate-limit capacity reserved for one record. It stays charged unless it is refunded.
 #[must_use]
 #[derive(Debug)]
 pub(super) struct Reservation<'a> {
@@ -138,7 +140,7 @@ pub(super) struct Reservation<'a> {
 }
 
 impl Reservation<'_> {
-    /// Refunds the reservation because nothing was stored.
+    /// Returns the reserved capacity to the source's rate-limit budget, because nothing was stored.
     pub(super) fn refund(self) {
         let Self { limiter, source } = self;
         if let Some(full_at) = limiter.state.lock().full_at.get_mut(&source) {

@@ -11,7 +11,7 @@ use tokio::sync::{oneshot, watch};
 /// A receipt's signature and its signer.
 type ReceiptSignature = (Bytes, Arc<NodeSigner>);
 
-/// Signs receipts with the node's newest key.
+/// Signs escrow receipts with the node's newest key. Concurrent receipts are signed as one batch.
 pub(super) struct ReceiptBatchSigner {
     signer: watch::Receiver<Arc<NodeSigner>>,
     waiting: Mutex<Vec<(ReceiptFields, oneshot::Sender<ReceiptSignature>)>>,

@@ -22,26 +22,28 @@ use super::context::new_request_id;
 use super::rotation::binding_of;
 use super::{Context, KeyDecryptor, Sealing, ServiceError};
 
-/// A disclosed key. It is never logged.
+/// The result of a disclosure: the plaintext recovery key, its metadata and its audit position. It
+/// is never logged.
 pub struct Disclosure {
     /// The recovery key as the user must type it. If it is not UTF-8, which only a faulty agent can
     /// cause, this is `hex:` followed by the bytes in hexadecimal.
     pub recovery_key: Secret,
-    /// The key package, if it was requested and had been escrowed.
+    /// The decrypted key package; `None` unless it was requested and had been escrowed.
     pub package: Option<Secret>,
-    /// The key version after the disclosure.
+    /// Metadata of the disclosed key version, in its state after the disclosure.
     pub key: KeySummary,
-    /// The audit record of the disclosure.
+    /// Sequence number and hash of the disclosure's audit record.
     pub audit: AuditPosition,
     /// Position of the log entry that authorised the disclosure.
     pub position: Position,
-    /// True if the plaintext is not a well-formed key of its kind.
+    /// True if the decrypted recovery key is not a well-formed key of its kind.
     pub malformed: bool,
-    /// True if this is the response to a retry.
+    /// True if this disclosure answers a retry of an earlier request.
     pub repeated: bool,
 }
 
-/// Use cases for the help desk.
+/// The service that discloses recovery keys to the help desk and through self-service, and lists
+/// key versions.
 pub struct RecoveryService {
     context: Arc<Context>,
     sealing: Arc<Sealing>,
@@ -75,7 +77,8 @@ impl RecoveryService {
         Ok(disclosed)
     }
 
-    /// Discloses a key of the caller's own device (self-service), in the same way.
+    /// Discloses a key of the caller's own device (self-service). The key is decrypted only after
+    /// its audit record is committed and applied locally.
     ///
     /// # Errors
     /// See [`RecoveryService::disclose`]. Another user's key is reported as unknown.
@@ -125,7 +128,8 @@ impl RecoveryService {
         self.context.scan(read).await
     }
 
-    /// Commits the command, and decrypts the key that it authorises.
+    /// Commits a disclosure command, verifies its audit record locally, and then decrypts the key
+    /// that it authorises.
     async fn commit_and_decrypt(
         &self,
         permit: &Permit,
@@ -296,7 +300,8 @@ pub(super) fn decryption_error(error: CryptoError) -> ServiceError {
     }
 }
 
-/// Returns the key in canonical form, or the raw plaintext together with `true` if it is malformed.
+/// Returns a decrypted recovery key in canonical form and `false`. If it is malformed, returns the
+/// raw plaintext (in hex if it is not UTF-8) and `true`.
 fn check_format(kind: ProtectorKind, opened: Secret) -> (Secret, bool) {
     match std::str::from_utf8(opened.expose_secret()) {
         Ok(text) => match RecoveryKey::parse(kind, text) {

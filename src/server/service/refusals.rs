@@ -15,16 +15,17 @@ use super::context::new_request_id;
 use super::rate_limit::{RateLimitKey, TOO_MANY_RECORDS};
 use super::{Context, ServiceError};
 
-/// Maximum number of distinct refusals in one batch.
+/// Maximum number of distinct kinds of refused call in one batch of audit records.
 pub const MAX_REFUSAL_KINDS: usize = limits::MAX_PAGE_ITEMS;
 
-/// The action name for refusals that were merged because of the rate limit.
+/// The action name under which an actor's refusals are audited together once its rate limit is
+/// exhausted.
 const MERGED_ACTION: &str = "Several";
 
 /// Identifies a kind of refusal: actor, action, reason and device.
 type RefusalKind = (Actor, &'static str, &'static str, Option<DeviceId>);
 
-/// Counts refusals until they are audited.
+/// In-memory counts of refused calls, kept until they are written to the audit log as a batch.
 #[derive(Debug)]
 pub struct Refusals {
     node: Actor,
@@ -33,10 +34,11 @@ pub struct Refusals {
 
 #[derive(Debug, Default)]
 struct RefusalState {
-    /// The count and the most recent client address for each kind.
+    /// The count and the most recent client address for each kind of refusal that is not in a batch
+    /// yet.
     counts: BTreeMap<RefusalKind, (u64, Option<IpAddr>)>,
-    /// The batch being committed. It keeps its request id until the outcome is known, so that it is
-    /// recorded only once.
+    /// The batch of refusals being committed, if any. It keeps its request id until the outcome is
+    /// known, so that it is recorded only once.
     pending: Option<(RequestId, Vec<RefusalCount>)>,
 }
 
@@ -49,14 +51,14 @@ impl RefusalState {
 }
 
 impl Refusals {
-    /// Creates an empty set of counts for `node`.
+    /// Creates empty refusal counts. Refusals that overflow a batch are attributed to `node`.
     pub fn new(node: Actor) -> Self {
         Self { node, state: Mutex::default() }
     }
 
     /// Counts one refusal. Each further kind of refusal by the same actor becomes a separate
     /// record, so it is charged to the rate limit through `has_capacity`. If the limit is
-    /// exhausted, it is counted under [`MERGED_ACTION`].
+    /// exhausted, it is counted under `MERGED_ACTION`.
     pub fn count(
         &self,
         (actor, address): (&Actor, Option<IpAddr>),
@@ -82,8 +84,8 @@ impl Refusals {
         *last = address;
     }
 
-    /// Returns the batch to commit, if any: the previous batch if it is still uncommitted, or else
-    /// the refusals counted since.
+    /// Returns the batch of refusals to audit, with its request id: the previous batch if it is
+    /// still uncommitted, or else the refusals counted since. Returns `None` if there are none.
     pub fn begin(&self) -> Option<(RequestId, Vec<RefusalCount>)> {
         let mut state = self.state.lock();
         if state.pending.is_none() && !state.counts.is_empty() {
@@ -102,7 +104,8 @@ impl Refusals {
         state.pending.clone()
     }
 
-    /// Marks the batch from [`Refusals::begin`] as committed.
+    /// Discards the batch of refusals from [`Refusals::begin`] once it has been committed or
+    /// rejected.
     pub fn done(&self) {
         self.state.lock().pending = None;
     }
@@ -119,7 +122,7 @@ impl Context {
         self.count_denied_for_device(from, what, reason, None);
     }
 
-    /// Like [`Self::count_denied`], for a call that concerns a device.
+    /// Counts a refused call, to be audited later with the `device` that it concerns, if any.
     pub(super) fn count_denied_for_device(
         &self,
         from: (&Actor, Option<IpAddr>),
@@ -144,10 +147,11 @@ impl Context {
         self.count_denied((&Actor::Node(self.node()), address), what, reason);
     }
 
-    /// Proposes the refusals counted since the last flush, if any.
+    /// Writes the refusals counted since the last flush to the audit log, if there are any.
     ///
     /// # Errors
-    /// Fails if the proposal fails. The refusals are kept for the next flush.
+    /// Fails if the proposal fails. The refusals are kept for the next flush, unless the state
+    /// machine rejected them.
     pub async fn flush_refusals(&self) -> Result<(), ServiceError> {
         let Some((request_id, counts)) = self.refusals.begin() else { return Ok(()) };
         let proposed =

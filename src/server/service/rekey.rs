@@ -21,7 +21,7 @@ pub struct NewRootKey {
     pub current: RootKey,
     /// The new root key.
     pub root: Arc<RootKey>,
-    /// The new key's share set, or `None` if nodes will read the key from a file.
+    /// How the new root key is split into key shares, or `None` if nodes will read it from a file.
     pub shares: Option<ShareSet>,
 }
 

@@ -7,7 +7,7 @@ use holdfast_state::{Accepted, Applied};
 
 use super::rate_limit::{RateLimitKey, RateLimiter, Reservation};
 
-/// The reservations that a command holds until it is known what the command stored.
+/// The rate-limit reservations that a proposed command holds until it is known what it stored.
 #[derive(Default)]
 pub(super) struct Reservations<'a> {
     record: Option<Reservation<'a>>,
@@ -18,7 +18,8 @@ pub(super) struct Reservations<'a> {
 }
 
 impl<'a> Reservations<'a> {
-    /// Reserves one record for `source`, and also one report if `is_report` is set.
+    /// Reserves rate-limit capacity for one record of `source`, and also for one compliance report
+    /// if `is_report` is set.
     ///
     /// # Errors
     /// Returns the time until the next request is allowed if a limit is exhausted.
@@ -40,7 +41,8 @@ impl<'a> Reservations<'a> {
         }
     }
 
-    /// Refunds the reservations that the command did not use.
+    /// Refunds the rate-limit reservations that the command did not use. Nothing is refunded if its
+    /// outcome is unknown.
     pub(super) fn refund_unused(self, applied: &Result<Applied, RaftError>) {
         let (no_record, no_report) = match applied {
             Ok(applied) => (self.adds_no_record(applied), applied.outcome.is_err()),

@@ -15,31 +15,34 @@ use super::keyring_parts::{epoch_record, keyring_parts};
 use super::sealing::refresh_sealing;
 use super::{KeyDecryptor, OperatorService, ServiceError};
 
-/// Maximum number of keys that one call scans.
+/// Maximum number of stored keys that one re-encryption step scans.
 const MAX_SCANNED_KEYS: usize = 1000;
-/// Approximate maximum number of ciphertext bytes in one log entry.
+/// Approximate maximum number of ciphertext bytes in one log entry of re-encrypted keys.
 const MAX_ENTRY_BYTES: usize = 256 * 1024;
 
-/// The newest epoch after a rotation.
+/// The result of rotating the escrow key: the newest epoch, and whether this call created it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rotated {
     pub epoch: Epoch,
-    /// True if this call created the epoch.
+    /// True if this call created the escrow key epoch; false if an earlier attempt already had.
     pub changed: bool,
 }
 
-/// The result of one re-encryption step.
+/// The result of one step of re-encrypting stored keys to the newest epoch: counts and a cursor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ResealStep {
     pub scanned: u32,
     pub resealed: u32,
-    /// Number of keys that were changed concurrently. The concurrent change is kept.
+    /// Number of keys that were not re-encrypted because they were changed concurrently. The
+    /// concurrent change is kept.
     pub changed_meanwhile: u32,
-    /// Number of keys that failed to decrypt. They are left unchanged.
+    /// Number of keys that could not be re-encrypted because they failed to decrypt. They are left
+    /// unchanged.
     pub failed: u32,
-    /// The cursor for the next step, or `None` after the last key.
+    /// The cursor for the next re-encryption step (the last key scanned), or `None` after the last
+    /// key.
     pub next: Option<KeyRef>,
-    /// The epoch that the keys are encrypted to.
+    /// The escrow key epoch that this step re-encrypts keys to.
     pub epoch: Option<Epoch>,
 }
 
@@ -52,8 +55,9 @@ struct ResealBatch {
 }
 
 impl OperatorService {
-    /// Creates the epoch that follows `current`, with a number that is also greater than `above`.
-    /// Keys encrypted to older epochs are unchanged. The call is idempotent.
+    /// Rotates the escrow key by creating the epoch that follows `current`, with a number that is
+    /// also greater than `above`. Keys encrypted to older epochs are unchanged. The call is
+    /// idempotent.
     ///
     /// # Errors
     /// Returns [`ServiceError::Sealed`] if this node has no root key, or

@@ -33,7 +33,7 @@ pub struct Sealing {
     /// True if the node requests the root key from other members.
     asks_peers: bool,
     state: RwLock<SealState>,
-    /// The key shares received so far.
+    /// The shares of the root key that this node has received so far; `None` if there are none.
     pub(super) progress: Mutex<Option<CollectedShares>>,
 }
 
@@ -49,16 +49,17 @@ struct Unsealed {
     root: Option<Arc<RootKey>>,
     /// The cluster's seal count when the keyring was unlocked.
     seals: u64,
-    /// Why a newer keyring cannot be unlocked, if that has already been reported.
+    /// The last reported reason why this unsealed node cannot unlock a newer keyring; `None` if
+    /// there is no such problem.
     unlock_problem: Option<String>,
     /// Why the root key file is unusable, if this node has the key from another source.
     key_file_problem: Option<String>,
-    /// The newest epoch, if it exists only in that newer keyring. Keys encrypted to it cannot be
-    /// decrypted here.
+    /// The newest escrow key epoch, if it exists only in a newer keyring that this node could not
+    /// unlock. Keys encrypted to it cannot be decrypted here.
     missing_epoch: Option<Epoch>,
 }
 
-/// The cluster's seal state.
+/// The cluster's replicated seal state: whether it is sealed, and how many times it has been.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct SealMark {
     /// How many times the cluster has been sealed.
@@ -73,18 +74,20 @@ impl From<&StateMeta> for SealMark {
     }
 }
 
-/// The change that [`refresh_sealing`] made, for logging.
+/// The change that [`refresh_sealing`] made to this node's seal state, for logging.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SealChange {
     None,
     /// The node can now decrypt keys.
     Unsealed,
-    /// The node cannot decrypt keys, for a new reason.
+    /// The node is sealed, or cannot unlock a newer keyring, for a reason not reported before.
+    /// Holds that reason.
     Sealed(String),
 }
 
 impl Sealing {
-    /// Creates a sealed state. The node may read the root key from `key_file`, if one is given.
+    /// Creates the seal state of a node that starts sealed. The node may read the root key from
+    /// `key_file`, if one is given.
     pub fn new(cluster: ClusterId, key_file: Option<PathBuf>, data_dir: PathBuf) -> Self {
         let state = RwLock::new(SealState::Sealed(SealedReason::NotInitialised));
         let progress = Mutex::new(None);
@@ -185,7 +188,7 @@ impl Sealing {
     /// Returns the root key from memory, or else from the key file.
     ///
     /// # Errors
-    /// Fails if neither provides it.
+    /// Fails if the root key is not in memory and cannot be read from a key file.
     pub fn root_key(&self) -> Result<Arc<RootKey>, ServiceError> {
         if let SealState::Unsealed(Unsealed { root: Some(root), .. }) = &*self.state.read() {
             return Ok(Arc::clone(root));
@@ -242,8 +245,8 @@ impl Sealing {
         (self.key_file.is_some() || keeps_root) && !self.has_unlocked(keyring)
     }
 
-    /// Shows in the status that the node is waiting for a quorum. This is not logged, because it
-    /// happens at every start.
+    /// Sets the reason for being sealed to show that the node is waiting for a quorum. This is not
+    /// logged, because it happens at every start.
     fn await_quorum(&self) {
         let mut state = self.state.write();
         if matches!(&*state, SealState::Sealed(SealedReason::NotInitialised)) {

@@ -19,12 +19,12 @@ use super::context::new_request_id;
 use super::proposing::Proposer;
 use super::{Context, ServiceError};
 
-/// How long roles stay valid if they cannot be refreshed from the identity provider, in
-/// milliseconds.
+/// How long a portal session's roles stay valid if they cannot be refreshed from the identity
+/// provider, in milliseconds.
 const ROLES_TTL_MS: u64 = 75 * 60_000;
 /// Shortest interval between two log entries that only renew a session, in milliseconds.
 const MIN_RENEWAL_INTERVAL_MS: u64 = 60_000;
-/// The operation name in audit records of refusals.
+/// The operation name in audit records of refused portal logins and logouts.
 const LOGIN_OPERATION: &str = "Login";
 
 /// The credential that a browser presents to continue a session: the session number and its secret.
@@ -40,7 +40,7 @@ impl SessionKey {
         Sha256::digest(self.secret.as_ref()).into()
     }
 
-    /// Returns the text form for the browser.
+    /// Returns the session key as text for the browser, including its secret: `NUMBER.HEX_SECRET`.
     pub fn expose_text(&self) -> Zeroizing<String> {
         Zeroizing::new(format!("{}.{}", self.number, hex::encode(self.secret.as_ref())))
     }
@@ -66,11 +66,11 @@ impl FromStr for SessionKey {
     }
 }
 
-/// A logged-in user.
+/// The user of a valid portal session, and when the session's roles were last refreshed.
 #[derive(Debug, Clone)]
 pub struct LoggedIn {
     pub caller: Caller,
-    /// When the roles were last obtained from the identity provider.
+    /// When the session's roles were last obtained from the identity provider.
     pub renewed_at: Timestamp,
 }
 
@@ -100,8 +100,9 @@ impl Context {
         Ok(SessionKey { number, ..key })
     }
 
-    /// Starts or renews a session. Returns the log index of the command (for a new session, its
-    /// number), or `None` if the session no longer exists.
+    /// Starts or renews a portal session. Returns the command's log index, which is a new session's
+    /// number, or `None` if the session no longer exists. A recently renewed, unchanged session
+    /// needs no command, and its number is returned.
     async fn propose_session(
         &self,
         caller: &Caller,
@@ -200,8 +201,8 @@ impl Context {
         self.roles_of(caller.actor(), caller.roles())
     }
 
-    /// Returns the time until which quotas are lifted according to the local state, or `None` if
-    /// they are not lifted.
+    /// Returns the time until which a mass recovery lifts the disclosure quotas according to the
+    /// local state, or `None` if they are not lifted.
     ///
     /// # Errors
     /// Fails if the state store fails.

@@ -13,22 +13,23 @@ use tokio::time::Instant;
 use super::Sealing;
 use super::error::{ShareError, ShareErrorKind};
 
-/// How long shares are kept after the most recent one was submitted.
+/// How long a node keeps submitted shares of the root key in memory after the most recent one.
 pub const KEY_SHARE_TTL: Duration = Duration::from_secs(900);
 
-/// The shares received for one share set.
+/// The shares of the root key that this node has received so far, all from one share set.
 pub(super) struct CollectedShares {
     set: ShareSet,
-    /// The cluster's seal count when the first share was submitted.
+    /// The cluster's seal count when the first key share was submitted. The shares expire if it
+    /// changes.
     seals: u64,
-    /// The shares by number, each with the id of the request that submitted it.
+    /// The received key shares by number, each with the id of the request that submitted it.
     shares: BTreeMap<u8, (Share, RequestId)>,
     last: Instant,
 }
 
-/// The result of submitting a share.
+/// The result of submitting a share of the root key: more are needed, or the key was combined.
 pub(super) enum ShareStep {
-    /// More shares are needed. Holds the number received so far.
+    /// More key shares are needed to reach the threshold. Holds the number received so far.
     More(u8),
     /// The threshold is reached. Holds the combined root key and the numbers of the shares.
     Enough(Arc<RootKey>, Vec<u8>),
@@ -43,13 +44,13 @@ pub(super) struct ExpectedShares {
 }
 
 impl Sealing {
-    /// Returns the number of shares of `set` received so far.
+    /// Returns the number of key shares of `set` that this node has received so far.
     pub fn shares_given(&self, set: ShareSet) -> u8 {
         let progress = self.progress.lock();
         progress.as_ref().filter(|begun| begun.set == set).map_or(0, CollectedShares::given)
     }
 
-    /// Wipes the shares if they have expired or the cluster has been sealed since.
+    /// Wipes the collected key shares if they have expired or the cluster has been sealed since.
     pub(super) fn wipe_expired_shares(&self, seals: u64) {
         let mut progress = self.progress.lock();
         if progress.as_ref().is_some_and(|begun| begun.is_expired(seals)) {
@@ -57,13 +58,13 @@ impl Sealing {
         }
     }
 
-    /// Wipes all shares, because one of them is forged.
+    /// Wipes all collected key shares, because one of them is forged.
     pub(super) fn wipe_shares(&self) {
         *self.progress.lock() = None;
     }
 
-    /// Adds a share whose label has passed [`ExpectedShares::check`]. A repeated request does not
-    /// count as a second share.
+    /// Adds a key share whose label has passed [`ExpectedShares::check`], and combines the root key
+    /// once the threshold is reached. A repeated request does not count as a second share.
     ///
     /// # Errors
     /// Fails if the share was already submitted or is inconsistent with the others. Earlier shares

@@ -13,12 +13,12 @@ use tokio::net::TcpStream;
 
 use crate::config::SyslogTarget;
 
-/// Timeout for connecting and the TLS handshake.
+/// Timeout for connecting to the syslog server, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the syslog server to read a batch and close the connection.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time for which the connection must stay open after the last write. Longer than the network
-/// latency.
+/// Time for which the syslog server must keep the connection open after the last write; an earlier
+/// close counts as a failed delivery. Longer than the network latency.
 const EARLY_CLOSE_WINDOW: Duration = Duration::from_secs(1);
 
 /// Error from delivering messages to the syslog server.
@@ -54,9 +54,10 @@ pub(crate) enum CloseKind {
 #[derive(Debug)]
 pub(crate) struct SyslogClient {
     target: SyslogTarget,
-    /// File with the CA that verifies the server, if TLS is used.
+    /// PEM file with the CA that verifies the syslog server; `None` for plain TCP.
     ca: Option<PathBuf>,
-    /// Whether the server has been seen to close a connection cleanly.
+    /// Whether the syslog server has closed a connection cleanly since startup. If so, a missing
+    /// TLS close_notify counts as a failed delivery.
     closes_cleanly: AtomicBool,
 }
 
@@ -69,8 +70,9 @@ impl SyslogClient {
         &self.target
     }
 
-    /// Sends messages over a new connection. They count as delivered if the server closes it
-    /// properly.
+    /// Sends framed messages to the syslog server over a new connection, and returns how the server
+    /// closed it. They count as delivered after a clean close, or after a close without TLS
+    /// close_notify if this syslog server has never sent one.
     pub(crate) async fn deliver(
         &self,
         identity: &Identity,

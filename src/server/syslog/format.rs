@@ -3,19 +3,21 @@
 use holdfast_client::evidence::Checkpoint;
 use holdfast_core::domain::{AuditOutcome, AuditRecord, ClusterId, Timestamp};
 
-/// Facility "log audit" (13), severity "notice" (5).
+/// Syslog priority of checkpoints and of audit records other than refusals: facility "log audit"
+/// (13), severity "notice" (5).
 const NOTICE_PRIORITY: u8 = 13 * 8 + 5;
-/// Facility "log audit" (13), severity "warning" (4). Used for refused calls.
+/// Syslog priority of the audit records of refused calls: facility "log audit" (13), severity
+/// "warning" (4).
 const WARNING_PRIORITY: u8 = 13 * 8 + 4;
 /// SD-ID of the structured data element. 32473 is the private enterprise number that RFC 5612
 /// reserves for documentation, used in the absence of a registered one.
 const SD_ID: &str = "holdfast@32473";
 
-/// The variable fields of a message header.
+/// The variable fields of a syslog message header (RFC 5424).
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Header<'a> {
     pub(super) priority: u8,
-    /// An RFC 3339 timestamp.
+    /// Timestamp of the syslog message in RFC 3339 format. `None` is written as `-`.
     pub(super) time: Option<&'a str>,
     pub(super) host: &'a str,
     pub(super) program: &'a str,
@@ -23,10 +25,10 @@ pub(super) struct Header<'a> {
     pub(super) kind: &'a str,
 }
 
-/// A structured data element: its SD-ID and its parameters as names and values.
+/// A structured data element of a syslog message: its SD-ID and its parameters as names and values.
 type Element<'a> = (&'a str, &'a [(&'a str, &'a str)]);
 
-/// The header fields that identify the sending server.
+/// The syslog header fields that identify the sending server: its host name and process id.
 #[derive(Debug, Clone)]
 pub(in super::super) struct SyslogOrigin {
     pub(in super::super) host: String,
@@ -34,7 +36,7 @@ pub(in super::super) struct SyslogOrigin {
 }
 
 impl SyslogOrigin {
-    /// Formats an audit record as a length-prefixed message whose text is the record's JSON.
+    /// Formats an audit record as a length-prefixed syslog message whose text is the record's JSON.
     pub(in super::super) fn record(
         &self,
         cluster: ClusterId,
@@ -61,9 +63,9 @@ impl SyslogOrigin {
         framed(message(&header, &[(SD_ID, &values)], json).as_bytes())
     }
 
-    /// Formats a checkpoint as a message. The text is exactly the line of the checkpoint file,
-    /// without the newline, so that it can be verified unchanged after extraction from the syslog
-    /// server's log.
+    /// Formats a checkpoint as a syslog message, without a length prefix. The text is exactly the
+    /// line of the checkpoint file, without the newline, so that it can be verified unchanged after
+    /// extraction from the syslog server's log.
     pub(super) fn message(&self, checkpoint: &Checkpoint) -> Result<Vec<u8>, serde_json::Error> {
         let line = checkpoint.to_line()?;
         let head = checkpoint.fields.head;
@@ -95,8 +97,8 @@ fn rfc3339(time: Timestamp) -> Option<String> {
     Some(jiff::Timestamp::from_millisecond(ms).ok()?.to_string())
 }
 
-/// Formats a message. The text has no byte order mark, which would end up in the extracted line and
-/// is not needed for plain ASCII.
+/// Formats a syslog message (RFC 5424) from its header, structured data and text. The text has no
+/// byte order mark, which would end up in the extracted line and is not needed for plain ASCII.
 pub(super) fn message(header: &Header<'_>, data: &[Element<'_>], text: &str) -> String {
     let mut message = format!("<{}>1 {}", header.priority, header.time.unwrap_or("-"));
     let fields =
@@ -150,7 +152,8 @@ fn push_value(message: &mut String, value: &str) {
     }
 }
 
-/// Prefixes a message with its length (octet counting).
+/// Frames a syslog message for a stream by prefixing it with its length in decimal and a space
+/// (octet counting).
 pub(super) fn framed(message: &[u8]) -> Vec<u8> {
     [format!("{} ", message.len()).as_bytes(), message].concat()
 }

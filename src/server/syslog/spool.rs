@@ -23,9 +23,9 @@ use tokio::sync::watch;
 
 use super::super::checkpoints::{CheckpointFileError, CheckpointSink};
 
-/// Maximum number of waiting checkpoints: a week's worth at one per minute.
+/// Maximum number of checkpoints waiting in the syslog spool: a week's worth at one per minute.
 const MAX_WAITING: usize = 10_000;
-/// Upper bound on the length of a line.
+/// Maximum length of the checkpoint line in a spool file, in bytes.
 const MAX_LINE_BYTES: u64 = 64 * 1024;
 
 const LOCK: &str = "lock";
@@ -33,7 +33,7 @@ const WAITING: &str = "waiting";
 const SENT: &str = "sent";
 const DAMAGED: &str = "damaged";
 
-/// A checkpoint that is waiting to be sent.
+/// Index entry of a spooled checkpoint that is waiting to be sent to the syslog server.
 #[derive(Debug, Clone, Copy)]
 struct Waiting {
     number: u64,
@@ -44,9 +44,9 @@ struct Waiting {
 #[derive(Debug, Default)]
 struct Queue {
     waiting: VecDeque<Waiting>,
-    /// Number of the newest checkpoint that was sent.
+    /// Spool file number of the newest checkpoint that was sent; `None` if none was.
     sent: Option<u64>,
-    /// Number that the next checkpoint gets.
+    /// Spool file number that the next checkpoint gets.
     next: u64,
 }
 
@@ -54,15 +54,16 @@ struct Queue {
 #[derive(Debug)]
 pub(super) struct Lock(#[expect(dead_code, reason = "held only to release the lock on drop")] File);
 
-/// The spool directory and its in-memory index.
+/// On-disk queue of checkpoints for the syslog server: the spool directory and its in-memory index.
 #[derive(Debug)]
 pub(in super::super) struct Spool {
     dir: PathBuf,
     cluster: ClusterId,
-    /// Maximum number of waiting checkpoints.
+    /// Maximum number of checkpoints waiting in the spool. When it is reached, a new checkpoint
+    /// replaces the newest waiting one.
     pub(super) limit: usize,
     queue: Mutex<Queue>,
-    /// Number of waiting checkpoints.
+    /// Watch channel that publishes the number of checkpoints waiting in the spool.
     count: watch::Sender<usize>,
     failing: AtomicBool,
     replaced: AtomicU64,
@@ -238,7 +239,8 @@ impl Spool {
         *self.count.borrow()
     }
 
-    /// Returns when the oldest waiting checkpoint was signed.
+    /// Returns when the oldest checkpoint waiting in the spool was signed, or `None` if none is
+    /// waiting.
     pub(super) fn oldest_signed(&self) -> Option<Timestamp> {
         self.queue.lock().waiting.front().map(|one| one.signed)
     }
@@ -310,7 +312,7 @@ fn lock(path: &Path) -> Result<Lock, CheckpointFileError> {
     Ok(Lock(file))
 }
 
-/// Removes a file, ignoring that it may not exist.
+/// Removes a spool file. Succeeds if the file does not exist.
 fn remove(path: &Path) -> Result<(), CheckpointFileError> {
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(io(path, error)),

@@ -25,9 +25,9 @@ pub(super) struct Authorization {
 }
 
 impl<S: Store> Batch<'_, S> {
-    /// Checks that at least one of the actor's grants includes `right`, and returns the grants. If
-    /// the command concerns a device, the caller must also check the scope with
-    /// [`Batch::check_device_scope`].
+    /// Checks that at least one of the actor's grants includes `right`, and returns the grants and
+    /// the right's device scope. If the command concerns a device, the caller must also check the
+    /// scope with [`Batch::check_device_scope`].
     pub(super) fn authorize(
         &self,
         context: &Context<'_>,
@@ -53,8 +53,8 @@ impl<S: Store> Batch<'_, S> {
         Err(Rejection::NotGranted { actor: actor.clone(), action }.into())
     }
 
-    /// Grants a role, or changes the scope of an existing grant. Repeating an identical grant
-    /// changes nothing, not even `granted_by`.
+    /// Grants a role to an operator, or changes the device scope of an existing grant. Repeating an
+    /// identical grant changes nothing, not even `granted_by`.
     pub(super) fn grant(
         &mut self,
         context: &Context<'_>,
@@ -84,8 +84,8 @@ impl<S: Store> Batch<'_, S> {
         self.finish_change(context, changed)
     }
 
-    /// Revokes a role. The administrator role cannot be revoked from the last administrator, nor
-    /// from the actor who sends the command.
+    /// Revokes an operator's role. The administrator role cannot be revoked from the last
+    /// administrator, nor from the actor who sends the command.
     pub(super) fn revoke(
         &mut self,
         context: &Context<'_>,
@@ -177,7 +177,8 @@ impl<S: Store> Batch<'_, S> {
         Ok(Accepted::Recorded)
     }
 
-    /// Audits the refusals that a node reports. A repeated request is not counted again.
+    /// Writes audit records for the requests that a node reports having refused itself. A repeated
+    /// report is not counted again.
     pub(super) fn audit_refusals(
         &mut self,
         context: &Context<'_>,

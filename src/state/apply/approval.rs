@@ -19,8 +19,8 @@ use crate::{
 };
 
 impl<S: Store> Batch<'_, S> {
-    /// Creates an approval request for the help desk, whether or not the disclosure will need an
-    /// approval.
+    /// Creates a help-desk request for a second person's approval to disclose a key, whether or not
+    /// the disclosure will need an approval.
     pub(super) fn request_approval(
         &mut self,
         context: &Context<'_>,
@@ -73,8 +73,9 @@ impl<S: Store> Batch<'_, S> {
         Ok(Accepted::ApprovalRequested { id, expires_at: approval.expires_at })
     }
 
-    /// Approves or denies a request. Only a second person can approve. An approval can be withdrawn
-    /// until it is used, and requesters can deny their own requests.
+    /// Approves or denies a request to disclose a key. Only a second person can approve. An
+    /// approval can be withdrawn until it is used, and requesters who may approve disclosures can
+    /// deny their own requests.
     pub(super) fn decide_approval(
         &mut self,
         context: &Context<'_>,
@@ -185,15 +186,17 @@ impl<S: Store> Batch<'_, S> {
         self.txn.put(Table::Approvals, &keys::approval(approval.id), value)
     }
 
-    /// Returns the expiry time of an approval that is given now.
+    /// Returns the expiry time of a disclosure approval that is given now, according to the
+    /// disclosure policy.
     fn approval_expiry(&self) -> RuleResult<Timestamp> {
         let approval_ms = self.policy()?.policy.approval_ms();
         let until = self.meta.time.as_millis().saturating_add(approval_ms);
         Ok(Timestamp::from_millis(until))
     }
 
-    /// Rejects a requester who has too many open approvals. If the table is full, deletes the
-    /// approvals that are no longer open.
+    /// Makes room for a new approval request. Rejects a requester who has too many open approvals.
+    /// If the approvals table is full, deletes the approvals that are no longer open, and rejects
+    /// the request if there are none.
     fn ensure_approval_capacity(&mut self, requester: &Actor) -> RuleResult<()> {
         let now = self.meta.time;
         let all = all_approvals(&self.txn)?;

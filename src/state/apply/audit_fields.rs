@@ -10,7 +10,8 @@ use crate::{
     NewAgentCa, ProposeMassRecovery, RequestApproval, UnsealedBy,
 };
 
-/// The fields of an audit record other than the actor, the time and the outcome.
+/// The command-specific fields of an audit record: the device, volume and key concerned, and the
+/// reason, user, ticket and detail text.
 #[derive(Debug, Clone, Default)]
 pub(super) struct AuditFields {
     pub(super) device: Option<DeviceId>,
@@ -65,8 +66,8 @@ fn controls_detail(body: &CommandBody) -> Text {
     }
 }
 
-/// Returns the audit detail of a command about the state as a whole, or empty text for any other
-/// command.
+/// Returns the audit detail of a state version, backup or restore confirmation command, or empty
+/// text for any other command.
 #[expect(clippy::wildcard_enum_match_arm, reason = "the caller has matched the command")]
 fn cluster_detail(body: &CommandBody) -> Text {
     match body {
@@ -408,7 +409,7 @@ pub(super) const fn action_of(body: &CommandBody) -> AuditAction {
 }
 
 /// Converts a string to an audit detail. The string's parts must be bounded far below the free-text
-/// limit and contain no control characters.
+/// limit and contain no control characters; an invalid string yields empty text.
 pub(super) fn detail_text(text: String) -> Text {
     Text::free("detail", text).unwrap_or_default()
 }

@@ -31,8 +31,8 @@ impl<S: Store> Batch<'_, S> {
         self.record_backup(context, &record)
     }
 
-    /// Records a stored backup. The backup is valid even if it took so long that another node has
-    /// started one in the meantime.
+    /// Records that a node has finished and stored a scheduled backup. The backup is valid even if
+    /// it took so long that another node has started one in the meantime.
     pub(super) fn finish_backup(
         &mut self,
         context: &Context<'_>,

@@ -47,9 +47,9 @@ impl<S: Store> Batch<'_, S> {
         self.finish_change(context, changed)
     }
 
-    /// Records a request for an exemption. A request by a device, or by a help desk that is limited
-    /// to groups, counts on the named device only. An exemption that has not expired stays as it
-    /// is, except that an operator's request replaces a device's.
+    /// Records a request to exempt a user from the compliance policy. A request by a device, or by
+    /// a help desk that is limited to groups, applies to the named device only. An exemption that
+    /// has not expired stays as it is, except that an operator's request replaces a device's.
     pub(super) fn request_exemption(
         &mut self,
         context: &Context<'_>,
@@ -110,8 +110,9 @@ impl<S: Store> Batch<'_, S> {
         self.finish_change(context, changed)
     }
 
-    /// Rejects a device's request beyond its own limit or the limit of all devices. A device
-    /// chooses its user names, so without these limits it could fill the table.
+    /// Rejects a device's exemption request if that device, or all devices together, have reached
+    /// the limit of open requests. A device chooses its user names, so without these limits it
+    /// could fill the exemptions table.
     fn check_device_requests(&self, device: DeviceId) -> RuleResult<()> {
         let check = |prefix: &[u8], limit: usize| -> RuleResult<()> {
             if self.meta.exemptions < limit as u64 {
@@ -128,7 +129,7 @@ impl<S: Store> Batch<'_, S> {
         check(keys::DEVICE_EXEMPTION_PREFIX, limits::MAX_DEVICE_EXEMPTION_REQUESTS)
     }
 
-    /// Returns a user's requests that count on one device only.
+    /// Returns a user's exemption requests that apply to a single device only.
     fn device_exemptions(&self, user: &User) -> Result<Vec<ExemptionRecord>, StoreError> {
         let mut all = exemptions_from(&self.txn, keys::DEVICE_EXEMPTION_PREFIX)?;
         all.retain(|one| keys::exemption(&one.user) == keys::exemption(user));
@@ -144,7 +145,8 @@ impl<S: Store> Batch<'_, S> {
         Err(Rejection::UnknownUser.into())
     }
 
-    /// Approves or refuses an exemption, whether or not one was requested.
+    /// Approves or refuses a user's exemption from the compliance policy, whether or not one was
+    /// requested.
     pub(super) fn decide_exemption(
         &mut self,
         context: &Context<'_>,
@@ -172,8 +174,9 @@ impl<S: Store> Batch<'_, S> {
         self.finish_change(context, true)
     }
 
-    /// Stores the leader's device totals for one day. A second total for the same day changes
-    /// nothing. No audit record is written, because the totals concern no individual.
+    /// Stores the leader's compliance totals for one day, and prunes totals past their retention. A
+    /// second total for the same day changes nothing. No audit record is written, because the
+    /// totals concern no individual.
     pub(super) fn store_day_total(
         &mut self,
         context: &Context<'_>,

@@ -11,7 +11,7 @@ use crate::query::{agent_ca_count, denied_by};
 use crate::records::{Denial, keys};
 use crate::{Accepted, CommandBody, Rejection, Store, StoreError, Table, codec};
 
-/// Minimum cluster size at which a member may be denied.
+/// Minimum number of cluster members at which one of them may be put on the deny-list.
 const MIN_MEMBERS_FOR_DENIAL: usize = 3;
 
 impl<S: Store> Batch<'_, S> {
@@ -51,8 +51,8 @@ impl<S: Store> Batch<'_, S> {
         .into())
     }
 
-    /// Denies an identity or a certificate. Denying a subject that is already denied changes
-    /// nothing, not even the reason.
+    /// Puts an identity, a certificate or an agent CA on the deny-list. Denying a subject that an
+    /// administrator has already denied changes nothing, not even the reason.
     pub(super) fn deny(
         &mut self,
         context: &Context<'_>,
@@ -66,8 +66,9 @@ impl<S: Store> Batch<'_, S> {
         self.finish_change(context, changed)
     }
 
-    /// Puts a subject on the deny-list. Returns `false` if it is there already. An administrator's
-    /// denial replaces that of an admission, which one person could lift.
+    /// Puts a subject on the deny-list. Returns `false` if it is there already and its entry is
+    /// kept. An administrator's denial replaces the temporary denial of an invited server, which
+    /// one person could lift.
     pub(super) fn add_denial(
         &mut self,
         context: &Context<'_>,
@@ -128,7 +129,9 @@ impl<S: Store> Batch<'_, S> {
         self.finish_change(context, changed)
     }
 
-    /// Checks that the denial can be lifted afterwards: an administrator and a quorum must remain.
+    /// Checks that a new deny-list entry is acceptable: the list must not be full, and an
+    /// administrator, a quorum and the newest agent CA must remain, so that the denial can be
+    /// lifted afterwards.
     fn check_denial(&mut self, context: &Context<'_>, subject: &DenialSubject) -> RuleResult<()> {
         if self.meta.denials >= limits::MAX_DENIALS {
             return Err(Rejection::TooManyDenials(self.meta.denials).into());
@@ -177,9 +180,9 @@ impl<S: Store> Batch<'_, S> {
         Ok(())
     }
 
-    /// Allows only one denied member at a time, and only in a cluster of three or more. The
-    /// proposing node has already checked that the responding voters form a majority without
-    /// `node`.
+    /// Checks that denying `node` leaves a quorum: only one member may be denied at a time, and
+    /// only in a cluster of three or more. The proposing node has already checked that the
+    /// responding voters form a majority without `node`.
     fn check_quorum_left(&self, node: NodeId) -> RuleResult<()> {
         if !self.meta.members.contains(&node) {
             return Ok(());

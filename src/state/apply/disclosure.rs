@@ -144,8 +144,8 @@ impl<S: Store> Batch<'_, S> {
         clearance_details
     }
 
-    /// Answers a retry within [`limits::DISCLOSURE_RETRY_WINDOW_MS`] with the key version of the
-    /// first response. The retry gets its own audit record and changes nothing else.
+    /// Answers a retried disclosure within [`limits::DISCLOSURE_RETRY_WINDOW_MS`] with the key
+    /// version of the first response. The retry gets its own audit record and changes nothing else.
     fn repeat_disclosure(
         &mut self,
         context: &Context<'_>,
@@ -202,9 +202,9 @@ impl<S: Store> Batch<'_, S> {
         })
     }
 
-    /// Enforces MBAM's rule: the help-desk role must name the user, including the domain, and the
-    /// advanced help-desk role need not. For an actor with both roles the advanced role applies,
-    /// but only to keys within its scope.
+    /// Enforces MBAM's rule for disclosures: the help-desk role must name the user, including the
+    /// domain, and the advanced help-desk role need not. For an actor with both roles the advanced
+    /// role applies, but only to keys within its scope.
     fn check_user(
         &self,
         permitted: &Authorization,
@@ -221,7 +221,8 @@ impl<S: Store> Batch<'_, S> {
     }
 }
 
-/// Enforces the rule of `check_user` before the device is known.
+/// Rejects a disclosure or approval request that names no domain-qualified user, unless the actor
+/// has the advanced help-desk role. `check_user` checks that role's scope once the key is known.
 pub(super) fn check_user_named(permitted: &Authorization, user: Option<&User>) -> RuleResult<()> {
     if !is_qualified_user(user) && permitted.grants.scope_of(Role::AdvancedHelpDesk).is_none() {
         return Err(Rejection::UserRequired.into());

@@ -23,7 +23,7 @@ use crate::{
 };
 
 impl<S: Store> Batch<'_, S> {
-    /// Creates the first or the next agent CA.
+    /// Stores the cluster's first or next agent CA, which signs device certificates.
     pub(super) fn create_agent_ca(
         &mut self,
         context: &Context<'_>,
@@ -97,7 +97,7 @@ impl<S: Store> Batch<'_, S> {
         self.finish_change(context, true)
     }
 
-    /// Revokes a token. The token stays listed until the table is full.
+    /// Revokes an enrolment token. The token stays listed until the tokens table is full.
     pub(super) fn revoke_token(
         &mut self,
         context: &Context<'_>,
@@ -300,8 +300,8 @@ impl<S: Store> Batch<'_, S> {
         Ok(writer.map(Replaced::of_configured_ca).into_iter().collect())
     }
 
-    /// Rejects a certificate from an unknown or withdrawn CA. The signing node may not yet have
-    /// learnt of the newest CA, or of the withdrawal of this one.
+    /// Rejects a device certificate from an unknown or withdrawn agent CA. The signing node may not
+    /// yet have learnt of the newest CA, or of the withdrawal of this one.
     pub(super) fn check_agent_ca(&mut self, certificate: &DeviceCertificate) -> RuleResult<()> {
         let number = certificate.agent_ca;
         let known = self.txn.get(Table::Keyring, &keys::agent_ca(number))?.is_some();
@@ -366,7 +366,8 @@ fn may_renew(context: &Context<'_>, known: Option<&Enrolment>) -> bool {
     known.holder_of(&presented.fingerprint).is_none_or(|(holder, _)| holder == known.installation)
 }
 
-/// Returns the id of the membership in `group`, which is created at log index `index` if needed.
+/// Returns the id of a device's membership in `group`, which is the log index at which it began.
+/// Adds the membership with id `index` if it does not exist.
 fn ensure_membership(memberships: &mut Vec<Membership>, group: &GroupName, index: u64) -> u64 {
     if let Some(existing) = memberships.iter().find(|one| one.group == *group) {
         return existing.since;
@@ -405,8 +406,8 @@ pub(super) fn device_audit_fields(device: DeviceId, detail: String) -> AuditFiel
     AuditFields { device: Some(device), detail: detail_text(detail), ..AuditFields::default() }
 }
 
-/// Returns the audit detail of a renewal. It names the presented certificate unless that is the
-/// device's newest.
+/// Returns the audit detail of a device certificate renewal. It names the issued certificate, and
+/// the presented one unless that is the device's newest.
 fn renewal_detail(
     issued: Fingerprint,
     newest: Option<Fingerprint>,

@@ -37,8 +37,8 @@ impl<S: Store> Batch<'_, S> {
         Ok(Accepted::Found { keys, truncated })
     }
 
-    /// Returns the device that a search names, if any. Every check of the query that can reject a
-    /// search is here.
+    /// Returns the device that a key search names, or `None` for a search by key id. Every check of
+    /// the query that can reject a search is here.
     fn searched_device(
         &mut self,
         permitted: &Authorization,

@@ -67,7 +67,8 @@ impl<S: Store> Batch<'_, S> {
         Ok((assigned_groups_from(&self.txn, shared)?, memberships.unwrap_or_default()))
     }
 
-    /// Records which certificate reports for a device that has enrolled more than once.
+    /// Records which certificate reports for a device that has enrolled more than once. Marks the
+    /// device id as shared if another certificate reports after a replaced one has.
     pub(super) fn track_reporting_certificate(
         &mut self,
         context: &Context<'_>,
@@ -185,8 +186,8 @@ impl<S: Store> Batch<'_, S> {
         Ok(Accepted::Enrolled(enrolment_response(&enrolment, false, false)))
     }
 
-    /// Assigns the groups of the shared id to the new id, so that the machine stays under the same
-    /// controls and within the scope of the same grants.
+    /// Assigns the groups of a shared device id to the new id of a machine that leaves it, so that
+    /// the machine stays under the same controls and within the scope of the same grants.
     fn inherit_assigned_groups(&mut self, shared: DeviceId, own: DeviceId) -> RuleResult<()> {
         for group in assigned_groups_from(&self.txn, shared)? {
             self.assign_group(own, &group)?;
@@ -194,8 +195,8 @@ impl<S: Store> Batch<'_, S> {
         Ok(())
     }
 
-    /// Checks the group limit for the new id, which inherits the groups of the shared id. An
-    /// administrator may already have added the new id to other groups.
+    /// Checks the group limit for a machine's new device id, which inherits the groups of the
+    /// shared id. An administrator may already have added the new id to other groups.
     fn check_combined_group_limit(&self, shared: DeviceId, own: DeviceId) -> RuleResult<()> {
         let mut groups = groups_from(&self.txn, shared)?;
         groups.extend(groups_from(&self.txn, own)?);
@@ -215,8 +216,9 @@ impl<S: Store> Batch<'_, S> {
         self.put_enrolment(&Enrolment { replaced: replaced.collect(), ..known.clone() })
     }
 
-    /// Rejects a machine that has left a shared id and is denied under its new id, because its
-    /// previous certificate is still valid.
+    /// Rejects a command sent under a shared device id by a machine that has left that id and is
+    /// denied under its new one. The check is needed because its previous certificate is still
+    /// valid.
     pub(super) fn refuse_denied_under_new_id(&mut self, context: &Context<'_>) -> RuleResult<()> {
         let Actor::Agent(shared) = context.command.actor else { return Ok(()) };
         if self.meta.denials == 0 || !self.is_shared(shared)? {
@@ -245,7 +247,7 @@ impl Replaced {
         Self { installation, membership: None, certificates, reported: false, became: None }
     }
 
-    /// Returns the record of an enrolment that is being replaced.
+    /// Converts a device's current enrolment into the record that is kept once it is replaced.
     fn of(known: &Enrolment) -> Self {
         let newest = Fingerprint::of(&known.certificate.der);
         let certificates = std::iter::once(newest).chain(known.earlier.iter().copied()).collect();

@@ -10,13 +10,14 @@ use crate::query::{enrolment_from, installation_from, key_record};
 use crate::records::{Device, Installation, InstallationId, keys};
 use crate::{ReportCompliance, Store, StoreError, Table, codec};
 
-/// The installation that sent a command.
+/// The installation of a device that sent a command, as identified by its certificate.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Sender {
     pub(super) installation: InstallationId,
-    /// The group membership of the keys that it escrows.
+    /// The id of the group membership that is stored with the keys that this installation escrows;
+    /// `None` if it has none.
     pub(super) membership: Option<u64>,
-    /// Whether a later enrolment under the same device id has replaced it.
+    /// Whether a later enrolment under the same device id has replaced this installation.
     is_replaced: bool,
 }
 
@@ -64,7 +65,8 @@ impl<S: Store> Batch<'_, S> {
         Ok(())
     }
 
-    /// Stores what a report states about its installation, and updates the index of claims.
+    /// Stores the host name, users and recovery key ids of a compliance report for the installation
+    /// that sent it, and updates the claims index.
     pub(super) fn record_installation(
         &mut self,
         device: &mut Device,

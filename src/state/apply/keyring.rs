@@ -70,9 +70,9 @@ impl<S: Store> Batch<'_, S> {
         Ok(Accepted::Bootstrapped)
     }
 
-    /// Adds a new epoch. Older epochs, and the keys encrypted to them, are kept. Epoch numbers may
-    /// be skipped, so that the numbers of epochs lost by reverting to an older copy of the state
-    /// are never reused.
+    /// Adds a new epoch of the escrow key. Older epochs, and the keys encrypted to them, are kept.
+    /// Epoch numbers may be skipped, so that the numbers of epochs lost by reverting to an older
+    /// copy of the state are never reused.
     pub(super) fn rotate(
         &mut self,
         context: &Context<'_>,
@@ -166,14 +166,14 @@ impl<S: Store> Batch<'_, S> {
         self.txn.record(Table::Keyring, &keys::SIGNER.into())
     }
 
-    /// Returns the check value of the root key that wraps the keyring.
+    /// Returns the check value of the root key that wraps the keyring, or `None` before bootstrap.
     pub(super) fn root_check(&mut self) -> Result<Option<[u8; 32]>, StoreError> {
         let root: Option<(ClusterId, _)> = self.txn.record(Table::Keyring, &keys::ROOT.into())?;
         Ok(root.map(|(_, check)| check))
     }
 
-    /// Returns true if the epoch exists. Old epochs are still accepted, so that a retry is never
-    /// rejected because of its age.
+    /// Returns true if the keyring has this epoch of the escrow key. Old epochs are still accepted,
+    /// so that a retry is never rejected because of its age.
     pub(super) fn has_epoch(&mut self, epoch: Epoch) -> Result<bool, StoreError> {
         Ok(self.txn.get(Table::Keyring, &keys::epoch(epoch))?.is_some())
     }

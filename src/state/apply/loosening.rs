@@ -17,7 +17,8 @@ use crate::{CommandBody, Store, Table};
 const DUAL_CONTROL_RIGHTS: [Right; 3] =
     [Right::DiscloseKeys, Right::ApproveDisclosures, Right::DecidePendingChanges];
 
-/// The part of the state that a command sets. Each has at most one pending change.
+/// A setting whose change can loosen dual control: a grant, a denial, a group membership, a device
+/// merge or the disclosure policy. Each setting has at most one pending change.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Setting<'a> {
     Grant(&'a OperatorName, Role),

@@ -63,7 +63,8 @@ impl<S: Store> Batch<'_, S> {
         (self.meta.time < self.meta.mass_recovery_until).then_some(self.meta.mass_recoveries)
     }
 
-    /// Proposes a mass recovery. The proposal replaces an earlier unconfirmed proposal.
+    /// Proposes a mass recovery, which temporarily suspends the disclosure quotas once it is
+    /// confirmed. The proposal replaces an earlier unconfirmed proposal.
     pub(super) fn propose_mass_recovery(
         &mut self,
         context: &Context<'_>,
@@ -106,8 +107,8 @@ impl<S: Store> Batch<'_, S> {
         Ok(Accepted::MassRecoveryProposed { number })
     }
 
-    /// Confirms another administrator's proposal, which suspends all quotas for the proposed
-    /// duration.
+    /// Confirms another administrator's mass recovery proposal, which suspends all disclosure
+    /// quotas for the proposed duration.
     pub(super) fn confirm_mass_recovery(
         &mut self,
         context: &Context<'_>,
@@ -155,7 +156,8 @@ impl<S: Store> Batch<'_, S> {
         self.finish_change(context, true)
     }
 
-    /// Returns the latest mass recovery, if it has this number and has not been ended.
+    /// Returns the latest mass recovery. Rejects the command unless it has this number and has not
+    /// been ended.
     fn mass_recovery(&self, number: u64) -> RuleResult<MassRecovery> {
         let last = mass_recovery_from(&self.txn)?;
         let named = last.filter(|last| last.number == number && last.ended.is_none());

@@ -68,14 +68,15 @@ pub(super) struct Batch<'a, S> {
     is_awaited: bool,
 }
 
-/// A decoded device record.
+/// A decoded device record in the cache of a batch of log entries.
 struct CachedDevice {
     device: Arc<Device>,
-    /// Whether the transaction holds an outdated version of the device.
+    /// Whether the cached device has changes that are not yet written to the transaction.
     changed: bool,
 }
 
-/// The context in which a command is applied.
+/// The context in which a command is applied: the command, its log position and the digest of its
+/// body.
 #[derive(Debug, Clone, Copy)]
 struct Context<'a> {
     position: Position,
@@ -130,7 +131,8 @@ impl<'a, S: Store> Batch<'a, S> {
         }
     }
 
-    /// Commits all entries and returns the resulting state metadata.
+    /// Commits the changes of all log entries in the batch to the store, and returns the resulting
+    /// state metadata.
     pub(super) fn commit(mut self) -> Result<StateMeta, StoreError> {
         self.flush_devices()?;
         self.txn.commit(&mut self.meta)?;
@@ -193,7 +195,7 @@ impl<'a, S: Store> Batch<'a, S> {
         }
     }
 
-    /// Appends the audit record of a rejection.
+    /// Appends the audit record of a rejected command, and returns the rejection.
     fn audit_rejection(
         &mut self,
         context: &Context<'_>,
@@ -293,7 +295,8 @@ impl<'a, S: Store> Batch<'a, S> {
         }
     }
 
-    /// Returns a device, and caches it in the batch because it will be written.
+    /// Returns a device record from the batch's cache, loading it from the transaction on first
+    /// use; `None` if the device is unknown.
     fn device(&mut self, id: DeviceId) -> Result<Option<Arc<Device>>, StoreError> {
         if let Some(cached) = self.devices.get(&id) {
             return Ok(Some(Arc::clone(&cached.device)));
@@ -306,8 +309,8 @@ impl<'a, S: Store> Batch<'a, S> {
         Ok(Some(device))
     }
 
-    /// Takes ownership of a device in order to modify it, without copying if there is no other
-    /// reference. The caller must return it with `put_device`.
+    /// Removes a device record from the batch's cache in order to modify it, without copying if
+    /// there is no other reference. The caller must return it with `put_device`.
     fn take_device(&mut self, device: Arc<Device>) -> Device {
         self.devices.remove(&device.id);
         Arc::unwrap_or_clone(device)
@@ -320,7 +323,7 @@ impl<'a, S: Store> Batch<'a, S> {
         device
     }
 
-    /// Writes the changed devices to the transaction.
+    /// Writes the changed device records from the batch's cache to the transaction.
     fn flush_devices(&mut self) -> Result<(), StoreError> {
         for (id, cached) in &mut self.devices {
             if std::mem::take(&mut cached.changed) {

@@ -15,7 +15,8 @@ use crate::{Accepted, CommandBody, Held, Rejection, Store, StoreError, Table, co
 
 impl<S: Store> Batch<'_, S> {
     /// Stores the command as a pending change if it loosens dual control, and returns the response
-    /// for its caller. A rule calls this after its checks and before its first write.
+    /// for its caller; `None` means that the command may be applied now. A rule calls this after
+    /// its checks and before its first write.
     pub(super) fn hold_if_loosening(
         &mut self,
         context: &Context<'_>,
@@ -198,7 +199,8 @@ fn supersedes(body: &CommandBody, change: &PendingChange) -> bool {
     body.setting() == change.command.body.setting()
 }
 
-/// Returns audit details that name the change's device, so that a search by device finds them.
+/// Returns the audit fields of a pending change. They name its device, so that a search by device
+/// finds the record.
 fn audit_fields(change: &PendingChange, detail: String) -> AuditFields {
     let device = AuditFields::of_body(&change.command.body).device;
     AuditFields { device, detail: detail_text(detail), ..AuditFields::default() }

@@ -9,26 +9,28 @@ use super::{Batch, Context, RuleResult};
 use crate::records::{QuotaWindow, Tallies, keys};
 use crate::{Rejection, Store, StoreError, Table, codec};
 
-/// A disclosure that is within the quotas and has been counted, but is not yet stored.
+/// The quota counters after counting one permitted disclosure, not yet written to the state.
 pub(super) struct QuotaCharge {
-    /// The requester's counters.
+    /// The requester's disclosure counters, including this disclosure.
     own: Tallies,
-    /// The cluster-wide counters.
+    /// The cluster-wide disclosure counters, including this disclosure.
     all: Tallies,
     /// The record keys of the requester's and the cluster-wide counters.
     keys: [Bytes; 2],
 }
 
 impl<S: Store> Batch<'_, S> {
-    /// Counts one more help-desk disclosure, or rejects it if a quota is exhausted.
+    /// Returns the quota counters with one more help-desk disclosure, without storing them, or
+    /// rejects the disclosure if a quota is exhausted.
     pub(super) fn charge(&mut self, context: &Context<'_>) -> RuleResult<QuotaCharge> {
         let policy = self.policy()?.policy;
         let keys = [keys::quota(&context.command.actor), Bytes::from_static(keys::CLUSTER_TALLIES)];
         self.counted(keys, |scope| policy.quota(scope))
     }
 
-    /// Counts one more self-service disclosure, or rejects it if a quota is exhausted. Self-service
-    /// has separate counters, so that it cannot use up the help desk's quota.
+    /// Returns the quota counters with one more self-service disclosure, without storing them, or
+    /// rejects the disclosure if a quota is exhausted. Self-service has separate counters, so that
+    /// it cannot use up the help desk's quota.
     pub(super) fn charge_self_service(&mut self, context: &Context<'_>) -> RuleResult<QuotaCharge> {
         let keys = [
             keys::self_service_quota(&context.command.actor),

@@ -106,8 +106,8 @@ impl<S: Store> Batch<'_, S> {
     }
 }
 
-/// Limits the number of volumes without a key, keeping the most recently reported ones. The limit
-/// is needed because every USB stick is a volume.
+/// Limits the number of a device's volumes without a key, keeping the most recently reported ones.
+/// The limit is needed because every USB stick is a volume.
 fn evict_oldest_volumes(device: &mut Device, report: &ReportCompliance) {
     let keyless = device.volumes.iter().filter(|volume| volume.key.is_none());
     let too_many = keyless.clone().count().saturating_sub(limits::MAX_DEVICE_VOLUMES);

@@ -12,7 +12,8 @@ use crate::records::{RememberedResponse, RequestRecord, keys};
 use crate::{Digest, Rejection, Store, StoreError, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
-    /// Returns the earlier request that this command repeats, or `None` if the command is new.
+    /// Returns the remembered request that this command repeats, or `None` if the command is new.
+    /// Rejects a request id that the actor has used with a different body.
     pub(super) fn earlier_request(
         &mut self,
         context: &Context<'_>,
@@ -38,7 +39,8 @@ impl<S: Store> Batch<'_, S> {
         self.requests.sequence(&command.actor, command.request_id).is_some()
     }
 
-    /// Remembers an accepted request and evicts the oldest requests beyond the limit.
+    /// Remembers an accepted request so that a retry is recognised, and evicts the oldest requests
+    /// beyond the limit.
     pub(super) fn remember(
         &mut self,
         context: &Context<'_>,
@@ -71,8 +73,8 @@ impl<S: Store> Batch<'_, S> {
         Ok(())
     }
 
-    /// Returns a request that the state metadata or the index lists. A missing record is
-    /// corruption.
+    /// Returns the remembered request with this sequence number, which the state metadata or the
+    /// index lists. A missing record is corruption.
     fn request(&mut self, sequence: u64) -> Result<RequestRecord, StoreError> {
         let request = self.txn.record(Table::Requests, &keys::sequence(sequence))?;
         request.ok_or_else(|| missing_request_error(sequence))

@@ -47,8 +47,8 @@ impl<S: Store> Batch<'_, S> {
         Ok(Accepted::Resealed { count })
     }
 
-    /// Replaces a key's ciphertext if it is still stored as expected. Returns true if it was
-    /// replaced.
+    /// Replaces a stored key's ciphertext with the re-encrypted one, unless it has changed in the
+    /// meantime. Returns true if it was replaced.
     fn replace_ciphertext(&mut self, new: &ResealedKey) -> RuleResult<bool> {
         if new.at.version == KeyVersion::NONE {
             return Ok(false);

@@ -16,8 +16,9 @@ use crate::{Accepted, KeepSession, Rejection, Store, StoreError, Table, codec};
 const MAX_SESSIONS_PER_SWEEP: usize = 2;
 
 impl<S: Store> Batch<'_, S> {
-    /// Creates a session, or renews one with the current roles. `changed` in the response reports
-    /// whether the session now exists; it does not if the user has logged out in the meantime.
+    /// Creates a portal session, or renews one with the current roles. `changed` in the response
+    /// reports whether the session now exists; it does not if it has expired or the user has logged
+    /// out in the meantime.
     pub(super) fn keep_session(
         &mut self,
         context: &Context<'_>,
@@ -62,7 +63,7 @@ impl<S: Store> Batch<'_, S> {
         Ok(Accepted::Done { changed: true })
     }
 
-    /// Ends the actor's session on logout.
+    /// Ends the actor's portal session on logout.
     pub(super) fn end_session(
         &mut self,
         context: &Context<'_>,
@@ -95,7 +96,8 @@ impl<S: Store> Batch<'_, S> {
         }
     }
 
-    /// Deletes expired sessions, starting with the oldest, which have the lowest numbers.
+    /// Deletes the expired sessions among the few oldest portal sessions, which have the lowest
+    /// numbers.
     fn sweep_sessions(&mut self) -> Result<(), StoreError> {
         for (key, _) in self.txn.range(Table::Sessions, &[], &[], MAX_SESSIONS_PER_SWEEP)? {
             let session: Option<Session> = self.txn.record(Table::Sessions, &key)?;

@@ -12,12 +12,13 @@ use crate::{
     Accepted, Applied, Enrolled, Held, KeyRef, KeySummary, Outcome, ReceiptBody, Rejection,
 };
 
-/// Encodes a response.
+/// Encodes the state machine's response to a log entry, for the leader to send to the node that
+/// received the request.
 pub fn encode_applied(applied: &Applied) -> Bytes {
     to_bytes::<pb::Applied>(&applied.to_stored())
 }
 
-/// Decodes a response.
+/// Decodes the state machine's response to a log entry, as sent by the leader.
 ///
 /// # Errors
 /// Returns an error if this program version cannot decode the bytes.

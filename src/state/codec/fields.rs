@@ -9,16 +9,18 @@ use prost::Message;
 
 use super::CodecError;
 
-/// A value that is stored as an `S`: a number, a string, bytes or a message.
+/// Conversion between a value and its protobuf representation `S`: a number, a string, bytes or a
+/// message.
 pub(super) trait Codec<S>: Sized {
-    /// Returns the stored form.
+    /// Converts the value to its protobuf representation.
     fn to_stored(&self) -> S;
 
-    /// Converts the stored form to a value. Errors name `field`.
+    /// Converts a protobuf representation to a validated value. Errors name `field`.
     fn from_stored(stored: S, field: &'static str) -> Result<Self, CodecError>;
 }
 
-/// The value type of a table. Data in a record's key is not repeated in its value.
+/// A type that is encoded as the value of a state table record. Data in a record's key is not
+/// repeated in its value.
 pub(crate) trait TableValue: Sized {
     fn encode(&self) -> Bytes;
 
@@ -26,12 +28,12 @@ pub(crate) trait TableValue: Sized {
     fn decode(key: &[u8], value: &Bytes) -> Result<Self, CodecError>;
 }
 
-/// Encodes a message. Encoding into a growable buffer cannot fail.
+/// Encodes a protobuf message. Encoding into a growable buffer cannot fail.
 pub(super) fn to_bytes<M: Message>(message: &M) -> Bytes {
     message.encode_to_vec().into()
 }
 
-/// Decodes a message. Its byte fields share the memory of `bytes`.
+/// Decodes a protobuf message. Its byte fields share the memory of `bytes`.
 pub(super) fn from_bytes<M: Message + Default>(bytes: &Bytes) -> Result<M, CodecError> {
     M::decode(bytes.clone()).map_err(CodecError::Malformed)
 }
@@ -287,7 +289,8 @@ macro_rules! empty_is_none {
 
 empty_is_none!(Bytes, String, u64);
 
-/// An optional event and its time. The stored time is zero until the event happens.
+/// Encodes an optional event and its time as two protobuf fields. The stored time is zero until the
+/// event happens.
 impl<T: Codec<S>, S> Codec<(Option<S>, u64)> for Option<(T, Timestamp)> {
     fn to_stored(&self) -> (Option<S>, u64) {
         let (what, at) = self.as_ref().map(|(what, at)| (what.to_stored(), at.as_millis())).unzip();

@@ -30,7 +30,7 @@ pub(super) use command::decode_entry;
 pub(super) use fields::TableValue;
 pub(super) use records::{grant_key, sequence_from};
 
-/// Encodes the value of a record.
+/// Encodes the value of a state table record as protobuf.
 pub(super) fn encode(value: &impl TableValue) -> Bytes {
     value.encode()
 }
@@ -39,13 +39,14 @@ pub(super) fn decode<T: TableValue>(key: &[u8], value: &Bytes) -> Result<T, Code
     T::decode(key, value)
 }
 
-/// The input is not a valid encoding for this program version.
+/// An error in decoding a stored record, a command or a response: the bytes are not a valid
+/// encoding for this program version.
 #[derive(Debug, thiserror::Error)]
 pub enum CodecError {
     /// The input is not a protobuf message.
     #[error("not a message")]
     Malformed(#[source] prost::DecodeError),
-    /// A required field is missing.
+    /// The decoded message lacks the named required field.
     #[error("{0} is missing")]
     Missing(&'static str),
     /// An enum has a value that this program version does not know.
@@ -54,12 +55,12 @@ pub enum CodecError {
     /// A command requires a newer state version than the current one.
     #[error("it needs version {needs} of the state, which has version {has}")]
     NewerState {
-        /// The version that the command requires.
+        /// The state version that the command requires.
         needs: StateVersion,
         /// The current state version.
         has: StateVersion,
     },
-    /// A field is malformed.
+    /// A field of the decoded message has an invalid value.
     #[error("a field is not well-formed")]
     Invalid(#[from] FieldError),
 }

@@ -10,7 +10,8 @@ use super::{AuditPosition, Position};
 use crate::Rejection;
 use crate::records::KeyRef;
 
-/// The result of applying one log entry.
+/// The result of applying one log entry: its position, the command's outcome and the head of the
+/// audit log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Applied {
     pub position: Position,
@@ -25,12 +26,13 @@ pub type Outcome = Result<Accepted, Rejection>;
 /// The response to an accepted command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Accepted {
-    /// The keyring was created.
+    /// The cluster was bootstrapped: its keyring and first administrator exist.
     Bootstrapped,
-    /// The key is stored, now or by an earlier identical request.
+    /// The recovery key is escrowed, now or by an earlier identical request. Carries the fields of
+    /// its receipt.
     Escrowed(ReceiptBody),
-    /// The report was stored. The lists cover only the volumes that the report names or whose
-    /// newest key the reporting installation escrowed.
+    /// The compliance report was stored. The lists cover only the volumes that the report names or
+    /// whose newest key the reporting installation escrowed.
     Reported {
         /// The volumes that must rotate because their newest key was disclosed or a rotation was
         /// ordered.
@@ -44,16 +46,17 @@ pub enum Accepted {
     },
     /// The results of a key search.
     Found {
-        /// The matching keys, at most 200.
+        /// The key versions that match the search, at most 200.
         keys: Vec<KeySummary>,
-        /// Whether more keys matched.
+        /// Whether the search result is incomplete, so that more keys may match.
         truncated: bool,
     },
-    /// The node that authenticated the caller may decrypt the key.
+    /// The disclosure was permitted and audited: the node that authenticated the caller may decrypt
+    /// the key.
     Disclosed {
-        /// The key version after the disclosure.
+        /// The summary of the disclosed key version, in its state after the disclosure.
         key: KeySummary,
-        /// Whether this repeats an earlier response.
+        /// Whether the request was a retry of an earlier disclosure.
         repeated: bool,
     },
     /// A change, such as a grant, revocation, denial, seal or unseal, was applied.
@@ -61,7 +64,7 @@ pub enum Accepted {
         /// Whether the command changed the state.
         changed: bool,
     },
-    /// Keys were re-encrypted.
+    /// Keys that were re-encrypted to a newer epoch were stored.
     Resealed {
         /// The number of submitted keys that were replaced. A key that was no longer stored as
         /// expected is left unchanged.
@@ -69,23 +72,25 @@ pub enum Accepted {
     },
     /// A certificate was issued to the device.
     Enrolled(Enrolled),
-    /// The approval request was created.
+    /// A request for a second person's approval of a disclosure was created.
     ApprovalRequested {
         id: ApprovalId,
-        /// The deadline for a decision.
+        /// The time at which the approval request expires unless it has been decided.
         expires_at: Timestamp,
     },
     /// A mass recovery was proposed.
     MassRecoveryProposed { number: u64 },
     /// The command was not applied: it is stored as a pending change.
     Held(Held),
-    /// The audit record was written.
+    /// The command was accepted and has no result to return; typically it only writes an audit
+    /// record.
     Recorded,
     /// The entry is a blank or a membership entry, not a command.
     Nothing,
 }
 
-/// The pending change that a command was stored as.
+/// The response to a command that was stored as a pending change instead of being applied: the
+/// change's number and when it takes effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Held {
     /// Number of the pending change.
@@ -94,21 +99,23 @@ pub struct Held {
     pub effective_at: Timestamp,
 }
 
-/// The result of an enrolment or a renewal.
+/// The result of a device's enrolment or certificate renewal: the issued certificate, its expiry
+/// and its CA.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Enrolled {
     /// The device's DER certificate.
     pub certificate: Bytes,
     pub not_after: Timestamp,
-    /// The number of the issuing CA.
+    /// The number of the agent CA that issued the device's certificate.
     pub agent_ca: u32,
-    /// Whether the device had enrolled before.
+    /// Whether the enrolment replaced an earlier installation of the device.
     pub again: bool,
-    /// Whether this repeats an earlier response.
+    /// Whether the request was a retry, answered with the certificate that was issued earlier.
     pub repeated: bool,
 }
 
-/// The fields of a receipt, which the responding node signs.
+/// The fields of an escrow receipt, the proof that a key is stored, which the responding node
+/// signs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReceiptBody {
     /// The device that escrowed the key.
@@ -118,21 +125,21 @@ pub struct ReceiptBody {
     pub protector: ProtectorId,
     /// The version assigned to the key.
     pub version: KeyVersion,
-    /// The SHA-256 of the ciphertext as first received.
+    /// The SHA-256 digest of the encrypted key and key package as first received.
     pub sealed_digest: [u8; 32],
     /// The log entry that first stored the key.
     pub position: Position,
-    /// The head of the audit log immediately after that entry's audit record.
+    /// The head of the audit log immediately after the audit record of the escrow.
     pub audit: AuditPosition,
     pub escrowed_at: Timestamp,
 }
 
-/// A key version without its secret.
+/// The metadata of one version of a stored recovery key, without the key itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeySummary {
     pub protector: ProtectorId,
     pub version: KeyVersion,
-    /// The device that escrowed the key.
+    /// The device to which the key belongs.
     pub device: DeviceId,
     /// The volume that the key unlocks.
     pub volume: VolumeId,
@@ -141,7 +148,7 @@ pub struct KeySummary {
     /// The key's lifecycle state.
     pub state: KeyState,
     pub escrowed_at: Timestamp,
-    /// The time of the most recent disclosure, if any.
+    /// The time of the key's most recent disclosure; `None` if it was never disclosed.
     pub disclosed_at: Option<Timestamp>,
     /// Whether a key package was escrowed with the key.
     pub has_package: bool,

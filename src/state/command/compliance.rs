@@ -5,42 +5,44 @@ use holdfast_core::domain::{DeviceId, PolicyText, Text, User};
 /// A command that sets the compliance policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SetCompliancePolicy {
-    /// The version of the policy that this one replaces, or 0 for the first. It prevents
-    /// overwriting a concurrent change unnoticed.
+    /// The version of the compliance policy that the new one replaces, or 0 for the first. It
+    /// prevents overwriting a concurrent change unnoticed.
     pub replaces: u64,
     pub text: PolicyText,
 }
 
-/// A command that requests an exemption.
+/// A command that requests a user's exemption from the compliance policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestExemption {
     pub user: User,
-    /// The device that the user uses: the actor, or a device that the help desk names.
+    /// The device of the user to be exempted: the actor, or a device that the help desk names;
+    /// `None` if none is named.
     pub device: Option<DeviceId>,
     pub reason: Text,
 }
 
-/// The compliance totals of one day.
+/// The number of devices in each compliance status on one day.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DayTotal {
-    /// The day, counted from the Unix epoch.
+    /// The day of the compliance totals, in days since the Unix epoch.
     pub day: u32,
     /// The number of devices in each status, in the order of
     /// [`holdfast_core::domain::ComplianceStatus::ALL`].
     pub counts: Vec<u64>,
     /// The version of the policy against which the devices were evaluated.
     pub policy_version: u64,
-    /// Log index of the state that was counted.
+    /// The log index of the state in which the devices were counted.
     pub index: u64,
 }
 
-/// A command that approves or refuses an exemption. No prior request is needed.
+/// A command that approves or refuses a user's exemption from the compliance policy. No prior
+/// request is needed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DecideExemption {
     pub user: User,
-    /// Whether the user is exempt.
+    /// True to approve the user's exemption from the compliance policy, false to refuse it.
     pub approve: bool,
-    /// The duration of an approved exemption.
+    /// The duration of an approved exemption, in days.
     pub days: u32,
     pub reason: Text,
 }

@@ -10,16 +10,17 @@ use crate::records::KeyRef;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Disclose {
     pub protector: ProtectorId,
-    /// The key version; [`KeyVersion::NONE`] for the newest version with this id.
+    /// The version of the key to disclose; [`KeyVersion::NONE`] for the newest version with this
+    /// id.
     pub version: KeyVersion,
     pub reason: Reason,
     /// The user for whom the key is requested.
     pub user: Option<User>,
-    /// Ticket number; may be empty.
+    /// The help-desk ticket number of the disclosure; may be empty.
     pub ticket: Text,
     /// The approval that authorises the disclosure. It is consumed whether or not it was needed.
     pub approval: Option<ApprovalId>,
-    /// Whether the key package is requested too. The audit record states it.
+    /// Whether the key package is to be disclosed with the key. The audit record states it.
     pub with_package: bool,
 }
 
@@ -39,8 +40,8 @@ pub struct DisclosureFailed {
 /// A command that sets the disclosure policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SetDisclosurePolicy {
-    /// The policy's revision at the time of the request. It prevents overwriting a concurrent
-    /// change unnoticed.
+    /// The disclosure policy's revision at the time of the request. It prevents overwriting a
+    /// concurrent change unnoticed.
     pub revision: u64,
     pub policy: DisclosurePolicy,
 }
@@ -49,29 +50,30 @@ pub struct SetDisclosurePolicy {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestApproval {
     pub protector: ProtectorId,
-    /// The key version; [`KeyVersion::NONE`] for the newest version with this id.
+    /// The version of the key whose disclosure is to be approved; [`KeyVersion::NONE`] for the
+    /// newest version with this id.
     pub version: KeyVersion,
     pub reason: Reason,
     /// The user for whom the key is requested.
     pub user: Option<User>,
-    /// Ticket number; may be empty.
+    /// The help-desk ticket number of the approval request; may be empty.
     pub ticket: Text,
 }
 
-/// A command that approves or denies an approval request.
+/// A command that approves or denies a request to disclose a key under dual control.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DecideApproval {
     pub approval: ApprovalId,
-    /// True to approve, false to deny.
+    /// True to approve the disclosure request, false to deny it.
     pub approve: bool,
-    /// The reason for the decision; may be empty.
+    /// The reason for approving or denying the disclosure request; may be empty.
     pub reason: Text,
 }
 
 /// A command that proposes to suspend the disclosure quotas for a limited time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProposeMassRecovery {
-    /// The duration in milliseconds, counted from the confirmation.
+    /// How long the mass recovery suspends the quotas, in milliseconds from its confirmation.
     pub duration_ms: u64,
     pub reason: Text,
 }

@@ -14,21 +14,22 @@ pub struct Rekey {
     pub replaces: [u8; 32],
     /// The check value of the new root key.
     pub root_check: [u8; 32],
-    /// Private key of the signer.
+    /// The escrow signer's private key, wrapped with the new root key.
     pub signer: Wrapped,
-    /// The private keys of all epochs, oldest first.
+    /// The private escrow keys of all epochs, oldest first, wrapped with the new root key.
     pub epochs: Vec<Wrapped>,
-    /// The private keys of all agent CAs, in the order of their numbers.
+    /// The private keys of all agent CAs, in the order of their numbers, wrapped with the new root
+    /// key.
     pub agent_cas: Vec<Wrapped>,
-    /// How the new root key is split into key shares, if it is.
+    /// How the new root key is split into key shares; `None` if it is not split.
     pub shares: Option<ShareSet>,
 }
 
 /// A command that installs a new certificate for the escrow signer's existing key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RenewSigner {
-    /// The fingerprint of the certificate to replace. The proposer has checked that it has the same
-    /// public key as the new certificate.
+    /// The fingerprint of the escrow signer's certificate that is to be replaced. The proposer has
+    /// checked that it has the same public key as the new certificate.
     pub replaces: Fingerprint,
     /// The DER certificate chain, starting with the signer's certificate.
     pub chain: Vec<Bytes>,
@@ -47,9 +48,10 @@ pub struct Rotate {
 /// A command that stores re-encrypted keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reseal {
-    /// The epoch to which the keys are encrypted.
+    /// The escrow key epoch to which the keys were re-encrypted.
     pub epoch: Epoch,
-    /// The keys, at most [`holdfast_core::domain::limits::MAX_RESEALED_KEYS`].
+    /// The re-encrypted keys to store, at most
+    /// [`holdfast_core::domain::limits::MAX_RESEALED_KEYS`].
     pub keys: Vec<ResealedKey>,
 }
 
@@ -57,7 +59,7 @@ pub struct Reseal {
 /// one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResealedKey {
-    /// The key id and version.
+    /// The id and version of the stored key whose ciphertext is replaced.
     pub at: KeyRef,
     /// The [`holdfast_core::domain::sealed_digest`] of the ciphertext to replace.
     pub replaces: [u8; 32],
@@ -76,7 +78,8 @@ pub struct Unseal {
     pub by: UnsealedBy,
 }
 
-/// The method of unsealing.
+/// How the cluster or a node is unsealed: by an administrator's order, with key shares, or by a
+/// peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum UnsealedBy {
     /// An administrator's order: nodes may load the root key from their configured source.
@@ -84,9 +87,9 @@ pub enum UnsealedBy {
     /// Enough key shares, which one node has received and verified. This unseals that node and the
     /// nodes that have the root key in a file, but no others.
     Shares {
-        /// The node that received the shares.
+        /// The node that received the key shares.
         node: NodeId,
-        /// The share numbers, in ascending order.
+        /// The numbers of the key shares that were used to unseal, in ascending order.
         numbers: Vec<u8>,
     },
     /// A transfer of the root key from another node. This does not end a seal: the root key is

@@ -51,7 +51,7 @@ pub fn compliance_policy(store: &impl Store) -> Result<(u64, CompliancePolicy), 
     Ok((newest.version, parsed_policy(&newest)?))
 }
 
-/// Parses a stored version of the policy.
+/// Parses a stored version of the compliance policy.
 ///
 /// # Errors
 /// Returns an error if this program cannot parse the policy.
@@ -111,7 +111,8 @@ pub(crate) fn exemptions_from(
     }
 }
 
-/// Returns the exemption that applies to a device: the weakest exemption among these users.
+/// Returns the compliance exemption that applies to a device: the weakest exemption among its
+/// users, or none if it has no users.
 ///
 /// # Errors
 /// Returns an error if the store cannot be read.
@@ -130,7 +131,8 @@ pub fn exemption_of(
     Ok(least.unwrap_or_default())
 }
 
-/// Evaluates a device that is in these groups against the policy.
+/// Evaluates a device against the compliance policy for its groups, taking its users' exemptions
+/// into account.
 ///
 /// # Errors
 /// Returns an error if the store cannot be read.
@@ -148,14 +150,14 @@ pub fn verdict(
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeviceEvaluation {
     pub verdict: Verdict,
-    /// The policy that applies to the device.
+    /// The part of the compliance policy that applies to the device.
     pub policy: DevicePolicy,
-    /// The evaluated volumes, in id order.
+    /// The compliance evaluation inputs of the volumes in the device's last report, in id order.
     pub drives: Vec<VolumePosture>,
 }
 
 impl DeviceEvaluation {
-    /// Evaluates a device against its policy.
+    /// Evaluates a device's last report against the compliance policy that applies to it.
     pub fn of(device: &Device, policy: DevicePolicy, exemption: Exemption, now: Timestamp) -> Self {
         let drives = device.drives();
         let verdict = device.evaluation_input(&drives, exemption).evaluate(&policy, now);
@@ -194,7 +196,7 @@ impl Device {
         self.volumes.iter().filter(move |volume| last.is_some() && at(volume) == last)
     }
 
-    /// Returns the evaluation inputs for the volumes in the last report.
+    /// Returns the compliance evaluation inputs for the volumes in the device's last report.
     pub fn drives(&self) -> Vec<VolumePosture> {
         let facts = |volume: &Volume| {
             let (report, _) = volume.compliance.as_ref()?;
@@ -203,7 +205,7 @@ impl Device {
         self.reported().filter_map(facts).collect()
     }
 
-    /// Returns the evaluation inputs for the device.
+    /// Returns the device's inputs for evaluation against the compliance policy.
     pub fn evaluation_input<'a>(
         &self,
         drives: &'a [VolumePosture],

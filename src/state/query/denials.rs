@@ -6,8 +6,9 @@ use super::{Source, decode_records, key_successor, keys};
 use crate::records::Denial;
 use crate::{Store, StoreError, Table};
 
-/// Returns the deny-list entry that blocks a caller. The actor is checked first, then its
-/// certificate, then the agent CA that issued the certificate.
+/// Returns the subject of the deny-list entry that blocks a caller, or `None` if the caller is not
+/// denied. The actor is checked first, then its certificate, then the agent CA that issued the
+/// certificate.
 ///
 /// # Errors
 /// Returns an error if the store cannot be read.

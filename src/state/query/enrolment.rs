@@ -40,7 +40,7 @@ pub(crate) fn needs_ca_migration_from(
     Ok(newest.is_some_and(|newest| signed_by != newest.number))
 }
 
-/// Returns the number of agent CAs.
+/// Returns the number of agent CAs that the cluster has created, including withdrawn ones.
 pub(crate) fn agent_ca_count(source: &impl Source) -> Result<u32, StoreError> {
     let records = source.range(Table::Keyring, keys::AGENT_CA_PREFIX, &[], SCAN_RECORDS)?;
     Ok(u32::try_from(records.len()).unwrap_or(u32::MAX))

@@ -12,7 +12,7 @@ use super::{codec, corruption_error};
 use crate::records::{Device, Enrolment, ExemptionRecord, KeyRecord, PolicyVersion};
 use crate::{DayTotal, StoreError, Table};
 
-/// The exportable content of a record.
+/// The decoded content of a state record for the tabular export, without any secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ExportedRecord {
     Device(Box<Device>),
@@ -28,7 +28,7 @@ pub enum ExportedRecord {
     Total(DayTotal),
 }
 
-/// A key version without the key material.
+/// The metadata of one recovery key version for the tabular export, without the key material.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExportedKey {
     pub protector: ProtectorId,
@@ -39,7 +39,7 @@ pub struct ExportedKey {
     /// The epoch of the escrow key to which the key is encrypted.
     pub epoch: Epoch,
     pub escrowed_at: Timestamp,
-    /// The time of the most recent disclosure, if any.
+    /// The time of the key's most recent disclosure; `None` if it was never disclosed.
     pub disclosed_at: Option<Timestamp>,
     /// The operator who imported the key; `None` if the device escrowed it.
     pub imported_by: Option<OperatorName>,

@@ -29,8 +29,8 @@ pub(crate) fn groups_from(
     Ok(groups)
 }
 
-/// Returns the groups that were assigned to a device, which are stored separately from its
-/// enrolment.
+/// Returns the groups that administrators assigned to a device, which are stored separately from
+/// the groups of its enrolment tokens.
 pub(crate) fn assigned_groups_from(
     source: &impl Source,
     device: DeviceId,

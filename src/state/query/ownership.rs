@@ -29,7 +29,8 @@ pub(crate) fn installation_from(
     read_record(source, Table::Installations, &keys::installation(device, id))
 }
 
-/// Returns at most `limit` installations whose last report made `claim`.
+/// Returns at most `limit` installations whose last report contained `claim`: a user, a host name
+/// or a recovery key id.
 pub(super) fn claimants(
     source: &impl Source,
     claim: Claim,

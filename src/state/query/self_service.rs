@@ -12,9 +12,10 @@ use super::{
 use crate::records::{Claim, KeyRecord};
 use crate::{KeySummary, Store, StoreError};
 
-/// Maximum number of installations that are listed for one account.
+/// Maximum number of installations whose keys self-service lists for one user account.
 const MAX_INSTALLATIONS: usize = 100;
-/// Maximum number of keys that are listed for one installation. Windows may ask for an older key.
+/// Maximum number of keys that self-service lists for one installation. Windows may ask for an
+/// older key.
 const MAX_KEYS: usize = 20;
 
 /// Returns the keys that a person with these accounts may obtain through self-service: device by

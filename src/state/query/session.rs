@@ -4,7 +4,7 @@ use super::{Source, keys, read_record};
 use crate::records::Session;
 use crate::{Store, StoreError, Table};
 
-/// Returns the session with this number.
+/// Returns the portal session with this number, or `None` if none is stored. Expiry is not checked.
 ///
 /// # Errors
 /// Returns an error if the store cannot be read.

@@ -13,7 +13,7 @@ pub struct BackupRecord {
     pub begun_at: Timestamp,
     /// Whether the last backup has not yet been reported as finished.
     pub running: bool,
-    /// The newest stored backup.
+    /// The newest scheduled backup that was stored; `None` if none has finished yet.
     pub stored: Option<StoredBackup>,
 }
 

@@ -5,46 +5,49 @@ use holdfast_core::domain::{Actor, DeviceId, PolicyText, Text, Timestamp, User};
 /// A version of the compliance policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PolicyVersion {
-    /// The version number, starting at 1.
+    /// The version number of the compliance policy, starting at 1.
     pub version: u64,
     pub text: PolicyText,
     pub set_by: Actor,
     pub set_at: Timestamp,
 }
 
-/// The status of an exemption.
+/// The status of a user's exemption from the compliance policy: requested, approved or refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExemptionState {
-    /// The request has not been decided.
+    /// The exemption was requested and not yet decided; the user is temporarily exempt.
     Requested,
-    /// The user is exempt.
+    /// The exemption was approved: the user is exempt from the compliance policy until it expires.
     Approved,
     /// The user is not exempt, and cannot request an exemption again until the refusal expires.
     Refused,
 }
 
-/// A user's current exemption. Its history is in the audit log.
+/// A user's current exemption from the compliance policy, or the request for or refusal of one. Its
+/// history is in the audit log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExemptionRecord {
     pub user: User,
     pub state: ExemptionState,
-    /// The expiry time.
+    /// The time at which the exemption, its request or its refusal expires.
     pub until: Timestamp,
-    /// The actor who made the request or the latest decision.
+    /// The actor who requested the exemption or made the latest decision on it.
     pub by: Actor,
-    /// The time of that request or decision.
+    /// The time of the exemption request or of the latest decision on it.
     pub at: Timestamp,
-    /// The reason for that request or decision.
+    /// The reason given for the exemption request or for the latest decision on it.
     pub reason: Text,
-    /// The device for which the exemption was requested.
+    /// The device for which the exemption was requested; `None` if none was named.
     pub device: Option<DeviceId>,
-    /// Whether it counts only on that device. This is so for a request by the device itself or by
-    /// a help desk that is limited to groups, since neither has authority over other devices.
+    /// Whether the exemption applies only to the device for which it was requested. This is so for
+    /// a request by the device itself or by a help desk that is limited to groups, since neither
+    /// has authority over other devices.
     pub device_only: bool,
 }
 
 impl ExemptionRecord {
-    /// Returns the one device on which the exemption counts, or `None` if it counts on all.
+    /// Returns the one device to which the exemption applies, or `None` if it applies to all of the
+    /// user's devices.
     pub fn scope(&self) -> Option<DeviceId> {
         self.device.filter(|_| self.device_only)
     }

@@ -13,7 +13,7 @@ pub struct Approval {
     pub id: ApprovalId,
     /// The only key version to which the approval applies.
     pub key: KeyRef,
-    /// The device that escrowed the key.
+    /// The device to which the requested key belongs.
     pub device: DeviceId,
     /// The volume that the key unlocks.
     pub volume: VolumeId,
@@ -23,52 +23,53 @@ pub struct Approval {
     pub reason: Reason,
     /// The user for whom the key is requested.
     pub user: Option<User>,
-    /// Ticket number; may be empty.
+    /// The help-desk ticket number of the approval request; may be empty.
     pub ticket: Text,
     /// The deadline for the decision or, once approved, for using the approval.
     pub expires_at: Timestamp,
     pub state: ApprovalState,
-    /// The decision; `None` until one is made.
+    /// The decision to approve or deny the disclosure request; `None` until one is made.
     pub decision: Option<Decision>,
 }
 
 /// The status of an approval request. Expiry is not stored: it is derived from the expiry time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ApprovalState {
-    /// The request has not been decided.
+    /// The disclosure request has not yet been approved or denied.
     Pending,
-    /// The approval may be used once.
+    /// The disclosure request was approved, and the approval may be used once.
     Approved,
-    /// The request was denied.
+    /// The disclosure request was denied, or its approval was withdrawn.
     Denied,
-    /// The approval was used.
+    /// The approval was used for a disclosure and cannot be used again.
     Used { at: Timestamp },
 }
 
-/// A decision on an approval request.
+/// The record of who approved or denied a disclosure request, when and why.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Decision {
     pub by: Actor,
-    /// The decider's certificate; `None` if there was none, as with a token that is not bound to a
-    /// certificate.
+    /// The fingerprint of the certificate with which the approval request was decided; `None` if
+    /// there was none, as with a token that is not bound to a certificate.
     pub certificate: Option<Fingerprint>,
     pub at: Timestamp,
-    /// The reason for the decision; may be empty.
+    /// The reason for approving or denying the disclosure request; may be empty.
     pub reason: Text,
 }
 
 impl Approval {
-    /// Returns true if the request can still be decided or used.
+    /// Returns true if the approval request is pending or approved and has not expired, so that it
+    /// can still be decided or used.
     pub fn is_open(&self, now: Timestamp) -> bool {
         matches!(self.state, ApprovalState::Pending | ApprovalState::Approved)
             && now < self.expires_at
     }
 }
 
-/// The current disclosure policy.
+/// The stored disclosure policy, with its revision and who set it when.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PolicyRecord {
-    /// The number of times that the policy has been changed; 0 for the initial policy.
+    /// The number of times that the disclosure policy has been changed; 0 for the initial policy.
     pub revision: u64,
     pub policy: DisclosurePolicy,
     pub set_by: Actor,
@@ -78,16 +79,18 @@ pub struct PolicyRecord {
 /// A mass recovery, during which the quotas are suspended, or a proposal for one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MassRecovery {
-    /// The number, counted from 1 over the life of the cluster.
+    /// The mass recovery's number, counted from 1 over the life of the cluster.
     pub number: u64,
-    /// The duration in milliseconds, counted from the confirmation.
+    /// How long the mass recovery suspends the quotas, in milliseconds from its confirmation.
     pub duration_ms: u64,
     pub reason: Text,
     pub proposed_by: Actor,
     pub proposed_at: Timestamp,
-    /// The administrator who confirmed the proposal, and the time.
+    /// The administrator who confirmed the mass recovery proposal, and when; `None` if it is
+    /// unconfirmed.
     pub confirmed: Option<(Actor, Timestamp)>,
-    /// The administrator who ended the mass recovery or withdrew the proposal, and the time.
+    /// The administrator who ended the mass recovery or withdrew the proposal, and when; `None` if
+    /// neither happened.
     pub ended: Option<(Actor, Timestamp)>,
 }
 
@@ -100,16 +103,19 @@ impl MassRecovery {
     }
 }
 
-/// Disclosure counters, in time buckets.
+/// The disclosure counts of one requester or of the whole cluster, in time buckets, for enforcing
+/// the quotas.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Tallies {
-    /// The counts per minute.
+    /// The number of disclosures in each minute, for the hourly quota.
     pub(crate) minutes: Tally,
-    /// The counts per hour; empty for the cluster-wide counters.
+    /// The number of disclosures in each hour, for the daily quota; empty for the cluster-wide
+    /// counters.
     pub(crate) hours: Tally,
 }
 
-/// Pairs of bucket number and event count, in ascending bucket order.
+/// The disclosure counts of a sliding quota window: pairs of time bucket number and count, in
+/// ascending bucket order.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Tally(pub Vec<(u64, u32)>);
 
@@ -118,16 +124,16 @@ pub(crate) struct Tally(pub Vec<(u64, u32)>);
 /// wherever it starts.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct QuotaWindow {
-    /// The length of a bucket in milliseconds.
+    /// The length of one time bucket of the quota window, in milliseconds.
     pub(crate) span_ms: u64,
-    /// The number of buckets in the window.
+    /// The number of time buckets in the quota window.
     pub(crate) spans: u64,
 }
 
 impl QuotaWindow {
-    /// One hour, in buckets of one minute.
+    /// The sliding window of the hourly quotas, in buckets of one minute.
     pub(crate) const HOUR: Self = Self { span_ms: 60_000, spans: 60 };
-    /// One day, in buckets of one hour.
+    /// The sliding window of the daily quota, in buckets of one hour.
     pub(crate) const DAY: Self = Self { span_ms: 3_600_000, spans: 24 };
 
     fn span(self, now: Timestamp) -> u64 {
@@ -142,7 +148,8 @@ impl QuotaWindow {
 }
 
 impl Tally {
-    /// Counts one event and drops the buckets that have left the window.
+    /// Counts one disclosure in the current time bucket, and drops the buckets that have left the
+    /// quota window.
     pub(crate) fn add(&mut self, window: QuotaWindow, now: Timestamp) {
         let span = window.span(now);
         self.0.retain(|(old, _)| old.saturating_add(window.spans) >= span);
@@ -152,7 +159,8 @@ impl Tally {
         }
     }
 
-    /// Returns the time at which another event fits within `limit`, or `None` if it fits now.
+    /// Returns the time at which another disclosure fits within the quota `limit`, or `None` if it
+    /// fits now.
     pub(crate) fn full_until(
         &self,
         window: QuotaWindow,

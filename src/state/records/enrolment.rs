@@ -15,7 +15,7 @@ pub struct Token {
     pub digest: [u8; 32],
     /// The device or group for which the token is valid.
     pub binding: TokenBinding,
-    /// The number of devices that have enrolled with the token.
+    /// The number of enrolments for which the token has been used.
     pub used: u32,
     pub issued_by: Actor,
     pub issued_at: Timestamp,
@@ -51,18 +51,18 @@ impl Token {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Enrolment {
     pub device: DeviceId,
-    /// The newest certificate.
+    /// The newest certificate that the cluster issued to the device.
     pub certificate: DeviceCertificate,
     /// The token of the last enrolment; `None` if the device started with an externally issued
     /// certificate.
     pub token: Option<TokenId>,
     /// The installation that holds the newest certificate.
     pub installation: InstallationId,
-    /// The membership that this installation's token gave it ([`Membership::since`]); `None` if the
-    /// token was not for a group.
+    /// The group membership that the current installation's token gave it ([`Membership::since`]);
+    /// `None` if the token was not for a group.
     pub membership: Option<u64>,
-    /// The groups that the tokens of all its installations have added the device to, except those
-    /// that an administrator has removed it from.
+    /// The device's group memberships from the tokens of all its installations, except those that
+    /// an administrator has removed.
     pub memberships: Vec<Membership>,
     /// The time of the last enrolment; zero if the device never enrolled.
     pub enrolled_at: Timestamp,
@@ -70,13 +70,14 @@ pub struct Enrolment {
     pub times: u32,
     /// The time at which the newest certificate was issued.
     pub issued_at: Timestamp,
-    /// The request that obtained the newest certificate.
+    /// The id of the request that obtained the device's newest certificate, by which a retry is
+    /// recognised.
     pub request_id: RequestId,
-    /// The certificates that were renewed since the enrolment, newest first, at most
-    /// [`limits::MAX_EARLIER_CERTIFICATES`].
+    /// The fingerprints of the device's earlier certificates since its last enrolment, newest
+    /// first, at most `limits::MAX_EARLIER_CERTIFICATES`.
     pub earlier: Vec<Fingerprint>,
-    /// The enrolments that the last one replaced, newest first, at most
-    /// [`limits::MAX_REPLACED_ENROLMENTS`].
+    /// The device's earlier enrolments, which the last one replaced, newest first, at most
+    /// `limits::MAX_REPLACED_ENROLMENTS`.
     pub replaced: Vec<Replaced>,
 }
 
@@ -94,15 +95,18 @@ pub struct Membership {
 /// An enrolment that a later one of the same device has replaced.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Replaced {
-    /// The installation that holds these certificates.
+    /// The installation that holds the certificates of the replaced enrolment.
     pub installation: InstallationId,
-    /// The membership that its token gave it ([`Membership::since`]).
+    /// The group membership that the replaced enrolment's token gave it ([`Membership::since`]);
+    /// `None` if the token was not for a group.
     pub membership: Option<u64>,
-    /// The enrolment's certificates, newest first.
+    /// The fingerprints of the replaced enrolment's certificates, newest first.
     pub certificates: Vec<Fingerprint>,
-    /// Whether a report has used one of these certificates since the device last enrolled.
+    /// Whether a compliance report has used a certificate of this replaced enrolment since the
+    /// device last enrolled.
     pub reported: bool,
-    /// The new id that this enrolment's machine has taken, if any.
+    /// The new device id that this enrolment's machine took when it left the shared id; `None` if
+    /// it has not left.
     pub became: Option<DeviceId>,
 }
 

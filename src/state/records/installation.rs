@@ -18,12 +18,14 @@ pub(crate) struct Installation {
     pub(crate) host_name: Text,
     /// The users who may obtain this installation's keys through self-service.
     pub(crate) users: Vec<User>,
-    /// The ids of the recovery keys on its volumes, including keys that it did not escrow.
+    /// The ids of the recovery keys that the installation reported on its volumes, including keys
+    /// that it did not escrow.
     pub(crate) recovery_keys: BTreeSet<ProtectorId>,
 }
 
 impl Installation {
-    /// Returns the entries that the index of claims holds for this installation.
+    /// Returns this installation's entries in the claims index: one for each user, recovery key id
+    /// and host name that it reported.
     pub(crate) fn claims(&self) -> BTreeSet<Claim> {
         let users = self.users.iter().map(Claim::user);
         let keys = self.recovery_keys.iter().copied().map(Claim::key);
@@ -31,25 +33,29 @@ impl Installation {
     }
 }
 
-/// A hash of one thing that an installation reports about itself. Any device can claim anything,
-/// so claims are used to find records and to restrict access, and never to grant it.
+/// A hash of a user, host name or recovery key id that an installation reports, used as an index
+/// key. Any device can claim anything, so claims are used to find records and to restrict access,
+/// and never to grant it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Claim(pub(crate) [u8; 16]);
 
 impl Claim {
-    /// Returns the claim to have this user. It ignores case as [`User::is_same`] does.
+    /// Returns the index hash under which installations that report this user are found. It ignores
+    /// case as [`User::is_same`] does.
     pub(crate) fn user(user: &User) -> Self {
         let account = format!("{}\0{}", user.domain(), user.name());
         Self::new(b"user", account.to_ascii_lowercase().as_bytes())
     }
 
-    /// Returns the claim to have this host name, without its domain; `None` for an empty name.
+    /// Returns the index hash under which installations that report this host name are found,
+    /// ignoring its domain and case; `None` for an empty name.
     pub(crate) fn host_name(name: &Text) -> Option<Self> {
         let short = name.as_str().split('.').next().filter(|short| !short.is_empty())?;
         Some(Self::new(b"host", short.to_ascii_lowercase().as_bytes()))
     }
 
-    /// Returns the claim to have a recovery key with this id on a volume.
+    /// Returns the index hash under which installations that report a recovery key with this id are
+    /// found.
     pub(crate) fn key(id: ProtectorId) -> Self {
         Self::new(b"key ", id.as_bytes())
     }

@@ -18,9 +18,10 @@ pub(crate) const MASS_RECOVERY: &[u8] = b"mass-recovery";
 pub(crate) const BACKUPS: &[u8] = b"backups";
 pub(crate) const FORWARDED: &[u8] = b"forwarded";
 pub(crate) const CHANGE_PREFIX: &[u8] = b"change";
-/// The key of the cluster-wide help-desk counters. No actor's display form equals it.
+/// The record key of the cluster-wide help-desk disclosure counters. No actor's display form equals
+/// it.
 pub(crate) const CLUSTER_TALLIES: &[u8] = b"cluster";
-/// The key of the cluster-wide self-service counters.
+/// The record key of the cluster-wide self-service disclosure counters.
 pub(crate) const SELF_SERVICE_TALLIES: &[u8] = b"own";
 
 pub(crate) fn device(id: DeviceId) -> Bytes {
@@ -47,7 +48,8 @@ pub(crate) fn key_ref(key: &[u8]) -> Option<KeyRef> {
     Some(KeyRef { protector: ProtectorId::from_slice(protector).ok()?, version })
 }
 
-/// Returns the index key of an imported key.
+/// Returns the record key of an imported recovery key in the imports index: the device id followed
+/// by the key id.
 pub(crate) fn import(device: DeviceId, protector: ProtectorId) -> Bytes {
     [*device.as_bytes(), *protector.as_bytes()].concat().into()
 }
@@ -145,28 +147,31 @@ pub(crate) fn day(day: u32) -> Bytes {
     Bytes::copy_from_slice(&day.to_be_bytes())
 }
 
-/// Returns the key of a user's exemption. It ignores case, as Windows does, but only for ASCII
-/// letters, because programs disagree about the others.
+/// Returns the record key of a user's compliance exemption. It ignores case, as Windows does, but
+/// only for ASCII letters, because programs disagree about the others.
 pub(crate) fn exemption(user: &User) -> Bytes {
     let key = [user.domain().as_bytes(), &[0], user.name().as_bytes()].concat();
     key.to_ascii_lowercase().into()
 }
 
-/// First byte of the keys of exemptions that count on one device. No UTF-8 text contains it.
+/// The first byte of the record keys of exemptions that apply to one device only. No UTF-8 text
+/// contains it.
 pub(crate) const DEVICE_EXEMPTION_PREFIX: &[u8] = &[0xff];
 
-/// Returns the common prefix of the keys of the exemptions that count on this device only.
+/// Returns the common prefix of the record keys of the exemptions that apply to this device only.
 pub(crate) fn exemptions_of_device(device: DeviceId) -> Vec<u8> {
     [DEVICE_EXEMPTION_PREFIX, device.as_bytes()].concat()
 }
 
-/// Returns the key of a user's exemption on one device, or on all devices.
+/// Returns the record key of a user's exemption on one device, or on all devices if `scope` is
+/// `None`.
 pub(crate) fn scoped_exemption(scope: Option<DeviceId>, user: &User) -> Bytes {
     let prefix = scope.map(exemptions_of_device).unwrap_or_default();
     [&prefix[..], &exemption(user)].concat().into()
 }
 
-/// Returns the key of an actor's self-service counters. No actor's display form equals it.
+/// Returns the record key of an actor's self-service disclosure counters. No actor's display form
+/// equals it.
 pub(crate) fn self_service_quota(actor: &Actor) -> Bytes {
     Bytes::from(format!("own/{actor}").into_bytes())
 }

@@ -4,16 +4,18 @@ use holdfast_core::domain::{Text, Timestamp, limits};
 
 use crate::Command;
 
-/// A command that waits for a second administrator or for its delay.
+/// A command that loosens dual control and is held until a second administrator approves it or its
+/// delay has passed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PendingChange {
-    /// The number, counted from 1 over the life of the cluster.
+    /// The pending change's number, counted from 1 over the life of the cluster.
     pub id: u64,
     /// The command as it was proposed, including the proposer and the proposer's certificate.
     pub command: Command,
-    /// What the command loosens, for the administrators who decide on it.
+    /// A description of how the pending change loosens dual control, for the administrators who
+    /// decide on it.
     pub summary: Text,
-    /// The time of the proposal, by the state's clock.
+    /// The time at which the pending change was proposed, by the state's clock.
     pub proposed_at: Timestamp,
 }
 

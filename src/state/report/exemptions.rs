@@ -7,7 +7,8 @@ use holdfast_core::domain::{DeviceId, Exemption, Timestamp};
 use super::row::display_user;
 use crate::ExemptionRecord;
 
-/// All exemptions, keyed by scope and by the user's display form in lower case.
+/// All exemptions from the compliance policy, keyed by device (`None` for all devices) and by the
+/// user's display form in lower case.
 #[derive(Debug, Default)]
 pub(super) struct Exemptions(BTreeMap<(Option<DeviceId>, String), ExemptionRecord>);
 

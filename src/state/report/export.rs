@@ -18,15 +18,16 @@ use crate::{DayTotal, Device, ExemptionRecord, ExemptionState, PolicyVersion, St
 
 macro_rules! sheets {
     ($($(#[$doc:meta])* $sheet:ident: $name:literal { $($column:ident: $type:ident),+ $(,)? })+) => {
-        /// A table of the export.
+        /// One of the tables in the export of report data, such as devices, volumes or the audit
+        /// log.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum ExportTable { $($(#[$doc])* $sheet),+ }
 
         impl ExportTable {
-            /// All tables.
+            /// All tables of the report data export.
             pub const ALL: &[Self] = &[$(Self::$sheet),+];
 
-            /// Returns the table's name.
+            /// Returns the stable name of the export table.
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$sheet => $name),+ }
             }
@@ -46,7 +47,7 @@ sheets! {
     Export: "export" {
         made_at: text, cluster_id: text, log_index: number, policy_version: number, stale_seconds: number,
     }
-    /// Devices.
+    /// The export table of devices, with their attributes and compliance status.
     Devices: "devices" {
         device_id: text, computer: text, operating_system: text, manufacturer: text, model: text,
         portable: number, tpm: number, status: text, exemption: text, groups: text, first_seen: text,
@@ -64,23 +65,23 @@ sheets! {
     }
     /// Recovery passwords that devices report, whether or not their keys are escrowed.
     ReportedKeys: "reported_keys" { device_id: text, volume_id: text, key_id: text }
-    /// Escrowed keys, including old ones.
+    /// The export table of stored recovery keys' metadata, including old versions.
     Keys: "recovery_keys" {
         key_id: text, version: number, device_id: text, volume_id: text, kind: text, epoch: number,
         escrowed_at: text, disclosed_at: text, imported_by: text,
     }
-    /// The audit log.
+    /// The export table of audit log records.
     Audit: "audit" {
         sequence: number, time: text, actor: text, action: text, outcome: text, count: number,
         device_id: text, volume_id: text, key_id: text, reason: text, reason_text: text, user: text,
         ticket: text, detail: text, address: text,
     }
-    /// Exemptions from the policy.
+    /// The export table of users' exemptions from the compliance policy.
     ExemptionsOfUsers: "exemptions" {
         user: text, state: text, until: text, decided_by: text, decided_at: text, reason: text,
         only_on_device: text,
     }
-    /// How many devices met the policy on each day.
+    /// The export table of daily totals: the number of devices in each compliance status.
     Days: "days" {
         day: text, compliant: number, non_compliant: number, exempt: number, temporarily_exempt: number,
         not_enforced: number, unknown: number, policy_version: number, log_index: number,
@@ -114,8 +115,8 @@ impl Exporter {
         }
     }
 
-    /// Loads a record from the tables that follow the devices in the state. Returns the record's
-    /// own line, if it has one.
+    /// Loads a groups, policy, exemption or daily total record, which must happen before devices
+    /// are exported. Returns the record's own export line, if it has one.
     pub fn load(&mut self, record: ExportedRecord) -> Option<ExportLine> {
         match record {
             ExportedRecord::Groups(device, names) if !names.is_empty() => {
@@ -176,7 +177,7 @@ impl Exporter {
         Ok((ExportTable::Export, line))
     }
 
-    /// Returns the lines for a record.
+    /// Returns the export lines for a device, key or audit record, and none for any other record.
     pub fn lines(&self, record: &ExportedRecord) -> Vec<ExportLine> {
         match record {
             ExportedRecord::Device(device) => self.device(device),
@@ -233,7 +234,7 @@ impl Exporter {
     }
 }
 
-/// Returns 1 or 0, or an empty cell if the value is unknown.
+/// Returns an export cell for a boolean: 1 or 0, or empty if the value is unknown.
 fn flag(known: Option<bool>) -> Cell {
     known.map_or_else(|| "".into(), |is| u64::from(is).into())
 }

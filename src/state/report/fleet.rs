@@ -19,11 +19,12 @@ use crate::{KeyRef, Store, StoreError, Table, query};
 
 /// Number of devices per read from the store.
 const PAGE_DEVICES: usize = 1000;
-/// How long verdicts are cached. A verdict can change with time alone, when an exemption or a grace
-/// period ends.
+/// How long compliance verdicts are cached, in milliseconds. A verdict can change with time alone,
+/// when an exemption or a grace period ends.
 const VERDICT_TTL_MS: u64 = 60_000;
 
-/// The devices that are in the same set of groups.
+/// A distinct set of device groups, with its effective compliance policy and the status counts of
+/// its devices.
 #[derive(Debug, Clone, Default)]
 struct GroupSet {
     names: BTreeSet<GroupName>,
@@ -31,19 +32,20 @@ struct GroupSet {
     counts: Counts,
 }
 
-/// The number of devices with each status, in the order of [`ComplianceStatus::ALL`].
+/// The number of devices with each compliance status, in the order of [`ComplianceStatus::ALL`].
 pub type Counts = [u64; ComplianceStatus::ALL.len()];
 
-/// Information about keys that is not in any device's record.
+/// The inputs of the key health report that are not in any device's record: the newest epoch, and
+/// the keys that failed to decrypt.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KeyHealthInputs {
-    /// The newest epoch of the escrow key.
+    /// The newest epoch of the escrow key; `None` if unknown.
     pub epoch: Option<Epoch>,
     /// Keys that this server failed to decrypt when it last tried.
     pub unopened: BTreeSet<KeyRef>,
 }
 
-/// The in-memory table of all devices.
+/// The in-memory table of all devices with their compliance verdicts, from which reports are built.
 #[derive(Debug)]
 pub struct Fleet {
     pub(super) rows: Rows,
@@ -86,8 +88,8 @@ impl Fleet {
         Ok(fleet)
     }
 
-    /// Applies changes from the store, oldest first. [`Fleet::update_name_order`] must be called
-    /// before devices are selected.
+    /// Updates the in-memory device table with changed store records, oldest first.
+    /// [`Fleet::update_name_order`] must be called before devices are selected.
     ///
     /// # Errors
     /// Fails if the local store fails.
@@ -207,7 +209,8 @@ impl Fleet {
         }
     }
 
-    /// Re-evaluates all devices, after the rules have changed or time has passed.
+    /// Re-evaluates the compliance of all devices, after the policy or exemptions have changed or
+    /// time has passed.
     fn evaluate_all(&mut self, now: Timestamp) {
         for set in &mut self.sets {
             set.counts = Counts::default();
@@ -218,7 +221,8 @@ impl Fleet {
         self.evaluated_at = now;
     }
 
-    /// Replaces the information about keys.
+    /// Replaces the inputs of the key health report: the newest epoch, and the keys that failed to
+    /// decrypt.
     pub fn set_key_health(&mut self, keys: KeyHealthInputs) {
         self.keys = keys;
     }
@@ -232,12 +236,13 @@ impl Fleet {
         self.version
     }
 
-    /// Returns the effective policy of a device.
+    /// Returns the compliance policy that applies to a device's set of groups.
     pub(super) fn policy_of(&self, row: &Row) -> Option<&DevicePolicy> {
         self.sets.get(row.groups as usize).map(|set| &set.policy)
     }
 
-    /// Returns a device if it is in scope.
+    /// Returns a device's row in the in-memory table, or `None` if the device is unknown or outside
+    /// `scope`.
     pub(super) fn entry(&self, id: DeviceId, scope: &DeviceScope) -> Option<Entry<'_>> {
         let entry = self.rows.entry(self.rows.slot(id)?)?;
         let set = self.sets.get(entry.groups as usize)?;
@@ -249,7 +254,7 @@ impl Fleet {
         self.entry(id, &DeviceScope::ALL).map(Entry::cursor)
     }
 
-    /// Returns the number of devices in scope with each status.
+    /// Returns the number of devices in scope with each compliance status.
     pub fn counts(&self, scope: &DeviceScope) -> Counts {
         let mut counts = Counts::default();
         for set in self.sets.iter().filter(|set| scope.covers(&set.names)) {

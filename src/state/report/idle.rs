@@ -13,12 +13,13 @@ use thread_priority::unix::{
 };
 use thread_priority::{Error, ThreadPriority};
 
-/// After this timeout a scan returns to normal priority. On a machine that is never idle it would
-/// otherwise take seconds and block all other reports.
+/// How long a report scan runs at idle CPU priority before it returns to normal priority. On a
+/// machine that is never idle it would otherwise take seconds and block all other reports.
 const IDLE_PRIORITY_TIMEOUT: Duration = Duration::from_millis(50);
 /// Number of scan steps between two yields of the CPU: about 50 µs.
 pub(super) const STEPS_PER_YIELD: u32 = 4096;
-/// The library also sets the caller's nice value. This is nice 0 on the library's scale.
+/// Nice 0 on the scale of the `thread_priority` crate, which sets the nice value together with the
+/// scheduling policy.
 const NORMAL_PRIORITY: u8 = 47;
 
 /// True if a thread can return from `SCHED_IDLE` to normal priority. That requires root, or an
@@ -34,12 +35,13 @@ static CAN_RESTORE_PRIORITY: LazyLock<bool> = LazyLock::new(|| {
 });
 
 thread_local! {
-    /// The time until which this thread runs at idle priority.
+    /// The time until which this thread runs a report scan at idle priority; `None` outside such a
+    /// scan.
     static IDLE_UNTIL: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
-/// Periodically yields the CPU. Call it with the number of each step of a scan. Without it, escrow
-/// requests still occasionally wait for a scan.
+/// Periodically yields the CPU during an idle-priority report scan. Call it with the number of each
+/// step of the scan. Without it, escrow requests still occasionally wait for a scan.
 #[inline]
 pub(super) fn yield_periodically(step: u32) {
     if step.is_multiple_of(STEPS_PER_YIELD)

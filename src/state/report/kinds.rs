@@ -26,7 +26,8 @@ pub(super) const fn covers(which: Report, row: &Row) -> bool {
     }
 }
 
-/// Returns the line of the summary report.
+/// Returns the line of the compliance summary report: the total number of devices, and the
+/// percentages and counts by status.
 pub fn summary_line(counts: Counts) -> Vec<Cell> {
     let of = |status: ComplianceStatus| counts.get(status as usize).copied().unwrap_or_default();
     let all: u64 = counts.iter().sum();
@@ -49,7 +50,7 @@ pub fn summary_line(counts: Counts) -> Vec<Cell> {
     ]
 }
 
-/// Returns the line for one day.
+/// Returns one day's line of the report of compliance over time.
 pub fn day_line(total: &DayTotal) -> Vec<Cell> {
     let mut counts = Counts::default();
     counts.iter_mut().zip(&total.counts).for_each(|(count, kept)| *count = *kept);
@@ -62,8 +63,8 @@ pub fn day_line(total: &DayTotal) -> Vec<Cell> {
     std::iter::once(at.into()).chain(chosen).chain(read).collect()
 }
 
-/// Appends the lines of a device, or none if it is no longer in scope. Data that the in-memory
-/// table lacks is read from the store.
+/// Appends a device's lines to a report, or none if the device is no longer in scope. Data that the
+/// in-memory table lacks is read from the store.
 ///
 /// # Errors
 /// Fails if the local store fails.
@@ -116,8 +117,8 @@ pub fn device_lines(
     Ok(())
 }
 
-/// Returns a volume's cells between the device name and the last contact, or `None` if the report
-/// does not cover the volume.
+/// Returns the cells of a volume's report line that go between the device name and the last
+/// contact, or `None` if the report does not cover the volume.
 fn drive(
     which: Report,
     device: &Device,

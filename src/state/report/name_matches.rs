@@ -11,11 +11,11 @@ use super::row::Entry;
 /// An imported device and a reporting device with the same host name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostNameMatch {
-    /// The imported device, which is known only by name.
+    /// The id of the imported device, which is known only by its host name.
     pub imported: DeviceId,
     /// The host name of the imported device.
     pub imported_name: String,
-    /// The device that has reported.
+    /// The id of the reporting device whose host name matches that of the imported device.
     pub device: DeviceId,
     /// The host name of the device that has reported.
     pub host_name: String,

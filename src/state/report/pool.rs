@@ -8,16 +8,18 @@ use memchr::memmem;
 
 use super::idle::yield_periodically;
 
-/// Number of bytes of text searched at once.
+/// Number of bytes of the text pool that a search lower-cases and scans at once.
 const SEARCH_CHUNK_BYTES: usize = 64 * 1024;
-/// The terminator of each text. It never occurs inside a text.
+/// The character that ends each text in the pool. It never occurs inside a text.
 const TERMINATOR: char = '\0';
-/// Number of unused bytes that are tolerated in a pool of any size.
+/// Number of unused bytes that the text pool may hold, beyond half the size of its text, before it
+/// is compacted.
 const SLACK_BYTES: usize = 8 * 1024 * 1024;
-/// The slot value of a text that belongs to no row.
+/// The slot value that marks a pooled text as no longer belonging to any device row.
 const NO_ROW: u32 = u32::MAX;
 
-/// The texts and shared attributes of all rows.
+/// An arena that holds the texts (host name and users) and the deduplicated attributes of all
+/// device rows.
 #[derive(Debug, Default)]
 pub(super) struct Pool {
     text: String,
@@ -25,12 +27,13 @@ pub(super) struct Pool {
     texts: Vec<(u32, u32)>,
     attributes: Vec<DeviceAttributes>,
     numbers: BTreeMap<DeviceAttributes, u32>,
-    /// Approximate number of bytes that no row needs any more. Dropped attributes may still be used
-    /// by other rows.
+    /// Approximate number of bytes in the pool that no device row needs any more. Dropped
+    /// attributes may still be used by other rows.
     unused: usize,
 }
 
-/// The attributes that many devices have in common.
+/// The hardware, operating system and volume attributes of a device, stored once for all devices
+/// that have the same values.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct DeviceAttributes {
     pub(super) operating_system: Text,
@@ -56,7 +59,7 @@ pub(super) fn number(count: usize) -> u32 {
 }
 
 impl Pool {
-    /// Stores the text of the row in this slot, and returns the text's number.
+    /// Adds the text of the device row in this slot to the pool, and returns the text's index.
     pub(super) fn add_text(&mut self, slot: usize, text: &str) -> u32 {
         self.texts.push((number(self.text.len()), number(slot)));
         self.text.push_str(text);
@@ -65,7 +68,7 @@ impl Pool {
         number(self.texts.len().saturating_sub(1))
     }
 
-    /// Marks a text as no longer needed.
+    /// Marks a pooled text as unused, so that searches skip it and compaction reclaims it.
     pub(super) fn drop_text(&mut self, number: u32) {
         self.unused += self.text(number).len() + size_of::<(u32, u32)>();
         if let Some((_, slot)) = self.texts.get_mut(number as usize) {
@@ -95,13 +98,14 @@ impl Pool {
         self.attributes.get(number as usize)
     }
 
-    /// Records that a row no longer needs these attributes.
+    /// Counts a row's former attributes as unused bytes of the pool, which determine when it is
+    /// compacted.
     pub(super) fn drop_attributes(&mut self, number: u32) {
         self.unused += self.attributes(number).map_or(0, DeviceAttributes::bytes);
     }
 
-    /// Returns true if much of the memory is unused, for example because a device reports different
-    /// data each time.
+    /// Returns true if so much of the pool is unused that it should be compacted, for example
+    /// because a device reports different data each time.
     pub(super) const fn is_wasteful(&self) -> bool {
         self.unused > self.text.len() / 2 + SLACK_BYTES
     }

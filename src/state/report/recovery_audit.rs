@@ -23,25 +23,26 @@ pub const AUDIT_COLUMNS: [&str; 12] = [
     "Audit Record",
 ];
 
-/// The kind of data that was requested.
+/// What a request in the Recovery Audit report asked for: the recovery key itself or only its id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyType {
-    /// The recovery key itself.
+    /// The request was for the disclosure of the recovery key itself.
     Password,
-    /// The key's id, as shown by a search.
+    /// The request was a key search, which shows key ids but no key.
     Id,
 }
 
-/// A filter on key requests. An empty or `None` field matches everything.
+/// The filter of the Recovery Audit report, which selects key requests. An empty or `None` field
+/// matches everything.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RecoveryAuditFilter {
-    /// The help desk user who made the request.
+    /// Selects key requests made by this help desk user; empty matches all.
     pub helpdesk_user: String,
-    /// The end user for whom the key was requested, with or without the domain.
+    /// Selects key requests for this end user, given with or without the domain; empty matches all.
     pub end_user: String,
-    /// The name of the device.
+    /// Selects key requests for the device with this host name; empty matches all.
     pub computer: String,
-    /// Whether the request was granted.
+    /// Selects successful (`true`) or failed (`false`) key requests; `None` matches both.
     pub successful: Option<bool>,
     pub key_type: Option<KeyType>,
 }
@@ -65,13 +66,14 @@ impl KeyType {
 }
 
 impl RecoveryAuditFilter {
-    /// Returns true if the record can have a line in the report.
+    /// Returns true if the audit record is about a key search or disclosure, and so can have a line
+    /// in the Recovery Audit report.
     pub fn covers(record: &AuditRecord) -> bool {
         KeyType::of(record).is_some()
     }
 
-    /// Returns the line for a record, or `None` if the filter excludes it. `computer` is the
-    /// current name of the record's device.
+    /// Returns the Recovery Audit report's line for an audit record, or `None` if the filter
+    /// excludes it. `computer` is the current name of the record's device.
     pub fn line(&self, record: &AuditRecord, computer: &str) -> Option<Vec<Cell>> {
         let key_type = KeyType::of(record)?;
         let successful = matches!(record.outcome, AuditOutcome::Ok | AuditOutcome::Repeated);

@@ -13,21 +13,23 @@ use super::pool::{DeviceAttributes, Pool};
 use super::selection::{DeviceCursor, SortKey};
 use crate::{Device, KeyRef, Store, StoreError, Volume, query};
 
-/// The fixed-size data of one device.
+/// The fixed-size data of one device in the in-memory report table. Its text and attributes are in
+/// the pool.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Row {
     pub(super) id: DeviceId,
     pub(super) first_seen: Timestamp,
     pub(super) last_contact: Timestamp,
-    /// The number of the device's set of groups.
+    /// The index of the device's set of groups in the fleet's list of distinct sets.
     pub(super) groups: u32,
-    /// The number of the device's text in the pool: its name followed by its users, one per line.
+    /// The index of the device's text in the pool: its name followed by its users, one per line.
     pub(super) text: u32,
-    /// The number of the device's attributes in the pool.
+    /// The index of the device's attributes in the pool.
     pub(super) attributes: u32,
-    /// True if a key was disclosed, or is due for rotation for another reason.
+    /// True if the newest key of one of the device's volumes must be rotated, because it was
+    /// disclosed or for another reason.
     pub(super) rotation_due: bool,
-    /// True if a volume is encrypted but has no escrowed key.
+    /// True if one of the device's volumes is encrypted but has no escrowed key.
     pub(super) keyless: bool,
     /// True if the device has been merged into another device and appears in no report.
     pub(super) joined: bool,
@@ -91,7 +93,8 @@ impl Row {
     }
 }
 
-/// Returns the text of a device's row.
+/// Returns the searchable text of a device's row: its host name followed by its users, one per
+/// line.
 pub(super) fn text_of(device: &Device) -> String {
     let users = device.users.iter().map(|user| format!("\n{}", display_user(user)));
     std::iter::once(device.host_name.to_string()).chain(users).collect()
@@ -135,7 +138,7 @@ impl<'a> Entry<'a> {
         self.texts().0
     }
 
-    /// Returns the users in display form.
+    /// Returns the device's users in display form, `DOMAIN\name` or the name alone.
     pub(super) fn users(self) -> impl Iterator<Item = &'a str> {
         self.texts().1.lines()
     }

@@ -10,25 +10,27 @@ use super::pool::{DeviceAttributes, Pool, number};
 use super::row::{Entry, Row, user_bloom_filter};
 use super::selection::{DeviceCursor, Filter, Order};
 
-/// Maximum number of results that are sorted on demand. Larger results are picked from the
-/// precomputed name order.
+/// Maximum number of matching devices that a report sorts directly. Larger results are picked from
+/// the precomputed name order, unless they are ordered by last contact.
 const MAX_DIRECT_SORT_ROWS: usize = 1000;
 
 /// Number of rows whose user Bloom filters are tested together.
 const BLOOM_CHUNK_ROWS: usize = 64;
 
-/// The device rows. Each row keeps its slot permanently.
+/// The device rows of the in-memory report table, with their indexes by id, name and user. Each row
+/// keeps its slot permanently.
 #[derive(Debug, Default)]
 pub(super) struct Rows {
     rows: Vec<Row>,
     /// The Bloom filter of each row's users.
     users: Vec<u32>,
     pool: Pool,
-    /// Number of leading rows that are sorted by id.
+    /// The number of leading device rows that are sorted by id, and so can be found by binary
+    /// search.
     in_order: usize,
-    /// The slots of the remaining rows.
+    /// The slots, by device id, of the rows that follow the leading rows that are sorted by id.
     others: BTreeMap<DeviceId, u32>,
-    /// The slots in name order. Not up to date for the slots in `changed`.
+    /// The slots of the device rows in host name order. Not up to date for the slots in `changed`.
     by_name: Vec<u32>,
     /// The slots of rows that are new or whose text has changed since `by_name` was updated.
     changed: Vec<u32>,
@@ -95,7 +97,8 @@ impl Rows {
         (slot, old)
     }
 
-    /// Compacts the pool if much of it is unused.
+    /// Rebuilds the pool of texts and attributes without its unused entries, if much of it is
+    /// unused.
     pub(super) fn compact(&mut self) {
         if self.pool.is_wasteful() {
             let old = std::mem::take(&mut self.pool);
@@ -107,7 +110,7 @@ impl Rows {
         }
     }
 
-    /// Merges new and changed names into the name order.
+    /// Merges the rows that are new or renamed into the index that orders devices by host name.
     pub(super) fn update_name_order(&mut self) {
         if self.changed.is_empty() {
             return;

@@ -9,15 +9,16 @@ use super::row::Entry;
 /// The criteria that select the devices in a report.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Filter {
-    /// Only devices with this status.
+    /// Selects only devices with this compliance status; `None` matches all.
     pub status: Option<ComplianceStatus>,
-    /// Only devices with this code among their reasons for non-compliance.
+    /// Selects only devices with this code among their reasons for non-compliance; `None` matches
+    /// all.
     pub code: Option<u32>,
-    /// Only devices whose name contains this text, ignoring case.
+    /// Selects only devices whose host name contains this text, ignoring case; empty matches all.
     pub computer: String,
-    /// Only devices used by this user, given with or without the domain.
+    /// Selects only devices used by this user, given with or without the domain; empty matches all.
     pub user: String,
-    /// Only devices in this group.
+    /// Selects only devices in this group; `None` matches all.
     pub group: Option<GroupName>,
     /// Only devices that have not checked in for this many days. 0 matches all devices.
     pub silent_days: u32,
@@ -28,7 +29,7 @@ pub struct Filter {
 pub enum Order {
     #[default]
     Name,
-    /// By last contact, newest first.
+    /// Sorts devices by the time of their last contact, newest first.
     LastContact,
     Status,
 }
@@ -44,14 +45,14 @@ pub struct DeviceCursor {
     pub host_name: String,
 }
 
-/// One page of the devices in a report.
+/// The query for one page of the devices in a report: filter, sort order, cursor and page size.
 #[derive(Debug, Clone, Default)]
 pub struct Selection {
     pub filter: Filter,
     pub order: Order,
-    /// Only devices after this cursor.
+    /// The pagination cursor after which the page of devices starts; `None` for the first page.
     pub after: Option<DeviceCursor>,
-    /// Maximum number of devices.
+    /// Maximum number of devices in the report page.
     pub limit: usize,
 }
 

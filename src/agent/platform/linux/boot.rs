@@ -31,7 +31,8 @@ pub(crate) fn has_secure_boot() -> bool {
     std::fs::read(SECURE_BOOT).is_ok_and(|variable| is_on(&variable))
 }
 
-/// Parses the variable. The kernel puts four bytes of attributes before the value.
+/// Returns true if the contents of the `SecureBoot` EFI variable mean "enabled". The kernel puts
+/// four bytes of attributes before the value.
 const fn is_on(variable: &[u8]) -> bool {
     matches!(variable, [_, _, _, _, 1])
 }

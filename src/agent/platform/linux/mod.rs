@@ -34,12 +34,13 @@ pub(super) const KEY_KIND: ProtectorKind = ProtectorKind::Luks2RecoveryKey;
 pub(super) const VOLUME: &str = "an absolute path";
 pub(super) const ASKS_FOR_SECRETS: bool = true;
 
-/// Directories with persistent device names.
+/// The directories of symlinks that give block devices names that survive a reboot.
 const PERSISTENT_NAME_DIRS: [&str; 2] = ["/dev/disk/by-partuuid", "/dev/disk/by-id"];
 /// Portable chassis types (SMBIOS 3.7, "System Enclosure or Chassis Types"): portables, laptops,
 /// notebooks, hand-helds, sub-notebooks, tablets, convertibles and detachables.
 const PORTABLE_CHASSIS_TYPES: [&str; 8] = ["8", "9", "10", "11", "14", "30", "31", "32"];
-/// Maximum number of bytes used from a system file.
+/// Maximum number of bytes used from a system file with machine information, such as
+/// `/etc/machine-id`.
 const MAX_FILE_BYTES: usize = 64 * 1024;
 
 pub(super) type Provider = Luks2;

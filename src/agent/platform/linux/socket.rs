@@ -20,7 +20,8 @@ impl Listener {
     }
 }
 
-/// Binds the socket, replacing a stale one.
+/// Binds the agent's control socket, replacing a stale socket file. Fails if another agent is
+/// listening on it.
 pub(crate) async fn listen(path: &Path) -> Result<Listener, CliError> {
     let failed = |error: io::Error| CliError::failed(format!("{}: {error}", path.display()));
     if UnixStream::connect(path).await.is_ok() {

@@ -7,14 +7,15 @@ use wmi::{Variant, WMIConnection, WMIError};
 use super::machine::WMI_TIMEOUT;
 
 const HKEY_LOCAL_MACHINE: u32 = 0x8000_0002;
-/// The policy's registry key below `HKEY_LOCAL_MACHINE`. Configuration Manager stores its BitLocker
-/// settings there too.
+/// The MBAM group policy's registry key below `HKEY_LOCAL_MACHINE`. Configuration Manager stores
+/// its BitLocker settings there too.
 const POLICY: &str = r"SOFTWARE\Policies\Microsoft\FVE\MDOPBitLockerManagement";
 /// Registry error codes for a key that is missing or has no values (`ERROR_FILE_NOT_FOUND`,
 /// `ERROR_NO_MORE_ITEMS`).
 const NO_VALUES_CODES: [u32; 2] = [2, 259];
 
-/// Returns a notice for administrators if the policy is set.
+/// Returns a notice for administrators if the MBAM group policy is still set on this machine;
+/// `None` otherwise.
 pub(crate) async fn notice() -> io::Result<Option<String>> {
     let asked = tokio::time::timeout(WMI_TIMEOUT, tokio::task::spawn_blocking(is_set)).await??;
     Ok(asked.map_err(io::Error::other)?.then(|| {
@@ -24,7 +25,8 @@ pub(crate) async fn notice() -> io::Result<Option<String>> {
     }))
 }
 
-/// Returns true if the policy's key has any value. A removed policy may leave the empty key behind.
+/// Returns true if the MBAM policy's registry key has any value. A removed policy may leave the
+/// empty key behind.
 fn is_set() -> Result<bool, WMIError> {
     let connection = WMIConnection::new()?;
     let signature = connection.get_object("StdRegProv")?.get_method("EnumValues")?;

@@ -46,12 +46,14 @@ pub(super) const fn unlock_provider(_: &Config) -> PlatformUnlocks {
     WindowsUnlocks
 }
 
-/// Returns `None`: Windows mounts the volumes that it unlocks.
+/// Returns the volume's boot mount entry, which is always `None` on Windows: Windows mounts the
+/// volumes that it unlocks.
 pub(super) const fn boot_mount_entry(_: &Path) -> Option<String> {
     None
 }
 
-/// Returns true: Windows itself chooses what BitLocker's keys are bound to.
+/// Reports Secure Boot as enabled without checking, because Windows itself chooses what BitLocker's
+/// keys are bound to.
 pub(super) const fn has_secure_boot() -> bool {
     true
 }
@@ -69,12 +71,14 @@ pub(super) fn persistent_name(_: &Path, id: Option<VolumeId>) -> Option<PathBuf>
     id.map(names::persistent_name)
 }
 
-/// Returns `None`: Windows never exposes a file as a volume under the file's own name.
+/// Returns a device's backing file, which is always `None` on Windows: a file is never exposed as a
+/// volume under the file's own name.
 pub(super) const fn file_of(_: &Path) -> Option<PathBuf> {
     None
 }
 
-/// Does nothing: [`service`] reports the state to the service control manager.
+/// The Windows counterpart of `sd_notify`, which does nothing: [`service`] reports the state to the
+/// service control manager.
 pub(super) const fn notify(_: &str) {}
 
 /// A stop signal: Ctrl-C, the console closing, or a request from the service control manager.

@@ -17,7 +17,7 @@ use windows_permissions::constants::{SeObjectType, SecurityInformation};
 use windows_permissions::wrappers::SetSecurityInfo;
 use windows_permissions::{LocalBox, SecurityDescriptor};
 
-/// Full control for SYSTEM and administrators.
+/// The control pipe's ACL in SDDL: full control for SYSTEM and administrators only.
 const ACCESS: &str = "D:P(A;;FA;;;SY)(A;;FA;;;BA)";
 /// The error code while all pipe instances are serving other clients (`ERROR_PIPE_BUSY`).
 const BUSY: i32 = 231;
@@ -51,7 +51,7 @@ impl Listener {
     }
 }
 
-/// Creates the pipe. Fails if a pipe with this name exists.
+/// Creates the agent's control pipe. Fails if a pipe with this name exists.
 pub(crate) async fn listen(name: &Path) -> Result<Listener, CliError> {
     let path = name.display();
     match connect(name).await {
@@ -94,10 +94,12 @@ pub(crate) async fn connect(name: &Path) -> io::Result<NamedPipeClient> {
     }
 }
 
-/// Returns true: the pipe's ACL has already checked the client.
+/// Authorises every client of the control pipe, because the pipe's ACL has already checked the
+/// client.
 pub(crate) const fn is_authorised(_: &Stream) -> bool {
     true
 }
 
-/// Does nothing: the pipe disappears with the process that created it.
-pub const fn remove(_: &Path) {}
+/// The Windows counterpart of removing the control socket, which does nothing: the pipe disappears
+/// with the process that created it.
+pub(crate) const fn remove(_: &Path) {}

@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use crate::domain::FieldError;
 
-/// The operation that was performed or refused.
+/// The operation that an audit record describes, whether it was performed or refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AuditAction {
     /// The keyring and the first administrator were created.
@@ -31,9 +31,9 @@ pub enum AuditAction {
     ClusterChange,
     /// A new server received a certificate and the root key.
     NodeAdmit,
-    /// An identity or a certificate was denied.
+    /// An identity, a certificate or an agent CA was added to the deny-list.
     Deny,
-    /// An identity or a certificate was allowed again.
+    /// An entry was removed from the deny-list.
     Allow,
     /// All nodes were sealed.
     Seal,
@@ -86,7 +86,8 @@ pub enum AuditAction {
     ChangeApprove,
     /// A pending change was cancelled or became void.
     ChangeCancel,
-    /// The delay of a pending change passed.
+    /// The waiting period of a pending change elapsed, so the change needed no second
+    /// administrator.
     ChangeDue,
     /// A device was ordered to rotate its recovery keys.
     RotationOrder,
@@ -106,7 +107,7 @@ pub enum AuditAction {
     Import,
     /// An enrolled device was merged with the device whose keys were imported under its host name.
     DeviceJoin,
-    /// An administrator reverted such a merge.
+    /// An administrator reverted the merge of an enrolled device with an imported device.
     DeviceUnjoin,
     /// A command could not be decoded by this version.
     Unreadable,
@@ -166,7 +167,7 @@ impl AuditAction {
         Self::Unreadable,
     ];
 
-    /// Returns the name used in audit records.
+    /// Returns the action's name as it appears in audit records.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Bootstrap => "bootstrap",
@@ -252,7 +253,8 @@ pub enum AuditOutcome {
 }
 
 impl AuditOutcome {
-    /// Returns the name used in audit records.
+    /// Returns the outcome as it appears in audit records: `ok`, `repeated` or the reason for the
+    /// refusal.
     pub fn as_str(&self) -> &str {
         match self {
             Self::Ok => "ok",

@@ -3,7 +3,7 @@
 use super::{AuditPosition, AuditRecord};
 use crate::domain::Timestamp;
 
-/// A break in the hash chain.
+/// The error for a break in the audit log's hash chain: the record at which it occurs, and why.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("audit record {sequence} does not continue the chain: {what}")]
 pub struct ChainError {

@@ -44,7 +44,7 @@ fn due(countdown: &mut Option<u64>) -> bool {
     }
 }
 
-/// See [`super::SimFs`].
+/// The state behind a [`super::SimFs`]: its inodes, injected faults and operation counters.
 #[derive(Debug, Clone)]
 pub(super) struct Disk {
     nodes: BTreeMap<u64, Node>,

@@ -12,15 +12,15 @@ type Sector = [u8; SECTOR];
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct FileNode {
-    /// The content that a reader sees.
+    /// The simulated file's current content as readers see it, including unsynced writes.
     pub(super) live: Vec<u8>,
-    /// The content that is guaranteed to be on the disk.
+    /// The simulated file's content that is guaranteed to survive a power cut.
     pub(super) durable: Vec<u8>,
-    /// Every content that a sector had since the last sync.
+    /// Every content that each written sector has had since the last sync, by sector number.
     dirty: BTreeMap<usize, Vec<Sector>>,
-    /// Every length since the last sync.
+    /// Every length that the file has had since the last sync, in bytes.
     lengths: Vec<usize>,
-    /// The handle that holds the lock.
+    /// The handle that holds the file's exclusive lock; `None` if the file is unlocked.
     pub(super) locked: Option<u64>,
 }
 
@@ -71,7 +71,8 @@ impl FileNode {
         self.lengths.push(len);
     }
 
-    /// Persists only dirty sectors, so data lost by a failed sync stays lost.
+    /// Applies a successful sync to the file. Only dirty sectors are persisted, so data lost by a
+    /// failed sync stays lost.
     pub(super) fn synced(&mut self) {
         let newest = |versions: &Vec<Sector>| versions.last().copied();
         let before = std::mem::take(&mut self.durable);

@@ -10,17 +10,19 @@ use windows_permissions::utilities::current_process_sid;
 use windows_permissions::wrappers::{ConvertSidToStringSid, GetSecurityInfo, SetSecurityInfo};
 use windows_permissions::{LocalBox, SecurityDescriptor};
 
-/// The security descriptor in SDDL: owned by Administrators, with full control for them and SYSTEM
-/// that the contents inherit, and no inheritance from the parent directory.
+/// The security descriptor of a private directory, in SDDL: owned by Administrators, with full
+/// control for them and SYSTEM that the contents inherit, and no inheritance from the parent
+/// directory.
 const ACCESS: &str = "O:BAD:P(A;OICI;FA;;;SY)(A;OICI;FA;;;BA)";
 /// The SIDs of SYSTEM and the Administrators group.
 const MASTERS: [&str; 2] = ["S-1-5-18", "S-1-5-32-544"];
 
-/// `READ_CONTROL`, `WRITE_DAC`, `WRITE_OWNER` and `FILE_READ_ATTRIBUTES`, plus
-/// `FILE_LIST_DIRECTORY` because the contents inherit the ACL.
+/// The access rights with which a directory is opened to check and replace its ACL: `READ_CONTROL`,
+/// `WRITE_DAC`, `WRITE_OWNER` and `FILE_READ_ATTRIBUTES`, plus `FILE_LIST_DIRECTORY` because the
+/// contents inherit the ACL.
 const LOOK_AND_RESTRICT: u32 = 0x000E_0081;
-/// `FILE_FLAG_BACKUP_SEMANTICS`, which is required to open a directory, and
-/// `FILE_FLAG_OPEN_REPARSE_POINT`, so that links are not followed.
+/// The flags that open a directory itself: `FILE_FLAG_BACKUP_SEMANTICS`, which is required to open
+/// a directory, and `FILE_FLAG_OPEN_REPARSE_POINT`, so that links are not followed.
 const DIRECTORY_ITSELF: u32 = 0x0220_0000;
 
 /// Applies the restrictive ACL to a directory.

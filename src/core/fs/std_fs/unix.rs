@@ -16,7 +16,8 @@ pub(super) fn write_all_at(file: &File, buf: &[u8], offset: u64) -> io::Result<(
     file.write_all_at(buf, offset)
 }
 
-/// Preallocates space. Returns `false` if the file system does not support fallocate.
+/// Preallocates the first `len` bytes of a file. Returns `false` if the file system does not
+/// support fallocate.
 pub(super) fn allocate(file: &File, len: u64) -> io::Result<bool> {
     loop {
         return match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, len) {

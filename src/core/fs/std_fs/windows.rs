@@ -38,8 +38,8 @@ pub(super) fn write_all_at(file: &File, mut buf: &[u8], mut offset: u64) -> io::
     Ok(())
 }
 
-/// Always returns `false`: the standard library cannot preallocate, and writing zeros reserves the
-/// space as well.
+/// Reports that preallocation is unsupported on Windows by returning `false`. The caller then
+/// writes zeros, which reserves the space as well.
 pub(super) const fn allocate(_: &File, _: u64) -> io::Result<bool> {
     Ok(false)
 }
@@ -52,22 +52,23 @@ pub(super) fn try_lock_exclusive(file: &File) -> io::Result<bool> {
     }
 }
 
-/// Only checks that the directory is readable. Windows has no documented way to make directory
-/// entries durable (`FlushFileBuffers` does not accept a directory). NTFS is journalled, so after a
-/// power cut the entries are consistent, but the latest may be missing. The agent loses no key as a
-/// result: it can read spooled BitLocker keys from the volume again, and losing its volume state
-/// costs one new key.
+/// Stands in for a directory sync on Windows, and only checks that the directory is readable.
+/// Windows has no documented way to make directory entries durable (`FlushFileBuffers` does not
+/// accept a directory). NTFS is journalled, so after a power cut the entries are consistent, but
+/// the latest may be missing. The agent loses no key as a result: it can read spooled BitLocker
+/// keys from the volume again, and losing its volume state costs one new key.
 pub(super) fn sync_dir(path: &Path) -> io::Result<()> {
     path.read_dir().map(drop)
 }
 
-/// Not supported: only servers query free space, and they do not run on Windows.
+/// Always fails as unsupported: only servers query free disk space, and they do not run on Windows.
 pub(super) fn available_bytes(_: &Path) -> io::Result<u64> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// Always returns `None`: Windows has ACLs instead of modes. A file's ACL is not checked, because
-/// the agent keeps its files in a directory created by [`create_private_dir`].
+/// Never reports a file as accessible to other users, because Windows has ACLs instead of modes. A
+/// file's ACL is not checked, because the agent keeps its files in a directory created by
+/// [`create_private_dir`].
 pub(super) const fn exposed_mode(_: &Metadata) -> Option<u32> {
     None
 }

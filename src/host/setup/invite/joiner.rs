@@ -17,19 +17,20 @@ use tonic::transport::Endpoint;
 use super::protocol::{Invitation, commitment, confirmation_code, random_bytes};
 use super::{INVITATION_LIFETIME, failed};
 
-/// Timeout for connecting to the inviter.
+/// Timeout for a joining server's connection to the host that runs `holdfast cluster invite`.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The credentials and configuration that a new server receives.
 pub(in crate::setup) struct Admission {
     pub(in crate::setup) node: NodeId,
-    /// The server's certificate, PEM.
+    /// The new server's certificate in PEM.
     pub(in crate::setup) certificate: String,
-    /// The CAs of [`holdfast_cli::pki::CaKind::ALL`], PEM.
+    /// The node, agent and operator CA certificates in PEM, in the order of
+    /// [`holdfast_cli::pki::CaKind::ALL`].
     pub(in crate::setup) cas: Vec<String>,
     /// The configuration that all servers share, TOML.
     pub(in crate::setup) configuration: String,
-    /// The root key, if the servers read it from a file.
+    /// The cluster's root key; `None` unless the servers read it from a file.
     pub(in crate::setup) root: Option<RootKey>,
 }
 

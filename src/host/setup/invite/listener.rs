@@ -21,19 +21,20 @@ const USED: &str = "the invitation was used already. If that was not you, somebo
 
 /// A machine that has presented the invitation and waits for the administrator's decision.
 pub(super) struct Candidate {
-    /// The confirmation code that the machine shows.
+    /// The confirmation code that the joining machine shows, for the administrator to compare.
     pub(super) code: String,
-    /// The machine's source address.
+    /// The IP address from which the joining machine connected; `None` if unknown.
     pub(super) address: Option<IpAddr>,
-    /// The public key for its certificate.
+    /// The public key for the joining machine's node certificate.
     pub(super) key: CertificateKey,
     /// The X25519 public key that the root key is encrypted to.
     pub(super) seal_to: [u8; 32],
-    /// Receives the response to the machine's `Join` call.
+    /// Channel on which the inviter sends the response to the joining machine's `Join` call.
     pub(super) reply: oneshot::Sender<Result<pb::JoinResponse, Status>>,
 }
 
-/// An introduction whose sender has not revealed its nonce yet.
+/// An accepted `Introduce` request from a joining machine that has not yet revealed its nonce with
+/// `Join`.
 struct Introduced {
     request: pb::IntroduceRequest,
     key: CertificateKey,
@@ -42,19 +43,20 @@ struct Introduced {
     candidate: oneshot::Sender<Candidate>,
 }
 
-/// Accepts one introduction for one invitation.
+/// The gRPC service that a joining server calls. It accepts only one introduction for its
+/// invitation.
 pub(super) struct JoinListener {
     invitation: Invitation,
     /// The URI of the new server's identity.
     uri: String,
-    /// Taken by the first valid introduction. A second introduction would be another guess at the
-    /// code.
+    /// The channel for passing on the candidate; `None` once the first valid introduction has taken
+    /// it. A second introduction would be another guess at the confirmation code.
     unused: Mutex<Option<oneshot::Sender<Candidate>>>,
     introduced: Mutex<Option<Introduced>>,
 }
 
 impl JoinListener {
-    /// Creates the service, and the channel on which the candidate arrives.
+    /// Creates the join service for an invitation, and the channel on which the candidate arrives.
     pub(super) fn new(invitation: Invitation, uri: String) -> (Self, oneshot::Receiver<Candidate>) {
         let (sender, receiver) = oneshot::channel();
         let (unused, introduced) = (Mutex::new(Some(sender)), Mutex::default());

@@ -14,12 +14,12 @@ use prost::Message as _;
 use rand::RngCore as _;
 use sha2::{Digest as _, Sha256};
 
-/// The prefix that makes an invitation recognisable.
+/// The prefix of an invitation's text form, which makes it recognisable.
 const PREFIX: &str = "holdfast-invitation:";
 /// Maximum size of an invitation file in bytes.
 const MAX_INVITATION_BYTES: u64 = 16 * 1024;
 
-/// An invitation, which the administrator pastes on the new host.
+/// An invitation to join a cluster as a server, which the administrator pastes on the new host.
 #[derive(Clone)]
 pub(in crate::setup) struct Invitation(pub(super) pb::Invitation);
 
@@ -69,7 +69,7 @@ pub(super) fn random_bytes() -> Bytes {
     bytes.into()
 }
 
-/// Returns the commitment to the new server's nonce.
+/// Returns the SHA-256 hash with which a joining server commits to its nonce before revealing it.
 pub(super) fn commitment(nonce: &[u8]) -> Bytes {
     Bytes::copy_from_slice(&Sha256::digest(nonce))
 }

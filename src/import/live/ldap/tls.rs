@@ -14,8 +14,9 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use super::Trust;
 
-/// Builds the client configuration. TLS 1.2 is allowed, because domain controllers before Windows
-/// Server 2022 support nothing newer. Returns `None` if there is no trusted CA.
+/// Builds the TLS client configuration for a domain controller. TLS 1.2 is allowed, because domain
+/// controllers before Windows Server 2022 support nothing newer. Returns `None` if there is no
+/// trusted CA.
 pub(super) fn config(trust: &Trust) -> Option<Arc<ClientConfig>> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let check = match trust {
@@ -50,7 +51,8 @@ pub(super) fn rejected_certificate(error: &std::io::Error) -> Option<(String, Fi
     Some((why.clone(), *fingerprint))
 }
 
-/// The reason why a certificate is not trusted, and its fingerprint.
+/// The error for a domain controller's certificate that is not trusted: the reason and the
+/// certificate's fingerprint.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct UntrustedCertificate(String, Fingerprint);

@@ -57,8 +57,8 @@ pub(super) async fn send_chunks(
     }
 }
 
-/// Passes one chunk to the connection. Returns false if the call was cancelled, in which case
-/// nothing is left to do.
+/// Passes one snapshot chunk to the connection. Returns false if the call was cancelled, in which
+/// case nothing is left to do.
 async fn send_chunk<T>(sender: &tokio::sync::mpsc::Sender<T>, piece: T) -> io::Result<bool> {
     match tokio::time::timeout(CHUNK_TIMEOUT, sender.send(piece)).await {
         Ok(taken) => Ok(taken.is_ok()),

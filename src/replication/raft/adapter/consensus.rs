@@ -41,14 +41,14 @@ pub(crate) type RequestVote = VoteRequest<TypeConfig>;
 /// A leader's AppendEntries request.
 pub(crate) type AppendBatch = AppendEntriesRequest<TypeConfig>;
 
-/// The reason why one attempt to write or read produced no result.
+/// The reason why one attempt at a Raft write or linearizable read produced no result.
 pub(crate) enum AttemptError {
     /// Nothing was proposed. Retry once there is a leader.
     NotProposed,
     /// The command may have been proposed. A retry is safe, because the state machine deduplicates
     /// commands.
     Unknown,
-    /// The error is not retryable.
+    /// The attempt failed with an error that must not be retried.
     Final(RaftError),
 }
 
@@ -56,18 +56,18 @@ pub(crate) enum AttemptError {
 pub(crate) struct MetricsWatch<T: OptionalSend + OptionalSync>(WatchReceiverOf<TypeConfig, T>);
 
 impl<T: OptionalSend + OptionalSync> MetricsWatch<T> {
-    /// Returns the current value.
+    /// Returns the current value of the watched Raft metrics.
     pub(crate) fn current(&self) -> impl Deref<Target = T> + '_ {
         self.0.borrow_watched()
     }
 
-    /// Returns the current value and marks it as seen, so that [`MetricsWatch::changed`] waits for
-    /// a later one.
+    /// Returns the current Raft metrics and marks them as seen, so that [`MetricsWatch::changed`]
+    /// waits for a later value.
     pub(crate) fn current_and_mark_seen(&mut self) -> impl Deref<Target = T> + '_ {
         self.0.borrow_and_update()
     }
 
-    /// Waits until the value changes.
+    /// Waits until the watched Raft metrics change.
     ///
     /// # Errors
     /// Fails if Raft has stopped. The value will never change again, so a caller that retried would
@@ -76,7 +76,7 @@ impl<T: OptionalSend + OptionalSync> MetricsWatch<T> {
         self.0.changed().await.map_err(|ended| RaftError::Stopped(ended.to_string()))
     }
 
-    /// Waits until the value changes or `within` has elapsed.
+    /// Waits until the watched Raft metrics change or `within` has elapsed.
     ///
     /// # Errors
     /// See [`MetricsWatch::changed`].
@@ -117,12 +117,12 @@ impl Consensus {
         ))
     }
 
-    /// Returns the current metrics. The guard blocks metrics updates, so hold it only briefly.
+    /// Returns the current Raft metrics. The guard blocks metrics updates, so hold it only briefly.
     pub(crate) fn current_metrics(&self) -> impl Deref<Target = Metrics> + '_ {
         self.metrics.current()
     }
 
-    /// Returns a watch on the metrics.
+    /// Returns a new watch on all of this node's Raft metrics.
     pub(crate) fn watch_metrics(&self) -> MetricsWatch<Metrics> {
         MetricsWatch(self.raft.metrics())
     }
@@ -245,7 +245,7 @@ impl Consensus {
         self.raft.pre_vote(request).await.map_err(stopped)
     }
 
-    /// Appends the batches that a leader sends, and responds to each in order.
+    /// Appends the batches of log entries that a leader sends, and responds to each in order.
     pub(crate) fn append(
         &self,
         batches: impl Stream<Item = AppendBatch> + Send + 'static,
@@ -311,7 +311,8 @@ pub(crate) fn stopped(error: impl std::fmt::Display) -> RaftError {
     RaftError::Stopped(error.to_string())
 }
 
-/// Returns the log id of a membership change, or converts its error.
+/// Returns the log id of a successful membership change, or converts openraft's error to a
+/// `RaftError`.
 fn membership_log_id(
     changed: Result<
         ClientWriteResponse<TypeConfig>,

@@ -41,7 +41,7 @@ impl Clone for LogStore {
 }
 
 impl LogStore {
-    /// Creates the store from the WAL and the marker which records that the node has joined a
+    /// Creates the log store from the WAL and the marker which records that the node has joined a
     /// cluster.
     pub(crate) fn new(wal: Wal, joined: JoinedMarker) -> Self {
         Self { wal, joined: Arc::new(joined), joined_recorded: false }
@@ -84,7 +84,8 @@ pub(super) fn entry_from_log(entry: LogEntry) -> io::Result<Entry> {
     Ok(Entry { log_id: log_id(entry.id), payload })
 }
 
-/// Converts a range to a half-open pair of indexes. An unbounded end means the end of the log.
+/// Converts a range of log indexes to a half-open pair. An unbounded end becomes `u64::MAX`, which
+/// means the end of the log.
 fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let from = match range.start_bound() {
         Bound::Included(index) => *index,
@@ -133,7 +134,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.read(start, end, MAX_READ_BYTES)
     }
 
-    /// Reads in steps of bounded size, so that replaying a long log needs little memory.
+    /// Streams a range of log entries, reading in steps of bounded size so that replaying a long
+    /// log needs little memory.
     async fn entries_stream<R>(
         &mut self,
         range: R,

@@ -35,9 +35,11 @@ const MAX_APPLY_BATCH: usize = 256;
 const MAX_INLINE_ENTRIES: usize = 8;
 const MAX_INLINE_BYTES: usize = 4096;
 
-/// Applies committed entries in sequential batches.
+/// Openraft's state machine, which applies committed entries to the state store in sequential
+/// batches.
 pub(crate) struct StateMachine {
-    /// The lock is never contended. It only allows the machine to be used from another thread.
+    /// The state machine proper. Its lock is never contended, and only allows the machine to be
+    /// used from another thread.
     machine: Arc<Mutex<Machine<StateStore>>>,
     applied: Arc<AppliedState>,
     snapshots: Arc<Snapshots>,
@@ -146,7 +148,8 @@ fn state_entry(entry: Entry) -> holdfast_state::Entry {
     }
 }
 
-/// Converts a log entry for a state that is built without Raft.
+/// Converts a WAL entry to a state machine entry and its position, for replaying the log without
+/// Raft.
 pub(crate) fn from_log(
     entry: LogEntry,
 ) -> io::Result<(holdfast_state::Position, holdfast_state::Entry)> {
@@ -259,7 +262,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 pub(crate) enum SnapshotBuilder {
     /// An already published snapshot.
     Ready(SnapshotFile),
-    /// A snapshot to be built while writes continue.
+    /// The state store and snapshot directory with which to build a new snapshot while writes
+    /// continue.
     Build(Arc<StateStore>, Arc<Snapshots>),
 }
 

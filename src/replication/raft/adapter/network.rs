@@ -69,7 +69,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     }
 }
 
-/// A connection of one class to one member.
+/// Openraft's connection to one member, for one class of traffic (control, log or bulk).
 pub(crate) struct Connection {
     peers: Arc<Peers>,
     member: Member,
@@ -131,7 +131,8 @@ impl Connection {
         self.peers.address(&self.member).map_err(unreachable)
     }
 
-    /// Handles a snapshot that could not be read or that the connection did not accept.
+    /// Handles a snapshot that could not be read or whose transfer timed out, and returns the error
+    /// for openraft.
     fn on_snapshot_send_error(&self, error: &std::io::Error) -> StreamingError<TypeConfig> {
         self.peers.rejections.on_snapshot_send_failed(self.member.id, &error.to_string());
         if error.kind() == std::io::ErrorKind::TimedOut {
@@ -186,8 +187,8 @@ impl Connection {
     fn lost_entries(&self, term: u64, matching: Position) -> RPCError<TypeConfig> {
         self.peers.record_acknowledged(self.member.id, term, matching);
         let (peers, member) = (Arc::clone(&self.peers), self.member.clone());
-        // Spawned because the handshake does not fit within the heartbeat timeout. `greet` logs its
-        // own result.
+        // Spawned because the handshake does not fit within the heartbeat timeout. `handshake` logs
+        // its own result.
         tokio::spawn(async move { drop(peers.handshake(&member, term).await) });
         unreachable(message_error("the member lost entries that it had acknowledged"))
     }
@@ -207,7 +208,7 @@ impl Connection {
         answers.boxed()
     }
 
-    /// Awaits a call within openraft's deadline. Any failure is reported as unreachable.
+    /// Awaits a peer RPC within openraft's deadline. Any failure is reported as unreachable.
     async fn call_with_deadline<T>(
         &self,
         option: &RPCOption,
@@ -289,7 +290,7 @@ impl Connection {
     }
 }
 
-/// Encodes a batch and adds the time since a quorum last acknowledged the leader.
+/// Encodes an AppendEntries request and adds the time since a quorum last acknowledged the leader.
 fn encode_with_quorum_age(
     peers: &Peers,
     request: AppendEntriesRequest<TypeConfig>,

@@ -27,7 +27,7 @@ const MIN_BYTES_PER_SECOND: usize = 16 * 1024;
 /// an idle cluster takes this much longer.
 const COMMIT_PIGGYBACK_DELAY: Duration = Duration::from_millis(1);
 
-/// Shared tracker of the requests in flight on one stream.
+/// Shared tracker of the unanswered requests on one replication stream to a follower.
 #[derive(Debug, Clone)]
 pub(super) struct InFlightTracker(Arc<Mutex<InFlightState>>);
 
@@ -65,7 +65,8 @@ impl InFlightTracker {
         }
     }
 
-    /// Records a response, and returns when the matching request was sent.
+    /// Records a follower's response, and returns when the matching request was sent, or `None` if
+    /// no request was in flight.
     pub(super) fn record_response(&self) -> Option<LogicalTime> {
         let mut state = self.0.lock();
         state.last_response = Instant::now();

@@ -20,7 +20,7 @@ use crate::raft::api::Member;
 use crate::storage::snapshot::SnapshotMeta as SnapshotFileMeta;
 use crate::storage::wal::MAX_ENTRY_BYTES;
 
-/// A message from another node is not well-formed.
+/// Error for a malformed message from another node. Contains a description of the defect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("malformed peer message: {0}")]
 pub(crate) struct WireError(pub(crate) &'static str);

@@ -22,7 +22,7 @@ const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between comparisons while this node's clock is skewed, so that the node serves again
 /// soon after the clock is corrected.
 const CLOCK_RECHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Timeout for another node's response.
+/// Timeout for another node's response to a request for its state digests and clock.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the lowest index for which both lists have a digest and the digests differ.
@@ -33,7 +33,8 @@ fn first_difference(own: &[IndexedDigest], theirs: &[IndexedDigest]) -> Option<u
     theirs.iter().filter(differs).map(|(index, _)| *index).min()
 }
 
-/// Builds this node's response to a comparison request.
+/// Builds this node's response to a comparison request: its state digests, clock reading and
+/// snapshot turn.
 pub(crate) fn encode_response(
     states: Vec<IndexedDigest>,
     now: Timestamp,
@@ -49,8 +50,8 @@ pub(crate) fn encode_response(
     }
 }
 
-/// Returns the digests in a response. They are comparable even across different binaries, because
-/// the same entries produce the same bytes.
+/// Returns the state digests in a comparison response. They are comparable even across different
+/// binaries, because the same entries produce the same bytes.
 pub(crate) fn decode_digests(response: &pb::CompareResponse) -> Vec<IndexedDigest> {
     let states = response.states.iter();
     states.filter_map(|state| Some((state.index, state.digest.as_ref().try_into().ok()?))).collect()
@@ -64,7 +65,8 @@ async fn query_member(peers: &Peers, member: &Member) -> Option<pb::CompareRespo
     Some(tokio::time::timeout(RESPONSE_TIMEOUT, call).await.ok()?.ok()?.into_inner())
 }
 
-/// Queries the other members, and returns their responses and the total number of members.
+/// Sends a comparison request to every other member. Returns the responses that arrived and the
+/// total number of members, including this node.
 pub(crate) async fn query_other_members(
     node: &Node,
 ) -> (Vec<(NodeId, pb::CompareResponse)>, usize) {
@@ -81,7 +83,8 @@ pub(crate) async fn query_other_members(
     (answers.into_iter().flatten().collect(), members.len())
 }
 
-/// Periodically compares this node with all other members. Runs until the node stops.
+/// Periodically compares this node's state digests and clock with those of all other members. Runs
+/// until the node stops.
 pub(crate) async fn watch(node: Node) {
     let mut tick = Ticker::new(node.0.started, COMPARE_INTERVAL);
     while !node.is_stopping() {
@@ -103,8 +106,8 @@ pub(crate) async fn watch(node: Node) {
     }
 }
 
-/// Records a divergence. It stays set until the node restarts, because further entries do not
-/// repair a divergence.
+/// Records and logs that this node's state differs from another member's. The divergence stays set
+/// until the node restarts, because further entries do not repair it.
 fn report_divergence(node: &Node, other: NodeId, index: u64) {
     let mut divergence = node.0.divergence.lock();
     if divergence.is_none() {

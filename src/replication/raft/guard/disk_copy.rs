@@ -11,10 +11,11 @@ use std::time::Duration;
 use super::ticker::Ticker;
 use crate::raft::node::Node;
 
-/// Interval between checks for a leader.
+/// Interval at which a node started from a disk copy checks whether it has caught up with a leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Re-enables voting once that is safe. Runs until then, or until the node stops.
+/// Re-enables voting on a node that was started from a disk copy, once that is safe. Runs until the
+/// node has caught up with a leader or stops.
 pub(super) async fn watch(node: Node) {
     if !node.0.from_disk_copy.load(Ordering::Relaxed) {
         return;

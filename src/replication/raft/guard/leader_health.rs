@@ -9,7 +9,7 @@ use crate::raft::api::MemberStatus;
 use crate::raft::membership::Change;
 use crate::raft::node::Node;
 
-/// Interval between checks of the WAL and the free disk space.
+/// Interval between checks of the WAL, the free disk space and the clock skew.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Transfers leadership if the disk is full or the clock is badly skewed, and fails the node if the
@@ -35,8 +35,8 @@ pub(super) async fn watch(node: Node) {
 }
 
 /// Transfers leadership to a voter with free disk space (I9). Returns false if there is no such
-/// voter and this node must remain the leader. `already_logged` is true if that has already been
-/// logged.
+/// voter and this node must remain the leader. `already_logged` suppresses the warning about that
+/// case.
 async fn step_down(node: &Node, full: bool, already_logged: bool) -> bool {
     let Some(to) =
         best_voter_with_disk_space(&node.statuses(true).await.members, node.0.identity.id)

@@ -14,8 +14,8 @@ use super::ticker::Ticker;
 use crate::raft::adapter::consensus::last_response_ages;
 use crate::raft::node::Node;
 
-/// Interval between polls, chosen to coincide with the times at which an idle leader is awake
-/// anyway.
+/// Interval between polls of the leadership state, chosen to coincide with the times at which an
+/// idle leader is awake anyway.
 const POLL_INTERVAL: Duration = super::heartbeat::MAX_HEARTBEAT_INTERVAL;
 /// A member that has not responded to the leader for this long is reported as unresponsive.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -23,13 +23,14 @@ const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The leadership state observed in one poll.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct LeadershipSample {
-    /// The leader that a quorum has recently acknowledged, and its term.
+    /// The leader that a quorum has recently acknowledged, and its term; `None` if there is no such
+    /// leader.
     leader: Option<(NodeId, u64)>,
     /// The unresponsive members. Only the leader knows them.
     unresponsive: BTreeSet<u64>,
 }
 
-/// A change between two polls.
+/// A change of the leader, or of a member's responsiveness, between two polls.
 #[derive(Debug, PartialEq, Eq)]
 enum Change {
     NewLeader(NodeId, u64),
@@ -38,7 +39,7 @@ enum Change {
     MemberResponsive(u64),
 }
 
-/// Logs changes. Runs until the node stops.
+/// Logs changes of the leader and of the members' responsiveness. Runs until the node stops.
 pub(crate) async fn watch(node: Node) {
     let mut tick = Ticker::new(node.0.started, POLL_INTERVAL);
     let mut logged = LeadershipSample::default();

@@ -21,7 +21,7 @@ use super::adapter::consensus::role;
 use super::api::MemberRole;
 use super::node::Node;
 
-/// Starts the monitors. They run until the node stops.
+/// Starts the node's background monitors. They run until the node stops.
 pub(crate) fn start(node: &Node) {
     tokio::spawn(watch_raft(node.clone()));
     tokio::spawn(heartbeat::watch(node.clone()));

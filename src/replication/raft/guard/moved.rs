@@ -17,8 +17,8 @@ use crate::raft::peers::ConnectionClass;
 
 /// Interval between checks of whether this node's address has changed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum backoff between two attempts, to avoid adding load to an overloaded cluster without a
-/// leader.
+/// Maximum backoff between two attempts to announce this node's address, to avoid adding load to an
+/// overloaded cluster without a leader.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(8);
 /// Timeout for the leader to verify and record the new address.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(15);

@@ -34,8 +34,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// A member counts as alive if it has responded to a heartbeat that was sent within this window.
 const PEER_ALIVE_WINDOW: Duration = Duration::from_secs(3);
-/// Minimum time in office for a leader that has committed anything. If all nodes are slow,
-/// leadership must not rotate endlessly.
+/// Minimum time as the leader before a replication stall causes a transfer, if the leader has
+/// committed anything. If all nodes are slow, leadership must not rotate endlessly.
 const MIN_TENURE: Duration = Duration::from_secs(5);
 /// Time allowed for the election after a transfer, in multiples of the maximum election timeout.
 /// Such an election does not wait for a lease to expire.
@@ -52,13 +52,13 @@ struct ReplicationSample {
     late: bool,
 }
 
-/// The leader's observations since it was elected.
+/// Detects stalled replication from the samples that the leader has taken in its current term.
 #[derive(Debug)]
 struct ReplicationStallDetector {
     begun: Instant,
     first: ReplicationSample,
-    /// When responses first became late, and when they were last late. An occasional response still
-    /// arrives in time.
+    /// When heartbeat responses first became late, and when they were last late; `None` if none was
+    /// late recently. An occasional response still arrives in time.
     late: Option<(Instant, Instant)>,
     /// The time and last log index of earlier polls, starting with the oldest whose index is not
     /// yet committed.
@@ -143,8 +143,8 @@ pub(crate) async fn watch(node: Node) {
     }
 }
 
-/// Returns a sample if this node is the leader and a quorum responds to it. Without such a quorum,
-/// the followers' election timeouts handle the failure.
+/// Returns a sample of the replication state if this node is the leader and a quorum responds to
+/// it. Without such a quorum, the followers' election timeouts handle the failure.
 fn take_sample(node: &Node) -> Option<ReplicationSample> {
     let metrics = node.0.link.raft.current_metrics();
     let age = quorum_age(&metrics).filter(|age| *age < PEER_ALIVE_WINDOW)?;
@@ -183,8 +183,9 @@ async fn find_successor(node: &Node, goal: u64) -> Option<(Member, Vote)> {
     Some((best_successor.member.clone(), vote))
 }
 
-/// Queries a voter's status. If the query times out but the voter has recently responded to a
-/// heartbeat, the link is congested, and the voter counts with its known match index.
+/// Queries a voter's last log index and disk state; returns `None` if it is not alive. If the query
+/// times out but the voter has recently responded to a heartbeat, the link is congested, and the
+/// voter counts with its known match index.
 async fn query_voter(node: &Node, member: Member, matched_if_alive: Option<u64>) -> Option<Voter> {
     let own = member.id == node.0.identity.id;
     let (last_log_index, disk_low) = if own {

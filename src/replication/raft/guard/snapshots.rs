@@ -20,7 +20,7 @@ use crate::raft::node::Node;
 use crate::storage::snapshot::{SnapshotError, SnapshotFile};
 use crate::storage::state_store::StateStoreError;
 
-/// Interval between checks of the log size.
+/// Interval between checks of whether the WAL has grown enough for a snapshot.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between scrubs of the published snapshot, which is also scrubbed at startup. Corruption
 /// would otherwise go unnoticed until the snapshot is needed, when this node may have nothing else
@@ -29,11 +29,12 @@ const SCRUB_INTERVAL: Duration = Duration::from_secs(3600);
 /// While other members take their snapshots, the log may grow to this multiple of the snapshot
 /// threshold. Beyond that, the snapshot is taken regardless.
 const MAX_OVERDUE_FACTOR: u64 = 2;
-/// Delay before a retry after a failure.
+/// Delay before a failed attempt to take or replace a snapshot is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Takes a snapshot whenever the log has grown by the size of the last snapshot, and verifies
-/// snapshots that other members refuse. Runs until the node stops.
+/// Takes a snapshot whenever the log has grown by the size of the last snapshot or by the
+/// configured minimum, whichever is larger. Also verifies the published snapshot periodically and
+/// when another member refuses it. Runs until the node stops.
 pub(crate) async fn watch(node: Node) {
     let mut tick = Ticker::new(node.0.started, POLL_INTERVAL);
     let mut growth = LogGrowth::default();
@@ -103,7 +104,8 @@ impl Node {
     }
 }
 
-/// Takes a snapshot and notifies openraft. Other members see the turn as taken in the meantime.
+/// Takes a snapshot and notifies openraft; returns `None` on failure. Meanwhile, other members see
+/// that this node is taking one, and postpone theirs.
 async fn take(node: &Node) -> Option<SnapshotFile> {
     *node.0.link.snapshot_turn.lock() = SnapshotTurn::Taking;
     let taken = build(node).await;
@@ -178,9 +180,9 @@ async fn replace_if_damaged(node: &Node) -> bool {
     replaced
 }
 
-/// Returns true if a failed build means that the node can no longer be trusted. Lack of disk space
-/// is transient. So are the reasons for abandoning an export: a snapshot that arrived from the
-/// leader in the meantime, or more concurrent writes than the export could isolate.
+/// Returns true if a snapshot error means that the node can no longer be trusted. Lack of disk
+/// space is transient. So are the reasons for abandoning an export: a snapshot that arrived from
+/// the leader in the meantime, or more concurrent writes than the export could isolate.
 pub(crate) fn is_fault(error: &SnapshotError) -> bool {
     // The state store reports lack of disk space with its own error. In all other cases it is an
     // operating system error.
@@ -208,7 +210,8 @@ pub(crate) fn is_fault(error: &SnapshotError) -> bool {
 /// Tracks the growth of the log since the last snapshot.
 #[derive(Default)]
 struct LogGrowth {
-    /// The snapshot from which growth is measured. `None` before the first poll.
+    /// The position of the snapshot from which log growth is measured. `None` before the first
+    /// poll, `Some(None)` if there is no snapshot.
     since: Option<Option<Position>>,
     smallest: u64,
 }

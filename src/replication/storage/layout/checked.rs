@@ -34,7 +34,8 @@ pub(in crate::storage) fn with_fixed_checksum(contents: &[u8]) -> Vec<u8> {
     with_checksum(body.to_owned())
 }
 
-/// Parses the value from the line `name value`.
+/// Parses the value from the line `name value` of a data directory's marker file. Returns `None` if
+/// the line is missing or malformed.
 pub(in crate::storage) fn field<T: std::str::FromStr>(text: &str, name: &str) -> Option<T> {
     text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
 }

@@ -10,10 +10,10 @@ use super::FORMAT;
 /// The reason why a data directory cannot be used. Nothing in the directory was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum LayoutError {
-    /// Another process has locked the directory.
+    /// Another process has locked the data directory.
     #[error("{} is in use by another process: stop that one first", path.display())]
     InUse { path: PathBuf },
-    /// The directory belongs to another cluster.
+    /// The data directory belongs to another cluster than the configured one.
     #[error(
         "{} belongs to cluster {found}, and the configuration says {expected}: correct one of them; never copy a data \
          directory to another cluster", path.display()
@@ -25,7 +25,7 @@ pub enum LayoutError {
         /// The configured cluster.
         expected: ClusterId,
     },
-    /// The directory belongs to another node.
+    /// The data directory belongs to another node than the configured one.
     #[error(
         "{} belongs to node {found}, and the configuration says {expected}: correct one of them; never give a data \
          directory to another node", path.display()
@@ -37,14 +37,14 @@ pub enum LayoutError {
         /// The configured node.
         expected: NodeId,
     },
-    /// A newer version of Holdfast wrote the directory.
+    /// The data directory has a newer layout version than this program can read.
     #[error("{} has layout version {found}; this program reads up to {FORMAT}: start the newer version", path.display())]
     NewerFormat {
         path: PathBuf,
         /// The layout version of the directory.
         found: u32,
     },
-    /// The directory contains files but no `IDENTITY`.
+    /// The data directory contains files but no `IDENTITY` file.
     #[error(
         "{} is not empty ({example:?} is in it) and has no IDENTITY: name an empty directory. If this node's IDENTITY \
          was lost, replace the node by one with a fresh node id", path.display()
@@ -54,13 +54,14 @@ pub enum LayoutError {
         /// The name of one of the files in the directory.
         example: String,
     },
-    /// A leader has shown that the directory is an older copy (I7).
+    /// A leader has shown that the data directory is an older copy, which lacks entries that the
+    /// node had acknowledged (I7).
     #[error(
         "{} says that this data directory is an older copy: the node had acknowledged entries that are not in it. \
          Replace the node by one with a fresh node id (docs/operate/replace-server.md)", file.display()
     )]
     Outdated {
-        /// The `OUTDATED` marker.
+        /// The path of the `OUTDATED` marker file.
         file: PathBuf,
     },
     /// A restore from a backup is in progress or was interrupted.
@@ -69,7 +70,8 @@ pub enum LayoutError {
     /// The target of a restore already contains a server's data.
     #[error("{} has the data of a server, and a restore never overwrites it: specify an empty data_dir", path.display())]
     Used { path: PathBuf },
-    /// One of the small files is damaged.
+    /// One of the data directory's small text files, such as `FORMAT` or `IDENTITY`, is damaged or
+    /// missing.
     #[error("{} is damaged: {what}. Restore the file, or replace the node by one with a fresh node id", file.display())]
     Damaged { file: PathBuf, what: &'static str },
     /// The `ADDRESSES` file is damaged. The server can also get the addresses from its log.
@@ -78,7 +80,7 @@ pub enum LayoutError {
         file.display()
     )]
     Addresses { file: PathBuf },
-    /// A file operation failed.
+    /// A file operation in the data directory failed.
     #[error("the data directory can't be read or written: {0}")]
     Io(#[from] io::Error),
 }

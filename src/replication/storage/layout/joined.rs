@@ -19,7 +19,7 @@ pub struct JoinedMarker {
 }
 
 impl JoinedMarker {
-    /// Sets the marker durably.
+    /// Durably sets the `JOINED` marker, which records that the node has been a member.
     ///
     /// # Errors
     /// Fails if the marker cannot be written.
@@ -31,7 +31,7 @@ impl JoinedMarker {
         Ok(self.fs.sync_dir(fs::parent(&self.file))?)
     }
 
-    /// Reserves disk space for the marker by writing it under its provisional name.
+    /// Reserves disk space for the `JOINED` marker by writing it under its provisional name.
     pub(super) fn prepare(&self) -> Result<(), LayoutError> {
         if self.fs.exists(&self.file)? || self.fs.exists(&self.ready)? {
             return Ok(());

@@ -19,7 +19,7 @@ use crate::storage::state_store::TableRecord;
 /// Size of the file's tail that the SHA-256 does not cover: the SHA-256 itself and the trailer's
 /// checksum.
 const UNHASHED_TAIL_BYTES: usize = 32 + CHECKSUM_BYTES;
-/// Size of one read.
+/// Number of bytes per read when a snapshot file is read back to check its SHA-256.
 const READ_BYTES: usize = 256 * 1024;
 
 /// A published snapshot. It is cheap to clone, and stays readable after a newer snapshot has
@@ -48,8 +48,8 @@ impl std::fmt::Debug for SnapshotFile {
 }
 
 impl SnapshotFile {
-    /// Opens a file and verifies its header and the checksum of its trailer. The records are
-    /// verified when they are read.
+    /// Opens a snapshot file and verifies its header and the checksum of its trailer. The records
+    /// are verified when they are read.
     pub(super) fn open(fs: &Fs, path: &Path) -> Result<Self, SnapshotError> {
         let file = fs.open(path, OpenMode::Read).map_err(SnapshotError::Io)?;
         let bytes = file.len().map_err(SnapshotError::Io)?;
@@ -85,7 +85,7 @@ impl SnapshotFile {
         &self.0.meta
     }
 
-    /// Returns the file size in bytes.
+    /// Returns the size of the snapshot file in bytes.
     pub fn bytes(&self) -> u64 {
         self.0.meta.bytes
     }
@@ -105,7 +105,8 @@ impl SnapshotFile {
         &self.0.path
     }
 
-    /// Reads `length` bytes from `offset`, or fewer at the end of the file.
+    /// Reads `length` raw bytes of the snapshot file from `offset`, or fewer at the end of the
+    /// file.
     ///
     /// # Errors
     /// Fails if the file cannot be read.
@@ -174,7 +175,8 @@ impl SnapshotFile {
     }
 }
 
-/// Returns the encoded state metadata and all bytes of the header.
+/// Reads and verifies a snapshot file's header. Returns the encoded state metadata and all bytes of
+/// the header.
 fn read_header(file: &File, bytes: u64, path: &Path) -> Result<(Bytes, Bytes), SnapshotError> {
     let damaged = |what| SnapshotError::damaged(path, what);
     if bytes < (HEADER_BYTES + TRAILER_BYTES) as u64 {
@@ -224,7 +226,8 @@ impl Records {
         SnapshotError::damaged(&self.file.0.path, what)
     }
 
-    /// Reads the next block. Returns false at the end of the file.
+    /// Reads and verifies the snapshot's next block, and queues its records. At the end of the
+    /// file, verifies the trailer and returns false.
     fn fill(&mut self) -> Result<bool, SnapshotError> {
         let left = self.file.bytes().saturating_sub(self.offset);
         if left == TRAILER_BYTES as u64 {
@@ -259,7 +262,7 @@ impl Records {
         Ok(true)
     }
 
-    /// Verifies the trailer against the records that were read.
+    /// Verifies the snapshot's trailer and state metadata against the records that were read.
     fn finish(&mut self) -> Result<(), SnapshotError> {
         let trailer = read(&self.file.0.file, self.offset, TRAILER_BYTES)?;
         let body = format::strip_checksum(trailer)

@@ -21,23 +21,23 @@ use holdfast_state::Table;
 use crate::storage::state_store::TableRecord;
 
 pub(super) const MAGIC: &[u8; 8] = b"HFSNAP01";
-/// The format version that is written and read.
+/// The snapshot file format version that is written and read.
 pub(super) const VERSION: u32 = 1;
-/// Body size at which a block is closed.
+/// Body size, in bytes, at which a snapshot block is closed and the next one begins.
 pub(super) const BLOCK_BYTES: usize = 128 * 1024;
 /// Maximum accepted size of a block body. It exceeds [`BLOCK_BYTES`] because a very large record
 /// may overshoot that size.
 pub(super) const MAX_BLOCK_BYTES: usize = 64 * 1024 * 1024;
-/// Maximum accepted size of the state metadata.
+/// Maximum accepted size of the state metadata in a snapshot's header, in bytes.
 pub(super) const MAX_STATE_META_BYTES: usize = 16 * 1024 * 1024;
-/// Size of the header before the state metadata.
+/// Size in bytes of the fixed part of a snapshot's header, which precedes the state metadata.
 pub(super) const HEADER_BYTES: usize = 16;
 pub(super) const CHECKSUM_BYTES: usize = 4;
-/// First byte of a block.
+/// The tag byte that starts a block of records in a snapshot file.
 pub(super) const BLOCK: u8 = 1;
-/// First byte of the trailer.
+/// The tag byte that starts the trailer of a snapshot file.
 pub(super) const TRAILER: u8 = 2;
-/// Size of the trailer, including its checksum.
+/// Size in bytes of a snapshot file's trailer, including its checksum.
 pub(super) const TRAILER_BYTES: usize = 1 + 8 + 32 + 32 + CHECKSUM_BYTES;
 
 /// Appends the checksum to a header, block or trailer.
@@ -47,7 +47,8 @@ fn append_checksum(mut piece: BytesMut) -> Bytes {
     piece.freeze()
 }
 
-/// Verifies and strips the trailing checksum. Returns `None` on a mismatch.
+/// Verifies and strips the trailing CRC32C of a snapshot header, block or trailer. Returns `None`
+/// on a mismatch.
 pub(super) fn strip_checksum(mut piece: Bytes) -> Option<Bytes> {
     let sum = piece.split_off(piece.len().checked_sub(CHECKSUM_BYTES)?).get_u32_le();
     (crc32c::crc32c(&piece) == sum).then_some(piece)
@@ -62,7 +63,8 @@ pub(super) fn header(state_meta: &Bytes) -> Option<Bytes> {
     Some(append_checksum(piece))
 }
 
-/// Appends a record to the body of a block.
+/// Appends a record to the body of a snapshot block. Returns `None` if its key or value is too
+/// long.
 pub(super) fn push_record(body: &mut BytesMut, (table, (key, value)): &TableRecord) -> Option<()> {
     body.put_u8(table.tag());
     body.put_u32_le(u32::try_from(key.len()).ok()?);
@@ -72,7 +74,7 @@ pub(super) fn push_record(body: &mut BytesMut, (table, (key, value)): &TableReco
     Some(())
 }
 
-/// Encodes a block with the given body.
+/// Encodes a snapshot block with the given body. Returns `None` if the body is too long.
 pub(super) fn block(body: &[u8]) -> Option<Bytes> {
     let mut piece = BytesMut::with_capacity(5 + body.len() + CHECKSUM_BYTES);
     piece.put_u8(BLOCK);
@@ -81,7 +83,7 @@ pub(super) fn block(body: &[u8]) -> Option<Bytes> {
     Some(append_checksum(piece))
 }
 
-/// Decodes the records in the body of a block.
+/// Decodes the records in the body of a snapshot block. Returns `None` if the body is malformed.
 pub(super) fn records(mut body: Bytes) -> Option<Vec<TableRecord>> {
     let mut records = Vec::new();
     while !body.is_empty() {

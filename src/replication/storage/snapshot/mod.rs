@@ -41,11 +41,12 @@ const TEMPORARY_SUFFIX: &str = ".partial";
 /// The metadata of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotMeta {
-    /// The last applied log entry.
+    /// The position of the last log entry that the snapshot includes, or `None` if nothing had been
+    /// applied.
     pub last: Option<Position>,
-    /// Version of the state.
+    /// The state version of the snapshot's records.
     pub version: StateVersion,
-    /// The membership at that entry, as opaque bytes.
+    /// The Raft membership as of the snapshot's last log entry, as opaque bytes.
     pub membership: Bytes,
     /// The cluster id, or `None` before bootstrap.
     pub cluster: Option<ClusterId>,
@@ -55,26 +56,26 @@ pub struct SnapshotMeta {
     pub state_digest: [u8; 32],
     /// The state machine's clock: the timestamp of the newest applied command.
     pub time: Timestamp,
-    /// Size of the file in bytes.
+    /// Size of the snapshot file in bytes.
     pub bytes: u64,
 }
 
 /// An error in building, receiving or reading a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
-    /// A file operation failed. The error names the path.
+    /// An operation on a snapshot file failed. The error names the path.
     #[error("a snapshot's file can't be read or written")]
     Io(#[source] io::Error),
-    /// The file's contents differ from what was written.
+    /// The snapshot file is truncated or corrupt, or its records do not match its state metadata.
     #[error("snapshot {path} is damaged: {what}")]
     Damaged { path: PathBuf, what: &'static str },
     /// The thread that builds snapshots could not be started, or panicked.
     #[error("the snapshot thread {0}")]
     Thread(&'static str),
-    /// A record is too large for the format.
+    /// A record is too large for the snapshot file format.
     #[error("a record is too large for a snapshot")]
     TooLarge,
-    /// A chunk's offset is not the end of the previous chunk.
+    /// A received snapshot chunk does not start at the offset where the previous chunk ended.
     #[error("a chunk came for offset {got}, expected {expected}")]
     OutOfOrder {
         /// The offset at which the previous chunk ended.
@@ -98,12 +99,12 @@ impl From<StoreError> for SnapshotError {
     }
 }
 
-/// The snapshots of a node.
+/// Handle to a node's snapshot directory, which builds, receives and lists its snapshots.
 #[derive(Debug)]
 pub struct Snapshots {
     fs: Fs,
     dir: PathBuf,
-    /// Newest first.
+    /// The published snapshots, newest first.
     files: Arc<Mutex<Vec<SnapshotFile>>>,
     temporary: Arc<AtomicU64>,
 }
@@ -151,7 +152,7 @@ impl Snapshots {
         Ok(Self { fs, dir, files: Arc::new(Mutex::new(files)), temporary: Arc::default() })
     }
 
-    /// Returns the newest snapshot.
+    /// Returns the newest published snapshot, or `None` if there is none.
     pub fn current(&self) -> Option<SnapshotFile> {
         self.files.lock().first().cloned()
     }
@@ -242,7 +243,7 @@ impl Snapshots {
         self.dir.join(format!("{purpose}-{number}{TEMPORARY_SUFFIX}"))
     }
 
-    /// Reads a completed file back and verifies it.
+    /// Reads a completely received snapshot file back and verifies it.
     fn open_verified(&self, path: &Path) -> Result<SnapshotFile, SnapshotError> {
         let file = SnapshotFile::open(&self.fs, path)?;
         file.verify()?;

@@ -12,12 +12,13 @@ use sha2::{Digest as _, Sha256};
 use super::{SnapshotError, SnapshotFile, Snapshots, format};
 use crate::storage::state_store::FrozenState;
 
-/// Number of bytes buffered before a write to the file.
+/// Number of bytes buffered before a write to the snapshot file.
 const BUFFER_BYTES: usize = 1024 * 1024;
-/// Number of bytes written between syncs. A single large sync at the end would delay the WAL's
-/// access to the disk.
+/// Number of bytes written to a snapshot file between syncs. A single large sync at the end would
+/// delay the WAL's access to the disk.
 const SYNC_BYTES: u64 = 1024 * 1024;
-/// Maximum pause after a sync.
+/// Maximum pause after each sync of a snapshot that is being built, which leaves the disk to the
+/// WAL.
 const MAX_THROTTLE_DELAY: Duration = Duration::from_millis(200);
 
 /// A sequential, buffered file writer that also computes the SHA-256.
@@ -159,7 +160,7 @@ impl SnapshotReceiver {
         Ok(Self { snapshots, path, file: Some(file), offset: 0 })
     }
 
-    /// Writes the next chunk. Blocks.
+    /// Writes the next chunk of the incoming snapshot to the temporary file. Blocks.
     ///
     /// # Errors
     /// Returns [`SnapshotError::OutOfOrder`] if `offset` is not the end of the previous chunk. Also
@@ -176,7 +177,8 @@ impl SnapshotReceiver {
         Ok(())
     }
 
-    /// Syncs the file, reads it back, verifies it in full and publishes it. Blocks.
+    /// Syncs the received snapshot file, reads it back, verifies it in full and publishes it.
+    /// Blocks.
     ///
     /// # Errors
     /// Returns [`SnapshotError::Damaged`] if the file is incomplete or corrupt. Also fails if a

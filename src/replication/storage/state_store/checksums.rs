@@ -14,9 +14,9 @@ use super::engine::{Engine, EngineError, EngineWrite, successor};
 use super::pack;
 use super::record::{add_checksum, payload};
 
-/// The engine key of the checksum record.
+/// The engine key of the record that holds the checksums of all sections.
 const KEY: Bytes = Bytes::from_static(&[u8::MAX]);
-/// A section of a sequential table has 2^16 records.
+/// Base-2 logarithm of the number of records in one section of a sequential table.
 const SEQUENTIAL_BITS: u32 = 16;
 
 /// A section: the records of a table whose keys start with the same byte or, in a sequential table,
@@ -56,7 +56,7 @@ impl Section {
 pub(super) struct SectionChecksum {
     /// Sum of the CRC32C of each engine key.
     pub(super) keys: u32,
-    /// Sum of the checksums at the start of each value.
+    /// Wrapping sum of the checksums that prefix each stored value in the section.
     values: u32,
 }
 
@@ -78,7 +78,7 @@ impl SectionChecksum {
 pub(super) struct SectionChecksums(pub(super) BTreeMap<Section, SectionChecksum>);
 
 impl SectionChecksums {
-    /// Reads the checksums stored in an engine.
+    /// Reads the section checksums stored in an engine. They are empty if none were stored.
     pub(super) fn load(engine: &dyn Engine) -> Result<Self, EngineError> {
         let Some(stored) = engine.get(&KEY)? else { return Ok(Self::default()) };
         let sums = payload(&KEY, &stored).and_then(Self::decode);

@@ -18,10 +18,10 @@ pub(super) type EngineWrite = (Bytes, Option<Bytes>);
 /// A callback that receives the engine's key-value pairs in batches.
 pub(super) type Visitor<'a> = dyn FnMut(&[(Bytes, Bytes)]) -> Result<(), StoreError> + 'a;
 
-/// Number of pairs per read when visiting a whole range.
+/// Number of key-value pairs per engine read when visiting a whole key range.
 const PAGE_PAIRS: usize = 128;
 
-/// An engine failure, with the engine's own error message.
+/// A failure of the state store's key-value engine, with the engine's own error message.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{0}")]
 pub struct EngineError(pub(super) String);
@@ -42,9 +42,10 @@ pub(super) struct InsertionOrder {
     pub(super) next: u32,
 }
 
-/// An ordered map from bytes to bytes, with one writer and many readers.
+/// The key-value engine under the state store: an ordered map from bytes to bytes, with one writer
+/// and many readers.
 pub(super) trait Engine: fmt::Debug + Send + Sync {
-    /// Returns the value of `key`.
+    /// Returns the value that the engine stores under `key`, or `None` if the key is absent.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
     /// Returns the first `limit` pairs at or after `from` and before `end`, in ascending order.
@@ -82,8 +83,8 @@ pub(super) trait Engine: fmt::Debug + Send + Sync {
     /// memory.
     fn flush(&self) -> Result<bool, EngineError>;
 
-    /// Returns [`super::sums::SectionChecksum::keys`] for the section of an engine key, if it is
-    /// available without reading the section's values.
+    /// Returns the sum of the key checksums (`SectionChecksum::keys`) for the section of an engine
+    /// key, if it is available without reading the section's values.
     fn key_checksum(&self, _key: &[u8]) -> Result<Option<u32>, EngineError> {
         Ok(None)
     }
@@ -94,7 +95,7 @@ pub(super) trait Engine: fmt::Debug + Send + Sync {
         Ok(None)
     }
 
-    /// Closes all files. No file is written after this returns.
+    /// Closes all of the engine's files. No file is written after this returns.
     fn close(self: Box<Self>) -> Result<(), EngineError>;
 }
 

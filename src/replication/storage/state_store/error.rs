@@ -14,10 +14,10 @@ pub enum StateStoreError {
     /// The engine failed, or a record is invalid.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// A file operation failed.
+    /// An operation on one of the state store's files failed.
     #[error("can't {what} {path}")]
     Io {
-        /// The operation that was attempted.
+        /// The file operation that failed, as a verb phrase for the error message.
         what: &'static str,
         path: PathBuf,
         #[source]
@@ -29,7 +29,8 @@ pub enum StateStoreError {
     /// The engine's files differ from those left by the clean shutdown.
     #[error("files of {0} changed after the state store was closed")]
     Changed(PathBuf),
-    /// The state store was closed during verification.
+    /// The state store cannot be closed cleanly, because its verification after a crash has not
+    /// finished.
     #[error("its check after a crash had not ended")]
     Unchecked,
     /// The records do not match the checksums of their sections.
@@ -41,7 +42,7 @@ pub enum StateStoreError {
          {expected_records} with digest {expected_digest}"
     )]
     Digest {
-        /// Number of records found.
+        /// Number of records actually found in the state store.
         found_records: u64,
         /// Digest of the records found, in hexadecimal.
         found_digest: String,

@@ -5,11 +5,11 @@ use bytes::Bytes;
 use holdfast_state::{Table, WriteSet};
 use parking_lot::Mutex;
 
-/// The tables whose changes are recorded.
+/// The tables whose changes the change feed records, because reports are built from them.
 const TRACKED_TABLES: [Table; 5] =
     [Table::Devices, Table::Enrolments, Table::DeviceGroups, Table::Policies, Table::Exemptions];
 
-/// The changes since the feed was last read, oldest first.
+/// The changes to the report tables since the change feed was last read, oldest first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Changes {
     /// True if all records were replaced. The consumer must then reload everything.
@@ -18,12 +18,13 @@ pub struct Changes {
     pub records: Vec<(Table, Bytes, Option<Bytes>)>,
 }
 
-/// The pending changes, or `None` until a consumer subscribes.
+/// Buffer of the changes to the report tables that the consumer has not read yet. Holds `None`
+/// until a consumer subscribes.
 #[derive(Debug, Default)]
 pub(super) struct ChangeFeed(Mutex<Option<Changes>>);
 
 impl ChangeFeed {
-    /// Starts recording changes.
+    /// Starts recording committed changes to the report tables.
     pub(super) fn subscribe(&self) {
         self.0.lock().get_or_insert_default();
     }

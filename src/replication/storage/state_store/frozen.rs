@@ -23,9 +23,10 @@ use super::pack;
 use super::record::{TABLES_END, split_key, verify_checksum};
 use super::{STATE_META_KEY, TableRecord};
 
-/// Number of engine pairs per read.
+/// Number of key-value pairs that an export reads from the engine at a time.
 const PAGE_PAIRS: usize = 128;
-/// Maximum memory of an undo map before its export is abandoned.
+/// Maximum memory, in bytes, for the old values that are saved for one export (its undo map).
+/// Beyond this, the export is abandoned.
 const MAX_UNDO_BYTES: usize = 256 * 1024 * 1024;
 /// Memory overhead of an undo map entry, in addition to its key and value.
 const UNDO_OVERHEAD: usize = 128;
@@ -46,7 +47,8 @@ pub(super) struct Export {
 
 #[derive(Debug)]
 struct ExportState {
-    /// Engine keys below the cursor have been exported. `None` at the end.
+    /// The next engine key to export; all smaller keys have been exported. `None` once the export
+    /// has read everything.
     cursor: Option<Bytes>,
     /// The values that engine keys at or after the cursor had when the export began.
     undo: BTreeMap<Bytes, Option<Bytes>>,
@@ -165,7 +167,8 @@ impl Export {
     }
 }
 
-/// Consecutive engine pairs.
+/// One page of an export: consecutive key-value pairs of the engine, as they were when the export
+/// began.
 struct Page {
     pairs: BTreeMap<Bytes, Bytes>,
     /// The last engine key that the page covers (inclusive), or `None` for the final page.
@@ -177,7 +180,7 @@ struct Page {
 #[derive(Debug)]
 pub struct FrozenState {
     inner: Arc<Inner>,
-    /// Oldest first.
+    /// The overlays that were frozen when the export began, oldest first.
     overlays: Vec<Arc<Overlay>>,
     export: Arc<Export>,
     state_meta: Option<StateMeta>,
@@ -218,7 +221,8 @@ impl FrozenState {
         self.state_meta.as_ref()
     }
 
-    /// Reads the next page. Returns false at the end.
+    /// Reads the export's next page from the engine, applies the overlays to it and queues its
+    /// records. Returns false at the end.
     fn fill(&mut self) -> Result<bool, StoreError> {
         let page = {
             let slot = self.inner.engine.read();

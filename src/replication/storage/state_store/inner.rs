@@ -24,7 +24,7 @@ use super::{StateStoreOptions, pack};
 
 /// Number of engine writes between two checks of the running exports.
 const WRITES_PER_CHUNK: usize = 256;
-/// Disk space to keep free in addition to what an overlay needs.
+/// Disk space, in bytes, that must be free in addition to what writing the overlays needs.
 const SPARE_BYTES: u64 = 4 << 20;
 /// Write amplification: the disk space that an overlay may need, including the blocks that it
 /// changes, as a multiple of its size.
@@ -36,23 +36,24 @@ const MAX_THROTTLE_DELAY: Duration = Duration::from_millis(20);
 /// Interval between checks of the free disk space while it is too low.
 const DISK_SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The shared state of a state store.
+/// The state that a state store shares with its writer thread and its exports.
 #[derive(Debug)]
 pub(super) struct Inner {
     pub(super) options: StateStoreOptions,
     /// The location on disk, or `None` for an in-memory state store.
     pub(super) store_dir: Option<Mutex<StoreDir>>,
-    /// `None` once closed.
+    /// The key-value engine, or `None` once the state store is closed.
     pub(super) engine: RwLock<Option<Box<dyn Engine>>>,
     pub(super) overlays: RwLock<Overlays>,
     pub(super) control: Mutex<Control>,
-    /// Wakes the writer.
+    /// Condition variable that wakes the writer thread when there is work or it must stop.
     pub(super) wake: Condvar,
-    /// Wakes waiting commits and flushes.
+    /// Condition variable that wakes the commits and flushes that are waiting for the writer
+    /// thread.
     pub(super) progress: Condvar,
     pub(super) exports: Mutex<Vec<Arc<Export>>>,
     pub(super) feed: ChangeFeed,
-    /// Held while writing to, replacing or verifying the engine.
+    /// Lock that is held while the engine is written to, replaced or verified.
     pub(super) drain: Mutex<()>,
     /// True while the engine serves reads before its verification has finished.
     pub(super) unverified: Arc<AtomicBool>,
@@ -61,26 +62,26 @@ pub(super) struct Inner {
 /// The counters and flags that coordinate the writer with the committing threads.
 #[derive(Debug, Default)]
 pub(super) struct Control {
-    /// Memory used by all overlays.
+    /// Memory used by all overlays, in bytes.
     pub(super) bytes: usize,
-    /// Memory used by the active overlay.
+    /// Memory used by the active overlay, in bytes.
     pub(super) active_bytes: usize,
-    /// When the active overlay received its first change.
+    /// When the active overlay received its first change; `None` while it is empty.
     pub(super) active_since: Option<Instant>,
     /// True if frozen overlays are waiting to be written.
     pub(super) frozen: bool,
-    /// Number of commits so far.
+    /// Number of commits since the state store was opened.
     pub(super) commits: u64,
     /// Number of commits that have been written to the engine and flushed.
     pub(super) flushed: u64,
-    /// Number of commits that a caller is waiting to have flushed.
+    /// The commit count up to which a waiting caller needs the commits to be flushed.
     pub(super) flush_target: u64,
     /// True if the disk has too little space for the pending writes (I9). sled would not survive a
     /// failed write.
     pub(super) disk_full: bool,
-    /// The error that has made the state store fail permanently.
+    /// The error that has made the state store fail permanently, or `None` if it has not failed.
     pub(super) failure: Option<String>,
-    /// True after an orderly close.
+    /// True once the state store has been closed in an orderly way.
     pub(super) closed: bool,
     pub(super) stopping: bool,
     /// Set by tests to pause the writer.
@@ -120,7 +121,8 @@ impl Inner {
         slot.ok_or(StoreError::Closed)
     }
 
-    /// Runs the writer until the state store stops or fails.
+    /// Runs the writer thread, which writes overlays to the engine when they are due, until the
+    /// state store stops or fails.
     pub(super) fn run_writer(&self) {
         loop {
             {
@@ -238,7 +240,8 @@ impl Inner {
         self.wake.notify_all();
     }
 
-    /// Makes all further operations fail.
+    /// Marks the state store as permanently failed with `error`, so that all further operations
+    /// fail.
     pub(super) fn poison(&self, error: &StoreError) {
         let mut control = self.control.lock();
         control.failure.get_or_insert_with(|| error.to_string());
@@ -318,7 +321,7 @@ pub(super) fn record_write(table: Table, key: &[u8], value: Option<&Bytes>) -> E
     (key, value)
 }
 
-/// Returns the engine write for a block. An empty block is deleted.
+/// Returns the engine write for a block of a sequential table's records. An empty block is deleted.
 pub(super) fn block_write(
     table: Table,
     start: u64,
@@ -367,7 +370,8 @@ pub(super) fn sequence_number(table: Table, key: &[u8]) -> Result<u64, StoreErro
     })
 }
 
-/// Reads the block that contains `number` from the engine.
+/// Reads from the engine the block of a sequential table that contains sequence number `number`.
+/// The block is empty if none is stored.
 pub(super) fn stored_block(
     engine: &dyn Engine,
     table: Table,

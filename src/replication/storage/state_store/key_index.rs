@@ -8,19 +8,20 @@
 
 use prost::encoding::{decode_varint, encode_varint};
 
-/// Maximum key length in bytes.
+/// Maximum length, in bytes, of a key in the in-memory key index.
 pub(super) const MAX_KEY_BYTES: usize = 32;
 /// Minimum length of a stored prefix. With ten million keys, one new random key in 100,000 shares
 /// this many leading bytes with an existing key.
 const MIN_PREFIX_BYTES: usize = 5;
 /// Number of bytes stored beyond the prefix that a key shares with its neighbours.
 const EXTRA_PREFIX_BYTES: usize = 2;
-/// Size at which a chunk is split. A search reads half a chunk.
+/// Size in bytes at which a chunk of the key index is split. A search reads half a chunk.
 const CHUNK_BYTES: usize = 256;
 /// Number of keys per chunk when the index is built in bulk.
 const KEYS_PER_CHUNK: usize = 20;
 
-/// A map from keys to numbers.
+/// A compact ordered in-memory index from keys to record numbers, which stores only a
+/// distinguishing prefix of each key.
 #[derive(Debug, Default)]
 pub(super) struct KeyIndex {
     /// The entries in ascending order. No chunk is empty. An entry consists of the length of the
@@ -32,7 +33,7 @@ pub(super) struct KeyIndex {
     sort_prefixes: Vec<u64>,
 }
 
-/// The stored prefix of a key, with its number.
+/// An entry of the key index: the stored prefix of a key, and its record number.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Entry {
     bytes: [u8; MAX_KEY_BYTES],
@@ -111,7 +112,7 @@ fn decode<'a>(mut chunk: &'a [u8], before: &[u8]) -> impl Iterator<Item = Entry>
     })
 }
 
-/// The position of a key within a chunk.
+/// The position of a key among the entries of one chunk of the key index.
 struct ChunkPosition<'a> {
     /// The encoded entries that sort after the key.
     after: &'a [u8],
@@ -169,12 +170,14 @@ impl KeyIndex {
         Some(all)
     }
 
-    /// Returns the only entry that can belong to `key`.
+    /// Returns the only index entry that can belong to `key`, or `None` if the key is certainly
+    /// absent.
     pub(super) fn entry(&self, key: &[u8]) -> Option<Entry> {
         ChunkPosition::of(key, self.chunk(self.chunk_of(key))).entry(key)
     }
 
-    /// Returns the number of the only entry that can belong to `key`.
+    /// Returns the only record number that `key` can have, or `None` if the key is certainly
+    /// absent.
     pub(super) fn candidate(&self, key: &[u8]) -> Option<u32> {
         self.entry(key).map(|entry| entry.number)
     }

@@ -96,7 +96,8 @@ impl Default for StateStoreOptions {
     }
 }
 
-/// The applied state. Readers share it through an `Arc`, and there is a single writer.
+/// The state store: the applied state on disk, behind an in-memory overlay. Readers share it
+/// through an `Arc`, and there is a single writer.
 #[derive(Debug)]
 pub struct StateStore {
     inner: Arc<Inner>,
@@ -302,13 +303,15 @@ impl StateStore {
         self.inner.control.lock().bytes as u64
     }
 
-    /// Returns true if a commit would proceed without waiting.
+    /// Returns true if the overlays are within their memory limit, so that a commit would proceed
+    /// without waiting.
     pub fn has_capacity(&self) -> bool {
         let control = self.inner.control.lock();
         control.bytes <= self.inner.options.overlay_bytes
     }
 
-    /// Waits until a commit would proceed without waiting.
+    /// Blocks until the overlays are within their memory limit, so that a commit would proceed
+    /// without waiting.
     ///
     /// # Errors
     /// Fails if the state store has failed.

@@ -21,7 +21,8 @@ const RECORD_OVERHEAD: usize = 128;
 /// The changes to one table. A value of `None` is a tombstone.
 pub(super) type Changes = BTreeMap<Bytes, Option<Bytes>>;
 
-/// The coalesced changes of a sequence of commits.
+/// An overlay: the coalesced changes of a sequence of commits, held in memory until they are
+/// written to the engine.
 #[derive(Debug, Default)]
 pub(super) struct Overlay {
     tables: BTreeMap<Table, Changes>,
@@ -55,7 +56,7 @@ impl Overlay {
         self.tables.get(&table)?.get(key).cloned()
     }
 
-    /// Returns the approximate memory usage.
+    /// Returns the overlay's approximate memory usage in bytes.
     pub(super) const fn bytes(&self) -> usize {
         self.bytes
     }
@@ -64,7 +65,7 @@ impl Overlay {
         self.tables.is_empty()
     }
 
-    /// Returns the changes, ordered by table.
+    /// Returns the overlay's changes, grouped and ordered by table.
     pub(super) const fn tables(&self) -> &BTreeMap<Table, Changes> {
         &self.tables
     }
@@ -84,13 +85,13 @@ impl Overlay {
 #[derive(Debug, Default)]
 pub(super) struct Overlays {
     pub(super) active: Overlay,
-    /// Oldest first. The writer removes an overlay once it is in the engine.
+    /// The frozen overlays, oldest first. The writer removes an overlay once it is in the engine.
     pub(super) frozen: VecDeque<Arc<Overlay>>,
     /// Number of overlays frozen so far. While it is unchanged, the engine receives only changes
     /// that the frozen overlays already contain.
     pub(super) epoch: u64,
-    /// Complete in-memory tables. They are under the same lock so that a commit becomes visible
-    /// atomically.
+    /// The small tables that are kept entirely in memory. They are under the same lock as the
+    /// overlays so that a commit becomes visible atomically.
     pub(super) resident: ResidentTables,
 }
 

@@ -20,7 +20,8 @@ pub(super) const BLOCK_RECORDS: u64 = 16;
 /// The values of one block, by sequence number.
 pub(super) type Block = BTreeMap<u64, Bytes>;
 
-/// Decodes the sequence number from a key of a sequential table.
+/// Decodes the sequence number from a key of a sequential table. Returns `None` unless the key has
+/// eight bytes.
 pub(super) fn sequence(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(key.try_into().ok()?))
 }
@@ -39,12 +40,12 @@ pub(super) fn sequence_at_or_after(from: &[u8]) -> Option<u64> {
     }
 }
 
-/// Returns the first number of the block that contains `sequence`.
+/// Returns the first sequence number of the block that contains `sequence`.
 pub(super) const fn block_start(sequence: u64) -> u64 {
     sequence & !(BLOCK_RECORDS - 1)
 }
 
-/// Returns the last number of the block that contains `sequence`.
+/// Returns the last sequence number of the block that contains `sequence`.
 pub(super) const fn block_end(sequence: u64) -> u64 {
     sequence | (BLOCK_RECORDS - 1)
 }
@@ -54,7 +55,7 @@ pub(super) fn block_key(table: Table, sequence: u64) -> Bytes {
     engine_key(table, &block_start(sequence).to_be_bytes())
 }
 
-/// Encodes the payload of a block.
+/// Encodes a block of adjacent records as the payload of one engine value.
 pub(super) fn encode(block: &Block) -> Result<Bytes, StoreError> {
     let length = block.values().map(|value| value.len() + 5).sum();
     let mut bytes = BytesMut::with_capacity(length);
@@ -81,7 +82,8 @@ pub(super) fn decode(table: Table, start: u64, payload: &Bytes) -> Result<Block,
     Ok(block)
 }
 
-/// Returns the record at `offset` in a block.
+/// Returns the value of the record at `offset` in a block's payload, or `None` if there is no such
+/// record.
 ///
 /// # Errors
 /// As for [`decode`].
@@ -95,7 +97,8 @@ pub(super) fn find(
     Ok(found.transpose()?.map(|(_, value)| payload.slice_ref(value)))
 }
 
-/// Iterates over the offsets and values in ascending order. Ends after the first error.
+/// Iterates over the offsets and values of the records in a block's payload, in ascending order.
+/// Ends after the first error.
 fn records(
     table: Table,
     mut payload: &[u8],

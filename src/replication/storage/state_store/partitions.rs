@@ -23,7 +23,8 @@ use super::pack;
 use super::record::engine_key;
 use layout::{KEYS_PER_SEGMENT, KeyListSegment, PARTITIONED_TABLES, PartitionId};
 
-/// An engine wrapper that partitions some of the tables.
+/// An engine wrapper that splits the tables with random keys into partitions, and stores their
+/// records in insertion order.
 #[derive(Debug)]
 pub(super) struct PartitionedEngine<E> {
     engine: E,
@@ -36,11 +37,12 @@ type LazyPartition = OnceLock<Result<RwLock<Partition>, EngineError>>;
 #[derive(Debug)]
 struct Partition {
     index: KeyIndex,
-    /// The number that the next new record will get.
+    /// The record number that the next new record in the partition will get.
     next: u32,
     /// Number of segments in the partition's key list.
     segments: u32,
-    /// See [`Engine::key_checksum`].
+    /// The wrapping sum of the CRC32C of each engine key in the partition; see
+    /// [`Engine::key_checksum`].
     sum: u32,
 }
 
@@ -258,7 +260,7 @@ impl<E: Engine> PartitionedEngine<E> {
         Ok(())
     }
 
-    /// Writes one segment of a key list.
+    /// Rebuilds one segment of a partition's list of database keys from the records, and stores it.
     fn write_list_segment(&self, id: PartitionId, segment: u32) -> Result<(), EngineError> {
         let mut keys = self.keys_from(id, segment, (segment + 1) * KEYS_PER_SEGMENT)?;
         keys.resize(KEYS_PER_SEGMENT as usize, None);

@@ -18,7 +18,7 @@ use super::record::{engine_key, verify_checksum};
 use super::resident::RESIDENT_TABLES;
 use super::{TableRecord, pack};
 
-/// Maximum number of engine pairs per read.
+/// Maximum number of key-value pairs that a scan reads from the engine at a time.
 const MAX_PAGE_PAIRS: usize = 256;
 
 impl Inner {
@@ -35,7 +35,8 @@ impl Inner {
         Ok(())
     }
 
-    /// See [`holdfast_state::Store::get`].
+    /// Returns a record's value from the overlays or else from the engine; see
+    /// [`holdfast_state::Store::get`].
     pub(super) fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.control.lock().check()?;
         if let Some(value) = self.overlays.read().get(table, key) {
@@ -54,7 +55,8 @@ impl Inner {
         }
     }
 
-    /// See [`holdfast_state::Store::scan`].
+    /// Scans a table by merging the overlays' changes over the engine's records; see
+    /// [`holdfast_state::Store::scan`].
     pub(super) fn scan(
         &self,
         table: Table,
@@ -93,7 +95,7 @@ impl Inner {
     }
 }
 
-/// The parameters of a scan.
+/// The parameters of a table scan: the table, key prefix, start key and maximum number of records.
 struct ScanRequest<'a> {
     table: Table,
     prefix: &'a [u8],
@@ -148,9 +150,10 @@ impl ScanRequest<'_> {
 struct Cursor<'a> {
     engine: &'a dyn Engine,
     request: &'a ScanRequest<'a>,
-    /// The start of the next page, or `None` at the end.
+    /// The engine key at which the next page starts, or `None` at the end of the scan.
     next: Option<Bytes>,
-    /// The end of the last page, which keeps the engine from copying records outside the scan.
+    /// The exclusive upper bound on engine keys, which keeps the engine from copying records
+    /// outside the scan. `None` means unbounded.
     end: Option<Bytes>,
     page: usize,
     ready: VecDeque<Record>,

@@ -11,7 +11,7 @@ use holdfast_state::{StoreError, Table};
 /// The smallest engine key after all tables. Keys from here on hold metadata about the records, not
 /// records.
 pub(super) const TABLES_END: [u8; 1] = [0x80];
-/// Length of the checksum before each value.
+/// Length in bytes of the CRC32C that prefixes each value in the engine.
 const CHECKSUM_BYTES: usize = 4;
 
 /// Returns the engine key of an unpacked record.

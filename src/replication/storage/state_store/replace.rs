@@ -18,7 +18,8 @@ use super::store_dir::StoreDir;
 use super::values::ValueLog;
 use super::{STATE_META_KEY, StateStore, StateStoreError, TableRecord, decode_state_meta, pack};
 
-/// Number of bytes written to the new engine per batch.
+/// Number of bytes written per batch to the new engine while all records are being replaced from a
+/// snapshot.
 const BATCH_BYTES: usize = 4 * 1024 * 1024;
 
 impl StateStore {
@@ -111,12 +112,14 @@ fn load<E: From<StateStoreError>>(
     Ok(loader.finish()?)
 }
 
-/// Fills an empty engine.
+/// Fills an empty engine with a snapshot's sorted records, and checks them against their state
+/// metadata.
 struct Loader<'a> {
     engine: &'a dyn Engine,
     writes: Vec<EngineWrite>,
     bytes: usize,
-    /// The block that is being filled.
+    /// The block of a sequential table that is being filled: its table, first sequence number and
+    /// records.
     block: Option<(Table, u64, pack::Block)>,
     last: Option<(Table, Bytes)>,
     sum: Digest,

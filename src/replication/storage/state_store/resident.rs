@@ -16,7 +16,7 @@ pub(super) const RESIDENT_TABLES: [Table; 3] = [Table::Grants, Table::Keyring, T
 pub(super) struct ResidentTables(pub(super) BTreeMap<Table, BTreeMap<Bytes, Bytes>>);
 
 impl ResidentTables {
-    /// Applies a commit.
+    /// Applies a commit's changes to the memory-resident tables, ignoring changes to other tables.
     pub(super) fn apply(&mut self, changes: &WriteSet) {
         for ((table, key), value) in &changes.0 {
             match (self.0.get_mut(table), value) {

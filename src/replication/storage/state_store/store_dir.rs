@@ -25,7 +25,8 @@ const ATTEMPTS_FILE: &str = "DOUBT";
 /// Number of starts that may end during verification before the state store is discarded without
 /// being opened.
 pub(super) const MAX_RECOVERY_ATTEMPTS: usize = 2;
-/// The limit on such starts for a state store that cannot be rebuilt.
+/// Number of starts that may end during verification before a state store that cannot be rebuilt is
+/// discarded.
 pub(super) const MAX_ATTEMPTS_WITHOUT_FALLBACK: usize = 4 * MAX_RECOVERY_ATTEMPTS;
 const FORMAT: &str = "holdfast-view 5";
 
@@ -42,13 +43,13 @@ pub(super) struct StoreDir {
 /// The contents of the clean-shutdown marker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct CleanMarker {
-    /// Digest of the state.
+    /// Digest of the state at the time of the clean shutdown.
     pub(super) state_digest: [u8; 32],
 }
 
 impl StoreDir {
-    /// Opens the directory, or creates it with a new generation. Deletes the leftovers of an
-    /// interrupted replacement.
+    /// Opens the state store's directory, or creates it with a new generation. Deletes the
+    /// leftovers of an interrupted replacement.
     pub(super) fn open(dir: &Path) -> Result<Self, StateStoreError> {
         let dir = dir.to_owned();
         make_dir(&dir).map_err(StateStoreError::io("create the directory", &dir))?;
@@ -124,7 +125,7 @@ impl StoreDir {
         NEEDS_REBUILD.store(true, Ordering::Relaxed);
     }
 
-    /// Deletes the whole directory.
+    /// Deletes the state store's whole directory, if it exists.
     pub(super) fn discard(dir: &Path) -> Result<(), StateStoreError> {
         remove_any(dir).map_err(StateStoreError::io("remove", dir))
     }
@@ -133,14 +134,15 @@ impl StoreDir {
         self.dir.join(format!("gen-{}", self.generation))
     }
 
-    /// Returns the next generation, whose directory does not exist yet.
+    /// Returns the state store's next generation, after deleting any leftover directory of that
+    /// generation.
     pub(super) fn next(&self) -> Result<Self, StateStoreError> {
         let next = Self { dir: self.dir.clone(), generation: self.generation + 1 };
         remove_any(&next.engine_dir()).map_err(StateStoreError::io("remove", &self.dir))?;
         Ok(next)
     }
 
-    /// Makes this generation the active one.
+    /// Makes this generation of the state store the active one, by atomically rewriting `CURRENT`.
     pub(super) fn publish(&self) -> Result<(), StateStoreError> {
         let body = format!("{FORMAT}\ngeneration {}\n", self.generation);
         write_checksummed(&self.dir, CURRENT, &body)
@@ -186,8 +188,8 @@ impl StoreDir {
         Ok(Some(mark))
     }
 
-    /// Deletes the marker and syncs the directory, because the marker must never reappear after a
-    /// power loss.
+    /// Deletes the clean-shutdown marker and syncs the directory, because the marker must never
+    /// reappear after a power loss.
     fn remove_clean(&self) -> Result<(), StateStoreError> {
         let remove = || {
             fs::remove_file(self.dir.join(CLEAN))?;

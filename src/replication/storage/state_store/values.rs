@@ -31,8 +31,8 @@ use files::{Files, Pointer, ValueLogOffset};
 use gc::GcPass;
 use index::SledIndex;
 
-/// Size at which a file accepts no further batch. Every file is kept open. Garbage collection moves
-/// at most a quarter of this size per flush.
+/// Size in bytes at which a value log file accepts no further batch. Every file is kept open.
+/// Garbage collection moves at most a quarter of this size per flush.
 const MAX_FILE_BYTES: u32 = 64 << 20;
 /// Minimum free disk space for garbage collection to move values. Moving consumes space long before
 /// it frees any, and the flushes themselves need that space.
@@ -47,7 +47,8 @@ impl From<io::Error> for EngineError {
     }
 }
 
-/// An open value log with its index.
+/// The state store's on-disk engine: an append-only value log, with a sled index of the values'
+/// locations.
 #[derive(Debug)]
 pub(super) struct ValueLog {
     index: SledIndex,
@@ -66,7 +67,8 @@ struct Recent {
     cache: Arc<Cache>,
 }
 
-/// State used only by flushes.
+/// The value log's state that only flushes use: the append offset, size limits and garbage
+/// collection progress.
 #[derive(Debug)]
 struct Writer {
     /// The offset at which the next batch is appended.
@@ -150,7 +152,8 @@ impl ValueLog {
     }
 }
 
-/// The result of looking up a key during a range read.
+/// An item found during a range read: a pointer from the index, or a pending write (`None` for a
+/// deletion).
 enum Found {
     Pointer(Bytes),
     Pending(Option<Bytes>),

@@ -36,16 +36,17 @@ const SEGMENT_MAGIC: &[u8; 8] = b"HFWALSEG";
 const BATCH_MAGIC: &[u8; 4] = b"HFB1";
 const ALIGN: usize = 8;
 
-/// The header of a segment.
+/// The header of a WAL segment file: its number, random salt and length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct SegmentHeader {
     pub(super) number: u64,
     pub(super) salt: u64,
-    /// The file length at creation, or 0 if it was not recorded.
+    /// The segment file's length at creation, in bytes, or 0 if it was not recorded.
     pub(super) length: u64,
 }
 
-/// A reader of consecutive fields. Its methods return `None` if the input is too short.
+/// A reader of consecutive fixed-size, little-endian fields in WAL data. Its methods return `None`
+/// if the input is too short.
 struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
@@ -80,7 +81,8 @@ impl SegmentHeader {
         bytes
     }
 
-    /// Decodes the header and its format version, or returns a description of the damage.
+    /// Decodes a WAL segment's header and its format version, or returns a description of the
+    /// damage.
     pub(super) fn decode(bytes: &[u8]) -> Result<(Self, u32), &'static str> {
         let short = "the segment header is truncated";
         let mut fields = Fields(bytes);
@@ -98,7 +100,7 @@ impl SegmentHeader {
     }
 }
 
-/// One record in a batch.
+/// One record in a WAL batch: a log entry, a vote, or a change to the log's bounds or status.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Record {
     Entry(LogEntry),
@@ -113,7 +115,7 @@ pub(super) enum Record {
     Closed,
 }
 
-/// A builder of one batch at a time, with a reusable buffer.
+/// A builder that encodes one WAL batch at a time, in a reusable buffer.
 pub(super) struct BatchBuilder {
     bytes: Vec<u8>,
 }
@@ -203,7 +205,8 @@ impl BatchBuilder {
         start
     }
 
-    /// Completes the batch and returns its bytes, ready to be written.
+    /// Completes the WAL batch with its header and padding, and returns its bytes, ready to be
+    /// written.
     pub(super) fn finish(&mut self, number: u64, salt: u64) -> &[u8] {
         let payload = self.bytes.get(BATCH_HEADER_BYTES..).unwrap_or_default();
         let length = u32::try_from(payload.len()).unwrap_or(u32::MAX);
@@ -232,13 +235,13 @@ fn record_checksum(header: &[u8; RECORD_HEADER_BYTES], data: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&clean), data)
 }
 
-/// A batch that was found in a segment.
+/// The number and size of an intact batch that was found in a WAL segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct FoundBatch {
     pub(super) number: u64,
-    /// Size of the payload.
+    /// Size of the batch's payload in bytes.
     pub(super) payload: usize,
-    /// Size including header and padding.
+    /// Size of the batch on disk in bytes, including header and padding.
     pub(super) total: usize,
 }
 
@@ -285,7 +288,8 @@ pub(super) struct LocatedRecord {
     pub(super) record: Record,
 }
 
-/// Decodes all records of a payload. Entries share the payload's buffer, so nothing is copied.
+/// Decodes all records in the payload of a WAL batch. Entries share the payload's buffer, so
+/// nothing is copied.
 pub(super) fn records(payload: &Bytes) -> Result<Vec<LocatedRecord>, &'static str> {
     let mut found = Vec::new();
     let mut offset = 0usize;
@@ -297,7 +301,8 @@ pub(super) fn records(payload: &Bytes) -> Result<Vec<LocatedRecord>, &'static st
     Ok(found)
 }
 
-/// Decodes the record at the start of `bytes`, and returns it with its length.
+/// Decodes and verifies the WAL record at the start of `bytes`, and returns it with its length in
+/// bytes.
 pub(super) fn record_at(bytes: &Bytes) -> Result<(Record, usize), &'static str> {
     let short = "a record is truncated";
     let header: &[u8; RECORD_HEADER_BYTES] = bytes.first_chunk().ok_or(short)?;

@@ -8,7 +8,7 @@ use holdfast_state::Position;
 use super::segment::{EntryLocation, EntrySource};
 use super::types::{LogEntry, Vote, WalError};
 
-/// The index data of one entry.
+/// The in-memory record of one WAL entry: its term, serial number and location on disk.
 struct Slot {
     term: u64,
     /// Distinguishes this entry from a later entry with the same log index.
@@ -25,7 +25,7 @@ pub(super) struct WalIndex {
     /// The log index of the first slot.
     first: u64,
     slots: VecDeque<Slot>,
-    /// The newest entries. The last of them belongs to the last slot.
+    /// Cache of the newest log entries. The last of them belongs to the last slot.
     cache: VecDeque<LogEntry>,
     cache_bytes: usize,
     cache_limit: usize,
@@ -87,7 +87,8 @@ impl WalIndex {
         usize::try_from(index.checked_sub(self.first)?).ok().filter(|at| *at < self.slots.len())
     }
 
-    /// Adds entries before they are written, and returns the serial number of the first.
+    /// Adds entries to the in-memory WAL index before they are written, and returns the serial
+    /// number of the first. Fails unless they follow the last entry without a gap.
     pub(super) fn append(&mut self, entries: &[LogEntry]) -> Result<u64, WalError> {
         // No real log reaches the maximum index, but a damaged log may claim to.
         let due = self.next()..u64::MAX;
@@ -195,7 +196,8 @@ impl WalIndex {
         self.first = last.index.saturating_add(1);
     }
 
-    /// Returns the entries of a range, each either from the cache or as a location on disk.
+    /// Returns the entries in `from..to`, each either from the cache or as a location on disk, up
+    /// to `max_bytes` of payload but at least one.
     pub(super) fn find(&self, from: u64, to: u64, max_bytes: usize) -> Vec<EntrySource> {
         let mut found = Vec::new();
         let mut bytes = 0usize;

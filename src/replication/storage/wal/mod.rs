@@ -100,7 +100,8 @@ impl Wal {
         Ok(Self(shared))
     }
 
-    /// Returns the last purged entry.
+    /// Returns the position of the last entry purged from the front of the WAL, or `None` if none
+    /// was.
     pub fn purged(&self) -> Option<Position> {
         self.0.index.lock().purged()
     }
@@ -111,12 +112,13 @@ impl Wal {
         self.0.index.lock().last()
     }
 
-    /// Returns the last saved vote.
+    /// Returns the last vote saved to the WAL, which may not be durable yet, or `None` if there is
+    /// none.
     pub fn vote(&self) -> Option<Vote> {
         self.0.index.lock().vote
     }
 
-    /// Returns the last saved committed position.
+    /// Returns the last committed position saved to the WAL, or `None` if there is none.
     pub fn committed(&self) -> Option<Position> {
         self.0.index.lock().committed
     }
@@ -175,7 +177,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Removes all entries after `last`.
+    /// Removes all log entries after `last`, or all entries if `last` is `None`. `done` is called
+    /// once the truncation is durable.
     ///
     /// # Errors
     /// Returns [`WalError::Invalid`] if any of those entries has been purged, or
@@ -240,7 +243,8 @@ impl Wal {
         self.0.failure.get().cloned()
     }
 
-    /// Writes all pending requests, rejects further requests, and waits for the writer to finish.
+    /// Closes the WAL: writes all pending requests, rejects further requests, and waits for the
+    /// writer to finish.
     pub fn close(&self) {
         self.0.close();
     }

@@ -18,9 +18,10 @@ use super::recover::Recovered;
 use super::types::{DurableCallback, LogEntry, Space, Vote, WalError, WalOptions};
 use super::writer::{DISK_SPACE_POLL_INTERVAL, Writer};
 
-/// Size at which a group is closed, so that one slow write delays few requests.
+/// Size in bytes at which a group commit takes no further request, so that one slow write delays
+/// few requests.
 const MAX_GROUP_BYTES: usize = 1024 * 1024;
-/// One queued write request.
+/// A write request that is queued for the WAL's writer.
 pub(super) enum Job {
     Append { entries: Vec<LogEntry>, serial: u64, done: DurableCallback },
     Vote { vote: Vote, done: DurableCallback },
@@ -28,7 +29,7 @@ pub(super) enum Job {
     Purge { upto: Position, done: DurableCallback },
 }
 
-/// Counters for metrics.
+/// The WAL's counters of fsyncs, bytes written and bytes on disk, and its low-disk-space flag.
 #[derive(Default)]
 pub(super) struct Counters {
     pub(super) fsyncs: AtomicU64,
@@ -61,7 +62,7 @@ struct Queue {
     closed: bool,
 }
 
-/// The state that all handles share with the writer.
+/// The state that all WAL handles share with the writer.
 pub(super) struct Shared {
     pub(super) index: SharedIndex,
     pub(super) durable: watch::Sender<Option<u64>>,

@@ -20,11 +20,11 @@ use super::types::{WalError, WalOptions};
 /// it must never overflow.
 const MAX_SEQUENCE_NUMBER: u64 = u64::MAX / 2;
 
-/// A segment in use, and the highest entry index ever written to it.
+/// A WAL segment in use, and the highest entry index ever written to it.
 pub(super) struct UsedSegment {
     pub(super) segment: Arc<Segment>,
     pub(super) highest: Option<u64>,
-    /// The offset at which the used part ends.
+    /// The byte offset in the segment file at which the last batch ends.
     pub(super) end: u64,
     /// Length of the remains of a torn tail as found by recovery: the bytes from `end` to the last
     /// non-zero byte.
@@ -38,14 +38,16 @@ impl UsedSegment {
     }
 }
 
-/// The result of recovery.
+/// The result of reading the WAL at startup: the rebuilt index, the segments in use, and where
+/// writing resumes.
 pub(super) struct Recovered {
     pub(super) index: WalIndex,
-    /// In ascending order. New batches are appended to the last segment.
+    /// The segments in use, in ascending order. New batches are appended to the last segment.
     pub(super) segments: Vec<UsedSegment>,
-    /// Number of the next batch.
+    /// The sequence number that the next written batch will get.
     pub(super) next_batch: u64,
-    /// Number of the next segment.
+    /// One more than the highest segment number on disk, including unused files; 0 if there is no
+    /// segment.
     pub(super) next_segment: u64,
     /// Files without data: a reserve, or a segment whose creation was interrupted.
     pub(super) unused: Vec<PathBuf>,
@@ -175,7 +177,7 @@ fn len_without_trailing_zeros(mut bytes: &[u8]) -> usize {
     bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last.saturating_add(1))
 }
 
-/// The state of replaying the segments in order.
+/// The state of WAL recovery while it replays the segments in order.
 struct Replay {
     index: WalIndex,
     segments: Vec<UsedSegment>,
@@ -185,8 +187,8 @@ struct Replay {
     /// middle of the log.
     removed_highest: Option<u64>,
     last_batch: Option<(u64, Bytes)>,
-    /// True if damage ends the log instead of causing an error: for a copy, and with
-    /// [`InjectedBug::RotCutOff`].
+    /// True if damage ends the log instead of causing an error: when salvaging a copy of a data
+    /// directory, and with [`InjectedBug::RotCutOff`].
     stop_at_damage: bool,
     /// True once damage has ended the log. Everything after it is discarded.
     stopped: bool,

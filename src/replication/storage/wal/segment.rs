@@ -10,7 +10,7 @@ use holdfast_state::Position;
 use super::format::{RECORD_HEADER_BYTES, Record, SEGMENT_HEADER_BYTES, SegmentHeader, record_at};
 use super::types::{LogEntry, WalError};
 
-/// An open segment.
+/// An open WAL segment file, with its header and path.
 pub(super) struct Segment {
     pub(super) header: SegmentHeader,
     pub(super) file: File,
@@ -21,7 +21,8 @@ pub(super) fn path_of(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number:016x}.log"))
 }
 
-/// Parses the segment number from a file name.
+/// Parses the segment number from a WAL file name. Returns `None` if it is not the name of a
+/// segment.
 pub(super) fn number_of(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(".log").filter(|digits| digits.len() == 16)?;
     u64::from_str_radix(digits, 16).ok()
@@ -75,9 +76,9 @@ impl Segment {
 /// The location of an entry's record on disk.
 pub(super) struct EntryLocation {
     pub(super) segment: Arc<Segment>,
-    /// Offset of the record in the file.
+    /// Byte offset of the entry's record in the segment file.
     pub(super) offset: u32,
-    /// Size of the payload.
+    /// Size of the entry's payload in bytes, excluding the record header.
     pub(super) length: u32,
 }
 
@@ -102,7 +103,7 @@ impl EntrySource {
     }
 }
 
-/// Returns the entry, verifying it if it has to be read from disk.
+/// Returns a log entry from the cache, or reads it from its segment and verifies it.
 pub(super) fn load(source: EntrySource) -> Result<LogEntry, WalError> {
     let (stored, id) = match source {
         EntrySource::Memory(entry) => return Ok(entry),

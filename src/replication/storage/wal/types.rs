@@ -52,8 +52,7 @@ pub struct Vote {
     pub committed: bool,
 }
 
-/// The state of the WAL's disk space. See the module documentation for what is accepted in each
-/// state.
+/// Whether the WAL has enough free disk space to accept proposals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Space {
     /// The next segment is preallocated, and there is free space beyond it.
@@ -78,9 +77,9 @@ pub struct WalOptions {
     /// If true, keeps everything before the first damage and drops the rest. For use on a copy of
     /// the only surviving data.
     pub cut_at_damage: bool,
-    /// For simulation: runs without a writer thread. Each request is completed, and its
-    /// `DurableCallback` callback called, before the method returns, or slightly later if slow
-    /// disks are simulated (`holdfast_core::runtime`).
+    /// For simulation: runs the WAL without a writer thread. Each request is completed, and its
+    /// callback called, before the method returns, or slightly later if slow disks are simulated
+    /// (`holdfast_core::runtime`).
     pub inline: bool,
 }
 
@@ -101,14 +100,15 @@ impl Default for WalOptions {
     }
 }
 
-/// A callback that is called once with the result when a request is durable. It runs on the writer
-/// thread and must not block.
+/// A callback that is called once, when a WAL request has become durable or has failed. It runs on
+/// the writer thread and must not block.
 pub type DurableCallback = Box<dyn FnOnce(Result<(), Arc<WalError>>) + Send>;
 
 /// A failure of the WAL, or a reason why it cannot be trusted.
 #[derive(Debug, thiserror::Error)]
 pub enum WalError {
-    /// An I/O error. The log is poisoned, and unacknowledged writes may or may not be on disk.
+    /// An I/O error on the WAL's files. After a failed write or sync the log is poisoned, and
+    /// unacknowledged writes may or may not be on disk.
     #[error(
         "the log's disk failed: {source}. After a failed write or fsync the contents of the disk are unknown, so nothing is \
          retried. Check the disk before this server is started again (docs/troubleshoot/index.md, \"Find out why a server stopped\")"
@@ -118,13 +118,14 @@ pub enum WalError {
         #[source]
         source: std::io::Error,
     },
-    /// No disk space is left, not even in the reserve.
+    /// No disk space is left for the WAL, not even in its reserve segment.
     #[error("the disk is full: free some space on the file system of {}, then start the node again", dir.display())]
     Full {
         /// The WAL directory.
         dir: PathBuf,
     },
-    /// Acknowledged data is damaged or missing. Nothing was changed on disk.
+    /// Data that the WAL had acknowledged as durable is damaged or missing. Nothing was changed on
+    /// disk.
     #[error(
         "the log is damaged: {what} (file {}, offset {offset}). Entries that this node acknowledged may be lost, so it \
          must not come back under its node id. Keep the directory for analysis, remove the node from the cluster, and \
@@ -137,7 +138,8 @@ pub enum WalError {
         offset: u64,
         what: String,
     },
-    /// The log must exist but does not. Nothing was changed on disk.
+    /// The WAL is empty or absent, although it is required to have contents. Nothing was changed on
+    /// disk.
     #[error("there is no log in {}", dir.display())]
     Missing {
         /// The WAL directory.
@@ -147,15 +149,15 @@ pub enum WalError {
     #[error("{} has log format {found}; this version reads up to {known}: start the newer version", file.display())]
     NewerFormat {
         file: PathBuf,
-        /// The file's format version.
+        /// The format version found in the segment file.
         found: u32,
-        /// The newest supported format version.
+        /// The newest WAL format version that this program supports.
         known: u32,
     },
     /// An invalid request, such as a gap in the log or an oversized entry. Nothing was changed.
     #[error("bad use of the log: {what}")]
     Invalid { what: String },
-    /// The log was closed.
+    /// The request was rejected because the WAL has been closed.
     #[error("the log is closed")]
     Closed,
     /// The log failed earlier and rejects all requests.

@@ -20,10 +20,11 @@ use super::recover::{Recovered, UsedSegment};
 use super::segment::{EntryLocation, Segment};
 use super::types::{Space, Vote, WalError, WalOptions};
 
-/// Interval between checks of the free disk space.
+/// Interval between checks of the free disk space for the WAL.
 pub(super) const DISK_SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum number of zero bytes written ahead at once.
+/// Maximum number of zero bytes written at once ahead of the WAL's last batch, which makes later
+/// syncs cheaper.
 const MAX_ZERO_AHEAD_BYTES: u64 = 256 * 1024;
 
 /// Syncs a batch. It is never retried, because a successful fsync after a failed one proves nothing
@@ -47,7 +48,7 @@ fn zero_ahead(file: &File, batch: Range<u64>, step: u64) -> std::io::Result<()> 
     file.write_at(&vec![0; zeros], batch.end)
 }
 
-/// The position of an entry within a batch.
+/// A log entry's index, serial number, offset and payload length within the batch being written.
 struct BatchedEntry {
     index: u64,
     serial: u64,
@@ -55,7 +56,8 @@ struct BatchedEntry {
     length: usize,
 }
 
-/// The owner of the segments. Used by only one thread.
+/// The WAL's writer, which owns the segment files and appends batches to them. Used by only one
+/// thread.
 pub(super) struct Writer {
     fs: Fs,
     dir: PathBuf,
@@ -188,7 +190,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes a group as one batch and makes it durable.
+    /// Writes a group of jobs, and the committed position if it has changed, as one WAL batch, and
+    /// makes it durable.
     pub(super) fn write(
         &mut self,
         group: &[Job],

@@ -102,8 +102,14 @@ fn of_keys() -> Vec<(&'static str, String)> {
         ("Items on a page", MAX_PAGE_ITEMS.to_string()),
         ("Open streams on a connection", MAX_CONNECTION_STREAMS.to_string()),
         ("Time for a request to arrive", format!("{} seconds", REQUEST_BODY_TIMEOUT.as_secs())),
-        ("Calls of one device at a time", part(DEVICE_CALLS_DIVISOR)),
-        ("Calls of all devices at a time", format!("all but {}", part(RESERVED_CALLS_DIVISOR))),
+        (
+            "Calls of one device, or of one OIDC user without a role, at a time",
+            part(DEVICE_CALLS_DIVISOR),
+        ),
+        (
+            "Calls of all devices and OIDC users without a role at a time",
+            format!("all but {}", part(RESERVED_CALLS_DIVISOR)),
+        ),
         ("Calls of another caller at a time", part(CALLER_CALLS_DIVISOR)),
         (
             "Requests that are recognised when retried",

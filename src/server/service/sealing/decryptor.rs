@@ -7,13 +7,13 @@ use holdfast_core::domain::{Epoch, Sealed};
 
 /// Decrypts data that was encrypted to the cluster's escrow key.
 pub trait KeyDecryptor: Send + Sync + 'static {
-    /// Decrypts `sealed`.
+    /// Decrypts `sealed`, a stored recovery key or key package that is bound to `binding`.
     ///
     /// # Errors
     /// Fails if it was encrypted to another key, has a different binding, or was modified.
     fn open(&self, binding: &Binding, part: Part, sealed: &Sealed) -> Result<Secret, CryptoError>;
 
-    /// Returns true if the private key of `epoch` is available.
+    /// Returns true if the private escrow key of `epoch` is unlocked.
     fn has_epoch(&self, epoch: Epoch) -> bool;
 
     /// Returns true if a test value encrypted to `key` can be decrypted.

@@ -2,28 +2,31 @@
 
 use std::fmt;
 
-/// The message for a cluster that an operator has sealed.
+/// The reason shown for a node that is sealed because an operator sealed the cluster.
 const BY_OPERATOR: &str = "an operator sealed the cluster; unseal it with `holdfast operator unseal`, with --auto where the root key is in a file";
 
-/// The message while the node is consulting the other servers.
+/// The reason shown for a sealed node while it asks the other servers whether the cluster was
+/// sealed.
 const CONFIRMING: &str = "the other servers are asked whether an operator has sealed the cluster, before the root key is read";
-/// The message for a node that cannot rule out having missed a seal.
+/// The reason shown for a node that stays sealed because no quorum confirms that the cluster is not
+/// sealed.
 pub(super) const UNCONFIRMED: &str = "the root key is not read before a majority of the servers confirms that no operator has sealed the cluster: start them, and this server continues automatically";
 
 /// The reason why a node cannot decrypt keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum SealedReason {
-    /// The node has not tried to obtain the root key yet.
+    /// The node is sealed because it has not tried to obtain the root key yet.
     NotInitialised,
     /// An operator sealed the cluster.
     Operator,
     /// The node is asking a quorum whether an operator sealed the cluster. This ends soon and
     /// automatically.
     Confirming,
-    /// No quorum responds, so this node may be the only one that missed a seal. This also ends
-    /// automatically. Holds the message for the operator.
+    /// The node stays sealed because no quorum responds, so it may be the only one that missed a
+    /// seal. This ends automatically. Holds the message for the operator.
     Unconfirmed(String),
-    /// An operator must intervene. Holds the message for the operator.
+    /// The node is sealed for a reason that an operator must resolve, such as missing key shares or
+    /// an unusable key file. Holds the message for the operator.
     Other(String),
 }
 

@@ -38,7 +38,7 @@ const REMOVED: u8 = u8::MAX;
 /// The keys of one key list segment, by record number. `None` marks a deleted record.
 pub(super) type KeyListSegment = Vec<Option<Bytes>>;
 
-/// Decodes a key list segment whose checksum has been stripped.
+/// Decodes a key list segment whose checksum has been stripped. Returns `None` if it is malformed.
 pub(in crate::storage::state_store) fn decode_segment(mut bytes: Bytes) -> Option<KeyListSegment> {
     let mut keys = Vec::with_capacity(KEYS_PER_SEGMENT as usize);
     while let Ok(length) = bytes::Buf::try_get_u8(&mut bytes) {
@@ -87,7 +87,7 @@ impl PartitionId {
         prefixes.filter_map(|prefix| Self::of(&prefix).map(|(id, _)| id))
     }
 
-    /// Returns the engine key of a block.
+    /// Returns the engine key of the partition's block with this number.
     pub(super) fn key(self, block: u32) -> [u8; 6] {
         let ([tag, first], [a, b, c, d]) = (self.prefix, block.to_be_bytes());
         [tag, first, a, b, c, d]
@@ -99,7 +99,8 @@ impl PartitionId {
         [tag | TABLES_END[0], first, a, b, c, d]
     }
 
-    /// Returns a key's contribution to [`super::Shelf::sum`].
+    /// Returns a key's contribution to its partition's key checksum: the CRC32C of the table's tag
+    /// and the key.
     pub(super) fn sum_of(self, key: &[u8]) -> u32 {
         crc32c::crc32c_append(crc32c::crc32c(&[self.table.tag()]), key)
     }

@@ -11,7 +11,7 @@ use bytes::{Buf, Bytes};
 use crate::storage::state_store::engine::EngineWrite;
 
 const MAGIC: &[u8; 8] = b"HFREDO01";
-/// Size of a change before its key.
+/// Size in bytes of the header that precedes each change's key in a value log batch.
 pub(super) const CHANGE_HEADER_BYTES: u64 = 9;
 
 /// A writer that counts and checksums the bytes passing through it.
@@ -34,7 +34,8 @@ impl<W: Write> Write for ChecksumWriter<W> {
     }
 }
 
-/// Writes a batch. Returns the offset of each value within the batch, and the length of the batch.
+/// Writes a batch in the value log's format. Returns the offset of each value within the batch, and
+/// the length of the batch.
 pub(in crate::storage::state_store) fn write(
     to: impl Write,
     writes: &[EngineWrite],
@@ -79,7 +80,7 @@ pub(in crate::storage::state_store) fn take(bytes: &mut Bytes) -> Option<Vec<Eng
     })
 }
 
-/// Converts a length to its stored type.
+/// Converts a key or value length to the `u32` that the value log stores. Fails if it does not fit.
 pub(super) fn length(length: usize) -> io::Result<u32> {
     u32::try_from(length).map_err(|_| io::Error::other("a record is over 4 GiB"))
 }

@@ -6,10 +6,11 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-/// Memory overhead of an entry, in addition to its key and value.
+/// Memory overhead of a value cache entry in bytes, in addition to its key and value.
 const OVERHEAD: usize = 128;
 
-/// The value cache. Callers never wait for its lock, because a low-priority thread may hold it.
+/// Cache of the values read from the value log since the last flush. Callers never wait for its
+/// lock, because a low-priority thread may hold it.
 #[derive(Debug, Default)]
 pub(super) struct Cache(Mutex<Cached>);
 

@@ -106,12 +106,12 @@ impl Files {
         self.open.read().get(&number).cloned()
     }
 
-    /// Returns the file numbers in ascending order.
+    /// Returns the numbers of the value log's files in ascending order.
     pub(super) fn numbers(&self) -> Vec<u32> {
         self.open.read().keys().copied().collect()
     }
 
-    /// Returns the size of a file in bytes.
+    /// Returns the size of a value log file in bytes, or 0 if it does not exist.
     pub(super) fn length(&self, number: u32) -> io::Result<u64> {
         self.file(number).map_or(Ok(0), |file| Ok(file.metadata()?.len()))
     }
@@ -213,7 +213,7 @@ impl Files {
         if from.offset == 0 { File::open(&self.dir)?.sync_all() } else { Ok(()) }
     }
 
-    /// Deletes a file. Reads that are in progress are not affected.
+    /// Deletes a value log file. Reads that are in progress are not affected.
     pub(super) fn remove(&self, number: u32) -> io::Result<()> {
         let _closed_after_the_lock = self.open.write().remove(&number);
         fs::remove_file(self.path(number))

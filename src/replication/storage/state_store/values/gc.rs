@@ -13,20 +13,22 @@ use super::files::{Files, Pointer};
 use super::{END_KEY, ValueLog, batch};
 use crate::storage::state_store::engine::{EngineError, EngineWrite};
 
-/// Number of pointers per read, and the minimum that each flush scans.
+/// Number of value pointers that garbage collection reads from the index at a time, and the minimum
+/// that each flush scans.
 const PAGE_POINTERS: usize = 1024;
 /// A flush scans this many times as many bytes as it writes. The log therefore grows by a quarter
 /// of the live data during one pass, and garbage is gone after at most three passes.
 const SCAN_FACTOR: u64 = 4;
 
-/// One garbage collection pass over the index.
+/// The state of one garbage collection pass over the value log's index.
 #[derive(Debug, Clone, Default)]
 pub(super) struct GcPass {
     /// The next key to scan, or `None` between passes.
     next: Option<Bytes>,
     /// Live bytes counted so far in each file that was full when the pass began.
     used: BTreeMap<u32, u64>,
-    /// The files that this pass empties.
+    /// The numbers of the value log files whose live values this pass moves out, so that the files
+    /// can be deleted.
     victims: BTreeSet<u32>,
 }
 

@@ -35,7 +35,7 @@ const OVERHEAD: u64 = 64;
 /// takes this many times as much.
 const MEMORY_EXPANSION: u64 = 4;
 
-/// An open sled database.
+/// The value log's index: a sled database that maps each key to the location of its value.
 #[derive(Debug)]
 pub(super) struct SledIndex {
     db: sled::Db,
@@ -77,7 +77,8 @@ impl SledIndex {
         Ok(Self { db, data })
     }
 
-    /// Returns the value stored under `key`.
+    /// Returns the value that sled stores under `key` (normally a value log pointer), or `None` if
+    /// the key is absent.
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let value = guarded("get", || self.db.get(key))?;
         Ok(value.map(Bytes::from_owner))
@@ -128,7 +129,7 @@ impl SledIndex {
         }
     }
 
-    /// Applies the writes in order and makes them durable. Not atomic.
+    /// Applies the writes to the sled index in order and makes them durable. Not atomic.
     pub(super) fn write(&self, writes: &[EngineWrite]) -> Result<(), EngineError> {
         guarded("write", || {
             for (key, value) in writes {
@@ -147,7 +148,7 @@ impl SledIndex {
         self.data.sync_data().map_err(|error| EngineError(format!("sled flush failed: {error}")))
     }
 
-    /// Closes the database. No file is written after this returns.
+    /// Flushes and closes the sled database. No file is written after this returns.
     pub(super) fn close(self) -> Result<(), EngineError> {
         self.flush()?;
         let Self { db, data } = self;
