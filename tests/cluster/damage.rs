@@ -293,9 +293,15 @@ async fn i3_i4_corrupt_truncated_or_deleted_state_store_is_rebuilt_and_logged() 
         )
         .await;
     }
-    // The last value of a batch is live data.
+    // The last value of the last indexed batch is live data. If the kill interrupted a flush, the
+    // last batch of the file is not indexed, and damage to it is correctly treated as a torn write.
+    // Therefore the last two batches are both damaged.
     killed.restore();
-    flip(&values, std::fs::read(&values).unwrap().len() - 9);
+    let bytes = std::fs::read(&values).unwrap();
+    let last_batch = bytes.windows(8).rposition(|magic| magic == b"HFREDO01").unwrap();
+    for batch_end in [last_batch, bytes.len()] {
+        flip(&values, batch_end - 9);
+    }
     assert_rebuilds(
         &mut harness,
         "a bit of a value after a crash",
