@@ -92,6 +92,9 @@ impl Fault for DiskRollback {
             mark_at_risk(&hit);
             server.kill().await?;
             copy(&kept, &server.data_dir()).await?;
+            // A restored disk image is durable. Without a sync, a later power failure would destroy
+            // files that the server had synced before the copy was taken.
+            call("sync", &["--file-system", &server.data_dir().display().to_string()]).await?;
             Ok(Injection::observed(
                 &hit,
                 target,
