@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Returns the predicted result of a command that is only in this leader's own log, if the
 /// corresponding injected bug is enabled.
-pub async fn answer(link: &Arc<LeaderLink>, command: &Command) -> Option<Applied> {
+pub(super) async fn answer(link: &Arc<LeaderLink>, command: &Command) -> Option<Applied> {
     let bug_enabled = match command.body {
         CommandBody::Escrow(_) => bug_injection::is(InjectedBug::AckBeforeCommit),
         CommandBody::Disclose(_) => bug_injection::is(InjectedBug::DiscloseBeforeAudit),
