@@ -2,8 +2,6 @@
 
 use std::fmt;
 
-use holdfast_core::domain::{NOT_KNOWN_YET, ProtectorKind};
-
 use super::{CommandBody, StoreError};
 
 /// The version of the replicated state. It determines which commands and fields may be written, and
@@ -13,22 +11,16 @@ use super::{CommandBody, StoreError};
 pub struct StateVersion(u32);
 
 impl StateVersion {
-    /// The first version, without scheduled backups.
+    /// The state version of the first release.
     pub const FIRST: Self = Self(1);
-    /// Adds scheduled backups and restores.
-    const BACKUPS: Self = Self(2);
-    /// Adds compliance policies and exemptions, client addresses and a forwarding cursor for the
-    /// audit log, and portal sessions.
-    pub const COMPLIANCE: Self = Self(3);
-    /// Adds keys imported from other systems, and snapd recovery keys.
-    pub const IMPORTS: Self = Self(4);
-    /// The newest version that this program supports. Any change to the effect of a log entry on
-    /// the state (a command, a field, an enum value, a limit, a rule, or a text in a record) must
-    /// raise this by one, keep the old behaviour while the state has an older version, and list new
-    /// commands in [`CommandBody::required_version`].
-    pub const NEWEST: Self = Self::IMPORTS;
+    /// The newest version that this program supports. After a release, any change to the effect of
+    /// a log entry on the state (a command, a field, an enum value, a limit, a rule, or a text in a
+    /// record) must raise this by one, keep the old behaviour while the state has an older version,
+    /// and list new commands in [`CommandBody::required_version`].
+    pub const NEWEST: Self = Self::FIRST;
 
-    /// Creates a version from its number. 0, the value of an absent field, means the first version.
+    /// Creates a state version from its number. 0, the value of an absent field, means the first
+    /// version.
     pub const fn new(number: u32) -> Self {
         if number == 0 { Self::FIRST } else { Self(number) }
     }
@@ -38,13 +30,13 @@ impl StateVersion {
         self.0
     }
 
-    /// Returns the next version.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0.saturating_add(1))
     }
 
-    /// Checks that a program that supports versions up to `supported` can use a state of this version.
+    /// Checks that a program that supports versions up to `supported` can use a state of this
+    /// version.
     ///
     /// # Errors
     /// Returns [`StoreError::NewerState`], which names the required version.
@@ -56,8 +48,8 @@ impl StateVersion {
         }
     }
 
-    /// Returns the number to store in a field. The first version is stored as 0, which omits the
-    /// field.
+    /// Returns the number that represents this state version in a protobuf field. The first version
+    /// is stored as 0, which omits the field.
     pub(super) const fn stored(self) -> u32 {
         if self.0 == Self::FIRST.0 { 0 } else { self.0 }
     }
@@ -77,35 +69,11 @@ impl fmt::Display for StateVersion {
 
 impl CommandBody {
     /// Returns the lowest state version at which this command may be written. This is the only
-    /// place that defines it.
+    /// place that defines it. The match lists every command, so that a new one must be given a
+    /// version.
     pub fn required_version(&self) -> StateVersion {
         match self {
             Self::RaiseVersion(to) => *to,
-            Self::BeginBackup
-            | Self::FinishBackup(_)
-            | Self::Restore { .. }
-            | Self::ConfirmRestore => StateVersion::BACKUPS,
-            Self::SetCompliancePolicy(_)
-            | Self::RequestExemption(_)
-            | Self::DecideExemption(_)
-            | Self::NoteTotal(_)
-            | Self::NoteForwarded(_)
-            | Self::KeepSession(_)
-            | Self::EndSession(_)
-            | Self::DiscloseOwn(_) => StateVersion::COMPLIANCE,
-            Self::Disclose(request) if request.reason.code() == NOT_KNOWN_YET => {
-                StateVersion::COMPLIANCE
-            }
-            Self::RequestApproval(request) if request.reason.code() == NOT_KNOWN_YET => {
-                StateVersion::COMPLIANCE
-            }
-            Self::Escrow(escrow) if escrow.protector_kind == ProtectorKind::SnapdRecoveryKey => {
-                StateVersion::IMPORTS
-            }
-            Self::ImportKeys(_) | Self::JoinDevice { .. } | Self::UnjoinDevice { .. } => {
-                StateVersion::IMPORTS
-            }
-            Self::AdmitNode { .. } => StateVersion::IMPORTS,
             // `Bootstrap` must stay at the first version, because the command itself specifies the
             // cluster's initial version.
             Self::Bootstrap(_)
@@ -143,7 +111,23 @@ impl CommandBody {
             | Self::ApproveChange(_)
             | Self::CancelChange(_)
             | Self::ApplyDueChanges
-            | Self::EndMassRecovery(_) => StateVersion::FIRST,
+            | Self::EndMassRecovery(_)
+            | Self::BeginBackup
+            | Self::FinishBackup(_)
+            | Self::Restore { .. }
+            | Self::ConfirmRestore
+            | Self::SetCompliancePolicy(_)
+            | Self::RequestExemption(_)
+            | Self::DecideExemption(_)
+            | Self::NoteTotal(_)
+            | Self::NoteForwarded(_)
+            | Self::KeepSession(_)
+            | Self::EndSession(_)
+            | Self::DiscloseOwn(_)
+            | Self::ImportKeys(_)
+            | Self::JoinDevice { .. }
+            | Self::UnjoinDevice { .. }
+            | Self::AdmitNode { .. } => StateVersion::FIRST,
         }
     }
 }

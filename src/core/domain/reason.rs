@@ -2,12 +2,11 @@
 
 use super::{FieldError, Text};
 
-/// A predefined disclosure reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReasonCode {
-    /// The name used in requests and audit records.
+    /// The disclosure reason's name in requests and audit records, such as `LOST_PIN`.
     pub code: &'static str,
-    /// The display text.
+    /// The disclosure reason's human-readable title.
     pub title: &'static str,
     /// True if free text must accompany the code.
     pub text_required: bool,
@@ -17,11 +16,7 @@ const fn plain(code: &'static str, title: &'static str) -> ReasonCode {
     ReasonCode { code, title, text_required: false }
 }
 
-/// The code for a cause that is still unknown. MBAM's form lacks this reason, so staff in a hurry
-/// choose a wrong one there.
-pub const NOT_KNOWN_YET: &str = "NOT_KNOWN_YET";
-
-/// The reasons, in the order of MBAM's form.
+/// The predefined reasons for disclosing a key, in the order of MBAM's form.
 pub const REASONS: [ReasonCode; 10] = [
     plain("OS_BOOT_ORDER_CHANGED", "Operating system boot order changed"),
     plain("BIOS_CHANGED", "BIOS changed"),
@@ -31,11 +26,12 @@ pub const REASONS: [ReasonCode; 10] = [
     plain("TPM_RESET", "TPM reset"),
     plain("LOST_PASSPHRASE", "Lost passphrase"),
     plain("LOST_SMARTCARD", "Lost smartcard"),
-    plain(NOT_KNOWN_YET, "Not known yet"),
+    // MBAM's form lacks this reason, so staff in a hurry choose a wrong one there.
+    plain("NOT_KNOWN_YET", "Not known yet"),
     ReasonCode { code: "OTHER", title: "Other", text_required: true },
 ];
 
-/// The reason that a caller gave: a known code, free text, or both.
+/// The reason that a caller gave for a disclosure: a known code, free text, or both.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reason {
     code: &'static str,
@@ -43,7 +39,7 @@ pub struct Reason {
 }
 
 impl Reason {
-    /// Validates a reason. An empty code with text means `OTHER`.
+    /// Validates and creates a disclosure reason. An empty code with text means `OTHER`.
     ///
     /// # Errors
     /// Fails if the code is unknown, if `OTHER` has no text, or if the text is too long.
@@ -69,7 +65,7 @@ impl Reason {
         self.code
     }
 
-    /// Returns the free text, which may be empty unless the code is `OTHER`.
+    /// Returns the reason's free text, which may be empty unless the code is `OTHER`.
     pub fn text(&self) -> &str {
         self.text.as_str()
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use holdfast_core::domain::{AuditRecord, Text, User, limits};
 use holdfast_replication::storage::state_store::StateStore;
-use holdfast_state::{CommandBody, Forwarded, StateMeta, StateVersion, StoreError, query};
+use holdfast_state::{CommandBody, Forwarded, StateMeta, StoreError, query};
 
 use super::context::new_request_id;
 use super::{Context, ServiceError, host_names};
@@ -18,15 +18,15 @@ use super::{Context, ServiceError, host_names};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Destination {
     File,
-    /// A syslog server.
+    /// Audit records are forwarded to a syslog server.
     Syslog,
     Webhook,
-    /// Mail to the users of the affected devices.
+    /// Disclosures in the audit log are notified by mail to the users of the affected devices.
     Mail,
 }
 
 impl Destination {
-    /// Returns the name used in metrics and log lines.
+    /// Returns the forwarding destination's name, as used in metrics and log lines.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::File => "file",
@@ -56,7 +56,7 @@ impl Destination {
     }
 }
 
-/// Returns the records, each with the current host name of its device.
+/// Pairs each audit record with the current host name of its device, which is empty if unknown.
 fn with_host_names(
     view: &StateStore,
     records: Vec<AuditRecord>,
@@ -70,18 +70,19 @@ fn with_host_names(
 }
 
 impl Context {
-    /// Returns true if this server is responsible for forwarding.
+    /// Returns true if this server is responsible for forwarding audit records: it is the leader of
+    /// an initialised cluster.
     ///
     /// # Errors
     /// Fails if the state store fails.
     pub fn is_forwarder(&self) -> Result<bool, ServiceError> {
-        // Older state versions cannot record the forwarding progress.
-        Ok(self.consensus().is_leader() && self.state_meta()?.version >= StateVersion::COMPLIANCE)
+        // The forwarding progress cannot be recorded before the cluster is bootstrapped.
+        Ok(self.consensus().is_leader() && self.state_meta()?.cluster.is_some())
     }
 
-    /// Returns the next records for destination `to`, each with its device's current host name. The
-    /// result is empty if the destination is up to date or another server is responsible. `sent` is
-    /// the last sequence number that this server has sent.
+    /// Returns the next audit records to forward to destination `to`, each with its device's
+    /// current host name. The result is empty if the destination is up to date or another server is
+    /// responsible. `sent` is the last sequence number that this server has sent.
     ///
     /// # Errors
     /// Fails if the state store fails.
@@ -116,7 +117,8 @@ impl Context {
         .await
     }
 
-    /// Replicates that destination `to` has received all records up to `last`.
+    /// Records in the replicated state that destination `to` has received all audit records up to
+    /// sequence number `last`.
     ///
     /// # Errors
     /// Fails if no quorum commits the command. The caller should retry.
@@ -125,8 +127,8 @@ impl Context {
         self.propose_as(self.node_proposer(), new_request_id(), body).await.map(drop)
     }
 
-    /// Returns the last audit record that was considered for mail, and the disclosures up to that
-    /// record that have undelivered mail.
+    /// Returns the sequence number of the last audit record that was considered for notification
+    /// mail, and the disclosures up to that record that have undelivered mail.
     ///
     /// # Errors
     /// Fails if the state store fails.
@@ -144,8 +146,9 @@ impl Context {
         .await
     }
 
-    /// Replicates that all mail up to the record `read` is finished, except for the disclosures in
-    /// `pending`. Proposes nothing if the state already records that.
+    /// Records in the replicated state that notification mail is finished up to audit record
+    /// `read`, except for the disclosures in `pending`. Proposes nothing if the state already
+    /// records that.
     ///
     /// # Errors
     /// Fails if no quorum commits the command. The caller should retry.
@@ -180,8 +183,8 @@ impl Context {
         Ok((key.summary.host_name, users))
     }
 
-    /// Returns the age of the oldest record not yet forwarded to `to`, or zero if the destination
-    /// is up to date.
+    /// Returns the age of the oldest audit record not yet forwarded to `to`, or zero if the
+    /// destination is up to date.
     ///
     /// # Errors
     /// Fails if the state store fails.

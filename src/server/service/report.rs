@@ -17,54 +17,59 @@ use parking_lot::{Mutex, RwLock};
 use super::context::{ReadPoint, new_request_id};
 use super::{Context, ServiceError};
 
-/// Number of devices whose lines are generated per batch.
+/// Number of devices whose report lines are generated per batch.
 const DEVICES_PER_BATCH: usize = 1000;
-/// How long a report waits for another task that is updating the table.
+/// How long a report waits for another task that is updating the in-memory device table.
 const UPDATE_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A batch of this many changes is assumed to come from an import. Its names are sorted only when
-/// the import has ended or a report is requested.
+/// Number of changed records in one update of the device table from which a bulk import is assumed.
+/// The table's names are then sorted only when the import has ended or a report is requested.
 const BULK_CHANGE_THRESHOLD: usize = 1000;
 
 /// Maintains the in-memory table of all devices, and generates reports from it.
 pub struct ReportService {
     context: Arc<Context>,
-    /// `None` until all devices have been loaded.
+    /// The in-memory table of all devices that reports are generated from; `None` until it is
+    /// loaded.
     fleet: RwLock<Option<Fleet>>,
-    /// Held while the table is updated, because changes must be applied in order.
+    /// Lock held while the in-memory device table is updated, because changes must be applied in
+    /// order.
     update_lock: Mutex<()>,
-    /// The day, counted from the Unix epoch, before which no daily total remains to be recorded.
+    /// The day, counted from the Unix epoch, before which no daily device total remains to be
+    /// recorded; `None` until the first check.
     counted: Mutex<Option<u32>>,
 }
 
-/// The metadata of a report.
+/// The metadata of a report: the freshness of its data, the policy version and the generation time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReportHeader {
     pub read: ReadPoint,
-    /// Version of the policy that devices are evaluated against.
+    /// Version of the compliance policy that the report evaluates devices against.
     pub policy_version: u64,
     /// When the report was generated.
     pub time: Timestamp,
 }
 
-/// A report in progress.
+/// A report that is being generated, whose lines are returned in batches.
 pub struct ReportStream {
     service: Arc<ReportService>,
     report: Report,
-    /// Summary lines, which belong to no single device.
+    /// The report's summary lines, which belong to no single device; `None` if it has none or they
+    /// were already returned.
     summary: Option<Vec<Vec<Cell>>>,
-    /// The devices in output order.
+    /// The devices that the report lists, in output order.
     devices: Vec<DeviceId>,
-    /// Number of devices already processed.
+    /// Number of devices whose report lines have already been generated.
     done: usize,
     scope: DeviceScope,
-    /// The sort order and the cursor of the next page, if there is one.
+    /// The sort order and the cursor for the report's next page; `None` on the last page.
     pub next: Option<(Order, DeviceCursor)>,
     pub heading: ReportHeader,
 }
 
 impl ReportService {
-    /// Creates the service without a table. [`ReportService::refresh`] loads it.
+    /// Creates the report service without its in-memory device table. [`ReportService::refresh`]
+    /// loads it.
     pub fn new(context: Arc<Context>) -> Self {
         Self {
             context,
@@ -84,7 +89,8 @@ impl ReportService {
         if ready { Ok(()) } else { Err(ServiceError::ReportsNotReady) }
     }
 
-    /// Loads the table if necessary and updates it, so that reports have little catching up to do.
+    /// Loads the in-memory device table if necessary and updates it, so that reports have little
+    /// catching up to do.
     ///
     /// # Errors
     /// Fails if the state store fails.
@@ -121,7 +127,8 @@ impl ReportService {
             *self.counted.lock() = Some(today);
             return Ok(());
         }
-        if !consensus.is_leader() {
+        // A total that is proposed before the bootstrap would be rejected, and audited each time.
+        if !consensus.is_leader() || self.context.state_meta()?.cluster.is_none() {
             return Ok(());
         }
         let index = self.context.state_meta()?.position.map_or(0, |position| position.index);
@@ -165,8 +172,8 @@ impl ReportService {
         found.await?.ok_or(ServiceError::ReportsNotReady)
     }
 
-    /// Updates the table under the update lock. Returns false if there is no table or the wait for
-    /// the lock times out.
+    /// Brings the in-memory device table up to date under the update lock. Returns false if the
+    /// table is not loaded or the wait for the lock times out.
     fn catch_up(&self, view: &StateStore, now: Timestamp) -> Result<bool, StoreError> {
         match self.update_lock.try_lock_for(UPDATE_LOCK_TIMEOUT) {
             Some(_guard) => self.apply_changes(view, now, usize::MAX),
@@ -174,8 +181,9 @@ impl ReportService {
         }
     }
 
-    /// Applies pending changes to the table, and re-sorts the names only if there were fewer than
-    /// `burst` changes. Returns false if there is no table.
+    /// Applies the state store's latest changes to the in-memory device table, and re-sorts the
+    /// names only if there were fewer than `burst` changes. Returns false if the table must first
+    /// be loaded.
     fn apply_changes(
         &self,
         view: &StateStore,
@@ -271,7 +279,7 @@ impl ReportStream {
         self.report
     }
 
-    /// Returns the next lines (possibly none), or `None` at the end.
+    /// Returns the next lines of the report (possibly none), or `None` at the end.
     ///
     /// # Errors
     /// Fails if the state store fails, or if the devices are being reloaded after a snapshot was

@@ -9,8 +9,8 @@ use super::{Batch, Context, RuleResult, require_node};
 use crate::query::{forwarded_from, key_record};
 use crate::records::keys;
 use crate::{
-    Accepted, CommandBody, DisclosureFailed, Forwarded, Position, RefusalCount, StateVersion,
-    Store, StoreError, Table, codec,
+    Accepted, CommandBody, DisclosureFailed, Forwarded, Position, RefusalCount, Store, StoreError,
+    Table, codec,
 };
 
 /// Outcome recorded for a disclosure whose key could not be decrypted. It is the reason that the
@@ -73,7 +73,7 @@ impl<S: Store> Batch<'_, S> {
         self.append(position, event);
     }
 
-    /// Appends the audit record of refusals that a node issued itself.
+    /// Appends the audit record of requests that a node refused itself, without proposing them.
     pub(super) fn record_refusal(&mut self, context: &Context<'_>, refusal: &RefusalCount) {
         let node = &context.command.actor;
         let event = AuditEvent {
@@ -112,9 +112,9 @@ impl<S: Store> Batch<'_, S> {
         self.append(context.position, event);
     }
 
-    /// Stores how far the leader has forwarded the audit log. The positions never decrease, because
-    /// another leader may have forwarded more. No audit record is written, because it would have to
-    /// be forwarded too.
+    /// Stores how far the leader has forwarded the audit log to each destination. The positions
+    /// never decrease, because another leader may have forwarded more. No audit record is written,
+    /// because it would have to be forwarded too.
     pub(super) fn update_forwarding_progress(
         &mut self,
         context: &Context<'_>,
@@ -146,8 +146,6 @@ impl<S: Store> Batch<'_, S> {
 
     fn append(&mut self, position: Position, event: AuditEvent) {
         let AuditEvent { actor, request_id, action, outcome, count, audit_fields, address } = event;
-        // An older program version would omit the address and compute a different hash.
-        let address = address.filter(|_| self.meta.version >= StateVersion::COMPLIANCE);
         let record = AuditRecord {
             sequence: self.meta.audit.sequence + 1,
             time: self.meta.time,

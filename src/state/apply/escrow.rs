@@ -13,7 +13,7 @@ use super::installation::Sender;
 use super::{Batch, Context, RuleError, RuleResult, check_users, require_own_device};
 use crate::query::{enrolment_from, key_record};
 use crate::records::{Device, KeyRecord, KeyRef, RememberedResponse, Volume, keys};
-use crate::{Accepted, Escrow, Rejection, StateVersion, Store, StoreError, Table, codec};
+use crate::{Accepted, Escrow, Rejection, Store, StoreError, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
     /// Stores a key that a device escrows for its own volume, or that an operator imports for the
@@ -42,7 +42,8 @@ impl<S: Store> Batch<'_, S> {
             return Ok(Accepted::Escrowed(key.receipt()));
         }
         if self.earlier_request(context)?.is_some() {
-            // An accepted request with this body would have been found as identical: keys are never deleted.
+            // An accepted request with this body would have been found as identical: keys are never
+            // deleted.
             let table = Table::Keys;
             let what = format!("key {} of a request is missing", escrow.protector.prefix());
             return Err(RuleError::Fault(StoreError::Corrupt { table, what }));
@@ -94,9 +95,10 @@ impl<S: Store> Batch<'_, S> {
         Ok(Some(operator.clone()))
     }
 
-    /// Returns the membership for a key that an operator supplies: one in a group that the
-    /// operator's own grant names. Otherwise a device could enrol under an id in advance, and so
-    /// bring a key that is imported later into the group of its token.
+    /// Returns the id of the token-created group membership to store with a key that an operator
+    /// imports: one in a group that the operator's own grant names, or `None`. Otherwise a device
+    /// could enrol under an id in advance, and so bring a key that is imported later into the group
+    /// of its token.
     fn importer_membership(
         &self,
         context: &Context<'_>,
@@ -122,7 +124,7 @@ impl<S: Store> Batch<'_, S> {
         Ok(())
     }
 
-    /// Returns the key version that an identical earlier escrow created, if any.
+    /// Returns the key record that an identical earlier escrow created, if any.
     fn find_identical_escrow(
         &self,
         escrow: &Escrow,
@@ -142,7 +144,8 @@ impl<S: Store> Batch<'_, S> {
         Ok(key.filter(|key| is_same_volume(key, escrow) && key.sealed_digest == *digest))
     }
 
-    /// Stores the device, the key, the key package, the audit record and the request record.
+    /// Commits a validated escrow: stores the device, the key, the key package, the audit record
+    /// and the request record, and returns the receipt.
     fn store_key(
         &mut self,
         context: &Context<'_>,
@@ -170,10 +173,9 @@ impl<S: Store> Batch<'_, S> {
         } else {
             self.importer_membership(context, device.id)?
         };
-        // From state version 3 on, an import does not update the description of a device that has
-        // checked in itself.
+        // An import does not update the description of a device that has checked in itself.
         let known = device.last_contact != Timestamp::default();
-        if own || !known || self.meta.version < StateVersion::COMPLIANCE {
+        if own || !known {
             update_device_description(&mut device, escrow, own, self.meta.time);
         }
         let (installation, host_name) = (device.installation, device.host_name.clone());
@@ -224,7 +226,7 @@ impl<S: Store> Batch<'_, S> {
     }
 }
 
-/// The values derived from a validated escrow.
+/// The values computed while validating an escrow that are needed to store its key.
 struct KeyToStore {
     at: KeyRef,
     digest: [u8; 32],

@@ -17,11 +17,11 @@ use crate::query::{
     referenced_key,
 };
 use crate::records::{Device, Enrolment, KeyRecord, KeyRef, keys};
-use crate::{Accepted, ImportedKey, Rejection, StateVersion, Store, StoreError, Table, codec};
+use crate::{Accepted, ImportedKey, Rejection, Store, StoreError, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
-    /// Stores imported keys. A key whose id was imported before is left unchanged; the importer
-    /// compares the two keys.
+    /// Stores keys imported from another system. A key whose id was imported before is left
+    /// unchanged; the importer compares the two keys.
     pub(super) fn import(
         &mut self,
         context: &Context<'_>,
@@ -100,7 +100,8 @@ impl<S: Store> Batch<'_, S> {
     }
 
     /// Returns the device that an imported key is stored under, which is created if it is unknown,
-    /// and the key's membership. Only a join puts such a key into the group of a token.
+    /// and the id of the key's group membership, if any. Only a join puts such a key into the group
+    /// of a token.
     fn device_for_import(
         &mut self,
         imported: &ImportedKey,
@@ -118,7 +119,8 @@ impl<S: Store> Batch<'_, S> {
         Ok((self.put_device(new), None))
     }
 
-    /// Assigns a key to the volume that it unlocks, if the device has reported that volume.
+    /// Assigns an imported key to the volume that it unlocks, if the device has reported that
+    /// volume. A key that was disclosed is marked as exposed on that volume.
     fn assign_to_volume(&mut self, device: Arc<Device>, key: &mut KeyRecord) {
         if let Some(volume) = device.volume_with(key.at.protector) {
             key.volume = volume;
@@ -137,9 +139,6 @@ impl<S: Store> Batch<'_, S> {
         device: &mut Device,
         new: &[ProtectorId],
     ) -> RuleResult<()> {
-        if self.meta.version < StateVersion::IMPORTS {
-            return Ok(());
-        }
         for protector in new {
             let known = key_record(&self.txn, *protector, KeyVersion::IMPORTED)?;
             let Some(mut key) = known.filter(|key| key.device == device.id) else { continue };
@@ -198,7 +197,8 @@ impl<S: Store> Batch<'_, S> {
         self.finish_change(context, true)
     }
 
-    /// Reverts a join: moves the keys that were imported under a name back to that name's device.
+    /// Reverts the merge of an imported device into an enrolled one: moves the keys that were
+    /// imported under a host name back to that name's device.
     pub(super) fn unjoin(
         &mut self,
         context: &Context<'_>,
@@ -209,7 +209,8 @@ impl<S: Store> Batch<'_, S> {
         }
         let old = self.device(imported)?.ok_or(Rejection::UnknownDevice)?;
         let Some(device) = old.joined else { return self.finish_change(context, false) };
-        // The keys stay under dual control. Otherwise one administrator could end it by this command.
+        // The keys stay under dual control. Otherwise one administrator could end it by this
+        // command.
         let policy = self.policy()?.policy;
         let mut groups = assigned_groups_from(&self.txn, imported)?;
         for group in groups_from(&self.txn, device)? {
@@ -234,8 +235,9 @@ impl<S: Store> Batch<'_, S> {
         self.finish_change(context, true)
     }
 
-    /// Returns the membership that a join gives to imported keys. If several installations have used
-    /// the device id, there is none: the administrator named the id, and not one of them.
+    /// Returns the id of the group membership that imported keys get when they are merged into
+    /// `device`. Returns `None` if several installations have used the device id: the administrator
+    /// named the id, and not one of them.
     fn membership_of(&self, device: &Device) -> Result<Option<u64>, StoreError> {
         let only = |known: &Enrolment| {
             known.replaced.is_empty() && device.installation == Some(known.installation)

@@ -20,7 +20,7 @@ fn is_denied(rig: &Rig) -> bool {
 
 #[test]
 fn an_admission_is_recorded_and_denies_the_certificate_until_it_is_allowed() {
-    let mut rig = Rig::newest();
+    let mut rig = Rig::ready();
     assert!(matches!(rig.refuse(operator(HUGO), admit(4)), Rejection::NotGranted { .. }));
     assert!(!is_denied(&rig));
     assert_eq!(rig.accept(operator(ROOT), admit(4)), Accepted::Recorded);
@@ -36,7 +36,7 @@ fn an_admission_is_recorded_and_denies_the_certificate_until_it_is_allowed() {
 
 #[test]
 fn a_sealed_cluster_refuses_an_admission_and_its_retry() {
-    let mut rig = Rig::newest();
+    let mut rig = Rig::ready();
     let send =
         |rig: &mut Rig, id| super::oidc::send_with_roles(rig, operator(ROOT), &[], id, admit(4));
     assert_eq!(send(&mut rig, 9000), Ok(Accepted::Recorded));
@@ -54,7 +54,7 @@ fn a_sealed_cluster_refuses_an_admission_and_its_retry() {
 
 #[test]
 fn no_server_is_admitted_under_the_id_of_a_present_or_former_member() {
-    let mut rig = Rig::newest();
+    let mut rig = Rig::ready();
     rig.entry(membership(b"three", &[1, 2, 3]));
     rig.entry(membership(b"two", &[1, 2]));
     for used in [2, 3] {

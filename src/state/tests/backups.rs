@@ -5,8 +5,6 @@ use holdfast_core::domain::limits;
 use super::fixtures::*;
 use crate::*;
 
-const SECOND: StateVersion = StateVersion::FIRST.next();
-
 fn begin(rig: &mut Rig, by: u64) -> bool {
     let accepted = rig.accept(node(by), CommandBody::BeginBackup);
     let Accepted::Done { changed } = accepted else { panic!("{accepted:?}") };
@@ -21,16 +19,9 @@ fn newest(rig: &Rig) -> Option<StoredBackup> {
     query::backups(rig.store()).unwrap().unwrap().stored
 }
 
-/// Returns a cluster whose state version supports scheduled backups.
-fn ready() -> Rig {
-    let mut rig = Rig::ready();
-    rig.accept(node(1), CommandBody::RaiseVersion(SECOND));
-    rig
-}
-
 #[test]
 fn only_one_backup_runs_until_it_is_stored_or_times_out() {
-    let mut rig = ready();
+    let mut rig = Rig::ready();
     assert!(begin(&mut rig, 2));
     assert!(!begin(&mut rig, 3));
     assert!(begin(&mut rig, 2), "whoever has begun it may try again");
@@ -51,7 +42,7 @@ fn only_one_backup_runs_until_it_is_stored_or_times_out() {
 
 #[test]
 fn only_nodes_may_begin_or_finish_a_backup() {
-    let mut rig = ready();
+    let mut rig = Rig::ready();
     for body in [CommandBody::BeginBackup, CommandBody::FinishBackup(stored(5))] {
         let refused = rig.run(operator(ROOT), body).outcome;
         assert!(matches!(refused, Err(Rejection::NotGranted { .. })), "{refused:?}");
@@ -60,17 +51,8 @@ fn only_nodes_may_begin_or_finish_a_backup() {
 }
 
 #[test]
-fn new_cluster_starts_at_the_version_given_at_bootstrap() {
-    let mut rig = Rig::empty();
-    let CommandBody::Bootstrap(made) = bootstrap() else { unreachable!() };
-    rig.accept(operator(ROOT), CommandBody::Bootstrap(Bootstrap { version: SECOND, ..made }));
-    assert_eq!(rig.machine.meta().version, SECOND);
-    assert!(begin(&mut rig, 1));
-}
-
-#[test]
 fn restore_needs_confirmation_before_unseal_and_counts_new_keys() {
-    let mut rig = ready();
+    let mut rig = Rig::ready();
     rig.accept(agent(1), CommandBody::Escrow(escrow_of(1, 1, 1, 0, 1)));
     rig.accept(agent(2), CommandBody::Escrow(escrow_of(2, 1, 2, 0, 2)));
     let state_time = rig.machine.meta().time;
@@ -109,7 +91,7 @@ fn restore_needs_confirmation_before_unseal_and_counts_new_keys() {
 
 #[test]
 fn repeatedly_failing_node_yields_the_backup_to_another_node() {
-    let mut rig = ready();
+    let mut rig = Rig::ready();
     let begun = rig.now;
     while rig.now < begun + limits::BACKUP_TIMEOUT_MS {
         assert!(begin(&mut rig, 2));

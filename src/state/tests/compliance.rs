@@ -38,12 +38,9 @@ fn total(day: u32, index: u64) -> CommandBody {
 
 /// Returns a history with one command of each kind, for the golden files.
 pub(super) fn history() -> Vec<(Actor, CommandBody)> {
-    let raise = |version| (node(1), CommandBody::RaiseVersion(StateVersion::new(version)));
     let report = report_of(1, vec![compliance(1, EncryptionState::Encrypted)]);
     vec![
         (operator(ROOT), bootstrap()),
-        raise(2),
-        raise(3),
         (operator(ROOT), set(0, POLICY)),
         (operator(ROOT), set(0, "[all]\n")),
         (agent(1), CommandBody::ReportCompliance(report)),
@@ -58,7 +55,7 @@ pub(super) fn history() -> Vec<(Actor, CommandBody)> {
 
 #[test]
 fn policy_replaces_only_the_version_its_author_read() {
-    let mut rig = Rig::newest();
+    let mut rig = Rig::ready();
     assert_eq!(query::compliance_policy(rig.store()).unwrap(), (0, CompliancePolicy::built_in()));
     rig.accept(operator(ROOT), set(0, POLICY));
     assert!(matches!(refused(&mut rig, operator(ROOT), set(0, "")), Rejection::PolicyChanged(1)));
@@ -77,7 +74,7 @@ fn policy_replaces_only_the_version_its_author_read() {
 
 #[test]
 fn device_is_exempt_only_while_all_its_users_are() {
-    let mut rig = Rig::newest();
+    let mut rig = Rig::ready();
     let reported = report_of(1, vec![compliance(1, EncryptionState::NotEncrypted)]);
     rig.accept(agent(1), CommandBody::ReportCompliance(reported));
     rig.accept(agent(1), request("EVE", Some(device(1))));
@@ -136,7 +133,7 @@ fn request_as_device(rig: &mut Rig, d: u8, names: &[String]) -> Vec<Outcome> {
 
 #[test]
 fn a_request_on_one_device_neither_blocks_nor_replaces_one_on_another() {
-    let mut rig = Rig::newest();
+    let mut rig = Rig::ready();
     for d in [2, 1] {
         let outcomes = request_as_device(&mut rig, d, &["eve".to_owned()]);
         assert_eq!(outcomes, [Ok(Accepted::Done { changed: true })]);
@@ -153,7 +150,7 @@ fn a_request_on_one_device_neither_blocks_nor_replaces_one_on_another() {
 
 #[test]
 fn devices_cannot_fill_the_table_of_exemptions() {
-    let mut rig = Rig::newest();
+    let mut rig = Rig::ready();
     let names =
         |d: u8| (0..limits::MAX_DEVICE_USERS).map(|n| format!("u{d}-{n}")).collect::<Vec<_>>();
     let refusal = |rig: &mut Rig, d| {
@@ -174,7 +171,7 @@ fn devices_cannot_fill_the_table_of_exemptions() {
 
 #[test]
 fn only_expired_exemptions_are_evicted_from_a_full_table() {
-    let mut rig = Rig::newest();
+    let mut rig = Rig::ready();
     for n in 0..limits::MAX_EXEMPTIONS {
         rig.accept(operator(ROOT), request(&format!("u{n}"), None));
     }
@@ -187,7 +184,7 @@ fn only_expired_exemptions_are_evicted_from_a_full_table() {
 
 #[test]
 fn a_day_has_one_total_and_five_years_are_kept() {
-    let mut rig = Rig::newest();
+    let mut rig = Rig::ready();
     assert_eq!(rig.accept(node(1), total(20_000, 7)), Accepted::Done { changed: true });
     assert_eq!(rig.accept(node(2), total(20_000, 8)), Accepted::Done { changed: false });
     let refused = refused(&mut rig, operator(ROOT), total(20_001, 9));
@@ -206,7 +203,7 @@ fn a_day_has_one_total_and_five_years_are_kept() {
 
 #[test]
 fn only_volumes_of_the_last_report_count() {
-    let mut rig = Rig::newest();
+    let mut rig = Rig::ready();
     rig.accept(operator(ROOT), set(0, POLICY));
     let judged = |rig: &Rig| {
         let known = query::device(rig.store(), device(1)).unwrap().unwrap();

@@ -7,7 +7,7 @@ use crate::{Accepted, Command, CommandBody, Entry, Forwarded, codec, query};
 
 #[test]
 fn forwarding_progress_is_monotonic_bounded_and_not_audited() {
-    let mut rig = Rig::newest();
+    let mut rig = Rig::ready();
     let last = rig.last_audit().sequence;
     assert!(last > 1);
     let mut note = |file, webhook| {
@@ -27,7 +27,7 @@ fn forwarding_progress_is_monotonic_bounded_and_not_audited() {
 
 #[test]
 fn undelivered_mail_stays_pending_until_a_note_that_covers_it_omits_it() {
-    let mut rig = Rig::newest();
+    let mut rig = Rig::ready();
     for name in ["x", "y", "z"] {
         rig.accept(operator(ROOT), grant(name, Role::HelpDesk));
     }
@@ -45,19 +45,18 @@ fn undelivered_mail_stays_pending_until_a_note_that_covers_it_omits_it() {
 }
 
 #[test]
-fn audit_records_have_the_client_address_once_the_version_allows() {
-    let address = "2001:db8::7".parse().unwrap();
-    for (mut rig, recorded) in [(Rig::ready(), None), (Rig::newest(), Some(address))] {
-        let command = Command {
-            address: Some(address),
-            actor: operator(ROOT),
-            certificate: None,
-            roles: Default::default(),
-            request_id: request(900),
-            time: at(rig.now),
-            body: grant("zoe", Role::HelpDesk),
-        };
-        rig.entry(Entry::Command(codec::encode_command(&command))).outcome.unwrap();
-        assert_eq!(rig.last_audit().address, recorded);
-    }
+fn audit_records_have_the_client_address() {
+    let mut rig = Rig::ready();
+    let address = Some("2001:db8::7".parse().unwrap());
+    let command = Command {
+        address,
+        actor: operator(ROOT),
+        certificate: None,
+        roles: Default::default(),
+        request_id: request(900),
+        time: at(rig.now),
+        body: grant("zoe", Role::HelpDesk),
+    };
+    rig.entry(Entry::Command(codec::encode_command(&command))).outcome.unwrap();
+    assert_eq!(rig.last_audit().address, address);
 }

@@ -1,8 +1,13 @@
 //! Golden tests: the stored bytes of fixed histories, as version 1 wrote them. Any difference is a
 //! format change. Released clusters hold these bytes, so keep them readable and add a golden file
 //! for the new version.
+//!
+//! With `HOLDFAST_UPDATE_GOLDEN=1`, the tests rewrite the files that differ. Review the difference,
+//! and run the tests again without the variable.
 
 use std::fmt::Write as _;
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use holdfast_core::domain::*;
@@ -10,38 +15,39 @@ use holdfast_core::domain::*;
 use super::fixtures::*;
 use crate::*;
 
-const GOLDEN: &str = include_str!("../../../tests/state/golden/store-v1.txt");
+/// The golden file for the base history, which has the most common commands.
+const BASE: &str = "store-v1.txt";
 /// The golden file for the deny-list: fields and records that a history without denials does not
 /// have.
-const DENIALS: &str = include_str!("../../../tests/state/golden/store-v1-denials.txt");
+const DENIALS: &str = "store-v1-denials.txt";
 /// The golden file for root key shares, sealing and rotation.
-const OPERATOR: &str = include_str!("../../../tests/state/golden/store-v1-operator.txt");
+const OPERATOR: &str = "store-v1-operator.txt";
 
 /// The golden file for enrolment.
-const ENROLMENT: &str = include_str!("../../../tests/state/golden/store-v1-enrolment.txt");
+const ENROLMENT: &str = "store-v1-enrolment.txt";
 /// The golden file for policy quotas, approvals and mass recovery.
-const CONTROLS: &str = include_str!("../../../tests/state/golden/store-v1-controls.txt");
+const CONTROLS: &str = "store-v1-controls.txt";
 
 /// The golden file for device groups, grants that are limited to groups, and imports.
-const GROUPS: &str = include_str!("../../../tests/state/golden/store-v1-groups.txt");
+const GROUPS: &str = "store-v1-groups.txt";
 
 /// The golden file for withdrawn agent CAs and root key transfers between nodes.
-const WITHDRAWAL: &str = include_str!("../../../tests/state/golden/store-v1-withdrawal.txt");
+const WITHDRAWAL: &str = "store-v1-withdrawal.txt";
 
 /// The golden file for the renewal of the escrow signer's certificate.
-const SIGNER: &str = include_str!("../../../tests/state/golden/store-v1-signer.txt");
+const SIGNER: &str = "store-v1-signer.txt";
 
 /// The golden file for users who authenticate with an access token.
-const OIDC: &str = include_str!("../../../tests/state/golden/store-v1-oidc.txt");
+const OIDC: &str = "store-v1-oidc.txt";
 
 /// The golden file for shared device ids and failed disclosures.
-const IDENTITY: &str = include_str!("../../../tests/state/golden/store-v1-identity.txt");
+const IDENTITY: &str = "store-v1-identity.txt";
 
 /// The golden file for compliance policies and exemptions.
-const COMPLIANCE: &str = include_str!("../../../tests/state/golden/store-v1-compliance.txt");
+const COMPLIANCE: &str = "store-v1-compliance.txt";
 
 /// The golden file for keys imported from other systems.
-const IMPORTS: &str = include_str!("../../../tests/state/golden/store-v4-imports.txt");
+const IMPORTS: &str = "store-v1-imports.txt";
 
 fn command(actor: Actor, id: u64, body: CommandBody) -> Command {
     Command {
@@ -55,16 +61,36 @@ fn command(actor: Actor, id: u64, body: CommandBody) -> Command {
     }
 }
 
-/// Applies a history, and asserts that the written bytes match the golden text and that the golden
-/// text can be decoded.
-fn assert_matches_golden(rig: &mut Rig, history: &[Command], before: &str) {
+fn golden_path(file: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/state/golden").join(file)
+}
+
+fn read_golden(file: &str) -> String {
+    std::fs::read_to_string(golden_path(file)).unwrap_or_else(|error| panic!("{file}: {error}"))
+}
+
+/// Asserts that a golden file contains `written`, after rewriting the file if that was requested.
+fn assert_golden_text(file: &str, written: &str) {
+    let path = golden_path(file);
+    let update = std::env::var_os("HOLDFAST_UPDATE_GOLDEN").is_some_and(|value| value == "1");
+    if update && !std::fs::read_to_string(&path).is_ok_and(|stored| stored == written) {
+        std::fs::File::create(path).unwrap().write_all(written.as_bytes()).unwrap();
+    }
+    assert!(
+        read_golden(file) == written,
+        "the stored format differs from {file}; if that is intended, run the test with \
+         HOLDFAST_UPDATE_GOLDEN=1. This is written now:\n{written}"
+    );
+}
+
+/// Applies a history, and asserts that the written bytes match the golden file and can be decoded.
+fn assert_matches_golden(rig: &mut Rig, history: &[Command], file: &str) {
     let written = written_by(rig, history.to_vec()) + &records(rig);
-    // After an intentional format change, copy the new golden text from this failure message.
-    assert!(written == before, "this is written now:\n{written}");
-    let commands = before.lines().filter_map(|line| line.strip_prefix("command "));
+    assert_golden_text(file, &written);
+    let commands = written.lines().filter_map(|line| line.strip_prefix("command "));
     let commands = commands.map(|line| codec::decode_command(&hex::decode(line).unwrap().into()));
     assert_eq!(commands.collect::<Result<Vec<_>, _>>().unwrap(), history);
-    for line in before.lines().filter_map(|line| line.strip_prefix("applied ")) {
+    for line in written.lines().filter_map(|line| line.strip_prefix("applied ")) {
         codec::decode_applied(&hex::decode(line).unwrap().into()).unwrap();
     }
 }
@@ -253,7 +279,8 @@ fn groups_match_the_golden_file() {
 #[test]
 fn grants_stored_without_groups_cover_all_devices() {
     let value = |line: &str| Bytes::from(hex::decode(line.rsplit(' ').next().unwrap()).unwrap());
-    let grants = GOLDEN.lines().filter(|line| line.starts_with("record 6 "));
+    let golden = read_golden(BASE);
+    let grants = golden.lines().filter(|line| line.starts_with("record 6 "));
     let mut seen = 0;
     for line in grants {
         let key = hex::decode(line.split(' ').nth(2).unwrap()).unwrap();
@@ -431,8 +458,7 @@ fn records(rig: &Rig) -> String {
 
 #[test]
 fn base_history_matches_the_golden_file() {
-    let written = written();
-    assert!(written == GOLDEN, "this is written now:\n{written}");
+    assert_golden_text(BASE, &written());
 }
 
 #[test]
@@ -441,7 +467,7 @@ fn base_golden_file_can_be_decoded() {
     let store = MemoryStore::default();
     let mut commands = Vec::new();
     let mut writes = WriteSet::default();
-    for line in GOLDEN.lines() {
+    for line in read_golden(BASE).lines() {
         let parts: Vec<_> = line.split(' ').collect();
         match parts[..] {
             ["command", hex] => commands.push(codec::decode_command(&unhex(hex)).unwrap()),
@@ -472,28 +498,4 @@ fn base_golden_file_can_be_decoded() {
     assert_eq!(query::package(store, protector(2), version(2)).unwrap(), Some(sealed(1, 0x33)));
     assert_eq!(query::grants(store, None, usize::MAX).unwrap().len(), 2);
     assert!(query::keyring(store).unwrap().is_some());
-}
-
-#[test]
-#[ignore = "prints the bytes for a new version's file"]
-fn print_what_is_written() {
-    print!("{}", written());
-    let mut rig = Rig::empty();
-    rig.entry(membership(b"voters", &[1, 2]));
-    print!("{}", written_by(&mut rig, denial_history()) + &records(&rig));
-    let mut rig = Rig::empty();
-    print!("{}", written_by(&mut rig, operator_history()) + &records(&rig));
-    let mut rig = Rig::empty();
-    print!("{}", written_by(&mut rig, enrolment_history()) + &records(&rig));
-    let mut rig = Rig::empty();
-    print!("{}", written_by(&mut rig, group_history()) + &records(&rig));
-    let mut rig = Rig::empty();
-    print!("{}", written_by(&mut rig, controls_history()) + &records(&rig));
-    let mut rig = Rig::empty();
-    print!("{}", written_by(&mut rig, super::oidc::history()) + &records(&rig));
-    let mut rig = Rig::empty();
-    rig.entry(membership(b"voters", &[1, 2]));
-    print!("{}", written_by(&mut rig, super::withdrawal::history()) + &records(&rig));
-    let mut rig = Rig::empty();
-    print!("{}", written_by(&mut rig, signer_history()) + &records(&rig));
 }

@@ -110,6 +110,15 @@ fn an_import_fills_gaps_and_is_no_contact_with_the_device() {
 }
 
 #[test]
+fn an_import_adds_no_users_to_a_device_that_has_checked_in() {
+    let mut rig = Rig::ready();
+    let report = ReportCompliance { users: Vec::new(), ..report_of(1, vec![]) };
+    rig.accept(agent(1), CommandBody::ReportCompliance(report));
+    import(&mut rig, Escrow { users: vec![user("mallory")], ..escrow_of(1, 1, 1, 0, 1) });
+    assert!(query::device(rig.store(), device(1)).unwrap().unwrap().users.is_empty());
+}
+
+#[test]
 fn scoped_import_covers_only_devices_in_its_group() {
     let mut rig = Rig::ready();
     rig.accept(operator(ROOT), grant_for(MIA, Role::DataMigration, &["berlin"]));
@@ -135,10 +144,10 @@ pub(super) fn imported(device: DeviceId, p: u8, fill: u8) -> ImportedKey {
     }
 }
 
-/// Returns a state of the newest version in which device 1 has escrowed key 9 for volume 1, and
-/// reports these recovery passwords on that volume.
+/// Returns a state in which device 1 has escrowed key 9 for volume 1, and reports these recovery
+/// passwords on that volume.
 fn with_agent(reported: &[u8]) -> Rig {
-    let mut rig = Rig::newest();
+    let mut rig = Rig::ready();
     rig.escrow(escrow_of(1, 1, 9, 0, 9));
     report(&mut rig, reported);
     rig
@@ -162,7 +171,6 @@ fn import_all(rig: &mut Rig, keys: Vec<ImportedKey>) -> bool {
 /// Returns a history in which a key is imported by host name, merged into the reporting device, and
 /// disclosed.
 pub(super) fn history() -> Vec<(Actor, CommandBody)> {
-    let raise = |version| (node(1), CommandBody::RaiseVersion(StateVersion::new(version)));
     let volume = VolumeCompliance {
         recovery_keys: [protector(2), protector(9)].into(),
         ..compliance(1, EncryptionState::Encrypted)
@@ -172,9 +180,6 @@ pub(super) fn history() -> Vec<(Actor, CommandBody)> {
         ImportedKey { package: Some(sealed(1, 3)), ..imported(DeviceId::of_name("pc-1"), 2, 2) };
     vec![
         (operator(ROOT), bootstrap()),
-        raise(2),
-        raise(3),
-        raise(4),
         (operator(ROOT), grant(MIA, Role::DataMigration)),
         (operator(ROOT), grant(ADA, Role::AdvancedHelpDesk)),
         (agent(1), CommandBody::Escrow(escrow_of(1, 1, 9, 0, 9))),
@@ -277,7 +282,7 @@ fn a_device_that_claims_the_id_of_an_imported_key_hides_nothing() {
 
 #[test]
 fn enrolment_under_a_name_derived_id_is_rejected() {
-    let mut rig = Rig::newest();
+    let mut rig = Rig::ready();
     let victim = DeviceId::of_name("pc-1");
     import_all(&mut rig, vec![imported(victim, 2, 2)]);
     rig.accept(operator(ROOT), agent_ca(1, 1));

@@ -28,7 +28,7 @@ struct Site {
 
 impl Site {
     fn new() -> Self {
-        let mut rig = Rig::newest();
+        let mut rig = Rig::ready();
         rig.accept(operator(ROOT), agent_ca(1, 0xca));
         for (token, name) in [(BERLIN, "berlin"), (PARIS, "paris"), (BOARD, "board")] {
             rig.accept(operator(ROOT), issue_for(token, group(name, 999)));
@@ -203,6 +203,26 @@ fn a_renewal_continues_the_installation_and_its_new_users_get_its_keys() {
     assert_eq!(site.key(1).summary.state, KeyState::Active);
     assert!(site.self_service("bob", 1) && !site.self_service("alice", 1));
     assert_eq!(site.key(1).users_at_escrow, [user("alice")]);
+}
+
+#[test]
+fn a_report_response_omits_unlisted_volumes_of_other_installations() {
+    let (mut site, alice) = with_alice();
+    site.help_desk(BERLIN_DESK, 1).unwrap();
+    let eve = site.enrol(PARIS, 1, 0x22);
+    let volumes_in = |response: Accepted| {
+        let Accepted::Reported { rotation_due, newest, .. } = response else {
+            panic!("{response:?}");
+        };
+        (rotation_due, newest.into_iter().map(|(volume, _)| volume).collect::<Vec<_>>())
+    };
+    assert_eq!(volumes_in(site.report(eve, "eve", 2)), (vec![], vec![volume(2)]));
+    // A repeated request reveals no more than the first.
+    site.requests -= 1;
+    assert_eq!(volumes_in(site.report(eve, "eve", 2)), (vec![], vec![volume(2)]));
+    // The installation that escrowed the key gets its status even while the volume is absent.
+    let own = volumes_in(site.report(alice, "alice", 3));
+    assert_eq!(own, (vec![volume(1)], vec![volume(1), volume(3)]));
 }
 
 #[test]
@@ -418,7 +438,7 @@ fn an_imported_key_with_more_than_64_claimants_is_under_dual_control() {
 
 #[test]
 fn a_key_package_is_audited_also_when_it_is_fetched_by_a_repeat() {
-    let mut rig = Rig::newest();
+    let mut rig = Rig::ready();
     rig.escrow(Escrow { package: Some(sealed(1, 2)), ..escrow_of(1, 1, 1, 0, 1) });
     let CommandBody::Disclose(key_only) = disclose_of(1, 0, None) else { unreachable!() };
     let both = Disclose { with_package: true, ..key_only.clone() };

@@ -18,7 +18,7 @@ pub(super) fn self_service_request(p: u8, account: &str, without: &[&str]) -> Co
 
 /// Returns a state machine in which Eve's device has a key and has reported her as its user.
 fn rig() -> Rig {
-    let mut rig = Rig::newest();
+    let mut rig = Rig::ready();
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
     let report = report_of(1, vec![compliance(1, EncryptionState::Encrypted)]);
     rig.accept(agent(1), CommandBody::ReportCompliance(report));

@@ -21,7 +21,7 @@ fn begun(rig: &mut Rig, who: &Actor, secret: u8) -> Session {
 
 #[test]
 fn session_has_the_latest_roles_and_only_role_changes_are_audited() {
-    let mut rig = Rig::newest();
+    let mut rig = Rig::ready();
     let alice = person("alice");
     let session = begun(&mut rig, &alice, 7);
     assert_eq!((&session.person, session.roles.len()), (&alice, 1));
@@ -41,7 +41,7 @@ fn session_has_the_latest_roles_and_only_role_changes_are_audited() {
 
 #[test]
 fn foreign_or_ended_session_cannot_be_renewed() {
-    let mut rig = Rig::newest();
+    let mut rig = Rig::ready();
     let alice = person("alice");
     let none = Ok(Accepted::Done { changed: false });
     let number = begun(&mut rig, &alice, 7).number;
@@ -62,7 +62,7 @@ fn foreign_or_ended_session_cannot_be_renewed() {
 
 #[test]
 fn session_expires_after_eight_hours_despite_renewals_and_is_swept() {
-    let mut rig = Rig::newest();
+    let mut rig = Rig::ready();
     let alice = person("alice");
     let old = begun(&mut rig, &alice, 1);
     begun(&mut rig, &alice, 2);
@@ -86,7 +86,7 @@ fn session_expires_after_eight_hours_despite_renewals_and_is_swept() {
 
 #[test]
 fn denial_permanently_ends_the_sessions_of_the_denied_user() {
-    let mut rig = Rig::newest();
+    let mut rig = Rig::ready();
     let (alice, bea) = (person("alice"), person("bea"));
     let (ended, kept) = (begun(&mut rig, &alice, 7).number, begun(&mut rig, &bea, 8).number);
     let subject = DenialSubject::Identity(alice);

@@ -5,6 +5,7 @@ use holdfast_core::domain::AuditAction;
 use super::fixtures::*;
 use crate::*;
 
+/// A hypothetical next version.
 const SECOND: StateVersion = StateVersion::FIRST.next();
 
 /// Returns a cluster whose servers support versions up to `version`.
@@ -29,6 +30,15 @@ fn version_rises_by_one_and_is_audited_once_as_a_cluster_change() {
     assert_eq!(rig.last_audit(), last);
     let meta = rig.machine.meta();
     assert_eq!(StateMeta::decode(&meta.encode()).unwrap(), *meta);
+}
+
+#[test]
+fn new_cluster_starts_at_the_version_given_at_bootstrap() {
+    let mut rig = Rig::empty();
+    rig.machine = rig.machine.with_supported_version(SECOND);
+    let CommandBody::Bootstrap(first) = bootstrap() else { unreachable!() };
+    rig.accept(operator(ROOT), CommandBody::Bootstrap(Bootstrap { version: SECOND, ..first }));
+    assert_eq!(rig.machine.meta().version, SECOND);
 }
 
 #[test]

@@ -134,7 +134,6 @@ fn options(knows: StateVersion) -> NodeOptions {
             heartbeat: Duration::from_millis(50),
             election_min: Duration::from_millis(200),
             election_max: Duration::from_millis(350),
-            snapshot_chunk: Duration::from_secs(10),
         },
         sizes: StorageSizes {
             wal_segment_bytes: 1 << 20,
@@ -181,11 +180,10 @@ impl Bench {
         Self::start(SimFs::new(), ca, authorities, dir, StateVersion::NEWEST).await
     }
 
-    /// Replaces the node with an empty one that runs an older program, whose newest state version
-    /// is `supported_version`.
-    pub(crate) async fn older(self, knows: StateVersion) -> Self {
+    /// Replaces the node with an empty one whose program supports state versions up to `version`.
+    pub(crate) async fn supporting(self, version: StateVersion) -> Self {
         let Self { ca, authorities, dir, .. } = self;
-        Self::start(SimFs::new(), ca, authorities, dir, knows).await
+        Self::start(SimFs::new(), ca, authorities, dir, version).await
     }
 
     /// Restarts the node as a new process on the same disk.

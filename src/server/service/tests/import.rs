@@ -9,7 +9,7 @@ use holdfast_core::domain::{
     Actor, DenialSubject, DeviceId, KeyVersion, ProtectorId, ProtectorKind, Role, Text, Timestamp,
     VolumeId, VolumeKind,
 };
-use holdfast_state::{CommandBody, ImportedKey, StateVersion};
+use holdfast_state::{CommandBody, ImportedKey};
 
 use super::harness::*;
 use crate::service::{ImportOutcome, Sealing, ServiceError};
@@ -21,13 +21,8 @@ async fn ready() -> (Bench, Permit) {
     (bench, permit)
 }
 
-/// Raises the state to a version that supports imports, and permits Alice to import.
+/// Permits Alice to import.
 pub(crate) async fn may_import(bench: &Bench) -> Permit {
-    let versions = StateVersion::FIRST.next().get()..=StateVersion::NEWEST.get();
-    for (n, version) in (100..).zip(versions) {
-        let raise = CommandBody::RaiseVersion(StateVersion::new(version));
-        bench.context.propose_as(bench.context.node_proposer(), request(n), raise).await.unwrap();
-    }
     bench.grant(90, "alice", Role::DataMigration).await;
     bench.permit(&alice(), Operation::ImportKeys).unwrap()
 }

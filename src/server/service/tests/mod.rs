@@ -18,3 +18,4 @@ mod rekey;
 mod report;
 mod rotation;
 mod seal;
+mod version;

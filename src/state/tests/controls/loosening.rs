@@ -86,9 +86,6 @@ fn group_changes_are_held_for_devices_under_dual_control_only() {
 #[test]
 fn a_join_is_held_if_it_adds_a_device_under_dual_control_to_a_group() {
     let mut rig = rig_with_controls(with_dual_control);
-    for version in 2..=StateVersion::NEWEST.get() {
-        rig.accept(node(1), CommandBody::RaiseVersion(StateVersion::new(version)));
-    }
     let imported = DeviceId::of_name("pc-1");
     let key = crate::tests::import::imported(imported, 7, 7);
     rig.accept(operator(MIA), CommandBody::ImportKeys(vec![key]));
@@ -172,9 +169,6 @@ fn the_longest_summaries_fit_an_audit_record() {
 #[test]
 fn inviter_can_immediately_allow_only_a_joined_servers_certificate() {
     let mut rig = rig_with_controls(with_dual_control);
-    for version in 2..=4 {
-        rig.accept(node(1), CommandBody::RaiseVersion(StateVersion::new(version)));
-    }
     let subject = |n| DenialSubject::Certificate(fingerprint(n));
     let allow = |n| CommandBody::Allow { subject: subject(n) };
     let deny = |n| CommandBody::Deny { subject: subject(n), reason: name("stolen") };

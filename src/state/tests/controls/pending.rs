@@ -172,7 +172,6 @@ fn due_change_that_its_rule_rejects_is_discarded_with_the_reason() {
 #[test]
 fn a_restore_discards_pending_changes() {
     let mut rig = rig_with_controls(with_dual_control);
-    rig.accept(node(1), CommandBody::RaiseVersion(StateVersion::new(2)));
     held(&mut rig, ROOT, remove_from_group(2, "vip"));
     let state_time = rig.machine.meta().time;
     rig.now += 48 * HOUR;

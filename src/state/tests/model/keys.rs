@@ -30,8 +30,12 @@ impl ModelDevice {
         self.last_contact = now;
     }
 
-    /// Fills empty fields of the device's description from an import.
+    /// Fills empty fields of the device's description from an import, unless the device has
+    /// checked in itself.
     fn update_from_import(&mut self, e: &Escrow) {
+        if self.last_contact != 0 {
+            return;
+        }
         if self.host_name.is_empty() {
             self.host_name = e.host_name.to_string();
         }
@@ -187,22 +191,29 @@ impl Model {
         Ok(Accepted::Escrowed(Self::receipt(&key)))
     }
 
-    fn reported(&self, device: DeviceId) -> Accepted {
+    fn reported(&self, command: &Command, report: &ReportCompliance) -> Accepted {
+        let device = report.device;
+        let (sender, ..) = self.sender(command, device);
         let known = self.devices.get(&device);
         let volumes = known.into_iter().flat_map(|device| device.volumes.keys().copied());
-        let newest = volumes.map(|volume| {
+        let newest = volumes.filter_map(|volume| {
             let of = |k: &&ModelKey| k.escrow.device == device && k.escrow.volume == volume;
             let newest = self.keys.iter().filter(of).max_by_key(|key| key.version);
             let key = newest.map(|k| KeyRef {
                 protector: k.escrow.protector,
                 version: KeyVersion::new(k.version),
             });
-            (volume, key)
+            let listed = report.volumes.iter().any(|one| one.volume == volume);
+            let own =
+                newest.is_some_and(|k| k.importer.is_none() && k.installation == Some(sender));
+            (listed || own).then_some((volume, key))
         });
-        let rotation_due = self.rotation_due(device);
+        let newest: Vec<_> = newest.collect();
+        let mut rotation_due = self.rotation_due(device);
+        rotation_due.retain(|due| newest.iter().any(|(volume, _)| volume == due));
         Accepted::Reported {
             rotation_due,
-            newest: newest.collect(),
+            newest,
             shared: self.is_shared(device),
             exposed: Vec::new(),
         }
@@ -225,7 +236,7 @@ impl Model {
         match self.seen(command) {
             RequestMatch::Other => return Err(Rejection::RequestIdReused),
             RequestMatch::Same(_) => {
-                return Ok(self.reported(report.device));
+                return Ok(self.reported(command, report));
             }
             RequestMatch::New => {}
         }
@@ -267,7 +278,7 @@ impl Model {
         device.last_contact = now;
         self.devices.insert(report.device, device);
         self.remember(command, None, false);
-        Ok(self.reported(report.device))
+        Ok(self.reported(command, report))
     }
 
     pub(in super::super) fn summary(&self, key: &ModelKey) -> KeySummary {
