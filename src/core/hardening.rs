@@ -68,7 +68,7 @@ pub fn lock_memory_if_unlimited() -> io::Result<()> {
     lock_memory()
 }
 
-/// Stands in for the Unix protection against core dumps and tracing. Does nothing on Windows, where
+/// Counterpart of the Unix protection against core dumps and tracing. Does nothing on Windows, where
 /// only administrators can read the memory of a system service. Crash dumps depend on a Windows
 /// Error Reporting setting (`LocalDumps`; without it none are kept), which is not checked.
 ///
@@ -79,7 +79,7 @@ pub const fn keep_memory_private() -> io::Result<()> {
     Ok(())
 }
 
-/// Stands in for locking the process's memory against swapping. Does nothing on Windows, where only
+/// Counterpart of locking the process's memory against swapping. Does nothing on Windows, where only
 /// individual pages can be locked. The page file is on the Windows volume, which the agent protects
 /// first.
 ///

@@ -135,7 +135,7 @@ async fn input_for_one_disk_does_not_apply_to_another_at_its_path() {
 
     write(&path, &file_system(3));
     give().await;
-    assert!(has_unlock_method().await.unwrap(), "whoever says so again means the new one");
+    assert!(has_unlock_method().await.unwrap(), "a repeated request targets the new volume");
 }
 
 #[tokio::test]

@@ -66,7 +66,7 @@ async fn long_listing_and_idle_stream_end_when_their_caller_is_denied() {
     deny(&running, "operator/arthur").await;
     let began = Instant::now();
     let ended = tokio::time::timeout(SECOND, idle.message()).await;
-    assert_denied(&ended.expect("the idle stream ends by itself").unwrap_err());
+    assert_denied(&ended.expect("the server ends the idle stream").unwrap_err());
     assert!(began.elapsed() < SECOND, "{:?}", began.elapsed());
     let ended = loop {
         match listing.message().await {
@@ -131,7 +131,7 @@ async fn open_stream_and_next_call_fail_when_their_ca_is_replaced() {
     let others = Authorities::new(node, agents, new.authority()).unwrap();
     running.authorities.replace(&others).unwrap();
     let ended = tokio::time::timeout(SECOND, idle.message()).await;
-    let ended = ended.expect("the idle stream ends by itself").unwrap_err();
+    let ended = ended.expect("the server ends the idle stream").unwrap_err();
     assert_eq!(ended.code(), Code::Unauthenticated, "{ended:?}");
     let mut audit = AuditServiceClient::new(channel);
     let refused = audit.get_head(v1::GetHeadRequest { stale: true }).await.unwrap_err();

@@ -70,7 +70,7 @@ impl<S: Store> Batch<'_, S> {
     /// whose newest key `sender` escrowed. Other volumes are omitted, because any token holder can
     /// enrol under another machine's device id.
     ///
-    /// A listed volume includes its key id whoever escrowed the key. The agent needs the id to
+    /// A listed volume includes its key id, from any installation. The agent needs the id to
     /// detect that its key was superseded, or that a restore has lost the key or brought it back.
     fn report_response(
         &self,

@@ -52,7 +52,7 @@ pub(super) fn try_lock_exclusive(file: &File) -> io::Result<bool> {
     }
 }
 
-/// Stands in for a directory sync on Windows, and only checks that the directory is readable.
+/// Replaces a directory sync on Windows, and only checks that the directory is readable.
 /// Windows has no documented way to make directory entries durable (`FlushFileBuffers` does not
 /// accept a directory). NTFS is journalled, so after a power cut the entries are consistent, but
 /// the latest may be missing. The agent loses no key as a result: it can read spooled BitLocker

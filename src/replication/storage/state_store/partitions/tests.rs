@@ -74,7 +74,7 @@ fn i8_lost_record_or_key_list_segment_is_an_error() {
     let swapped = reopened_without([2, 7, 0, 0, 0, 0]);
     let another = swapped.engine.get(&[2, 7, 0, 0, 0, 1]).unwrap();
     swapped.engine.apply(&[(Bytes::from_static(&[2, 7, 0, 0, 0, 0]), another)]).unwrap();
-    assert!(swapped.get(&numbered(1).0).is_err(), "another record stands in its place");
+    assert!(swapped.get(&numbered(1).0).is_err(), "another record is stored at its key");
     let seen = reopened_without([2, 7, 0, 0, 0, 0]).visit(&[2, 7], Some(&[2, 8]), &mut |_| Ok(()));
     assert!(seen.unwrap_err().to_string().contains("key list does not match its records"));
     let piece = reopened_without([0x82, 7, 0, 0, 0, 0]).get(&numbered(1).0).unwrap_err();
