@@ -21,7 +21,7 @@ use holdfast_replication::storage::backup::BackupReader;
 use holdfast_server::backups::{
     BackupLocation, BackupName, ListedBackup, OpenedBackup, open_backup,
 };
-use holdfast_server::service::{check_chain, check_keys};
+use holdfast_service::{check_chain, check_keys};
 use holdfast_state::{StateMeta, query};
 use serde::Serialize;
 
@@ -256,14 +256,17 @@ async fn verify(context: &Context, args: &VerifyArgs) -> CommandResult {
     let TrialRestore { found, manifest, restoring, _work } = trial_restore(&args.file).await?;
     let signer = signer_of(&manifest, ca.clone())?;
     let (cluster, view) = (cluster_of(&manifest)?, restoring.state_store());
-    let broken = |error: holdfast_server::service::BackupCheckError| failed(with_causes(&error));
+    let broken = |error: holdfast_service::BackupCheckError| failed(with_causes(&error));
     check_chain(view).map_err(broken)?;
     let opened = match root_key(args)? {
         None => None,
         Some(root) => {
             let (opened, failed_keys) = check_keys(view, &root).map_err(broken)?;
             if !failed_keys.is_empty() {
-                return Err(failed(format!("keys that don't open: {}", failed_keys.join(", "))));
+                return Err(failed(format!(
+                    "keys that can't be decrypted: {}",
+                    failed_keys.join(", ")
+                )));
             }
             Some(opened)
         }
@@ -369,7 +372,7 @@ struct VerifiedView {
 impl Show for VerifiedView {
     fn text_output(&self) -> TextOutput {
         let signer = self.signed_by.map_or_else(
-            || "nobody: it was made by `holdfast backup from-data-dir`".to_owned(),
+            || "unsigned: created by `holdfast backup from-data-dir`".to_owned(),
             |node| format!("node {node}"),
         );
         let opened = self.keys_opened.map_or_else(
@@ -378,14 +381,14 @@ impl Show for VerifiedView {
         );
         let sheet = TextOutput::new().line("the backup is intact").key_values([
             ("cluster", self.cluster_id.clone()),
-            ("made", time(self.created_at_ms)),
+            ("created", time(self.created_at_ms)),
             ("signed by", signer),
             ("log index", self.log_index.to_string()),
             ("newest entry", time(self.newest_command_ms)),
             ("records", self.records.to_string()),
-            ("audit chain", format!("{} records, head {}", self.audit_records, self.audit_hash)),
+            ("audit log", format!("{} records, head {}", self.audit_records, self.audit_hash)),
             ("newest epoch", self.newest_epoch.to_string()),
-            ("keys open", opened),
+            ("decrypted", opened),
         ]);
         self.missing.add_to(sheet)
     }

@@ -23,7 +23,7 @@ use holdfast_replication::storage::backup::{BackupReader, BackupWriter};
 use holdfast_server::Credentials;
 use holdfast_server::backups::{BackupName, OpenedBackup, open_backup};
 use holdfast_server::config::{Config, ConfigSources};
-use holdfast_server::service::{count_keys, next_epoch};
+use holdfast_service::{count_keys, next_epoch};
 use holdfast_state::{Command, CommandBody, StateMeta, StateVersion, Unseal, UnsealedBy, query};
 use serde::Serialize;
 use uuid::Uuid;
@@ -94,8 +94,7 @@ pub(crate) async fn restore_here(
     let signer = signer_of(&manifest, credentials.authorities.node())?;
     if signer.is_none() && !args.unsigned {
         return Err(CliError::usage(
-            "no server has signed this backup: it is what one disk had. What the cluster acknowledged after its end is lost if you go on: keys, denials and \
-             revoked roles among them. If there is no other backup that is newer, repeat the command with --unsigned",
+            "no server has signed this backup: it was created from one server's disk. If you continue, later acknowledged writes are lost, including keys, denials and role revocations. If there is no other backup that is newer, repeat the command with --unsigned",
         ));
     }
     if config.data_dir.exists() {
@@ -187,7 +186,7 @@ fn administrator(
 ) -> Result<Caller, CliError> {
     let (Some(cert), Some(key)) = (&context.connection.cert, &context.connection.key) else {
         return Err(CliError::usage(
-            "give --cert and --key: the certificate of an administrator, whom the audit trail will name",
+            "give --cert and --key: the certificate of an administrator, whom the audit log will name",
         ));
     };
     let identity = Identity::load(cert, key);
@@ -236,7 +235,7 @@ fn first_commands(
         let made = next_epoch(&keyring, lost_epochs(), root, config.cluster_id);
         let made = made.map_err(|error| {
             CliError::failed(format!(
-                "auto_unseal_key_file does not open the backup: {}. It takes the root key of when the backup was made",
+                "auto_unseal_key_file does not open the backup: {}. Use the root key that was current when the backup was created",
                 with_causes(&error)
             ))
         })?;
@@ -301,7 +300,9 @@ pub(crate) fn from_data_dir(context: &Context, args: &FromDataDirArgs) -> Comman
     writer.finish().map_err(failed)?;
     out.finish()?;
     if let Some(damage) = damage {
-        context.printer.progress(format!("what came before the damage is in the backup: {damage}"));
+        context
+            .printer
+            .progress(format!("the backup contains only the entries before the damage: {damage}"));
     }
     let last = meta.last.unwrap_or_default();
     context.printer.print(&RecoveredView {
@@ -364,7 +365,7 @@ impl Show for RestoredView {
             sheet.line("  3. Unseal: holdfast operator unseal --auto")
         } else {
             sheet.line(format!(
-                "  3. Unseal with enough shares (holdfast operator unseal), then make a new epoch: holdfast operator rotate --above {}",
+                "  3. Unseal with enough shares (holdfast operator unseal), then start a new epoch: holdfast operator rotate --above {}",
                 lost_epochs()
             ))
         };
@@ -383,7 +384,7 @@ struct RecoveredView {
 impl Show for RecoveredView {
     fn text_output(&self) -> TextOutput {
         TextOutput::new().line(format!(
-            "{}: the state to term {}, log index {}, of {}. The other servers may have acknowledged more. docs/operate/restore.md says how to restore it: with --unsigned",
+            "{}: the state to term {}, log index {}, of {}. The other servers may have acknowledged more. Restore it with --unsigned (see docs/operate/restore.md)",
             self.file,
             self.log_term,
             self.log_index,

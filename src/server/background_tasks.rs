@@ -13,7 +13,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use super::config::Config;
 use super::tls_reload::TlsReloader;
-use crate::service::{
+use holdfast_service::{
     Context, PeerUnsealOutcome, PeerUnsealing, ReportService, SealChange, Sealing, ServiceError,
     apply_seal, check_key_file, refresh_sealing,
 };

@@ -7,7 +7,7 @@
 //!
 //! The newest stored checkpoint is also compared with this node's audit log, at startup and before
 //! each new checkpoint. If the log does not contain what was signed earlier, the node stops signing
-//! checkpoints and decrypting keys (`service::chain`).
+//! checkpoints and decrypting keys (the module `chain` of `holdfast-service`).
 
 mod file;
 #[cfg(test)]
@@ -25,7 +25,7 @@ use holdfast_core::domain::ClusterId;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::service::{
+use holdfast_service::{
     ChainMismatch, Context, RecordPresence, ServiceError, SignedCheckpoint, local_checkpoint,
 };
 

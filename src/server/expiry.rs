@@ -14,7 +14,7 @@ use holdfast_state::{Keyring, StoreError, query};
 use rustls_pki_types::CertificateDer;
 
 use super::tls_reload::TlsReloader;
-use crate::service::Context;
+use holdfast_service::Context;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(60 * 60);
 /// Number of hourly expiry checks between two warnings about a certificate whose renewal is due but

@@ -23,7 +23,7 @@ use super::mailer::{Delivery, MailError, Mailer};
 use super::syslog::{DELIVERY_BACKOFF, SyslogClient, SyslogClientError, SyslogOrigin};
 use super::tls_reload::TlsReloader;
 use super::webhook::{Webhook, WebhookError};
-use crate::service::{Context, Destination, ServiceError};
+use holdfast_service::{Context, Destination, ServiceError};
 
 /// Interval at which the forwarder polls the audit log for new records.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

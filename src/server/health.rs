@@ -9,7 +9,7 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 use super::readiness::Readiness;
-use crate::service::QUORUM_FRESHNESS_WINDOW;
+use holdfast_service::QUORUM_FRESHNESS_WINDOW;
 
 /// Interval between readiness checks while readiness may change. Shorter than an election, so that
 /// clients notice one.

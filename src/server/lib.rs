@@ -22,7 +22,6 @@ mod portal;
 mod process;
 mod readiness;
 mod serve;
-pub mod service;
 mod syslog;
 #[cfg(test)]
 mod tests;

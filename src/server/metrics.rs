@@ -27,7 +27,7 @@ use super::serve::AuditExports;
 use super::tls_reload::TlsReloader;
 use crate::grpc::{RpcMetrics, TokenMetrics};
 use crate::portal::PortCounters;
-use crate::service::{Context, Sealing};
+use holdfast_service::{Context, Sealing};
 
 /// The components that metrics are collected from.
 pub(super) struct Sources {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::service::{Context, QUORUM_FRESHNESS_WINDOW, Sealing};
+use holdfast_service::{Context, QUORUM_FRESHNESS_WINDOW, Sealing};
 
 /// Readiness checker for one node.
 #[derive(Clone)]

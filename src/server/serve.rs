@@ -36,7 +36,7 @@ use super::tls_reload::TlsReloader;
 use super::{background_tasks, expiry, health, http, metrics, tls_reload};
 use crate::grpc::{RpcMetrics, TokenMetrics, method_names, public_descriptors};
 use crate::portal::PortCounters;
-use crate::service::{BackupService, Context, Deadlines, ReportService, Sealing};
+use holdfast_service::{BackupService, Context, Deadlines, ReportService, Sealing};
 
 pub(super) use checkpoints::AuditExports;
 pub use portal::{HttpLimits, serve_pages};

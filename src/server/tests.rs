@@ -46,7 +46,7 @@ use super::config::{
     AuditConfig, Config, LimitsConfig, LogConfig, RaftConfig, StorageConfig, TlsPaths,
 };
 use super::{Credentials, Listeners, Outcome, Server};
-use crate::service::tests::harness::{Bench, Log};
+use holdfast_service::testing::{Bench, Log};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// The services of the public API.

@@ -9,7 +9,7 @@ use holdfast_core::domain::NodeId;
 use holdfast_core::fs::sim::SimFs;
 use holdfast_replication::raft::{Node, NodeOptions, RaftTimeouts, StorageSizes};
 use holdfast_server::grpc::{PeerApi, Services, routes};
-use holdfast_server::service::{Context, Deadlines, ReportService, Sealing, refresh_sealing};
+use holdfast_service::{Context, Deadlines, ReportService, Sealing, refresh_sealing};
 use holdfast_state::StateVersion;
 use tonic::service::Routes;
 use tonic::transport::server::Server;

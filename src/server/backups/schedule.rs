@@ -17,7 +17,7 @@ use super::retention::RetentionPolicy;
 use super::{BackupLocation, BackupLocationError, BackupName};
 use crate::config::BackupConfig;
 use crate::grpc::manifest;
-use crate::service::{BackupService, Context, ServiceError};
+use holdfast_service::{BackupService, Context, ServiceError};
 
 /// Interval at which the scheduler checks whether a backup is due.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);

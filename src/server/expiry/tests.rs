@@ -1,7 +1,7 @@
 use holdfast_core::crypto::testing::{TestCa, days_from_now, now};
 
 use super::*;
-use crate::service::tests::harness::{Bench, trusting};
+use holdfast_service::testing::{Bench, trusting};
 
 fn warnings_per_day(days: u64) -> Vec<(u64, u64)> {
     let at = |day: u64| Timestamp::from_millis((1000 + day) * DAY_MS);

@@ -13,7 +13,7 @@ use super::api::{Api, serve};
 use super::authorizer::{ApiRequest, ChangeRequest, ask};
 use super::page::{Page, token_after};
 use super::{decode, encode};
-use crate::service::{Changed, KnownDevice, ServiceError};
+use holdfast_service::{Changed, KnownDevice, ServiceError};
 
 serve! { admin_service_server::AdminService {
     grant_role(GrantRoleRequest) -> GrantRoleResponse: GrantRole;

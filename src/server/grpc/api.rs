@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::authorizer::RequestAuthorizer;
-use crate::service::{
+use holdfast_service::{
     AuditService, BackupService, ClusterService, Context, EnrolmentService, EscrowService,
     OperatorService, RecoveryService, ReportService,
 };

@@ -15,7 +15,7 @@ use super::api::Api;
 use super::authorizer::ApiRequest;
 use super::page::MessageBudget;
 use super::{decode, encode};
-use crate::service::{Filter, Head, Listing, ServiceError, SignedCheckpoint};
+use holdfast_service::{Filter, Head, Listing, ServiceError, SignedCheckpoint};
 
 type Records = Pin<Box<dyn Stream<Item = Result<v1::ListRecordsResponse, Status>> + Send>>;
 

@@ -13,7 +13,7 @@ use tonic::{Request, Response, Status};
 
 use super::bearer::TokenCaller;
 use super::status;
-use crate::service::{Changed, Context, ServiceError};
+use holdfast_service::{Changed, Context, ServiceError};
 
 /// A request message of the public API.
 pub(super) trait ApiRequest: Message + Default {
@@ -48,7 +48,7 @@ macro_rules! ask {
         impl $crate::grpc::authorizer::ApiRequest for $request {
             type DecodedRequest = $wanted;
 
-            fn read(self) -> Result<$wanted, $crate::service::ServiceError> {
+            fn read(self) -> Result<$wanted, holdfast_service::ServiceError> {
                 let $name = self;
                 $read
             }

@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status};
 use super::api::Api;
 use super::authorizer::ask;
 use super::decode;
-use crate::service::{ServiceError, SignedBackup};
+use holdfast_service::{ServiceError, SignedBackup};
 
 /// Maximum number of snapshot bytes in one message of a backup stream.
 const CHUNK_BYTES: usize = 256 * 1024;

@@ -26,7 +26,7 @@ use tower::{Layer, Service};
 use zeroize::Zeroizing;
 
 use super::status;
-use crate::service::{Context, ServiceError};
+use holdfast_service::{Context, ServiceError};
 
 const SCHEME: &str = "bearer ";
 /// The operation name in the audit record when the certificate presented with a token is on the
@@ -50,7 +50,7 @@ pub struct TokenMetrics(Family<ResultLabels, Counter>);
 impl TokenMetrics {
     /// Registers the access token counter (`oidc_tokens`) in `registry`.
     pub fn register(&self, registry: &mut Registry) {
-        let help = "Access tokens that were shown, by OK or the reason of the refusal";
+        let help = "Access tokens presented, by result: OK or the reason for the refusal";
         registry.register("oidc_tokens", help, self.0.clone());
     }
 

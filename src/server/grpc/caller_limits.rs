@@ -77,7 +77,7 @@ mod tests {
     use holdfast_core::domain::{Role, Timestamp};
 
     use super::*;
-    use crate::service::tests::harness::{agent, alice};
+    use holdfast_service::testing::{agent, alice};
 
     fn oidc_user(name: &str, roles: &[Role]) -> Caller {
         let actor = format!("oidc/https://login.example.org#{name}").parse().unwrap();

@@ -9,7 +9,7 @@ use super::api::{Api, serve};
 use super::authorizer::{ChangeRequest, ask};
 use super::decode;
 use super::page::Page;
-use crate::service::ServiceError;
+use holdfast_service::ServiceError;
 
 serve! { change_service_server::ChangeService {
     list_changes(ListChangesRequest) -> ListChangesResponse: ListChanges => changes;

@@ -13,7 +13,9 @@ use holdfast_state::CommandBody;
 use super::api::{Api, serve};
 use super::authorizer::{ApiRequest, ChangeRequest, ask};
 use super::{decode, encode, operator};
-use crate::service::{self, InitCluster, MAX_INITIAL_NODES, NodeSpec, ServiceError, SplitRootKey};
+use holdfast_service::{
+    self as service, InitCluster, MAX_INITIAL_NODES, NodeSpec, ServiceError, SplitRootKey,
+};
 
 /// Maximum number of certificates in the escrow signer's chain in a request.
 pub(super) const MAX_CHAIN_CERTIFICATES: usize = 4;

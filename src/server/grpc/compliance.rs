@@ -10,7 +10,7 @@ use holdfast_state::{KeyRef, ReportCompliance};
 use super::api::{Api, serve};
 use super::authorizer::ApiRequest;
 use super::{decode, encode};
-use crate::service::ServiceError;
+use holdfast_service::ServiceError;
 
 serve! { compliance_service_server::ComplianceService {
     report_compliance(ReportComplianceRequest) -> ReportComplianceResponse: ReportCompliance => report;

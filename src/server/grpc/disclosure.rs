@@ -17,7 +17,7 @@ use super::api::{Api, serve};
 use super::authorizer::{ApiRequest, ChangeRequest, ask};
 use super::page::{Page, token_after};
 use super::{decode, encode};
-use crate::service::{DisclosureStatus, ServiceError};
+use holdfast_service::{DisclosureStatus, ServiceError};
 
 serve! { disclosure_service_server::DisclosureService {
     request_approval(RequestApprovalRequest) -> RequestApprovalResponse: RequestApproval => request_approval;

@@ -16,7 +16,7 @@ use super::api::{Api, serve};
 use super::authorizer::{ApiRequest, ChangeRequest, RequestAuthorizer, ask};
 use super::page::Page;
 use super::{decode, encode};
-use crate::service::{AgentCaView, EnrolmentService, ServiceError};
+use holdfast_service::{AgentCaView, EnrolmentService, ServiceError};
 
 /// The gRPC service of the enrolment port, for devices that have a token but no certificate yet.
 pub(super) struct EnrolmentApi {

@@ -9,7 +9,7 @@ use holdfast_state::{Escrow, ImportedKey};
 use super::api::{Api, serve};
 use super::authorizer::{ApiRequest, ask};
 use super::{decode, encode};
-use crate::service::{ImportOutcome, ServiceError, SignedReceipt};
+use holdfast_service::{ImportOutcome, ServiceError, SignedReceipt};
 
 serve! { escrow_service_server::EscrowService {
     get_escrow_key(GetEscrowKeyRequest) -> GetEscrowKeyResponse: GetEscrowKey => escrow_key;

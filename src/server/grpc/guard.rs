@@ -30,7 +30,7 @@ use super::bearer::TokenCaller;
 use super::caller_limits::{CallSlot, CallerLimits};
 use super::observe::is_health_check;
 use super::status;
-use crate::service::{Context, ServiceError};
+use holdfast_service::{Context, ServiceError};
 
 /// Path prefixes of calls that check the deny-list themselves, so that a refusal is audited under
 /// the name of the requested operation.
@@ -296,7 +296,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::service::tests::harness::Bench;
+    use holdfast_service::testing::Bench;
 
     #[tokio::test]
     async fn open_call_survives_certificate_expiry_but_not_loss_of_trust_in_its_ca() {

@@ -13,7 +13,7 @@ use super::api::{Api, serve};
 use super::authorizer::{ApiRequest, ask};
 use super::cluster::{MAX_CERTIFICATE_BYTES, MAX_CHAIN_CERTIFICATES};
 use super::{decode, encode, page};
-use crate::service::{NewRootKey, SealStatus, ServiceError};
+use holdfast_service::{NewRootKey, SealStatus, ServiceError};
 
 serve! { operator_service_server::OperatorService {
     get_seal_status(GetSealStatusRequest) -> GetSealStatusResponse: GetSealStatus => seal_status;

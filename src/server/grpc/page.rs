@@ -206,7 +206,7 @@ pub(super) fn decode_page_token<P: PageCursor>(token: &str) -> Result<Option<P>,
     let bytes = URL_SAFE_NO_PAD.decode(token).unwrap_or_default();
     let cursor = bytes.split_first().filter(|(kind, _)| **kind == P::KIND);
     let cursor = cursor.and_then(|(_, bytes)| P::read(bytes));
-    let none = || FieldError::new("page_token", "is not one that a page before has given");
+    let none = || FieldError::new("page_token", "was not returned by a previous page");
     cursor.ok_or_else(none).map(Some)
 }
 

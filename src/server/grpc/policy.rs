@@ -11,7 +11,7 @@ use super::api::{Api, serve};
 use super::authorizer::{ApiRequest, ChangeRequest, ask};
 use super::page::Page;
 use super::{decode, encode};
-use crate::service::{ServiceError, VisiblePolicy};
+use holdfast_service::{ServiceError, VisiblePolicy};
 
 serve! { policy_service_server::PolicyService {
     set_compliance_policy(SetCompliancePolicyRequest) -> SetCompliancePolicyResponse: SetCompliancePolicy;

@@ -14,7 +14,7 @@ use super::api::{Api, serve};
 use super::authorizer::{ApiRequest, ChangeRequest, ask};
 use super::page::{MessageBudget, Page};
 use super::{decode, encode};
-use crate::service::{Disclosure, ProposalResult, ServiceError};
+use holdfast_service::{Disclosure, ProposalResult, ServiceError};
 
 serve! { recovery_service_server::RecoveryService {
     find_keys(FindKeysRequest) -> FindKeysResponse: FindKeys => find;

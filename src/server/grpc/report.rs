@@ -23,7 +23,7 @@ use super::api::Api;
 use super::authorizer::{ApiRequest, RequestAuthorizer};
 use super::page::{MessageBudget, Page, token_after};
 use super::{decode, encode};
-use crate::service::{Export, Filter as AuditFilter, Listing, ReportStream, ServiceError};
+use holdfast_service::{Export, Filter as AuditFilter, Listing, ReportStream, ServiceError};
 
 type Exported = Pin<Box<dyn Stream<Item = Result<v1::ExportReportsResponse, Status>> + Send>>;
 type AuditParts = Pin<Box<dyn Stream<Item = Result<v1::RunRecoveryAuditResponse, Status>> + Send>>;

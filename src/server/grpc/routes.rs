@@ -28,7 +28,7 @@ use tonic::service::Routes;
 use super::api::Api;
 use super::authorizer::RequestAuthorizer;
 use super::enrolment::EnrolmentApi;
-use crate::service::{
+use holdfast_service::{
     AuditService, BackupService, ClusterService, Context, EnrolmentService, EscrowService,
     OperatorService, RecoveryService, ReportService, Sealing,
 };

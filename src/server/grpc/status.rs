@@ -15,7 +15,7 @@ use holdfast_state::{Rejection, RejectionKind, StoreError};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
-use crate::service::{ServiceError, TOO_MANY_RECORDS};
+use holdfast_service::{ServiceError, TOO_MANY_RECORDS};
 
 /// The `domain` value in the `google.rpc.ErrorInfo` detail of the server's gRPC error statuses.
 pub const DOMAIN: &str = "holdfast";

@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status};
 
 use super::peer::sender;
 use super::status;
-use crate::service::{Context, PeerUnsealing, ServiceError};
+use holdfast_service::{Context, PeerUnsealing, ServiceError};
 
 /// The gRPC service on the peer port that sends the root key to members that have restarted.
 pub struct UnsealApi {

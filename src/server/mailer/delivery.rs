@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::outbox::{MailId, Outbox};
 use super::{Mail, MailError, Mailer, SendError, is_disclosure};
-use crate::service::{Context, ServiceError};
+use holdfast_service::{Context, ServiceError};
 
 /// Maximum time for which one step of mail delivery waits for the mail server.
 const STEP_TIMEOUT: Duration = Duration::from_secs(1);

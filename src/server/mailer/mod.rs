@@ -174,7 +174,7 @@ fn body(record: &AuditRecord, computer: &str) -> String {
     let who = match &record.actor {
         Some(Actor::Oidc(person)) => person.subject().to_owned(),
         Some(actor) => actor.to_string(),
-        None => "somebody".to_owned(),
+        None => "an unknown user".to_owned(),
     };
     let by = if record.is_self_service() { "by themselves" } else { "at the help desk" };
     let id = record.protector.map(|id| id.to_string().to_uppercase()).unwrap_or_default();
@@ -182,8 +182,8 @@ fn body(record: &AuditRecord, computer: &str) -> String {
     format!(
         "The recovery key of {computer} was shown.\n\n\
          When:    {}\nTo whom: {who}, {by}\nReason:  {reason}\nKey ID:  {id}\n\n\
-         If you know nothing of this, tell your help desk: somebody may have your computer.\n\
-         It makes a new key as soon as it is online.\n",
+         If you know nothing of this, tell your help desk: your computer may have been stolen.\n\
+         It creates a new key as soon as it is online.\n",
         holdfast_client::console::time(record.time.as_millis()),
     )
 }

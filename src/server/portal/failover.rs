@@ -18,7 +18,7 @@ use http::header::CONNECTION;
 use http::{HeaderValue, Method, StatusCode};
 use tokio::time::Instant;
 
-use crate::service::ServiceError;
+use holdfast_service::ServiceError;
 
 use super::Portal;
 use super::client_address::ViaProxy;

@@ -39,7 +39,7 @@ use tokio::time::Instant;
 use zeroize::Zeroizing;
 
 use crate::grpc::BearerAuthLayer;
-use crate::service::{Context, ReportService, Sealing};
+use holdfast_service::{Context, ReportService, Sealing};
 
 pub(crate) use api::LocalApi;
 pub(crate) use branding::Branding;

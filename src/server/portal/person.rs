@@ -18,7 +18,7 @@ use uuid::Uuid;
 use super::Portal;
 use super::response::{Failure, NextAction};
 use crate::grpc::on_behalf_of;
-use crate::service::SessionKey;
+use holdfast_service::SessionKey;
 
 /// Maximum time since a session's roles were refreshed by a login, in milliseconds, for opening a
 /// page without a new login. It is shorter than the limit for forms, so that a freshly opened form

@@ -7,7 +7,7 @@ use tonic::service::Routes;
 
 use crate::background_tasks;
 use crate::grpc::{PeerApi, UnsealApi};
-use crate::service::PeerUnsealing;
+use holdfast_service::PeerUnsealing;
 
 use super::Server;
 

@@ -11,7 +11,7 @@ use tonic::body::Body;
 use tower::{Service as _, ServiceExt as _};
 
 use super::*;
-use crate::service::tests::harness::other_device;
+use holdfast_service::testing::other_device;
 
 const ESCROW: &str = "/holdfast.v1.EscrowService/GetEscrowKey";
 

@@ -7,7 +7,7 @@ use holdfast_state::{Command, CommandBody, StateMeta};
 
 use super::*;
 use crate::checkpoints::tests::signed;
-use crate::service::tests::harness::{luks2_key, request};
+use holdfast_service::testing::{luks2_key, request};
 
 fn read(running: &TestServer) -> Result<Vec<u64>, EvidenceError> {
     let path = running.bench.dir.path().join("checkpoints");
@@ -98,7 +98,7 @@ async fn with_checkpoint_of(of: impl Fn(AuditPosition) -> AuditPosition) -> (Tes
 async fn disclose(running: &TestServer) -> Result<(), tonic::Status> {
     let request = v1::DiscloseKeyRequest {
         request_id: uuid::Uuid::new_v4().to_string(),
-        protector_id: crate::service::tests::harness::PROTECTOR.to_string(),
+        protector_id: holdfast_service::testing::PROTECTOR.to_string(),
         reason: Some(v1::Reason { code: "LOST_PIN".into(), text: String::new() }),
         user: Some(v1::User { domain: "CORP".into(), name: "bob".into() }),
         ..Default::default()

@@ -8,7 +8,7 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 
 use super::*;
 use crate::config::MailConfig;
-use crate::service::tests::harness::{PROTECTOR, request};
+use holdfast_service::testing::{PROTECTOR, request};
 
 /// The mails that the test server has accepted, as recipient and text.
 type AcceptedMails = Arc<Mutex<Vec<(String, String)>>>;
@@ -57,7 +57,7 @@ async fn serve_smtp(mut stream: BufReader<tokio::net::TcpStream>, taken: Accepte
 }
 
 async fn disclose(bench: &Bench, id: u8) {
-    let permit = bench.permit(&crate::service::tests::harness::alice(), Operation::DiscloseKey);
+    let permit = bench.permit(&holdfast_service::testing::alice(), Operation::DiscloseKey);
     let body = CommandBody::Disclose(Disclose {
         protector: PROTECTOR,
         version: KeyVersion::NONE,

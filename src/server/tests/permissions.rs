@@ -13,7 +13,7 @@ use tonic_prost::ProstCodec;
 
 use super::*;
 use crate::grpc::{method_names, public_descriptors};
-use crate::service::tests::harness::records;
+use holdfast_service::testing::records;
 
 /// A device other than the caller's.
 const OTHER: DeviceId = DeviceId::from_bytes([0xd2; 16]);

@@ -24,9 +24,8 @@ use serde_json::Value;
 use super::oidc::{Provider, settings};
 use super::*;
 use crate::config::{PortalConfig, SelfServiceConfig};
-use crate::service::tests::harness::{PROTECTOR, luks2_key};
-use crate::service::tests::import;
 use browser::Browser;
+use holdfast_service::testing::{PROTECTOR, luks2_key, may_import, sealed_import};
 
 const URL: &str = "https://keys.example.org";
 const DESK: &[&str] = &["help-desk"];
@@ -203,8 +202,8 @@ async fn imported_key_without_a_volume_is_not_shown_as_older_or_rotating() {
     let mut hugo = portal.logged_in("hugo", DESK).await;
     let (bench, id) =
         (&portal.running.bench, holdfast_core::domain::ProtectorId::from_bytes([7; 16]));
-    let key = import::sealed(bench, holdfast_core::crypto::testing::DEVICE, id, &portal.secret);
-    bench.escrow.import(&import::may_import(bench).await, vec![key], false).await.unwrap();
+    let key = sealed_import(bench, holdfast_core::crypto::testing::DEVICE, id, &portal.secret);
+    bench.escrow.import(&may_import(bench).await, vec![key], false).await.unwrap();
     let page = hugo.get("/?q=07070707").await;
     assert!(page.body.contains("imported by") && !page.body.contains("older key"), "{}", page.body);
     let (token, request) = (page.field("token"), page.field("request_id"));

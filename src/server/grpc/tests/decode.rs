@@ -12,7 +12,7 @@ use crate::grpc::authorizer::ApiRequest;
 use crate::grpc::cluster::{MAX_CERTIFICATE_BYTES, MAX_PRIVATE_KEY_BYTES};
 use crate::grpc::decode;
 use crate::grpc::recovery::encode_found;
-use crate::service::{MAX_INITIAL_NODES, ProposalResult, ServiceError};
+use holdfast_service::{MAX_INITIAL_NODES, ProposalResult, ServiceError};
 
 fn read<M: ApiRequest>(request: M) -> Result<M::DecodedRequest, FieldError> {
     request.read().map_err(|error| match error {

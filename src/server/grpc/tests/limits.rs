@@ -7,7 +7,7 @@ use holdfast_core::domain::DisclosurePolicy;
 use holdfast_core::domain::limits::*;
 
 use crate::grpc::cluster::{MAX_CERTIFICATE_BYTES, MAX_CHAIN_CERTIFICATES};
-use crate::service::MAX_INITIAL_NODES;
+use holdfast_service::MAX_INITIAL_NODES;
 
 const KIB: usize = 1024;
 const MINUTE_MS: u64 = 60_000;

@@ -13,7 +13,7 @@ use tonic_types::StatusExt as _;
 
 use crate::grpc::observe::code_name;
 use crate::grpc::status::{from_error, incomplete, overloaded};
-use crate::service::{ServiceError, ShareError, ShareErrorKind};
+use holdfast_service::{ServiceError, ShareError, ShareErrorKind};
 
 const NOW: Timestamp = Timestamp::from_millis(1_000_000);
 

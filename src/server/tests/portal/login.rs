@@ -131,7 +131,7 @@ async fn mass_recovery_banner_is_shown_only_to_users_with_a_role() {
     use holdfast_auth::Operation;
     use holdfast_state::{CommandBody, ProposeMassRecovery};
 
-    use crate::service::tests::harness;
+    use holdfast_service::testing as harness;
 
     let portal = Portal::start().await;
     let bench = &portal.running.bench;
@@ -190,7 +190,7 @@ async fn logins_are_rate_limited_per_user_and_renewals_are_exempt() {
         records.iter().filter(|record| record.action.as_str() == "login").count() as u64
     };
     let mut hugo = portal.logged_in("hugo", DESK).await;
-    let key: crate::service::SessionKey = hugo.cookies["__Host-session"].parse().unwrap();
+    let key: holdfast_service::SessionKey = hugo.cookies["__Host-session"].parse().unwrap();
     let session = async || bench.context.session(&key).await.unwrap().unwrap();
     let first = session().await;
     for _ in 1..LIMIT {

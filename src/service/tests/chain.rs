@@ -6,8 +6,8 @@ use holdfast_auth::Operation;
 use holdfast_core::domain::AuditPosition;
 use holdfast_state::{StateMeta, query};
 
-use super::harness::*;
-use crate::service::{ChainMismatch, RecordPresence, ServiceError};
+use crate::testing::*;
+use crate::{ChainMismatch, RecordPresence, ServiceError};
 
 #[tokio::test]
 async fn chain_contains_detects_mismatches_and_defers_without_a_quorum() {

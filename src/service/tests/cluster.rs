@@ -8,8 +8,8 @@ use holdfast_core::domain::{Epoch, NodeId};
 use holdfast_replication::raft::{Member, RaftError};
 use holdfast_state::CommandBody;
 
-use super::harness::*;
-use crate::service::{InitCluster, NodeSpec, ServiceError};
+use crate::testing::*;
+use crate::{InitCluster, NodeSpec, ServiceError};
 
 #[tokio::test]
 async fn init_succeeds_once_and_unseals_the_node() {

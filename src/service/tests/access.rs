@@ -9,8 +9,8 @@ use holdfast_core::domain::{
 };
 use holdfast_state::{Command, CommandBody, FindQuery, Rejection, Unseal, UnsealedBy, query};
 
-use super::harness::*;
-use crate::service::{QUORUM_FRESHNESS_WINDOW, ServiceError};
+use crate::testing::*;
+use crate::{QUORUM_FRESHNESS_WINDOW, ServiceError};
 
 fn berlin() -> GroupName {
     "berlin".parse().unwrap()

@@ -11,8 +11,8 @@ use holdfast_core::domain::{
 };
 use holdfast_state::{CommandBody, ImportedKey};
 
-use super::harness::*;
-use crate::service::{ImportOutcome, Sealing, ServiceError};
+use crate::testing::*;
+use crate::{ImportOutcome, Sealing, ServiceError};
 use ImportOutcome::{Different, Duplicate, Stored};
 
 async fn ready() -> (Bench, Permit) {
@@ -21,49 +21,13 @@ async fn ready() -> (Bench, Permit) {
     (bench, permit)
 }
 
-/// Permits Alice to import.
-pub(crate) async fn may_import(bench: &Bench) -> Permit {
-    bench.grant(90, "alice", Role::DataMigration).await;
-    bench.permit(&alice(), Operation::ImportKeys).unwrap()
-}
-
-/// Encrypts a key as the import tool does.
-pub(crate) fn sealed(
-    bench: &Bench,
-    device: DeviceId,
-    protector: ProtectorId,
-    secret: &str,
-) -> ImportedKey {
-    let permit = bench.permit_stale(&agent(), Operation::GetEscrowKey).unwrap();
-    let to = bench.escrow.escrow_key(&permit).unwrap().key;
-    let kind = ProtectorKind::Luks2RecoveryKey;
-    let binding = Binding {
-        cluster: CLUSTER,
-        device,
-        volume: VolumeId::new(protector.uuid()),
-        protector,
-        protector_kind: kind,
-        version: KeyVersion::IMPORTED,
-    };
-    ImportedKey {
-        device,
-        protector,
-        protector_kind: kind,
-        volume_kind: VolumeKind::OperatingSystem,
-        key: seal(&to, &binding, Part::Key, secret.as_bytes(), &mut rng()).unwrap(),
-        package: None,
-        host_name: Text::name("host_name", "pc-1").unwrap(),
-        created: Timestamp::default(),
-        disclosed: false,
-    }
-}
-
 #[tokio::test]
 async fn import_is_idempotent_and_distinguishes_duplicate_from_different_keys() {
     let (bench, permit) = ready().await;
     let by_name = DeviceId::of_name("pc-1");
-    let key =
-        |n: u8, secret: &str| sealed(&bench, by_name, ProtectorId::from_bytes([n; 16]), secret);
+    let key = |n: u8, secret: &str| {
+        sealed_import(&bench, by_name, ProtectorId::from_bytes([n; 16]), secret)
+    };
     let (one, other) = (luks2_key(), "another one".to_owned());
     let import = async |keys, dry_run| bench.escrow.import(&permit, keys, dry_run).await.unwrap();
     assert_eq!(import(vec![key(7, &one)], true).await, [Stored]);
@@ -71,13 +35,19 @@ async fn import_is_idempotent_and_distinguishes_duplicate_from_different_keys() 
     // Encrypted again, as in a second run, and from another source that names the device
     // differently.
     let elsewhere =
-        sealed(&bench, DeviceId::of_name("pc-1.x"), ProtectorId::from_bytes([7; 16]), &one);
+        sealed_import(&bench, DeviceId::of_name("pc-1.x"), ProtectorId::from_bytes([7; 16]), &one);
     let again = vec![elsewhere, key(8, &one), key(9, &one)];
     assert_eq!(import(again, false).await, [Duplicate, Different, Stored]);
     // From a source without key ids, for which the import derives an id.
     let made_up = ProtectorId::new(DeviceId::of_name("pc-1/1").uuid());
-    assert_eq!(import(vec![sealed(&bench, by_name, made_up, &one)], false).await, [Duplicate]);
-    assert_eq!(import(vec![sealed(&bench, by_name, made_up, "a third")], false).await, [Stored]);
+    assert_eq!(
+        import(vec![sealed_import(&bench, by_name, made_up, &one)], false).await,
+        [Duplicate]
+    );
+    assert_eq!(
+        import(vec![sealed_import(&bench, by_name, made_up, "a third")], false).await,
+        [Stored]
+    );
 }
 
 #[tokio::test]
@@ -85,10 +55,10 @@ async fn key_already_escrowed_by_its_device_is_a_duplicate() {
     let (mut bench, permit) = ready().await;
     let secret = luks2_key();
     bench.escrow(secret.as_bytes()).await;
-    let same = sealed(&bench, DEVICE, PROTECTOR, &secret);
+    let same = sealed_import(&bench, DEVICE, PROTECTOR, &secret);
     assert_eq!(bench.escrow.import(&permit, vec![same.clone()], false).await.unwrap(), [Duplicate]);
     // An earlier claim to the same id does not hide the imported key.
-    let other = sealed(&bench, DeviceId::of_name("pc-9"), PROTECTOR, "another one");
+    let other = sealed_import(&bench, DeviceId::of_name("pc-9"), PROTECTOR, "another one");
     assert_eq!(bench.escrow.import(&permit, vec![other], false).await.unwrap(), [Stored]);
     // A sealed server cannot compare keys.
     bench.escrow.sealing = Arc::new(Sealing::new(CLUSTER, None, "/data".into()));
@@ -101,7 +71,7 @@ async fn imported_key_is_decrypted_with_its_original_binding() {
     let (bench, permit) = ready().await;
     let secret = luks2_key();
     let protector = ProtectorId::from_bytes([7; 16]);
-    let key = sealed(&bench, DeviceId::of_name("pc-1"), protector, &secret);
+    let key = sealed_import(&bench, DeviceId::of_name("pc-1"), protector, &secret);
     bench.escrow.import(&permit, vec![key], false).await.unwrap();
     let report = bench.permit(&agent(), Operation::ReportCompliance).unwrap();
     let host_name = Text::name("host_name", "PC-1").unwrap();
@@ -121,7 +91,8 @@ async fn imported_key_is_decrypted_with_its_original_binding() {
 async fn undecryptable_import_fails_self_test_until_superseded_or_denied() {
     let (bench, permit) = ready().await;
     let gone = DeviceId::of_name("pc-1");
-    let key = |device, n| sealed(&bench, device, ProtectorId::from_bytes([n; 16]), &luks2_key());
+    let key =
+        |device, n| sealed_import(&bench, device, ProtectorId::from_bytes([n; 16]), &luks2_key());
     let wrong = |device, n| ImportedKey { key: key(device, 1).key, ..key(device, n) };
     let keys = vec![key(gone, 7), wrong(gone, 8), wrong(DEVICE, 9)];
     bench.escrow.import(&permit, keys, false).await.unwrap();

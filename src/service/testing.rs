@@ -1,6 +1,14 @@
 //! A single cluster node on an in-memory disk. Tests control the behaviour of its Raft log through
 //! [`TestHooks`].
 
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::indexing_slicing,
+    clippy::panic,
+    reason = "test support: a panic fails the test"
+)]
+
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,22 +33,23 @@ use holdfast_core::domain::{
 };
 use holdfast_core::fs::sim::SimFs;
 use holdfast_replication::raft::staged::TestHooks;
-pub(crate) use holdfast_replication::raft::staged::{Log, ResultTamperer};
+pub use holdfast_replication::raft::staged::{Log, ResultTamperer};
 use holdfast_replication::raft::{
     Dial, Member, Node, NodeOptions, PeerTls, RaftError, RaftTimeouts, StorageSizes,
 };
 use holdfast_state::{
-    CommandBody, Disclose, Escrow, Record, ReportCompliance, StateVersion, Store, Table,
+    CommandBody, Disclose, Escrow, ImportedKey, Record, ReportCompliance, StateVersion, Store,
+    Table,
 };
 use tokio::sync::watch;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::service::*;
+use crate::*;
 
 /// Counts decryptions and forwards them to the real keyring.
-pub(crate) struct Spy {
+pub struct Spy {
     inner: Arc<dyn KeyDecryptor>,
-    pub(crate) opened: AtomicUsize,
+    pub opened: AtomicUsize,
 }
 
 impl KeyDecryptor for Spy {
@@ -74,10 +83,10 @@ impl KeyDecryptor for Spy {
 
 /// The system clock, with an offset that a test can advance.
 #[derive(Default)]
-pub(crate) struct TestClock(AtomicU64);
+pub struct TestClock(AtomicU64);
 
 impl TestClock {
-    pub(crate) fn forward(&self, time: Duration) {
+    pub fn forward(&self, time: Duration) {
         self.0.fetch_add(time.as_millis().try_into().unwrap(), Ordering::Relaxed);
     }
 }
@@ -90,21 +99,21 @@ impl Clock for TestClock {
 }
 
 /// A node with all its services.
-pub(crate) struct Bench {
-    pub(crate) clock: Arc<TestClock>,
-    pub(crate) ca: TestCa,
+pub struct Bench {
+    pub clock: Arc<TestClock>,
+    pub ca: TestCa,
     disk: SimFs,
-    pub(crate) node: Node,
-    pub(crate) context: Arc<Context>,
-    pub(crate) sealing: Arc<Sealing>,
-    pub(crate) escrow: EscrowService,
-    pub(crate) audit: AuditService,
-    pub(crate) backup: BackupService,
-    pub(crate) cluster: ClusterService,
-    pub(crate) operator: OperatorService,
+    pub node: Node,
+    pub context: Arc<Context>,
+    pub sealing: Arc<Sealing>,
+    pub escrow: EscrowService,
+    pub audit: AuditService,
+    pub backup: BackupService,
+    pub cluster: ClusterService,
+    pub operator: OperatorService,
     /// The CAs that the node trusts.
-    pub(crate) authorities: Authorities,
-    pub(crate) dir: tempfile::TempDir,
+    pub authorities: Authorities,
+    pub dir: tempfile::TempDir,
 }
 
 /// A dialler for which no other node is reachable.
@@ -148,29 +157,29 @@ fn options(knows: StateVersion) -> NodeOptions {
 }
 
 /// The data directory incarnation of every other member.
-pub(crate) const INCARNATION: Incarnation = Incarnation::from_bytes([9; 16]);
-pub(crate) const VOLUME: VolumeId = VolumeId::from_bytes([2; 16]);
-pub(crate) const PROTECTOR: ProtectorId = ProtectorId::from_bytes([3; 16]);
+pub const INCARNATION: Incarnation = Incarnation::from_bytes([9; 16]);
+pub const VOLUME: VolumeId = VolumeId::from_bytes([2; 16]);
+pub const PROTECTOR: ProtectorId = ProtectorId::from_bytes([3; 16]);
 
-pub(crate) fn request(n: u8) -> RequestId {
+pub fn request(n: u8) -> RequestId {
     RequestId::from_bytes([n; 16])
 }
 
-pub(crate) fn caller(actor: Actor) -> Caller {
+pub fn caller(actor: Actor) -> Caller {
     Caller::authenticated(actor, days_from_now(1), "01")
 }
 
-pub(crate) fn alice() -> Caller {
+pub fn alice() -> Caller {
     caller(operator("alice"))
 }
 
-pub(crate) fn agent() -> Caller {
+pub fn agent() -> Caller {
     caller(Actor::Agent(DEVICE))
 }
 
 impl Bench {
     /// Starts an uninitialised node, with a root key file if `unsealable` is set.
-    pub(crate) async fn empty(unsealable: bool) -> Self {
+    pub async fn empty(unsealable: bool) -> Self {
         let dir = tempfile::tempdir().unwrap();
         if unsealable {
             write_root_key(&dir.path().join("root.key"));
@@ -181,13 +190,13 @@ impl Bench {
     }
 
     /// Replaces the node with an empty one whose program supports state versions up to `version`.
-    pub(crate) async fn supporting(self, version: StateVersion) -> Self {
+    pub async fn supporting(self, version: StateVersion) -> Self {
         let Self { ca, authorities, dir, .. } = self;
         Self::start(SimFs::new(), ca, authorities, dir, version).await
     }
 
     /// Restarts the node as a new process on the same disk.
-    pub(crate) async fn started_again(self) -> Self {
+    pub async fn started_again(self) -> Self {
         let Self { disk, ca, authorities, dir, .. } = self;
         let bench = Self::start(disk.restart(), ca, authorities, dir, StateVersion::NEWEST).await;
         refresh_sealing(&bench.context, &bench.sealing).await.unwrap();
@@ -235,7 +244,7 @@ impl Bench {
     }
 
     /// Starts an initialised cluster whose administrator is alice, who also has every other role.
-    pub(crate) async fn ready() -> Self {
+    pub async fn ready() -> Self {
         let bench = Self::empty(true).await;
         bench.init().await.unwrap();
         for (n, role) in (100..).zip(Role::ALL) {
@@ -244,12 +253,12 @@ impl Bench {
         bench
     }
 
-    pub(crate) async fn init(&self) -> Result<holdfast_core::domain::Epoch, ServiceError> {
+    pub async fn init(&self) -> Result<holdfast_core::domain::Epoch, ServiceError> {
         let permit = self.permit_stale(&alice(), Operation::InitCluster).unwrap();
         self.cluster.init(&permit, request(1), self.init_request(1)).await
     }
 
-    pub(crate) fn init_request(&self, nodes: u64) -> InitCluster {
+    pub fn init_request(&self, nodes: u64) -> InitCluster {
         InitCluster {
             nodes: (1..=nodes).map(node).collect(),
             administrator: "alice".parse().unwrap(),
@@ -259,13 +268,13 @@ impl Bench {
     }
 
     /// Loads the root key from the node's key file.
-    pub(crate) fn root_key(&self) -> RootKey {
+    pub fn root_key(&self) -> RootKey {
         let dir = self.dir.path();
         RootKey::load(&dir.join("root.key"), &dir.join("data")).unwrap()
     }
 
     /// Simulates a restart by discarding the in-memory seal state.
-    pub(crate) async fn restart(&mut self) {
+    pub async fn restart(&mut self) {
         let path = self.dir.path().join("root.key");
         let key_file = path.exists().then_some(path);
         self.sealing = Arc::new(Sealing::new(CLUSTER, key_file, self.dir.path().join("data")));
@@ -277,25 +286,21 @@ impl Bench {
         refresh_sealing(&self.context, &self.sealing).await.unwrap();
     }
 
-    pub(crate) async fn grant(&self, n: u8, operator: &str, role: Role) {
+    pub async fn grant(&self, n: u8, operator: &str, role: Role) {
         self.grant_for(n, operator, role, DeviceScope::ALL).await;
     }
 
-    pub(crate) async fn grant_for(&self, n: u8, operator: &str, role: Role, reach: DeviceScope) {
+    pub async fn grant_for(&self, n: u8, operator: &str, role: Role, reach: DeviceScope) {
         let permit = self.permit(&alice(), Operation::GrantRole).unwrap();
         let grant = CommandBody::Grant { operator: operator.parse().unwrap(), role, reach };
         self.context.change(&permit, request(n), grant).await.unwrap();
     }
 
-    pub(crate) fn permit(
-        &self,
-        caller: &Caller,
-        operation: Operation,
-    ) -> Result<Permit, ServiceError> {
+    pub fn permit(&self, caller: &Caller, operation: Operation) -> Result<Permit, ServiceError> {
         self.context.permit(caller, operation, (named_device(caller, operation), None), false)
     }
 
-    pub(crate) fn permit_stale(
+    pub fn permit_stale(
         &self,
         caller: &Caller,
         operation: Operation,
@@ -304,13 +309,13 @@ impl Bench {
     }
 
     /// Encrypts `secret` as an agent would, and escrows it as version 1 of the volume's key.
-    pub(crate) async fn escrow(&self, secret: &[u8]) -> SignedReceipt {
+    pub async fn escrow(&self, secret: &[u8]) -> SignedReceipt {
         let permit = self.permit(&agent(), Operation::EscrowRecoveryKey).unwrap();
         self.escrow.escrow(&permit, request(10), self.sealed(secret)).await.unwrap()
     }
 
     /// Reports these users of the domain CORP, as the installation of [`Bench::escrow`].
-    pub(crate) async fn report(&self, id: u8, users: &[&str]) {
+    pub async fn report(&self, id: u8, users: &[&str]) {
         let report = CommandBody::ReportCompliance(holdfast_state::ReportCompliance {
             device: DEVICE,
             host_name: Text::name("host_name", "pc-1").unwrap(),
@@ -326,7 +331,7 @@ impl Bench {
         self.context.propose(&permit, request(id), report).await.unwrap();
     }
 
-    pub(crate) fn sealed(&self, secret: &[u8]) -> Escrow {
+    pub fn sealed(&self, secret: &[u8]) -> Escrow {
         let permit = self.permit_stale(&agent(), Operation::GetEscrowKey).unwrap();
         let key = self.escrow.escrow_key(&permit).unwrap().key;
         let binding = Binding {
@@ -353,7 +358,7 @@ impl Bench {
     }
 
     /// Returns a recovery service with a spy in front of the keyring.
-    pub(crate) fn recovery(&self) -> (RecoveryService, Arc<Spy>) {
+    pub fn recovery(&self) -> (RecoveryService, Arc<Spy>) {
         let inner = self.sealing.decryptor().unwrap();
         let spy = Arc::new(Spy { inner, opened: AtomicUsize::new(0) });
         let opener: Arc<dyn KeyDecryptor> = Arc::<Spy>::clone(&spy);
@@ -362,12 +367,12 @@ impl Bench {
     }
 
     /// Returns the controls for the behaviour of the Raft log.
-    pub(crate) fn staged(&self) -> &TestHooks {
+    pub fn staged(&self) -> &TestHooks {
         self.node.staged()
     }
 
     /// Adds learners that are not actually running.
-    pub(crate) async fn add_members(&self, nodes: &[u64]) {
+    pub async fn add_members(&self, nodes: &[u64]) {
         for id in nodes {
             let NodeSpec { id, peer_address, client_address } = node(*id);
             let member = Member { id, peer_address, client_address, incarnation: INCARNATION };
@@ -375,18 +380,18 @@ impl Bench {
         }
     }
 
-    pub(crate) async fn members(&self) -> Vec<u64> {
+    pub async fn members(&self) -> Vec<u64> {
         let members = self.node.statuses(false).await.members;
         members.iter().map(|status| status.member.id.get()).collect()
     }
 
-    pub(crate) fn last_proposal(&self) -> CommandBody {
+    pub fn last_proposal(&self) -> CommandBody {
         self.staged().proposed.lock().last().unwrap().body.clone()
     }
 }
 
 /// Returns every record of every table in a state.
-pub(crate) fn records(view: &impl Store) -> Vec<Vec<Record>> {
+pub fn records(view: &impl Store) -> Vec<Vec<Record>> {
     Table::ALL.map(|table| view.scan(table, b"", b"", usize::MAX).unwrap()).into()
 }
 
@@ -398,12 +403,12 @@ fn named_device(caller: &Caller, operation: Operation) -> Option<DeviceId> {
 }
 
 /// Returns the CAs of a node that verifies its peers with `node_ca`.
-pub(crate) fn trusting(node_ca: Authority) -> Authorities {
+pub fn trusting(node_ca: Authority) -> Authorities {
     let [agents, operators] = ["agent", "operator"].map(|name| TestCa::new(name).authority());
     Authorities::new(node_ca, agents, operators).unwrap()
 }
 
-pub(crate) fn node(n: u64) -> NodeSpec {
+pub fn node(n: u64) -> NodeSpec {
     NodeSpec {
         id: NodeId::new(n),
         peer_address: format!("host:{n}"),
@@ -411,16 +416,16 @@ pub(crate) fn node(n: u64) -> NodeSpec {
     }
 }
 
-pub(crate) fn luks2_key() -> String {
+pub fn luks2_key() -> String {
     let key = RecoveryKey::generate(ProtectorKind::Luks2RecoveryKey, &mut rng());
     key.expose_secret().to_owned()
 }
 
-pub(crate) fn with_package() -> Disclose {
+pub fn with_package() -> Disclose {
     Disclose { with_package: true, ..disclosure() }
 }
 
-pub(crate) fn disclosure() -> Disclose {
+pub fn disclosure() -> Disclose {
     Disclose {
         protector: PROTECTOR,
         version: KeyVersion::NONE,
@@ -433,7 +438,7 @@ pub(crate) fn disclosure() -> Disclose {
 }
 
 /// Returns a report from the device that lists no volumes.
-pub(crate) fn empty_report() -> ReportCompliance {
+pub fn empty_report() -> ReportCompliance {
     ReportCompliance {
         device: DEVICE,
         host_name: Text::default(),
@@ -447,7 +452,7 @@ pub(crate) fn empty_report() -> ReportCompliance {
     }
 }
 
-pub(crate) fn other_device() -> DeviceId {
+pub fn other_device() -> DeviceId {
     DeviceId::from_bytes([0xd2; 16])
 }
 
@@ -457,4 +462,41 @@ fn write_root_key(path: &Path) {
     let root = RootKey::generate(&mut rng());
     file.write_all(root.expose_file_text().as_bytes()).unwrap();
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o400)).unwrap();
+}
+
+/// Permits Alice to import.
+pub async fn may_import(bench: &Bench) -> Permit {
+    bench.grant(90, "alice", Role::DataMigration).await;
+    bench.permit(&alice(), Operation::ImportKeys).unwrap()
+}
+
+/// Encrypts a key as the import tool does.
+pub fn sealed_import(
+    bench: &Bench,
+    device: DeviceId,
+    protector: ProtectorId,
+    secret: &str,
+) -> ImportedKey {
+    let permit = bench.permit_stale(&agent(), Operation::GetEscrowKey).unwrap();
+    let to = bench.escrow.escrow_key(&permit).unwrap().key;
+    let kind = ProtectorKind::Luks2RecoveryKey;
+    let binding = Binding {
+        cluster: CLUSTER,
+        device,
+        volume: VolumeId::new(protector.uuid()),
+        protector,
+        protector_kind: kind,
+        version: KeyVersion::IMPORTED,
+    };
+    ImportedKey {
+        device,
+        protector,
+        protector_kind: kind,
+        volume_kind: VolumeKind::OperatingSystem,
+        key: seal(&to, &binding, Part::Key, secret.as_bytes(), &mut rng()).unwrap(),
+        package: None,
+        host_name: Text::name("host_name", "pc-1").unwrap(),
+        created: Timestamp::default(),
+        disclosed: false,
+    }
 }

@@ -1,6 +1,6 @@
 //! Tests of how a node starts scheduled backups.
 
-use super::harness::*;
+use crate::testing::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn new_cluster_can_begin_a_scheduled_backup() {

@@ -60,7 +60,7 @@ pub enum ServiceError {
     #[error("this node is sealed: {0}")]
     Sealed(String),
     /// This node's audit log conflicts with a previously signed checkpoint.
-    #[error("this node's audit chain is not the one that was signed before: {0}")]
+    #[error("this node's audit log conflicts with a signed checkpoint: {0}")]
     ChainConflict(String),
     /// The other members reject this node, so its knowledge of them is outdated.
     #[error("this server is shut out of its cluster: {0}")]
@@ -70,12 +70,12 @@ pub enum ServiceError {
     Csr(#[from] CsrError),
     /// The agent CA has not been created yet.
     #[error(
-        "the cluster has no agent CA yet: an administrator makes it with holdfast agent-ca create"
+        "the cluster has no agent CA yet: an administrator creates it with holdfast agent-ca create"
     )]
     NoAgentCa,
     /// The agent CA has expired and can no longer sign.
     #[error(
-        "the cluster's agent CA has expired: an administrator makes the next one with holdfast agent-ca create --replace"
+        "the cluster's agent CA has expired: an administrator creates the next one with holdfast agent-ca create --replace"
     )]
     AgentCaExpired,
     #[error("the cluster is not initialised")]

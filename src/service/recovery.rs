@@ -295,7 +295,7 @@ pub(super) fn decryption_error(error: CryptoError) -> ServiceError {
             ServiceError::Sealed(format!("epoch {epoch} of the escrow key is not unlocked here"))
         }
         other => ServiceError::Integrity(format!(
-            "the key does not open ({other}), and nobody got it: most likely the agent of its device has sealed it wrongly. If it is the volume's newest, the device is asked for another one with its next report"
+            "the key does not open ({other}), and was not disclosed: most likely the agent of its device encrypted it incorrectly. If it is the volume's newest, the device is asked for another one with its next report"
         )),
     }
 }

@@ -132,10 +132,10 @@ pub enum BackupCheckError {
     #[error(transparent)]
     Chain(#[from] holdfast_core::domain::ChainError),
     /// The audit log does not end at the head recorded in the state metadata.
-    #[error("its audit chain does not end where it should")]
+    #[error("its audit log does not end at the expected record")]
     ChainEnd,
     /// The given root key does not unlock the backup's keyring.
-    #[error("its keys don't open")]
+    #[error("its keys can't be decrypted")]
     Keys(#[from] CryptoError),
     /// The backup's state has no keyring, so it contains no initialised cluster.
     #[error("there is no cluster in it")]

@@ -6,8 +6,8 @@ use holdfast_core::domain::limits::DEFAULT_RECORDS_PER_DEVICE;
 use holdfast_core::domain::{Actor, DeviceId, KeyVersion, ProtectorId, RequestId};
 use holdfast_state::{CommandBody, Escrow, Rejection};
 
-use super::harness::*;
-use crate::service::{ServiceError, SignedReceipt};
+use crate::testing::*;
+use crate::{ServiceError, SignedReceipt};
 
 /// Returns the key and request id for a device that has already escrowed `after` keys.
 fn id_after(device: DeviceId, after: u64) -> [u8; 16] {

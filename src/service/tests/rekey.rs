@@ -11,10 +11,10 @@ use holdfast_state::{
     Command, CommandBody, Escrow, Keyring, Rejection, Rekey, Rotate, Wrapped, query,
 };
 
-use super::harness::*;
-use crate::service::keyring_parts::{epoch_record, keyring_parts};
-use crate::service::rotation::binding_of;
-use crate::service::{NewRootKey, ServiceError, ShareErrorKind, check_key_file, refresh_sealing};
+use crate::keyring_parts::{epoch_record, keyring_parts};
+use crate::rotation::binding_of;
+use crate::testing::*;
+use crate::{NewRootKey, ServiceError, ShareErrorKind, check_key_file, refresh_sealing};
 
 struct GeneratedRootKey {
     root: Arc<RootKey>,

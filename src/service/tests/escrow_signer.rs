@@ -7,8 +7,8 @@ use holdfast_core::crypto::{Leaf, StatementVerifier, public_key_info};
 use holdfast_core::domain::{Actor, Epoch, Fingerprint, NodeId, Text, Timestamp};
 use holdfast_state::{Command, CommandBody, Rejection, RenewSigner, query};
 
-use super::harness::*;
-use crate::service::{ServiceError, SignedEscrowKey};
+use crate::testing::*;
+use crate::{ServiceError, SignedEscrowKey};
 
 fn current_chain(bench: &Bench) -> Vec<Bytes> {
     query::keyring(bench.node.state_store()).unwrap().unwrap().signer.chain

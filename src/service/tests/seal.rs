@@ -9,8 +9,8 @@ use holdfast_core::domain::{AuditAction, ClusterId, Epoch, Role, Text};
 use holdfast_replication::raft::RaftError;
 use holdfast_state::{CommandBody, Rejection, query};
 
-use super::harness::*;
-use crate::service::{
+use crate::testing::*;
+use crate::{
     InitCluster, KEY_SHARE_TTL, SealChange, Sealing, ServiceError, ShareErrorKind, SplitRootKey,
     UnsealProgress, refresh_sealing,
 };
@@ -269,7 +269,7 @@ async fn seal_discards_the_keys_and_the_submitted_shares() {
     assert!(split.bench.sealing.root_key().is_err(), "the root key is forgotten");
     let sealing = Arc::clone(&split.bench.sealing);
     let context = Arc::clone(&split.bench.context);
-    let recovery = crate::service::RecoveryService::new(context, sealing);
+    let recovery = crate::RecoveryService::new(context, sealing);
     let permit = split.bench.permit(&alice(), Operation::DiscloseKey).unwrap();
     let refused = recovery.disclose(&permit, request(21), disclosure()).await;
     assert!(matches!(refused, Err(ServiceError::Rejected(Rejection::Sealed))));
@@ -304,7 +304,7 @@ async fn seal_survives_restarts_with_a_key_file_until_an_operator_unseals() {
     assert!(matches!(refused, Err(ServiceError::Rejected(Rejection::Sealed))));
     let permit = bench.permit(&alice(), Operation::RekeyRootKey).unwrap();
     let root = Arc::new(RootKey::generate(&mut system_rng()));
-    let new = crate::service::NewRootKey { current: bench.root_key(), root, shares: None };
+    let new = crate::NewRootKey { current: bench.root_key(), root, shares: None };
     let refused = bench.operator.rekey(&permit, new).await;
     assert!(matches!(refused, Err(ServiceError::Rejected(Rejection::Sealed))));
     assert_eq!(bench.staged().proposed.lock().len(), before);

@@ -13,8 +13,8 @@ use holdfast_state::{
     CommandBody, DecideExemption, ReportCompliance, SetCompliancePolicy, StoreError,
 };
 
-use super::harness::*;
-use crate::service::{Export, ReportService, ServiceError};
+use crate::testing::*;
+use crate::{Export, ReportService, ServiceError};
 
 struct ReportFixture {
     bench: Bench,
@@ -272,7 +272,8 @@ async fn a_wrong_clock_neither_hides_a_key_from_key_health_nor_makes_it_old() {
     let mut fixture = ReportFixture::new().await;
     fixture.bench.escrow(luks2_key().as_bytes()).await;
     let now = fixture.bench.context.now().as_millis();
-    let ahead = Some("proven at a time in the future: check the device's clock".to_owned().into());
+    let ahead =
+        Some("verified at a time in the future: check the device's clock".to_owned().into());
     for (at, problem) in [(0, None), (now + DAY_MS / 2, None), (now + 2 * DAY_MS, ahead)] {
         let (version, at) = (KeyVersion::new(1), Timestamp::from_millis(at));
         let proven = Some(VerifiedKey { protector: PROTECTOR, version, at });

@@ -39,8 +39,10 @@ mod scope;
 mod sealing;
 mod self_test;
 mod sessions;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 mod unsealing;
 
 use audit::host_names;

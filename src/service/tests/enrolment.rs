@@ -9,8 +9,8 @@ use holdfast_core::domain::limits::DEFAULT_RECORDS_PER_DEVICE;
 use holdfast_core::domain::{Actor, Text, TokenBinding};
 use holdfast_state::{Command, CommandBody, IssueToken, Rejection, query};
 
-use super::harness::*;
-use crate::service::{EnrolmentService, IssuedCertificate, ServiceError};
+use crate::testing::*;
+use crate::{EnrolmentService, IssuedCertificate, ServiceError};
 
 struct EnrolmentFixture {
     bench: Bench,
@@ -171,7 +171,7 @@ async fn token_stays_valid_without_a_ca_and_while_sealed() {
     assert!(matches!(error, ServiceError::NoAgentCa), "{error:?}");
     let permit = fixture.bench.permit(&alice(), Operation::CreateAgentCa).unwrap();
     fixture.service.create_agent_ca(&permit, request(30), 1).await.unwrap();
-    let sealed = crate::service::Sealing::new(CLUSTER, None, fixture.bench.dir.path().join("data"));
+    let sealed = crate::Sealing::new(CLUSTER, None, fixture.bench.dir.path().join("data"));
     let sealed = EnrolmentService::new(Arc::clone(&fixture.bench.context), Arc::new(sealed));
     let before = fixture.proposals();
     let csr = fixture.key.csr(None).unwrap();

@@ -17,10 +17,10 @@ use holdfast_state::{
 };
 use proptest::prelude::*;
 
-use super::harness::*;
-use crate::service::keyring_parts::{epoch_record, keyring_parts};
-use crate::service::rotation::binding_of;
-use crate::service::{NewRootKey, ServiceError};
+use crate::keyring_parts::{epoch_record, keyring_parts};
+use crate::rotation::binding_of;
+use crate::testing::*;
+use crate::{NewRootKey, ServiceError};
 
 /// An operator's operation.
 #[derive(Debug, Clone, Copy)]

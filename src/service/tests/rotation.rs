@@ -5,8 +5,8 @@ use holdfast_core::crypto::Part;
 use holdfast_core::domain::{Epoch, KeyVersion, ProtectorId, VolumeId};
 use holdfast_state::{CommandBody, Escrow, Rejection, query};
 
-use super::harness::*;
-use crate::service::{ResealStep, Rotated, Sealing, SelfTest, ServiceError};
+use crate::testing::*;
+use crate::{ResealStep, Rotated, Sealing, SelfTest, ServiceError};
 
 const ONE: Epoch = Epoch::new(1);
 const TWO: Epoch = Epoch::new(2);
@@ -131,7 +131,7 @@ async fn unsealed_node_does_not_publish_an_epoch_it_cannot_unlock() {
     };
     bench.node.propose(command).await.unwrap().outcome.unwrap();
     assert_eq!(query::keyring(bench.node.state_store()).unwrap().unwrap().epochs.len(), 2);
-    crate::service::refresh_sealing(&bench.context, &bench.sealing).await.unwrap();
+    crate::refresh_sealing(&bench.context, &bench.sealing).await.unwrap();
     assert_eq!(published_epoch(&bench), ONE);
     assert_eq!(bench.sealing.newest_unlocked_epoch(), Some(ONE), "it goes on with what it had");
 }

@@ -4,8 +4,8 @@ use holdfast_core::domain::NodeId;
 use holdfast_replication::raft::{RaftError, Refusal};
 use holdfast_state::{CommandBody, StateVersion};
 
-use super::harness::*;
-use crate::service::ServiceError;
+use crate::ServiceError;
+use crate::testing::*;
 
 const NEXT: StateVersion = StateVersion::NEWEST.next();
 

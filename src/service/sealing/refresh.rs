@@ -4,7 +4,7 @@
 use holdfast_state::query;
 
 use super::{SealChange, SealMark, Sealing};
-use crate::service::{Context, ServiceError};
+use crate::{Context, ServiceError};
 
 /// Discards the unlocked keys if the local state shows that the cluster is sealed. Does not wait
 /// for other nodes.

@@ -10,8 +10,8 @@ use holdfast_core::domain::{
 use holdfast_replication::raft::RaftError;
 use holdfast_state::{Accepted, Command, CommandBody, FindQuery, Rejection, ReportCompliance};
 
-use super::harness::*;
-use crate::service::{Filter, ServiceError, SignedCheckpoint};
+use crate::testing::*;
+use crate::{Filter, ServiceError, SignedCheckpoint};
 
 #[tokio::test]
 async fn the_escrow_key_is_signed_by_the_signer_that_agents_trust() {
