@@ -282,7 +282,7 @@ impl Run {
             Self::print_line(&format!("not covered by any seed: {}", never.join(", ")))?;
         }
         if totals.failed.is_empty() {
-            Self::print_line("all seeds are well")?;
+            Self::print_line("all seeds passed")?;
         } else {
             Self::print_line(&format!("failing seeds: {:?}", totals.failed))?;
         }

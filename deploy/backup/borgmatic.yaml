@@ -24,4 +24,4 @@ commands:
     # changed its files. The newest archive is then not a valid backup.
     - after: action
       when: [create]
-      run: [holdfast backup-writer thaw --config /etc/holdfast/server.toml | grep 'goes on']
+      run: [holdfast backup-writer thaw --config /etc/holdfast/server.toml | grep 'resumed writes']

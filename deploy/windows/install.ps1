@@ -19,7 +19,7 @@ $state = 'C:\ProgramData\holdfast-agent'
 
 function Invoke-Agent {
     & $agent @args
-    if ($LASTEXITCODE -ne 0) { throw "holdfast-agent $args has ended with $LASTEXITCODE" }
+    if ($LASTEXITCODE -ne 0) { throw "holdfast-agent $args exited with code $LASTEXITCODE" }
 }
 
 # Any user can create a directory in ProgramData and add files to other users' directories there.

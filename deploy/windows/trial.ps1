@@ -48,7 +48,7 @@ function Assert-That($Condition, [string]$Otherwise) {
 function Wait-Until([string]$What, [scriptblock]$Condition) {
     $clock = [Diagnostics.Stopwatch]::StartNew()
     while (-not (& $Condition)) {
-        Assert-That ($clock.Elapsed.TotalSeconds -lt 150) "waited in vain until $What"
+        Assert-That ($clock.Elapsed.TotalSeconds -lt 150) "timed out waiting until $What"
         Start-Sleep -Seconds 1
     }
 }
@@ -58,7 +58,7 @@ function Invoke-Agent {
     # Otherwise PowerShell 5.1 treats the first line on standard error as a failure.
     $ErrorActionPreference = 'Continue'
     $lines = @(& $agent --config $config --output json @args 2>&1)
-    if ($LASTEXITCODE -notin 0, 7) { throw "holdfast-agent $args has ended with ${LASTEXITCODE}: $lines" }
+    if ($LASTEXITCODE -notin 0, 7) { throw "holdfast-agent $args exited with code ${LASTEXITCODE}: $lines" }
     ($lines | Where-Object { $_ -is [string] }) -join "`n" | ConvertFrom-Json
 }
 
@@ -75,10 +75,10 @@ function Wait-Protected([string]$Drive) {
     try {
         Wait-Until "$Drive is protected" { (Get-Standing $Drive).finished }
     } catch {
-        throw "$($_.Exception.Message); the agent says: $((Get-Standing $Drive).says)"
+        throw "$($_.Exception.Message); the agent reports: $((Get-Standing $Drive).says)"
     }
     $volume = Get-BitLockerVolume -MountPoint $Drive
-    Assert-That ($volume.VolumeStatus -eq 'FullyEncrypted' -and $volume.ProtectionStatus -eq 'On') "Windows says $($volume.VolumeStatus), protection $($volume.ProtectionStatus)"
+    Assert-That ($volume.VolumeStatus -eq 'FullyEncrypted' -and $volume.ProtectionStatus -eq 'On') "Windows reports $($volume.VolumeStatus), protection $($volume.ProtectionStatus)"
     $id = "{$((Get-Standing $Drive).key_id)}"
     $own = @(Get-RecoveryPassword $Drive | Where-Object { $_.KeyProtectorId -notin $trial.Theirs })
     Assert-That ($own.Count -eq 1 -and $own[0].KeyProtectorId -eq $id) "the agent names the key $id, and Windows has: $($own.KeyProtectorId)"
@@ -134,21 +134,21 @@ function Test-Preparation {
         Invoke-Agent prove --state-dir $look
         $device = (Invoke-Agent status --state-dir $look).device_id
         $firmware = (Get-CimInstance Win32_ComputerSystemProduct).UUID
-        Assert-That ($device -eq $firmware) "the agent says $device, and Windows $firmware"
+        Assert-That ($device -eq $firmware) "the agent reports $device, and Windows $firmware"
     }
     Test-Line 'it refuses a directory that belongs to users' {
         $foreign = (New-Item -ItemType Directory (Join-Path $work 'foreign')).FullName
         icacls.exe $foreign /setowner '*S-1-5-32-545'
-        Assert-That ($LASTEXITCODE -eq 0) "icacls has ended with $LASTEXITCODE"
+        Assert-That ($LASTEXITCODE -eq 0) "icacls exited with code $LASTEXITCODE"
         $said = try { Invoke-Agent prove --state-dir $foreign; 'nothing' } catch { $_.Exception.Message }
-        Assert-That ("$said" -match 'belongs to S-1-5-32-545') "it says: $said"
+        Assert-That ("$said" -match 'belongs to S-1-5-32-545') "the agent reports: $said"
     }
-    Test-Line -Needed 'a virtual disk is made, with a plain volume and one that has a password and two recovery passwords' {
+    Test-Line -Needed 'a virtual disk is created, with a plain volume and one that has a password and two recovery passwords' {
         # Use a fixed size, because BitLocker does not fully encrypt a dynamically expanding disk.
         $orders = Join-Path $work 'diskpart.txt'
         Set-Content -Path $orders -Encoding Ascii -Value "create vdisk file=`"$image`" maximum=512 type=fixed"
         $said = diskpart.exe /s $orders
-        Assert-That ($LASTEXITCODE -eq 0) "diskpart says: $said"
+        Assert-That ($LASTEXITCODE -eq 0) "diskpart reports: $said"
         Mount-DiskImage -ImagePath $image
         $disk = @(Get-DiskImage -ImagePath $image | Get-Disk)
         Assert-That ($disk.Count -eq 1 -and $disk[0].PartitionStyle -eq 'RAW' -and $disk[0].Size -eq 512MB) 'the disk that Windows names is not the new one'
@@ -198,7 +198,7 @@ function Test-Volume {
         Test-Line $encrypts {
             Invoke-Agent protect $trial.Plain
             Wait-Protected $trial.Plain
-            Assert-That (Get-BitLockerVolume -MountPoint $trial.Plain).AutoUnlockEnabled 'Windows does not unlock it by itself'
+            Assert-That (Get-BitLockerVolume -MountPoint $trial.Plain).AutoUnlockEnabled 'Windows does not unlock it automatically'
         }
     } else {
         Write-Host "SKIP  ${encrypts}: that needs BitLocker on $env:SystemDrive"
@@ -213,13 +213,13 @@ function Test-Volume {
         Suspend-BitLocker -MountPoint $drive
         try {
             $said = (Invoke-Agent report).volumes | Where-Object { $_.path -eq $drive }
-            Assert-That ($said.says -match 'suspended') "the agent says: $($said.says)"
+            Assert-That ($said.says -match 'suspended') "the agent reports: $($said.says)"
         } finally { Resume-BitLocker -MountPoint $drive }
     }
     Test-Line 'a locked volume stays protected, by the same key' {
         Lock-BitLocker -MountPoint $drive -ForceDismount
         $said = (Invoke-Agent prove).volumes | Where-Object { $_.path -eq $drive }
-        Assert-That ($said.finished -and "{$($said.key_id)}" -eq $trial.Key.KeyProtectorId) "the agent says: $($said.says)"
+        Assert-That ($said.finished -and "{$($said.key_id)}" -eq $trial.Key.KeyProtectorId) "the agent reports: $($said.says)"
     }
     Test-Line -Needed 'the key from the help desk unlocks it' {
         Assert-That ((Get-BitLockerVolume -MountPoint $drive).LockStatus -eq 'Locked') 'it is not locked'
@@ -244,10 +244,10 @@ function Test-End {
         Invoke-Agent prove
         Wait-Protected $trial.Encrypted
     }
-    Test-Line 'it stops when it is told to; its log says so, and has no key' {
+    Test-Line 'the service stops on request; its log records the stop and contains no key' {
         Stop-Service holdfast-agent
         $log = (Get-ChildItem (Join-Path $state 'log') | Get-Content) -join "`n"
-        Assert-That ($log -match 'stopping') 'the log does not say that it has stopped'
+        Assert-That ($log -match 'stopping') 'the log does not record the stop'
         Assert-That (-not ($trial.Passwords | Where-Object { $log.Contains($_) })) 'a recovery password is in the log'
     }
 }
@@ -258,7 +258,7 @@ function Remove-Trial {
         Wait-Until 'it is gone' { -not (Get-AgentService) -and -not (Get-Process | Where-Object { $_.Path -eq $agent }) }
     }
     # Otherwise Windows keeps the auto-unlock key in the registry.
-    Test-Line 'Windows forgets how to unlock the virtual disk' {
+    Test-Line 'the auto-unlock key of the virtual disk is removed' {
         if ($trial.Plain -and (Get-BitLockerVolume -MountPoint $trial.Plain).AutoUnlockEnabled) { Disable-BitLockerAutoUnlock -MountPoint $trial.Plain }
     }
     Test-Line "the virtual disk and $work are removed" {

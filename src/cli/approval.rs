@@ -101,7 +101,7 @@ impl Show for RequestedView {
             ])
             .line(format!("Another person approves it: holdfast approval approve {number}"))
             .line(format!(
-                "Then disclose by it, once: holdfast key disclose {} --approval {number} ...",
+                "Then use the approval for one disclosure: holdfast key disclose {} --approval {number} ...",
                 self.key_id
             ))
     }
@@ -120,7 +120,7 @@ impl Show for DecidedView {
         TextOutput::new().line(if self.approved {
             format!("request {number} is approved until {}", time(self.expires_at_ms))
         } else {
-            format!("request {number} is refused")
+            format!("request {number} is denied")
         })
     }
 }

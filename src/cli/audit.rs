@@ -196,7 +196,8 @@ pub(crate) async fn verify(
     if let Some((number, _)) = known
         && number > end.sequence
     {
-        let what = format!("record {number} is missing: the chain ends at record {}", end.sequence);
+        let what =
+            format!("record {number} is missing: the audit log ends at record {}", end.sequence);
         return Err(CliError::failed(what));
     }
     Ok(VerifiedView { verified: true, records: end.sequence, head_hash: hex::encode(end.hash) })
@@ -231,7 +232,7 @@ pub struct VerifiedView {
 impl Show for VerifiedView {
     fn text_output(&self) -> TextOutput {
         TextOutput::new()
-            .line(format!("the chain holds: {} records, head {}", self.records, self.head_hash))
+            .line(format!("audit log verified: {} records, head {}", self.records, self.head_hash))
     }
 }
 

@@ -61,7 +61,9 @@ impl SubjectArgs {
             (None, Some(path)) => {
                 let chain =
                     read_pem_chain(&path).map_err(|error| CliError::usage(error.to_string()))?;
-                let first = chain.first().ok_or_else(|| CliError::usage("--file holds none"))?;
+                let first = chain
+                    .first()
+                    .ok_or_else(|| CliError::usage("--file contains no certificate"))?;
                 Ok(DenialSubject::Certificate(Fingerprint::of(first)))
             }
             (None, None) => Err(CliError::usage("name an identity, a fingerprint or a file")),
@@ -83,7 +85,7 @@ pub async fn run(context: &Context, command: CertCommand) -> CommandResult {
             let client = context.connection.client()?;
             let subject = subject.subject(&client).await?;
             let changed = client.allow(&subject).await?;
-            let what = format!("{subject} is not denied");
+            let what = format!("{subject} is removed from the deny-list");
             context.printer.print(&ChangedView { what, changed })?;
         }
         CertCommand::List => {

@@ -179,7 +179,7 @@ pub(crate) fn note_caller(context: &Context, admin: &OperatorName) {
         && caller != admin.as_str()
     {
         context.printer.progress(format!(
-            "note: {admin} is the administrator; {caller}, whose certificate made the cluster, has no role in it"
+            "note: {admin} is the administrator; {caller}, whose certificate initialised the cluster, has no role in it"
         ));
     }
 }

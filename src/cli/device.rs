@@ -111,8 +111,9 @@ struct OrderView {
 
 impl Show for OrderView {
     fn text_output(&self) -> TextOutput {
-        let note = if self.changed { "" } else { " (as it was before)" };
-        TextOutput::new().line(format!("{} is to escrow new recovery keys{note}", self.device_id))
+        let note = if self.changed { "" } else { " (nothing changed)" };
+        TextOutput::new()
+            .line(format!("key rotation requested for device {}{note}", self.device_id))
     }
 }
 

@@ -134,10 +134,10 @@ async fn mass_recovery(context: &Context, command: MassRecoveryCommand) -> Resul
             let last = client.disclosure_status().await?.mass_recovery;
             let number = last.map_or(0, |last| last.number);
             if number == 0 {
-                return Err(CliError::new(Exit::Conflict, "there was never a mass recovery"));
+                return Err(CliError::new(Exit::Conflict, "no mass recovery has been proposed"));
             }
             client.end_mass_recovery(number).await?;
-            let what = format!("mass recovery {number} is ended: quotas are in force");
+            let what = format!("mass recovery {number} has ended: quotas apply again");
             context.printer.print(&ChangedView { what, changed: true })
         }
     }
@@ -152,7 +152,7 @@ impl Show for ProposedView {
     fn text_output(&self) -> TextOutput {
         let number = self.number;
         TextOutput::new()
-            .line(format!("mass recovery {number} is proposed; nothing is lifted yet"))
+            .line(format!("mass recovery {number} is proposed; quotas still apply"))
             .line(format!(
                 "Another administrator confirms it within the hour: holdfast disclosure mass-recovery confirm {number}"
             ))
@@ -169,7 +169,7 @@ impl Show for LiftedView {
     fn text_output(&self) -> TextOutput {
         let (number, until) = (self.number, time(self.until_ms));
         TextOutput::new()
-            .line(format!("mass recovery {number} is on: no quota counts until {until}"))
+            .line(format!("mass recovery {number} is active: quotas are lifted until {until}"))
     }
 }
 
@@ -212,7 +212,7 @@ struct MassRecoveryView {
 }
 
 fn no_policy() -> ClientError {
-    ClientError::BadResponse("there is no policy in it".to_owned())
+    ClientError::BadResponse("the policy is missing".to_owned())
 }
 
 impl StatusView {
@@ -278,7 +278,7 @@ impl MassRecoveryView {
                 "off; number {number} was ended by {ended_by} at {}",
                 time(self.ended_at_ms)
             ),
-            "over" => format!("off; number {number} was over at {}", time(self.until_ms)),
+            "over" => format!("off; number {number} expired at {}", time(self.until_ms)),
             _ => format!("off; number {number} was proposed and not confirmed"),
         }
     }
@@ -286,15 +286,15 @@ impl MassRecoveryView {
 
 impl Show for StatusView {
     fn text_output(&self) -> TextOutput {
-        let off = || "off; there never was one".to_owned();
+        let off = || "off; never proposed".to_owned();
         let mass_recovery =
             self.mass_recovery.as_ref().map_or_else(off, MassRecoveryView::describe);
         let policy = &self.policy;
         TextOutput::new().key_values([
-            ("one requester in an hour", policy.requester_per_hour.to_string()),
-            ("one requester in a day", policy.requester_per_day.to_string()),
-            ("all requesters in an hour", policy.cluster_per_hour.to_string()),
-            ("approvals may be used for", format!("{} min", policy.approval_ms / 60_000)),
+            ("per requester per hour", policy.requester_per_hour.to_string()),
+            ("per requester per day", policy.requester_per_day.to_string()),
+            ("all requesters per hour", policy.cluster_per_hour.to_string()),
+            ("approvals are valid for", format!("{} min", policy.approval_ms / 60_000)),
             ("groups under dual control", dash(&policy.dual_control_groups.join(", "))),
             ("set by", format!("{} at {}", self.set_by, time(self.set_at_ms))),
             ("mass recovery", mass_recovery),

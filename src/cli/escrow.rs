@@ -144,7 +144,7 @@ pub(crate) async fn run(context: &Context, client: &Client, args: EscrowArgs) ->
 
 fn save_receipt(receipt: &Receipt, file: OutFile) -> Result<(), CliError> {
     let text = receipt.to_file();
-    let text = text.map_err(|error| CliError::failed(format!("making JSON: {error}")))?;
+    let text = text.map_err(|error| CliError::failed(format!("serialising JSON: {error}")))?;
     file.write(text.as_bytes()).map_err(|mut error| {
         error.add_advice(
             "the key is escrowed and its receipt verified, but the receipt is not kept".into(),

@@ -78,7 +78,7 @@ pub async fn run(context: &Context, command: ExemptionCommand) -> CommandResult 
                 None => None,
             };
             let changed = client.request_exemption(&user, device, &reason).await?;
-            let what = format!("{} has an exemption, or waits for one", named(&user));
+            let what = format!("an exemption for {} is requested or already active", named(&user));
             context.printer.print(&ChangedView { what, changed })?;
         }
         ExemptionCommand::Approve { user, days, reason } => {
@@ -88,7 +88,7 @@ pub async fn run(context: &Context, command: ExemptionCommand) -> CommandResult 
         }
         ExemptionCommand::Deny { user, reason } => {
             client.decide_exemption(&user, None, &reason).await?;
-            let what = format!("{} is not exempt", named(&user));
+            let what = format!("exemption denied for {}", named(&user));
             context.printer.print(&ChangedView { what, changed: true })?;
         }
         ExemptionCommand::List => {
@@ -154,6 +154,6 @@ impl Show for ExemptionsView {
             ]
         });
         TextOutput::new()
-            .table(["user", "state", "until", "by", "reason", "device", "counts on"], rows)
+            .table(["user", "state", "until", "by", "reason", "device", "applies to"], rows)
     }
 }

@@ -58,7 +58,7 @@ pub async fn run(context: &Context, command: GrantCommand) -> CommandResult {
         }
         GrantCommand::Remove(GrantArgs { operator, role }) => {
             let changed = client.revoke(&operator, role).await?;
-            let what = format!("{operator} doesn't have the role {role}");
+            let what = format!("role {role} revoked from {operator}");
             context.printer.print(&ChangedView { what, changed })?;
         }
         GrantCommand::List => {

@@ -122,8 +122,7 @@ pub(crate) async fn run(context: &Context, args: JoinArgs) -> CommandResult {
         };
         found.retain(|both| is_it(&both.imported_name));
         if found.is_empty() {
-            let what =
-                format!("no device that an import knows as {name} has an agent of that name");
+            let what = format!("no imported device named {name} matches an enrolled device");
             return Err(CliError::new(Exit::NotFound, what));
         }
     }

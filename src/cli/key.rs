@@ -228,7 +228,7 @@ async fn find(context: &Context, client: &Client, args: &FindArgs) -> CommandRes
     context.printer.print(&view)?;
     if !view.sound_alike.is_empty() {
         let others = view.sound_alike.join(", ");
-        let what = format!("no key matches; on the phone it may have been {others}");
+        let what = format!("no key matches; if the id was misheard, try {others}");
         return Err(CliError::new(Exit::NotFound, what));
     }
     if view.keys.is_empty() {
@@ -299,7 +299,7 @@ async fn disclose(context: &Context, client: &Client, args: DiscloseArgs) -> Com
     };
     if disclosure.malformed {
         context.printer.progress(
-            "warning: this is not a well-formed key; the device's agent sealed something else",
+            "warning: this is not a well-formed key; the device's agent escrowed something else",
         );
     }
     if disclosure.key.device_denied {
@@ -369,7 +369,7 @@ impl Show for DisclosureView<'_> {
             ("audit record", self.audit_sequence.to_string()),
         ]);
         if self.key.stays_valid() {
-            return sheet.line("no agent replaces this key: it opens the drive until somebody replaces it on the computer");
+            return sheet.line("no agent replaces this key: it unlocks the volume until it is replaced manually on the device");
         }
         sheet
     }

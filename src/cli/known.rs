@@ -42,7 +42,7 @@ pub(crate) fn print(
     unknown: Result<Vec<UnknownName>, ClientError>,
 ) -> Result<(), CliError> {
     let unknown = unknown.unwrap_or_else(|error| {
-        let what = "it is done, but whether anybody is known by that name can't be looked up";
+        let what = "the change was applied, but the name could not be checked";
         context.printer.progress(format!("{what}: {error}"));
         Vec::new()
     });
@@ -60,7 +60,7 @@ pub(crate) async fn unknown_subject(
     let note = match actor {
         Actor::Operator(name) => unknown_operator(&client.grants().await?, name.as_str()),
         Actor::Agent(device) if !knows_device(client, *device).await? => Some(
-            "no device of this id has called, and none has enrolled or may: check the id"
+            "no device with this id has checked in, enrolled or been issued a token: check the id"
                 .to_owned(),
         ),
         Actor::Node(node) => {
@@ -68,7 +68,7 @@ pub(crate) async fn unknown_subject(
             let is_it = |member: &v1::MemberStatus| {
                 member.node.as_ref().is_some_and(|known| known.node_id == node.get())
             };
-            (!members.iter().any(is_it)).then(|| "no server of this number is a member".to_owned())
+            (!members.iter().any(is_it)).then(|| "no member has this node id".to_owned())
         }
         Actor::Agent(_) | Actor::Oidc(_) => None,
     };
@@ -87,7 +87,7 @@ fn unknown_operator(grants: &[v1::Grant], name: &str) -> Option<String> {
     }
     let similar = grants.iter().find(|grant| grant.operator.eq_ignore_ascii_case(name));
     Some(similar.map_or_else(
-        || "no operator of this name has a role; `holdfast grant list` shows who has".to_owned(),
+        || "no operator of this name has a role; `holdfast grant list` lists the roles".to_owned(),
         |grant| {
             let other = &grant.operator;
             format!("the operator with a role is operator/{other}, who is NOT denied by this")
@@ -118,7 +118,7 @@ pub(crate) async fn unknown_groups(
     for group in groups {
         if !has_device(client, group).await? {
             let name = group.to_string();
-            let note = format!("no device that has called is in group {name}: check the name");
+            let note = format!("no device in group {name} has checked in: check the name");
             unknown.push(UnknownName { name, note });
         }
     }

@@ -95,9 +95,9 @@ impl Show for LoggedOut {
     fn text_output(&self) -> TextOutput {
         let file = self.file.display();
         TextOutput::new().line(if self.removed {
-            format!("{file} is removed; a copy of the token is good until it expires")
+            format!("{file} is removed; a copy of the token remains valid until it expires")
         } else {
-            format!("there is no {file}: nobody was logged in")
+            format!("there is no {file}: not logged in")
         })
     }
 }
@@ -148,7 +148,7 @@ async fn answer(
     let first = tokio::time::timeout(Duration::from_secs(wait), answers.recv()).await;
     first.ok().flatten().ok_or_else(|| {
         let what = format!(
-            "no browser came back with an answer within {wait} s. If yours is on another machine, see `holdfast login --help`, --port"
+            "no browser completed the login within {wait} s. If your browser is on another machine, see `holdfast login --help`, --port"
         );
         CliError::new(Exit::Unavailable, what)
     })

@@ -63,11 +63,11 @@ fn unique_device(name: &str, mut found: Vec<v1::Device>) -> Result<DeviceId, Cli
         }
         several => {
             let each = several.iter().map(|device| {
-                format!("{} (last called {})", device.device_id, time(device.last_contact_ms))
+                format!("{} (last contact {})", device.device_id, time(device.last_contact_ms))
             });
             let each = each.collect::<Vec<_>>().join(", ");
             let what = format!(
-                "{} devices are called {name:?}, give the id: {each}. If one of them was imported, `holdfast device join` makes it the same as its agent's",
+                "{} devices are called {name:?}, give the id: {each}. If one of them was imported, `holdfast device join` merges it with the enrolled device",
                 several.len()
             );
             Err(CliError::new(Exit::Conflict, what))

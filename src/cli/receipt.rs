@@ -103,7 +103,7 @@ pub fn read_receipt(
 pub fn pinned_ca(context: &Context) -> Result<Authority, CliError> {
     let path = context.connection.cacert.as_deref().ok_or_else(|| {
         CliError::usage(
-            "give --ca or set HOLDFAST_CACERT: the CA of the nodes, from where you trust it",
+            "give --ca or set HOLDFAST_CACERT: the node CA's certificate, from a trusted source",
         )
     })?;
     Authority::from_pem_file("node", path).map_err(|error| CliError::usage(with_causes(&error)))
@@ -163,7 +163,7 @@ impl Show for VerifiedView {
         let until = time(self.certificate_not_after_ms);
         let expired = if self.certificate_expired_since { ", expired since" } else { "" };
         let valid = format!("{} to {until}{expired}", time(self.certificate_not_before_ms));
-        TextOutput::new().line("the receipt holds").key_values([
+        TextOutput::new().line("receipt verified").key_values([
             ("cluster", self.receipt.cluster_id.clone()),
             ("device", self.receipt.device_id.clone()),
             ("volume", self.receipt.volume_id.clone()),

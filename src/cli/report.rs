@@ -203,9 +203,7 @@ async fn show(context: &Context, report: ReportStream, heading: String) -> Comma
 fn with_stale_hint(error: ClientError, stale: bool) -> CliError {
     let mut error = CliError::from(error);
     if error.exit() == Exit::Unavailable && !stale {
-        error.add_advice(
-            "a server that answers has the last state that it knows of (--stale)".to_owned(),
-        );
+        error.add_advice("pass --stale to read a reachable server's last known state".to_owned());
     }
     error
 }

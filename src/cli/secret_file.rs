@@ -21,7 +21,7 @@ impl SecretFile {
         match file {
             Ok(file) => Ok(Self { path: path.to_owned(), file }),
             Err(error) => Err(CliError::usage(format!(
-                "{}: {error}; nothing was asked for and nothing disclosed",
+                "{}: {error}; nothing was requested or disclosed",
                 path.display()
             ))),
         }

@@ -257,7 +257,7 @@ pub async fn run_agent_ca(context: &Context, command: AgentCaCommand) -> Command
             let made = made.map_err(|mut error| {
                 if error.reason() == "AGENT_CA_NUMBER" && !replace {
                     error.add_advice(
-                        "there is one already: --replace makes the next one".to_owned(),
+                        "an agent CA already exists: --replace creates the next one".to_owned(),
                     );
                 }
                 error
@@ -271,7 +271,7 @@ pub async fn run_agent_ca(context: &Context, command: AgentCaCommand) -> Command
         }
         AgentCaCommand::Restore { number } => {
             let changed = client.allow(&DenialSubject::AgentCa(number)).await?;
-            let what = format!("agent CA {number} is not withdrawn");
+            let what = format!("agent CA {number} is restored");
             context.printer.print(&ChangedView { what, changed })?;
         }
         AgentCaCommand::List => {

@@ -202,7 +202,7 @@ pub enum ClientError {
     #[error("the receipt doesn't verify: {0}")]
     Receipt(String),
     /// The audit log's hash chain does not verify.
-    #[error("the audit chain doesn't verify: {0}")]
+    #[error("the audit log doesn't verify: {0}")]
     AuditChain(String),
     /// A server's response is malformed.
     #[error("the server's answer is not well-formed: {0}")]

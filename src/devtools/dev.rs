@@ -153,7 +153,7 @@ async fn serve(
             let view = describe(cluster)?;
             let pid = view.nodes.iter().find(|of| of.node_id == node).map_or(0, |of| of.pid);
             printer.progress(match pid {
-                0 => format!("server {node} ended again; its log says why"),
+                0 => format!("server {node} ended again; see its log"),
                 pid => format!("server {node} is started again, process id {pid}"),
             });
         }
@@ -377,7 +377,7 @@ impl Show for DevView {
             .table(["node", "pid", "clients", "peers", "metrics", "log"], rows)
             .line("")
             .line(format!("In a browser: {}", self.portal))
-            .line("It warns of the certificate, which is made for this trial. Log in as hugo of the help desk, and search for 4812E034; or as
+            .line("Expect a warning about the generated test certificate. Log in as hugo of the help desk, and search for 4812E034; or as
 alice, whose computer is locked, at /me.")
             .line("")
             .line("In another terminal:")
@@ -386,12 +386,12 @@ alice, whose computer is locked, at /me.")
             .line(format!("export HOLDFAST_ADDR={}", self.endpoints))
             .line(format!("export HOLDFAST_CACERT={}", quoted(&self.node_ca)))
             .line("")
-            .line("# as the administrator: look at the cluster and at who may do what")
+            .line("# as the administrator: show the cluster status and the grants")
             .line(Self::as_identity(&self.administrator))
             .line("holdfast cluster status")
             .line("holdfast grant list")
             .line("")
-            .line("# as a device: seal a recovery key here and escrow it")
+            .line("# as a device: encrypt a recovery key here and escrow it")
             .line(Self::as_identity(&self.agent))
             .line("echo 471207-278498-422125-177177-561902-537405-468006-693451 | holdfast key escrow \\")
             .line(format!("    --device {} --volume {volume} --protector {protector}", self.device_id))
@@ -408,7 +408,7 @@ alice, whose computer is locked, at /me.")
             .line("")
             .line("# as a client machine whose disk is encrypted: docs/operate/agent-walkthrough.md")
             .line("")
-            .line("# kill a server (kill -9 PID): the others go on, and it is started again after 10 seconds; Ctrl-C stops all")
+            .line("# kill a server (kill -9 PID): the others stay available, and it is started again after 10 seconds; Ctrl-C stops all")
     }
 }
 

@@ -53,7 +53,7 @@ pub(crate) async fn run(context: &Context, command: WriterCommand) -> CommandRes
             }
             let config = load(sources)?;
             if !is_running(&config)? {
-                let what = "the server does not run: its files don't change";
+                let what = "the server is not running: its files don't change";
                 context.printer.print(&WriterView { frozen: false, since_ms: 0, what })?;
                 return Ok(Exit::Ok);
             }
@@ -64,7 +64,8 @@ pub(crate) async fn run(context: &Context, command: WriterCommand) -> CommandRes
             let config = load(sources)?;
             let was = is_running(&config)? && request_freeze(&config, None).await?;
             // The examples in `deploy/backup` match on the first of these two messages.
-            let what = if was { "the server goes on" } else { "the server was not frozen" };
+            let what =
+                if was { "the server has resumed writes" } else { "the server was not frozen" };
             context.printer.print(&WriterView { frozen: false, since_ms: 0, what })?;
             Ok(Exit::Ok)
         }
@@ -159,7 +160,7 @@ impl IdentifyView {
             },
             Component {
                 name: "state",
-                what: "recovery keys (sealed), compliance, audit trail, roles. Freeze before copying, thaw afterwards",
+                what: "recovery keys (sealed), compliance, audit log, roles. Freeze before copying, thaw afterwards",
                 paths: vec![text(&config.data_dir)],
                 // The state store is rebuilt from the other files. The lock file and temporary
                 // files are useless in a copy.
@@ -168,7 +169,7 @@ impl IdentifyView {
         ];
         components.extend(config.auto_unseal_key_file.as_deref().map(|path| Component {
             name: "root-key",
-            what: "opens the keys: keep it in another place than the other components",
+            what: "decrypts the keys: store it separately from the other components",
             paths: vec![text(path)],
             leave_out: Vec::new(),
         }));

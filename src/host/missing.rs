@@ -61,7 +61,7 @@ impl EvidenceArgs {
             let own = all.iter().filter(|checkpoint| checkpoint.cluster == cluster);
             let newest = own.max_by_key(|checkpoint| checkpoint.fields.head.sequence);
             let newest = newest.ok_or_else(|| {
-                CliError::usage(format!("{}: it has none of this cluster", path.display()))
+                CliError::usage(format!("{}: contains none for this cluster", path.display()))
             })?;
             let last = StateMeta::load(state).map_err(unread)?.audit.sequence;
             missing.audit_records = Some(newest.fields.head.sequence.saturating_sub(last));
@@ -90,9 +90,9 @@ impl Missing {
     pub(crate) fn add_to(&self, sheet: TextOutput) -> TextOutput {
         let sheet = match self.audit_records {
             None => sheet,
-            Some(0) => sheet.line("It has all that the checkpoints have signed."),
+            Some(0) => sheet.line("It has all audit records that the checkpoints cover."),
             Some(records) => sheet.line(format!(
-                "It lacks {records} records of the audit trail that were signed by {}.",
+                "It lacks {records} records of the audit log that were signed by {}.",
                 time(self.checkpoint_ms)
             )),
         };

@@ -176,7 +176,7 @@ rejections! {
     NodeIdUsed(unused: u64) => "NODE_ID_USED", Field("node_id");
     /// Denying another node could leave no quorum, and then no denial could be lifted.
     #[error(
-        "no more nodes can be denied, since a quorum has to be left: remove the denied one from the cluster first"
+        "no more nodes can be denied, since a quorum must remain: remove the denied one from the cluster first"
     )]
     TooManyNodesDenied => "TOO_MANY_NODES_DENIED", Precondition("subject");
     /// A disclosure was repeated with the same request id after the retry window had passed.

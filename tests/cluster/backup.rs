@@ -202,7 +202,9 @@ async fn assert_status_counts_newer_keys(harness: &Harness) {
     let status = ["cluster", "status", "--addr", &address];
     let status = harness.run(&harness.administrator, &status).await.assert_code(0);
     assert!(
-        status.stdout().contains("1 of 1 devices have called since, and 1 have sent a newer key"),
+        status
+            .stdout()
+            .contains("1 of 1 devices have checked in since, and 1 have sent a newer key"),
         "{}",
         status.stdout()
     );

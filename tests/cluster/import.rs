@@ -51,7 +51,7 @@ async fn import_with_a_server_down_is_searchable_and_idempotent() {
     let again = harness.run(&mia, &["import", file, "--yes", "-o", "json"]).await.assert_code(0);
     assert_eq!(counts(&again.json()), [0, 1]);
     let compared = harness.run(&mia, &["import", file, "--compare"]).await.assert_code(0);
-    assert!(!compared.stdout().contains("not here"), "{}", compared.stdout());
+    assert!(!compared.stdout().contains("not stored: key"), "{}", compared.stdout());
 
     let id = "f52d6323-1eb0-4baa-8689-ec9147e4b131";
     let disclose = ["key", "disclose", id, "--reason", "LOST_PIN", "--user", "CORP\\eve"];

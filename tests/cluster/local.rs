@@ -100,7 +100,7 @@ async fn dev_prints_working_commands_and_keeps_data_across_a_restart() {
     let (code, out, err) = paste(&commands).await;
     assert_eq!(code, Some(0), "{commands}\n{out}\n{err}");
     assert!(out.contains("471207-278498-422125-177177-561902-537405-468006-693451"), "{out}");
-    assert!(out.contains("the chain holds"), "{out}");
+    assert!(out.contains("audit log verified"), "{out}");
     assert_eq!(grants(&out), 3, "{out}");
 
     signal(&dev, Signal::INT);
@@ -199,7 +199,7 @@ async fn demo_succeeds_and_leaves_nothing_running() {
     let (code, out, err) = wait_for_output(start(&["demo"])).await;
     assert_eq!(code, Some(0), "{out}\n{err}");
     let end = out.lines().last().unwrap();
-    let took = end.strip_prefix("All 12 steps held, in ").and_then(|end| end.strip_suffix(" s."));
+    let took = end.strip_prefix("All 12 steps passed in ").and_then(|end| end.strip_suffix(" s."));
     let took = took.unwrap_or_else(|| panic!("{out}")).parse().unwrap();
     assert!(Duration::from_secs_f64(took) <= MAX_DEMO_DURATION * slowdown_factor(), "{out}");
     for server in processes(&out) {
@@ -211,7 +211,7 @@ async fn demo_succeeds_and_leaves_nothing_running() {
 async fn disaster_demo_succeeds() {
     let (code, out, err) = wait_for_output(start(&["demo", "disaster"])).await;
     assert_eq!(code, Some(0), "{out}\n{err}");
-    assert!(out.contains("All 7 steps held") && out.contains("after the fire"), "{out}");
+    assert!(out.contains("All 7 steps passed") && out.contains("after the loss"), "{out}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -229,8 +229,8 @@ async fn failed_demo_step_is_named_and_exits_with_code_1() {
     drop(lines);
     let (code, out, err) = wait_for_output(demo).await;
     assert_eq!(code, Some(1), "{out}\n{err}");
-    assert!(err.contains("step ") && err.contains("does not hold"), "{err}");
-    assert!(!out.contains("steps held"), "{out}");
+    assert!(err.contains("step ") && err.contains(") failed: "), "{err}");
+    assert!(!out.contains("steps passed"), "{out}");
     wait_until_exited(servers[0]).await;
 }
 

@@ -30,7 +30,7 @@ async fn dead_server_is_replaced_under_a_new_id_and_leadership_is_transferred() 
     assert_eq!(status.members.len(), 3, "node 4 was not added");
     let replace = ["cluster", "replace", "3", &node];
     let replaced = harness.run(&harness.administrator, &replace).await.assert_code(0);
-    assert!(replaced.stdout().contains("taken the place"), "{}", replaced.stdout());
+    assert!(replaced.stdout().contains("has replaced node"), "{}", replaced.stdout());
     // The command is repeated, as by an operator who does not know that it has completed.
     let again = harness.run(&harness.administrator, &replace).await.assert_code(0);
     assert!(again.stdout().contains("nothing to do"), "{}", again.stdout());
@@ -117,8 +117,8 @@ async fn commands_initialise_a_cluster_change_members_and_print_json() {
     assert_idempotent_change(&harness, &["cluster", "add-node", &node], "node 4 is a learner")
         .await;
     until_members(&harness, &[(1, true), (2, true), (3, true), (4, false)]).await;
-    assert_idempotent_change(&harness, &["cluster", "promote", "4"], "node 4 has a vote").await;
-    assert_idempotent_change(&harness, &["cluster", "transfer", "4"], "node 4 leads").await;
+    assert_idempotent_change(&harness, &["cluster", "promote", "4"], "node 4 is a voter").await;
+    assert_idempotent_change(&harness, &["cluster", "transfer", "4"], "node 4 is the leader").await;
     let remove = ["cluster", "remove-node", &leader.to_string()];
     assert_idempotent_change(&harness, &remove, "never use its id again").await;
     let left: Vec<_> = (1..=4).filter(|id| *id != leader).map(|id| (id, true)).collect();

@@ -121,7 +121,7 @@ fn check_heads(
         }
         match known.get(sequence) {
             Some((listed, op)) if listed != hash => {
-                let what = format!("the head at record {sequence} does not lie on the chain");
+                let what = format!("the head at record {sequence} is not in the hash chain");
                 result.violate([call.op, *op], what);
             }
             Some(_) => {}
@@ -185,7 +185,7 @@ mod tests {
     fn head_that_is_not_on_the_chain_is_detected() {
         let mut builder = history_with(filler(6));
         builder.call(40, 41, Call::AuditHead, ok(head(3, "other")));
-        assert_violation(&builder, "does not lie on the chain");
+        assert_violation(&builder, "is not in the hash chain");
         let mut builder = history_with(filler(6));
         builder.call(40, 41, Call::AuditHead, ok(head(9, "one")));
         builder.call(42, 43, Call::AuditHead, ok(head(9, "two")));

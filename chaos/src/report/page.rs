@@ -55,7 +55,7 @@ pub(super) fn time(micros: Micros) -> String {
 fn banner(verdict: &Verdict) -> String {
     let word = word(verdict.judgement);
     let meaning = match verdict.judgement {
-        Judgement::Green => "Everything was checked, and everything held.",
+        Judgement::Green => "All checks ran and passed.",
         Judgement::Invalid => "No anomaly was found, but the run is inconclusive.",
         Judgement::Red => "A guarantee was violated.",
     };

@@ -30,7 +30,7 @@ impl Luks2 {
         let head = moved_head_if_unencrypted(&volume)?;
         let path = volume.disk.path.clone();
         let Some(name) = read_label(&volume.header.subsystem) else {
-            let is = "being encrypted by somebody else";
+            let is = "being encrypted by another program";
             return Err(VolumeError::WrongState { path, is });
         };
         let opened = path.clone();

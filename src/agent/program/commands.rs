@@ -294,7 +294,7 @@ impl Show for SpoolView {
         if self.spool.keys.is_empty() {
             sheet = sheet.line("no key is waiting to be escrowed");
         } else {
-            sheet = sheet.table(["volume", "version", "made", "state"], rows);
+            sheet = sheet.table(["volume", "version", "created", "state"], rows);
         }
         if self.spool.report {
             sheet = sheet.line("a compliance report is waiting to be sent");

@@ -50,7 +50,7 @@ pub(super) async fn checkpoint(
     let file = OutFile::create(out)?;
     let checkpoint = client.audit_checkpoint(stale).await?;
     let line = checkpoint.to_line();
-    let line = line.map_err(|error| CliError::failed(format!("making JSON: {error}")))?;
+    let line = line.map_err(|error| CliError::failed(format!("serialising JSON: {error}")))?;
     file.write(line.as_bytes())?;
     context.printer.print(&CheckpointView::from(&checkpoint))?;
     Ok(Exit::Ok)
@@ -81,7 +81,7 @@ pub(super) fn verify(
     }
     if let Some((sequence, hash)) = known {
         let position = AuditPosition { sequence, hash };
-        let source = "what you know".to_owned();
+        let source = "--known".to_owned();
         anchors.push(Anchor { position, cluster: None, time: None, source });
     }
     let verified = verify_export(BufReader::new(open(path)?), &anchors);
@@ -166,11 +166,11 @@ impl Show for FileView {
     fn text_output(&self) -> TextOutput {
         let Self { first, last, records, head_hash, anchors, known_to, .. } = self;
         let summary =
-            format!("the chain holds: {records} records, {first} to {last}, head {head_hash}");
+            format!("audit log verified: {records} records, {first} to {last}, head {head_hash}");
         let coverage = match anchors {
-            0 => "nothing proves that its end was not cut off, or that all of it was not forged: give --checkpoint".to_owned(),
-            _ if known_to == last => format!("all of it matches what was signed or is known elsewhere ({anchors} times)"),
-            _ => format!("up to record {known_to} it matches what was signed or is known elsewhere; for the rest only the hash chain was checked"),
+            0 => "only the hash chain was checked, so truncation or a complete forgery cannot be ruled out: give --checkpoint".to_owned(),
+            _ if known_to == last => format!("all records are confirmed by checkpoints, receipts or known hashes ({anchors} checked)"),
+            _ => format!("records up to {known_to} are confirmed by checkpoints, receipts or known hashes; for the rest only the hash chain was checked"),
         };
         TextOutput::new().line(summary).line(coverage)
     }

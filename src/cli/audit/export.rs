@@ -88,7 +88,7 @@ pub(super) async fn export(context: &Context, client: &Client, args: &ExportArgs
         None => {
             if head.last > head.head_sequence || head.first > head.last {
                 let what = format!(
-                    "there is no such record: the chain ends at record {}",
+                    "there is no such record: the audit log ends at record {}",
                     head.head_sequence
                 );
                 part.remove()?;
@@ -144,14 +144,18 @@ async fn copy<'a>(
         }
     }
     let Some(writer) = writer else {
-        return Err(CliError::failed("the servers list no record, but have a head"));
+        return Err(CliError::failed(
+            "the servers returned no records, but the audit log is not empty",
+        ));
     };
     let (_, records, end) = writer.finish().map_err(broken)?;
     Ok(ExportedView::new(out, &head, records, end))
 }
 
 fn previous_hash(bytes: &[u8]) -> Result<[u8; 32], CliError> {
-    bytes.try_into().map_err(|_| CliError::failed("the server's previous_hash has not 32 bytes"))
+    bytes
+        .try_into()
+        .map_err(|_| CliError::failed("the server's previous_hash is not 32 bytes long"))
 }
 
 /// The `.part` file that holds an audit export until the export is complete.

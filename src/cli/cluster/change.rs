@@ -97,16 +97,16 @@ impl Change {
                 let id = node.node_id;
                 let entry = client.add_learner(node).await?.position;
                 let what = if member_state(&status, id) == MemberState::Voter {
-                    format!("node {id} is a member and has a vote")
+                    format!("node {id} is a voting member")
                 } else {
-                    let next = format!("give it a vote with `holdfast cluster promote {id}`");
+                    let next = format!("promote it with `holdfast cluster promote {id}`");
                     format!("node {id} is a learner; {next}")
                 };
                 (what, before.is_before(entry))
             }
             Self::Promote(id) => {
                 let entry = client.promote(NodeId::new(id)).await?.position;
-                (format!("node {id} has a vote"), before.is_before(entry))
+                (format!("node {id} is a voter"), before.is_before(entry))
             }
             Self::Remove(id) => {
                 let entry = client.remove_node(NodeId::new(id)).await?.position;
@@ -115,7 +115,7 @@ impl Change {
             }
             Self::Transfer(to) => {
                 let leader = client.transfer_leadership(to.map(NodeId::new)).await?;
-                (format!("node {leader} leads"), leader.get() != before.leader)
+                (format!("node {leader} is the leader"), leader.get() != before.leader)
             }
         };
         Ok(ChangedView { what, changed })

@@ -31,7 +31,7 @@ pub(super) async fn run(
     match (member_state(&status, old), member_state(&status, new)) {
         (MemberState::Absent, MemberState::Voter) => {
             print(
-                format!("nothing to do: node {new} has a vote, and node {old} is not a member"),
+                format!("nothing to do: node {new} is a voter, and node {old} is not a member"),
                 false,
             )?;
             return Ok(Exit::Ok);
@@ -49,7 +49,7 @@ pub(super) async fn run(
             steps(context, client, old, node, new_state).await?;
         }
     }
-    print(format!("node {new} has taken the place of node {old}"), true)?;
+    print(format!("node {new} has replaced node {old}"), true)?;
     Ok(Exit::Ok)
 }
 
@@ -66,17 +66,20 @@ async fn steps(
         CliError::new(error.exit(), format!("{what}: {error}; {then}"))
     };
     // This is also sent for an existing member, so that the servers check that it is the same node.
-    client.add_learner(node).await.map_err(|e| step("adding it failed", "nothing changed", e))?;
+    client
+        .add_learner(node)
+        .await
+        .map_err(|e| step("adding the new server failed", "nothing changed", e))?;
     if new_state == MemberState::Voter {
-        context.printer.progress(format!("node {new} has a vote already"));
+        context.printer.progress(format!("node {new} is already a voter"));
     } else {
-        context.printer.progress(format!("node {new} is a learner and catches up"));
+        context.printer.progress(format!("node {new} is a learner and is catching up"));
         promote_when_caught_up(context, client, NodeId::new(new)).await.map_err(|error| {
             let then =
                 format!("it stays a learner: continue with `holdfast cluster promote {new}`");
-            step("giving it a vote failed", &then, error)
+            step("promoting the new server failed", &then, error)
         })?;
-        context.printer.progress(format!("node {new} has a vote"));
+        context.printer.progress(format!("node {new} is a voter"));
     }
     client.remove_node(NodeId::new(old)).await.map_err(|error| {
         let then = format!("continue with `holdfast cluster remove-node {old}`");

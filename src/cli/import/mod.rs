@@ -131,7 +131,7 @@ impl Show for ImportView {
         let mut sheet = TextOutput::new().key_values([
             ("keys read", self.keys.to_string()),
             (taken, self.taken.to_string()),
-            ("there already", self.known.to_string()),
+            ("already stored", self.known.to_string()),
             ("repaired", self.repaired.len().to_string()),
             ("refused", self.refused.len().to_string()),
             ("without an id", self.without_id.len().to_string()),
@@ -158,7 +158,7 @@ impl Show for ImportView {
         });
         let missing = self.missing.iter().flatten();
         let missing =
-            missing.map(|key| format!("not here: key {} of {}", key.protector_id, key.computer));
+            missing.map(|key| format!("not stored: key {} of {}", key.protector_id, key.computer));
         let without = self.without_key.iter().map(|name| format!("without a key: {name}"));
         let notes = self.notes.iter().map(|note| format!("note: {note}"));
         for lines in [
@@ -289,7 +289,7 @@ impl ImportView {
                     place,
                     computer,
                     protector_id: Some(protector),
-                    why: "is another one than was imported by this id before, and that stays. If this one is right, `holdfast key escrow` adds it".to_owned(),
+                    why: "differs from the key already imported with this id, which is kept. If this one is right, `holdfast key escrow` adds it".to_owned(),
                 });
             }
         }
@@ -318,7 +318,7 @@ impl PendingKey {
         let host_name = qualified_name(&found.computer);
         let number = u32::from(found.protector.is_none());
         if number > 0 && host_name.is_empty() {
-            return Err("has neither an id nor a computer: nobody would find it".to_owned());
+            return Err("has neither an id nor a computer: no search could find it".to_owned());
         }
         let protector = found.protector.unwrap_or_else(|| derive_key_id(&host_name, number));
         // A key without a known computer gets a device of its own.

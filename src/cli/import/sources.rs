@@ -141,9 +141,8 @@ impl Sources {
             return Ok(known.clone());
         }
         let user = self.user.as_deref();
-        let user = user.ok_or_else(|| {
-            CliError::usage("give --user: nobody may read keys without logging in")
-        })?;
+        let user =
+            user.ok_or_else(|| CliError::usage("give --user: keys cannot be read anonymously"))?;
         let password = match &self.password_file {
             Some(path) => secret(path)?,
             None => {
@@ -197,7 +196,7 @@ impl Sources {
         imported: &mut ImportResult,
     ) -> Result<(), CliError> {
         printer.progress(
-            "each key that is read leaves a record in Entra's audit log: tell those who watch it",
+            "each key that is read leaves a record in Entra's audit log: notify the team that monitors it",
         );
         let fetcher = provider_config(&system_roots())
             .and_then(|tls| Fetcher::with_tls(&tls, graph::FETCH_OPTIONS));

@@ -128,12 +128,13 @@ fn respond<B>(
     match login.code(request.uri().query().unwrap_or_default()) {
         Err(LoginError::Foreign(what)) => {
             let text = format!(
-                "This is no answer to the login that waits here ({what}). It still waits: open the address that `holdfast login` has printed last."
+                "This response does not match the pending login ({what}). To continue, open the address that `holdfast login` has printed last."
             );
             (page(StatusCode::BAD_REQUEST, &text), None)
         }
         answer => {
-            let text = "Holdfast has the answer. See the terminal; this window can be closed.";
+            let text =
+                "Holdfast has received the response. See the terminal; this window can be closed.";
             (page(StatusCode::OK, text), Some(answer))
         }
     }

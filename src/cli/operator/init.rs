@@ -57,7 +57,7 @@ pub(super) async fn run(context: &Context, args: SplitInitArgs) -> CommandResult
             Ok(Exit::Ok)
         }
         Err(error) => {
-            let done = "the cluster was made with them";
+            let done = "the cluster was initialised with the new shares";
             Err(handed.after_failure(error, done, context.printer))
         }
     }

@@ -93,7 +93,8 @@ pub async fn run(context: &Context, command: OperatorCommand) -> CommandResult {
         OperatorCommand::Reseal => rotate::reseal(context).await,
         OperatorCommand::Seal { reason } => {
             let changed = context.connection.client()?.seal_cluster(&reason).await?;
-            let what = "the cluster is sealed: no key is opened until `holdfast operator unseal`";
+            let what =
+                "the cluster is sealed: no key can be decrypted until `holdfast operator unseal`";
             context.printer.print(&ChangedView { what: what.to_owned(), changed })?;
             Ok(Exit::Ok)
         }
@@ -105,7 +106,9 @@ async fn status(context: &Context) -> CommandResult {
         futures::join!(nodes::query_seal_status(context, None), nodes::confirmed(context));
     let rows = rows?;
     if let Err(error) = &confirmed {
-        let what = format!("note: no majority says how the root key is split: {error}");
+        let what = format!(
+            "note: failed to read the root key's share configuration from a quorum: {error}"
+        );
         context.printer.progress(what);
     }
     let view = SealStatusView::new(&rows, confirmed.ok());

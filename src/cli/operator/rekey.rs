@@ -46,7 +46,7 @@ pub(super) async fn run(context: &Context, args: RekeyArgs) -> CommandResult {
             let changed = changed.map_err(|error| file_after_failure(error, &path))?;
             context.printer.print(&RekeyView { changed, shares: None })?;
             context.printer.progress(format!(
-                "note: {} has to take the place of auto_unseal_key_file on every server before it restarts",
+                "note: {} must replace auto_unseal_key_file on every server before it restarts",
                 path.display()
             ));
             Ok(Exit::Ok)
@@ -72,7 +72,7 @@ fn file_after_failure(error: ClientError, path: &Path) -> CliError {
     if outcome_uncertain {
         error.add_advice(format!(
             "it is not known whether the root key was changed. Keep {} and the current one, and repeat the command until it succeeds: then the \
-             new one counts",
+             new root key is in effect",
             path.display()
         ));
     }

@@ -28,7 +28,7 @@ pub(super) async fn rotate(context: &Context, args: &RotateArgs) -> CommandResul
     context.printer.print(&RotatedView { epoch: rotated.epoch, changed: rotated.changed })?;
     if rotated.changed {
         context.printer.progress(
-            "note: keys that are stored are sealed to older epochs still; `holdfast operator reseal` seals them to this one",
+            "note: stored keys are still encrypted to older epochs; `holdfast operator reseal` re-encrypts them to this epoch",
         );
     }
     Ok(Exit::Ok)
@@ -42,7 +42,7 @@ struct RotatedView {
 
 impl Show for RotatedView {
     fn text_output(&self) -> TextOutput {
-        let note = if self.changed { "" } else { " (an earlier call made it; nothing changed)" };
+        let note = if self.changed { "" } else { " (created by an earlier call; nothing changed)" };
         TextOutput::new().line(format!("epoch {} is the newest{note}", self.epoch))
     }
 }
@@ -109,7 +109,7 @@ impl Show for ResealView {
             ("keys checked", number(self.looked_at)),
             ("resealed", number(self.resealed)),
             ("changed meanwhile", number(self.changed_meanwhile)),
-            ("DON'T OPEN", number(self.failed)),
+            ("DECRYPTION FAILED", number(self.failed)),
         ])
     }
 }

@@ -90,7 +90,7 @@ impl ShareArgs {
         let written = self.write_all(dir, shares, &mut files);
         written.map_err(|(path, error)| {
             remove(&files, context.printer);
-            CliError::usage(format!("{}: {error}; nothing was made", path.display()))
+            CliError::usage(format!("{}: {error}; nothing was created", path.display()))
         })?;
         Ok(files)
     }
@@ -153,7 +153,7 @@ fn show(shares: &[Share], printer: Printer) -> Result<(), CliError> {
         sheet.line(format!("share {number}: {}", share.expose_text().as_str()))
     });
     printer.print_or_fail(&sheet.line("")).map_err(|mut error| {
-        error.add_advice("nothing was made".to_owned());
+        error.add_advice("nothing was created".to_owned());
         error
     })
 }

@@ -142,7 +142,7 @@ impl Show for UnsealView {
                 (Some(true), _) if node.was_unsealed => "unsealed already".to_owned(),
                 (Some(true), _) => "unsealed".to_owned(),
                 (_, Some(given)) => format!("{given} of {}", self.threshold),
-                (_, None) => "NOT TAKEN".to_owned(),
+                (_, None) => "NOT ACCEPTED".to_owned(),
             };
             [node.node_id.to_string(), node.client_address.clone(), state, dash(&node.error)]
         });

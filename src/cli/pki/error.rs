@@ -73,10 +73,10 @@ pub enum PkiError {
     #[error("the {0} CA has expired")]
     CaExpired(&'static str),
     /// The PKCS #12 file could not be created.
-    #[error("the file for browsers can't be made")]
+    #[error("the PKCS#12 file for browsers can't be created")]
     BrowserFile(#[from] p12_keystore::error::Error),
     /// The certificate could not be generated.
-    #[error("the certificate can't be made")]
+    #[error("the certificate can't be created")]
     Generate(#[from] rcgen::Error),
 }
 

@@ -78,6 +78,7 @@ pub(super) async fn run(context: &Context, args: AuditArgs) -> CommandResult {
     let report = context.connection.client()?.recovery_audit(&request).await;
     let report = report.map_err(|error| with_stale_hint(error, args.stale))?;
     let standing = describe_freshness(&report.head);
-    let heading = format!("made at {} from the audit trail, {standing}", time(report.head.time_ms));
+    let heading =
+        format!("generated at {} from the audit log, {standing}", time(report.head.time_ms));
     show(context, report, heading).await
 }

@@ -145,7 +145,7 @@ pub enum EvidenceError {
     /// An exported audit record's hash differs from the trusted hash in an anchor: the log was
     /// rewritten at or before that record.
     #[error(
-        "record {known} has another hash than {source_of} shows: the chain was rewritten at this record or before{}",
+        "record {known} has another hash than {source_of} shows: the audit log was rewritten at this record or before{}",
         after(*good)
     )]
     Rewritten {

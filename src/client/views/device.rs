@@ -213,7 +213,7 @@ impl Show for DeviceAnswerView {
             "key",
             "encryption",
             "reported",
-            "key proven",
+            "key verified",
             "mounted at",
             "key id",
         ];

@@ -79,7 +79,7 @@ pub fn user_text(user: &v1::User) -> String {
 /// The warning shown for a device whose id is shared by several machines.
 pub(crate) const SHARED: &str = "several machines have used this device id: the host and users may belong to another machine. Rely on the key id that the machine shows";
 /// The warning that the help desk sees with a key whose device is on the deny-list.
-pub const DENIED: &str = "This device is on the deny-list and may be stolen. Ask an administrator before you give its key to anybody.";
+pub const DENIED: &str = "This device is on the deny-list and may be stolen. Ask an administrator before you disclose its key.";
 
 /// Formats a key version for display: its number, or `imported` for an imported key.
 pub fn key_version(version: u32) -> String {

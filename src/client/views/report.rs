@@ -26,7 +26,7 @@ pub fn report_heading(head: &v1::RunReportResponse) -> String {
         version => format!("version {version} of the policy"),
     };
     let made = time(head.time_ms);
-    format!("made at {made} by {policy}, {}", describe_freshness(head))
+    format!("generated at {made} using {policy}, {}", describe_freshness(head))
 }
 
 /// Describes the log index that a report was read at, and how stale that state is.

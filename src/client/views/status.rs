@@ -225,7 +225,7 @@ impl MemberView {
         } else if self.disk_low == Some(true) && self.error.is_empty() {
             "disk low"
         } else if self.frozen == Some(true) && self.error.is_empty() {
-            "frozen for a copy"
+            "frozen for a disk copy"
         } else if self.copied == Some(true) && self.error.is_empty() {
             "started from a disk copy"
         } else {
@@ -287,15 +287,15 @@ impl Show for StatusView {
             ("leader", leader),
             ("majority", if self.quorum { "answers" } else { "DOES NOT ANSWER" }.to_owned()),
             ("state version", self.state_version.to_string()),
-            ("quotas of disclosures", lifted),
+            ("disclosure quotas", lifted),
         ];
         let restored = self.restored.as_ref().map(|last| {
             let state = time(last.state_time_ms);
             let since = format!(
-                "{} of {} devices have called since, and {} have sent a newer key",
+                "{} of {} devices have checked in since, and {} have sent a newer key",
                 last.called, last.devices, last.newer
             );
-            ("restored", format!("as it was at {state}; {since}"))
+            ("restored", format!("to the state of {state}; {since}"))
         });
         TextOutput::new().key_values(facts.into_iter().chain(restored)).line("").table(header, rows)
     }

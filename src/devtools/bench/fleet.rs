@@ -136,7 +136,7 @@ fn raise_file_limit(args: &BenchArgs) -> Result<(), CliError> {
     }
     if let Some(most) = now.maximum.filter(|most| *most < wanted) {
         let what = format!(
-            "so many devices need {wanted} open files, and {most} are allowed (ulimit -n): take fewer --devices"
+            "the devices need {wanted} open files, but the limit is {most} (ulimit -n): reduce --devices"
         );
         return Err(CliError::usage(what));
     }
@@ -248,7 +248,7 @@ fn call_all(
     errand: &WorkloadPhase,
 ) -> Result<(PhaseCounters, Duration), CliError> {
     let latency =
-        histogram().map_err(|error| CliError::failed(format!("making a histogram: {error}")))?;
+        histogram().map_err(|error| CliError::failed(format!("creating a histogram: {error}")))?;
     let tally =
         Mutex::new(PhaseCounters { latency, failed: 0, repeated: 0, troubles: BTreeMap::new() });
     let mut rng = rand::rng();

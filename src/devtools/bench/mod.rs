@@ -262,5 +262,5 @@ async fn measure(
 /// Creates a temporary directory that is removed on drop.
 pub(crate) fn temporary_dir() -> Result<tempfile::TempDir, CliError> {
     let made = tempfile::Builder::new().prefix("holdfast-").tempdir();
-    made.map_err(|error| CliError::failed(format!("making a temporary directory: {error}")))
+    made.map_err(|error| CliError::failed(format!("creating a temporary directory: {error}")))
 }

@@ -45,7 +45,7 @@ const MASS_RECOVERY_WINDOW: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) async fn run(context: &Context, args: &BenchArgs) -> CommandResult {
     if !args.local {
-        let what = "people log in at a provider that the measurement brings along: give --local";
+        let what = "the portal benchmark needs its built-in identity provider: give --local";
         return Err(CliError::usage(what));
     }
     let (dir, _temporary) = directory(args)?;
@@ -97,7 +97,7 @@ async fn measure(
     let before = UsageSample::of(&pids);
     let measured = load::run(people, 1, Duration::from_secs(args.seconds)).await;
     let measured =
-        measured.map_err(|error| CliError::failed(format!("making a histogram: {error}")))?;
+        measured.map_err(|error| CliError::failed(format!("creating a histogram: {error}")))?;
     let usage = UsageSample::of(&pids).since(&before);
     let leadership = [leadership_before, identities.leadership().await];
     cluster.check_running()?;

@@ -146,11 +146,11 @@ impl Report {
             return "the leader is unknown".to_owned();
         };
         let name = |leadership: Leadership| match leadership {
-            Leadership { leader_id: 0, term } => format!("nobody in term {term}"),
+            Leadership { leader_id: 0, term } => format!("no leader in term {term}"),
             Leadership { leader_id, term } => format!("node {leader_id} in term {term}"),
         };
         if before == after {
-            return format!("leader all the time: {}", name(before));
+            return format!("leader throughout the run: {}", name(before));
         }
         format!("ELECTION under load: {} led before, {} after", name(before), name(after))
     }

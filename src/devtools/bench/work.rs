@@ -35,7 +35,7 @@ impl Work {
             Self::Escrow(workers, lanes) => run(workers, lanes, time).await,
             Self::Call(workers, lanes) => run(workers, lanes, time).await,
         };
-        measured.map_err(|error| CliError::failed(format!("making a histogram: {error}")))
+        measured.map_err(|error| CliError::failed(format!("creating a histogram: {error}")))
     }
 }
 

@@ -53,7 +53,7 @@ pub(super) async fn run_agent(story: &mut Narrator, dir: PathBuf) -> Result<(), 
     let leader = cluster.leader().await?;
     story.begin("The leader is killed (kill -9)")?;
     cluster.kill_node(leader).await?;
-    story.note(format!("server {leader} is dead; nobody at the laptop notices"))?;
+    story.note(format!("server {leader} is dead; the laptop is not affected"))?;
     story.pass()?;
     let old = disclose(story, &laptop).await?;
     rotate(story, &laptop, &old).await?;
@@ -64,7 +64,7 @@ pub(super) async fn run_agent(story: &mut Narrator, dir: PathBuf) -> Result<(), 
 /// Checks the prerequisites of the agent demo: root privileges, cryptsetup and mkfs.ext4.
 fn check_machine() -> Result<(), CliError> {
     let skipped = |what: &str| {
-        let line = format!("SKIPPED: {what}; `holdfast demo` tells the servers' story without it");
+        let line = format!("SKIPPED: {what}; `holdfast demo` runs the server demo without it");
         Err(CliError::failed(line))
     };
     if !rustix::process::geteuid().is_root() {
@@ -78,7 +78,7 @@ fn check_machine() -> Result<(), CliError> {
 }
 
 async fn set_up(story: &mut Narrator, dir: &Path) -> Result<(LocalCluster, String), CliError> {
-    story.begin("Three servers start and are made into one cluster")?;
+    story.begin("Three servers start and form a cluster")?;
     let mut cluster = LocalCluster::prepare(LocalOptions::of_this_program(&dir.join("servers"))?)?;
     let enrolment_addrs = cluster.open_ports("enrolment_listen")?.join(",");
     cluster.start().await?;
@@ -129,7 +129,9 @@ async fn enrol(
     config.insert("keys".to_owned(), keys.into());
     replace_private(&laptop.config, config.to_string().as_bytes()).map_err(failed)?;
     laptop.agent(&["enrol", "--token", &file.display().to_string()], "").await?;
-    story.note(format!("device {device}; its private key was made on it and never left"))?;
+    story.note(format!(
+        "device {device}; its private key was generated on it and never leaves it"
+    ))?;
     story.pass()?;
     Ok(laptop)
 }
@@ -145,7 +147,7 @@ async fn protect(story: &mut Narrator, laptop: &Laptop) -> Result<Child, CliErro
     .await?;
     let disk = laptop.disk.display().to_string();
     let done = laptop.agent(&["protect", "--wait", &disk], PASSPHRASE).await?;
-    story.note("a recovery key was made, sealed, and stored by a majority of the servers; only its receipt let encryption begin")?;
+    story.note("a recovery key was generated, encrypted, and stored by a majority of the servers; only its receipt let encryption begin")?;
     story.note(done.pointer("/volumes/0/says").and_then(Value::as_str).unwrap_or_default())?;
     if !laptop.unlocks(PASSPHRASE).await? {
         return Err(CliError::failed("the user's passphrase does not open the disk"));
@@ -212,7 +214,7 @@ async fn rotate(story: &mut Narrator, laptop: &Laptop, old: &str) -> Result<(), 
     laptop.agent(&["report"], "").await?;
     let after = laptop.key().await?;
     story.note(format!(
-        "{} is replaced by {}; nobody was asked anything",
+        "{} is replaced by {}; no user action was needed",
         before.prefix(),
         after.prefix()
     ))?;

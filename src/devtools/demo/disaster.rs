@@ -42,7 +42,7 @@ pub(super) async fn run_disaster(story: &mut Narrator, dir: PathBuf) -> Result<(
     story.begin("A new server is restored from the surviving disk")?;
     restore(story, &mut stage, REPLACEMENT_NODES[0], &["--unsigned", text(&one_disk)]).await?;
     story
-        .note(format!("all keys are back {:.1} s after the fire", burnt.elapsed().as_secs_f64()))?;
+        .note(format!("all keys are back {:.1} s after the loss", burnt.elapsed().as_secs_f64()))?;
     story.pass()?;
 
     story.begin("Now all servers are lost. Only the nightly backup is left")?;
@@ -79,7 +79,7 @@ async fn restore(
     for key in &stage.keys {
         let prefix = key.escrow.protector.prefix();
         if !key.matches(&help_desk.disclose(&key.request()?).await?) {
-            return Err(CliError::failed(format!("key {prefix}... came back as another one")));
+            return Err(CliError::failed(format!("key {prefix}... differs from the escrowed key")));
         }
         story.note(format!("{prefix} -> {} (same as escrowed)", key.display_text()))?;
     }

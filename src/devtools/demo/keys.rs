@@ -71,7 +71,7 @@ impl DemoKey {
             ProtectorKind::BitLockerRecoveryPassword => self.key.expose_secret().to_owned(),
             ProtectorKind::Luks2RecoveryKey | ProtectorKind::SnapdRecoveryKey => {
                 let first = self.key.expose_secret().get(..8).unwrap_or_default();
-                format!("{first}-... (made just now: the rest is not shown)")
+                format!("{first}-... (newly generated: the rest is not shown)")
             }
         }
     }

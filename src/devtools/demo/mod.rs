@@ -127,7 +127,7 @@ async fn set_up(story: &mut Narrator, dir: PathBuf) -> Result<DemoState, CliErro
     }
     story.pass()?;
 
-    story.begin("They are made into one cluster, and people get roles")?;
+    story.begin("The cluster is initialised, and users are granted roles")?;
     cluster.ensure_initialised().await?;
     cluster.wait_healthy(STEP_TIMEOUT).await?;
     let help_desk: OperatorName = "helen".parse()?;
@@ -139,7 +139,7 @@ async fn set_up(story: &mut Narrator, dir: PathBuf) -> Result<DemoState, CliErro
         cluster.pki().cluster(),
         cluster.leader().await?
     ))?;
-    story.note("helen is help desk, arthur is auditor; nobody else may read anything")?;
+    story.note("helen is help desk, arthur is auditor; no other user may read anything")?;
     story.pass()?;
 
     let writer_device = DeviceId::new(Uuid::new_v4());
@@ -152,7 +152,7 @@ async fn set_up(story: &mut Narrator, dir: PathBuf) -> Result<DemoState, CliErro
 
 async fn escrow(story: &mut Narrator, stage: &mut DemoState) -> Result<(), CliError> {
     story.begin("A laptop escrows five recovery keys")?;
-    story.note("Each is sealed on the laptop, and servers store only that. The receipt is signed, and checked before the key is used.")?;
+    story.note("Each is encrypted on the laptop; servers store only ciphertext. The receipt is signed, and checked before the key is used.")?;
     let agent = stage.cluster.client(&stage.cluster.agent(stage.cluster.device())?)?;
     for key in &mut stage.keys {
         let receipt = agent.escrow(&key.escrow, &key.key, None).await?;
@@ -222,7 +222,7 @@ async fn disclose(story: &mut Narrator, stage: &DemoState) -> Result<(), CliErro
         }
         let disclosed = stage.help_desk.disclose(&key.request()?).await?;
         if !key.matches(&disclosed) {
-            return Err(CliError::failed(format!("key {prefix}... came back as another one")));
+            return Err(CliError::failed(format!("key {prefix}... differs from the escrowed key")));
         }
         story.note(format!(
             "{prefix} -> {} (same as escrowed; {}, audit record {})",
@@ -261,8 +261,7 @@ async fn restart(story: &mut Narrator, stage: &mut DemoState, killed: u64) -> Re
 }
 
 async fn seal(story: &mut Narrator, stage: &DemoState, writers: &Writers) -> Result<(), CliError> {
-    story
-        .begin("Somebody may be reading keys who should not: an administrator seals all servers")?;
+    story.begin("Unauthorised access to keys is suspected: an administrator seals all servers")?;
     let administrator = stage.cluster.administrator()?;
     administrator.seal_cluster("incident 7").await?;
     let key = stage.keys.first().ok_or_else(|| CliError::failed("there are no keys"))?;
@@ -281,9 +280,9 @@ async fn seal(story: &mut Narrator, stage: &DemoState, writers: &Writers) -> Res
     story.note("laptops can still escrow: storing a key does not require decrypting it")?;
     administrator.unseal_cluster().await?;
     if !key.matches(&stage.help_desk.disclose(&key.request()?).await?) {
-        return Err(CliError::failed(format!("key {prefix}... came back as another one")));
+        return Err(CliError::failed(format!("key {prefix}... differs from the escrowed key")));
     }
-    story.note("the administrator ends it, and helen gets the key; all of that is on record")?;
+    story.note("the administrator unseals, and helen gets the key; every step is audited")?;
     story.pass()
 }
 
@@ -313,7 +312,7 @@ async fn delete_state_store(
 }
 
 async fn audit(story: &mut Narrator, stage: &DemoState, written: u64) -> Result<(), CliError> {
-    story.begin("The auditor reads the audit trail and verifies it")?;
+    story.begin("The auditor reads the audit log and verifies it")?;
     let writer = format!("agent/{}", stage.writer_device);
     let mut listing = stage.auditor.audit_records(&AuditFilter::default());
     let mut chain = ChainVerifier::new();
@@ -342,10 +341,10 @@ async fn audit(story: &mut Narrator, stage: &DemoState, written: u64) -> Result<
         )));
     }
     if receipts < stage.keys.len() {
-        return Err(CliError::failed("the audit trail does not hold what the receipts say"));
+        return Err(CliError::failed("the audit log does not match the receipts"));
     }
     story.note(format!(
-        "The hash chain holds over all {} records; all five receipts lie on it.",
+        "The hash chain of all {} records is valid; all five receipts match it.",
         end.sequence
     ))?;
     story.pass()

@@ -34,7 +34,7 @@ impl Show for Summary {
         let steps = self.steps.len();
         TextOutput::new()
             .line("")
-            .line(format!("All {steps} steps held, in {:.1} s.", self.seconds))
+            .line(format!("All {steps} steps passed in {:.1} s.", self.seconds))
     }
 }
 
@@ -89,10 +89,9 @@ impl Narrator {
     pub(super) fn failed(&self, error: &CliError) -> CliError {
         let step = self.steps.last().filter(|step| !step.held);
         match step {
-            Some(step) => CliError::failed(format!(
-                "step {} ({}) does not hold: {error}",
-                step.number, step.title
-            )),
+            Some(step) => {
+                CliError::failed(format!("step {} ({}) failed: {error}", step.number, step.title))
+            }
             None => CliError::failed(error.to_string()),
         }
     }

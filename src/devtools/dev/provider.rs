@@ -67,7 +67,8 @@ struct TokenRequest {
 /// Creates the development identity provider with a new signing key, and returns its HTTP routes.
 pub(super) fn router(issuer: String) -> Result<Router, CliError> {
     let pair = KeyPair::generate_for(&PKCS_ED25519);
-    let pair = pair.map_err(|error| CliError::failed(format!("a key can't be made: {error}")))?;
+    let pair =
+        pair.map_err(|error| CliError::failed(format!("failed to generate a key: {error}")))?;
     let provider = Arc::new(Provider {
         issuer,
         key: EncodingKey::from_ed_der(&pair.serialize_der()),

@@ -55,7 +55,7 @@ pub enum LocalError {
     #[error("there is no node {0}")]
     NoNode(u64),
     /// A server exited unexpectedly.
-    #[error("node {node} ended by itself ({status}); the end of its log:\n{last}")]
+    #[error("node {node} exited unexpectedly ({status}); the end of its log:\n{last}")]
     Exited {
         node: u64,
         status: String,
@@ -80,7 +80,7 @@ pub enum LocalError {
         waited: Duration,
     },
     /// Certificates could not be created.
-    #[error("making certificates: {0}")]
+    #[error("generating certificates: {0}")]
     Pki(#[from] PkiError),
     /// An API call to the local cluster failed, or its client could not be created.
     #[error(transparent)]

@@ -64,7 +64,7 @@ pub(super) async fn run(context: &Context, args: &CheckArgs) -> CommandResult {
     };
     let disclosed = connection.client()?.disclose(&request).await?;
     if disclosed.recovery_key.expose_secret() != key.expose_secret() {
-        return Err(CliError::failed("another key came back than was escrowed"));
+        return Err(CliError::failed("the disclosed key differs from the escrowed key"));
     }
     context
         .printer
@@ -81,7 +81,7 @@ struct CheckView {
 impl Show for CheckView {
     fn text_output(&self) -> TextOutput {
         TextOutput::new().line(format!(
-            "it works: a key was escrowed and disclosed again. The audit trail has both, for the made-up device {DEVICE} ({})",
+            "it works: a key was escrowed and disclosed again. The audit log records both, for the test device {DEVICE} ({})",
             self.device
         ))
     }

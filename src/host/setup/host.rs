@@ -58,7 +58,7 @@ pub(super) fn has_joined() -> bool {
 pub(super) fn check() -> Result<(), CliError> {
     if !rustix::process::geteuid().is_root() {
         return Err(CliError::usage(
-            "run it as root: it makes a user, files in /etc and a service",
+            "run it as root: it creates a user, files in /etc and a service",
         ));
     }
     let data = Path::new(DATA).join("data");
@@ -70,7 +70,7 @@ pub(super) fn check() -> Result<(), CliError> {
     }
     for port in PORTS {
         if let Err(error) = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)) {
-            return Err(CliError::usage(format!("port {port} can't be listened at: {error}")));
+            return Err(CliError::usage(format!("can't listen on port {port}: {error}")));
         }
     }
     run("systemctl", &["--version"])
@@ -135,7 +135,7 @@ pub(super) async fn service(steps: &mut Steps) -> Result<(), CliError> {
     wait_for_health(
         "/livez",
         START_TIMEOUT,
-        "the server does not start: journalctl -u holdfast says why",
+        "the server does not start: see journalctl -u holdfast",
     )
     .await
 }

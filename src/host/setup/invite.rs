@@ -159,7 +159,7 @@ impl Inviter {
                 .line("")
                 .line(format!("  holdfast setup server --host {host} --join"))
                 .line("")
-                .line("and paste this. It is good once, for an hour:")
+                .line("and paste this. It is valid for one use within an hour:")
                 .line("")
                 .line(invitation.text()),
         )?;
@@ -172,7 +172,7 @@ impl Inviter {
         let server = Server::builder().add_service(JoinServiceServer::new(listener));
         let serving =
             tokio::spawn(server.serve_with_incoming_shutdown(connections, stopped.map(drop)));
-        self.printer.progress("waiting for it; Ctrl-C takes the invitation back");
+        self.printer.progress("waiting for it; Ctrl-C cancels the invitation");
         let joined = self.join(candidate).await;
         drop(stop);
         // The outcome is decided. A caller that keeps its connection open must not delay the exit.

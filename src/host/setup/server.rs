@@ -62,7 +62,7 @@ struct RestoredArgs {
     unsigned: bool,
 }
 
-const ALREADY_A_SERVER: &str = "this host is a server already. If that one is given up, and its disk not needed: `systemctl disable --now holdfast`, and move /etc/holdfast and \
+const ALREADY_A_SERVER: &str = "this host is a server already. If that server is decommissioned and its data is not needed: `systemctl disable --now holdfast`, and move /etc/holdfast and \
                      /var/lib/holdfast away";
 
 pub(super) async fn run(context: &Context, args: SetupArgs) -> CommandResult {
@@ -201,7 +201,7 @@ async fn join_cluster(
     server_files(steps, args, &admission, key.expose_pem().as_bytes())?;
     host::service(steps).await?;
     host::backup_writer(steps)?;
-    steps.announce("waiting until this server has the state and a vote. `cluster invite` says if it can't reach it");
+    steps.announce("waiting until this server has the state and a vote. `cluster invite` reports if this server is unreachable");
     host::wait_until_joined().await?;
     let cluster_id = host::config()?.cluster_id.to_string();
     Ok(SetupView { node_id: admission.node.get(), cluster_id, first: false })
@@ -284,9 +284,9 @@ impl Show for SetupView {
         }
         sheet
             .line("Next:")
-            .line("  1. For each of the other two hosts: `holdfast cluster invite --host NAME` here, and there what it prints.")
-            .line("  2. `holdfast setup check`: escrows a made-up key and discloses it.")
+            .line("  1. For each of the other two hosts: `holdfast cluster invite --host NAME` here, then run the printed command on that host.")
+            .line("  2. `holdfast setup check`: escrows a test key and discloses it.")
             .line("  3. Copy /etc/holdfast/root.key into a safe: without it no key can ever be opened again.")
-            .line("  4. Move /etc/holdfast/pki to a machine that is no server: its keys can be used to impersonate any user or device.")
+            .line("  4. Move /etc/holdfast/pki to a machine that is not a server: its keys can be used to impersonate any user or device.")
     }
 }

@@ -190,10 +190,10 @@ fn key_health(
         problems.push("sealed to an old epoch".to_owned());
     }
     if is_ahead {
-        problems.push("proven at a time in the future: check the device's clock".to_owned());
+        problems.push("verified at a time in the future: check the device's clock".to_owned());
     }
     if days >= MAX_UNVERIFIED_DAYS {
-        problems.push(format!("not proven for {days} days"));
+        problems.push(format!("not verified for {days} days"));
     }
     let letter = report.map(|report| report.mount_point.to_string()).unwrap_or_default();
     Ok((!problems.is_empty()).then(|| {

@@ -117,7 +117,7 @@ async fn assert_stolen_invitation_is_useless(hosts: &Hosts) {
     assert_eq!(inviter.code().await, thief.code().await);
     // The invited host shows no code, so the administrator has nothing to confirm.
     let invited = Terminal::join(hosts, 2, "keys2", &invitation).await;
-    invited.assert_exit(1, "somebody else has its text").await;
+    invited.assert_exit(1, "the invitation has leaked").await;
     inviter.enter("no").await;
     inviter.assert_exit(1, "nothing was handed over").await;
     thief.assert_exit(1, "this host was not admitted").await;

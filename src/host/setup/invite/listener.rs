@@ -16,8 +16,8 @@ use tonic::{Request, Response, Status};
 
 use super::protocol::{Invitation, commitment, confirmation_code, random_bytes};
 
-const USED: &str = "the invitation was used already. If that was not you, somebody else has its text: \
-                    do not confirm the code at `holdfast cluster invite`. Make another invitation";
+const USED: &str = "the invitation was used already. If that was not you, the invitation has leaked: \
+                    do not confirm the code at `holdfast cluster invite`. Create a new invitation";
 
 /// A machine that has presented the invitation and waits for the administrator's decision.
 pub(super) struct Candidate {
@@ -73,7 +73,7 @@ impl JoinService for JoinListener {
         let request = request.into_inner();
         if !bool::from(request.token.as_ref().ct_eq(self.invitation.0.token.as_ref())) {
             return Err(Status::permission_denied(
-                "the token of the invitation is not the one that is waited for",
+                "the token does not match the pending invitation",
             ));
         }
         let key = read_csr(&request.csr, &self.uri)
