@@ -3,12 +3,8 @@
 use std::sync::Arc;
 
 use holdfast_auth::{Operation, Permit};
-use holdfast_core::crypto::testing::{CLUSTER, DEVICE, rng};
-use holdfast_core::crypto::{Binding, Part, seal};
-use holdfast_core::domain::{
-    Actor, DenialSubject, DeviceId, KeyVersion, ProtectorId, ProtectorKind, Role, Text, Timestamp,
-    VolumeId, VolumeKind,
-};
+use holdfast_core::crypto::testing::{CLUSTER, DEVICE};
+use holdfast_core::domain::{Actor, DenialSubject, DeviceId, KeyVersion, ProtectorId, Text};
 use holdfast_state::{CommandBody, ImportedKey};
 
 use crate::testing::*;
