@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use holdfast_auth::fetch::{FetchError, FetchOptions, Fetcher};
+use holdfast_core::backoff::Backoff;
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderValue, RETRY_AFTER, USER_AGENT};
 use http::{Method, Request, Response, StatusCode};
 use serde_json::Value;
@@ -356,7 +357,7 @@ impl Client<'_> {
         build: impl Fn() -> http::request::Builder,
         body: Bytes,
     ) -> Result<GraphResponse, GraphError> {
-        let mut pause = Duration::from_secs(1);
+        let mut backoff = Backoff::new(Duration::from_secs(1), MAX_RETRY_DELAY);
         for attempt in 1..=MAX_ATTEMPTS {
             let request = build()
                 .header(ACCEPT, "application/json")
@@ -372,8 +373,8 @@ impl Client<'_> {
             if !matches!(response.status.as_u16(), 429 | 503 | 504) {
                 return Ok(response);
             }
-            tokio::time::sleep(response.retry_after.unwrap_or(pause).min(MAX_RETRY_DELAY)).await;
-            pause *= 2;
+            let delay = response.retry_after.unwrap_or(backoff.next_delay());
+            tokio::time::sleep(delay.min(MAX_RETRY_DELAY)).await;
         }
         Err(response_error(url, "the server is too busy: try again later"))
     }
