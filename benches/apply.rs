@@ -24,6 +24,7 @@ const DEVICES: u128 = 10_000;
 
 fn entry(index: u64, actor: Actor, body: CommandBody) -> (Position, Entry) {
     let command = Command {
+        salt: Default::default(),
         address: None,
         actor,
         certificate: None,

@@ -16,9 +16,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "holdfast/v1/report.proto",
         "holdfast/v1/disclosure.proto",
         "holdfast/v1/change.proto",
+        "holdfast/v1/settings.proto",
+        "holdfast/v1/erasure.proto",
         "holdfast/v1/audit.proto",
         "holdfast/v1/backup.proto",
         "holdfast/v1/admin.proto",
+        "holdfast/v1/device.proto",
         "holdfast/v1/cluster.proto",
         "holdfast/v1/operator.proto",
         "holdfast/v1/enrolment.proto",
@@ -34,6 +37,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         .btree_map(".")
         .bytes(".")
+        .type_attribute(
+            ".holdfast.store.v1.Applied.outcome",
+            r#"#[allow(clippy::large_enum_variant, reason = "the large variant is the usual one")]"#,
+        )
         // Messages that carry plaintext or encrypted secrets get a hand-written `Debug`.
         .skip_debug([
             ".holdfast.v1.DiscloseKeyResponse",

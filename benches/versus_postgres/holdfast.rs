@@ -86,6 +86,7 @@ fn report(n: u32) -> Result<ReportCompliance> {
             strength: Some(CipherStrength::XtsAes256),
             unlocks: [UnlockMethod::Tpm].into(),
             recovery_keys: Default::default(),
+            recovery_keys_complete: false,
             proven: None,
         })
     };
@@ -96,8 +97,11 @@ fn report(n: u32) -> Result<ReportCompliance> {
         host_name: text("host_name", format!("pc-{n:07}.corp.example"))?,
         operating_system: text("operating_system", "Windows 11")?,
         manufacturer: text("manufacturer", "Example")?,
+        serial_number: Default::default(),
+        run: None,
         model: text("model", format!("Book {}", n % 40))?,
         users: users.collect::<Result<_, _>>()?,
+        logins: Vec::new(),
         volumes: (1..=1 + n % 2).map(volume).collect::<Result<_>>()?,
         has_tpm: Some(true),
         is_portable: Some(true),
@@ -124,6 +128,7 @@ async fn serve_and_fill(file: PathBuf, devices: u32) -> Result<()> {
 async fn propose(node: Node, n: u32) -> Result<()> {
     let report = report(n)?;
     let command = Command {
+        salt: Default::default(),
         actor: Actor::Agent(report.device),
         certificate: None,
         address: None,

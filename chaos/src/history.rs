@@ -5,11 +5,13 @@
 //! recorded interval contains the real one. The history holds everything that the checkers need.
 //! Its recovery keys are generated for the run and unlock nothing.
 
+mod life_cycle;
 mod members;
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+pub use life_cycle::LifeCycleCommand;
 pub use members::{Change, ChangeEvent, Expect, Members};
 
 /// Microseconds since the start of the run, on the harness's monotonic clock.
@@ -142,6 +144,8 @@ pub enum Call {
     AuditHead,
     /// Lists the whole audit log. Its records are verified and recorded in abbreviated form.
     AuditList,
+    /// An administrator changes the state of a device or a user; audited.
+    LifeCycle { command: LifeCycleCommand },
 }
 
 /// The completion of an operation.
@@ -212,6 +216,11 @@ pub enum Reply {
     },
     /// The report was accepted.
     Report,
+    /// A life-cycle command was accepted.
+    LifeCycle {
+        /// Whether it was stored as a pending change instead of being applied.
+        pending: bool,
+    },
     /// The device's volumes. Empty if the device is unknown.
     Device {
         /// Volume ID, key version and key ID of each volume.
@@ -260,6 +269,9 @@ pub struct Audit {
     pub outcome: String,
     /// The caller's request ID; empty if none.
     pub request: String,
+    /// Device ID; empty if none.
+    #[serde(default)]
+    pub device: String,
     /// Key ID; empty if none.
     pub protector: String,
     /// Key version; 0 if none.

@@ -130,7 +130,11 @@ pub fn run(options: Options) -> anyhow::Result<RunEnd> {
 struct Identities {
     agents: Vec<Agent>,
     help_desk: Vec<Operator>,
+    life_cycle_agents: [Agent; 2],
 }
+
+/// The user who approves the pending changes of the life-cycle workload.
+const SECOND_ADMINISTRATOR: &str = "ruth";
 
 /// Number of help-desk operators in a run.
 const HELP_DESK_OPERATORS: usize = 40;
@@ -143,13 +147,15 @@ fn operator(world: &World, name: &str) -> anyhow::Result<Operator> {
 impl Identities {
     fn create(world: &World, options: &Options, interrupt: &Interrupt) -> anyhow::Result<Self> {
         let mut rng = StdRng::seed_from_u64(options.seed ^ 0x6361_7374);
-        let mut agents = Vec::new();
-        for _ in 0..options.devices {
+        let mut agent = || -> anyhow::Result<Agent> {
             interrupt.check()?;
             let device = uuid::Builder::from_random_bytes(rng.random()).into_uuid();
             let (cert, key) = world.credentials().issue_agent(device)?;
-            agents.push(Agent { device, files: IdentityFiles { cert, key } });
-        }
+            Ok(Agent { device, files: IdentityFiles { cert, key } })
+        };
+        let agents = (0..options.devices).map(|_| agent()).collect::<anyhow::Result<_>>()?;
+        let life_cycle_agents = [agent()?, agent()?];
+        world.credentials().issue_operator(SECOND_ADMINISTRATOR)?;
         let mut help_desk = Vec::new();
         for number in 1..=HELP_DESK_OPERATORS {
             interrupt.check()?;
@@ -157,7 +163,7 @@ impl Identities {
             world.credentials().issue_operator(&name)?;
             help_desk.push(operator(world, &name)?);
         }
-        Ok(Self { agents, help_desk })
+        Ok(Self { agents, help_desk, life_cycle_agents })
     }
 }
 
@@ -285,6 +291,8 @@ impl Run {
             help_desk: identities.help_desk,
             auditor: operator(&self.world, AUDITOR)?,
             administrator: operator(&self.world, ADMINISTRATOR)?,
+            second_administrator: operator(&self.world, SECOND_ADMINISTRATOR)?,
+            life_cycle_agents: identities.life_cycle_agents,
             seed: self.options.seed,
             clients: self.options.clients,
             rate: self.options.rate,

@@ -177,6 +177,12 @@ groups:
         annotations:
           summary: "A device has enrolled again. If it was not reinstalled, its identity may have been stolen."
           runbook: "troubleshoot/alerts.html#holdfastdeviceenrolledagain"
+      - alert: HoldfastDeviceIdConflict
+        expr: max by (job) (holdfast_id_conflicts) > max by (job) (holdfast_id_conflicts offset 1h)
+        labels: { severity: ticket }
+        annotations:
+          summary: "Several running machines act as one device. A disk was cloned, or a certificate was stolen."
+          runbook: "troubleshoot/alerts.html#holdfastdeviceidconflict"
       - alert: HoldfastDeviceLeavesTooMuch
         expr: increase(holdfast_records_refused_total[1h]) > 0
         labels: { severity: ticket }
@@ -195,15 +201,28 @@ groups:
         annotations:
           summary: "The disclosure quotas are lifted for a mass recovery."
           runbook: "troubleshoot/alerts.html#holdfastmassrecovery"
-      - alert: HoldfastDualControlLoosening
+      - alert: HoldfastControlLoosening
         # The second half catches a change that was proposed and approved between two scrapes.
         expr: >
           max by (job) (holdfast_changes_pending) > 0
           or max by (job) (holdfast_changes_proposed) > max by (job) (holdfast_changes_proposed offset 1h)
         labels: { severity: page }
         annotations:
-          summary: "An administrator has proposed to loosen dual control. Unless it is cancelled, the change takes effect within 24 hours."
-          runbook: "troubleshoot/alerts.html#holdfastdualcontrolloosening"
+          summary: "An administrator has proposed to loosen a control. Unless it is cancelled, the change may take effect within 24 hours."
+          runbook: "troubleshoot/alerts.html#holdfastcontrolloosening"
+      - alert: HoldfastDeletionScheduled
+        expr: max by (job) (holdfast_deletions_scheduled) > 0
+        labels: { severity: ticket }
+        annotations:
+          summary: "The keys of {{ $value }} devices will be deleted irreversibly, unless an administrator cancels that."
+          runbook: "troubleshoot/alerts.html#holdfastdeletionscheduled"
+      - alert: HoldfastAuditRetentionBlocked
+        expr: max by (job, reason) (holdfast_audit_retention_blocked) > 0
+        for: 2h
+        labels: { severity: ticket }
+        annotations:
+          summary: "Audit records are kept beyond their retention period: {{ $labels.reason }}."
+          runbook: "troubleshoot/alerts.html#holdfastauditretentionblocked"
       - alert: HoldfastProviderKeysOld
         # A server that has fetched no keys since it started reports no age.
         expr: holdfast_oidc_keys_age_seconds > 900 or (holdfast_oidc_key_failures_total > 0 unless holdfast_oidc_keys_age_seconds)

@@ -57,6 +57,21 @@ tests:
               runbook: "troubleshoot/alerts.html#holdfastdeviceenrolledagain"
       - { eval_time: 161m, alertname: HoldfastDeviceEnrolledAgain }
 
+  - name: several machines act as one device
+    interval: 1m
+    input_series:
+      - { series: 'holdfast_id_conflicts{job="holdfast", instance="a"}', values: "0x99 1x99" }
+    alert_rule_test:
+      - { eval_time: 85m, alertname: HoldfastDeviceIdConflict }
+      - eval_time: 101m
+        alertname: HoldfastDeviceIdConflict
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: holdfast }
+            exp_annotations:
+              summary: "Several running machines act as one device. A disk was cloned, or a certificate was stolen."
+              runbook: "troubleshoot/alerts.html#holdfastdeviceidconflict"
+      - { eval_time: 161m, alertname: HoldfastDeviceIdConflict }
+
   - name: a provider's keys are old, or were never there
     interval: 1m
     input_series:
@@ -133,29 +148,52 @@ tests:
               summary: "The syslog server did not confirm the checkpoints from a. They may have been dropped in transit."
               runbook: "troubleshoot/alerts.html#holdfastauditunconfirmed"
 
+  - name: two deletions are scheduled, and a legal hold stops the archiving of the audit log
+    interval: 1m
+    input_series:
+      - { series: 'holdfast_deletions_scheduled{job="holdfast", instance="a"}', values: "0x9 2x190" }
+      - { series: 'holdfast_audit_retention_blocked{job="holdfast", instance="a", reason="legal-hold"}', values: "1x200" }
+    alert_rule_test:
+      - { eval_time: 9m, alertname: HoldfastDeletionScheduled }
+      - eval_time: 11m
+        alertname: HoldfastDeletionScheduled
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: holdfast }
+            exp_annotations:
+              summary: "The keys of 2 devices will be deleted irreversibly, unless an administrator cancels that."
+              runbook: "troubleshoot/alerts.html#holdfastdeletionscheduled"
+      - { eval_time: 119m, alertname: HoldfastAuditRetentionBlocked }
+      - eval_time: 121m
+        alertname: HoldfastAuditRetentionBlocked
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: holdfast, reason: legal-hold }
+            exp_annotations:
+              summary: "Audit records are kept beyond their retention period: legal-hold."
+              runbook: "troubleshoot/alerts.html#holdfastauditretentionblocked"
+
   - name: one change waits for two hours, and a later one is approved between two scrapes
     interval: 1m
     input_series:
       - { series: 'holdfast_changes_pending{job="holdfast", instance="a"}', values: "0x69 1x119 0x200" }
       - { series: 'holdfast_changes_proposed{job="holdfast", instance="a"}', values: "4x69 5x179 6x140" }
     alert_rule_test:
-      - { eval_time: 69m, alertname: HoldfastDualControlLoosening }
+      - { eval_time: 69m, alertname: HoldfastControlLoosening }
       - eval_time: 189m
-        alertname: HoldfastDualControlLoosening
+        alertname: HoldfastControlLoosening
         exp_alerts:
           - exp_labels: { severity: page, job: holdfast }
             exp_annotations:
-              summary: "An administrator has proposed to loosen dual control. Unless it is cancelled, the change takes effect within 24 hours."
-              runbook: "troubleshoot/alerts.html#holdfastdualcontrolloosening"
-      - { eval_time: 190m, alertname: HoldfastDualControlLoosening }
+              summary: "An administrator has proposed to loosen a control. Unless it is cancelled, the change may take effect within 24 hours."
+              runbook: "troubleshoot/alerts.html#holdfastcontrolloosening"
+      - { eval_time: 190m, alertname: HoldfastControlLoosening }
       - eval_time: 250m
-        alertname: HoldfastDualControlLoosening
+        alertname: HoldfastControlLoosening
         exp_alerts:
           - exp_labels: { severity: page, job: holdfast }
             exp_annotations:
-              summary: "An administrator has proposed to loosen dual control. Unless it is cancelled, the change takes effect within 24 hours."
-              runbook: "troubleshoot/alerts.html#holdfastdualcontrolloosening"
-      - { eval_time: 310m, alertname: HoldfastDualControlLoosening }
+              summary: "An administrator has proposed to loosen a control. Unless it is cancelled, the change may take effect within 24 hours."
+              runbook: "troubleshoot/alerts.html#holdfastcontrolloosening"
+      - { eval_time: 310m, alertname: HoldfastControlLoosening }
 
   - name: no server can reach the place for backups
     interval: 1h

@@ -21,6 +21,7 @@ use super::config::Config;
 use super::control::{self, ControlTask};
 use super::engine::{Agent, RoundOutcome, SharedStatus};
 use super::platform::{self, ShutdownSignal, notify};
+use super::run_id;
 use super::status::Status;
 use super::uploader::DeliveryError;
 
@@ -45,6 +46,7 @@ pub(super) async fn run(config: Config) -> CommandResult {
     let listener = platform::listen(&config.socket).await?;
     let (orders, inbox) = mpsc::channel(MAX_QUEUED_REQUESTS);
     let control = tokio::spawn(control::serve(listener, Arc::clone(&status), orders));
+    let heartbeat = tokio::spawn(run_id::keep_alive());
     notify("READY=1");
     // The work future may be dropped at any point: every step can be interrupted, and cryptsetup is
     // terminated with its caller.
@@ -57,6 +59,7 @@ pub(super) async fn run(config: Config) -> CommandResult {
         }
     };
     control.abort();
+    heartbeat.abort();
     platform::remove(&config.socket);
     ended
 }
@@ -70,7 +73,12 @@ async fn work(
     loop {
         let error = match Agent::open(config, Arc::clone(&status)) {
             Ok(mut agent) => {
-                run_rounds(&mut agent, &mut schedule, &mut inbox).await;
+                // Logins are recorded during a round too, which may take minutes.
+                let logins = agent.login_history();
+                tokio::select! {
+                    () = run_rounds(&mut agent, &mut schedule, &mut inbox) => {}
+                    never = logins.watch() => match never {},
+                }
                 "the disk has failed".to_owned()
             }
             // This includes a command that holds the state, which eventually finishes. A second

@@ -5,16 +5,17 @@
 
 mod certificate;
 mod delivery_error;
+mod reporting;
 mod request;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_client::console::{CliError, Exit};
-use holdfast_client::wire;
 use holdfast_core::clock::{Clock as _, SystemClock};
-use holdfast_core::domain::{User, VolumeId};
+use holdfast_core::domain::{ExemptionSubject, ProtectorId, User, UserDomains, VolumeId};
 use holdfast_core::fs::StdFs;
 use holdfast_core::fs::private::create_private_dir;
 use parking_lot::Mutex;
@@ -22,6 +23,7 @@ use parking_lot::Mutex;
 use super::VolumeError;
 use super::config::Config;
 use super::duplicates::{self, Duplicate};
+use super::logins::LoginHistory;
 use super::machine::{DeviceProfile, Machine, MachineError};
 use super::managed_volumes::ManagedVolumes;
 use super::platform;
@@ -29,7 +31,6 @@ use super::reconciler::{
     ReconcileError, Reconciler, ReconcilerOptions, ReconcilerParts, UnlockInput, VolumeReport,
     WaitReason,
 };
-use super::report::compliance;
 use super::servers::ServerLink;
 use super::spool::{Spool, SpoolError, SpooledEscrow};
 use super::status::{ProtectionStatus, SpoolStatus, SpooledKey, Status, VolumeStatus};
@@ -76,6 +77,9 @@ pub(super) struct Agent {
     finder: platform::Provider,
     reconciler: Reconciler<platform::Provider, ServerLink, platform::PlatformUnlocks>,
     managed: ManagedVolumes,
+    /// The verified keys in the last compliance report; `None` before the first one of this run.
+    reported_keys: Option<BTreeSet<ProtectorId>>,
+    logins: Arc<LoginHistory>,
     status: SharedStatus,
 }
 
@@ -144,6 +148,8 @@ impl Agent {
         };
         let agent = Self {
             managed: ManagedVolumes::open(&config.state_dir),
+            reported_keys: None,
+            logins: Arc::new(LoginHistory::open(&config.state_dir, machine.device)),
             reconciler: Reconciler::new(profile.device.clone(), reconciler_options(config), parts),
             finder: platform::provider(config),
             config: config.clone(),
@@ -261,29 +267,9 @@ impl Agent {
         })
     }
 
-    /// Reconciles the managed volumes, and sends a report if `report` is set. Rotations requested
-    /// in the response are performed immediately.
-    async fn reconcile(
-        &mut self,
-        report: bool,
-    ) -> Result<(Vec<VolumeReport>, Vec<Volume>), ReconcileError> {
-        let paths = self.discover(None).await.paths;
-        let paths: Vec<&Path> = paths.iter().map(PathBuf::as_path).collect();
-        self.reconciler.report_follows = report;
-        let mut reports = self.reconciler.round(&paths).await?;
-        self.reconciler.report_follows = false;
-        // Discover again, because the round may have changed the volumes.
-        let found = self.discover(None).await.volumes;
-        if report {
-            self.reconciler.put_report(compliance(&self.profile, &found, &reports))?;
-            // If no server accepted a key just now, none will accept the report either: leave it in
-            // the spool.
-            if self.reconciler.delivery_error().is_none_or(|delivery_error| delivery_error.partial)
-            {
-                reports = self.reconciler.round(&paths).await?;
-            }
-        }
-        Ok((reports, found))
+    /// Returns the record of console logins, which the service keeps up to date between rounds.
+    pub(super) fn login_history(&self) -> Arc<LoginHistory> {
+        Arc::clone(&self.logins)
     }
 
     /// Returns true if a disk failure has broken the spool, so that the agent must be reopened.
@@ -303,6 +289,7 @@ impl Agent {
             status.served_at_ms = Some(at.as_millis());
         }
         status.spool = spool_status(self.reconciler.spool());
+        status.logins_note = self.logins.note();
         for volume in status.update_volumes(reports, found, now) {
             log_change(&volume);
         }
@@ -355,22 +342,28 @@ impl Agent {
 
     async fn request_exemption(&self, user: Option<String>, reason: &str) -> Result<(), CliError> {
         let device = &self.profile.device;
-        let requested = user.map(|user| wire::parse_user(&user)).transpose()?;
+        let requested = user.map(|user| user.parse::<User>()).transpose()?;
         let mut users = device.users.clone();
+        for login in self.logins.logins() {
+            if !users.iter().any(|user| user.is_same(&login.user)) {
+                users.push(login.user);
+            }
+        }
         let is_match = |user: &User, requested: &User| {
-            user.name().eq_ignore_ascii_case(requested.name())
-                && user.domain().eq_ignore_ascii_case(requested.domain())
+            let domains = UserDomains::default();
+            domains.finds(requested, user) || domains.finds(user, requested)
         };
         users.retain(|user| requested.as_ref().is_none_or(|requested| is_match(user, requested)));
         if users.is_empty() {
             return Err(CliError::usage(
-                "an exemption can only be requested for users that this machine reports: list them in the configuration (`users`), and run `holdfast-agent report`",
+                "an exemption can only be requested for users that this machine reports: let them log in at the console or list them in the configuration (`users`), and run `holdfast-agent report`",
             ));
         }
         let client = self.link.client()?;
         let asked = async {
             for user in users {
-                client.request_exemption(&user, Some(device.id), reason).await?;
+                let subject = ExemptionSubject::User(user);
+                client.request_exemption(&subject, Some(device.id), reason).await?;
             }
             Ok(())
         };
@@ -453,7 +446,7 @@ fn spool_status(spool: &Spool) -> SpoolStatus {
 fn log_change(volume: &VolumeStatus) {
     let path = volume.path.display();
     match volume.standing {
-        ProtectionStatus::Protected | ProtectionStatus::Encrypting => {
+        ProtectionStatus::Protected | ProtectionStatus::Encrypting | ProtectionStatus::Exempt => {
             tracing::info!(%path, "{}", volume.says)
         }
         ProtectionStatus::NotInCare => tracing::debug!(%path, "{}", volume.says),

@@ -55,14 +55,29 @@ pub enum EnrolmentError {
         time(.0.as_millis())
     )]
     ClockAhead(Timestamp),
-    /// The certificate has expired according to the local clock, and there is no token for a new
-    /// one. No server could confirm the expiry.
+    /// The certificate has expired according to the local clock, and no server has decided on its
+    /// renewal yet.
     #[error("{}. {}", expired_message(*.at), with_causes(.unanswered))]
     Expired {
         /// The time at which the device's certificate expired.
         at: Timestamp,
         /// The error from calling the servers.
         unanswered: ClientError,
+    },
+    /// The certificate has expired, the servers refuse to renew it, and there is no valid token.
+    #[error(
+        "it expired at {} and can't be renewed: get a token from an administrator, and enrol again (holdfast-agent enrol --again). {}{}",
+        time(.at.as_millis()),
+        with_causes(.refusal.as_ref()),
+        .token_refusal.as_ref().map(|why| format!(". The token in token_file was refused: {why}")).unwrap_or_default()
+    )]
+    NotRenewable {
+        /// The time at which the device's certificate expired.
+        at: Timestamp,
+        /// The error with which the servers refused the renewal.
+        refusal: Box<ClientError>,
+        /// The reason why the servers refused the configured token; `None` if there is no token.
+        token_refusal: Option<String>,
     },
     /// Other machines use the same device id, and this machine has no alternative id.
     #[error(
@@ -108,12 +123,12 @@ fn hint(error: &ClientError) -> &'static str {
 /// Returns the message, with advice, for a certificate that expired at the given time.
 pub(crate) fn expired_message(at: Timestamp) -> String {
     format!(
-        "it expired at {} by this machine's clock: if that is right, enrol again (holdfast-agent enrol)",
+        "it expired at {} by this machine's clock: the agent renews it once it reaches an enrolment port (enrolment_servers); otherwise enrol again (holdfast-agent enrol)",
         time(at.as_millis())
     )
 }
 
-/// A summary of this device's certificate: its device id, validity and fingerprint.
+/// This device's certificate, with its device id and validity.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Certificate {
     /// The device that the certificate identifies.
@@ -122,7 +137,8 @@ pub struct Certificate {
     pub not_after: Timestamp,
     /// The earliest time at which the certificate can be renewed.
     pub renewable_from: Timestamp,
-    pub fingerprint: Fingerprint,
+    /// The certificate in DER.
+    pub der: Vec<u8>,
 }
 
 /// Returns the path of the PEM file with the device's private key and certificate.
@@ -165,7 +181,7 @@ pub fn certificate(
         device,
         not_after: leaf.not_after,
         renewable_from: leaf.renewable_from(),
-        fingerprint: Fingerprint::of(der),
+        der: der.to_vec(),
     }))
 }
 
@@ -240,7 +256,29 @@ pub async fn renew(
     old: &Certificate,
 ) -> Result<NewCertificate, EnrolmentError> {
     let key = next_key(&config.state_dir)?;
-    let got = client.renew_certificate(old.device, old.fingerprint, &key).await?;
+    let got = client.renew_certificate(old.device, Fingerprint::of(&old.der), &key).await?;
+    install_renewed(config, old, &key, &got)?;
+    Ok(got)
+}
+
+/// Renews the certificate after it has expired. The client port rejects such a certificate, so the
+/// request goes to the enrolment port, signed with the certificate's key.
+///
+/// # Errors
+/// Fails if no enrolment server is configured, the servers refuse the renewal or do not respond, or
+/// the certificate cannot be saved.
+pub(crate) async fn renew_expired(
+    config: &Config,
+    old: &Certificate,
+) -> Result<NewCertificate, EnrolmentError> {
+    if config.enrolment_servers.is_empty() {
+        return Err(EnrolmentError::NoServers);
+    }
+    let path = identity_path(&config.state_dir);
+    let old_key = DeviceKey::from_pem(&read_private(&path, MAX_FILE_BYTES)?)?;
+    let key = next_key(&config.state_dir)?;
+    let client = Client::open(config.client_options(&config.enrolment_servers, None))?;
+    let got = client.renew_expired_certificate(old.device, (&old.der, &old_key), &key).await?;
     install_renewed(config, old, &key, &got)?;
     Ok(got)
 }
@@ -259,7 +297,7 @@ pub(crate) async fn leave_shared_id(
 ) -> Result<Machine, EnrolmentError> {
     let machine = machine.with_alternative_id()?;
     let key = next_key(&config.state_dir)?;
-    let got = client.leave_shared_id(machine.device, old.fingerprint, &key).await;
+    let got = client.leave_shared_id(machine.device, Fingerprint::of(&old.der), &key).await;
     let got = got.map_err(|error| alternative_id_error(machine.device, error))?;
     install_renewed(config, old, &key, &got)?;
     machine.save(config, &platform::machine()?)?;

@@ -6,6 +6,7 @@
 //! - [`spool`] stores keys and reports until a server has them. [`uploader`] delivers them, with a
 //!   backoff ([`backoff`]) that keeps an outage from causing a flood of retries.
 //! - [`volume_store`] stores the state of the volumes, and [`report`] reports it to the servers.
+//! - `logins` records who logs in at the console.
 //! - `state_file` reads and writes the small JSON files in the state directory.
 //! - `duplicates` ensures that only one volume per id is managed, whatever copies exist.
 //! - `unlocks` provides the secrets other than recovery keys, using systemd.
@@ -29,8 +30,10 @@ mod duplicates;
 mod engine;
 pub mod enrolment;
 mod error;
+pub mod exemptions;
 #[cfg(target_os = "linux")]
 pub mod fleet;
+mod logins;
 #[cfg(target_os = "linux")]
 pub mod luks2;
 pub mod machine;
@@ -42,6 +45,7 @@ mod platform;
 pub mod program;
 pub mod reconciler;
 pub mod report;
+mod run_id;
 mod server_cache;
 pub mod servers;
 pub mod spool;

@@ -12,7 +12,7 @@
 use std::io;
 use std::path::Path;
 
-use holdfast_core::domain::{DeviceId, Text, limits};
+use holdfast_core::domain::{DeviceId, Text, is_firmware_placeholder, limits};
 use holdfast_core::fs::StdFs;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -59,6 +59,8 @@ pub struct MachineInfo {
     pub operating_system: Option<String>,
     pub manufacturer: Option<String>,
     pub model: Option<String>,
+    /// The system's serial number as reported by its firmware; `None` if unavailable.
+    pub serial_number: Option<String>,
     /// Whether the machine has a TPM; `None` if unknown.
     pub has_tpm: Option<bool>,
     /// Whether the machine is portable; `None` if unknown.
@@ -226,6 +228,8 @@ pub struct DeviceProfile {
     pub operating_system: Text,
     pub manufacturer: Text,
     pub model: Text,
+    /// The serial number from the firmware; empty if there is none, or only a placeholder.
+    pub serial_number: Text,
     /// Whether the machine has a TPM; `None` if unknown.
     pub has_tpm: Option<bool>,
     /// Whether the machine is portable; `None` if unknown.
@@ -238,11 +242,13 @@ impl DeviceProfile {
         let host_name = config.host_name.as_ref().or(info.host_name.as_ref());
         // The servers reject other names, and an odd name must not stop an escrow.
         let host_name = Text::host_name_lossy(host_name.map_or("", String::as_str));
+        let is_real = |name: &&String| !is_firmware_placeholder(name);
         Self {
             device: DeviceIdentity { id, host_name, users: config.known_users() },
             operating_system: text(info.operating_system.as_ref()),
-            manufacturer: text(info.manufacturer.as_ref()),
-            model: text(info.model.as_ref()),
+            manufacturer: text(info.manufacturer.as_ref().filter(is_real)),
+            model: text(info.model.as_ref().filter(is_real)),
+            serial_number: Text::serial_number_lossy(info.serial_number.as_deref().unwrap_or("")),
             has_tpm: info.has_tpm,
             is_portable: info.is_portable,
         }
@@ -407,5 +413,22 @@ mod tests {
         write(&root.join("proc/sys/kernel/hostname"), "Jörg's PC_1.\n");
         let odd = DeviceProfile::of(&config, id, &machine_at(&root));
         assert_eq!(odd.device.host_name.as_str(), "Jörg-s-PC_1");
+    }
+
+    #[test]
+    fn hardware_is_read_from_the_firmware_without_placeholders() {
+        let (dir, config) = config();
+        let hardware = |values: [&str; 3]| {
+            for (file, value) in ["sys_vendor", "product_name", "product_serial"].iter().zip(values)
+            {
+                write(&dir.path().join("sys/class/dmi/id").join(file), &format!("{value}\n"));
+            }
+            let id = DeviceId::from_bytes([1; 16]);
+            let profile = DeviceProfile::of(&config, id, &machine_at(dir.path()));
+            [profile.manufacturer, profile.model, profile.serial_number].map(|it| it.to_string())
+        };
+        assert_eq!(hardware(["LENOVO", "21AH", "PF3ABC12  "]), ["LENOVO", "21AH", "PF3ABC12"]);
+        assert_eq!(hardware(["To Be Filled By O.E.M.", "Default string", "00000"]), ["", "", ""]);
+        assert_eq!(hardware(["A", "B", "=PF\u{202e}3\u{7}"]), ["A", "B", "PF3"]);
     }
 }

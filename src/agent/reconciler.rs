@@ -165,6 +165,9 @@ pub struct Reconciler<P, S, U> {
     /// True if a report follows the next round. Its response may request a new key, which needs the
     /// secret that the user supplied.
     pub(super) report_follows: bool,
+    /// True if the next round must not start an encryption, because the response to the report that
+    /// follows it may exempt the volume.
+    pub(super) postpones_encryption: bool,
     /// The error of the last attempt to deliver the spool's entries; `None` if that attempt left
     /// nothing pending.
     delivery_error: Option<DeliveryError>,
@@ -197,6 +200,7 @@ where
             wrong_secret: BTreeSet::new(),
             exposed: Vec::new(),
             report_follows: false,
+            postpones_encryption: false,
             delivery_error: None,
             report: None,
         }
@@ -422,11 +426,13 @@ where
                 }
                 other => other?,
             };
-            observed.admin_key_due &=
-                !failed_unlock_steps.iter().any(|(step, _)| *step == Step::AddAdminKey);
-            observed.unlock_method_due &=
-                !failed_unlock_steps.iter().any(|(step, _)| *step == Step::AddUnlockMethod);
+            let has_failed = |step| failed_unlock_steps.iter().any(|(failed, _)| *failed == step);
+            observed.admin_key_due &= !has_failed(Step::AddAdminKey);
+            observed.unlock_method_due &= !has_failed(Step::AddUnlockMethod);
             let step = observed.next();
+            if let Some(report) = self.report_if_left_plain(&volume, id, &observed, &step) {
+                return Ok(report);
+            }
             tracing::debug!(path = %path.display(), ?step, "next step");
             let done = match step {
                 Step::AwaitReceipt | Step::AwaitVolume(_) | Step::Nothing | Step::Exhausted => {

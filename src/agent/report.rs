@@ -5,21 +5,22 @@
 //! except removable volumes and boot partitions.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use holdfast_client::{new_request_id, wire};
-use holdfast_core::domain::{VolumeId, VolumeKind, limits};
+use holdfast_core::domain::{Login, VolumeKind, limits};
 use holdfast_proto::v1;
-use sha2::{Digest as _, Sha256};
 
 use super::machine::DeviceProfile;
 use super::reconciler::VolumeReport;
-use super::volume::{Protector, ProtectorType, Volume, VolumeState};
+use super::run_id;
+use super::volume::{KeyStatus, Protector, ProtectorType, Volume, VolumeState, plain_id};
 
-/// Builds the compliance report from the discovered volumes and the reconciler's reports on the
-/// managed volumes.
+/// Builds the compliance report from the console logins, the discovered volumes and the
+/// reconciler's reports on the managed volumes.
 pub fn compliance(
     profile: &DeviceProfile,
+    logins: &[Login],
     volumes: &[Volume],
     reports: &[VolumeReport],
 ) -> v1::ReportComplianceRequest {
@@ -42,11 +43,18 @@ pub fn compliance(
         operating_system: profile.operating_system.to_string(),
         manufacturer: profile.manufacturer.to_string(),
         model: profile.model.to_string(),
+        serial_number: profile.serial_number.to_string(),
+        run_id: run_id::current().get(),
         users: profile.device.users.iter().take(limits::MAX_DEVICE_USERS).map(wire::user).collect(),
+        logins: logins.iter().map(encode_login).collect(),
         volumes: listed.take(limits::MAX_DEVICE_VOLUMES).collect(),
         has_tpm: profile.has_tpm,
         is_portable: profile.is_portable,
     }
+}
+
+fn encode_login(login: &Login) -> v1::Login {
+    v1::Login { user: Some(wire::user(&login.user)), last_login_ms: login.last_login.as_millis() }
 }
 
 fn compliance_of(volume: &Volume, report: Option<&VolumeReport>) -> Option<v1::VolumeCompliance> {
@@ -59,9 +67,16 @@ fn compliance_of(volume: &Volume, report: Option<&VolumeReport>) -> Option<v1::V
     let mount_point = mount_point.unwrap_or(&volume.path);
     let bits = volume.key_bits.map(|bits| format!(", {bits} bits")).unwrap_or_default();
     let cipher = volume.cipher.as_ref().map(|cipher| format!("{cipher}{bits}"));
-    let methods: BTreeSet<_> =
-        volume.protectors.iter().map(|one| unlock_method(&one.kind)).collect();
-    let keys: BTreeSet<_> = volume.protectors.iter().filter_map(recovery_key).collect();
+    let protectors = volume.protectors.iter().filter(|one| !has_lost_its_slot(one));
+    let methods: BTreeSet<_> = protectors.clone().map(|one| unlock_method(&one.kind)).collect();
+    let keys: BTreeSet<_> = protectors.clone().filter_map(recovery_key).collect();
+    // On a volume that the agent does not manage, a script may have escrowed a key that has no id.
+    let is_anonymous = |one: &Protector| {
+        one.own.is_none()
+            && matches!(one.kind, ProtectorType::RecoveryKey | ProtectorType::Passphrase)
+    };
+    let is_identified = report.is_some() || !protectors.clone().any(is_anonymous);
+    let is_inspected = encryption(&volume.state) != v1::EncryptionState::Unknown;
     Some(v1::VolumeCompliance {
         volume_id: id.to_string(),
         volume_kind: wire::volume_kind(volume.kind).into(),
@@ -72,6 +87,9 @@ fn compliance_of(volume: &Volume, report: Option<&VolumeReport>) -> Option<v1::V
         cipher_strength: strength(volume).into(),
         unlock_methods: methods.into_iter().map(Into::into).collect(),
         recovery_key_ids: keys.iter().take(limits::MAX_VOLUME_RECOVERY_KEYS).cloned().collect(),
+        recovery_keys_complete: is_inspected
+            && is_identified
+            && keys.len() <= limits::MAX_VOLUME_RECOVERY_KEYS,
         proven_key: report.filter(|report| report.protected).and_then(verified_key),
     })
 }
@@ -84,20 +102,6 @@ fn is_subject_to_policy(volume: &Volume) -> bool {
     let is_plain = matches!(volume.state, VolumeState::Plain { .. });
     let is_used = !volume.mount_points.is_empty() && !volume.mount_points.iter().any(is_start);
     volume.kind != VolumeKind::RemovableData && (!is_plain || is_used)
-}
-
-/// Derives an id for an unencrypted volume that has none. The id is stable for as long as the mount
-/// point is.
-fn plain_id(mount_point: &Path) -> VolumeId {
-    let hash = Sha256::new()
-        .chain_update(b"holdfast plain volume v1\0")
-        .chain_update(mount_point.as_os_str().as_encoded_bytes())
-        .finalize();
-    let mut bytes = [0; 16];
-    for (to, from) in bytes.iter_mut().zip(hash.iter()) {
-        *to = *from;
-    }
-    VolumeId::new(uuid::Builder::from_custom_bytes(bytes).into_uuid())
 }
 
 /// Returns the cipher strength. XTS uses two keys, which LUKS2 counts together and BitLocker does
@@ -136,6 +140,11 @@ const fn unlock_method(kind: &ProtectorType) -> v1::UnlockMethod {
         ProtectorType::Network => v1::UnlockMethod::Network,
         ProtectorType::AdminKey | ProtectorType::Other(_) => v1::UnlockMethod::Other,
     }
+}
+
+/// Returns true for a LUKS2 token of the agent whose key slot does not exist.
+const fn has_lost_its_slot(protector: &Protector) -> bool {
+    matches!(protector.own, Some((_, KeyStatus::Incomplete))) && protector.slot.is_none()
 }
 
 /// Returns the id by which a recovery password can be looked up.
@@ -195,7 +204,7 @@ mod tests {
     use super::*;
     use crate::reconciler::{DeviceIdentity, WaitReason};
     use crate::testing::{DEVICE, volume as id};
-    use crate::volume::{EncryptionBlocker, KeyName, KeyStatus, Progress, Slots, Unsupported};
+    use crate::volume::{EncryptionBlocker, KeyName, Progress, Slots, Unsupported};
 
     fn volume(number: u8, state: VolumeState) -> Volume {
         let plain = matches!(state, VolumeState::Plain { .. });
@@ -241,10 +250,11 @@ mod tests {
             operating_system: text.clone(),
             manufacturer: text.clone(),
             model: text,
+            serial_number: Text::default(),
             has_tpm: Some(true),
             is_portable: None,
         };
-        compliance(&profile, volumes, reports)
+        compliance(&profile, &[], volumes, reports)
     }
 
     #[test]
@@ -307,6 +317,22 @@ mod tests {
         let one = &sent.volumes[0];
         assert_eq!(one.recovery_key_ids, [ours.to_string(), theirs.to_string()]);
         assert_eq!(one.unlock_methods.len(), 2);
+    }
+
+    #[test]
+    fn removed_key_slot_is_distinguished_from_an_unchecked_volume() {
+        let name = KeyName { id: ProtectorId::from_bytes([1; 16]), version: KeyVersion::new(1) };
+        let own = Some((name, KeyStatus::Incomplete));
+        let mut emptied = volume(1, VolumeState::Locked);
+        emptied.protectors.push(Protector { kind: ProtectorType::RecoveryKey, own, slot: None });
+        let sent = report(std::slice::from_ref(&emptied), &[managed(&emptied, 1, false)]);
+        let one = &sent.volumes[0];
+        assert!(one.recovery_key_ids.is_empty() && one.recovery_keys_complete, "{one:?}");
+        assert_eq!(one.unlock_methods, [i32::from(v1::UnlockMethod::Password)]);
+        assert!(!report(&[emptied], &[]).volumes[0].recovery_keys_complete, "it is not managed");
+        let damaged = volume(1, VolumeState::Damaged);
+        let sent = report(std::slice::from_ref(&damaged), &[managed(&damaged, 1, false)]);
+        assert!(!sent.volumes[0].recovery_keys_complete);
     }
 
     #[test]

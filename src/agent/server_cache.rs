@@ -5,6 +5,7 @@
 //!   therefore gets no recovery key, and waiting for the agent to restart must not defeat this
 //!   check.
 //! - The cluster's policy for this device. The agent's own configuration can only make it stricter.
+//! - The exemptions of this device and its volumes.
 
 use std::io;
 use std::path::Path;
@@ -15,6 +16,7 @@ use holdfast_core::fs::StdFs;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use super::exemptions::Exemptions;
 use super::state_file::{State, StateFile};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,6 +25,7 @@ struct ServerState {
     escrow_key: Option<SavedEpoch>,
     /// The cluster's policy for this device in TOML, as the servers sent it.
     policy: String,
+    exemptions: Exemptions,
 }
 
 impl State for ServerState {
@@ -73,7 +76,7 @@ impl ServerCache {
     pub(super) fn save_epoch(&self, newest: EscrowEpoch) {
         let mut state = self.state.lock();
         state.escrow_key = Some(SavedEpoch { cluster: newest.cluster, epoch: newest.epoch.get() });
-        if let Err(error) = self.update_file(state.escrow_key, None) {
+        if let Err(error) = self.update_file(state.escrow_key, |_| {}) {
             tracing::warn!(path = %self.file.path().display(), %error, event = "agent.escrow_epoch_save_failed", "the epoch of the newest escrow key can't be saved");
         }
     }
@@ -96,21 +99,39 @@ impl ServerCache {
             tracing::info!(policy = text.trim_end().replace('\n', ", "), "the policy has changed");
             text.clone_into(&mut state.policy);
         }
-        if let Err(error) = self.update_file(state.escrow_key, Some(text)) {
+        let change = |saved: &mut ServerState| text.clone_into(&mut saved.policy);
+        if let Err(error) = self.update_file(state.escrow_key, change) {
             tracing::warn!(path = %self.file.path().display(), %error, event = "agent.policy_cache_save_failed", "the policy can't be saved");
         }
     }
 
-    /// Saves the given values, and keeps the saved ones for those that are `None`. A policy that is
-    /// too large to save therefore cannot prevent the epoch from being saved. An unreadable file is
+    /// Returns the exemptions that a server sent last.
+    pub(super) fn exemptions(&self) -> Exemptions {
+        self.state.lock().exemptions.clone()
+    }
+
+    /// Saves the exemptions that a server sent.
+    pub(super) fn save_exemptions(&self, exemptions: Exemptions) {
+        let mut state = self.state.lock();
+        state.exemptions = exemptions.clone();
+        let change = |saved: &mut ServerState| saved.exemptions = exemptions;
+        if let Err(error) = self.update_file(state.escrow_key, change) {
+            tracing::warn!(path = %self.file.path().display(), %error, event = "agent.policy_cache_save_failed", "the exemptions from the policy can't be saved");
+        }
+    }
+
+    /// Saves the epoch and one other change, and keeps the other saved values. A policy that is too
+    /// large to save therefore cannot prevent the epoch from being saved. An unreadable file is
     /// replaced.
-    fn update_file(&self, escrow_key: Option<SavedEpoch>, policy: Option<&str>) -> io::Result<()> {
+    fn update_file(
+        &self,
+        escrow_key: Option<SavedEpoch>,
+        change: impl FnOnce(&mut ServerState),
+    ) -> io::Result<()> {
         let saved = self.file.read().map(Option::unwrap_or_default).ok();
         let mut next = saved.clone().unwrap_or_default();
         next.escrow_key = escrow_key.or(next.escrow_key);
-        if let Some(policy) = policy {
-            policy.clone_into(&mut next.policy);
-        }
+        change(&mut next);
         if saved.as_ref() == Some(&next) { Ok(()) } else { self.file.write(&next) }
     }
 }

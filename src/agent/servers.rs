@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 
 use super::config::Config;
 use super::enrolment::{cluster, fall_back, identity_files, identity_path};
+use super::exemptions::Exemptions;
 use super::server_cache::ServerCache;
 use super::uploader::Servers;
 
@@ -39,6 +40,8 @@ struct Inner {
     /// True if the servers require a new certificate, regardless of the current one's remaining
     /// lifetime.
     needs_new_certificate: AtomicBool,
+    /// True if the servers rejected the certificate in the TLS handshake of the last call.
+    certificate_rejected: AtomicBool,
 }
 
 impl ServerLink {
@@ -54,6 +57,7 @@ impl ServerLink {
             pause: Mutex::default(),
             answered_at: Mutex::default(),
             needs_new_certificate: AtomicBool::new(false),
+            certificate_rejected: AtomicBool::new(false),
         }))
     }
 
@@ -115,9 +119,11 @@ impl ServerLink {
             }
             Ok(_) | Err(ClientError::Refused(_)) => {
                 *self.0.answered_at.lock() = Some(SystemClock.now());
+                self.0.certificate_rejected.store(false, Ordering::Relaxed);
             }
             // The next session uses the other certificate.
             Err(ClientError::IdentityRefused { .. }) => {
+                self.0.certificate_rejected.store(true, Ordering::Relaxed);
                 match fall_back(&self.0.config, SystemClock.now()) {
                     Ok(true) => {
                         let what = "the servers refuse the device's newest certificate: using the previous one again";
@@ -160,8 +166,15 @@ impl ServerLink {
         self.0.needs_new_certificate.load(Ordering::Relaxed)
     }
 
+    /// Returns true if the servers reject the certificate. It may have expired although this
+    /// machine's clock, which can be behind, says otherwise.
+    pub fn is_certificate_rejected(&self) -> bool {
+        self.0.certificate_rejected.load(Ordering::Relaxed)
+    }
+
     /// Records that the device has a new certificate.
     pub fn certificate_replaced(&self) {
+        self.0.certificate_rejected.store(false, Ordering::Relaxed);
         self.0.needs_new_certificate.store(false, Ordering::Relaxed);
     }
 
@@ -205,10 +218,15 @@ impl Servers for ServerLink {
         let answer =
             self.record_outcome(self.client()?.report_compliance(request.clone()).await)?;
         self.0.cache.save_policy(&answer.policy);
+        self.0.cache.save_exemptions(Exemptions::of(&answer));
         if answer.renew_certificate {
             self.0.needs_new_certificate.store(true, Ordering::Relaxed);
         }
         Ok(answer)
+    }
+
+    fn exemptions(&self) -> Exemptions {
+        self.0.cache.exemptions()
     }
 }
 

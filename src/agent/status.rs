@@ -37,6 +37,8 @@ pub enum ProtectionStatus {
     Blocked,
     /// An operation on the volume failed and will be retried.
     Retrying,
+    /// The volume stays unencrypted, because it or its device is exempt from the policy.
+    Exempt,
     /// The volume is not managed by the agent.
     NotInCare,
 }
@@ -50,6 +52,7 @@ impl ProtectionStatus {
             Self::WaitingForPerson => "waiting for a secret",
             Self::Blocked => "blocked",
             Self::Retrying => "retrying",
+            Self::Exempt => "exempt",
             Self::NotInCare => "not managed",
         }
     }
@@ -151,6 +154,9 @@ pub struct Status {
     /// A notice for administrators that is not a fault: the MBAM policy is set, as it is while MBAM
     /// and Holdfast run side by side.
     pub notice: Option<String>,
+    /// The reason why logins at the console may be missing from the reports. This is not a fault,
+    /// because the volumes are protected all the same.
+    pub logins_note: Option<String>,
     /// The status of each volume.
     pub volumes: Vec<VolumeStatus>,
 }
@@ -235,7 +241,8 @@ impl Status {
         };
         // A volume that only a recovery key unlocks is encrypted, but unusable after a reboot.
         let is_healthy = |volume: &VolumeStatus| {
-            volume.standing == ProtectionStatus::Protected && !volume.opened_by.is_empty()
+            volume.standing == ProtectionStatus::Exempt
+                || (volume.standing == ProtectionStatus::Protected && !volume.opened_by.is_empty())
         };
         self.faults.is_empty() && self.volumes.iter().filter(managed).all(is_healthy)
     }
@@ -283,7 +290,8 @@ impl VolumeStatus {
             // If a protected volume is waiting for anything else, it is for a newer key.
             _ if report.protected => ProtectionStatus::Protected,
             WaitReason::Encryption { .. } => ProtectionStatus::Encrypting,
-            WaitReason::Escrow(_) => ProtectionStatus::WaitingForEscrow,
+            WaitReason::Escrow(_) | WaitReason::Report => ProtectionStatus::WaitingForEscrow,
+            WaitReason::ExemptionEnd => ProtectionStatus::Exempt,
             WaitReason::Nothing | WaitReason::Look(_) => ProtectionStatus::Retrying,
         };
         Self {

@@ -17,6 +17,7 @@ use holdfast_core::crypto::Secret;
 use holdfast_core::domain::{FieldError, KeyVersion, ProtectorId, RecoveryKey, VolumeId};
 use holdfast_proto::v1;
 
+use super::exemptions::Exemptions;
 use super::spool::{Spool, SpoolError, SpooledEscrow};
 use super::volume::KeyName;
 
@@ -51,6 +52,11 @@ pub trait Servers {
         &self,
         request: &v1::ReportComplianceRequest,
     ) -> impl Future<Output = Result<v1::ReportComplianceResponse, ClientError>> + Send;
+
+    /// Returns the exemptions in the response to the last report.
+    fn exemptions(&self) -> Exemptions {
+        Exemptions::default()
+    }
 }
 
 impl Servers for Client {

@@ -8,16 +8,31 @@ mod provider;
 mod secret;
 
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use holdfast_core::crypto::{Secret, system_rng};
 use holdfast_core::domain::{
     KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, VolumeId, VolumeKind,
 };
+use sha2::{Digest as _, Sha256};
 
 pub use provider::VolumeProvider;
 pub(crate) use secret::without_line_end;
 pub use secret::{MAX_UNLOCK_SECRET_BYTES, UnlockOrigin, UnlockSecret};
+
+/// Derives an id for an unencrypted volume that has none. The id is stable for as long as the mount
+/// point is.
+pub(crate) fn plain_id(mount_point: &Path) -> VolumeId {
+    let hash = Sha256::new()
+        .chain_update(b"holdfast plain volume v1\0")
+        .chain_update(mount_point.as_os_str().as_encoded_bytes())
+        .finalize();
+    let mut bytes = [0; 16];
+    for (to, from) in bytes.iter_mut().zip(hash.iter()) {
+        *to = *from;
+    }
+    VolumeId::new(uuid::Builder::from_custom_bytes(bytes).into_uuid())
+}
 
 /// Identifies a recovery key of a volume by the id and version under which it was escrowed. The
 /// agent's admin key is never escrowed, and has the version [`KeyVersion::NONE`].
@@ -295,7 +310,7 @@ impl Volume {
 #[cfg(test)]
 impl Volume {
     /// Creates a data volume with default values for all other fields.
-    pub(crate) fn bare(path: &std::path::Path, id: Option<VolumeId>, state: VolumeState) -> Self {
+    pub(crate) fn bare(path: &Path, id: Option<VolumeId>, state: VolumeState) -> Self {
         Self {
             path: path.to_owned(),
             id,

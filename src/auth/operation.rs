@@ -79,6 +79,10 @@ operations! {
     ListChanges: Has(ReadPendingChanges);
     ApproveChange: Has(DecidePendingChanges);
     CancelChange: Has(DecidePendingChanges);
+    EraseUser: Has(EraseUsers);
+    ListErasures: Has(ReadPendingChanges);
+    ListSettings: Has(ReadStatus);
+    SetSetting: Has(ChangeSettings);
 
     CreateBackup: Has(ChangeCluster);
 
@@ -93,8 +97,6 @@ operations! {
     RemoveDeviceFromGroup: Has(ChangeGroups);
     OrderRotation: Has(OrderRotations);
     ListNamesakes: Has(ChangeGroups);
-    JoinDevice: Has(ChangeGroups);
-    UnjoinDevice: Has(ChangeGroups);
     ConfirmRestore: Has(ChangeCluster);
     ListGrants: Has(ReadGrants);
     GrantRole: Has(ChangeGrants);
@@ -107,6 +109,22 @@ operations! {
     ListTokens: Has(ReadEnrolment);
     IssueToken: Has(ChangeEnrolment);
     RevokeToken: Has(ChangeEnrolment);
+
+    RetireDevice: Has(ManageDevices);
+    MarkDeviceLost: Has(ManageDevices);
+    MarkDeviceFound: Has(ManageDevices);
+    PlaceHold: Has(ManageDevices);
+    LiftHold: Has(ManageDevices);
+    ListDeviceUsers: Has(ReadDevices);
+    AssignUser: Has(ManageDevices);
+    RemoveUser: Has(ManageDevices);
+    GetDeviceEvidence: Has(ReadAudit);
+    DeleteDevice: Has(ManageDevices);
+    CancelDeletion: Has(ManageDevices);
+    ListDeletions: Has(ReadPendingChanges);
+    MergeDevice: Has(ManageDevices);
+    UnmergeDevice: Has(ManageDevices);
+    EndInheritance: Has(ManageDevices);
 
     GetSealStatus: Has(ReadStatus);
     GiveShare: Has(SubmitShares);

@@ -4,6 +4,7 @@ mod evidence;
 mod export;
 mod times;
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use holdfast_proto::v1;
@@ -14,9 +15,9 @@ use self::export::ExportArgs;
 pub(crate) use self::times::TimeArgs;
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Show, TextOutput, dash, time};
-use holdfast_client::views::user_text;
+use holdfast_client::views::{archived_notice, user_text};
 use holdfast_client::{AuditFilter, ChainVerifier, Client};
-use holdfast_core::domain::{AuditAction, ProtectorId, host_name_matches};
+use holdfast_core::domain::{AuditAction, AuditPosition, ProtectorId, host_name_matches};
 
 use crate::Context;
 use crate::named::{self, NamedDevice};
@@ -77,7 +78,7 @@ pub struct ListArgs {
     /// Filter by action
     #[arg(long, value_parser = clap::builder::PossibleValuesParser::new(AuditAction::ALL.map(AuditAction::as_str)))]
     action: Option<String>,
-    /// Filter by device id or host name
+    /// Filter by device id, or by the host name that the device had at the time
     #[arg(long, value_name = "DEVICE", value_parser = named::device)]
     device: Option<NamedDevice>,
     /// Filter by key id
@@ -99,8 +100,7 @@ pub async fn run(context: &Context, command: AuditCommand) -> CommandResult {
     let client = context.connection.client()?;
     match command {
         AuditCommand::List(args) => {
-            let records = list(&client, args).await?;
-            context.printer.print(&RecordsView { records })?;
+            context.printer.print(&list(&client, args).await?)?;
         }
         AuditCommand::Head { stale } => {
             let answer = client.audit_head(stale).await?;
@@ -122,13 +122,13 @@ pub async fn run(context: &Context, command: AuditCommand) -> CommandResult {
     Ok(Exit::Ok)
 }
 
-async fn list(client: &Client, args: ListArgs) -> Result<Vec<RecordView>, CliError> {
+async fn list(client: &Client, args: ListArgs) -> Result<RecordsView, CliError> {
     let [since_ms, until_ms] = args.times.millis();
     // An auditor may lack permission to list devices, so a host name is matched against the host
-    // names that are returned with the records.
+    // names in the records.
     let (device, host_name) = match args.device {
         Some(NamedDevice::Id(id)) => (id.to_string(), None),
-        Some(NamedDevice::HostName(name)) => (String::new(), Some(name)),
+        Some(NamedDevice::Term(name)) => (String::new(), Some(name.to_string())),
         None => (String::new(), None),
     };
     let filter = AuditFilter {
@@ -141,21 +141,25 @@ async fn list(client: &Client, args: ListArgs) -> Result<Vec<RecordView>, CliErr
         since_ms,
         until_ms,
         stale: args.stale,
-        host_names: true,
     };
     let mut listing = client.audit_records(&filter);
     let mut records = Vec::new();
     while let Some(page) = listing.next().await? {
         records.extend(page.into_iter().map(RecordView::from));
     }
-    for record in &mut records {
-        let name = listing.host_names().get(&record.device_id);
-        record.host_name = name.cloned().unwrap_or_default();
-    }
     if let Some(wanted) = host_name {
-        records.retain(|record| host_name_matches(&record.host_name, &wanted));
+        let is_named = |record: &RecordView| host_name_matches(&record.host_name, &wanted);
+        let named = records.iter().filter(|record| is_named(record));
+        let devices: BTreeSet<String> = named.map(|record| record.device_id.clone()).collect();
+        // A record has no host name before the device's first report, or after an erasure.
+        records.retain(|record| {
+            is_named(record) || record.host_name.is_empty() && devices.contains(&record.device_id)
+        });
     }
-    Ok(records)
+    Ok(RecordsView {
+        records,
+        archived_sequence: listing.archived().map_or(0, |last| last.sequence),
+    })
 }
 
 fn known(args: &VerifyArgs) -> Result<Option<(u64, [u8; 32])>, CliError> {
@@ -177,22 +181,34 @@ pub(crate) async fn verify(
     known: Option<(u64, [u8; 32])>,
 ) -> Result<VerifiedView, CliError> {
     let mut listing = client.audit_records(&AuditFilter::default());
-    let mut chain = ChainVerifier::new();
-    while let Some(page) = listing.next().await? {
+    let mut next = listing.next().await?;
+    let mut chain = listing.verifier()?;
+    let start = chain.head();
+    if let Some((number, _)) = known.filter(|(number, _)| *number < start.sequence) {
+        let what = format!("record {number} is archived: verify the archive that contains it");
+        return Err(CliError::new(Exit::NotFound, what));
+    }
+    let check_known = |at: AuditPosition| match known {
+        Some((number, hash)) if number == at.sequence && hash != at.hash => Err(CliError::failed(
+            format!("record {number} does not have the hash given with --known"),
+        )),
+        Some(_) | None => Ok(()),
+    };
+    check_known(start)?;
+    while let Some(page) = next {
+        if listing.archived().is_some_and(|last| last.sequence > chain.head().sequence) {
+            let what = "records were archived during the verification: run it again";
+            return Err(CliError::new(Exit::Conflict, what));
+        }
         for record in &page {
             chain.verify_next(record)?;
-            if let Some((number, hash)) = known
-                && number == record.sequence
-                && chain.head().hash != hash
-            {
-                return Err(CliError::failed(format!(
-                    "record {number} does not have the hash given with --known"
-                )));
-            }
+            check_known(chain.head())?;
         }
+        next = listing.next().await?;
     }
     let head = listing.head().cloned().unwrap_or_default();
-    let end = chain.finish(&head)?;
+    chain.finish(&head)?;
+    let end = verify_later_erasures(client, &mut chain).await?;
     if let Some((number, _)) = known
         && number > end.sequence
     {
@@ -200,7 +216,35 @@ pub(crate) async fn verify(
             format!("record {number} is missing: the audit log ends at record {}", end.sequence);
         return Err(CliError::failed(what));
     }
-    Ok(VerifiedView { verified: true, records: end.sequence, head_hash: hex::encode(end.hash) })
+    Ok(VerifiedView {
+        verified: true,
+        erased: chain.erasures().erased(),
+        records: end.sequence - start.sequence,
+        archived_sequence: start.sequence,
+        archived_hash: hex::encode(start.hash),
+        head_hash: hex::encode(end.hash),
+    })
+}
+
+/// Extends the verified chain to the records of erasures that ran while it was being read, and
+/// returns its end.
+async fn verify_later_erasures(
+    client: &Client,
+    chain: &mut ChainVerifier,
+) -> Result<AuditPosition, CliError> {
+    while let Some(last) = chain.erasures().awaited() {
+        let first = chain.head().sequence.saturating_add(1);
+        let mut listing = client.audit_records(&AuditFilter { first, last, ..Default::default() });
+        while let Some(page) = listing.next().await? {
+            page.iter().try_for_each(|record| chain.verify_next(record))?;
+        }
+        if chain.head().sequence < last {
+            return Err(CliError::failed(format!(
+                "a record is marked as erased by record {last}, which does not exist"
+            )));
+        }
+    }
+    Ok(chain.head())
 }
 
 /// Output of `holdfast audit head`.
@@ -227,12 +271,25 @@ pub struct VerifiedView {
     verified: bool,
     pub(crate) records: u64,
     pub(crate) head_hash: String,
+    /// The newest archived record, after which the verification began; 0 and zeros if none is.
+    archived_sequence: u64,
+    archived_hash: String,
+    /// The number of records of which a part is erased.
+    erased: u64,
 }
 
 impl Show for VerifiedView {
     fn text_output(&self) -> TextOutput {
-        TextOutput::new()
+        let output = TextOutput::new()
             .line(format!("audit log verified: {} records, head {}", self.records, self.head_hash))
+            .lines(archived_notice(self.archived_sequence).map(|notice| {
+                let Self { archived_sequence: number, archived_hash: hash, .. } = self;
+                format!("{notice}; verify the newest archive with --known {number}:{hash}")
+            }));
+        match self.erased {
+            0 => output,
+            erased => output.line(format!("{erased} records are erased, as erasure records list")),
+        }
     }
 }
 
@@ -242,12 +299,12 @@ pub struct RecordView {
     sequence: u64,
     time_ms: u64,
     actor: String,
+    caller_kind: String,
     action: String,
     outcome: String,
     request_id: String,
     device_id: String,
-    /// The host name that the device currently reports; empty if unknown. It is not part of the
-    /// audit record.
+    /// The device's host name when the record was written; empty if unknown.
     host_name: String,
     volume_id: String,
     protector_id: String,
@@ -257,6 +314,11 @@ pub struct RecordView {
     user: String,
     ticket: String,
     detail: String,
+    caller_erased: bool,
+    subject_erased: bool,
+    /// The records whose caller or whose subject this record has erased.
+    erased_callers: Vec<u64>,
+    erased_subjects: Vec<u64>,
     count: u64,
     index: u64,
     previous_hash: String,
@@ -280,7 +342,12 @@ impl From<v1::AuditRecord> for RecordView {
             outcome: record.outcome,
             request_id: record.request_id,
             device_id: record.device_id,
-            host_name: String::new(),
+            host_name: record.host_name,
+            caller_kind: record.caller_kind,
+            caller_erased: record.caller.is_some_and(|part| part.erased_by > 0),
+            subject_erased: record.subject.is_some_and(|part| part.erased_by > 0),
+            erased_callers: record.erased_callers,
+            erased_subjects: record.erased_subjects,
             volume_id: record.volume_id,
             protector_id: record.protector_id,
             version: record.version,
@@ -321,6 +388,15 @@ impl RecordView {
         if !self.detail.is_empty() {
             parts.push(self.detail.clone());
         }
+        if self.subject_erased {
+            parts.push("(erased)".to_owned());
+        }
+        for (part, list) in [("caller", &self.erased_callers), ("subject", &self.erased_subjects)] {
+            if !list.is_empty() {
+                let numbers: Vec<_> = list.iter().map(u64::to_string).collect();
+                parts.push(format!("{part} of {}", numbers.join(" ")));
+            }
+        }
         if self.count > 1 {
             parts.push(format!("{} times", self.count));
         }
@@ -332,6 +408,8 @@ impl RecordView {
 #[derive(Debug, Serialize)]
 pub struct RecordsView {
     pub records: Vec<RecordView>,
+    /// The records up to this sequence number are archived, and not listed; 0 if none is.
+    pub archived_sequence: u64,
 }
 
 impl Show for RecordsView {
@@ -340,13 +418,18 @@ impl Show for RecordsView {
             [
                 record.sequence.to_string(),
                 time(record.time_ms),
-                record.actor.clone(),
+                match record.caller_erased {
+                    true => format!("{} (erased)", record.caller_kind),
+                    false => record.actor.clone(),
+                },
                 record.action.clone(),
                 record.outcome.clone(),
                 dash(&record.summary()),
                 record.hash.get(..12).unwrap_or_default().to_owned(),
             ]
         });
-        TextOutput::new().table(["#", "time", "who", "what", "outcome", "about", "hash"], rows)
+        TextOutput::new()
+            .table(["#", "time", "who", "what", "outcome", "about", "hash"], rows)
+            .lines(archived_notice(self.archived_sequence))
     }
 }

@@ -89,6 +89,8 @@ struct ChangeView {
     /// When the change takes effect, in milliseconds since the Unix epoch; `None` unless it is
     /// pending.
     effective_at_ms: Option<u64>,
+    /// Whether only an approval applies the change, so that it expires at that time instead.
+    needs_approval: bool,
 }
 
 impl ChangeView {
@@ -100,6 +102,7 @@ impl ChangeView {
             proposed_by: change.proposed_by,
             proposed_at_ms: change.proposed_at_ms,
             effective_at_ms: (state == "pending").then_some(change.effective_at_ms),
+            needs_approval: change.needs_approval,
         }
     }
 }
@@ -111,6 +114,7 @@ impl Show for ChangesView {
         }
         let rows = self.changes.iter().map(|change| {
             let state = match change.effective_at_ms {
+                Some(at) if change.needs_approval => format!("needs approval by {}", time(at)),
                 Some(at) => format!("pending until {}", time(at)),
                 None => change.state.to_owned(),
             };

@@ -4,13 +4,15 @@
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Show, TextOutput};
 use holdfast_client::views::{DeviceAnswerView, DeviceView, DevicesView};
-use holdfast_core::domain::{GroupName, VolumeId};
+use holdfast_client::{Client, ErrorKind};
+use holdfast_core::domain::{GroupName, SearchTerm, VolumeId};
 use holdfast_proto::v1;
 use serde::Serialize;
 
+use crate::device_state::{self, StateCommand, StateFilter};
 use crate::named::{self, NamedDevice};
 use crate::values::guid;
-use crate::{Context, device_report, group, join};
+use crate::{Context, deletion, device_report, device_user, group, inheritance, merge};
 
 /// Number of devices that `holdfast device list` requests per page.
 const PAGE_SIZE: u32 = 1000;
@@ -22,7 +24,7 @@ pub enum DeviceCommand {
     ///
     /// Example: `holdfast device show laptop-0042`
     Show {
-        /// Device id or host name
+        /// Device id, host name, serial number or LUKS UUID
         #[arg(value_parser = named::device)]
         device: NamedDevice,
         /// Read the contacted server's local state, which may be out of date
@@ -36,6 +38,12 @@ pub enum DeviceCommand {
         /// List only the devices in this group
         #[arg(long, value_name = "NAME")]
         group: Option<GroupName>,
+        /// List only the devices in this state [default: all except merged records]
+        #[arg(long)]
+        state: Option<StateFilter>,
+        /// List only the devices with this host name, former host name, serial number or volume id
+        #[arg(long, value_name = "TERM")]
+        search: Option<String>,
         /// Maximum number of devices to list; 0 means no limit
         #[arg(long, default_value_t = 0)]
         limit: usize,
@@ -56,14 +64,33 @@ pub enum DeviceCommand {
         #[arg(long, value_name = "ID", value_parser = guid::<VolumeId>)]
         volume: Option<VolumeId>,
     },
-    /// Match imported devices to enrolled devices by host name, and join them
+    /// Merge two records of the same machine
     ///
-    /// Without --yes or --device, the matches are only listed.
-    Join(join::JoinArgs),
-    /// Revert a join
+    /// Both records get the restrictions of both, and searches for NEW also cover OLD. Escrowed
+    /// keys keep their groups and users. Keys that were imported by host name move to NEW.
     ///
-    /// Moves the imported keys back to the name under which they were imported.
-    Unjoin(join::UnjoinArgs),
+    /// Example: `holdfast device merge laptop-0042 laptop-0117`
+    Merge(merge::MergeArgs),
+    /// Undo a merge
+    ///
+    /// The change waits for a second administrator or for 24 hours.
+    ///
+    /// Example: `holdfast device unmerge 4c4c4544-0042-3510-8058-b9c04f4e5232`
+    Unmerge(merge::UnmergeArgs),
+    /// End the restrictions that a device has from the earlier holders of a volume
+    ///
+    /// `holdfast device show` lists them. The change waits for a second administrator or for 24
+    /// hours.
+    ///
+    /// Example: `holdfast device end-inheritance 0b9d6a6e-53c1-4f0e-9a57-2c1f7e8d4b30 --device pc-7`
+    EndInheritance(inheritance::EndArgs),
+    #[command(flatten)]
+    State(StateCommand),
+    #[command(flatten)]
+    Deletion(deletion::DeletionCommand),
+    /// List, assign and remove the users of a device
+    #[command(subcommand)]
+    User(device_user::DeviceUserCommand),
     /// Manage the group membership of devices
     #[command(subcommand)]
     Group(group::GroupCommand),
@@ -75,18 +102,22 @@ pub async fn run(context: &Context, command: DeviceCommand) -> CommandResult {
     match command {
         DeviceCommand::Show { device, stale } => {
             let client = context.connection.client()?;
-            let answer = client.device(device.id(&client).await?, stale).await?;
+            let answer = read_device(context, &client, &device, stale).await?;
             let device = answer
                 .device
                 .ok_or_else(|| CliError::failed("the server's answer holds no device"))?;
             context.printer.print(&DeviceAnswerView {
+                deletion: answer.deletion.map(Into::into),
                 device: device.into(),
+                links: answer.links.unwrap_or_default().into(),
                 applied_index: answer.applied_index,
                 age_ms: answer.age_ms,
             })?;
             Ok(Exit::Ok)
         }
-        DeviceCommand::List { group, limit, stale } => list(context, group, limit, stale).await,
+        DeviceCommand::List { group, state, search, limit, stale } => {
+            list(context, (group, state, search), limit, stale).await
+        }
         DeviceCommand::Rotate { device, volume } => {
             let client = context.connection.client()?;
             let device = device.id(&client).await?;
@@ -94,10 +125,35 @@ pub async fn run(context: &Context, command: DeviceCommand) -> CommandResult {
             context.printer.print(&OrderView { device_id: device.to_string(), changed })?;
             Ok(Exit::Ok)
         }
-        DeviceCommand::Join(args) => join::run(context, args).await,
-        DeviceCommand::Unjoin(args) => join::unjoin(context, args).await,
+        DeviceCommand::Merge(args) => merge::run(context, args).await,
+        DeviceCommand::Unmerge(args) => merge::unmerge(context, args).await,
+        DeviceCommand::EndInheritance(args) => inheritance::end(context, args).await,
+        DeviceCommand::State(command) => device_state::run(context, command).await,
+        DeviceCommand::Deletion(command) => deletion::run(context, command).await,
+        DeviceCommand::User(command) => device_user::run(context, command).await,
         DeviceCommand::Group(command) => group::run(context, command).await,
         DeviceCommand::Report(args) => device_report::run(context, args).await,
+    }
+}
+
+/// Reads the named device. A UUID that is no device's id is searched for as a volume id or serial
+/// number.
+async fn read_device(
+    context: &Context,
+    client: &Client,
+    device: &NamedDevice,
+    stale: bool,
+) -> Result<v1::GetDeviceResponse, CliError> {
+    let id = device.id_to_read(context, client).await?;
+    match client.device(id, stale).await {
+        Err(error) if error.kind() == ErrorKind::NotFound && !stale => {
+            let term = NamedDevice::Term(SearchTerm::new("device", &id.to_string())?);
+            match term.id_to_read(context, client).await {
+                Err(none) if none.exit() == Exit::NotFound => Err(error.into()),
+                found => Ok(client.device(found?, stale).await?),
+            }
+        }
+        answer => Ok(answer?),
     }
 }
 
@@ -119,15 +175,17 @@ impl Show for OrderView {
 
 async fn list(
     context: &Context,
-    group: Option<GroupName>,
+    (group, state, search): (Option<GroupName>, Option<StateFilter>, Option<String>),
     limit: usize,
     stale: bool,
 ) -> CommandResult {
     let client = context.connection.client()?;
     let mut devices: Vec<DeviceView> = Vec::new();
     let group = group.map(|group| group.to_string()).unwrap_or_default();
+    let state = state.map(v1::DeviceState::from).unwrap_or_default().into();
+    let (search, page_token) = (search.unwrap_or_default(), String::new());
     let mut message =
-        v1::ListDevicesRequest { page_size: PAGE_SIZE, stale, group, ..Default::default() };
+        v1::ListDevicesRequest { page_size: PAGE_SIZE, page_token, stale, group, state, search };
     loop {
         let page = client.devices_page(message.clone()).await?;
         devices.extend(page.devices.into_iter().map(DeviceView::from));

@@ -77,6 +77,8 @@ struct FileReport {
     #[serde(default)]
     model: String,
     #[serde(default)]
+    serial_number: String,
+    #[serde(default)]
     users: Vec<String>,
     #[serde(default)]
     volumes: Vec<FileVolume>,
@@ -181,13 +183,13 @@ fn message(args: ReportArgs) -> Result<v1::ReportComplianceRequest, CliError> {
                 operating_system: args.operating_system,
                 manufacturer: String::new(),
                 model: String::new(),
+                serial_number: String::new(),
                 users: args.users,
                 volumes: args.volumes.into_iter().map(volume).collect(),
             }
         }
     };
-    let users =
-        report.users.iter().map(|user| wire::parse_user(user).map(|user| wire::user(&user)));
+    let users = report.users.iter().map(|user| user.parse().map(|user| wire::user(&user)));
     Ok(v1::ReportComplianceRequest {
         request_id: String::new(),
         device_id: report.device_id.to_string(),
@@ -195,6 +197,7 @@ fn message(args: ReportArgs) -> Result<v1::ReportComplianceRequest, CliError> {
         operating_system: report.operating_system,
         manufacturer: report.manufacturer,
         model: report.model,
+        serial_number: report.serial_number,
         users: users.collect::<Result<_, _>>()?,
         volumes: report.volumes.into_iter().map(Into::into).collect(),
         ..Default::default()

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Show, TextOutput, time};
-use holdfast_client::{Client, ClientError, NewEscrow, Receipt, wire};
+use holdfast_client::{Client, ClientError, NewEscrow, Receipt};
 use holdfast_core::domain::{
     DeviceId, KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, Text, VolumeId, VolumeKind,
 };
@@ -122,7 +122,7 @@ pub(crate) async fn run(context: &Context, client: &Client, args: EscrowArgs) ->
     let key = RecoveryKey::parse_lenient(args.kind.into(), &text)
         .map_err(|error| CliError::usage(format!("{error}; nothing was sent")))?;
     let package = args.package_file.as_deref().map(read_secret_file).transpose()?;
-    let users = args.users.iter().map(|user| wire::parse_user(user));
+    let users = args.users.iter().map(|user| user.parse());
     let escrow = NewEscrow {
         device: args.device,
         volume: args.volume,

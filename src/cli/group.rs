@@ -47,7 +47,7 @@ pub(crate) async fn run(context: &Context, command: GroupCommand) -> CommandResu
         GroupCommand::Add(args) => return change(context, &client, args, true).await,
         GroupCommand::Remove(args) => return change(context, &client, args, false).await,
         GroupCommand::List { device } => {
-            let device = device.id(&client).await?;
+            let device = device.id_to_read(context, &client).await?;
             let groups = client.device_groups(device).await?;
             context.printer.print(&GroupsView { device_id: device.to_string(), groups })?;
         }

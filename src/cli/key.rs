@@ -6,12 +6,12 @@ use std::str::FromStr as _;
 
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Show, TextOutput, dash, time};
-use holdfast_client::views::{FoundView, KeyView, key_version};
+use holdfast_client::views::{DeletedKeyView, FoundView, KeyView, MissingKeyView, key_version};
 use holdfast_client::{
-    ApprovalRequest, Client, ClientError, Disclosure, DisclosureRequest, KeyQuery, wire,
+    ApprovalRequest, Client, ClientError, Disclosure, DisclosureRequest, KeyQuery,
 };
 use holdfast_core::domain::{
-    ApprovalId, KeyIdPrefix, KeyVersion, ProtectorId, Reason, Text, VolumeId,
+    ApprovalId, KeyIdPrefix, KeyVersion, ProtectorId, Reason, SearchTerm, Text, VolumeId,
 };
 use secrecy::ExposeSecret as _;
 use serde::Serialize;
@@ -25,10 +25,10 @@ use crate::values::{guid, strip_braces};
 /// Subcommands of `holdfast key`.
 #[derive(Debug, clap::Subcommand)]
 pub enum KeyCommand {
-    /// Find recovery keys by key id, device or volume
+    /// Find recovery keys by key id, LUKS UUID, host name or serial number
     ///
-    /// The first 8 digits of the key id, which the locked device shows, are enough. The search is
-    /// audited.
+    /// The first 8 digits of the id that the locked device shows are enough. Former host names
+    /// match too. The search is audited.
     ///
     /// Example: `holdfast key find 1854c11f`
     Find(FindArgs),
@@ -58,10 +58,10 @@ pub enum KeyCommand {
 
 /// Arguments of `holdfast key find`.
 #[derive(Debug, clap::Args)]
-#[command(group = clap::ArgGroup::new("query").required(true).args(["id", "device"]))]
+#[command(group = clap::ArgGroup::new("query").required(true).args(["term", "device"]))]
 pub struct FindArgs {
-    /// Key id (the first 8 digits or all 32), or the device's host name
-    id: Option<String>,
+    /// Key id or LUKS UUID (the first 8 digits or all 32), host name or serial number
+    term: Option<String>,
     /// Find all keys of this device (id or host name)
     #[arg(long, value_name = "DEVICE", value_parser = named::device)]
     device: Option<NamedDevice>,
@@ -112,7 +112,7 @@ impl KeyRequestArgs {
             protector: self.id,
             version: self.key_version,
             reason: Reason::new(&self.reason, self.reason_text)?,
-            user: self.user.as_deref().map(wire::parse_user).transpose()?,
+            user: self.user.as_deref().map(str::parse).transpose()?,
             ticket: Text::name("ticket", self.ticket)?,
         })
     }
@@ -170,69 +170,70 @@ pub async fn run(context: &Context, command: KeyCommand) -> CommandResult {
     }
 }
 
-/// The parsed argument of `holdfast key find`: a key id or its prefix, or a device.
-#[derive(Debug)]
-enum SearchTerm {
-    Key(KeyQuery),
-    Device(NamedDevice),
-}
-
-/// Parses the argument of `holdfast key find` as a key id, a key id prefix or a host name.
-/// Hexadecimal digits are always treated as a key id, so that a mistyped id is not searched for as
-/// a host name.
-fn wanted(text: &str) -> Result<SearchTerm, CliError> {
-    let id = strip_braces(text);
-    if let Ok(prefix) = id.parse::<KeyIdPrefix>() {
-        return Ok(SearchTerm::Key(KeyQuery::Prefix(prefix)));
+/// Returns the error for a search that found neither a key nor a device.
+fn nothing_found(query: &KeyQuery) -> CliError {
+    let not_found = |what: &str| CliError::new(Exit::NotFound, what);
+    let KeyQuery::Term(term) = query else { return not_found("no key of this device is escrowed") };
+    let id = strip_braces(term.as_str());
+    if term.key_id_prefix().is_some() {
+        not_found("no key or volume matches; check the digits")
+    } else if term.key_id().is_some() {
+        // A 32-digit id could also be a device id.
+        not_found("no key or volume has that id; the keys of a device are found by --device")
+    } else if id.chars().all(|c| c.is_ascii_hexdigit() || c == '-') {
+        let digits = id.chars().filter(|c| *c != '-').count();
+        CliError::usage(format!("no device matches, and a key id has 8 or 32 digits, not {digits}"))
+    } else {
+        not_found("no device that you may see has this host name, serial number or volume id")
+            .with_reason("UNKNOWN_DEVICE")
     }
-    if let Ok(protector) = id.parse::<ProtectorId>() {
-        return Ok(SearchTerm::Key(KeyQuery::Protector(protector)));
-    }
-    let digits = id.chars().filter(|c| *c != '-').count();
-    if id.chars().all(|c| c.is_ascii_hexdigit() || c == '-') {
-        return Err(CliError::usage(format!(
-            "a key id has 8 or 32 digits, not {digits}; the keys of a device with such a name are found by --device"
-        )));
-    }
-    named::device(text).map(SearchTerm::Device).map_err(CliError::usage)
 }
 
 async fn find(context: &Context, client: &Client, args: &FindArgs) -> CommandResult {
-    // A 32-digit id could be a key id or a device id, so the hint depends on the query.
-    let mut hint = "no key matches; check the digits";
-    let query = match (args.id.as_deref().map(wanted).transpose()?, &args.device) {
-        (Some(SearchTerm::Key(query)), _) => {
-            if matches!(query, KeyQuery::Protector(_)) {
-                hint = "no key has that id; the keys of a device are found by --device";
-            }
-            query
+    let query = match (&args.term, &args.device) {
+        (Some(term), _) => KeyQuery::Term(SearchTerm::new("term", term)?),
+        (None, Some(NamedDevice::Term(term))) => KeyQuery::Term(term.clone()),
+        (None, Some(NamedDevice::Id(id))) => {
+            args.volume.map_or(KeyQuery::Device(*id), |volume| KeyQuery::Volume(*id, volume))
         }
-        (Some(SearchTerm::Device(device)), _) => KeyQuery::Device(device.id(client).await?),
-        (None, Some(device)) => {
-            let device = device.id(client).await?;
-            args.volume.map_or(KeyQuery::Device(device), |volume| KeyQuery::Volume(device, volume))
-        }
-        (None, None) => return Err(CliError::usage("give a key id or --device")),
+        (None, None) => return Err(CliError::usage("give a search term or --device")),
     };
-    let is_by_id = matches!(query, KeyQuery::Prefix(_) | KeyQuery::Protector(_));
-    let found = client.find_keys(query).await?;
+    let mut found = client.find_keys(query.clone()).await?;
+    found.keys.retain(|key| args.volume.is_none_or(|volume| key.volume_id == volume.to_string()));
+    let is_by_id = matches!(query, KeyQuery::Term(_)) && found.devices.is_empty();
     let keys: Vec<_> = found.keys.into_iter().map(KeyView::from).collect();
     let view = FoundView {
         // A search by device already includes the newest keys.
         newest: if is_by_id { newest(client, &keys).await? } else { BTreeMap::new() },
         keys,
+        devices: found.devices.into_iter().map(Into::into).collect(),
         truncated: found.truncated,
         audit_sequence: found.audit.map_or(0, |audit| audit.sequence),
         sound_alike: found.sound_alike,
+        missing: found.missing.into_iter().map(MissingKeyView::from).collect(),
+        deleted: found.deleted.into_iter().map(Into::into).collect(),
     };
     context.printer.print(&view)?;
+    if !view.deleted.is_empty() {
+        let deleted: Vec<_> = view.deleted.iter().map(DeletedKeyView::explanation).collect();
+        return Err(CliError::new(Exit::NotFound, deleted.join(" ")).with_reason("KEY_DELETED"));
+    }
+    if !view.missing.is_empty() {
+        let missing: Vec<_> = view.missing.iter().map(MissingKeyView::in_words).collect();
+        return Err(CliError::new(Exit::NotFound, missing.join(" ")));
+    }
     if !view.sound_alike.is_empty() {
         let others = view.sound_alike.join(", ");
         let what = format!("no key matches; if the id was misheard, try {others}");
         return Err(CliError::new(Exit::NotFound, what));
     }
     if view.keys.is_empty() {
-        return Err(CliError::new(Exit::NotFound, hint));
+        return Err(match view.devices.is_empty() {
+            true => nothing_found(&query),
+            false => {
+                CliError::new(Exit::NotFound, "a device matches, but no key of it that you may see")
+            }
+        });
     }
     Ok(Exit::Ok)
 }
@@ -255,7 +256,7 @@ async fn newest(
 }
 
 async fn history(context: &Context, client: &Client, args: &HistoryArgs) -> CommandResult {
-    let device = args.device.id(client).await?;
+    let device = args.device.id_to_read(context, client).await?;
     let keys = client.key_history(device, args.volume).await?.into_iter();
     let view = HistoryView { keys: keys.map(KeyView::from).collect() };
     context.printer.print(&view)?;
@@ -302,10 +303,15 @@ async fn disclose(context: &Context, client: &Client, args: DiscloseArgs) -> Com
             "warning: this is not a well-formed key; the device's agent escrowed something else",
         );
     }
-    if disclosure.key.device_denied {
-        context.printer.progress(format!("warning: {}", holdfast_client::views::DENIED));
+    if let Some(warning) = KeyView::from(disclosure.key.clone()).theft_warning() {
+        context.printer.progress(format!("warning: {warning}"));
     }
-    context.printer.print(&DisclosureView::from(&disclosure))?;
+    let view = DisclosureView::from(&disclosure);
+    if let Some(warning) = view.key.status_warning() {
+        let list = format!("`holdfast key history --device {}`", view.key.device_id);
+        context.printer.progress(format!("warning: {warning} {list} lists the device's keys."));
+    }
+    context.printer.print(&view)?;
     if let Some(message) = package? {
         context.printer.progress(message);
     }
@@ -325,13 +331,13 @@ impl Show for HistoryView {
                 key.volume_id.clone(),
                 key_version(key.version),
                 key.protector_id.clone(),
-                key.state.to_owned(),
+                key.status_in_words(),
                 time(key.escrowed_at_ms),
                 time(key.disclosed_at_ms),
             ]
         });
         TextOutput::new()
-            .table(["volume", "version", "key id", "state", "escrowed", "disclosed"], rows)
+            .table(["volume", "version", "key id", "status", "escrowed", "disclosed"], rows)
     }
 }
 
@@ -363,7 +369,7 @@ impl Show for DisclosureView<'_> {
         let sheet = TextOutput::new().line(self.recovery_key).line("").key_values([
             ("key id", self.key.protector_id.clone()),
             ("version", key_version(self.key.version)),
-            ("state", self.key.state.to_owned()),
+            ("status", self.key.status_in_words()),
             ("host", dash(&self.key.host_name)),
             ("imported by", dash(&self.key.imported_by)),
             ("audit record", self.audit_sequence.to_string()),
@@ -402,13 +408,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn search_term_is_a_key_id_or_a_host_name() {
-        let id = "{1854C11F-6B44-08B0-91DB-121A2FBF9AC0}";
-        assert!(matches!(wanted("1854C11F"), Ok(SearchTerm::Key(KeyQuery::Prefix(_)))));
-        assert!(matches!(wanted(id), Ok(SearchTerm::Key(KeyQuery::Protector(_)))));
-        assert!(matches!(wanted("PC-123"), Ok(SearchTerm::Device(NamedDevice::HostName(_)))));
+    fn search_without_a_match_explains_the_form_of_the_term() {
+        let failed = |text| nothing_found(&KeyQuery::Term(SearchTerm::new("term", text).unwrap()));
+        for term in ["1854C11F", "{1854C11F-6B44-08B0-91DB-121A2FBF9AC0}", "PC-123"] {
+            assert_eq!(failed(term).exit(), Exit::NotFound, "{term}");
+        }
         for mistyped in ["1854C1", "1854C11F-6B44"] {
-            let error = wanted(mistyped).unwrap_err();
+            let error = failed(mistyped);
             assert_eq!(error.exit(), Exit::Usage);
             assert!(error.to_string().contains("8 or 32 digits"), "{error}");
         }

@@ -1,83 +1,145 @@
-//! Device references on the command line: an id or a host name. A user at a locked laptop knows its
-//! name, not its UUID.
+//! Device references on the command line: an id or a search term. A user at a locked laptop knows
+//! its name or its serial number, not its UUID.
 
 use std::str::FromStr as _;
 
-use holdfast_client::console::{CliError, Exit, time};
+use holdfast_client::console::{CliError, Exit};
+use holdfast_client::views::DeviceMatchView;
 use holdfast_client::{Client, ClientError};
-use holdfast_core::domain::{Actor, DenialSubject, DeviceId};
+use holdfast_core::domain::{Actor, DenialSubject, DeviceId, SearchTerm};
 use holdfast_proto::v1;
 
+use crate::Context;
 use crate::values::guid;
 
 /// The prefix of a device's actor name.
 const AGENT_PREFIX: &str = "agent/";
+/// Maximum number of matching devices that a message describes.
+const MAX_DESCRIBED: usize = 10;
 
-/// A reference to a device on the command line: its id or its host name.
+/// A reference to a device on the command line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NamedDevice {
     Id(DeviceId),
-    /// The host name that the device reports.
-    HostName(String),
+    /// A host name, serial number or volume id that the device reports.
+    Term(SearchTerm),
 }
 
-/// Parses a device id, with or without braces. Any other text is treated as a host name.
+/// Parses a device id, with or without braces. Any other text is treated as a search term.
 pub(crate) fn device(text: &str) -> Result<NamedDevice, String> {
-    let text = text.trim();
-    match guid::<DeviceId>(text) {
+    match guid::<DeviceId>(text.trim()) {
         Ok(id) => Ok(NamedDevice::Id(id)),
-        Err(_) if text.is_empty() => Err("must be an id or a host name".to_owned()),
-        Err(_) => Ok(NamedDevice::HostName(text.to_owned())),
+        Err(_) => SearchTerm::new("device", text).map(NamedDevice::Term).map_err(|e| e.to_string()),
     }
 }
 
 impl NamedDevice {
-    /// Returns the device id. A host name is looked up among the devices in the caller's scope.
+    /// Returns the id of the device for a command that changes it. Any device can claim any name,
+    /// so a term must match exactly one device in the caller's scope, and by a current attribute.
     pub(crate) async fn id(&self, client: &Client) -> Result<DeviceId, CliError> {
         match self {
             Self::Id(id) => Ok(*id),
-            Self::HostName(name) => unique_device(name, client.devices_by_host_name(name).await?),
+            Self::Term(term) => id_of(device_to_change(term, &client.search_devices(term).await?)?),
         }
+    }
+
+    /// Returns the id of the device for a command that only reads. Unless a host name matches one
+    /// device alone, the matches are described on standard error.
+    pub(crate) async fn id_to_read(
+        &self,
+        context: &Context,
+        client: &Client,
+    ) -> Result<DeviceId, CliError> {
+        let term = match self {
+            Self::Id(id) => return Ok(*id),
+            Self::Term(term) => term,
+        };
+        let found = client.search_devices(term).await?;
+        let device = device_to_read(term, &found)?;
+        if found.len() > 1 || device.matched_by() != v1::MatchKind::HostName {
+            context.printer.progress(describe(&found));
+        }
+        id_of(device)
     }
 }
 
-/// Returns the id of the only device in `found`, the matches for host name `name`. Fails if there
-/// is none, or if there are several: the user must then choose one by id.
-fn unique_device(name: &str, mut found: Vec<v1::Device>) -> Result<DeviceId, CliError> {
-    // An id that several machines shared keeps the host name of one of them, which has its own id
-    // by now.
-    if found.iter().any(|device| !device.shared) {
-        found.retain(|device| !device.shared);
-    }
-    found.sort_by_key(|device| std::cmp::Reverse(device.last_contact_ms));
-    match found.as_slice() {
-        [] => {
+fn id_of(device: &v1::Device) -> Result<DeviceId, CliError> {
+    let id: Result<DeviceId, _> = device.device_id.parse();
+    Ok(id.map_err(|error| ClientError::BadResponse(format!("{error}")))?)
+}
+
+/// Returns true if the device matches only by something that it was: a former host name, or an
+/// attribute of a record that has been merged into another.
+fn is_former(device: &v1::Device) -> bool {
+    device.matched_by() == v1::MatchKind::FormerHostName
+        || device.state() == v1::DeviceState::Merged
+}
+
+/// Returns the only device in `found`, the matches of `term`, unless it is a former match.
+fn device_to_change<'a>(
+    term: &SearchTerm,
+    found: &'a [v1::Device],
+) -> Result<&'a v1::Device, CliError> {
+    match found {
+        [device] if !is_former(device) => Ok(device),
+        [_] => {
             let what = format!(
-                "no device that you may see is called {name:?}; `holdfast device list` shows their names"
-            );
-            Err(CliError::new(Exit::NotFound, what).with_reason("UNKNOWN_DEVICE"))
-        }
-        [device] => {
-            let id: Result<DeviceId, _> = device.device_id.parse();
-            Ok(id.map_err(|error| ClientError::BadResponse(format!("{error}")))?)
-        }
-        several => {
-            let each = several.iter().map(|device| {
-                format!("{} (last contact {})", device.device_id, time(device.last_contact_ms))
-            });
-            let each = each.collect::<Vec<_>>().join(", ");
-            let what = format!(
-                "{} devices are called {name:?}, give the id: {each}. If one of them was imported, `holdfast device join` merges it with the enrolled device",
-                several.len()
+                "\"{term}\" is only a former name of a device, or names a merged record, so give the id: {}",
+                describe(found)
             );
             Err(CliError::new(Exit::Conflict, what))
         }
+        _ => Err(not_unique(term, found)),
     }
+}
+
+/// Returns the only device in `found`, the matches of `term`, that is not outdated, or else the
+/// only device of all.
+fn device_to_read<'a>(
+    term: &SearchTerm,
+    found: &'a [v1::Device],
+) -> Result<&'a v1::Device, CliError> {
+    // An id that several machines shared keeps the host name of one of them, which has its own id
+    // by now.
+    let current: Vec<_> = found.iter().filter(|one| !one.shared && !is_former(one)).collect();
+    match (found, current.as_slice()) {
+        ([device], _) | (_, &[device]) => Ok(device),
+        _ => Err(not_unique(term, found)),
+    }
+}
+
+/// Returns the error for a term that matches no device, or several.
+fn not_unique(term: &SearchTerm, found: &[v1::Device]) -> CliError {
+    if found.is_empty() {
+        let what = format!(
+            "no device that you may see has the host name, serial number or volume id \"{term}\"; `holdfast device list` shows their names"
+        );
+        return CliError::new(Exit::NotFound, what).with_reason("UNKNOWN_DEVICE");
+    }
+    let what = format!(
+        "{} devices match \"{term}\", give the id: {}. If they are the same machine, merge them (`holdfast device merge`)",
+        found.len(),
+        describe(found)
+    );
+    CliError::new(Exit::Conflict, what)
+}
+
+/// Describes the matching devices. The longest-known device comes first, because a new device
+/// cannot influence that order.
+fn describe(found: &[v1::Device]) -> String {
+    let mut views: Vec<_> = found.iter().map(DeviceMatchView::from).collect();
+    views.sort_by_key(|view| view.first_seen_ms);
+    let mut each: Vec<_> =
+        views.iter().take(MAX_DESCRIBED).map(DeviceMatchView::in_words).collect();
+    if views.len() > MAX_DESCRIBED {
+        each.push("`holdfast device list --search` lists the others".to_owned());
+    }
+    each.join("; ")
 }
 
 /// The subject of a deny-list entry, as given on the command line.
 #[derive(Debug, Clone)]
-pub enum NamedSubject {
+pub(crate) enum NamedSubject {
     /// A subject that is already in the deny-list's format and needs no lookup.
     Known(DenialSubject),
     /// A device given by host name.
@@ -110,27 +172,47 @@ mod tests {
 
     const ID: &str = "1854c11f-6b44-08b0-91db-121a2fbf9ac0";
 
+    fn known(id: &str, first_seen_ms: u64, kind: v1::MatchKind) -> v1::Device {
+        let (device_id, matched_by) = (id.to_owned(), kind.into());
+        v1::Device { device_id, first_seen_ms, matched_by, ..Default::default() }
+    }
+
+    /// Returns the device that is chosen for a change and for a read, or the exit code.
+    fn chosen(found: &[v1::Device]) -> [Result<&str, Exit>; 2] {
+        let term = SearchTerm::new("device", "PC-123").unwrap();
+        [device_to_change(&term, found), device_to_read(&term, found)]
+            .map(|one| one.map(|device| device.device_id.as_str()).map_err(|error| error.exit()))
+    }
+
     #[test]
     fn host_name_resolves_only_if_it_matches_one_device() {
-        let known = |id: &str, last_contact_ms| v1::Device {
-            device_id: id.to_owned(),
-            last_contact_ms,
-            ..Default::default()
-        };
         let id: DeviceId = ID.parse().unwrap();
         assert_eq!(device(&format!("{{{ID}}}")), Ok(NamedDevice::Id(id)));
-        assert_eq!(device("PC-123"), Ok(NamedDevice::HostName("PC-123".to_owned())));
+        assert!(matches!(device("PC-123"), Ok(NamedDevice::Term(_))));
         assert!(device(" ").is_err());
-        assert_eq!(unique_device("PC-123", vec![known(ID, 1)]).unwrap(), id);
-        assert_eq!(unique_device("PC-123", vec![]).unwrap_err().exit(), Exit::NotFound);
-        let other = ID.replace('1', "2");
-        let error = unique_device("PC-123", vec![known(ID, 1), known(&other, 2)]).unwrap_err();
-        assert_eq!(error.exit(), Exit::Conflict);
-        let said = error.to_string();
-        assert!(said.find(&other) < said.find(ID), "the one that called last comes first: {said}");
-        let shared = v1::Device { shared: true, ..known(&other, 2) };
-        assert_eq!(unique_device("PC-123", vec![shared.clone(), known(ID, 1)]).unwrap(), id);
-        assert_eq!(unique_device("PC-123", vec![shared]).unwrap().to_string(), other);
+        let real = known(ID, 1, v1::MatchKind::HostName);
+        assert_eq!(chosen(std::slice::from_ref(&real)), [Ok(ID); 2]);
+        assert_eq!(chosen(&[]), [Err(Exit::NotFound); 2]);
+        let both = [known("other", 2, v1::MatchKind::SerialNumber), real];
+        assert_eq!(chosen(&both), [Err(Exit::Conflict); 2]);
+        let said = describe(&both);
+        assert!(said.starts_with(ID) && said.ends_with("matches by serial number"), "{said}");
+    }
+
+    #[test]
+    fn outdated_match_is_chosen_only_for_a_read() {
+        let real = known(ID, 1, v1::MatchKind::HostName);
+        let former = known("old", 2, v1::MatchKind::FormerHostName);
+        let named = known("old", 2, v1::MatchKind::HostName);
+        let merged = v1::Device { state: v1::DeviceState::Merged.into(), ..named.clone() };
+        let shared = v1::Device { shared: true, ..named };
+        assert_eq!(chosen(std::slice::from_ref(&shared)), [Ok("old"); 2]);
+        for old in [former.clone(), merged.clone()] {
+            assert_eq!(chosen(&[old]), [Err(Exit::Conflict), Ok("old")]);
+        }
+        for old in [former, merged, shared] {
+            assert_eq!(chosen(&[old, real.clone()]), [Err(Exit::Conflict), Ok(ID)]);
+        }
     }
 
     #[test]

@@ -93,7 +93,7 @@ pub async fn run(context: &Context, command: PolicyCommand) -> CommandResult {
             context.printer.print(&HistoryView { versions })?;
         }
         PolicyCommand::Test { device } => {
-            let answer = client.device(device.id(&client).await?, false).await?;
+            let answer = client.device(device.id_to_read(context, &client).await?, false).await?;
             let none = || CliError::failed("the server's answer holds no device");
             let device = answer.device.ok_or_else(none)?;
             let groups = device.groups.iter().filter_map(|group| group.parse().ok());

@@ -34,13 +34,20 @@ pub enum ReportCommand {
     DisclosedNotRotated(DeviceArgs),
     /// List volumes whose newest key needs attention
     ///
-    /// A key is listed if it does not open, is encrypted to an old epoch, or has not been verified
-    /// for a long time.
+    /// A key is listed if it is no longer on its volume, does not open, is encrypted to an old
+    /// epoch, or has not been verified for a long time.
     KeyHealth(DeviceArgs),
+    /// List devices that several running machines act as, such as the clones of a disk
+    IdConflicts(DeviceArgs),
     /// Show the daily number of compliant devices for the last five years
     ComplianceOverTime(StaleArgs),
     /// List devices that have not checked in for --silent days (default: 1)
     SilentDevices(DeviceArgs),
+    /// List devices whose certificate expired too long ago to be renewed
+    ///
+    /// Each must enrol again with a new token, or be retired. The setting expired-renewal-days is
+    /// the period in which a device still renews by itself.
+    ExpiredCertificates(DeviceArgs),
     /// List key searches and disclosures, including denied ones (for auditors)
     RecoveryAudit(recovery_audit::AuditArgs),
     /// Export all report data to a SQLite database or to CSV files
@@ -55,7 +62,7 @@ pub struct DeviceArgs {
     /// Filter by compliance status
     #[arg(long, value_enum)]
     status: Option<Status>,
-    /// Filter by MBAM non-compliance code (0 to 16)
+    /// Filter by non-compliance code (0 to 17)
     #[arg(long, value_name = "CODE", value_parser = clap::value_parser!(u32).range(..=i64::from(ViolationCodes::COUNT - 1)))]
     error: Option<u32>,
     /// Filter by text contained in the host name
@@ -98,9 +105,9 @@ enum Status {
     Compliant,
     /// The device does not comply
     NonCompliant,
-    /// The device does not comply, but its users are exempt
+    /// The device does not comply, but is exempt
     Exempt,
-    /// The device does not comply, and its users have a pending exemption
+    /// The device does not comply, and has a pending exemption
     TemporarilyExempt,
     /// The grace period has not ended, or an encrypted volume has no escrowed key
     PolicyNotEnforced,
@@ -162,6 +169,8 @@ pub async fn run(context: &Context, command: ReportCommand) -> CommandResult {
         ReportCommand::ComputerDrives(args) => (Report::ComputerDrives, args),
         ReportCommand::EncryptedWithoutKey(args) => (Report::NoKeyHere, args),
         ReportCommand::DisclosedNotRotated(args) => (Report::NotRotated, args),
+        ReportCommand::ExpiredCertificates(args) => (Report::ExpiredCertificates, args),
+        ReportCommand::IdConflicts(args) => (Report::IdConflicts, args),
         ReportCommand::KeyHealth(args) => (Report::KeyHealth, args),
         ReportCommand::ComplianceOverTime(StaleArgs { stale }) => {
             let report = Report::OverTime.name().to_owned();

@@ -4,16 +4,15 @@
 //! [`super::chain`] verifies the hash chain from the bytes that were hashed, without trusting what
 //! a server reports about them.
 
-use std::collections::BTreeMap;
-
+use holdfast_core::domain::AuditPosition;
 use holdfast_proto::v1;
 use holdfast_proto::v1::audit_service_client::AuditServiceClient;
 use tonic::Streaming;
 
-use super::Client;
 use super::call::stream_error;
 use super::error::ClientError;
 use super::evidence::Checkpoint;
+use super::{ChainVerifier, Client};
 use super::{wire, with_causes};
 
 /// Maximum number of times that a broken stream of audit records is reopened without receiving a
@@ -43,8 +42,6 @@ pub struct AuditFilter {
     /// Whether to read the audit log from the called node's local state, which may be stale,
     /// without contacting the cluster.
     pub stale: bool,
-    /// Whether to also fetch the host names of the devices in the listed audit records.
-    pub host_names: bool,
 }
 
 /// A resumable stream of audit records.
@@ -53,7 +50,7 @@ pub struct AuditListing {
     request: v1::ListRecordsRequest,
     stream: Option<Streaming<v1::ListRecordsResponse>>,
     head: Option<v1::AuditHead>,
-    host_names: BTreeMap<String, String>,
+    archived: Option<v1::AuditHead>,
     reopens_without_progress: u32,
 }
 
@@ -79,15 +76,14 @@ impl Client {
             since_ms: filter.since_ms,
             until_ms: filter.until_ms,
             stale: filter.stale,
-            host_names: filter.host_names,
         };
-        let (client, host_names) = (self.clone(), BTreeMap::new());
+        let client = self.clone();
         AuditListing {
             client,
             request,
             stream: None,
             head: None,
-            host_names,
+            archived: None,
             reopens_without_progress: 0,
         }
     }
@@ -131,10 +127,23 @@ impl AuditListing {
         self.head.as_ref()
     }
 
-    /// Returns the host names, by device id, for the records received so far. Empty unless the
-    /// filter requested host names.
-    pub const fn host_names(&self) -> &BTreeMap<String, String> {
-        &self.host_names
+    /// Returns the newest record that was archived and dropped, as of the last response. The
+    /// listing omits that record and all before it.
+    pub const fn archived(&self) -> Option<&v1::AuditHead> {
+        self.archived.as_ref()
+    }
+
+    /// Creates a verifier for the first batch of an unfiltered listing, which begins after the
+    /// archived records.
+    ///
+    /// # Errors
+    /// Fails if the server's hash of the newest archived record is malformed.
+    pub fn verifier(&self) -> Result<ChainVerifier, ClientError> {
+        let Some(archived) = &self.archived else { return Ok(ChainVerifier::new()) };
+        let hash = archived.hash.as_ref().try_into().map_err(|_| {
+            ClientError::BadResponse("the hash of the archived record is malformed".to_owned())
+        })?;
+        Ok(ChainVerifier::after(AuditPosition { sequence: archived.sequence, hash }))
     }
 
     /// Returns the next batch of audit records, or `None` at the end of the listing. Reopens the
@@ -150,10 +159,8 @@ impl AuditListing {
             };
             match stream.message().await {
                 Ok(None) => return Ok(None),
-                Ok(Some(mut page)) => {
+                Ok(Some(page)) => {
                     self.record_progress(&page);
-                    let named = std::mem::take(&mut page.host_names).into_iter();
-                    self.host_names.extend(named.map(|named| (named.device_id, named.host_name)));
                     self.stream = Some(stream);
                     if !page.records.is_empty() {
                         return Ok(Some(page.records));
@@ -166,6 +173,7 @@ impl AuditListing {
 
     /// Records where to resume and where to stop, so that a reopened listing does not grow.
     fn record_progress(&mut self, page: &v1::ListRecordsResponse) {
+        self.archived.clone_from(&page.archived);
         if let Some(last) = page.records.last() {
             self.request.first_sequence = last.sequence.saturating_add(1);
             self.reopens_without_progress = 0;

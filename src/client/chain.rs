@@ -6,9 +6,10 @@
 
 use std::net::IpAddr;
 
+use bytes::Bytes;
 use holdfast_core::domain::{
-    Actor, AuditPosition, AuditRecord, ChainError, FieldError, KeyVersion, Reason, Text, Timestamp,
-    User, verify_hashed_record,
+    Actor, AuditPosition, AuditRecord, ChainError, Commitment, ErasedParts, ErasureVerifier,
+    FieldError, KeyVersion, Reason, Text, Timestamp, User, verify_hashed_record,
 };
 use holdfast_proto::v1;
 
@@ -19,6 +20,7 @@ use super::error::ClientError;
 pub struct ChainVerifier {
     head: AuditPosition,
     last_time: Timestamp,
+    erasures: ErasureVerifier,
 }
 
 impl ChainVerifier {
@@ -29,14 +31,19 @@ impl ChainVerifier {
 
     /// Creates a verifier that continues the audit log's hash chain after the trusted position
     /// `head`.
-    pub const fn after(head: AuditPosition) -> Self {
-        Self { head, last_time: Timestamp::from_millis(0) }
+    pub fn after(head: AuditPosition) -> Self {
+        Self { head, ..Self::default() }
     }
 
     /// Returns the sequence number and hash of the last verified audit record, or the starting
     /// position if none has been verified.
     pub const fn head(&self) -> AuditPosition {
         self.head
+    }
+
+    /// Returns how many of the verified records are erased, and which erasures they still await.
+    pub const fn erasures(&self) -> &ErasureVerifier {
+        &self.erasures
     }
 
     /// Verifies the next audit record against the hash chain, and advances the verifier.
@@ -71,7 +78,8 @@ impl ChainVerifier {
         record: &AuditRecord,
         hash: [u8; 32],
     ) -> Result<(), ClientError> {
-        let head = verify_hashed_record(self.head, self.last_time, record, hash);
+        let head = verify_hashed_record(self.head, self.last_time, record, hash)
+            .and_then(|head| self.erasures.verify_next(record).map(|()| head));
         self.head = head.map_err(|error: ChainError| ClientError::AuditChain(error.to_string()))?;
         self.last_time = record.time;
         Ok(())
@@ -114,12 +122,8 @@ fn address(text: &str) -> Result<Option<IpAddr>, FieldError> {
 pub(super) fn parse_record(record: &v1::AuditRecord) -> Result<AuditRecord, FieldError> {
     let position = record.position.unwrap_or_default();
     let actor: Option<Actor> = optional(&record.actor)?;
-    let reason = match &record.reason {
-        Some(reason) if !reason.code.is_empty() || !reason.text.is_empty() => {
-            Some(Reason::new(&reason.code, reason.text.clone())?)
-        }
-        Some(_) | None => None,
-    };
+    let reason = record.reason.clone().unwrap_or_default();
+    let reason = Reason::recorded(&reason.code, reason.text)?;
     let user = match &record.user {
         Some(user) if !user.name.is_empty() || !user.domain.is_empty() => {
             Some(User::new(user.domain.clone(), user.name.clone())?)
@@ -134,10 +138,12 @@ pub(super) fn parse_record(record: &v1::AuditRecord) -> Result<AuditRecord, Fiel
         log_index: position.index,
         count: record.count,
         actor,
+        caller_kind: record.caller_kind.parse()?,
         action: record.action.parse()?,
         outcome: record.outcome.as_str().into(),
         request_id: optional(&record.request_id)?,
         device: optional(&record.device_id)?,
+        host_name: Text::name("host_name", record.host_name.clone())?,
         volume: optional(&record.volume_id)?,
         protector: optional(&record.protector_id)?,
         version: KeyVersion::new(record.version),
@@ -146,7 +152,68 @@ pub(super) fn parse_record(record: &v1::AuditRecord) -> Result<AuditRecord, Fiel
         ticket: Text::name("ticket", record.ticket.clone())?,
         detail: Text::free("detail", record.detail.clone())?,
         address: address(&record.address)?,
+        caller: parse_commitment("caller", record.caller.as_ref())?,
+        subject: parse_commitment("subject", record.subject.as_ref())?,
+        erased: ErasedParts {
+            callers: record.erased_callers.clone(),
+            subjects: record.erased_subjects.clone(),
+        },
         previous_hash: previous_hash
             .map_err(|_| FieldError::new("previous_hash", "must have 32 bytes"))?,
     })
+}
+
+fn parse_commitment(
+    field: &'static str,
+    message: Option<&v1::Commitment>,
+) -> Result<Commitment, FieldError> {
+    let message = message.ok_or_else(|| FieldError::new(field, "is missing"))?;
+    Commitment::from_fields(field, &message.salt, &message.digest, message.erased_by)
+}
+
+fn encode_commitment(commitment: &Commitment) -> v1::Commitment {
+    let (salt, digest, erased_by) = commitment.fields();
+    let [salt, digest] = [salt, digest].map(Bytes::copy_from_slice);
+    v1::Commitment { salt, digest, erased_by }
+}
+
+/// Converts an audit record to the message that the API sends.
+pub fn encode_record(record: &AuditRecord) -> v1::AuditRecord {
+    fn text(value: Option<impl ToString>) -> String {
+        value.map(|value| value.to_string()).unwrap_or_default()
+    }
+    v1::AuditRecord {
+        sequence: record.sequence,
+        time_ms: record.time.as_millis(),
+        actor: text(record.actor.as_ref()),
+        action: record.action.to_string(),
+        outcome: record.outcome.as_str().to_owned(),
+        request_id: text(record.request_id),
+        device_id: text(record.device),
+        volume_id: text(record.volume),
+        protector_id: text(record.protector),
+        version: record.version.get(),
+        reason: record.reason.as_ref().map(|reason| v1::Reason {
+            code: reason.code().to_owned(),
+            text: reason.text().to_owned(),
+        }),
+        user: record.user.as_ref().map(|user| v1::User {
+            domain: user.domain().to_owned(),
+            name: user.name().to_owned(),
+        }),
+        ticket: record.ticket.to_string(),
+        detail: record.detail.to_string(),
+        count: record.count,
+        position: Some(v1::LogPosition { term: record.log_term, index: record.log_index }),
+        previous_hash: Bytes::copy_from_slice(&record.previous_hash),
+        hash: Bytes::copy_from_slice(&record.hash()),
+        canonical: Bytes::from(record.canonical()),
+        address: text(record.address),
+        host_name: record.host_name.to_string(),
+        caller_kind: record.caller_kind.as_str().to_owned(),
+        caller: Some(encode_commitment(&record.caller)),
+        subject: Some(encode_commitment(&record.subject)),
+        erased_callers: record.erased.callers.clone(),
+        erased_subjects: record.erased.subjects.clone(),
+    }
 }

@@ -1,6 +1,6 @@
 //! Device compliance reports, the compliance policy, and exemptions from it.
 
-use holdfast_core::domain::{DeviceId, User};
+use holdfast_core::domain::{DeviceId, ExemptionSubject};
 use holdfast_proto::v1;
 use holdfast_proto::v1::compliance_service_client::ComplianceServiceClient;
 use holdfast_proto::v1::policy_service_client::PolicyServiceClient;
@@ -75,20 +75,21 @@ impl Client {
         .await
     }
 
-    /// Requests an exemption from the compliance policy for a user, optionally naming a device that
-    /// they use. Returns whether the request is new.
+    /// Requests an exemption from the compliance policy. `device` is required unless the subject is
+    /// a user. Returns whether the request is new.
     ///
     /// # Errors
     /// Fails if the caller is not authorised or no server responds.
     pub async fn request_exemption(
         &self,
-        user: &User,
+        subject: &ExemptionSubject,
         device: Option<DeviceId>,
         reason: &str,
     ) -> Result<bool, ClientError> {
         let message = v1::RequestExemptionRequest {
             request_id: new_request_id(),
-            user: Some(wire::user(user)),
+            user: subject.user().map(wire::user),
+            volume_id: subject.volume().map(|id| id.to_string()).unwrap_or_default(),
             device_id: device.map(|device| device.to_string()).unwrap_or_default(),
             reason: reason.to_owned(),
         };
@@ -100,20 +101,23 @@ impl Client {
         Ok(answer.changed)
     }
 
-    /// Approves a user's exemption from the compliance policy for `days` days, or denies it if
-    /// `days` is `None`.
+    /// Approves an exemption from the compliance policy for `days` days, or denies it if `days` is
+    /// `None`. `device` is `None` exactly if the subject is a user.
     ///
     /// # Errors
     /// Fails if the caller is not an administrator or no server responds.
     pub async fn decide_exemption(
         &self,
-        user: &User,
+        subject: &ExemptionSubject,
+        device: Option<DeviceId>,
         days: Option<u32>,
         reason: &str,
     ) -> Result<(), ClientError> {
         let message = v1::DecideExemptionRequest {
             request_id: new_request_id(),
-            user: Some(wire::user(user)),
+            user: subject.user().map(wire::user),
+            volume_id: subject.volume().map(|id| id.to_string()).unwrap_or_default(),
+            device_id: device.map(|device| device.to_string()).unwrap_or_default(),
             approve: days.is_some(),
             days: days.unwrap_or_default(),
             reason: reason.to_owned(),

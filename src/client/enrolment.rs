@@ -92,6 +92,36 @@ impl Client {
         self.next_certificate(device, String::new(), old, key).await
     }
 
+    /// Renews an expired certificate of `device` at the enrolment port. `expired` is the
+    /// certificate in DER with its private key. The request id is that of an ordinary renewal with
+    /// the same `key`, so this call also recovers the lost response to such a renewal.
+    ///
+    /// # Errors
+    /// Fails if the servers refuse the renewal, the response is not a certificate for this key, or
+    /// no server responds.
+    pub async fn renew_expired_certificate(
+        &self,
+        device: DeviceId,
+        (expired, expired_key): (&[u8], &DeviceKey),
+        key: &DeviceKey,
+    ) -> Result<NewCertificate, ClientError> {
+        let (old, csr) = (Fingerprint::of(expired), key.csr(None)?);
+        let message = v1::RenewExpiredCertificateRequest {
+            request_id: derived_id(old.as_bytes(), key),
+            device_id: device.to_string(),
+            certificate: Bytes::copy_from_slice(expired),
+            signature: expired_key.sign_renewal(old, &csr)?.into(),
+            csr: csr.into(),
+        };
+        let answer = self
+            .call(&message, |channel, request| async move {
+                EnrolmentServiceClient::new(channel).renew_expired_certificate(request).await
+            })
+            .await?;
+        let not_after_ms = check(&answer.chain, device, key)?;
+        Ok(NewCertificate { chain: answer.chain, not_after_ms, re_enrolled: false })
+    }
+
     /// Obtains a certificate for a new id unique to this machine, authenticating with the
     /// certificate of an id that other machines also use.
     ///

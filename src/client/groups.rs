@@ -1,6 +1,6 @@
 //! Devices and their group membership.
 
-use holdfast_core::domain::{DeviceId, GroupName, VolumeId};
+use holdfast_core::domain::{DeviceId, GroupName, SearchTerm, VolumeId};
 use holdfast_proto::v1;
 use holdfast_proto::v1::admin_service_client::AdminServiceClient;
 
@@ -95,39 +95,6 @@ impl Client {
         .await
     }
 
-    /// Joins an imported device to the device with the same host name. Returns false if they were
-    /// already joined.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an administrator, the devices are not such a pair, or no server
-    /// responds.
-    pub async fn join_device(
-        &self,
-        imported_id: String,
-        device_id: String,
-    ) -> Result<bool, ClientError> {
-        let message =
-            v1::JoinDeviceRequest { request_id: new_request_id(), imported_id, device_id };
-        let answer = self.call(&message, |channel, request| async move {
-            AdminServiceClient::new(channel).join_device(request).await
-        });
-        Ok(answer.await?.changed)
-    }
-
-    /// Reverts the join of the device that an import created for a host name. Returns false if that
-    /// device was not joined.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an administrator, the device is unknown, or no server responds.
-    pub async fn unjoin_device(&self, imported: DeviceId) -> Result<bool, ClientError> {
-        let imported_id = imported.to_string();
-        let message = v1::UnjoinDeviceRequest { request_id: new_request_id(), imported_id };
-        let answer = self.call(&message, |channel, request| async move {
-            AdminServiceClient::new(channel).unjoin_device(request).await
-        });
-        Ok(answer.await?.changed)
-    }
-
     /// Returns a device's groups in ascending order.
     ///
     /// # Errors
@@ -179,18 +146,14 @@ impl Client {
         .await
     }
 
-    /// Returns all devices in the caller's scope that have this host name. The match is
-    /// case-insensitive, and the domain may be omitted.
+    /// Returns all devices in the caller's scope that match a search term.
     ///
     /// # Errors
     /// Fails if the caller may not read devices or no server responds.
-    pub async fn devices_by_host_name(
-        &self,
-        host_name: &str,
-    ) -> Result<Vec<v1::Device>, ClientError> {
+    pub async fn search_devices(&self, term: &SearchTerm) -> Result<Vec<v1::Device>, ClientError> {
         pages::all(|page_token| async move {
-            let host_name = host_name.to_owned();
-            let message = v1::ListDevicesRequest { host_name, page_token, ..Default::default() };
+            let search = term.to_string();
+            let message = v1::ListDevicesRequest { search, page_token, ..Default::default() };
             let page = self.devices_page(message).await?;
             Ok((page.devices, page.next_page_token))
         })

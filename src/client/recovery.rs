@@ -1,7 +1,8 @@
 //! Finding keys and disclosing them.
 
 use holdfast_core::domain::{
-    ApprovalId, DeviceId, KeyIdPrefix, KeyVersion, ProtectorId, Reason, Text, User, VolumeId,
+    ApprovalId, DeviceId, KeyIdPrefix, KeyVersion, ProtectorId, Reason, SearchTerm, Text, User,
+    VolumeId,
 };
 use holdfast_proto::v1;
 use holdfast_proto::v1::recovery_service_client::RecoveryServiceClient;
@@ -14,7 +15,7 @@ use super::wire;
 use super::{Client, new_request_id};
 
 /// The criterion of a search for escrowed keys: a key id or its prefix, a device, or a volume.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KeyQuery {
     /// Searches for keys by the first eight digits of the key id.
     Prefix(KeyIdPrefix),
@@ -24,6 +25,8 @@ pub enum KeyQuery {
     Device(DeviceId),
     /// Searches for all keys of one volume of a device.
     Volume(DeviceId, VolumeId),
+    /// Searches for keys by key id, and for the keys of the devices that match the term.
+    Term(SearchTerm),
 }
 
 /// A request to disclose one key.
@@ -78,6 +81,7 @@ impl Client {
         let query = match query {
             KeyQuery::Prefix(prefix) => Query::KeyIdPrefix(prefix.to_string()),
             KeyQuery::Protector(id) => Query::KeyId(id.to_string()),
+            KeyQuery::Term(term) => Query::Term(term.to_string()),
             KeyQuery::Device(device) => Query::DeviceId(device.to_string()),
             KeyQuery::Volume(device, volume) => Query::Volume(v1::VolumeRef {
                 device_id: device.to_string(),

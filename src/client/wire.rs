@@ -77,20 +77,6 @@ pub fn parse_policy(policy: &v1::DisclosurePolicy) -> Result<DisclosurePolicy, F
     })
 }
 
-/// Parses a user from `domain\name`, `name@domain` or `name`.
-///
-/// # Errors
-/// Fails if the name is empty or too long.
-pub fn parse_user(text: &str) -> Result<User, FieldError> {
-    if let Some((domain, name)) = text.split_once('\\') {
-        return User::new(domain, name);
-    }
-    match text.split_once('@') {
-        Some((name, domain)) => User::new(domain, name),
-        None => User::new("", text),
-    }
-}
-
 /// Unwraps a required field of a server's response, or returns a malformed-response error that
 /// names the field.
 pub(super) fn present<T>(part: Option<T>, name: &'static str) -> Result<T, ClientError> {

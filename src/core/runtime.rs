@@ -51,6 +51,19 @@ pub fn random_u64() -> u64 {
     })
 }
 
+/// Returns the salt for a command. Outside a simulation it comes from a cryptographically secure
+/// generator, because whoever predicts it can test guesses of erased data.
+pub fn random_salt() -> crate::domain::Salt {
+    crate::domain::Salt(SIMULATION_RNG.with_borrow_mut(|rng| {
+        let mut bytes = [0; 16];
+        match rng {
+            Some(rng) => rng.fill_bytes(&mut bytes),
+            None => rand::rng().fill_bytes(&mut bytes),
+        }
+        bytes
+    }))
+}
+
 /// Returns a random UUID (version 4).
 pub fn random_uuid() -> Uuid {
     let (high, low) = (random_u64(), random_u64());

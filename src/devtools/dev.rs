@@ -187,6 +187,7 @@ async fn escrow_sample(cluster: &LocalCluster) -> Result<(), CliError> {
         host_name: sample.escrow.host_name.to_string(),
         operating_system: "Windows 11".to_owned(),
         users: sample.escrow.users.iter().map(wire::user).collect(),
+        logins: Vec::new(),
         volumes: vec![v1::VolumeCompliance {
             volume_id: sample.escrow.volume.to_string(),
             volume_kind: v1::VolumeKind::OperatingSystem.into(),

@@ -285,7 +285,8 @@ async fn verify(context: &Context, args: &VerifyArgs) -> CommandResult {
         log_index: heads.position.map_or(0, |at| at.index),
         newest_command_ms: heads.time.as_millis(),
         records: heads.records,
-        audit_records: heads.audit.sequence,
+        audit_records: heads.audit.sequence - heads.audit_start().sequence,
+        archived_sequence: heads.audit_start().sequence,
         audit_hash: hex::encode(heads.audit.hash),
         newest_epoch: newest.unwrap_or_default(),
         keys_opened: opened,
@@ -363,6 +364,8 @@ struct VerifiedView {
     newest_command_ms: u64,
     records: u64,
     audit_records: u64,
+    /// The audit records up to this number were archived, and are not in the backup; 0 if none was.
+    archived_sequence: u64,
     audit_hash: String,
     newest_epoch: u32,
     keys_opened: Option<u64>,
@@ -390,6 +393,7 @@ impl Show for VerifiedView {
             ("newest epoch", self.newest_epoch.to_string()),
             ("decrypted", opened),
         ]);
-        self.missing.add_to(sheet)
+        self.missing
+            .add_to(sheet.lines(holdfast_client::views::archived_notice(self.archived_sequence)))
     }
 }

@@ -17,7 +17,7 @@ use std::process::ExitCode;
 use clap::CommandFactory as _;
 use holdfast_cli::{
     ConnectionArgs, Context, approval, audit, cert, change, cluster, device, disclosure, enrol,
-    exemption, grant, import, key, login, operator, pki, policy, receipt, report, token,
+    exemption, grant, import, key, login, operator, pki, policy, receipt, report, token, user,
 };
 use holdfast_client::console::{
     CliError, CommandResult, Exit, Format, Printer, finish, parse_args,
@@ -64,9 +64,12 @@ enum Command {
     /// Manage disclosure quotas, dual control and mass recovery
     #[command(subcommand)]
     Disclosure(disclosure::DisclosureCommand),
-    /// List, approve and cancel pending changes that weaken dual control
+    /// List, approve and cancel pending changes that loosen a control
     #[command(subcommand)]
     Change(change::ChangeCommand),
+    /// Show and change the settings of the cluster, such as retention periods
+    #[command(subcommand)]
+    Settings(holdfast_cli::settings::SettingsCommand),
     /// Import recovery keys from Active Directory, MBAM, Entra ID or files
     ///
     /// ConfigMgr databases and the exports of other systems are also supported. Without --yes, the
@@ -101,6 +104,9 @@ enum Command {
     /// Manage temporary exemptions from the encryption policy
     #[command(subcommand)]
     Exemption(exemption::ExemptionCommand),
+    /// Erase the personal data of users
+    #[command(subcommand)]
+    User(user::UserCommand),
     /// Grant, revoke and list the roles of operators
     #[command(subcommand)]
     Grant(grant::GrantCommand),
@@ -249,6 +255,7 @@ async fn dispatch(context: Context, command: Command) -> CommandResult {
         Command::Approval(command) => approval::run(&context, command).await,
         Command::Disclosure(command) => disclosure::run(&context, command).await,
         Command::Change(command) => change::run(&context, command).await,
+        Command::Settings(command) => holdfast_cli::settings::run(&context, command).await,
         Command::Audit(command) => audit::run(&context, command).await,
         Command::Import(args) => import::run(&context, args).await,
         Command::Backup(BackupCommand::Routine(command)) => backup::run(&context, command).await,
@@ -261,6 +268,7 @@ async fn dispatch(context: Context, command: Command) -> CommandResult {
         Command::Report(command) => report::run(&context, command).await,
         Command::Policy(command) => policy::run(&context, command).await,
         Command::Exemption(command) => exemption::run(&context, command).await,
+        Command::User(command) => user::run(&context, command).await,
         Command::Grant(command) => grant::run(&context, command).await,
         Command::Enrol(args) => enrol::run(&context, args).await,
         Command::AgentCa(command) => token::run_agent_ca(&context, command).await,

@@ -168,6 +168,9 @@ async fn newer_backups(
     neighbours.retain(|(name, _)| name.cluster == chosen.cluster && *name != chosen);
     neighbours.sort_unstable();
     let mut newer = Vec::new();
+    let meta = holdfast_state::StateMeta::load(restoring.state_store());
+    let meta = meta.map_err(|error| CliError::failed(error.to_string()))?;
+    neighbours.retain(|(name, _)| name.taken_at > chosen.taken_at || !name.is_before_log(&meta));
     for (name, file) in neighbours.into_iter().rev() {
         let record = name.record_in(restoring.state_store());
         if record.map_err(|error| CliError::failed(error.to_string()))?.is_none() {
@@ -244,6 +247,7 @@ fn first_commands(
     bodies.push(CommandBody::Seal { reason: text(reason)? });
     let now = SystemClock.now();
     let command = |body: CommandBody| Command {
+        salt: holdfast_core::runtime::random_salt(),
         address: None,
         actor: match body {
             CommandBody::RaiseVersion(_) => Actor::Node(config.node_id),

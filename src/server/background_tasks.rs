@@ -42,6 +42,10 @@ const FIRST_SELF_TEST_DELAY: Duration = Duration::from_secs(60);
 const REPORT_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the leader checks whether the delay of a pending change has passed.
 const DUE_CHANGES_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the leader checks whether an erasure can take a step.
+const ERASURE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Pause between the steps of an erasure, which leaves the state machine to other commands.
+const ERASURE_STEP_INTERVAL: Duration = Duration::from_millis(10);
 /// Interval at which refused calls are written to the audit log.
 const REFUSAL_FLUSH_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -271,6 +275,9 @@ pub(super) async fn refresh_reports(context: Arc<Context>, reports: Arc<ReportSe
         if let Err(error) = reports.record_daily_total(context.now()).await {
             tracing::warn!(%error, event = "reports.daily_count_failed", "the daily count of compliant devices can't be recorded yet; retrying");
         }
+        if let Err(error) = reports.retire_silent_devices(context.now()).await {
+            tracing::warn!(%error, event = "devices.retirement_failed", "silent devices can't be retired yet; retrying");
+        }
     }
 }
 
@@ -288,6 +295,23 @@ pub(super) async fn apply_due_changes(context: Arc<Context>) {
             }
             tracing::warn!(%error, event = "changes.apply_failed", "pending changes that are due can't be applied yet; retrying");
         }
+    }
+}
+
+/// Takes the steps of erasures while this server is the leader. Runs until the store fails.
+pub(super) async fn continue_erasures(context: Arc<Context>) {
+    loop {
+        let stepped = context.continue_erasure().await;
+        if let Err(error) = &stepped {
+            tracing::warn!(%error, event = "erasure.step_failed", "an erasure can't be continued at the moment");
+            if let ServiceError::Store(fault) = error {
+                context.report_fault(fault);
+                return;
+            }
+        }
+        let is_running = matches!(stepped, Ok(true));
+        let pause = if is_running { ERASURE_STEP_INTERVAL } else { ERASURE_POLL_INTERVAL };
+        tokio::time::sleep(pause).await;
     }
 }
 

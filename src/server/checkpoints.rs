@@ -21,7 +21,7 @@ use std::time::Duration;
 use holdfast_auth::Authorities;
 use holdfast_client::evidence::{Checkpoint, EvidenceError, format_time};
 use holdfast_core::crypto::NodeSigner;
-use holdfast_core::domain::ClusterId;
+use holdfast_core::domain::{ClusterId, limits};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -35,6 +35,9 @@ pub(super) use file::{CheckpointFile, open_or_create};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time between a new audit record and the signed checkpoint that covers it.
 const MAX_CHECKPOINT_DELAY: Duration = Duration::from_secs(60);
+/// Minimum age of a checkpoint whose record may have been archived. A younger one means that the log
+/// was rewritten and the evidence dropped. A checkpoint can be some days younger than its record.
+const MIN_ARCHIVED_AGE_DAYS: u32 = *limits::AUDIT_RETENTION_DAYS.start() - 7;
 /// Interval at which the error that the audit log conflicts with a signed checkpoint is logged
 /// again.
 const CONFLICT_LOG_INTERVAL: Duration = Duration::from_secs(60 * 60);
@@ -196,6 +199,21 @@ impl<S: CheckpointSink> CheckpointWriter<S> {
         Ok(match self.context.chain_contains(newest.fields.head).await? {
             RecordPresence::Yes => true,
             RecordPresence::NotYet => false,
+            RecordPresence::Archived
+                if self.context.now() >= newest.fields.time.plus_days(MIN_ARCHIVED_AGE_DAYS) =>
+            {
+                tracing::warn!(
+                    record = newest.fields.head.sequence,
+                    event = "checkpoint.record_archived",
+                    "the newest stored checkpoint signs an archived audit record; compare it with the archives"
+                );
+                true
+            }
+            RecordPresence::Archived => {
+                let why = self.describe(newest, ChainMismatch::ArchivedEarly);
+                self.context.report_chain_conflict(why);
+                false
+            }
             RecordPresence::No(missing) => {
                 self.context.report_chain_conflict(self.describe(newest, missing));
                 false

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use holdfast_client::evidence::event;
 use holdfast_core::causes::with_causes;
-use holdfast_core::domain::{AuditPosition, AuditRecord, Text, limits};
+use holdfast_core::domain::{AuditPosition, AuditRecord, limits};
 use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
@@ -177,7 +177,7 @@ impl Forwarder {
             progress.replicated = progress.sent;
         }
         let Some(batch) = batch else { return Ok(ForwardOutcome::Nothing) };
-        let all = waiting.last().map(|(record, _)| record.sequence);
+        let all = waiting.last().map(|record| record.sequence);
         let more = waiting.len() == limits::MAX_PAGE_ITEMS || all != Some(batch.last.sequence);
         Ok(ForwardOutcome::Some { more })
     }
@@ -202,11 +202,11 @@ impl Forwarder {
 
     /// Encodes as many waiting audit records as fit in one batch for the destination. Returns
     /// `None` if none are waiting.
-    fn batch(&self, waiting: &[(AuditRecord, Text)]) -> Result<Option<Batch>, ForwardError> {
-        let Some((first, _)) = waiting.first() else { return Ok(None) };
+    fn batch(&self, waiting: &[AuditRecord]) -> Result<Option<Batch>, ForwardError> {
+        let Some(first) = waiting.first() else { return Ok(None) };
         let mut batch = Batch { last: first.head(), bytes: Vec::new() };
-        for (record, host_name) in waiting {
-            let line = event(record, self.context.cluster(), host_name.as_str())?;
+        for record in waiting {
+            let line = event(record, self.context.cluster())?;
             let begins = batch.bytes.is_empty();
             let piece = match &self.transport {
                 ForwardTransport::Syslog(_, origin) => {

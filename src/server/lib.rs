@@ -21,6 +21,7 @@ mod metrics;
 mod portal;
 mod process;
 mod readiness;
+mod retention;
 mod serve;
 mod syslog;
 #[cfg(test)]

@@ -3,6 +3,7 @@
 
 mod changes;
 mod ports;
+mod retention;
 
 use std::fmt;
 use std::sync::Arc;
@@ -23,6 +24,7 @@ use prometheus_client::registry::Registry;
 use super::backups::BackupScheduler;
 use super::checkpoints::CheckpointSink as _;
 use super::expiry::{LongLivedCertificates, ValidityPeriod};
+use super::retention::Retention;
 use super::serve::AuditExports;
 use super::tls_reload::TlsReloader;
 use crate::grpc::{RpcMetrics, TokenMetrics};
@@ -41,6 +43,7 @@ pub(super) struct Sources {
     pub(super) renewal: Arc<TlsReloader>,
     pub(super) checkpoints: AuditExports,
     pub(super) backups: Option<Arc<BackupScheduler>>,
+    pub(super) retention: Arc<Retention>,
     pub(super) tokens: Option<Arc<TokenVerifier>>,
 }
 
@@ -437,6 +440,11 @@ impl Sources {
             heads.enrolled,
         )?;
         out.gauge(
+            "id_conflicts",
+            "Times that several machines were found to use one device id, in the whole cluster",
+            heads.id_conflicts,
+        )?;
+        out.gauge(
             "enrolled_again",
             "Re-enrolments of previously enrolled devices in the whole cluster",
             heads.enrolled_again,
@@ -471,6 +479,7 @@ impl Collector for Sources {
         self.backups(&mut out)?;
         self.disclosure(&mut out)?;
         self.changes(&mut out)?;
+        self.retention(&mut out)?;
         self.enrolment(&mut out)?;
         self.oidc(&mut out)?;
         self.ports(&mut out)

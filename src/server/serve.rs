@@ -16,7 +16,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use holdfast_auth::oidc::TokenVerifier;
 use holdfast_core::clock::SharedClock;
-use holdfast_core::domain::limits;
+use holdfast_core::domain::{Text, limits};
 use holdfast_core::tls::ConnectionCounters;
 use holdfast_proto::v1::escrow_service_server::SERVICE_NAME as ESCROW_SERVICE;
 use holdfast_replication::raft::Node;
@@ -32,6 +32,7 @@ use super::config::Config;
 use super::credentials::Credentials;
 use super::error::ServeError;
 use super::readiness::Readiness;
+use super::retention::Retention;
 use super::tls_reload::TlsReloader;
 use super::{background_tasks, expiry, health, http, metrics, tls_reload};
 use crate::grpc::{RpcMetrics, TokenMetrics, method_names, public_descriptors};
@@ -143,8 +144,12 @@ impl Server {
         };
         let (cluster, id) = (config.cluster_id, config.node_id);
         let own = Arc::clone(&clock);
+        // The configuration has rejected every domain that is not a valid name.
+        let domains = config.self_service.iter().flat_map(|own| own.claims.keys());
+        let domains = domains.filter_map(|domain| Text::name("domain", domain).ok()).collect();
         let context = Context::new(node.clone(), own, cluster, id, deadlines)
             .with_records_per_device(config.limits.records_per_device)
+            .with_claim_domains(domains)
             .with_help_desk_only(
                 config.self_service.as_ref().map(|own| own.without.clone()).unwrap_or_default(),
             );
@@ -170,8 +175,7 @@ impl Server {
         let (drained, drain) = watch::channel(false);
         let descriptors =
             public_descriptors().map_err(|error| ServeError::Descriptors(error.to_string()))?;
-        let reporter = HealthReporter::new();
-        let rpc = RpcMetrics::new(method_names(&descriptors));
+        let (reporter, rpc) = (HealthReporter::new(), RpcMetrics::new(method_names(&descriptors)));
         let [client_port, peer_port, enrolment_port] = <[Arc<ConnectionCounters>; 3]>::default();
         let [portal_port, self_service_port] = <[Arc<PortCounters>; 2]>::default();
         let readiness = Readiness {
@@ -199,6 +203,7 @@ impl Server {
             enrolment_port: Arc::clone(&enrolment_port),
             portal_ports: [Arc::clone(&portal_port), Arc::clone(&self_service_port)],
             renewal: Arc::clone(&renewal),
+            retention: self.spawn_retention(&mut background, &checkpoints),
             checkpoints,
             backups: self.schedule_backups(&mut background, &renewal),
             tokens: tokens.clone(),
@@ -297,6 +302,19 @@ impl Server {
         let schedule = Arc::new(BackupScheduler::new(Arc::clone(&self.context), service, config));
         background.spawn(Arc::clone(&schedule).run());
         Some(schedule)
+    }
+
+    /// Spawns the task that applies the retention periods.
+    fn spawn_retention(
+        &self,
+        background: &mut JoinSet<()>,
+        exports: &AuditExports,
+    ) -> Arc<Retention> {
+        let location = self.config.backup.as_ref().map(|backup| backup.to.clone());
+        let feeds = exports.forwarders.iter().map(|forwarder| forwarder.destination()).collect();
+        let retention = Arc::new(Retention::new(Arc::clone(&self.context), location, feeds));
+        background.spawn(Arc::clone(&retention).run());
+        retention
     }
 
     fn announce(&self) {

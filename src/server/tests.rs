@@ -50,7 +50,7 @@ use holdfast_service::testing::{Bench, Log};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// The services of the public API.
-const SERVICES: [&str; 14] = [
+const SERVICES: [&str; 17] = [
     "holdfast.v1.AdminService",
     "holdfast.v1.AuditService",
     "holdfast.v1.BackupService",
@@ -58,13 +58,16 @@ const SERVICES: [&str; 14] = [
     "holdfast.v1.ChangeService",
     "holdfast.v1.ClusterService",
     "holdfast.v1.ComplianceService",
+    "holdfast.v1.DeviceService",
     "holdfast.v1.DisclosureService",
     "holdfast.v1.EnrolmentService",
+    "holdfast.v1.ErasureService",
     "holdfast.v1.EscrowService",
     "holdfast.v1.OperatorService",
     "holdfast.v1.PolicyService",
     "holdfast.v1.RecoveryService",
     "holdfast.v1.ReportService",
+    "holdfast.v1.SettingsService",
 ];
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 

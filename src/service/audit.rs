@@ -3,7 +3,6 @@
 //! A linearizable listing is itself audited, once. A stale listing cannot be, because there may be
 //! no quorum to commit the record.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -13,8 +12,7 @@ use holdfast_core::domain::{
     Actor, AuditAction, AuditRecord, ClusterId, DeviceId, NodeId, ProtectorId, Text, Timestamp,
     limits,
 };
-use holdfast_replication::storage::state_store::StateStore;
-use holdfast_state::{Accepted, AuditPosition, CommandBody, StateMeta, StoreError, query};
+use holdfast_state::{Accepted, AuditPosition, CommandBody, StateMeta, query};
 use tokio::sync::watch;
 
 use super::context::{ReadPoint, new_request_id};
@@ -80,7 +78,15 @@ impl Filter {
 pub struct Head {
     /// Sequence number and hash of the newest audit record.
     pub audit: AuditPosition,
+    /// The newest record that was archived and dropped; `None` if the log is complete.
+    pub archived: Option<AuditPosition>,
     pub read: ReadPoint,
+}
+
+impl Head {
+    fn new(meta: &StateMeta, read: ReadPoint) -> Self {
+        Self { audit: meta.audit, archived: meta.archived.map(|archived| archived.last), read }
+    }
 }
 
 /// A head of the audit log, signed by this node.
@@ -108,11 +114,7 @@ impl SignedCheckpoint {
         let Some(position) = heads.position.filter(|_| heads.audit.sequence > 0) else {
             return Ok(None);
         };
-        // A checkpoint should not be older than the state that it attests. But a clock that was
-        // once far ahead has advanced the state's time permanently, and verifiers reject
-        // checkpoints dated in the future, so the time is capped.
-        let soon = Timestamp::from_millis(now.as_millis().saturating_add(MAX_CHECKPOINT_SKEW_MS));
-        let time = now.max(heads.time.min(soon));
+        let time = signing_time(heads, now);
         let facts = CheckpointFields {
             head: heads.audit,
             term: position.term,
@@ -131,6 +133,15 @@ impl SignedCheckpoint {
     }
 }
 
+/// Returns the time with which a statement about the state is signed.
+pub(super) fn signing_time(heads: &StateMeta, now: Timestamp) -> Timestamp {
+    // A statement should not be older than the state that it attests. But a clock that was once far
+    // ahead has advanced the state's time permanently, and verifiers reject statements dated in the
+    // future, so the time is capped.
+    let soon = Timestamp::from_millis(now.as_millis().saturating_add(MAX_CHECKPOINT_SKEW_MS));
+    now.max(heads.time.min(soon))
+}
+
 /// Signs the locally applied head of the audit log without contacting other nodes. Applied entries
 /// are committed, so every later version of the log must contain this head. Returns `None` if the
 /// log is empty.
@@ -144,7 +155,8 @@ pub fn local_checkpoint(
     SignedCheckpoint::sign(&context.state_meta()?, context.now(), signer)
 }
 
-/// An audit listing in progress. Records are immutable, so it stays valid while the log grows.
+/// An audit listing in progress. A record's hash never changes, so the listing stays valid while
+/// the log grows.
 pub struct Listing {
     context: Arc<Context>,
     filter: Filter,
@@ -156,8 +168,8 @@ pub struct Listing {
 
 /// The service that lists audit records and returns the signed head of the audit log.
 pub struct AuditService {
-    context: Arc<Context>,
-    signer: watch::Receiver<Arc<NodeSigner>>,
+    pub(super) context: Arc<Context>,
+    pub(super) signer: watch::Receiver<Arc<NodeSigner>>,
 }
 
 impl AuditService {
@@ -179,7 +191,7 @@ impl AuditService {
         let read = self.context.read_permitted(permit, stale).await?;
         let heads = self.context.state_meta()?;
         let checkpoint = SignedCheckpoint::sign(&heads, self.context.now(), &self.signer.borrow())?;
-        Ok((Head { audit: heads.audit, read }, checkpoint))
+        Ok((Head::new(&heads, read), checkpoint))
     }
 
     /// Starts a listing of the audit records that match `filter`. Unless `stale` is set, the
@@ -195,7 +207,7 @@ impl AuditService {
         stale: bool,
     ) -> Result<Listing, ServiceError> {
         let read = self.context.read_permitted(permit, stale).await?;
-        let head = Head { audit: self.context.state_meta()?.audit, read };
+        let head = Head::new(&self.context.state_meta()?, read);
         if !stale {
             let body = CommandBody::AuditRead { detail: filter.describe() };
             let answer = self.context.propose(permit, new_request_id(), body).await?;
@@ -236,38 +248,24 @@ impl Listing {
             .context
             .scan(move |view| query::audit_records(view, from, to, limits::MAX_PAGE_ITEMS))
             .await?;
+        // Records may be archived while the listing runs.
+        if page.first().is_none_or(|first| first.sequence > from) {
+            let archived = self.context.state_meta()?.audit_start();
+            self.head.archived = match page.first() {
+                Some(first) => {
+                    Some(AuditPosition { sequence: first.sequence - 1, hash: first.previous_hash })
+                }
+                None if archived.sequence >= to => Some(archived),
+                None => None,
+            };
+        }
         let Some(newest) = page.last() else {
+            if self.head.archived.is_some() {
+                return Ok(None);
+            }
             return Err(ServiceError::Integrity(format!("audit record {from} is missing")));
         };
         self.next = newest.sequence.saturating_add(1);
         Ok(Some(page.into_iter().filter(|record| self.filter.matches(record)).collect()))
     }
-
-    /// Returns the current host names of the devices in `records`. Devices that have never checked
-    /// in are omitted.
-    ///
-    /// # Errors
-    /// Fails if the state store fails.
-    pub async fn host_names(
-        &self,
-        records: &[AuditRecord],
-    ) -> Result<BTreeMap<DeviceId, Text>, ServiceError> {
-        let records = records.to_vec();
-        self.context.scan(move |view| host_names(view, &records)).await
-    }
-}
-
-/// Returns the current host names of the devices in `records`. Devices that have never checked in
-/// are omitted.
-pub(super) fn host_names(
-    view: &StateStore,
-    records: &[AuditRecord],
-) -> Result<BTreeMap<DeviceId, Text>, StoreError> {
-    let devices: BTreeSet<_> = records.iter().filter_map(|record| record.device).collect();
-    let mut names = BTreeMap::new();
-    for id in devices {
-        let name = query::device(view, id)?.map(|device| device.host_name);
-        names.extend(name.filter(|name| !name.as_str().is_empty()).map(|name| (id, name)));
-    }
-    Ok(names)
 }

@@ -8,7 +8,9 @@ use holdfast_auth::Permit;
 use holdfast_core::crypto::{
     BackupFields, CryptoError, NodeSigner, RootKey, UnlockedKeyring, system_rng,
 };
-use holdfast_core::domain::{ClusterId, NodeId, RequestId, Text, limits, verify_chain};
+use holdfast_core::domain::{
+    ClusterId, ErasureVerifier, NodeId, RequestId, Text, limits, verify_chain,
+};
 use holdfast_replication::raft::{RaftError, Refusal};
 use holdfast_replication::storage::snapshot::SnapshotFile;
 use holdfast_state::{
@@ -142,14 +144,15 @@ pub enum BackupCheckError {
     Empty,
 }
 
-/// Verifies the hash chain of an offline state's audit log from the first record to the last, and
-/// returns its head.
+/// Verifies the hash chain of an offline state's audit log from the first stored record to the
+/// last, and returns its head.
 ///
 /// # Errors
 /// Returns the inconsistency that was found.
 pub fn check_chain(store: &impl Store) -> Result<AuditPosition, BackupCheckError> {
-    let end = StateMeta::load(store)?.audit;
-    let mut head = AuditPosition::default();
+    let meta = StateMeta::load(store)?;
+    let (mut head, end) = (meta.audit_start(), meta.audit);
+    let mut erasures = ErasureVerifier::default();
     while head.sequence < end.sequence {
         let next = head.sequence.saturating_add(1);
         let page = query::audit_records(store, next, end.sequence, limits::MAX_PAGE_ITEMS)?;
@@ -157,8 +160,10 @@ pub fn check_chain(store: &impl Store) -> Result<AuditPosition, BackupCheckError
             return Err(BackupCheckError::ChainEnd);
         }
         head = verify_chain(head, &page)?;
+        page.iter().try_for_each(|record| erasures.verify_next(record))?;
     }
-    if head == end { Ok(head) } else { Err(BackupCheckError::ChainEnd) }
+    let is_complete = head == end && erasures.awaited().is_none();
+    if is_complete { Ok(head) } else { Err(BackupCheckError::ChainEnd) }
 }
 
 /// Decrypts a sample of the keys in an offline state. Returns the number of keys tested and the id

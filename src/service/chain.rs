@@ -23,6 +23,8 @@ pub enum RecordPresence {
     /// Undecided: the local audit log ends before the expected record, and without a quorum this
     /// node cannot prove that the other nodes' logs do too.
     NotYet,
+    /// The expected record was archived and dropped, so only the archives can confirm it.
+    Archived,
     /// The audit log does not contain the expected record: it was rewritten or truncated.
     No(ChainMismatch),
 }
@@ -34,6 +36,9 @@ pub enum ChainMismatch {
     /// rewritten.
     #[error("that record has another hash here: the chain was rewritten at it or before it")]
     DifferentHash,
+    /// The expected record is marked as archived, although no retention period is that short.
+    #[error("that record is marked as archived, but it is too recent for that")]
+    ArchivedEarly,
     /// The audit log ends before the expected record on a majority of the servers.
     #[error("the chain ends at record {ends}: the records after it are gone")]
     Truncated {
@@ -87,11 +92,16 @@ impl Context {
             return Ok(None);
         }
         let found = query::audit_records(view, sequence, sequence, 1)?;
-        let Some(record) = found.first() else {
-            let what = format!("record {sequence} is missing");
-            return Err(StoreError::Corrupt { table: Table::Audit, what });
+        let start = holdfast_state::StateMeta::load(view)?.audit_start();
+        let same = match found.first() {
+            Some(record) => record.hash() == hash,
+            None if sequence == start.sequence => start.hash == hash,
+            None if sequence < start.sequence => return Ok(Some(RecordPresence::Archived)),
+            None => {
+                let what = format!("record {sequence} is missing");
+                return Err(StoreError::Corrupt { table: Table::Audit, what });
+            }
         };
-        let same = record.hash() == hash;
         Ok(Some(if same {
             RecordPresence::Yes
         } else {

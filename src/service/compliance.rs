@@ -1,7 +1,10 @@
 //! Compliance: agents report the state of their volumes.
 
 use holdfast_auth::Permit;
-use holdfast_core::domain::{Actor, DeviceId, ProtectorId, RequestId, Timestamp, VolumeId};
+use holdfast_core::domain::{
+    Actor, DeviceId, EncryptionState, Exemption, ExemptionSubject, ProtectorId, RequestId,
+    Timestamp, VolumeId,
+};
 use holdfast_state::{
     Accepted, CommandBody, KeyRef, PolicyVersion, Position, ReportCompliance, query,
 };
@@ -24,6 +27,10 @@ pub struct ReportResponse {
     /// The compliance rules that apply to the device, as the `key = value` lines of a policy
     /// section.
     pub policy: String,
+    /// True if the whole device is exempt from the policy, so that the agent starts no encryption.
+    pub device_exempt: bool,
+    /// The device's volumes that are exempt individually, which the agent does not encrypt.
+    pub exempt_volumes: Vec<VolumeId>,
     /// Position of the Raft log entry that stored the compliance report.
     pub position: Position,
 }
@@ -89,13 +96,23 @@ impl Context {
             self.consensus().state_store(),
             permit.caller().certificate(),
         )?;
+        let may_encrypt =
+            report.volumes.iter().any(|one| one.encryption == EncryptionState::NotEncrypted);
         let body = CommandBody::ReportCompliance(report);
         let answer = self.propose(permit, request_id, body).await?;
         let Accepted::Reported { rotation_due, newest, shared, exposed } = answer.accepted else {
             return Err(ServiceError::Unexpected("wrong result type for a compliance report"));
         };
         let (renew, policy) = (moves || shared, self.policy_of(device)?);
+        // An encryption cannot be called back, so the exemptions must not be stale before one.
+        if may_encrypt {
+            self.wait_applied(answer.position).await?;
+        }
+        let exemptions = query::device_exemptions(self.consensus().state_store(), device)?;
+        let now = self.now();
         Ok(ReportResponse {
+            device_exempt: exemptions.of(&ExemptionSubject::Device, now) != Exemption::None,
+            exempt_volumes: exemptions.volumes(now),
             rotation_due,
             newest,
             exposed,

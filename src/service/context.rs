@@ -8,8 +8,8 @@ use std::time::Duration;
 use holdfast_auth::{Caller, Operation, Permit, authorize};
 use holdfast_core::clock::SharedClock;
 use holdfast_core::domain::{
-    Actor, ClusterId, DeviceId, GroupName, KeyVersion, NodeId, ProtectorId, RequestId, Timestamp,
-    limits,
+    Actor, ClusterId, DeviceId, GroupName, KeyVersion, NodeId, ProtectorId, RequestId, Text,
+    Timestamp, limits,
 };
 use holdfast_replication::raft::{Node, RaftError};
 use holdfast_replication::storage::state_store::StateStore;
@@ -60,10 +60,14 @@ pub struct Context {
     pub(super) chain: ChainConflict,
     /// Device groups whose users cannot use self-service and must ask the help desk.
     without_self_service: Vec<GroupName>,
+    /// The account domains in `self_service.claims`.
+    claim_domains: Vec<Text>,
     /// Semaphore that limits the number of concurrent report data exports on this node.
     pub(super) exports: Arc<Semaphore>,
     /// Newest keys of volumes that failed to decrypt when they were last tried.
     pub(super) undecryptable_keys: Mutex<BTreeSet<KeyRef>>,
+    /// The destinations to which this node forwards the audit log while it is the leader.
+    pub(super) feeds: Mutex<BTreeSet<holdfast_state::Destination>>,
     /// How many times the deny-list and the CAs have changed, as of this node's last poll.
     pub(super) denials: watch::Sender<(u64, u64)>,
 }
@@ -100,8 +104,10 @@ impl Context {
             fault: watch::Sender::new(None),
             chain: ChainConflict::default(),
             without_self_service: Vec::new(),
+            claim_domains: Vec::new(),
             exports: Arc::new(Semaphore::new(limits::MAX_CONCURRENT_EXPORTS)),
             undecryptable_keys: Mutex::default(),
+            feeds: Mutex::default(),
             denials: watch::Sender::new((0, 0)),
         }
     }
@@ -118,6 +124,17 @@ impl Context {
     #[must_use]
     pub fn with_help_desk_only(self, groups: Vec<GroupName>) -> Self {
         Self { without_self_service: groups, ..self }
+    }
+
+    /// Sets the account domains whose users can log in for self-service.
+    #[must_use]
+    pub fn with_claim_domains(self, claim_domains: Vec<Text>) -> Self {
+        Self { claim_domains, ..self }
+    }
+
+    /// Returns the account domains whose users can log in for self-service.
+    pub fn claim_domains(&self) -> &[Text] {
+        &self.claim_domains
     }
 
     pub(super) fn without_self_service(&self) -> &[GroupName] {

@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 
 use holdfast_auth::Permit;
-use holdfast_core::domain::{CompliancePolicy, DeviceId, GroupName, Text, Timestamp, User, limits};
+use holdfast_core::domain::{
+    CompliancePolicy, DeviceId, ExemptionSubject, GroupName, SearchTerm, Timestamp, limits,
+};
 use holdfast_replication::storage::state_store::StateStore;
 use holdfast_state::query::{self, DeviceEvaluation};
-use holdfast_state::{Device, ExemptionRecord, StoreError};
+use holdfast_state::{Device, DeviceState, ExemptionRecord, StoreError};
 
 use super::context::ReadPoint;
 use super::{Context, ServiceError};
@@ -35,6 +37,9 @@ impl KnownDevice {
         Ok(Self { device, groups, judged })
     }
 }
+
+/// The optional filters of a device listing: group, search term and state.
+pub type DeviceFilter = (Option<GroupName>, Option<SearchTerm>, Option<DeviceState>);
 
 /// One page of a device listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,7 +77,7 @@ impl Context {
     pub async fn exemptions(
         &self,
         permit: &Permit,
-        after: Option<(Option<DeviceId>, User)>,
+        after: Option<(Option<DeviceId>, ExemptionSubject)>,
         limit: usize,
     ) -> Result<Vec<ExemptionRecord>, ServiceError> {
         self.read_permitted(permit, false).await?;
@@ -117,7 +122,7 @@ impl Context {
     }
 
     /// Lists at most `limit` devices in the caller's scope, ordered by id and starting after
-    /// `after`, optionally filtered by group and host name.
+    /// `after`, optionally filtered by group and search term.
     ///
     /// # Errors
     /// Fails if the group is outside the caller's scope, or if no quorum is reachable and `stale`
@@ -126,12 +131,12 @@ impl Context {
         &self,
         permit: &Permit,
         (after, limit): (Option<DeviceId>, usize),
-        (group, host_name): (Option<GroupName>, Option<Text>),
+        (group, search, state): DeviceFilter,
         stale: bool,
     ) -> Result<DevicePage, ServiceError> {
         let read = self.read_permitted(permit, stale).await?;
         let scope = self.scope(permit)?;
-        let all = group.is_none() && host_name.is_none() && !scope.is_limited();
+        let all = group.is_none() && search.is_none() && state.is_none() && !scope.is_limited();
         if group.as_ref().is_some_and(|group| !scope.includes(group)) {
             return Err(self.out_of_scope(permit));
         }
@@ -142,9 +147,9 @@ impl Context {
         let now = self.now();
         let found = self.scan(move |view| {
             let max_scanned = if all { limit } else { MAX_SCANNED_DEVICES.max(limit) };
-            let named = host_name.as_ref().map(Text::as_str);
+            let wanted = (search.as_ref(), state);
             let (found, last_scanned) =
-                query::devices_in(view, after, (limit, max_scanned), named, matches_groups)?;
+                query::devices_in(view, after, (limit, max_scanned), wanted, matches_groups)?;
             let (_, policy) = query::compliance_policy(view)?;
             let judge = |found| KnownDevice::evaluate(view, &policy, found, now);
             Ok((found.into_iter().map(judge).collect::<Result<_, _>>()?, last_scanned))

@@ -4,8 +4,8 @@
 use holdfast_auth::Permit;
 use holdfast_core::domain::{ApprovalId, DeviceScope, RequestId, Timestamp, limits};
 use holdfast_state::{
-    Approval, CommandBody, DecideApproval, MassRecovery, PolicyRecord, Position, Store, StoreError,
-    query,
+    Approval, CommandBody, DecideApproval, Mark, MassRecovery, PolicyRecord, Position, Store,
+    StoreError, query,
 };
 
 use super::context::new_request_id;
@@ -46,7 +46,7 @@ impl Context {
     }
 
     /// Lists at most `limit` approval requests in the caller's scope, ordered by number and
-    /// starting after `after`.
+    /// starting after `after`, each with the lost mark that applies to its key.
     ///
     /// # Errors
     /// Fails if no quorum is reachable.
@@ -55,7 +55,7 @@ impl Context {
         permit: &Permit,
         after: Option<ApprovalId>,
         limit: usize,
-    ) -> Result<Vec<Approval>, ServiceError> {
+    ) -> Result<Vec<(Approval, Option<Mark>)>, ServiceError> {
         self.read_permitted(permit, false).await?;
         let scope = self.scope(permit)?;
         self.scan(move |view| approvals_in_scope(view, after, limit, &scope)).await
@@ -123,12 +123,13 @@ fn approvals_in_scope(
     after: Option<ApprovalId>,
     limit: usize,
     scope: &DeviceScope,
-) -> Result<Vec<Approval>, StoreError> {
+) -> Result<Vec<(Approval, Option<Mark>)>, StoreError> {
     let max_scanned = usize::try_from(limits::MAX_APPROVALS).unwrap_or(usize::MAX);
     let mut found = Vec::new();
     for approval in query::approvals(view, after, max_scanned)? {
         if found.len() < limit && query::covers_key(view, scope, approval.key)? {
-            found.push(approval);
+            let lost = query::lost_mark(view, approval.key)?;
+            found.push((approval, lost));
         }
     }
     Ok(found)

@@ -1,5 +1,7 @@
 //! Enrolment: the agent CA, one-time tokens and device certificates.
 
+mod expired;
+
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -20,6 +22,8 @@ use super::proposing::Proposer;
 use super::rate_limit::{RateLimitKey, Reservation, TOO_MANY_RECORDS};
 use super::sealing::refresh_sealing;
 use super::{Context, KeyDecryptor, Sealing, ServiceError};
+
+pub use expired::ExpiredRenewal;
 
 /// The operation name in audit records of a refused enrolment, which has no permit to take the name
 /// from.
@@ -233,6 +237,7 @@ impl EnrolmentService {
             certificate,
             old_not_before: caller.not_before(),
             old_not_after: caller.not_after(),
+            expired: false,
         });
         let renewed = self.commit_certificate(permit.into(), request_id, body).await;
         match &renewed {

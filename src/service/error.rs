@@ -26,15 +26,13 @@ pub enum ServiceError {
     /// The state machine rejected the command. Nothing changed except the audit log.
     #[error("refused")]
     Rejected(#[from] Rejection),
-    /// The command loosens dual control, so it was stored as a pending change instead of being
+    /// The command loosens a control, so it was stored as a pending change instead of being
     /// applied. This is an error so that no client can take it for success.
-    #[error(
-        "NOT APPLIED YET: this loosens dual control, so it is pending as change {id}. It takes effect when another administrator runs \
-         `holdfast change approve {id}`, or at {} unless an administrator runs `holdfast change cancel {id}`",
-        utc(.0.effective_at),
-        id = .0.id
-    )]
+    #[error("{}", pending_message(.0))]
     ChangePending(Held),
+    /// A device was deleted between two reads of the call. A retry succeeds.
+    #[error("a device was deleted while it was being read; try again")]
+    DeletedMeanwhile,
     /// The device or enrolment token has exceeded its rate limit for records, or the device its
     /// limit for reports.
     #[error(
@@ -108,11 +106,36 @@ pub enum ServiceError {
     TooManyExports,
     /// The state store failed. The node stops.
     #[error("the local store failed")]
-    Store(#[from] StoreError),
+    Store(#[source] StoreError),
     /// An internal failure that indicates a bug, such as a state machine result that does not match
     /// the command.
     #[error("unexpected: {0}")]
     Unexpected(&'static str),
+}
+
+impl From<StoreError> for ServiceError {
+    fn from(error: StoreError) -> Self {
+        match error {
+            // Every `Store` error is a local fault that stops the node.
+            StoreError::Deleted => Self::DeletedMeanwhile,
+            fault => Self::Store(fault),
+        }
+    }
+}
+
+fn pending_message(held: &Held) -> String {
+    let (id, at) = (held.id, utc(held.effective_at));
+    let (why, otherwise) = match held.needs_approval {
+        true => ("leads to the deletion of keys", format!("and expires at {at} otherwise")),
+        false => (
+            "loosens a control",
+            format!("or at {at} unless an administrator runs `holdfast change cancel {id}`"),
+        ),
+    };
+    format!(
+        "NOT APPLIED YET: this {why}, so it is pending as change {id}. It takes effect when another administrator runs \
+         `holdfast change approve {id}`, {otherwise}"
+    )
 }
 
 impl ServiceError {

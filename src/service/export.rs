@@ -100,7 +100,7 @@ fn begin(
         (Table::Audit, Some(Table::Audit)),
         (Table::Enrolments, None),
     ])?;
-    let (mut exporter, mut lines) = (Exporter::new(now), Vec::new());
+    let (mut exporter, mut lines) = (Exporter::new(now, query::user_domains(view)?), Vec::new());
     for record in rules {
         let (table, (key, value)) = record?;
         if let Some(record) = query::exported(table, &key, &value)? {

@@ -7,66 +7,21 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use holdfast_core::domain::{AuditRecord, Text, User, limits};
-use holdfast_replication::storage::state_store::StateStore;
-use holdfast_state::{CommandBody, Forwarded, StateMeta, StoreError, query};
+use holdfast_core::domain::{AuditRecord, Text, User, UserDomains, limits};
+use holdfast_state::{CommandBody, Destination, Forwarded, StateMeta, query};
 
 use super::context::new_request_id;
-use super::{Context, ServiceError, host_names};
+use super::{Context, ServiceError};
 
-/// A destination that audit records are forwarded to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Destination {
-    File,
-    /// Audit records are forwarded to a syslog server.
-    Syslog,
-    Webhook,
-    /// Disclosures in the audit log are notified by mail to the users of the affected devices.
-    Mail,
-}
-
-impl Destination {
-    /// Returns the forwarding destination's name, as used in metrics and log lines.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::File => "file",
-            Self::Syslog => "syslog",
-            Self::Webhook => "webhook",
-            Self::Mail => "mail",
-        }
+/// Returns the progress report that `to` has received the records up to `sequence`.
+fn progress_at(to: Destination, sequence: u64) -> Forwarded {
+    let none = Forwarded::default();
+    match to {
+        Destination::File => Forwarded { file: sequence, ..none },
+        Destination::Syslog => Forwarded { syslog: sequence, ..none },
+        Destination::Webhook => Forwarded { webhook: sequence, ..none },
+        Destination::Mail => Forwarded { mail: sequence, ..none },
     }
-
-    fn progress_at(self, sequence: u64) -> Forwarded {
-        let none = Forwarded::default();
-        match self {
-            Self::File => Forwarded { file: sequence, ..none },
-            Self::Syslog => Forwarded { syslog: sequence, ..none },
-            Self::Webhook => Forwarded { webhook: sequence, ..none },
-            Self::Mail => Forwarded { mail: sequence, ..none },
-        }
-    }
-
-    const fn last_forwarded(self, forwarded: &Forwarded) -> u64 {
-        match self {
-            Self::File => forwarded.file,
-            Self::Syslog => forwarded.syslog,
-            Self::Webhook => forwarded.webhook,
-            Self::Mail => forwarded.mail,
-        }
-    }
-}
-
-/// Pairs each audit record with the current host name of its device, which is empty if unknown.
-fn with_host_names(
-    view: &StateStore,
-    records: Vec<AuditRecord>,
-) -> Result<Vec<(AuditRecord, Text)>, StoreError> {
-    let names = host_names(view, &records)?;
-    let with_host_names = |record: AuditRecord| {
-        let name = record.device.and_then(|device| names.get(&device));
-        (record, name.cloned().unwrap_or_default())
-    };
-    Ok(records.into_iter().map(with_host_names).collect())
 }
 
 impl Context {
@@ -80,9 +35,9 @@ impl Context {
         Ok(self.consensus().is_leader() && self.state_meta()?.cluster.is_some())
     }
 
-    /// Returns the next audit records to forward to destination `to`, each with its device's
-    /// current host name. The result is empty if the destination is up to date or another server is
-    /// responsible. `sent` is the last sequence number that this server has sent.
+    /// Returns the next audit records to forward to destination `to`. The result is empty if the
+    /// destination is up to date or another server is responsible. `sent` is the last sequence
+    /// number that this server has sent.
     ///
     /// # Errors
     /// Fails if the state store fails.
@@ -90,31 +45,22 @@ impl Context {
         &self,
         to: Destination,
         sent: u64,
-    ) -> Result<Vec<(AuditRecord, Text)>, ServiceError> {
+    ) -> Result<Vec<AuditRecord>, ServiceError> {
         if !self.is_forwarder()? {
             return Ok(Vec::new());
         }
-        let known = to.last_forwarded(&query::forwarded(self.consensus().state_store())?);
+        let known = query::forwarded(self.consensus().state_store())?.last(to);
         self.records_after(known.max(sent)).await
     }
 
-    /// Returns the page of audit records that follows the record `sequence`, each with the host
-    /// name of its device.
+    /// Returns the page of audit records that follows the record `sequence`.
     ///
     /// # Errors
     /// Fails if the state store fails.
-    pub async fn records_after(
-        &self,
-        sequence: u64,
-    ) -> Result<Vec<(AuditRecord, Text)>, ServiceError> {
+    pub async fn records_after(&self, sequence: u64) -> Result<Vec<AuditRecord>, ServiceError> {
         let from = sequence.saturating_add(1);
-        self.scan(move |view| {
-            with_host_names(
-                view,
-                query::audit_records(view, from, u64::MAX, limits::MAX_PAGE_ITEMS)?,
-            )
-        })
-        .await
+        self.scan(move |view| query::audit_records(view, from, u64::MAX, limits::MAX_PAGE_ITEMS))
+            .await
     }
 
     /// Records in the replicated state that destination `to` has received all audit records up to
@@ -123,7 +69,7 @@ impl Context {
     /// # Errors
     /// Fails if no quorum commits the command. The caller should retry.
     pub async fn note_forwarded(&self, to: Destination, last: u64) -> Result<(), ServiceError> {
-        let body = CommandBody::NoteForwarded(to.progress_at(last));
+        let body = CommandBody::NoteForwarded(progress_at(to, last));
         self.propose_as(self.node_proposer(), new_request_id(), body).await.map(drop)
     }
 
@@ -157,13 +103,13 @@ impl Context {
         if read <= known.mail && known.mail_pending.is_subset(&pending) {
             return Ok(());
         }
-        let reached = Forwarded { mail_pending: pending, ..Destination::Mail.progress_at(read) };
+        let reached = Forwarded { mail_pending: pending, ..progress_at(Destination::Mail, read) };
         let body = CommandBody::NoteForwarded(reached);
         self.propose_as(self.node_proposer(), new_request_id(), body).await.map(drop)
     }
 
     /// Returns the host name of the installation that an audit record's key belongs to, and the
-    /// users to notify: its current users, and those who were known when the key was escrowed.
+    /// users to notify ([`query::users_to_notify`]).
     ///
     /// # Errors
     /// Fails if the state store fails.
@@ -172,15 +118,27 @@ impl Context {
         record: &AuditRecord,
     ) -> Result<(Text, Vec<User>), ServiceError> {
         let Some(protector) = record.protector else { return Ok(Default::default()) };
-        let key = query::key(self.consensus().state_store(), protector, record.version)?;
+        let view = self.consensus().state_store();
+        let key = query::key(view, protector, record.version)?;
         let Some(key) = key else { return Ok(Default::default()) };
-        let mut users = key.summary.users;
-        for former in key.users_at_escrow {
-            if !users.iter().any(|user| user.is_same(&former)) {
-                users.push(former);
-            }
-        }
-        Ok((key.summary.host_name, users))
+        Ok((key.summary.host_name, query::users_to_notify(view, protector, record.version)?))
+    }
+
+    /// Returns the rule that decides which user names are one person, from the local state.
+    ///
+    /// # Errors
+    /// Fails if the state store fails.
+    pub fn user_domains(&self) -> Result<UserDomains, ServiceError> {
+        Ok(query::user_domains(self.consensus().state_store())?)
+    }
+
+    /// Returns the rule that decides which address template a user has. Only the setting and the
+    /// templates decide, so that no device can end the notifications of another device's users.
+    ///
+    /// # Errors
+    /// Fails if the state store fails.
+    pub fn mail_domains(&self) -> Result<UserDomains, ServiceError> {
+        Ok(query::trusted_user_domains(self.consensus().state_store(), &[])?)
     }
 
     /// Returns the age of the oldest audit record not yet forwarded to `to`, or zero if the
@@ -192,9 +150,8 @@ impl Context {
         let view = self.consensus().state_store();
         let forwarded = query::forwarded(view)?;
         let pending = forwarded.mail_pending.first().filter(|_| to == Destination::Mail);
-        let next =
-            pending.copied().unwrap_or_else(|| to.last_forwarded(&forwarded).saturating_add(1));
-        let oldest = query::audit_records(view, next, next, 1)?;
+        let next = pending.copied().unwrap_or_else(|| forwarded.last(to).saturating_add(1));
+        let oldest = query::audit_records(view, next, u64::MAX, 1)?;
         let waited =
             |record: &AuditRecord| self.now().as_millis().saturating_sub(record.time.as_millis());
         Ok(Duration::from_millis(oldest.first().map_or(0, waited)))

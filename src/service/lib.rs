@@ -4,6 +4,8 @@
 //! the outcome into a response. This layer knows no wire format, and never retains or logs a
 //! plaintext key.
 
+#![forbid(unsafe_code)]
+
 mod admission;
 mod audit;
 mod backup;
@@ -16,14 +18,17 @@ mod denials;
 mod devices;
 mod disclosure;
 mod enrolment;
+mod erasure;
 mod error;
 mod escrow;
 mod escrow_signer;
+mod evidence;
 mod export;
 mod forwarding;
 mod health;
 mod import;
 mod keyring_parts;
+mod links;
 mod operator;
 mod peer_unseal;
 mod proposing;
@@ -34,6 +39,7 @@ mod refusals;
 mod rekey;
 mod report;
 mod reservations;
+mod retention;
 mod rotation;
 mod scope;
 mod sealing;
@@ -45,7 +51,6 @@ pub mod testing;
 mod tests;
 mod unsealing;
 
-use audit::host_names;
 pub use audit::{AuditService, Filter, Head, Listing, SignedCheckpoint, local_checkpoint};
 pub use backup::{
     BackupCheckError, BackupService, SignedBackup, check_chain, check_keys, count_keys,
@@ -55,14 +60,19 @@ pub use cluster::{ClusterService, InitCluster, MAX_INITIAL_NODES, NodeSpec, Spli
 pub use compliance::{ReportResponse, VisiblePolicy};
 pub use context::{Context, Deadlines, QUORUM_FRESHNESS_WINDOW, ReadPoint};
 pub use counters::{Counters, SelfTest};
-pub use devices::{DevicePage, KnownDevice};
+pub use devices::{DeviceFilter, DevicePage, KnownDevice};
 pub use disclosure::DisclosureStatus;
-pub use enrolment::{AgentCaView, EnrolmentService, IssuedCertificate, IssuedToken};
+pub use enrolment::{
+    AgentCaView, EnrolmentService, ExpiredRenewal, IssuedCertificate, IssuedToken,
+};
+pub use erasure::ErasureStatus;
 pub use error::{ServiceError, ShareError, ShareErrorKind};
 pub use escrow::{EscrowService, SignedEscrowKey, SignedReceipt};
+pub use evidence::SignedEvidence;
 pub use export::Export;
-pub use forwarding::Destination;
+pub use holdfast_state::Destination;
 pub use import::ImportOutcome;
+pub use links::{DeviceLinks, InheritedRestrictions, LinkedDevice};
 pub use operator::{OperatorService, SealStatus, UnsealProgress};
 pub use peer_unseal::{PeerUnsealOutcome, PeerUnsealing};
 pub use proposing::{Changed, ProposalResult};
@@ -71,6 +81,7 @@ pub use recovery::{Disclosure, RecoveryService};
 pub use refusals::{MAX_REFUSAL_KINDS, Refusals};
 pub use rekey::NewRootKey;
 pub use report::{ReportHeader, ReportService, ReportStream};
+pub use retention::ScheduledDeletion;
 pub use rotation::{ResealStep, Rotated, next_epoch};
 pub use sealing::{
     KeyDecryptor, SealChange, SealMark, Sealing, apply_seal, check_key_file, refresh_sealing,

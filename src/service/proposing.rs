@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use holdfast_auth::{Caller, Permit};
-use holdfast_core::domain::{Actor, PresentedCertificate, RequestId, Role};
+use holdfast_core::domain::{Actor, DeviceId, PresentedCertificate, RequestId, Role};
 use holdfast_replication::raft::{RaftError, Refusal};
 use holdfast_state::{Accepted, Applied, AuditPosition, Command, CommandBody, Position};
 
@@ -51,6 +51,18 @@ impl Proposer {
             roles: caller.roles().clone(),
             operation,
         }
+    }
+
+    /// Creates a proposer for a device that has proved possession of a certificate's private key
+    /// outside TLS. `operation` is the operation name in audit records.
+    pub(super) const fn for_device(
+        device: DeviceId,
+        certificate: PresentedCertificate,
+        address: Option<IpAddr>,
+        operation: &'static str,
+    ) -> Self {
+        let (actor, certificate) = (Actor::Agent(device), Some(certificate));
+        Self { actor, certificate, address, roles: BTreeSet::new(), operation }
     }
 }
 
@@ -132,7 +144,16 @@ impl Context {
         let Proposer { actor, certificate, address, roles, operation: _ } = proposer;
         let time = self.now();
         let is_count = matches!(body, CommandBody::Refusals(_));
-        let command = Command { actor, certificate, address, roles, request_id, time, body };
+        let command = Command {
+            salt: holdfast_core::runtime::random_salt(),
+            actor,
+            certificate,
+            address,
+            roles,
+            request_id,
+            time,
+            body,
+        };
         let proposed = self.consensus().propose(command);
         let applied = tokio::time::timeout(self.deadlines().propose, proposed).await;
         let applied = applied.map_err(|_| RaftError::OutcomeUnknown)?;

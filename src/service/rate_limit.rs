@@ -1,6 +1,6 @@
 //! Rate limits on how much one device, or the holder of one enrolment token, may store permanently.
 //!
-//! Keys and audit records are never deleted, so a single certificate could otherwise fill the disks
+//! Keys and audit records are kept for years, so a single certificate could otherwise fill the disks
 //! of all servers. Each server counts independently and only since it started: the limit protects
 //! disk space, not secrets, and costs no Raft log entry.
 

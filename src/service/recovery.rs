@@ -14,8 +14,8 @@ use holdfast_core::domain::{
     Reason, RecoveryKey, RequestId, VolumeId,
 };
 use holdfast_state::{
-    Accepted, AuditPosition, CommandBody, Disclose, DiscloseOwn, DisclosureFailed, KeyRef,
-    KeySummary, Position, query,
+    Accepted, AuditPosition, CommandBody, Disclose, DiscloseOwn, DisclosureFailed, FindQuery,
+    KeyRef, KeySummary, Position, query,
 };
 
 use super::context::new_request_id;
@@ -90,7 +90,9 @@ impl RecoveryService {
     ) -> Result<Disclosure, ServiceError> {
         let accounts = permit.caller().accounts().to_vec();
         let without = self.context.without_self_service().to_vec();
-        let body = CommandBody::DiscloseOwn(DiscloseOwn { protector, reason, accounts, without });
+        let domains = self.context.claim_domains().to_vec();
+        let body =
+            CommandBody::DiscloseOwn(DiscloseOwn { protector, reason, accounts, without, domains });
         let requested = (protector, KeyVersion::NONE);
         let disclosed =
             self.commit_and_decrypt(permit, (request_id, body), requested, false).await?;
@@ -106,7 +108,10 @@ impl RecoveryService {
         self.context.read_permitted(permit, false).await?;
         let accounts = permit.caller().accounts().to_vec();
         let without = self.context.without_self_service().to_vec();
-        self.context.scan(move |view| query::self_service_keys(view, &accounts, &without)).await
+        let domains = self.context.claim_domains().to_vec();
+        self.context
+            .scan(move |view| query::self_service_keys(view, &accounts, &without, &domains))
+            .await
     }
 
     /// Returns at most `limit` key versions of a device that the caller's grants cover, in the
@@ -204,6 +209,21 @@ impl RecoveryService {
     ) -> Result<Vec<KeyIdPrefix>, ServiceError> {
         let scope = self.context.scope(permit)?;
         self.context.scan(move |view| query::similar_sounding_prefixes(view, prefix, &scope)).await
+    }
+
+    /// Returns the keys that devices in the caller's scope report under the id for which `search`
+    /// has found no stored key. The read is linearizable.
+    ///
+    /// # Errors
+    /// Fails if the search is no longer permitted, no quorum is reachable or the state store fails.
+    pub async fn missing_keys(
+        &self,
+        permit: &Permit,
+        search: FindQuery,
+    ) -> Result<Vec<query::ReportedKey>, ServiceError> {
+        self.context.read_permitted(permit, false).await?;
+        let scope = self.context.scope(permit)?;
+        self.context.scan(move |view| query::reported_keys(view, &search, &scope)).await
     }
 
     /// Refuses, before anything is audited, to disclose a key whose epoch this node lacks; another

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_auth::Permit;
-use holdfast_core::domain::{CompliancePolicy, DAY_MS, DeviceId, DeviceScope, Timestamp};
+use holdfast_core::domain::{CompliancePolicy, DAY_MS, DeviceId, DeviceScope, Timestamp, limits};
 use holdfast_core::report::{Cell, LineSink, Report};
 use holdfast_replication::storage::state_store::StateStore;
 use holdfast_state::report::{
@@ -26,6 +26,9 @@ const UPDATE_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The table's names are then sorted only when the import has ended or a report is requested.
 const BULK_CHANGE_THRESHOLD: usize = 1000;
 
+/// Interval between two searches of all devices for those to retire, in milliseconds.
+const RETIREMENT_SEARCH_INTERVAL_MS: u64 = 60_000;
+
 /// Maintains the in-memory table of all devices, and generates reports from it.
 pub struct ReportService {
     context: Arc<Context>,
@@ -38,6 +41,8 @@ pub struct ReportService {
     /// The day, counted from the Unix epoch, before which no daily device total remains to be
     /// recorded; `None` until the first check.
     counted: Mutex<Option<u32>>,
+    /// The period in days and the time of the last search that left no device to retire.
+    last_retirement_search: Mutex<Option<(u32, Timestamp)>>,
 }
 
 /// The metadata of a report: the freshness of its data, the policy version and the generation time.
@@ -76,6 +81,7 @@ impl ReportService {
             fleet: RwLock::default(),
             update_lock: Mutex::default(),
             counted: Mutex::default(),
+            last_retirement_search: Mutex::default(),
         }
     }
 
@@ -135,7 +141,7 @@ impl ReportService {
         let service = Arc::clone(self);
         let counted = self.context.scan(move |_| {
             Ok(service.fleet.read().as_ref().map(|fleet| {
-                let counts = fleet.counts(&DeviceScope::ALL).to_vec();
+                let counts = fleet.counts(&DeviceScope::ALL).active.to_vec();
                 DayTotal { day, counts, policy_version: fleet.policy_version(), index }
             }))
         });
@@ -170,6 +176,41 @@ impl ReportService {
             Ok(Some(found))
         });
         found.await?.ok_or(ServiceError::ReportsNotReady)
+    }
+
+    /// Proposes to retire some of the devices that have been silent for `retire-after-days`, if
+    /// that is set and this node is the leader. The next call continues with the others.
+    ///
+    /// # Errors
+    /// Fails if the state store fails or no quorum commits the command. The caller should retry.
+    pub async fn retire_silent_devices(
+        self: &Arc<Self>,
+        now: Timestamp,
+    ) -> Result<(), ServiceError> {
+        let consensus = self.context.consensus();
+        let days = query::settings(consensus.state_store())?.retire_after_days;
+        let Some(days) = days.filter(|_| consensus.is_leader()) else { return Ok(()) };
+        let is_recent = |(searched_days, at): (u32, Timestamp)| {
+            searched_days == days
+                && now.as_millis().abs_diff(at.as_millis()) < RETIREMENT_SEARCH_INTERVAL_MS
+        };
+        if self.last_retirement_search.lock().is_some_and(is_recent) {
+            return Ok(());
+        }
+        let (service, limit) = (Arc::clone(self), limits::MAX_RETIREMENTS_PER_STEP);
+        let found = self.context.scan(move |_| {
+            Ok(service.fleet.read().as_ref().map(|fleet| fleet.silent_devices(days, now, limit)))
+        });
+        let Some(devices) = found.await? else { return Ok(()) };
+        let is_last_step = devices.len() < limit;
+        if !devices.is_empty() {
+            let body = CommandBody::RetireSilentDevices(devices);
+            self.context.propose_as(self.context.node_proposer(), new_request_id(), body).await?;
+        }
+        if is_last_step {
+            *self.last_retirement_search.lock() = Some((days, now));
+        }
+        Ok(())
     }
 
     /// Brings the in-memory device table up to date under the update lock. Returns false if the

@@ -5,10 +5,14 @@
 
 mod answer;
 mod compliance;
+mod device_state;
 mod disclosure;
+mod erasure;
 mod import;
 mod keyring;
+mod retention;
 mod session;
+mod users;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -16,22 +20,29 @@ use std::net::IpAddr;
 use bytes::Bytes;
 
 use super::StateVersion;
-pub use answer::{Accepted, Applied, Enrolled, Held, KeySummary, Outcome, ReceiptBody};
+pub use answer::{
+    Accepted, Applied, DeviceMatch, Enrolled, Held, KeySummary, Outcome, ReceiptBody,
+};
 pub use compliance::{DayTotal, DecideExemption, RequestExemption, SetCompliancePolicy};
+pub use device_state::{StateChange, Transition};
 pub use disclosure::{
     DecideApproval, Disclose, DisclosureFailed, ProposeMassRecovery, RequestApproval,
     SetDisclosurePolicy,
 };
-pub use holdfast_core::domain::AuditPosition;
+pub(crate) use erasure::has_login;
+pub use erasure::{EraseUser, Person};
 use holdfast_core::domain::{
     Actor, CertificateKey, ClusterId, DenialSubject, DeviceId, DeviceScope, DisclosurePolicy,
     Epoch, Fingerprint, GroupName, KeyIdPrefix, KeyVersion, NodeId, OperatorName,
-    PresentedCertificate, ProtectorId, ProtectorKind, RequestId, Role, Sealed, ShareSet, Text,
-    Timestamp, TokenBinding, TokenId, User, VolumeCompliance, VolumeId, VolumeKind,
+    PresentedCertificate, ProtectorId, ProtectorKind, RequestId, Role, Salt, Sealed, SearchTerm,
+    ShareSet, Text, Timestamp, TokenBinding, TokenId, User, VolumeCompliance, VolumeId, VolumeKind,
 };
+pub use holdfast_core::domain::{AuditPosition, SettingValue};
 pub use import::ImportedKey;
 pub use keyring::{Rekey, RenewSigner, Reseal, ResealedKey, Rotate, Unseal, UnsealedBy};
+pub use retention::{AuditArchive, Destination, RetentionStep};
 pub use session::{DiscloseOwn, KeepSession};
+pub use users::UserChange;
 
 /// The position of an entry in the Raft log: its term and index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -64,6 +75,9 @@ pub struct Command {
     pub request_id: RequestId,
     /// The time on the proposing node's clock. The state machine clamps it to be monotonic.
     pub time: Timestamp,
+    /// The random value from which the salts of the command's audit records are derived. The
+    /// proposing node draws it. It is stored only in the Raft log, and a retry may have another.
+    pub salt: Salt,
     pub body: CommandBody,
 }
 
@@ -166,6 +180,10 @@ pub enum CommandBody {
     Enrol(Enrol),
     /// Renews the certificate of a device.
     Renew(Renew),
+    /// Assigns a user to an installation.
+    AssignUser(UserChange),
+    /// Removes a user from an installation.
+    RemoveUser(UserChange),
     /// Adds a device to a group.
     AddToGroup {
         /// The device to add to the group, which need not have a record yet.
@@ -183,6 +201,13 @@ pub enum CommandBody {
         /// The volume whose recovery key is to be rotated; `None` for all volumes that have a key.
         volume: Option<VolumeId>,
     },
+    /// Retires a device, or sets or removes its lost mark or its legal hold.
+    ChangeDeviceState(StateChange),
+    /// Retires those of the devices that have been silent for `retire-after-days`. The actor is the
+    /// leader, which found them.
+    RetireSilentDevices(Vec<DeviceId>),
+    /// Records that the actor obtains the signed evidence about a device.
+    AuditEvidence(DeviceId),
     /// Sets the disclosure quotas and the groups under dual control.
     SetDisclosurePolicy(SetDisclosurePolicy),
     /// Requests approval of a disclosure.
@@ -202,10 +227,29 @@ pub enum CommandBody {
     CancelChange(u64),
     /// Applies the pending changes whose delay has passed. The actor is the leader.
     ApplyDueChanges,
+    /// Begins the erasure of a user's personal data. It always becomes a pending change first.
+    EraseUser(EraseUser),
+    /// Takes one step of the oldest unfinished erasure. The actor is the leader.
+    ContinueErasure {
+        /// The destinations that the leader forwards to, which must have received the records.
+        feeds: BTreeSet<Destination>,
+    },
+    /// Changes one of the replicated settings.
+    SetSetting(SettingValue),
+    /// Schedules the deletion of a retired device and its keys, once a second administrator has
+    /// approved it.
+    DeleteDevice {
+        device: DeviceId,
+        reason: Text,
+    },
+    /// Cancels the scheduled deletion of a device.
+    CancelDeletion(DeviceId),
+    /// Carries out one step of retention. The actor is the leader.
+    Retention(RetentionStep),
     SetCompliancePolicy(SetCompliancePolicy),
-    /// Requests a user's exemption from the compliance policy.
+    /// Requests an exemption from the compliance policy.
     RequestExemption(RequestExemption),
-    /// Approves or refuses a user's exemption from the compliance policy.
+    /// Approves or refuses an exemption from the compliance policy.
     DecideExemption(DecideExemption),
     /// Stores one day's compliance totals. The actor is the leader, which counted the devices.
     NoteTotal(DayTotal),
@@ -219,17 +263,25 @@ pub enum CommandBody {
     DiscloseOwn(DiscloseOwn),
     /// Stores keys from another system, except those that were imported before.
     ImportKeys(Vec<ImportedKey>),
-    /// Merges a device that was imported by host name into an enrolled device.
-    JoinDevice {
-        /// The device that the import created for a host name.
-        imported: DeviceId,
-        /// The enrolled device that receives the keys.
-        device: DeviceId,
+    /// Merges one device record into another, because both describe the same machine.
+    MergeDevice {
+        /// The record that is merged.
+        old: DeviceId,
+        /// The record that stands for the machine from now on.
+        new: DeviceId,
     },
-    /// Reverts a [`CommandBody::JoinDevice`].
-    UnjoinDevice {
-        /// The device that the import created for a host name.
-        imported: DeviceId,
+    /// Undoes a [`CommandBody::MergeDevice`].
+    UnmergeDevice {
+        /// The record that was merged.
+        old: DeviceId,
+    },
+    /// Ends the inheritance of restrictions from the earlier holders of a volume.
+    EndInheritance {
+        /// The volume through which the restrictions are inherited.
+        volume: VolumeId,
+        /// The device that inherits. `None` declares the volume id to be that of a cloned image,
+        /// so that no device inherits through it, now or later.
+        device: Option<DeviceId>,
     },
 }
 
@@ -250,6 +302,18 @@ pub struct Forwarded {
     /// The audit sequence numbers, up to `mail`, of the disclosures whose mail notification is
     /// still undelivered.
     pub mail_pending: BTreeSet<u64>,
+}
+
+impl Forwarded {
+    /// Returns the sequence number up to which audit records were forwarded to a destination.
+    pub const fn last(&self, to: Destination) -> u64 {
+        match to {
+            Destination::File => self.file,
+            Destination::Syslog => self.syslog,
+            Destination::Webhook => self.webhook,
+            Destination::Mail => self.mail,
+        }
+    }
 }
 
 /// The first command of a cluster, which creates the keyring and the first administrator.
@@ -339,7 +403,13 @@ pub struct ReportCompliance {
     pub operating_system: Text,
     pub manufacturer: Text,
     pub model: Text,
+    /// The device's serial number; empty if it has none.
+    pub serial_number: Text,
+    /// The id of the agent's uninterrupted run that made the report; `None` if no agent made it.
+    pub run: Option<u64>,
     pub users: Vec<User>,
+    /// Who has logged in at the console, most recent first.
+    pub logins: Vec<holdfast_core::domain::Login>,
     pub volumes: Vec<VolumeCompliance>,
     /// Whether the device has a TPM; `None` if unknown.
     pub has_tpm: Option<bool>,
@@ -358,6 +428,22 @@ pub enum FindQuery {
     Device(DeviceId),
     /// Searches for all keys of one volume of a device.
     Volume(DeviceId, VolumeId),
+    /// Searches for keys by key id, and for the keys of the devices that match the term.
+    Term(SearchTerm),
+}
+
+impl FindQuery {
+    /// Returns the search by key id that this search is or includes; `None` if there is none.
+    pub fn key_id_query(&self) -> Option<Self> {
+        match self {
+            Self::Prefix(_) | Self::Protector(_) => Some(self.clone()),
+            Self::Device(_) | Self::Volume(..) => None,
+            Self::Term(term) => term
+                .key_id_prefix()
+                .map(Self::Prefix)
+                .or_else(|| term.key_id().map(Self::Protector)),
+        }
+    }
 }
 
 /// The number of one caller's requests that a node refused for the same reason, reported for the
@@ -449,4 +535,7 @@ pub struct Renew {
     pub old_not_before: Timestamp,
     /// The end of the old certificate's validity period.
     pub old_not_after: Timestamp,
+    /// True if the old certificate has expired. The device has then proved its identity with a
+    /// signature instead of a TLS handshake, and stricter rules apply.
+    pub expired: bool,
 }

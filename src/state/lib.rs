@@ -27,22 +27,26 @@ mod version;
 
 pub use codec::CodecError;
 pub use command::{
-    Accepted, AgentCa, Applied, AuditPosition, Bootstrap, Command, CommandBody, DayTotal,
-    DecideApproval, DecideExemption, DeviceCertificate, Disclose, DiscloseOwn, DisclosureFailed,
-    Enrol, Enrolled, EpochRecord, Escrow, FindQuery, Forwarded, Held, ImportedKey, IssueToken,
-    KeepSession, KeySummary, NewAgentCa, Outcome, Position, ProposeMassRecovery, ReceiptBody,
-    RefusalCount, Rekey, Renew, RenewSigner, ReportCompliance, RequestApproval, RequestExemption,
-    Reseal, ResealedKey, Rotate, SetCompliancePolicy, SetDisclosurePolicy, Signer, StoredBackup,
-    Unseal, UnsealedBy, Wrapped,
+    Accepted, AgentCa, Applied, AuditArchive, AuditPosition, Bootstrap, Command, CommandBody,
+    DayTotal, DecideApproval, DecideExemption, Destination, DeviceCertificate, DeviceMatch,
+    Disclose, DiscloseOwn, DisclosureFailed, Enrol, Enrolled, EpochRecord, Escrow, FindQuery,
+    Forwarded, Held, ImportedKey, IssueToken, KeepSession, KeySummary, NewAgentCa, Outcome,
+    Position, ProposeMassRecovery, ReceiptBody, RefusalCount, Rekey, Renew, RenewSigner,
+    ReportCompliance, RequestApproval, RequestExemption, Reseal, ResealedKey, RetentionStep,
+    Rotate, SetCompliancePolicy, SetDisclosurePolicy, Signer, StateChange, StoredBackup,
+    Transition, Unseal, UnsealedBy, UserChange, Wrapped,
 };
+pub use command::{EraseUser, Person};
 pub use digest::Digest;
 pub use machine::{Entry, Machine};
-pub use meta::{RestoreStatus, StateMeta};
+pub use meta::{ArchivedAudit, RestoreStatus, StateMeta};
 pub use records::{
-    Approval, ApprovalState, BackupRecord, Decision, Denial, Device, Enrolment, ExemptionRecord,
-    ExemptionState, Grant, Identity, InstallationId, KeyRef, Keyring, MassRecovery, Membership,
+    AgentRun, Approval, ApprovalState, BackupRecord, Decision, DeletedKey, Deletion, Denial,
+    Device, DeviceState, Enrolment, ExemptionRecord, ExemptionState, Grant, Identity,
+    InstallationId, InstallationUser, KeyRef, Keyring, Mark, MassRecovery, Membership,
     PendingChange, PolicyRecord, PolicyVersion, Seal, SealedKey, Session, StoredKey, Token, Volume,
 };
+pub use records::{Erasure, ErasureStage};
 pub use rejection::{Rejection, RejectionKind, Unusable};
 pub use store::{MemoryStore, Record, Store, StoreError, Table, WriteSet};
 pub use version::StateVersion;

@@ -56,6 +56,8 @@ pub struct StateMeta {
     pub enrolled: u64,
     /// The number of enrolments that replaced an earlier installation of the same device.
     pub enrolled_again: u64,
+    /// Number of times that several machines were found to use one device id.
+    pub id_conflicts: u64,
     /// The id of the last approval request.
     pub approvals: u64,
     /// The number of stored approval requests.
@@ -73,6 +75,26 @@ pub struct StateMeta {
     pub compliance_policy: u64,
     /// The number of stored exemptions from the compliance policy.
     pub exemptions: u64,
+    /// The number of scheduled deletions of devices.
+    pub deletions: u64,
+    /// The number of key versions that were deleted.
+    pub keys_deleted: u64,
+    /// The number of days that the leader has counted while deletions were scheduled. A jump of the
+    /// clock, or a time in which the cluster was down, counts as one day.
+    pub waiting_days: u64,
+    /// The start of the day that `waiting_days` counts next.
+    pub waiting_day_began: Timestamp,
+    /// The newest audit record that was archived and dropped; `None` if the log is complete.
+    pub archived: Option<ArchivedAudit>,
+}
+
+/// The newest audit record that was archived and dropped, which the stored records continue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ArchivedAudit {
+    /// The sequence number and hash of the record.
+    pub last: AuditPosition,
+    /// The time of the record.
+    pub time: Timestamp,
 }
 
 /// The status of a restore from a backup: the backup's time, how many of its devices have been in
@@ -115,6 +137,12 @@ impl StateMeta {
         let old = std::mem::replace(&mut self.members, members);
         self.removed.extend(old.difference(&self.members));
         self.membership = membership;
+    }
+
+    /// Returns the position after which the stored audit log begins: the newest archived record, or
+    /// the start of the chain.
+    pub fn audit_start(&self) -> AuditPosition {
+        self.archived.map(|archived| archived.last).unwrap_or_default()
     }
 
     /// Returns a node id that has never been used.

@@ -1,21 +1,34 @@
 //! Read-only queries of the state, for services and reports. A query sees the last commit of the
 //! given store. It performs no authorisation: that is the caller's responsibility.
 
+mod archive;
 mod audit;
 mod backups;
 mod compliance;
 mod controls;
+mod deletion;
 mod denials;
+mod device_exemptions;
 mod enrolment;
+mod erasure;
+mod evidence;
 mod export;
 mod grants;
 mod groups;
 mod imports;
 mod keyring;
+mod links;
+mod merged;
 mod ownership;
+mod renewal;
+mod restrictions;
 mod sealed;
+mod search;
 mod self_service;
 mod session;
+mod settings;
+mod users;
+mod volumes;
 
 use std::collections::BTreeMap;
 
@@ -28,6 +41,8 @@ use super::codec::{self, CodecError, TableValue};
 use super::records::{Device, KeyRecord, KeyRef, StoredKey, Volume, keys};
 use super::{KeySummary, Record, Store, StoreError, Table};
 
+pub(super) use archive::droppable_prefix_from;
+pub use archive::{ArchiveObstacle, DroppablePrefix, droppable_prefix};
 pub(super) use audit::forwarded_from;
 pub use audit::{audit_records, first_audit_record_since, forwarded};
 pub use backups::backups;
@@ -41,13 +56,23 @@ pub(super) use controls::{
     all_approvals, approval_from, mass_recovery_from, pending_changes_from, policy_from,
 };
 pub use controls::{approval, approvals, disclosure_policy, mass_recovery, pending_changes};
+use deletion::missing_record_error;
+pub use deletion::{cancellation_cause, deleted_keys, deletion, deletions, is_deletion_wanted};
+pub(super) use deletion::{
+    cancellation_cause_from, deleted_key_from, deletion_from, deletion_obstacle, deletions_from,
+    is_deletion_wanted_from,
+};
 pub(super) use denials::{agent_ca_withdrawn, denied_by};
 pub use denials::{denial_of, denials};
+pub use device_exemptions::{DeviceExemptions, device_exemptions};
 pub(super) use enrolment::{
     agent_ca_count, agent_cas_from, enrolment_from, needs_ca_migration_from, token_from,
     tokens_from,
 };
 pub use enrolment::{agent_cas, enrolment, needs_ca_migration, token, tokens};
+pub use erasure::{check_person_is_known, due_erasure, erasures};
+pub(super) use erasure::{due_erasure_from, erasures_from, stored_audit_records_after};
+pub use evidence::{DeviceEvidence, device_evidence};
 pub use export::{ExportedKey, ExportedRecord, exported};
 pub use grants::{granted, grants, roles_of};
 pub(super) use grants::{granted_from, grants_from};
@@ -57,13 +82,36 @@ pub(super) use imports::{imports_from, summaries_of_imports};
 pub use imports::{keys_of_device, reports_import};
 pub(super) use keyring::keyring_from;
 pub use keyring::{keyring, seal};
+pub use links::{Link, merge_targets};
+pub(super) use links::{is_cloned, merge_family, merge_targets_from, volume_holders, with_merged};
+pub(super) use merged::summaries_of_records;
+pub use merged::{key_history, merged_into_named};
 pub use ownership::covers_key;
-pub(super) use ownership::{installation_from, is_in_scope, key_scope, needs_approval, summary_of};
+pub(super) use ownership::{installation_from, is_in_scope, key_scope, summary_of};
+pub use renewal::expired_renewal_refusal;
+pub(super) use renewal::expired_renewal_refusal_from;
+pub use restrictions::{
+    RestrictionSource, RestrictionSources, Restrictions, lost_mark, restriction_sources,
+};
+pub(super) use restrictions::{device_restrictions, needs_approval, restrictions};
 pub use sealed::{is_needed, sealed_key, sealed_keys};
+pub(super) use search::{MatchedDevice, matching_devices};
 pub(super) use self_service::self_service_account;
 pub use self_service::self_service_keys;
 pub use session::session;
 pub(super) use session::session_from;
+pub use settings::settings;
+pub(super) use settings::settings_from;
+pub use users::{
+    InstallationSummary, UserSummary, installations, trusted_user_domains, user_domains,
+    users_to_notify,
+};
+pub(super) use users::{
+    TABLES_WITH_USERS, has_user_outside_audit_log, installation_key, names_user,
+    observed_domains_from, trusted_user_domains_from, user_domains_from,
+};
+pub use volumes::{ReportedKey, reported_keys};
+pub(super) use volumes::{condition_of, volume_from, volumes_of_device};
 
 /// Maximum number of records that one scan reads from the store.
 pub(super) const SCAN_RECORDS: usize = 1000;
@@ -181,7 +229,6 @@ pub fn key(
         request_id: key.request_id,
         previous: key.previous,
         sealed: key.sealed,
-        users_at_escrow: key.users,
     }))
 }
 
@@ -200,9 +247,9 @@ pub(super) fn key_record(
 
 /// Returns the device of a key. A key without a device is corruption.
 pub(super) fn device_of_key(source: &impl Source, key: &KeyRecord) -> Result<Device, StoreError> {
-    device_from(source, key.device)?.ok_or_else(|| StoreError::Corrupt {
-        table: Table::Devices,
-        what: format!("device {} of key {} is missing", key.device, key.at.protector.prefix()),
+    device_from(source, key.device)?.ok_or_else(|| {
+        let what = format!("device {} of key {} is missing", key.device, key.at.protector.prefix());
+        missing_record_error(source, key.at.protector, Table::Devices, what)
     })
 }
 
@@ -237,14 +284,8 @@ pub fn similar_sounding_prefixes(
     Ok(found)
 }
 
-/// Returns at most `limit` key versions of a device, for one volume or for all. Escrowed keys come
-/// first, volume by volume and newest first, followed by imported keys in id order. The list starts
-/// after `after_key`, if given. Keys outside `scope` are omitted. The result is empty if the device
-/// or volume does not exist.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
-pub fn key_history(
+/// Returns the part of [`key_history`] that belongs to one device record.
+fn own_key_history(
     store: &impl Store,
     device: DeviceId,
     volume: Option<VolumeId>,
@@ -265,28 +306,48 @@ pub fn key_history(
     };
     let imported = last.as_ref().filter(|last| last.at.version == KeyVersion::IMPORTED);
     let imported = imported.map(|last| last.at.protector);
-    let is_before = |one: &&Volume| {
-        imported.is_some() || last.as_ref().is_some_and(|last| last.volume != one.id)
-    };
     let mut found = Vec::new();
-    let volumes = device.volumes.iter().filter(|one| volume.is_none_or(|id| id == one.id));
-    for one in volumes.skip_while(is_before) {
-        let last = last.as_ref().filter(|last| last.volume == one.id);
-        let mut next = last.map_or(one.key, |last| last.previous);
-        while let Some(at) = next
-            && found.len() < limit
-        {
-            let key = referenced_key(store, at)?;
-            next = key.previous;
-            if is_in_scope(store, &key, scope)? {
-                found.push(summary_of(store, &key, &device)?);
-            }
-        }
+    if imported.is_none() {
+        found = escrowed_history(store, &device, volume, last.as_ref(), limit, scope)?;
     }
     let matches_volume = |id| volume.is_none_or(|volume| volume == id);
     let left = limit.saturating_sub(found.len());
     found.extend(summaries_of_imports(store, &device, matches_volume, imported, left, scope)?);
     Ok(found)
+}
+
+/// Returns at most `limit` escrowed keys in scope, of one volume of a device or of all: volume by
+/// volume and newest first, starting after the key `last`.
+fn escrowed_history(
+    source: &impl Source,
+    device: &Device,
+    only: Option<VolumeId>,
+    last: Option<&KeyRecord>,
+    limit: usize,
+    scope: &DeviceScope,
+) -> Result<Vec<KeySummary>, StoreError> {
+    let (mut found, mut from) = (Vec::new(), last.map(|last| last.volume).or(only));
+    loop {
+        let mut page = volumes_of_device(source, device, from, SCAN_RECORDS + 1)?;
+        from = page.get(SCAN_RECORDS).map(|next| next.id).filter(|_| only.is_none());
+        page.truncate(SCAN_RECORDS);
+        for volume in page.iter().filter(|volume| only.is_none_or(|id| id == volume.id)) {
+            let last = last.filter(|last| last.volume == volume.id);
+            let mut next = last.map_or(volume.key, |last| last.previous);
+            while let Some(at) = next
+                && found.len() < limit
+            {
+                let key = referenced_key(source, at)?;
+                next = key.previous;
+                if is_in_scope(source, &key, scope)? {
+                    found.push(summary_of(source, &key, device)?);
+                }
+            }
+        }
+        if from.is_none() || found.len() >= limit {
+            return Ok(found);
+        }
+    }
 }
 
 /// Returns a key that a volume or another key refers to. A missing key is corruption.
@@ -296,9 +357,9 @@ pub(super) fn referenced_key(source: &impl Source, at: KeyRef) -> Result<KeyReco
     } else {
         key_record(source, at.protector, at.version)?
     };
-    key.ok_or_else(|| StoreError::Corrupt {
-        table: Table::Keys,
-        what: format!("version {} of key {} is missing", at.version, at.protector.prefix()),
+    key.ok_or_else(|| {
+        let what = format!("version {} of key {} is missing", at.version, at.protector.prefix());
+        missing_record_error(source, at.protector, Table::Keys, what)
     })
 }
 
@@ -339,15 +400,21 @@ pub(super) fn summaries_by_prefix(
 
 /// Returns at most `limit` key versions of the selected volumes of a device, ordered by id and then
 /// newest first, and whether there are more. The oldest keys are omitted first: the newest key of
-/// every volume is taken, then the previous key of every volume, and so on.
+/// every volume is taken, present volumes first, then the previous key of every volume, and so on.
 pub(super) fn summaries_of_volumes(
     source: &impl Source,
     device: &Device,
-    matches_volume: impl Fn(VolumeId) -> bool,
+    only: Option<VolumeId>,
     limit: usize,
     scope: &DeviceScope,
 ) -> Result<(Vec<KeySummary>, bool), StoreError> {
-    let volumes = device.volumes.iter().filter(|volume| matches_volume(volume.id));
+    let matches_volume = |id| only.is_none_or(|only| only == id);
+    let mut volumes = volumes_of_device(source, device, only, SCAN_RECORDS)?;
+    let has_unread_volumes = only.is_none() && volumes.len() == SCAN_RECORDS;
+    volumes.retain(|volume| device.volume(volume.id).is_none());
+    let mut recent: Vec<&Volume> = device.volumes.iter().collect();
+    recent.sort_by_key(|volume| volume.gone);
+    let volumes = recent.into_iter().chain(&volumes).filter(|volume| matches_volume(volume.id));
     let mut round: Vec<KeyRef> = volumes.filter_map(|volume| volume.key).collect();
     let mut summaries: Vec<KeySummary> = Vec::new();
     let mut truncated = false;
@@ -369,7 +436,7 @@ pub(super) fn summaries_of_volumes(
     let left = limit.saturating_sub(summaries.len());
     let imported =
         summaries_of_imports(source, device, matches_volume, None, left.saturating_add(1), scope)?;
-    truncated |= imported.len() > left;
+    truncated |= has_unread_volumes || imported.len() > left;
     summaries.extend(imported.into_iter().take(left));
     summaries.sort_by_key(|key| (key.protector, std::cmp::Reverse(key.version)));
     Ok((summaries, truncated))

@@ -3,19 +3,26 @@
 mod backups;
 mod compliance;
 mod controls;
+mod deletion;
 mod enrolment;
+mod erasure;
+mod inheritance;
 mod installation;
+mod key_status;
 pub(super) mod keys;
+mod mark;
 mod pending;
+mod runs;
 mod session;
+mod users;
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use holdfast_core::domain::{
-    Actor, ApprovalId, ClusterId, DenialSubject, DeviceId, DeviceScope, KeyState, KeyVersion,
-    NodeId, OperatorName, ProtectorId, ProtectorKind, RequestId, Role, Sealed, ShareSet, Text,
-    Timestamp, User, VolumeCompliance, VolumeId, VolumeKind,
+    Actor, ApprovalId, ClusterId, DenialSubject, DeviceId, DeviceScope, KeyVersion, NodeId,
+    OperatorName, ProtectorId, ProtectorKind, RequestId, Role, Sealed, ShareSet, Text, Timestamp,
+    User, VolumeCompliance, VolumeId, VolumeKind,
 };
 
 use super::{
@@ -26,12 +33,21 @@ pub use backups::BackupRecord;
 pub use compliance::{ExemptionRecord, ExemptionState, PolicyVersion};
 pub use controls::{Approval, ApprovalState, Decision, MassRecovery, PolicyRecord};
 pub(super) use controls::{QuotaWindow, Tallies, Tally};
+pub(super) use deletion::CancelledDeletion;
+pub use deletion::{DeletedKey, Deletion};
 pub(super) use enrolment::Replaced;
 pub use enrolment::{Enrolment, Membership, Token};
+pub use erasure::{Erasure, ErasureStage};
+pub(super) use inheritance::{Extent, Inheritance, MarkKind};
 pub use installation::InstallationId;
 pub(super) use installation::{Claim, Installation};
+pub use mark::{DeviceState, Mark};
 pub use pending::PendingChange;
+pub use runs::AgentRun;
+pub(super) use runs::record_run;
 pub use session::Session;
+pub use users::InstallationUser;
+pub(super) use users::{InstallationUsers, ObservedDomains};
 
 /// The stored record of a device: its reported attributes, its users and its volumes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,10 +61,25 @@ pub struct Device {
     pub manufacturer: Text,
     /// The most recently reported model; empty before the first report.
     pub model: Text,
-    /// The device's most recently reported users, at most 32.
+    /// The most recently reported serial number; empty if the device has none.
+    pub serial_number: Text,
+    /// The device's earlier host names, most recent first, at most 8.
+    pub former_host_names: Vec<Text>,
+    /// The agent runs that have reported recently, most recent first, at most 8.
+    pub runs: Vec<AgentRun>,
+    /// When several running machines were last found to act as this device; `None` if they never
+    /// were, or the conflict has ended.
+    pub id_conflict_at: Option<Timestamp>,
+    /// The users of the installation that wrote last, at most 32, with its main users first.
     pub users: Vec<User>,
-    /// The device's volumes in ascending id order: at most 64 with a key and 64 without.
+    /// How many of the last entries of `users` are not main users.
+    pub occasional_users: u32,
+    /// The device's volumes in ascending id order: at most 64 present ones with a key, 64 gone ones
+    /// with a key, and 64 without. Older volumes with keys are in [`super::Table::ArchivedVolumes`].
     pub volumes: Vec<Volume>,
+    /// Whether an imported key of the device has ever been disclosed. Reports read the imported
+    /// keys of such devices only.
+    pub has_disclosed_import: bool,
     /// The time of the device's first write, or of the first import of a key for it.
     pub first_seen: Timestamp,
     /// The time of the device's last escrow or report; zero if only operators have imported keys
@@ -60,16 +91,32 @@ pub struct Device {
     pub has_tpm: Option<bool>,
     /// Whether the device is portable; `None` if not reported.
     pub is_portable: Option<bool>,
-    /// For a device that an import knew only by host name, the device into which it was merged and
-    /// which now has its keys; `None` if it was not merged.
-    pub joined: Option<DeviceId>,
+    /// The device into which an administrator merged this record; `None` if it is not merged.
+    pub merged_into: Option<DeviceId>,
+    /// The time of the merge into `merged_into`; zero if the record is not merged.
+    pub merged_at: Timestamp,
+    /// The records that were merged directly into this one.
+    pub merged_from: BTreeSet<DeviceId>,
     /// The group membership that this imported device's keys received when it was merged
     /// ([`Membership::since`]), if any. Keys that are imported under its name later receive the
     /// same one.
-    pub joined_membership: Option<u64>,
+    pub merged_membership: Option<u64>,
     /// The installation that last escrowed or reported for the device, which is the source of
     /// `host_name` and `users`; `None` if none has.
     pub installation: Option<InstallationId>,
+    /// Set while the device is retired, which leaves it out of the compliance figures. The next
+    /// check-in clears the mark, unless the device is lost.
+    pub retired: Option<Mark>,
+    /// Set while the device is lost: its agent is refused, and each disclosure needs an approval.
+    pub lost: Option<Mark>,
+    /// Set while the device is under a legal hold, which blocks self-service, erasure and deletion.
+    pub hold: Option<Mark>,
+}
+
+/// Returns true if merging `old` into `new` moves the imported keys of `old`. It does if `old` is
+/// known only by its host name and `new` is a device on which an agent can run.
+pub(super) fn moves_imports(old: DeviceId, new: DeviceId) -> bool {
+    old.is_name_derived() && !new.is_name_derived()
 }
 
 /// Whether a device id belongs to a single machine.
@@ -89,6 +136,7 @@ pub enum Identity {
 /// The stored record of one volume of a device: its newest key, rotation status and last reported
 /// compliance state.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(clippy::struct_excessive_bools, reason = "the facts are independent of each other")]
 pub struct Volume {
     /// The volume id, which is unique only within its device.
     pub id: VolumeId,
@@ -104,6 +152,17 @@ pub struct Volume {
     /// Other recovery passwords on the volume that were disclosed. The agent removes them, because
     /// each one unlocks the volume.
     pub exposed: BTreeSet<ProtectorId>,
+    /// Whether the device's latest report omits the volume, and no key was escrowed for it since.
+    /// The volume was reformatted, or its drive is disconnected.
+    pub gone: bool,
+    /// Whether an operator imported the newest key.
+    pub key_imported: bool,
+    /// Whether the installation that escrowed the newest key has since reported that the key is not
+    /// on the volume.
+    pub key_missing: bool,
+    /// The device that has claimed the volume since this device last reported it. That device
+    /// replaces the volume's keys, so the keys of this record can no longer be relied on.
+    pub moved_to: Option<DeviceId>,
 }
 
 /// A reference to one version of a stored recovery key: its key id and version number.
@@ -114,6 +173,18 @@ pub struct KeyRef {
 }
 
 impl Device {
+    /// Returns true if the record is merged into another one and has not checked in since. Lists
+    /// and reports omit such a record, but a merge never hides a machine that is still running.
+    pub fn is_replaced_by_merge(&self) -> bool {
+        self.merged_into.is_some() && self.last_contact <= self.merged_at
+    }
+
+    /// Returns the users whose device this is: the assigned, the configured or the primary user.
+    pub fn main_users(&self) -> &[User] {
+        let count = self.users.len().saturating_sub(self.occasional_users as usize);
+        self.users.get(..count).unwrap_or_default()
+    }
+
     /// Returns the volume with this id.
     pub fn volume(&self, id: VolumeId) -> Option<&Volume> {
         let at = self.volumes.binary_search_by_key(&id, |volume| volume.id).ok()?;
@@ -158,16 +229,25 @@ impl Device {
 }
 
 impl Volume {
+    /// Creates the record of a present volume that has neither a key nor a report.
+    pub(super) const fn new(id: VolumeId, kind: VolumeKind) -> Self {
+        Self {
+            id,
+            kind,
+            key: None,
+            rotation_due: false,
+            compliance: None,
+            exposed: BTreeSet::new(),
+            moved_to: None,
+            gone: false,
+            key_imported: false,
+            key_missing: false,
+        }
+    }
+
     /// Returns the version of the newest key, or [`KeyVersion::NONE`] if none was escrowed.
     pub fn key_version(&self) -> KeyVersion {
         self.key.map_or(KeyVersion::NONE, |key| key.version)
-    }
-
-    /// Returns whether the volume's newest key is active or due for rotation; `None` if no key was
-    /// escrowed.
-    pub fn key_state(&self) -> Option<KeyState> {
-        let state = if self.rotation_due { KeyState::RotationDue } else { KeyState::Active };
-        self.key.map(|_| state)
     }
 }
 
@@ -185,8 +265,6 @@ pub struct StoredKey {
     pub request_id: RequestId,
     /// The volume's key that this one superseded; `None` if there was none.
     pub previous: Option<KeyRef>,
-    /// The device's users at the time when the key was stored.
-    pub users_at_escrow: Vec<User>,
 }
 
 /// A key version with its current ciphertext, for decryption, re-encryption or checking that it can
@@ -222,8 +300,10 @@ pub(super) struct KeyRecord {
     pub(super) audit: AuditPosition,
     pub(super) escrowed_at: Timestamp,
     pub(super) request_id: RequestId,
+    /// When the key was first disclosed, which bounds the search for its disclosures in the audit
+    /// log; `None` if it never was.
+    pub(super) first_disclosed_at: Option<Timestamp>,
     pub(super) disclosed_at: Option<Timestamp>,
-    pub(super) disclosed_superseded: bool,
     pub(super) previous: Option<KeyRef>,
     /// The operator who imported the key; `None` if the device escrowed it.
     pub(super) imported_by: Option<OperatorName>,
@@ -231,7 +311,7 @@ pub(super) struct KeyRecord {
     /// any other key.
     pub(super) sealed_for: Option<DeviceId>,
     /// The installation that escrowed the key. For an imported key, the installation that had
-    /// written last when the key was imported or joined, if any.
+    /// written last when the key was imported or merged, if any.
     pub(super) installation: Option<InstallationId>,
     /// The token-created group membership of the device that covers this key
     /// ([`Membership::since`]); `None` if none does.
@@ -275,24 +355,6 @@ impl KeyRecord {
     /// Returns true if this is the newest key of its volume.
     pub(super) fn is_newest(&self, device: &Device) -> bool {
         device.volume(self.volume).is_some_and(|volume| volume.key == Some(self.at))
-    }
-
-    /// Returns true if the key was imported for a machine that has no agent yet, so that no newer
-    /// key is known.
-    pub(super) fn is_import_without_escrow(&self, device: &Device) -> bool {
-        self.sealed_for.is_some() && device.volumes.iter().all(|volume| volume.key.is_none())
-    }
-
-    /// Returns the key's lifecycle state, given its device.
-    pub(super) fn state(&self, device: &Device) -> KeyState {
-        let newest = device.volume(self.volume).filter(|volume| volume.key == Some(self.at));
-        match (newest, self.disclosed_superseded) {
-            (Some(volume), _) if volume.rotation_due => KeyState::RotationDue,
-            (Some(_), _) => KeyState::Active,
-            (None, false) if self.is_import_without_escrow(device) => KeyState::Active,
-            (None, true) => KeyState::Disclosed,
-            (None, false) => KeyState::Superseded,
-        }
     }
 }
 
@@ -345,6 +407,8 @@ pub struct Grant {
     pub reach: DeviceScope,
     pub granted_by: Actor,
     pub granted_at: Timestamp,
+    /// Whether the role was granted during the initial setup, before the first key was stored.
+    pub before_first_key: bool,
 }
 
 /// An entry of the deny-list.

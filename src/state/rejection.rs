@@ -3,8 +3,8 @@
 use std::fmt;
 
 use holdfast_core::domain::{
-    Actor, ApprovalId, AuditAction, Epoch, KeyVersion, QuotaScope, Timestamp, ca_withdrawn_message,
-    denied_message,
+    Actor, ApprovalId, AuditAction, DeviceId, Epoch, KeyVersion, QuotaScope, Timestamp,
+    ca_withdrawn_message, denied_message,
 };
 
 /// The category of a rejection. The transport layer maps it to status codes and error details.
@@ -169,7 +169,7 @@ rejections! {
     #[error(fmt = fmt_denied)]
     CertificateDenied(actor: Actor) => "CERTIFICATE_DENIED", Permission;
     /// The deny-list is full.
-    #[error("the deny-list has {0} entries, the maximum: remove the entries of expired certificates")]
+    #[error("the deny-list has {0} entries, the maximum: remove the entries of certificates that have expired and can no longer be renewed")]
     TooManyDenials(count: u64) => "TOO_MANY_DENIALS", Limit("denials");
     /// The id for a new server belongs to a present or former member.
     #[error("this node id belongs or belonged to a member; the next unused id is {0}")]
@@ -228,6 +228,16 @@ rejections! {
     #[error("the certificate can only be renewed in the last third of its lifetime")]
     RenewalTooEarly(from: Timestamp) => "RENEWAL_TOO_EARLY", Precondition("certificate"),
         "from_ms": from;
+    /// The device's certificate expired longer ago than the setting `expired-renewal-days` allows.
+    #[error("the certificate expired longer ago than the setting expired-renewal-days allows for a renewal: enrol the device again with a new token")]
+    RenewalTooLate(expired: Timestamp) => "RENEWAL_TOO_LATE", Permission, "expired_ms": expired;
+    /// A certificate that was presented as expired is still valid by the cluster's clock.
+    #[error("the certificate has not expired by the servers' clocks: check the device's clock, and renew at the client port")]
+    CertificateNotExpired(until: Timestamp) => "CERTIFICATE_NOT_EXPIRED", Precondition("certificate"),
+        "until_ms": until;
+    /// An expired certificate cannot be renewed, because the device has received a newer one.
+    #[error("the certificate has expired, and a newer one was issued for this device id: enrol the device again with a new token")]
+    CertificateSuperseded => "CERTIFICATE_SUPERSEDED", Permission;
     /// The number of a new agent CA is not the next in sequence.
     #[error("the next agent CA is number {0}")]
     AgentCaNumber(next: u32) => "AGENT_CA_NUMBER", Precondition("number"), "next_number": next;
@@ -257,15 +267,44 @@ rejections! {
     /// key.
     #[error("the device has escrowed a key of this volume itself: an older one can't be imported")]
     EscrowedByDevice => "ESCROWED_BY_DEVICE", Precondition("volume_id");
-    /// A device merge was rejected: the first device was not imported by host name or is merged
-    /// elsewhere, or the second has never checked in.
+    /// Both ids of a merge name the same device.
+    #[error("a device can't be merged into itself: name two different devices")]
+    MergeWithItself => "MERGE_WITH_ITSELF", Field("new_device_id");
+    /// One of the two devices of a merge is already merged into another device.
     #[error(
-        "only a device imported by host name can be joined, and only with a device that has reported: see `holdfast device join`"
+        "device {device} is already merged into {into}: name that device instead, or undo the merge (`holdfast device unmerge`)"
     )]
-    NotJoinable => "NOT_JOINABLE", Precondition("imported_id");
-    /// The device is under dual control: disclosing its keys requires a second person's approval.
+    AlreadyMerged {
+        /// The device that is merged.
+        device: DeviceId,
+        /// The device into which it is merged.
+        into: DeviceId,
+    } => "ALREADY_MERGED", Precondition("device_id"), "device_id": device, "merged_into": into;
+    /// The new device of a merge is itself merged, directly or indirectly, into the old one.
     #[error(
-        "the device is under dual control: ask for an approval (`holdfast approval request`), then disclose with it"
+        "the new device is itself merged into the old one: undo that merge first (`holdfast device unmerge`)"
+    )]
+    MergeCycle => "MERGE_CYCLE", Precondition("new_device_id");
+    /// A merge would combine this many device records, which is more than the limit.
+    #[error(
+        "the merge would combine {0} device records, and the limit is {max}: undo an earlier merge (`holdfast device unmerge`)",
+        max = holdfast_core::domain::limits::MAX_MERGED_DEVICES
+    )]
+    TooManyMerged(count: usize) => "TOO_MANY_MERGED", Limit("merged devices");
+    /// The device whose merge should be undone is not merged into another device.
+    #[error(
+        "the device is not merged into another one: `holdfast device show` lists the records that were merged into a device"
+    )]
+    NotMerged => "NOT_MERGED", Precondition("old_device_id");
+    /// No inheritance exists that the command could end.
+    #[error(
+        "no restriction is inherited through this volume: `holdfast device show` lists what a device inherits"
+    )]
+    NothingInherited => "NOTHING_INHERITED", Precondition("volume_id");
+    /// The device is under dual control or lost: disclosing its keys requires a second person's
+    /// approval.
+    #[error(
+        "the device is under dual control or marked as lost: ask for an approval (`holdfast approval request`), then disclose with it"
     )]
     ApprovalRequired => "APPROVAL_REQUIRED", Precondition("approval_id");
     /// The approval request does not exist.
@@ -322,19 +361,99 @@ rejections! {
     /// pending.
     #[error("{0} changes are pending, the maximum: approve or cancel some first (`holdfast change list`)")]
     TooManyChanges(count: usize) => "TOO_MANY_CHANGES", Limit("changes");
+    /// No record names the user whose erasure was requested.
+    #[error("no device and no audit record names this user: check the name and the domain, or give --login if the person only acted as an operator")]
+    NothingToErase => "NOTHING_TO_ERASE", NotFound;
+    /// No audit record names a login whose erasure was requested.
+    #[error("no audit record names {0}: write the login as `holdfast audit list` shows it")]
+    UnknownLogin(login: Actor) => "UNKNOWN_LOGIN", Field("logins");
+    /// A login whose erasure was requested is the requester's own, or still has a role.
+    #[error("{0} is your own login or still has a role: revoke its roles, and let another administrator request the erasure of your own")]
+    LoginInUse(login: Actor) => "LOGIN_IN_USE", Precondition("logins");
+    /// The maximum number of erasures have begun and not finished.
+    #[error("{0} erasures have not finished, the maximum: wait for them (`holdfast user erasures`)")]
+    TooManyErasures(count: usize) => "TOO_MANY_ERASURES", Limit("erasures");
     /// An exemption was requested for a user whom the device has not reported.
     #[error("user not found on any device in your scope: pass --device, or run `holdfast-agent report` on the user's device first")]
     UnknownUser => "UNKNOWN_USER", Field("user");
-    /// An exemption for this user was recently refused.
-    #[error("an exemption of this user was refused: only an administrator can approve one now (`holdfast exemption approve`)")]
+    /// The device has no such installation, or the installation has not reported yet.
+    #[error("the device has no such installation that has reported: `holdfast device user list` shows its installations")]
+    UnknownInstallation => "UNKNOWN_INSTALLATION", NotFound;
+    /// The user to be removed is not a user of the installation.
+    #[error("the installation has no such user: `holdfast device user list` shows its users")]
+    UnknownInstallationUser => "UNKNOWN_INSTALLATION_USER", NotFound;
+    /// A user name has no domain, and the cluster has seen several domains.
+    #[error("the user name is ambiguous, because several domains are in use: write it as name@domain, or set `user-domains`")]
+    AmbiguousUser => "AMBIGUOUS_USER", Field("user");
+    /// Administrators have assigned or removed as many users of an installation as they may.
+    #[error("{0} users of this installation are already assigned or removed, which is the limit: enrol the device again to start a new installation")]
+    TooManyUserDecisions(limit: usize) => "TOO_MANY_USER_DECISIONS", Limit("users");
+    /// This exemption was recently refused.
+    #[error("this exemption was refused: only an administrator can approve one now (`holdfast exemption approve`)")]
     ExemptionRefused(until: Timestamp) => "EXEMPTION_REFUSED", Precondition("exemption"),
         "until_ms": until;
+    /// A device requested an exemption although its earlier request expired without a decision.
+    #[error("an earlier request of this device expired without a decision: ask the help desk to request the exemption (`holdfast exemption request`)")]
+    ExemptionLapsed(at: Timestamp) => "EXEMPTION_LAPSED", Precondition("exemption"), "expired_ms": at;
     /// The exemption table is full, and no exemption has expired.
     #[error("there are {0} exemptions, the maximum: refuse those that are not needed")]
     TooManyExemptions(count: u64) => "TOO_MANY_EXEMPTIONS", Limit("exemptions");
     /// One device, or all devices together, have reached the limit of undecided exemption requests.
     #[error("the limit of {0} undecided requests for exemptions by devices is reached: ask the help desk to request it (`holdfast exemption request`)")]
     TooManyExemptionRequests(limit: usize) => "TOO_MANY_EXEMPTION_REQUESTS", Limit("exemptions");
+    /// The device has been retired since the given time.
+    #[error("the device is retired already; `holdfast device show` tells when and why")]
+    AlreadyRetired(since: Timestamp) => "ALREADY_RETIRED", Precondition("device_id"),
+        "since_ms": since;
+    /// The device has been marked as lost since the given time.
+    #[error("the device is marked as lost already; `holdfast device show` tells when and why")]
+    AlreadyLost(since: Timestamp) => "ALREADY_LOST", Precondition("device_id"), "since_ms": since;
+    /// The device has been under a legal hold since the given time.
+    #[error("the device is under a legal hold already; `holdfast device show` tells when and why")]
+    AlreadyOnHold(since: Timestamp) => "ALREADY_ON_HOLD", Precondition("device_id"),
+        "since_ms": since;
+    /// The device record has no lost mark that could be removed.
+    #[error("this device is not marked as lost; `holdfast device list --state lost` shows those that are")]
+    NotLost => "NOT_LOST", Precondition("device_id");
+    /// The device record has no legal hold that could be lifted.
+    #[error("this device is under no legal hold; `holdfast device list --state hold` shows those that are")]
+    NotOnHold => "NOT_ON_HOLD", Precondition("device_id");
+    /// The denial of a device cannot be lifted while the device is lost.
+    #[error("the device is marked as lost: `holdfast device mark-found` lifts its denial")]
+    DeviceLost => "DEVICE_LOST", Precondition("subject");
+    /// The approver of a disclosure may not have known that the device is lost.
+    #[error("the device was marked as lost after this approval was requested; ask for another one")]
+    ApprovalPredatesLoss => "APPROVAL_PREDATES_LOSS", Precondition("approval_id");
+    /// A device cannot be deleted, because it or a record that was merged into it is not retired.
+    #[error("only a retired device can be deleted: retire it first (`holdfast device retire`)")]
+    DeletionNotRetired => "DELETION_NOT_RETIRED", Precondition("device_id");
+    /// A device cannot be deleted, because a legal hold covers it.
+    #[error("a legal hold covers the device, so it can't be deleted (`holdfast device show`)")]
+    DeletionHeld => "DELETION_HELD", Precondition("device_id");
+    /// Deleting the device would end the restrictions of another device, which has one of its disks.
+    #[error("device {0} has a disk of this device, and would lose its dual control or lost mark: merge the two, or end the inheritance first")]
+    DeletionInherited(heir: DeviceId) => "DELETION_INHERITED", Precondition("device_id");
+    /// A merged record is deleted only together with the device into which it was merged.
+    #[error("the device is merged into {0}, and is deleted together with it: delete that device, or undo the merge")]
+    DeletionMerged(into: DeviceId) => "DELETION_MERGED", Precondition("device_id");
+    /// The deletion of the device is scheduled already.
+    #[error("the deletion of the device is scheduled already (`holdfast device deletions`)")]
+    DeletionScheduled => "DELETION_SCHEDULED", Exists;
+    /// No deletion of the device is scheduled.
+    #[error("no deletion of the device is scheduled (`holdfast device deletions`); one that awaits approval is in `holdfast change list`")]
+    NoDeletion => "NO_DELETION", NotFound;
+    /// The maximum number of deletions is scheduled.
+    #[error("{0} deletions are scheduled, the maximum: wait until some are done, or cancel some")]
+    TooManyDeletions(count: u64) => "TOO_MANY_DELETIONS", Limit("deletions");
+    /// One of the two administrators of a deletion may be a second identity of the other.
+    #[error("{0} has been an administrator for less than 7 days, and can't take part in deleting keys yet: ask another administrator")]
+    AdministratorTooNew(actor: Actor) => "ADMINISTRATOR_TOO_NEW", Permission;
+    /// The key was deleted deliberately, together with its device.
+    #[error("the key was deleted deliberately with its retired device (audit record {0})")]
+    KeyDeleted(record: u64) => "KEY_DELETED", NotFound;
+    /// The archive does not match the oldest audit records, or those must be kept.
+    #[error("the archived audit records can't be dropped: the log, a hold or a setting has changed")]
+    ArchiveNotDroppable => "ARCHIVE_NOT_DROPPABLE", Precondition("archive");
     /// The log entry's command cannot be decoded, or requires a newer state version.
     #[error("the command can't be read by this version")]
     Unreadable => "UNREADABLE", Precondition("version");
@@ -412,6 +531,7 @@ mod samples {
         Actor = Self::Node(NodeId::new(1));
         ApprovalId = Self::after(16);
         AuditAction = Self::Disclose;
+        DeviceId = Self::from_bytes([7; 16]);
         Epoch = Self::new(9);
         KeyVersion = Self::new(1);
         QuotaScope = Self::ClusterHour;

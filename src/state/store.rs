@@ -36,6 +36,9 @@ pub enum Table {
     /// number, 4 bytes, big-endian), `shares` if the root key is split, and `seal` while the
     /// cluster is sealed.
     Keyring = 7,
+    /// Gone volumes with keys that no longer fit in their device's record; key: device id, volume
+    /// id (16 bytes each).
+    ArchivedVolumes = 8,
     /// The deny-list; key: 1 and an actor's display form, 2 and the SHA-256 of a certificate (32
     /// bytes), or 3 and the number of an agent CA (4 bytes, big-endian).
     Denials = 9,
@@ -53,11 +56,12 @@ pub enum Table {
     /// Disclosure controls and other single records; keys: `policy`, `mass-recovery` once one was
     /// proposed, `backups` once a scheduled backup was started, and `forwarded` once audit records
     /// were forwarded. Pending changes use `change` and their number (8 bytes, big-endian).
+    /// Erasures use `erasure` and their number in the same way; see also [`Table::PURGE_MARKER`].
     Controls = 16,
     /// Versions of the compliance policy; key: number from 1 (8 bytes, big-endian).
     Policies = 17,
-    /// Exemptions from the compliance policy; key: the user's domain, a zero byte and the user's
-    /// name, all in lower case. For an exemption that applies to one device only, the byte 255 and
+    /// Exemptions from the compliance policy; key: the user's name, a zero byte and the user's
+    /// domain, all in lower case. For an exemption that applies to one device only, the byte 255 and
     /// the device id (16 bytes) come first.
     Exemptions = 18,
     /// Daily compliance totals; key: days since the Unix epoch (4 bytes, big-endian).
@@ -72,11 +76,28 @@ pub enum Table {
     /// Index of [`Table::Installations`] by user, host name and key id; key: a hash of the claim
     /// (16 bytes), then the installation's key. The values are empty.
     Claims = 31,
+    /// Scheduled deletions of devices; key: a zero byte and the device id (16 bytes). The byte 1
+    /// and the device id hold the time of the device's last cancelled deletion.
+    Deletions = 50,
+    /// Tombstones of deleted keys; key: protector id (16 bytes).
+    DeletedKeys = 51,
+    /// Index of the devices that have reported or escrowed a volume; key: volume id, device id (16
+    /// bytes each). The values are empty.
+    VolumeHolders = 40,
+    /// The earlier holders of a device's volumes; key: device id (16 bytes), 1 for a built-in or 2
+    /// for a removable volume, volume id (16 bytes).
+    Inheritances = 41,
+    /// Volume ids of cloned images, through which nothing is inherited; key: volume id (16 bytes).
+    /// The values are empty.
+    ClonedVolumes = 42,
+    /// Index of the devices that are lost or under a legal hold; key: 1 for lost or 2 for a hold,
+    /// device id (16 bytes). The values are empty.
+    MarkedDevices = 43,
 }
 
 impl Table {
     /// All tables, in the order of their tags.
-    pub const ALL: [Self; 22] = [
+    pub const ALL: [Self; 29] = [
         Self::Meta,
         Self::Devices,
         Self::Keys,
@@ -85,6 +106,7 @@ impl Table {
         Self::Requests,
         Self::Grants,
         Self::Keyring,
+        Self::ArchivedVolumes,
         Self::Denials,
         Self::Tokens,
         Self::Enrolments,
@@ -99,7 +121,18 @@ impl Table {
         Self::Imports,
         Self::Installations,
         Self::Claims,
+        Self::VolumeHolders,
+        Self::Inheritances,
+        Self::ClonedVolumes,
+        Self::MarkedDevices,
+        Self::Deletions,
+        Self::DeletedKeys,
     ];
+
+    /// The record that is written whenever an erasure or a deletion finishes; its value is the
+    /// number of an audit record of that event.
+    /// A store that keeps replaced values on disk must then remove them.
+    pub const PURGE_MARKER: (Self, &'static [u8]) = (Self::Controls, b"purge");
 
     /// Returns the table's stored tag.
     pub const fn tag(self) -> u8 {
@@ -112,7 +145,8 @@ impl Table {
     }
 
     /// Returns true if the keys are dense 8-byte numbers that are only appended at the end and
-    /// removed at the front, so that a store may pack neighbouring records together.
+    /// removed at the front, so that a store may pack neighbouring records together. A value may
+    /// still be replaced.
     pub const fn is_sequential(self) -> bool {
         matches!(self, Self::Audit | Self::Requests)
     }
@@ -134,6 +168,10 @@ pub enum StoreError {
     /// An export of all records was aborted. The store is intact, and the export can be retried.
     #[error("the export of the store was abandoned: {0}")]
     Abandoned(&'static str),
+    /// A device was deleted between two reads of one query. The store is intact, and the query can
+    /// be repeated.
+    #[error("a device was deleted while it was being read")]
+    Deleted,
     #[error("record of table {table:?} is damaged: {what}")]
     Corrupt {
         table: Table,

@@ -100,9 +100,14 @@ impl CommandBody {
             | Self::RevokeToken(_)
             | Self::Enrol(_)
             | Self::Renew(_)
+            | Self::AssignUser(_)
+            | Self::RemoveUser(_)
             | Self::AddToGroup { .. }
             | Self::RemoveFromGroup { .. }
             | Self::OrderRotation { .. }
+            | Self::ChangeDeviceState(_)
+            | Self::RetireSilentDevices(_)
+            | Self::AuditEvidence(_)
             | Self::SetDisclosurePolicy(_)
             | Self::RequestApproval(_)
             | Self::DecideApproval(_)
@@ -111,6 +116,12 @@ impl CommandBody {
             | Self::ApproveChange(_)
             | Self::CancelChange(_)
             | Self::ApplyDueChanges
+            | Self::EraseUser(_)
+            | Self::ContinueErasure { .. }
+            | Self::SetSetting(_)
+            | Self::DeleteDevice { .. }
+            | Self::CancelDeletion(_)
+            | Self::Retention(_)
             | Self::EndMassRecovery(_)
             | Self::BeginBackup
             | Self::FinishBackup(_)
@@ -125,8 +136,9 @@ impl CommandBody {
             | Self::EndSession(_)
             | Self::DiscloseOwn(_)
             | Self::ImportKeys(_)
-            | Self::JoinDevice { .. }
-            | Self::UnjoinDevice { .. }
+            | Self::MergeDevice { .. }
+            | Self::UnmergeDevice { .. }
+            | Self::EndInheritance { .. }
             | Self::AdmitNode { .. } => StateVersion::FIRST,
         }
     }

@@ -102,10 +102,11 @@ impl AgentTask {
             operating_system: Text::default(),
             manufacturer: Text::default(),
             model: Text::default(),
+            serial_number: Text::default(),
             has_tpm: None,
             is_portable: None,
         };
-        reconciler.put_report(compliance(&about, &[volume], &[])).unwrap();
+        reconciler.put_report(compliance(&about, &[], &[volume], &[])).unwrap();
     }
 
     /// Runs the agent until it has nothing more to do.

@@ -91,7 +91,7 @@ async fn invalid_or_used_token_is_reported_and_the_next_token_is_accepted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn expired_device_re_enrols_with_token_file_while_a_server_is_down() {
+async fn device_beyond_the_renewal_period_re_enrols_with_token_file_while_a_server_is_down() {
     if !can_encrypt() || !faketime() {
         return;
     }
@@ -99,12 +99,12 @@ async fn expired_device_re_enrols_with_token_file_while_a_server_is_down() {
     let (mut machine, file) = with_token_file(fleet).await;
     machine.enrol().await;
     for node in 1..=3 {
-        machine.fleet.harness.set_clock(node, "+100d");
+        machine.fleet.harness.set_clock(node, "+500d");
     }
-    set_clock(&machine.dir.join("clock"), "+100d");
+    set_clock(&machine.dir.join("clock"), "+500d");
     machine.fleet.harness.cluster.kill_node(3).await.unwrap();
     let agent = machine.start().await;
-    machine.wait_for_certificate_status(Some("it expired")).await;
+    machine.wait_for_certificate_status(Some("can't be renewed")).await;
 
     let device = machine.device.to_string();
     let (token, _) = machine.fleet.token("token", &["--device", &device]).await;

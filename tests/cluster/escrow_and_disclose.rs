@@ -26,10 +26,11 @@ async fn escrowed_key_is_found_disclosed_and_audited() {
         KeyQuery::Device(harness.device),
         KeyQuery::Volume(harness.device, escrow.volume),
     ] {
-        let found = helen.find_keys(query).await.unwrap();
+        let found = helen.find_keys(query.clone()).await.unwrap();
         assert_eq!(found.keys.len(), 1, "{query:?}");
         assert_eq!(found.keys[0].protector_id, escrow.protector.to_string());
-        assert_eq!(found.keys[0].state, i32::from(v1::KeyState::Active));
+        assert_eq!(found.keys[0].status(), v1::KeyStatus::NotVerified);
+        assert!(!found.keys[0].rotation_due);
     }
     let mut request = disclosure(escrow.protector);
     request.with_package = true;
@@ -37,7 +38,7 @@ async fn escrowed_key_is_found_disclosed_and_audited() {
     assert_eq!(disclosed.recovery_key.expose_secret(), key.expose_secret());
     assert_eq!(disclosed.package.as_ref().unwrap().as_slice(), package);
     assert!(!disclosed.malformed && !disclosed.repeated);
-    assert_eq!(disclosed.key.state, i32::from(v1::KeyState::RotationDue));
+    assert!(disclosed.key.rotation_due);
     let none = helen.disclose(&disclosure(ProtectorId::new(Uuid::new_v4()))).await.unwrap_err();
     assert_eq!(none.kind(), ErrorKind::NotFound);
 
@@ -179,9 +180,10 @@ async fn command_line_runs_the_main_workflow_with_documented_exit_codes() {
     assert_eq!(due["rotation_due_volume_ids"][0], volume, "a disclosed key has to be rotated");
     let shown = harness.run(&harness.reader, &["device", "show", &device, "-o", "json"]).await;
     let shown = shown.assert_code(0).json();
-    assert_eq!(shown["device"]["volumes"][0]["key_state"], "rotation-due");
+    assert_eq!(shown["device"]["volumes"][0]["rotation_due"], true);
     assert_eq!(shown["device"]["compliance"], "compliant");
-    harness.run(&harness.reader, &["device", "show", &volume]).await.assert_code(4);
+    let unknown = uuid::Uuid::new_v4().to_string();
+    harness.run(&harness.reader, &["device", "show", &unknown]).await.assert_code(4);
     let grants = harness.run(&harness.administrator, &["grant", "list", "-o", "json"]).await;
     assert_eq!(grants.assert_code(0).json()["grants"].as_array().unwrap().len(), 4);
     grants_report_whether_they_changed_anything(&harness).await;

@@ -123,10 +123,16 @@ async fn after_a_join_an_old_key_names_the_newest_and_is_retired_once_disclosed(
     write_file(&file, DIRECTORY_LDIF.as_bytes());
     harness.run(&mia, &["import", file.to_str().unwrap(), "--yes"]).await.assert_code(0);
     let find = async || harness.run(&harness.help_desk, &["key", "find", "f52d6323"]).await;
-    assert!(!find().await.assert_code(0).stdout().contains("newest"), "nobody has joined the two");
+    assert!(!find().await.assert_code(0).stdout().contains("newest"), "nobody has merged the two");
 
-    let joined = harness.run(&harness.administrator, &["device", "join", "--yes"]).await;
-    assert!(joined.assert_code(0).stdout().contains("joined"));
+    let merge = async |more: &[&str]| {
+        harness
+            .run(&harness.administrator, &[&["device", "merge", "--imported"], more].concat())
+            .await
+    };
+    assert!(merge(&[]).await.assert_code(6).stderr().contains("Pass --yes"));
+    assert!(merge(&["--yes"]).await.assert_code(0).stdout().contains("merged"));
+    assert!(merge(&["--yes"]).await.assert_code(4).stderr().contains("nothing was merged"));
     assert!(report().await.rotation_due_volume_ids.is_empty());
     let disclose = ["key", "disclose", old, "--reason", "LOST_PIN", "--user", "CORP\\alice"];
     let shown = harness.run(&harness.help_desk, &disclose).await.assert_code(0).stdout();

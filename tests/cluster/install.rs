@@ -155,6 +155,10 @@ async fn six_commands_install_a_cluster_and_a_failed_setup_leaves_nothing() {
     hosts.invite(1, "holdfast cluster invite --host keys2", 2).await;
     let output = hosts.ok(1, "holdfast setup check").await;
     assert!(output.contains("it works"), "{output}");
+    // The check can be repeated, and leaves no device behind.
+    hosts.ok(1, "holdfast setup check").await;
+    let output = hosts.admin("device list").await;
+    assert!(!output.contains("holdfast-check"), "{output}");
     // Under dual control, lifting a denial waits for a second administrator. A join must not.
     hosts.admin("disclosure policy --dual-control vip").await;
     hosts.invite(1, "holdfast cluster invite --host keys3", 3).await;

@@ -14,11 +14,13 @@ use crate::require;
 const UUID: &str = "4c4c4544-0042-3510-8058-b9c04f4e5232";
 /// Shell script that runs its remaining arguments with a different firmware UUID and machine id,
 /// which it reads from the directory in its first argument.
-const FAKE_IDS_SCRIPT: &str = r#"
+pub(crate) const FAKE_IDS_SCRIPT: &str = r#"
     set -e; dir=$0; mkdir -p "$dir/class"
     mount --bind /sys/class "$dir/class"; mount -t tmpfs none /sys/class
     mkdir -p /sys/class/block /sys/class/dmi/id; mount --bind "$dir/class/block" /sys/class/block
     cp "$dir/product_uuid" /sys/class/dmi/id/; mount --bind "$dir/machine-id" /etc/machine-id
+    # systemd-creds replaces a host key of another machine id, and other tests use the real one.
+    mkdir -p "$dir/systemd" /var/lib/systemd; mount --bind "$dir/systemd" /var/lib/systemd
     exec "$@""#;
 
 /// A machine that shares its firmware UUID with others and has its own machine id.

@@ -1,9 +1,10 @@
-//! Tests of the shipped unit under a real systemd (`systemd.sh`).
+//! Tests of the shipped units under a real systemd (`systemd.sh`).
 
 use std::path::Path;
 use std::process::Command;
 
 use crate::harness::{binary, temporary_dir};
+use crate::machine::agent_binary;
 use crate::require;
 
 #[test]
@@ -11,9 +12,21 @@ fn documented_portal_setup_on_port_443_works_with_the_shipped_unit() {
     if !(require::root() && ["systemd", "ip", "curl", "openssl"].into_iter().all(require::tool)) {
         return;
     }
+    run_scenario(binary().as_ref(), "portal");
+}
+
+#[test]
+fn agent_in_its_sandbox_records_short_console_sessions_of_logind() {
+    let tools = ["systemd", "ip", "openssl", "loginctl", "dbus-daemon"];
+    if require::root() && tools.into_iter().all(require::tool) {
+        run_scenario(&agent_binary(), "logins");
+    }
+}
+
+fn run_scenario(program: &Path, scenario: &str) {
     let dir = temporary_dir();
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/systemd.sh");
-    let output = Command::new(script).arg(binary()).arg(dir.path()).output().unwrap();
+    let output = Command::new(script).arg(program).arg(dir.path()).arg(scenario).output().unwrap();
     let printed = [output.stdout, output.stderr].concat();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&printed));
 }

@@ -1,7 +1,7 @@
 #!/bin/bash
-# Follows step 3 of docs/install/portal.md on a host with a real systemd and the shipped unit. The
-# host is a container over a copy of this machine's files, with its own processes and network.
-#   systemd.sh PROGRAM EMPTY_DIRECTORY
+# Runs a scenario on a host with a real systemd and the shipped units. The host is a container over
+# a copy of this machine's files, with its own processes and network.
+#   systemd.sh PROGRAM EMPTY_DIRECTORY portal|logins
 set -euo pipefail
 
 # The first block of this language in the manual's section.
@@ -17,7 +17,8 @@ wait_for() {
 has_ended() { [ "$(property SubState)" != running ]; }
 has_logged() { journalctl --unit holdfast | grep "$1"; }
 
-scenario() {
+# Follows step 3 of docs/install/portal.md.
+portal() {
     trap 'journalctl --unit holdfast --lines 20' ERR
     umask 027
     cd /test
@@ -45,6 +46,40 @@ scenario() {
     echo PASSED
 }
 
+# Opens a session for one second through PAM: log_in USER [VARIABLE=VALUE...]
+log_in() {
+    systemd-run --quiet --wait --property=PAMName=test --uid="$1" --property="Environment=${*:2}" sleep 1
+}
+saved_logins() { sed -n 's/.*"\(domain\|name\)": "\(.*\)".*/\2/p' /var/lib/holdfast-agent/logins.json | paste -sd ' '; }
+has_logins() { [ "$(saved_logins)" = "$1" ]; }
+
+# The agent, in the sandbox of its unit, records the console logins that systemd-logind reports.
+logins() {
+    trap 'journalctl --lines 40; saved_logins' ERR
+    mkdir -p /etc/holdfast
+    openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout /dev/null -out /etc/holdfast/ca.pem -subj /CN=ca 2>/dev/null
+    printf '%s\n' 'servers = ["127.0.0.1:1"]' 'node_ca = "/etc/holdfast/ca.pem"' \
+        'device_id = "8c9d0e1f-2a3b-4c5d-6e7f-8091a2b3c4d5"' >/etc/holdfast/agent.toml
+    sed 's,/usr/bin/,/usr/local/bin/,' /test/holdfast-agent.service >/etc/systemd/system/holdfast-agent.service
+    printf '%s\n' 'account required pam_permit.so' 'auth required pam_permit.so' 'session required pam_systemd.so' >/etc/pam.d/test
+    printf '%s:x:%s:100::/:/bin/sh\n' anna 4001 remote 4002 batch 4003 greeter 4004 display 998 ivan@corp.example 1543201107 >>/etc/passwd
+    systemctl daemon-reload
+    systemctl start dbus.socket dbus.service systemd-logind holdfast-agent
+
+    local console='XDG_SEAT=seat0 XDG_SESSION_TYPE=wayland XDG_SESSION_CLASS=user'
+    log_in anna "$console"
+    log_in root "$console"
+    log_in display "$console"
+    log_in greeter XDG_SEAT=seat0 XDG_SESSION_TYPE=wayland XDG_SESSION_CLASS=greeter
+    log_in remote XDG_SESSION_TYPE=tty XDG_SESSION_CLASS=user
+    log_in batch XDG_SESSION_CLASS=background
+    systemctl restart holdfast-agent
+    log_in 1543201107 "$console"
+    wait_for has_logins 'corp.example ivan  anna'
+    holdfast-agent status --output json | grep '"logins_note": *null'
+    echo PASSED
+}
+
 boot() {
     cd "$1/root"
     ip link set lo up
@@ -59,22 +94,24 @@ boot() {
 }
 
 contain() {
-    local program=$1 dir=$2 root=$2/root
+    local program=$1 dir=$2 root=$2/root scenario=$3
     mount -t tmpfs tmpfs "$dir"
     mkdir "$dir"/{upper,work,root}
     mount -t overlay overlay -o "lowerdir=/,upperdir=$dir/upper,workdir=$dir/work" "$root"
     # None of this machine's services may start.
     rm -rf "$root"/{etc,lib}/systemd/system/*.wants "$root"/lib/systemd/system-generators "$root/etc/fstab"
     mkdir "$root/test"
-    cp "$0" "$(dirname "$0")/../../docs/install/portal.md" "$root/test/"
-    touch "$root/usr/local/bin/holdfast" && mount --bind "$program" "$root/usr/local/bin/holdfast"
+    cp "$0" "$(dirname "$0")"/../../{docs/install/portal.md,deploy/systemd/holdfast-agent.service} "$root/test/"
+    local installed=$root/usr/local/bin/holdfast
+    [ "$scenario" = portal ] || installed+=-agent
+    touch "$installed" && mount --bind "$program" "$installed"
     cat >"$root/etc/systemd/system/test.service" <<END
 [Unit]
 Wants=systemd-journald.service
 SuccessAction=exit-force
 FailureAction=exit-force
 [Service]
-ExecStart=/bin/bash -E /test/systemd.sh scenario
+ExecStart=/bin/bash -E /test/systemd.sh $scenario
 StandardOutput=append:/test/output
 RuntimeMaxSec=180
 END
@@ -90,6 +127,6 @@ END
 }
 
 case $1 in
-scenario | boot | contain) "$@" ;;
+portal | logins | boot | contain) "$@" ;;
 *) exec unshare --mount --propagation private "$0" contain "$@" ;;
 esac

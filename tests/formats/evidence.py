@@ -122,25 +122,44 @@ statement = (
 signed(checkpoint, statement, checkpoint["time_ms"], later=False)
 
 
-def canonical(record):
-    def sized(data):
-        return number(len(data), 4) + data
+def sized(data):
+    return number(len(data), 4) + data
 
+
+def digest(record, part):
+    """Returns the salted digest of a personal part, or the one that its erasure has left."""
+    if part == "caller":
+        address = ipaddress.ip_address(record["address"]).packed if "address" in record else b""
+        fields = [record["actor"].encode(), address]
+    else:
+        names = "user_domain", "user_name", "host_name", "reason_text", "ticket", "detail"
+        fields = [record[name].encode() for name in names]
+    if "salt" in record[part]:
+        start = f"holdfast audit {part} v1\0".encode() + bytes.fromhex(record[part]["salt"])
+        return hashlib.sha256(start + b"".join(map(sized, fields))).digest()
+    if any(fields):
+        fail(f"record {record['sequence']} has content in an erased part")
+    return bytes.fromhex(record[part]["digest"])
+
+
+def canonical(record):
     def text(name):
         return sized(record[name].encode())
 
     def id_of(name):
         return sized(ids(record[name]) if record[name] else b"")
 
+    def numbers(name):
+        return sized(b"".join(number(one, 8) for one in record.get(name, [])))
+
     return (
         b"holdfast audit v1\0"
         + b"".join(number(record[n], 8) for n in ("sequence", "time_ms", "term", "index", "count"))
         + number(record["version"], 4)
-        + text("actor") + text("action") + text("outcome")
+        + text("caller_kind") + text("action") + text("outcome")
         + id_of("request_id") + id_of("device_id") + id_of("volume_id") + id_of("protector_id")
-        + text("reason_code") + text("reason_text") + text("user_domain") + text("user_name")
-        + text("ticket") + text("detail")
-        + (sized(ipaddress.ip_address(record["address"]).packed) if "address" in record else b"")
+        + text("reason_code") + numbers("erased_callers") + numbers("erased_subjects")
+        + digest(record, "caller") + digest(record, "subject")
     )
 
 
@@ -168,5 +187,14 @@ for source in (checkpoint["sequence"], checkpoint["hash"]), (
 ):
     if known.get(source[0]) != source[1]:
         fail(f"record {source[0]} is not as it is known")
+erasures = {record["sequence"]: record for record in records if record["action"] == "erasure"}
+erased = set()
+for record in records:
+    for part in "caller", "subject":
+        if "salt" not in record[part]:
+            at, by = record["sequence"], record[part]["erased_by"]
+            if by <= at or at not in erasures.get(by, {}).get(f"erased_{part}s", []):
+                fail(f"record {at} was blanked without an erasure")
+            erased.add(at)
 
-print("all of it holds")
+print(f"all of it holds; erased records: {len(erased)}")

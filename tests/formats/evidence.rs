@@ -4,13 +4,13 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use bytes::Bytes;
-use holdfast_client::Receipt;
 use holdfast_client::evidence::{Checkpoint, ExportHead, ExportWriter};
+use holdfast_client::{Receipt, encode_record};
 use holdfast_core::crypto::{CheckpointFields, NodeSigner, ReceiptFields};
 use holdfast_core::domain::{
-    Actor, AuditAction, AuditOutcome, AuditRecord, ClusterId, DeviceId, KeyVersion, NodeId,
-    ProtectorId, Reason, RequestId, Text, Timestamp, User, VolumeId,
+    Actor, AuditAction, AuditOutcome, AuditRecord, CallerKind, ClusterId, Commitment, DeviceId,
+    ErasedParts, KeyVersion, NodeId, PersonalPart, ProtectorId, Reason, RequestId, Salt, Text,
+    Timestamp, User, VolumeId,
 };
 use holdfast_core::tls::Identity;
 use holdfast_proto::v1;
@@ -92,7 +92,7 @@ impl Files {
         let head = ExportHead::new(self.cluster, chain.last().unwrap().head(), 9);
         let mut writer = ExportWriter::begin(Vec::new(), head).unwrap();
         for record in chain {
-            writer.write_record(&message(record)).unwrap();
+            writer.write_record(&encode_record(record)).unwrap();
         }
         String::from_utf8(writer.finish().unwrap().0).unwrap()
     }
@@ -108,10 +108,15 @@ impl Files {
     }
 }
 
-/// Returns a chain of three audit records: one with only the mandatory fields, one with every
-/// field, and another minimal one.
+/// Returns a chain of four audit records: one with only the mandatory fields, one with every
+/// field, one that is erased, and the record of that erasure.
 fn chain() -> Vec<AuditRecord> {
     let bare = AuditRecord {
+        caller_kind: CallerKind::Node,
+        host_name: Text::default(),
+        caller: Commitment::Salted(Salt([1; 16])),
+        subject: Commitment::Salted(Salt([2; 16])),
+        erased: ErasedParts::default(),
         address: None,
         sequence: 1,
         time: Timestamp::from_millis(1_795_392_000_123),
@@ -135,6 +140,7 @@ fn chain() -> Vec<AuditRecord> {
     let full = AuditRecord {
         sequence: 2,
         log_index: 5,
+        host_name: Text::name("host_name", "PC-7").unwrap(),
         device: Some(DeviceId::from_bytes([1; 16])),
         volume: Some(VolumeId::from_bytes([2; 16])),
         protector: Some(ProtectorId::from_bytes([3; 16])),
@@ -147,42 +153,18 @@ fn chain() -> Vec<AuditRecord> {
         previous_hash: bare.hash(),
         ..bare.clone()
     };
-    let last = AuditRecord { sequence: 3, previous_hash: full.hash(), ..bare.clone() };
-    vec![bare, full, last]
-}
-
-fn message(record: &AuditRecord) -> v1::AuditRecord {
-    fn text(value: Option<impl ToString>) -> String {
-        value.map(|value| value.to_string()).unwrap_or_default()
+    let mut erased = AuditRecord { sequence: 3, previous_hash: full.hash(), ..full.clone() };
+    let last = AuditRecord {
+        sequence: 4,
+        action: AuditAction::Erasure,
+        erased: ErasedParts { callers: vec![3], subjects: vec![3] },
+        previous_hash: erased.hash(),
+        ..bare.clone()
+    };
+    for part in PersonalPart::ALL {
+        erased.erase(part, 4);
     }
-    v1::AuditRecord {
-        sequence: record.sequence,
-        time_ms: record.time.as_millis(),
-        actor: text(record.actor.as_ref()),
-        action: record.action.to_string(),
-        outcome: record.outcome.as_str().to_owned(),
-        request_id: text(record.request_id),
-        device_id: text(record.device),
-        volume_id: text(record.volume),
-        protector_id: text(record.protector),
-        version: record.version.get(),
-        reason: record.reason.as_ref().map(|reason| v1::Reason {
-            code: reason.code().to_owned(),
-            text: reason.text().to_owned(),
-        }),
-        user: record.user.as_ref().map(|user| v1::User {
-            domain: user.domain().to_owned(),
-            name: user.name().to_owned(),
-        }),
-        ticket: record.ticket.to_string(),
-        detail: record.detail.to_string(),
-        count: record.count,
-        position: Some(v1::LogPosition { term: record.log_term, index: record.log_index }),
-        previous_hash: Bytes::copy_from_slice(&record.previous_hash),
-        hash: Bytes::copy_from_slice(&record.hash()),
-        canonical: record.canonical().into(),
-        address: record.address.map(|address| address.to_string()).unwrap_or_default(),
-    }
+    vec![bare, full, erased, last]
 }
 
 #[test]
@@ -203,14 +185,16 @@ fn independent_verifier_agrees_on_receipts_checkpoints_and_exports() {
     }
     let ran = files.verify();
     assert_eq!(String::from_utf8_lossy(&ran.stderr), "");
-    assert_eq!(String::from_utf8_lossy(&ran.stdout).trim(), "all of it holds");
+    assert_eq!(String::from_utf8_lossy(&ran.stdout).trim(), "all of it holds; erased records: 1");
     // As a control, the verifier rejects tampered files.
     let bad = [
         ("receipt", "\"version\": 7", "\"version\": 8", "the signature is wrong"),
         ("receipt", "\"node_id\": 2", "\"node_id\": 3", "signed by"),
         ("checkpoint", "\"term\":3", "\"term\":4", "the signature is wrong"),
         ("export", "INC-7", "INC-8", "record 2 has not its hash"),
-        ("export", "\"count\":3", "\"count\":4", "another end"),
+        ("export", "\"count\":4", "\"count\":5", "another end"),
+        ("export", "\"erased_by\":4", "\"erased_by\":2", "record 3 was blanked"),
+        ("export", "\"actor\":\"\"", "\"actor\":\"node/1\"", "record 3 has content"),
     ];
     for (name, from, to, expected) in bad {
         let (_, text) = good.iter().find(|(good, _)| *good == name).unwrap();

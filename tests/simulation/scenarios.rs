@@ -158,6 +158,7 @@ fn responses_sent_before_a_read_do_not_confirm_it() {
         let (leader, followers) = (node(&ops, id), [id % 3 + 1, (id + 1) % 3 + 1]);
         let entry = leader.read_barrier().await.unwrap() + 1;
         let command = Command {
+            salt: Default::default(),
             actor: Actor::Node(NodeId::new(id)),
             certificate: None,
             address: None,

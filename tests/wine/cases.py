@@ -62,7 +62,7 @@ class Machine:
         own = [protector for protector in drive.of_kind(PASSWORD) if protector not in beside]
         assert [protector.id for protector in own] == [f"{{{volume['key_id']}}}".upper()], (volume, drive.protectors)
         assert drive.is_protected and all(protector in drive.protectors for protector in beside), drive.protectors
-        assert [key["state"] for key in self.servers.find(own[0])] == ["active"], self.servers.find(own[0])
+        assert [(key["status"], key["rotation_due"]) for key in self.servers.find(own[0])] in ([("verified", False)], [("not-verified", False)]), self.servers.find(own[0])
         return own[0]
 
     def read_out(self, protector):

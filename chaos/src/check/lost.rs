@@ -4,11 +4,14 @@
 //! A search by volume lists all versions and uses no quota, so every version is looked up on every
 //! server. The number of disclosures is limited by the operators' quotas, so the result reports how
 //! many versions were disclosed, per server and in total.
+//!
+//! The only exception is a version that was deliberately deleted, which must then be gone.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use uuid::Uuid;
 
+use super::deleted::deleted_keys;
 use super::index::{History, Record};
 use super::verdict::CheckResult;
 use crate::history::{Call, OpId, Outcome, Reply};
@@ -20,16 +23,35 @@ struct Escrowed<'a> {
     op: OpId,
     volume: Uuid,
     key: &'a str,
+    /// The audit record of the version's deliberate deletion.
+    deleted: Option<u64>,
+}
+
+impl Escrowed<'_> {
+    /// Returns whether the version had been deleted when the given audit record was written.
+    fn is_deleted_before(&self, record: u64) -> bool {
+        self.deleted.is_some_and(|deleted| deleted < record)
+    }
+}
+
+/// The result of a search.
+struct Listing {
+    op: OpId,
+    /// The search's audit record; `u64::MAX` for a refusal, which names none.
+    audit: u64,
+    keys: BTreeSet<Key>,
 }
 
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
-    let claim = "every server lists every acknowledged key version at the end, and discloses the correct recovery key";
+    let claim = "every server lists every acknowledged key version at the end unless it was deliberately deleted, and discloses the correct recovery key";
     let mut result = CheckResult::new("lost", claim, "acknowledged versions through each server");
     let mut keys: BTreeMap<Key, Escrowed<'_>> = BTreeMap::new();
     let from = history.final_from().unwrap_or(u64::MAX);
+    let deletions = deleted_keys(history);
     for write in &history.writes {
         if let Some(ack) = write.ack.filter(|ack| ack.at < from) {
-            let key = Escrowed { op: ack.op, volume: write.volume, key: write.key };
+            let deleted = deletions.get(&(write.protector, ack.version)).copied();
+            let key = Escrowed { op: ack.op, volume: write.volume, key: write.key, deleted };
             keys.insert((write.protector, ack.version), key);
         }
     }
@@ -63,36 +85,31 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
 }
 
 /// The final phase's observations on one server.
-struct FinalReads<'a> {
+struct FinalReads {
     /// The results of each search by volume.
-    lists: BTreeMap<Uuid, Vec<(OpId, &'a [Key])>>,
-    finds: BTreeMap<Uuid, Vec<(OpId, &'a [Key])>>,
+    lists: BTreeMap<Uuid, Vec<Listing>>,
+    finds: BTreeMap<Uuid, Vec<Listing>>,
     opened: BTreeSet<Key>,
 }
 
-impl<'a> FinalReads<'a> {
-    fn new<'r>(
+impl FinalReads {
+    fn new<'r, 'a: 'r>(
         calls: impl Iterator<Item = &'r Record<'a>>,
         keys: &BTreeMap<Key, Escrowed<'_>>,
         result: &mut CheckResult,
-    ) -> Self
-    where
-        'a: 'r,
-    {
+    ) -> Self {
         let mut seen =
             Self { lists: BTreeMap::new(), finds: BTreeMap::new(), opened: BTreeSet::new() };
         for call in calls {
             match (call.call, call.returned) {
-                (
-                    Call::Find { query, .. },
-                    Some((_, Outcome::Ok { reply: Reply::Find { keys, .. } })),
-                ) => {
+                (Call::Find { query, .. }, Some((_, outcome))) => {
+                    let Some(listing) = listing_of(call.op, outcome) else { continue };
                     let volume =
                         query.strip_prefix("volume ").and_then(|ids| ids.split(' ').nth(1));
                     if let Some(volume) = volume.and_then(|id| id.parse().ok()) {
-                        seen.lists.entry(volume).or_default().push((call.op, keys));
+                        seen.lists.entry(volume).or_default().push(listing);
                     } else if let Ok(protector) = query.parse() {
-                        seen.finds.entry(protector).or_default().push((call.op, keys));
+                        seen.finds.entry(protector).or_default().push(listing);
                     }
                 }
                 (Call::Disclose { protector, version, .. }, Some((_, outcome))) => {
@@ -115,8 +132,13 @@ impl<'a> FinalReads<'a> {
         let Some(escrowed) = keys.get(&asked) else { return };
         let (protector, version) = asked;
         match outcome {
-            Outcome::Ok { reply: Reply::Disclose { key, version: answered, .. } } => {
+            Outcome::Ok { reply: Reply::Disclose { key, version: answered, audit, .. } } => {
                 result.count();
+                if escrowed.is_deleted_before(*audit) {
+                    let what =
+                        format!("version {version} of {protector} was deleted and disclosed");
+                    result.violate([escrowed.op, op], what);
+                }
                 if key != escrowed.key || *answered != version {
                     let what = format!(
                         "version {version} of {protector} discloses another key than was escrowed"
@@ -125,7 +147,9 @@ impl<'a> FinalReads<'a> {
                 }
                 self.opened.insert(asked);
             }
-            Outcome::Refused { reason, .. } if reason == "UNKNOWN_KEY" => {
+            Outcome::Refused { reason, .. }
+                if reason == "UNKNOWN_KEY" && escrowed.deleted.is_none() =>
+            {
                 let what =
                     format!("version {version} of {protector} was acknowledged and is not known");
                 result.violate([escrowed.op, op], what);
@@ -135,36 +159,45 @@ impl<'a> FinalReads<'a> {
     }
 }
 
-/// Checks that a server listed every acknowledged version. Returns the number of versions that were
-/// never queried.
+/// Returns what a search found. A volume or device that is unknown has no keys.
+fn listing_of(op: OpId, outcome: &Outcome) -> Option<Listing> {
+    match outcome {
+        Outcome::Ok { reply: Reply::Find { keys, audit, .. } } => {
+            Some(Listing { op, audit: *audit, keys: keys.iter().copied().collect() })
+        }
+        Outcome::Refused { reason, .. }
+            if matches!(reason.as_str(), "UNKNOWN_VOLUME" | "UNKNOWN_DEVICE") =>
+        {
+            Some(Listing { op, audit: u64::MAX, keys: BTreeSet::new() })
+        }
+        Outcome::Ok { .. } | Outcome::Refused { .. } | Outcome::Unknown { .. } => None,
+    }
+}
+
+/// Checks that a server listed every acknowledged version until its deletion, and not afterwards.
+/// Returns the number of versions that were never queried.
 fn check_listed(
     node: u64,
     keys: &BTreeMap<Key, Escrowed<'_>>,
-    seen: &FinalReads<'_>,
+    seen: &FinalReads,
     result: &mut CheckResult,
 ) -> u64 {
     let mut missing = 0_u64;
-    let sets = |lists: &BTreeMap<Uuid, Vec<(OpId, &[Key])>>| {
-        let sets = lists.iter().map(|(id, lists)| {
-            let lists = lists.iter().map(|(op, keys)| (*op, keys.iter().copied().collect()));
-            (*id, lists.collect::<Vec<(OpId, BTreeSet<Key>)>>())
-        });
-        sets.collect::<BTreeMap<_, _>>()
-    };
-    let (lists, finds) = (sets(&seen.lists), sets(&seen.finds));
     for (key, escrowed) in keys {
         result.count();
-        let asked = lists.get(&escrowed.volume).into_iter().chain(finds.get(&key.0)).flatten();
+        let asked = seen.lists.get(&escrowed.volume).into_iter().chain(seen.finds.get(&key.0));
         let mut queried = false;
-        for (op, check_listed) in asked {
+        for listing in asked.flatten() {
             queried = true;
-            if !check_listed.contains(key) {
-                let (protector, version) = key;
-                let what = format!(
-                    "version {version} of {protector} was acknowledged, and node {node} does not list it"
-                );
-                result.violate([escrowed.op, *op], what);
-            }
+            let what = match (listing.keys.contains(key), escrowed.is_deleted_before(listing.audit))
+            {
+                (false, false) => format!("was acknowledged, and node {node} does not list it"),
+                (true, true) => format!("was deleted, and node {node} still lists it"),
+                (true, false) | (false, true) => continue,
+            };
+            let (protector, version) = key;
+            let what = format!("version {version} of {protector} {what}");
+            result.violate([escrowed.op, listing.op], what);
         }
         if !queried && !seen.opened.contains(key) {
             missing = missing.saturating_add(1);
@@ -177,7 +210,7 @@ fn check_listed(
 mod tests {
     use super::super::testing::{
         DEVICE, HistoryBuilder, VOLUME, assert_first_violation, at_index, disclose, disclosed,
-        escrow, id, ok, receipt, refused, unknown,
+        escrow, id, listing, ok, receipt, record, refused, unknown,
     };
     use super::super::verdict::Status;
     use super::*;
@@ -193,7 +226,7 @@ mod tests {
         for node in nodes {
             let find =
                 Call::Find { request: id(0x4001), query: format!("volume {DEVICE} {VOLUME}") };
-            let found = Reply::Find { keys: keys.to_vec(), audit: 1, position: at_index(9) };
+            let found = Reply::Find { keys: keys.to_vec(), audit: 9, position: at_index(9) };
             builder.call_on(Some(*node), (20, 21), find, ok(found));
             builder.call_on(Some(*node), (22, 23), disclose(2, 2), opened.clone());
         }
@@ -238,6 +271,58 @@ mod tests {
     #[test]
     fn acknowledged_key_that_is_unknown_is_detected() {
         assert_violation(&run(&[1, 2, 3], &BOTH, &refused("UNKNOWN_KEY")), "is not known");
+    }
+
+    /// Builds a history whose searches have record 9, and whose audit log has an approved deletion
+    /// and, as record `at`, the deletion of the key `number` in `version`.
+    fn run_with_deletion(keys: &[Key], (number, version): (u128, u32), at: u64) -> HistoryBuilder {
+        let mut builder = run(&[1, 2, 3], keys, &disclosed(2, 2, 8));
+        let records = vec![
+            record(1, "deletion-schedule", id(1), 0, 0),
+            record(2, "change-approve", id(2), 0, 0),
+            record(at, "key-delete", id(3), number, version),
+        ];
+        builder.call(30, 31, Call::AuditList, listing(records));
+        builder
+    }
+
+    #[test]
+    fn version_is_listed_until_its_deletion_and_not_afterwards() {
+        for builder in
+            [run_with_deletion(&BOTH[1..], (1, 1), 3), run_with_deletion(&BOTH, (1, 1), 10)]
+        {
+            let result = check(&History::new(&builder.events));
+            assert_eq!(result.status, Status::Held, "{result:?}");
+        }
+        assert_violation(&run_with_deletion(&BOTH, (1, 1), 3), "node 1 still lists it");
+        assert_violation(&run_with_deletion(&BOTH[1..], (1, 1), 10), "does not list it");
+    }
+
+    #[test]
+    fn deletion_of_another_id_or_version_excuses_nothing() {
+        for other in [(1, 2), (3, 1)] {
+            assert_violation(&run_with_deletion(&BOTH[1..], other, 3), "does not list it");
+        }
+    }
+
+    #[test]
+    fn deletion_without_an_approval_excuses_nothing() {
+        let mut builder = run(&[1, 2, 3], &BOTH[1..], &disclosed(2, 2, 8));
+        builder.call(30, 31, Call::AuditList, listing(vec![record(1, "key-delete", id(3), 1, 1)]));
+        assert_violation(&builder, "does not list it");
+    }
+
+    #[test]
+    fn disclosure_of_a_deleted_version_is_detected() {
+        assert_violation(&run_with_deletion(&BOTH[..1], (2, 2), 3), "deleted and disclosed");
+    }
+
+    #[test]
+    fn device_that_vanished_without_a_deletion_is_detected() {
+        let mut builder = run(&[1, 2, 3], &BOTH, &disclosed(2, 2, 8));
+        let find = Call::Find { request: id(0x4002), query: format!("volume {DEVICE} {VOLUME}") };
+        builder.call_on(Some(2), (30, 31), find, refused("UNKNOWN_DEVICE"));
+        assert_violation(&builder, "node 2 does not list it");
     }
 
     #[test]

@@ -9,11 +9,13 @@ mod available;
 mod chain;
 mod claims;
 mod damage;
+mod deleted;
 mod digest;
 mod findings;
 mod index;
 mod leader;
 mod leak;
+mod life_cycle;
 mod linear;
 mod live;
 mod lost;
@@ -75,6 +77,7 @@ fn check_with(events: &[Event], problem: Option<String>) -> Verdict {
         witness::check,
         once::check,
         audited::check,
+        life_cycle::check,
         chain::check,
         digest::check,
         leader::check,

@@ -6,6 +6,7 @@ use uuid::Uuid;
 
 use super::chain::longest;
 use super::index::{History, Write};
+use super::life_cycle::is_life_cycle_action;
 use super::verdict::CheckResult;
 use crate::history::{Call, OpId, Reply};
 
@@ -89,7 +90,8 @@ fn records(history: &History<'_>, result: &mut CheckResult) {
     let Some(chain) = longest(history) else { return };
     let mut done: BTreeMap<(&str, &str), Vec<u64>> = BTreeMap::new();
     for record in chain.records {
-        let counts = matches!(record.action.as_str(), "escrow" | "disclose" | "find");
+        let counts = matches!(record.action.as_str(), "escrow" | "disclose" | "find")
+            || is_life_cycle_action(&record.action);
         if record.outcome == "ok" && counts && !record.request.is_empty() {
             let key = (record.action.as_str(), record.request.as_str());
             done.entry(key).or_default().push(record.sequence);
@@ -164,6 +166,14 @@ mod tests {
         let mut builder = valid_history();
         builder.call(20, 21, disclose(1, 1), disclosed(1, 1, 9));
         assert_violation(&builder, "charged twice");
+    }
+
+    #[test]
+    fn life_cycle_command_with_two_records_is_detected() {
+        let mut builder = valid_history();
+        let records = (1..=4).map(|sequence| record(sequence, "device-lost", id(0x5001), 0, 0));
+        builder.call(20, 21, Call::AuditList, listing(records.collect()));
+        assert_violation(&builder, "more than once");
     }
 
     #[test]

@@ -130,6 +130,7 @@ impl Builder<'_, '_> {
                 | Call::ReadDeviceStale { .. }
                 | Call::AuditHead
                 | Call::AuditList
+                | Call::LifeCycle { .. }
                 | Call::ReadDevice { .. }
                 | Call::Disclose { .. }
                 | Call::Find { .. },

@@ -10,7 +10,8 @@ use super::windows::{FaultWindow, windows};
 use crate::history::{Call, Micros, Outcome};
 
 /// Operation kinds, as the timeline shows them.
-pub const KINDS: [&str; 6] = ["escrow", "find", "disclose", "report", "read", "audit"];
+pub const KINDS: [&str; 7] =
+    ["escrow", "find", "disclose", "report", "read", "audit", "life cycle"];
 
 /// Returns the index of a call's kind in [`KINDS`].
 pub(crate) const fn kind(call: &Call) -> usize {
@@ -21,6 +22,7 @@ pub(crate) const fn kind(call: &Call) -> usize {
         Call::Report { .. } => 3,
         Call::ReadDevice { .. } | Call::ReadDeviceStale { .. } => 4,
         Call::AuditHead | Call::AuditList => 5,
+        Call::LifeCycle { .. } => 6,
     }
 }
 
@@ -28,7 +30,7 @@ pub(crate) const fn kind(call: &Call) -> usize {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct SecondCounts {
     /// Acknowledged operations for each of [`KINDS`].
-    pub ok: [u32; 6],
+    pub ok: [u32; KINDS.len()],
     pub refused: u32,
     /// Operations with an unknown outcome.
     pub unknown: u32,

@@ -87,6 +87,7 @@ pub(crate) fn record(
         action: action.to_owned(),
         outcome: "ok".to_owned(),
         request: request.to_string(),
+        device: DEVICE.to_string(),
         protector: id(0x2000 + number).to_string(),
         version,
         count: 1,

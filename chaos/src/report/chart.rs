@@ -7,8 +7,8 @@ use crate::check::{KINDS, RunStats, SecondCounts};
 use crate::history::Micros;
 
 /// A colour for each operation kind, distinguishable with colour vision deficiency.
-pub(super) const COLOURS: [&str; 6] =
-    ["#0072b2", "#56b4e9", "#009e73", "#e69f00", "#cc79a7", "#8c8c8c"];
+pub(super) const COLOURS: [&str; KINDS.len()] =
+    ["#0072b2", "#56b4e9", "#009e73", "#e69f00", "#cc79a7", "#8c8c8c", "#f0e442"];
 
 const WIDTH: f64 = 1000.0;
 const LEFT: f64 = 52.0;
@@ -87,12 +87,12 @@ fn tick_interval(seconds: f64) -> f64 {
 }
 
 /// Returns each column's start in seconds and its operations per second for each kind.
-fn columns(all: &[SecondCounts]) -> Vec<(f64, [f64; 6])> {
+fn columns(all: &[SecondCounts]) -> Vec<(f64, [f64; KINDS.len()])> {
     let size = all.len().div_ceil(MAX_COLUMNS).max(1);
     let mut columns = Vec::new();
     for (at, chunk) in all.chunks(size).enumerate() {
         let length = number(chunk.len());
-        let mut rates = [0.0; 6];
+        let mut rates = [0.0; KINDS.len()];
         for second in chunk {
             for (rate, count) in rates.iter_mut().zip(second.ok) {
                 *rate += f64::from(count) / length;
@@ -183,7 +183,7 @@ impl Chart<'_> {
     }
 
     /// Draws a stacked area for each operation kind.
-    fn areas(&mut self, columns: &[(f64, [f64; 6])]) {
+    fn areas(&mut self, columns: &[(f64, [f64; KINDS.len()])]) {
         let mut below = vec![0.0; columns.len()];
         for (kind, (name, colour)) in KINDS.iter().zip(COLOURS).enumerate() {
             let (mut over, mut under) = (String::new(), Vec::new());

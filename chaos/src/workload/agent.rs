@@ -18,6 +18,7 @@ use uuid::Uuid;
 
 use super::calls::{CallRoute, is_definite};
 use super::connection::ClientConnection;
+use super::options::Agent;
 use super::registry::{KnownKey, KnownVolume, new_uuid};
 use super::shared::Shared;
 use crate::history::{Call, Outcome, Position, Reply};
@@ -33,6 +34,10 @@ pub(super) struct AgentClient {
     /// The escrow whose outcome is unknown.
     pending: Option<Escrow>,
     earlier: Vec<Escrow>,
+    /// Whether the help-desk clients and the final phase may ask to disclose this agent's keys.
+    shares_keys: bool,
+    /// The key that was acknowledged last.
+    newest_key: Option<KnownKey>,
 }
 
 /// An encoded escrow request. Every attempt sends the same bytes.
@@ -54,7 +59,35 @@ impl AgentClient {
             |agent| (agent.device, agent.files.clone()),
         );
         let connection = shared.connection(&files, bound, index);
-        Self { id, device, connection, pending: None, earlier: Vec::new() }
+        let (pending, earlier) = (None, Vec::new());
+        Self { id, device, connection, pending, earlier, shares_keys: true, newest_key: None }
+    }
+
+    /// Creates an agent whose keys no other client asks to disclose.
+    pub(super) fn private(shared: &Shared, id: u64, agent: &Agent) -> Self {
+        let (device, connection) = (agent.device, shared.connection(&agent.files, None, 0));
+        let (pending, earlier) = (None, Vec::new());
+        Self { id, device, connection, pending, earlier, shares_keys: false, newest_key: None }
+    }
+
+    /// Returns the key that was acknowledged last.
+    pub(super) const fn newest_key(&self) -> Option<KnownKey> {
+        self.newest_key
+    }
+
+    /// Repeats the escrow whose outcome is unknown, or sends a new one. Returns whether the outcome
+    /// is known.
+    pub(super) async fn escrow_once(&mut self, shared: &Shared, rng: &mut StdRng) -> bool {
+        let Ok((node, client)) = self.connection.client(&shared.endpoints) else { return false };
+        let escrow = self.pending.take().or_else(|| self.prepare(shared, rng));
+        let Some(escrow) = escrow else { return true };
+        self.send(shared, CallRoute { client: self.id, node }, &client, escrow).await
+    }
+
+    /// Sends a report. Returns whether its outcome is known.
+    pub(super) async fn report_once(&mut self, shared: &Shared, rng: &mut StdRng) -> bool {
+        let Ok((node, client)) = self.connection.client(&shared.endpoints) else { return false };
+        self.report(shared, CallRoute { client: self.id, node }, &client, rng).await
     }
 
     /// Runs the next operation. Returns whether its outcome is known.
@@ -93,13 +126,19 @@ impl AgentClient {
         escrow: Escrow,
     ) -> bool {
         let key = &shared.escrow_key;
-        shared.registry.record_sent(escrow.key);
+        if self.shares_keys {
+            shared.registry.record_sent(escrow.key);
+        }
         let answer = escrow.exchange(client, key);
         let outcome = shared.caller.call(who, escrow.call.clone(), answer).await;
         if let Outcome::Ok { reply: Reply::Escrow { version, .. } } = &outcome {
             let KnownKey { protector, .. } = escrow.key;
             shared.registry.learn(self.device, escrow.volume, *version, protector);
-            shared.registry.acknowledged(KnownKey { protector, version: *version });
+            let acknowledged = KnownKey { protector, version: *version };
+            self.newest_key = Some(acknowledged);
+            if self.shares_keys {
+                shared.registry.acknowledged(acknowledged);
+            }
         }
         let is_known = is_definite(&outcome);
         if is_known {

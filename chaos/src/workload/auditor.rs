@@ -71,6 +71,7 @@ async fn read_audit_log(caller: &Caller, client: &Client) -> Result<Reply, Clien
                 action: record.action,
                 outcome: record.outcome,
                 request: record.request_id,
+                device: record.device_id,
                 protector: record.protector_id,
                 version: record.version,
                 count: record.count,

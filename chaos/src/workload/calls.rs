@@ -5,7 +5,7 @@ use std::future::Future;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use holdfast_client::{ClientError, with_causes};
+use holdfast_client::{ClientError, Refusal, with_causes};
 
 use super::connection::locked;
 use crate::check::{NOT_DONE, page_name};
@@ -31,6 +31,25 @@ const FINAL_REFUSALS: [&str; 15] = [
     "UNKNOWN_KEY",
     "UNKNOWN_VOLUME",
     "USER_REQUIRED",
+];
+
+/// Refusals that depend on the state of a device, which can change back. Only the life-cycle client
+/// gets them, and it never sends a request again, so they are final unless an earlier attempt of
+/// the same call may have been executed.
+const STATE_REFUSALS: [&str; 13] = [
+    "ALREADY_LOST",
+    "ALREADY_MERGED",
+    "ALREADY_ON_HOLD",
+    "ALREADY_RETIRED",
+    "APPROVAL_REQUIRED",
+    "DELETION_HELD",
+    "DELETION_MERGED",
+    "DELETION_NOT_RETIRED",
+    "DELETION_SCHEDULED",
+    "NOT_LOST",
+    "NOT_MERGED",
+    "NOT_ON_HOLD",
+    "NO_DELETION",
 ];
 
 /// The reason of a refusal that must never occur, whatever fault is active.
@@ -119,10 +138,16 @@ impl Caller {
     }
 }
 
+fn is_final(refusal: &Refusal) -> bool {
+    let reason = refusal.reason.as_str();
+    FINAL_REFUSALS.contains(&reason)
+        || (STATE_REFUSALS.contains(&reason) && !refusal.outcome_unknown)
+}
+
 fn outcome_of(error: &ClientError) -> Outcome {
     let message = with_causes(error);
     match error {
-        ClientError::Refused(refusal) if FINAL_REFUSALS.contains(&refusal.reason.as_str()) => {
+        ClientError::Refused(refusal) if is_final(refusal) => {
             Outcome::Refused { reason: refusal.reason.clone(), message }
         }
         ClientError::Unreachable { outcome_unknown: false, .. } => {
@@ -159,7 +184,7 @@ pub(super) const fn is_definite(outcome: &Outcome) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_client::{ErrorKind, Refusal};
+    use holdfast_client::ErrorKind;
     use std::time::Duration;
 
     fn refused(reason: &str) -> Outcome {
@@ -176,7 +201,7 @@ mod tests {
 
     #[test]
     fn only_final_refusals_are_recorded_as_refused() {
-        for reason in FINAL_REFUSALS {
+        for reason in FINAL_REFUSALS.into_iter().chain(STATE_REFUSALS) {
             assert!(matches!(refused(reason), Outcome::Refused { .. }), "{reason}");
         }
         let others = [

@@ -1,4 +1,5 @@
-//! Seeded clients that imitate agents, the help desk and auditors, using only the public API.
+//! Seeded clients that imitate agents, the help desk, auditors and administrators, using only the
+//! public API.
 //!
 //! A client's next operation is determined by the seed and by earlier responses; encryption uses
 //! system randomness, as in production. A client runs one operation at a time. After an unknown
@@ -11,6 +12,7 @@ mod calls;
 mod connection;
 mod final_pass;
 mod help_desk;
+mod life_cycle;
 mod options;
 mod portal;
 mod registry;
@@ -61,7 +63,7 @@ pub async fn start(options: WorkloadOptions) -> anyhow::Result<Workload> {
     let mut connection = ClientConnection::new(options.ca.clone(), agent.files.clone(), None, 0);
     let escrow_key =
         connection.setup_client(&endpoints)?.escrow_key().await.context("the escrow key")?;
-    let devices = options.agents.iter().map(|agent| agent.device);
+    let devices = options.agents.iter().chain(&options.life_cycle_agents).map(|agent| agent.device);
     let shared = Arc::new(Shared {
         caller: Caller::new(Arc::clone(&options.recorder)),
         endpoints,
@@ -76,6 +78,7 @@ pub async fn start(options: WorkloadOptions) -> anyhow::Result<Workload> {
     for index in 0..usize::try_from(shared.options.clients.max(3))? {
         tasks.spawn(client(Arc::clone(&shared), index));
     }
+    tasks.spawn(life_cycle::run(Arc::clone(&shared)));
     Ok(Workload { shared, tasks })
 }
 
@@ -91,6 +94,9 @@ async fn grant(admin: &Client, options: &WorkloadOptions) -> anyhow::Result<()> 
     let policy = DisclosurePolicy::new(parts)?;
     let set = admin.set_disclosure_policy(status.revision, &policy).await;
     set.context("setting the disclosure policy")?;
+    // An administrator who is appointed after the first key may not approve a deletion for a week.
+    let name = &options.second_administrator.name;
+    admin.grant(name, Role::Administrator).await.with_context(|| format!("granting {name}"))?;
     let name = &options.auditor.name;
     admin.grant(name, Role::Auditor).await.with_context(|| format!("granting {name}"))?;
     Ok(())

@@ -43,6 +43,10 @@ pub struct WorkloadOptions {
     pub auditor: Operator,
     /// The user who grants the roles.
     pub administrator: Operator,
+    /// The user who approves the first administrator's pending changes.
+    pub second_administrator: Operator,
+    /// The devices that the administrators retire, mark and merge. They must not be in `agents`.
+    pub life_cycle_agents: [Agent; 2],
     /// The seed of all random choices.
     pub seed: u64,
     /// Number of clients, of which two thirds are agents. 24 is a good value.

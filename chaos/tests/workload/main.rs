@@ -62,18 +62,20 @@ fn endpoints(cluster: &LocalCluster) -> Vec<(u64, String)> {
 }
 
 fn options(cluster: &LocalCluster, recorder: &Arc<Recorder>) -> WorkloadOptions {
-    let agents = (0..4).map(|_| {
+    let agent = || {
         let device = Uuid::new_v4();
         Agent { device, files: files(cluster.agent(DeviceId::new(device)).unwrap()) }
-    });
+    };
     WorkloadOptions {
         endpoints: endpoints(cluster),
         portals: workload::Portals::new(),
         ca: cluster.client_ca(),
-        agents: agents.collect(),
+        agents: (0..4).map(|_| agent()).collect(),
         help_desk: (0..4).map(|at| operator(cluster, &format!("helen-{at}"))).collect(),
         auditor: operator(cluster, "arthur"),
         administrator: operator(cluster, "admin"),
+        second_administrator: operator(cluster, "ruth"),
+        life_cycle_agents: [agent(), agent()],
         seed: 7,
         clients: 9,
         rate: 300,
@@ -233,6 +235,7 @@ async fn killing_and_restarting_a_server_violates_no_guarantee() {
     }
     let checked = |name: &str| verdict.result(name).unwrap().checked;
     assert!(checked("lost") > 30 && checked("linear") > 50, "{}", describe_verdict(&verdict));
+    assert!(checked("life-cycle") > 0, "{}", describe_verdict(&verdict));
     assert!(checked("live") > 0 && checked("available") > 0, "{}", describe_verdict(&verdict));
 }
 

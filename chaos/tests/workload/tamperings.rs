@@ -9,7 +9,7 @@ pub(crate) type Change = fn(&mut Event) -> bool;
 
 /// Each mutation: its description, the checker that must detect it, and a function that returns
 /// whether it changed the event.
-pub(crate) const TAMPERINGS: [(&str, &str, Change); 12] = [
+pub(crate) const TAMPERINGS: [(&str, &str, Change); 13] = [
     ("a listing without a key", "lost", |event| match answer(event) {
         Some(Reply::Find { keys, .. }) if keys.len() > 1 => {
             keys.clear();
@@ -66,6 +66,13 @@ pub(crate) const TAMPERINGS: [(&str, &str, Change); 12] = [
             // Change all of them: the response to any single one may have been lost or a refusal.
             let disclosed = records.iter_mut().filter(|record| record.action == "disclose");
             disclosed.map(|record| record.action = "find".to_owned()).count() > 0
+        }
+        _ => false,
+    }),
+    ("a lost mark without a record", "life-cycle", |event| match answer(event) {
+        Some(Reply::AuditList { records, .. }) => {
+            let marks = records.iter_mut().filter(|record| record.action == "device-lost");
+            marks.map(|record| record.action = "audit-read".to_owned()).count() > 0
         }
         _ => false,
     }),

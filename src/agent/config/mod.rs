@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 pub use layer::{KeysLayer, Layer, LogLayer, Luks2Layer, ReportLayer};
 
-use holdfast_client::{Address, ClientOptions, IdentityFiles, wire};
+use holdfast_client::{Address, ClientOptions, IdentityFiles};
 use holdfast_core::crypto::Authority;
 use holdfast_core::domain::{DeviceId, Text, User, limits};
 use holdfast_core::settings::{
@@ -246,7 +246,7 @@ impl Config {
 
     /// Returns the configured users of this device.
     pub(crate) fn known_users(&self) -> Vec<User> {
-        self.users.iter().filter_map(|user| wire::parse_user(user).ok()).collect()
+        self.users.iter().filter_map(|user| user.parse().ok()).collect()
     }
 }
 
@@ -280,7 +280,7 @@ fn check_users(users: &[String]) -> Result<(), ConfigError> {
         ));
     }
     for user in users {
-        wire::parse_user(user)
+        user.parse::<User>()
             .map_err(|error| invalid_setting("users", format!("{user:?}: {}", error.what)))?;
     }
     Ok(())

@@ -17,6 +17,13 @@ use crate::uploader::DeliveryError;
 /// The error reason with which servers refuse to renew a certificate that has more than a third of
 /// its lifetime left.
 const TOO_EARLY: &str = "RENEWAL_TOO_EARLY";
+/// The error reason with which servers refuse to renew a certificate that expired too long ago.
+const TOO_LATE: &str = "RENEWAL_TOO_LATE";
+/// The error reason with which the enrolment port refuses to renew a valid certificate.
+const NOT_EXPIRED: &str = "CERTIFICATE_NOT_EXPIRED";
+/// The other error reasons after which no retry can renew an expired certificate, apart from those
+/// of [`is_withdrawn`].
+const NOT_RENEWABLE: [&str; 3] = ["CERTIFICATE_SUPERSEDED", "CERTIFICATE_DENIED", DEVICE_ID_SHARED];
 
 impl Agent {
     /// Returns the device's certificate, enrolling with the configured token or renewing when due.
@@ -30,6 +37,7 @@ impl Agent {
         if machine.device != self.machine.device {
             self.profile.device.id = machine.device;
             self.reconciler.set_device_id(machine.device);
+            self.logins.set_device_id(machine.device);
         }
         self.machine = machine;
         certified
@@ -66,7 +74,9 @@ impl Agent {
         let (certificate, fault) = match certified {
             Ok(Some(certificate)) => (Some(certificate), None),
             Ok(None) => (None, Some(self.missing_certificate_reason(machine))),
-            Err(error @ EnrolmentError::Expired { .. }) => (None, Some(error.to_string())),
+            Err(error @ (EnrolmentError::Expired { .. } | EnrolmentError::NotRenewable { .. })) => {
+                (None, Some(error.to_string()))
+            }
             // The certificate that could not be renewed yet is still valid.
             Err(error) => (self.known_certificate(machine), Some(error.to_string())),
         };
@@ -118,10 +128,9 @@ impl Agent {
         machine: &Machine,
     ) -> Result<Option<Certificate>, EnrolmentError> {
         let now = SystemClock.now();
+        let is_needed = self.link.needs_new_certificate() || self.link.is_certificate_rejected();
         match enrolment::certificate(&self.config, machine)? {
-            Some(known) if now < known.renewable_from && !self.link.needs_new_certificate() => {
-                Ok(Some(known))
-            }
+            Some(known) if now < known.renewable_from && !is_needed => Ok(Some(known)),
             Some(known) => self.next_certificate(machine, known, now).await,
             // An administrator must decide which of the two machines keeps the device id.
             None if machine.identity_conflict().is_some() => Ok(None),
@@ -144,13 +153,13 @@ impl Agent {
             renewed => return renewed,
         };
         match error {
+            cause @ ClientError::IdentityRefused { .. } => {
+                self.renew_expired(machine, &known, cause, now).await
+            }
             // If some servers reject the certificate and another one is down, the error reports the
             // unreachable server.
-            ClientError::IdentityRefused { .. } if ended => self.enrol_by_file(machine).await,
-            unanswered @ ClientError::Unreachable { .. } if ended => {
-                let enrolled = self.enrol_by_file(machine).await?;
-                let at = known.not_after;
-                enrolled.map(Some).ok_or(EnrolmentError::Expired { at, unanswered })
+            cause @ ClientError::Unreachable { .. } if ended => {
+                self.renew_expired(machine, &known, cause, now).await
             }
             // This certificate cannot be renewed. If there is no token, an administrator must
             // supply one.
@@ -169,6 +178,51 @@ impl Agent {
             }
             error => Err(error.into()),
         }
+    }
+
+    /// Renews a certificate that may have expired, after the client port has failed with `cause`. A
+    /// token is used only once the servers have refused the renewal, because an enrolment starts a
+    /// new installation.
+    async fn renew_expired(
+        &self,
+        machine: &Machine,
+        known: &Certificate,
+        cause: ClientError,
+        now: Timestamp,
+    ) -> Result<Option<Certificate>, EnrolmentError> {
+        let (at, ended) = (known.not_after, now >= known.not_after);
+        // Keep at most one connection open, and none that uses the expired certificate.
+        self.link.disconnect();
+        let error = match enrolment::renew_expired(&self.config, known).await {
+            Ok(got) => {
+                self.link.certificate_replaced();
+                tracing::info!(until = got.not_after_ms, "the expired certificate is renewed");
+                return enrolment::certificate(&self.config, machine);
+            }
+            Err(EnrolmentError::Servers(error)) => error,
+            Err(EnrolmentError::NoServers) if ended => {
+                return Err(EnrolmentError::Expired { at, unanswered: cause });
+            }
+            Err(EnrolmentError::NoServers) => return Err(cause.into()),
+            Err(error) => return Err(error),
+        };
+        let is_final = is_withdrawn(&error) || NOT_RENEWABLE.contains(&error.reason());
+        if error.reason() == TOO_LATE || (ended && is_final) {
+            let token_refusal = match self.enrol_by_file(machine).await {
+                Ok(None) => None,
+                Err(why @ EnrolmentError::Servers(ClientError::Refused(_))) => {
+                    Some(why.to_string())
+                }
+                enrolled => return enrolled,
+            };
+            let refusal = Box::new(error);
+            return Err(EnrolmentError::NotRenewable { at, refusal, token_refusal });
+        }
+        Err(match ended {
+            true if error.reason() == NOT_EXPIRED => EnrolmentError::ClockAhead(now),
+            true => EnrolmentError::Expired { at, unanswered: error },
+            false => cause.into(),
+        })
     }
 
     /// Switches to a device id that is unique to this machine, because other machines share the
@@ -235,6 +289,7 @@ impl From<EnrolmentError> for CliError {
                 Exit::Failed
             }
             EnrolmentError::SharedDeviceId(_) => Exit::Conflict,
+            EnrolmentError::NotRenewable { refusal, .. } => exit_of(refusal.kind()),
             EnrolmentError::AlternativeIdRejected { source: error, .. }
             | EnrolmentError::Servers(error)
             | EnrolmentError::Expired { unanswered: error, .. } => exit_of(error.kind()),

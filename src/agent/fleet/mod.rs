@@ -122,6 +122,7 @@ impl FleetDevice {
         }
         self.reconciler.put_report(compliance(
             &self.profile,
+            &[],
             &self.volume.discover().await?,
             &reports,
         ))?;

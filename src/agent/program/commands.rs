@@ -192,7 +192,8 @@ pub(super) async fn protect(context: &Context, args: ProtectArgs) -> CommandResu
 /// action to proceed.
 fn is_progressing(view: &StatusView, path: &Path) -> bool {
     let needs_user = |volume: &VolumeStatus| {
-        matches!(volume.standing, ProtectionStatus::WaitingForPerson | ProtectionStatus::Blocked)
+        use ProtectionStatus::{Blocked, Exempt, WaitingForPerson};
+        matches!(volume.standing, WaitingForPerson | Blocked | Exempt)
     };
     view.running && !view.status.volume(path).is_some_and(needs_user)
 }
@@ -264,8 +265,12 @@ fn outcome(context: &Context, status: &Status, path: Option<&Path>) -> CommandRe
             managed.cloned().collect()
         }
     };
-    let healthy =
-        |volume: &VolumeStatus| volume.finished || volume.standing == ProtectionStatus::Encrypting;
+    // An exemption is a failure only for a request that names the volume.
+    let healthy = |volume: &VolumeStatus| {
+        volume.finished
+            || volume.standing == ProtectionStatus::Encrypting
+            || (volume.standing == ProtectionStatus::Exempt && path.is_none())
+    };
     let is_there = path.is_none() || !volumes.is_empty();
     let done = is_there && volumes.iter().all(healthy);
     context.printer.print(&OutcomeView { volumes })?;

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::{AdminKeyStatus, ReconcileError, Reconciler, UnlockProvider};
 use crate::VolumeError;
-use crate::planner::Step;
+use crate::planner::{EncryptionPhase, ObservedState, Step};
 use crate::uploader::Servers;
 use crate::volume::{KeyName, KeyStatus, Progress, Volume, VolumeProvider, VolumeState};
 use crate::volume_store::KeyEvent;
@@ -21,6 +21,10 @@ pub enum WaitReason {
     /// The volume is waiting for the servers to accept its new key, and stays unchanged until then.
     /// Contains the delivery error, if any.
     Escrow(Option<String>),
+    /// The volume's encryption starts after the next report, unless the response exempts it.
+    Report,
+    /// The volume stays unencrypted until its exemption from the policy ends.
+    ExemptionEnd,
     /// The volume is waiting for its running encryption to finish.
     Encryption {
         /// Bytes encrypted so far.
@@ -121,6 +125,10 @@ impl VolumeReport {
             WaitReason::Escrow(Some(why)) => {
                 format!("{is}; it is not changed until the servers have a new key: {why}")
             }
+            WaitReason::Report => format!("{is}; its encryption starts after the next report"),
+            WaitReason::ExemptionEnd => format!(
+                "{path} is exempt from encryption: it stays unencrypted until the exemption ends (holdfast exemption list)"
+            ),
             WaitReason::Encryption { done, total } => {
                 let percent = done.saturating_mul(100).checked_div(*total).unwrap_or(0);
                 format!("{path} is being encrypted: {percent} %")
@@ -166,6 +174,26 @@ where
                 self.delivery_error.as_ref().map(|obstacle| obstacle.message.clone()),
             ),
         }
+    }
+
+    /// Returns the report of an unencrypted volume that must stay so for now: it is exempt, or the
+    /// servers have yet to confirm that it is not. An encryption that has started is always
+    /// completed, and the keys of an encrypted volume are maintained whether or not it is exempt.
+    pub(super) fn report_if_left_plain(
+        &self,
+        volume: &Volume,
+        id: VolumeId,
+        observed: &ObservedState,
+        step: &Step,
+    ) -> Option<VolumeReport> {
+        if observed.phase != EncryptionPhase::Plain {
+            return None;
+        }
+        if let Some(exempt) = self.parts.servers.exemptions().exempt_id(volume, id) {
+            return Some(self.report(volume, exempt, WaitReason::ExemptionEnd));
+        }
+        let is_postponed = self.postpones_encryption && *step == Step::BeginEncryption;
+        is_postponed.then(|| self.report(volume, id, WaitReason::Report))
     }
 
     pub(super) fn report(

@@ -43,7 +43,7 @@ impl Show for StatusView {
                 time(fault.since_ms)
             ));
         }
-        if let Some(notice) = &status.notice {
+        for notice in status.notice.iter().chain(&status.logins_note) {
             sheet = sheet.line(notice);
         }
         if status.volumes.is_empty() {

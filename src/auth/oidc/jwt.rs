@@ -280,11 +280,14 @@ impl TokenRules {
     }
 
     /// Returns the user's accounts. Values that are not plain account names are ignored; for
-    /// example, the name of an Entra ID guest contains `#EXT#`.
+    /// example, the name of an Entra ID guest contains `#EXT#`. A value may include its domain only
+    /// if that is exactly the domain for which the claim is configured.
     fn accounts_of(&self, claims: &Claims) -> Vec<User> {
-        let plain = |name: &&str| !name.contains(['#', '@', '\\', '/']);
         let account = |(domain, claim): (&String, &String)| {
-            User::new(domain, claims.text(claim).filter(plain)?).ok()
+            let value: User = claims.text(claim)?.parse().ok()?;
+            let is_plain = !value.name().contains(['#', '@', '\\', '/']);
+            let is_own = value.domain().is_empty() || value.domain().eq_ignore_ascii_case(domain);
+            User::new(domain, value.name()).ok().filter(|_| is_plain && is_own)
         };
         self.accounts.iter().filter_map(account).collect()
     }

@@ -21,10 +21,11 @@ fn allowed(caller: &Caller, roles: &[Role]) -> Vec<&'static str> {
 }
 
 /// The operations that an administrator may perform.
-const ADMINISTRATOR: [&str; 50] = [
+const ADMINISTRATOR: [&str; 65] = [
     "ListNamesakes",
-    "JoinDevice",
-    "UnjoinDevice",
+    "MergeDevice",
+    "UnmergeDevice",
+    "EndInheritance",
     "CreateBackup",
     "GrantRole",
     "RevokeRole",
@@ -34,8 +35,16 @@ const ADMINISTRATOR: [&str; 50] = [
     "AddDeviceToGroup",
     "RemoveDeviceFromGroup",
     "ListDeviceGroups",
+    "ListDeviceUsers",
+    "AssignUser",
+    "RemoveUser",
     "ListKeys",
     "OrderRotation",
+    "RetireDevice",
+    "MarkDeviceLost",
+    "MarkDeviceFound",
+    "PlaceHold",
+    "LiftHold",
     "ListCompliancePolicies",
     "SetCompliancePolicy",
     "ListExemptions",
@@ -72,6 +81,12 @@ const ADMINISTRATOR: [&str; 50] = [
     "ListChanges",
     "ApproveChange",
     "CancelChange",
+    "EraseUser",
+    "ListErasures",
+    "SetSetting",
+    "DeleteDevice",
+    "CancelDeletion",
+    "ListDeletions",
 ];
 
 #[test]
@@ -79,7 +94,7 @@ fn each_role_permits_exactly_its_operations() {
     let common = ["ListReasons", "GetStatus", "GetSealStatus", "GiveShare", "GetDisclosureStatus"];
     let expect = |roles: &[Role], own: &[&str]| {
         let mut expected: Vec<&str> = own.iter().chain(&common).copied().collect();
-        expected.push("InitCluster");
+        expected.extend(["InitCluster", "ListSettings"]);
         let mut found = allowed(&alice(), roles);
         expected.sort_unstable();
         found.sort_unstable();
@@ -89,6 +104,7 @@ fn each_role_permits_exactly_its_operations() {
         "GetDevice",
         "ListDevices",
         "ListDeviceGroups",
+        "ListDeviceUsers",
         "ListKeys",
         "ListCompliancePolicies",
         "ListExemptions",
@@ -105,12 +121,15 @@ fn each_role_permits_exactly_its_operations() {
         "ListRecords",
         "RunRecoveryAudit",
         "GetHead",
+        "GetDeviceEvidence",
         "ListGrants",
         "ListDenials",
         "ListAgentCas",
         "ListTokens",
         "ListApprovals",
         "ListChanges",
+        "ListErasures",
+        "ListDeletions",
     ];
     expect(&[Role::Auditor], &auditor);
     expect(&[Role::Administrator], &ADMINISTRATOR);

@@ -93,6 +93,19 @@ pub(super) fn verify(
         }
         error => failed(path, "the audit export doesn't verify", &error),
     })?;
+    if verified.newest_erasure > verified.end.sequence {
+        let what = format!(
+            "the hash chain of {} is intact, but it ends at record {}, and some of its {} erased \
+             records name an erasure up to record {}: the file does not show that they were erased \
+             rather than blanked. Verify the audit log on the servers, or an export that reaches \
+             that record",
+            path.display(),
+            verified.end.sequence,
+            verified.erased,
+            verified.newest_erasure
+        );
+        return Err(CliError::new(Exit::Partial, what).with_reason("ERASURE_NOT_IN_EXPORT"));
+    }
     context.printer.print(&FileView::from(&verified))?;
     Ok(Exit::Ok)
 }
@@ -145,6 +158,9 @@ struct FileView {
     head_hash: String,
     anchors: u64,
     known_to: u64,
+    erased: u64,
+    /// Whether a checkpoint, receipt or known hash confirms the record of every erasure.
+    erasures_confirmed: bool,
 }
 
 impl From<&VerifiedExport> for FileView {
@@ -158,6 +174,8 @@ impl From<&VerifiedExport> for FileView {
             head_hash: hex::encode(export.end.hash),
             anchors: export.anchors,
             known_to: export.known_to,
+            erased: export.erased,
+            erasures_confirmed: export.newest_erasure <= export.known_to,
         }
     }
 }
@@ -172,6 +190,11 @@ impl Show for FileView {
             _ if known_to == last => format!("all records are confirmed by checkpoints, receipts or known hashes ({anchors} checked)"),
             _ => format!("records up to {known_to} are confirmed by checkpoints, receipts or known hashes; for the rest only the hash chain was checked"),
         };
-        TextOutput::new().line(summary).line(coverage)
+        let output = TextOutput::new().line(summary).line(coverage);
+        match (self.erased, self.erasures_confirmed) {
+            (0, _) => output,
+            (erased, true) => output.line(format!("{erased} records are erased, as confirmed erasure records list them")),
+            (erased, false) => output.line(format!("{erased} records are erased, but no checkpoint confirms the erasure records, which may be forged: give a --checkpoint from after the erasure")),
+        }
     }
 }

@@ -11,6 +11,7 @@ use holdfast_client::evidence::{
     EvidenceError, ExportHead, ExportWriter, ResumableExport, VerifiedExport, resumable,
     verify_export,
 };
+use holdfast_client::views::archived_notice;
 use holdfast_client::{AuditFilter, Client};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::domain::AuditPosition;
@@ -68,6 +69,17 @@ pub(super) async fn export(context: &Context, client: &Client, args: &ExportArgs
     let mut head =
         ExportHead::new(checkpoint.cluster, checkpoint.fields.head, SystemClock.now().as_millis());
     (head.first, head.last) = args.range(client, head.head_sequence).await?;
+    let archived = client.audit_head(false).await?.archived.map_or(0, |last| last.sequence);
+    if let Some(notice) = archived_notice(archived) {
+        if head.last <= archived {
+            if left.is_none() {
+                part.remove()?;
+            }
+            return Err(CliError::new(Exit::NotFound, notice));
+        }
+        head.first = head.first.max(archived + 1);
+        context.printer.progress(notice);
+    }
     let bounded = args.to != 0 || head.last < head.head_sequence;
     let view = match left {
         Some(left) => {

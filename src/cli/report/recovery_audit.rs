@@ -2,7 +2,7 @@
 
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{Format, time};
-use holdfast_client::views::describe_freshness;
+use holdfast_client::views::{archived_notice, describe_freshness};
 use holdfast_proto::v1;
 
 use super::{show, with_stale_hint};
@@ -18,7 +18,7 @@ pub struct AuditArgs {
     /// Filter by the user whom the key was for, with or without the domain
     #[arg(long, value_name = "USER", default_value = "", hide_default_value = true)]
     end_user: String,
-    /// Filter by computer name
+    /// Filter by the name that the computer had at the time of the request
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     computer: String,
     /// Filter by the result of the request
@@ -77,6 +77,9 @@ pub(super) async fn run(context: &Context, args: AuditArgs) -> CommandResult {
     };
     let report = context.connection.client()?.recovery_audit(&request).await;
     let report = report.map_err(|error| with_stale_hint(error, args.stale))?;
+    if let Some(notice) = archived_notice(report.head.archived_sequence) {
+        context.printer.progress(notice);
+    }
     let standing = describe_freshness(&report.head);
     let heading =
         format!("generated at {} from the audit log, {standing}", time(report.head.time_ms));

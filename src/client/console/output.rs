@@ -48,6 +48,12 @@ impl TextOutput {
         self
     }
 
+    /// Appends each text as a line, like [`TextOutput::line`].
+    #[must_use]
+    pub fn lines(self, lines: impl IntoIterator<Item = String>) -> Self {
+        lines.into_iter().fold(self, Self::line)
+    }
+
     /// Appends a table with a fixed number of columns.
     #[must_use]
     pub fn table<const N: usize>(
@@ -60,7 +66,7 @@ impl TextOutput {
         for row in rows {
             table.add_row(row);
         }
-        self.lines(&table)
+        self.append_table(&table)
     }
 
     /// Appends a table whose columns are known only at run time. Each row must have one cell per
@@ -70,7 +76,7 @@ impl TextOutput {
         let mut table = plain_table();
         table.set_header(names.iter().map(|name| name.to_uppercase()));
         table.add_rows(rows);
-        self.lines(&table)
+        self.append_table(&table)
     }
 
     /// Appends name-value pairs, one per line.
@@ -80,10 +86,10 @@ impl TextOutput {
         for (name, value) in key_values {
             table.add_row([name.to_owned(), value]);
         }
-        self.lines(&table)
+        self.append_table(&table)
     }
 
-    fn lines(mut self, table: &Table) -> Self {
+    fn append_table(mut self, table: &Table) -> Self {
         for line in table.lines() {
             self.text.push_str(&escape_for_terminal(line.trim_end()));
             self.text.push('\n');

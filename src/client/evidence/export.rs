@@ -6,7 +6,7 @@
 use std::io::Write;
 
 use bytes::Bytes;
-use holdfast_core::domain::{AuditPosition, AuditRecord, ClusterId, FieldError};
+use holdfast_core::domain::{AuditPosition, AuditRecord, ClusterId, Commitment, FieldError};
 use holdfast_proto::v1;
 use serde::{Deserialize, Serialize};
 
@@ -104,10 +104,12 @@ pub(super) struct RecordLine {
     count: u64,
     version: u32,
     actor: String,
+    caller_kind: String,
     action: String,
     outcome: String,
     request_id: String,
     device_id: String,
+    host_name: String,
     volume_id: String,
     protector_id: String,
     reason_code: String,
@@ -120,10 +122,45 @@ pub(super) struct RecordLine {
     /// none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     address: String,
+    caller: CommitmentLine,
+    subject: CommitmentLine,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    erased_callers: Vec<u64>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    erased_subjects: Vec<u64>,
     #[serde(with = "hex_bytes")]
     previous_hash: [u8; 32],
     #[serde(with = "hex_bytes")]
     pub(super) hash: [u8; 32],
+}
+
+/// The JSON form of a personal part's salt or, after its erasure, of its digest.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct CommitmentLine {
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    salt: String,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    digest: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    erased_by: Option<u64>,
+}
+
+impl CommitmentLine {
+    fn of(commitment: &Commitment) -> Self {
+        let (salt, digest, by) = commitment.fields();
+        let erased_by = commitment.is_erased().then_some(by);
+        Self { salt: hex::encode(salt), digest: hex::encode(digest), erased_by }
+    }
+
+    fn message(&self, field: &'static str) -> Result<v1::Commitment, FieldError> {
+        let decode = |text: &str| {
+            let bytes = hex::decode(text).map(Bytes::from);
+            bytes.map_err(|_| FieldError::new(field, "must have hexadecimal digits"))
+        };
+        let erased_by = self.erased_by.unwrap_or_default();
+        Ok(v1::Commitment { salt: decode(&self.salt)?, digest: decode(&self.digest)?, erased_by })
+    }
 }
 
 impl RecordLine {
@@ -140,10 +177,12 @@ impl RecordLine {
             count: record.count,
             version: record.version.get(),
             actor: text(record.actor.as_ref()),
+            caller_kind: record.caller_kind.as_str().to_owned(),
             action: record.action.to_string(),
             outcome: record.outcome.as_str().to_owned(),
             request_id: text(record.request_id),
             device_id: text(record.device),
+            host_name: record.host_name.to_string(),
             volume_id: text(record.volume),
             protector_id: text(record.protector),
             reason_code: text(reason.map(|reason| reason.code())),
@@ -153,6 +192,10 @@ impl RecordLine {
             ticket: record.ticket.to_string(),
             detail: record.detail.to_string(),
             address: text(record.address),
+            caller: CommitmentLine::of(&record.caller),
+            subject: CommitmentLine::of(&record.subject),
+            erased_callers: record.erased.callers.clone(),
+            erased_subjects: record.erased.subjects.clone(),
             previous_hash: record.previous_hash,
             hash: record.hash(),
         }
@@ -185,6 +228,12 @@ impl RecordLine {
             hash: Bytes::new(),
             canonical: Bytes::new(),
             address: self.address.clone(),
+            host_name: self.host_name.clone(),
+            caller_kind: self.caller_kind.clone(),
+            caller: Some(self.caller.message("caller")?),
+            subject: Some(self.subject.message("subject")?),
+            erased_callers: self.erased_callers.clone(),
+            erased_subjects: self.erased_subjects.clone(),
         };
         let record = parse_record(&message)?;
         let written = Self { hash: self.hash, ..Self::of(&record) };
@@ -199,30 +248,25 @@ impl RecordLine {
 /// A forwarded audit record: its export line, plus fields that the recipient would otherwise have
 /// to look up.
 #[derive(Serialize)]
-struct Event<'a> {
+struct Event {
     time: String,
     cluster_id: ClusterId,
-    host_name: &'a str,
     #[serde(flatten)]
     record: RecordLine,
 }
 
-/// Formats an audit record for forwarding, as one JSON object without a line break. `host_name` is
-/// the device's current host name, or empty if there is none.
+/// Formats an audit record for forwarding, as one JSON object without a line break. It includes the
+/// salts, without which the recipient could not check the record's fields against its hash.
 ///
 /// # Errors
 /// Fails if the record cannot be serialised.
-pub fn event(
-    record: &AuditRecord,
-    cluster_id: ClusterId,
-    host_name: &str,
-) -> Result<String, serde_json::Error> {
+pub fn event(record: &AuditRecord, cluster_id: ClusterId) -> Result<String, serde_json::Error> {
     let time = jiff::Timestamp::from_millisecond(
         i64::try_from(record.time.as_millis()).unwrap_or(i64::MAX),
     );
     let time = time.map_or_else(|_| format_time(record.time), |time| format!("{time:.3}"));
     let record = RecordLine::of(record);
-    serde_json::to_string(&Event { time, cluster_id, host_name, record })
+    serde_json::to_string(&Event { time, cluster_id, record })
 }
 
 /// The end line that marks an audit export as complete: the record count and the last record's

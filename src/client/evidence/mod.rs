@@ -6,6 +6,7 @@
 //! specifies the formats.
 
 mod checkpoint;
+mod device;
 mod error;
 mod export;
 mod lines;
@@ -19,6 +20,7 @@ use std::io::Read;
 use zeroize::Zeroizing;
 
 pub use checkpoint::Checkpoint;
+pub use device::DeviceEvidence;
 pub use error::EvidenceError;
 pub use error::format_time;
 pub use export::{ExportHead, ExportWriter, event};

@@ -67,6 +67,12 @@ pub struct VerifiedExport {
     /// Sequence number of the last record up to which an anchor proves the audit export unchanged;
     /// 0 if there is no anchor.
     pub known_to: u64,
+    /// The number of records of which a part is erased.
+    pub erased: u64,
+    /// Sequence number of the newest `erasure` record that an erased part names; 0 if nothing is
+    /// erased. If it lies after the export's last record, the export does not show that the parts
+    /// were removed by an erasure, and the caller must report that.
+    pub newest_erasure: u64,
 }
 
 /// The state needed to resume an interrupted audit export: its header and how much of the file is
@@ -209,7 +215,9 @@ pub fn verify_export(
     let end = scanner.chain.head();
     known.check_reached(end, &head)?;
     let (anchors, known_to) = (known.agreed, known.good);
-    Ok(VerifiedExport { head, records: scanner.records, end, anchors, known_to })
+    let (records, erasures) = (scanner.records, scanner.chain.erasures());
+    let (erased, newest_erasure) = (erasures.erased(), erasures.newest_erasure());
+    Ok(VerifiedExport { head, records, end, anchors, known_to, erased, newest_erasure })
 }
 
 /// Reads and verifies an interrupted audit export, and returns the state needed to resume it.

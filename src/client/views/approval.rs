@@ -3,7 +3,7 @@
 use holdfast_proto::v1;
 use serde::Serialize;
 
-use super::user_text;
+use super::{MarkView, user_text};
 use crate::console::{Show, TextOutput, dash, time};
 
 /// The output form of a list of requests for approval to disclose a key.
@@ -21,6 +21,8 @@ pub struct ApprovalView {
     pub protector_id: String,
     pub version: u32,
     pub device_id: String,
+    /// The lost mark that applies to the requested key; `None` if its device is not lost.
+    pub device_lost: Option<MarkView>,
     pub user: String,
     pub reason: String,
     pub reason_text: String,
@@ -55,6 +57,7 @@ impl ApprovalView {
             protector_id: approval.protector_id,
             version: approval.version,
             device_id: approval.device_id,
+            device_lost: approval.device_lost.map(MarkView::from),
             user: approval.user.as_ref().map(user_text).unwrap_or_default(),
             reason: reason.code,
             reason_text: reason.text,
@@ -102,7 +105,11 @@ impl Show for ApprovalsView {
             "until",
             "decided by",
         ];
-        TextOutput::new().table(header, rows)
+        let warnings = self.approvals.iter().filter_map(|approval| {
+            let warning = approval.device_lost.as_ref()?.lost_warning();
+            Some(format!("request {}: {warning}", approval.approval_id))
+        });
+        TextOutput::new().table(header, rows).lines(warnings)
     }
 }
 

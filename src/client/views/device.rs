@@ -4,7 +4,8 @@ use holdfast_core::domain::{ComplianceStatus, UnlockMethod, Verdict, ViolationCo
 use holdfast_proto::v1;
 use serde::Serialize;
 
-use super::{SHARED, key_state, user_text, volume_kind};
+use super::search::match_kind;
+use super::{MarkView, SHARED, key_status, status_in_words, user_text, volume_kind};
 use crate::console::{Show, TextOutput, dash, time};
 
 /// Returns the display name of a protobuf compliance status, such as `non-compliant`.
@@ -16,6 +17,17 @@ fn compliance_status(status: i32) -> &'static str {
         Ok(v1::ComplianceStatus::TemporarilyExempt) => "temporarily-exempt",
         Ok(v1::ComplianceStatus::PolicyNotEnforced) => "policy-not-enforced",
         Ok(v1::ComplianceStatus::Unknown | v1::ComplianceStatus::Unspecified) | Err(_) => "unknown",
+    }
+}
+
+/// Returns the display name of a protobuf device state, such as `retired`.
+fn device_state(state: v1::DeviceState) -> &'static str {
+    match state {
+        v1::DeviceState::Active => "active",
+        v1::DeviceState::Retired => "retired",
+        v1::DeviceState::Unmanaged => "unmanaged",
+        v1::DeviceState::Merged => "merged",
+        v1::DeviceState::Lost | v1::DeviceState::Hold | v1::DeviceState::Unspecified => "unknown",
     }
 }
 
@@ -63,8 +75,11 @@ pub struct VolumeView {
     pub volume_kind: &'static str,
     pub(crate) key_version: u32,
     pub protector_id: String,
-    pub(crate) key_state: &'static str,
-    /// MBAM's reason codes for why the volume does not meet the device's policy.
+    /// The status of the newest key, as in [`super::KeyView::status`]; a dash if there is no key.
+    pub(crate) key_status: &'static str,
+    /// Whether the agent has to replace the newest key.
+    pub(crate) rotation_due: bool,
+    /// The reason codes for why the volume does not meet the device's policy.
     pub reasons: Vec<u32>,
     pub(crate) encryption: &'static str,
     pub cipher: String,
@@ -74,6 +89,7 @@ pub struct VolumeView {
     /// Whether the device's last report listed the volume. If not, the disk is gone, holds another
     /// volume, or cannot be inspected.
     pub(crate) in_last_report: bool,
+    /// When the newest key was verified; 0 for any other status.
     pub proven_at_ms: u64,
 }
 
@@ -84,6 +100,15 @@ pub struct DeviceView {
     pub operating_system: String,
     pub manufacturer: String,
     pub model: String,
+    pub serial_number: String,
+    /// The device's earlier host names, most recent first.
+    pub former_host_names: Vec<String>,
+    /// When several running machines were last found to act as the device; 0 if there is no
+    /// conflict.
+    pub id_conflict_at_ms: u64,
+    /// In the result of a search: the attribute that matched, such as `serial-number`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub matched_by: Option<&'static str>,
     pub users: Vec<String>,
     pub volumes: Vec<VolumeView>,
     pub first_seen_ms: u64,
@@ -91,19 +116,55 @@ pub struct DeviceView {
     pub groups: Vec<String>,
     /// Whether several machines use or have used the device id.
     pub shared: bool,
+    /// Whether the device is `active`, `retired`, `unmanaged` or `merged`.
+    pub state: &'static str,
+    /// Set while the device is retired.
+    pub retired: Option<MarkView>,
+    /// Set while the device is marked as lost.
+    pub lost: Option<MarkView>,
+    /// Set while the device is under a legal hold.
+    pub hold: Option<MarkView>,
     /// The name of the device's compliance status, such as `compliant` or `exempt`.
     pub compliance: &'static str,
-    /// MBAM's reason codes for why the device does not comply with the policy.
+    /// The reason codes for why the device does not comply with the policy.
     pub reasons: Vec<u32>,
     /// The reasons for the device's compliance status, as human-readable text.
     pub(crate) details: String,
 }
 
 impl DeviceView {
+    /// Returns the warning that several running machines act as the device; empty if they do not.
+    pub fn id_conflict_warning(&self) -> String {
+        match self.id_conflict_at_ms {
+            0 => String::new(),
+            at => format!(
+                "Several running machines act as this device (last detected {}), so its data may come from any of them. Rely on the key id that the machine shows, and tell an administrator.",
+                time(at)
+            ),
+        }
+    }
+
+    /// Returns a sentence with the date, the author and the reason for each mark of the device.
+    pub fn marks_in_words(&self) -> Vec<String> {
+        let lost = self.lost.iter().map(MarkView::lost_warning);
+        let hold = self.hold.iter().map(|mark| mark.sentence("A legal hold was placed"));
+        let retired = self.retired.iter().map(|mark| mark.sentence("This device was retired"));
+        lost.chain(hold).chain(retired).collect()
+    }
+
+    /// Returns the device's state, followed by `lost` and `hold` if they apply.
+    fn states(&self) -> String {
+        let marks = [self.lost.as_ref().map(|_| "lost"), self.hold.as_ref().map(|_| "hold")];
+        [self.state].into_iter().chain(marks.into_iter().flatten()).collect::<Vec<_>>().join(", ")
+    }
+
     /// Returns a sentence with the device's name, its compliance status and the reasons for that
     /// status.
     pub fn compliance_in_words(&self) -> String {
         let name = if self.host_name.is_empty() { &self.device_id } else { &self.host_name };
+        if self.state != "active" {
+            return format!("{name} is {}, and not part of the compliance figures", self.state);
+        }
         match self.details.as_str() {
             "" => format!("{name} is {}", self.compliance),
             details => format!("{name} is {}: {details}", self.compliance),
@@ -133,7 +194,8 @@ impl DeviceView {
 
 impl From<v1::Device> for DeviceView {
     fn from(device: v1::Device) -> Self {
-        let last = device.volumes.iter().map(|volume| volume.reported_at_ms).max();
+        let matched_by = match_kind(device.matched_by());
+        let state = device_state(device.state());
         let volume = |volume: v1::Volume| {
             let report = volume.compliance.unwrap_or_default();
             let reported = volume.reported_at_ms != 0;
@@ -142,15 +204,16 @@ impl From<v1::Device> for DeviceView {
                 volume_kind: volume_kind(volume.volume_kind),
                 key_version: volume.key_version,
                 protector_id: volume.protector_id,
-                key_state: key_state(volume.key_state),
+                key_status: key_status(volume.key_status),
+                rotation_due: volume.rotation_due,
                 reasons: volume.reasons,
                 encryption: encryption_state(report.encryption_state),
                 unlocked_by: report.unlock_methods().map(unlock_method).collect(),
                 cipher: report.cipher,
                 mount_point: report.mount_point,
                 reported_at_ms: volume.reported_at_ms,
-                in_last_report: reported && Some(volume.reported_at_ms) == last,
-                proven_at_ms: report.proven_key.map_or(0, |proven| proven.proven_at_ms),
+                in_last_report: reported && !volume.gone,
+                proven_at_ms: volume.key_verified_at_ms,
             }
         };
         Self {
@@ -161,10 +224,18 @@ impl From<v1::Device> for DeviceView {
             operating_system: device.operating_system,
             manufacturer: device.manufacturer,
             model: device.model,
+            serial_number: device.serial_number,
+            former_host_names: device.former_host_names,
+            id_conflict_at_ms: device.id_conflict_at_ms,
+            matched_by,
             first_seen_ms: device.first_seen_ms,
             last_contact_ms: device.last_contact_ms,
             groups: device.groups,
             shared: device.shared,
+            state,
+            retired: device.retired.map(MarkView::from),
+            lost: device.lost.map(MarkView::from),
+            hold: device.hold.map(MarkView::from),
             compliance: compliance_status(device.compliance_status),
             details: details(device.compliance_status, &device.reasons),
             reasons: device.reasons,
@@ -176,11 +247,20 @@ impl From<v1::Device> for DeviceView {
 #[derive(Debug, Serialize)]
 pub struct DeviceAnswerView {
     pub device: DeviceView,
+    /// How the device is linked to other devices.
+    pub links: super::LinksView,
+    /// The scheduled deletion that includes the device, if there is one.
+    pub deletion: Option<super::DeletionView>,
     pub applied_index: u64,
     pub age_ms: u64,
 }
 
 impl VolumeView {
+    /// Returns the status of the newest key for display, and whether its rotation is due.
+    pub fn key_status_in_words(&self) -> String {
+        status_in_words(self.key_status, 0, self.rotation_due)
+    }
+
     pub fn encryption_in_words(&self) -> String {
         match self.encryption {
             _ if self.reported_at_ms == 0 => "-".to_owned(),
@@ -198,7 +278,7 @@ impl Show for DeviceAnswerView {
                 volume.volume_id.clone(),
                 volume.volume_kind.to_owned(),
                 volume.key_version.to_string(),
-                volume.key_state.to_owned(),
+                volume.key_status_in_words(),
                 volume.encryption_in_words(),
                 time(volume.reported_at_ms),
                 time(volume.proven_at_ms),
@@ -221,8 +301,11 @@ impl Show for DeviceAnswerView {
             .key_values([
                 ("device", device.device_id.clone()),
                 ("host", dash(&device.host_name)),
+                ("state", device.states()),
+                ("former names", dash(&device.former_host_names.join(", "))),
                 ("system", dash(&device.operating_system)),
                 ("hardware", dash(format!("{} {}", device.manufacturer, device.model).trim())),
+                ("serial number", dash(&device.serial_number)),
                 ("users", dash(&device.users.join(", "))),
                 ("groups", dash(&device.groups.join(", "))),
                 ("first seen", time(device.first_seen_ms)),
@@ -230,7 +313,13 @@ impl Show for DeviceAnswerView {
                 ("read at index", self.applied_index.to_string()),
             ])
             .line(device.compliance_in_words())
-            .line(if device.shared { SHARED } else { "" })
+            .lines(device.marks_in_words())
+            .line(match device.id_conflict_warning() {
+                warning if warning.is_empty() && device.shared => SHARED.to_owned(),
+                warning => warning,
+            })
+            .lines(self.links.lines())
+            .lines(self.deletion.as_ref().map(super::DeletionView::warning))
             .table(header, rows)
     }
 }
@@ -246,15 +335,22 @@ impl Show for DevicesView {
         let rows = self.devices.iter().map(|device| {
             [
                 device.device_id.clone(),
-                dash(&device.host_name),
+                match device.matched_by {
+                    Some(kind) => {
+                        format!("{} (by {})", dash(&device.host_name), super::spaced(kind))
+                    }
+                    None => dash(&device.host_name),
+                },
                 device.volumes.len().to_string(),
                 dash(&device.users.join(", ")),
                 dash(&device.groups.join(", ")),
-                device.compliance.to_owned(),
+                device.states(),
+                if device.state == "active" { device.compliance } else { "-" }.to_owned(),
                 time(device.last_contact_ms),
             ]
         });
-        let header = ["device", "host", "volumes", "users", "groups", "compliance", "last contact"];
+        let header =
+            ["device", "host", "volumes", "users", "groups", "state", "compliance", "last contact"];
         TextOutput::new().table(header, rows)
     }
 }
@@ -268,6 +364,7 @@ mod tests {
         let encryption_state = v1::EncryptionState::Encrypted.into();
         let volume = |reported_at_ms| v1::Volume {
             reported_at_ms,
+            gone: reported_at_ms == 1,
             compliance: Some(v1::VolumeCompliance { encryption_state, ..Default::default() }),
             ..Default::default()
         };

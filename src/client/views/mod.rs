@@ -1,8 +1,13 @@
 //! Output types for commands and the portal. They serialise to JSON with the API's field names.
 
 mod approval;
+mod deletion;
 mod device;
+mod key_status;
+mod links;
+mod mark;
 mod report;
+mod search;
 mod status;
 
 use std::collections::BTreeMap;
@@ -13,8 +18,14 @@ use serde::Serialize;
 
 use crate::console::{Show, TextOutput, dash, time};
 pub use approval::{ApprovalView, ApprovalsView};
+pub use deletion::{DeletedKeyView, DeletionView, archived_notice};
 pub use device::{DeviceAnswerView, DeviceView, DevicesView};
+pub use key_status::MissingKeyView;
+use key_status::{key_status, status_in_words};
+pub use links::LinksView;
+pub use mark::MarkView;
 pub use report::{ReportView, cell_text, describe_freshness, report_heading};
+pub use search::DeviceMatchView;
 pub use status::StatusView;
 
 /// Converts a kebab-case name to words for display.
@@ -39,18 +50,6 @@ pub fn volume_kind(kind: i32) -> &'static str {
         Ok(v1::VolumeKind::FixedData) => "fixed-data",
         Ok(v1::VolumeKind::RemovableData) => "removable-data",
         Ok(v1::VolumeKind::Unspecified) | Err(_) => "unknown",
-    }
-}
-
-/// Returns the display name of a protobuf key state, such as `active`, or a dash if there is no
-/// key.
-pub(crate) fn key_state(state: i32) -> &'static str {
-    match v1::KeyState::try_from(state) {
-        Ok(v1::KeyState::Active) => "active",
-        Ok(v1::KeyState::Disclosed) => "disclosed",
-        Ok(v1::KeyState::RotationDue) => "rotation-due",
-        Ok(v1::KeyState::Superseded) => "superseded",
-        Ok(v1::KeyState::Unspecified) | Err(_) => "-",
     }
 }
 
@@ -110,6 +109,7 @@ pub fn key_of_path(path: &str) -> (&str, u32) {
 
 /// The output form of one version of an escrowed key: its metadata, without the secret.
 #[derive(Debug, Clone, Serialize)]
+#[allow(clippy::struct_excessive_bools, reason = "the facts are independent of each other")]
 pub struct KeyView {
     pub protector_id: String,
     pub version: u32,
@@ -117,7 +117,15 @@ pub struct KeyView {
     pub volume_id: String,
     pub protector_kind: &'static str,
     pub volume_kind: &'static str,
-    pub state: &'static str,
+    /// Whether the key unlocks its volume: `verified`, `not-verified`, `superseded`,
+    /// `not-on-volume` or `imported`.
+    pub status: &'static str,
+    /// When the key was verified; 0 for any other status.
+    pub verified_at_ms: u64,
+    /// Whether the agent has to replace the key.
+    pub rotation_due: bool,
+    /// Whether the device's latest report omits the key's volume.
+    pub volume_gone: bool,
     pub escrowed_at_ms: u64,
     pub disclosed_at_ms: u64,
     pub has_key_package: bool,
@@ -129,12 +137,15 @@ pub struct KeyView {
     pub device_shared: bool,
     /// Whether the device, or a certificate of the key's installation, is on the deny-list.
     pub device_denied: bool,
+    /// The lost mark that applies to the key; `None` if its device is not lost.
+    pub device_lost: Option<MarkView>,
 }
 
 impl KeyView {
-    /// Returns true if the key is superseded or disclosed, so that its volume may have a newer key.
-    pub fn is_older(&self) -> bool {
-        matches!(self.state, "superseded" | "disclosed")
+    /// Returns the warning for the key of a lost or denied device; `None` for any other key.
+    pub fn theft_warning(&self) -> Option<String> {
+        let lost = self.device_lost.as_ref().map(MarkView::lost_warning);
+        lost.or_else(|| self.device_denied.then(|| DENIED.to_owned()))
     }
 
     /// Returns the newest key in a volume's history. An imported key never counts as the newest,
@@ -158,7 +169,10 @@ impl From<v1::KeySummary> for KeyView {
             version: key.version,
             protector_kind: protector_kind(key.protector_kind),
             volume_kind: volume_kind(key.volume_kind),
-            state: key_state(key.state),
+            status: key_status(key.status),
+            verified_at_ms: key.verified_at_ms,
+            rotation_due: key.rotation_due,
+            volume_gone: key.volume_gone,
             escrowed_at_ms: key.escrowed_at_ms,
             disclosed_at_ms: key.disclosed_at_ms,
             has_key_package: key.has_key_package,
@@ -170,6 +184,7 @@ impl From<v1::KeySummary> for KeyView {
             imported_by: key.imported_by,
             device_shared: key.device_shared,
             device_denied: key.device_denied,
+            device_lost: key.device_lost.map(MarkView::from),
         }
     }
 }
@@ -179,10 +194,16 @@ impl From<v1::KeySummary> for KeyView {
 #[derive(Debug, Serialize)]
 pub struct FoundView {
     pub keys: Vec<KeyView>,
+    /// The devices that match the search term, with the attribute that matched.
+    pub devices: Vec<DeviceMatchView>,
     pub truncated: bool,
     pub audit_sequence: u64,
     /// If no key id starts with the searched digits: existing prefixes that sound similar.
     pub sound_alike: Vec<String>,
+    /// If no key matches: the keys with the searched id that were deleted deliberately.
+    pub deleted: Vec<DeletedKeyView>,
+    /// If no key matches: the matching ids that devices have reported.
+    pub missing: Vec<MissingKeyView>,
     /// For each older key that was searched for by its id, the id of the newest key of its volume.
     pub newest: BTreeMap<String, String>,
 }
@@ -193,7 +214,7 @@ impl Show for FoundView {
             [
                 key.protector_id.clone(),
                 key_version(key.version),
-                key.state.to_owned(),
+                key.status_in_words(),
                 key.protector_kind.to_owned(),
                 dash(&key.host_name),
                 dash(&key.users.join(", ")),
@@ -201,7 +222,7 @@ impl Show for FoundView {
                 key.volume_id.clone(),
             ]
         });
-        let header = ["key id", "version", "state", "kind", "host", "users", "escrowed", "volume"];
+        let header = ["key id", "version", "status", "kind", "host", "users", "escrowed", "volume"];
         let sheet = self.newest.iter().fold(
             TextOutput::new().table(header, rows),
             |sheet, (id, newest)| {
@@ -209,6 +230,12 @@ impl Show for FoundView {
                 sheet.line(format!("{digits}: the newest key of this volume is {newest}"))
             },
         );
+        let sheet = self.devices.iter().fold(sheet, |sheet, found| {
+            let keys = self.keys.iter().filter(|key| key.device_id == found.device_id);
+            let mut ids: Vec<_> = keys.filter_map(|key| key.protector_id.get(..8)).collect();
+            ids.dedup();
+            sheet.line(format!("device {}; keys: {}", found.in_words(), dash(&ids.join(", "))))
+        });
         let warn = |sheet: TextOutput, applies: fn(&&KeyView) -> bool, warning: &str| {
             let keys = self.keys.iter().filter(applies);
             let ids: Vec<_> = keys.filter_map(|key| key.protector_id.get(..8)).collect();
@@ -218,9 +245,23 @@ impl Show for FoundView {
                 sheet.line(format!("{}: {warning}", ids.join(", ")))
             }
         };
-        let sheet = warn(sheet, |key| key.device_shared, SHARED);
-        let sheet = warn(sheet, |key| key.device_denied, DENIED);
-        if self.truncated { sheet.line("more keys match; search more narrowly") } else { sheet }
+        let mut sheet = warn(sheet, |key| key.device_shared, SHARED);
+        // A search by device lists old keys on purpose, and needs no warning for each of them.
+        let is_notable = |key: &&KeyView| key.is_not_on_volume() || self.keys.len() == 1;
+        for key in self.keys.iter().filter(is_notable) {
+            if let (Some(digits), Some(text)) = (key.protector_id.get(..8), key.status_warning()) {
+                sheet = sheet.line(format!("{digits}: {text}"));
+            }
+        }
+        let thefts = self.keys.iter().filter_map(|key| {
+            Some(format!("{}: {}", key.protector_id.get(..8)?, key.theft_warning()?))
+        });
+        let sheet = sheet.lines(thefts);
+        match (self.truncated, self.devices.is_empty()) {
+            (false, _) => sheet,
+            (true, true) => sheet.line("more keys match; search more narrowly"),
+            (true, false) => sheet.line("more keys or devices match; search by the key id, or list every match with `holdfast device list --search`"),
+        }
     }
 }
 

@@ -73,6 +73,9 @@ pub struct ReportView {
     /// Staleness of the report's state, in milliseconds without contact with a quorum; `None` if
     /// the server has had no such contact since it started.
     age_ms: Option<u64>,
+    /// For the recovery audit, the notice that older audit records are archived, if any are.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub archived: Option<String>,
     lines: Vec<Map<String, Value>>,
     #[serde(skip)]
     pub heading: String,
@@ -88,6 +91,7 @@ impl ReportView {
         Self {
             made_at: time(head.time_ms),
             policy_version: head.policy_version,
+            archived: super::archived_notice(head.archived_sequence),
             applied_index: head.applied_index,
             linearizable: head.linearizable,
             age_ms: Some(head.age_ms).filter(|age| *age < u64::MAX),

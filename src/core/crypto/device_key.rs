@@ -4,12 +4,13 @@ use std::fmt;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use rcgen::{CertificateParams, DistinguishedName, PublicKeyData as _, SanType};
+use rcgen::{CertificateParams, DistinguishedName, PublicKeyData as _, SanType, SigningKey as _};
 use zeroize::Zeroizing;
 
-use crate::domain::CertificateKey;
+use crate::domain::{CertificateKey, Fingerprint};
 
 use super::key_pair::{key_pair, new_pkcs8};
+use super::possession::renewal_statement;
 use super::{CryptoError, Secret, pem};
 
 /// Number of base64 characters per PEM line (RFC 7468).
@@ -67,6 +68,16 @@ impl DeviceKey {
         }
         let request = params.serialize_request(&key_pair(&self.pkcs8)?).map_err(refused)?;
         Ok(request.der().to_vec())
+    }
+
+    /// Signs the renewal of this key's expired certificate with the CSR of its successor. Returns
+    /// the signature in DER.
+    ///
+    /// # Errors
+    /// Fails only on an unexpected library error.
+    pub fn sign_renewal(&self, expired: Fingerprint, csr: &[u8]) -> Result<Vec<u8>, CryptoError> {
+        let signature = key_pair(&self.pkcs8)?.sign(&renewal_statement(expired, csr));
+        signature.map_err(|_| CryptoError::Library("signing a renewal"))
     }
 }
 

@@ -18,6 +18,7 @@ pub mod fuzzing;
 mod key_pair;
 mod keyring;
 pub mod pem;
+mod possession;
 mod root;
 mod root_key_transfer;
 mod seal;
@@ -44,6 +45,7 @@ pub(crate) use key_pair::known_pkcs8;
 pub use key_pair::{IssuerKey, public_key_info};
 pub use keyring::{EpochParts, KeyringParts, SignerParts, SigningMaterial, UnlockedKeyring};
 pub use pem::PemFault;
+pub use possession::verify_renewal;
 pub use root::{ROOT_KEY_BYTES, ROOT_KEY_PREFIX, RootKey, WrapPurpose};
 pub use root_key_transfer::{RootKeyTransfer, SealedRootKey};
 pub use seal::{
@@ -53,8 +55,9 @@ pub use secret::Secret;
 pub use shares::{SHARE_PREFIX, Share, ShareFault, ShareLabel};
 pub use signing::{NodeSigner, StatementVerifier, check_pair};
 pub use statement::{
-    BackupFields, CheckpointFields, ReceiptFields, backup_statement, checkpoint_statement,
-    escrow_key_statement, receipt_batch_statement, receipt_statement,
+    BackupFields, CheckpointFields, EvidenceFields, ReceiptFields, backup_statement,
+    checkpoint_statement, escrow_key_statement, evidence_statement, receipt_batch_statement,
+    receipt_statement,
 };
 pub use token::{EnrolmentToken, TOKEN_PREFIX};
 pub use webhook::WebhookKey;

@@ -20,8 +20,9 @@ use crate::domain::{Actor, ClusterId, NodeId, Timestamp};
 
 use super::certificate::{Authority, Leaf, Purpose, escrow_signer_uri};
 use super::statement::{
-    BackupFields, CheckpointFields, ReceiptFields, backup_statement, checkpoint_statement,
-    escrow_key_statement, receipt_batch_statement, receipt_statement,
+    BackupFields, CheckpointFields, EvidenceFields, ReceiptFields, backup_statement,
+    checkpoint_statement, escrow_key_statement, evidence_statement, receipt_batch_statement,
+    receipt_statement,
 };
 use super::{CryptoError, EscrowPublicKey};
 
@@ -154,6 +155,14 @@ impl NodeSigner {
         self.signer.sign(&checkpoint_statement(self.cluster, fields, self.node))
     }
 
+    /// Signs the evidence about a device. The signature has 64 bytes.
+    ///
+    /// # Errors
+    /// Fails only on an unexpected library error.
+    pub fn sign_evidence(&self, fields: &EvidenceFields) -> Result<Bytes, CryptoError> {
+        self.signer.sign(&evidence_statement(self.cluster, fields, self.node))
+    }
+
     /// Signs a backup. The signature has 64 bytes.
     ///
     /// # Errors
@@ -253,6 +262,23 @@ impl StatementVerifier {
         let leaf = self.leaf(chain, Purpose::Server, when)?;
         expect_uri(&leaf, &Actor::Node(node).spiffe_uri(self.cluster))?;
         verify(&leaf, &checkpoint_statement(self.cluster, fields, node), signature)
+    }
+
+    /// Verifies that `node` of this cluster signed this evidence about a device, with a certificate
+    /// that was valid at the time of signing.
+    ///
+    /// # Errors
+    /// Fails if the certificate or the signature is invalid.
+    pub fn evidence(
+        &self,
+        fields: &EvidenceFields,
+        node: NodeId,
+        chain: &[impl AsRef<[u8]>],
+        signature: &[u8],
+    ) -> Result<(), CryptoError> {
+        let leaf = self.leaf(chain, Purpose::Server, fields.time)?;
+        expect_uri(&leaf, &Actor::Node(node).spiffe_uri(self.cluster))?;
+        verify(&leaf, &evidence_statement(self.cluster, fields, node), signature)
     }
 
     /// Verifies that `node` of this cluster signed this backup, with a certificate that was valid

@@ -15,6 +15,7 @@ const RECEIPT: &[u8] = b"holdfast receipt v1\0";
 const RECEIPT_BATCH: &[u8] = b"holdfast receipt batch v1\0";
 const CHECKPOINT: &[u8] = b"holdfast audit checkpoint v1\0";
 const BACKUP: &[u8] = b"holdfast backup v1\0";
+const DEVICE_EVIDENCE: &[u8] = b"holdfast device evidence v1\0";
 
 /// The signed fields of a receipt, by which a node attests that the cluster stores an escrowed key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,6 +61,19 @@ pub struct BackupFields {
     pub sha256: [u8; 32],
     /// Time at which the backup was created, by the signing node's clock.
     pub created_at: Timestamp,
+}
+
+/// The signed fields of the evidence about a device.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct EvidenceFields {
+    /// The device that the text describes.
+    pub device: DeviceId,
+    /// SHA-256 of the text that describes the device.
+    pub text_sha256: [u8; 32],
+    /// The newest audit record that the text takes into account.
+    pub head: AuditPosition,
+    /// Time at which the evidence was signed, by the signing node's clock.
+    pub time: Timestamp,
 }
 
 /// Returns the statement by which the escrow signer attests the public key of a cluster's epoch.
@@ -112,6 +126,20 @@ pub fn checkpoint_statement(
     bytes.extend_from_slice(&fields.head.hash);
     bytes.extend_from_slice(&fields.term.to_be_bytes());
     bytes.extend_from_slice(&fields.index.to_be_bytes());
+    bytes.extend_from_slice(&fields.time.as_millis().to_be_bytes());
+    bytes.extend_from_slice(&node.get().to_be_bytes());
+    bytes
+}
+
+/// Returns the statement by which a node attests a text about a device.
+pub fn evidence_statement(cluster: ClusterId, fields: &EvidenceFields, node: NodeId) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(DEVICE_EVIDENCE.len().saturating_add(120));
+    bytes.extend_from_slice(DEVICE_EVIDENCE);
+    bytes.extend_from_slice(cluster.as_bytes());
+    bytes.extend_from_slice(fields.device.as_bytes());
+    bytes.extend_from_slice(&fields.text_sha256);
+    bytes.extend_from_slice(&fields.head.sequence.to_be_bytes());
+    bytes.extend_from_slice(&fields.head.hash);
     bytes.extend_from_slice(&fields.time.as_millis().to_be_bytes());
     bytes.extend_from_slice(&node.get().to_be_bytes());
     bytes

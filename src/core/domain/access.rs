@@ -52,7 +52,7 @@ pub enum Right {
     /// Permission to set the disclosure quotas and the groups under dual control, and to lift the
     /// quotas together with a second administrator.
     ChangeDisclosureControls,
-    /// Permission to request user exemptions from the compliance policy.
+    /// Permission to request exemptions from the compliance policy.
     RequestExemptions,
     /// Permission to set the compliance policy, and to approve or deny exemptions.
     ChangeCompliance,
@@ -60,10 +60,16 @@ pub enum Right {
     ReadPendingChanges,
     /// Permission to approve and cancel pending changes.
     DecidePendingChanges,
+    /// Permission to change the replicated settings of the cluster.
+    ChangeSettings,
+    /// Permission to erase the personal data of a user.
+    EraseUsers,
+    /// Permission to change the state of devices: retired, lost, under a legal hold or merged.
+    ManageDevices,
 }
 
 impl Right {
-    pub const ALL: [Self; 24] = [
+    pub const ALL: [Self; 27] = [
         Self::FindKeys,
         Self::DiscloseKeys,
         Self::ReadAudit,
@@ -88,6 +94,9 @@ impl Right {
         Self::ChangeCompliance,
         Self::ReadPendingChanges,
         Self::DecidePendingChanges,
+        Self::ChangeSettings,
+        Self::EraseUsers,
+        Self::ManageDevices,
     ];
 
     /// Returns a verb phrase that describes the permission and follows "may not" in error messages.
@@ -116,7 +125,10 @@ impl Right {
             Self::RequestExemptions => "request exemptions",
             Self::ChangeCompliance => "change the compliance policy, or approve or deny exemptions",
             Self::ReadPendingChanges => "view pending changes",
+            Self::EraseUsers => "erase the personal data of users",
             Self::DecidePendingChanges => "approve or cancel pending changes",
+            Self::ChangeSettings => "change the settings of the cluster",
+            Self::ManageDevices => "change the state of devices",
         }
     }
 
@@ -138,12 +150,15 @@ impl Right {
             Self::ChangeGrants
             | Self::ChangeCluster
             | Self::ChangeDenials
+            | Self::EraseUsers
             | Self::ChangeKeyring
             | Self::ChangeEnrolment
             | Self::ChangeDisclosureControls
             | Self::ChangeGroups
             | Self::ChangeCompliance
             | Self::DecidePendingChanges
+            | Self::ChangeSettings
+            | Self::ManageDevices
             | Self::OrderRotations => &[Administrator],
             Self::RequestExemptions => &[HelpDesk, AdvancedHelpDesk, Administrator],
             // Approving discloses nothing to the approver. Administrators may approve so that a
@@ -207,6 +222,9 @@ mod tests {
             Right::ChangeCompliance,
             Right::ReadPendingChanges,
             Right::DecidePendingChanges,
+            Right::ChangeSettings,
+            Right::EraseUsers,
+            Right::ManageDevices,
         ];
         assert_eq!(rights(Role::Administrator), own);
     }

@@ -8,6 +8,9 @@
 
 mod action;
 mod chain;
+mod personal;
+#[cfg(test)]
+mod tests;
 
 use std::net::IpAddr;
 
@@ -18,7 +21,8 @@ use super::{
 };
 
 pub use action::{AuditAction, AuditOutcome};
-pub use chain::{ChainError, ChainFault, verify_chain, verify_hashed_record};
+pub use chain::{ChainError, ChainFault, ErasureVerifier, verify_chain, verify_hashed_record};
+pub use personal::{CallerKind, Commitment, ErasedParts, PersonalPart, Salt};
 
 /// Prefix of an audit record's canonical bytes: the name and version of the layout.
 pub const AUDIT_LABEL: &[u8; 18] = b"holdfast audit v1\0";
@@ -32,6 +36,7 @@ pub struct AuditPosition {
     pub hash: [u8; 32],
 }
 
+/// One record of the audit log. The fields of an erased [`PersonalPart`] are empty.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AuditRecord {
     /// The record's sequence number in the audit log, starting at 1, without gaps.
@@ -44,15 +49,19 @@ pub struct AuditRecord {
     pub log_index: u64,
     /// Number of identical refusals aggregated in this record; 1 for all other records.
     pub count: u64,
-    /// The caller who performed the audited action; `None` only if the command could not be
-    /// decoded.
+    /// The caller who performed the audited action; `None` if the command could not be decoded or
+    /// the caller was erased.
     pub actor: Option<Actor>,
+    pub caller_kind: CallerKind,
     pub action: AuditAction,
     pub outcome: AuditOutcome,
     /// The id of the audited request; `None` only if the command could not be decoded.
     pub request_id: Option<RequestId>,
     /// The device that the audited action concerned, if any.
     pub device: Option<DeviceId>,
+    /// The device's host name when the record was written; empty if none was known. If the record
+    /// names a key, it is the host name of the key's installation.
+    pub host_name: Text,
     /// The volume that the audited action concerned, if any.
     pub volume: Option<VolumeId>,
     /// The id of the recovery key that the audited action concerned, if any.
@@ -70,6 +79,12 @@ pub struct AuditRecord {
     /// Client address, if the call came from outside the cluster. For aggregated refusals, the
     /// address of the last one.
     pub address: Option<IpAddr>,
+    /// The salt or the digest of [`PersonalPart::Caller`].
+    pub caller: Commitment,
+    /// The salt or the digest of [`PersonalPart::Subject`].
+    pub subject: Commitment,
+    /// The parts of earlier records that this record has erased.
+    pub erased: ErasedParts,
     /// Hash of the previous record; all zeros for the first record.
     pub previous_hash: [u8; 32],
 }
@@ -78,40 +93,14 @@ impl AuditRecord {
     /// The `detail` of a self-service disclosure record.
     pub const SELF_SERVICE: &str = "self-service";
 
-    /// Returns true if a user obtained the key of their own device without the help desk.
+    /// Returns true if a user requested the key of their own device without the help desk.
     pub fn is_self_service(&self) -> bool {
-        self.action == AuditAction::Disclose && self.detail.as_str() == Self::SELF_SERVICE
+        self.caller_kind == CallerKind::SelfService
     }
 
-    /// Returns the canonical bytes that are hashed, excluding the previous hash. The fields are
-    /// concatenated in this order, without separators:
-    ///
-    /// | bytes | field |
-    /// |---|---|
-    /// | 18 | ASCII `holdfast audit v1` and a zero byte |
-    /// | 8 | sequence |
-    /// | 8 | time, milliseconds since the Unix epoch |
-    /// | 8 | term of the log entry |
-    /// | 8 | index of the log entry |
-    /// | 8 | count |
-    /// | 4 | version of the key, 0 for none |
-    /// | 4+n | actor: `node/N`, `agent/UUID`, `operator/NAME`; empty for an undecodable command |
-    /// | 4+n | action: its name, such as `disclose` |
-    /// | 4+n | outcome: `ok`, `repeated`, or the reason of the refusal in UPPER_SNAKE |
-    /// | 4+n | request id: 16 bytes in printed order, or empty |
-    /// | 4+n | device: 16 bytes, or empty |
-    /// | 4+n | volume: 16 bytes, or empty |
-    /// | 4+n | key id: 16 bytes, or empty |
-    /// | 4+n | reason code, or empty |
-    /// | 4+n | reason text, or empty |
-    /// | 4+n | user's domain, or empty |
-    /// | 4+n | user's name, or empty |
-    /// | 4+n | ticket, or empty |
-    /// | 4+n | detail, or empty |
-    /// | 4+n | client address: 4 or 16 bytes. Without an address, the length is omitted too |
-    ///
-    /// All numbers are unsigned and big-endian. `4+n` is a 4-byte length `n` followed by `n` bytes;
-    /// text is UTF-8.
+    /// Returns the canonical bytes that are hashed, excluding the previous hash, as
+    /// `docs/reference/formats-audit.md` specifies them. They contain the digests of the personal
+    /// parts instead of their fields, so an erasure does not change them.
     pub fn canonical(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(320);
         out.extend_from_slice(AUDIT_LABEL);
@@ -121,32 +110,102 @@ impl AuditRecord {
             out.extend_from_slice(&number.to_be_bytes());
         }
         out.extend_from_slice(&self.version.get().to_be_bytes());
-        let actor = self.actor.as_ref().map(ToString::to_string).unwrap_or_default();
-        let (domain, name) = self.user.as_ref().map_or(("", ""), |u| (u.domain(), u.name()));
-        let (code, text) = self.reason.as_ref().map_or(("", ""), |r| (r.code(), r.text()));
-        let fields: [&[u8]; 13] = [
-            actor.as_bytes(),
+        let [callers, subjects] = PersonalPart::ALL.map(|part| {
+            self.erased.of(part).iter().flat_map(|one| one.to_be_bytes()).collect::<Vec<u8>>()
+        });
+        let fields: [&[u8]; 10] = [
+            self.caller_kind.as_str().as_bytes(),
             self.action.as_str().as_bytes(),
             self.outcome.as_str().as_bytes(),
             self.request_id.as_ref().map_or(&[], |id| id.as_bytes()),
             self.device.as_ref().map_or(&[], |id| id.as_bytes()),
             self.volume.as_ref().map_or(&[], |id| id.as_bytes()),
             self.protector.as_ref().map_or(&[], |id| id.as_bytes()),
-            code.as_bytes(),
-            text.as_bytes(),
-            domain.as_bytes(),
-            name.as_bytes(),
-            self.ticket.as_str().as_bytes(),
-            self.detail.as_str().as_bytes(),
+            self.reason.as_ref().map_or("", Reason::code).as_bytes(),
+            &callers,
+            &subjects,
         ];
-        let address = self.address.map(address_bytes);
-        for field in fields.into_iter().chain(address.as_deref()) {
-            // Every field is bounded far below 4 GiB by the types above.
-            let length = u32::try_from(field.len()).unwrap_or(u32::MAX);
-            out.extend_from_slice(&length.to_be_bytes());
+        for field in fields {
+            out.extend_from_slice(&length_prefix(field));
             out.extend_from_slice(field);
         }
+        for part in PersonalPart::ALL {
+            out.extend_from_slice(&self.digest(part));
+        }
         out
+    }
+
+    /// Returns the salt or the digest of a personal part.
+    pub const fn commitment(&self, part: PersonalPart) -> Commitment {
+        match part {
+            PersonalPart::Caller => self.caller,
+            PersonalPart::Subject => self.subject,
+        }
+    }
+
+    /// Removes the fields and the salt of a personal part, and keeps its digest. `by` is the
+    /// sequence number of the `erasure` record that lists the part.
+    pub fn erase(&mut self, part: PersonalPart, by: u64) {
+        let erased = Commitment::Erased { digest: self.digest(part), by };
+        match part {
+            PersonalPart::Caller => (self.caller, self.actor, self.address) = (erased, None, None),
+            PersonalPart::Subject => {
+                (self.subject, self.user) = (erased, None);
+                (self.host_name, self.ticket, self.detail) = Default::default();
+                self.reason = self.reason.as_ref().map(Reason::without_text);
+            }
+        }
+    }
+
+    /// Returns true if an erased part has a field that is not empty. No hash covers such a field.
+    fn has_unhashed_fields(&self) -> bool {
+        PersonalPart::ALL.into_iter().any(|part| {
+            self.commitment(part).is_erased()
+                && self.with_fields(part, |fields| fields.iter().any(|field| !field.is_empty()))
+        })
+    }
+
+    /// Returns the salted digest of a personal part.
+    fn digest(&self, part: PersonalPart) -> [u8; 32] {
+        let salt = match self.commitment(part) {
+            Commitment::Salted(salt) => salt,
+            Commitment::Erased { digest, .. } => return digest,
+        };
+        let mut hash = Sha256::new();
+        hash.update(match part {
+            PersonalPart::Caller => b"holdfast audit caller v1\0".as_slice(),
+            PersonalPart::Subject => b"holdfast audit subject v1\0".as_slice(),
+        });
+        hash.update(salt.0);
+        self.with_fields(part, |fields| {
+            for field in fields {
+                hash.update(length_prefix(field));
+                hash.update(field);
+            }
+        });
+        hash.finalize().into()
+    }
+
+    /// Calls `read` with the fields of a personal part, in the order in which they are hashed.
+    fn with_fields<T>(&self, part: PersonalPart, read: impl FnOnce(&[&[u8]]) -> T) -> T {
+        match part {
+            PersonalPart::Caller => {
+                let actor = self.actor.as_ref().map(ToString::to_string).unwrap_or_default();
+                let address = self.address.map(address_bytes).unwrap_or_default();
+                read(&[actor.as_bytes(), address.as_slice()])
+            }
+            PersonalPart::Subject => {
+                let texts = [
+                    self.user.as_ref().map_or("", User::domain),
+                    self.user.as_ref().map_or("", User::name),
+                    self.host_name.as_str(),
+                    self.reason.as_ref().map_or("", Reason::text),
+                    self.ticket.as_str(),
+                    self.detail.as_str(),
+                ];
+                read(&texts.map(str::as_bytes))
+            }
+        }
     }
 
     /// Returns the record's hash: SHA-256 over the previous hash (32 bytes) and
@@ -164,133 +223,16 @@ impl AuditRecord {
     }
 }
 
+/// Returns the four bytes that precede a field of variable length when it is hashed.
+fn length_prefix(field: &[u8]) -> [u8; 4] {
+    // Every field is bounded far below 4 GiB by its type or by the size of a message.
+    u32::try_from(field.len()).unwrap_or(u32::MAX).to_be_bytes()
+}
+
 /// Encodes an IP address as it is hashed and stored: 4 or 16 bytes.
 pub fn address_bytes(address: IpAddr) -> Vec<u8> {
     match address {
         IpAddr::V4(address) => address.octets().to_vec(),
         IpAddr::V6(address) => address.octets().to_vec(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Returns the two test vectors of `docs/reference/formats-audit.md`.
-    fn vectors() -> [AuditRecord; 2] {
-        let first = AuditRecord {
-            sequence: 1,
-            time: Timestamp::from_millis(1_700_000_000_000),
-            log_term: 1,
-            log_index: 3,
-            count: 1,
-            actor: Some("operator/alice".parse().unwrap()),
-            action: AuditAction::Bootstrap,
-            outcome: AuditOutcome::Ok,
-            request_id: Some("00000000-0000-0000-0000-000000000001".parse().unwrap()),
-            device: None,
-            volume: None,
-            protector: None,
-            version: KeyVersion::NONE,
-            reason: None,
-            user: None,
-            ticket: Text::default(),
-            detail: Text::free("detail", "first administrator alice").unwrap(),
-            address: None,
-            previous_hash: [0; 32],
-        };
-        let second = AuditRecord {
-            sequence: 2,
-            time: Timestamp::from_millis(1_700_000_060_000),
-            log_term: 1,
-            log_index: 9,
-            count: 1,
-            actor: Some("operator/bob".parse().unwrap()),
-            action: AuditAction::Disclose,
-            outcome: AuditOutcome::Ok,
-            request_id: Some("00000000-0000-0000-0000-000000000002".parse().unwrap()),
-            device: Some("8c9d0e1f-2a3b-4c5d-6e7f-8091a2b3c4d5".parse().unwrap()),
-            volume: Some("0b5a7c3e-1d2f-4a6b-8c9d-0e1f2a3b4c5d".parse().unwrap()),
-            protector: Some("1854c11f-6b44-08b0-91db-121a2fbf9ac0".parse().unwrap()),
-            version: KeyVersion::new(4),
-            reason: Some(Reason::new("LOST_PIN", "").unwrap()),
-            user: Some(User::new("CORP", "eve").unwrap()),
-            ticket: Text::name("ticket", "INC-7").unwrap(),
-            detail: Text::default(),
-            address: None,
-            previous_hash: first.hash(),
-        };
-        [first, second]
-    }
-
-    #[test]
-    fn documented_test_vectors_match_the_canonical_bytes_and_hashes() {
-        let documentation = include_str!("../../../docs/reference/formats-audit.md");
-        let packed: String = documentation.split_whitespace().collect();
-        for record in vectors() {
-            let canonical = hex::encode(record.canonical());
-            assert!(packed.contains(&canonical), "canonical {}: {canonical}", record.sequence);
-            let hash = hex::encode(record.hash());
-            assert!(packed.contains(&hash), "hash {}: {hash}", record.sequence);
-        }
-    }
-
-    #[test]
-    fn every_field_is_part_of_the_hash() {
-        let [_, record] = vectors();
-        let id: RequestId = "00000000-0000-0000-0000-000000000009".parse().unwrap();
-        let changes: [fn(&mut AuditRecord); 16] = [
-            |r| r.sequence = 3,
-            |r| r.time = Timestamp::from_millis(1),
-            |r| r.log_term = 2,
-            |r| r.log_index = 1,
-            |r| r.count = 2,
-            |r| r.actor = None,
-            |r| r.action = AuditAction::Find,
-            |r| r.outcome = AuditOutcome::Repeated,
-            |r| r.device = None,
-            |r| r.volume = None,
-            |r| r.protector = None,
-            |r| r.version = KeyVersion::new(5),
-            |r| r.reason = None,
-            |r| r.user = None,
-            |r| r.ticket = Text::default(),
-            |r| r.previous_hash = [1; 32],
-        ];
-        let mut seen = std::collections::BTreeSet::from([record.hash()]);
-        for change in changes {
-            let mut other = record.clone();
-            change(&mut other);
-            assert!(seen.insert(other.hash()), "{other:?}");
-        }
-        let mut other = AuditRecord { request_id: Some(id), ..record.clone() };
-        assert!(seen.insert(other.hash()));
-        other = record;
-        other.detail = Text::free("detail", "x").unwrap();
-        assert!(seen.insert(other.hash()));
-        for address in ["192.0.2.7", "2001:db8::7"] {
-            other.address = Some(address.parse().unwrap());
-            assert!(seen.insert(other.hash()));
-        }
-    }
-
-    #[test]
-    fn moving_text_between_adjacent_fields_changes_the_canonical_bytes() {
-        let [record, _] = vectors();
-        let ticket = AuditRecord { ticket: record.detail.clone(), ..record.clone() };
-        let moved = AuditRecord { detail: Text::default(), ..ticket };
-        assert_ne!(moved.canonical(), record.canonical());
-        assert_eq!(moved.canonical().len(), record.canonical().len());
-    }
-
-    #[test]
-    fn names_of_actions_and_outcomes_round_trip() {
-        for action in AuditAction::ALL {
-            assert_eq!(action.as_str().parse(), Ok(action));
-        }
-        for text in ["ok", "repeated", "NOT_GRANTED"] {
-            assert_eq!(AuditOutcome::from(text).as_str(), text);
-        }
-        assert!("disclosed".parse::<AuditAction>().is_err());
     }
 }

@@ -142,13 +142,6 @@ impl UnlockMethod {
     }
 }
 
-/// Returns true if `expected` matches a device's `host_name`. Case is ignored, and the domain may
-/// be omitted.
-pub fn host_name_matches(host_name: &str, expected: &str) -> bool {
-    let (host_name, expected) = (host_name.to_lowercase(), expected.to_lowercase());
-    host_name == expected || host_name.split_once('.').is_some_and(|(first, _)| first == expected)
-}
-
 /// An escrowed key that was verified to unlock its volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VerifiedKey {
@@ -175,6 +168,9 @@ pub struct VolumeCompliance {
     pub unlocks: BTreeSet<UnlockMethod>,
     /// Ids of all recovery passwords that unlock the volume, for those that have an id.
     pub recovery_keys: BTreeSet<ProtectorId>,
+    /// True if the volume was inspected and `recovery_keys` is complete. Otherwise the absence of
+    /// an id means that the device has not checked, and not that the key is gone.
+    pub recovery_keys_complete: bool,
     /// The escrowed key that was verified to unlock the volume, if any.
     pub proven: Option<VerifiedKey>,
 }

@@ -52,6 +52,18 @@ impl fmt::Display for Fingerprint {
     }
 }
 
+/// Parses the displayed form. As other tools print it, it may have colons and upper-case digits.
+impl FromStr for Fingerprint {
+    type Err = FieldError;
+
+    fn from_str(text: &str) -> Result<Self, FieldError> {
+        let digits = text.strip_prefix(FINGERPRINT_PREFIX);
+        let bytes = digits.and_then(|digits| hex::decode(digits.replace(':', "")).ok());
+        let parsed = bytes.and_then(|bytes| Self::from_slice(&bytes).ok());
+        parsed.ok_or_else(|| FieldError::new("certificate", "must be sha256:<64 hex digits>"))
+    }
+}
+
 /// The certificate that a caller presented.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PresentedCertificate {
@@ -121,14 +133,13 @@ impl FromStr for DenialSubject {
             let read = number.parse().ok().filter(|read: &u32| read.to_string() == number);
             return read.map(Self::AgentCa).ok_or_else(bad);
         }
-        let Some(digits) = text.strip_prefix(FINGERPRINT_PREFIX) else {
+        if !text.starts_with(FINGERPRINT_PREFIX) {
             let actor: Actor = text.parse().map_err(|_| bad())?;
             // Accept only the canonical spelling: an entry that can never match would give a false
             // sense of security.
             return if actor.to_string() == text { Ok(Self::Identity(actor)) } else { Err(bad()) };
-        };
-        let bytes = hex::decode(digits.replace(':', "")).map_err(|_| bad())?;
-        Fingerprint::from_slice(&bytes).map(Self::Certificate).map_err(|_| bad())
+        }
+        text.parse().map(Self::Certificate).map_err(|_| bad())
     }
 }
 

@@ -122,6 +122,15 @@ impl DeviceId {
         Self(uuid::Builder::from_custom_bytes(bytes).into_uuid())
     }
 
+    /// The id under which `holdfast setup check` escrows its test keys. No machine can enrol under
+    /// this id, and listings and reports omit it.
+    pub const SETUP_CHECK: Self = Self::from_bytes(*b"holdfast-check\0\0");
+
+    /// Returns true if no machine may enrol under the id.
+    pub fn is_reserved(&self) -> bool {
+        *self == Self::SETUP_CHECK || self.is_name_derived()
+    }
+
     /// Returns true if the id is in the range that is reserved for [`DeviceId::of_name`].
     pub fn is_name_derived(&self) -> bool {
         self.0.get_version_num() == 8 && self.as_bytes().ends_with(&NAME_DERIVED_SUFFIX)
@@ -246,6 +255,11 @@ impl Timestamp {
     /// Returns the milliseconds since the Unix epoch.
     pub const fn as_millis(self) -> u64 {
         self.0
+    }
+
+    /// Returns the time that is `days` days later.
+    pub const fn plus_days(self, days: u32) -> Self {
+        Self(self.0.saturating_add(days as u64 * DAY_MS))
     }
 
     /// Returns the time two thirds of the way to `end`, when a certificate that is valid from

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 
-use super::{Epoch, FieldError};
+use super::{Epoch, FieldError, Timestamp};
 
 /// The kind of secret that a key protector holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -26,17 +26,43 @@ pub enum VolumeKind {
     RemovableData,
 }
 
-/// The lifecycle state of a key version. Key versions are never deleted.
+/// Whether a key version unlocks its volume, as far as the device's latest report shows. The status
+/// is derived and never stored. It is independent of whether the key was disclosed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum KeyState {
-    /// The key is the newest of its volume and has never been disclosed.
-    Active,
-    /// The key was disclosed after a newer key had replaced it, so no rotation is needed.
-    Disclosed,
-    /// The key is the newest of its volume and was disclosed, so the agent has to rotate it.
-    RotationDue,
-    /// A newer key of the same volume was escrowed.
+pub enum KeyStatus {
+    /// The agent verified at this time that the key unlocks the volume.
+    Verified(Timestamp),
+    /// The key is the newest of its volume, and the latest report neither confirms nor refutes it.
+    NotVerified,
+    /// A newer key has been escrowed.
     Superseded,
+    /// The agent has inspected the volume, and the key is not on it.
+    NotOnVolume,
+    /// The key was imported from another system, and no agent has verified it.
+    Imported,
+}
+
+impl KeyStatus {
+    /// Returns the name of the status in reports and in the output of commands.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Verified(_) => "verified",
+            Self::NotVerified => "not-verified",
+            Self::Superseded => "superseded",
+            Self::NotOnVolume => "not-on-volume",
+            Self::Imported => "imported",
+        }
+    }
+
+    /// Returns the time of the verification; `None` if the key is not verified.
+    pub const fn verified_at(self) -> Option<Timestamp> {
+        if let Self::Verified(at) = self { Some(at) } else { None }
+    }
+
+    /// Returns true unless the key has been replaced or is known to be absent from its volume.
+    pub const fn is_current(self) -> bool {
+        !matches!(self, Self::Superseded | Self::NotOnVolume)
+    }
 }
 
 /// Data encrypted to an escrow key with HPKE (RFC 9180). Servers store it as received.

@@ -30,9 +30,23 @@ pub const MAX_SELF_SERVICE_PER_HOUR: u32 = 5;
 pub const MAX_SELF_SERVICE_PER_DAY: u32 = 10;
 /// Maximum length of free text, in bytes of UTF-8.
 pub const MAX_TEXT_BYTES: usize = 1024;
-/// Maximum number of volumes in a report, and of a device's volumes that have keys. The same number
-/// of volumes without a key is retained.
+/// Maximum number of logins that one erasure covers, whether they are named or found.
+pub const MAX_ERASURE_LOGINS: usize = 16;
+/// Maximum size of the user, the logins and the reason of an erasure request together, in bytes, so
+/// that the summary of its pending change shows all of them.
+pub const MAX_ERASURE_REQUEST_BYTES: usize = 800;
+/// Maximum number of erasures that are stored. A new erasure displaces the oldest finished one.
+pub const MAX_ERASURES: usize = 100;
+/// Maximum number of audit records that one step of an erasure reads.
+pub const MAX_RECORDS_READ_PER_ERASURE_STEP: usize = 1000;
+/// Maximum number of audit records that one step of an erasure changes. The step's own record lists
+/// them, and must fit into a syslog message.
+pub const MAX_RECORDS_ERASED_PER_STEP: usize = 100;
+/// Maximum number of volumes in a report, and of a device's present volumes that have keys. The
+/// device record retains the same number of gone volumes with a key, and of volumes without one.
 pub const MAX_DEVICE_VOLUMES: usize = 64;
+/// Maximum number of reported but missing keys in the result of a search.
+pub const MAX_MISSING_KEYS: usize = 20;
 /// Maximum number of key versions in a response.
 pub const MAX_REPLY_KEYS: usize = 200;
 /// Default number of permanent records that a device may create per day on each server. Also limits
@@ -45,8 +59,15 @@ pub const REPORTS_PER_RECORD: u64 = 20;
 /// Maximum number of installations that are examined for one imported key because they report its
 /// id or its host name. With more than this, the key is treated as being under dual control.
 pub const MAX_IMPORT_CLAIMANTS: usize = 64;
+/// Maximum number of other devices that are examined for the restrictions of one key or device.
+/// With more than this, every restriction that is in use in the cluster applies.
+pub const MAX_RELATED_DEVICES: usize = 64;
+/// Maximum number of device records that can be merged into one, including that one.
+pub const MAX_MERGED_DEVICES: usize = 16;
 /// Maximum number of users of a device.
 pub const MAX_DEVICE_USERS: usize = 32;
+/// Number of days after a console login for which `self-service-users = recent` gives self-service.
+pub const RECENT_LOGIN_DAYS: u32 = 90;
 /// Maximum number of items on a page or in a streamed message.
 pub const MAX_PAGE_ITEMS: usize = 1000;
 /// Maximum number of open streams on one connection.
@@ -64,8 +85,14 @@ pub const CALLER_CALLS_DIVISOR: usize = 4;
 pub const RESERVED_CALLS_DIVISOR: usize = 8;
 /// Minimum number of concurrent calls allowed per caller, however low the overall limit is.
 pub const MIN_CONCURRENT_CALLS: usize = 4;
-/// Maximum number of deny-list entries.
+/// Maximum number of deny-list entries. As many lost devices can be on the list in addition, and a
+/// full list never prevents marking a device as lost.
 pub const MAX_DENIALS: u64 = 10_000;
+/// Maximum number of silent devices that one command retires.
+pub const MAX_RETIREMENTS_PER_STEP: usize = 100;
+/// Maximum number of disclosures that the statement about a device lists. The statement always
+/// gives their total number.
+pub const MAX_EVIDENCE_DISCLOSURES: usize = 250;
 /// Maximum number of key shares that a root key is split into.
 pub const MAX_KEY_SHARES: u8 = 32;
 /// Minimum threshold of key shares for reconstructing a root key.
@@ -167,3 +194,29 @@ pub const TOTALS_RETENTION_DAYS: u32 = 1827;
 pub const DEFAULT_EXEMPTION_DAYS: u32 = 7;
 /// Maximum duration for which an exemption may be approved, in days.
 pub const MAX_EXEMPTION_DAYS: u32 = 3650;
+/// Allowed values of the setting `retire-after-days`. A device on leave must not be retired.
+pub const RETIRE_AFTER_DAYS: std::ops::RangeInclusive<u32> = 30..=3650;
+/// Allowed values of the setting `expired-renewal-days`.
+pub const EXPIRED_RENEWAL_DAYS: std::ops::RangeInclusive<u32> = 1..=3650;
+/// Default of the setting `expired-renewal-days`.
+pub const DEFAULT_EXPIRED_RENEWAL_DAYS: u32 = 365;
+/// Allowed values of the setting `audit-retention-days`.
+pub const AUDIT_RETENTION_DAYS: std::ops::RangeInclusive<u32> = 90..=36_500;
+/// Allowed values of the setting `retired-retention-days`.
+pub const RETIRED_RETENTION_DAYS: std::ops::RangeInclusive<u32> = 30..=36_500;
+/// Waiting period between the approval of a device's deletion and the deletion, in days.
+pub const DELETION_WAIT_DAYS: u32 = 30;
+/// Time for which an administrator must have held the role to take part in a deletion, in days.
+pub const MIN_ADMINISTRATOR_DAYS: u32 = 7;
+/// Maximum number of scheduled deletions. A restore cancels them all in one Raft log entry.
+pub const MAX_SCHEDULED_DELETIONS: u64 = 10_000;
+/// Maximum number of keys and installations that one Raft log entry deletes.
+pub const MAX_DELETED_RECORDS: usize = 200;
+/// Maximum number of audit records in one archive, which one Raft log entry drops.
+pub const MAX_ARCHIVED_RECORDS: usize = 2000;
+/// Maximum length of a device's serial number, in bytes.
+pub const MAX_SERIAL_NUMBER_BYTES: usize = 64;
+/// Maximum number of former host names that are kept for a device.
+pub const MAX_FORMER_HOST_NAMES: usize = 8;
+/// Maximum number of devices in the result of a key search.
+pub const MAX_REPLY_DEVICES: usize = 50;

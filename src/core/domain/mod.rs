@@ -11,27 +11,34 @@ mod denial;
 mod disclosure;
 mod enrolment;
 mod error;
+mod exemption;
 mod groups;
 mod host_name;
 mod ids;
 mod key;
 pub mod limits;
+mod login;
 mod oidc;
 mod people;
 mod policy;
 mod reason;
 mod recovery_key;
+mod search;
+mod serial_number;
+mod settings;
 mod shares;
+mod user_domains;
 mod verdict;
 
 pub use access::Right;
 pub use actor::{Actor, SpiffeError};
 pub use audit::{
-    AUDIT_LABEL, AuditAction, AuditOutcome, AuditPosition, AuditRecord, ChainError, ChainFault,
-    address_bytes, verify_chain, verify_hashed_record,
+    AUDIT_LABEL, AuditAction, AuditOutcome, AuditPosition, AuditRecord, CallerKind, ChainError,
+    ChainFault, Commitment, ErasedParts, ErasureVerifier, PersonalPart, Salt, address_bytes,
+    verify_chain, verify_hashed_record,
 };
 pub use compliance::{
-    CipherStrength, EncryptionState, UnlockMethod, VerifiedKey, VolumeCompliance, host_name_matches,
+    CipherStrength, EncryptionState, UnlockMethod, VerifiedKey, VolumeCompliance,
 };
 pub use denial::{
     DenialSubject, Fingerprint, PresentedCertificate, ca_withdrawn_message, denied_message,
@@ -39,18 +46,24 @@ pub use denial::{
 pub use disclosure::{ApprovalId, DisclosurePolicy, PolicyParts, QuotaScope};
 pub use enrolment::{CertificateKey, TokenBinding};
 pub use error::FieldError;
+pub use exemption::ExemptionSubject;
 pub use groups::{DeviceScope, Grants, GroupName};
 pub use ids::{
     ClusterId, DAY_MS, DeviceId, Epoch, Incarnation, KeyIdPrefix, KeyVersion, NodeId, ProtectorId,
     RequestId, Timestamp, TokenId, VolumeId,
 };
-pub use key::{KeyState, ProtectorKind, Sealed, VolumeKind, sealed_digest};
+pub use key::{KeyStatus, ProtectorKind, Sealed, VolumeKind, sealed_digest};
+pub use login::Login;
 pub use oidc::{Issuer, OidcSubject};
 pub use people::{OperatorName, Role, Text, User};
 pub use policy::{CompliancePolicy, DevicePolicy, PolicyText, Requirement, Rules, TpmRequirement};
 pub use reason::{REASONS, Reason, ReasonCode};
 pub use recovery_key::{FormatError, GroupFault, RecoveryKey};
+pub use search::{MatchKind, SearchTerm, host_name_matches};
+pub use serial_number::is_firmware_placeholder;
+pub use settings::{SettingKey, SettingValue, Settings};
 pub use shares::{ShareSet, ShareSetId};
+pub use user_domains::{SelfServiceUsers, UserDomains};
 pub use verdict::{
     ComplianceStatus, DevicePosture, Exemption, UnlockMethodSet, Verdict, ViolationCodes,
     VolumePosture,

@@ -117,17 +117,48 @@ impl User {
         self.domain.as_str()
     }
 
+    /// Returns the user's domain as validated text.
+    pub const fn domain_text(&self) -> &Text {
+        &self.domain
+    }
+
     /// Returns the account name.
     pub fn name(&self) -> &str {
         self.name.as_str()
     }
 
-    /// Returns true if both name the same account. Only the case of ASCII letters is ignored:
-    /// Unicode case mapping would merge distinct accounts (the Kelvin sign lowercases to `k`), and
-    /// its tables differ between program versions.
+    /// Returns true if both are spelled the same; [`super::UserDomains`] also compares different
+    /// spellings. Only the case of ASCII letters is ignored: Unicode case mapping would merge
+    /// distinct accounts (the Kelvin sign lowercases to `k`), and its tables differ between program
+    /// versions.
     pub fn is_same(&self, other: &Self) -> bool {
         self.domain().eq_ignore_ascii_case(other.domain())
             && self.name().eq_ignore_ascii_case(other.name())
+    }
+}
+
+/// Parses `DOMAIN\name`, `name@domain` or a name without a domain.
+impl FromStr for User {
+    type Err = FieldError;
+
+    fn from_str(text: &str) -> Result<Self, FieldError> {
+        if let Some((domain, name)) = text.split_once('\\') {
+            return Self::new(domain, name);
+        }
+        match text.rsplit_once('@') {
+            Some((name, domain)) => Self::new(domain, name),
+            None => Self::new("", text),
+        }
+    }
+}
+
+/// Writes `DOMAIN\name`, or only the name of a user without a domain.
+impl fmt::Display for User {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.domain() {
+            "" => f.write_str(self.name()),
+            domain => write!(f, "{domain}\\{}", self.name()),
+        }
     }
 }
 

@@ -45,13 +45,7 @@ impl Reason {
     /// Fails if the code is unknown, if `OTHER` has no text, or if the text is too long.
     pub fn new(code: &str, text: impl Into<String>) -> Result<Self, FieldError> {
         let text = Text::free("reason.text", text)?;
-        let code = if code.is_empty() { "OTHER" } else { code };
-        let known = REASONS.iter().find(|reason| reason.code == code).ok_or_else(|| {
-            FieldError::new(
-                "reason.code",
-                "is not one of the codes that `holdfast key reasons` lists (ListReasons)",
-            )
-        })?;
+        let known = known_reason(if code.is_empty() { "OTHER" } else { code })?;
         if known.text_required && text.as_str().trim().is_empty() {
             return Err(FieldError::new(
                 "reason",
@@ -59,6 +53,31 @@ impl Reason {
             ));
         }
         Ok(Self { code: known.code, text })
+    }
+
+    /// Creates the reason of an audit record from its fields; `None` if both are empty. Unlike a
+    /// caller's reason it never needs a text, because the text may have been erased.
+    ///
+    /// # Errors
+    /// Fails if the code is unknown or the text is invalid.
+    pub fn recorded(code: &str, text: impl Into<String>) -> Result<Option<Self>, FieldError> {
+        let text = Text::free("reason.text", text)?;
+        if code.is_empty() && text.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(Self { code: known_reason(code)?.code, text }))
+    }
+
+    /// Returns the reason with its free text erased.
+    pub(super) fn without_text(&self) -> Self {
+        Self { code: self.code, text: Text::default() }
+    }
+
+    /// Returns the reason with its free text replaced by a note that the text was erased.
+    #[must_use]
+    pub fn with_erased_text(&self) -> Self {
+        let text = Text::free("reason.text", "(erased)").unwrap_or_default();
+        Self { text, ..self.clone() }
     }
 
     pub const fn code(&self) -> &'static str {
@@ -69,6 +88,15 @@ impl Reason {
     pub fn text(&self) -> &str {
         self.text.as_str()
     }
+}
+
+fn known_reason(code: &str) -> Result<ReasonCode, FieldError> {
+    REASONS.into_iter().find(|reason| reason.code == code).ok_or_else(|| {
+        FieldError::new(
+            "reason.code",
+            "is not one of the codes that `holdfast key reasons` lists (ListReasons)",
+        )
+    })
 }
 
 #[cfg(test)]

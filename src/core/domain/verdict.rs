@@ -15,10 +15,10 @@ pub enum ComplianceStatus {
     Compliant,
     /// The device violates its policy; the codes give the reasons.
     NonCompliant,
-    /// The device violates its policy, but all its users are exempt.
+    /// The device violates its policy, but it, all its users or all volumes at fault are exempt.
     Exempt,
-    /// The device violates its policy, but each of its users is exempt or has a pending exemption
-    /// request.
+    /// The device violates its policy, and would be exempt if the pending exemption requests were
+    /// approved.
     TemporarilyExempt,
     /// The device violates its policy but is still in the grace period, or it meets the policy but
     /// a volume that must be encrypted has no escrowed key.
@@ -37,13 +37,13 @@ impl ComplianceStatus {
         Self::Unknown,
     ];
 
-    /// Returns the compliance status's display name, as in Configuration Manager's dashboard.
+    /// Returns the compliance status's display name.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Compliant => "Compliant",
             Self::NonCompliant => "Non-compliant",
-            Self::Exempt => "User exempt",
-            Self::TemporarilyExempt => "Temporary user exempt",
+            Self::Exempt => "Exempt",
+            Self::TemporarilyExempt => "Temporarily exempt",
             Self::PolicyNotEnforced => "Policy not enforced",
             Self::Unknown => "Unknown",
         }
@@ -51,8 +51,8 @@ impl ComplianceStatus {
 }
 
 /// Descriptions of MBAM's non-compliance codes, indexed by code (MBAM 2.5, "Determining why a
-/// device receives a noncompliance message").
-const CODE_DESCRIPTIONS: [&str; 17] = [
+/// device receives a noncompliance message"), followed by [`KEY_MISSING`].
+const CODE_DESCRIPTIONS: [&str; 18] = [
     "the cipher is weaker than AES 256",
     "a volume has to be encrypted and is not",
     "a volume is encrypted and must not be",
@@ -70,15 +70,19 @@ const CODE_DESCRIPTIONS: [&str; 17] = [
     "a data volume unlocks automatically, and the operating system's volume is not encrypted",
     "the cipher is weaker than XTS-AES 128",
     "the cipher is weaker than XTS-AES 256",
+    "the escrowed recovery key is no longer on its volume",
 ];
 
-/// A set of MBAM's non-compliance codes, 0 to 16.
+/// The non-compliance code of a volume whose escrowed key is not on it. MBAM has no such code.
+const KEY_MISSING: u32 = 17;
+
+/// A set of non-compliance codes: MBAM's 0 to 16, and 17 for a key that is not on its volume.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ViolationCodes(u32);
 
 impl ViolationCodes {
-    /// Number of non-compliance codes that MBAM defines.
-    pub const COUNT: u32 = 17;
+    /// Number of non-compliance codes.
+    pub const COUNT: u32 = 18;
 
     fn add(&mut self, code: u32, applies: bool) {
         self.0 |= u32::from(applies) << code;
@@ -148,6 +152,8 @@ pub struct VolumePosture {
     pub unlocks: UnlockMethodSet,
     /// True if a key of the volume is escrowed.
     pub escrowed: bool,
+    /// True if the newest escrowed key is not on the volume, and no earlier key is verified.
+    pub key_missing: bool,
 }
 
 impl VolumePosture {
@@ -164,6 +170,7 @@ impl VolumePosture {
                 .or_else(|| (!report.cipher.as_str().is_empty()).then_some(CipherStrength::Other)),
             unlocks: report.unlocks.iter().copied().collect(),
             escrowed,
+            key_missing: false,
         }
     }
 
@@ -172,16 +179,15 @@ impl VolumePosture {
     }
 }
 
-/// Whether the users of a device are exempt from the compliance policy.
+/// Whether a device, a user or a volume is exempt from the compliance policy.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Exemption {
-    /// The device is not exempt: at least one user has neither an exemption nor a pending request,
-    /// or the device has no users.
+    /// No exemption applies.
     #[default]
     None,
-    /// At least one user of the device has a pending exemption request, and the others are exempt.
+    /// An exemption applies while its request awaits a decision.
     Temporary,
-    /// All users of the device are exempt from the compliance policy.
+    /// An approved exemption applies.
     Granted,
 }
 
@@ -233,11 +239,7 @@ impl DevicePosture<'_> {
         if self.drives.is_empty() {
             return Verdict { status: ComplianceStatus::Unknown, codes };
         }
-        codes.add(11, policy.conflict);
-        codes.add(
-            12,
-            rules.encrypt_operating_system == Some(Requirement::Required) && !self.has_os_volume(),
-        );
+        codes.0 |= self.device_codes(policy).0;
         for drive in self.drives {
             codes.0 |= self.evaluate_volume(*drive, rules).0;
         }
@@ -250,6 +252,9 @@ impl DevicePosture<'_> {
             |drive: &&VolumePosture| rules.encryption(drive.kind) == Some(Requirement::Required);
         let mut required = self.drives.iter().filter(required);
         let status = match (codes.is_empty(), self.exemption) {
+            // Exemptions and the grace period excuse a volume from encryption. They do not help a
+            // user who is locked out of an encrypted one.
+            _ if codes.contains(KEY_MISSING) => ComplianceStatus::NonCompliant,
             (false, Exemption::Granted) => ComplianceStatus::Exempt,
             (false, Exemption::Temporary) => ComplianceStatus::TemporarilyExempt,
             (false, Exemption::None) if in_grace => ComplianceStatus::PolicyNotEnforced,
@@ -263,6 +268,29 @@ impl DevicePosture<'_> {
         Verdict { status, codes }
     }
 
+    /// Returns the exemption that the device has through its volumes: the weakest among the volumes
+    /// that violate the policy. `exemptions` has one item per volume, in the order of `drives`.
+    pub fn exemption_by_volumes(
+        &self,
+        exemptions: impl Iterator<Item = Exemption>,
+        policy: &DevicePolicy,
+    ) -> Exemption {
+        let volumes = self.drives.iter().zip(exemptions);
+        let at_fault =
+            volumes.filter(|(drive, _)| !self.evaluate_volume(**drive, &policy.rules).is_empty());
+        let weakest = at_fault.map(|(_, exemption)| exemption).min();
+        weakest.filter(|_| self.device_codes(policy).is_empty()).unwrap_or_default()
+    }
+
+    /// Returns the violations that belong to no volume.
+    fn device_codes(&self, policy: &DevicePolicy) -> ViolationCodes {
+        let mut codes = ViolationCodes::default();
+        let needs_os_volume = policy.rules.encrypt_operating_system == Some(Requirement::Required);
+        codes.add(11, policy.conflict);
+        codes.add(12, needs_os_volume && !self.has_os_volume());
+        codes
+    }
+
     fn has_os_volume(&self) -> bool {
         self.drives.iter().any(|drive| drive.kind == VolumeKind::OperatingSystem)
     }
@@ -273,6 +301,7 @@ impl DevicePosture<'_> {
             ExternalKey, Network, Password, Tpm, TpmPin, TpmPinStartupKey, TpmStartupKey,
         };
         let mut codes = ViolationCodes::default();
+        codes.add(KEY_MISSING, drive.key_missing && drive.is_encrypted());
         let Some(demand) = rules.encryption(drive.kind) else { return codes };
         let plain = drive.encryption == EncryptionState::NotEncrypted;
         if demand == Requirement::Forbidden {
@@ -331,6 +360,7 @@ mod tests {
             strength: Some(CipherStrength::XtsAes128),
             unlocks: [UnlockMethod::RecoveryKey, UnlockMethod::Tpm].into_iter().collect(),
             escrowed: true,
+            key_missing: false,
         }
     }
 
@@ -398,6 +428,21 @@ mod tests {
         let old = VolumePosture { strength: Some(CipherStrength::Aes256), ..system };
         let xts = format!("{system_rule}cipher = \"xts-aes-128\"");
         assert_eq!(judged(&[old], None, &xts), [15]);
+    }
+
+    #[test]
+    fn missing_key_is_non_compliant_despite_policy_grace_and_exemption() {
+        let text = "[all]\nencrypt_operating_system = \"required\"\ngrace_days = 7";
+        let policy = CompliancePolicy::parse(text).unwrap().for_groups(&Default::default());
+        let data = VolumePosture { key_missing: true, ..drive(VolumeKind::FixedData) };
+        let (drives, first_seen) =
+            (&[drive(VolumeKind::OperatingSystem), data], Timestamp::default());
+        for exemption in [Exemption::None, Exemption::Granted] {
+            let device = DevicePosture { drives, has_tpm: None, first_seen, exemption };
+            let verdict = device.evaluate(&policy, first_seen);
+            assert_eq!(verdict.status, ComplianceStatus::NonCompliant);
+            assert_eq!(verdict.details(), "the escrowed recovery key is no longer on its volume");
+        }
     }
 
     #[test]

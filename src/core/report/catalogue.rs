@@ -28,7 +28,8 @@ reports! {
     /// The summary report of how many devices comply with their policy.
     EnterpriseCompliance: "enterprise-compliance" [
         "Managed Computers", "% Compliant", "% Non-Compliant", "% Exempt", "% Non-Exempt",
-        "Compliant", "Non-Compliant", "Exempt", "Non-Exempt", "Not Enforced", "Unknown",
+        "Compliant", "Non-Compliant", "Exempt", "Non-Exempt", "Not Enforced", "Unknown", "Retired",
+        "Unmanaged", "Merged",
     ];
     /// The report that lists the compliance status of each device.
     EnterpriseComplianceDetails: "enterprise-compliance-details" [
@@ -52,22 +53,32 @@ reports! {
     NoKeyHere: "encrypted-without-key" [
         "Computer Name", "Drive Letter", "Recovery Key IDs", "Device Users", "Last Contact", "Device ID",
     ];
-    /// The report that lists volumes whose newest key was disclosed, or is due for rotation for
-    /// another reason, and still unlocks them.
+    /// The report that lists escrowed and imported keys that were disclosed, or are due for
+    /// rotation for another reason, and may still unlock their volumes.
     NotRotated: "disclosed-not-rotated" [
-        "Computer Name", "Drive Letter", "Recovery Key ID", "Disclosed", "Device Users", "Last Contact",
-        "Device ID",
+        "Computer Name", "Drive Letter", "Recovery Key ID", "Disclosed", "Device Users",
+        "Key Status", "Last Contact", "Device ID",
     ];
-    /// The report that lists volumes whose newest key cannot be decrypted, is encrypted to an old
-    /// epoch, or has not been verified for a long time.
+    /// The report that lists volumes whose newest key is not on the volume, cannot be decrypted, is
+    /// encrypted to an old epoch, or has not been verified for a long time.
     KeyHealth: "key-health" [
-        "Computer Name", "Drive Letter", "Recovery Key ID", "Epoch", "Last Proven", "Problem", "Last Contact",
+        "Computer Name", "Drive Letter", "Recovery Key ID", "Epoch", "Last Proven", "Problem",
+        "Key Status", "Last Contact", "Device ID",
+    ];
+    /// The report that lists devices whose certificate expired too long ago to be renewed, except
+    /// retired devices.
+    ExpiredCertificates: "expired-certificates" [
+        "Computer Name", "Certificate Expired", "Renewable Until", "Device Users", "Last Contact",
         "Device ID",
     ];
     /// The report of how many devices complied with their policy on each day.
     OverTime: "compliance-over-time" [
         "Day", "Managed Computers", "% Compliant", "Compliant", "Non-Compliant", "Exempt", "Not Enforced",
         "Unknown", "Policy Version", "Log Index",
+    ];
+    /// The report that lists devices whose id several running machines use at the same time.
+    IdConflicts: "id-conflicts" [
+        "Computer Name", "Serial Number", "Last Detected", "Device Users", "Last Contact", "Device ID",
     ];
     /// The report that lists devices that have not checked in for a long time, with the longest
     /// silence last.

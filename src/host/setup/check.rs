@@ -1,5 +1,8 @@
 //! `holdfast setup check`: an end-to-end test that escrows one key as a device and discloses it as
 //! the help desk.
+//!
+//! The test key is acknowledged like any other, so it is never deleted. Every run stores the next
+//! version of one volume under [`DeviceId::SETUP_CHECK`], which listings and reports omit.
 
 use std::path::PathBuf;
 
@@ -7,7 +10,7 @@ use holdfast_cli::Context;
 use holdfast_cli::pki::{Pki, Subject};
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Show, TextOutput};
-use holdfast_client::{DisclosureRequest, NewEscrow};
+use holdfast_client::{ClientError, DisclosureRequest, NewEscrow};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::system_rng;
 use holdfast_core::domain::{
@@ -35,15 +38,15 @@ pub(super) async fn run(context: &Context, args: &CheckArgs) -> CommandResult {
     let connection = host::administrator(context)?;
     let pki = Pki::open(&args.pki)?;
     let dir = tempfile::tempdir().map_err(|error| CliError::failed(error.to_string()))?;
-    let device = DeviceId::new(Uuid::new_v4());
+    let device = DeviceId::SETUP_CHECK;
     // The certificate is valid for one day only.
     let identity = pki.issue(&Subject::Agent(device), 1, dir.path(), SystemClock.now())?;
     let mut agent = connection.clone();
     (agent.cert, agent.key) = (Some(identity.certificate), Some(identity.private_key));
 
-    let escrow = NewEscrow {
+    let mut escrow = NewEscrow {
         device,
-        volume: VolumeId::new(Uuid::new_v4()),
+        volume: VolumeId::new(device.uuid()),
         volume_kind: VolumeKind::OperatingSystem,
         protector: ProtectorId::new(Uuid::new_v4()),
         expected_version: KeyVersion::NONE,
@@ -51,7 +54,15 @@ pub(super) async fn run(context: &Context, args: &CheckArgs) -> CommandResult {
         users: vec![User::new(DEVICE, "nobody")?],
     };
     let key = RecoveryKey::generate(ProtectorKind::Luks2RecoveryKey, &mut system_rng());
-    let receipt = agent.client()?.escrow(&escrow, &key, None).await?;
+    let agent = agent.client()?;
+    let receipt = match agent.escrow(&escrow, &key, None).await {
+        // An earlier run has stored a key.
+        Err(ClientError::Refused(refusal)) if refusal.current_version.is_some() => {
+            escrow.expected_version = refusal.current_version.unwrap_or_default();
+            agent.escrow(&escrow, &key, None).await?
+        }
+        first => first?,
+    };
     context.printer.progress("escrowed: a majority of the servers has the key on disk");
     let request = DisclosureRequest {
         protector: escrow.protector,
@@ -81,7 +92,7 @@ struct CheckView {
 impl Show for CheckView {
     fn text_output(&self) -> TextOutput {
         TextOutput::new().line(format!(
-            "it works: a key was escrowed and disclosed again. The audit log records both, for the test device {DEVICE} ({})",
+            "it works: a key was escrowed and disclosed again. The audit log records both, under the name {DEVICE} ({}), which no list or report counts as a device",
             self.device
         ))
     }

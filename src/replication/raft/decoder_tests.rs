@@ -205,6 +205,7 @@ fn command_and_answer() -> (bytes::Bytes, bytes::Bytes) {
     use holdfast_state::{Command, CommandBody, Entry, Machine, MemoryStore, Position, codec};
 
     let command = codec::encode_command(&Command {
+        salt: Default::default(),
         actor: Actor::Node(NodeId::new(1)),
         certificate: None,
         address: None,

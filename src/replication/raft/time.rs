@@ -154,6 +154,7 @@ mod tests {
 
     fn command(time: u64) -> Bytes {
         codec::encode_command(&Command {
+            salt: Default::default(),
             address: None,
             actor: Actor::Node(NodeId::new(2)),
             certificate: None,
@@ -258,6 +259,7 @@ mod tests {
             let time = Timestamp::from_millis(time);
             let request_id = RequestId::from_bytes([self.entries; 16]);
             let command = Command {
+                salt: Default::default(),
                 address: None,
                 actor,
                 certificate: None,

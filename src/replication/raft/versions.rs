@@ -19,6 +19,7 @@ impl LeaderLink {
             return;
         }
         let command = Command {
+            salt: Default::default(),
             address: None,
             actor: Actor::Node(self.id()),
             certificate: None,

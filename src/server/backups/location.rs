@@ -124,6 +124,46 @@ impl BackupLocation {
         }
     }
 
+    /// Stores `content` atomically under `name` unless that name exists, and returns what the
+    /// location then holds under it.
+    ///
+    /// # Errors
+    /// Fails if the location cannot be written or read.
+    pub(crate) async fn put_and_read_back(
+        &self,
+        name: &str,
+        content: Vec<u8>,
+    ) -> Result<Bytes, BackupLocationError> {
+        if let Some(stored) = self.read_file(name).await? {
+            return Ok(stored);
+        }
+        let mut sink = BackupSink::begin(self, name).await?;
+        if let Err(error) = sink.write(content).await {
+            sink.abort().await;
+            return Err(error);
+        }
+        sink.finish().await?;
+        let missing = || BackupLocationError::io(Path::new(name))(io::ErrorKind::NotFound.into());
+        self.read_file(name).await?.ok_or_else(missing)
+    }
+
+    async fn read_file(&self, name: &str) -> Result<Option<Bytes>, BackupLocationError> {
+        match self {
+            Self::Stdout => Ok(None),
+            Self::Directory(directory) => {
+                let path = directory.join(name);
+                match tokio::fs::read(&path).await {
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+                    read => Ok(Some(read.map_err(BackupLocationError::io(&path))?.into())),
+                }
+            }
+            Self::Bucket(store, prefix) => match store.get(&prefix.clone().join(name)).await {
+                Err(object_store::Error::NotFound { .. }) => Ok(None),
+                found => Ok(Some(found?.bytes().await?)),
+            },
+        }
+    }
+
     /// Lists the backups of `cluster`, or of all clusters for `None`, sorted by name.
     ///
     /// # Errors
@@ -370,8 +410,10 @@ impl BackupSink {
     /// Publishes the completed backup under its final name.
     async fn finish(self) -> Result<(), BackupLocationError> {
         match self {
-            Self::File { temporary, content, path } => {
+            Self::File { temporary, mut content, path } => {
                 let failed = BackupLocationError::io(&path);
+                // Only `flush` reports a failure of the last write.
+                content.flush().await.map_err(&failed)?;
                 content.sync_all().await.map_err(&failed)?;
                 temporary.persist_noclobber(&path).map_err(|error| failed(error.error))?;
                 let directory = File::open(holdfast_core::fs::parent(&path)).map_err(&failed)?;

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use holdfast_core::domain::{AuditRecord, ClusterId, NodeId, Timestamp};
 use holdfast_proto::v1::BackupManifest;
-use holdfast_state::{Store, StoreError, query};
+use holdfast_state::{StateMeta, Store, StoreError, query};
 
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 
@@ -37,6 +37,12 @@ impl BackupName {
             audit_hash: *manifest.audit_hash.first_chunk()?,
             node: NodeId::new(manifest.node_id),
         })
+    }
+
+    /// Returns whether the record at which the backup was taken is older than the audit log that
+    /// `meta` describes, so that [`BackupName::record_in`] cannot find it.
+    pub fn is_before_log(&self, meta: &StateMeta) -> bool {
+        self.audit_sequence <= meta.audit_start().sequence
     }
 
     /// Returns the record in `state`'s audit log at which the backup was taken. `None` means that

@@ -186,7 +186,12 @@ impl BackupScheduler {
     /// before the restore belong to the original cluster, which still runs during a rehearsal.
     fn is_own(&self, name: &BackupName) -> Result<bool, ServiceError> {
         let view = self.context.consensus().state_store();
-        let since = StateMeta::load(view)?.restored.map_or(0, |restored| restored.index);
+        let meta = StateMeta::load(view)?;
+        // A restore replaces all members, so the server tells the history once the record is gone.
+        if name.is_before_log(&meta) {
+            return Ok(meta.members.contains(&name.node));
+        }
+        let since = meta.restored.map_or(0, |restored| restored.index);
         Ok(name.record_in(view)?.is_some_and(|record| record.log_index >= since))
     }
 }

@@ -2,7 +2,7 @@
 
 use holdfast_auth::Permit;
 use holdfast_core::domain::{
-    DenialSubject, DeviceId, FieldError, GroupName, OperatorName, RequestId, Role, Text,
+    DenialSubject, DeviceId, FieldError, GroupName, OperatorName, RequestId, Role, SearchTerm, Text,
 };
 use holdfast_proto::v1;
 use holdfast_state::query::{self, DeviceEvaluation};
@@ -13,7 +13,7 @@ use super::api::{Api, serve};
 use super::authorizer::{ApiRequest, ChangeRequest, ask};
 use super::page::{Page, token_after};
 use super::{decode, encode};
-use holdfast_service::{Changed, KnownDevice, ServiceError};
+use holdfast_service::{Changed, DeviceFilter, KnownDevice, ServiceError};
 
 serve! { admin_service_server::AdminService {
     grant_role(GrantRoleRequest) -> GrantRoleResponse: GrantRole;
@@ -28,8 +28,6 @@ serve! { admin_service_server::AdminService {
     remove_device_from_group(RemoveDeviceFromGroupRequest) -> RemoveDeviceFromGroupResponse: RemoveDeviceFromGroup;
     order_rotation(OrderRotationRequest) -> OrderRotationResponse: OrderRotation;
     list_namesakes(ListNamesakesRequest) -> ListNamesakesResponse: ListNamesakes => host_name_matches;
-    join_device(JoinDeviceRequest) -> JoinDeviceResponse: JoinDevice;
-    unjoin_device(UnjoinDeviceRequest) -> UnjoinDeviceResponse: UnjoinDevice;
     confirm_restore(ConfirmRestoreRequest) -> ConfirmRestoreResponse: ConfirmRestore;
     list_device_groups(ListDeviceGroupsRequest) -> ListDeviceGroupsResponse: ListDeviceGroups => groups;
 } }
@@ -109,7 +107,11 @@ impl Api {
         (device, stale): (DeviceId, bool),
     ) -> Result<v1::GetDeviceResponse, ServiceError> {
         let (device, read) = self.context.device(&permit, device, stale).await?;
+        let links = self.context.device_links(&permit, device.device.clone()).await?;
+        let deletion = self.context.deletion_of(&device.device)?;
         Ok(v1::GetDeviceResponse {
+            deletion: deletion.as_ref().map(super::deletion::encode_deletion),
+            links: Some(super::links::encode_links(&links)),
             device: Some(encode_device(&device)),
             applied_index: read.applied_index,
             age_ms: encode::age_ms(read.age),
@@ -122,8 +124,14 @@ impl Api {
         (page, filter, stale): (Page<DeviceId>, DeviceFilter, bool),
     ) -> Result<v1::ListDevicesResponse, ServiceError> {
         let range = (page.after, page.limit());
+        let search = filter.1.clone();
         let found = self.context.devices(&permit, range, filter, stale).await?;
-        let (devices, next) = page.cut(&found.devices, encode_device, |known| known.device.id);
+        let encode = |known: &KnownDevice| {
+            let kind = search.as_ref().map(|term| known.device.matched_by(term));
+            let matched_by = kind.map(encode::match_kind).unwrap_or_default().into();
+            v1::Device { matched_by, ..encode_device(known) }
+        };
+        let (devices, next) = page.cut(&found.devices, encode, |known| known.device.id);
         let looked_to = || found.last_scanned.as_ref().map(token_after).unwrap_or_default();
         Ok(v1::ListDevicesResponse {
             next_page_token: if next.is_empty() { looked_to() } else { next },
@@ -179,17 +187,15 @@ impl ApiRequest for v1::GetDeviceRequest {
     }
 }
 
-/// Optional filters on devices: group and host name.
-type DeviceFilter = (Option<GroupName>, Option<Text>);
-
 impl ApiRequest for v1::ListDevicesRequest {
     type DecodedRequest = (Page<DeviceId>, DeviceFilter, bool);
 
     fn read(self) -> Result<Self::DecodedRequest, ServiceError> {
         let page = Page::read(self.page_size, &self.page_token)?;
         let group = decode::optional_id("group", &self.group)?;
-        let host_name = Some(decode::name("host_name", self.host_name)?);
-        Ok((page, (group, host_name.filter(|name| !name.is_empty())), self.stale))
+        let search = (!self.search.is_empty()).then(|| SearchTerm::new("search", &self.search));
+        let state = (self.state != 0).then(|| decode::device_state("state", self.state));
+        Ok((page, (group, search.transpose()?, state.transpose()?), self.stale))
     }
 
     fn stale(&self) -> bool {
@@ -227,21 +233,6 @@ ask!(v1::ListNamesakesRequest, Page<DeviceId>, |request| {
     Ok(Page::read(request.page_size, &request.page_token)?)
 });
 
-ask!(v1::JoinDeviceRequest, ChangeRequest, |request| {
-    let id = decode::request_id(&request.request_id)?;
-    let imported = decode::id("imported_id", &request.imported_id)?;
-    Ok((
-        id,
-        CommandBody::JoinDevice { imported, device: decode::id("device_id", &request.device_id)? },
-    ))
-});
-
-ask!(v1::UnjoinDeviceRequest, ChangeRequest, |request| {
-    let id = decode::request_id(&request.request_id)?;
-    let imported = decode::id("imported_id", &request.imported_id)?;
-    Ok((id, CommandBody::UnjoinDevice { imported }))
-});
-
 ask!(v1::ConfirmRestoreRequest, ChangeRequest, |request| {
     Ok((decode::request_id(&request.request_id)?, CommandBody::ConfirmRestore))
 });
@@ -273,11 +264,19 @@ fn encode_device(known: &KnownDevice) -> v1::Device {
     let KnownDevice { device, groups, judged } = known;
     let volume = |volume| encode_volume(volume, device, judged);
     v1::Device {
+        state: encode::device_state(device.state()).into(),
+        retired: device.retired.as_ref().map(encode::mark),
+        lost: device.lost.as_ref().map(encode::mark),
+        hold: device.hold.as_ref().map(encode::mark),
         device_id: device.id.to_string(),
         host_name: device.host_name.to_string(),
         operating_system: device.operating_system.to_string(),
         manufacturer: device.manufacturer.to_string(),
         model: device.model.to_string(),
+        serial_number: device.serial_number.to_string(),
+        former_host_names: device.former_host_names.iter().map(Text::to_string).collect(),
+        id_conflict_at_ms: encode::millis(device.id_conflict_at),
+        matched_by: v1::MatchKind::Unspecified.into(),
         users: encode::users(&device.users),
         volumes: device.volumes.iter().map(volume).collect(),
         first_seen_ms: device.first_seen.as_millis(),
@@ -291,13 +290,16 @@ fn encode_device(known: &KnownDevice) -> v1::Device {
 
 fn encode_volume(volume: &Volume, device: &Device, judged: &DeviceEvaluation) -> v1::Volume {
     let codes = judged.codes_of(device, volume.id);
-    let state = volume.key_state().map(encode::key_state).unwrap_or_default();
+    let status = volume.key_status();
     v1::Volume {
         volume_id: volume.id.to_string(),
         volume_kind: encode::volume_kind(volume.kind).into(),
         key_version: volume.key_version().get(),
         protector_id: volume.key.map(|key| key.protector.to_string()).unwrap_or_default(),
-        key_state: state.into(),
+        key_status: status.map(encode::key_status).unwrap_or_default().into(),
+        key_verified_at_ms: encode::millis(status.and_then(|status| status.verified_at())),
+        rotation_due: volume.rotation_due,
+        gone: volume.gone,
         compliance: volume.compliance.as_ref().map(|(report, _)| encode::compliance(report)),
         reported_at_ms: encode::millis(volume.compliance.as_ref().map(|(_, at)| *at)),
         reasons: codes.iter().collect(),

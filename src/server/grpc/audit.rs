@@ -3,10 +3,10 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use futures::Stream;
 use holdfast_auth::Operation;
-use holdfast_core::domain::{Actor, AuditAction, AuditRecord, DeviceId, FieldError, Text};
+use holdfast_client::encode_record;
+use holdfast_core::domain::{Actor, AuditAction, AuditRecord, FieldError};
 use holdfast_proto::v1;
 use holdfast_proto::v1::audit_service_server::AuditService;
 use tonic::{Request, Response, Status};
@@ -15,7 +15,7 @@ use super::api::Api;
 use super::authorizer::ApiRequest;
 use super::page::MessageBudget;
 use super::{decode, encode};
-use holdfast_service::{Filter, Head, Listing, ServiceError, SignedCheckpoint};
+use holdfast_service::{Filter, Head, ServiceError, SignedCheckpoint};
 
 type Records = Pin<Box<dyn Stream<Item = Result<v1::ListRecordsResponse, Status>> + Send>>;
 
@@ -27,7 +27,7 @@ impl AuditService for Api {
         &self,
         request: Request<v1::ListRecordsRequest>,
     ) -> Result<Response<Records>, Status> {
-        let (with_names, stale) = (request.get_ref().host_names, request.get_ref().stale);
+        let stale = request.get_ref().stale;
         let list = |permit, filter| async move { self.audit.list(&permit, filter, stale).await };
         let mut listing = self.gate.call(request, Operation::ListRecords, list).await?.into_inner();
         let gate = Arc::clone(&self.gate);
@@ -36,9 +36,9 @@ impl AuditService for Api {
             // head.
             let mut sent_any = false;
             loop {
-                match next_messages(&mut listing, with_names).await {
+                match listing.next_page().await {
                     Ok(Some(page)) => {
-                        for message in page {
+                        for message in messages(&page, &listing.head) {
                             sent_any = true;
                             yield Ok(message);
                         }
@@ -65,6 +65,7 @@ impl AuditService for Api {
             let (head, checkpoint) = self.audit.head(&permit, stale).await?;
             Ok(v1::GetHeadResponse {
                 head: Some(encode::audit_head(&head.audit)),
+                archived: head.archived.as_ref().map(encode::audit_head),
                 applied_index: head.read.applied_index,
                 age_ms: encode::age_ms(head.read.age),
                 checkpoint: checkpoint.map(encode_checkpoint),
@@ -124,29 +125,6 @@ impl ApiRequest for v1::ListRecordsRequest {
     }
 }
 
-/// Returns the next page of an audit listing as response messages, or `None` at the end. Host
-/// names, if requested, are sent in a separate message.
-async fn next_messages(
-    listing: &mut Listing,
-    with_names: bool,
-) -> Result<Option<Vec<v1::ListRecordsResponse>>, ServiceError> {
-    let Some(page) = listing.next_page().await? else { return Ok(None) };
-    let mut messages = messages(&page, &listing.head);
-    if with_names {
-        let names = listing.host_names(&page).await?.into_iter();
-        let named = |(id, name): (DeviceId, Text)| v1::HostName {
-            device_id: id.to_string(),
-            host_name: name.to_string(),
-        };
-        let host_names = names.map(named).collect();
-        // Send the names first, because an interrupted listing resumes after the last record
-        // received.
-        let names = v1::ListRecordsResponse { host_names, ..message(Vec::new(), &listing.head) };
-        messages.insert(0, names);
-    }
-    Ok(Some(messages))
-}
-
 /// Splits a page of audit records into response messages that fit the size budget.
 fn messages(page: &[AuditRecord], head: &Head) -> Vec<v1::ListRecordsResponse> {
     let mut out = Vec::new();
@@ -170,39 +148,8 @@ fn message(records: Vec<v1::AuditRecord>, head: &Head) -> v1::ListRecordsRespons
     v1::ListRecordsResponse {
         records,
         head: Some(encode::audit_head(&head.audit)),
+        archived: head.archived.as_ref().map(encode::audit_head),
         applied_index: head.read.applied_index,
         age_ms: encode::age_ms(head.read.age),
-        ..Default::default()
-    }
-}
-
-fn encode_record(record: &AuditRecord) -> v1::AuditRecord {
-    fn text(value: Option<impl ToString>) -> String {
-        value.map(|value| value.to_string()).unwrap_or_default()
-    }
-    v1::AuditRecord {
-        sequence: record.sequence,
-        time_ms: record.time.as_millis(),
-        actor: text(record.actor.as_ref()),
-        action: record.action.to_string(),
-        outcome: record.outcome.as_str().to_owned(),
-        request_id: text(record.request_id),
-        device_id: text(record.device),
-        volume_id: text(record.volume),
-        protector_id: text(record.protector),
-        version: record.version.get(),
-        reason: record.reason.as_ref().map(|reason| v1::Reason {
-            code: reason.code().to_owned(),
-            text: reason.text().to_owned(),
-        }),
-        user: record.user.as_ref().map(encode::user),
-        ticket: record.ticket.to_string(),
-        detail: record.detail.to_string(),
-        count: record.count,
-        position: Some(v1::LogPosition { term: record.log_term, index: record.log_index }),
-        previous_hash: Bytes::copy_from_slice(&record.previous_hash),
-        hash: Bytes::copy_from_slice(&record.hash()),
-        canonical: Bytes::from(record.canonical()),
-        address: text(record.address),
     }
 }

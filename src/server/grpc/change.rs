@@ -58,5 +58,6 @@ fn encode_change(change: &PendingChange) -> v1::PendingChange {
         proposed_by: change.command.actor.to_string(),
         proposed_at_ms: change.proposed_at.as_millis(),
         effective_at_ms: change.effective_at().as_millis(),
+        needs_approval: change.needs_approval(),
     }
 }

@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use holdfast_auth::Permit;
-use holdfast_core::domain::{DeviceId, FieldError, RequestId, Text, VolumeCompliance, VolumeId};
+use holdfast_core::domain::{
+    DeviceId, FieldError, Login, RequestId, Text, Timestamp, VolumeCompliance, VolumeId,
+};
 use holdfast_proto::v1;
 use holdfast_state::{KeyRef, ReportCompliance};
 
@@ -34,6 +36,8 @@ impl Api {
             exposed_key_ids: reported.exposed.iter().map(ToString::to_string).collect(),
             renew_certificate: reported.renew,
             policy: reported.policy,
+            device_exempt: reported.device_exempt,
+            exempt_volume_ids: reported.exempt_volumes.iter().map(ToString::to_string).collect(),
         })
     }
 }
@@ -50,7 +54,8 @@ impl ApiRequest for v1::ReportComplianceRequest {
     type DecodedRequest = (RequestId, ReportCompliance);
 
     fn read(self) -> Result<Self::DecodedRequest, ServiceError> {
-        decode::check_device_limits(self.users.len(), self.volumes.len())?;
+        let users = self.users.len().max(self.logins.len());
+        decode::check_device_limits(users, self.volumes.len())?;
         let id = decode::request_id(&self.request_id)?;
         let report = ReportCompliance {
             device: decode::id("device_id", &self.device_id)?,
@@ -58,7 +63,10 @@ impl ApiRequest for v1::ReportComplianceRequest {
             operating_system: decode::name("operating_system", self.operating_system)?,
             manufacturer: decode::name("manufacturer", self.manufacturer)?,
             model: decode::name("model", self.model)?,
+            serial_number: Text::serial_number("serial_number", &self.serial_number)?,
+            run: Some(self.run_id).filter(|run| *run != 0),
             users: decode::users("users", self.users)?,
+            logins: logins(self.logins)?,
             volumes: volumes(self.volumes)?,
             has_tpm: self.has_tpm,
             is_portable: self.is_portable,
@@ -69,6 +77,17 @@ impl ApiRequest for v1::ReportComplianceRequest {
     fn device(&self) -> Result<Option<DeviceId>, FieldError> {
         decode::id("device_id", &self.device_id).map(Some)
     }
+}
+
+/// Decodes the console logins, and orders them with the most recent first.
+fn logins(list: Vec<v1::Login>) -> Result<Vec<Login>, FieldError> {
+    let mut logins = Vec::with_capacity(list.len());
+    for (i, login) in list.into_iter().enumerate() {
+        let user = decode::user(&format!("logins[{i}].user"), login.user.unwrap_or_default())?;
+        logins.push(Login { user, last_login: Timestamp::from_millis(login.last_login_ms) });
+    }
+    logins.sort_by_key(|login| std::cmp::Reverse(login.last_login));
+    Ok(logins)
 }
 
 fn volumes(list: Vec<v1::VolumeCompliance>) -> Result<Vec<VolumeCompliance>, FieldError> {

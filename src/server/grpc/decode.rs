@@ -116,7 +116,10 @@ pub(super) fn required_reason(reason: String) -> Result<Text, FieldError> {
 
 /// Decodes a user. Errors name the field `path.domain` or `path.name`.
 pub(super) fn user(path: &str, user: v1::User) -> Result<User, FieldError> {
-    User::new(user.domain, user.name).map_err(|error| {
+    // A name that includes its domain is one person with the other spellings of that name.
+    let parsed =
+        if user.domain.is_empty() { user.name.parse() } else { User::new(user.domain, user.name) };
+    parsed.map_err(|error| {
         let inner = error.field.strip_prefix("user.").unwrap_or(&error.field);
         FieldError::new(format!("{path}.{inner}"), error.what.clone())
     })
@@ -186,6 +189,7 @@ pub(super) fn compliance(
         },
         unlocks: unlock_methods(&part("unlock_methods"), &volume.unlock_methods)?,
         recovery_keys: recovery_keys(&part("recovery_key_ids"), &volume.recovery_key_ids)?,
+        recovery_keys_complete: volume.recovery_keys_complete,
         proven: volume
             .proven_key
             .map(|proven| verified_key(&part("proven_key"), &proven))

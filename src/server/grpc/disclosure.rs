@@ -9,7 +9,7 @@ use holdfast_core::domain::{
 };
 use holdfast_proto::v1;
 use holdfast_state::{
-    Accepted, Approval, ApprovalState, CommandBody, DecideApproval, MassRecovery,
+    Accepted, Approval, ApprovalState, CommandBody, DecideApproval, Mark, MassRecovery,
     ProposeMassRecovery, RequestApproval, SetDisclosurePolicy,
 };
 
@@ -63,7 +63,7 @@ impl Api {
         page: Page<ApprovalId>,
     ) -> Result<v1::ListApprovalsResponse, ServiceError> {
         let found = self.context.approvals(&permit, page.after, page.limit()).await?;
-        let (approvals, next_page_token) = page.cut(&found, encode_approval, |found| found.id);
+        let (approvals, next_page_token) = page.cut(&found, encode_approval, |found| found.0.id);
         Ok(v1::ListApprovalsResponse { approvals, next_page_token })
     }
 
@@ -198,7 +198,7 @@ fn number(number: u64) -> Result<u64, FieldError> {
     if number == 0 { Err(FieldError::new("number", "must be 1 or more")) } else { Ok(number) }
 }
 
-fn encode_approval(approval: &Approval) -> v1::Approval {
+fn encode_approval((approval, lost): &(Approval, Option<Mark>)) -> v1::Approval {
     use v1::ApprovalState as State;
     let (state, used_at) = match approval.state {
         ApprovalState::Pending => (State::Pending, None),
@@ -212,6 +212,7 @@ fn encode_approval(approval: &Approval) -> v1::Approval {
         protector_id: approval.key.protector.to_string(),
         version: approval.key.version.get(),
         device_id: approval.device.to_string(),
+        device_lost: lost.as_ref().map(encode::mark),
         volume_id: approval.volume.to_string(),
         requester: approval.requester.to_string(),
         requested_at_ms: approval.requested_at.as_millis(),

@@ -1,9 +1,10 @@
 //! Converts types of `domain` to the wire messages that several services share.
 
 use bytes::Bytes;
-use holdfast_core::domain::{GroupName, Timestamp, User, VolumeCompliance};
+use holdfast_core::domain::{GroupName, KeyStatus, Timestamp, User, VolumeCompliance};
 use holdfast_proto::v1;
-use holdfast_state::{AuditPosition, KeySummary, Position};
+use holdfast_state::query::ReportedKey;
+use holdfast_state::{AuditPosition, KeySummary, Mark, Position};
 
 pub(super) use super::enums::encode::*;
 
@@ -46,11 +47,39 @@ pub(super) fn compliance(volume: &VolumeCompliance) -> v1::VolumeCompliance {
         cipher_strength: volume.strength.map_or(0, |strength| cipher_strength(strength).into()),
         unlock_methods: volume.unlocks.iter().map(|way| unlock_method(*way).into()).collect(),
         recovery_key_ids: volume.recovery_keys.iter().map(ToString::to_string).collect(),
+        recovery_keys_complete: volume.recovery_keys_complete,
         proven_key: volume.proven.map(|proven| v1::ProvenKey {
             protector_id: proven.protector.to_string(),
             version: proven.version.get(),
             proven_at_ms: proven.at.as_millis(),
         }),
+    }
+}
+
+/// Encodes who put a device into a state, when and why.
+pub(super) fn mark(mark: &Mark) -> v1::Mark {
+    let (by, reason) = (mark.by.to_string(), mark.reason.to_string());
+    v1::Mark { by, at_ms: mark.at.as_millis(), reason }
+}
+
+/// Encodes a key's status. The time of a verification has a field of its own.
+pub(super) const fn key_status(status: KeyStatus) -> v1::KeyStatus {
+    match status {
+        KeyStatus::Verified(_) => v1::KeyStatus::Verified,
+        KeyStatus::NotVerified => v1::KeyStatus::NotVerified,
+        KeyStatus::Superseded => v1::KeyStatus::Superseded,
+        KeyStatus::NotOnVolume => v1::KeyStatus::NotOnVolume,
+        KeyStatus::Imported => v1::KeyStatus::Imported,
+    }
+}
+
+/// Encodes a key that a device has reported, but that is not stored.
+pub(super) fn missing_key(key: &ReportedKey) -> v1::MissingKey {
+    v1::MissingKey {
+        protector_id: key.protector.to_string(),
+        device_id: key.device.to_string(),
+        host_name: key.host_name.to_string(),
+        mount_point: key.mount_point.to_string(),
     }
 }
 
@@ -63,7 +92,10 @@ pub(super) fn key_summary(key: &KeySummary) -> v1::KeySummary {
         volume_id: key.volume.to_string(),
         protector_kind: protector_kind(key.protector_kind).into(),
         volume_kind: volume_kind(key.volume_kind).into(),
-        state: key_state(key.state).into(),
+        status: key_status(key.status).into(),
+        verified_at_ms: millis(key.status.verified_at()),
+        rotation_due: key.rotation_due,
+        volume_gone: key.volume_gone,
         escrowed_at_ms: key.escrowed_at.as_millis(),
         disclosed_at_ms: millis(key.disclosed_at),
         has_key_package: key.has_package,
@@ -71,6 +103,7 @@ pub(super) fn key_summary(key: &KeySummary) -> v1::KeySummary {
         users: users(&key.users),
         device_shared: key.device_shared,
         device_denied: key.device_denied,
+        device_lost: key.device_lost.as_ref().map(mark),
         imported_by: key.imported_by.as_ref().map(ToString::to_string).unwrap_or_default(),
     }
 }

@@ -16,9 +16,9 @@ use super::api::{Api, serve};
 use super::authorizer::{ApiRequest, ChangeRequest, RequestAuthorizer, ask};
 use super::page::Page;
 use super::{decode, encode};
-use holdfast_service::{AgentCaView, EnrolmentService, ServiceError};
+use holdfast_service::{AgentCaView, EnrolmentService, ExpiredRenewal, ServiceError};
 
-/// The gRPC service of the enrolment port, for devices that have a token but no certificate yet.
+/// The gRPC service of the enrolment port, for devices that have no valid certificate.
 pub(super) struct EnrolmentApi {
     pub(super) gate: RequestAuthorizer,
     pub(super) service: EnrolmentService,
@@ -41,6 +41,22 @@ impl EnrolmentApi {
             chain: issued.chain.into(),
         })
     }
+
+    async fn handle_expired_renewal(
+        &self,
+        request: Request<v1::RenewExpiredCertificateRequest>,
+    ) -> Result<v1::RenewExpiredCertificateResponse, ServiceError> {
+        let peer = request.extensions().get::<PeerCertificates>();
+        let address = peer.map(|peer| peer.remote().ip().to_canonical());
+        let renewal = request.into_inner().read()?;
+        tracing::Span::current().record("action", "RenewExpiredCertificate");
+        let issued = self.service.renew_expired(&renewal, address).await?;
+        Ok(v1::RenewExpiredCertificateResponse {
+            not_after_ms: issued.not_after.as_millis(),
+            position: Some(encode::position(issued.position)),
+            chain: issued.chain.into(),
+        })
+    }
 }
 
 #[tonic::async_trait]
@@ -50,6 +66,14 @@ impl Enrolment for EnrolmentApi {
         request: Request<v1::EnrolRequest>,
     ) -> Result<Response<v1::EnrolResponse>, Status> {
         let answer = self.handle_enrol(request).await;
+        answer.map(Response::new).map_err(|error| self.gate.status(error))
+    }
+
+    async fn renew_expired_certificate(
+        &self,
+        request: Request<v1::RenewExpiredCertificateRequest>,
+    ) -> Result<Response<v1::RenewExpiredCertificateResponse>, Status> {
+        let answer = self.handle_expired_renewal(request).await;
         answer.map(Response::new).map_err(|error| self.gate.status(error))
     }
 }
@@ -137,6 +161,16 @@ ask!(
 ask!(v1::RenewCertificateRequest, (RequestId, Option<DeviceId>, Bytes), |request| {
     let id = decode::request_id(&request.request_id)?;
     Ok((id, decode::optional_id("device_id", &request.device_id)?, request.csr))
+});
+
+ask!(v1::RenewExpiredCertificateRequest, ExpiredRenewal, |request| {
+    Ok(ExpiredRenewal {
+        request_id: decode::request_id(&request.request_id)?,
+        device: decode::id("device_id", &request.device_id)?,
+        certificate: request.certificate,
+        csr: request.csr,
+        signature: request.signature,
+    })
 });
 
 ask!(v1::CreateAgentCaRequest, (RequestId, u32), |request| {

@@ -2,11 +2,11 @@
 //! generated from one list.
 
 use holdfast_core::domain::{
-    CipherStrength, ComplianceStatus, EncryptionState, FieldError, KeyState, ProtectorKind, Role,
+    CipherStrength, ComplianceStatus, EncryptionState, FieldError, MatchKind, ProtectorKind, Role,
     UnlockMethod, VolumeKind,
 };
 use holdfast_proto::v1;
-use holdfast_state::ExemptionState;
+use holdfast_state::{DeviceState, ExemptionState};
 
 /// Expands to the domain enum's variant, which has the same name as the API's unless another name
 /// is given.
@@ -55,8 +55,8 @@ words! {
     }
     /// Converts a volume kind between its domain and protobuf enums.
     volume_kind: VolumeKind { OperatingSystem, FixedData, RemovableData }
-    /// Converts a recovery key's state between its domain and protobuf enums.
-    key_state: KeyState { Active, Disclosed, RotationDue, Superseded }
+    /// Converts the attribute that a search matched between its domain and protobuf enums.
+    match_kind: MatchKind { HostName, SerialNumber, VolumeId, FormerHostName }
     /// Converts a user's role between its domain and protobuf enums.
     role: Role { HelpDesk, AdvancedHelpDesk, ReportReader, Auditor, Administrator, DataMigration }
     /// Converts a device's compliance status between its domain and protobuf enums.
@@ -72,6 +72,8 @@ words! {
         RecoveryKey, Tpm, TpmPin, TpmStartupKey, TpmPinStartupKey, Password, ExternalKey, SmartCard,
         Fido2, Network, Other,
     }
+    /// Converts a device's state between its domain and protobuf enums.
+    device_state: DeviceState { Active, Retired, Unmanaged, Merged, Lost, Hold }
     /// Converts an exemption's state between its domain and protobuf enums.
     exemption_state: ExemptionState { Requested, Approved, Refused }
 }

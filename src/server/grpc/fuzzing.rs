@@ -3,15 +3,19 @@
 
 use super::authorizer::is_valid;
 
-pub(crate) use super::admin::fuzz as admin;
 pub(crate) use super::cluster::fuzz as cluster;
 pub(crate) use super::escrow::fuzz as escrow;
 pub(crate) use super::operator::fuzz as operator;
 pub(crate) use super::recovery::fuzz as recovery;
 
-/// Fuzzes the requests of `DisclosureService` and `ChangeService`.
+/// Fuzzes the requests of `AdminService`, `DeviceService` and `SettingsService`.
+pub(crate) fn admin(bytes: &[u8]) -> bool {
+    super::admin::fuzz(bytes) | super::device::fuzz(bytes) | super::settings::fuzz(bytes)
+}
+
+/// Fuzzes the requests of `DisclosureService`, `ChangeService` and `ErasureService`.
 pub(crate) fn disclosure(bytes: &[u8]) -> bool {
-    super::disclosure::fuzz(bytes) | super::change::fuzz(bytes)
+    super::disclosure::fuzz(bytes) | super::change::fuzz(bytes) | super::erasure::fuzz(bytes)
 }
 
 /// Fuzzes the requests of `ComplianceService`, of the compliance policy, and of reports.
@@ -28,10 +32,12 @@ pub(crate) fn audit(bytes: &[u8]) -> bool {
         | is_valid::<holdfast_proto::v1::RunRecoveryAuditRequest>(bytes)
 }
 
-/// Fuzzes `Enrol`, which devices call without a certificate, and the requests of
-/// `CertificateService`.
+/// Fuzzes the requests of `EnrolmentService`, which devices call without a valid certificate, and
+/// those of `CertificateService`.
 pub(crate) fn enrolment(bytes: &[u8]) -> bool {
-    is_valid::<holdfast_proto::v1::EnrolRequest>(bytes) | super::enrolment::fuzz(bytes)
+    is_valid::<holdfast_proto::v1::EnrolRequest>(bytes)
+        | is_valid::<holdfast_proto::v1::RenewExpiredCertificateRequest>(bytes)
+        | super::enrolment::fuzz(bytes)
 }
 
 #[cfg(test)]

@@ -15,14 +15,18 @@ mod change;
 mod cluster;
 mod compliance;
 mod decode;
+mod deletion;
+mod device;
 mod disclosure;
 mod encode;
 mod enrolment;
 mod enums;
+mod erasure;
 mod escrow;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod fuzzing;
 mod guard;
+mod links;
 mod observe;
 mod operator;
 mod page;
@@ -31,10 +35,12 @@ mod policy;
 mod recovery;
 mod report;
 mod routes;
+mod settings;
 mod status;
 #[cfg(test)]
 mod tests;
 mod unseal;
+mod users;
 
 pub use backup::manifest;
 pub use bearer::{BearerAuth, BearerAuthLayer, TokenMetrics, on_behalf_of};

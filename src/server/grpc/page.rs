@@ -3,8 +3,8 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use holdfast_core::domain::{
-    ApprovalId, ComplianceStatus, DenialSubject, DeviceId, FieldError, KeyVersion, OperatorName,
-    ProtectorId, Role, Timestamp, TokenId, User, limits,
+    ApprovalId, ComplianceStatus, DenialSubject, DeviceId, ExemptionSubject, FieldError,
+    KeyVersion, OperatorName, ProtectorId, Role, Timestamp, TokenId, User, limits,
 };
 use holdfast_state::KeyRef;
 use holdfast_state::report::{DeviceCursor, Order};
@@ -149,21 +149,30 @@ impl PageCursor for u64 {
     }
 }
 
-/// The page cursor for listing exemptions: the device scope and user of the last one returned.
-impl PageCursor for (Option<DeviceId>, User) {
+/// The page cursor for listing exemptions: the device scope and subject of the last one returned.
+impl PageCursor for (Option<DeviceId>, ExemptionSubject) {
     const KIND: u8 = 10;
 
     fn write(&self) -> Vec<u8> {
-        let (scope, user) = self;
+        let (scope, subject) = self;
         let scope = scope.map(|device| device.to_string()).unwrap_or_default();
-        [&scope, user.domain(), user.name()].join("\0").into_bytes()
+        let subject = match subject {
+            ExemptionSubject::User(user) => [user.domain(), user.name()].join("\0"),
+            ExemptionSubject::Device => "device".to_owned(),
+            ExemptionSubject::Volume(volume) => volume.to_string(),
+        };
+        [scope, subject].join("\0").into_bytes()
     }
 
     fn read(bytes: &[u8]) -> Option<Self> {
-        let (scope, user) = std::str::from_utf8(bytes).ok()?.split_once('\0')?;
+        let (scope, subject) = std::str::from_utf8(bytes).ok()?.split_once('\0')?;
         let scope = if scope.is_empty() { None } else { Some(scope.parse().ok()?) };
-        let (domain, name) = user.split_once('\0')?;
-        Some((scope, User::new(domain, name).ok()?))
+        let subject = match subject.split_once('\0') {
+            Some((domain, name)) => ExemptionSubject::User(User::new(domain, name).ok()?),
+            None if subject == "device" => ExemptionSubject::Device,
+            None => ExemptionSubject::Volume(subject.parse().ok()?),
+        };
+        Some((scope, subject))
     }
 }
 
@@ -286,10 +295,12 @@ mod tests {
         assert_round_trip(&[key], &["x", "BQ", &encode(&[5; 16]), &of_devices]);
         assert_round_trip(&[7_u64], &["x", "AAAA", "CQ", &of_devices]);
         let scopes = [None, Some(DeviceId::from_bytes([7; 16]))];
-        assert_round_trip(
-            &scopes.map(|scope| (scope, User::new("CORP", "eve").unwrap())),
-            &["x", "Cg", "CgA", &of_devices],
-        );
+        let eve = ExemptionSubject::User(User::new("CORP", "eve").unwrap());
+        let volume = ExemptionSubject::Volume(holdfast_core::domain::VolumeId::from_bytes([7; 16]));
+        for subject in [eve, ExemptionSubject::Device, volume] {
+            let cursors = scopes.map(|scope| (scope, subject.clone()));
+            assert_round_trip(&cursors, &["x", "Cg", "CgA", &of_devices]);
+        }
         let mark = DeviceCursor {
             id: device,
             last_contact: Timestamp::from_millis(7),

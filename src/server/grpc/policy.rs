@@ -1,7 +1,9 @@
 //! `holdfast.v1.PolicyService`: the compliance policy and the exemptions from it.
 
 use holdfast_auth::Permit;
-use holdfast_core::domain::{CompliancePolicy, DeviceId, FieldError, PolicyText, User, limits};
+use holdfast_core::domain::{
+    CompliancePolicy, DeviceId, ExemptionSubject, FieldError, PolicyText, limits,
+};
 use holdfast_proto::v1;
 use holdfast_state::{
     CommandBody, DecideExemption, ExemptionRecord, RequestExemption, SetCompliancePolicy,
@@ -36,12 +38,12 @@ impl Api {
     async fn exemptions(
         &self,
         permit: Permit,
-        page: Page<(Option<DeviceId>, User)>,
+        page: Page<(Option<DeviceId>, ExemptionSubject)>,
     ) -> Result<v1::ListExemptionsResponse, ServiceError> {
         let (after, limit) = (page.after.clone(), page.limit());
         let found = self.context.exemptions(&permit, after, limit).await?;
         let (exemptions, next_page_token) =
-            page.cut(&found, encode_exemption, |found| (found.scope(), found.user.clone()));
+            page.cut(&found, encode_exemption, |found| (found.scope(), found.subject.clone()));
         Ok(v1::ListExemptionsResponse { exemptions, next_page_token })
     }
 }
@@ -58,7 +60,8 @@ fn encode_policy(policy: &VisiblePolicy) -> v1::CompliancePolicy {
 
 fn encode_exemption(exemption: &ExemptionRecord) -> v1::Exemption {
     v1::Exemption {
-        user: Some(encode::user(&exemption.user)),
+        user: exemption.subject.user().map(encode::user),
+        volume_id: exemption.subject.volume().map(|id| id.to_string()).unwrap_or_default(),
         state: encode::exemption_state(exemption.state).into(),
         until_ms: exemption.until.as_millis(),
         by: exemption.by.to_string(),
@@ -66,6 +69,22 @@ fn encode_exemption(exemption: &ExemptionRecord) -> v1::Exemption {
         reason: exemption.reason.to_string(),
         device_id: exemption.device.map(|device| device.to_string()).unwrap_or_default(),
         device_only: exemption.device_only,
+    }
+}
+
+/// Decodes the subject of an exemption: the user if there is one, otherwise the volume or device.
+fn subject(
+    user: Option<v1::User>,
+    device: Option<DeviceId>,
+    volume_id: &str,
+) -> Result<ExemptionSubject, FieldError> {
+    match (user, device, decode::optional_id("volume_id", volume_id)?) {
+        (Some(user), _, None) => decode::named_user(user).map(ExemptionSubject::User),
+        (Some(_), _, Some(_)) => Err(FieldError::new("volume_id", "must be empty for a user")),
+        (None, Some(_), None) => Ok(ExemptionSubject::Device),
+        (None, Some(_), Some(volume)) => Ok(ExemptionSubject::Volume(volume)),
+        (None, None, None) => Err(FieldError::new("user", "is missing: name a user or a device")),
+        (None, None, Some(_)) => Err(FieldError::new("device_id", "is required for a volume")),
     }
 }
 
@@ -86,9 +105,10 @@ impl ApiRequest for v1::RequestExemptionRequest {
 
     fn read(self) -> Result<Self::DecodedRequest, ServiceError> {
         let id = decode::request_id(&self.request_id)?;
+        let device = decode::optional_id("device_id", &self.device_id)?;
         let request = RequestExemption {
-            user: decode::named_user(decode::required("user", self.user)?)?,
-            device: decode::optional_id("device_id", &self.device_id)?,
+            subject: subject(self.user, device, &self.volume_id)?,
+            device,
             reason: decode::required_reason(self.reason)?,
         };
         Ok((id, CommandBody::RequestExemption(request)))
@@ -106,8 +126,14 @@ ask!(v1::DecideExemptionRequest, ChangeRequest, |request| {
         let what = format!("must be 1 to {}", limits::MAX_EXEMPTION_DAYS);
         return Err(FieldError::new("days", what).into());
     }
+    let device = decode::optional_id("device_id", &request.device_id)?;
+    if request.user.is_some() && device.is_some() {
+        let what = "must be empty for a user, whose exemption applies to all their devices";
+        return Err(FieldError::new("device_id", what).into());
+    }
     let decide = DecideExemption {
-        user: decode::named_user(decode::required("user", request.user)?)?,
+        subject: subject(request.user, device, &request.volume_id)?,
+        device,
         approve: request.approve,
         days,
         reason: decode::required_reason(request.reason)?,
@@ -115,6 +141,6 @@ ask!(v1::DecideExemptionRequest, ChangeRequest, |request| {
     Ok((id, CommandBody::DecideExemption(decide)))
 });
 
-ask!(v1::ListExemptionsRequest, Page<(Option<DeviceId>, User)>, |request| {
+ask!(v1::ListExemptionsRequest, Page<(Option<DeviceId>, ExemptionSubject)>, |request| {
     Ok(Page::read(request.page_size, &request.page_token)?)
 });

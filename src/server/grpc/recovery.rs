@@ -4,14 +4,15 @@
 use bytes::Bytes;
 use holdfast_auth::Permit;
 use holdfast_core::domain::{
-    DeviceId, KeyVersion, ProtectorId, REASONS, Reason, RequestId, VolumeId,
+    DeviceId, KeyVersion, ProtectorId, REASONS, Reason, RequestId, SearchTerm, VolumeId,
 };
 use holdfast_proto::v1;
 use holdfast_proto::v1::find_keys_request::Query;
-use holdfast_state::{Accepted, CommandBody, Disclose, FindQuery, KeyRef, KeySummary};
+use holdfast_state::{Accepted, CommandBody, DeviceMatch, Disclose, FindQuery, KeyRef, KeySummary};
 
 use super::api::{Api, serve};
 use super::authorizer::{ApiRequest, ChangeRequest, ask};
+use super::deletion::encode_deleted_key;
 use super::page::{MessageBudget, Page};
 use super::{decode, encode};
 use holdfast_service::{Disclosure, ProposalResult, ServiceError};
@@ -31,12 +32,19 @@ impl Api {
         permit: Permit,
         (id, find): ChangeRequest,
     ) -> Result<v1::FindKeysResponse, ServiceError> {
-        let prefix = match &find {
-            CommandBody::FindKeys(FindQuery::Prefix(prefix)) => Some(*prefix),
-            _ => None,
-        };
+        let search =
+            if let CommandBody::FindKeys(search) = &find { search.key_id_query() } else { None };
         let mut found = encode_found(&self.context.propose(&permit, id, find).await?)?;
-        if let Some(prefix) = prefix.filter(|_| found.keys.is_empty()) {
+        let Some(search) = search.filter(|_| found.keys.is_empty()) else { return Ok(found) };
+        let missing = self.recovery.missing_keys(&permit, search.clone()).await?;
+        found.missing = missing.iter().map(encode::missing_key).collect();
+        found.deleted =
+            self.context.deleted_keys(&permit, &search)?.iter().map(encode_deleted_key).collect();
+        // An id that a device has reported, or that was deleted, was not misheard.
+        if let FindQuery::Prefix(prefix) = search
+            && missing.is_empty()
+            && found.deleted.is_empty()
+        {
             let others = self.recovery.sound_alike(&permit, prefix).await?;
             found.sound_alike = others.iter().map(ToString::to_string).collect();
         }
@@ -99,6 +107,7 @@ ask!(v1::FindKeysRequest, ChangeRequest, |request| {
     let query = match decode::required("query", request.query)? {
         Query::KeyIdPrefix(text) => FindQuery::Prefix(decode::id("key_id_prefix", &text)?),
         Query::KeyId(text) => FindQuery::Protector(decode::id("key_id", &text)?),
+        Query::Term(text) => FindQuery::Term(SearchTerm::new("term", &text)?),
         Query::DeviceId(text) => FindQuery::Device(decode::id("device_id", &text)?),
         Query::Volume(volume) => FindQuery::Volume(
             decode::id("volume.device_id", &volume.device_id)?,
@@ -158,10 +167,12 @@ impl ApiRequest for v1::ListReasonsRequest {
 
 /// Encodes the result of a key search as a `FindKeys` response, truncated to fit in one message.
 pub(super) fn encode_found(answer: &ProposalResult) -> Result<v1::FindKeysResponse, ServiceError> {
-    let Accepted::Found { keys: found, truncated } = &answer.accepted else {
+    let Accepted::Found { keys: found, devices, truncated } = &answer.accepted else {
         return Err(ServiceError::Unexpected("a search has another answer"));
     };
     let mut budget = MessageBudget::default();
+    // The devices are few and small, so they always fit.
+    let devices = devices.iter().map(encode_match).filter(|one| budget.try_add(one)).collect();
     let keys = found.iter().map(encode::key_summary);
     let keys: Vec<_> = keys.take_while(|key| budget.try_add(key)).collect();
     Ok(v1::FindKeysResponse {
@@ -170,7 +181,20 @@ pub(super) fn encode_found(answer: &ProposalResult) -> Result<v1::FindKeysRespon
         audit: Some(encode::audit_head(&answer.audit)),
         position: Some(encode::position(answer.position)),
         sound_alike: Vec::new(),
+        missing: Vec::new(),
+        deleted: Vec::new(),
+        devices,
     })
+}
+
+fn encode_match(found: &DeviceMatch) -> v1::DeviceMatch {
+    v1::DeviceMatch {
+        device_id: found.device.to_string(),
+        host_name: found.host_name.to_string(),
+        matched_by: encode::match_kind(found.kind).into(),
+        first_seen_ms: found.first_seen.as_millis(),
+        last_contact_ms: found.last_contact.as_millis(),
+    }
 }
 
 /// Encodes a key's metadata for self-service. The device's users are omitted, because the caller

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
 use holdfast_auth::Operation;
 use holdfast_core::domain::{
-    AuditRecord, CompliancePolicy, FieldError, PolicyText, Timestamp, ViolationCodes, limits,
+    CompliancePolicy, FieldError, PolicyText, Timestamp, User, ViolationCodes, limits,
 };
 use holdfast_core::report::{Cell, Cells, Csv, LineSink, Report};
 use holdfast_proto::v1;
@@ -55,7 +55,10 @@ impl ReportService for Api {
     ) -> Result<Response<AuditParts>, Status> {
         let v1::RunRecoveryAuditRequest { stale, csv, .. } = *request.get_ref();
         let begin = |permit, (query, filter): (RecoveryAuditFilter, AuditFilter)| async move {
-            Ok((query, self.audit.list(&permit, filter, stale).await?))
+            let listing = self.audit.list(&permit, filter, stale).await?;
+            let merged = self.context.merged_into_named(&query.computer).await?;
+            let user_domains = self.context.user_domains()?;
+            Ok((RecoveryAuditFilter { merged, user_domains, ..query }, listing))
         };
         let begun = self.gate.call(request, Operation::RunRecoveryAudit, begin).await?;
         let parts = if csv { audit_parts::<Csv> } else { audit_parts::<Cells> };
@@ -156,6 +159,7 @@ fn audit_parts<F: WireFormat>(
     Box::pin(async_stream::try_stream! {
         yield v1::RunReportResponse {
             applied_index: listing.head.read.applied_index,
+            archived_sequence: listing.head.archived.map_or(0, |last| last.sequence),
             age_ms: encode::age_ms(listing.head.read.age),
             time_ms: now.as_millis(),
             linearizable: !stale,
@@ -177,17 +181,9 @@ async fn requests<L: LineSink>(
     query: &RecoveryAuditFilter,
     listing: &mut Listing,
 ) -> Result<Option<L>, ServiceError> {
-    let Some(mut records) = listing.next_page().await? else { return Ok(None) };
-    // Drop irrelevant records first, so that no device is looked up for escrow records, which make
-    // up most of the audit log.
-    records.retain(RecoveryAuditFilter::covers);
-    let names = listing.host_names(&records).await?;
-    let line = |record: &AuditRecord| {
-        let name = record.device.and_then(|device| names.get(&device));
-        query.line(record, name.map_or("", |name| name.as_str()))
-    };
+    let Some(records) = listing.next_page().await? else { return Ok(None) };
     let mut lines = L::default();
-    records.iter().filter_map(line).for_each(|line| lines.line(line));
+    records.iter().filter_map(|record| query.line(record)).for_each(|line| lines.line(line));
     Ok(Some(lines))
 }
 
@@ -207,6 +203,8 @@ impl ApiRequest for v1::RunRecoveryAuditRequest {
             helpdesk_user: decode::name("helpdesk_user", self.helpdesk_user)?.to_string(),
             end_user: decode::name("end_user", self.end_user)?.to_string(),
             computer: decode::name("computer", self.computer)?.to_string(),
+            merged: Default::default(),
+            user_domains: Default::default(),
             successful,
             key_type: key_type.map(|is_key| if is_key { KeyType::Password } else { KeyType::Id }),
         };
@@ -267,7 +265,7 @@ impl ApiRequest for v1::RunReportRequest {
             status => Some(decode::compliance_status("compliance_status", status)?),
         };
         if self.reason.is_some_and(|code| code >= ViolationCodes::COUNT) {
-            return Err(FieldError::new("reason", "must be a code from 0 to 16").into());
+            return Err(FieldError::new("reason", "must be a code from 0 to 17").into());
         }
         let order = match v1::ReportOrder::try_from(self.order) {
             Ok(v1::ReportOrder::Unspecified) => Order::Name,
@@ -282,11 +280,8 @@ impl ApiRequest for v1::RunReportRequest {
             return Err(FieldError::new("page_token", "is of a report in another order").into());
         }
         let limit = if self.page_size == 0 { usize::MAX } else { page.size };
-        // Devices report users as DOMAIN\name.
-        let user = match self.user.split_once('@') {
-            Some((name, domain)) => format!("{domain}\\{name}"),
-            None => self.user,
-        };
+        // The report table holds users as DOMAIN\name.
+        let user = self.user.parse::<User>().map_or(self.user, |user| user.to_string());
         let filter = Filter {
             status,
             code: self.reason,

@@ -13,13 +13,16 @@ use holdfast_proto::v1::certificate_service_server::CertificateServiceServer;
 use holdfast_proto::v1::change_service_server::ChangeServiceServer;
 use holdfast_proto::v1::cluster_service_server::ClusterServiceServer;
 use holdfast_proto::v1::compliance_service_server::ComplianceServiceServer;
+use holdfast_proto::v1::device_service_server::DeviceServiceServer;
 use holdfast_proto::v1::disclosure_service_server::DisclosureServiceServer;
 use holdfast_proto::v1::enrolment_service_server::EnrolmentServiceServer;
+use holdfast_proto::v1::erasure_service_server::ErasureServiceServer;
 use holdfast_proto::v1::escrow_service_server::EscrowServiceServer;
 use holdfast_proto::v1::operator_service_server::OperatorServiceServer;
 use holdfast_proto::v1::policy_service_server::PolicyServiceServer;
 use holdfast_proto::v1::recovery_service_server::RecoveryServiceServer;
 use holdfast_proto::v1::report_service_server::ReportServiceServer;
+use holdfast_proto::v1::settings_service_server::SettingsServiceServer;
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
 use tokio::sync::watch;
@@ -87,11 +90,14 @@ pub fn routes(services: Services) -> Routes {
         AuditServiceServer,
         BackupServiceServer,
         AdminServiceServer,
+        DeviceServiceServer,
         CertificateServiceServer,
         ClusterServiceServer,
         OperatorServiceServer,
         DisclosureServiceServer,
         ChangeServiceServer,
+        SettingsServiceServer,
+        ErasureServiceServer,
         ReportServiceServer
     )
 }

@@ -132,7 +132,10 @@ fn map_service_error(error: &ServiceError, now: Timestamp) -> StatusBuilder {
         ServiceError::Rejected(rejection) => map_rejection(rejection, now),
         ServiceError::ChangePending(held) => StatusBuilder::precondition("CHANGE_PENDING", "change", error)
             .with("change_id", held.id)
-            .with("effective_ms", held.effective_at),
+            .with(if held.needs_approval { "expires_ms" } else { "effective_ms" }, held.effective_at),
+        ServiceError::DeletedMeanwhile => {
+            StatusBuilder::new(Code::Unavailable, "DELETED_MEANWHILE", error).retry(SHORT_RETRY_DELAY)
+        }
         ServiceError::TooManyRecords { wait } => {
             StatusBuilder::quota(TOO_MANY_RECORDS, "records", error).retry(*wait)
         }

@@ -60,7 +60,7 @@ impl Delivery {
     pub(crate) async fn step(&mut self, context: &Context) -> Result<bool, ServiceError> {
         let mut taken = 0;
         // Not from the replicated position: another leader may have moved it past undelivered mail.
-        for (record, _) in context.records_after(self.read).await? {
+        for record in context.records_after(self.read).await? {
             if is_disclosure(&record) {
                 let Some(dropped) = self.outbox.reserve() else { break };
                 for (sequence, mail) in dropped {
@@ -78,7 +78,7 @@ impl Delivery {
 
     fn queue(&mut self, context: &Context, record: &AuditRecord) -> Result<(), ServiceError> {
         let (host_name, users) = context.affected_host_and_users(record)?;
-        let mails = self.mailer.compose(record, &host_name, &users);
+        let mails = self.mailer.compose(record, &host_name, &users, &context.mail_domains()?);
         self.outbox.add(record.sequence, mails, Instant::now());
         Ok(())
     }

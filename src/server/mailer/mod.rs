@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_core::domain::{Actor, AuditAction, AuditOutcome, AuditRecord, Text, User};
+use holdfast_core::domain::{
+    Actor, AuditAction, AuditOutcome, AuditRecord, Text, User, UserDomains,
+};
 use holdfast_core::fs::text;
 use holdfast_core::settings::{ConfigError, invalid_setting};
 use lettre::message::Mailbox;
@@ -98,10 +100,23 @@ impl Mailer {
         Ok(Self { transport: builder.build(), from, addresses })
     }
 
+    /// Returns the address template of the user's domain under any of its names. A name that
+    /// matches several templates may belong to several people, and has none.
+    fn template(&self, user: &User, domains: &UserDomains) -> Option<&String> {
+        self.addresses.get(&user.domain().to_ascii_lowercase()).or_else(|| {
+            let mut matching = self.addresses.iter().filter(|(domain, _)| {
+                let named = User::new(domain.as_str(), user.name());
+                named.is_ok_and(|named| domains.is_same_person(&named, user))
+            });
+            let (_, first) = matching.next()?;
+            matching.all(|(_, other)| other == first).then_some(first)
+        })
+    }
+
     /// Returns a user's mail address. Returns `None` if their domain has no template, or their name
     /// cannot be part of an address.
-    fn address(&self, user: &User) -> Option<Mailbox> {
-        let rule = self.addresses.get(&user.domain().to_ascii_lowercase())?;
+    fn address(&self, user: &User, domains: &UserDomains) -> Option<Mailbox> {
+        let rule = self.template(user, domains)?;
         // The device chooses the name. Quotes, brackets and `+` would let it put text into the
         // header, and with `%` or `!` mail servers route to another domain.
         let is_plain =
@@ -121,7 +136,13 @@ impl Mailer {
     }
 
     /// Returns the mail about a disclosure, one for each distinct address of `users`.
-    fn compose(&self, record: &AuditRecord, host_name: &Text, users: &[User]) -> Vec<Mail> {
+    fn compose(
+        &self,
+        record: &AuditRecord,
+        host_name: &Text,
+        users: &[User],
+        domains: &UserDomains,
+    ) -> Vec<Mail> {
         // Only the first label, because mail clients turn a name with dots into a link. Imported
         // names were never checked as host names.
         let host_name = Text::host_name_lossy(host_name.as_str());
@@ -132,8 +153,9 @@ impl Mailer {
         let subject: Arc<str> = format!("The recovery key of {computer} was shown").into();
         let body: Arc<str> = body(record, &computer).into();
         let mut mails: Vec<Mail> = Vec::new();
-        for to in users.iter().filter_map(|user| self.address(user)) {
-            if mails.iter().all(|mail| mail.to != to) {
+        for to in users.iter().filter_map(|user| self.address(user, domains)) {
+            let is_other = |mail: &Mail| !mail.to.to_string().eq_ignore_ascii_case(&to.to_string());
+            if mails.iter().all(is_other) {
                 mails.push(Mail { to, subject: Arc::clone(&subject), body: Arc::clone(&body) });
             }
         }
@@ -193,6 +215,10 @@ mod tests {
     use super::*;
 
     fn address(rule: &str, name: &str) -> Option<String> {
+        address_in(rule, "corp", name)
+    }
+
+    fn address_in(rule: &str, domain: &str, name: &str) -> Option<String> {
         let config = MailConfig {
             server: "smtp://localhost".to_owned(),
             from: "holdfast@example.org".to_owned(),
@@ -200,8 +226,16 @@ mod tests {
             password_file: None,
             addresses: [("CORP".to_owned(), rule.to_owned())].into(),
         };
-        let address = Mailer::new(&config).unwrap().address(&User::new("corp", name).unwrap());
-        address.map(|address| address.to_string())
+        let (user, domains) = (User::new(domain, name).unwrap(), "corp.example".parse().unwrap());
+        Mailer::new(&config).unwrap().address(&user, &domains).map(|address| address.to_string())
+    }
+
+    #[test]
+    fn template_applies_to_every_spelling_of_its_domain() {
+        for domain in ["", "corp.example", "Corp"] {
+            assert_eq!(address_in("{name}@x.example", domain, "ivan").unwrap(), "ivan@x.example");
+        }
+        assert_eq!(address_in("{name}@x.example", "LAPTOP-7", "ivan"), None);
     }
 
     #[test]

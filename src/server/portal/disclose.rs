@@ -8,7 +8,7 @@ use axum::extract::{Path, State};
 use axum::response::IntoResponse as _;
 use holdfast_client::views::{ApprovalView, KeyView, key_of_path};
 use holdfast_client::wire;
-use holdfast_core::domain::{FieldError, User};
+use holdfast_core::domain::{FieldError, User, UserDomains};
 use holdfast_proto::v1;
 use http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use http::{HeaderValue, StatusCode};
@@ -79,10 +79,10 @@ impl DiscloseForm {
     /// Returns a warning if the key is for someone who is not a known user of the device. People
     /// borrow computers, so the warning is shown once and does not block the disclosure.
     fn warning(&self) -> Option<String> {
-        let user = wire::parse_user(self.user.trim()).ok()?;
+        let user = self.user.trim().parse::<User>().ok()?;
         let known: Vec<_> = self.known.lines().collect();
         let is_known =
-            |line: &&str| wire::parse_user(line).is_ok_and(|one| may_be_same_account(&one, &user));
+            |line: &&str| line.parse::<User>().is_ok_and(|one| may_be_same_account(&one, &user));
         if known.is_empty() || known.iter().any(is_known) || self.stranger == self.user {
             return None;
         }
@@ -96,13 +96,13 @@ impl DiscloseForm {
         if self.user.trim().is_empty() {
             return Ok(None);
         }
-        let user = wire::parse_user(self.user.trim())?;
+        let user: User = self.user.trim().parse()?;
         // Callers give their name without the domain, so complete it from the device's users shown
         // on the page.
         let is_it = |known: &User| {
             user.domain().is_empty() && known.name().eq_ignore_ascii_case(user.name())
         };
-        let mut known = self.known.lines().filter_map(|line| wire::parse_user(line).ok());
+        let mut known = self.known.lines().filter_map(|line| line.parse::<User>().ok());
         Ok(Some(wire::user(&known.find(is_it).unwrap_or(user))))
     }
 
@@ -136,11 +136,8 @@ impl DiscloseForm {
 /// Returns whether two names may refer to the same account. People may omit the domain or type its
 /// long name.
 fn may_be_same_account(one: &User, other: &User) -> bool {
-    let [a, b] = [one, other].map(|user| {
-        let domain = user.domain().split('.').next().unwrap_or_default();
-        (domain.to_ascii_lowercase(), user.name().to_ascii_lowercase())
-    });
-    a.1 == b.1 && (a.0 == b.0 || a.0.is_empty() || b.0.is_empty())
+    let domains = UserDomains::default();
+    domains.finds(one, other) || domains.finds(other, one)
 }
 
 /// The position of the disclosure in the Raft log.

@@ -1,5 +1,5 @@
-//! The search page: one field that accepts the key id shown by a locked machine, a host name or a
-//! user.
+//! The search page: one field that accepts the key id or LUKS UUID shown by a locked machine, a host
+//! name, a serial number or a user.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,8 +7,9 @@ use std::sync::Arc;
 use askama::Template;
 use axum::extract::{Path, Query, State};
 use axum::response::{IntoResponse as _, Redirect};
-use holdfast_client::views::{KeyView, key_of_path};
-use holdfast_core::domain::{KeyIdPrefix, ProtectorId, REASONS, ReasonCode};
+use holdfast_client::console::time;
+use holdfast_client::views::{DeletedKeyView, DeviceView, KeyView, MissingKeyView, key_of_path};
+use holdfast_core::domain::{REASONS, ReasonCode, SearchTerm};
 use holdfast_proto::v1;
 use holdfast_proto::v1::find_keys_request::Query as KeyQuery;
 use serde::{Deserialize, Serialize};
@@ -19,7 +20,7 @@ use super::frame::Frame;
 use super::person::PortalUser;
 use super::response::{Failure, HandlerResult, show};
 
-/// The report in which the portal searches for devices by host name or user.
+/// The report in which the portal searches for devices by part of a host name, or by user.
 const REPORT: &str = "computer-compliance";
 const COLUMNS: [&str; 4] = ["Device ID", "Computer Name", "Device Users", "Last Contact"];
 
@@ -29,13 +30,28 @@ pub(super) struct Search {
     q: String,
 }
 
-/// A device in the results of a portal search by host name or user.
+/// A device in the results of a portal search.
 #[derive(Debug, Serialize)]
 struct FoundDevice {
     device_id: String,
     host_name: String,
     users: String,
     last_contact: String,
+    /// The attribute that matched, such as `serial-number`.
+    matched_by: &'static str,
+}
+
+impl From<v1::Device> for FoundDevice {
+    fn from(device: v1::Device) -> Self {
+        let device = DeviceView::from(device);
+        Self {
+            users: device.users.join(", "),
+            last_contact: time(device.last_contact_ms),
+            matched_by: device.matched_by.unwrap_or_default(),
+            device_id: device.device_id,
+            host_name: device.host_name,
+        }
+    }
 }
 
 #[derive(Template, Serialize)]
@@ -49,6 +65,10 @@ struct SearchPage {
     truncated: bool,
     /// Existing key id prefixes (eight digits) that sound like the searched one.
     sound_alike: Vec<String>,
+    /// The matching key ids that devices have reported, if no stored key matches.
+    missing: Vec<MissingKeyView>,
+    /// Keys with the searched id that were deleted deliberately.
+    deleted: Vec<DeletedKeyView>,
     devices: Vec<FoundDevice>,
 }
 
@@ -77,15 +97,6 @@ impl KeyPage {
     }
 }
 
-/// Parses a key id or prefix as people copy it: with braces and whitespace, in either case.
-fn key_query(text: &str) -> Option<KeyQuery> {
-    let bare: String = text.chars().filter(|c| !c.is_whitespace() && !"{}".contains(*c)).collect();
-    if let Ok(prefix) = bare.parse::<KeyIdPrefix>() {
-        return Some(KeyQuery::KeyIdPrefix(prefix.to_string()));
-    }
-    bare.parse::<ProtectorId>().ok().map(|id| KeyQuery::KeyId(id.to_string()))
-}
-
 impl Portal {
     async fn find_keys(
         &self,
@@ -97,28 +108,44 @@ impl Portal {
         Ok(self.recovery().find_keys(person.api_request(request)).await?.into_inner())
     }
 
-    /// Finds devices whose host name contains `text`, or that have `text` as a user.
-    async fn find_devices(
+    /// Returns the devices that match `term`, and whether more may match.
+    async fn matching_devices(
+        &self,
+        person: &PortalUser,
+        term: &SearchTerm,
+    ) -> Result<(Vec<FoundDevice>, bool), Failure> {
+        let request = v1::ListDevicesRequest { search: term.to_string(), ..Default::default() };
+        let mut page = self.admin().list_devices(person.api_request(request)).await?.into_inner();
+        page.devices.sort_by_key(|device| device.first_seen_ms);
+        let devices = page.devices.into_iter().map(FoundDevice::from).collect();
+        Ok((devices, !page.next_page_token.is_empty()))
+    }
+
+    /// Adds the devices whose host name contains `text`, or that have `text` as a user.
+    async fn add_similar_devices(
         &self,
         person: &PortalUser,
         text: &str,
-    ) -> Result<Vec<FoundDevice>, Failure> {
+        found: &mut Vec<FoundDevice>,
+    ) -> Result<(), Failure> {
         let report = || v1::RunReportRequest { report: REPORT.to_owned(), ..Default::default() };
         let by_name = v1::RunReportRequest { computer: text.to_owned(), ..report() };
         let by_user = v1::RunReportRequest { user: text.to_owned(), ..report() };
-        let mut found = self.devices(person, by_name, COLUMNS).await?;
-        found.extend(self.devices(person, by_user, COLUMNS).await?);
-        let mut seen = BTreeSet::new();
-        found.retain(|[device_id, ..]| seen.insert(device_id.clone()));
-        Ok(found
-            .into_iter()
-            .map(|[device_id, host_name, users, last_contact]| FoundDevice {
-                device_id,
-                host_name,
-                users,
-                last_contact,
-            })
-            .collect())
+        for (request, matched_by) in [(by_name, "part-of-host-name"), (by_user, "user")] {
+            for row in self.devices(person, request, COLUMNS).await? {
+                let [device_id, host_name, users, last_contact] = row;
+                if found.iter().all(|known| known.device_id != device_id) {
+                    found.push(FoundDevice {
+                        device_id,
+                        host_name,
+                        users,
+                        last_contact,
+                        matched_by,
+                    });
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Renders the page of a key, with the submitted form and its error if there is one.
@@ -149,8 +176,14 @@ impl Portal {
     ) -> Result<v1::KeySummary, Failure> {
         let (id, version) = key_of_path(id);
         let found = self.find_keys(person, KeyQuery::KeyId(id.to_owned())).await?;
+        let missing = found.missing.into_iter().next().map(MissingKeyView::from);
+        let deleted = found.deleted.into_iter().next().map(DeletedKeyView::from);
         let unknown = || {
-            let message = "No key has this id: check its digits.";
+            if let Some(key) = &deleted {
+                return Failure::new(http::StatusCode::NOT_FOUND, "KEY_DELETED", key.explanation());
+            }
+            let unreported = || "No key has this id: check its digits.".to_owned();
+            let message = missing.as_ref().map_or_else(unreported, MissingKeyView::in_words);
             Failure::new(http::StatusCode::NOT_FOUND, "UNKNOWN_KEY", message)
         };
         let is_it = |key: &v1::KeySummary| version == 0 || key.version == version;
@@ -164,29 +197,43 @@ pub(super) async fn search(
     Query(Search { q }): Query<Search>,
 ) -> HandlerResult {
     let wanted = q.trim().to_owned();
-    let (mut found, mut devices) = (v1::FindKeysResponse::default(), Vec::new());
-    if let Some(query) = key_query(&wanted) {
-        found = portal.find_keys(&person, query).await?;
-        // One id may belong to two devices: the one that escrowed the key, and one named by an
-        // import.
-        let which = |key: &v1::KeySummary| (key.protector_id.clone(), key.device_id.clone());
-        let keys: BTreeSet<_> = found.keys.iter().map(which).collect();
-        if keys.len() == 1
-            && let Some(key) = found.keys.first()
-        {
-            return portal.key_page(&person, key.clone(), Default::default()).await;
-        }
-    }
     let frame = portal.frame(&person)?;
     if wanted.is_empty() && !frame.finds_keys && !person.json {
         return Ok(Redirect::to(frame.home()).into_response());
     }
-    if found.keys.is_empty() && !wanted.is_empty() && frame.reads_devices {
-        devices = portal.find_devices(&person, &wanted).await?;
+    let (mut found, mut devices) = (v1::FindKeysResponse::default(), Vec::new());
+    if !wanted.is_empty() {
+        let term = SearchTerm::new("q", &wanted)?;
+        // A user who may not find keys gets the API's audited refusal for a key id.
+        if frame.finds_keys || term.key_id_prefix().is_some() || term.key_id().is_some() {
+            found = portal.find_keys(&person, KeyQuery::Term(term.to_string())).await?;
+        }
+        // One id may belong to two devices: the one that escrowed the key, and one named by an
+        // import.
+        let which = |key: &v1::KeySummary| (key.protector_id.clone(), key.device_id.clone());
+        let keys: BTreeSet<_> = found.keys.iter().map(which).collect();
+        let is_by_key_id = found.devices.is_empty() && !keys.is_empty();
+        if is_by_key_id
+            && keys.len() == 1
+            && let Some(key) = found.keys.first()
+        {
+            return portal.key_page(&person, key.clone(), Default::default()).await;
+        }
+        if !is_by_key_id && frame.reads_devices {
+            let more;
+            (devices, more) = portal.matching_devices(&person, &term).await?;
+            found.truncated |= more;
+            portal.add_similar_devices(&person, &wanted, &mut devices).await?;
+        }
     }
-    let v1::FindKeysResponse { keys, truncated, sound_alike, .. } = found;
+    let v1::FindKeysResponse { keys, truncated, sound_alike, missing, deleted, .. } = found;
+    let deleted = deleted.into_iter().map(DeletedKeyView::from).collect();
+    let missing = missing.into_iter().map(MissingKeyView::from).collect();
     let keys = keys.into_iter().map(KeyView::from).collect();
-    Ok(show(&person, &SearchPage { frame, wanted, keys, truncated, sound_alike, devices }))
+    Ok(show(
+        &person,
+        &SearchPage { frame, wanted, keys, truncated, sound_alike, missing, deleted, devices },
+    ))
 }
 
 pub(super) async fn key(
@@ -196,28 +243,4 @@ pub(super) async fn key(
 ) -> HandlerResult {
     let key = portal.find_key(&person, &id).await?;
     portal.key_page(&person, key, Default::default()).await
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn key_id_is_parsed_as_copied_and_other_text_is_a_name() {
-        for text in ["1854c11f", " 1854C11F ", "{1854C11F}"] {
-            assert_eq!(
-                key_query(text),
-                Some(KeyQuery::KeyIdPrefix("1854c11f".to_owned())),
-                "{text}"
-            );
-        }
-        let id = "1854c11f-6b44-08b0-91db-121a2fbf9ac0";
-        for text in ["{1854C11F-6B44-08B0-91DB-121A2FBF9AC0}", "1854c11f6b4408b0 91db121a2fbf9ac0"]
-        {
-            assert_eq!(key_query(text), Some(KeyQuery::KeyId(id.to_owned())), "{text}");
-        }
-        for name in ["PC-123", "alice", "1854c1", "CORP\\alice", ""] {
-            assert_eq!(key_query(name), None, "{name}");
-        }
-    }
 }

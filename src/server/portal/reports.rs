@@ -44,7 +44,7 @@ pub(super) struct ReportQuery {
     /// Compliance status to filter the report by, such as `non-compliant`; empty for any.
     #[serde(skip_serializing_if = "String::is_empty")]
     status: String,
-    /// Reason for non-compliance to filter the report by, as MBAM's error code from 0 to 16; empty
+    /// Reason for non-compliance to filter the report by, as a code from 0 to 17; empty
     /// for any.
     #[serde(skip_serializing_if = "String::is_empty")]
     error: String,

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use askama::Template;
 use axum::extract::{Path, State};
 use holdfast_client::console::Exit;
-use holdfast_client::views::{DenialsView, DeviceView, GrantsView, KeyView, StatusView};
+use holdfast_client::views::{
+    DeletionView, DenialsView, DeviceView, GrantsView, KeyView, LinksView, StatusView,
+};
 use holdfast_proto::v1;
 use holdfast_proto::v1::cluster_service_client::ClusterServiceClient;
 use holdfast_proto::v1::policy_service_client::PolicyServiceClient;
@@ -22,6 +24,9 @@ struct DevicePage {
     #[serde(skip)]
     frame: Frame,
     device: DeviceView,
+    /// How the device is linked to other devices.
+    links: LinksView,
+    deletion: Option<DeletionView>,
     /// All keys that the device has ever had, grouped by volume, newest first.
     keys: Vec<KeyView>,
     /// The most recent disclosures of the device's keys: time, requester, end user and ticket.
@@ -86,6 +91,7 @@ pub(super) async fn device(
         }
     }
     let device = DeviceView::from(found.device.unwrap_or_default());
+    let links = LinksView::from(found.links.unwrap_or_default());
     let frame = portal.frame(&person)?;
     let mut disclosed = Vec::new();
     let newest = keys.iter().map(|key| key.disclosed_at_ms).max().unwrap_or_default();
@@ -93,7 +99,17 @@ pub(super) async fn device(
         let which = (device.device_id.as_str(), device.host_name.as_str());
         disclosed = portal.disclosed(&person, which, newest).await?;
     }
-    Ok(show(&person, &DevicePage { frame, device, keys, disclosed }))
+    Ok(show(
+        &person,
+        &DevicePage {
+            frame,
+            device,
+            links,
+            deletion: found.deletion.map(Into::into),
+            keys,
+            disclosed,
+        },
+    ))
 }
 
 pub(super) async fn cluster(

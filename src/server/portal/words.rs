@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
+use holdfast_client::console::time;
+use holdfast_client::views::KeyView;
 use http::HeaderMap;
 use http::header::ACCEPT_LANGUAGE;
 use serde::Deserialize;
@@ -24,7 +26,12 @@ pub(super) struct Translation {
     pub(super) choose: String,
     pub(super) choose_newest: String,
     pub(super) none: String,
-    pub(super) newest: String,
+    newest: String,
+    verified: String,
+    superseded: String,
+    not_on_volume: String,
+    volume_gone: String,
+    pub(super) may_not_unlock: String,
     pub(super) reason: String,
     pub(super) reason_choose: String,
     pub(super) remarks: String,
@@ -46,6 +53,23 @@ pub(super) struct Translation {
     pub(super) help: String,
     /// The titles of the disclosure reasons, by code.
     pub(super) reasons: BTreeMap<String, String>,
+}
+
+impl Translation {
+    /// Returns the words that tell a user whether to choose this key.
+    pub(super) fn key_label(&self, key: &KeyView) -> String {
+        if key.is_not_on_volume() {
+            self.not_on_volume.clone()
+        } else if key.is_superseded() {
+            self.superseded.clone()
+        } else if key.volume_gone {
+            self.volume_gone.clone()
+        } else if key.verified_at_ms == 0 {
+            self.newest.clone()
+        } else {
+            format!("{}, {} {}", self.newest, self.verified, time(key.verified_at_ms))
+        }
+    }
 }
 
 static LANGUAGES: LazyLock<Vec<(&str, Translation)>> = LazyLock::new(|| {

@@ -74,6 +74,8 @@ impl Server {
             let transport = ForwardTransport::Mail(Arc::new(Mailer::new(config)?));
             exports.forwarders.push(self.spawn_forwarder(background, renewal, transport));
         }
+        // Erasures wait for the destinations, so they must not continue before all are registered.
+        background.spawn(crate::background_tasks::continue_erasures(Arc::clone(&self.context)));
         Ok(exports)
     }
 
@@ -85,6 +87,7 @@ impl Server {
         transport: ForwardTransport,
     ) -> Arc<Forwarder> {
         let forwarder = Arc::new(Forwarder::new(Arc::clone(&self.context), transport));
+        self.context.add_feed(forwarder.destination());
         background.spawn(Arc::clone(&forwarder).run(Arc::clone(renewal)));
         forwarder
     }

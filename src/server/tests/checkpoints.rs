@@ -184,6 +184,7 @@ async fn checkpoints_continue_after_a_clock_was_an_hour_ahead() {
     let running = started().await;
     wait_until_current(&running).await;
     running.bench.staged().missed_writes.lock().push(Command {
+        salt: Default::default(),
         address: None,
         actor: operator("alice"),
         certificate: None,

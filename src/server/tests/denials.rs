@@ -25,6 +25,7 @@ async fn fill(bench: &Bench) {
     for n in heads.audit.sequence..RECORDS {
         let detail = Text::free("detail", n.to_string()).unwrap();
         let command = Command {
+            salt: Default::default(),
             address: None,
             actor: operator("alice"),
             certificate: None,

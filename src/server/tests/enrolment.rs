@@ -153,14 +153,16 @@ async fn refused_enrolment_reports_a_specific_reason() {
 }
 
 #[tokio::test]
-async fn enrolment_port_serves_one_rpc_and_client_port_requires_a_certificate() {
+async fn enrolment_port_serves_only_enrolment_and_client_port_requires_a_certificate() {
     let running = TestServer::start(100).await;
     let channel = running.connect_anonymously(running.enrolment).await.unwrap();
     for rpc in offered() {
         let called = call(channel.clone(), &rpc, v1::EnrolRequest::default().raw()).await;
         let code = called.unwrap_err().code();
         let expected = match rpc.as_str() {
-            "EnrolmentService/Enrol" => Code::InvalidArgument,
+            "EnrolmentService/Enrol" | "EnrolmentService/RenewExpiredCertificate" => {
+                Code::InvalidArgument
+            }
             _ => Code::Unimplemented,
         };
         assert_eq!(code, expected, "{rpc}");

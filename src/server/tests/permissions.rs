@@ -35,7 +35,6 @@ AdminService/ConfirmRestore           . . . . X . . . .
 AdminService/DenyCertificate          . . . . X . . . .
 AdminService/GetDevice                H A R . X . . . .
 AdminService/GrantRole                . . . . X . . . .
-AdminService/JoinDevice               . . . . X . . . .
 AdminService/ListDenials              . . . U X . . . .
 AdminService/ListDeviceGroups         H A R . X . . . .
 AdminService/ListDevices              H A R . X . . . .
@@ -44,7 +43,6 @@ AdminService/ListNamesakes            . . . . X . . . .
 AdminService/OrderRotation            . . . . X . . . .
 AdminService/RemoveDeviceFromGroup    . . . . X . . . .
 AdminService/RevokeRole               . . . . X . . . .
-AdminService/UnjoinDevice             . . . . X . . . .
 AuditService/GetHead                  . . . U . . . . .
 AuditService/ListRecords              . . . U . . . . .
 BackupService/CreateBackup            . . . . X . . . .
@@ -65,6 +63,21 @@ ClusterService/PromoteNode            . . . . X . . . .
 ClusterService/RemoveNode             . . . . X . . . .
 ClusterService/TransferLeadership     . . . . X . . . .
 ComplianceService/ReportCompliance    . . . . . . . a .
+DeviceService/AssignUser              . . . . X . . . .
+DeviceService/CancelDeletion          . . . . X . . . .
+DeviceService/DeleteDevice            . . . . X . . . .
+DeviceService/EndInheritance          . . . . X . . . .
+DeviceService/GetDeviceEvidence       . . . U . . . . .
+DeviceService/LiftHold                . . . . X . . . .
+DeviceService/ListDeletions           . . . U X . . . .
+DeviceService/ListDeviceUsers         H A R . X . . . .
+DeviceService/MarkDeviceFound         . . . . X . . . .
+DeviceService/MarkDeviceLost          . . . . X . . . .
+DeviceService/MergeDevice             . . . . X . . . .
+DeviceService/PlaceHold               . . . . X . . . .
+DeviceService/RemoveUser              . . . . X . . . .
+DeviceService/RetireDevice            . . . . X . . . .
+DeviceService/UnmergeDevice           . . . . X . . . .
 DisclosureService/ConfirmMassRecovery . . . . X . . . .
 DisclosureService/DecideApproval      . A . . X . . . .
 DisclosureService/EndMassRecovery     . . . . X . . . .
@@ -74,6 +87,9 @@ DisclosureService/ProposeMassRecovery . . . . X . . . .
 DisclosureService/RequestApproval     H A . . . . . . .
 DisclosureService/SetDisclosurePolicy . . . . X . . . .
 EnrolmentService/Enrol                - - - - - - - - -
+EnrolmentService/RenewExpiredCertificate - - - - - - - - -
+ErasureService/EraseUser              . . . . X . . . .
+ErasureService/ListErasures           . . . U X . . . .
 EscrowService/EscrowRecoveryKey       . . . . . M . a .
 EscrowService/GetEscrowKey            . . . . . M . a o
 EscrowService/ImportKeys              . . . . . M . . .
@@ -99,6 +115,8 @@ RecoveryService/ListReasons           H A R U X . . . .
 ReportService/ExportReports           H A R . X . . . .
 ReportService/RunRecoveryAudit        . . . U . . . . .
 ReportService/RunReport               H A R . X . . . .
+SettingsService/ListSettings          H A R U X . . . .
+SettingsService/SetSetting            . . . . X . . . .
 ";
 
 pub(super) trait Raw {
@@ -244,7 +262,10 @@ async fn token_users_have_the_permissions_of_certificate_users_by_role() {
         .lines()
         .map(|line| match line.contains("Own") {
             true => format!("{:<37} H A R U X\n", line.split(' ').next().unwrap()),
-            false => format!("{}\n", &line[..35 + 2 * MARKS.len()]),
+            false => {
+                let name_width = line.find(' ').unwrap().max(37);
+                format!("{}\n", &line[..name_width + 2 * (MARKS.len() - 1)])
+            }
         })
         .collect();
     assert_eq!(Table(&found(&running, &callers).await), Table(&roles_only));

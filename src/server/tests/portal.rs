@@ -3,6 +3,7 @@
 
 mod browser;
 mod documented;
+mod key_status;
 mod login;
 mod ports;
 
@@ -246,6 +247,12 @@ async fn search_by_name_or_mistyped_key_id_suggests_matches() {
         let page = hugo.get(&format!("/?q={text}")).await;
         assert!(page.body.contains("/devices/"), "{text}: {}", page.body);
     }
+    let page = hugo.get("/?q=PC-1.corp.example").await;
+    assert!(
+        page.body.contains("<td>host name</td>") && page.body.contains("/keys/"),
+        "{}",
+        page.body
+    );
     let page = hugo.get("/?q=0303030e").await;
     assert!(page.body.contains("href=\"/?q=03030303\""), "{}", page.body);
     let page = hugo.get("/?q=%3Cscript%3E").await;

@@ -168,6 +168,7 @@ async fn an_audit_listing_streams_messages_of_at_most_a_thousand_records() {
     for n in so_far..total {
         let detail = holdfast_core::domain::Text::free("detail", n.to_string()).unwrap();
         let command = holdfast_state::Command {
+            salt: Default::default(),
             address: None,
             actor: operator("alice"),
             certificate: None,

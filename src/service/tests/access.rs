@@ -94,6 +94,7 @@ async fn node_permits_match_the_state_machines_authorisation() {
             let permitted = bench.permit(caller, *action).is_ok();
             let (actor, body) = (caller.actor().clone(), body.clone());
             let command = Command {
+                salt: Default::default(),
                 address: None,
                 actor,
                 certificate: None,
@@ -166,6 +167,7 @@ async fn lagging_node_rechecks_permits_after_catching_up() {
         let (grants, denials) = (permit(Operation::ListGrants), permit(Operation::ListDenials));
         let devices = permit(Operation::ListDevices);
         bench.staged().missed_writes.lock().push(Command {
+            salt: Default::default(),
             address: None,
             actor: alice().actor().clone(),
             certificate: None,
@@ -175,7 +177,7 @@ async fn lagging_node_rechecks_permits_after_catching_up() {
             body: missed,
         });
         // An explicitly stale read is served from the local state.
-        bench.context.devices(&devices, (None, 9), (None, None), true).await.unwrap();
+        bench.context.devices(&devices, (None, 9), (None, None, None), true).await.unwrap();
         for refused in [
             bench
                 .context
@@ -187,7 +189,7 @@ async fn lagging_node_rechecks_permits_after_catching_up() {
                 .read_linearizable(&denials, |view| query::denials(view, None, 9))
                 .await
                 .map(drop),
-            bench.context.devices(&devices, (None, 9), (None, None), false).await.map(drop),
+            bench.context.devices(&devices, (None, 9), (None, None, None), false).await.map(drop),
         ] {
             let Err(ServiceError::Denied(denied)) = refused else { panic!("{refused:?}") };
             assert_eq!(denied.reason, reason);

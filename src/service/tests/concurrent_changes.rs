@@ -99,6 +99,7 @@ impl Scenario {
 
     fn command(&self, actor: Actor, body: CommandBody) -> Command {
         Command {
+            salt: Default::default(),
             address: None,
             actor,
             certificate: None,

@@ -140,8 +140,16 @@ async fn forged_leader_response_does_not_decrypt_a_key() {
         let body = CommandBody::Disclose(disclosure());
         let (actor, certificate, roles) = (operator("alice"), None, Default::default());
         let request_id = request(30);
-        let other =
-            Command { address: None, actor, certificate, roles, request_id, time: now, body };
+        let other = Command {
+            salt: Default::default(),
+            address: None,
+            actor,
+            certificate,
+            roles,
+            request_id,
+            time: now,
+            body,
+        };
         let node = node.clone();
         async move { node.commit_directly(&other).await }.boxed()
     };

@@ -6,11 +6,11 @@ use holdfast_auth::{Caller, Operation};
 use holdfast_core::crypto::testing::{CLUSTER, DEVICE, days_from_now, rng};
 use holdfast_core::crypto::{CsrError, DeviceKey, EnrolmentToken, Leaf};
 use holdfast_core::domain::limits::DEFAULT_RECORDS_PER_DEVICE;
-use holdfast_core::domain::{Actor, Text, TokenBinding};
+use holdfast_core::domain::{Actor, Fingerprint, Text, TokenBinding};
 use holdfast_state::{Command, CommandBody, IssueToken, Rejection, query};
 
 use crate::testing::*;
-use crate::{EnrolmentService, IssuedCertificate, ServiceError};
+use crate::{EnrolmentService, ExpiredRenewal, IssuedCertificate, ServiceError};
 
 struct EnrolmentFixture {
     bench: Bench,
@@ -203,6 +203,7 @@ async fn token_expires_by_the_replicated_clock() {
     let fixture = EnrolmentFixture::ready().await;
     let later = fixture.bench.context.now().as_millis() + 3_600_001;
     let command = Command {
+        salt: Default::default(),
         address: None,
         actor: alice().actor().clone(),
         certificate: None,
@@ -255,4 +256,44 @@ async fn a_device_renews_in_the_last_third_of_its_certificates_life() {
     let issued = renew(50, &caller(61)).await.unwrap();
     assert_eq!(&Leaf::read(&issued.chain[0]).unwrap().public_key, next.public_key());
     assert_eq!(renew(50, &caller(61)).await.unwrap().chain, issued.chain);
+}
+
+#[tokio::test]
+async fn expired_certificate_is_renewed_only_with_a_signature_of_its_key() {
+    let fixture = EnrolmentFixture::ready().await;
+    let [certificate, _] = fixture.enrol(40).await.unwrap().chain;
+    let next = DeviceKey::generate().unwrap();
+    let signed_by = |key: &DeviceKey, n| {
+        let csr = next.csr(None).unwrap();
+        ExpiredRenewal {
+            request_id: request(n),
+            device: DEVICE,
+            signature: key.sign_renewal(Fingerprint::of(&certificate), &csr).unwrap().into(),
+            certificate: certificate.clone(),
+            csr: csr.into(),
+        }
+    };
+    let refusal = async |renewal: ExpiredRenewal| {
+        let before = fixture.proposals();
+        let error = fixture.service.renew_expired(&renewal, None).await.unwrap_err();
+        assert_eq!(fixture.proposals(), before, "a refusal is counted, and not proposed");
+        let ServiceError::Rejected(why) = error else { panic!("{error:?}") };
+        why.reason()
+    };
+    let good = signed_by(&fixture.key, 50);
+    assert_eq!(refusal(good.clone()).await, "CERTIFICATE_NOT_EXPIRED");
+    fixture.bench.clock.forward(std::time::Duration::from_secs(91 * 86_400));
+    let other_csr = DeviceKey::generate().unwrap().csr(None).unwrap().into();
+    for forged in [
+        signed_by(&next, 50),
+        ExpiredRenewal { csr: other_csr, ..good.clone() },
+        ExpiredRenewal { device: other_device(), ..good.clone() },
+    ] {
+        assert_eq!(refusal(forged).await, "UNKNOWN_CERTIFICATE");
+    }
+    let issued = fixture.service.renew_expired(&good, None).await.unwrap();
+    assert_eq!(&Leaf::read(&issued.chain[0]).unwrap().public_key, next.public_key());
+    let retried = fixture.service.renew_expired(&signed_by(&fixture.key, 50), None).await;
+    assert_eq!(retried.unwrap().chain, issued.chain);
+    assert_eq!(refusal(signed_by(&fixture.key, 51)).await, "CERTIFICATE_SUPERSEDED");
 }

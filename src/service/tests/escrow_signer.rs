@@ -131,6 +131,7 @@ async fn renewal_is_refused_after_a_concurrent_renewal() {
     let [first, second] = [1, 2].map(|hours| issue_by(&bench, &bench.ca, &issued_before(hours)));
     let replaces = Fingerprint::of(&current_chain(&bench)[0]);
     bench.staged().concurrent_writes.lock().push(Command {
+        salt: Default::default(),
         address: None,
         actor: alice().actor().clone(),
         certificate: None,

@@ -90,6 +90,7 @@ async fn a_report_names_the_volumes_that_have_to_rotate() {
             strength: None,
             unlocks: Default::default(),
             recovery_keys: Default::default(),
+            recovery_keys_complete: false,
             proven: None,
         }],
         ..empty_report()
@@ -109,7 +110,9 @@ async fn search_finds_a_key_by_its_id_prefix() {
     let permit = bench.permit(&alice(), Operation::FindKeys).unwrap();
     let find = CommandBody::FindKeys(FindQuery::Prefix(PROTECTOR.prefix()));
     let found = bench.context.propose(&permit, request(20), find).await.unwrap();
-    let Accepted::Found { keys, truncated: false } = found.accepted else { panic!("{found:?}") };
+    let Accepted::Found { keys, truncated: false, .. } = found.accepted else {
+        panic!("{found:?}")
+    };
     assert_eq!(keys.len(), 1);
     assert_eq!(keys[0].protector, PROTECTOR);
     assert_eq!(spy.opened.load(std::sync::atomic::Ordering::SeqCst), 0);
@@ -172,6 +175,7 @@ async fn a_signed_head_is_never_dated_before_its_record() {
     let bench = Bench::ready().await;
     let time = Timestamp::from_millis(now().as_millis() + 250_000);
     bench.staged().missed_writes.lock().push(Command {
+        salt: Default::default(),
         address: None,
         actor: operator("alice"),
         certificate: None,
@@ -204,6 +208,11 @@ async fn stale_listing_reports_its_age_and_needs_no_quorum() {
 #[test]
 fn every_filter_of_a_listing_has_to_match() {
     let record = holdfast_core::domain::AuditRecord {
+        caller_kind: holdfast_core::domain::CallerKind::Operator,
+        host_name: Text::default(),
+        caller: Default::default(),
+        subject: Default::default(),
+        erased: Default::default(),
         address: None,
         sequence: 1,
         time: holdfast_core::domain::Timestamp::from_millis(50),

@@ -9,6 +9,7 @@ mod concurrent_changes;
 mod disclose;
 mod enrolment;
 mod escrow_signer;
+mod evidence;
 mod import;
 mod keys;
 mod peer_unseal;

@@ -167,6 +167,7 @@ async fn concurrent_seal_stops_the_root_key_transfer() {
     let bench = bench().await;
     let alice = alice();
     let command = Command {
+        salt: Default::default(),
         address: None,
         actor: alice.actor().clone(),
         certificate: None,

@@ -139,6 +139,7 @@ fn keyring(bench: &Bench) -> Keyring {
 fn command(bench: &Bench, n: u8, (actor, body): (Actor, CommandBody)) -> Command {
     let (request_id, time) = (request(n), bench.context.now());
     Command {
+        salt: Default::default(),
         address: None,
         actor,
         certificate: None,

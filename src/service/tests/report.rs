@@ -37,6 +37,7 @@ fn volume(encryption: EncryptionState, recovery_keys: &[u8]) -> VolumeCompliance
         strength: Some(CipherStrength::XtsAes128),
         unlocks: [UnlockMethod::Tpm].into(),
         recovery_keys: recovery_keys.iter().map(|n| ProtectorId::from_bytes([*n; 16])).collect(),
+        recovery_keys_complete: !recovery_keys.is_empty(),
         proven: None,
     }
 }
@@ -141,7 +142,7 @@ async fn export_is_a_consistent_snapshot_with_the_audit_log_for_auditors_only() 
     };
     assert_eq!(names("devices", 1), ["PC-A", "pc-b.corp.example", "pc-c"].map(Cell::from));
     assert_eq!(names("users", 1), ["CORP\\bob", "CORP\\eve", "CORP\\eve"].map(Cell::from));
-    assert_eq!(names("devices", 7)[0], fixture.status_of("PC-A").await);
+    assert_eq!(names("devices", 8)[0], fixture.status_of("PC-A").await);
     assert_eq!(names("reported_keys", 2).len(), 1);
     assert_eq!(tables["export"].len(), 1);
     let numbers = names("audit", 0);
@@ -229,9 +230,15 @@ async fn new_policy_or_exemption_applies_to_all_devices_immediately() {
     assert_eq!(fixture.status_of("pc-b").await, Cell::from("Non-compliant"));
     let user = User::new("CORP", "eve").unwrap();
     let reason = Text::name("reason", "travels").unwrap();
-    let decide = DecideExemption { user, approve: true, days: 1, reason };
+    let decide = DecideExemption {
+        subject: holdfast_core::domain::ExemptionSubject::User(user),
+        device: None,
+        approve: true,
+        days: 1,
+        reason,
+    };
     fixture.change(Operation::DecideExemption, CommandBody::DecideExemption(decide)).await;
-    assert_eq!(fixture.status_of("pc-b").await, Cell::from("User exempt"));
+    assert_eq!(fixture.status_of("pc-b").await, Cell::from("Exempt"));
     let text =
         PolicyText::new("[all]\n[groups.lab]\nencrypt_operating_system = \"forbidden\"".to_owned());
     let set = SetCompliancePolicy { replaces: 0, text: text.unwrap() };
@@ -333,4 +340,23 @@ async fn a_day_is_counted_once_when_it_has_ended() {
     }
     fixture.reports.record_daily_total(at(102)).await.unwrap();
     assert_eq!(fixture.lines(Report::OverTime, Selection::default()).await.len(), 2);
+}
+
+#[tokio::test]
+async fn the_leader_retires_silent_devices_only_if_a_period_is_set() {
+    let mut fixture = ReportFixture::new().await;
+    fixture.send_report(1, "PC-1", "ann", volume(EncryptionState::Encrypted, &[])).await;
+    fixture.reports.refresh().await.unwrap();
+    let later = fixture.bench.context.now().plus_days(90);
+    let index = |fixture: &ReportFixture| fixture.bench.context.state_meta().unwrap().position;
+    let before = index(&fixture);
+    fixture.reports.retire_silent_devices(later).await.unwrap();
+    assert_eq!(index(&fixture), before);
+    let period = CommandBody::SetSetting(SettingValue::RetireAfterDays(Some(90)));
+    fixture.change(Operation::SetSetting, period).await;
+    let before = index(&fixture);
+    fixture.reports.retire_silent_devices(fixture.bench.context.now()).await.unwrap();
+    assert_eq!(index(&fixture), before, "no device is silent yet");
+    fixture.reports.retire_silent_devices(later).await.unwrap();
+    assert_ne!(index(&fixture), before);
 }

@@ -121,6 +121,7 @@ async fn unsealed_node_does_not_publish_an_epoch_it_cannot_unlock() {
     epoch.epoch = TWO;
     let rotate = holdfast_state::Rotate { root_check: keyring.root_check, epoch };
     let command = holdfast_state::Command {
+        salt: Default::default(),
         address: None,
         actor: alice().actor().clone(),
         certificate: None,

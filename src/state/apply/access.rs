@@ -78,6 +78,7 @@ impl<S: Store> Batch<'_, S> {
                 reach: scope.clone(),
                 granted_by: context.command.actor.clone(),
                 granted_at: self.meta.time,
+                before_first_key: self.is_before_first_key()?,
             };
             put_grant(&mut self.txn, &grant)?;
         }

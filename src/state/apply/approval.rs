@@ -12,7 +12,9 @@ use holdfast_core::domain::{
 use super::audit_fields::{AuditFields, action_of_decision, detail_text};
 use super::disclosure::check_user_named;
 use super::{Batch, Context, RuleResult};
-use crate::query::{all_approvals, approval_from, granted_from, key_scope, referenced_key};
+use crate::query::{
+    all_approvals, approval_from, granted_from, key_scope, referenced_key, restrictions,
+};
 use crate::records::{Approval, ApprovalState, Decision, KeyRef, RememberedResponse, keys};
 use crate::{
     Accepted, DecideApproval, Rejection, RequestApproval, Store, StoreError, Table, Unusable, codec,
@@ -56,6 +58,7 @@ impl<S: Store> Batch<'_, S> {
             user: approval_request.user.clone(),
             ticket: approval_request.ticket.clone(),
             expires_at: request_expiry(now),
+            lost_at: restrictions(&self.txn, &key)?.lost.map(|mark| mark.at),
             state: ApprovalState::Pending,
             decision: None,
         };
@@ -107,6 +110,9 @@ impl<S: Store> Batch<'_, S> {
         if now >= approval.expires_at {
             return Err(Rejection::ApprovalExpired(approval.expires_at).into());
         }
+        if decide.approve {
+            self.check_loss_known(&approval)?;
+        }
         let (state, expires_at) = if decide.approve {
             (ApprovalState::Approved, self.approval_expiry()?)
         } else {
@@ -151,10 +157,21 @@ impl<S: Store> Batch<'_, S> {
         if now >= approval.expires_at {
             return Err(Rejection::ApprovalExpired(approval.expires_at).into());
         }
+        self.check_loss_known(&approval)?;
         if let Some(decision) = &approval.decision {
             self.check_approver(decision, approval.key)?;
         }
         Ok(Approval { state: ApprovalState::Used { at: now }, ..approval })
+    }
+
+    /// Rejects an approval that was requested before the key's device was marked as lost, because
+    /// the approver may not have seen the warning.
+    pub(super) fn check_loss_known(&self, approval: &Approval) -> RuleResult<()> {
+        let lost = restrictions(&self.txn, &referenced_key(&self.txn, approval.key)?)?.lost;
+        if lost.is_some_and(|mark| approval.lost_at != Some(mark.at)) {
+            return Err(Rejection::ApprovalPredatesLoss.into());
+        }
+        Ok(())
     }
 
     /// Rejects a stale approval: the approver has since lost the role, no longer has the device in

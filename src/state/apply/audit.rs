@@ -2,12 +2,15 @@
 
 use std::net::IpAddr;
 
-use holdfast_core::domain::{Actor, AuditAction, AuditOutcome, AuditRecord, RequestId};
+use holdfast_core::domain::{
+    Actor, AuditAction, AuditOutcome, AuditRecord, CallerKind, Commitment, DeviceId, PersonalPart,
+    RequestId, Salt, Text,
+};
 
 use super::audit_fields::{AuditFields, detail_text};
 use super::{Batch, Context, RuleResult, require_node};
-use crate::query::{forwarded_from, key_record};
-use crate::records::keys;
+use crate::query::{forwarded_from, installation_from, key_record, read_record};
+use crate::records::{Device, InstallationId, keys};
 use crate::{
     Accepted, CommandBody, DisclosureFailed, Forwarded, Position, RefusalCount, Store, StoreError,
     Table, codec,
@@ -17,9 +20,38 @@ use crate::{
 /// requester received.
 const DECRYPTION_FAILED_REASON: &str = "INTEGRITY_CHECK_FAILED";
 
+/// What the audit records of the current log entry need besides their own fields.
+#[derive(Debug, Default)]
+pub(super) struct AuditState {
+    /// The salt of the entry's command. A pending change that the entry releases uses it too.
+    pub(super) salt: Salt,
+    /// The devices that the entry has taken out of the batch's cache. Until a rule returns such a
+    /// device, the transaction may have an older record of it, depending on the batching.
+    pub(super) taken: Vec<DeviceName>,
+    /// A failure to read a host name. It is returned at the end of the entry, before anything is
+    /// committed, so that appending a record cannot fail in the middle of a rule.
+    pub(super) fault: Option<StoreError>,
+}
+
+/// A device's host name, and the installation that reported it.
+#[derive(Debug, Clone)]
+pub(super) struct DeviceName {
+    device: DeviceId,
+    host_name: Text,
+    installation: Option<InstallationId>,
+}
+
+impl DeviceName {
+    pub(super) fn of(device: &Device) -> Self {
+        let host_name = device.host_name.clone();
+        Self { device: device.id, host_name, installation: device.installation }
+    }
+}
+
 /// The input of an audit record: the actor, the action and its outcome.
 struct AuditEvent {
-    actor: Option<Actor>,
+    /// The actor and the kind of caller; `None` if the command could not be decoded.
+    caller: Option<(Actor, CallerKind)>,
     request_id: Option<RequestId>,
     action: AuditAction,
     outcome: AuditOutcome,
@@ -53,11 +85,15 @@ impl<S: Store> Batch<'_, S> {
         outcome: AuditOutcome,
         audit_fields: AuditFields,
     ) {
-        let actor = Some(context.command.actor.clone());
+        let kind = match matches!(context.command.body, CommandBody::DiscloseOwn(_)) {
+            true => CallerKind::SelfService,
+            false => CallerKind::of(&context.command.actor),
+        };
+        let caller = Some((context.command.actor.clone(), kind));
         let (request_id, address) = (Some(context.command.request_id), context.command.address);
         self.append(
             context.position,
-            AuditEvent { actor, request_id, action, outcome, count: 1, audit_fields, address },
+            AuditEvent { caller, request_id, action, outcome, count: 1, audit_fields, address },
         );
     }
 
@@ -67,9 +103,9 @@ impl<S: Store> Batch<'_, S> {
         let action = AuditAction::Unreadable;
         let outcome = AuditOutcome::Refused("UNREADABLE".into());
         let audit_fields = AuditFields::default();
-        let (actor, request_id, address) = (None, None, None);
+        let (caller, request_id, address) = (None, None, None);
         let event =
-            AuditEvent { actor, request_id, action, outcome, count: 1, audit_fields, address };
+            AuditEvent { caller, request_id, action, outcome, count: 1, audit_fields, address };
         self.append(position, event);
     }
 
@@ -77,7 +113,7 @@ impl<S: Store> Batch<'_, S> {
     pub(super) fn record_refusal(&mut self, context: &Context<'_>, refusal: &RefusalCount) {
         let node = &context.command.actor;
         let event = AuditEvent {
-            actor: Some(refusal.actor.clone()),
+            caller: Some((refusal.actor.clone(), CallerKind::of(&refusal.actor))),
             request_id: Some(context.command.request_id),
             action: AuditAction::Refuse,
             outcome: AuditOutcome::Refused(refusal.reason.as_str().to_owned().into()),
@@ -101,7 +137,7 @@ impl<S: Store> Batch<'_, S> {
         audit_fields: AuditFields,
     ) {
         let event = AuditEvent {
-            actor: Some(failed.requester.clone()),
+            caller: Some((failed.requester.clone(), CallerKind::of(&failed.requester))),
             request_id: Some(failed.request),
             action: AuditAction::Disclose,
             outcome: AuditOutcome::Refused(DECRYPTION_FAILED_REASON.into()),
@@ -144,19 +180,54 @@ impl<S: Store> Batch<'_, S> {
         Ok(Accepted::Done { changed })
     }
 
+    /// Returns the current host name of the device that an audit record names. For a key it is the
+    /// name of the key's installation, which no other installation can change.
+    fn host_name_for(&self, fields: &AuditFields) -> Result<Text, StoreError> {
+        if let Some(host_name) = &fields.host_name {
+            return Ok(host_name.clone());
+        }
+        let Some(id) = fields.device else { return Ok(Text::default()) };
+        let taken = || self.auditing.taken.iter().rfind(|name| name.device == id).cloned();
+        let cached = self.devices.get(&id).map(|cached| DeviceName::of(&cached.device));
+        let name = match cached.or_else(taken) {
+            Some(name) => Some(name),
+            None => read_record(&self.txn, Table::Devices, &keys::device(id))?
+                .map(|device: Device| DeviceName::of(&device)),
+        };
+        let Some(name) = name else { return Ok(Text::default()) };
+        let key = fields.protector.map(|one| key_record(&self.txn, one, fields.version));
+        if let Some(key) = key.transpose()?.flatten().filter(|key| key.device == id)
+            && let Some(own) = key.installation.filter(|own| name.installation != Some(*own))
+        {
+            let reported = installation_from(&self.txn, id, own)?;
+            return Ok(reported.map_or(key.host_name, |reported| reported.host_name));
+        }
+        Ok(name.host_name)
+    }
+
     fn append(&mut self, position: Position, event: AuditEvent) {
-        let AuditEvent { actor, request_id, action, outcome, count, audit_fields, address } = event;
+        let AuditEvent { caller, request_id, action, outcome, count, audit_fields, address } =
+            event;
+        let host_name = self.host_name_for(&audit_fields).unwrap_or_else(|fault| {
+            self.auditing.fault = Some(fault);
+            Text::default()
+        });
+        let ((actor, caller_kind), sequence) = (caller.unzip(), self.meta.audit.sequence + 1);
+        let [caller, subject] = PersonalPart::ALL
+            .map(|part| Commitment::Salted(self.auditing.salt.derive(sequence, part)));
         let record = AuditRecord {
-            sequence: self.meta.audit.sequence + 1,
+            sequence,
             time: self.meta.time,
             log_term: position.term,
             log_index: position.index,
             count,
             actor,
+            caller_kind: caller_kind.unwrap_or_default(),
             action,
             outcome,
             request_id,
             device: audit_fields.device,
+            host_name,
             volume: audit_fields.volume,
             protector: audit_fields.protector,
             version: audit_fields.version,
@@ -165,6 +236,9 @@ impl<S: Store> Batch<'_, S> {
             ticket: audit_fields.ticket,
             detail: audit_fields.detail,
             address,
+            caller,
+            subject,
+            erased: audit_fields.erased,
             previous_hash: self.meta.audit.hash,
         };
         let value = codec::encode(&record);

@@ -1,8 +1,8 @@
 //! Derives the action and fields of an audit record from a command.
 
 use holdfast_core::domain::{
-    AuditAction, AuditRecord, DeviceId, Fingerprint, KeyVersion, ProtectorId, Reason, Text,
-    TokenBinding, User, VolumeId,
+    AuditAction, AuditRecord, DeviceId, ErasedParts, Fingerprint, KeyVersion, ProtectorId, Reason,
+    Text, TokenBinding, User, VolumeId,
 };
 
 use crate::{
@@ -22,6 +22,9 @@ pub(super) struct AuditFields {
     pub(super) user: Option<User>,
     pub(super) ticket: Text,
     pub(super) detail: Text,
+    /// The host name that the command itself gives the device; `None` for the stored one.
+    pub(super) host_name: Option<Text>,
+    pub(super) erased: ErasedParts,
 }
 
 /// Returns the audit detail of a keyring command, or empty text for any other command.
@@ -117,6 +120,7 @@ impl AuditFields {
 
     /// Returns the audit fields that the command body alone provides. They are used for refused
     /// commands and for commands that need no other fields.
+    #[expect(clippy::too_many_lines, reason = "an exhaustive match with one arm for each command")]
     pub(super) fn of_body(body: &CommandBody) -> Self {
         let of_detail = |detail| Self { detail, ..Self::default() };
         match body {
@@ -151,6 +155,10 @@ impl AuditFields {
             | CommandBody::RevokeToken(_)
             | CommandBody::Enrol(_)
             | CommandBody::Renew(_) => Self::of_enrolment(body),
+            CommandBody::AssignUser(change) | CommandBody::RemoveUser(change) => Self {
+                user: Some(change.user.clone()),
+                ..Self::of_device(change.device, detail_text(change.installation.to_string()))
+            },
             CommandBody::AddToGroup { device, group }
             | CommandBody::RemoveFromGroup { device, group } => Self {
                 device: Some(*device),
@@ -160,6 +168,10 @@ impl AuditFields {
             CommandBody::OrderRotation { device, volume } => {
                 Self { device: Some(*device), volume: *volume, ..Self::default() }
             }
+            CommandBody::ChangeDeviceState(change) => {
+                Self::of_device(change.device, change.reason.clone())
+            }
+            CommandBody::AuditEvidence(device) => Self::of_device(*device, Text::default()),
             CommandBody::RequestApproval(request) => Self::of_request(request),
             CommandBody::SetDisclosurePolicy(_)
             | CommandBody::DecideApproval(_)
@@ -173,11 +185,22 @@ impl AuditFields {
             | CommandBody::RequestExemption(_)
             | CommandBody::DecideExemption(_)
             | CommandBody::NoteTotal(_) => Self::of_compliance(body),
+            CommandBody::SetSetting(_)
+            | CommandBody::DeleteDevice { .. }
+            | CommandBody::CancelDeletion(_)
+            | CommandBody::Retention(_) => Self::of_retention(body),
             CommandBody::DiscloseOwn(own) => Self::of_self_service(own),
+            CommandBody::EraseUser(erase) => Self {
+                user: Some(erase.person.user.clone()),
+                ..of_detail(detail_text(erase.to_string()))
+            },
             CommandBody::ImportKeys(_)
-            | CommandBody::JoinDevice { .. }
-            | CommandBody::UnjoinDevice { .. } => Self::of_import(body),
+            | CommandBody::MergeDevice { .. }
+            | CommandBody::UnmergeDevice { .. }
+            | CommandBody::EndInheritance { .. } => Self::of_import(body),
             CommandBody::NoteForwarded(_)
+            | CommandBody::ContinueErasure { .. }
+            | CommandBody::RetireSilentDevices(_)
             | CommandBody::KeepSession(_)
             | CommandBody::EndSession(_) => Self::default(),
             CommandBody::Refusals(counts) => {
@@ -186,7 +209,8 @@ impl AuditFields {
         }
     }
 
-    /// Returns the audit fields of a key import command, or empty fields for any other command.
+    /// Returns the audit fields of a key import or of a command that links devices, or empty fields
+    /// for any other command.
     #[expect(clippy::wildcard_enum_match_arm, reason = "the caller has matched the command")]
     fn of_import(body: &CommandBody) -> Self {
         match body {
@@ -197,13 +221,14 @@ impl AuditFields {
             CommandBody::ImportKeys(keys) => {
                 Self { detail: detail_text(format!("{} keys", keys.len())), ..Self::default() }
             }
-            CommandBody::JoinDevice { imported, device } => Self {
-                device: Some(*device),
-                detail: detail_text(format!("it has the keys of {imported}")),
+            CommandBody::MergeDevice { old, new } => Self {
+                device: Some(*new),
+                detail: detail_text(format!("{old} is merged into it")),
                 ..Self::default()
             },
-            CommandBody::UnjoinDevice { imported } => {
-                Self { device: Some(*imported), ..Self::default() }
+            CommandBody::UnmergeDevice { old } => Self { device: Some(*old), ..Self::default() },
+            CommandBody::EndInheritance { volume, device } => {
+                Self { device: *device, volume: Some(*volume), ..Self::default() }
             }
             _ => Self::default(),
         }
@@ -246,12 +271,15 @@ impl AuditFields {
         match body {
             CommandBody::RequestExemption(request) => Self {
                 device: request.device,
-                user: Some(request.user.clone()),
+                volume: request.subject.volume(),
+                user: request.subject.user().cloned(),
                 detail: request.reason.clone(),
                 ..Self::default()
             },
             CommandBody::DecideExemption(decide) => Self {
-                user: Some(decide.user.clone()),
+                device: decide.device,
+                volume: decide.subject.volume(),
+                user: decide.subject.user().cloned(),
                 ticket: decide.reason.clone(),
                 ..match decide.approve {
                     true => with_detail(format!("for {} days", decide.days)),
@@ -264,6 +292,11 @@ impl AuditFields {
             CommandBody::NoteTotal(total) => with_detail(format!("total of day {}", total.day)),
             _ => Self::default(),
         }
+    }
+
+    /// Returns the audit fields of an event that concerns a device as a whole.
+    pub(super) fn of_device(device: DeviceId, detail: Text) -> Self {
+        Self { device: Some(device), detail, ..Self::default() }
     }
 
     fn of_escrow(escrow: &Escrow) -> Self {
@@ -329,6 +362,12 @@ impl AuditFields {
             FindQuery::Protector(protector) => {
                 Self { protector: Some(*protector), ..Self::default() }
             }
+            FindQuery::Term(term) => match query.key_id_query() {
+                Some(by_id) => Self::of_query(&by_id),
+                None => {
+                    Self { detail: detail_text(format!("search for {term}")), ..Self::default() }
+                }
+            },
             FindQuery::Device(device) => Self { device: Some(*device), ..Self::default() },
             FindQuery::Volume(device, volume) => {
                 Self { device: Some(*device), volume: Some(*volume), ..Self::default() }
@@ -383,10 +422,16 @@ pub(super) const fn action_of(body: &CommandBody) -> AuditAction {
         CommandBody::IssueToken(_) => AuditAction::TokenIssue,
         CommandBody::RevokeToken(_) => AuditAction::TokenRevoke,
         CommandBody::Enrol(_) => AuditAction::Enrol,
+        CommandBody::Renew(renew) if renew.expired => AuditAction::RenewExpired,
         CommandBody::Renew(_) => AuditAction::Renew,
+        CommandBody::AssignUser(_) => AuditAction::UserAssign,
+        CommandBody::RemoveUser(_) => AuditAction::UserRemove,
         CommandBody::AddToGroup { .. } => AuditAction::GroupAdd,
         CommandBody::RemoveFromGroup { .. } => AuditAction::GroupRemove,
         CommandBody::OrderRotation { .. } => AuditAction::RotationOrder,
+        CommandBody::ChangeDeviceState(change) => change.transition.action(),
+        CommandBody::RetireSilentDevices(_) => AuditAction::DeviceRetire,
+        CommandBody::AuditEvidence(_) => AuditAction::DeviceEvidence,
         CommandBody::SetDisclosurePolicy(_) => AuditAction::DisclosurePolicy,
         CommandBody::RequestApproval(_) => AuditAction::ApprovalRequest,
         CommandBody::DecideApproval(decide) => action_of_decision(decide),
@@ -396,6 +441,12 @@ pub(super) const fn action_of(body: &CommandBody) -> AuditAction {
         CommandBody::ApproveChange(_) => AuditAction::ChangeApprove,
         CommandBody::CancelChange(_) => AuditAction::ChangeCancel,
         CommandBody::ApplyDueChanges => AuditAction::ChangeDue,
+        CommandBody::EraseUser(_) => AuditAction::UserErase,
+        CommandBody::ContinueErasure { .. } => AuditAction::Erasure,
+        CommandBody::SetSetting(_) => AuditAction::SettingChange,
+        CommandBody::DeleteDevice { .. } => AuditAction::DeletionSchedule,
+        CommandBody::CancelDeletion(_) => AuditAction::DeletionCancel,
+        CommandBody::Retention(step) => step.action(),
         CommandBody::SetCompliancePolicy(_) => AuditAction::CompliancePolicy,
         CommandBody::RequestExemption(_) => AuditAction::ExemptionRequest,
         CommandBody::DecideExemption(decide) if decide.approve => AuditAction::ExemptionGrant,
@@ -403,8 +454,9 @@ pub(super) const fn action_of(body: &CommandBody) -> AuditAction {
         CommandBody::KeepSession(_) => AuditAction::Login,
         CommandBody::EndSession(_) => AuditAction::Logout,
         CommandBody::ImportKeys(_) => AuditAction::Import,
-        CommandBody::JoinDevice { .. } => AuditAction::DeviceJoin,
-        CommandBody::UnjoinDevice { .. } => AuditAction::DeviceUnjoin,
+        CommandBody::MergeDevice { .. } => AuditAction::DeviceMerge,
+        CommandBody::UnmergeDevice { .. } => AuditAction::DeviceUnmerge,
+        CommandBody::EndInheritance { .. } => AuditAction::InheritanceEnd,
     }
 }
 

@@ -4,7 +4,9 @@
 use holdfast_core::domain::{Actor, DAY_MS, DeviceId, Right, Timestamp, User, limits};
 
 use super::{Batch, Context, RuleResult, require_node, require_own_device};
-use crate::query::{Source as _, exemption_from, exemptions_from, policy_version_from};
+use crate::query::{
+    Source as _, exemption_from, exemptions_from, policy_version_from, user_domains_from,
+};
 use crate::records::{ExemptionRecord, ExemptionState, PolicyVersion, keys};
 use crate::{
     Accepted, DayTotal, DecideExemption, Rejection, RequestExemption, SetCompliancePolicy, Store,
@@ -55,6 +57,9 @@ impl<S: Store> Batch<'_, S> {
         context: &Context<'_>,
         request: &RequestExemption,
     ) -> RuleResult<Accepted> {
+        let Some(user) = request.subject.user() else {
+            return self.request_device_exemption(context, request);
+        };
         let (actor, now) = (&context.command.actor, self.meta.time);
         let scope = if let (Actor::Agent(_), Some(id)) = (actor, request.device) {
             require_own_device(context, id)?;
@@ -79,9 +84,9 @@ impl<S: Store> Batch<'_, S> {
             }
         };
         if let Some(device) = scope {
-            self.check_device_user(device, &request.user)?;
+            self.check_device_user(device, user)?;
         }
-        let general = exemption_from(&self.txn, None, &request.user)?;
+        let general = exemption_from(&self.txn, None, user)?;
         match general.filter(|known| known.until > now) {
             Some(known) if known.state == ExemptionState::Refused => {
                 return Err(Rejection::ExemptionRefused(known.until).into());
@@ -89,7 +94,7 @@ impl<S: Store> Batch<'_, S> {
             Some(_) => return self.finish_change(context, false),
             None => {}
         }
-        let known = exemption_from(&self.txn, scope, &request.user)?;
+        let known = exemption_from(&self.txn, scope, user)?;
         let changed = known
             .is_none_or(|known| known.until <= now || (is_device(&known.by) && !is_device(actor)));
         if changed {
@@ -97,7 +102,7 @@ impl<S: Store> Batch<'_, S> {
                 self.check_device_requests(*device)?;
             }
             self.put_exemption(&ExemptionRecord {
-                user: request.user.clone(),
+                subject: request.subject.clone(),
                 state: ExemptionState::Requested,
                 until: self.days_from_now(limits::DEFAULT_EXEMPTION_DAYS),
                 by: actor.clone(),
@@ -112,8 +117,14 @@ impl<S: Store> Batch<'_, S> {
 
     /// Rejects a device's exemption request if that device, or all devices together, have reached
     /// the limit of open requests. A device chooses its user names, so without these limits it
-    /// could fill the exemptions table.
+    /// could fill the exemptions table. Also rejects the request while an earlier one of the device
+    /// has expired undecided: the device could otherwise stay exempt for ever, a week at a time.
     fn check_device_requests(&self, device: DeviceId) -> RuleResult<()> {
+        let own = exemptions_from(&self.txn, &keys::exemptions_of_device(device))?;
+        if let Some(one) = own.iter().find(|one| is_device(&one.by) && one.until <= self.meta.time)
+        {
+            return Err(Rejection::ExemptionLapsed(one.until).into());
+        }
         let check = |prefix: &[u8], limit: usize| -> RuleResult<()> {
             if self.meta.exemptions < limit as u64 {
                 return Ok(());
@@ -132,12 +143,15 @@ impl<S: Store> Batch<'_, S> {
     /// Returns a user's exemption requests that apply to a single device only.
     fn device_exemptions(&self, user: &User) -> Result<Vec<ExemptionRecord>, StoreError> {
         let mut all = exemptions_from(&self.txn, keys::DEVICE_EXEMPTION_PREFIX)?;
-        all.retain(|one| keys::exemption(&one.user) == keys::exemption(user));
+        let domains = user_domains_from(&self.txn)?;
+        let is_it = |own: &User| own.is_same(user) || domains.is_same_person(user, own);
+        all.retain(|one| one.subject.user().is_some_and(is_it));
         Ok(all)
     }
 
     fn check_device_user(&mut self, device: DeviceId, user: &User) -> RuleResult<()> {
-        let is_it = |known: &User| keys::exemption(known) == keys::exemption(user);
+        let domains = user_domains_from(&self.txn)?;
+        let is_it = |known: &User| known.is_same(user) || domains.is_same_person(user, known);
         let device = self.device(device)?;
         if device.is_some_and(|device| device.users.iter().any(is_it)) {
             return Ok(());
@@ -145,7 +159,7 @@ impl<S: Store> Batch<'_, S> {
         Err(Rejection::UnknownUser.into())
     }
 
-    /// Approves or refuses a user's exemption from the compliance policy, whether or not one was
+    /// Approves or refuses an exemption from the compliance policy, whether or not one was
     /// requested.
     pub(super) fn decide_exemption(
         &mut self,
@@ -155,21 +169,29 @@ impl<S: Store> Batch<'_, S> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeCompliance)? {
             return Ok(accepted);
         }
-        let requested = self.device_exemptions(&decide.user)?.pop();
-        let known = requested.or(exemption_from(&self.txn, None, &decide.user)?);
+        let device = match decide.subject.user() {
+            Some(user) => {
+                let requested = self.device_exemptions(user)?.pop();
+                requested.or(exemption_from(&self.txn, None, user)?).and_then(|known| known.device)
+            }
+            None => {
+                self.find_device_exemption(decide.device, &decide.subject)?;
+                decide.device
+            }
+        };
         let (state, days) = match decide.approve {
             true => (ExemptionState::Approved, decide.days.min(limits::MAX_EXEMPTION_DAYS)),
             false => (ExemptionState::Refused, limits::DEFAULT_EXEMPTION_DAYS),
         };
         self.put_exemption(&ExemptionRecord {
-            user: decide.user.clone(),
+            subject: decide.subject.clone(),
             state,
             until: self.days_from_now(days),
             by: context.command.actor.clone(),
             at: self.meta.time,
             reason: decide.reason.clone(),
-            device: known.and_then(|known| known.device),
-            device_only: false,
+            device,
+            device_only: decide.subject.user().is_none(),
         })?;
         self.finish_change(context, true)
     }
@@ -196,21 +218,28 @@ impl<S: Store> Batch<'_, S> {
         Ok(Accepted::Done { changed })
     }
 
-    fn days_from_now(&self, days: u32) -> Timestamp {
+    pub(super) fn days_from_now(&self, days: u32) -> Timestamp {
         let ms = u64::from(days).saturating_mul(DAY_MS);
         Timestamp::from_millis(self.meta.time.as_millis().saturating_add(ms))
     }
 
-    /// Stores an exemption. An exemption for all devices replaces the user's requests on single
-    /// devices. If the table is full, expired records are deleted; if the actor is an operator, so
+    /// Stores an exemption. An exemption for all devices replaces all others of the same
+    /// person. If the table is full, expired records are deleted; if the actor is an operator, so
     /// are refusals.
-    fn put_exemption(&mut self, exemption: &ExemptionRecord) -> RuleResult<()> {
-        if !exemption.device_only {
-            for replaced in self.device_exemptions(&exemption.user)? {
+    pub(super) fn put_exemption(&mut self, exemption: &ExemptionRecord) -> RuleResult<()> {
+        if let Some(user) = exemption.subject.user().filter(|_| !exemption.device_only) {
+            let domains = user_domains_from(&self.txn)?;
+            if user.domain().is_empty() && domains.is_bare_name_ambiguous() {
+                return Err(Rejection::AmbiguousUser.into());
+            }
+            let mut others = exemptions_from(&self.txn, &keys::exemptions_of_name(None, user))?;
+            let is_it = |own: &User| domains.is_same_person(user, own);
+            others.retain(|one| one.subject.user().is_some_and(is_it));
+            for replaced in others.into_iter().chain(self.device_exemptions(user)?) {
                 self.remove_exemption(&replaced)?;
             }
         }
-        let key = keys::scoped_exemption(exemption.scope(), &exemption.user);
+        let key = keys::scoped_exemption(exemption.scope(), &exemption.subject);
         if self.txn.get(Table::Exemptions, &key)?.is_none() {
             if self.meta.exemptions >= limits::MAX_EXEMPTIONS {
                 self.prune_exemptions(!is_device(&exemption.by))?;
@@ -233,9 +262,12 @@ impl<S: Store> Batch<'_, S> {
         Ok(())
     }
 
-    fn remove_exemption(&mut self, exemption: &ExemptionRecord) -> Result<(), StoreError> {
+    pub(super) fn remove_exemption(
+        &mut self,
+        exemption: &ExemptionRecord,
+    ) -> Result<(), StoreError> {
         self.meta.exemptions = self.meta.exemptions.saturating_sub(1);
-        let key = keys::scoped_exemption(exemption.scope(), &exemption.user);
+        let key = keys::scoped_exemption(exemption.scope(), &exemption.subject);
         self.txn.remove(Table::Exemptions, &key)
     }
 }

@@ -8,7 +8,7 @@ use holdfast_core::domain::{
 
 use super::{Batch, Context, RuleResult};
 use crate::query::{agent_ca_count, denied_by};
-use crate::records::{Denial, keys};
+use crate::records::{Denial, MarkKind, keys};
 use crate::{Accepted, CommandBody, Rejection, Store, StoreError, Table, codec};
 
 /// Minimum number of cluster members at which one of them may be put on the deny-list.
@@ -84,21 +84,46 @@ impl<S: Store> Batch<'_, S> {
             if is_new {
                 self.check_denial(context, subject)?;
             }
-            let denial = Denial {
-                subject: subject.clone(),
-                denied_by: context.command.actor.clone(),
-                denied_at: self.meta.time,
-                reason: reason.clone(),
-                joining_node,
-            };
-            self.txn.put(Table::Denials, &key, codec::encode(&denial))?;
-            if let DenialSubject::Identity(person) = subject {
-                self.end_sessions_of(person)?;
-            }
-            self.meta.denials += u64::from(is_new);
-            self.meta.denial_changes += 1;
+            self.put_denial(context, subject, reason, joining_node)?;
         }
         Ok(changed)
+    }
+
+    /// Writes a deny-list entry without any check.
+    pub(super) fn put_denial(
+        &mut self,
+        context: &Context<'_>,
+        subject: &DenialSubject,
+        reason: &Text,
+        joining_node: Option<NodeId>,
+    ) -> Result<(), StoreError> {
+        let key = keys::denial(subject);
+        let is_new = self.txn.get(Table::Denials, &key)?.is_none();
+        let denial = Denial {
+            subject: subject.clone(),
+            denied_by: context.command.actor.clone(),
+            denied_at: self.meta.time,
+            reason: reason.clone(),
+            joining_node,
+        };
+        self.txn.put(Table::Denials, &key, codec::encode(&denial))?;
+        if let DenialSubject::Identity(person) = subject {
+            self.end_sessions_of(person)?;
+        }
+        self.meta.denials += u64::from(is_new);
+        self.meta.denial_changes += 1;
+        Ok(())
+    }
+
+    /// Removes a deny-list entry, which must exist, without any check.
+    pub(super) fn remove_denial(&mut self, subject: &DenialSubject) -> Result<(), StoreError> {
+        self.txn.remove(Table::Denials, &keys::denial(subject))?;
+        self.meta.denials = self.meta.denials.checked_sub(1).ok_or_else(|| {
+            let what = "there are more denials than it counts".to_owned();
+            StoreError::Corrupt { table: Table::Meta, what }
+        })?;
+        self.meta.denial_changes += 1;
+        Ok(())
     }
 
     /// Removes an entry from the deny-list.
@@ -114,17 +139,13 @@ impl<S: Store> Batch<'_, S> {
         let denial: Option<Denial> = self.txn.record(Table::Denials, &key)?;
         let changed = denial.is_some();
         if let Some(denial) = denial {
+            self.refuse_if_lost(subject)?;
             if !self.completes_admission(context, &denial)
                 && let Some(held) = self.hold_if_loosening(context)?
             {
                 return Ok(held);
             }
-            self.txn.remove(Table::Denials, &key)?;
-            self.meta.denials = self.meta.denials.checked_sub(1).ok_or_else(|| {
-                let what = "there are more denials than it counts".to_owned();
-                StoreError::Corrupt { table: Table::Meta, what }
-            })?;
-            self.meta.denial_changes += 1;
+            self.remove_denial(subject)?;
         }
         self.finish_change(context, changed)
     }
@@ -133,7 +154,7 @@ impl<S: Store> Batch<'_, S> {
     /// administrator, a quorum and the newest agent CA must remain, so that the denial can be
     /// lifted afterwards.
     fn check_denial(&mut self, context: &Context<'_>, subject: &DenialSubject) -> RuleResult<()> {
-        if self.meta.denials >= limits::MAX_DENIALS {
+        if self.is_deny_list_full()? {
             return Err(Rejection::TooManyDenials(self.meta.denials).into());
         }
         let command = context.command;
@@ -178,6 +199,17 @@ impl<S: Store> Batch<'_, S> {
             }
         }
         Ok(())
+    }
+
+    /// Returns true if the deny-list has no room. Up to [`limits::MAX_DENIALS`] lost devices do not
+    /// count, so that they do not use up the room that the denial of an operator needs.
+    fn is_deny_list_full(&self) -> Result<bool, StoreError> {
+        let Some(excess) = self.meta.denials.checked_sub(limits::MAX_DENIALS) else {
+            return Ok(false);
+        };
+        let limit = usize::try_from(limits::MAX_DENIALS).unwrap_or(usize::MAX);
+        let lost = self.count_marked(MarkKind::Lost, limit)?;
+        Ok(u64::try_from(lost).is_ok_and(|lost| lost <= excess))
     }
 
     /// Checks that denying `node` leaves a quorum: only one member may be denied at a time, and

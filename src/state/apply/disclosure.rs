@@ -9,7 +9,10 @@ use super::audit_fields::{AuditFields, detail_text};
 use super::import::mark_exposed;
 use super::quota::QuotaCharge;
 use super::{Batch, Context, RuleError, RuleResult};
-use crate::query::{is_in_scope, key_record, needs_approval, summary_of};
+use crate::query::{
+    approval_from, deleted_key_from, is_in_scope, key_record, needs_approval, restrictions,
+    summary_of,
+};
 use crate::records::{
     Approval, Device, KeyRecord, KeyRef, RememberedResponse, RequestRecord, keys,
 };
@@ -63,6 +66,7 @@ impl<S: Store> Batch<'_, S> {
         (mut key, mut device): (KeyRecord, Arc<Device>),
         audit_fields: AuditFields,
     ) -> RuleResult<Accepted> {
+        key.first_disclosed_at.get_or_insert(self.meta.time);
         key.disclosed_at = Some(self.meta.time);
         if key.is_newest(&device) {
             let mut changed = self.take_device(device);
@@ -70,11 +74,9 @@ impl<S: Store> Batch<'_, S> {
                 volume.rotation_due = true;
             }
             device = self.put_device(changed);
-        } else {
-            key.disclosed_superseded = true;
-            if key.sealed_for.is_some()
-                && let Some(volume) = device.volume_with(key.at.protector)
-            {
+        } else if key.sealed_for.is_some() {
+            device = self.note_disclosed_import(device);
+            if let Some(volume) = device.volume_with(key.at.protector) {
                 key.volume = volume;
                 let mut changed = self.take_device(device);
                 mark_exposed(&mut changed, &key);
@@ -119,7 +121,7 @@ impl<S: Store> Batch<'_, S> {
         if let Some(id) = disclose.approval {
             return self.use_approval(context, id, key.at).map(Box::new).map(Clearance::Approval);
         }
-        if needs_approval(&self.txn, key)? {
+        if needs_approval(&self.txn, &restrictions(&self.txn, key)?)? {
             return Err(Rejection::ApprovalRequired.into());
         }
         match self.active_mass_recovery() {
@@ -155,6 +157,12 @@ impl<S: Store> Batch<'_, S> {
     ) -> RuleResult<Accepted> {
         let at = self.previously_disclosed_key(request)?;
         let (key, device) = self.disclosable_key(permitted, disclose.user.as_ref(), at)?;
+        // A retry must not deliver the key of a device that has been marked as lost since.
+        if restrictions(&self.txn, &key)?.lost.is_some() {
+            let id = disclose.approval.ok_or(Rejection::ApprovalRequired)?;
+            let approval = approval_from(&self.txn, id)?.ok_or(Rejection::UnknownApproval(id))?;
+            self.check_loss_known(&approval)?;
+        }
         let mut clearance_details: Vec<_> =
             disclose.approval.map(|id| format!("approval {id}")).into_iter().collect();
         clearance_details
@@ -185,6 +193,11 @@ impl<S: Store> Batch<'_, S> {
         at: KeyRef,
     ) -> RuleResult<(KeyRecord, Arc<Device>)> {
         let Some(key) = key_record(&self.txn, at.protector, at.version)? else {
+            if let Some(deleted) = deleted_key_from(&self.txn, at.protector)?
+                && permitted.scope.covers(&deleted.groups)
+            {
+                return Err(Rejection::KeyDeleted(deleted.audit_sequence).into());
+            }
             let limited = permitted.scope.is_limited();
             let why = if limited { Rejection::OutsideGroups } else { Rejection::UnknownKey };
             return Err(why.into());
@@ -249,5 +262,6 @@ fn audit_fields(key: &KeyRecord, disclose: &Disclose, mut details: Vec<String>) 
         reason: Some(disclose.reason.clone()),
         user: disclose.user.clone(),
         ticket: disclose.ticket.clone(),
+        ..AuditFields::default()
     }
 }

@@ -139,7 +139,7 @@ impl<S: Store> Batch<'_, S> {
         }
         token.admits(enrol.device, self.meta.time)?;
         self.refuse_shared(enrol.device)?;
-        if enrol.device.is_name_derived() {
+        if enrol.device.is_reserved() {
             return Err(Rejection::DeviceIdTaken.into());
         }
         self.check_agent_ca(&enrol.certificate)?;

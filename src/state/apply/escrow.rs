@@ -1,6 +1,5 @@
 //! Escrow: stores a volume's next key, using compare-and-set on the key version.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use holdfast_core::domain::{
@@ -11,7 +10,7 @@ use holdfast_core::domain::{
 use super::audit_fields::AuditFields;
 use super::installation::Sender;
 use super::{Batch, Context, RuleError, RuleResult, check_users, require_own_device};
-use crate::query::{enrolment_from, key_record};
+use crate::query::{deleted_key_from, enrolment_from, key_record, volume_from};
 use crate::records::{Device, KeyRecord, KeyRef, RememberedResponse, Volume, keys};
 use crate::{Accepted, Escrow, Rejection, Store, StoreError, Table, codec};
 
@@ -42,8 +41,11 @@ impl<S: Store> Batch<'_, S> {
             return Ok(Accepted::Escrowed(key.receipt()));
         }
         if self.earlier_request(context)?.is_some() {
-            // An accepted request with this body would have been found as identical: keys are never
-            // deleted.
+            // An accepted request with this body would have been found as identical, unless its key
+            // was deleted since.
+            if let Some(deleted) = deleted_key_from(&self.txn, escrow.protector)? {
+                return Err(Rejection::KeyDeleted(deleted.audit_sequence).into());
+            }
             let table = Table::Keys;
             let what = format!("key {} of a request is missing", escrow.protector.prefix());
             return Err(RuleError::Fault(StoreError::Corrupt { table, what }));
@@ -73,10 +75,12 @@ impl<S: Store> Batch<'_, S> {
                 Arc::new(Device { last_contact, ..new })
             }
         };
-        if imported_by.is_some() {
-            self.check_import(&device, escrow)?;
+        let volume = volume_from(&self.txn, &device, escrow.volume)?;
+        if imported_by.is_some() && volume.as_deref().is_some_and(has_own_key) {
+            return Err(Rejection::EscrowedByDevice.into());
         }
-        let at = next_key(&device, escrow)?;
+        let at = next_key(&device, volume.as_deref(), escrow)?;
+        let device = if sender.is_some() { self.end_retirement(context, device) } else { device };
         self.store_key(context, escrow, device, KeyToStore { at, digest, imported_by, sender })
     }
 
@@ -111,19 +115,6 @@ impl<S: Store> Batch<'_, S> {
         Ok(named.map(|membership| membership.since))
     }
 
-    /// Rejects an import if the device has escrowed the volume's newest key. An imported key is
-    /// older than any key that the device escrows, and must not supersede it.
-    fn check_import(&self, device: &Device, escrow: &Escrow) -> RuleResult<()> {
-        let Some(newest) = device.volume(escrow.volume).and_then(|volume| volume.key) else {
-            return Ok(());
-        };
-        let newest = key_record(&self.txn, newest.protector, newest.version)?;
-        if newest.is_some_and(|newest| newest.imported_by.is_none()) {
-            return Err(Rejection::EscrowedByDevice.into());
-        }
-        Ok(())
-    }
-
     /// Returns the key record that an identical earlier escrow created, if any.
     fn find_identical_escrow(
         &self,
@@ -153,13 +144,19 @@ impl<S: Store> Batch<'_, S> {
         device: Arc<Device>,
         KeyToStore { at, digest, imported_by, sender }: KeyToStore,
     ) -> RuleResult<Accepted> {
+        // The record precedes the device's update, because the key stores the record's position.
+        let renames = !escrow.host_name.is_empty()
+            && (imported_by.is_none() || device.last_contact == Timestamp::default());
         let audit_fields = AuditFields {
             device: Some(escrow.device),
+            host_name: renames.then(|| escrow.host_name.clone()),
             volume: Some(escrow.volume),
             protector: Some(escrow.protector),
             version: at.version,
             ..AuditFields::default()
         };
+        // First, because the receipt refers to the last audit record, which must be the escrow's.
+        self.claim_volume(context, &device, (escrow.volume, escrow.volume_kind))?;
         self.record(context, AuditAction::Escrow, AuditOutcome::Ok, audit_fields);
         let own = imported_by.is_none();
         if own {
@@ -177,17 +174,13 @@ impl<S: Store> Batch<'_, S> {
         let known = device.last_contact != Timestamp::default();
         if own || !known {
             update_device_description(&mut device, escrow, own, self.meta.time);
+            self.update_users_before_first_report(&mut device, escrow, own)?;
         }
         let (installation, host_name) = (device.installation, device.host_name.clone());
         let users = device.users.clone();
-        let volume = device.volume_or_insert(escrow.volume, || Volume {
-            id: escrow.volume,
-            kind: escrow.volume_kind,
-            key: None,
-            rotation_due: false,
-            compliance: None,
-            exposed: BTreeSet::new(),
-        });
+        self.restore_volume(&mut device, escrow.volume)?;
+        let new_volume = || Volume::new(escrow.volume, escrow.volume_kind);
+        let volume = device.volume_or_insert(escrow.volume, new_volume);
         let key = KeyRecord {
             at,
             device: escrow.device,
@@ -201,8 +194,8 @@ impl<S: Store> Batch<'_, S> {
             audit: self.meta.audit,
             escrowed_at: self.meta.time,
             request_id: context.command.request_id,
+            first_disclosed_at: None,
             disclosed_at: None,
-            disclosed_superseded: false,
             previous: volume.key,
             imported_by,
             sealed_for: None,
@@ -213,7 +206,8 @@ impl<S: Store> Batch<'_, S> {
         };
         volume.kind = escrow.volume_kind;
         volume.key = Some(at);
-        volume.rotation_due = false;
+        (volume.rotation_due, volume.gone) = (false, false);
+        (volume.key_imported, volume.key_missing) = (!own, false);
         self.put_device(device);
         // The version is the volume's next, and the id belongs only to this volume, so the record
         // cannot exist yet.
@@ -235,19 +229,22 @@ struct KeyToStore {
     sender: Option<Sender>,
 }
 
-/// Updates the device's host name and users from an escrow. An escrow is mainly about a key, so
+/// Updates the device's host name from an escrow. An escrow is mainly about a key, so
 /// fields that it omits keep their values. An import only fills empty fields and does not count as
 /// contact with the device.
 fn update_device_description(device: &mut Device, escrow: &Escrow, own: bool, now: Timestamp) {
     if !escrow.host_name.is_empty() && (own || device.host_name.is_empty()) {
-        device.host_name = escrow.host_name.clone();
-    }
-    if !escrow.users.is_empty() && (own || device.users.is_empty()) {
-        device.users.clone_from(&escrow.users);
+        device.rename(&escrow.host_name);
     }
     if own {
         device.last_contact = now;
     }
+}
+
+/// Returns true if the device has escrowed the volume's newest key. An imported key is older than
+/// any key that the device escrows, and must not supersede it.
+const fn has_own_key(volume: &Volume) -> bool {
+    volume.key.is_some() && !volume.key_imported
 }
 
 fn is_same_volume(key: &KeyRecord, escrow: &Escrow) -> bool {
@@ -255,16 +252,15 @@ fn is_same_volume(key: &KeyRecord, escrow: &Escrow) -> bool {
 }
 
 /// Returns the reference of the key that an escrow creates. Rejects the escrow if its expected
-/// version is not the volume's current version, or if the device has too many volumes.
-fn next_key(device: &Device, escrow: &Escrow) -> RuleResult<KeyRef> {
-    let volume = device.volume(escrow.volume);
+/// version is not the volume's current version, or if the device has too many present volumes.
+fn next_key(device: &Device, volume: Option<&Volume>, escrow: &Escrow) -> RuleResult<KeyRef> {
     let current = volume.map_or(KeyVersion::NONE, Volume::key_version);
     let expected = escrow.expected_version;
     // The version overflows after 4,294,967,295.
     let next = expected.next().filter(|_| expected == current);
     let version = next.ok_or(Rejection::StaleVersion { expected, current })?;
-    let with_keys = device.volumes.iter().filter(|volume| volume.key.is_some());
-    if current == KeyVersion::NONE && with_keys.count() >= limits::MAX_DEVICE_VOLUMES {
+    let counts = |one: &&Volume| one.key.is_some() && !one.gone && one.id != escrow.volume;
+    if device.volumes.iter().filter(counts).count() >= limits::MAX_DEVICE_VOLUMES {
         return Err(Rejection::TooManyVolumes(limits::MAX_DEVICE_VOLUMES + 1).into());
     }
     Ok(KeyRef { protector: escrow.protector, version })

@@ -13,7 +13,6 @@ use holdfast_core::domain::{
     Actor, AuditAction, AuditOutcome, DeviceId, Fingerprint, GroupName, limits,
 };
 
-use super::audit_fields::{AuditFields, detail_text};
 use super::enrolment::{device_audit_fields, earlier_certificates, enrolment_response};
 use super::{Batch, Context, RuleResult};
 use crate::query::{assigned_groups_from, enrolment_from, groups_from};
@@ -87,12 +86,7 @@ impl<S: Store> Batch<'_, S> {
             device.identity = Identity::Shared;
             let other = other.certificates.first().map(ToString::to_string).unwrap_or_default();
             let detail = format!("several machines go by this id: by {other} and by {shown}");
-            let audit_fields = AuditFields {
-                device: Some(device.id),
-                detail: detail_text(detail),
-                ..AuditFields::default()
-            };
-            self.record(context, AuditAction::IdConflict, AuditOutcome::Ok, audit_fields);
+            self.audit_id_conflict(context, device, detail);
             return Ok(());
         }
         let mut changed = false;
@@ -140,9 +134,8 @@ impl<S: Store> Batch<'_, S> {
         if is_own && before.as_ref().is_some_and(|before| before.token.is_some()) {
             return Err(Rejection::UnknownCertificate.into());
         }
-        let is_taken = renew.device.is_name_derived()
-            || before.is_some()
-            || self.device(renew.device)?.is_some();
+        let is_taken =
+            renew.device.is_reserved() || before.is_some() || self.device(renew.device)?.is_some();
         if !is_own && (is_taken || own.became.is_some()) {
             return Err(Rejection::DeviceIdTaken.into());
         }

@@ -16,7 +16,7 @@ use crate::query::{
     SCAN_RECORDS, assigned_groups_from, enrolment_from, groups_from, imports_from, key_record,
     referenced_key,
 };
-use crate::records::{Device, Enrolment, KeyRecord, KeyRef, keys};
+use crate::records::{Device, Enrolment, KeyRecord, KeyRef, keys, moves_imports};
 use crate::{Accepted, ImportedKey, Rejection, Store, StoreError, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
@@ -80,8 +80,8 @@ impl<S: Store> Batch<'_, S> {
             audit: self.meta.audit,
             escrowed_at,
             request_id: context.command.request_id,
+            first_disclosed_at: None,
             disclosed_at: imported.disclosed.then_some(escrowed_at),
-            disclosed_superseded: imported.disclosed,
             previous: None,
             imported_by: by,
             sealed_for: Some(imported.device),
@@ -100,16 +100,16 @@ impl<S: Store> Batch<'_, S> {
     }
 
     /// Returns the device that an imported key is stored under, which is created if it is unknown,
-    /// and the id of the key's group membership, if any. Only a join puts such a key into the group
+    /// and the id of the key's group membership, if any. Only a merge puts such a key into the group
     /// of a token.
     fn device_for_import(
         &mut self,
         imported: &ImportedKey,
     ) -> RuleResult<(Arc<Device>, Option<u64>)> {
         if let Some(known) = self.device(imported.device)? {
-            let membership = known.joined_membership;
-            return Ok(match known.joined {
-                Some(joined) => (self.device(joined)?.unwrap_or(known), membership),
+            let membership = known.merged_membership;
+            return Ok(match known.merged_into.filter(|new| moves_imports(known.id, *new)) {
+                Some(new) => (self.device(new)?.unwrap_or(known), membership),
                 None => (known, None),
             });
         }
@@ -121,7 +121,10 @@ impl<S: Store> Batch<'_, S> {
 
     /// Assigns an imported key to the volume that it unlocks, if the device has reported that
     /// volume. A key that was disclosed is marked as exposed on that volume.
-    fn assign_to_volume(&mut self, device: Arc<Device>, key: &mut KeyRecord) {
+    fn assign_to_volume(&mut self, mut device: Arc<Device>, key: &mut KeyRecord) {
+        if key.disclosed_at.is_some() {
+            device = self.note_disclosed_import(device);
+        }
         if let Some(volume) = device.volume_with(key.at.protector) {
             key.volume = volume;
             if key.disclosed_at.is_some() {
@@ -151,77 +154,46 @@ impl<S: Store> Batch<'_, S> {
         Ok(())
     }
 
-    /// Merges a device that an import knew only by its host name into an enrolled device, which
-    /// then owns the imported keys.
-    pub(super) fn join(
-        &mut self,
-        context: &Context<'_>,
+    /// Checks that `device` can be added to the groups that were assigned to an imported device.
+    pub(super) fn check_groups_for_imports(
+        &self,
         imported: DeviceId,
         device: DeviceId,
-    ) -> RuleResult<Accepted> {
-        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGroups)? {
-            return Ok(accepted);
-        }
-        let old = self.device(imported)?.ok_or(Rejection::UnknownDevice)?;
-        let known = self.device(device)?.ok_or(Rejection::UnknownDevice)?;
-        let is_imported =
-            imported.is_name_derived() && old.joined.is_none_or(|joined| joined == device);
-        if !is_imported || known.last_contact == Timestamp::default() {
-            return Err(Rejection::NotJoinable.into());
-        }
-        if old.joined.is_some() {
-            return self.finish_change(context, false);
-        }
+    ) -> RuleResult<()> {
         let mut groups = groups_from(&self.txn, device)?;
-        let more = assigned_groups_from(&self.txn, imported)?;
-        for group in &more {
-            if !groups.contains(group) {
-                check_group_limit(&groups, group)?;
-                groups.insert(group.clone());
-            }
+        for group in assigned_groups_from(&self.txn, imported)? {
+            check_group_limit(&groups, &group)?;
+            groups.insert(group);
         }
-        if let Some(held) = self.hold_if_loosening(context)? {
-            return Ok(held);
-        }
-        for group in &more {
-            self.assign_group(device, group)?;
-        }
+        Ok(())
+    }
+
+    /// Moves the keys and the assigned groups of a device that an import knew only by its host name
+    /// to `device`. Returns the group membership that the keys receive.
+    pub(super) fn move_imports(
+        &mut self,
+        imported: DeviceId,
+        device: DeviceId,
+    ) -> RuleResult<Option<u64>> {
+        let known = self.device(device)?.ok_or(Rejection::UnknownDevice)?;
         let membership = self.membership_of(&known)?;
+        for group in assigned_groups_from(&self.txn, imported)? {
+            self.assign_group(device, &group)?;
+        }
         for protector in self.imports_of(imported)? {
             let key =
                 referenced_key(&self.txn, KeyRef { protector, version: KeyVersion::IMPORTED })?;
             self.move_import(key, device, membership)?;
         }
-        let old = self.take_device(old);
-        self.put_device(Device { joined: Some(device), joined_membership: membership, ..old });
-        self.finish_change(context, true)
+        Ok(membership)
     }
 
-    /// Reverts the merge of an imported device into an enrolled one: moves the keys that were
-    /// imported under a host name back to that name's device.
-    pub(super) fn unjoin(
+    /// Moves the keys that were imported under a host name from `device` back to that name's device.
+    pub(super) fn return_imports(
         &mut self,
-        context: &Context<'_>,
         imported: DeviceId,
-    ) -> RuleResult<Accepted> {
-        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGroups)? {
-            return Ok(accepted);
-        }
-        let old = self.device(imported)?.ok_or(Rejection::UnknownDevice)?;
-        let Some(device) = old.joined else { return self.finish_change(context, false) };
-        // The keys stay under dual control. Otherwise one administrator could end it by this
-        // command.
-        let policy = self.policy()?.policy;
-        let mut groups = assigned_groups_from(&self.txn, imported)?;
-        for group in groups_from(&self.txn, device)? {
-            if policy.requires_dual_control(&group) {
-                check_group_limit(&groups, &group)?;
-                groups.insert(group);
-            }
-        }
-        for group in &groups {
-            self.assign_group(imported, group)?;
-        }
+        device: DeviceId,
+    ) -> RuleResult<()> {
         for protector in self.imports_of(device)? {
             let key =
                 referenced_key(&self.txn, KeyRef { protector, version: KeyVersion::IMPORTED })?;
@@ -230,9 +202,7 @@ impl<S: Store> Batch<'_, S> {
                 self.move_import(key, imported, None)?;
             }
         }
-        let old = self.take_device(old);
-        self.put_device(Device { joined: None, joined_membership: None, ..old });
-        self.finish_change(context, true)
+        Ok(())
     }
 
     /// Returns the id of the group membership that imported keys get when they are merged into

@@ -58,8 +58,11 @@ impl<S: Store> Batch<'_, S> {
         let previous = device.installation.replace(sender.installation);
         if previous.is_some_and(|previous| previous != sender.installation) {
             match installation_from(&self.txn, device.id, sender.installation)? {
-                Some(own) => (device.host_name, device.users) = (own.host_name, own.users),
-                None => device.users.clear(),
+                Some(own) => {
+                    device.rename(&own.host_name);
+                    self.show_users(device, &own)?;
+                }
+                None => (device.users, device.occasional_users) = (Vec::new(), 0),
             }
         }
         Ok(())
@@ -74,29 +77,53 @@ impl<S: Store> Batch<'_, S> {
         report: &ReportCompliance,
     ) -> Result<(), StoreError> {
         let id = sender.installation;
-        device.installation = Some(id);
+        let is_shown = device.installation.replace(id) == Some(id);
+        let old = installation_from(&self.txn, device.id, id)?;
+        let mut users = old.as_ref().map(|old| old.users.clone()).unwrap_or_default();
+        users.update(&report.users, &report.logins, self.meta.time);
         let recovery_keys = report.volumes.iter().flat_map(|volume| &volume.recovery_keys);
         let new = Installation {
             host_name: report.host_name.clone(),
-            users: report.users.clone(),
+            users,
             recovery_keys: recovery_keys.copied().collect(),
         };
-        let old = installation_from(&self.txn, device.id, id)?;
-        if old.as_ref() == Some(&new) {
+        let is_unchanged = old.as_ref() == Some(&new);
+        if !is_unchanged {
+            // Only new names count: a local account keeps its old domain when its computer is
+            // renamed.
+            let known = old.iter().flat_map(|old| &old.users.entries);
+            let users = new.users.entries.iter().map(|entry| &entry.user);
+            let added = users.filter(|user| known.clone().all(|entry| entry.user != **user));
+            self.observe_domains(added, &report.host_name)?;
+        }
+        if !(is_unchanged && is_shown) {
+            self.show_users(device, &new)?;
+        }
+        if is_unchanged {
             return Ok(());
         }
         if old.is_none() && !sender.is_replaced {
             self.rotate_inherited_keys(device, id, report)?;
         }
-        let before = old.as_ref().map_or_else(BTreeSet::new, Installation::claims);
+        self.put_installation((device.id, id), old.as_ref(), &new)
+    }
+
+    /// Replaces the record of an installation, and updates the claims index.
+    pub(super) fn put_installation(
+        &mut self,
+        (device, id): (DeviceId, InstallationId),
+        old: Option<&Installation>,
+        new: &Installation,
+    ) -> Result<(), StoreError> {
+        let before = old.map_or_else(BTreeSet::new, Installation::claims);
         let after = new.claims();
         for claim in before.difference(&after) {
-            self.txn.remove(Table::Claims, &keys::claim(*claim, device.id, id))?;
+            self.txn.remove(Table::Claims, &keys::claim(*claim, device, id))?;
         }
         for claim in after.difference(&before) {
-            self.txn.put(Table::Claims, &keys::claim(*claim, device.id, id), Default::default())?;
+            self.txn.put(Table::Claims, &keys::claim(*claim, device, id), Default::default())?;
         }
-        self.txn.put(Table::Installations, &keys::installation(device.id, id), codec::encode(&new))
+        self.txn.put(Table::Installations, &keys::installation(device, id), codec::encode(new))
     }
 
     /// Orders a new key for each reported volume whose newest key another installation escrowed.

@@ -61,6 +61,7 @@ impl<S: Store> Batch<'_, S> {
             reach: DeviceScope::ALL,
             granted_by: actor.clone(),
             granted_at: self.meta.time,
+            before_first_key: true,
         };
         put_grant(&mut self.txn, &grant)?;
         self.meta.cluster = Some(bootstrap.cluster);

@@ -6,11 +6,17 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{Actor, DenialSubject, DeviceId, GroupName, OperatorName, Right, Role};
+use holdfast_core::domain::{
+    Actor, DenialSubject, DeviceId, GroupName, OperatorName, Right, Role, SettingKey, VolumeId,
+};
 
+use super::users::assignment_summary;
 use super::{Batch, RuleResult};
-use crate::query::{Source as _, assigned_groups_from, granted_from, groups_from};
-use crate::{CommandBody, Store, Table};
+use crate::query::{
+    Source as _, assigned_groups_from, device_restrictions, granted_from, groups_from,
+};
+use crate::records::{MarkKind, moves_imports};
+use crate::{CommandBody, Person, StateChange, Store, StoreError, Table, Transition, UserChange};
 
 /// Rights that let an identity be one of the two people that dual control asks for. An
 /// administrator who gives one of them to a second identity of their own is both people.
@@ -24,8 +30,15 @@ pub(crate) enum Setting<'a> {
     Grant(&'a OperatorName, Role),
     Denial(&'a DenialSubject),
     GroupMembership(DeviceId, &'a GroupName),
-    Join(DeviceId),
+    User(&'a UserChange),
+    LostMark(DeviceId),
+    LegalHold(DeviceId),
+    Merge(DeviceId),
+    Inheritance(VolumeId, Option<DeviceId>),
     DisclosurePolicy,
+    Erasure(&'a Person),
+    Cluster(SettingKey),
+    Deletion(DeviceId),
 }
 
 impl CommandBody {
@@ -37,26 +50,84 @@ impl CommandBody {
                 Some(Setting::Grant(operator, *role))
             }
             Self::Deny { subject, .. } | Self::Allow { subject } => Some(Setting::Denial(subject)),
+            Self::AssignUser(change) | Self::RemoveUser(change) => Some(Setting::User(change)),
             Self::AddToGroup { device, group } | Self::RemoveFromGroup { device, group } => {
                 Some(Setting::GroupMembership(*device, group))
             }
-            Self::JoinDevice { imported, .. } | Self::UnjoinDevice { imported } => {
-                Some(Setting::Join(*imported))
+            Self::MergeDevice { old, .. } | Self::UnmergeDevice { old } => {
+                Some(Setting::Merge(*old))
             }
+            Self::EndInheritance { volume, device } => Some(Setting::Inheritance(*volume, *device)),
+            Self::ChangeDeviceState(change) => match change.transition {
+                Transition::MarkFound => Some(Setting::LostMark(change.device)),
+                Transition::LiftHold => Some(Setting::LegalHold(change.device)),
+                Transition::Retire | Transition::MarkLost | Transition::PlaceHold => None,
+            },
             Self::SetDisclosurePolicy(_) => Some(Setting::DisclosurePolicy),
+            Self::EraseUser(erase) => Some(Setting::Erasure(&erase.person)),
+            Self::SetSetting(value) => Some(Setting::Cluster(value.key())),
+            Self::DeleteDevice { device, .. } => Some(Setting::Deletion(*device)),
             _ => None,
         }
     }
 }
 
 impl<S: Store> Batch<'_, S> {
+    /// Returns whether the cluster has never stored a key. Deleting all keys does not restore this.
+    pub(super) fn is_before_first_key(&self) -> Result<bool, StoreError> {
+        Ok(self.meta.keys_deleted == 0 && self.txn.range(Table::Keys, &[], &[], 1)?.is_empty())
+    }
+
+    /// Returns a summary of how the command loosens a control, or `None` if it does not.
+    pub(super) fn loosening(&self, body: &CommandBody) -> RuleResult<Option<String>> {
+        match self.unconditional_loosening(body)? {
+            Some(summary) => Ok(Some(summary)),
+            None => self.dual_control_loosening(body),
+        }
+    }
+
+    /// Returns a summary of a command that waits even if no group is under dual control, or `None`
+    /// for any other command.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "most commands cannot loosen anything")]
+    fn unconditional_loosening(&self, body: &CommandBody) -> RuleResult<Option<String>> {
+        Ok(match body {
+            CommandBody::ChangeDeviceState(change) => state_loosening(change),
+            CommandBody::Grant { .. } | CommandBody::Allow { .. } => self.mark_loosening(body)?,
+            // Grants that are limited to the new group could then request and approve its keys.
+            CommandBody::AddToGroup { device, group } => {
+                (device_restrictions(&self.txn, *device)?.lost.is_some()
+                    && !assigned_groups_from(&self.txn, *device)?.contains(group))
+                .then(|| format!("add lost device {device} to group {group}"))
+            }
+            // This merge gives each device's groups access to the keys of the other.
+            CommandBody::MergeDevice { old, new } if moves_imports(*old, *new) => {
+                let is_lost = |id| device_restrictions(&self.txn, id).map(|all| all.lost.is_some());
+                ((is_lost(*old)? || is_lost(*new)?)
+                    && groups_from(&self.txn, *old)? != groups_from(&self.txn, *new)?)
+                .then(|| format!("merge the groups of {old} and {new}, one of which is lost"))
+            }
+            CommandBody::UnmergeDevice { old } => Some(format!("undo the merge of device {old}")),
+            CommandBody::EndInheritance { volume, device: Some(device) } => {
+                Some(format!("end the restrictions that device {device} has from volume {volume}"))
+            }
+            CommandBody::EndInheritance { volume, device: None } => {
+                Some(format!("end the restrictions that any device has from volume {volume}"))
+            }
+            CommandBody::AssignUser(change) => Some(assignment_summary(change)),
+            CommandBody::SetSetting(value) => self.setting_loosening(value)?,
+            CommandBody::EraseUser(erase) => Some(format!("erase the personal data of {erase}")),
+            CommandBody::DeleteDevice { device, .. } => Some(self.deletion_summary(*device)?),
+            _ => None,
+        })
+    }
+
     /// Returns a summary of how the command loosens dual control, or `None` if it does not.
     #[expect(clippy::wildcard_enum_match_arm, reason = "most commands cannot loosen anything")]
-    pub(super) fn loosening(&self, body: &CommandBody) -> RuleResult<Option<String>> {
+    fn dual_control_loosening(&self, body: &CommandBody) -> RuleResult<Option<String>> {
         let policy = self.policy()?.policy;
         // Until the first key is stored there is nothing to protect, so that a single
-        // administrator can set a cluster up in any order. Keys are never deleted.
-        if !policy.has_dual_control() || self.txn.range(Table::Keys, &[], &[], 1)?.is_empty() {
+        // administrator can set a cluster up in any order.
+        if !policy.has_dual_control() || self.is_before_first_key()? {
             return Ok(None);
         }
         let is_marked = |groups: &BTreeSet<GroupName>| {
@@ -76,12 +147,14 @@ impl<S: Store> Batch<'_, S> {
             // Assigning a marked group that a token gave only extends it to the earlier keys.
             CommandBody::AddToGroup { device, group } => {
                 let groups = groups_from(&self.txn, *device)?;
-                (is_marked(&groups)
+                (is_marked(&device_restrictions(&self.txn, *device)?.groups)
                     && !(policy.requires_dual_control(group) && groups.contains(group)))
                 .then(|| format!("add dual-control device {device} to group {group}"))
             }
-            // A join adds the device to the groups that were assigned to the imported name.
-            CommandBody::JoinDevice { imported, device } => {
+            // This merge adds the device to the groups that were assigned to the imported name.
+            CommandBody::MergeDevice { old: imported, new: device }
+                if moves_imports(*imported, *device) =>
+            {
                 let mut added = assigned_groups_from(&self.txn, *imported)?;
                 let groups = groups_from(&self.txn, *device)?;
                 // It also gives the device's groups access to the imported keys.
@@ -95,14 +168,37 @@ impl<S: Store> Batch<'_, S> {
                     !(assigned.contains(group)
                         || policy.requires_dual_control(group) && groups.contains(group))
                 });
-                (is_marked(&groups) && !added.is_empty()).then(|| {
+                let restricting = device_restrictions(&self.txn, *device)?.groups;
+                (is_marked(&restricting) && !added.is_empty()).then(|| {
                     format!("add dual-control device {device} to the groups of {imported}")
                 })
             }
+            _ => self.new_identity(body, &DUAL_CONTROL_RIGHTS)?,
+        })
+    }
+
+    /// Returns a summary of a command that could make one administrator the second person whom a
+    /// lost mark or a legal hold requires, or `None` for any other command.
+    fn mark_loosening(&self, body: &CommandBody) -> RuleResult<Option<String>> {
+        let (rights, cause): (&[Right], _) = if self.count_marked(MarkKind::Lost, 1)? > 0 {
+            (&DUAL_CONTROL_RIGHTS, "a device is lost")
+        } else if self.count_marked(MarkKind::Hold, 1)? > 0 {
+            (&[Right::DecidePendingChanges], "a device is under a legal hold")
+        } else {
+            return Ok(None);
+        };
+        Ok(self.new_identity(body, rights)?.map(|summary| format!("{summary} while {cause}")))
+    }
+
+    /// Returns a summary of a command that may give another identity one of `rights`, or `None` for
+    /// any other command.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "most commands give no rights")]
+    fn new_identity(&self, body: &CommandBody, rights: &[Right]) -> RuleResult<Option<String>> {
+        Ok(match body {
             CommandBody::Grant { operator, role, reach } => {
                 let granted = granted_from(&self.txn, operator)?;
                 let widens = granted.scope_of(*role).is_none_or(|old| !old.contains(reach));
-                (widens && DUAL_CONTROL_RIGHTS.iter().any(|right| right.roles().contains(role)))
+                (widens && rights.iter().any(|right| right.roles().contains(role)))
                     .then(|| format!("grant {role} to {operator} for {reach}"))
             }
             CommandBody::Allow { subject } => {
@@ -110,6 +206,16 @@ impl<S: Store> Batch<'_, S> {
             }
             _ => None,
         })
+    }
+}
+
+/// Returns a summary of a change that removes a lost mark or a legal hold, or `None` for a change
+/// that sets a mark.
+fn state_loosening(StateChange { device, transition, reason }: &StateChange) -> Option<String> {
+    match transition {
+        Transition::MarkFound => Some(format!("mark lost device {device} as found: {reason}")),
+        Transition::LiftHold => Some(format!("lift the legal hold of device {device}: {reason}")),
+        Transition::Retire | Transition::MarkLost | Transition::PlaceHold => None,
     }
 }
 

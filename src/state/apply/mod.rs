@@ -12,35 +12,50 @@ mod audit;
 mod audit_fields;
 mod backup;
 mod compliance;
+mod deletion;
 mod denial;
+mod device_exemption;
+mod device_state;
 mod disclosure;
 mod enrolment;
+mod erasure;
 mod escrow;
+mod expired_renewal;
 mod find;
 mod groups;
+mod id_conflict;
 mod identity;
 mod import;
+mod inheritance;
 mod installation;
 mod keyring;
 mod loosening;
 mod mass_recovery;
+mod merge;
 mod pending;
 mod quota;
+mod removal;
 mod report;
 mod requests;
 mod reseal;
+mod retention;
 mod rotation;
 mod seal;
+mod search;
 mod self_service;
 mod session;
+mod settings;
+mod user_erasure;
+mod users;
 mod version;
+mod volumes;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use holdfast_core::domain::{Actor, AuditOutcome, DeviceId, NodeId, Right, User, limits};
+use holdfast_core::domain::{Actor, AuditOutcome, DeviceId, NodeId, Right, limits};
 
 use super::codec;
 use super::machine::{Entry, RequestIndex};
@@ -50,6 +65,7 @@ use super::{
     Accepted, Applied, Command, CommandBody, Outcome, Position, Rejection, StateMeta, StateVersion,
     Store, StoreError, Table,
 };
+use audit::{AuditState, DeviceName};
 use audit_fields::{AuditFields, action_of};
 
 /// A batch of log entries that is being applied.
@@ -66,6 +82,7 @@ pub(super) struct Batch<'a, S> {
     /// Whether a caller is waiting for the responses. If not, the responses may be incomplete; the
     /// resulting state is the same.
     is_awaited: bool,
+    auditing: AuditState,
 }
 
 /// A decoded device record in the cache of a batch of log entries.
@@ -84,6 +101,8 @@ struct Context<'a> {
     body_digest: [u8; 32],
     /// Whether the command is a pending change that now takes effect.
     is_released: bool,
+    /// The second administrator, if the command is a pending change that is now approved.
+    approver: Option<&'a Actor>,
 }
 
 /// An error within a rule: either a rejection, which is returned to the caller, or a local fault,
@@ -128,6 +147,7 @@ impl<'a, S: Store> Batch<'a, S> {
             max_remembered_requests,
             supported_version,
             is_awaited,
+            auditing: AuditState::default(),
         }
     }
 
@@ -150,6 +170,7 @@ impl<'a, S: Store> Batch<'a, S> {
             return Err(StoreError::OutOfOrder { last: last.index, next: position.index });
         }
         self.meta.position = Some(position);
+        self.auditing = AuditState::default();
         let outcome = match entry {
             Entry::Blank => Ok(Accepted::Nothing),
             Entry::Membership { bytes, members } => {
@@ -168,6 +189,9 @@ impl<'a, S: Store> Batch<'a, S> {
                 }
             },
         };
+        if let Some(fault) = self.auditing.fault.take() {
+            return Err(fault);
+        }
         Ok(Applied { position, audit: self.meta.audit, outcome })
     }
 
@@ -179,7 +203,9 @@ impl<'a, S: Store> Batch<'a, S> {
         body_digest: [u8; 32],
     ) -> Result<Outcome, StoreError> {
         self.meta.time = self.meta.time.max(command.time);
-        let context = Context { position, command, body_digest, is_released: false };
+        self.auditing.salt = command.salt;
+        let context =
+            Context { position, command, body_digest, is_released: false, approver: None };
         match self.run_rule(&context) {
             Ok(accepted) => Ok(Ok(accepted)),
             Err(RuleError::Refused(rejection)) => {
@@ -219,10 +245,13 @@ impl<'a, S: Store> Batch<'a, S> {
         if !uses_only_device_cache(&command.body) {
             self.flush_devices()?;
         }
-        self.dispatch(context)
+        let accepted = self.dispatch(context)?;
+        self.cancel_interrupted_deletions(context, &accepted)?;
+        Ok(accepted)
     }
 
     /// Calls the rule for the command's body.
+    #[expect(clippy::too_many_lines, reason = "an exhaustive match with one arm for each command")]
     fn dispatch(&mut self, context: &Context<'_>) -> RuleResult<Accepted> {
         match &context.command.body {
             CommandBody::Bootstrap(bootstrap) => self.bootstrap(context, bootstrap),
@@ -261,7 +290,10 @@ impl<'a, S: Store> Batch<'a, S> {
             CommandBody::IssueToken(issue) => self.issue_token(context, issue),
             CommandBody::RevokeToken(token) => self.revoke_token(context, *token),
             CommandBody::Enrol(enrol) => self.enrol(context, enrol),
+            CommandBody::Renew(renew) if renew.expired => self.renew_expired(context, renew),
             CommandBody::Renew(renew) => self.renew(context, renew),
+            CommandBody::AssignUser(change) => self.assign_user(context, change),
+            CommandBody::RemoveUser(change) => self.remove_user(context, change),
             CommandBody::AddToGroup { device, group } => self.add_to_group(context, *device, group),
             CommandBody::RemoveFromGroup { device, group } => {
                 self.remove_from_group(context, *device, group)
@@ -269,6 +301,9 @@ impl<'a, S: Store> Batch<'a, S> {
             CommandBody::OrderRotation { device, volume } => {
                 self.order_rotation(context, *device, *volume)
             }
+            CommandBody::ChangeDeviceState(change) => self.change_device_state(context, change),
+            CommandBody::RetireSilentDevices(ids) => self.retire_silent_devices(context, ids),
+            CommandBody::AuditEvidence(device) => self.audit_evidence(context, *device),
             CommandBody::SetDisclosurePolicy(set) => self.set_policy(context, set),
             CommandBody::RequestApproval(wanted) => self.request_approval(context, wanted),
             CommandBody::DecideApproval(decide) => self.decide_approval(context, decide),
@@ -280,6 +315,14 @@ impl<'a, S: Store> Batch<'a, S> {
             CommandBody::ApproveChange(id) => self.approve_change(context, *id),
             CommandBody::CancelChange(id) => self.cancel_change(context, *id),
             CommandBody::ApplyDueChanges => self.apply_due_changes(context),
+            CommandBody::EraseUser(erase) => self.erase_user(context, erase),
+            CommandBody::ContinueErasure { feeds } => self.continue_erasure(context, feeds),
+            CommandBody::SetSetting(value) => self.set_setting(context, value),
+            CommandBody::DeleteDevice { device, reason } => {
+                self.delete_device(context, *device, reason)
+            }
+            CommandBody::CancelDeletion(device) => self.cancel_deletion(context, *device),
+            CommandBody::Retention(step) => self.retention_step(context, step),
             CommandBody::SetCompliancePolicy(set) => self.set_compliance_policy(context, set),
             CommandBody::RequestExemption(request) => self.request_exemption(context, request),
             CommandBody::DecideExemption(decide) => self.decide_exemption(context, decide),
@@ -289,8 +332,11 @@ impl<'a, S: Store> Batch<'a, S> {
             CommandBody::EndSession(number) => self.end_session(context, *number),
             CommandBody::DiscloseOwn(self_service) => self.disclose_own(context, self_service),
             CommandBody::ImportKeys(keys) => self.import(context, keys),
-            CommandBody::JoinDevice { imported, device } => self.join(context, *imported, *device),
-            CommandBody::UnjoinDevice { imported } => self.unjoin(context, *imported),
+            CommandBody::MergeDevice { old, new } => self.merge(context, *old, *new),
+            CommandBody::UnmergeDevice { old } => self.unmerge(context, *old),
+            CommandBody::EndInheritance { volume, device } => {
+                self.end_inheritance(context, *volume, *device)
+            }
             CommandBody::Refusals(counts) => self.audit_refusals(context, counts),
         }
     }
@@ -313,6 +359,7 @@ impl<'a, S: Store> Batch<'a, S> {
     /// there is no other reference. The caller must return it with `put_device`.
     fn take_device(&mut self, device: Arc<Device>) -> Device {
         self.devices.remove(&device.id);
+        self.auditing.taken.push(DeviceName::of(&device));
         Arc::unwrap_or_clone(device)
     }
 
@@ -327,6 +374,7 @@ impl<'a, S: Store> Batch<'a, S> {
     fn flush_devices(&mut self) -> Result<(), StoreError> {
         for (id, cached) in &mut self.devices {
             if std::mem::take(&mut cached.changed) {
+                search::update_search_index(&mut self.txn, *id, Some(&cached.device))?;
                 let value = codec::encode(&*cached.device);
                 self.txn.put(Table::Devices, &keys::device(*id), value)?;
             }
@@ -342,16 +390,27 @@ impl<'a, S: Store> Batch<'a, S> {
             operating_system: Default::default(),
             manufacturer: Default::default(),
             model: Default::default(),
+            serial_number: Default::default(),
+            former_host_names: Vec::new(),
+            runs: Vec::new(),
+            id_conflict_at: None,
             users: Vec::new(),
+            occasional_users: 0,
             volumes: Vec::new(),
+            has_disclosed_import: false,
             first_seen: self.meta.time,
             last_contact: self.meta.time,
             identity: self.initial_identity(id)?,
             has_tpm: None,
             is_portable: None,
-            joined: None,
-            joined_membership: None,
+            merged_into: None,
+            merged_at: Default::default(),
+            merged_from: Default::default(),
+            merged_membership: None,
             installation: None,
+            retired: None,
+            lost: None,
+            hold: None,
         })
     }
 }
@@ -359,8 +418,8 @@ impl<'a, S: Store> Batch<'a, S> {
 /// Returns true if the command's rule reads devices only through the batch's cache. All other rules
 /// may read them from the transaction.
 const fn uses_only_device_cache(body: &CommandBody) -> bool {
-    use CommandBody::{Disclose, Escrow, ReportCompliance};
-    matches!(body, Escrow(_) | ReportCompliance(_) | Disclose(_))
+    use CommandBody::{Escrow, ReportCompliance};
+    matches!(body, Escrow(_) | ReportCompliance(_))
 }
 
 /// Requires the actor to be a node, for commands that nodes issue automatically. Returns the node's
@@ -389,7 +448,7 @@ fn require_own_device(context: &Context<'_>, device: DeviceId) -> RuleResult<()>
     }
 }
 
-fn check_users(users: &[User]) -> RuleResult<()> {
+fn check_users<T>(users: &[T]) -> RuleResult<()> {
     if users.len() > limits::MAX_DEVICE_USERS {
         return Err(Rejection::TooManyUsers(users.len()).into());
     }

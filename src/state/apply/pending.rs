@@ -5,16 +5,16 @@
 
 use std::borrow::Cow;
 
-use holdfast_core::domain::{AuditAction, AuditOutcome, Right, limits};
+use holdfast_core::domain::{AuditAction, AuditOutcome, Right, Salt, limits};
 
 use super::audit_fields::{AuditFields, detail_text};
 use super::{Batch, Context, RuleError, RuleResult, require_node};
 use crate::query::pending_changes_from;
 use crate::records::{PendingChange, RememberedResponse, keys};
-use crate::{Accepted, CommandBody, Held, Rejection, Store, StoreError, Table, codec};
+use crate::{Accepted, Command, CommandBody, Held, Rejection, Store, StoreError, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
-    /// Stores the command as a pending change if it loosens dual control, and returns the response
+    /// Stores the command as a pending change if it loosens a control, and returns the response
     /// for its caller; `None` means that the command may be applied now. A rule calls this after
     /// its checks and before its first write.
     pub(super) fn hold_if_loosening(
@@ -42,7 +42,8 @@ impl<S: Store> Batch<'_, S> {
         let audit_fields =
             audit_fields(&change, format!("change {}: {}", change.id, change.summary));
         self.record(context, AuditAction::ChangePropose, outcome, audit_fields);
-        let held = Held { id: change.id, effective_at: change.effective_at() };
+        let (effective_at, needs_approval) = (change.effective_at(), change.needs_approval());
+        let held = Held { id: change.id, effective_at, needs_approval };
         self.remember(context, RememberedResponse::Held(held))?;
         Ok(Some(Accepted::Held(held)))
     }
@@ -60,7 +61,12 @@ impl<S: Store> Batch<'_, S> {
         if change.command.actor == context.command.actor {
             return Err(Rejection::SecondPersonRequired.into());
         }
-        self.run_rule(&released_context(context, &change))?;
+        if change.needs_approval() {
+            self.check_established(&change.command.actor)?;
+            self.check_established(&context.command.actor)?;
+        }
+        let approver = Some(&context.command.actor);
+        self.run_rule(&Context { approver, ..released_context(context, &change) })?;
         self.end_change(context, &change, (AuditAction::ChangeApprove, AuditOutcome::Ok), "")?;
         self.remember(context, RememberedResponse::GrantedChanged(true))?;
         Ok(Accepted::Done { changed: true })
@@ -78,14 +84,18 @@ impl<S: Store> Batch<'_, S> {
     }
 
     /// Applies every pending change whose delay has passed by the state's clock. A change that
-    /// its rule now refuses is discarded, and the audit record has the reason.
+    /// needs an approval, or that its rule now refuses, is discarded, and the audit record has the reason.
     pub(super) fn apply_due_changes(&mut self, context: &Context<'_>) -> RuleResult<Accepted> {
         require_node(context)?;
         let mut due = self.pending_changes()?;
         due.retain(|change| change.effective_at() <= self.meta.time);
         for change in &due {
             let refused = |why: Rejection| AuditOutcome::Refused(Cow::Borrowed(why.reason()));
-            let outcome = match self.run_rule(&released_context(context, change)) {
+            let applied = match change.needs_approval() {
+                true => Err(Rejection::SecondPersonRequired.into()),
+                false => self.run_rule(&released_context(context, change)),
+            };
+            let outcome = match applied {
                 Ok(_) => AuditOutcome::Ok,
                 Err(RuleError::Refused(rejection)) => refused(rejection),
                 Err(RuleError::OutOfScope(_)) => refused(Rejection::OutsideGroups),
@@ -141,7 +151,7 @@ impl<S: Store> Batch<'_, S> {
         }
     }
 
-    fn pending_changes(&self) -> Result<Vec<PendingChange>, StoreError> {
+    pub(super) fn pending_changes(&self) -> Result<Vec<PendingChange>, StoreError> {
         pending_changes_from(&self.txn, 0, limits::MAX_PENDING_CHANGES)
     }
 
@@ -158,7 +168,8 @@ impl<S: Store> Batch<'_, S> {
         self.meta.changes_proposed += 1;
         let change = PendingChange {
             id: self.meta.changes_proposed,
-            command: context.command.clone(),
+            // The salt would outlast the erasure of the command's audit record.
+            command: Command { salt: Salt::default(), ..context.command.clone() },
             summary: detail_text(summary),
             proposed_at: self.meta.time,
         };
@@ -166,7 +177,7 @@ impl<S: Store> Batch<'_, S> {
         Ok(change)
     }
 
-    fn void_change(
+    pub(super) fn void_change(
         &mut self,
         context: &Context<'_>,
         change: &PendingChange,
@@ -185,7 +196,9 @@ impl<S: Store> Batch<'_, S> {
     ) -> Result<(), StoreError> {
         self.txn.remove(Table::Controls, &keys::pending_change(change.id))?;
         let detail = format!("change {} of {}{cause}", change.id, change.command.actor);
-        self.record(context, action, outcome, audit_fields(change, detail));
+        // The end of a change may follow the last record that its user's erasure covers.
+        let fields = AuditFields { user: None, ..audit_fields(change, detail) };
+        self.record(context, action, outcome, fields);
         Ok(())
     }
 }
@@ -199,9 +212,9 @@ fn supersedes(body: &CommandBody, change: &PendingChange) -> bool {
     body.setting() == change.command.body.setting()
 }
 
-/// Returns the audit fields of a pending change. They name its device, so that a search by device
-/// finds the record.
+/// Returns the audit fields of a pending change. They name its device and its user, so that a
+/// search by device and the erasure of the user find the record.
 fn audit_fields(change: &PendingChange, detail: String) -> AuditFields {
-    let device = AuditFields::of_body(&change.command.body).device;
-    AuditFields { device, detail: detail_text(detail), ..AuditFields::default() }
+    let AuditFields { device, user, .. } = AuditFields::of_body(&change.command.body);
+    AuditFields { device, user, detail: detail_text(detail), ..AuditFields::default() }
 }

@@ -1,8 +1,6 @@
 //! Compliance reports: the latest state of a device and of each of its volumes.
 
-use std::collections::BTreeSet;
-
-use holdfast_core::domain::{Timestamp, VolumeCompliance, limits};
+use holdfast_core::domain::limits;
 
 use super::{Batch, Context, RuleResult, check_users, require_own_device};
 use crate::query::key_record;
@@ -10,8 +8,8 @@ use crate::records::{Device, Identity, InstallationId, RememberedResponse, Volum
 use crate::{Accepted, Rejection, ReportCompliance, Store, StoreError};
 
 impl<S: Store> Batch<'_, S> {
-    /// Stores a device's compliance report. A volume that the report omits keeps its last state as
-    /// long as the volume limit allows; for a volume listed twice, the last entry wins. An accepted
+    /// Stores a device's compliance report. A volume that the report omits is marked as gone and
+    /// keeps its last state; for a volume listed twice, the last entry wins. An accepted
     /// report writes no audit record unless it reveals that several machines share the device id. A
     /// repeated request changes nothing, so an older report never overwrites a newer one.
     pub(super) fn report(
@@ -34,6 +32,7 @@ impl<S: Store> Batch<'_, S> {
             return Ok(self.report_response(&device, sender.installation, report)?);
         }
         check_users(&report.users)?;
+        check_users(&report.logins)?;
         if report.volumes.len() > limits::MAX_DEVICE_VOLUMES {
             return Err(Rejection::TooManyVolumes(report.volumes.len()).into());
         }
@@ -44,24 +43,25 @@ impl<S: Store> Batch<'_, S> {
         };
         let keys = report.volumes.iter().flat_map(|volume| &volume.recovery_keys).copied();
         let new_keys: Vec<_> = keys.filter(|key| device.volume_with(*key).is_none()).collect();
-        for volume in &report.volumes {
-            update_volume(&mut device, volume, self.meta.time);
-        }
-        evict_oldest_volumes(&mut device, report);
+        self.claim_reported_volumes(context, &device, report)?;
         self.track_reporting_certificate(context, &mut device)?;
         let sender = self.sender(context, device.id)?;
+        self.update_volumes(&mut device, sender.installation, &report.volumes)?;
         self.record_installation(&mut device, sender, report)?;
         self.count_check_in_after_restore(&device);
         self.claim_imports(&mut device, &new_keys)?;
-        device.host_name = report.host_name.clone();
+        self.track_run(context, &mut device, report.run);
+        self.track_merged_record(context, &mut device)?;
+        device.rename(&report.host_name);
+        device.serial_number = report.serial_number.clone();
         device.operating_system = report.operating_system.clone();
         device.manufacturer = report.manufacturer.clone();
         device.model = report.model.clone();
-        device.users.clone_from(&report.users);
         (device.has_tpm, device.is_portable) = (report.has_tpm, report.is_portable);
         device.last_contact = self.meta.time;
         let report_response = self.report_response(&device, sender.installation, report)?;
-        self.put_device(device);
+        let device = self.put_device(device);
+        self.end_retirement(context, device);
         self.remember(context, RememberedResponse::Body)?;
         Ok(report_response)
     }
@@ -104,33 +104,4 @@ impl<S: Store> Batch<'_, S> {
         let key = key_record(&self.txn, newest.protector, newest.version)?;
         Ok(key.is_some_and(|key| !key.is_imported() && key.installation == Some(sender)))
     }
-}
-
-/// Limits the number of a device's volumes without a key, keeping the most recently reported ones.
-/// The limit is needed because every USB stick is a volume.
-fn evict_oldest_volumes(device: &mut Device, report: &ReportCompliance) {
-    let keyless = device.volumes.iter().filter(|volume| volume.key.is_none());
-    let too_many = keyless.clone().count().saturating_sub(limits::MAX_DEVICE_VOLUMES);
-    if too_many == 0 {
-        return;
-    }
-    let is_gone = |volume: &&Volume| report.volumes.iter().all(|listed| listed.volume != volume.id);
-    let age = |volume: &Volume| (volume.compliance.as_ref().map(|(_, at)| *at), volume.id);
-    let gone: BTreeSet<_> = keyless.filter(is_gone).map(age).collect();
-    let oldest: BTreeSet<_> = gone.into_iter().take(too_many).map(|(_, id)| id).collect();
-    device.volumes.retain(|volume| !oldest.contains(&volume.id));
-}
-
-fn update_volume(device: &mut Device, report: &VolumeCompliance, now: Timestamp) {
-    let volume = device.volume_or_insert(report.volume, || Volume {
-        id: report.volume,
-        kind: report.kind,
-        key: None,
-        rotation_due: false,
-        compliance: None,
-        exposed: BTreeSet::new(),
-    });
-    volume.kind = report.kind;
-    volume.exposed.retain(|key| report.recovery_keys.contains(key));
-    volume.compliance = Some((report.clone(), now));
 }

@@ -23,16 +23,23 @@ impl<S: Store> Batch<'_, S> {
             return Err(Rejection::UnknownVolume.into());
         }
         let mut ordered = Device::clone(&known);
-        let mut changed = false;
-        for one in &mut ordered.volumes {
-            if volume.is_none_or(|id| id == one.id) && one.key.is_some() && !one.rotation_due {
-                one.rotation_due = true;
-                changed = true;
-            }
-        }
+        let changed = set_rotation_due(&mut ordered, volume);
         if changed {
             self.put_device(ordered);
         }
         self.finish_change(context, changed)
     }
+}
+
+/// Marks the key of one volume, or of all volumes, as due for rotation. Returns true if any key was
+/// not due before.
+pub(super) fn set_rotation_due(device: &mut Device, volume: Option<VolumeId>) -> bool {
+    let mut changed = false;
+    for one in &mut device.volumes {
+        if volume.is_none_or(|id| id == one.id) && one.key.is_some() && !one.rotation_due {
+            one.rotation_due = true;
+            changed = true;
+        }
+    }
+    changed
 }

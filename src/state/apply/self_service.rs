@@ -5,7 +5,7 @@ use holdfast_core::domain::{Actor, AuditAction, AuditOutcome, AuditRecord, KeyVe
 
 use super::audit_fields::{AuditFields, action_of, detail_text};
 use super::{Batch, Context, RuleResult};
-use crate::query::{key_record, self_service_account, summary_of};
+use crate::query::{key_record, self_service_account, summary_of, trusted_user_domains_from};
 use crate::records::KeyRecord;
 use crate::{Accepted, DiscloseOwn, Rejection, Store};
 
@@ -31,7 +31,9 @@ impl<S: Store> Batch<'_, S> {
         };
         let version = repeated.map_or(KeyVersion::NONE, |at| at.version);
         let key = key_record(&self.txn, own.protector, version)?.ok_or(Rejection::UnknownKey)?;
-        let user = self_service_account(&self.txn, &key, &own.accounts, &own.without)?;
+        let (domains, now) = (trusted_user_domains_from(&self.txn, &own.domains)?, self.meta.time);
+        let user =
+            self_service_account(&self.txn, &key, &own.accounts, &own.without, &domains, now)?;
         let user = user.ok_or(Rejection::UnknownKey)?.clone();
         let device = self.device_of(&key)?;
         let audit_fields = audit_fields(&key, own, user);

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{Actor, AuditAction, AuditOutcome, Role};
+use holdfast_core::domain::{Actor, AuditAction, AuditOutcome, Role, Text};
 
 use super::audit_fields::{AuditFields, action_of, detail_text};
 use super::{Batch, Context, RuleResult};
@@ -32,6 +32,7 @@ impl<S: Store> Batch<'_, S> {
         let now = self.meta.time;
         let (session, previous_roles) = if keep.number == 0 {
             self.sweep_sessions()?;
+            self.observe_domains(&keep.accounts, &Text::default())?;
             let session = Session {
                 number: context.position.index,
                 digest: keep.digest,
@@ -56,8 +57,12 @@ impl<S: Store> Batch<'_, S> {
         let key = keys::sequence(session.number);
         self.txn.put(Table::Sessions, &key, codec::encode(&session))?;
         if previous_roles.as_ref() != Some(roles) {
-            let audit_fields =
-                AuditFields { detail: detail_text(roles_detail(roles)), ..AuditFields::default() };
+            // The account links the login to the user, so that an erasure finds the login.
+            let audit_fields = AuditFields {
+                user: session.accounts.first().cloned(),
+                detail: detail_text(roles_detail(roles)),
+                ..AuditFields::default()
+            };
             self.record(context, AuditAction::Login, AuditOutcome::Ok, audit_fields);
         }
         Ok(Accepted::Done { changed: true })

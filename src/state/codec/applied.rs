@@ -9,7 +9,8 @@ use super::CodecError;
 use super::fields::*;
 use crate::rejection::stored_rejection;
 use crate::{
-    Accepted, Applied, Enrolled, Held, KeyRef, KeySummary, Outcome, ReceiptBody, Rejection,
+    Accepted, Applied, DeviceMatch, Enrolled, Held, KeyRef, KeySummary, Outcome, ReceiptBody,
+    Rejection,
 };
 
 /// Encodes the state machine's response to a log entry, for the leader to send to the node that
@@ -29,15 +30,21 @@ pub fn decode_applied(bytes: &Bytes) -> Result<Applied, CodecError> {
 message! {
     Applied = Applied { position, audit, outcome };
     Enrolled = Enrolled { certificate, agent_ca, again, repeated; not_after: not_after_ms };
-    Held = Held { id; effective_at: effective_at_ms };
+    DeviceMatch = DeviceMatch {
+        host_name, kind;
+        device: device_id, first_seen: first_seen_ms, last_contact: last_contact_ms,
+    };
+    Held = Held { id, needs_approval; effective_at: effective_at_ms };
     ReceiptBody = Receipt {
         version, sealed_digest, position, audit;
         device: device_id, volume: volume_id, protector: protector_id, escrowed_at: escrowed_at_ms,
     };
     KeySummary = KeySummary {
-        version, protector_kind, volume_kind, state, has_package, host_name, users, device_shared,
-        device_denied, imported_by;
+        version, protector_kind, volume_kind, rotation_due, volume_gone,
+        has_package, host_name, users, device_shared,
+        device_denied, device_lost, imported_by;
         protector: protector_id, device: device_id, volume: volume_id, escrowed_at: escrowed_at_ms,
+        status: (status, verified_at_ms),
         disclosed_at: disclosed_at_ms,
     };
 }
@@ -69,7 +76,7 @@ choice! { Accepted = accepted::Answer in Accepted.answer {
     Reported {
         rotation_due: rotation_due_volume_ids, newest: newest, shared: shared, exposed: exposed_ids
     } as Reported = Reported,
-    Found { keys: keys, truncated: truncated } as Found = Found,
+    Found { keys: keys, devices: devices, truncated: truncated } as Found = Found,
     Disclosed { key: key, repeated: repeated } as Disclosed = Disclosed,
     Done[changed] = GrantedChanged,
     Resealed[count] = Resealed,

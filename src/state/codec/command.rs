@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use holdfast_core::domain::{
-    ComplianceStatus, Fingerprint, KeyIdPrefix, NodeId, PresentedCertificate, Timestamp,
+    ComplianceStatus, DeviceId, Fingerprint, KeyIdPrefix, NodeId, PresentedCertificate, Timestamp,
     TokenBinding, limits,
 };
 use holdfast_proto::store::v1 as pb;
@@ -15,8 +15,8 @@ use crate::{
     DeviceCertificate, Disclose, DiscloseOwn, DisclosureFailed, Enrol, EpochRecord, Escrow,
     FindQuery, Forwarded, ImportedKey, IssueToken, KeepSession, NewAgentCa, ProposeMassRecovery,
     RefusalCount, Rekey, Renew, RenewSigner, ReportCompliance, RequestApproval, RequestExemption,
-    Reseal, ResealedKey, Rotate, SetCompliancePolicy, SetDisclosurePolicy, Signer, StateVersion,
-    StoredBackup, Unseal, UnsealedBy,
+    Reseal, ResealedKey, Rotate, SetCompliancePolicy, SetDisclosurePolicy, Signer, StateChange,
+    StateVersion, StoredBackup, Unseal, UnsealedBy,
 };
 
 /// Encodes a command as a log entry.
@@ -34,6 +34,7 @@ pub fn encode_command(command: &Command) -> Bytes {
         address: command.address.to_stored(),
         agent_ca,
         roles: command.roles.to_stored(),
+        salt: command.salt.to_stored(),
         state_version: command.body.required_version().to_stored(),
     })
 }
@@ -80,6 +81,7 @@ pub(crate) fn decode_entry(bytes: &Bytes) -> Result<(Command, [u8; 32]), CodecEr
         certificate: fingerprint.map(|fingerprint| PresentedCertificate { fingerprint, agent_ca }),
         address: Codec::from_stored(command.address, "address")?,
         roles: Codec::from_stored(command.roles, "roles")?,
+        salt: Codec::from_stored(command.salt, "salt")?,
         body: Codec::from_stored(from_bytes::<pb::CommandBody>(&command.body)?, "body")?,
     };
     let right = command.body.required_version() == state_version;
@@ -129,7 +131,12 @@ choice! { CommandBody = command_body::Body in CommandBody.body {
     Renew(renew) = Renew,
     AddToGroup { device: device_id, group: group } as GroupChange = AddToGroup,
     RemoveFromGroup { device: device_id, group: group } as GroupChange = RemoveFromGroup,
+    AssignUser(change) = AssignUser,
+    RemoveUser(change) = RemoveUser,
     OrderRotation { device: device_id, volume: volume_id } as OrderRotation = OrderRotation,
+    ChangeDeviceState(change) = ChangeDeviceState,
+    RetireSilentDevices(devices) = RetireSilentDevices,
+    AuditEvidence(device) = AuditEvidence,
     SetDisclosurePolicy(set) = SetDisclosurePolicy,
     RequestApproval(request) = RequestApproval,
     DecideApproval(decide) = DecideApproval,
@@ -139,6 +146,12 @@ choice! { CommandBody = command_body::Body in CommandBody.body {
     ApproveChange(id) = ApproveChange,
     CancelChange(id) = CancelChange,
     ApplyDueChanges = ApplyDueChanges,
+    EraseUser(erase) = EraseUser,
+    ContinueErasure { feeds: feeds } as ContinueErasure = ContinueErasure,
+    SetSetting(value) = SetSetting,
+    DeleteDevice { device: device_id, reason: reason } as DeleteDevice = DeleteDevice,
+    CancelDeletion(device) = CancelDeletion,
+    Retention(step) = Retention,
     SetCompliancePolicy(set) = SetCompliancePolicy,
     RequestExemption(request) = RequestExemption,
     DecideExemption(decide) = DecideExemption,
@@ -148,8 +161,9 @@ choice! { CommandBody = command_body::Body in CommandBody.body {
     EndSession(number) = EndSession,
     DiscloseOwn(own) = DiscloseOwn,
     ImportKeys(import) = ImportKeys,
-    JoinDevice { imported: imported_id, device: device_id } as JoinDevice = JoinDevice,
-    UnjoinDevice { imported: imported_id } as UnjoinDevice = UnjoinDevice,
+    MergeDevice { old: old_id, new: new_id } as MergeDevice = MergeDevice,
+    UnmergeDevice { old: old_id } as UnmergeDevice = UnmergeDevice,
+    EndInheritance { volume: volume_id, device: device_id } as EndInheritance = EndInheritance,
 } check |body| {
     if let CommandBody::Grant { role, reach, .. } = body { reach.check(*role) } else { Ok(()) }
 } }
@@ -159,6 +173,7 @@ choice! { FindQuery = find_keys::Query in FindKeys.query {
     Protector(protector_id) = ProtectorId,
     Device(device) = DeviceId,
     Volume { 0: device_id, 1: volume_id } as VolumeRef = Volume,
+    Term(term) = Term,
 } }
 
 choice! { TokenBinding = issue_token::Binding {
@@ -182,23 +197,26 @@ message! {
         device: device_id, volume: volume_id, protector: protector_id,
     };
     ReportCompliance = ReportCompliance {
+        serial_number,
+        logins,
         host_name, operating_system, manufacturer, model, users, volumes, has_tpm, is_portable;
-        device: device_id,
+        device: device_id, run: run_id,
     };
     SetCompliancePolicy = SetCompliancePolicy { replaces, text };
-    RequestExemption = RequestExemption { user, reason; device: device_id };
+    RequestExemption = RequestExemption { subject, reason; device: device_id };
+    StateChange = StateChange { transition, reason; device: device_id };
     DayTotal = DayTotal { day, counts, policy_version, index } check |total| {
         let fit = total.counts.len() == ComplianceStatus::ALL.len();
         ensure(fit, "counts", "are not one for each status")
     };
     Forwarded = Forwarded { file, syslog, webhook, mail, mail_pending };
     KeepSession = KeepSession { number, digest, accounts };
-    DiscloseOwn = DiscloseOwn { reason, accounts, without; protector: protector_id };
+    DiscloseOwn = DiscloseOwn { reason, accounts, without, domains; protector: protector_id };
     ImportedKey = ImportedKey {
         protector_kind, volume_kind, key, package, host_name, disclosed;
         device: device_id, protector: protector_id, created: created_ms,
     };
-    DecideExemption = DecideExemption { user, approve, days, reason };
+    DecideExemption = DecideExemption { subject, approve, days, reason; device: device_id };
     RefusalCount = RefusalCount { actor, action, reason, count, address; device: device_id };
 
     Unseal = Unseal { seals; by: (node, shares, given_by) };
@@ -229,7 +247,7 @@ message! {
         token: token_id, device: device_id, shared_id: shared_device_id,
     };
     Renew = Renew {
-        certificate;
+        expired, certificate;
         device: device_id, old_not_before: old_not_before_ms, old_not_after: old_not_after_ms,
     };
 
@@ -282,5 +300,15 @@ by_hand! {
             };
             checked(by, |_| ensure(fits, "shares", "are more than there may be"))
         },
+    }
+}
+
+by_hand! {
+    Vec<DeviceId> = pb::SilentDevices {
+        to |devices| pb::SilentDevices { device_ids: devices.to_stored() },
+        from |stored, _| checked(Self::from_stored(stored.device_ids, "device_ids")?, |devices| {
+            let fit = devices.len() <= limits::MAX_RETIREMENTS_PER_STEP;
+            ensure(fit, "device_ids", "are more than one command may retire")
+        }),
     }
 }

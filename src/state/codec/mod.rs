@@ -15,7 +15,10 @@ mod fields;
 
 mod applied;
 mod command;
+mod erasure;
 mod records;
+mod retention;
+mod users;
 mod values;
 
 use bytes::Bytes;

@@ -12,10 +12,10 @@ use holdfast_proto::store::v1 as pb;
 use super::CodecError;
 use super::fields::*;
 use crate::records::{
-    Approval, ApprovalState, BackupRecord, Decision, Denial, Device, Enrolment, ExemptionRecord,
-    Grant, Installation, KeyRecord, KeyRef, MassRecovery, Membership, PendingChange, PolicyRecord,
-    PolicyVersion, RememberedResponse, Replaced, RequestRecord, Seal, Session, Tallies, Tally,
-    Token, Volume, keys,
+    AgentRun, Approval, ApprovalState, BackupRecord, Decision, Denial, Device, Enrolment,
+    ExemptionRecord, Grant, Inheritance, Installation, KeyRecord, KeyRef, Mark, MassRecovery,
+    Membership, PendingChange, PolicyRecord, PolicyVersion, RememberedResponse, Replaced,
+    RequestRecord, Seal, Session, Tallies, Tally, Token, Volume, keys,
 };
 use crate::{AgentCa, DayTotal, EpochRecord, Forwarded, RestoreStatus, Signer, StateMeta};
 
@@ -38,29 +38,37 @@ keyless! {
     Forwarded = Forwarded;
     Tallies = Tallies;
     Installation = Installation;
+    Volume = Volume;
+    Inheritance = Inheritance;
 }
 
 keyed! {
     Device[id: DeviceId::from_slice] = Device {
+        occasional_users,
+        serial_number, former_host_names, runs,
         host_name, operating_system, manufacturer, model, users, volumes, identity, has_tpm,
-        is_portable, installation, joined_membership;
-        first_seen: first_seen_ms, last_contact: last_contact_ms, joined: joined_id,
+        has_disclosed_import,
+        is_portable, installation, merged_membership, retired, lost, hold;
+        id_conflict_at: id_conflict_at_ms,
+        first_seen: first_seen_ms, last_contact: last_contact_ms,
+        merged_into: merged_into_id, merged_from: merged_from_ids, merged_at: merged_at_ms,
     };
     KeyRecord[at: key_ref] = Key {
         protector_kind, volume_kind, sealed, has_package, sealed_digest, position, audit,
-        request_id, disclosed_superseded, previous, imported_by, sealed_for, installation,
+        request_id, previous, imported_by, sealed_for, installation,
         membership, host_name, users;
         device: device_id, volume: volume_id, escrowed_at: escrowed_at_ms,
-        disclosed_at: disclosed_at_ms,
+        first_disclosed_at: first_disclosed_at_ms, disclosed_at: disclosed_at_ms,
     };
     AuditRecord[sequence: sequence_from] = AuditRecord {
-        actor, action, outcome, request_id, version, reason, user, ticket, detail, count,
-        address, previous_hash;
+        actor, caller_kind, action, outcome, request_id, version, user, host_name, ticket, detail,
+        count, address, caller, subject, previous_hash;
+        reason: (reason_code, reason_text), erased: (erased_callers, erased_subjects),
         time: time_ms, device: device_id, volume: volume_id, protector: protector_id,
         (log_term, log_index): position,
     };
     Grant[operator, role: parse_grant_key] = Grant {
-        granted_by;
+        granted_by, before_first_key;
         reach: groups, granted_at: granted_at_ms,
     } check |grant| grant.reach.check(grant.role);
     Denial[subject: parse_denial_key] = Denial { denied_by, reason, joining_node; denied_at: denied_at_ms };
@@ -84,27 +92,33 @@ keyed! {
     Approval[id: approval_id] = Approval {
         key, requester, reason, user, ticket;
         device: device_id, volume: volume_id, requested_at: requested_at_ms,
-        expires_at: expires_at_ms, state: (state, used_at_ms),
+        expires_at: expires_at_ms, lost_at: lost_at_ms, state: (state, used_at_ms),
         decision: (decided_by, decided_at_ms, decision, decided_by_certificate),
     };
 }
 
 message! {
     StateMeta = Heads {
+        deletions, keys_deleted, waiting_days, archived,
         position, membership, audit, sum, records, members, removed, denials, denial_changes, seals,
-        sealed, tokens, enrolled, enrolled_again, approvals, approvals_kept, mass_recoveries,
+        sealed, tokens, enrolled, enrolled_again, id_conflicts, approvals, approvals_kept, mass_recoveries,
         version, restored, compliance_policy, exemptions, changes_proposed;
+        waiting_day_began: waiting_day_began_ms,
         time: time_ms, requests: (requests_start, requests_end), cluster: cluster_id,
         mass_recovery_until: mass_recovery_until_ms,
     } check check_counter_bounds;
     RestoreStatus = Restored { index, devices, called, newer, confirmed; state_time: state_time_ms };
     Volume = Volume {
-        kind, key, rotation_due;
+        kind, key, rotation_due, gone, key_imported, key_missing;
         id: volume_id, compliance: (compliance, reported_at_ms), exposed: exposed_ids,
+        moved_to: moved_to_id,
     };
     RequestRecord = Request { actor, request_id, body_digest, answer; time: time_ms };
     Seal = SealRecord { sealed_by, reason; sealed_at: sealed_at_ms };
     Replaced = ReplacedEnrolment { installation, membership, certificates, reported, became };
+    Mark = Mark { by, reason; at: at_ms };
+    Inheritance = Inheritance { ; holders: holder_ids };
+    AgentRun = AgentRun { id, alternations; reported_at: reported_at_ms };
     Membership = Membership { group, since };
     Installation = Installation { host_name, users; recovery_keys: recovery_key_ids };
     PolicyRecord = PolicyRecord { revision, policy, set_by; set_at: set_at_ms } check |record| {
@@ -118,7 +132,7 @@ message! {
     BackupRecord = BackupRecord { running, stored; node: node_id, begun_at: begun_at_ms };
     Tallies = Tallies { minutes, hours };
     ExemptionRecord = ExemptionRecord {
-        user, state, by, reason, device_only;
+        subject, state, by, reason, device_only;
         until: until_ms, at: at_ms, device: device_id,
     };
 }
@@ -146,6 +160,8 @@ fn check_counter_bounds(meta: &StateMeta) -> Result<(), FieldError> {
         ("changes_proposed", meta.changes_proposed),
         ("compliance_policy", meta.compliance_policy),
         ("exemptions", meta.exemptions),
+        ("keys_deleted", meta.keys_deleted),
+        ("waiting_days", meta.waiting_days),
     ];
     counts.into_iter().try_for_each(|(field, count)| {
         ensure(count <= u64::MAX / 2, field, "is more than any state comes to")

@@ -5,19 +5,20 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use holdfast_core::domain::{
-    Actor, ApprovalId, AuditAction, AuditOutcome, CipherStrength, ClusterId, DenialSubject,
-    DeviceId, DeviceScope, DisclosurePolicy, EncryptionState, Epoch, FieldError, Fingerprint,
-    GroupName, Issuer, KeyState, KeyVersion, NodeId, OidcSubject, OperatorName, PolicyParts,
-    PolicyText, ProtectorId, ProtectorKind, QuotaScope, Reason, RequestId, Role, Sealed, ShareSet,
-    ShareSetId, Text, Timestamp, TokenId, UnlockMethod, User, VerifiedKey, VolumeCompliance,
-    VolumeId, VolumeKind, address_bytes, limits,
+    Actor, ApprovalId, AuditAction, AuditOutcome, CallerKind, CipherStrength, ClusterId,
+    DenialSubject, DeviceId, DeviceScope, DisclosurePolicy, EncryptionState, Epoch,
+    ExemptionSubject, FieldError, Fingerprint, GroupName, Issuer, KeyStatus, KeyVersion, Login,
+    MatchKind, NodeId, OidcSubject, OperatorName, PolicyParts, PolicyText, ProtectorId,
+    ProtectorKind, QuotaScope, Reason, RequestId, Role, Sealed, SearchTerm, ShareSet, ShareSetId,
+    Text, Timestamp, TokenId, UnlockMethod, User, VerifiedKey, VolumeCompliance, VolumeId,
+    VolumeKind, address_bytes, limits,
 };
 use holdfast_proto::store::v1 as pb;
 
 use super::CodecError;
 use super::fields::*;
-use crate::records::{ExemptionState, Identity, KeyRef};
-use crate::{AuditPosition, Digest, Position, StateVersion, Unusable, Wrapped};
+use crate::records::{ErasureStage, ExemptionState, Identity, KeyRef};
+use crate::{AuditPosition, Digest, Position, StateVersion, Transition, Unusable, Wrapped};
 
 /// Generates conversions for enums whose variants have the same names in store.proto.
 macro_rules! enums {
@@ -41,8 +42,8 @@ macro_rules! enums {
 
 enums! {
     ProtectorKind { BitLockerRecoveryPassword, Luks2RecoveryKey, SnapdRecoveryKey }
+    MatchKind { HostName, SerialNumber, VolumeId, FormerHostName }
     VolumeKind { OperatingSystem, FixedData, RemovableData }
-    KeyState { Active, Disclosed, RotationDue, Superseded }
     CipherStrength { Aes128, Aes256, XtsAes128, XtsAes256, Other }
     UnlockMethod {
         RecoveryKey, Tpm, TpmPin, TpmStartupKey, TpmPinStartupKey, Password, ExternalKey, SmartCard,
@@ -50,15 +51,21 @@ enums! {
     }
     EncryptionState { NotEncrypted, Encrypting, Encrypted, Decrypting, Unknown }
     Role { HelpDesk, AdvancedHelpDesk, ReportReader, Auditor, Administrator, DataMigration }
+    CallerKind { Unknown, Node, Agent, Operator, Oidc, SelfService }
+    ErasureStage { Logins, Devices, AuditLog, Finished }
     AuditAction {
         Bootstrap, Escrow, Find, Disclose, Grant, Revoke, AuditRead, Refuse, Report, ClusterChange,
         NodeAdmit,
         Deny, Allow, Seal, Unseal, Rotate, Reseal, Rekey, SignerRenew, AgentCa, TokenIssue,
-        TokenRevoke, Enrol, EnrolAgain, Renew, IdConflict, GroupAdd, GroupRemove, ApprovalRequest,
+        TokenRevoke, Enrol, EnrolAgain, Renew, RenewExpired, IdConflict, IdConflictEnd, GroupAdd, GroupRemove,
+        UserAssign, UserRemove, ApprovalRequest,
         ApprovalGrant, ApprovalDeny, DisclosurePolicy, MassRecoveryPropose, MassRecoveryConfirm,
         ChangePropose, ChangeApprove, ChangeCancel, ChangeDue,
+        SettingChange, DeletionSchedule, DeletionCancel, KeyDelete, DeviceDelete, AuditArchive,
         MassRecoveryEnd, RotationOrder, CompliancePolicy, ExemptionRequest, ExemptionGrant,
-        ExemptionDeny, Login, Logout, Import, DeviceJoin, DeviceUnjoin, Unreadable,
+        ExemptionDeny, Login, Logout, Import, DeviceMerge, DeviceUnmerge,
+        InheritanceBegin, InheritanceEnd, UserErase, Erasure, Unreadable,
+        DeviceRetire, DeviceReturn, DeviceLost, DeviceFound, HoldPlace, HoldLift, DeviceEvidence,
     }
 }
 
@@ -85,6 +92,7 @@ numbered! {
     QuotaScope { RequesterHour = 0, RequesterDay = 1, ClusterHour = 2 }
     ExemptionState { Requested = 1, Approved = 2, Refused = 3 }
     Unusable { Mismatch = 1, Pending = 2, Denied = 3, Used = 4, Decided = 5 }
+    Transition { Retire = 1, MarkLost = 2, MarkFound = 3, PlaceHold = 4, LiftHold = 5 }
 }
 
 /// Generates conversions for fixed-length byte values, which name themselves in errors.
@@ -113,6 +121,29 @@ bytes!(ClusterId, DeviceId, Fingerprint, ProtectorId, RequestId, ShareSetId, Tok
 names!(AuditAction, GroupName, Issuer, OperatorName);
 
 by_hand! {
+    // Stored as the status and the time of the verification.
+    KeyStatus = (i32, u64) {
+        to |status| {
+            let stored = match status {
+                Self::Verified(_) => pb::KeyStatus::Verified,
+                Self::NotVerified => pb::KeyStatus::NotVerified,
+                Self::Superseded => pb::KeyStatus::Superseded,
+                Self::NotOnVolume => pb::KeyStatus::NotOnVolume,
+                Self::Imported => pb::KeyStatus::Imported,
+            };
+            (stored.into(), status.verified_at().map_or(0, Timestamp::as_millis))
+        },
+        from |(value, at), _| match pb::KeyStatus::try_from(value) {
+            Ok(pb::KeyStatus::Verified) => Ok(Self::Verified(Timestamp::from_millis(at))),
+            Ok(pb::KeyStatus::NotVerified) => Ok(Self::NotVerified),
+            Ok(pb::KeyStatus::Superseded) => Ok(Self::Superseded),
+            Ok(pb::KeyStatus::NotOnVolume) => Ok(Self::NotOnVolume),
+            Ok(pb::KeyStatus::Imported) => Ok(Self::Imported),
+            Ok(pb::KeyStatus::Unspecified) | Err(_) => {
+                Err(CodecError::UnknownEnum { field: "status", value })
+            }
+        },
+    }
     Timestamp = u64 { to |time| time.as_millis(), from |ms, _| Ok(Self::from_millis(ms)), }
     NodeId = u64 { to |node| node.get(), from |node, _| Ok(Self::new(node)), }
     ApprovalId = u64 { to |id| id.get(), from |id, _| Ok(Self::new(id)?), }
@@ -146,6 +177,10 @@ by_hand! {
     DeviceScope = Vec<String> {
         to |reach| reach.groups().map(ToString::to_string).collect(),
         from |groups, field| Ok(Self::of(Vec::<GroupName>::from_stored(groups, field)?)?),
+    }
+    SearchTerm = String {
+        to |term| term.to_string(),
+        from |term, field| Ok(Self::new(field, &term)?),
     }
     PolicyText = String {
         to |text| text.as_str().to_owned(),
@@ -255,6 +290,7 @@ impl<const N: usize> Codec<Bytes> for [u8; N] {
 message! {
     Position = Position { term, index };
     AuditPosition = AuditHead { sequence, hash };
+    Login = Login { user; last_login: last_login_ms };
     KeyRef = KeyRef { version; protector: protector_id };
     PolicyParts = DisclosurePolicy {
         approval_ms;
@@ -263,7 +299,8 @@ message! {
     };
     VerifiedKey = ProvenKey { at; (protector, version): key };
     VolumeCompliance = VolumeCompliance {
-        mount_point, encryption, protection_on, cipher, strength, unlocks, recovery_keys, proven;
+        mount_point, encryption, protection_on, cipher, strength, unlocks, recovery_keys, proven,
+        recovery_keys_complete;
         volume: volume_id, kind: volume_kind,
     };
 }
@@ -279,4 +316,10 @@ choice! { DenialSubject = denial_subject::Subject in DenialSubject.subject {
     Identity(actor) = Identity,
     Certificate(certificate) = Certificate,
     AgentCa(number) = AgentCa,
+} }
+
+choice! { ExemptionSubject = exemption_subject::Subject in ExemptionSubject.subject {
+    User(user) = User,
+    Device = Device,
+    Volume(volume) = Volume,
 } }

@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 use holdfast_core::domain::{
-    ApprovalId, DeviceId, KeyState, KeyVersion, OperatorName, ProtectorId, ProtectorKind, Text,
-    Timestamp, User, VolumeId, VolumeKind,
+    ApprovalId, DeviceId, KeyStatus, KeyVersion, MatchKind, OperatorName, ProtectorId,
+    ProtectorKind, Text, Timestamp, User, VolumeId, VolumeKind,
 };
 
 use super::{AuditPosition, Position};
 use crate::Rejection;
-use crate::records::KeyRef;
+use crate::records::{KeyRef, Mark};
 
 /// The result of applying one log entry: its position, the command's outcome and the head of the
 /// audit log.
@@ -48,6 +48,8 @@ pub enum Accepted {
     Found {
         /// The key versions that match the search, at most 200.
         keys: Vec<KeySummary>,
+        /// The devices that match a search term, at most 50.
+        devices: Vec<DeviceMatch>,
         /// Whether the search result is incomplete, so that more keys may match.
         truncated: bool,
     },
@@ -97,6 +99,8 @@ pub struct Held {
     pub id: u64,
     /// When the change takes effect unless it is approved or cancelled first.
     pub effective_at: Timestamp,
+    /// Whether only an approval applies the change, so that it expires at `effective_at` instead.
+    pub needs_approval: bool,
 }
 
 /// The result of a device's enrolment or certificate renewal: the issued certificate, its expiry
@@ -136,6 +140,7 @@ pub struct ReceiptBody {
 
 /// The metadata of one version of a stored recovery key, without the key itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(clippy::struct_excessive_bools, reason = "the facts are independent of each other")]
 pub struct KeySummary {
     pub protector: ProtectorId,
     pub version: KeyVersion,
@@ -145,8 +150,12 @@ pub struct KeySummary {
     pub volume: VolumeId,
     pub protector_kind: ProtectorKind,
     pub volume_kind: VolumeKind,
-    /// The key's lifecycle state.
-    pub state: KeyState,
+    /// Whether the key unlocks its volume, as far as the latest report shows.
+    pub status: KeyStatus,
+    /// Whether the key is the newest of its volume and the agent has to replace it.
+    pub rotation_due: bool,
+    /// Whether the device's latest report omits the key's volume.
+    pub volume_gone: bool,
     pub escrowed_at: Timestamp,
     /// The time of the key's most recent disclosure; `None` if it was never disclosed.
     pub disclosed_at: Option<Timestamp>,
@@ -158,9 +167,24 @@ pub struct KeySummary {
     pub users: Vec<User>,
     /// Whether the device, or a certificate of the key's installation, is on the deny-list.
     pub device_denied: bool,
+    /// The lost mark that applies to the key, which every client shows as a warning.
+    pub device_lost: Option<Mark>,
     /// Whether several machines share the device id, or once did. If so, the host name and users
     /// may belong to a different machine than the volume.
     pub device_shared: bool,
     /// The operator who imported the key; `None` if the device escrowed it.
     pub imported_by: Option<OperatorName>,
+}
+
+/// A device that matches the term of a key search.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeviceMatch {
+    pub device: DeviceId,
+    /// The device's current host name.
+    pub host_name: Text,
+    /// The attribute that matched.
+    pub kind: MatchKind,
+    pub first_seen: Timestamp,
+    /// When the device last checked in; zero if it never has.
+    pub last_contact: Timestamp,
 }

@@ -1,6 +1,6 @@
 //! Commands for the compliance policy and exemptions from it.
 
-use holdfast_core::domain::{DeviceId, PolicyText, Text, User};
+use holdfast_core::domain::{DeviceId, ExemptionSubject, PolicyText, Text};
 
 /// A command that sets the compliance policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -11,12 +11,12 @@ pub struct SetCompliancePolicy {
     pub text: PolicyText,
 }
 
-/// A command that requests a user's exemption from the compliance policy.
+/// A command that requests an exemption from the compliance policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestExemption {
-    pub user: User,
-    /// The device of the user to be exempted: the actor, or a device that the help desk names;
-    /// `None` if none is named.
+    pub subject: ExemptionSubject,
+    /// The device that is the subject, or that has the volume or the user; `None` only if the
+    /// subject is a user for whom no device is named.
     pub device: Option<DeviceId>,
     pub reason: Text,
 }
@@ -35,12 +35,14 @@ pub struct DayTotal {
     pub index: u64,
 }
 
-/// A command that approves or refuses a user's exemption from the compliance policy. No prior
-/// request is needed.
+/// A command that approves or refuses an exemption from the compliance policy. No prior request is
+/// needed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DecideExemption {
-    pub user: User,
-    /// True to approve the user's exemption from the compliance policy, false to refuse it.
+    pub subject: ExemptionSubject,
+    /// The device that is the subject or has the volume; `None` if the subject is a user.
+    pub device: Option<DeviceId>,
+    /// True to approve the exemption from the compliance policy, false to refuse it.
     pub approve: bool,
     /// The duration of an approved exemption, in days.
     pub days: u32,

@@ -1,6 +1,6 @@
 //! Commands for portal sessions and self-service recovery.
 
-use holdfast_core::domain::{GroupName, ProtectorId, Reason, User};
+use holdfast_core::domain::{GroupName, ProtectorId, Reason, Text, User};
 
 /// A command that creates or renews a portal session.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,4 +25,6 @@ pub struct DiscloseOwn {
     /// The device groups that are excluded from self-service, whose users must ask the help desk.
     /// This comes from the configuration, like the mapping of provider groups to roles.
     pub without: Vec<GroupName>,
+    /// The domains in `self_service.claims`, which decide whose a name without a domain is.
+    pub domains: Vec<Text>,
 }

@@ -3,11 +3,11 @@
 use holdfast_core::domain::{AuditRecord, Timestamp};
 
 use super::{Source, codec, corruption_error, keys, read_record};
-use crate::{Forwarded, Store, StoreError, Table};
+use crate::{Forwarded, StateMeta, Store, StoreError, Table};
 
-/// Returns the sequence number of the first audit record, among the first `last`, whose time is not
-/// before `time`, or `last + 1` if there is none. The binary search relies on record times being
-/// monotonic.
+/// Returns the sequence number of the first stored audit record, among the first `last`, whose time
+/// is not before `time`, or `last + 1` if there is none. The binary search relies on record times
+/// being monotonic.
 ///
 /// # Errors
 /// Returns an error if the store cannot be read or the audit log has a gap.
@@ -22,6 +22,7 @@ pub fn first_audit_record_since(
         match audit_records(store, middle, middle, 1)?.first() {
             Some(record) if record.time < time => low = middle.saturating_add(1),
             Some(_) => high = middle,
+            None if is_archived(store, middle)? => low = middle.saturating_add(1),
             None => {
                 let what = format!("record {middle} is missing");
                 return Err(StoreError::Corrupt { table: Table::Audit, what });
@@ -44,7 +45,7 @@ pub(crate) fn forwarded_from(source: &impl Source) -> Result<Forwarded, StoreErr
 }
 
 /// Returns at most `limit` audit records with sequence numbers from `from` to `to` inclusive, in
-/// order.
+/// order. Records that were archived and dropped are omitted.
 ///
 /// # Errors
 /// Returns an error if the store cannot be read or the audit log has a gap.
@@ -61,6 +62,11 @@ pub fn audit_records(
     let range_len =
         usize::try_from(to.saturating_sub(from).saturating_add(1)).unwrap_or(usize::MAX);
     let records = store.scan(Table::Audit, &[], &from.to_be_bytes(), limit.min(range_len))?;
+    let stored = records.first().map(|(key, _)| codec::sequence_from(key)).transpose();
+    let from = match stored.map_err(corruption_error(Table::Audit))? {
+        Some(first) if first > from && is_archived(store, first - 1)? => first,
+        Some(_) | None => from,
+    };
     let mut found = Vec::with_capacity(records.len());
     for (expected, (key, value)) in (from..=to).zip(&records) {
         let record: AuditRecord =
@@ -72,4 +78,8 @@ pub fn audit_records(
         found.push(record);
     }
     Ok(found)
+}
+
+fn is_archived(store: &impl Store, sequence: u64) -> Result<bool, StoreError> {
+    Ok(sequence <= StateMeta::load(store)?.audit_start().sequence)
 }

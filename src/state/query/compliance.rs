@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use holdfast_core::domain::{
-    CompliancePolicy, DeviceId, DevicePolicy, DevicePosture, Exemption, GroupName, Timestamp, User,
-    Verdict, ViolationCodes, VolumeId, VolumePosture, limits,
+    CompliancePolicy, DeviceId, DevicePolicy, DevicePosture, Exemption, ExemptionSubject,
+    GroupName, Timestamp, User, Verdict, ViolationCodes, VolumeId, VolumePosture, limits,
 };
 
 use super::{
@@ -70,26 +70,33 @@ pub fn totals(store: &impl Store, from_day: u32) -> Result<Vec<DayTotal>, StoreE
     decode_records(Table::Totals, &store.scan(Table::Totals, &[], &from, max_records)?)
 }
 
+/// Returns a person's exemption on one device, or on all devices if `scope` is `None`. Of several
+/// under different spellings, the newest applies.
 pub(crate) fn exemption_from(
     source: &impl Source,
     scope: Option<DeviceId>,
     user: &User,
 ) -> Result<Option<ExemptionRecord>, StoreError> {
-    read_record(source, Table::Exemptions, &keys::scoped_exemption(scope, user))
+    let named = exemptions_from(source, &keys::exemptions_of_name(scope, user))?;
+    if named.is_empty() {
+        return Ok(None);
+    }
+    let domains = super::user_domains_from(source)?;
+    Ok(named.into_iter().filter(|one| one.is_for(user, &domains)).max_by_key(|one| one.at))
 }
 
-/// Returns at most `limit` exemptions, from the first or after the one with this scope and user.
+/// Returns at most `limit` exemptions, from the first or after the one with this scope and subject.
 /// Those for all devices come first, by user; then the others, by device and user.
 ///
 /// # Errors
 /// Returns an error if the store cannot be read.
 pub fn exemptions(
     store: &impl Store,
-    after_exemption: Option<&(Option<DeviceId>, User)>,
+    after_exemption: Option<&(Option<DeviceId>, ExemptionSubject)>,
     limit: usize,
 ) -> Result<Vec<ExemptionRecord>, StoreError> {
     let start =
-        after_exemption.map(|(scope, user)| key_successor(&keys::scoped_exemption(*scope, user)));
+        after_exemption.map(|(scope, of)| key_successor(&keys::scoped_exemption(*scope, of)));
     let records =
         store.scan(Table::Exemptions, &[], start.as_deref().unwrap_or_default(), limit)?;
     decode_records(Table::Exemptions, &records)
@@ -131,8 +138,8 @@ pub fn exemption_of(
     Ok(least.unwrap_or_default())
 }
 
-/// Evaluates a device against the compliance policy for its groups, taking its users' exemptions
-/// into account.
+/// Evaluates a device against the compliance policy for its groups, taking all exemptions into
+/// account.
 ///
 /// # Errors
 /// Returns an error if the store cannot be read.
@@ -142,8 +149,10 @@ pub fn verdict(
     (policy, groups): (&CompliancePolicy, &BTreeSet<GroupName>),
     now: Timestamp,
 ) -> Result<DeviceEvaluation, StoreError> {
-    let exemption = exemption_of(store, (device.id, &device.users), now)?;
-    Ok(DeviceEvaluation::of(device, policy.for_groups(groups), exemption, now))
+    let exemption = exemption_of(store, (device.id, device.main_users()), now)?;
+    let (policy, own) = (policy.for_groups(groups), super::device_exemptions(store, device.id)?);
+    let exemption = own.effective_for(device, exemption, &policy, now);
+    Ok(DeviceEvaluation::of(device, policy, exemption, now))
 }
 
 /// The result of evaluating a device against the compliance policy.
@@ -191,16 +200,17 @@ impl Device {
     /// Returns the volumes in the device's last report. The other volumes have been removed or
     /// reformatted.
     pub fn reported(&self) -> impl Iterator<Item = &Volume> {
-        let at = |volume: &Volume| volume.compliance.as_ref().map(|(_, at)| *at);
-        let last = self.volumes.iter().filter_map(at).max();
-        self.volumes.iter().filter(move |volume| last.is_some() && at(volume) == last)
+        self.volumes.iter().filter(|volume| !volume.gone && volume.compliance.is_some())
     }
 
     /// Returns the compliance evaluation inputs for the volumes in the device's last report.
     pub fn drives(&self) -> Vec<VolumePosture> {
         let facts = |volume: &Volume| {
             let (report, _) = volume.compliance.as_ref()?;
-            Some(VolumePosture::new(report, volume.key.is_some()))
+            let posture = VolumePosture::new(report, volume.key.is_some());
+            // The device that now has the disk removes this record's key from it.
+            let key_missing = volume.has_lost_its_key() || volume.moved_to.is_some();
+            Some(VolumePosture { key_missing, ..posture })
         };
         self.reported().filter_map(facts).collect()
     }

@@ -74,14 +74,21 @@ pub fn exported(
             | Table::Requests
             | Table::Grants
             | Table::Keyring
+            | Table::ArchivedVolumes
             | Table::Denials
             | Table::Tokens
             | Table::Approvals
             | Table::Tallies
             | Table::Controls
             | Table::Sessions
+            | Table::Deletions
+            | Table::DeletedKeys
             | Table::Imports
             | Table::Installations
+            | Table::VolumeHolders
+            | Table::Inheritances
+            | Table::ClonedVolumes
+            | Table::MarkedDevices
             | Table::Claims => return Ok(None),
         }))
     };

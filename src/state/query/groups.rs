@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{DeviceId, GroupName, host_name_matches};
+use holdfast_core::domain::{DeviceId, GroupName, SearchTerm};
 
+use super::search::Candidates;
 use super::{
-    SCAN_RECORDS, Source, codec, corruption_error, enrolment_from, key_successor, keys, read_record,
+    SCAN_RECORDS, Source, decode_records, enrolment_from, key_successor, keys, read_record,
 };
-use crate::records::{Device, Enrolment};
+use crate::records::{Device, DeviceState, Enrolment};
 use crate::{Store, StoreError, Table};
 
 /// Returns a device's groups: those from its enrolments and those that administrators assigned. An
@@ -42,7 +43,7 @@ pub(crate) fn assigned_groups_from(
 type DeviceWithGroups = (Device, BTreeSet<GroupName>);
 
 /// Returns devices with their groups in id order, starting after `after_device` if given. A device
-/// is included if it matches `host_name` and its groups pass the filter.
+/// is included if it matches `search` and `state`, and its groups pass the filter.
 ///
 /// Returns at most `limit` devices and scans at most `max_scanned`. If the scan limit is reached
 /// first and more devices may exist, the id of the last scanned device is also returned.
@@ -53,22 +54,33 @@ pub fn devices_in(
     store: &impl Store,
     after_device: Option<DeviceId>,
     (limit, max_scanned): (usize, usize),
-    host_name: Option<&str>,
+    (search, state): (Option<&SearchTerm>, Option<DeviceState>),
     matches_groups: impl Fn(&BTreeSet<GroupName>) -> bool,
 ) -> Result<(Vec<DeviceWithGroups>, Option<DeviceId>), StoreError> {
-    let mut start = after_device.map(|id| key_successor(id.as_bytes())).unwrap_or_default();
-    let (mut found, mut scanned, mut last) = (Vec::new(), 0_usize, None);
+    // All index entries are read, so that no number of devices can hide another from a search.
+    let search = search.map(|term| Candidates::read(store, term, usize::MAX)).transpose()?;
+    let (mut found, mut scanned, mut last) = (Vec::new(), 0_usize, after_device);
     loop {
         let more = max_scanned.saturating_sub(scanned).min(SCAN_RECORDS);
-        let records = store.scan(Table::Devices, &[], &start, more)?;
-        for (key, value) in &records {
-            let device: Device =
-                codec::decode(key, value).map_err(corruption_error(Table::Devices))?;
+        let candidates = match &search {
+            Some(search) => search.records(store, last, more)?,
+            None => {
+                let start = last.map(|id| key_successor(id.as_bytes())).unwrap_or_default();
+                decode_records(Table::Devices, &store.scan(Table::Devices, &[], &start, more)?)?
+            }
+        };
+        let is_last_page = candidates.is_empty() || candidates.len() < more;
+        scanned = scanned.saturating_add(candidates.len());
+        for device in candidates {
             last = Some(device.id);
-            // A merged device is listed as the device into which it was merged.
-            if device.joined.is_some()
-                || host_name.is_some_and(|name| !host_name_matches(device.host_name.as_str(), name))
-            {
+            let is_listed = match &search {
+                // A merged device keeps its keys, so its name and serial number still find it.
+                Some(search) => search.is_listed(store, &device, &matches_groups)?,
+                // A merged device is listed as the device into which it was merged.
+                None => state.is_some() || !device.is_replaced_by_merge(),
+            };
+            let is_in_state = state.is_none_or(|state| device.is_in(state));
+            if !is_listed || !is_in_state || device.id == DeviceId::SETUP_CHECK {
                 continue;
             }
             let groups = groups_of(store, device.id)?;
@@ -79,10 +91,8 @@ pub fn devices_in(
                 return Ok((found, None));
             }
         }
-        scanned = scanned.saturating_add(records.len());
-        match records.last() {
-            Some((key, _)) if records.len() == more => start = key_successor(key),
-            _ => return Ok((found, None)),
+        if is_last_page {
+            return Ok((found, None));
         }
         if scanned >= max_scanned {
             return Ok((found, last));

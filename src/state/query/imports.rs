@@ -5,7 +5,7 @@ use holdfast_core::domain::{DeviceId, DeviceScope, KeyVersion, ProtectorId, Volu
 use super::{
     SCAN_RECORDS, Source, device_from, is_in_scope, key_successor, referenced_key, summary_of,
 };
-use crate::records::{Device, KeyRef, keys};
+use crate::records::{Device, KeyRef, keys, moves_imports};
 use crate::{KeySummary, Store, StoreError, Table};
 
 /// Returns at most `limit` ids of a device's imported keys in id order, starting after `after_key`
@@ -78,7 +78,9 @@ pub fn keys_of_device(
     limit: usize,
 ) -> Result<Vec<KeyRef>, StoreError> {
     let device = match device_from(store, device)? {
-        Some(Device { joined: Some(joined), .. }) => device_from(store, joined)?,
+        Some(Device { id, merged_into: Some(new), .. }) if moves_imports(id, new) => {
+            device_from(store, new)?
+        }
         device => device,
     };
     let Some(device) = device else { return Ok(Vec::new()) };

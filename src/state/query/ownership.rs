@@ -9,8 +9,8 @@ use holdfast_core::domain::{
 };
 
 use super::{
-    Source, assigned_groups_from, enrolment_from, groups_from, key_record, policy_from,
-    read_record, referenced_key,
+    Source, assigned_groups_from, enrolment_from, key_record, read_record, referenced_key,
+    restrictions, user_domains_from,
 };
 use crate::records::{
     Claim, Device, Identity, Installation, InstallationId, KeyRecord, KeyRef, Membership, keys,
@@ -45,7 +45,10 @@ pub(super) fn claimants(
 /// Returns the installations that may have the drive that an imported key opens, because they
 /// report the key's id or its host name, or have escrowed a key with that id. The result has more
 /// than [`limits::MAX_IMPORT_CLAIMANTS`] entries if it is incomplete.
-fn possible_holders(source: &impl Source, key: &KeyRecord) -> Result<BTreeSet<Holder>, StoreError> {
+pub(super) fn possible_holders(
+    source: &impl Source,
+    key: &KeyRecord,
+) -> Result<BTreeSet<Holder>, StoreError> {
     let mut found = BTreeSet::new();
     for claim in Claim::host_name(&key.host_name).into_iter().chain([Claim::key(key.at.protector)])
     {
@@ -104,30 +107,6 @@ pub(super) fn restricting_groups(
     groups_where(source, key, |membership| membership.since < key.position.index)
 }
 
-/// Returns true if a key is under dual control. An imported key is under dual control as soon as
-/// any device that may have its drive is, whether or not an administrator has joined the two.
-pub(crate) fn needs_approval(source: &impl Source, key: &KeyRecord) -> Result<bool, StoreError> {
-    let policy = policy_from(source)?.map(|record| record.policy);
-    let Some(policy) = policy.filter(|policy| policy.has_dual_control()) else { return Ok(false) };
-    let is_marked = |groups: BTreeSet<GroupName>| {
-        groups.iter().any(|group| policy.requires_dual_control(group))
-    };
-    if !key.is_imported() {
-        return restricting_groups(source, key).map(is_marked);
-    }
-    let holders = possible_holders(source, key)?;
-    if holders.len() > limits::MAX_IMPORT_CLAIMANTS {
-        return Ok(true);
-    }
-    let devices = holders.into_iter().map(|(device, _)| device);
-    for device in devices.chain([key.device]).chain(key.sealed_for) {
-        if is_marked(groups_from(source, device)?) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
-}
-
 /// Returns true if the key's device, or a certificate of its installation, is on the deny-list. For
 /// an imported key, the same is checked for every installation that may have its drive.
 pub(super) fn is_device_denied(source: &impl Source, key: &KeyRecord) -> Result<bool, StoreError> {
@@ -172,10 +151,11 @@ pub(crate) fn summary_of(
     let (host_name, users) = match key.installation.filter(|id| device.installation != Some(*id)) {
         None => (device.host_name.clone(), device.users.clone()),
         Some(id) => match installation_from(source, key.device, id)? {
-            Some(own) => (own.host_name, own.users),
+            Some(own) => (own.host_name, own.users.listed(&user_domains_from(source)?).0),
             None => (key.host_name.clone(), key.users.clone()),
         },
     };
+    let condition = super::condition_of(source, key, device)?;
     Ok(KeySummary {
         protector: key.at.protector,
         version: key.at.version,
@@ -183,14 +163,17 @@ pub(crate) fn summary_of(
         volume: key.volume,
         protector_kind: key.protector_kind,
         volume_kind: key.volume_kind,
-        state: key.state(device),
+        status: condition.status,
+        rotation_due: condition.rotation_due,
+        volume_gone: condition.volume_gone,
         escrowed_at: key.escrowed_at,
         disclosed_at: key.disclosed_at,
         has_package: key.has_package,
         host_name,
         users,
         device_denied: is_device_denied(source, key)?,
-        device_shared: device.identity == Identity::Shared,
+        device_lost: restrictions(source, key)?.lost,
+        device_shared: device.identity == Identity::Shared || device.id_conflict_at.is_some(),
         imported_by: key.imported_by.clone(),
     })
 }

@@ -3,7 +3,8 @@
 use holdfast_core::domain::Actor;
 
 use super::{
-    codec, corruption_error, denial_of, device_of_key, key_record, key_successor, keys, package,
+    codec, corruption_error, denial_of, device_of_key, key_record, key_successor, keys,
+    missing_record_error, package,
 };
 use crate::records::{KeyRecord, KeyRef, SealedKey};
 use crate::{Store, StoreError, Table};
@@ -41,7 +42,7 @@ fn with_package(store: &impl Store, key: KeyRecord) -> Result<SealedKey, StoreEr
     let package = if key.has_package { package(store, protector, version)? } else { None };
     if key.has_package && package.is_none() {
         let what = format!("the package of key {} is missing", protector.prefix());
-        return Err(StoreError::Corrupt { table: Table::Packages, what });
+        return Err(missing_record_error(store, protector, Table::Packages, what));
     }
     let (device, volume) = key.encrypted_for();
     Ok(SealedKey {
@@ -54,15 +55,14 @@ fn with_package(store: &impl Store, key: KeyRecord) -> Result<SealedKey, StoreEr
     })
 }
 
-/// Returns true if, as far as the servers know, the key currently unlocks its volume: it is the
-/// newest key, or an imported key of a device that has escrowed none. Returns false for a denied
-/// device, which will never replace a bad key.
+/// Returns true if, as far as the servers know, the key currently unlocks its volume. Returns
+/// false for a denied device, which will never replace a bad key.
 ///
 /// # Errors
 /// Returns an error if the store cannot be read.
 pub fn is_needed(store: &impl Store, at: KeyRef) -> Result<bool, StoreError> {
     let Some(key) = key_record(store, at.protector, at.version)? else { return Ok(false) };
     let device = device_of_key(store, &key)?;
-    let is_newest = key.is_newest(&device) || key.is_import_without_escrow(&device);
-    Ok(is_newest && denial_of(store, &Actor::Agent(device.id), None)?.is_none())
+    let is_current = super::condition_of(store, &key, &device)?.status.is_current();
+    Ok(is_current && denial_of(store, &Actor::Agent(device.id), None)?.is_none())
 }

@@ -1,6 +1,8 @@
 //! Stored records of the compliance policy and exemptions.
 
-use holdfast_core::domain::{Actor, DeviceId, PolicyText, Text, Timestamp, User};
+use holdfast_core::domain::{
+    Actor, DeviceId, ExemptionSubject, PolicyText, Text, Timestamp, User, UserDomains,
+};
 
 /// A version of the compliance policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -12,22 +14,22 @@ pub struct PolicyVersion {
     pub set_at: Timestamp,
 }
 
-/// The status of a user's exemption from the compliance policy: requested, approved or refused.
+/// The status of an exemption from the compliance policy: requested, approved or refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExemptionState {
-    /// The exemption was requested and not yet decided; the user is temporarily exempt.
+    /// The exemption was requested and not yet decided; its subject is temporarily exempt.
     Requested,
-    /// The exemption was approved: the user is exempt from the compliance policy until it expires.
+    /// The exemption was approved: its subject is exempt from the policy until it expires.
     Approved,
-    /// The user is not exempt, and cannot request an exemption again until the refusal expires.
+    /// The subject is not exempt, and no request is accepted for it until the refusal expires.
     Refused,
 }
 
-/// A user's current exemption from the compliance policy, or the request for or refusal of one. Its
+/// The current exemption of a user, a device or a volume, or the request for or refusal of one. Its
 /// history is in the audit log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExemptionRecord {
-    pub user: User,
+    pub subject: ExemptionSubject,
     pub state: ExemptionState,
     /// The time at which the exemption, its request or its refusal expires.
     pub until: Timestamp,
@@ -40,8 +42,8 @@ pub struct ExemptionRecord {
     /// The device for which the exemption was requested; `None` if none was named.
     pub device: Option<DeviceId>,
     /// Whether the exemption applies only to the device for which it was requested. This is so for
-    /// a request by the device itself or by a help desk that is limited to groups, since neither
-    /// has authority over other devices.
+    /// a device or a volume, and for a request by the device itself or by a help desk that is
+    /// limited to groups, since neither has authority over other devices.
     pub device_only: bool,
 }
 
@@ -50,5 +52,13 @@ impl ExemptionRecord {
     /// user's devices.
     pub fn scope(&self) -> Option<DeviceId> {
         self.device.filter(|_| self.device_only)
+    }
+
+    /// Returns true if this is an exemption of `user`. A name without a domain that is ambiguous in
+    /// the company is not ambiguous on a single device.
+    pub(crate) fn is_for(&self, user: &User, domains: &UserDomains) -> bool {
+        self.subject.user().is_some_and(|own| {
+            domains.is_same_person(own, user) || self.device_only && own.is_same(user)
+        })
     }
 }

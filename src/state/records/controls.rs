@@ -27,6 +27,9 @@ pub struct Approval {
     pub ticket: Text,
     /// The deadline for the decision or, once approved, for using the approval.
     pub expires_at: Timestamp,
+    /// The time of the lost mark that applied to the key when the approval was requested, and that
+    /// the approver therefore saw; `None` if the device was not lost.
+    pub lost_at: Option<Timestamp>,
     pub state: ApprovalState,
     /// The decision to approve or deny the disclosure request; `None` until one is made.
     pub decision: Option<Decision>,

@@ -9,6 +9,8 @@ use std::collections::BTreeSet;
 use holdfast_core::domain::{Fingerprint, ProtectorId, Text, User};
 use sha2::{Digest as _, Sha256};
 
+use super::users::InstallationUsers;
+
 /// The id of an installation: the fingerprint of its first certificate.
 pub type InstallationId = Fingerprint;
 
@@ -16,8 +18,8 @@ pub type InstallationId = Fingerprint;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Installation {
     pub(crate) host_name: Text,
-    /// The users who may obtain this installation's keys through self-service.
-    pub(crate) users: Vec<User>,
+    /// The users that the installation reported, and that administrators assigned or removed.
+    pub(crate) users: InstallationUsers,
     /// The ids of the recovery keys that the installation reported on its volumes, including keys
     /// that it did not escrow.
     pub(crate) recovery_keys: BTreeSet<ProtectorId>,
@@ -27,7 +29,7 @@ impl Installation {
     /// Returns this installation's entries in the claims index: one for each user, recovery key id
     /// and host name that it reported.
     pub(crate) fn claims(&self) -> BTreeSet<Claim> {
-        let users = self.users.iter().map(Claim::user);
+        let users = self.users.entries.iter().map(|entry| Claim::user(&entry.user));
         let keys = self.recovery_keys.iter().copied().map(Claim::key);
         users.chain(keys).chain(Claim::host_name(&self.host_name)).collect()
     }
@@ -40,11 +42,11 @@ impl Installation {
 pub(crate) struct Claim(pub(crate) [u8; 16]);
 
 impl Claim {
-    /// Returns the index hash under which installations that report this user are found. It ignores
-    /// case as [`User::is_same`] does.
+    /// Returns the index hash under which installations that have this user are found. It ignores
+    /// case as [`User::is_same`] does. It also ignores the domain, so that the index does not depend
+    /// on the setting `user-domains`.
     pub(crate) fn user(user: &User) -> Self {
-        let account = format!("{}\0{}", user.domain(), user.name());
-        Self::new(b"user", account.to_ascii_lowercase().as_bytes())
+        Self::new(b"user", user.name().to_ascii_lowercase().as_bytes())
     }
 
     /// Returns the index hash under which installations that report this host name are found,
@@ -55,9 +57,17 @@ impl Claim {
     }
 
     /// Returns the index hash under which installations that report a recovery key with this id are
-    /// found.
+    /// found. It starts with the id's first eight digits, so that a search by prefix finds it too.
     pub(crate) fn key(id: ProtectorId) -> Self {
-        Self::new(b"key ", id.as_bytes())
+        let mut claim = Self::new(b"key ", id.as_bytes());
+        claim.0.iter_mut().zip(id.prefix().as_bytes()).for_each(|(byte, digits)| *byte = *digits);
+        claim
+    }
+
+    /// Returns the index hash under which a search finds the devices that have this host name or
+    /// serial number. It ignores case, and everything from the first dot on.
+    pub(crate) fn search(text: &str) -> Self {
+        Self::new(b"find", text.split('.').next().unwrap_or_default().to_lowercase().as_bytes())
     }
 
     fn new(kind: &[u8; 4], value: &[u8]) -> Self {

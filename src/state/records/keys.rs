@@ -1,10 +1,14 @@
 //! The record keys of the tables. Like the messages, they are part of the stored format.
 
 use holdfast_core::domain::{
-    Actor, ApprovalId, DenialSubject, Epoch, Fingerprint, KeyVersion, TokenId, User,
+    Actor, ApprovalId, DenialSubject, Epoch, ExemptionSubject, Fingerprint, KeyVersion, TokenId,
+    User,
 };
 
-use super::{Bytes, Claim, DeviceId, InstallationId, KeyRef, OperatorName, ProtectorId};
+use super::{
+    Bytes, Claim, DeviceId, Extent, InstallationId, KeyRef, MarkKind, OperatorName, ProtectorId,
+    VolumeId,
+};
 
 pub(crate) const STATE_META: &[u8] = b"heads";
 pub(crate) const ROOT: &[u8] = b"root";
@@ -17,6 +21,11 @@ pub(crate) const POLICY: &[u8] = b"policy";
 pub(crate) const MASS_RECOVERY: &[u8] = b"mass-recovery";
 pub(crate) const BACKUPS: &[u8] = b"backups";
 pub(crate) const FORWARDED: &[u8] = b"forwarded";
+/// The key of the replicated settings in `Table::Controls`.
+pub(crate) const SETTINGS: &[u8] = b"settings";
+pub(crate) const ERASURE_PREFIX: &[u8] = b"erasure";
+pub(crate) const OBSERVED_DOMAINS: &[u8] = b"observed-domains";
+pub(crate) const USER_ERASURE_CURSOR: &[u8] = b"user-erasure-cursor";
 pub(crate) const CHANGE_PREFIX: &[u8] = b"change";
 /// The record key of the cluster-wide help-desk disclosure counters. No actor's display form equals
 /// it.
@@ -54,6 +63,11 @@ pub(crate) fn import(device: DeviceId, protector: ProtectorId) -> Bytes {
     [*device.as_bytes(), *protector.as_bytes()].concat().into()
 }
 
+/// Returns the record key of an archived volume: the device id followed by the volume id.
+pub(crate) fn archived_volume(device: DeviceId, volume: super::VolumeId) -> Bytes {
+    [*device.as_bytes(), *volume.as_bytes()].concat().into()
+}
+
 pub(crate) fn installation(device: DeviceId, id: InstallationId) -> Bytes {
     [device.as_bytes().as_slice(), id.as_bytes()].concat().into()
 }
@@ -62,10 +76,42 @@ pub(crate) fn claim(claim: Claim, device: DeviceId, id: InstallationId) -> Bytes
     [claim.0.as_slice(), &installation(device, id)].concat().into()
 }
 
+/// Returns the key of a [`Claim::search`] entry, which belongs to a device and to no installation.
+pub(crate) fn search_claim(claim: Claim, device: DeviceId) -> Bytes {
+    [claim.0, *device.as_bytes()].concat().into()
+}
+
 /// Returns the installation in a key that [`claim`] created; `None` for any other bytes.
 pub(crate) fn claimant(key: &[u8]) -> Option<(DeviceId, InstallationId)> {
-    let (device, id) = key.get(16..)?.split_at_checked(16)?;
+    parse_installation(key.get(16..)?)
+}
+
+/// Parses a record key that [`installation`] created. Returns `None` for any other bytes.
+pub(crate) fn parse_installation(key: &[u8]) -> Option<(DeviceId, InstallationId)> {
+    let (device, id) = key.split_at_checked(16)?;
     Some((DeviceId::from_slice(device).ok()?, InstallationId::from_slice(id).ok()?))
+}
+
+/// Returns the record key of a device in the index of volume holders.
+pub(crate) fn volume_holder(volume: VolumeId, device: DeviceId) -> Bytes {
+    [*volume.as_bytes(), *device.as_bytes()].concat().into()
+}
+
+pub(crate) fn cloned_volume(volume: VolumeId) -> Bytes {
+    Bytes::copy_from_slice(volume.as_bytes())
+}
+
+/// Returns the common prefix of the record keys of a device's inheritances with this extent.
+pub(crate) fn inheritances_of(device: DeviceId, extent: Extent) -> Vec<u8> {
+    [device.as_bytes().as_slice(), &[extent as u8]].concat()
+}
+
+pub(crate) fn inheritance(device: DeviceId, extent: Extent, volume: VolumeId) -> Bytes {
+    [&inheritances_of(device, extent), volume.as_bytes().as_slice()].concat().into()
+}
+
+pub(crate) fn marked_device(kind: MarkKind, device: DeviceId) -> Bytes {
+    [&[kind as u8], device.as_bytes().as_slice()].concat().into()
 }
 
 pub(crate) fn sequence(sequence: u64) -> Bytes {
@@ -143,6 +189,10 @@ pub(crate) fn pending_change(id: u64) -> Bytes {
     [CHANGE_PREFIX, id.to_be_bytes().as_slice()].concat().into()
 }
 
+pub(crate) fn erasure(number: u64) -> Bytes {
+    [ERASURE_PREFIX, number.to_be_bytes().as_slice()].concat().into()
+}
+
 pub(crate) fn day(day: u32) -> Bytes {
     Bytes::copy_from_slice(&day.to_be_bytes())
 }
@@ -150,8 +200,15 @@ pub(crate) fn day(day: u32) -> Bytes {
 /// Returns the record key of a user's compliance exemption. It ignores case, as Windows does, but
 /// only for ASCII letters, because programs disagree about the others.
 pub(crate) fn exemption(user: &User) -> Bytes {
-    let key = [user.domain().as_bytes(), &[0], user.name().as_bytes()].concat();
+    let key = [user.name().as_bytes(), &[0], user.domain().as_bytes()].concat();
     key.to_ascii_lowercase().into()
+}
+
+/// Returns the common prefix of the record keys of the exemptions of this account name in any
+/// domain, on one device or on all devices if `scope` is `None`.
+pub(crate) fn exemptions_of_name(scope: Option<DeviceId>, user: &User) -> Vec<u8> {
+    let prefix = scope.map(exemptions_of_device).unwrap_or_default();
+    [&prefix[..], user.name().to_ascii_lowercase().as_bytes(), &[0]].concat()
 }
 
 /// The first byte of the record keys of exemptions that apply to one device only. No UTF-8 text
@@ -163,11 +220,21 @@ pub(crate) fn exemptions_of_device(device: DeviceId) -> Vec<u8> {
     [DEVICE_EXEMPTION_PREFIX, device.as_bytes()].concat()
 }
 
-/// Returns the record key of a user's exemption on one device, or on all devices if `scope` is
-/// `None`.
-pub(crate) fn scoped_exemption(scope: Option<DeviceId>, user: &User) -> Bytes {
-    let prefix = scope.map(exemptions_of_device).unwrap_or_default();
-    [&prefix[..], &exemption(user)].concat().into()
+/// Returns the common prefix of the record keys of the exemptions of this device and its volumes.
+/// No user name contains its last byte, which is not UTF-8.
+pub(crate) fn exemptions_of_hardware(device: DeviceId) -> Vec<u8> {
+    [exemptions_of_device(device).as_slice(), &[0xfe]].concat()
+}
+
+/// Returns the record key of an exemption on one device, or on all devices if `scope` is `None`.
+pub(crate) fn scoped_exemption(scope: Option<DeviceId>, subject: &ExemptionSubject) -> Bytes {
+    if let Some(user) = subject.user() {
+        let prefix = scope.map(exemptions_of_device).unwrap_or_default();
+        return [&prefix[..], &exemption(user)].concat().into();
+    }
+    let mut key = scope.map(exemptions_of_hardware).unwrap_or_default();
+    key.extend(subject.volume().iter().flat_map(|volume| *volume.as_bytes()));
+    key.into()
 }
 
 /// Returns the record key of an actor's self-service disclosure counters. No actor's display form
@@ -178,4 +245,19 @@ pub(crate) fn self_service_quota(actor: &Actor) -> Bytes {
 
 pub(crate) fn quota(actor: &Actor) -> Bytes {
     Bytes::from(actor.to_string().into_bytes())
+}
+
+/// The first byte of the record keys of scheduled deletions.
+pub(crate) const DELETION_PREFIX: &[u8] = &[0];
+
+pub(crate) fn deletion(device: DeviceId) -> Bytes {
+    [DELETION_PREFIX, device.as_bytes()].concat().into()
+}
+
+pub(crate) fn cancelled_deletion(device: DeviceId) -> Bytes {
+    [[1].as_slice(), device.as_bytes()].concat().into()
+}
+
+pub(crate) fn deleted_key(protector: ProtectorId) -> Bytes {
+    Bytes::copy_from_slice(protector.as_bytes())
 }

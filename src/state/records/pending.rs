@@ -1,10 +1,10 @@
 //! Stored records of pending changes.
 
-use holdfast_core::domain::{Text, Timestamp, limits};
+use holdfast_core::domain::{SettingValue, Text, Timestamp, limits};
 
-use crate::Command;
+use crate::{Command, CommandBody};
 
-/// A command that loosens dual control and is held until a second administrator approves it or its
+/// A command that loosens a control and is held until a second administrator approves it or its
 /// delay has passed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PendingChange {
@@ -12,7 +12,7 @@ pub struct PendingChange {
     pub id: u64,
     /// The command as it was proposed, including the proposer and the proposer's certificate.
     pub command: Command,
-    /// A description of how the pending change loosens dual control, for the administrators who
+    /// A description of how the pending change loosens a control, for the administrators who
     /// decide on it.
     pub summary: Text,
     /// The time at which the pending change was proposed, by the state's clock.
@@ -20,7 +20,18 @@ pub struct PendingChange {
 }
 
 impl PendingChange {
-    /// Returns when the change takes effect unless it is approved or cancelled first.
+    /// Returns whether only a second administrator can apply the change, because it leads to the
+    /// deletion of keys.
+    pub const fn needs_approval(&self) -> bool {
+        matches!(
+            self.command.body,
+            CommandBody::DeleteDevice { .. }
+                | CommandBody::SetSetting(SettingValue::RetiredRetentionDays(_))
+        )
+    }
+
+    /// Returns when the change takes effect, or expires if it needs an approval, unless it is
+    /// approved or cancelled first.
     pub const fn effective_at(&self) -> Timestamp {
         Timestamp::from_millis(self.proposed_at.as_millis().saturating_add(limits::CHANGE_DELAY_MS))
     }

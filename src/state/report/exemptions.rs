@@ -2,19 +2,29 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_core::domain::{DeviceId, Exemption, Timestamp};
+use holdfast_core::domain::{DeviceId, Exemption, Timestamp, User, UserDomains};
 
-use super::row::display_user;
+use super::row::account_name;
 use crate::ExemptionRecord;
 
 /// All exemptions from the compliance policy, keyed by device (`None` for all devices) and by the
-/// user's display form in lower case.
+/// account name in lower case.
 #[derive(Debug, Default)]
-pub(super) struct Exemptions(BTreeMap<(Option<DeviceId>, String), ExemptionRecord>);
+pub(super) struct Exemptions {
+    of_users: BTreeMap<(Option<DeviceId>, String), Vec<ExemptionRecord>>,
+    domains: UserDomains,
+}
 
 impl Exemptions {
+    /// Creates an empty table that matches user names by this rule.
+    pub(super) fn new(domains: UserDomains) -> Self {
+        Self { domains, ..Self::default() }
+    }
+
     pub(super) fn add(&mut self, record: ExemptionRecord) {
-        self.0.insert((record.scope(), display_user(&record.user).to_ascii_lowercase()), record);
+        let Some(user) = record.subject.user() else { return };
+        let key = (record.scope(), user.name().to_ascii_lowercase());
+        self.of_users.entry(key).or_default().push(record);
     }
 
     /// Returns the combined exemption of these users on a device. The device is exempt only if
@@ -25,12 +35,16 @@ impl Exemptions {
         users: impl IntoIterator<Item = &'a str>,
         now: Timestamp,
     ) -> Exemption {
-        if self.0.is_empty() {
+        if self.of_users.is_empty() {
             return Exemption::None;
         }
         let of = |user: &str| {
-            let records =
-                [None, Some(device)].map(|scope| self.0.get(&(scope, user.to_ascii_lowercase())));
+            let records = [None, Some(device)].map(|scope| {
+                let named = self.of_users.get(&(scope, account_name(user).to_ascii_lowercase()))?;
+                let user: User = user.parse().ok()?;
+                let own = named.iter().filter(|one| one.is_for(&user, &self.domains));
+                own.max_by_key(|one| one.at)
+            });
             records.into_iter().flatten().map(|record| record.grants(now)).max().unwrap_or_default()
         };
         users.into_iter().map(of).min().unwrap_or_default()

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use holdfast_core::domain::{
     AuditRecord, ClusterId, CompliancePolicy, ComplianceStatus, DAY_MS, DeviceId, DevicePolicy,
-    GroupName, ProtectorKind, Timestamp, ViolationCodes,
+    GroupName, ProtectorKind, Timestamp, UserDomains, ViolationCodes,
 };
 use holdfast_core::report::Cell;
 
+use super::exempt_devices::ExemptDevices;
 use super::exemptions::Exemptions;
 use super::kinds::{cipher, encryption, kind};
-use super::row::display_user;
 use crate::query::{DeviceEvaluation, ExportedKey, ExportedRecord, parsed_policy};
 use crate::{DayTotal, Device, ExemptionRecord, ExemptionState, PolicyVersion, StoreError, Volume};
 
@@ -50,10 +50,11 @@ sheets! {
     /// The export table of devices, with their attributes and compliance status.
     Devices: "devices" {
         device_id: text, computer: text, operating_system: text, manufacturer: text, model: text,
+        serial_number: text,
         portable: number, tpm: number, status: text, exemption: text, groups: text, first_seen: text,
         last_contact: text,
     }
-    /// The reasons why devices do not comply with the policy, as MBAM's codes.
+    /// The reasons why devices do not comply with the policy, as codes.
     Reasons: "reasons" { device_id: text, code: number, reason: text }
     /// The users of each device.
     Users: "users" { device_id: text, user: text }
@@ -61,7 +62,7 @@ sheets! {
     Volumes: "volumes" {
         device_id: text, volume_id: text, present: number, drive: text, kind: text, encryption: text, protection_on: number,
         cipher: text, protectors: text, reported_at: text, key_id: text, key_version: number,
-        rotation_due: number, proven_at: text,
+        rotation_due: number, proven_at: text, key_status: text,
     }
     /// Recovery passwords that devices report, whether or not their keys are escrowed.
     ReportedKeys: "reported_keys" { device_id: text, volume_id: text, key_id: text }
@@ -74,12 +75,12 @@ sheets! {
     Audit: "audit" {
         sequence: number, time: text, actor: text, action: text, outcome: text, count: number,
         device_id: text, volume_id: text, key_id: text, reason: text, reason_text: text, user: text,
-        ticket: text, detail: text, address: text,
+        ticket: text, detail: text, address: text, computer: text, erased: text,
     }
-    /// The export table of users' exemptions from the compliance policy.
-    ExemptionsOfUsers: "exemptions" {
+    /// The export table of exemptions from the compliance policy.
+    Exemptions: "exemptions" {
         user: text, state: text, until: text, decided_by: text, decided_at: text, reason: text,
-        only_on_device: text,
+        only_on_device: text, volume_id: text,
     }
     /// The export table of daily totals: the number of devices in each compliance status.
     Days: "days" {
@@ -98,18 +99,21 @@ pub struct Exporter {
     now: Timestamp,
     policy: Option<PolicyVersion>,
     exemptions: Exemptions,
+    exempt_devices: ExemptDevices,
     /// Each distinct set of groups that a device is in, with its effective policy.
     sets: Vec<(BTreeSet<GroupName>, DevicePolicy)>,
     set_of: BTreeMap<DeviceId, usize>,
 }
 
 impl Exporter {
-    /// Creates an exporter that evaluates compliance as of `now`.
-    pub fn new(now: Timestamp) -> Self {
+    /// Creates an exporter that evaluates compliance as of `now`, and matches user names by
+    /// `domains`.
+    pub fn new(now: Timestamp, domains: UserDomains) -> Self {
         Self {
             now,
             policy: None,
-            exemptions: Exemptions::default(),
+            exemptions: Exemptions::new(domains),
+            exempt_devices: ExemptDevices::default(),
             sets: vec![Default::default()],
             set_of: BTreeMap::new(),
         }
@@ -138,8 +142,9 @@ impl Exporter {
             }
             ExportedRecord::Exemption(record) => {
                 let line = exemption(&record);
+                self.exempt_devices.add(&record);
                 self.exemptions.add(record);
-                Some((ExportTable::ExemptionsOfUsers, line))
+                Some((ExportTable::Exemptions, line))
             }
             ExportedRecord::Total(total) => Some((ExportTable::Days, day(&total))),
             ExportedRecord::Groups(..)
@@ -180,6 +185,7 @@ impl Exporter {
     /// Returns the export lines for a device, key or audit record, and none for any other record.
     pub fn lines(&self, record: &ExportedRecord) -> Vec<ExportLine> {
         match record {
+            ExportedRecord::Device(device) if device.id == DeviceId::SETUP_CHECK => Vec::new(),
             ExportedRecord::Device(device) => self.device(device),
             ExportedRecord::Key(one) => vec![(ExportTable::Keys, key(one))],
             ExportedRecord::Audit(record) => vec![(ExportTable::Audit, audit(record))],
@@ -193,11 +199,15 @@ impl Exporter {
     fn device(&self, device: &Device) -> Vec<ExportLine> {
         let set = self.set_of.get(&device.id).and_then(|number| self.sets.get(*number));
         let Some((groups, policy)) = set.or(self.sets.first()) else { return Vec::new() };
-        let users: Vec<_> = device.users.iter().map(display_user).collect();
+        let users: Vec<_> = device.users.iter().map(ToString::to_string).collect();
+        let main_users = users.iter().take(device.main_users().len()).map(String::as_str);
+        let exemption = self.exemptions.for_device(device.id, main_users, self.now);
+        let own = self.exempt_devices.get(device.id);
         let exemption =
-            self.exemptions.for_device(device.id, users.iter().map(String::as_str), self.now);
+            own.map_or(exemption, |own| own.effective_for(device, exemption, policy, self.now));
         let judged = DeviceEvaluation::of(device, policy.clone(), exemption, self.now);
         let groups: Vec<_> = groups.iter().map(ToString::to_string).collect();
+        let counted_apart = device.state().report_status();
         let id = || Cell::from(device.id.to_string());
         let mut lines = vec![(
             ExportTable::Devices,
@@ -207,23 +217,24 @@ impl Exporter {
                 device.operating_system.to_string().into(),
                 device.manufacturer.to_string().into(),
                 device.model.to_string().into(),
+                device.serial_number.to_string().into(),
                 flag(device.is_portable),
                 flag(device.has_tpm),
-                judged.verdict.status.as_str().into(),
+                counted_apart.unwrap_or(judged.verdict.status.as_str()).into(),
                 super::kinds::exemption(exemption).into(),
                 groups.join(" ").into(),
                 device.first_seen.into(),
                 device.last_contact.into(),
             ],
         )];
-        lines.extend(judged.verdict.codes.iter().map(|code| {
+        let codes = judged.verdict.codes.iter().filter(|_| counted_apart.is_none());
+        lines.extend(codes.map(|code| {
             let text = ViolationCodes::from_iter([code]).to_string();
             (ExportTable::Reasons, vec![id(), u64::from(code).into(), text.into()])
         }));
         lines.extend(users.into_iter().map(|user| (ExportTable::Users, vec![id(), user.into()])));
         for one in &device.volumes {
-            let is_present = device.reported().any(|reported| reported.id == one.id);
-            lines.push((ExportTable::Volumes, volume(id(), one, is_present)));
+            lines.push((ExportTable::Volumes, volume(id(), one)));
             let reported = one.compliance.iter().flat_map(|(report, _)| &report.recovery_keys);
             lines.extend(reported.map(|key| {
                 let cells = vec![id(), one.id.to_string().into(), key.to_string().into()];
@@ -243,8 +254,8 @@ fn maybe(value: Option<impl ToString>) -> Cell {
     value.map(|value| value.to_string()).unwrap_or_default().into()
 }
 
-fn volume(device: Cell, volume: &Volume, is_present: bool) -> Vec<Cell> {
-    let mut cells = vec![device, volume.id.to_string().into(), u64::from(is_present).into()];
+fn volume(device: Cell, volume: &Volume) -> Vec<Cell> {
+    let mut cells = vec![device, volume.id.to_string().into(), u64::from(!volume.gone).into()];
     let report = volume.compliance.as_ref().map(|(report, _)| report);
     cells.extend([
         maybe(report.map(|report| &report.mount_point)),
@@ -263,6 +274,7 @@ fn volume(device: Cell, volume: &Volume, is_present: bool) -> Vec<Cell> {
         volume.key.map_or_else(|| "".into(), |key| u64::from(key.version.get()).into()),
         u64::from(volume.rotation_due).into(),
         proven.map(|proven| proven.at).unwrap_or_default().into(),
+        volume.key_status().map_or("", |status| status.as_str()).into(),
     ]);
     cells
 }
@@ -299,10 +311,18 @@ fn audit(record: &AuditRecord) -> Vec<Cell> {
         maybe(record.protector),
         record.reason.as_ref().map_or("", |reason| reason.code()).into(),
         record.reason.as_ref().map_or("", |reason| reason.text()).into(),
-        record.user.as_ref().map(display_user).unwrap_or_default().into(),
+        record.user.as_ref().map(ToString::to_string).unwrap_or_default().into(),
         record.ticket.to_string().into(),
         record.detail.to_string().into(),
         maybe(record.address),
+        record.host_name.to_string().into(),
+        match (record.caller.is_erased(), record.subject.is_erased()) {
+            (false, false) => "",
+            (true, false) => "caller",
+            (false, true) => "subject",
+            (true, true) => "caller and subject",
+        }
+        .into(),
     ]
 }
 
@@ -313,13 +333,14 @@ fn exemption(record: &ExemptionRecord) -> Vec<Cell> {
         ExemptionState::Refused => "refused",
     };
     vec![
-        display_user(&record.user).into(),
+        maybe(record.subject.user()),
         state.into(),
         record.until.into(),
         record.by.to_string().into(),
         record.at.into(),
         record.reason.to_string().into(),
         maybe(record.scope()),
+        maybe(record.subject.volume()),
     ]
 }
 

@@ -5,20 +5,23 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use holdfast_core::domain::{
     CompliancePolicy, ComplianceStatus, DeviceId, DevicePolicy, DevicePosture, DeviceScope, Epoch,
-    GroupName, Timestamp, User,
+    GroupName, Timestamp, UserDomains,
 };
 use holdfast_core::report::Report;
 
+use super::exempt_devices::ExemptDevices;
 use super::exemptions::Exemptions;
 use super::idle::{at_idle_priority, yield_periodically};
 use super::kinds::covers;
 use super::row::{Entry, Row, attributes_of, lacks_key, text_of};
 use super::rows::Rows;
 use super::selection::{DeviceCursor, Filter, Selection};
-use crate::{KeyRef, Store, StoreError, Table, query};
+use crate::{DeviceState, KeyRef, Store, StoreError, Table, query};
 
 /// Number of devices per read from the store.
 const PAGE_DEVICES: usize = 1000;
+/// The set of groups in the row of a deleted device. No set has this number.
+const DELETED_SET: u32 = u32::MAX;
 /// How long compliance verdicts are cached, in milliseconds. A verdict can change with time alone,
 /// when an exemption or a grace period ends.
 const VERDICT_TTL_MS: u64 = 60_000;
@@ -32,8 +35,34 @@ struct GroupSet {
     counts: Counts,
 }
 
-/// The number of devices with each compliance status, in the order of [`ComplianceStatus::ALL`].
-pub type Counts = [u64; ComplianceStatus::ALL.len()];
+/// The number of active devices with each compliance status, and of the devices that are counted
+/// apart.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Counts {
+    /// The number of active devices with each status, in the order of [`ComplianceStatus::ALL`].
+    pub active: [u64; ComplianceStatus::ALL.len()],
+    /// The number of retired devices.
+    pub retired: u64,
+    /// The number of imported devices that have never had an agent.
+    pub unmanaged: u64,
+    /// The number of records that were merged into another device.
+    pub merged: u64,
+}
+
+impl Counts {
+    /// Changes the count that includes the device of `row`.
+    fn add(&mut self, row: &Row, by: i64) {
+        let count = match row.state {
+            DeviceState::Retired => Some(&mut self.retired),
+            DeviceState::Unmanaged => Some(&mut self.unmanaged),
+            DeviceState::Merged => Some(&mut self.merged),
+            _ => self.active.get_mut(row.status as usize),
+        };
+        if let Some(count) = count {
+            *count = count.saturating_add_signed(by);
+        }
+    }
+}
 
 /// The inputs of the key health report that are not in any device's record: the newest epoch, and
 /// the keys that failed to decrypt.
@@ -53,6 +82,8 @@ pub struct Fleet {
     policy: CompliancePolicy,
     version: u64,
     exemptions: Exemptions,
+    exempt_devices: ExemptDevices,
+    domains: UserDomains,
     evaluated_at: Timestamp,
     keys: KeyHealthInputs,
 }
@@ -69,6 +100,8 @@ impl Fleet {
             policy: CompliancePolicy::default(),
             version: 0,
             exemptions: Exemptions::default(),
+            domains: UserDomains::default(),
+            exempt_devices: ExemptDevices::default(),
             evaluated_at: now,
             keys: KeyHealthInputs::default(),
         };
@@ -100,13 +133,15 @@ impl Fleet {
         now: Timestamp,
     ) -> Result<(), StoreError> {
         let is_rule = |table: Table| matches!(table, Table::Policies | Table::Exemptions);
-        let new_rules = changes.iter().any(|(table, ..)| is_rule(*table));
+        let new_rules = changes.iter().any(|(table, ..)| is_rule(*table))
+            || query::user_domains(store)? != self.domains;
         if new_rules {
             self.read_rules(store)?;
         }
         for (table, key, value) in changes {
             match (table, value) {
                 (Table::Devices, Some(value)) => self.put(store, key, value)?,
+                (Table::Devices, None) => self.remove(key),
                 (Table::DeviceGroups | Table::Enrolments, _) => self.regroup(store, key)?,
                 _ => {}
             }
@@ -127,14 +162,18 @@ impl Fleet {
 
     fn read_rules(&mut self, store: &impl Store) -> Result<(), StoreError> {
         (self.version, self.policy) = query::compliance_policy(store)?;
-        self.exemptions = Exemptions::default();
-        let mut last: Option<(Option<DeviceId>, User)> = None;
+        self.domains = query::user_domains(store)?;
+        self.exemptions = Exemptions::new(self.domains.clone());
+        self.exempt_devices = ExemptDevices::default();
+        let mut last = None;
         loop {
             let page = query::exemptions(store, last.as_ref(), PAGE_DEVICES)?;
             let Some(newest) = page.last() else { break };
-            last = Some((newest.scope(), newest.user.clone()));
+            last = Some((newest.scope(), newest.subject.clone()));
+            page.iter().for_each(|one| self.exempt_devices.add(one));
             page.into_iter().for_each(|one| self.exemptions.add(one));
         }
+        self.exempt_devices.read_volumes(store)?;
         for set in &mut self.sets {
             set.policy = self.policy.for_groups(&set.names);
         }
@@ -154,6 +193,9 @@ impl Fleet {
 
     fn put(&mut self, store: &impl Store, key: &[u8], value: &Bytes) -> Result<(), StoreError> {
         let device = query::decode_device(key, value)?;
+        if device.id == DeviceId::SETUP_CHECK {
+            return Ok(());
+        }
         let groups = match self.entry(device.id, &DeviceScope::ALL) {
             Some(known) => known.groups,
             None => {
@@ -161,7 +203,12 @@ impl Fleet {
                 self.set_of(names)
             }
         };
-        let keyless = lacks_key(store, &device)?;
+        self.exempt_devices.update_volumes(&device);
+        let keyless = match lacks_key(store, &device) {
+            // The change that deletes the device, or some of its keys, follows.
+            Err(StoreError::Deleted) => true,
+            keyless => keyless?,
+        };
         let (text, traits) = (text_of(&device), attributes_of(&device));
         let (slot, old) = self.rows.put(Row::of(&device, groups, keyless), &text, traits);
         if let Some(old) = old {
@@ -171,9 +218,20 @@ impl Fleet {
         Ok(())
     }
 
+    /// Empties the row of a deleted device. The row keeps its slot, but no report finds it, because
+    /// it belongs to no set of groups.
+    fn remove(&mut self, key: &[u8]) {
+        let Ok(id) = DeviceId::from_slice(key) else { return };
+        let Some(old) = self.entry(id, &DeviceScope::ALL).map(|entry| *entry.row) else { return };
+        self.count(&old, -1);
+        let row = Row { groups: DELETED_SET, state: DeviceState::Retired, ..Row::empty(id) };
+        self.rows.put(row, "", Default::default());
+    }
+
     fn regroup(&mut self, store: &impl Store, key: &[u8]) -> Result<(), StoreError> {
         let Ok(id) = DeviceId::from_slice(key) else { return Ok(()) };
-        let Some(slot) = self.rows.slot(id) else { return Ok(()) };
+        let known = self.entry(id, &DeviceScope::ALL).and(self.rows.slot(id));
+        let Some(slot) = known else { return Ok(()) };
         let names = query::groups_of(store, id)?;
         let groups = self.set_of(names);
         if let Some(row) = self.rows.row_mut(slot) {
@@ -186,22 +244,31 @@ impl Fleet {
     }
 
     fn count(&mut self, row: &Row, by: i64) {
-        if row.joined {
-            return;
+        if let Some(set) = self.sets.get_mut(row.groups as usize) {
+            set.counts.add(row, by);
         }
-        let set = self.sets.get_mut(row.groups as usize);
-        if let Some(count) = set.and_then(|set| set.counts.get_mut(row.status as usize)) {
-            *count = count.saturating_add_signed(by);
-        }
+    }
+
+    /// Returns a device's inputs for the evaluation against `policy`, with all its exemptions.
+    fn posture<'a>(
+        &self,
+        entry: Entry<'a>,
+        policy: &DevicePolicy,
+        now: Timestamp,
+    ) -> DevicePosture<'a> {
+        let users = entry.users().take(entry.main_users.into());
+        let exemption = self.exemptions.for_device(entry.id, users, now);
+        let posture = DevicePosture { exemption, ..entry.compliance_inputs() };
+        let exemption = self.exempt_devices.effective(entry.id, posture, policy, now);
+        DevicePosture { exemption, ..posture }
     }
 
     /// Evaluates the compliance of the device in this slot, and adds it to the counts.
     fn evaluate(&mut self, slot: usize, now: Timestamp) {
         let Some(entry) = self.rows.entry(slot) else { return };
         let Some(set) = self.sets.get(entry.groups as usize) else { return };
-        let exemption = self.exemptions.for_device(entry.id, entry.users(), now);
-        let verdict =
-            DevicePosture { exemption, ..entry.compliance_inputs() }.evaluate(&set.policy, now);
+        let posture = self.posture(entry, &set.policy, now);
+        let (exemption, verdict) = (posture.exemption, posture.evaluate(&set.policy, now));
         if let Some(row) = self.rows.row_mut(slot) {
             (row.exemption, row.status, row.codes) = (exemption, verdict.status, verdict.codes);
             let judged = *row;
@@ -258,7 +325,10 @@ impl Fleet {
     pub fn counts(&self, scope: &DeviceScope) -> Counts {
         let mut counts = Counts::default();
         for set in self.sets.iter().filter(|set| scope.covers(&set.names)) {
-            counts.iter_mut().zip(set.counts).for_each(|(all, some)| *all += some);
+            counts.active.iter_mut().zip(set.counts.active).for_each(|(all, some)| *all += some);
+            counts.retired += set.counts.retired;
+            counts.unmanaged += set.counts.unmanaged;
+            counts.merged += set.counts.merged;
         }
         counts
     }
@@ -286,15 +356,11 @@ impl Fleet {
             for entry in found.filter_map(|slot| self.rows.entry(slot as usize)) {
                 let policy = policies.as_ref().and_then(|all| all.get(entry.groups as usize));
                 let verdict = policy.map_or(entry.verdict(), |policy| {
-                    entry.compliance_inputs().evaluate(policy, now)
+                    self.posture(entry, policy, now).evaluate(policy, now)
                 });
                 let row = Row { status: verdict.status, codes: verdict.codes, ..*entry.row };
-                if filter.matches(Entry { row: &row, ..entry }, now) {
-                    counts
-                        .iter_mut()
-                        .skip(row.status as usize)
-                        .take(1)
-                        .for_each(|count| *count += 1);
+                if filter.matches(Entry { row: &row, ..entry }, &self.domains, now) {
+                    counts.add(&row, 1);
                 }
             }
         });
@@ -310,6 +376,16 @@ impl Fleet {
         self.sets.iter().map(is_match).collect()
     }
 
+    /// Returns at most `limit` active devices that have not checked in for `days` days.
+    pub fn silent_devices(&self, days: u32, now: Timestamp, limit: usize) -> Vec<DeviceId> {
+        let rows = (0..self.rows.len()).filter_map(|slot| self.rows.entry(slot));
+        rows.filter(|row| row.state == DeviceState::Active)
+            .filter(|row| row.silent_days(now) >= u64::from(days))
+            .map(|row| row.id)
+            .take(limit)
+            .collect()
+    }
+
     /// Returns the devices in scope that match the selection, in the selection's order.
     pub fn select(
         &self,
@@ -322,13 +398,27 @@ impl Fleet {
         let within = self.within(filter, scope);
         at_idle_priority(|| {
             let found = self.rows.find(filter, |row| {
-                is_in(&within, &row) && covers(report, &row) && filter.matches(row, now)
+                is_in(&within, &row)
+                    && lists_state(report, row.state)
+                    && covers(report, &row)
+                    && filter.matches(row, &self.domains, now)
             });
             self.rows.sorted(found, *order, after.as_ref(), *limit)
         })
     }
 }
 
+/// Returns true if the report lists devices in this state.
+fn lists_state(report: Report, state: DeviceState) -> bool {
+    match report {
+        // The help desk looks devices up in these reports, and their keys can still be disclosed.
+        Report::ComputerCompliance | Report::ComputerDrives => state != DeviceState::Merged,
+        // A disclosed imported key still unlocks its volume, and no agent will replace it.
+        Report::NotRotated => matches!(state, DeviceState::Active | DeviceState::Unmanaged),
+        _ => state == DeviceState::Active,
+    }
+}
+
 fn is_in(within: &[bool], row: &Row) -> bool {
-    !row.joined && within.get(row.groups as usize).copied().unwrap_or_default()
+    within.get(row.groups as usize).copied().unwrap_or_default()
 }

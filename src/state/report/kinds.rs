@@ -2,14 +2,14 @@
 
 use holdfast_core::domain::{
     CipherStrength, ComplianceStatus, DAY_MS, DeviceId, DeviceScope, EncryptionState, Exemption,
-    Requirement, Rules, Text, Timestamp, VolumeCompliance, VolumeKind,
+    ExemptionSubject, KeyStatus, Requirement, Rules, Text, Timestamp, VolumeCompliance, VolumeKind,
 };
 use holdfast_core::report::{Cell, LineSink, Report};
 use uuid::Uuid;
 
 use super::fleet::{Counts, Fleet};
 use super::pool::DeviceAttributes;
-use super::row::{Entry, Row, display_user, has_escrowed_key};
+use super::row::{Entry, Row, has_escrowed_key};
 use crate::query::{self, DeviceEvaluation};
 use crate::{DayTotal, Device, Store, StoreError, Volume};
 
@@ -22,15 +22,17 @@ pub(super) const fn covers(which: Report, row: &Row) -> bool {
     match which {
         Report::NoKeyHere => row.keyless,
         Report::NotRotated => row.rotation_due,
+        Report::IdConflicts => row.id_conflict,
         _ => true,
     }
 }
 
-/// Returns the line of the compliance summary report: the total number of devices, and the
-/// percentages and counts by status.
+/// Returns the line of the compliance summary report: the number of active devices, their
+/// percentages and counts by status, and the numbers of the devices that are counted apart.
 pub fn summary_line(counts: Counts) -> Vec<Cell> {
-    let of = |status: ComplianceStatus| counts.get(status as usize).copied().unwrap_or_default();
-    let all: u64 = counts.iter().sum();
+    let Counts { active, retired, unmanaged, merged } = counts;
+    let of = |status: ComplianceStatus| active.get(status as usize).copied().unwrap_or_default();
+    let all: u64 = active.iter().sum();
     let exempt = of(ComplianceStatus::Exempt) + of(ComplianceStatus::TemporarilyExempt);
     let (compliant, not) = (of(ComplianceStatus::Compliant), of(ComplianceStatus::NonCompliant));
     #[allow(clippy::cast_precision_loss, reason = "no fleet has 2^52 devices")]
@@ -47,13 +49,16 @@ pub fn summary_line(counts: Counts) -> Vec<Cell> {
         (all - exempt).into(),
         of(ComplianceStatus::PolicyNotEnforced).into(),
         of(ComplianceStatus::Unknown).into(),
+        retired.into(),
+        unmanaged.into(),
+        merged.into(),
     ]
 }
 
 /// Returns one day's line of the report of compliance over time.
 pub fn day_line(total: &DayTotal) -> Vec<Cell> {
     let mut counts = Counts::default();
-    counts.iter_mut().zip(&total.counts).for_each(|(count, kept)| *count = *kept);
+    counts.active.iter_mut().zip(&total.counts).for_each(|(count, kept)| *count = *kept);
     let summary = summary_line(counts);
     let at = Timestamp::from_millis(u64::from(total.day).saturating_mul(DAY_MS));
     // These summary columns are: total, % compliant, compliant, non-compliant, exempt, not
@@ -85,28 +90,41 @@ pub fn device_lines(
             let texts = [row.domain(), status, exemption(row.exemption), &details];
             texts.into_iter().for_each(|text| out.text(text));
         }),
+        Report::IdConflicts => {
+            let Some(device) = query::device(store, row.id)? else { return Ok(()) };
+            line(row, out, |out| {
+                out.text(device.serial_number.as_str());
+                out.cell(device.id_conflict_at.unwrap_or_default().into());
+                out.text(&row.user_list());
+            });
+        }
         Report::SilentDevices => line(row, out, |out| {
             out.text(row.domain());
             out.cell(row.silent_days(now).into());
             out.text(status);
         }),
+        Report::ExpiredCertificates => expired_certificate(row, store, now, out)?,
         Report::ComputerCompliance => line(row, out, |out| {
             computer(row, fleet.policy_of(&row).map(|policy| &policy.rules), out);
         }),
-        Report::ComputerDrives | Report::NoKeyHere | Report::NotRotated | Report::KeyHealth => {
+        Report::NotRotated => {
+            let Some(device) = query::device(store, row.id)? else { return Ok(()) };
+            for cells in super::unrotated::lines(&device, store, &row.user_list())? {
+                line(row, out, |out| cells.into_iter().for_each(|cell| out.cell(cell)));
+            }
+        }
+        Report::ComputerDrives | Report::NoKeyHere | Report::KeyHealth => {
             let Some(device) = query::device(store, row.id)? else { return Ok(()) };
             let policy = fleet.policy_of(&row).cloned().unwrap_or_default();
             let judged = DeviceEvaluation::of(&device, policy, row.exemption, now);
             // An imported device can have an escrowed key without ever having sent a report.
             let reported = |volume: &&Volume| {
-                which == Report::NotRotated
-                    || (which == Report::KeyHealth && device.reported().next().is_none())
-                    || device.reported().any(|one| one.id == volume.id)
+                !volume.gone && (which == Report::KeyHealth || volume.compliance.is_some())
             };
             for volume in device.volumes.iter().filter(reported) {
                 let cells = match which {
                     Report::KeyHealth => key_health(fleet, volume, store, now)?,
-                    _ => drive(which, &device, volume, &judged, store)?,
+                    _ => drive(which, &device, volume, &judged, store, now)?,
                 };
                 if let Some(cells) = cells {
                     line(row, out, |out| cells.into_iter().for_each(|cell| out.cell(cell)));
@@ -125,6 +143,7 @@ fn drive(
     volume: &Volume,
     judged: &DeviceEvaluation,
     store: &impl Store,
+    now: Timestamp,
 ) -> Result<Option<Vec<Cell>>, StoreError> {
     let users = || Cell::from(users(device));
     let letter = volume.compliance.as_ref().map(|(report, _)| report.mount_point.to_string());
@@ -134,20 +153,18 @@ fn drive(
             let ids: Vec<_> = report.recovery_keys.iter().map(ToString::to_string).collect();
             Some(vec![letter, ids.join(" ").into(), users()])
         }
-        (Report::NotRotated, _) if volume.rotation_due => {
-            let key = match volume.key {
-                Some(key) => query::key(store, key.protector, key.version)?,
-                None => None,
-            };
-            key.map(|key| {
-                let disclosed = key.summary.disclosed_at.unwrap_or_default();
-                vec![letter, key.summary.protector.to_string().into(), disclosed.into(), users()]
-            })
-        }
         (Report::ComputerDrives, Some((report, _))) if volume.kind != VolumeKind::RemovableData => {
             let codes = judged.codes_of(device, volume.id);
             let methods: Vec<_> = report.unlocks.iter().map(|method| method.as_str()).collect();
-            let status = if codes.is_empty() { "Compliant" } else { "Non-compliant" };
+            let own = query::device_exemptions(store, device.id)?;
+            let subjects = [ExemptionSubject::Device, ExemptionSubject::Volume(volume.id)];
+            let status = match subjects.iter().map(|subject| own.of(subject, now)).max() {
+                _ if codes.is_empty() => "Compliant",
+                Some(level) if level != Exemption::None && !volume.has_lost_its_key() => {
+                    exemption(level)
+                }
+                _ => "Non-compliant",
+            };
             Some(vec![
                 letter,
                 kind(volume.kind).into(),
@@ -175,7 +192,7 @@ fn key_health(
     let Some(key) = query::key(store, at.protector, at.version)? else { return Ok(None) };
     let report = volume.compliance.as_ref().map(|(report, _)| report);
     let proven = report.and_then(|report| report.proven);
-    let proven = proven.filter(|it| (it.protector, it.version) == (at.protector, at.version));
+    let proven = proven.filter(|it| it.protector == at.protector);
     // The time of a key verification comes from the device's clock.
     let reported = volume.compliance.as_ref().map_or(0, |(_, at)| at.as_millis());
     let is_ahead = proven.is_some_and(|it| it.at.as_millis().saturating_sub(reported) > DAY_MS);
@@ -183,6 +200,10 @@ fn key_health(
     let days = now.as_millis().saturating_sub(since.as_millis()) / DAY_MS;
     let (epoch, newest) = (key.sealed.epoch, fleet.keys().epoch);
     let mut problems = Vec::new();
+    let status = key.summary.status;
+    if status == KeyStatus::NotOnVolume {
+        problems.push("no longer on the volume".to_owned());
+    }
     if fleet.keys().unopened.contains(&at) {
         problems.push("does not open".to_owned());
     }
@@ -192,7 +213,7 @@ fn key_health(
     if is_ahead {
         problems.push("verified at a time in the future: check the device's clock".to_owned());
     }
-    if days >= MAX_UNVERIFIED_DAYS {
+    if days >= MAX_UNVERIFIED_DAYS && status.is_current() {
         problems.push(format!("not verified for {days} days"));
     }
     let letter = report.map(|report| report.mount_point.to_string()).unwrap_or_default();
@@ -203,8 +224,33 @@ fn key_health(
             u64::from(epoch.get()).into(),
             proven.map(|proven| proven.at).unwrap_or_default().into(),
             problems.join("; ").into(),
+            status.as_str().into(),
         ]
     }))
+}
+
+/// Writes the line of a device whose newest certificate expired too long ago to be renewed.
+fn expired_certificate(
+    row: Entry<'_>,
+    store: &impl Store,
+    now: Timestamp,
+    out: &mut impl LineSink,
+) -> Result<(), StoreError> {
+    let Some(enrolment) = query::enrolment(store, row.id)? else { return Ok(()) };
+    let expired = enrolment.certificate.not_after;
+    // A device that has checked in since then has a certificate of the configured CA.
+    if now <= expired || row.last_contact > expired {
+        return Ok(());
+    }
+    let until = enrolment.renewable_until(query::settings(store)?.expired_renewal_days);
+    if now > until {
+        line(row, out, |out| {
+            out.cell(expired.into());
+            out.cell(until.into());
+            out.text(&row.user_list());
+        });
+    }
+    Ok(())
 }
 
 /// Writes a device's line: its name, the report-specific cells, the last contact and its id.
@@ -224,12 +270,13 @@ fn computer(row: Entry<'_>, rules: Option<&Rules>, out: &mut impl LineSink) {
         Some(false) => "Non-Portable",
         None => "Unknown",
     };
-    let (users, details) = (row.user_list(), row.verdict().details());
+    let (users, counted_apart) = (row.user_list(), row.state.report_status());
+    let details = if counted_apart.is_some() { String::new() } else { row.verdict().details() };
     let texts = [
         row.domain(),
         kind,
         attribute(|traits| &traits.operating_system),
-        row.status.as_str(),
+        counted_apart.unwrap_or(row.status.as_str()),
         rules.and_then(|rules| rules.cipher).map_or("Not configured", CipherStrength::as_str),
         demand(rules.and_then(|rules| rules.encrypt_operating_system)),
         demand(rules.and_then(|rules| rules.encrypt_fixed_data)),
@@ -244,7 +291,7 @@ fn computer(row: Entry<'_>, rules: Option<&Rules>, out: &mut impl LineSink) {
 }
 
 fn users(device: &Device) -> String {
-    device.users.iter().map(display_user).collect::<Vec<_>>().join(", ")
+    device.users.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
 const fn demand(demand: Option<Requirement>) -> &'static str {
@@ -263,7 +310,8 @@ pub(super) const fn exemption(exemption: Exemption) -> &'static str {
     }
 }
 
-pub(super) const fn kind(kind: VolumeKind) -> &'static str {
+/// Returns the name of a kind of volume, as reports show it.
+pub const fn kind(kind: VolumeKind) -> &'static str {
     match kind {
         VolumeKind::OperatingSystem => "Operating System Drive",
         VolumeKind::FixedData => "Fixed Data Drive",
@@ -273,11 +321,12 @@ pub(super) const fn kind(kind: VolumeKind) -> &'static str {
 
 /// Returns the cipher of a volume: its strength if that is known, and otherwise the name that the
 /// device reported.
-pub(super) fn cipher(report: &VolumeCompliance) -> &str {
+pub fn cipher(report: &VolumeCompliance) -> &str {
     report.strength.map_or(report.cipher.as_str(), |strength| strength.as_str())
 }
 
-pub(super) const fn encryption(state: EncryptionState) -> &'static str {
+/// Returns the name of an encryption state, as reports show it.
+pub const fn encryption(state: EncryptionState) -> &'static str {
     match state {
         EncryptionState::NotEncrypted => "Not Encrypted",
         EncryptionState::Encrypting => "Encrypting",

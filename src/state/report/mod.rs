@@ -9,6 +9,7 @@
     reason = "the lint guards the state machine; a new report needs no new arm here"
 )]
 
+mod exempt_devices;
 mod exemptions;
 mod export;
 mod fleet;
@@ -20,10 +21,11 @@ mod recovery_audit;
 mod row;
 mod rows;
 mod selection;
+mod unrotated;
 
 pub use export::{ExportLine, ExportTable, Exporter};
 pub use fleet::{Counts, Fleet, KeyHealthInputs};
-pub use kinds::{day_line, device_lines, summary_line};
+pub use kinds::{cipher, day_line, device_lines, encryption, kind, summary_line};
 pub use name_matches::HostNameMatch;
 pub use recovery_audit::{AUDIT_COLUMNS, KeyType, RecoveryAuditFilter};
 pub use selection::{DeviceCursor, Filter, Order, Selection};

@@ -7,6 +7,7 @@ use holdfast_core::domain::{DeviceId, Timestamp};
 
 use super::Fleet;
 use super::row::Entry;
+use crate::DeviceState;
 
 /// An imported device and a reporting device with the same host name.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,7 +41,7 @@ impl Fleet {
         let rows = || (0..self.rows.len()).filter_map(|slot| self.rows.entry(slot));
         let is_imported_by_name = |row: &Entry<'_>| {
             row.last_contact == Timestamp::default()
-                && !row.joined
+                && row.state != DeviceState::Merged
                 && row.id == DeviceId::of_name(row.host_name())
         };
         let mut by_name: BTreeMap<String, SameNameDevices<'_>> = BTreeMap::new();

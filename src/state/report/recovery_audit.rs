@@ -2,10 +2,12 @@
 //! the audit log. It has MBAM's columns (MBAM 2.5, "Understanding MBAM 2.5 stand-alone reports")
 //! and three more.
 
-use holdfast_core::domain::{AuditAction, AuditOutcome, AuditRecord, host_name_matches};
-use holdfast_core::report::Cell;
+use std::collections::BTreeSet;
 
-use super::row::display_user;
+use holdfast_core::domain::{
+    AuditAction, AuditOutcome, AuditRecord, DeviceId, User, UserDomains, host_name_matches,
+};
+use holdfast_core::report::Cell;
 
 /// The columns of the Recovery Audit report.
 pub const AUDIT_COLUMNS: [&str; 12] = [
@@ -22,6 +24,9 @@ pub const AUDIT_COLUMNS: [&str; 12] = [
     "Device ID",
     "Audit Record",
 ];
+
+/// The text of a cell whose value was erased.
+const ERASED: &str = "(erased)";
 
 /// What a request in the Recovery Audit report asked for: the recovery key itself or only its id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,8 +45,12 @@ pub struct RecoveryAuditFilter {
     pub helpdesk_user: String,
     /// Selects key requests for this end user, given with or without the domain; empty matches all.
     pub end_user: String,
-    /// Selects key requests for the device with this host name; empty matches all.
+    /// The rule by which `end_user` is matched.
+    pub user_domains: UserDomains,
+    /// Selects key requests for a device that had this host name then; empty matches all.
     pub computer: String,
+    /// The records that were merged into a device named `computer`. They match under any name.
+    pub merged: BTreeSet<DeviceId>,
     /// Selects successful (`true`) or failed (`false`) key requests; `None` matches both.
     pub successful: Option<bool>,
     pub key_type: Option<KeyType>,
@@ -66,31 +75,29 @@ impl KeyType {
 }
 
 impl RecoveryAuditFilter {
-    /// Returns true if the audit record is about a key search or disclosure, and so can have a line
-    /// in the Recovery Audit report.
-    pub fn covers(record: &AuditRecord) -> bool {
-        KeyType::of(record).is_some()
-    }
-
     /// Returns the Recovery Audit report's line for an audit record, or `None` if the filter
-    /// excludes it. `computer` is the current name of the record's device.
-    pub fn line(&self, record: &AuditRecord, computer: &str) -> Option<Vec<Cell>> {
+    /// excludes it. Fields that were erased are shown as such.
+    pub fn line(&self, record: &AuditRecord) -> Option<Vec<Cell>> {
         let key_type = KeyType::of(record)?;
+        let computer = record.host_name.as_str();
         let successful = matches!(record.outcome, AuditOutcome::Ok | AuditOutcome::Repeated);
         let actor = record.actor.as_ref().map(ToString::to_string).unwrap_or_default();
         let helper = actor.strip_prefix("operator/").unwrap_or(&actor);
         // The actor for an access token is `oidc/ISSUER#SUBJECT`.
         let subject = helper.rsplit_once('#').map_or(helper, |(_, subject)| subject);
         let user = record.user.as_ref();
-        let (domain_user, name) =
-            (user.map(display_user).unwrap_or_default(), user.map_or("", |user| user.name()));
+        let domain_user = user.map(ToString::to_string).unwrap_or_default();
+        let is_end_user =
+            |named: User| user.is_some_and(|user| self.user_domains.finds(&named, user));
         let is =
             |filter: &str, found: &str| filter.is_empty() || filter.eq_ignore_ascii_case(found);
         let is_match = self.key_type.is_none_or(|filter| filter == key_type)
             && self.successful.is_none_or(|filter| filter == successful)
             && (is(&self.helpdesk_user, helper) || is(&self.helpdesk_user, subject))
-            && (is(&self.end_user, &domain_user) || is(&self.end_user, name))
-            && (self.computer.is_empty() || host_name_matches(computer, &self.computer));
+            && (self.end_user.is_empty() || self.end_user.parse().is_ok_and(is_end_user))
+            && (self.computer.is_empty()
+                || host_name_matches(computer, &self.computer)
+                || record.device.is_some_and(|device| self.merged.contains(&device)));
         if !is_match {
             return None;
         }
@@ -108,9 +115,9 @@ impl RecoveryAuditFilter {
             record.time.into(),
             if record.is_self_service() { "Self-Service Portal" } else { "Helpdesk" }.into(),
             status.into(),
-            helper.into(),
-            domain_user.into(),
-            computer.into(),
+            if record.caller.is_erased() { ERASED } else { helper }.into(),
+            if record.subject.is_erased() { ERASED } else { domain_user.as_str() }.into(),
+            if record.subject.is_erased() { ERASED } else { computer }.into(),
             key_type.into(),
             reason.unwrap_or_default().trim().into(),
             record.ticket.to_string().into(),
@@ -125,7 +132,7 @@ impl RecoveryAuditFilter {
 mod tests {
     use std::borrow::Cow;
 
-    use holdfast_core::domain::{Reason, Text, Timestamp, User};
+    use holdfast_core::domain::{CallerKind, PersonalPart, Reason, Text, Timestamp, User};
 
     use super::*;
 
@@ -149,6 +156,11 @@ mod tests {
             ticket: Text::default(),
             detail: Text::free("detail", detail).unwrap(),
             address: None,
+            host_name: Text::name("host_name", "PC-1.corp.example").unwrap(),
+            caller_kind: CallerKind::Operator,
+            caller: Default::default(),
+            subject: Default::default(),
+            erased: Default::default(),
             previous_hash: [0; 32],
         }
     }
@@ -161,7 +173,7 @@ mod tests {
         let found = record(AuditAction::Find, AuditOutcome::Ok, "key 4812E034");
         let other = record(AuditAction::Refuse, refused(), "GrantRole");
         let line = |filter: &RecoveryAuditFilter, record| {
-            let line = filter.line(record, "PC-1.corp.example");
+            let line = filter.line(record);
             line.map(|cells| {
                 assert_eq!(cells.len(), AUDIT_COLUMNS.len());
                 [cells[2].clone(), cells[3].clone(), cells[4].clone(), cells[6].clone()]
@@ -174,6 +186,10 @@ mod tests {
         assert_eq!(line(&all, &denied), cells("Failed (ROLE_MISSING)", "Recovery Key Password"));
         assert_eq!(line(&all, &found), cells("Successful", "Recovery Key ID"));
         assert_eq!(line(&all, &other), None);
+        let mut erased = disclosed.clone();
+        erased.erase(PersonalPart::Subject, 8);
+        let shown = ["Successful", "alice", ERASED, "Recovery Key Password"].map(Cell::from);
+        assert_eq!(all.line(&erased).map(|c| [2, 3, 4, 6].map(|at| c[at].clone())), Some(shown));
         for (filter, takes) in [
             (RecoveryAuditFilter { computer: "pc-1".into(), ..all.clone() }, true),
             (RecoveryAuditFilter { computer: "pc".into(), ..all.clone() }, false),

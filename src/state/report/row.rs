@@ -6,12 +6,12 @@ use std::ops::Deref;
 
 use holdfast_core::domain::{
     ComplianceStatus, DAY_MS, DeviceId, DevicePosture, EncryptionState, Exemption, KeyVersion,
-    Timestamp, User, Verdict, ViolationCodes,
+    Timestamp, User, UserDomains, Verdict, ViolationCodes,
 };
 
 use super::pool::{DeviceAttributes, Pool};
 use super::selection::{DeviceCursor, SortKey};
-use crate::{Device, KeyRef, Store, StoreError, Volume, query};
+use crate::{Device, DeviceState, KeyRef, Store, StoreError, Volume, query};
 
 /// The fixed-size data of one device in the in-memory report table. Its text and attributes are in
 /// the pool.
@@ -26,13 +26,17 @@ pub(super) struct Row {
     pub(super) text: u32,
     /// The index of the device's attributes in the pool.
     pub(super) attributes: u32,
-    /// True if the newest key of one of the device's volumes must be rotated, because it was
-    /// disclosed or for another reason.
+    /// True if a key of the device may be due for rotation, because it was disclosed or for another
+    /// reason.
     pub(super) rotation_due: bool,
     /// True if one of the device's volumes is encrypted but has no escrowed key.
     pub(super) keyless: bool,
-    /// True if the device has been merged into another device and appears in no report.
-    pub(super) joined: bool,
+    /// Whether the device is active, retired, unmanaged or merged.
+    pub(super) state: DeviceState,
+    /// True if several running machines act as the device, and it is not retired.
+    pub(super) id_conflict: bool,
+    /// The number of the device's main users, who come first in its text.
+    pub(super) main_users: u8,
     pub(super) exemption: Exemption,
     pub(super) status: ComplianceStatus,
     pub(super) codes: ViolationCodes,
@@ -40,7 +44,6 @@ pub(super) struct Row {
 
 impl Row {
     /// Creates the row of a device that has not reported anything.
-    #[cfg(test)]
     pub(super) fn empty(id: DeviceId) -> Self {
         Self {
             id,
@@ -50,8 +53,10 @@ impl Row {
             text: 0,
             attributes: 0,
             rotation_due: false,
+            id_conflict: false,
             keyless: false,
-            joined: false,
+            state: DeviceState::Active,
+            main_users: 0,
             exemption: Exemption::None,
             status: ComplianceStatus::Unknown,
             codes: ViolationCodes::default(),
@@ -65,12 +70,15 @@ impl Row {
             id: device.id,
             first_seen: device.first_seen,
             last_contact: device.last_contact,
+            id_conflict: device.id_conflict_at.is_some() && device.retired.is_none(),
             groups,
             text: 0,
             attributes: 0,
-            rotation_due: device.volumes.iter().any(|volume| volume.rotation_due),
+            rotation_due: device.has_disclosed_import
+                || device.volumes.iter().any(|volume| volume.rotation_due || volume.key_missing),
             keyless,
-            joined: device.joined.is_some(),
+            state: device.state(),
+            main_users: u8::try_from(device.main_users().len()).unwrap_or(u8::MAX),
             exemption: Exemption::None,
             status: ComplianceStatus::Unknown,
             codes: ViolationCodes::default(),
@@ -96,7 +104,7 @@ impl Row {
 /// Returns the searchable text of a device's row: its host name followed by its users, one per
 /// line.
 pub(super) fn text_of(device: &Device) -> String {
-    let users = device.users.iter().map(|user| format!("\n{}", display_user(user)));
+    let users = device.users.iter().map(|user| format!("\n{user}"));
     std::iter::once(device.host_name.to_string()).chain(users).collect()
 }
 
@@ -160,11 +168,11 @@ impl<'a> Entry<'a> {
         of_name.or_else(of_user).unwrap_or_default()
     }
 
-    pub(super) fn has_user(self, needle: &str) -> bool {
-        let is_it = |user: &str| {
-            user.eq_ignore_ascii_case(needle) || name(user).eq_ignore_ascii_case(needle)
-        };
-        self.users().any(is_it)
+    /// Returns true if a search for the user `needle`, in display form, finds this device.
+    pub(super) fn has_user(self, needle: &str, domains: &UserDomains) -> bool {
+        let is_named = |user: &&str| account_name(user).eq_ignore_ascii_case(account_name(needle));
+        let mut named = self.users().filter(is_named).filter_map(|user| user.parse::<User>().ok());
+        named.any(|user| needle.parse().is_ok_and(|needle| domains.finds(&needle, &user)))
     }
 
     /// Returns a pagination cursor at this device, which is valid for any sort order.
@@ -183,7 +191,7 @@ impl<'a> Entry<'a> {
 }
 
 /// Returns a user's name without the domain.
-fn name(user: &str) -> &str {
+pub(super) fn account_name(user: &str) -> &str {
     user.rsplit_once('\\').map_or(user, |(_, name)| name)
 }
 
@@ -192,7 +200,7 @@ fn name(user: &str) -> &str {
 pub(super) fn user_bloom_filter<'a>(users: impl IntoIterator<Item = &'a str>) -> u32 {
     let bits = |user: &str| {
         let mut hasher = DefaultHasher::new();
-        name(user).to_ascii_lowercase().hash(&mut hasher);
+        account_name(user).to_ascii_lowercase().hash(&mut hasher);
         let hash = hasher.finish();
         // Pick five distinct bits, which almost always succeeds. Fewer bits would match many other
         // users.
@@ -202,21 +210,11 @@ pub(super) fn user_bloom_filter<'a>(users: impl IntoIterator<Item = &'a str>) ->
     users.into_iter().fold(0, |all, user| all | bits(user))
 }
 
-/// Returns the display form of a user: `DOMAIN\name`, or the name alone.
-pub(super) fn display_user(user: &User) -> String {
-    match user.domain() {
-        "" => user.name().to_owned(),
-        domain => format!("{domain}\\{}", user.name()),
-    }
-}
-
 /// Returns true if a volume is encrypted and its newest escrowed key is not among the keys that the
 /// device reports.
 fn may_lack_key(volume: &Volume) -> bool {
     let Some((report, _)) = &volume.compliance else { return false };
-    let is_there = |key: KeyRef| {
-        report.recovery_keys.is_empty() || report.recovery_keys.contains(&key.protector)
-    };
+    let is_there = |key: KeyRef| !volume.key_missing && volume.lists(key.protector) != Some(false);
     report.encryption == EncryptionState::Encrypted && !volume.key.is_some_and(is_there)
 }
 
@@ -238,6 +236,11 @@ pub(super) fn has_escrowed_key(
     volume: &Volume,
 ) -> Result<bool, StoreError> {
     if !may_lack_key(volume) {
+        return Ok(true);
+    }
+    if let Some(newest) = volume.key
+        && !query::referenced_key(store, newest)?.is_reportable()
+    {
         return Ok(true);
     }
     let keys = volume.compliance.iter().flat_map(|(report, _)| &report.recovery_keys);

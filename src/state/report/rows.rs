@@ -264,7 +264,8 @@ mod tests {
         let pages = |filter: &Filter, order: Order, limit: usize| {
             let (mut all, mut after) = (Vec::new(), None);
             loop {
-                let found = table.find(filter, |entry| filter.matches(entry, Timestamp::default()));
+                let (domains, now) = (Default::default(), Timestamp::default());
+                let found = table.find(filter, |entry| filter.matches(entry, &domains, now));
                 let page = table.sorted(found, order, after.as_ref(), limit);
                 let Some(last) = page.last() else { return all };
                 after = table.entry(table.slot(*last).unwrap()).map(Entry::cursor);

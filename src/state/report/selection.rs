@@ -2,9 +2,10 @@
 
 use std::cmp::Ordering;
 
-use holdfast_core::domain::{ComplianceStatus, DeviceId, GroupName, Timestamp};
+use holdfast_core::domain::{ComplianceStatus, DeviceId, GroupName, Timestamp, UserDomains};
 
 use super::row::Entry;
+use crate::DeviceState;
 
 /// The criteria that select the devices in a report.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -66,12 +67,13 @@ impl DeviceCursor {
 }
 
 impl Filter {
-    pub(super) fn matches(&self, row: Entry<'_>, now: Timestamp) -> bool {
-        self.status.is_none_or(|status| row.status == status)
-            && self.code.is_none_or(|code| row.codes.contains(code))
+    pub(super) fn matches(&self, row: Entry<'_>, domains: &UserDomains, now: Timestamp) -> bool {
+        let is_active = row.state == DeviceState::Active;
+        self.status.is_none_or(|status| is_active && row.status == status)
+            && self.code.is_none_or(|code| is_active && row.codes.contains(code))
             && (self.silent_days == 0 || row.silent_days(now) >= u64::from(self.silent_days))
             && (self.computer.is_empty() || contains(row.host_name(), &self.computer))
-            && (self.user.is_empty() || row.has_user(&self.user))
+            && (self.user.is_empty() || row.has_user(&self.user, domains))
     }
 }
 

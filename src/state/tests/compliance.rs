@@ -14,12 +14,14 @@ fn set(replaces: u64, text: &str) -> CommandBody {
 
 fn request(of: &str, device: Option<DeviceId>) -> CommandBody {
     let reason = name("travels");
-    CommandBody::RequestExemption(RequestExemption { user: user(of), device, reason })
+    let subject = ExemptionSubject::User(user(of));
+    CommandBody::RequestExemption(RequestExemption { subject, device, reason })
 }
 
 fn decide(of: &str, approve: bool) -> CommandBody {
     let reason = name("INC-12");
-    CommandBody::DecideExemption(DecideExemption { user: user(of), approve, days: 30, reason })
+    let (subject, device) = (ExemptionSubject::User(user(of)), None);
+    CommandBody::DecideExemption(DecideExemption { subject, device, approve, days: 30, reason })
 }
 
 fn refused(rig: &mut Rig, actor: Actor, body: CommandBody) -> Rejection {
@@ -49,6 +51,8 @@ pub(super) fn history() -> Vec<(Actor, CommandBody)> {
         (operator(ROOT), request("bob", None)),
         (operator(ROOT), decide("eve", true)),
         (operator(ROOT), decide("bob", false)),
+        (operator(ROOT), super::device_exemption::request(1, ExemptionSubject::Device)),
+        (operator(ROOT), super::device_exemption::decide(1, 1, true)),
         (node(1), total(20_000, 7)),
     ]
 }
@@ -166,7 +170,20 @@ fn devices_cannot_fill_the_table_of_exemptions() {
     assert!(refusal(&mut rig, 200).contains("limit of 5000 "));
     rig.accept(operator(HUGO), request("eve", None));
     rig.now += 7 * 86_400_000;
-    assert!(request_as_device(&mut rig, 1, &["one-more".to_owned()])[0].is_ok());
+    assert!(request_as_device(&mut rig, 200, &["one-more".to_owned()])[0].is_ok());
+}
+
+#[test]
+fn device_cannot_extend_its_own_exemption() {
+    let mut rig = Rig::ready();
+    assert!(request_as_device(&mut rig, 1, &["eve".to_owned()])[0].is_ok());
+    rig.now += 7 * DAY_MS;
+    for name in ["eve", "another-name"] {
+        let outcome = request_as_device(&mut rig, 1, &[name.to_owned()]).remove(0);
+        assert!(matches!(outcome, Err(Rejection::ExemptionLapsed(_))), "{outcome:?}");
+    }
+    rig.accept(operator(ROOT), decide("eve", false));
+    assert!(request_as_device(&mut rig, 1, &["bob".to_owned()])[0].is_ok());
 }
 
 #[test]

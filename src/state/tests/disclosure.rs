@@ -71,7 +71,7 @@ fn help_desk_must_name_the_user_and_advanced_help_desk_need_not() {
 #[test]
 fn the_newest_key_becomes_due_for_rotation_on_its_volume_too() {
     let mut rig = with_key();
-    assert_eq!(rig.disclose(1, 0).state, KeyState::RotationDue);
+    assert!(rig.disclose(1, 0).rotation_due);
     let report = CommandBody::ReportCompliance(report_of(1, vec![]));
     let Accepted::Reported { rotation_due, newest, .. } = rig.accept(agent(1), report) else {
         panic!("a report has another answer");
@@ -85,7 +85,9 @@ fn the_newest_key_becomes_due_for_rotation_on_its_volume_too() {
 fn a_superseded_key_becomes_disclosed_and_nothing_has_to_rotate() {
     let mut rig = with_key();
     rig.escrow(escrow_of(1, 1, 2, 1, 2));
-    assert_eq!(rig.disclose(1, 1).state, KeyState::Disclosed);
+    let old = rig.disclose(1, 1);
+    assert_eq!((old.status, old.rotation_due), (KeyStatus::Superseded, false));
+    assert!(old.disclosed_at.is_some());
     let stored = query::device(rig.store(), device(1)).unwrap().unwrap();
     assert!(stored.rotation_due().is_empty());
 }

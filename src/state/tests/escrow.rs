@@ -83,8 +83,8 @@ fn a_new_key_supersedes_the_one_before_and_keeps_when_it_was_disclosed() {
     let keys =
         query::key_history(rig.store(), device(1), Some(volume(1)), None, 9, &DeviceScope::ALL)
             .unwrap();
-    let states: Vec<_> = keys.iter().map(|k| (k.state, k.disclosed_at)).collect();
-    assert_eq!(states, [(KeyState::Active, None), (KeyState::Superseded, disclosed_at)]);
+    let states: Vec<_> = keys.iter().map(|k| (k.status, k.disclosed_at)).collect();
+    assert_eq!(states, [(KeyStatus::NotVerified, None), (KeyStatus::Superseded, disclosed_at)]);
     // Pagination. A cursor that names no key of this device returns nothing.
     let after = |at| {
         query::key_history(rig.store(), device(1), None, Some(at), 9, &DeviceScope::ALL).unwrap()

@@ -104,6 +104,7 @@ fn dangling_record_reference_is_reported_as_corruption() {
 fn an_enum_value_of_a_newer_version_is_an_error_and_no_default() {
     let body = grant(HUGO, Role::HelpDesk);
     let command = Command {
+        salt: Default::default(),
         address: None,
         actor: operator(ROOT),
         certificate: None,
@@ -113,9 +114,9 @@ fn an_enum_value_of_a_newer_version_is_an_error_and_no_default() {
         body,
     };
     let bytes = codec::encode_command(&command);
-    // The role is the last byte.
+    // The role is the last byte before the 19 bytes of the salt's field.
     let mut newer = bytes.to_vec();
-    *newer.last_mut().unwrap() = 99;
+    newer[bytes.len() - 20] = 99;
     let error = codec::decode_command(&Bytes::from(newer)).unwrap_err();
     assert!(matches!(error, CodecError::UnknownEnum { field: "role", value: 99 }));
     assert_eq!(codec::decode_command(&bytes).unwrap(), command);
@@ -196,6 +197,7 @@ fn lifting_an_uncounted_denial_is_reported_as_corruption() {
     let uncounted = StateMeta { denials: 0, ..rig.machine.meta().clone() };
     let mut machine = opened_with(&rig, &uncounted).unwrap();
     let command = Command {
+        salt: Default::default(),
         address: None,
         actor: operator(ROOT),
         certificate: None,
@@ -217,6 +219,7 @@ fn search_on_a_follower_is_audited_without_reading_keys() {
     let (key, _) = rig.store().scan(Table::Keys, b"", b"", 1).unwrap().remove(0);
     rig.store().commit(WriteSet([((Table::Keys, key), Some("damaged".into()))].into())).unwrap();
     let command = Command {
+        salt: Default::default(),
         address: None,
         actor: operator(HUGO),
         certificate: None,

@@ -19,8 +19,8 @@ fn prefix_search_orders_matches_by_id_then_newest_first() {
     let (keys, truncated) = rig.find(FindQuery::Prefix(protector(2).prefix()));
     assert_eq!(found(&keys), [(protector(2), 1), (protector(3), 2), (protector(3), 1)]);
     assert!(!truncated);
-    assert_eq!(keys[1].state, KeyState::Active);
-    assert_eq!(keys[2].state, KeyState::Superseded);
+    assert_eq!(keys[1].status, KeyStatus::NotVerified);
+    assert_eq!(keys[2].status, KeyStatus::Superseded);
     let (keys, _) = rig.find(FindQuery::Protector(protector(4)));
     assert_eq!(found(&keys), [(protector(4), 1)]);
     assert_eq!(rig.find(FindQuery::Prefix(protector(200).prefix())), (vec![], false));

@@ -80,6 +80,10 @@ pub(super) fn name(text: &str) -> Text {
     Text::name("name", text).unwrap()
 }
 
+pub(super) fn term(text: &str) -> SearchTerm {
+    SearchTerm::new("term", text).unwrap()
+}
+
 pub(super) fn user(name: &str) -> User {
     User::new("CORP", name).unwrap()
 }
@@ -155,6 +159,7 @@ pub(super) fn compliance(v: u8, encryption: EncryptionState) -> VolumeCompliance
         strength: Some(CipherStrength::XtsAes256),
         unlocks: [UnlockMethod::Tpm].into(),
         recovery_keys: [protector(v)].into(),
+        recovery_keys_complete: true,
         proven: None,
     }
 }
@@ -166,7 +171,10 @@ pub(super) fn report_of(d: u8, volumes: Vec<VolumeCompliance>) -> ReportComplian
         operating_system: name("Windows 11"),
         manufacturer: name("ACME"),
         model: name("Anvil 3"),
+        serial_number: name(&format!("SN-{d}")),
+        run: None,
         users: vec![user("eve")],
+        logins: Vec::new(),
         volumes,
         has_tpm: Some(true),
         is_portable: None,
@@ -205,6 +213,12 @@ pub(super) fn revoke(from: &str, role: Role) -> CommandBody {
 
 pub(super) fn deny(subject: &str) -> CommandBody {
     CommandBody::Deny { subject: subject.parse().unwrap(), reason: name("laptop stolen") }
+}
+
+/// Returns a command that changes the state of device `d`.
+pub(super) fn change_state(d: u8, transition: Transition) -> CommandBody {
+    let reason = name("INC-4711");
+    CommandBody::ChangeDeviceState(StateChange { device: device(d), transition, reason })
 }
 
 pub(super) fn allow(subject: &str) -> CommandBody {

@@ -49,6 +49,7 @@ fn audit_records_have_the_client_address() {
     let mut rig = Rig::ready();
     let address = Some("2001:db8::7".parse().unwrap());
     let command = Command {
+        salt: Default::default(),
         address,
         actor: operator(ROOT),
         certificate: None,

@@ -46,11 +46,16 @@ const IDENTITY: &str = "store-v1-identity.txt";
 /// The golden file for compliance policies and exemptions.
 const COMPLIANCE: &str = "store-v1-compliance.txt";
 
+/// The golden file for the erasure of a user.
+const ERASURE: &str = "store-v1-erasure.txt";
+const RETENTION: &str = "store-v1-retention.txt";
+
 /// The golden file for keys imported from other systems.
 const IMPORTS: &str = "store-v1-imports.txt";
 
 fn command(actor: Actor, id: u64, body: CommandBody) -> Command {
     Command {
+        salt: Default::default(),
         address: None,
         actor,
         certificate: None,
@@ -257,11 +262,24 @@ fn group_history() -> Vec<Command> {
         (operator(MIA), CommandBody::Escrow(escrow_of(3, 1, 2, 0, 0x22))),
         (agent(3), CommandBody::Escrow(escrow_of(3, 1, 2, 0, 0x22))),
         (operator(HUGO), CommandBody::FindKeys(FindQuery::Device(device(1)))),
+        (
+            agent(1),
+            CommandBody::ReportCompliance(ReportCompliance {
+                host_name: name("renamed"),
+                run: Some(7),
+                ..report_of(1, Vec::new())
+            }),
+        ),
+        (operator(HUGO), CommandBody::FindKeys(FindQuery::Term(term("SN-1")))),
         (operator(HUGO), disclose_of(1, 0, Some("eve"))),
         (operator(HUGO), disclose_of(2, 0, Some("eve"))),
         (agent(1), CommandBody::Escrow(escrow_of(1, 1, 3, 1, 0x33))),
         (operator(MIA), CommandBody::Escrow(escrow_of(1, 1, 4, 2, 0x44))),
         (operator(ROOT), grant(HUGO, Role::HelpDesk)),
+        (agent(3), super::users::report(3, &["eve"], &[("CORP\\ivan", 1), ("PC-3\\ivan", 2)])),
+        (agent(1), super::users::report(1, &["eve"], &[])),
+        (operator(ROOT), super::users::assign("CORP\\maria")),
+        (operator(ROOT), super::users::remove("eve")),
     ];
     bodies.into_iter().zip(1..).map(|((actor, body), id)| command(actor, id, body)).collect()
 }
@@ -341,6 +359,13 @@ fn controls_history() -> Vec<Command> {
         (operator(RUTH), 4 * hour, CommandBody::ApproveChange(1)),
         (operator(RUTH), 4 * hour, CommandBody::CancelChange(2)),
         (node(1), 27 * hour, CommandBody::ApplyDueChanges),
+        (operator(ROOT), 27 * hour, change_state(1, Transition::Retire)),
+        (operator(ROOT), 27 * hour, change_state(1, Transition::PlaceHold)),
+        (operator(ROOT), 27 * hour, change_state(1, Transition::MarkLost)),
+        (operator(ROOT), 27 * hour, change_state(1, Transition::MarkFound)),
+        (operator(ROOT), 27 * hour, change_state(1, Transition::LiftHold)),
+        (node(1), 27 * hour, CommandBody::RetireSilentDevices(vec![device(2)])),
+        (operator(ODO), 27 * hour, CommandBody::AuditEvidence(device(1))),
     ];
     let numbered = bodies.into_iter().zip(1..);
     let commands = numbered.map(|((actor, later, body), id)| {
@@ -394,7 +419,31 @@ fn policies_and_exemptions_match_the_golden_file() {
     let bodies = super::compliance::history().into_iter().zip(1..);
     let history = bodies.map(|((actor, body), id)| command(actor, id, body));
     assert_matches_golden(&mut rig, &history.collect::<Vec<_>>(), COMPLIANCE);
-    assert_eq!(query::exemptions(rig.store(), None, 9).unwrap().len(), 2);
+    assert_eq!(query::exemptions(rig.store(), None, 9).unwrap().len(), 4);
+}
+
+#[test]
+fn an_erasure_matches_the_golden_file() {
+    let mut rig = Rig::empty();
+    let bodies = super::erasure::history().into_iter().zip(1..);
+    let history = bodies.map(|((actor, body), id)| Command {
+        salt: Salt([id as u8; 16]),
+        ..command(actor, id, body)
+    });
+    assert_matches_golden(&mut rig, &history.collect::<Vec<_>>(), ERASURE);
+    assert_eq!(query::erasures(rig.store()).unwrap()[0].stage, ErasureStage::Finished);
+}
+
+#[test]
+fn settings_and_deletions_match_the_golden_file() {
+    let mut rig = Rig::empty();
+    let history =
+        super::retention::history().into_iter().zip(1..).map(|((day, actor, body), id)| {
+            let command = command(actor, id, body);
+            Command { time: at(command.time.as_millis() + day * DAY_MS), ..command }
+        });
+    assert_matches_golden(&mut rig, &history.collect::<Vec<_>>(), RETENTION);
+    assert_eq!((rig.machine.meta().keys_deleted, rig.machine.meta().deletions), (1, 1));
 }
 
 #[test]
@@ -403,7 +452,7 @@ fn imports_match_the_golden_file() {
     let bodies = super::import::history().into_iter().zip(1..);
     let history = bodies.map(|((actor, body), id)| command(actor, id, body));
     assert_matches_golden(&mut rig, &history.collect::<Vec<_>>(), IMPORTS);
-    // The join was reverted, so each device has one key.
+    // The merge was undone, so each device has one key.
     for id in [device(1), DeviceId::of_name("pc-1")] {
         let keys = query::key_history(rig.store(), id, None, None, 9, &DeviceScope::ALL).unwrap();
         assert_eq!(keys.len(), 1);

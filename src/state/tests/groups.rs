@@ -140,8 +140,13 @@ fn group_search_stops_at_the_scan_limit_and_returns_a_cursor() {
     let berlin = group_name("berlin");
     let search = |after: Option<u8>, limit, most| {
         let in_berlin = |groups: &std::collections::BTreeSet<GroupName>| groups.contains(&berlin);
-        let found =
-            query::devices_in(rig.store(), after.map(device), (limit, most), None, in_berlin);
+        let found = query::devices_in(
+            rig.store(),
+            after.map(device),
+            (limit, most),
+            (None, None),
+            in_berlin,
+        );
         let (found, last_scanned) = found.unwrap();
         (found.into_iter().map(|(device, _)| device.id).collect::<Vec<_>>(), last_scanned)
     };
@@ -163,11 +168,13 @@ fn a_device_is_found_by_its_host_name_whatever_its_case_and_without_its_domain()
         rig.accept(agent(d), CommandBody::ReportCompliance(report));
     }
     let called = |name| {
-        let found = query::devices_in(rig.store(), None, (9, 100), Some(name), |_| true);
+        let found =
+            query::devices_in(rig.store(), None, (9, 100), (Some(&term(name)), None), |_| true);
         found.unwrap().0.into_iter().map(|(device, _)| device.id).collect::<Vec<_>>()
     };
     assert_eq!(called("pc-123"), [device(1), device(2)]);
-    assert_eq!(called("PC-123.corp.example"), [device(2)]);
+    assert_eq!(called("PC-123.corp.example"), [device(1), device(2)]);
+    assert_eq!(called("PC-123.other.example"), [device(1)]);
     assert_eq!(called("PC-1234"), [device(3)]);
     assert!(called("pc").is_empty() && called("corp.example").is_empty());
 }

@@ -54,6 +54,9 @@ fn commands() -> Vec<Command> {
         renew_of(1, 2, 2, 1),
         grant_for(HUGO, Role::HelpDesk, &["berlin", "vip"]),
         grant(MIA, Role::DataMigration),
+        super::users::report(1, &["eve"], &[("CORP\\ivan", 1)]),
+        super::users::assign("CORP\\maria"),
+        super::users::remove("ivan"),
         add_to_group(1, "vip"),
         remove_from_group(1, "berlin"),
         set_policy(0, |parts| parts.dual_control = ["berlin".parse().unwrap()].into()),
@@ -69,9 +72,25 @@ fn commands() -> Vec<Command> {
         CommandBody::ApproveChange(1),
         CommandBody::CancelChange(1),
         CommandBody::ApplyDueChanges,
+        super::erasure::erase("eve", &[operator("eve")]),
+        super::erasure::step(),
+        CommandBody::RetireSilentDevices(vec![device(1)]),
+        change_state(1, Transition::PlaceHold),
+        CommandBody::AuditEvidence(device(1)),
+        CommandBody::SetSetting(SettingValue::RetireAfterDays(Some(90))),
+        CommandBody::DeleteDevice { device: device(1), reason: name("scrapped") },
+        CommandBody::CancelDeletion(device(1)),
+        CommandBody::Retention(RetentionStep::AdvanceDeletion(device(1))),
+        CommandBody::Retention(RetentionStep::DropAudit(AuditArchive {
+            first: 1,
+            last: AuditPosition { sequence: 2, hash: [7; 32] },
+            name: name("archive"),
+            feeds: [Destination::Syslog].into(),
+        })),
     ];
     let all = bodies.into_iter().zip([ROOT, HUGO].into_iter().cycle());
     all.map(|(body, who)| Command {
+        salt: Default::default(),
         address: None,
         actor: operator(who),
         certificate: certificate(7),
@@ -125,13 +144,18 @@ fn permitted_actor(body: &CommandBody) -> Actor {
         | CommandBody::RaiseVersion(_)
         | CommandBody::BeginBackup
         | CommandBody::ApplyDueChanges
+        | CommandBody::ContinueErasure { .. }
+        | CommandBody::RetireSilentDevices(_)
+        | CommandBody::Retention(_)
         | CommandBody::NoteTotal(_)
         | CommandBody::NoteForwarded(_)
         | CommandBody::FinishBackup(_) => node(1),
         CommandBody::AuditRead { .. } | CommandBody::Unseal(_) => operator(ODO),
+        CommandBody::AuditEvidence(_) => operator(ODO),
         CommandBody::ImportKeys(_) => operator(MIA),
-        CommandBody::JoinDevice { .. }
-        | CommandBody::UnjoinDevice { .. }
+        CommandBody::MergeDevice { .. }
+        | CommandBody::UnmergeDevice { .. }
+        | CommandBody::EndInheritance { .. }
         | CommandBody::Bootstrap(_)
         | CommandBody::Grant { .. }
         | CommandBody::Revoke { .. }
@@ -139,6 +163,7 @@ fn permitted_actor(body: &CommandBody) -> Actor {
         | CommandBody::AdmitNode { .. }
         | CommandBody::Restore { .. }
         | CommandBody::ConfirmRestore
+        | CommandBody::EraseUser(_)
         | CommandBody::Deny { .. }
         | CommandBody::Allow { .. }
         | CommandBody::Rotate(_)
@@ -158,9 +183,15 @@ fn permitted_actor(body: &CommandBody) -> Actor {
         | CommandBody::ConfirmMassRecovery(_)
         | CommandBody::ApproveChange(_)
         | CommandBody::CancelChange(_)
+        | CommandBody::SetSetting(_)
+        | CommandBody::DeleteDevice { .. }
+        | CommandBody::CancelDeletion(_)
         | CommandBody::EndMassRecovery(_)
+        | CommandBody::AssignUser(_)
+        | CommandBody::RemoveUser(_)
         | CommandBody::AddToGroup { .. }
         | CommandBody::OrderRotation { .. }
+        | CommandBody::ChangeDeviceState(_)
         | CommandBody::RemoveFromGroup { .. } => operator(ROOT),
         CommandBody::KeepSession(_) | CommandBody::EndSession(_) | CommandBody::DiscloseOwn(_) => {
             person("1234")
@@ -177,6 +208,7 @@ pub(crate) fn fuzzing_seeds() -> Vec<Seed> {
     for (n, body) in (1..).zip(bodies) {
         let actor = permitted_actor(&body);
         let command = Command {
+            salt: Default::default(),
             address: None,
             actor,
             certificate: None,
@@ -196,6 +228,7 @@ pub(crate) fn fuzzing_seeds() -> Vec<Seed> {
     let mut records: Vec<Vec<u8>> = records.collect();
     for body in [disclose_of(1, 0, Some("eve")), allow("node/9"), revoke(HUGO, Role::HelpDesk)] {
         let command = Command {
+            salt: Default::default(),
             address: None,
             actor: permitted_actor(&body),
             certificate: None,

@@ -178,23 +178,33 @@ pub(super) fn history() -> Vec<(Actor, CommandBody)> {
     let report = || (agent(1), CommandBody::ReportCompliance(report_of(1, vec![volume.clone()])));
     let key =
         ImportedKey { package: Some(sealed(1, 3)), ..imported(DeviceId::of_name("pc-1"), 2, 2) };
+    let end_inheritance = |device| CommandBody::EndInheritance { volume: volume.volume, device };
     vec![
         (operator(ROOT), bootstrap()),
+        (operator(ROOT), grant(RUTH, Role::Administrator)),
         (operator(ROOT), grant(MIA, Role::DataMigration)),
         (operator(ROOT), grant(ADA, Role::AdvancedHelpDesk)),
         (agent(1), CommandBody::Escrow(escrow_of(1, 1, 9, 0, 9))),
         report(),
         (operator(MIA), CommandBody::ImportKeys(vec![key])),
-        (operator(ROOT), join(1)),
+        (operator(ROOT), merge(1)),
         (operator(ADA), disclose_of(2, 0, None)),
         report(),
-        (operator(ROOT), join(7)),
-        (operator(ROOT), CommandBody::UnjoinDevice { imported: DeviceId::of_name("pc-1") }),
+        (operator(ROOT), merge(7)),
+        (operator(ROOT), CommandBody::UnmergeDevice { old: DeviceId::of_name("pc-1") }),
+        (operator(RUTH), CommandBody::ApproveChange(1)),
+        // The disk moves on to two other devices, and both kinds of inheritance are ended.
+        (agent(2), CommandBody::ReportCompliance(report_of(2, vec![volume.clone()]))),
+        (agent(3), CommandBody::ReportCompliance(report_of(3, vec![volume.clone()]))),
+        (operator(ROOT), end_inheritance(Some(device(2)))),
+        (operator(ROOT), end_inheritance(None)),
+        (operator(RUTH), CommandBody::ApproveChange(3)),
+        (operator(ROOT), CommandBody::MergeDevice { old: device(2), new: device(3) }),
     ]
 }
 
-fn join(device_of: u8) -> CommandBody {
-    CommandBody::JoinDevice { imported: DeviceId::of_name("PC-1"), device: device(device_of) }
+fn merge(device_of: u8) -> CommandBody {
+    CommandBody::MergeDevice { old: DeviceId::of_name("PC-1"), new: device(device_of) }
 }
 
 #[test]
@@ -203,15 +213,15 @@ fn imported_key_is_found_but_never_becomes_the_newest() {
     assert!(import_all(&mut rig, vec![imported(device(1), 2, 2), imported(device(1), 4, 4)]));
     assert!(!import_all(&mut rig, vec![imported(device(1), 2, 3)]), "it is there already");
     let (keys, _) = rig.find(FindQuery::Device(device(1)));
-    let all: Vec<_> = keys.iter().map(|key| (key.protector, key.state, key.volume)).collect();
+    let all: Vec<_> = keys.iter().map(|key| (key.protector, key.status, key.volume)).collect();
     // The agent reports the first key on its volume. The volume of the second key is unknown.
     let unknown = VolumeId::new(protector(4).uuid());
     assert_eq!(
         all,
         [
-            (protector(2), KeyState::Superseded, volume(1)),
-            (protector(4), KeyState::Superseded, unknown),
-            (protector(9), KeyState::Active, volume(1)),
+            (protector(2), KeyStatus::Imported, volume(1)),
+            (protector(4), KeyStatus::Superseded, unknown),
+            (protector(9), KeyStatus::NotVerified, volume(1)),
         ]
     );
     let device = query::device(rig.store(), device(1)).unwrap().unwrap();
@@ -241,15 +251,15 @@ fn key_disclosed_before_import_is_exposed_once_it_is_reported() {
 }
 
 #[test]
-fn keys_imported_by_name_move_to_a_device_only_by_a_join() {
+fn keys_imported_by_name_move_to_a_device_only_by_a_merge() {
     let mut rig = with_agent(&[2, 9]);
     import_all(&mut rig, vec![imported(DeviceId::of_name("pc-1"), 2, 2)]);
     // The device reports the same key id and host name, but neither is a secret.
     assert_eq!(rig.find(FindQuery::Device(device(1))).0.len(), 1);
-    assert!(matches!(rig.refuse(operator(MIA), join(1)), Rejection::NotGranted { .. }));
-    assert_eq!(rig.refuse(operator(ROOT), join(7)), Rejection::UnknownDevice);
-    assert_eq!(rig.accept(operator(ROOT), join(1)), Accepted::Done { changed: true });
-    assert_eq!(rig.accept(operator(ROOT), join(1)), Accepted::Done { changed: false });
+    assert!(matches!(rig.refuse(operator(MIA), merge(1)), Rejection::NotGranted { .. }));
+    assert_eq!(rig.refuse(operator(ROOT), merge(7)), Rejection::UnknownDevice);
+    assert_eq!(rig.accept(operator(ROOT), merge(1)), Accepted::Done { changed: true });
+    assert!(matches!(rig.refuse(operator(ROOT), merge(1)), Rejection::AlreadyMerged { .. }));
     let (keys, _) = rig.find(FindQuery::Device(device(1)));
     assert_eq!((keys.len(), keys[0].volume), (2, volume(1)));
     // The key is still decrypted with the ids for which it was encrypted.

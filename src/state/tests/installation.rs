@@ -66,7 +66,7 @@ impl Site {
 
     /// Returns true if self-service discloses key `p` to a user. The list must agree.
     fn self_service(&mut self, name: &str, p: u8) -> bool {
-        let listed = query::self_service_keys(self.rig.store(), &[user(name)], &[]).unwrap();
+        let listed = query::self_service_keys(self.rig.store(), &[user(name)], &[], &[]).unwrap();
         self.requests += 1;
         let subject = person(&hex::encode(name));
         let outcome = send_with_roles(
@@ -95,14 +95,14 @@ impl Site {
         self.rig.accept(operator(MIA), CommandBody::ImportKeys(vec![key]));
     }
 
-    fn join(&mut self, d: u8) {
-        let imported = DeviceId::of_name("pc-1");
-        self.rig.accept(operator(ROOT), CommandBody::JoinDevice { imported, device: device(d) });
+    fn merge(&mut self, d: u8) {
+        let old = DeviceId::of_name("pc-1");
+        self.rig.accept(operator(ROOT), CommandBody::MergeDevice { old, new: device(d) });
     }
 
-    fn unjoin(&mut self) -> Accepted {
-        let imported = DeviceId::of_name("pc-1");
-        self.rig.accept(operator(ROOT), CommandBody::UnjoinDevice { imported })
+    fn unmerge(&mut self) -> Outcome {
+        let old = DeviceId::of_name("pc-1");
+        self.rig.run(operator(ROOT), CommandBody::UnmergeDevice { old }).outcome
     }
 }
 
@@ -200,9 +200,11 @@ fn a_renewal_continues_the_installation_and_its_new_users_get_its_keys() {
     let (mut site, alice) = with_alice();
     site.send(alice, renew_of(1, 0x12, 0x12, 0)).unwrap();
     site.report((1, issued_certificate(0x12)), "bob", 1);
-    assert_eq!(site.key(1).summary.state, KeyState::Active);
+    let summary = site.key(1).summary;
+    assert_eq!((summary.status, summary.rotation_due), (KeyStatus::NotVerified, false));
     assert!(site.self_service("bob", 1) && !site.self_service("alice", 1));
-    assert_eq!(site.key(1).users_at_escrow, [user("alice")]);
+    let notified = query::users_to_notify(site.rig.store(), protector(1), KeyVersion::NONE);
+    assert_eq!(notified.unwrap(), [user("bob"), user("alice")]);
 }
 
 #[test]
@@ -297,34 +299,34 @@ fn a_user_name_with_the_kelvin_sign_is_another_user() {
 }
 
 #[test]
-fn a_join_gives_no_self_service_and_can_be_reverted() {
+fn a_merge_gives_no_self_service_and_can_be_reverted() {
     let mut site = Site::new();
     site.import(6);
     let mallory = site.enrol(PARIS, 1, 0x22);
     site.report(mallory, "mallory", 6);
     let before = site.key(6);
-    site.join(1);
+    site.merge(1);
     site.import(8);
     assert!(!site.self_service("mallory", 6));
     assert_eq!((site.help_desk(PARIS_DESK, 8), site.key(8).summary.device), (Ok(()), device(1)));
-    assert_eq!(site.unjoin(), Accepted::Done { changed: true });
-    assert_eq!(site.rig.last_audit().action, AuditAction::DeviceUnjoin);
+    let right = site.enrol(BERLIN, 2, 0x33);
+    assert!(matches!(site.unmerge(), Ok(Accepted::Held(_))));
+    super::links::wait_for_the_delay(&mut site.rig);
     assert_eq!(site.key(6), before);
     assert_eq!(site.help_desk(PARIS_DESK, 8), Err(Rejection::OutsideGroups));
-    assert_eq!(site.unjoin(), Accepted::Done { changed: false });
-    let right = site.enrol(BERLIN, 2, 0x33);
+    assert_eq!(site.unmerge(), Err(Rejection::NotMerged));
     site.report(right, "alice", 6);
-    site.join(2);
+    site.merge(2);
     assert_eq!(site.help_desk(BERLIN_DESK, 6), Ok(()));
 }
 
 #[test]
-fn a_join_gives_no_group_access_if_several_installations_have_used_the_id() {
+fn a_merge_gives_no_group_access_if_several_installations_have_used_the_id() {
     let (mut site, _) = with_alice();
     site.import(6);
     let mallory = site.enrol(PARIS, 1, 0x22);
     site.report(mallory, "mallory", 6);
-    site.join(1);
+    site.merge(1);
     site.import(8);
     for p in [6, 8] {
         assert_eq!(site.help_desk(PARIS_DESK, p), Err(Rejection::OutsideGroups));
@@ -332,14 +334,14 @@ fn a_join_gives_no_group_access_if_several_installations_have_used_the_id() {
 }
 
 #[test]
-fn a_join_that_gives_dual_control_keys_to_another_group_is_pending() {
+fn a_merge_that_gives_dual_control_keys_to_another_group_is_pending() {
     let (mut site, _) = with_alice();
     site.import(6);
     let imported = DeviceId::of_name("pc-1");
     let mark = CommandBody::AddToGroup { device: imported, group: group_name("board") };
     site.rig.accept(operator(ROOT), mark);
-    let join = CommandBody::JoinDevice { imported, device: device(1) };
-    assert!(matches!(site.rig.accept(operator(ROOT), join), Accepted::Held(_)));
+    let merge = CommandBody::MergeDevice { old: imported, new: device(1) };
+    assert!(matches!(site.rig.accept(operator(ROOT), merge), Accepted::Held(_)));
 }
 
 #[test]
@@ -374,7 +376,7 @@ fn self_service_lists_20_keys_of_each_installation() {
     }
     assert!(site.self_service("alice", 99));
     assert_eq!(
-        query::self_service_keys(site.rig.store(), &[user("alice")], &[]).unwrap().len(),
+        query::self_service_keys(site.rig.store(), &[user("alice")], &[], &[]).unwrap().len(),
         21
     );
 }
@@ -415,13 +417,13 @@ fn an_imported_key_is_under_dual_control_if_a_device_with_its_name_or_its_id_is(
 }
 
 #[test]
-fn reverting_a_join_does_not_end_dual_control() {
+fn one_administrator_cannot_end_dual_control_by_undoing_a_merge() {
     let mut site = Site::new();
     site.import(6);
     let laptop = site.enrol(BOARD, 2, 0x11);
     site.report(laptop, "alice", 1);
-    site.join(2);
-    site.unjoin();
+    site.merge(2);
+    site.unmerge().unwrap();
     assert_eq!(site.help_desk(HUGO, 6), Err(Rejection::ApprovalRequired));
 }
 

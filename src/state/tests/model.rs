@@ -10,9 +10,12 @@ use crate::*;
 mod denials;
 mod enrolment;
 mod groups;
+mod inheritance;
 mod keys;
 mod reseal;
 mod seal;
+mod search;
+mod status;
 
 pub(super) use enrolment::{ModelEnrolment, ModelToken};
 
@@ -20,7 +23,11 @@ pub(super) use enrolment::{ModelEnrolment, ModelToken};
 pub(super) struct ModelKey {
     pub(super) escrow: Escrow,
     pub(super) version: u32,
-    pub(super) state: KeyState,
+    /// Whether the key is its volume's newest (`newest`), and then whether it has to be replaced
+    /// (`rotation_due`) and whether its installation has reported the volume without it (`missing`).
+    newest: bool,
+    rotation_due: bool,
+    missing: bool,
     pub(super) escrowed_at: u64,
     pub(super) disclosed_at: Option<u64>,
     /// The current ciphertexts of the key and its package; initially those of the escrow.
@@ -39,15 +46,23 @@ pub(super) struct ModelKey {
 #[derive(Debug, Clone, Default)]
 pub(super) struct ModelDevice {
     pub(super) host_name: String,
+    pub(super) former_host_names: Vec<String>,
+    pub(super) serial_number: String,
+    runs: Vec<AgentRun>,
+    pub(super) id_conflict_at: Option<u64>,
     pub(super) operating_system: String,
     pub(super) users: Vec<User>,
     pub(super) volumes: BTreeMap<VolumeId, (VolumeKind, Option<(VolumeCompliance, u64)>)>,
+    /// The volumes that were neither in the last report nor escrowed for since.
+    pub(super) gone: BTreeSet<VolumeId>,
     pub(super) first_seen: u64,
     pub(super) last_contact: u64,
     /// Whether the device has enrolled more than once (`again`), and whether several machines share
     /// its id (`shared`).
     pub(super) again: bool,
     pub(super) shared: bool,
+    /// The volumes that another device has claimed since this one reported them.
+    pub(super) moved: BTreeSet<VolumeId>,
     /// The installation that wrote last.
     writer: Option<Fingerprint>,
     /// The host name and the users that each installation last reported.
@@ -176,9 +191,10 @@ impl Model {
                 CommandBody::Deny { .. } => ("deny", None, None),
                 CommandBody::Allow { .. } => ("allow", None, None),
                 CommandBody::ImportKeys(_)
-                | CommandBody::JoinDevice { .. }
-                | CommandBody::UnjoinDevice { .. } => {
-                    unreachable!("see tests/import")
+                | CommandBody::MergeDevice { .. }
+                | CommandBody::UnmergeDevice { .. }
+                | CommandBody::EndInheritance { .. } => {
+                    unreachable!("see tests/import and tests/links")
                 }
                 CommandBody::Seal { .. } => ("seal", None, None),
                 CommandBody::Unseal(_) => ("unseal", None, None),
@@ -190,6 +206,7 @@ impl Model {
                 CommandBody::IssueToken(_) => ("token-issue", None, None),
                 CommandBody::RevokeToken(_) => ("token-revoke", None, None),
                 CommandBody::Enrol(_) => ("enrol", None, None),
+                CommandBody::Renew(renew) if renew.expired => ("renew-expired", None, None),
                 CommandBody::Renew(_) => ("renew", None, None),
                 CommandBody::AddToGroup { .. } => ("group-add", None, None),
                 CommandBody::RemoveFromGroup { .. } => ("group-remove", None, None),
@@ -198,6 +215,19 @@ impl Model {
                 | CommandBody::RequestExemption(_)
                 | CommandBody::DecideExemption(_)
                 | CommandBody::NoteTotal(_) => unreachable!("see tests/compliance"),
+                CommandBody::SetSetting(_)
+                | CommandBody::DeleteDevice { .. }
+                | CommandBody::CancelDeletion(_)
+                | CommandBody::Retention(_) => unreachable!("see tests/retention"),
+                CommandBody::ChangeDeviceState(_)
+                | CommandBody::RetireSilentDevices(_)
+                | CommandBody::AuditEvidence(_) => unreachable!("see tests/device_state/model"),
+                CommandBody::EraseUser(_) | CommandBody::ContinueErasure { .. } => {
+                    unreachable!("see tests/erasure")
+                }
+                CommandBody::AssignUser(_) | CommandBody::RemoveUser(_) => {
+                    unreachable!("see tests/users/model")
+                }
                 CommandBody::NoteForwarded(_) => unreachable!("see tests/forwarded"),
                 CommandBody::KeepSession(_) | CommandBody::EndSession(_) => {
                     unreachable!("see tests/session")

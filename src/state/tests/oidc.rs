@@ -21,6 +21,7 @@ pub(super) fn send_with_roles(
     body: CommandBody,
 ) -> Outcome {
     let command = Command {
+        salt: Default::default(),
         address: None,
         actor,
         certificate: None,
@@ -168,6 +169,7 @@ pub(super) fn history() -> Vec<Command> {
     ];
     let numbered = bodies.into_iter().zip(1..);
     let commands = numbered.map(|((actor, shown, roles, body), id)| Command {
+        salt: Default::default(),
         address: None,
         actor,
         certificate: certificate(shown),

@@ -37,6 +37,7 @@ fn set_up() -> Vec<Command> {
     let numbered = bodies.into_iter().zip(1_000_000_000..);
     numbered
         .map(|(body, id)| Command {
+            salt: Default::default(),
             address: None,
             actor: if let CommandBody::Enrol(_) = body { node(1) } else { operator(ROOT) },
             certificate: None,
@@ -111,8 +112,16 @@ fn run_model(steps: &[(Step, i64)], ready: bool) -> (Model, Vec<(Position, Entry
                 let certificate = presented_certificate(&model, &actor, what, *shown);
                 let request_id = request(*id);
                 let (address, time) = (None, now);
-                let command =
-                    Command { actor, certificate, address, roles, request_id, time, body };
+                let command = Command {
+                    salt: Default::default(),
+                    actor,
+                    certificate,
+                    address,
+                    roles,
+                    request_id,
+                    time,
+                    body,
+                };
                 submit(&mut model, &mut log, &command);
                 sent.push(command);
                 continue;
@@ -207,6 +216,9 @@ fn check_queries(store: &MemoryStore, model: &Model) {
         assert_eq!(found.first_seen.as_millis(), expected.first_seen);
         assert_eq!(found.last_contact.as_millis(), expected.last_contact);
         assert_eq!(found.identity, expected.identity());
+        assert_eq!(found.serial_number.as_str(), expected.serial_number);
+        assert!(found.former_host_names.iter().map(Text::as_str).eq(&expected.former_host_names));
+        assert_eq!(found.id_conflict_at.map(Timestamp::as_millis), expected.id_conflict_at);
         assert_eq!(found.volumes.len(), expected.volumes.len());
         for volume in &found.volumes {
             let (kind, compliance) = &expected.volumes[&volume.id];
@@ -221,7 +233,8 @@ fn check_queries(store: &MemoryStore, model: &Model) {
                 .map(|k| model.summary(k))
                 .collect();
             chain.reverse();
-            assert_eq!(volume.key_state(), chain.first().map(|key| key.state));
+            assert_eq!(volume.key_status(), chain.first().map(|key| key.status));
+            assert_eq!(volume.gone, expected.gone.contains(&volume.id));
             let walked =
                 query::key_history(store, found.id, Some(volume.id), None, 100, &DeviceScope::ALL)
                     .unwrap();

@@ -55,6 +55,7 @@ fn a_machine_remembers_65536_requests_and_not_one_more() {
     let first = rig.send(operator(ROOT), 0, bootstrap());
     let commands = (1..=MAX_REMEMBERED_REQUESTS).map(|n| {
         let command = Command {
+            salt: Default::default(),
             address: None,
             actor: node(1),
             certificate: None,

@@ -85,7 +85,7 @@ fn a_disclosure_that_came_in_between_stays_disclosed() {
     rig.disclose(1, 1);
     assert_eq!(count(rig.accept(operator(ROOT), reseal_of(1, 1, old, 2, 9))), 1);
     let key = stored(&rig, 1, 1).summary;
-    assert_eq!(key.state, KeyState::RotationDue);
+    assert!(key.rotation_due);
     assert!(key.disclosed_at.is_some());
 }
 

@@ -59,6 +59,7 @@ fn only_administrators_order_rotations_and_only_of_existing_keys() {
 fn a_command_is_read_back_as_it_was_written() {
     for volume in [None, Some(volume(2))] {
         let command = Command {
+            salt: Default::default(),
             address: None,
             actor: operator(ROOT),
             certificate: None,

@@ -23,7 +23,7 @@ fn rig() -> Rig {
 
 fn found(rig: &mut Rig, query: FindQuery) -> Vec<ProtectorId> {
     match rig.accept(operator(BEA), CommandBody::FindKeys(query)) {
-        Accepted::Found { keys, truncated: false } => {
+        Accepted::Found { keys, truncated: false, .. } => {
             keys.iter().map(|key| key.protector).collect()
         }
         other => panic!("{other:?}"),
@@ -184,6 +184,7 @@ fn the_longest_grant_is_audited_with_all_its_groups() {
 fn scoped_grant_of_a_non_device_role_is_unreadable() {
     let mut rig = Rig::ready();
     let good = Command {
+        salt: Default::default(),
         address: None,
         actor: operator(ROOT),
         certificate: None,

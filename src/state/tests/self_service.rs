@@ -13,6 +13,7 @@ pub(super) fn self_service_request(p: u8, account: &str, without: &[&str]) -> Co
         reason: Reason::new("LOST_PIN", "").unwrap(),
         accounts: vec![user("other"), user(account)],
         without: without.iter().map(|name| group_name(name)).collect(),
+        domains: vec![name("CORP")],
     })
 }
 

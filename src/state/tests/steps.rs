@@ -210,13 +210,13 @@ fn body_choice() -> impl Strategy<Value = BodyChoice> {
         Just(CertificateChoice::Newest),
         Just(CertificateChoice::Forged)
     ];
-    let renew = (0_u8..3, 0_u8..2, 50_u64..80, any::<u8>(), with)
+    let renew = (0_u8..3, 0_u8..2, 50_u64..90, any::<u8>(), with)
         .prop_map(|(d, key, age, fill, with)| BodyChoice::Renew { d, key, age, fill, with });
     prop_oneof![
         1 => Just(BodyChoice::Bootstrap),
         10 => escrow,
         4 => report,
-        4 => (0_u8..4, 0_u8..9).prop_map(|(kind, n)| BodyChoice::Find(kind, n)),
+        4 => (0_u8..7, 0_u8..9).prop_map(|(kind, n)| BodyChoice::Find(kind, n)),
         14 => disclose,
         3 => (0_u8..5, role(), prop::option::of(0_u8..3))
             .prop_map(|(o, role, g)| BodyChoice::Grant(o, role, g.filter(|_| role.may_be_limited()))),
@@ -324,13 +324,32 @@ pub(super) fn body_of(body_choice: &BodyChoice, model: &Model) -> CommandBody {
         BodyChoice::Report { d, volumes, status } => {
             let status =
                 if *status { EncryptionState::Encrypted } else { EncryptionState::Unknown };
-            let volumes = volumes.iter().map(|v| compliance(*v, status)).collect();
-            CommandBody::ReportCompliance(report_of(*d, volumes))
+            // The number of volumes also selects the run and the name, which may be another device's.
+            let run = Some(1 + volumes.len() as u64 % 2);
+            let host_name = name(&format!("pc-{}", d + u8::from(volumes.len() == 2)));
+            // The device's clock is ahead, and only an encrypted volume has been inspected.
+            let inspected = status == EncryptionState::Encrypted;
+            let proven =
+                |v| VerifiedKey { protector: protector(v), version: version(1), at: at(u64::MAX) };
+            let report = |v: &u8| VolumeCompliance {
+                recovery_keys_complete: inspected,
+                proven: inspected.then(|| proven(*v)),
+                ..compliance(*v, status)
+            };
+            let volumes = volumes.iter().map(report).collect();
+            CommandBody::ReportCompliance(ReportCompliance {
+                run,
+                host_name,
+                ..report_of(*d, volumes)
+            })
         }
         BodyChoice::Find(kind, n) => CommandBody::FindKeys(match kind {
             0 => FindQuery::Prefix(protector(*n).prefix()),
             1 => FindQuery::Protector(protector(*n)),
             2 => FindQuery::Device(device(n % 4)),
+            4 => FindQuery::Term(term(&protector(*n).prefix().to_string())),
+            5 => FindQuery::Term(term(&format!("PC-{}.corp.example", n % 4))),
+            6 => FindQuery::Term(term(&format!("SN-{}", n % 4))),
             _ => FindQuery::Volume(device(n % 3), volume(n / 3)),
         }),
         BodyChoice::Disclose { p, v, named } => disclose_of(*p, *v, named.then_some("eve")),
@@ -426,6 +445,7 @@ fn enrolment_body(body_choice: &BodyChoice, model: &Model) -> CommandBody {
                 certificate: device_certificate(*key, *fill, model.now()),
                 old_not_before: at((model.now() + 90 * day).saturating_sub(age * day)),
                 old_not_after: at((model.now() + 180 * day).saturating_sub(age * day)),
+                expired: *age >= 80,
             })
         }
         _ => unreachable!("it is of enrolment"),

@@ -53,6 +53,7 @@ fn only_nodes_raise_the_version() {
 fn server_stops_at_an_unsupported_version_and_names_it() {
     let mut rig = rig_supporting(StateVersion::FIRST);
     let command = Command {
+        salt: Default::default(),
         address: None,
         actor: node(1),
         certificate: None,
@@ -73,6 +74,7 @@ fn server_stops_at_an_unsupported_version_and_names_it() {
 fn command_above_the_state_version_is_unreadable_on_all_servers() {
     let (mut old, mut new) = (rig_supporting(StateVersion::FIRST), rig_supporting(SECOND.next()));
     let escrow = Command {
+        salt: Default::default(),
         address: None,
         actor: agent(1),
         certificate: None,

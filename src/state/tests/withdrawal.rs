@@ -111,6 +111,7 @@ pub(super) fn history() -> Vec<Command> {
     ];
     let numbered = bodies.into_iter().zip(1..);
     let commands = numbered.map(|((actor, certificate, body), id)| Command {
+        salt: Default::default(),
         address: None,
         actor,
         certificate,

@@ -3,6 +3,7 @@
 
 mod boot;
 mod notify;
+mod sessions;
 mod socket;
 
 use std::ffi::OsString;
@@ -12,6 +13,7 @@ use std::path::{Path, PathBuf};
 
 pub(super) use self::boot::{boot_mount_entry, has_secure_boot};
 pub(super) use self::notify::notify;
+pub(super) use self::sessions::{SessionMonitor, console_sessions};
 pub(super) use self::socket::{Listener, Stream, connect, is_authorised, listen, remove};
 use holdfast_client::console::CommandResult;
 
@@ -127,6 +129,7 @@ pub(super) fn machine_at(root: &Path) -> MachineInfo {
         operating_system: pretty.map(|name| name.trim_matches('"').to_owned()),
         manufacturer: firmware("sys_vendor"),
         model: firmware("product_name"),
+        serial_number: firmware("product_serial"),
         has_tpm: Some(root.join("sys/class/tpm/tpm0").exists()),
         is_portable: firmware("chassis_type")
             .map(|kind| PORTABLE_CHASSIS_TYPES.contains(&kind.as_str())),

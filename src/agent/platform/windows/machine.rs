@@ -23,6 +23,8 @@ struct ComputerSystemProduct {
     vendor: Option<String>,
     #[serde(rename = "Name")]
     name: Option<String>,
+    #[serde(rename = "IdentifyingNumber")]
+    serial_number: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -112,7 +114,7 @@ fn ask() -> Result<MachineInfo, WMIError> {
     info.is_portable = kind.filter(|kind| *kind != 0).map(|kind| PORTABLE.contains(&kind));
     if let Some(product) = products.into_iter().next() {
         (info.firmware_id, info.manufacturer) = (product.uuid, product.vendor);
-        info.model = product.name;
+        (info.model, info.serial_number) = (product.name, product.serial_number);
     }
     if let Some(system) = systems.into_iter().next() {
         info.host_name = system.computer;

@@ -8,6 +8,7 @@ mod machine;
 mod mbam;
 mod pipe;
 pub(crate) mod service;
+mod sessions;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -19,6 +20,7 @@ pub(super) use self::machine::machine;
 pub(super) use self::mbam::notice;
 pub(super) use self::pipe::{Listener, Stream, connect, is_authorised, listen, remove};
 pub(super) use self::service::host;
+pub(super) use self::sessions::{SessionMonitor, console_sessions};
 pub(super) use super::bitlocker::names::path_of;
 use holdfast_client::console::CliError;
 use holdfast_core::domain::{ProtectorKind, VolumeId};

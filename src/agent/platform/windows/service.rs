@@ -9,7 +9,7 @@ use holdfast_client::console::{CliError, CommandResult, Exit};
 use holdfast_client::with_causes;
 use holdfast_core::telemetry::LogFormat;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use windows_service::service::{
     Service, ServiceAccess, ServiceAction, ServiceActionType, ServiceControl, ServiceControlAccept,
     ServiceErrorControl, ServiceExitCode, ServiceFailureActions, ServiceFailureResetPeriod,
@@ -46,6 +46,8 @@ type Agent = Box<dyn FnOnce() -> CommandResult + Send>;
 static AGENT: Mutex<Option<Agent>> = Mutex::new(None);
 /// Whether Windows is running this process as a service, and whether it has requested a stop.
 static STATE: LazyLock<watch::Sender<State>> = LazyLock::new(|| watch::Sender::new(State::None));
+/// The signal that a user has logged on or off, or that a session has changed in another way.
+static SESSION_CHANGED: Notify = Notify::const_new();
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
@@ -64,6 +66,12 @@ pub(super) fn is_running() -> bool {
 pub(super) async fn told_to_stop() {
     // The sender is never dropped.
     drop(STATE.subscribe().wait_for(|state| *state == State::Ends).await);
+}
+
+/// Waits until a session has changed since the last call. Never completes if the agent is not
+/// running as a service.
+pub(super) async fn session_changed() {
+    SESSION_CHANGED.notified().await;
 }
 
 /// Runs the agent under the service control manager, or directly if a user started the program.
@@ -109,6 +117,10 @@ fn serve_until_stopped() -> windows_service::Result<()> {
             STATE.send_replace(State::Ends);
             ServiceControlHandlerResult::NoError
         }
+        ServiceControl::SessionChange(_) => {
+            SESSION_CHANGED.notify_one();
+            ServiceControlHandlerResult::NoError
+        }
         ServiceControl::Interrogate => ServiceControlHandlerResult::NoError,
         _ => ServiceControlHandlerResult::NotImplemented,
     };
@@ -132,7 +144,11 @@ fn report(
     code: u32,
 ) -> windows_service::Result<()> {
     let controls_accepted = match current_state {
-        ServiceState::Running => ServiceControlAccept::STOP | ServiceControlAccept::SHUTDOWN,
+        ServiceState::Running => {
+            ServiceControlAccept::STOP
+                | ServiceControlAccept::SHUTDOWN
+                | ServiceControlAccept::SESSION_CHANGE
+        }
         _ => ServiceControlAccept::empty(),
     };
     let exit_code =

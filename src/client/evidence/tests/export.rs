@@ -3,18 +3,17 @@
 
 use std::io::BufReader;
 
-use bytes::Bytes;
 use holdfast_core::crypto::testing::{CLUSTER, CertificateSpec, DEVICE, TestCa, now};
 use holdfast_core::domain::{
-    AuditAction, AuditOutcome, AuditRecord, ClusterId, KeyVersion, ProtectorId, Reason, RequestId,
-    Text, User, VolumeId,
+    AuditAction, AuditOutcome, AuditRecord, CallerKind, ClusterId, Commitment, ErasedParts,
+    KeyVersion, PersonalPart, ProtectorId, Reason, RequestId, Salt, Text, User, VolumeId,
 };
-use holdfast_proto::v1;
 use serde_json::{Value, json};
 
 use super::super::*;
 use super::checkpoint::checkpoint;
 use super::receipt::{facts, signed};
+pub(super) use crate::encode_record as message;
 use crate::with_causes;
 
 /// Builds a chain of disclosure records. A different `ticket` yields a different chain.
@@ -22,6 +21,11 @@ pub(super) fn chain(records: u64, ticket: &str) -> Vec<AuditRecord> {
     let mut chain: Vec<AuditRecord> = Vec::new();
     for sequence in 1..=records {
         let record = AuditRecord {
+            caller_kind: CallerKind::Operator,
+            host_name: Text::name("host_name", "PC-7").unwrap(),
+            caller: Commitment::Salted(Salt([1; 16])),
+            subject: Commitment::Salted(Salt([2; 16])),
+            erased: ErasedParts::default(),
             address: None,
             sequence,
             time: Timestamp::from_millis(1000 * sequence),
@@ -45,32 +49,6 @@ pub(super) fn chain(records: u64, ticket: &str) -> Vec<AuditRecord> {
         chain.push(record);
     }
     chain
-}
-
-pub(super) fn message(record: &AuditRecord) -> v1::AuditRecord {
-    let (reason, user) = (record.reason.as_ref().unwrap(), record.user.as_ref().unwrap());
-    v1::AuditRecord {
-        sequence: record.sequence,
-        time_ms: record.time.as_millis(),
-        actor: record.actor.as_ref().unwrap().to_string(),
-        action: record.action.to_string(),
-        outcome: record.outcome.as_str().to_owned(),
-        request_id: record.request_id.unwrap().to_string(),
-        device_id: record.device.unwrap().to_string(),
-        volume_id: record.volume.unwrap().to_string(),
-        protector_id: record.protector.unwrap().to_string(),
-        version: record.version.get(),
-        reason: Some(v1::Reason { code: reason.code().into(), text: reason.text().into() }),
-        user: Some(v1::User { domain: user.domain().into(), name: user.name().into() }),
-        ticket: record.ticket.to_string(),
-        detail: record.detail.to_string(),
-        count: record.count,
-        position: Some(v1::LogPosition { term: record.log_term, index: record.log_index }),
-        previous_hash: Bytes::copy_from_slice(&record.previous_hash),
-        hash: Bytes::copy_from_slice(&record.hash()),
-        canonical: record.canonical().into(),
-        address: record.address.map(|address| address.to_string()).unwrap_or_default(),
-    }
 }
 
 fn head(chain: &[AuditRecord], first: u64, last: u64) -> ExportHead {
@@ -140,13 +118,15 @@ fn an_edited_record_is_named_whichever_field_was_edited() {
     let text = export(&chain(9, "INC-7"));
     let line: Value = serde_json::from_str(text.lines().nth(5).unwrap()).unwrap();
     let fields = line.as_object().unwrap();
-    assert_eq!(fields.len(), 22);
+    assert_eq!(fields.len(), 26);
     for (name, value) in fields {
         let other = match value {
             Value::Number(number) => json!(number.as_u64().unwrap() + 1),
             Value::String(text) if name.contains("hash") => json!(text.replace('0', "1")),
             Value::String(text) if name == "line" => json!(format!("x{text}")),
             Value::String(_) if name == "actor" => json!("operator/mallory"),
+            Value::String(_) if name == "caller_kind" => json!("oidc"),
+            Value::Object(_) => json!({ "salt": "09".repeat(16) }),
             Value::String(_) if name == "action" => json!("find"),
             Value::String(_) if name == "reason_code" => json!("LOST_PIN"),
             Value::String(_) if name.ends_with("_id") => {
@@ -394,4 +374,26 @@ fn broken_or_incomplete_chain_is_not_exported() {
         writer.write_record(&message(record)).unwrap();
     }
     assert!(writer.finish().unwrap_err().to_string().contains("its head is"));
+}
+
+#[test]
+fn an_erasure_keeps_old_checkpoints_valid_and_blanking_is_not_an_erasure() {
+    let (ca, mut chain) = (TestCa::new("node"), chain(4, "INC-7"));
+    let before = anchors(&ca, &chain, &[3]);
+    chain[3].action = AuditAction::Erasure;
+    chain[3].erased.subjects = vec![2];
+    chain[1].erase(PersonalPart::Subject, 4);
+    let text = export(&chain);
+    assert!(!text.lines().nth(2).unwrap().contains("eve"), "{text}");
+    let held = verify(&text, &before).unwrap();
+    assert_eq!((held.erased, held.newest_erasure, held.known_to), (1, 4, 3));
+    let range = verify(&export_range(&chain, 1, 3), &before).unwrap();
+    assert!(range.newest_erasure > range.end.sequence);
+
+    chain[2].erase(PersonalPart::Subject, 4);
+    let blanked = export_range(&chain, 3, 3).lines().nth(1).unwrap().to_owned();
+    let error = verify(&tampered(&text, |lines| lines[3] = blanked), &before).unwrap_err();
+    assert!(error.contains("audit record 3 ") && error.contains("not an erasure of it"), "{error}");
+    let forged = tampered(&text, |lines| lines[2] = with_field(&lines[2], "ticket", &json!("X")));
+    assert!(verify(&forged, &before).unwrap_err().contains("marked as erased has content"));
 }

@@ -60,12 +60,20 @@ pub enum AuditAction {
     EnrolAgain,
     /// A device renewed its certificate.
     Renew,
+    /// A device renewed a certificate that had already expired.
+    RenewExpired,
     /// Several machines were found to use the same device id.
     IdConflict,
+    /// Only one machine has used a device id for a week after a conflict.
+    IdConflictEnd,
     /// A device was added to a group.
     GroupAdd,
     /// A device was removed from a group.
     GroupRemove,
+    /// A user was assigned to an installation.
+    UserAssign,
+    /// A user was removed from an installation.
+    UserRemove,
     /// A user requested approval to disclose a key.
     ApprovalRequest,
     /// A second user approved a disclosure request.
@@ -80,7 +88,7 @@ pub enum AuditAction {
     MassRecoveryConfirm,
     /// An administrator ended the mass recovery or withdrew the proposal.
     MassRecoveryEnd,
-    /// A command that loosens dual control was stored as a pending change.
+    /// A command that loosens a control was stored as a pending change.
     ChangePropose,
     /// A second administrator approved a pending change.
     ChangeApprove,
@@ -105,16 +113,51 @@ pub enum AuditAction {
     Logout,
     /// Keys were imported from another system.
     Import,
-    /// An enrolled device was merged with the device whose keys were imported under its host name.
-    DeviceJoin,
-    /// An administrator reverted the merge of an enrolled device with an imported device.
-    DeviceUnjoin,
+    /// An administrator merged one device record into another.
+    DeviceMerge,
+    /// A merge of two device records was undone.
+    DeviceUnmerge,
+    /// A device reported or escrowed a volume that an earlier device has, and inherited the
+    /// restrictions of that device.
+    InheritanceBegin,
+    /// An administrator ended the inheritance of restrictions through a volume.
+    InheritanceEnd,
+    /// A device was retired, by an administrator or after a period without contact.
+    DeviceRetire,
+    /// A retired device checked in, and is active again.
+    DeviceReturn,
+    /// A device was marked as lost.
+    DeviceLost,
+    /// The lost mark of a device was removed, and a rotation of its keys was ordered.
+    DeviceFound,
+    /// A device was placed under a legal hold.
+    HoldPlace,
+    /// The legal hold of a device was lifted.
+    HoldLift,
+    /// A signed statement about a device was produced.
+    DeviceEvidence,
+    /// The erasure of a user's personal data began.
+    UserErase,
+    /// Parts of earlier audit records were erased, or an erasure finished.
+    Erasure,
+    /// A replicated setting was changed.
+    SettingChange,
+    /// The deletion of a device was scheduled, which starts its waiting period.
+    DeletionSchedule,
+    /// A scheduled deletion was cancelled.
+    DeletionCancel,
+    /// One version of a key was deleted deliberately.
+    KeyDelete,
+    /// A device was deleted after all its keys.
+    DeviceDelete,
+    /// The oldest audit records were archived and dropped.
+    AuditArchive,
     /// A command could not be decoded by this version.
     Unreadable,
 }
 
 impl AuditAction {
-    pub const ALL: [Self; 50] = [
+    pub const ALL: [Self; 71] = [
         Self::Bootstrap,
         Self::Escrow,
         Self::Find,
@@ -140,9 +183,13 @@ impl AuditAction {
         Self::Enrol,
         Self::EnrolAgain,
         Self::Renew,
+        Self::RenewExpired,
         Self::IdConflict,
+        Self::IdConflictEnd,
         Self::GroupAdd,
         Self::GroupRemove,
+        Self::UserAssign,
+        Self::UserRemove,
         Self::ApprovalRequest,
         Self::ApprovalGrant,
         Self::ApprovalDeny,
@@ -162,12 +209,30 @@ impl AuditAction {
         Self::Login,
         Self::Logout,
         Self::Import,
-        Self::DeviceJoin,
-        Self::DeviceUnjoin,
+        Self::DeviceMerge,
+        Self::DeviceUnmerge,
+        Self::InheritanceBegin,
+        Self::InheritanceEnd,
+        Self::DeviceRetire,
+        Self::DeviceReturn,
+        Self::DeviceLost,
+        Self::DeviceFound,
+        Self::HoldPlace,
+        Self::HoldLift,
+        Self::DeviceEvidence,
+        Self::UserErase,
+        Self::Erasure,
+        Self::SettingChange,
+        Self::DeletionSchedule,
+        Self::DeletionCancel,
+        Self::KeyDelete,
+        Self::DeviceDelete,
+        Self::AuditArchive,
         Self::Unreadable,
     ];
 
     /// Returns the action's name as it appears in audit records.
+    #[expect(clippy::too_many_lines, reason = "a table with one line for each action")]
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Bootstrap => "bootstrap",
@@ -195,9 +260,13 @@ impl AuditAction {
             Self::Enrol => "enrol",
             Self::EnrolAgain => "enrol-again",
             Self::Renew => "renew",
+            Self::RenewExpired => "renew-expired",
             Self::IdConflict => "id-conflict",
+            Self::IdConflictEnd => "id-conflict-end",
             Self::GroupAdd => "group-add",
             Self::GroupRemove => "group-remove",
+            Self::UserAssign => "user-assign",
+            Self::UserRemove => "user-remove",
             Self::ApprovalRequest => "approval-request",
             Self::ApprovalGrant => "approval-grant",
             Self::ApprovalDeny => "approval-deny",
@@ -217,8 +286,25 @@ impl AuditAction {
             Self::Login => "login",
             Self::Logout => "logout",
             Self::Import => "import",
-            Self::DeviceJoin => "device-join",
-            Self::DeviceUnjoin => "device-unjoin",
+            Self::DeviceMerge => "device-merge",
+            Self::DeviceUnmerge => "device-unmerge",
+            Self::InheritanceBegin => "inheritance-begin",
+            Self::InheritanceEnd => "inheritance-end",
+            Self::DeviceRetire => "device-retire",
+            Self::DeviceReturn => "device-return",
+            Self::DeviceLost => "device-lost",
+            Self::DeviceFound => "device-found",
+            Self::HoldPlace => "hold-place",
+            Self::HoldLift => "hold-lift",
+            Self::DeviceEvidence => "device-evidence",
+            Self::UserErase => "user-erase",
+            Self::Erasure => "erasure",
+            Self::SettingChange => "setting-change",
+            Self::DeletionSchedule => "deletion-schedule",
+            Self::DeletionCancel => "deletion-cancel",
+            Self::KeyDelete => "key-delete",
+            Self::DeviceDelete => "device-delete",
+            Self::AuditArchive => "audit-archive",
             Self::Unreadable => "unreadable",
         }
     }

@@ -1,6 +1,8 @@
 //! Verification of the audit log's hash chain.
 
-use super::{AuditPosition, AuditRecord};
+use std::collections::BTreeMap;
+
+use super::{AuditAction, AuditPosition, AuditRecord, Commitment, PersonalPart};
 use crate::domain::Timestamp;
 
 /// The error for a break in the audit log's hash chain: the record at which it occurs, and why.
@@ -28,6 +30,68 @@ pub enum ChainFault {
     /// The record's content does not match a hash known from elsewhere (a receipt or a chain head).
     #[error("its content does not match its hash")]
     KnownHash,
+    /// A part of the record is marked as erased but has content, which no hash covers.
+    #[error("a part that is marked as erased has content")]
+    ErasedField,
+    /// A part of the record is marked as erased by the record with this number, which does not list
+    /// it: the part was removed without an erasure.
+    #[error("it is marked as erased by record {0}, which is not an erasure of it")]
+    Unlisted(u64),
+}
+
+/// An incremental check that every erased part of the audit log is listed by an `erasure` record.
+/// The hash chain alone cannot show this, because erasing a part changes no hash.
+#[derive(Debug, Clone, Default)]
+pub struct ErasureVerifier {
+    /// The erased parts whose `erasure` record has not been read yet, by that record's number.
+    awaited: BTreeMap<u64, Vec<(u64, PersonalPart)>>,
+    erased: u64,
+    newest_erasure: u64,
+}
+
+impl ErasureVerifier {
+    /// Checks the next record of a chain without gaps.
+    ///
+    /// # Errors
+    /// Returns the first record with an erased part that its `erasure` record does not list.
+    pub fn verify_next(&mut self, record: &AuditRecord) -> Result<(), ChainError> {
+        let unlisted = |sequence, by| ChainError { sequence, what: ChainFault::Unlisted(by) };
+        for (sequence, part) in self.awaited.remove(&record.sequence).unwrap_or_default() {
+            if record.action != AuditAction::Erasure || !record.erased.of(part).contains(&sequence)
+            {
+                return Err(unlisted(sequence, record.sequence));
+            }
+        }
+        for part in PersonalPart::ALL {
+            let Commitment::Erased { by, .. } = record.commitment(part) else { continue };
+            if by <= record.sequence {
+                return Err(unlisted(record.sequence, by));
+            }
+            self.awaited.entry(by).or_default().push((record.sequence, part));
+            self.newest_erasure = self.newest_erasure.max(by);
+        }
+        if record.caller.is_erased() || record.subject.is_erased() {
+            self.erased = self.erased.saturating_add(1);
+        }
+        Ok(())
+    }
+
+    /// Returns the number of records so far that have an erased part.
+    pub const fn erased(&self) -> u64 {
+        self.erased
+    }
+
+    /// Returns the sequence number of the newest `erasure` record that an erased part names; 0 if
+    /// nothing is erased.
+    pub const fn newest_erasure(&self) -> u64 {
+        self.newest_erasure
+    }
+
+    /// Returns the sequence number up to which the chain must be read to confirm every erased part
+    /// so far; `None` if all are confirmed.
+    pub fn awaited(&self) -> Option<u64> {
+        self.awaited.last_key_value().map(|(by, _)| *by)
+    }
 }
 
 /// Verifies that `records` continue the chain after `start` without a gap, and returns the
@@ -81,6 +145,8 @@ fn verify_link(
         ChainFault::PreviousHash
     } else if record.time < previous_time {
         ChainFault::Time
+    } else if record.has_unhashed_fields() {
+        ChainFault::ErasedField
     } else {
         return Ok(record.head());
     };

@@ -21,14 +21,15 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use holdfast_state::Table;
 use parking_lot::{Mutex, RwLock};
 
 use super::engine::{Engine, EngineError, EngineWrite};
 use super::overlay::Changes;
-use super::record::{add_checksum, payload};
+use super::record::{add_checksum, engine_key, payload};
 use cache::Cache;
 use files::{Files, Pointer, ValueLogOffset};
-use gc::GcPass;
+use gc::{GcPass, next_generation};
 use index::SledIndex;
 
 /// Size in bytes at which a value log file accepts no further batch. Every file is kept open.
@@ -127,8 +128,13 @@ impl ValueLog {
     }
 
     /// Writes a batch to the value log and to the index. Returns false, leaving both unchanged, if
-    /// the disk has too little space.
-    fn commit(&self, writer: &mut Writer, writes: &[EngineWrite]) -> Result<bool, EngineError> {
+    /// the disk has too little space. With `purge`, the next batch begins a new generation of files.
+    fn commit(
+        &self,
+        writer: &mut Writer,
+        writes: &[EngineWrite],
+        purge: bool,
+    ) -> Result<bool, EngineError> {
         use io::ErrorKind::{QuotaExceeded, StorageFull};
         if !self.index.reserve_for(writes)? {
             return Ok(false);
@@ -140,7 +146,9 @@ impl ValueLog {
         // The index names a new file before that file is created, so that an open needs to read
         // only that file.
         let is_full = end.offset >= writer.file_bytes;
-        let next = if is_full {
+        let next = if purge {
+            ValueLogOffset { file: next_generation(end.file), offset: 0 }
+        } else if is_full {
             ValueLogOffset { file: end.file.saturating_add(1), offset: 0 }
         } else {
             end
@@ -250,7 +258,8 @@ impl Engine for ValueLog {
         let mut writes = gc.step(self, writer.end.file, written, max_move_bytes.into())?;
         writes.retain(|(key, _)| !pending.contains_key(key));
         writes.extend(pending.iter().map(|(key, value)| (key.clone(), value.clone())));
-        if !self.commit(&mut writer, &writes)? {
+        let (table, marker) = Table::PURGE_MARKER;
+        if !self.commit(&mut writer, &writes, pending.contains_key(&engine_key(table, marker)))? {
             return Ok(false);
         }
         let _freed_after_the_lock = std::mem::take(&mut *self.recent.write());

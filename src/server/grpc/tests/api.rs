@@ -41,7 +41,7 @@ fn pascal(name: &str) -> bool {
     name.starts_with(|c: char| c.is_ascii_uppercase()) && name.chars().all(char::is_alphanumeric)
 }
 
-/// Converts PascalCase to UPPER_SNAKE_CASE, for example `KeyState` to `KEY_STATE`.
+/// Converts PascalCase to UPPER_SNAKE_CASE, for example `KeyStatus` to `KEY_STATUS`.
 fn upper_snake(name: &str) -> String {
     let mut out = String::new();
     for c in name.chars() {

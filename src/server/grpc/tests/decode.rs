@@ -152,6 +152,7 @@ fn a_report_beyond_a_limit_is_refused_with_the_field() {
         ("host_name", report_fault(|r| r.host_name = "Call 555 0100 now".into())),
         ("operating_system", report_fault(|r| r.operating_system = long())),
         ("manufacturer", report_fault(|r| r.manufacturer = long())),
+        ("serial_number", report_fault(|r| r.serial_number = "=1+1".to_owned())),
         ("model", report_fault(|r| r.model = long())),
         ("volumes[3].mount_point", report_fault(|r| r.volumes[3].mount_point = long())),
         ("volumes[4].cipher", report_fault(|r| r.volumes[4].cipher = long())),
@@ -186,6 +187,7 @@ fn a_search_takes_a_key_id_with_or_without_dashes() {
     assert_eq!(find(Query::KeyId(ID.into())), Ok(id));
     assert_eq!(field(find(Query::KeyIdPrefix("8c9d0e1".into()))), "key_id_prefix");
     assert_eq!(field(find(Query::KeyId("8c9d0e1f".into()))), "key_id");
+    assert_eq!(field(find(Query::Term(["123456"; 8].join("-")))), "term");
     let volume = v1::VolumeRef { device_id: ID.into(), volume_id: "x".into() };
     assert_eq!(field(find(Query::Volume(volume))), "volume.volume_id");
     let empty = v1::FindKeysRequest { request_id: ID.into(), query: None };
@@ -251,6 +253,26 @@ fn disclosure_control_requests_are_accepted_only_within_their_limits() {
     assert_eq!(field(read(none)), "number");
     let none = v1::ApproveChangeRequest { request_id: ID.into(), change_id: 0 };
     assert_eq!(field(read(none)), "change_id");
+}
+
+#[test]
+fn a_bad_setting_or_deletion_is_refused_with_the_field() {
+    let set = |key: &str, value: &str| {
+        read(v1::SetSettingRequest { request_id: ID.into(), key: key.into(), value: value.into() })
+    };
+    assert!(set("audit-retention-days", "90").is_ok());
+    assert_eq!(field(set("audit-retention-days", "89")), "value");
+    assert_eq!(field(set("self-service-users", "all")), "value");
+    assert_eq!(field(set("audit-retention", "90")), "key");
+    let delete = |device: &str, reason: &str| {
+        let (device_id, reason) = (device.into(), reason.into());
+        read(v1::DeleteDeviceRequest { request_id: ID.into(), device_id, reason })
+    };
+    assert!(delete(ID, "scrapped").is_ok());
+    assert_eq!(field(delete(ID, "")), "reason");
+    assert_eq!(field(delete("pc-1", "scrapped")), "device_id");
+    let cancel = v1::CancelDeletionRequest { request_id: ID.into(), device_id: String::new() };
+    assert_eq!(field(read(cancel)), "device_id");
 }
 
 #[test]
@@ -342,6 +364,25 @@ fn a_change_of_a_group_names_a_device_and_a_group() {
 }
 
 #[test]
+fn requests_that_link_devices_name_their_invalid_field() {
+    let merge = |old: &str, new: &str| {
+        let (old_device_id, new_device_id) = (old.into(), new.into());
+        read(v1::MergeDeviceRequest { request_id: ID.into(), old_device_id, new_device_id })
+    };
+    assert!(merge(ID, ID).is_ok());
+    assert_eq!([field(merge("", ID)), field(merge(ID, "pc"))], ["old_device_id", "new_device_id"]);
+    let unmerge = v1::UnmergeDeviceRequest { request_id: ID.into(), old_device_id: "pc".into() };
+    assert_eq!(field(read(unmerge)), "old_device_id");
+    let end = |volume: &str, device: &str, all_devices| {
+        let (request_id, volume_id, device_id) = (ID.into(), volume.into(), device.into());
+        read(v1::EndInheritanceRequest { request_id, volume_id, device_id, all_devices })
+    };
+    assert!(end(ID, ID, false).is_ok() && end(ID, "", true).is_ok());
+    assert_eq!(field(end("", ID, false)), "volume_id");
+    assert_eq!([field(end(ID, "", false)), field(end(ID, ID, true))], ["device_id"; 2]);
+}
+
+#[test]
 fn rotation_order_requires_a_device_and_takes_an_optional_volume() {
     let order = v1::OrderRotationRequest {
         request_id: ID.into(),
@@ -386,18 +427,25 @@ fn oversized_search_result_is_marked_as_truncated() {
         volume: ID.parse().unwrap(),
         protector_kind: holdfast_core::domain::ProtectorKind::Luks2RecoveryKey,
         volume_kind: holdfast_core::domain::VolumeKind::FixedData,
-        state: holdfast_core::domain::KeyState::Active,
+        status: holdfast_core::domain::KeyStatus::NotVerified,
+        rotation_due: false,
+        volume_gone: false,
         escrowed_at: holdfast_core::domain::Timestamp::from_millis(1),
         disclosed_at: None,
         has_package: false,
         host_name: holdfast_core::domain::Text::default(),
         users: users.collect(),
         device_denied: false,
+        device_lost: None,
         device_shared: false,
         imported_by: None,
     };
     let answer = ProposalResult {
-        accepted: Accepted::Found { keys: vec![key; limits::MAX_REPLY_KEYS], truncated: false },
+        accepted: Accepted::Found {
+            keys: vec![key; limits::MAX_REPLY_KEYS],
+            devices: Vec::new(),
+            truncated: false,
+        },
         audit: Default::default(),
         position: Default::default(),
     };
@@ -460,4 +508,45 @@ fn denial_requires_a_subject_and_a_reason_of_at_most_256_bytes() {
     assert_eq!(with(|deny| deny.subject = "sha256:00".into()), "subject");
     assert_eq!(with(|deny| deny.reason.clear()), "reason");
     assert_eq!(with(|deny| deny.reason.push('r')), "reason");
+}
+
+#[test]
+fn an_erasure_request_is_refused_beyond_its_limits() {
+    let request = |logins: Vec<String>, reason: &str| v1::EraseUserRequest {
+        request_id: ID.into(),
+        user: Some(v1::User { domain: "CORP".into(), name: "eve".into() }),
+        logins,
+        reason: reason.into(),
+    };
+    let logins = |count: usize| (0..count).map(|n| format!("operator/o{n}")).collect::<Vec<_>>();
+    assert!(read(request(logins(limits::MAX_ERASURE_LOGINS), "left")).is_ok());
+    assert_eq!(field(read(request(logins(limits::MAX_ERASURE_LOGINS + 1), "left"))), "logins");
+    let long = ["a", "b", "c"].map(|name| format!("operator/{}", name.repeat(250))).to_vec();
+    assert!(read(request(long.clone(), "1234567")).is_ok(), "800 bytes");
+    assert_eq!(field(read(request(long, "12345678"))), "logins");
+    for login in ["eve", "node/1"] {
+        assert_eq!(field(read(request(vec![login.into()], "left"))), "logins");
+    }
+    assert_eq!(field(read(request(Vec::new(), ""))), "reason");
+    let nobody = v1::EraseUserRequest { user: None, ..request(Vec::new(), "left") };
+    assert_eq!(field(read(nobody)), "user");
+}
+
+#[test]
+fn user_change_names_an_installation_and_splits_a_qualified_name() {
+    let id = || uuid::Uuid::from_u128(7).to_string();
+    let valid = v1::AssignUserRequest {
+        request_id: id(),
+        device_id: id(),
+        installation_id: format!("sha256:{}", "0f".repeat(32)),
+        user: Some(v1::User { domain: String::new(), name: "ivan@corp.example".into() }),
+    };
+    let Ok((_, CommandBody::AssignUser(change))) = read(valid.clone()) else { panic!() };
+    assert_eq!((change.user.domain(), change.user.name()), ("corp.example", "ivan"));
+    let short = v1::AssignUserRequest { installation_id: "sha256:0f".into(), ..valid.clone() };
+    assert_eq!(field(read(short)), "installation_id");
+    let v1::AssignUserRequest { request_id, device_id, installation_id, .. } = valid;
+    let nobody = v1::RemoveUserRequest { request_id, device_id, installation_id, user: None };
+    assert_eq!(field(read(nobody)), "user.name");
+    assert_eq!(field(read(v1::ListDeviceUsersRequest::default())), "device_id");
 }

@@ -8,6 +8,7 @@ use holdfast_core::testing::survives;
 use holdfast_proto::v1;
 use holdfast_proto::v1::find_keys_request::Query;
 use holdfast_proto::v1::issue_token_request::Binding;
+use holdfast_service::ServiceError;
 use holdfast_state::KeyRef;
 use prost::Message;
 
@@ -71,9 +72,19 @@ fn audit_filter_decoder_survives_arbitrary_bytes() {
         since_ms: 5,
         until_ms: 6,
         stale: true,
-        ..Default::default()
     };
     survives(vec![message.encode_to_vec()], is_valid::<v1::ListRecordsRequest>);
+}
+
+#[test]
+fn erasure_decoder_survives_arbitrary_bytes() {
+    let message = v1::EraseUserRequest {
+        request_id: valid::ID.into(),
+        user: Some(v1::User { domain: "CORP".into(), name: "ivan".into() }),
+        logins: vec!["operator/ivan".into(), "oidc/https://idp.example#17".into()],
+        reason: "left".into(),
+    };
+    survives(vec![message.encode_to_vec()], is_valid::<v1::EraseUserRequest>);
 }
 
 #[test]
@@ -85,6 +96,13 @@ fn administration_decoders_survive_arbitrary_bytes() {
         group: "berlin".into(),
     };
     survives(vec![add.encode_to_vec()], is_valid::<v1::AddDeviceToGroupRequest>);
+    let assign = v1::AssignUserRequest {
+        request_id: add.request_id,
+        device_id: add.device_id,
+        installation_id: format!("sha256:{}", "0f".repeat(32)),
+        user: Some(v1::User { domain: "CORP".into(), name: "ivan".into() }),
+    };
+    survives(vec![assign.encode_to_vec()], is_valid::<v1::AssignUserRequest>);
     let deny = v1::DenyCertificateRequest {
         request_id: valid::ID.into(),
         subject: format!("sha256:{}", "0f".repeat(32)),
@@ -104,6 +122,21 @@ fn administration_decoders_survive_arbitrary_bytes() {
 }
 
 #[test]
+fn device_state_decoders_survive_arbitrary_bytes_and_require_a_reason() {
+    let (request_id, device_id) = (valid::ID.to_owned(), valid::ID.to_owned());
+    let lost = v1::MarkDeviceLostRequest { request_id, device_id, reason: "stolen".into() };
+    // The requests of all five transitions have the same fields and share one decoder.
+    survives(vec![lost.encode_to_vec()], is_valid::<v1::MarkDeviceLostRequest>);
+    for reason in [String::new(), "x".repeat(257), "two\nlines".to_owned()] {
+        let error = v1::MarkDeviceLostRequest { reason, ..lost.clone() }.read().unwrap_err();
+        assert!(matches!(&error, ServiceError::Field(it) if it.field == "reason"), "{error:?}");
+    }
+    let evidence =
+        v1::GetDeviceEvidenceRequest { request_id: lost.request_id, device_id: lost.device_id };
+    survives(vec![evidence.encode_to_vec()], is_valid::<v1::GetDeviceEvidenceRequest>);
+}
+
+#[test]
 fn enrolment_decoders_survive_arbitrary_bytes() {
     let enrol = v1::EnrolRequest {
         shared_device_id: String::new(),
@@ -113,6 +146,14 @@ fn enrolment_decoders_survive_arbitrary_bytes() {
         csr: vec![7; 40].into(),
     };
     survives(vec![enrol.encode_to_vec()], is_valid::<v1::EnrolRequest>);
+    let expired = v1::RenewExpiredCertificateRequest {
+        request_id: valid::ID.into(),
+        device_id: valid::ID.into(),
+        certificate: vec![7; 40].into(),
+        csr: vec![7; 40].into(),
+        signature: vec![7; 70].into(),
+    };
+    survives(vec![expired.encode_to_vec()], is_valid::<v1::RenewExpiredCertificateRequest>);
     let device = Binding::DeviceId(valid::ID.into());
     let group = Binding::Group(v1::TokenGroup { name: "berlin".into(), count: 7 });
     let issues = [device, group].map(|binding| v1::IssueTokenRequest {

@@ -76,13 +76,24 @@ fn of_keys() -> Vec<(&'static str, String)> {
         ("Groups of a device", MAX_DEVICE_GROUPS.to_string()),
         ("Groups of a grant", MAX_GRANT_GROUPS.to_string()),
         (
-            "Volumes in a report, and volumes of a device that have keys",
+            "Volumes in a report, and present volumes of a device that have keys",
             MAX_DEVICE_VOLUMES.to_string(),
         ),
+        ("Reported but missing keys in a search result", MAX_MISSING_KEYS.to_string()),
         ("Users of a device", MAX_DEVICE_USERS.to_string()),
+        ("Assigned and removed users of an installation", MAX_DEVICE_USERS.to_string()),
+        ("Days for which a console login is recent", RECENT_LOGIN_DAYS.to_string()),
         (
             "Installations that report the id or host name of an imported key before it needs an approval, if any group does",
             MAX_IMPORT_CLAIMANTS.to_string(),
+        ),
+        (
+            "Other devices that are examined for the restrictions of a key or device",
+            MAX_RELATED_DEVICES.to_string(),
+        ),
+        (
+            "Device records that are merged into one, including that one",
+            MAX_MERGED_DEVICES.to_string(),
         ),
         ("Recovery passwords reported per volume", MAX_VOLUME_RECOVERY_KEYS.to_string()),
         (
@@ -99,6 +110,9 @@ fn of_keys() -> Vec<(&'static str, String)> {
             ),
         ),
         ("Key versions that a search shows", MAX_REPLY_KEYS.to_string()),
+        ("Devices that a search shows", MAX_REPLY_DEVICES.to_string()),
+        ("Former host names of a device", MAX_FORMER_HOST_NAMES.to_string()),
+        ("Serial number", size(MAX_SERIAL_NUMBER_BYTES)),
         ("Items on a page", MAX_PAGE_ITEMS.to_string()),
         ("Open streams on a connection", MAX_CONNECTION_STREAMS.to_string()),
         ("Time for a request to arrive", format!("{} seconds", REQUEST_BODY_TIMEOUT.as_secs())),
@@ -124,6 +138,12 @@ fn of_identities() -> Vec<(&'static str, String)> {
     let token_age = time(MAX_ACCESS_TOKEN_AGE_S * 1000);
     vec![
         ("Entries of the deny-list", count(MAX_DENIALS)),
+        ("Lost devices that do not count as entries of the deny-list", count(MAX_DENIALS)),
+        ("Disclosures listed in the evidence about a device", MAX_EVIDENCE_DISCLOSURES.to_string()),
+        (
+            "Silent devices that the leader retires in one step",
+            MAX_RETIREMENTS_PER_STEP.to_string(),
+        ),
         ("Enrolment tokens that are valid", count(MAX_TOKENS)),
         ("Devices that enrol with one token", count(MAX_DEVICES_PER_TOKEN)),
         ("Lifetime of an enrolment token", span(&TOKEN_TTL_MS)),
@@ -172,6 +192,38 @@ fn of_disclosures() -> Vec<(&'static str, String)> {
         ("Lifetime of a mass recovery proposal", time(MASS_RECOVERY_PROPOSAL_TTL_MS)),
         ("Pending changes", MAX_PENDING_CHANGES.to_string()),
         ("Delay of a pending change", time(CHANGE_DELAY_MS)),
+        ("Logins of one erasure", MAX_ERASURE_LOGINS.to_string()),
+        ("User, logins and reason of an erasure", size(MAX_ERASURE_REQUEST_BYTES)),
+        ("Erasures that are kept", MAX_ERASURES.to_string()),
+        (
+            "Audit records in one step of an erasure",
+            format!(
+                "{MAX_RECORDS_READ_PER_ERASURE_STEP} read, {MAX_RECORDS_ERASED_PER_STEP} erased"
+            ),
+        ),
+    ]
+}
+
+fn of_retention() -> Vec<(&'static str, String)> {
+    let days = |range: std::ops::RangeInclusive<u32>| {
+        format!("{} to {}", count(*range.start()), count(*range.end()))
+    };
+    vec![
+        ("`retire-after-days`", days(RETIRE_AFTER_DAYS)),
+        (
+            "`expired-renewal-days`",
+            format!("{}; {DEFAULT_EXPIRED_RENEWAL_DAYS} by default", days(EXPIRED_RENEWAL_DAYS)),
+        ),
+        ("`audit-retention-days`", days(AUDIT_RETENTION_DAYS)),
+        ("`retired-retention-days`", days(RETIRED_RETENTION_DAYS)),
+        ("Waiting period of a deletion, in days", count(DELETION_WAIT_DAYS)),
+        (
+            "Days as an administrator before taking part in a deletion",
+            count(MIN_ADMINISTRATOR_DAYS),
+        ),
+        ("Scheduled deletions", count(MAX_SCHEDULED_DELETIONS)),
+        ("Keys and installations deleted in one step", MAX_DELETED_RECORDS.to_string()),
+        ("Audit records in one archive", MAX_ARCHIVED_RECORDS.to_string()),
     ]
 }
 
@@ -217,8 +269,15 @@ fn of_the_cluster() -> Vec<(&'static str, String)> {
 
 #[test]
 fn the_documented_limits_are_those_of_the_program() {
-    let rows =
-        [of_keys(), of_identities(), of_disclosures(), of_compliance(), of_the_cluster()].concat();
+    let rows = [
+        of_keys(),
+        of_identities(),
+        of_disclosures(),
+        of_retention(),
+        of_compliance(),
+        of_the_cluster(),
+    ]
+    .concat();
     let rows: Vec<_> = rows.iter().map(|(what, most)| format!("| {what} | {most} |")).collect();
     let page = include_str!("../../../../docs/reference/errors.md");
     let table = page.split_once("| Limit | Value |\n|---|---|\n").unwrap().1;

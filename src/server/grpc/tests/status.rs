@@ -85,7 +85,12 @@ fn errors() -> Vec<ServiceError> {
         ServiceError::ChainConflict("it ends at record 7".into()),
         ServiceError::ShutOut("node 1 refuses this node".into()),
         ServiceError::TooManyRecords { wait: Duration::from_secs(432) },
-        ServiceError::ChangePending(holdfast_state::Held { id: 3, effective_at: NOW }),
+        ServiceError::ChangePending(holdfast_state::Held {
+            id: 3,
+            effective_at: NOW,
+            needs_approval: false,
+        }),
+        ServiceError::DeletedMeanwhile,
         ServiceError::NotInitialised,
         ServiceError::AlreadyInitialised,
         ServiceError::NoSuchDevice,
@@ -176,11 +181,15 @@ fn retryable_errors_carry_a_retry_delay() {
                     "TOO_MANY_GROUPS",
                     "TOO_MANY_APPROVALS",
                     "TOO_MANY_CHANGES",
+                    "TOO_MANY_DELETIONS",
+                    "TOO_MANY_ERASURES",
+                    "TOO_MANY_MERGED",
+                    "TOO_MANY_USER_DECISIONS",
                     "TOO_MANY_EXEMPTIONS",
                     "TOO_MANY_EXEMPTION_REQUESTS",
                     "COMMAND_TOO_LARGE",
                 ];
-                assert_eq!(retry, !permanent.contains(&reason(&status).as_str()));
+                assert_eq!(retry, !permanent.contains(&reason(&status).as_str()), "{status:?}");
             }
             _ => assert!(!retry, "{status:?}"),
         }

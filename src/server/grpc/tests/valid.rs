@@ -46,6 +46,7 @@ pub(super) fn volume(n: u8) -> v1::VolumeCompliance {
         cipher: "c".repeat(limits::MAX_NAME_BYTES),
         cipher_strength: 4,
         unlock_methods: (1..=11).collect(),
+        recovery_keys_complete: true,
         recovery_key_ids: (1..=limits::MAX_VOLUME_RECOVERY_KEYS)
             .map(|n| format!("{n:032x}"))
             .collect(),
@@ -70,7 +71,13 @@ pub(super) fn report() -> v1::ReportComplianceRequest {
         operating_system: name.clone(),
         manufacturer: name.clone(),
         model: name,
+        serial_number: "7".repeat(limits::MAX_SERIAL_NUMBER_BYTES),
+        run_id: u64::MAX,
         users: vec![user("u"); limits::MAX_DEVICE_USERS],
+        logins: vec![
+            v1::Login { user: Some(user("u")), last_login_ms: 1 };
+            limits::MAX_DEVICE_USERS
+        ],
         volumes: (1..=64).map(volume).collect(),
         has_tpm: Some(true),
         is_portable: Some(false),

@@ -84,18 +84,18 @@ fn group_changes_are_held_for_devices_under_dual_control_only() {
 }
 
 #[test]
-fn a_join_is_held_if_it_adds_a_device_under_dual_control_to_a_group() {
+fn a_merge_is_held_if_it_adds_a_device_under_dual_control_to_a_group() {
     let mut rig = rig_with_controls(with_dual_control);
     let imported = DeviceId::of_name("pc-1");
     let key = crate::tests::import::imported(imported, 7, 7);
     rig.accept(operator(MIA), CommandBody::ImportKeys(vec![key]));
     let (device, group) = (device(2), group_name("berlin"));
     rig.accept(operator(ROOT), CommandBody::AddToGroup { device: imported, group: group.clone() });
-    let join = CommandBody::JoinDevice { imported, device };
+    let merge = CommandBody::MergeDevice { old: imported, new: device };
     let expected = format!("add dual-control device {device} to the groups of {imported}");
-    assert_eq!(summary(&mut rig, join.clone()), expected);
+    assert_eq!(summary(&mut rig, merge.clone()), expected);
     rig.accept(operator(ROOT), CommandBody::RemoveFromGroup { device: imported, group });
-    assert_eq!(rig.accept(operator(ROOT), join), APPLIED);
+    assert_eq!(rig.accept(operator(ROOT), merge), APPLIED);
 }
 
 #[test]

@@ -135,6 +135,7 @@ fn run_model(steps: &[Step]) -> (Model, Vec<Entry>, Vec<Result<(), &'static str>
     let mut add = |actor, body, time| {
         let request_id = request(log.len() as u64 + 1);
         let command = Command {
+            salt: Default::default(),
             address: None,
             actor,
             certificate: None,

@@ -321,14 +321,18 @@ impl Model {
         match &command.actor {
             Actor::Agent(own) if *own == r.device => {}
             // Moving to a new id is tested in tests/identity.
-            Actor::Agent(shared) if self.is_shared(*shared) => {
+            Actor::Agent(shared) if self.is_shared(*shared) && !r.expired => {
                 return Err(Rejection::UnknownCertificate);
             }
             Actor::Agent(_) => return Err(Rejection::ForeignDevice),
             other => {
                 let actor = other.clone();
-                return Err(Rejection::NotGranted { actor, action: AuditAction::Renew });
+                let action = if r.expired { AuditAction::RenewExpired } else { AuditAction::Renew };
+                return Err(Rejection::NotGranted { actor, action });
             }
+        }
+        if r.expired {
+            return self.renew_expired(position, command, r);
         }
         let known = self.enrolments.get(&r.device).cloned();
         if let Some(known) = &known
@@ -382,6 +386,35 @@ impl Model {
         self.enrolments.insert(r.device, enrolment);
         self.count_again(r.device, again);
         self.log(position, command, if again { "enrol-again" } else { "renew" }, "ok", None, None);
+        Ok(enrolled_response(&r.certificate, false))
+    }
+
+    fn renew_expired(&mut self, position: Position, command: &Command, r: &Renew) -> Outcome {
+        let shown = command.certificate.filter(|shown| shown.agent_ca > Some(0));
+        let (Some(mut known), Some(shown)) = (self.enrolments.get(&r.device).cloned(), shown)
+        else {
+            return Err(Rejection::UnknownCertificate);
+        };
+        let old = known.certificate.clone();
+        if known.request == command.request_id && old.public_key == r.certificate.public_key {
+            return self.repeated(position, command, &known, "renew-expired");
+        }
+        if self.is_shared(r.device) {
+            return Err(Rejection::DeviceIdShared);
+        }
+        if shown.fingerprint != Fingerprint::of(&old.der) {
+            return Err(Rejection::CertificateSuperseded);
+        }
+        match self.time.saturating_sub(old.not_after.as_millis()) {
+            0 => return Err(Rejection::CertificateNotExpired(old.not_after)),
+            ago if ago > 365 * 86_400_000 => return Err(Rejection::RenewalTooLate(old.not_after)),
+            _ => self.check_agent_ca(r.certificate.agent_ca)?,
+        }
+        (known.certificate, known.request) = (r.certificate.clone(), command.request_id);
+        known.current.certificates.insert(0, Fingerprint::of(&r.certificate.der));
+        known.current.certificates.truncate(5);
+        self.enrolments.insert(r.device, known);
+        self.log(position, command, "renew-expired", "ok", None, None);
         Ok(enrolled_response(&r.certificate, false))
     }
 

@@ -22,9 +22,10 @@ impl ModelDevice {
     /// Updates the device's description from its own escrow.
     fn update_from_escrow(&mut self, e: &Escrow, now: u64) {
         if !e.host_name.as_str().is_empty() {
-            self.host_name = e.host_name.to_string();
+            self.rename(e.host_name.to_string());
         }
-        if !e.users.is_empty() {
+        let has_reported = self.writer.is_some_and(|id| self.reported.contains_key(&id));
+        if !e.users.is_empty() && !has_reported {
             self.users = e.users.clone();
         }
         self.last_contact = now;
@@ -142,22 +143,21 @@ impl Model {
         }
         let (sender, mut group, _) = self.sender(command, e.device);
         let current = self.check_escrow(e, importer.is_none().then_some(sender))?;
+        self.claim(position, command, e.device, e.volume);
         let now = self.time;
         let again = self.has_enrolled_again(e.device);
         let fresh = ModelDevice { first_seen: now, again, ..ModelDevice::default() };
         let mut device = self.devices.get(&e.device).cloned().unwrap_or(fresh);
-        for key in &mut self.keys {
-            let same = key.escrow.device == e.device && key.escrow.volume == e.volume;
-            if same && matches!(key.state, KeyState::Active | KeyState::RotationDue) {
-                key.state = KeyState::Superseded;
-            }
-        }
+        self.supersede(e);
+        device.gone.remove(&e.volume);
         device.volumes.entry(e.volume).or_insert((e.volume_kind, None)).0 = e.volume_kind;
         if importer.is_none() {
             if device.writer.replace(sender).is_some_and(|writer| writer != sender) {
                 let unreported = (device.host_name.clone(), Vec::new());
-                (device.host_name, device.users) =
+                let (host_name, users) =
                     device.reported.get(&sender).cloned().unwrap_or(unreported);
+                device.rename(host_name);
+                device.users = users;
             }
             device.update_from_escrow(e, now);
         } else {
@@ -175,7 +175,9 @@ impl Model {
         let key = ModelKey {
             escrow: e.clone(),
             version: current + 1,
-            state: KeyState::Active,
+            newest: true,
+            rotation_due: false,
+            missing: false,
             escrowed_at: now,
             disclosed_at: None,
             stored: (e.key.clone(), e.package.clone()),
@@ -221,7 +223,7 @@ impl Model {
 
     /// Returns the volumes whose newest key must be rotated.
     fn rotation_due(&self, device: DeviceId) -> Vec<VolumeId> {
-        let due = self.keys.iter().filter(|k| k.state == KeyState::RotationDue);
+        let due = self.keys.iter().filter(|k| k.rotation_due);
         let mine = due.filter(|k| k.escrow.device == device).map(|k| k.escrow.volume);
         mine.collect::<BTreeSet<_>>().into_iter().collect()
     }
@@ -243,6 +245,7 @@ impl Model {
         if report.users.len() > 32 {
             return Err(Rejection::TooManyUsers(report.users.len()));
         }
+        self.claim_reported(position, command, report);
         let now = self.time;
         let again = self.has_enrolled_again(report.device);
         let fresh = ModelDevice { first_seen: now, again, ..ModelDevice::default() };
@@ -256,6 +259,7 @@ impl Model {
         }
         let (sender, _, is_replaced) = self.sender(command, report.device);
         device.writer = Some(sender);
+        self.check_keys(&mut device, sender, report);
         let key_ids = report.volumes.iter().flat_map(|volume| volume.recovery_keys.clone());
         device.key_ids.insert(sender, key_ids.collect());
         let described = (report.host_name.to_string(), report.users.clone());
@@ -263,16 +267,16 @@ impl Model {
             for key in &mut self.keys {
                 let listed = report.volumes.iter().any(|one| one.volume == key.escrow.volume);
                 let inherited = key.importer.is_none() && key.installation != Some(sender);
-                if key.escrow.device == report.device
-                    && listed
-                    && inherited
-                    && key.state == KeyState::Active
-                {
-                    key.state = KeyState::RotationDue;
+                if key.escrow.device == report.device && listed && inherited && key.newest {
+                    key.rotation_due = true;
                 }
             }
         }
-        device.host_name = report.host_name.to_string();
+        if let Some(action) = device.track_run(report.run, now) {
+            self.log(position, command, action, "ok", None, None);
+        }
+        device.rename(report.host_name.to_string());
+        device.serial_number = report.serial_number.to_string();
         device.operating_system = report.operating_system.to_string();
         device.users = report.users.clone();
         device.last_contact = now;
@@ -296,14 +300,17 @@ impl Model {
             volume: key.escrow.volume,
             protector_kind: key.escrow.protector_kind,
             volume_kind: key.escrow.volume_kind,
-            state: key.state,
+            status: self.status(key),
+            rotation_due: key.rotation_due,
+            volume_gone: device.gone.contains(&key.escrow.volume),
             escrowed_at: Timestamp::from_millis(key.escrowed_at),
             disclosed_at: key.disclosed_at.map(Timestamp::from_millis),
             has_package: key.escrow.package.is_some(),
             host_name: Text::name("host_name", host_name).unwrap(),
             users,
             device_denied: self.is_key_denied(key),
-            device_shared: device.shared,
+            device_lost: None,
+            device_shared: device.shared || device.id_conflict_at.is_some(),
             imported_by: key.importer.clone(),
         }
     }
@@ -351,12 +358,14 @@ impl Model {
         let matching = self.keys.iter().filter(|k| match query {
             FindQuery::Prefix(prefix) => k.escrow.protector.prefix() == *prefix,
             FindQuery::Protector(protector) => k.escrow.protector == *protector,
+            FindQuery::Term(term) => term.key_id_prefix() == Some(k.escrow.protector.prefix()),
             FindQuery::Device(device) => k.escrow.device == *device,
             FindQuery::Volume(d, v) => k.escrow.device == *d && k.escrow.volume == *v,
         });
         let matching = matching.filter(|k| self.covers_key(command, &DESK, k));
         let mut keys: Vec<_> = matching.map(|k| self.summary(k)).collect();
         keys.sort_by(|a, b| a.protector.cmp(&b.protector).then(b.version.cmp(&a.version)));
+        let devices = self.search(command, query, &mut keys);
         assert!(keys.len() <= 200, "the model is for small states");
         let key = match query {
             FindQuery::Protector(protector) => Some((*protector, 0)),
@@ -368,7 +377,7 @@ impl Model {
         } else {
             self.log(position, command, "find", "repeated", key, None);
         }
-        Ok(Accepted::Found { keys, truncated: false })
+        Ok(Accepted::Found { keys, devices, truncated: false })
     }
 
     pub(super) fn disclose(
@@ -414,10 +423,7 @@ impl Model {
         }
         let key = &mut self.keys[n];
         key.disclosed_at = Some(self.time);
-        key.state = match key.state {
-            KeyState::Active | KeyState::RotationDue => KeyState::RotationDue,
-            KeyState::Superseded | KeyState::Disclosed => KeyState::Disclosed,
-        };
+        key.rotation_due = key.newest;
         self.log(position, command, "disclose", "ok", named, d.user.clone());
         self.remember(command, named, false);
         Ok(Accepted::Disclosed { key: self.summary(&self.keys[n]), repeated: false })

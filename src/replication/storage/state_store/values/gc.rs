@@ -4,6 +4,10 @@
 //! each file. The next pass moves the live values out of the files that are at least half garbage,
 //! and those files are then deleted. None of this state is persisted: a new process starts with a
 //! counting pass.
+//!
+//! Erased personal data must also leave files that have little garbage. When an erasure finishes,
+//! the file numbers therefore skip to a new generation, and the next pass empties every file of an
+//! older generation. The file names record this, so it survives a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +24,15 @@ const PAGE_POINTERS: usize = 1024;
 /// of the live data during one pass, and garbage is gone after at most three passes.
 const SCAN_FACTOR: u64 = 4;
 
+/// The number of low bits of a file number that count within a generation. A log that uses up these
+/// numbers, after 256 GiB, is merely rewritten once without need.
+const GENERATION_BITS: u32 = 12;
+
+/// Returns the first file number of the generation after that of `file`.
+pub(super) const fn next_generation(file: u32) -> u32 {
+    (file | ((1 << GENERATION_BITS) - 1)).saturating_add(1)
+}
+
 /// The state of one garbage collection pass over the value log's index.
 #[derive(Debug, Clone, Default)]
 pub(super) struct GcPass {
@@ -30,6 +43,8 @@ pub(super) struct GcPass {
     /// The numbers of the value log files whose live values this pass moves out, so that the files
     /// can be deleted.
     victims: BTreeSet<u32>,
+    /// Whether the victims include the files of older generations.
+    is_purging: bool,
 }
 
 impl GcPass {
@@ -46,6 +61,9 @@ impl GcPass {
         if self.next.is_none() {
             let full = log.files.numbers().into_iter().filter(|file| *file < last);
             self.used = full.map(|file| (file, 0)).collect();
+            let older = self.used.keys().filter(|file| next_generation(**file) <= last);
+            self.is_purging = older.clone().next().is_some();
+            self.victims.extend(older);
             self.next = (!self.used.is_empty()).then(Bytes::new);
         }
         let (mut moved, mut moved_bytes, mut seen) = (Vec::new(), 0, 0);
@@ -80,13 +98,18 @@ impl GcPass {
         if self.next.is_some() {
             return Ok(());
         }
-        let Self { used, victims, .. } = std::mem::take(self);
+        let Self { used, victims, is_purging, .. } = std::mem::take(self);
         for (file, used) in used {
             if victims.contains(&file) || used == 0 {
                 files.remove(file)?;
             } else if used * 2 <= files.length(file)? {
                 self.victims.insert(file);
             }
+        }
+        if is_purging {
+            tracing::info!(
+                "the value log was rewritten: its files from before an erasure are gone"
+            );
         }
         Ok(())
     }

@@ -173,3 +173,29 @@ fn i8_corrupt_truncated_or_missing_file_is_an_error() {
     File::create(file(dir.path(), 3)).unwrap();
     assert!(refusal().ends_with("its index is older than its files"));
 }
+
+#[test]
+fn a_replaced_value_leaves_the_disk_after_the_purge_marker_even_across_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let is_on_disk = || {
+        let files = std::fs::read_dir(dir.path().join("values")).unwrap();
+        let mut files = files.map(|file| std::fs::read(file.unwrap().path()).unwrap());
+        files.any(|bytes| bytes.windows(200).any(|window| window == [7; 200]))
+    };
+    let log = open(dir.path());
+    flushed(&log, &[writes(0..1, Some(7)), writes(1..400, Some(1))].concat());
+    flushed(&log, &writes(0..1, Some(2)));
+    let write_a_little = |log: &ValueLog| {
+        (0..12).for_each(|_| flushed(log, &writes(500..501, Some(3))));
+    };
+    write_a_little(&log);
+    assert!(is_on_disk(), "a file with little garbage is not collected");
+    let (table, marker) = Table::PURGE_MARKER;
+    flushed(&log, &[(engine_key(table, marker), Some(key(1)))]);
+    let before = all(&log);
+    let log = reopen(log, dir.path());
+    write_a_little(&log);
+    assert!(!is_on_disk());
+    assert_eq!(all(&log), before);
+    assert_eq!(log.files.numbers().first(), Some(&next_generation(0)), "it is rewritten once");
+}

@@ -1,0 +1,267 @@
+//! Checks that every acknowledged life-cycle command has its own audit record, and that an
+//! acknowledged lost mark is in force. The `once` checker rules out a second record.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use uuid::Uuid;
+
+use super::chain::longest;
+use super::index::History;
+use super::verdict::CheckResult;
+use crate::history::{Audit, Call, LifeCycleCommand, Micros, OpId, Reply};
+
+/// The actions of the commands that the second administrator approves.
+const APPROVED_ACTIONS: [&str; 6] = [
+    "deletion-schedule",
+    "device-found",
+    "device-unmerge",
+    "hold-lift",
+    "user-assign",
+    "user-erase",
+];
+
+/// The other actions that the life-cycle client causes.
+const DIRECT_ACTIONS: [&str; 9] = [
+    "change-approve",
+    "change-propose",
+    "deletion-cancel",
+    "device-lost",
+    "device-merge",
+    "device-retire",
+    "device-return",
+    "hold-place",
+    "user-remove",
+];
+
+/// Returns whether the life-cycle client causes audit records with this action.
+pub(crate) fn is_life_cycle_action(action: &str) -> bool {
+    APPROVED_ACTIONS.contains(&action) || DIRECT_ACTIONS.contains(&action)
+}
+
+pub(crate) fn check(history: &History<'_>) -> CheckResult {
+    let claim = "every acknowledged life-cycle command has its own audit record, and no key of a lost device is disclosed without an approval";
+    let mut result = CheckResult::new("life-cycle", claim, "commands and disclosures");
+    if !history.calls.iter().any(|call| matches!(call.call, Call::LifeCycle { .. })) {
+        result.not_applicable("no life-cycle command was sent");
+        return result;
+    }
+    check_lost_marks(history, &mut result);
+    match longest(history) {
+        Some(chain) => {
+            check_records(history, &chain.records, &mut result);
+            check_approvals(&chain.records, &mut result);
+        }
+        None => result.not_checked("the audit log could not be read".to_owned()),
+    }
+    if result.checked == 0 {
+        result.not_checked("no life-cycle command was acknowledged".to_owned());
+    }
+    result
+}
+
+/// The searches of a run, whose responses relate real time to the audit log.
+struct Searches {
+    /// By completion time, the highest record of the searches that had completed by then.
+    completed: Vec<(Micros, u64)>,
+    /// By invocation time, the lowest record of the searches that were invoked from then on.
+    invoked: Vec<(Micros, u64)>,
+}
+
+impl Searches {
+    fn new(history: &History<'_>) -> Self {
+        let (mut completed, mut invoked) = (Vec::new(), Vec::new());
+        for call in &history.calls {
+            if let Some((end, Reply::Find { audit, .. })) = call.ok() {
+                completed.push((end, *audit));
+                invoked.push((call.at, *audit));
+            }
+        }
+        completed.sort_unstable();
+        let (mut highest, mut lowest) = (0, u64::MAX);
+        for (_, record) in &mut completed {
+            highest = highest.max(*record);
+            *record = highest;
+        }
+        for (_, record) in invoked.iter_mut().rev() {
+            lowest = lowest.min(*record);
+            *record = lowest;
+        }
+        Self { completed, invoked }
+    }
+
+    /// Returns the records between which the record of a call from `from` to `to` must lie.
+    fn around(&self, from: Micros, to: Micros) -> (u64, u64) {
+        let before = self.completed.partition_point(|(at, _)| *at < from).checked_sub(1);
+        let before = before.and_then(|index| self.completed.get(index));
+        let after = self.invoked.get(self.invoked.partition_point(|(at, _)| *at <= to));
+        (before.map_or(0, |search| search.1), after.map_or(u64::MAX, |search| search.1))
+    }
+}
+
+/// Matches each acknowledged command with a record that was written during its call. The history
+/// lacks the commands' request IDs, but one client sends them all, one at a time.
+fn check_records(history: &History<'_>, records: &[&Audit], result: &mut CheckResult) {
+    let mut unmatched: BTreeMap<&str, BTreeSet<u64>> = BTreeMap::new();
+    for record in records.iter().filter(|record| is_life_cycle_action(&record.action)) {
+        // A proposal of a change that is already pending is recorded as repeated.
+        if matches!(record.outcome.as_str(), "ok" | "repeated") {
+            unmatched.entry(record.action.as_str()).or_default().insert(record.sequence);
+        }
+    }
+    let searches = Searches::new(history);
+    for call in &history.calls {
+        let (Call::LifeCycle { command }, Some((end, Reply::LifeCycle { pending }))) =
+            (call.call, call.ok())
+        else {
+            continue;
+        };
+        let action = if *pending { "change-propose" } else { command.action() };
+        let (before, after) = searches.around(call.at, end);
+        let candidates = unmatched.entry(action).or_default();
+        let next = candidates.range(before.saturating_add(1)..).next().copied();
+        let is_matched = next.is_some_and(|next| next < after && candidates.remove(&next));
+        result.require(is_matched, &[call.op], || {
+            format!("{command:?} was acknowledged, and has no {action} record of its own")
+        });
+    }
+}
+
+/// Checks that the record of each approval directly follows that of the command that it released.
+fn check_approvals(records: &[&Audit], result: &mut CheckResult) {
+    for (released, approval) in records.iter().zip(records.iter().skip(1)) {
+        if approval.action == "change-approve" && approval.outcome == "ok" {
+            let is_applied = released.outcome == "ok"
+                && APPROVED_ACTIONS.contains(&released.action.as_str())
+                && released.device == approval.device;
+            result.require(is_applied, &[], || {
+                format!("the approval in record {} follows no approved command", approval.sequence)
+            });
+        }
+    }
+}
+
+/// Checks that no disclosure succeeds between an acknowledged lost mark and the next attempt to
+/// remove it. The workload never obtains an approval for a disclosure.
+fn check_lost_marks(history: &History<'_>, result: &mut CheckResult) {
+    let devices: BTreeMap<Uuid, Uuid> =
+        history.writes.iter().map(|write| (write.protector, write.device)).collect();
+    // For each lost device, the call that marked it and the time of the acknowledgement.
+    let mut lost: BTreeMap<Uuid, (OpId, Micros)> = BTreeMap::new();
+    let mut refusals = 0_u64;
+    for call in &history.calls {
+        match call.call {
+            Call::LifeCycle { command: LifeCycleCommand::MarkLost(device) } => {
+                lost.extend(call.ok().map(|(end, _)| (*device, (call.op, end))));
+            }
+            Call::LifeCycle { command: LifeCycleCommand::MarkFound(device) } => {
+                lost.remove(device);
+            }
+            Call::Disclose { protector, .. } => {
+                let mark = devices.get(protector).and_then(|device| lost.get(device));
+                let Some((marked, _)) = mark.filter(|(_, since)| *since < call.at) else {
+                    continue;
+                };
+                refusals = refusals.saturating_add(u64::from(call.refused().is_some()));
+                result.require(call.ok().is_none(), &[*marked, call.op], || {
+                    format!("key {protector} of a lost device was disclosed without an approval")
+                });
+            }
+            _ => {}
+        }
+    }
+    result.notes.push(format!("{refusals} disclosures of a lost device's key were refused"));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::testing::{
+        DEVICE, HistoryBuilder, assert_first_violation, at_index, disclose, disclosed, escrow, id,
+        listing, ok, receipt, record, refused, unknown,
+    };
+    use super::super::verdict::Status;
+    use super::*;
+    use crate::history::Outcome;
+
+    const ACTIONS: [&str; 4] = ["device-lost", "change-propose", "device-found", "change-approve"];
+
+    fn send(builder: &mut HistoryBuilder, at: Micros, command: LifeCycleCommand, pending: bool) {
+        builder.call(at, at + 1, Call::LifeCycle { command }, ok(Reply::LifeCycle { pending }));
+    }
+
+    fn list(builder: &mut HistoryBuilder, actions: &[&str]) {
+        let records = (1_u64..).zip(actions).map(|(at, action)| record(at, action, id(0), 0, 0));
+        builder.call(90, 91, Call::AuditList, listing(records.collect()));
+    }
+
+    /// Builds a history in which a device is lost, its key is requested, and it is found.
+    fn lost_and_found(while_lost: Outcome, actions: &[&str]) -> HistoryBuilder {
+        let mut builder = HistoryBuilder::new();
+        builder.call(1, 2, escrow(1, 0), receipt(1, 1, 5));
+        send(&mut builder, 10, LifeCycleCommand::MarkLost(DEVICE), false);
+        builder.call(20, 21, disclose(1, 1), while_lost);
+        send(&mut builder, 30, LifeCycleCommand::MarkFound(DEVICE), true);
+        send(&mut builder, 40, LifeCycleCommand::Approve(1), false);
+        builder.call(50, 51, disclose(1, 1), disclosed(1, 1, 9));
+        list(&mut builder, actions);
+        builder
+    }
+
+    fn checked(builder: &HistoryBuilder) -> CheckResult {
+        check(&History::new(&builder.events))
+    }
+
+    #[test]
+    fn recorded_commands_and_a_refused_disclosure_pass() {
+        let result = checked(&lost_and_found(refused("APPROVAL_REQUIRED"), &ACTIONS));
+        assert_eq!((&result.status, result.checked), (&Status::Held, 5), "{result:?}");
+    }
+
+    #[test]
+    fn disclosure_under_a_lost_mark_is_detected() {
+        let result = checked(&lost_and_found(disclosed(1, 1, 7), &ACTIONS));
+        assert_first_violation(&result, "without an approval");
+    }
+
+    #[test]
+    fn unacknowledged_mark_requires_nothing() {
+        let mut builder = lost_and_found(unknown(), &ACTIONS);
+        let command = LifeCycleCommand::MarkLost(DEVICE);
+        builder.call(60, 61, Call::LifeCycle { command }, unknown());
+        builder.call(70, 71, disclose(1, 1), disclosed(1, 1, 11));
+        assert_eq!(checked(&builder).status, Status::Held);
+    }
+
+    #[test]
+    fn each_missing_record_is_detected() {
+        let words = ["no device-lost", "no change-propose", "no approved", "no change-approve"];
+        for (index, words) in words.into_iter().enumerate() {
+            let mut actions = ACTIONS;
+            actions[index] = "find";
+            assert_first_violation(&checked(&lost_and_found(unknown(), &actions)), words);
+        }
+    }
+
+    #[test]
+    fn two_commands_cannot_share_a_record() {
+        let mut builder = lost_and_found(unknown(), &ACTIONS);
+        send(&mut builder, 60, LifeCycleCommand::MarkLost(DEVICE), false);
+        assert_first_violation(&checked(&builder), "no device-lost record");
+    }
+
+    #[test]
+    fn record_from_before_or_after_the_call_does_not_count() {
+        for (place, is_held) in [(0, false), (2, true), (4, false)] {
+            let mut builder = HistoryBuilder::new();
+            for (at, audit) in [(1, 2), (20, 4)] {
+                let found = Reply::Find { keys: vec![], audit, position: at_index(audit) };
+                let find = Call::Find { request: id(1), query: String::new() };
+                builder.call(at, at + 1, find, ok(found));
+            }
+            send(&mut builder, 10, LifeCycleCommand::Retire(DEVICE), false);
+            let mut actions = ["find"; 5];
+            actions[place] = "device-retire";
+            list(&mut builder, &actions);
+            assert_eq!(checked(&builder).status == Status::Held, is_held, "{place}");
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! The console sessions of systemd-logind.
+//!
+//! logind publishes one file per session, which is what `sd_get_sessions` and `sd_login_monitor`
+//! read and watch. Using the files directly needs neither libsystemd nor a D-Bus connection, and no
+//! process is started when a session changes.
+
+use std::io;
+use std::ops::RangeInclusive;
+use std::path::Path;
+
+use holdfast_core::domain::Timestamp;
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use tokio::net::unix::pipe::Receiver;
+
+use crate::logins::ConsoleSession;
+
+const SESSIONS_DIR: &str = "/run/systemd/sessions";
+/// The files that define `UID_MIN`, in order of precedence.
+const LOGIN_DEFS: [&str; 2] = ["/etc/login.defs", "/usr/etc/login.defs"];
+/// The first UID of a person if login.defs does not define it.
+const DEFAULT_UID_MIN: u32 = 1000;
+/// System accounts above `UID_MIN`: root, systemd's range for greeters, and `nobody`. `UID_MAX` is
+/// not a limit, because directory users have higher UIDs.
+const SYSTEM_UIDS: [RangeInclusive<u32>; 3] = [0..=0, 60_578..=60_705, 65_534..=65_535];
+/// The session classes of a person's login, unlike `greeter`, `background` or `manager`.
+const USER_CLASSES: [&str; 2] = ["user", "user-light"];
+
+/// Returns the sessions of people at a seat of this machine.
+pub(crate) async fn console_sessions() -> io::Result<Vec<ConsoleSession>> {
+    sessions_in(Path::new(SESSIONS_DIR), uid_min()?).map_err(with_context)
+}
+
+fn with_context(error: io::Error) -> io::Error {
+    let what = format!("the sessions of systemd-logind can't be read in {SESSIONS_DIR}: {error}");
+    io::Error::new(error.kind(), what)
+}
+
+/// Returns a file's text, or `None` if the file does not exist.
+fn read_text(path: &Path) -> io::Result<Option<String>> {
+    match std::fs::read(path) {
+        Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(io::Error::new(error.kind(), format!("{}: {error}", path.display()))),
+    }
+}
+
+fn uid_min() -> io::Result<u32> {
+    for path in LOGIN_DEFS {
+        if let Some(uid) = read_text(Path::new(path))?.as_deref().and_then(parse_uid_min) {
+            return Ok(uid);
+        }
+    }
+    Ok(DEFAULT_UID_MIN)
+}
+
+fn parse_uid_min(login_defs: &str) -> Option<u32> {
+    login_defs.lines().rev().find_map(|line| {
+        let mut words = line.split_whitespace();
+        words.next().filter(|name| *name == "UID_MIN").and(words.next())?.parse().ok()
+    })
+}
+
+fn sessions_in(dir: &Path, uid_min: u32) -> io::Result<Vec<ConsoleSession>> {
+    let mut sessions = Vec::new();
+    for entry in std::fs::read_dir(dir)? {
+        let entry = entry?;
+        // Other names are temporary files, and FIFOs, on which a read would block.
+        if entry.file_name().as_encoded_bytes().iter().all(u8::is_ascii_alphanumeric) {
+            // The file is missing if the session has just ended.
+            let text = read_text(&entry.path())?;
+            sessions.extend(text.and_then(|text| console_session(&text, uid_min)));
+        }
+    }
+    Ok(sessions)
+}
+
+/// Parses a session file. Returns `None` unless a person has logged in at a seat: the sessions of
+/// SSH, cron and sudo have no seat.
+fn console_session(text: &str, uid_min: u32) -> Option<ConsoleSession> {
+    let value =
+        |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
+    let uid: u32 = value("UID")?.parse().ok()?;
+    let is_person = uid >= uid_min && !SYSTEM_UIDS.iter().any(|uids| uids.contains(&uid));
+    let is_console = value("SEAT").is_some_and(|seat| !seat.is_empty())
+        && value("REMOTE") != Some("1")
+        && USER_CLASSES.contains(&value("CLASS")?);
+    if !(is_person && is_console) {
+        return None;
+    }
+    let micros = value("REALTIME").and_then(|micros| micros.parse::<u64>().ok());
+    let started = micros.map(|micros| Timestamp::from_millis(micros / 1000));
+    Some(ConsoleSession { user: unquote(value("USER")?).parse().ok()?, started })
+}
+
+/// Removes the quoting that recent versions of logind apply to a value such as `CORP\ivan`.
+fn unquote(value: &str) -> String {
+    let Some(quoted) = value.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) else {
+        return value.to_owned();
+    };
+    let mut chars = quoted.chars();
+    std::iter::from_fn(|| chars.next().and_then(|c| if c == '\\' { chars.next() } else { Some(c) }))
+        .collect()
+}
+
+/// A subscription to changes of logind's sessions. It uses no CPU time while nothing changes.
+pub(crate) struct SessionMonitor(Receiver);
+
+impl SessionMonitor {
+    pub(crate) fn new() -> io::Result<Self> {
+        Self::of(Path::new(SESSIONS_DIR)).map_err(with_context)
+    }
+
+    fn of(dir: &Path) -> io::Result<Self> {
+        let events = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
+        // logind renames each new version of a session file into place.
+        inotify::add_watch(&events, dir, WatchFlags::MOVED_TO | WatchFlags::DELETE)?;
+        // An inotify descriptor is polled and read like a pipe, and `AsyncFd` needs unsafe code.
+        Receiver::from_owned_fd_unchecked(events).map(Self)
+    }
+
+    /// Waits until a session has started, changed or ended.
+    pub(crate) async fn changed(&mut self) -> io::Result<()> {
+        let mut events = [0_u8; 4096];
+        loop {
+            self.0.readable().await?;
+            match self.0.try_read(&mut events) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                read => return read.map(drop),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a panic fails the test")]
+mod tests {
+    use holdfast_core::fs::{FileSystem as _, StdFs};
+
+    use super::*;
+
+    const SESSION: &str = "# This is private data. Do not parse.\nUID=1000\nUSER=ivan\nACTIVE=1\n\
+        REMOTE=0\nTYPE=tty\nCLASS=user\nSEAT=seat0\nTTY=tty2\nREALTIME=1700000000123456\n";
+
+    #[test]
+    fn only_people_at_a_seat_count() {
+        let user = |from: &str, to: &str| {
+            console_session(&SESSION.replace(from, to), 1000).map(|one| one.user.to_string())
+        };
+        let started = console_session(SESSION, 1000).unwrap().started;
+        assert_eq!(started, Some(Timestamp::from_millis(1_700_000_000_123)));
+        assert_eq!(user("=1000", "=1543201107").unwrap(), "ivan");
+        assert_eq!(user("ivan", "ivan@corp.example").unwrap(), r"corp.example\ivan");
+        for name in [r"CORP\ivan", r#""CORP\\ivan""#] {
+            assert_eq!(user("ivan", name).unwrap(), r"CORP\ivan");
+        }
+        for uid in ["=0", "=999", "=60578", "=65534"] {
+            assert_eq!(user("=1000", uid), None, "{uid}");
+        }
+        for (from, to) in [("=user", "=greeter"), ("SEAT=seat0\n", ""), ("REMOTE=0", "REMOTE=1")] {
+            assert_eq!(user(from, to), None, "{from}");
+        }
+        assert_eq!(parse_uid_min("#UID_MIN 1\nSYS_UID_MIN 2\nUID_MIN\t\t 500\n"), Some(500));
+    }
+
+    #[tokio::test]
+    async fn new_session_wakes_the_monitor() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut monitor = SessionMonitor::of(dir.path()).unwrap();
+        for name in ["c1", "c1.ref"] {
+            StdFs.write_atomically(&dir.path().join(name), SESSION.as_bytes()).unwrap();
+        }
+        monitor.changed().await.unwrap();
+        assert_eq!(sessions_in(dir.path(), 1000).unwrap().len(), 1);
+    }
+}

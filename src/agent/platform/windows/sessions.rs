@@ -1,0 +1,69 @@
+//! The user at the console, from WMI.
+
+use std::io;
+use std::time::Duration;
+
+use holdfast_core::domain::User;
+use serde::Deserialize;
+use wmi::{WMIConnection, WMIError};
+
+use super::machine::WMI_TIMEOUT;
+use super::service::session_changed;
+use crate::logins::{ConsoleSession, is_windows_system_account};
+
+/// Interval between observations after a session has changed. WMI names the user only some time
+/// after the logon event.
+const FOLLOW_UP_INTERVAL: Duration = Duration::from_secs(10);
+/// Number of observations that follow the immediate one after a session has changed.
+const FOLLOW_UPS: u32 = 6;
+
+#[derive(Deserialize)]
+#[serde(rename = "Win32_ComputerSystem")]
+struct ComputerSystem {
+    /// The console user as `DOMAIN\name`; `None` if nobody is logged on, or only through Remote
+    /// Desktop.
+    #[serde(rename = "UserName")]
+    user_name: Option<String>,
+}
+
+/// Returns the session of the person at the console, if there is one.
+pub(crate) async fn console_sessions() -> io::Result<Vec<ConsoleSession>> {
+    let asked = tokio::time::timeout(WMI_TIMEOUT, tokio::task::spawn_blocking(ask)).await??;
+    let systems = asked.map_err(|error| {
+        io::Error::other(format!("failed to read the console user from Windows: {error}"))
+    })?;
+    let names = systems.into_iter().filter_map(|system| system.user_name);
+    let users = names.filter_map(|name| name.parse::<User>().ok());
+    let people = users.filter(|user| !is_windows_system_account(user));
+    Ok(people.map(|user| ConsoleSession { user, started: None }).collect())
+}
+
+fn ask() -> Result<Vec<ComputerSystem>, WMIError> {
+    let connection = WMIConnection::new()?;
+    let systems: Vec<ComputerSystem> = connection.query()?;
+    Ok(systems)
+}
+
+/// A subscription to the session events that the service control manager sends to the service.
+pub(crate) struct SessionMonitor {
+    /// The number of observations that remain after the last event.
+    follow_ups: u32,
+}
+
+impl SessionMonitor {
+    pub(crate) fn new() -> io::Result<Self> {
+        Ok(Self { follow_ups: 0 })
+    }
+
+    /// Waits until the console user may have changed.
+    pub(crate) async fn changed(&mut self) -> io::Result<()> {
+        if self.follow_ups > 0 {
+            self.follow_ups -= 1;
+            tokio::time::sleep(FOLLOW_UP_INTERVAL).await;
+        } else {
+            session_changed().await;
+            self.follow_ups = FOLLOW_UPS;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,46 @@
+//! Erasure of a user's personal data.
+
+use holdfast_core::domain::{Actor, User};
+use holdfast_proto::v1;
+use holdfast_proto::v1::erasure_service_client::ErasureServiceClient;
+
+use super::error::ClientError;
+use super::{Client, new_request_id};
+
+impl Client {
+    /// Requests the erasure of the personal data of `user`, who also acted as `logins`.
+    ///
+    /// # Errors
+    /// An accepted request fails with [`ClientError::is_pending`], because it always becomes a
+    /// pending change. The call also fails if the caller is not an administrator, the user or a
+    /// login is unknown, a login still has a role, or no server responds.
+    pub async fn erase_user(
+        &self,
+        user: &User,
+        logins: &[Actor],
+        reason: &str,
+    ) -> Result<(), ClientError> {
+        let message = v1::EraseUserRequest {
+            request_id: new_request_id(),
+            user: Some(v1::User { domain: user.domain().to_owned(), name: user.name().to_owned() }),
+            logins: logins.iter().map(ToString::to_string).collect(),
+            reason: reason.to_owned(),
+        };
+        self.call(&message, |channel, request| async move {
+            ErasureServiceClient::new(channel).erase_user(request).await
+        })
+        .await
+        .map(drop)
+    }
+
+    /// Returns the last 100 erasures with their progress, oldest first.
+    ///
+    /// # Errors
+    /// Fails if the caller is neither an administrator nor an auditor, or no server responds.
+    pub async fn erasures(&self) -> Result<Vec<v1::Erasure>, ClientError> {
+        let answer = self.read(&v1::ListErasuresRequest {}, |channel, request| async move {
+            ErasureServiceClient::new(channel).list_erasures(request).await
+        });
+        Ok(answer.await?.erasures)
+    }
+}

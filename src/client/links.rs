@@ -1,0 +1,64 @@
+//! Links between devices: merges and inherited restrictions.
+
+use holdfast_core::domain::{DeviceId, VolumeId};
+use holdfast_proto::v1;
+use holdfast_proto::v1::device_service_client::DeviceServiceClient;
+
+use super::error::ClientError;
+use super::{Client, new_request_id};
+
+impl Client {
+    /// Merges the device record `old` into the record `new`.
+    ///
+    /// # Errors
+    /// Fails if the caller is not an administrator, a device is unknown or is merged already, or no
+    /// server responds. Under dual control, [`ClientError::is_pending`] may be true.
+    pub async fn merge_device(&self, old: DeviceId, new: DeviceId) -> Result<(), ClientError> {
+        let message = v1::MergeDeviceRequest {
+            request_id: new_request_id(),
+            old_device_id: old.to_string(),
+            new_device_id: new.to_string(),
+        };
+        let answer = self.call(&message, |channel, request| async move {
+            DeviceServiceClient::new(channel).merge_device(request).await
+        });
+        answer.await.map(drop)
+    }
+
+    /// Proposes to undo the merge of the device record `old`.
+    ///
+    /// # Errors
+    /// Fails if the caller is not an administrator, the device is unknown or is not merged, or no
+    /// server responds. Otherwise [`ClientError::is_pending`] is true.
+    pub async fn unmerge_device(&self, old: DeviceId) -> Result<(), ClientError> {
+        let old_device_id = old.to_string();
+        let message = v1::UnmergeDeviceRequest { request_id: new_request_id(), old_device_id };
+        let answer = self.call(&message, |channel, request| async move {
+            DeviceServiceClient::new(channel).unmerge_device(request).await
+        });
+        answer.await.map(drop)
+    }
+
+    /// Proposes to end the restrictions that a device inherits through a volume. Without a device,
+    /// no device inherits through the volume any more.
+    ///
+    /// # Errors
+    /// Fails if the caller is not an administrator, nothing is inherited through the volume, or no
+    /// server responds. Otherwise [`ClientError::is_pending`] is true.
+    pub async fn end_inheritance(
+        &self,
+        volume: VolumeId,
+        device: Option<DeviceId>,
+    ) -> Result<(), ClientError> {
+        let message = v1::EndInheritanceRequest {
+            request_id: new_request_id(),
+            volume_id: volume.to_string(),
+            device_id: device.map(|device| device.to_string()).unwrap_or_default(),
+            all_devices: device.is_none(),
+        };
+        let answer = self.call(&message, |channel, request| async move {
+            DeviceServiceClient::new(channel).end_inheritance(request).await
+        });
+        answer.await.map(drop)
+    }
+}

@@ -1,0 +1,74 @@
+//! The users of a device's installations.
+
+use holdfast_core::domain::{DeviceId, User};
+use holdfast_proto::v1;
+use holdfast_proto::v1::device_service_client::DeviceServiceClient;
+
+use super::error::ClientError;
+use super::{Client, new_request_id, wire};
+
+impl Client {
+    /// Returns the installations of a device with their users, the current installation first.
+    ///
+    /// # Errors
+    /// Fails if the device is unknown or outside the caller's scope, or no server responds.
+    pub async fn device_users(
+        &self,
+        device: DeviceId,
+    ) -> Result<Vec<v1::Installation>, ClientError> {
+        let message = v1::ListDeviceUsersRequest { device_id: device.to_string() };
+        self.call(&message, |channel, request| async move {
+            DeviceServiceClient::new(channel).list_device_users(request).await
+        })
+        .await
+        .map(|response| response.installations)
+    }
+
+    /// Proposes to assign a user to an installation. Returns false if the user is assigned already.
+    ///
+    /// # Errors
+    /// Fails if the caller is not an administrator, the installation is unknown, or no server
+    /// responds. Otherwise [`ClientError::is_pending`] is true for a new assignment.
+    pub async fn assign_user(
+        &self,
+        device: DeviceId,
+        installation: &str,
+        user: &User,
+    ) -> Result<bool, ClientError> {
+        let message = v1::AssignUserRequest {
+            request_id: new_request_id(),
+            device_id: device.to_string(),
+            installation_id: installation.to_owned(),
+            user: Some(wire::user(user)),
+        };
+        self.call(&message, |channel, request| async move {
+            DeviceServiceClient::new(channel).assign_user(request).await
+        })
+        .await
+        .map(|response| response.changed)
+    }
+
+    /// Removes a user from an installation. Returns false if the user was removed already.
+    ///
+    /// # Errors
+    /// Fails if the caller is not an administrator, the installation is unknown, or no server
+    /// responds. Also fails if the installation has no such user.
+    pub async fn remove_user(
+        &self,
+        device: DeviceId,
+        installation: &str,
+        user: &User,
+    ) -> Result<bool, ClientError> {
+        let message = v1::RemoveUserRequest {
+            request_id: new_request_id(),
+            device_id: device.to_string(),
+            installation_id: installation.to_owned(),
+            user: Some(wire::user(user)),
+        };
+        self.call(&message, |channel, request| async move {
+            DeviceServiceClient::new(channel).remove_user(request).await
+        })
+        .await
+        .map(|response| response.changed)
+    }
+}

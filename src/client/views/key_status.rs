@@ -1,0 +1,103 @@
+//! Output types and warnings for the status of a key, and for keys that are missing.
+
+use holdfast_core::domain::{KeyStatus, KeyVersion, Timestamp};
+use holdfast_proto::v1;
+use serde::Serialize;
+
+use super::KeyView;
+use crate::console::time;
+
+/// Returns the display name of a protobuf key status, such as `verified`, or a dash if there is no
+/// key.
+pub(super) fn key_status(status: i32) -> &'static str {
+    match v1::KeyStatus::try_from(status) {
+        Ok(v1::KeyStatus::Verified) => KeyStatus::Verified(Timestamp::default()),
+        Ok(v1::KeyStatus::NotVerified) => KeyStatus::NotVerified,
+        Ok(v1::KeyStatus::Superseded) => KeyStatus::Superseded,
+        Ok(v1::KeyStatus::NotOnVolume) => KeyStatus::NotOnVolume,
+        Ok(v1::KeyStatus::Imported) => KeyStatus::Imported,
+        Ok(v1::KeyStatus::Unspecified) | Err(_) => return "-",
+    }
+    .as_str()
+}
+
+/// Formats a key's status with the time of its verification and a due rotation, if there are any.
+pub(super) fn status_in_words(status: &str, verified_at_ms: u64, rotation_due: bool) -> String {
+    let at = if verified_at_ms == 0 { String::new() } else { format!(" {}", time(verified_at_ms)) };
+    format!("{status}{at}{}", if rotation_due { ", rotation-due" } else { "" })
+}
+
+impl KeyView {
+    /// Returns the key's status for display, such as `not-verified, rotation-due`.
+    pub fn status_in_words(&self) -> String {
+        status_in_words(self.status, self.verified_at_ms, self.rotation_due)
+    }
+
+    /// Returns true if a newer key has been escrowed.
+    pub fn is_superseded(&self) -> bool {
+        self.status == KeyStatus::Superseded.as_str()
+    }
+
+    /// Returns true if the key's volume may have a newer key. An imported key can be on its volume
+    /// next to the agent's own.
+    pub fn is_older(&self) -> bool {
+        self.is_superseded() || self.version == KeyVersion::IMPORTED.get()
+    }
+
+    /// Returns true if the agent has reported that the key is not on its volume.
+    pub fn is_not_on_volume(&self) -> bool {
+        self.status == KeyStatus::NotOnVolume.as_str()
+    }
+
+    /// Returns why the key will probably not unlock the device, and what to do; `None` if nothing
+    /// suggests that.
+    pub fn status_warning(&self) -> Option<&'static str> {
+        if self.is_not_on_volume() {
+            Some(
+                "This key will probably not unlock the disk: the device has reported that it is no longer on the volume. Try another key of the device or the user's own passphrase, and tell an administrator.",
+            )
+        } else if self.is_superseded() && self.version == KeyVersion::IMPORTED.get() {
+            Some(
+                "This key was imported, and the device has escrowed a newer key since. Use the newest key of the device, unless the locked screen shows this id or the key is for another drive.",
+            )
+        } else if self.is_superseded() {
+            Some(
+                "This key will probably not unlock the disk: a newer key has replaced it. Use the newest key of the device, unless the locked screen shows this id or the disk was restored from a backup.",
+            )
+        } else if self.volume_gone {
+            Some(
+                "The device's latest report does not list this key's volume, which was reformatted or is disconnected. If the device was reinstalled, use its newest key.",
+            )
+        } else {
+            None
+        }
+    }
+}
+
+/// The output form of a recovery key that a device has reported, but that is not stored.
+#[derive(Debug, Clone, Serialize)]
+pub struct MissingKeyView {
+    pub protector_id: String,
+    pub device_id: String,
+    pub host_name: String,
+    pub mount_point: String,
+}
+
+impl MissingKeyView {
+    /// Returns the explanation for the help desk, which names the device and the next step.
+    pub fn in_words(&self) -> String {
+        let Self { protector_id, device_id, host_name, mount_point } = self;
+        let name = if host_name.is_empty() { "A device" } else { host_name };
+        let volume = if mount_point.is_empty() { "a volume" } else { mount_point };
+        format!(
+            "{name} ({device_id}) has reported key {protector_id} on {volume}, but the key is missing: it was never escrowed, or a restore has lost it. Try another key of the device, and tell an administrator."
+        )
+    }
+}
+
+impl From<v1::MissingKey> for MissingKeyView {
+    fn from(key: v1::MissingKey) -> Self {
+        let v1::MissingKey { protector_id, device_id, host_name, mount_point } = key;
+        Self { protector_id, device_id, host_name, mount_point }
+    }
+}

@@ -1,0 +1,51 @@
+//! Proof that a device holds the private key of an expired certificate, which TLS rejects.
+//!
+//! The device signs the certificate's fingerprint and the request for its successor. A replayed
+//! proof therefore obtains only a certificate for a key that the device itself has generated.
+
+use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
+
+use crate::domain::Fingerprint;
+
+use super::Leaf;
+
+/// The domain separation label of the signed statement.
+const LABEL: &[u8] = b"holdfast expired renewal v1\0";
+
+/// Returns the bytes that a device signs to renew an expired certificate with this CSR.
+pub(super) fn renewal_statement(expired: Fingerprint, csr: &[u8]) -> Vec<u8> {
+    [LABEL, expired.as_bytes().as_slice(), csr].concat()
+}
+
+/// Returns the fields of a DER certificate if its private key has signed the renewal with this CSR,
+/// and `None` otherwise. Neither the certificate's issuer nor its validity period is checked.
+pub fn verify_renewal(certificate: &[u8], csr: &[u8], signature: &[u8]) -> Option<Leaf> {
+    let leaf = Leaf::read(certificate).ok()?;
+    let statement = renewal_statement(Fingerprint::of(certificate), csr);
+    let key = UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, leaf.public_key);
+    key.verify(&statement, signature).is_ok().then_some(leaf)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::crypto::DeviceKey;
+    use crate::crypto::testing::{CertificateSpec, DEVICE, TestCa};
+    use crate::domain::Actor;
+
+    #[test]
+    fn renewal_proof_binds_the_key_the_certificate_and_the_request() {
+        let spec = CertificateSpec::actor(&Actor::Agent(DEVICE)).expired();
+        let issued = TestCa::new("agent").issue(&spec);
+        let (key, der) =
+            (DeviceKey::from_pem(issued.pem().as_bytes()).unwrap(), &issued.certificate);
+        let signature = key.sign_renewal(Fingerprint::of(der), b"csr").unwrap();
+        assert!(verify_renewal(der, b"csr", &signature).is_some());
+        assert!(verify_renewal(der, b"another csr", &signature).is_none());
+        let other_certificate = key.sign_renewal(Fingerprint::of(b"other"), b"csr").unwrap();
+        let other_key = DeviceKey::generate().unwrap().sign_renewal(Fingerprint::of(der), b"csr");
+        for bad in [other_certificate, other_key.unwrap(), Vec::new()] {
+            assert!(verify_renewal(der, b"csr", &bad).is_none());
+        }
+    }
+}

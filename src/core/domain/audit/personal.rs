@@ -1,0 +1,185 @@
+//! The personal parts of an audit record, and their erasure.
+//!
+//! The hash chain covers a salted digest of each part instead of its fields. Erasing a part removes
+//! its fields and its salt and keeps the digest, so the record's hash does not change. Without the
+//! salt, the digest cannot be used to test a guess of the fields.
+
+use std::str::FromStr;
+
+use sha2::{Digest as _, Sha256};
+
+use crate::domain::{Actor, FieldError};
+
+/// 128 random bits that make a digest of guessable fields unguessable.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Salt(pub [u8; 16]);
+
+impl Salt {
+    /// Derives the salt of one part of the audit record `sequence` from the salt of a command. The
+    /// derivation is one-way, so a salt that is kept reveals nothing about one that was erased.
+    pub fn derive(&self, sequence: u64, part: PersonalPart) -> Self {
+        let hash = Sha256::new()
+            .chain_update(b"holdfast audit salt v1\0")
+            .chain_update(self.0)
+            .chain_update(sequence.to_be_bytes())
+            .chain_update(part.as_str())
+            .finalize();
+        let mut salt = Self::default();
+        salt.0.iter_mut().zip(hash).for_each(|(byte, hashed)| *byte = hashed);
+        salt
+    }
+}
+
+/// A group of an audit record's fields that is erased as a whole.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PersonalPart {
+    /// Who made the request: the actor and the client address.
+    Caller,
+    /// Whom the request concerned: the user, host name, reason text, ticket and detail.
+    Subject,
+}
+
+impl PersonalPart {
+    /// Both parts, in the order in which they are hashed.
+    pub const ALL: [Self; 2] = [Self::Caller, Self::Subject];
+
+    /// Returns `caller` or `subject`.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Caller => "caller",
+            Self::Subject => "subject",
+        }
+    }
+}
+
+/// What an audit record keeps so that the digest of a personal part can be determined.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Commitment {
+    /// The part's fields are present, and are hashed with this salt.
+    Salted(Salt),
+    /// The part's fields and its salt were erased.
+    Erased {
+        /// The digest that the fields and the salt had.
+        digest: [u8; 32],
+        /// Sequence number of the `erasure` record that lists this part.
+        by: u64,
+    },
+}
+
+impl Commitment {
+    /// Creates a commitment from its three encoded fields: either a salt alone, or a digest and the
+    /// sequence number of an `erasure` record.
+    ///
+    /// # Errors
+    /// Fails for any other combination, and names `field`.
+    pub fn from_fields(
+        field: &'static str,
+        salt: &[u8],
+        digest: &[u8],
+        erased_by: u64,
+    ) -> Result<Self, FieldError> {
+        match (salt.try_into(), digest.try_into()) {
+            (Ok(salt), _) if digest.is_empty() && erased_by == 0 => Ok(Self::Salted(Salt(salt))),
+            (_, Ok(digest)) if salt.is_empty() && erased_by > 0 => {
+                Ok(Self::Erased { digest, by: erased_by })
+            }
+            _ => Err(FieldError::new(
+                field,
+                "must have a salt of 16 bytes, or a digest of 32 bytes and erased_by",
+            )),
+        }
+    }
+
+    /// Returns the salt, the digest and the sequence number of the `erasure` record. Those that do
+    /// not apply are empty or 0.
+    pub const fn fields(&self) -> (&[u8], &[u8], u64) {
+        match self {
+            Self::Salted(salt) => (&salt.0, &[], 0),
+            Self::Erased { digest, by } => (&[], digest, *by),
+        }
+    }
+
+    /// Returns true if the part was erased.
+    pub const fn is_erased(&self) -> bool {
+        matches!(self, Self::Erased { .. })
+    }
+}
+
+impl Default for Commitment {
+    fn default() -> Self {
+        Self::Salted(Salt::default())
+    }
+}
+
+/// The parts of earlier audit records that an `erasure` record has erased. Both lists are empty in
+/// every other record.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct ErasedParts {
+    /// The sequence numbers of the records whose caller was erased, ascending.
+    pub callers: Vec<u64>,
+    /// The sequence numbers of the records whose subject was erased, ascending.
+    pub subjects: Vec<u64>,
+}
+
+impl ErasedParts {
+    /// Returns the sequence numbers of the records of which `part` was erased.
+    pub fn of(&self, part: PersonalPart) -> &[u64] {
+        match part {
+            PersonalPart::Caller => &self.callers,
+            PersonalPart::Subject => &self.subjects,
+        }
+    }
+}
+
+/// The kind of an audit record's caller. It identifies nobody, so it outlasts an erasure.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum CallerKind {
+    /// The command could not be decoded.
+    #[default]
+    Unknown,
+    /// A server of the cluster.
+    Node,
+    /// The agent of a device.
+    Agent,
+    /// A person with an operator certificate.
+    Operator,
+    /// A person who logged in through an OIDC provider.
+    Oidc,
+    /// A person who logged in through an OIDC provider and requested their own device's key.
+    SelfService,
+}
+
+impl CallerKind {
+    /// Returns the kind of `actor`, for any request other than self-service.
+    pub const fn of(actor: &Actor) -> Self {
+        match actor {
+            Actor::Node(_) => Self::Node,
+            Actor::Agent(_) => Self::Agent,
+            Actor::Operator(_) => Self::Operator,
+            Actor::Oidc(_) => Self::Oidc,
+        }
+    }
+
+    /// Returns the kind's name as it appears in audit records.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Unknown => "unknown",
+            Self::Node => "node",
+            Self::Agent => "agent",
+            Self::Operator => "operator",
+            Self::Oidc => "oidc",
+            Self::SelfService => "self-service",
+        }
+    }
+}
+
+impl FromStr for CallerKind {
+    type Err = FieldError;
+
+    fn from_str(text: &str) -> Result<Self, FieldError> {
+        [Self::Unknown, Self::Node, Self::Agent, Self::Operator, Self::Oidc, Self::SelfService]
+            .into_iter()
+            .find(|kind| kind.as_str() == text)
+            .ok_or_else(|| FieldError::new("caller_kind", "is not the name of a kind of caller"))
+    }
+}

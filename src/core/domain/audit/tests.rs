@@ -1,0 +1,213 @@
+//! Tests of the audit record's hash, and of erasure.
+
+use super::*;
+
+/// Returns the three test vectors of `docs/reference/formats-audit.md`.
+fn vectors() -> [AuditRecord; 3] {
+    let first = AuditRecord {
+        sequence: 1,
+        time: Timestamp::from_millis(1_700_000_000_000),
+        log_term: 1,
+        log_index: 3,
+        count: 1,
+        actor: Some("operator/alice".parse().unwrap()),
+        action: AuditAction::Bootstrap,
+        outcome: AuditOutcome::Ok,
+        request_id: Some("00000000-0000-0000-0000-000000000001".parse().unwrap()),
+        device: None,
+        volume: None,
+        protector: None,
+        version: KeyVersion::NONE,
+        reason: None,
+        user: None,
+        ticket: Text::default(),
+        detail: Text::free("detail", "first administrator alice").unwrap(),
+        address: None,
+        caller_kind: CallerKind::Operator,
+        host_name: Text::default(),
+        caller: Commitment::Salted(Salt([0x11; 16])),
+        subject: Commitment::Salted(Salt([0x12; 16])),
+        erased: ErasedParts::default(),
+        previous_hash: [0; 32],
+    };
+    let second = AuditRecord {
+        sequence: 2,
+        time: Timestamp::from_millis(1_700_000_060_000),
+        log_term: 1,
+        log_index: 9,
+        count: 1,
+        actor: Some("operator/bob".parse().unwrap()),
+        action: AuditAction::Disclose,
+        outcome: AuditOutcome::Ok,
+        request_id: Some("00000000-0000-0000-0000-000000000002".parse().unwrap()),
+        device: Some("8c9d0e1f-2a3b-4c5d-6e7f-8091a2b3c4d5".parse().unwrap()),
+        volume: Some("0b5a7c3e-1d2f-4a6b-8c9d-0e1f2a3b4c5d".parse().unwrap()),
+        protector: Some("1854c11f-6b44-08b0-91db-121a2fbf9ac0".parse().unwrap()),
+        version: KeyVersion::new(4),
+        reason: Some(Reason::new("LOST_PIN", "").unwrap()),
+        user: Some(User::new("CORP", "eve").unwrap()),
+        ticket: Text::name("ticket", "INC-7").unwrap(),
+        detail: Text::default(),
+        address: Some("192.0.2.7".parse().unwrap()),
+        caller_kind: CallerKind::Operator,
+        host_name: Text::name("host_name", "PC-7").unwrap(),
+        caller: Commitment::Salted(Salt([0x21; 16])),
+        subject: Commitment::Salted(Salt([0x22; 16])),
+        erased: ErasedParts::default(),
+        previous_hash: first.hash(),
+    };
+    let third = AuditRecord {
+        sequence: 3,
+        time: Timestamp::from_millis(1_700_000_120_000),
+        log_index: 12,
+        actor: Some("node/1".parse().unwrap()),
+        caller_kind: CallerKind::Node,
+        action: AuditAction::Erasure,
+        request_id: Some("00000000-0000-0000-0000-000000000003".parse().unwrap()),
+        detail: Text::default(),
+        caller: Commitment::Salted(Salt([0x31; 16])),
+        subject: Commitment::Salted(Salt([0x32; 16])),
+        erased: ErasedParts { callers: Vec::new(), subjects: vec![2] },
+        previous_hash: second.hash(),
+        ..first.clone()
+    };
+    [first, second, third]
+}
+
+#[test]
+fn documented_test_vectors_match_the_canonical_bytes_and_hashes() {
+    let documentation = include_str!("../../../../docs/reference/formats-audit.md");
+    let packed: String = documentation.split_whitespace().collect();
+    for record in vectors() {
+        let canonical = hex::encode(record.canonical());
+        assert!(packed.contains(&canonical), "canonical {}: {canonical}", record.sequence);
+        let hash = hex::encode(record.hash());
+        assert!(packed.contains(&hash), "hash {}: {hash}", record.sequence);
+    }
+}
+
+#[test]
+fn every_field_is_part_of_the_hash() {
+    let [_, record, _] = vectors();
+    let id: RequestId = "00000000-0000-0000-0000-000000000009".parse().unwrap();
+    let changes: [fn(&mut AuditRecord); 24] = [
+        |r| r.sequence = 3,
+        |r| r.time = Timestamp::from_millis(1),
+        |r| r.log_term = 2,
+        |r| r.log_index = 1,
+        |r| r.count = 2,
+        |r| r.actor = None,
+        |r| r.action = AuditAction::Find,
+        |r| r.outcome = AuditOutcome::Repeated,
+        |r| r.device = None,
+        |r| r.volume = None,
+        |r| r.protector = None,
+        |r| r.version = KeyVersion::new(5),
+        |r| r.reason = None,
+        |r| r.user = None,
+        |r| r.ticket = Text::default(),
+        |r| r.previous_hash = [1; 32],
+        |r| r.address = None,
+        |r| r.host_name = Text::default(),
+        |r| r.reason = Some(Reason::new("LOST_PIN", "again").unwrap()),
+        |r| r.caller_kind = CallerKind::SelfService,
+        |r| r.caller = Commitment::default(),
+        |r| r.subject = Commitment::default(),
+        |r| r.erased.callers.push(1),
+        |r| r.erased.subjects.push(1),
+    ];
+    let mut seen = std::collections::BTreeSet::from([record.hash()]);
+    for change in changes {
+        let mut other = record.clone();
+        change(&mut other);
+        assert!(seen.insert(other.hash()), "{other:?}");
+    }
+    let mut other = AuditRecord { request_id: Some(id), ..record.clone() };
+    assert!(seen.insert(other.hash()));
+    other = record;
+    other.detail = Text::free("detail", "x").unwrap();
+    assert!(seen.insert(other.hash()));
+    for address in ["192.0.2.8", "2001:db8::7"] {
+        other.address = Some(address.parse().unwrap());
+        assert!(seen.insert(other.hash()));
+    }
+}
+
+#[test]
+fn moving_text_between_adjacent_fields_changes_the_canonical_bytes() {
+    let [record, ..] = vectors();
+    let ticket = AuditRecord { ticket: record.detail.clone(), ..record.clone() };
+    let moved = AuditRecord { detail: Text::default(), ..ticket };
+    assert_ne!(moved.canonical(), record.canonical());
+    assert_eq!(moved.canonical().len(), record.canonical().len());
+}
+
+#[test]
+fn names_of_actions_and_outcomes_round_trip() {
+    for action in AuditAction::ALL {
+        assert_eq!(action.as_str().parse(), Ok(action));
+    }
+    for text in ["ok", "repeated", "NOT_GRANTED"] {
+        assert_eq!(AuditOutcome::from(text).as_str(), text);
+    }
+    assert!("disclosed".parse::<AuditAction>().is_err());
+}
+
+/// Returns the number of erased records and the awaited `erasure` record, or the first fault.
+fn verify(records: &[AuditRecord]) -> Result<(u64, Option<u64>), ChainError> {
+    verify_chain(AuditPosition::default(), records)?;
+    let mut erasures = ErasureVerifier::default();
+    records.iter().try_for_each(|record| erasures.verify_next(record))?;
+    Ok((erasures.erased(), erasures.awaited()))
+}
+
+#[test]
+fn erasing_a_part_keeps_the_hash_and_the_other_part() {
+    let [_, mut record, _] = vectors();
+    record.reason = Some(Reason::new("OTHER", "eve called").unwrap());
+    let (mut erased, hash) = (record.clone(), record.hash());
+    erased.erase(PersonalPart::Subject, 3);
+    assert_eq!((erased.hash(), &erased.actor, &erased.user), (hash, &record.actor, &None));
+    assert_eq!(erased.reason.as_ref().map(|r| (r.code(), r.text())), Some(("OTHER", "")));
+    erased.erase(PersonalPart::Caller, 3);
+    assert_eq!((erased.hash(), erased.caller_kind), (hash, CallerKind::Operator));
+    let left = format!("{erased:?}");
+    for personal in ["eve", "bob", "192.0.2.7", "PC-7", "INC-7", "Salt"] {
+        assert!(!left.contains(personal), "{personal}: {left}");
+    }
+}
+
+#[test]
+fn an_erased_part_must_be_listed_by_the_erasure_record_that_it_names() {
+    let erase = |index: usize, part, by| {
+        let mut records = vectors();
+        records[index].erase(part, by);
+        verify(&records)
+    };
+    assert_eq!(verify(&vectors()), Ok((0, None)));
+    assert_eq!(erase(1, PersonalPart::Subject, 3), Ok((1, None)));
+    assert_eq!(erase(1, PersonalPart::Caller, 9), Ok((1, Some(9))));
+    let unlisted = |sequence, by| Err(ChainError { sequence, what: ChainFault::Unlisted(by) });
+    assert_eq!(erase(1, PersonalPart::Caller, 3), unlisted(2, 3));
+    assert_eq!(erase(0, PersonalPart::Subject, 3), unlisted(1, 3));
+    assert_eq!(erase(0, PersonalPart::Subject, 2), unlisted(1, 2));
+    assert_eq!(erase(1, PersonalPart::Subject, 1), unlisted(2, 1));
+}
+
+#[test]
+fn a_field_cannot_be_forged_in_an_erased_part() {
+    let mut records = vectors();
+    records[1].erase(PersonalPart::Subject, 3);
+    records[1].user = Some(User::new("CORP", "mallory").unwrap());
+    assert_eq!(verify(&records), Err(ChainError { sequence: 2, what: ChainFault::ErasedField }));
+}
+
+#[test]
+fn every_part_of_every_record_has_its_own_salt() {
+    let mut seen = std::collections::BTreeSet::new();
+    for (command, sequence) in [(1, 1), (1, 2), (2, 1)] {
+        for part in PersonalPart::ALL {
+            assert!(seen.insert(Salt([command; 16]).derive(sequence, part).0));
+        }
+    }
+}

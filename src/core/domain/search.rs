@@ -1,0 +1,171 @@
+//! The text by which a person searches for a device or a key, and the rules for matching it.
+
+use std::fmt;
+
+use super::{FieldError, KeyIdPrefix, ProtectorId, Text, VolumeId};
+
+/// The prefix of the name under which a Linux boot prompt shows a LUKS UUID.
+const LUKS_PREFIX: &str = "luks-";
+/// The characters of BitLocker's and snapd's recovery keys, and those of systemd's.
+const KEY_ALPHABETS: [&str; 2] = ["0123456789", "cbdefghijklnrtuv"];
+/// The number of digits of a UUID. Every recovery key has more.
+const UUID_DIGITS: usize = 32;
+
+/// The attribute by which a search found a device.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MatchKind {
+    HostName,
+    SerialNumber,
+    /// The id of one of the device's volumes: a LUKS UUID or a BitLocker volume GUID.
+    VolumeId,
+    /// A host name that the device reported before its current one.
+    FormerHostName,
+}
+
+/// A search term: a key id, a volume id, a host name or a serial number. One term can be several of
+/// these. Case is ignored.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SearchTerm(Text);
+
+impl SearchTerm {
+    /// Validates a search term, and removes the whitespace around it.
+    ///
+    /// # Errors
+    /// Fails if the term is empty, is not a valid [name](Text::name), or resembles a recovery key.
+    /// Searches are audited, so a key that is pasted by mistake must not be accepted.
+    pub fn new(field: &'static str, text: &str) -> Result<Self, FieldError> {
+        let text = Text::name(field, text.trim())?;
+        if text.is_empty() {
+            return Err(FieldError::new(field, "must not be empty"));
+        }
+        // The characters are counted, because a key may be mistyped or pasted with other text.
+        let lower = text.as_str().to_lowercase();
+        let longest_run = |alphabet: &str| {
+            let runs = lower.split(|c: char| c.is_alphanumeric() && !alphabet.contains(c));
+            runs.map(|run| run.chars().filter(|c| alphabet.contains(*c)).count()).max()
+        };
+        if KEY_ALPHABETS.into_iter().any(|alphabet| longest_run(alphabet) > Some(UUID_DIGITS)) {
+            let what = "looks like a recovery key, which must stay secret; search for the key's id";
+            return Err(FieldError::new(field, what));
+        }
+        Ok(Self(text))
+    }
+
+    /// Returns the term as a whole key id, if it has that form.
+    pub fn key_id(&self) -> Option<ProtectorId> {
+        bare(self.0.as_str()).parse().ok()
+    }
+
+    /// Returns the term as the first eight digits of a key id, if it has that form.
+    pub fn key_id_prefix(&self) -> Option<KeyIdPrefix> {
+        bare(self.0.as_str()).parse().ok()
+    }
+
+    /// Returns the 16 bytes of a volume id, or the first 4, if the term has that form with or
+    /// without `luks-` before it.
+    pub fn volume_id_bytes(&self) -> Option<Vec<u8>> {
+        let text = bare(self.0.as_str());
+        let id = text.strip_prefix(LUKS_PREFIX).unwrap_or(&text);
+        let whole = id.parse::<VolumeId>().ok().map(|id| id.as_bytes().to_vec());
+        whole.or_else(|| id.parse::<KeyIdPrefix>().ok().map(|prefix| prefix.as_bytes().to_vec()))
+    }
+
+    /// Returns true if the term is this serial number.
+    pub fn matches_serial_number(&self, serial_number: &Text) -> bool {
+        self.0.as_str().eq_ignore_ascii_case(serial_number.as_str())
+    }
+
+    /// Returns true if the term is this host name, by the rule of [`host_name_matches`].
+    pub fn matches_host_name(&self, host_name: &Text) -> bool {
+        host_name_matches(host_name.as_str(), self.0.as_str())
+    }
+
+    pub fn as_str(&self) -> &str {
+        self.0.as_str()
+    }
+}
+
+impl fmt::Display for SearchTerm {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// Returns an id without the braces and whitespace with which people copy it, in lower case.
+fn bare(text: &str) -> String {
+    let kept = text.chars().filter(|c| !c.is_whitespace() && !"{}".contains(*c));
+    kept.map(|c| c.to_ascii_lowercase()).collect()
+}
+
+/// Returns true if two host names can name the same machine. Case is ignored, and so is the domain
+/// if only one of the names has one.
+pub fn host_name_matches(one: &str, other: &str) -> bool {
+    let (one, other) = (one.to_lowercase(), other.to_lowercase());
+    let is_short_form = |short: &str, full: &str| {
+        !short.is_empty() && full.split_once('.').is_some_and(|(first, _)| first == short)
+    };
+    one == other || is_short_form(&one, &other) || is_short_form(&other, &one)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ID: &str = "1854c11f-6b44-08b0-91db-121a2fbf9ac0";
+
+    fn term(text: &str) -> SearchTerm {
+        SearchTerm::new("term", text).unwrap()
+    }
+
+    #[test]
+    fn key_id_is_parsed_as_copied_and_other_text_is_a_name() {
+        for text in ["1854c11f", " 1854C11F ", "{1854C11F}"] {
+            assert_eq!(term(text).key_id_prefix(), "1854c11f".parse().ok(), "{text}");
+        }
+        for text in ["{1854C11F-6B44-08B0-91DB-121A2FBF9AC0}", "1854c11f6b4408b0 91db121a2fbf9ac0"]
+        {
+            assert_eq!(term(text).key_id(), ID.parse().ok(), "{text}");
+        }
+        for name in ["PC-123", "alice", "1854c1", "CORP\\alice", "luks-1854c11f"] {
+            assert_eq!((term(name).key_id(), term(name).key_id_prefix()), (None, None), "{name}");
+        }
+    }
+
+    #[test]
+    fn volume_matches_in_every_form_that_a_boot_prompt_shows() {
+        let volume: VolumeId = ID.parse().unwrap();
+        for text in [ID, "1854C11F", &format!("luks-{ID}"), "LUKS-1854c11f", &ID.replace('-', "")] {
+            assert!(
+                volume.as_bytes().starts_with(&term(text).volume_id_bytes().unwrap()),
+                "{text}"
+            );
+        }
+        for text in ["1854c11", "luks-", "pc-1854c11f"] {
+            assert_eq!(term(text).volume_id_bytes(), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn short_and_fully_qualified_names_match_in_either_direction() {
+        for (one, other) in [("BÜRO-1", "büro-1.corp.example"), ("pc.Corp", "PC.corp")] {
+            assert!(host_name_matches(one, other) && host_name_matches(other, one));
+        }
+        for (one, other) in [("pc.a.example", "pc.b.example"), ("pc", "pc-1"), ("", ".corp")] {
+            assert!(!host_name_matches(one, other) && !host_name_matches(other, one));
+        }
+    }
+
+    #[test]
+    fn recovery_key_is_refused_as_a_search_term_and_is_not_repeated() {
+        let systemd = ["cbdefghi"; 8].join("-");
+        let pasted = format!("Recovery key: {}", ["123456"; 8].join(" "));
+        for text in [&["123456"; 8].join("-"), &["61665"; 8].join("-"), &systemd, &pasted] {
+            let error = SearchTerm::new("term", text).unwrap_err().to_string();
+            assert!(error.contains("recovery key") && !error.contains("123456"), "{error}");
+        }
+        for text in ["", " ", "a\u{1b}b", &"z".repeat(257)] {
+            assert_eq!(SearchTerm::new("term", text).unwrap_err().field, "term");
+        }
+        term("12345678-1234-5678-9012-345678901234");
+    }
+}

@@ -1,0 +1,234 @@
+//! The rule that decides whether two user names belong to one person, and the setting that decides
+//! which users have self-service. See `docs/operate/users.md`.
+
+use std::fmt;
+use std::str::FromStr;
+
+use super::{FieldError, User, limits};
+
+/// The setting `self-service-users`: which users of an installation may obtain its keys.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum SelfServiceUsers {
+    /// The assigned users if there are any, otherwise the configured users, otherwise the primary
+    /// user.
+    #[default]
+    Primary,
+    /// The assigned and the configured users, and everyone who logged in at the console within
+    /// [`limits::RECENT_LOGIN_DAYS`].
+    Recent,
+}
+
+impl fmt::Display for SelfServiceUsers {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Primary => "primary",
+            Self::Recent => "recent",
+        })
+    }
+}
+
+impl FromStr for SelfServiceUsers {
+    type Err = FieldError;
+
+    fn from_str(text: &str) -> Result<Self, FieldError> {
+        match text {
+            "primary" => Ok(Self::Primary),
+            "recent" => Ok(Self::Recent),
+            _ => Err(FieldError::new("self-service-users", "must be primary or recent")),
+        }
+    }
+}
+
+/// The setting `user-domains`, such as `corp.example=CORP,lab.example=RESEARCH`: domains separated
+/// by commas, each with its names separated by `=`. Names without a domain belong to the first.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct UserDomains {
+    /// The names of each listed domain.
+    domains: Vec<Vec<String>>,
+    /// The domains that the cluster has seen; `None` if they were not looked up. They are not part
+    /// of the setting, and matter only while it lists no domain.
+    observed: Option<Vec<String>>,
+    /// Whether the cluster has seen a local Windows account, whose domain is a computer's name.
+    has_local_accounts: bool,
+}
+
+impl UserDomains {
+    /// Returns the rule for a cluster that has seen these domains. Without them, a setting that
+    /// lists no domain treats every name without a domain as ambiguous.
+    #[must_use]
+    pub fn with_observed(self, observed: Vec<String>, has_local_accounts: bool) -> Self {
+        Self { observed: Some(observed), has_local_accounts, ..self }
+    }
+
+    /// Returns true if `named`, whom an identity provider or an operator names, is the person that
+    /// the cluster has `recorded`. Only the case of ASCII letters is ignored.
+    ///
+    /// The order matters only while the cluster knows no domain at all. The domain of `named` is
+    /// then taken to be the company's unless it may be a computer's name, whereas a recorded domain
+    /// can only be a computer's name.
+    pub fn is_same_person(&self, named: &User, recorded: &User) -> bool {
+        if !named.name().eq_ignore_ascii_case(recorded.name()) {
+            return false;
+        }
+        match (named.domain(), recorded.domain()) {
+            ("", "") => !self.is_bare_name_ambiguous(),
+            (domain, "") if self.knows_no_domain() => {
+                domain.contains('.') || !self.has_local_accounts
+            }
+            (domain, "") | ("", domain) => self.is_domain_of_bare_names(domain),
+            (one, other) => self.is_same_domain(one, other),
+        }
+    }
+
+    /// Returns true if a search for `named` finds `recorded`. A search grants nothing, so a name
+    /// without a domain finds that name in every domain.
+    pub fn finds(&self, named: &User, recorded: &User) -> bool {
+        named.domain().is_empty() && named.name().eq_ignore_ascii_case(recorded.name())
+            || self.is_same_person(named, recorded)
+    }
+
+    /// Returns true if a name without a domain identifies nobody, because the setting lists no
+    /// domain and the cluster has seen several.
+    pub fn is_bare_name_ambiguous(&self) -> bool {
+        let is_one_domain = |seen: &Vec<String>| {
+            seen.iter().all(|one| seen.iter().all(|other| self.is_same_domain(one, other)))
+        };
+        self.domains.is_empty() && !self.observed.as_ref().is_some_and(is_one_domain)
+    }
+
+    fn knows_no_domain(&self) -> bool {
+        self.domains.is_empty() && self.observed.as_ref().is_some_and(Vec::is_empty)
+    }
+
+    fn is_domain_of_bare_names(&self, domain: &str) -> bool {
+        if !self.domains.is_empty() {
+            return self.position(domain) == Some(0);
+        }
+        let seen = self.observed.as_deref().unwrap_or_default();
+        !seen.is_empty()
+            && !self.is_bare_name_ambiguous()
+            && seen.iter().all(|one| self.is_same_domain(one, domain))
+    }
+
+    fn is_same_domain(&self, one: &str, other: &str) -> bool {
+        match (self.position(one), self.position(other)) {
+            (None, None) => {
+                one.eq_ignore_ascii_case(other)
+                    || is_first_label(one, other)
+                    || is_first_label(other, one)
+            }
+            (one, other) => one == other,
+        }
+    }
+
+    /// Returns the position of the listed domain that has this name. A domain that is listed
+    /// without a NetBIOS name has the first label of its DNS name as one.
+    fn position(&self, name: &str) -> Option<usize> {
+        let lists = |names: &Vec<String>| names.iter().any(|one| one.eq_ignore_ascii_case(name));
+        let implies = |names: &Vec<String>| {
+            names.iter().all(|one| one.contains('.'))
+                && names.first().is_some_and(|first| is_first_label(name, first))
+        };
+        self.domains.iter().position(lists).or_else(|| self.domains.iter().position(implies))
+    }
+}
+
+fn is_first_label(label: &str, dns_name: &str) -> bool {
+    dns_name.split_once('.').is_some_and(|(first, _)| first.eq_ignore_ascii_case(label))
+}
+
+impl fmt::Display for UserDomains {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let domains: Vec<_> = self.domains.iter().map(|names| names.join("=")).collect();
+        f.write_str(&domains.join(","))
+    }
+}
+
+impl FromStr for UserDomains {
+    type Err = FieldError;
+
+    fn from_str(text: &str) -> Result<Self, FieldError> {
+        let invalid = |what: String| Err(FieldError::new("user-domains", what));
+        if text.len() > limits::MAX_NAME_BYTES {
+            let (length, max) = (text.len(), limits::MAX_NAME_BYTES);
+            return invalid(format!("has {length} bytes, at most {max} are allowed"));
+        }
+        if text.trim().is_empty() {
+            return Ok(Self::default());
+        }
+        let names = |domain: &str| domain.split('=').map(|name| name.trim().to_owned()).collect();
+        let domains: Vec<Vec<String>> = text.split(',').map(names).collect();
+        let mut seen = Vec::new();
+        for name in domains.iter().flatten() {
+            let is_plain = name.bytes().all(|b| b.is_ascii_alphanumeric() || b".-_".contains(&b));
+            if !is_plain || name.split('.').any(str::is_empty) {
+                let example = "corp.example=CORP,lab.example=RESEARCH";
+                return invalid(format!("{name:?} is not a domain name: write {example}"));
+            }
+            if seen.contains(&name.to_ascii_lowercase()) {
+                return invalid(format!("{name} is listed twice: list each name once"));
+            }
+            seen.push(name.to_ascii_lowercase());
+        }
+        Ok(Self { domains, ..Self::default() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rule(setting: &str, observed: &[&str]) -> impl Fn(&str, &str) -> bool + use<> {
+        let observed = observed.iter().map(|one| (*one).to_owned()).collect();
+        let domains = setting.parse::<UserDomains>().unwrap().with_observed(observed, true);
+        move |one: &str, other: &str| {
+            domains.is_same_person(&one.parse().unwrap(), &other.parse().unwrap())
+        }
+    }
+
+    #[test]
+    fn three_spellings_are_one_person_in_a_company_with_one_domain() {
+        let spellings = ["ivan", "Ivan@corp.example", "CORP\\ivan"];
+        for same in [rule("", &["corp"]), rule("", &["corp.example"]), rule("corp.example", &[])] {
+            for one in spellings {
+                assert!(spellings.iter().all(|other| same(one, other)), "{one}");
+                for other in ["OTHER\\ivan", "LAPTOP-7\\ivan", "CORP\\iva", "CORP\\\u{130}van"] {
+                    assert!(!same(one, other) && !same(other, one), "{one} {other}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn without_any_known_domain_a_recorded_bare_name_has_the_named_domain() {
+        let same = rule("", &[]);
+        assert!(same("ivan@corp.example", "ivan"));
+        assert!(!same("ivan", "LAPTOP-7\\ivan") && !same("LAPTOP-7\\ivan", "ivan"));
+        let without_local_accounts = UserDomains::default().with_observed(Vec::new(), false);
+        let [named, recorded] = ["CORP\\ivan", "ivan"].map(|user| user.parse().unwrap());
+        assert!(without_local_accounts.is_same_person(&named, &recorded));
+    }
+
+    #[test]
+    fn bare_name_is_nobody_among_several_domains_until_the_setting_names_one() {
+        let same = rule("", &["corp", "other"]);
+        assert!(!same("CORP\\ivan", "ivan") && !same("ivan", "CORP\\ivan"));
+        assert!(!same("ivan", "ivan") && same("ivan@corp.example", "CORP\\ivan"));
+        let same = rule("other.example, ad.corp.example=CORP", &["corp", "other"]);
+        assert!(same("OTHER\\ivan", "ivan") && !same("CORP\\ivan", "ivan"));
+        assert!(same("ivan@ad.corp.example", "CORP\\ivan"));
+        assert!(!same("ivan@corp.evil", "CORP\\ivan") && !same("AD\\ivan", "CORP\\ivan"));
+    }
+
+    #[test]
+    fn settings_round_trip_and_malformed_ones_are_refused() {
+        for text in ["", "corp.example=CORP,lab.example", &"a".repeat(256)] {
+            assert_eq!(text.parse::<UserDomains>().unwrap().to_string(), text);
+        }
+        for text in ["a,", "a=A", "a b", "a..b", "CORP\\", &"a".repeat(257)] {
+            assert_eq!(text.parse::<UserDomains>().unwrap_err().field, "user-domains");
+        }
+        assert_eq!("recent".parse::<SelfServiceUsers>().unwrap().to_string(), "recent");
+        assert!("all".parse::<SelfServiceUsers>().is_err());
+    }
+}

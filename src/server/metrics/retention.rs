@@ -1,0 +1,39 @@
+//! Metrics of deletions and of the audit log's retention.
+
+use std::fmt;
+
+use holdfast_state::StateMeta;
+
+use super::{MetricWriter, Sources};
+use crate::retention::Blocked;
+
+impl Sources {
+    pub(super) fn retention(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
+        // A state store failure stops the node elsewhere, and is logged there.
+        let Ok(meta) = StateMeta::load(self.context.consensus().state_store()) else {
+            return Ok(());
+        };
+        out.gauge(
+            "deletions_scheduled",
+            "Devices whose keys will be deleted when their waiting period ends",
+            meta.deletions,
+        )?;
+        out.gauge(
+            "keys_deleted",
+            "Total number of key versions that were deleted deliberately in the cluster",
+            meta.keys_deleted,
+        )?;
+        out.gauge(
+            "audit_archived_records",
+            "Audit records that were archived and dropped from the servers",
+            meta.audit_start().sequence,
+        )?;
+        let blocked = self.retention.blocked();
+        out.gauges(
+            "audit_retention_blocked",
+            "Whether the leader keeps audit records beyond audit-retention-days, by reason; 0 on followers",
+            "reason",
+            Blocked::LABELS.into_iter().map(|(why, label)| (label, (blocked == Some(why)).into())),
+        )
+    }
+}

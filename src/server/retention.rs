@@ -1,0 +1,177 @@
+//! The leader's task that applies the retention periods: it deletes devices whose waiting period
+//! has ended, and archives and drops old audit records.
+
+mod archive;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_core::causes::with_causes;
+use holdfast_core::domain::{DAY_MS, Settings, Timestamp, limits};
+use holdfast_service::{Context, Destination, ServiceError};
+use holdfast_state::query::{self, ArchiveObstacle};
+use parking_lot::Mutex;
+use tokio::time::{Instant, MissedTickBehavior};
+
+use archive::ArchiveError;
+
+/// Interval at which the task checks whether a pass is due.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between two passes over the deletions, the retired devices and the oldest audit
+/// records, in milliseconds. A change of the settings or a counted day starts a pass at once.
+const PASS_INTERVAL_MS: u64 = 3_600_000;
+/// Delay before a pass that failed is repeated.
+const RETRY_DELAY: Duration = Duration::from_secs(60);
+
+/// The reason why audit records are kept although their retention period has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Blocked {
+    NoLocation,
+    ArchiveFailed,
+    Hold,
+    Feed,
+}
+
+impl Blocked {
+    /// All reasons, each with its label in the metrics.
+    pub(crate) const LABELS: [(Self, &str); 4] = [
+        (Self::NoLocation, "no-backup-location"),
+        (Self::ArchiveFailed, "archive-failed"),
+        (Self::Hold, "legal-hold"),
+        (Self::Feed, "feed-behind"),
+    ];
+}
+
+/// The retention task: its configuration and the result of its last pass.
+pub(crate) struct Retention {
+    context: Arc<Context>,
+    /// The backup location, to which archives are written; `None` if this server has none.
+    location: Option<String>,
+    /// The destinations to which this server forwards audit records while it is the leader.
+    feeds: BTreeSet<Destination>,
+    blocked: Mutex<Option<Blocked>>,
+}
+
+impl Retention {
+    pub(crate) fn new(
+        context: Arc<Context>,
+        location: Option<String>,
+        feeds: BTreeSet<Destination>,
+    ) -> Self {
+        Self { context, location, feeds, blocked: Mutex::default() }
+    }
+
+    /// Returns why the last pass kept old audit records; always `None` on a follower.
+    pub(crate) fn blocked(&self) -> Option<Blocked> {
+        *self.blocked.lock()
+    }
+
+    /// Applies the retention periods while this server is the leader. Runs until the store fails.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let mut tick = tokio::time::interval(POLL_INTERVAL);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut last_pass = None;
+        loop {
+            tick.tick().await;
+            let Err(error) = self.poll(&mut last_pass).await else { continue };
+            if let ServiceError::Store(fault) = &error {
+                tracing::error!(error = %fault, event = "retention.read_failed", "the state can't be read for retention");
+                self.context.report_fault(fault);
+                return;
+            }
+            let error = with_causes(&error);
+            tracing::warn!(
+                error,
+                event = "retention.step_failed",
+                "a step of retention failed; retrying in a minute"
+            );
+            tick.reset_at(Instant::now() + RETRY_DELAY);
+        }
+    }
+
+    /// Runs a pass if one is due. `last_pass` holds the time and the settings of the previous one.
+    async fn poll(
+        &self,
+        last_pass: &mut Option<(Timestamp, Settings)>,
+    ) -> Result<(), ServiceError> {
+        if !self.context.applies_retention()? {
+            (*last_pass, *self.blocked.lock()) = (None, None);
+            return Ok(());
+        }
+        let is_new_day = self.context.count_waiting_day().await?;
+        let now = self.context.now();
+        let settings = query::settings(self.context.consensus().state_store())?;
+        let is_recent = |(at, known): &(Timestamp, Settings)| {
+            at.as_millis().abs_diff(now.as_millis()) < PASS_INTERVAL_MS && *known == settings
+        };
+        if !is_new_day && last_pass.as_ref().is_some_and(is_recent) {
+            return Ok(());
+        }
+        *last_pass = None;
+        self.context.advance_deletions().await?;
+        self.context.schedule_deletions().await?;
+        let blocked = match settings.audit_retention_days {
+            Some(_) => self.archive_old_records(now).await?,
+            None => None,
+        };
+        (*last_pass, *self.blocked.lock()) = (Some((now, settings)), blocked);
+        Ok(())
+    }
+
+    /// Archives and drops the audit records whose retention period has ended, and logs and returns
+    /// what keeps the rest.
+    async fn archive_old_records(&self, now: Timestamp) -> Result<Option<Blocked>, ServiceError> {
+        let Some(location) = &self.location else {
+            tracing::warn!(
+                event = "retention.no_backup_location",
+                "audit-retention-days is set, but this server has no backup location, so no audit record is dropped: set backup.to"
+            );
+            return Ok(Some(Blocked::NoLocation));
+        };
+        // Records expire at midnight UTC, so that a day gives one archive and not one each hour.
+        let midnight = Timestamp::from_millis(now.as_millis() / DAY_MS * DAY_MS);
+        loop {
+            let prefix = self.context.droppable_audit_records(self.feeds.clone(), midnight).await?;
+            match archive::store(&self.context, location, &prefix.records, &self.feeds).await {
+                Ok(None) => {}
+                Ok(Some(archive)) => {
+                    let name = archive.name.to_string();
+                    self.context.drop_archived_records(archive).await?;
+                    tracing::info!(name, to = location, "audit records were archived and dropped");
+                }
+                Err(ArchiveError::Service(error)) => return Err(error),
+                Err(error) => {
+                    let error = with_causes(&error);
+                    tracing::error!(
+                        error,
+                        to = location,
+                        event = "retention.archive_failed",
+                        "old audit records can't be archived, so they are kept; retrying in an hour"
+                    );
+                    return Ok(Some(Blocked::ArchiveFailed));
+                }
+            }
+            if prefix.records.len() < limits::MAX_ARCHIVED_RECORDS {
+                return Ok(prefix.obstacle.map(report_obstacle));
+            }
+        }
+    }
+}
+
+fn report_obstacle(obstacle: ArchiveObstacle) -> Blocked {
+    match obstacle {
+        ArchiveObstacle::Hold(device) => {
+            tracing::warn!(%device, event = "retention.stopped_at_hold", "archiving stopped at an audit record of a device under legal hold; all later records are kept too");
+            Blocked::Hold
+        }
+        ArchiveObstacle::Feed(to) => {
+            tracing::warn!(
+                to = to.as_str(),
+                event = "retention.stopped_at_feed",
+                "archiving stopped at an audit record that has not been forwarded: repair the destination"
+            );
+            Blocked::Feed
+        }
+    }
+}

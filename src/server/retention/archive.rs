@@ -1,0 +1,64 @@
+//! Writes audit records to the backup location, in the format of `holdfast audit export`.
+
+use std::collections::BTreeSet;
+
+use holdfast_client::encode_record;
+use holdfast_client::evidence::{Anchor, EvidenceError, ExportHead, ExportWriter, verify_export};
+use holdfast_core::domain::{AuditRecord, Text};
+use holdfast_service::{Context, Destination, ServiceError};
+use holdfast_state::{AuditArchive, StateMeta};
+
+use crate::backups::{BackupLocation, BackupLocationError};
+
+/// Error from storing an archive of audit records.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ArchiveError {
+    #[error("failed to access the cluster state")]
+    Service(#[from] ServiceError),
+    #[error("failed to store the archive")]
+    Location(#[from] BackupLocationError),
+    #[error("the audit records can't be exported")]
+    Export(#[from] EvidenceError),
+    #[error("{0} doesn't verify when it is read back: move it away")]
+    Damaged(String, #[source] EvidenceError),
+    #[error("{0} holds other records than its name says: move it away")]
+    OtherRecords(String),
+}
+
+/// Stores the records as one archive, reads it back and verifies it. Returns `None` if there are no
+/// records. An archive that an earlier attempt has left is verified instead of being replaced.
+pub(super) async fn store(
+    context: &Context,
+    location: &str,
+    records: &[AuditRecord],
+    feeds: &BTreeSet<Destination>,
+) -> Result<Option<AuditArchive>, ArchiveError> {
+    let Some((first, last)) = records.first().zip(records.last()) else { return Ok(None) };
+    let meta = StateMeta::load(context.consensus().state_store()).map_err(ServiceError::from)?;
+    let (cluster, end) = (context.cluster(), last.head());
+    let mut head = ExportHead::new(cluster, meta.audit, context.now().as_millis());
+    (head.first, head.last, head.previous_hash) =
+        (first.sequence, end.sequence, first.previous_hash);
+    let mut writer = ExportWriter::begin(Vec::new(), head)?;
+    for record in records {
+        writer.write_record(&encode_record(record))?;
+    }
+    // The hash keeps the archives of a restored cluster apart from those of the original. Backup
+    // retention ignores this name, because it is not that of a backup.
+    let hash = hex::encode(end.hash.first_chunk::<8>().unwrap_or(&[0; 8]));
+    let name = format!(
+        "holdfast-{cluster}-audit-{:012}-{:012}-{hash}.jsonl",
+        first.sequence, end.sequence
+    );
+    let content = writer.finish()?.0;
+    let stored = BackupLocation::open(location)?.put_and_read_back(&name, content).await?;
+    let source = "the audit log".to_owned();
+    let anchor = Anchor { position: end, cluster: Some(cluster), time: None, source };
+    let verified = verify_export(stored.as_ref(), &[anchor]);
+    let verified = verified.map_err(|error| ArchiveError::Damaged(name.clone(), error))?;
+    if (verified.head.first, verified.end) != (first.sequence, end) {
+        return Err(ArchiveError::OtherRecords(name));
+    }
+    let name = Text::name("name", name).map_err(ServiceError::from)?;
+    Ok(Some(AuditArchive { first: first.sequence, last: end, name, feeds: feeds.clone() }))
+}

@@ -1,0 +1,77 @@
+//! Use cases that erase a user's personal data.
+
+use holdfast_auth::Permit;
+use holdfast_core::domain::RequestId;
+use holdfast_state::{CommandBody, Destination, EraseUser, Erasure, ErasureStage, query};
+
+use super::context::new_request_id;
+use super::{Changed, Context, ServiceError};
+
+/// An erasure, and why it is not running if it has not finished.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ErasureStatus {
+    pub erasure: Erasure,
+    /// Whether an earlier erasure has not finished.
+    pub is_queued: bool,
+    /// Whether the leader takes steps of the erasure. If it is neither running, queued nor
+    /// finished, it waits for a destination of the audit log.
+    pub is_running: bool,
+}
+
+impl Context {
+    /// Registers a destination of the audit log. No record is erased before it has arrived there.
+    pub fn add_feed(&self, destination: Destination) {
+        self.feeds.lock().insert(destination);
+    }
+
+    /// Requests the erasure of a user's personal data.
+    ///
+    /// # Errors
+    /// Returns [`ServiceError::ChangePending`] for an accepted request. An unknown user is refused
+    /// without an audit record, which would be the first record of that name.
+    pub async fn erase_user(
+        &self,
+        permit: &Permit,
+        request_id: RequestId,
+        erase: EraseUser,
+    ) -> Result<Changed, ServiceError> {
+        let person = erase.person.clone();
+        self.read_linearizable(permit, move |view| query::check_person_is_known(view, &person))
+            .await??;
+        self.change(permit, request_id, CommandBody::EraseUser(erase)).await
+    }
+
+    /// Returns the stored erasures, oldest first.
+    ///
+    /// # Errors
+    /// Fails if no quorum is reachable or the state store fails.
+    pub async fn erasures(&self, permit: &Permit) -> Result<Vec<ErasureStatus>, ServiceError> {
+        let feeds = self.feeds.lock().clone();
+        let read = self.read_linearizable(permit, move |view| {
+            Ok((query::due_erasure(view, &feeds)?, query::erasures(view)?))
+        });
+        let (due, erasures) = read.await?;
+        let oldest = erasures.iter().find(|one| one.stage != ErasureStage::Finished);
+        let (due, oldest) = (due.map(|one| one.number), oldest.map(|one| one.number));
+        let status = |erasure: Erasure| ErasureStatus {
+            is_queued: oldest.is_some_and(|oldest| oldest < erasure.number),
+            is_running: due.is_some_and(|due| due <= erasure.number),
+            erasure,
+        };
+        Ok(erasures.into_iter().map(status).collect())
+    }
+
+    /// Proposes the next step of an erasure, if one is due and this node is the leader. Returns
+    /// whether a step was taken.
+    ///
+    /// # Errors
+    /// Fails if the state store fails or no quorum commits the command. The caller should retry.
+    pub async fn continue_erasure(&self) -> Result<bool, ServiceError> {
+        let (view, feeds) = (self.consensus().state_store(), self.feeds.lock().clone());
+        if !self.consensus().is_leader() || query::due_erasure(view, &feeds)?.is_none() {
+            return Ok(false);
+        }
+        let body = CommandBody::ContinueErasure { feeds };
+        self.propose_as(self.node_proposer(), new_request_id(), body).await.map(|_| true)
+    }
+}

@@ -1,0 +1,213 @@
+//! The signed evidence about a device: a text for a data protection officer.
+//!
+//! The signature covers the text itself, so the reader sees exactly what was verified.
+//! `docs/reference/formats-device-evidence.md` specifies the format.
+
+use bytes::Bytes;
+use holdfast_auth::Permit;
+use holdfast_core::crypto::EvidenceFields;
+use holdfast_core::domain::{
+    AuditOutcome, AuditRecord, ClusterId, DeviceId, KeyVersion, NodeId, RequestId, Timestamp,
+    limits,
+};
+use holdfast_state::query::{self, DeviceEvidence};
+use holdfast_state::{CommandBody, Identity, KeyRef, Mark, Volume, report};
+use sha2::{Digest as _, Sha256};
+
+use super::audit::{AuditService, signing_time};
+use super::error::ServiceError;
+
+/// The text about a device, signed by this node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SignedEvidence {
+    /// The cluster that makes the statement.
+    pub cluster: ClusterId,
+    /// The statement, in lines that each end with a line feed.
+    pub text: String,
+    /// The fields that the signature covers, including the digest of `text`.
+    pub fields: EvidenceFields,
+    /// The node that signed.
+    pub node: NodeId,
+    /// The node's signature, of 64 bytes.
+    pub signature: Bytes,
+    /// The signing node's certificate chain in DER, leaf first.
+    pub signer_chain: Vec<Bytes>,
+}
+
+impl AuditService {
+    /// Audits the request, and returns the signed evidence about a device.
+    ///
+    /// # Errors
+    /// Fails if the device is unknown, no quorum commits the audit record, or this node's audit log
+    /// conflicts with one that was signed before.
+    pub async fn device_evidence(
+        &self,
+        permit: &Permit,
+        request_id: RequestId,
+        device: DeviceId,
+    ) -> Result<SignedEvidence, ServiceError> {
+        let context = &self.context;
+        context.check_chain()?;
+        let audited = context.propose(permit, request_id, CommandBody::AuditEvidence(device));
+        context.wait_applied(audited.await?.position).await?;
+        let facts = context.scan(move |view| query::device_evidence(view, device)).await?;
+        let facts = facts.ok_or(ServiceError::NoSuchDevice)?;
+        let time = signing_time(&context.state_meta()?, context.now());
+        let signer = self.signer.borrow();
+        let text = text_of(&facts, signer.cluster(), time);
+        let text_sha256 = Sha256::digest(&text).into();
+        let fields = EvidenceFields { device, text_sha256, head: facts.head, time };
+        let signature = signer.sign_evidence(&fields);
+        Ok(SignedEvidence {
+            cluster: signer.cluster(),
+            text,
+            fields,
+            node: signer.node(),
+            signature: signature
+                .map_err(|_| ServiceError::Unexpected("the evidence can't be signed"))?,
+            signer_chain: signer.chain().to_vec(),
+        })
+    }
+}
+
+/// Returns the statement about a device. Every value that a device or a caller chose follows a
+/// label and has no control characters, so it cannot pass for a line of its own.
+fn text_of(facts: &DeviceEvidence, cluster: ClusterId, now: Timestamp) -> String {
+    let DeviceEvidence { device, head, .. } = facts;
+    let mut lines = vec![
+        "HOLDFAST DEVICE EVIDENCE".to_owned(),
+        field("Produced", date(now)),
+        field("Cluster", cluster),
+        field("Audit log head", format!("{}:{}", head.sequence, hex::encode(head.hash))),
+        "\nDEVICE".to_owned(),
+        field("Device id", device.id),
+        field("Host name", &device.host_name),
+        field("Serial number", &device.serial_number),
+        field("Manufacturer", &device.manufacturer),
+        field("Model", &device.model),
+        field("Operating system", &device.operating_system),
+        field("First seen", date(device.first_seen)),
+        field("Last contact", date(device.last_contact)),
+        field("Marked as lost", mark(facts.lost.as_ref())),
+        field("Retired", mark(device.retired.as_ref())),
+        field("Legal hold", mark(facts.hold.as_ref())),
+    ];
+    let merged = facts.merged.iter().map(|one| format!("{} ({})", one.id, one.host_name));
+    lines.extend(merged.map(|record| field("Merged with", record)));
+    if device.identity == Identity::Shared {
+        lines.push("  Several machines have used this id. A report may be another's.".to_owned());
+    }
+    lines.push("\nVOLUMES, AS THE DEVICE LAST REPORTED THEM".to_owned());
+    lines.extend(device.volumes.iter().flat_map(|volume| volume_lines(facts, volume)));
+    if device.volumes.is_empty() {
+        lines.push("  No volume was ever reported. The encryption state is unknown.".to_owned());
+    }
+    lines.push("\nDISCLOSURES OF RECOVERY KEYS".to_owned());
+    lines.extend(disclosure_lines(facts));
+    lines.push("\nThe next line is the signature: `holdfast device verify-evidence`.".to_owned());
+    lines.join("\n") + "\n"
+}
+
+fn volume_lines(facts: &DeviceEvidence, volume: &Volume) -> Vec<String> {
+    let mut lines = vec![format!("  Volume {} ({})", volume.id, report::kind(volume.kind))];
+    let mut add = |label: &str, value: String| lines.push(format!("  {}", field(label, value)));
+    if let Some((reported, at)) = &volume.compliance {
+        let is_present = facts.device.reported().any(|one| one.id == volume.id);
+        let methods: Vec<_> = reported.unlocks.iter().map(|method| method.as_str()).collect();
+        let absent = if is_present { "" } else { " (missing from the device's last report)" };
+        add("Reported", format!("{}{absent}", date(*at)));
+        add("Mounted at", reported.mount_point.to_string());
+        add("Encryption", report::encryption(reported.encryption).to_owned());
+        add("Protection", if reported.protection_on { "on" } else { "OFF" }.to_owned());
+        add("Cipher", report::cipher(reported).to_owned());
+        add("Unlocked by", methods.join(", "));
+    } else {
+        add("Encryption", "never reported".to_owned());
+    }
+    match facts.newest_keys.get(&volume.id) {
+        Some(key) => {
+            let name = key_name(KeyRef { protector: key.protector, version: key.version });
+            add("Recovery key", format!("{name}, escrowed {}", date(key.escrowed_at)));
+            let since = key.status.verified_at().map(|at| format!(" on {}", date(at)));
+            let status = key.status.as_str().replace('-', " ");
+            add("Key status", status + &since.unwrap_or_default());
+        }
+        None => add("Recovery key", "none is escrowed".to_owned()),
+    }
+    lines
+}
+
+fn disclosure_lines(facts: &DeviceEvidence) -> Vec<String> {
+    let (all, most) = (facts.disclosures.len(), limits::MAX_EVIDENCE_DISCLOSURES);
+    let mut lines = vec![field("Audit records", all)];
+    if all == 0 && facts.disclosed_without_record.is_empty() {
+        lines.push("  No recovery key of this device has been disclosed.".to_owned());
+    }
+    if all > most {
+        lines.push(format!("  Only the newest {most} are listed. `holdfast audit list` has all."));
+    }
+    let listed = facts.disclosures.values().skip(all.saturating_sub(most));
+    lines.extend(listed.flat_map(record_lines));
+    let unrecorded = &facts.disclosed_without_record;
+    if !unrecorded.is_empty() {
+        lines.push(format!(
+            "  Keys that were disclosed before their import or in archived audit records: {}",
+            unrecorded.len()
+        ));
+        lines.extend(unrecorded.iter().take(most).map(|key| format!("    {}", key_name(*key))));
+    }
+    if facts.archived_to > 0 {
+        let last = facts.archived_to;
+        lines.push(format!("  Audit records 1 to {last} were archived, and are not listed here."));
+    }
+    lines
+}
+
+fn record_lines(record: &AuditRecord) -> Vec<String> {
+    let retry = if record.outcome == AuditOutcome::Repeated { ", a retry" } else { "" };
+    let mut lines =
+        vec![format!("  {}, audit record {}{retry}", date(record.time), record.sequence)];
+    let mut add = |label: &str, value: String| lines.push(format!("  {}", field(label, value)));
+    let key = record.protector.map(|protector| KeyRef { protector, version: record.version });
+    add("Recovery key", key.map(key_name).unwrap_or_default());
+    let actor = record.actor.as_ref().map_or_else(|| "(erased)".to_owned(), ToString::to_string);
+    add("Disclosed to", format!("{actor} ({})", record.caller_kind.as_str()));
+    let reason = record.reason.as_ref().map(|it| format!("{} {}", it.code(), it.text()));
+    add("Reason", reason.unwrap_or_default().trim().to_owned());
+    if record.subject.is_erased() {
+        add("For user", "(erased, with the ticket, the remarks and the details)".to_owned());
+    } else {
+        let user = record.user.as_ref().map(|it| format!("{}\\{}", it.domain(), it.name()));
+        add("For user", user.unwrap_or_default().trim_start_matches('\\').to_owned());
+        add("Ticket", record.ticket.to_string());
+        add("Details", record.detail.to_string());
+    }
+    lines
+}
+
+fn field(label: &str, value: impl ToString) -> String {
+    let value = value.to_string();
+    format!("  {:18}{}", format!("{label}:"), if value.is_empty() { "-" } else { &value })
+}
+
+fn key_name(key: KeyRef) -> String {
+    match key.version {
+        KeyVersion::IMPORTED => format!("{} (imported)", key.protector),
+        version => format!("{} (version {version})", key.protector),
+    }
+}
+
+fn mark(mark: Option<&Mark>) -> String {
+    let describe = |mark: &Mark| format!("{} by {}: {}", date(mark.at), mark.by, mark.reason);
+    mark.map_or_else(|| "no".to_owned(), describe)
+}
+
+/// Formats a time in UTC. The zero time means that the event has never happened.
+fn date(time: Timestamp) -> String {
+    let second = i64::try_from(time.as_millis() / 1000).ok();
+    match second.and_then(|second| jiff::Timestamp::from_second(second).ok()) {
+        _ if time == Timestamp::default() => "never".to_owned(),
+        Some(time) => time.strftime("%Y-%m-%d %H:%M:%S UTC").to_string(),
+        None => format!("{} ms after 1970", time.as_millis()),
+    }
+}

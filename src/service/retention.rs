@@ -1,0 +1,204 @@
+//! Retention: the steps that the leader proposes, and the queries of scheduled deletions. The state
+//! machine checks every step again.
+
+use std::collections::BTreeSet;
+
+use holdfast_auth::Permit;
+use holdfast_core::domain::{DeviceId, Text, Timestamp, limits};
+use holdfast_state::query::{self, DroppablePrefix};
+use holdfast_state::{
+    Accepted, AuditArchive, CommandBody, DeletedKey, Deletion, Destination, Device, FindQuery,
+    RetentionStep, StateMeta, Store, StoreError,
+};
+
+use super::context::new_request_id;
+use super::{Context, ServiceError};
+
+/// A scheduled deletion, with the facts that listings show beside it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ScheduledDeletion {
+    pub deletion: Deletion,
+    /// The host name of the device that is to be deleted.
+    pub host_name: Text,
+    /// The earliest time at which the device is deleted.
+    pub due_at: Timestamp,
+}
+
+impl ScheduledDeletion {
+    fn read(view: &impl Store, deletion: Deletion) -> Result<Self, StoreError> {
+        let host_name = query::device(view, deletion.device)?.map(|device| device.host_name);
+        let due_at = deletion.due_at(&StateMeta::load(view)?);
+        Ok(Self { deletion, host_name: host_name.unwrap_or_default(), due_at })
+    }
+}
+
+impl Context {
+    /// Lists at most `limit` scheduled deletions in the order of their devices' ids, starting after
+    /// `after`. The roles that may call this are never limited to groups.
+    ///
+    /// # Errors
+    /// Fails if no quorum is reachable or the state store fails.
+    pub async fn deletions(
+        &self,
+        permit: &Permit,
+        after: Option<DeviceId>,
+        limit: usize,
+    ) -> Result<Vec<ScheduledDeletion>, ServiceError> {
+        self.read_linearizable(permit, move |view| {
+            let found = query::deletions(view, after, limit)?.into_iter();
+            found.map(|deletion| ScheduledDeletion::read(view, deletion)).collect()
+        })
+        .await
+    }
+
+    /// Returns the scheduled deletion that includes a device which the caller has just read. The
+    /// result names that device, because the one into which it is merged may be out of scope.
+    ///
+    /// # Errors
+    /// Fails if the state store fails.
+    pub fn deletion_of(&self, device: &Device) -> Result<Option<ScheduledDeletion>, ServiceError> {
+        let view = self.consensus().state_store();
+        let root = query::merge_targets(view, device)?.last().map_or(device.id, |root| root.id);
+        let Some(deletion) = query::deletion(view, root)? else { return Ok(None) };
+        Ok(Some(ScheduledDeletion::read(view, Deletion { device: device.id, ..deletion })?))
+    }
+
+    /// Returns the deleted keys in the caller's scope that match a search by key id, to explain
+    /// why that search, which was just audited, found nothing.
+    ///
+    /// # Errors
+    /// Fails if the state store fails.
+    pub fn deleted_keys(
+        &self,
+        permit: &Permit,
+        search: &FindQuery,
+    ) -> Result<Vec<DeletedKey>, ServiceError> {
+        let prefix = match search {
+            FindQuery::Prefix(prefix) => &prefix.as_bytes()[..],
+            FindQuery::Protector(id) => &id.as_bytes()[..],
+            _ => return Ok(Vec::new()),
+        };
+        Ok(query::deleted_keys(self.consensus().state_store(), prefix, &self.scope(permit)?)?)
+    }
+
+    /// Returns whether this server applies the retention periods: it is the leader of an initialised
+    /// cluster in which no restore awaits confirmation.
+    ///
+    /// # Errors
+    /// Fails if the state store fails.
+    pub fn applies_retention(&self) -> Result<bool, ServiceError> {
+        let meta = self.state_meta()?;
+        Ok(self.consensus().is_leader()
+            && meta.cluster.is_some()
+            && meta.restored.is_none_or(|restored| restored.confirmed))
+    }
+
+    /// Counts a day of the waiting periods, if a deletion is scheduled and a day has passed. Returns
+    /// true if so.
+    ///
+    /// # Errors
+    /// Fails if the state store fails or no quorum commits the command.
+    pub async fn count_waiting_day(&self) -> Result<bool, ServiceError> {
+        let meta = self.state_meta()?;
+        if meta.deletions == 0 || self.now() < meta.waiting_day_began.plus_days(1) {
+            return Ok(false);
+        }
+        self.propose_step(RetentionStep::CountDay).await
+    }
+
+    /// Cancels the deletions that are no longer permitted, and carries out those that are due.
+    ///
+    /// # Errors
+    /// Fails if the state store fails or no quorum commits a command.
+    pub async fn advance_deletions(&self) -> Result<(), ServiceError> {
+        let now = self.now();
+        let ready = self.scan(move |view| {
+            let limit = usize::try_from(limits::MAX_SCHEDULED_DELETIONS).unwrap_or(usize::MAX);
+            let (meta, mut ready) = (StateMeta::load(view)?, Vec::new());
+            for deletion in query::deletions(view, None, limit)? {
+                if deletion.is_due(&meta, now)
+                    || query::cancellation_cause(view, &deletion, now)?.is_some()
+                {
+                    ready.push(deletion.device);
+                }
+            }
+            Ok(ready)
+        });
+        for device in ready.await? {
+            while self.propose_step(RetentionStep::AdvanceDeletion(device)).await? {}
+        }
+        Ok(())
+    }
+
+    /// Schedules the deletion of the devices that have been retired for `retired-retention-days`, as
+    /// far as the limit of scheduled deletions allows.
+    ///
+    /// # Errors
+    /// Fails if the state store fails or no quorum commits a command.
+    pub async fn schedule_deletions(&self) -> Result<(), ServiceError> {
+        let mut from = None;
+        loop {
+            let now = self.now();
+            let (wanted, next) = self.scan(move |view| wanted_deletions(view, from, now)).await?;
+            for device in wanted {
+                if self.state_meta()?.deletions >= limits::MAX_SCHEDULED_DELETIONS {
+                    return Ok(());
+                }
+                self.propose_step(RetentionStep::ScheduleDeletion(device)).await?;
+            }
+            from = next;
+            if from.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Returns the oldest audit records that may be dropped at `now`, given the destinations that
+    /// this server forwards to.
+    ///
+    /// # Errors
+    /// Fails if the state store fails.
+    pub async fn droppable_audit_records(
+        &self,
+        feeds: BTreeSet<Destination>,
+        now: Timestamp,
+    ) -> Result<DroppablePrefix, ServiceError> {
+        self.scan(move |view| query::droppable_prefix(view, &feeds, now)).await
+    }
+
+    /// Drops the audit records of an archive that the caller has stored, read back and verified.
+    ///
+    /// # Errors
+    /// Fails if the records may no longer be dropped, or no quorum commits the command.
+    pub async fn drop_archived_records(&self, archive: AuditArchive) -> Result<(), ServiceError> {
+        self.propose_step(RetentionStep::DropAudit(archive)).await.map(drop)
+    }
+
+    /// Proposes a step and waits until it is applied locally. Returns whether it had an effect.
+    async fn propose_step(&self, step: RetentionStep) -> Result<bool, ServiceError> {
+        let body = CommandBody::Retention(step);
+        let answer = self.propose_as(self.node_proposer(), new_request_id(), body).await?;
+        self.wait_applied(answer.position).await?;
+        Ok(answer.accepted == Accepted::Done { changed: true })
+    }
+}
+
+/// Examines one page of devices, starting at `from`. Returns those whose deletion should be
+/// scheduled, and the start of the next page.
+fn wanted_deletions(
+    view: &impl Store,
+    from: Option<DeviceId>,
+    now: Timestamp,
+) -> Result<(Vec<DeviceId>, Option<DeviceId>), StoreError> {
+    let (settings, mut wanted) = (query::settings(view)?, Vec::new());
+    if settings.retired_retention_days.is_none() {
+        return Ok((wanted, None));
+    }
+    let page = query::devices(view, from, limits::MAX_PAGE_ITEMS + 1)?;
+    for device in page.iter().take(limits::MAX_PAGE_ITEMS) {
+        if query::is_deletion_wanted(view, &settings, device, now)? {
+            wanted.push(device.id);
+        }
+    }
+    Ok((wanted, page.get(limits::MAX_PAGE_ITEMS).map(|next| next.id)))
+}

@@ -1,0 +1,250 @@
+//! The schedule of deletions: who may schedule one, its waiting period, and what cancels it.
+//!
+//! A clock that jumps forward advances the state's clock for good, so the waiting period is also
+//! counted in days, one command for each.
+
+use holdfast_core::domain::{
+    Actor, AuditAction, AuditOutcome, DeviceId, Right, Role, Text, limits,
+};
+
+use super::audit_fields::{AuditFields, detail_text};
+use super::loosening::Setting;
+use super::{Batch, Context, RuleResult};
+use crate::query::{
+    cancellation_cause_from, deletion_from, deletion_obstacle, deletions_from, device_from,
+    is_deletion_wanted_from, settings_from, with_merged,
+};
+use crate::records::{CancelledDeletion, Deletion, Grant, RememberedResponse, keys};
+use crate::{Accepted, CommandBody, Rejection, Store, StoreError, Table, codec};
+
+impl<S: Store> Batch<'_, S> {
+    /// Holds the deletion of a device for a second administrator, and schedules it on approval.
+    pub(super) fn delete_device(
+        &mut self,
+        context: &Context<'_>,
+        device: DeviceId,
+        reason: &Text,
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ManageDevices)? {
+            return Ok(accepted);
+        }
+        if let Some(obstacle) = deletion_obstacle(&self.txn, device)? {
+            return Err(obstacle.into());
+        }
+        if deletion_from(&self.txn, device)?.is_some() {
+            return Err(Rejection::DeletionScheduled.into());
+        }
+        if self.meta.deletions >= limits::MAX_SCHEDULED_DELETIONS {
+            return Err(Rejection::TooManyDeletions(self.meta.deletions).into());
+        }
+        if let Some(held) = self.hold_if_loosening(context)? {
+            return Ok(held);
+        }
+        let approver = context.approver.ok_or(Rejection::SecondPersonRequired)?;
+        let administrators = vec![context.command.actor.clone(), approver.clone()];
+        self.schedule(context, device, administrators, reason.clone())?;
+        Ok(Accepted::Done { changed: true })
+    }
+
+    /// Returns the summary of a proposed deletion, from which the second administrator decides.
+    pub(super) fn deletion_summary(&self, id: DeviceId) -> Result<String, StoreError> {
+        let records = device_from(&self.txn, id)?.map(|device| with_merged(&self.txn, device));
+        let records = records.transpose()?.unwrap_or_default();
+        let lost = if records.iter().any(|record| record.lost.is_some()) { "LOST " } else { "" };
+        Ok(match records.len().saturating_sub(1) {
+            0 => format!("delete {lost}device {id} and all its keys"),
+            count => {
+                format!("delete {lost}device {id}, {count} merged into it, and all their keys")
+            }
+        })
+    }
+
+    /// Rejects an administrator whose role is so new that another administrator may have granted it
+    /// to a second identity for this purpose. The roles of OIDC users are not granted here.
+    pub(super) fn check_established(&mut self, actor: &Actor) -> RuleResult<()> {
+        let Actor::Operator(name) = actor else { return Ok(()) };
+        let key = codec::grant_key(name, Role::Administrator);
+        let grant: Option<Grant> = self.txn.record(Table::Grants, &key)?;
+        let is_established = grant.is_some_and(|grant| {
+            grant.before_first_key
+                || self.meta.time >= grant.granted_at.plus_days(limits::MIN_ADMINISTRATOR_DAYS)
+        });
+        if is_established {
+            Ok(())
+        } else {
+            Err(Rejection::AdministratorTooNew(actor.clone()).into())
+        }
+    }
+
+    /// Schedules the deletion of a device if its retention period has ended. Returns true if so.
+    pub(super) fn schedule_by_retention(
+        &mut self,
+        context: &Context<'_>,
+        id: DeviceId,
+    ) -> Result<bool, StoreError> {
+        let Some(device) = device_from(&self.txn, id)? else { return Ok(false) };
+        let settings = settings_from(&self.txn)?;
+        // The leader's clock counts, because the state's clock may have been ahead once.
+        let is_wanted = self.meta.deletions < limits::MAX_SCHEDULED_DELETIONS
+            && is_deletion_wanted_from(&self.txn, &settings, &device, context.command.time)?;
+        if is_wanted {
+            let days = settings.retired_retention_days.unwrap_or_default();
+            let reason = detail_text(format!("retired for {days} days (retired-retention-days)"));
+            self.schedule(context, id, Vec::new(), reason)?;
+        }
+        Ok(is_wanted)
+    }
+
+    fn schedule(
+        &mut self,
+        context: &Context<'_>,
+        device: DeviceId,
+        administrators: Vec<Actor>,
+        reason: Text,
+    ) -> Result<(), StoreError> {
+        if self.meta.deletions == 0 {
+            self.meta.waiting_day_began = self.meta.time;
+        }
+        self.meta.deletions += 1;
+        let audit_fields = device_fields(device, reason.clone());
+        self.record(context, AuditAction::DeletionSchedule, AuditOutcome::Ok, audit_fields);
+        let (scheduled_at, due_day) =
+            (self.meta.time, self.meta.waiting_days + u64::from(limits::DELETION_WAIT_DAYS));
+        let deletion = Deletion { device, administrators, reason, scheduled_at, due_day };
+        self.txn.put(Table::Deletions, &keys::deletion(device), codec::encode(&deletion))
+    }
+
+    /// Counts one day of the waiting periods if at least a day has passed. Returns true if so. No
+    /// audit record is written, because nothing is decided.
+    pub(super) fn count_waiting_day(&mut self) -> bool {
+        let has_passed = self.meta.time >= self.meta.waiting_day_began.plus_days(1);
+        if has_passed {
+            self.meta.waiting_days += 1;
+            self.meta.waiting_day_began = self.meta.time;
+        }
+        has_passed
+    }
+
+    /// Cancels a deletion that is no longer permitted, or continues one that is due. Returns false
+    /// if neither applies.
+    pub(super) fn advance_deletion(
+        &mut self,
+        context: &Context<'_>,
+        device: DeviceId,
+    ) -> RuleResult<bool> {
+        let Some(deletion) = deletion_from(&self.txn, device)? else { return Ok(false) };
+        let now = context.command.time;
+        if let Some(cause) = cancellation_cause_from(&self.txn, &deletion, now)? {
+            self.cancel(context, device, cause)?;
+        } else if !deletion.is_due(&self.meta, now) {
+            return Ok(false);
+        } else if self.delete_next_records(context, device)? {
+            self.unschedule(device)?;
+        }
+        Ok(true)
+    }
+
+    /// Cancels a scheduled deletion. Any administrator may do this alone.
+    pub(super) fn cancel_deletion(
+        &mut self,
+        context: &Context<'_>,
+        device: DeviceId,
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ManageDevices)? {
+            return Ok(accepted);
+        }
+        deletion_from(&self.txn, device)?.ok_or(Rejection::NoDeletion)?;
+        self.cancel(context, device, "cancelled by an administrator".to_owned())?;
+        self.remember(context, RememberedResponse::GrantedChanged(true))?;
+        Ok(Accepted::Done { changed: true })
+    }
+
+    /// Cancels the deletions that an accepted command interrupts: any sign that a device or one of
+    /// its keys is in use, and any change to what the two administrators approved.
+    pub(super) fn cancel_interrupted_deletions(
+        &mut self,
+        context: &Context<'_>,
+        accepted: &Accepted,
+    ) -> Result<(), StoreError> {
+        if self.meta.deletions == 0 {
+            return Ok(());
+        }
+        let body = &context.command.body;
+        let named = || AuditFields::of_body(body).device.into_iter().collect();
+        let (devices, cause): (Vec<DeviceId>, _) = match (body, accepted) {
+            (_, Accepted::Held(_)) => return Ok(()),
+            (_, Accepted::Disclosed { key, .. }) => (vec![key.device], "a key was disclosed"),
+            (_, Accepted::Escrowed(_)) => (named(), "a key was escrowed"),
+            (_, Accepted::Reported { .. } | Accepted::Enrolled(_)) => {
+                (named(), "the device checked in")
+            }
+            (CommandBody::ImportKeys(keys), _) => {
+                (keys.iter().map(|key| key.device).collect(), "a key was imported")
+            }
+            (CommandBody::ChangeDeviceState(_), _) => (named(), "the device's state was changed"),
+            (CommandBody::MergeDevice { old, new }, _) => {
+                (vec![*old, *new], "the device was merged")
+            }
+            (CommandBody::Restore { .. }, _) => {
+                // They may have been cancelled since the backup, and holds may have been placed.
+                let limit = usize::try_from(limits::MAX_SCHEDULED_DELETIONS).unwrap_or(usize::MAX);
+                let all = deletions_from(&self.txn, None, limit)?.into_iter();
+                (all.map(|one| one.device).collect(), "the cluster was restored from a backup")
+            }
+            _ => return Ok(()),
+        };
+        for id in devices {
+            // The merges are read from the cache, because the transaction may lack an earlier
+            // change of the same batch.
+            let mut next = Some(id);
+            for _ in 0..limits::MAX_MERGED_DEVICES {
+                let Some(device) = next else { break };
+                if deletion_from(&self.txn, device)?.is_some() {
+                    self.cancel(context, device, cause.to_owned())?;
+                }
+                next = self.device(device)?.and_then(|record| record.merged_into);
+            }
+        }
+        Ok(())
+    }
+
+    /// Discards the proposal to delete a device into which a record was merged. Its approval would
+    /// otherwise delete keys that the proposal did not describe.
+    pub(super) fn void_proposed_deletion(
+        &mut self,
+        context: &Context<'_>,
+        id: DeviceId,
+    ) -> Result<(), StoreError> {
+        for change in self.pending_changes()? {
+            if change.command.body.setting() == Some(Setting::Deletion(id)) {
+                self.void_change(context, &change, ": a record was merged into the device")?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Cancels a scheduled deletion and restarts the device's retention period, so that the leader
+    /// does not schedule the deletion again at once.
+    fn cancel(
+        &mut self,
+        context: &Context<'_>,
+        device: DeviceId,
+        cause: String,
+    ) -> Result<(), StoreError> {
+        self.unschedule(device)?;
+        let cancelled = codec::encode(&CancelledDeletion { at: self.meta.time });
+        self.txn.put(Table::Deletions, &keys::cancelled_deletion(device), cancelled)?;
+        let audit_fields = device_fields(device, detail_text(cause));
+        self.record(context, AuditAction::DeletionCancel, AuditOutcome::Ok, audit_fields);
+        Ok(())
+    }
+
+    fn unschedule(&mut self, device: DeviceId) -> Result<(), StoreError> {
+        self.meta.deletions = self.meta.deletions.saturating_sub(1);
+        self.txn.remove(Table::Deletions, &keys::deletion(device))
+    }
+}
+
+fn device_fields(device: DeviceId, detail: Text) -> AuditFields {
+    AuditFields { device: Some(device), detail, ..AuditFields::default() }
+}

@@ -1,0 +1,51 @@
+//! Renewal with an expired certificate, for a device that was switched off when its certificate was
+//! due. No other command accepts an expired certificate.
+
+use holdfast_core::domain::{AuditAction, AuditOutcome, DAY_MS, Fingerprint};
+
+use super::enrolment::{
+    cluster_issued_certificate, device_audit_fields, earlier_certificates, enrolment_response,
+};
+use super::{Batch, Context, RuleResult, require_own_device};
+use crate::query::{enrolment_from, expired_renewal_refusal_from};
+use crate::records::Enrolment;
+use crate::{Accepted, Rejection, Renew, Store};
+
+impl<S: Store> Batch<'_, S> {
+    /// Renews a device's newest certificate after it has expired. The installation continues.
+    pub(super) fn renew_expired(
+        &mut self,
+        context: &Context<'_>,
+        renew: &Renew,
+    ) -> RuleResult<Accepted> {
+        require_own_device(context, renew.device)?;
+        let known = enrolment_from(&self.txn, renew.device)?;
+        let (Some(known), Some(presented)) = (known, cluster_issued_certificate(context)) else {
+            return Err(Rejection::UnknownCertificate.into());
+        };
+        // The response that was lost may also be that of an ordinary renewal before the absence.
+        if known.was_issued_for(context.command.request_id, &renew.certificate) {
+            return Ok(self.repeat_enrolment(context, AuditAction::RenewExpired, &known));
+        }
+        self.refuse_shared(renew.device)?;
+        let now = self.meta.time;
+        if let Some(refusal) = expired_renewal_refusal_from(&self.txn, &known, presented, now)? {
+            return Err(refusal.into());
+        }
+        self.check_agent_ca(&renew.certificate)?;
+        let days = now.as_millis().saturating_sub(known.certificate.not_after.as_millis()) / DAY_MS;
+        let enrolment = Enrolment {
+            certificate: renew.certificate.clone(),
+            issued_at: now,
+            request_id: context.command.request_id,
+            earlier: earlier_certificates(&known),
+            ..known
+        };
+        self.put_enrolment(&enrolment)?;
+        let issued = Fingerprint::of(&renew.certificate.der);
+        let detail = format!("{issued}; by {presented}, which expired {days} days ago");
+        let fields = device_audit_fields(renew.device, detail);
+        self.record(context, AuditAction::RenewExpired, AuditOutcome::Ok, fields);
+        Ok(Accepted::Enrolled(enrolment_response(&enrolment, false, false)))
+    }
+}

@@ -1,0 +1,221 @@
+//! Restrictions follow the disk: a device that reports or escrows a volume which an earlier device
+//! has inherits the restrictions of that device.
+//!
+//! Any device can claim any volume id, so a claim restricts only the claimant and gives it nothing.
+//! The only effect on an earlier device is that its volume is shown as moved until its next report.
+
+use std::collections::BTreeSet;
+
+use holdfast_core::domain::{
+    AuditAction, AuditOutcome, DeviceId, KeyVersion, ProtectorId, Right, VolumeId, VolumeKind,
+    limits::MAX_RELATED_DEVICES,
+};
+
+use super::audit_fields::{AuditFields, detail_text};
+use super::{Batch, Context, RuleResult};
+use crate::query::{is_cloned, key_record, volume_holders};
+use crate::records::{Device, Extent, Inheritance, MarkKind, Volume, keys};
+use crate::{Accepted, Rejection, ReportCompliance, Store, StoreError, Table, codec};
+
+impl<S: Store> Batch<'_, S> {
+    /// Records the claims of a compliance report. `device` is the record before the report is
+    /// applied. A report that lists only known volumes and keys reads and writes nothing here.
+    pub(super) fn claim_reported_volumes(
+        &mut self,
+        context: &Context<'_>,
+        device: &Device,
+        report: &ReportCompliance,
+    ) -> Result<(), StoreError> {
+        for volume in &report.volumes {
+            self.claim_volume(context, device, (volume.volume, volume.kind))?;
+            if Extent::of(volume.kind) == Extent::Device {
+                let is_new = |key: &&ProtectorId| device.volume_with(**key).is_none();
+                for key in volume.recovery_keys.iter().filter(is_new) {
+                    self.follow_key(device.id, volume.volume, *key)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Records that a device has a volume, before the volume is written to the device's record.
+    pub(super) fn claim_volume(
+        &mut self,
+        context: &Context<'_>,
+        device: &Device,
+        (volume, kind): (VolumeId, VolumeKind),
+    ) -> Result<(), StoreError> {
+        let extent = Extent::of(kind);
+        if device.volume(volume).is_some_and(|known| Extent::of(known.kind) == extent) {
+            return Ok(());
+        }
+        let entry = keys::volume_holder(volume, device.id);
+        if self.txn.get(Table::VolumeHolders, &entry)?.is_some() {
+            return match extent {
+                Extent::Device => self.extend_to_device(device.id, volume),
+                Extent::Volume => Ok(()),
+            };
+        }
+        let earlier = volume_holders(&self.txn, volume.as_bytes(), MAX_RELATED_DEVICES + 1)?;
+        self.txn.insert(Table::VolumeHolders, entry, Default::default());
+        if earlier.is_empty() || is_cloned(&self.txn, volume)? {
+            return Ok(());
+        }
+        let detail = match earlier.as_slice() {
+            [(_, only)] => format!("from {only}"),
+            all if all.len() > MAX_RELATED_DEVICES => {
+                format!("from more than {MAX_RELATED_DEVICES} devices")
+            }
+            all => format!("from {} devices", all.len()),
+        };
+        let holders: BTreeSet<_> = match earlier.len() > MAX_RELATED_DEVICES {
+            true => BTreeSet::new(),
+            false => earlier.into_iter().map(|(_, holder)| holder).collect(),
+        };
+        // A removable drive is expected to move, and the old device reports that it has gone.
+        if extent == Extent::Device {
+            self.mark_moved(&holders, volume, device.id)?;
+        }
+        let key = keys::inheritance(device.id, extent, volume);
+        self.txn.put(Table::Inheritances, &key, codec::encode(&Inheritance { holders }))?;
+        let audit_fields = AuditFields {
+            device: Some(device.id),
+            volume: Some(volume),
+            detail: detail_text(detail),
+            ..AuditFields::default()
+        };
+        self.record(context, AuditAction::InheritanceBegin, AuditOutcome::Ok, audit_fields);
+        Ok(())
+    }
+
+    /// Extends an inheritance to the whole device, because a drive that was removable is now built
+    /// in. The reverse change narrows nothing: the device controls what it reports.
+    fn extend_to_device(&mut self, device: DeviceId, volume: VolumeId) -> Result<(), StoreError> {
+        let narrow = keys::inheritance(device, Extent::Volume, volume);
+        let Some(value) = self.txn.get(Table::Inheritances, &narrow)? else { return Ok(()) };
+        self.txn.remove(Table::Inheritances, &narrow)?;
+        self.txn.put(Table::Inheritances, &keys::inheritance(device, Extent::Device, volume), value)
+    }
+
+    /// Shows on the earlier holders that their volume is now in the device `to`. If several of them
+    /// have it at the same time, they are clones, and it is unknown which disk has moved, if any.
+    fn mark_moved(
+        &mut self,
+        holders: &BTreeSet<DeviceId>,
+        volume: VolumeId,
+        to: DeviceId,
+    ) -> Result<(), StoreError> {
+        let mut in_place = 0;
+        for holder in holders {
+            let holder = self.device(*holder)?;
+            let known = holder.as_ref().and_then(|holder| holder.volume(volume));
+            in_place += usize::from(known.is_some_and(|known| known.moved_to.is_none()));
+        }
+        if in_place > 1 {
+            return Ok(());
+        }
+        holders.iter().try_for_each(|holder| self.set_moved(*holder, volume, to))
+    }
+
+    /// Marks another device's volume as moved if `device` reports the newest key of that volume.
+    /// This identifies the disk among clones, and when it returns to a device that had it before.
+    fn follow_key(
+        &mut self,
+        device: DeviceId,
+        volume: VolumeId,
+        key: ProtectorId,
+    ) -> Result<(), StoreError> {
+        let key = key_record(&self.txn, key, KeyVersion::NONE)?;
+        if let Some(key) = key.filter(|key| key.device != device && key.volume == volume)
+            && self.device(key.device)?.is_some_and(|owner| key.is_newest(&owner))
+        {
+            self.set_moved(key.device, volume, device)?;
+        }
+        Ok(())
+    }
+
+    fn set_moved(
+        &mut self,
+        from: DeviceId,
+        volume: VolumeId,
+        to: DeviceId,
+    ) -> Result<(), StoreError> {
+        let changes = |known: &Volume| known.moved_to != Some(to);
+        if let Some(old) = self.device(from)?.filter(|old| old.volume(volume).is_some_and(changes))
+        {
+            let mut old = self.take_device(old);
+            if let Some(moved) = old.volume_mut(volume) {
+                moved.moved_to = Some(to);
+            }
+            self.put_device(old);
+        }
+        Ok(())
+    }
+
+    /// Removes a device's claim to a volume that is removed from the device's record.
+    pub(super) fn release_volume(
+        &mut self,
+        device: DeviceId,
+        volume: VolumeId,
+    ) -> Result<(), StoreError> {
+        self.txn.remove(Table::VolumeHolders, &keys::volume_holder(volume, device))?;
+        self.remove_inheritance(device, volume)
+    }
+
+    fn remove_inheritance(&mut self, device: DeviceId, volume: VolumeId) -> Result<(), StoreError> {
+        Extent::ALL.into_iter().try_for_each(|extent| {
+            self.txn.remove(Table::Inheritances, &keys::inheritance(device, extent, volume))
+        })
+    }
+
+    /// Updates the index of marked devices. A rule that sets or removes a device's lost mark or
+    /// legal hold must call this.
+    pub(super) fn index_marks(&mut self, device: &Device) -> Result<(), StoreError> {
+        for (kind, mark) in [(MarkKind::Lost, &device.lost), (MarkKind::Hold, &device.hold)] {
+            let key = keys::marked_device(kind, device.id);
+            match mark {
+                Some(_) => self.txn.put(Table::MarkedDevices, &key, Default::default())?,
+                None => self.txn.remove(Table::MarkedDevices, &key)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the inheritance through a volume for one device or, without a device, for all devices.
+    pub(super) fn end_inheritance(
+        &mut self,
+        context: &Context<'_>,
+        volume: VolumeId,
+        device: Option<DeviceId>,
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ManageDevices)? {
+            return Ok(accepted);
+        }
+        let mut inherits = false;
+        if let Some(device) = device {
+            self.managed_device(context, device)?;
+            for extent in Extent::ALL {
+                let key = keys::inheritance(device, extent, volume);
+                inherits |= self.txn.get(Table::Inheritances, &key)?.is_some();
+            }
+        } else if self.authorize(context, Right::ManageDevices)?.scope.is_limited() {
+            return Err(Rejection::OutsideGroups.into());
+        } else {
+            inherits = volume_holders(&self.txn, volume.as_bytes(), 2)?.len() > 1;
+        }
+        if !inherits || is_cloned(&self.txn, volume)? {
+            return Err(Rejection::NothingInherited.into());
+        }
+        if let Some(held) = self.hold_if_loosening(context)? {
+            return Ok(held);
+        }
+        match device {
+            Some(device) => self.remove_inheritance(device, volume)?,
+            None => {
+                let key = keys::cloned_volume(volume);
+                self.txn.put(Table::ClonedVolumes, &key, Default::default())?;
+            }
+        }
+        self.finish_change(context, true)
+    }
+}

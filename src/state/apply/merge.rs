@@ -1,0 +1,126 @@
+//! Merges: links between device records that describe the same machine.
+//!
+//! The merged records form a tree whose root stands for the machine. Each record has the
+//! restrictions of all of them. Escrowed keys stay with their device, so a merge changes neither
+//! the scope of a key nor its users. Only keys that were imported by host name move.
+
+use std::sync::Arc;
+
+use holdfast_core::domain::{DeviceId, Right, Timestamp, limits};
+
+use super::{Batch, Context, RuleResult};
+use crate::query::{merge_targets_from, with_merged};
+use crate::records::{Device, moves_imports};
+use crate::{Accepted, Rejection, Store, StoreError};
+
+impl<S: Store> Batch<'_, S> {
+    /// Merges the record `old` into the record `new`. Neither may be merged into a third.
+    pub(super) fn merge(
+        &mut self,
+        context: &Context<'_>,
+        old: DeviceId,
+        new: DeviceId,
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ManageDevices)? {
+            return Ok(accepted);
+        }
+        let pair = [self.managed_device(context, old)?, self.managed_device(context, new)?];
+        self.check_mergeable(&pair)?;
+        if moves_imports(old, new) {
+            self.check_groups_for_imports(old, new)?;
+        }
+        if let Some(held) = self.hold_if_loosening(context)? {
+            return Ok(held);
+        }
+        let membership = if moves_imports(old, new) { self.move_imports(old, new)? } else { None };
+        let now = self.meta.time;
+        self.edit_device(old, |old| {
+            (old.merged_into, old.merged_at, old.merged_membership) = (Some(new), now, membership);
+        })?;
+        self.edit_device(new, |new| new.merged_from.extend([old]))?;
+        self.void_proposed_deletion(context, new)?;
+        self.finish_change(context, true)
+    }
+
+    fn check_mergeable(&self, pair: &[Arc<Device>; 2]) -> RuleResult<()> {
+        let [old, new] = pair;
+        if old.id == new.id {
+            return Err(Rejection::MergeWithItself.into());
+        }
+        if merge_targets_from(&self.txn, new)?.iter().any(|target| target.id == old.id) {
+            return Err(Rejection::MergeCycle.into());
+        }
+        let mut records = 0;
+        for device in pair {
+            if let Some(into) = device.merged_into {
+                return Err(Rejection::AlreadyMerged { device: device.id, into }.into());
+            }
+            records += with_merged(&self.txn, Device::clone(device))?.len();
+        }
+        if records > limits::MAX_MERGED_DEVICES {
+            return Err(Rejection::TooManyMerged(records).into());
+        }
+        Ok(())
+    }
+
+    /// Undoes the merge of the record `old`. Records that were merged into `old` stay with it.
+    pub(super) fn unmerge(&mut self, context: &Context<'_>, old: DeviceId) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ManageDevices)? {
+            return Ok(accepted);
+        }
+        let new = self.managed_device(context, old)?.merged_into.ok_or(Rejection::NotMerged)?;
+        self.managed_device(context, new)?;
+        if let Some(held) = self.hold_if_loosening(context)? {
+            return Ok(held);
+        }
+        if moves_imports(old, new) {
+            self.return_imports(old, new)?;
+        }
+        self.edit_device(old, |old| {
+            (old.merged_into, old.merged_membership) = (None, None);
+            old.merged_at = Timestamp::default();
+        })?;
+        self.edit_device(new, |new| new.merged_from.retain(|id| *id != old))?;
+        self.finish_change(context, true)
+    }
+
+    /// Marks a merged record that reports as being in conflict, if a record that it was merged into
+    /// has checked in since the merge and since its own previous report. Two machines are running.
+    pub(super) fn track_merged_record(
+        &mut self,
+        context: &Context<'_>,
+        device: &mut Device,
+    ) -> Result<(), StoreError> {
+        let (mut next, since) = (device.merged_into, device.merged_at.max(device.last_contact));
+        for _ in 1..limits::MAX_MERGED_DEVICES {
+            let Some(target) = next.map(|id| self.device(id)).transpose()?.flatten() else { break };
+            if target.last_contact > since {
+                if device.id_conflict_at.replace(self.meta.time).is_none() {
+                    let detail = format!("it is merged into {}, and both check in", target.id);
+                    self.audit_id_conflict(context, device, detail);
+                }
+                break;
+            }
+            next = target.merged_into;
+        }
+        Ok(())
+    }
+
+    /// Returns a device that the command's actor may manage.
+    pub(super) fn managed_device(
+        &mut self,
+        context: &Context<'_>,
+        id: DeviceId,
+    ) -> RuleResult<Arc<Device>> {
+        self.check_device_scope(&self.authorize(context, Right::ManageDevices)?, id)?;
+        Ok(self.device(id)?.ok_or(Rejection::UnknownDevice)?)
+    }
+
+    fn edit_device(&mut self, id: DeviceId, edit: impl FnOnce(&mut Device)) -> RuleResult<()> {
+        let known = self.device(id)?.ok_or(Rejection::UnknownDevice)?;
+        let mut device = self.take_device(known);
+        edit(&mut device);
+        self.put_device(device);
+        Ok(())
+    }
+}

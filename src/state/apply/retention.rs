@@ -1,0 +1,80 @@
+//! The steps of retention that the leader proposes, and the dropping of archived audit records.
+
+use holdfast_core::domain::{AuditAction, AuditOutcome};
+
+use super::audit_fields::{AuditFields, detail_text};
+use super::{Batch, Context, RuleResult, require_node};
+use crate::query::droppable_prefix_from;
+use crate::records::keys;
+use crate::{
+    Accepted, ArchivedAudit, AuditArchive, CommandBody, Rejection, RetentionStep, Store, Table,
+};
+
+impl<S: Store> Batch<'_, S> {
+    /// Carries out one step of retention. Every step is idempotent, so none is remembered.
+    pub(super) fn retention_step(
+        &mut self,
+        context: &Context<'_>,
+        step: &RetentionStep,
+    ) -> RuleResult<Accepted> {
+        require_node(context)?;
+        // A restore undoes the holds and the changes of settings since its backup.
+        if let Some(restored) = self.meta.restored.filter(|restored| !restored.confirmed) {
+            return Err(Rejection::RestoreUnconfirmed(restored.state_time).into());
+        }
+        let changed = match step {
+            RetentionStep::ScheduleDeletion(id) => self.schedule_by_retention(context, *id)?,
+            RetentionStep::CountDay => self.count_waiting_day(),
+            RetentionStep::AdvanceDeletion(id) => self.advance_deletion(context, *id)?,
+            RetentionStep::DropAudit(archive) => self.drop_audit(context, archive)?,
+        };
+        Ok(Accepted::Done { changed })
+    }
+
+    /// Drops the audit records that an archive holds, and keeps the hash of the last one. Returns
+    /// false if they were dropped before.
+    fn drop_audit(&mut self, context: &Context<'_>, archive: &AuditArchive) -> RuleResult<bool> {
+        let start = self.meta.audit_start();
+        if archive.last == start {
+            return Ok(false);
+        }
+        // The leader's clock counts, because the state's clock may have been ahead once.
+        let now = context.command.time;
+        let prefix = droppable_prefix_from(&self.txn, &self.meta, &archive.feeds, now)?;
+        let last = prefix.records.iter().find(|record| record.sequence == archive.last.sequence);
+        let last = last
+            .filter(|last| last.head() == archive.last && archive.first == start.sequence + 1)
+            .ok_or(Rejection::ArchiveNotDroppable)?;
+        for sequence in archive.first..=last.sequence {
+            self.txn.remove(Table::Audit, &keys::sequence(sequence))?;
+        }
+        self.meta.archived = Some(ArchivedAudit { last: archive.last, time: last.time });
+        let audit_fields = AuditFields::of_retention(&context.command.body);
+        self.record(context, AuditAction::AuditArchive, AuditOutcome::Ok, audit_fields);
+        Ok(true)
+    }
+}
+
+impl AuditFields {
+    /// Returns the audit fields of a command about settings or retention, or empty fields for any
+    /// other command.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "the caller has matched the command")]
+    pub(super) fn of_retention(body: &CommandBody) -> Self {
+        let of_detail = |detail| Self { detail: detail_text(detail), ..Self::default() };
+        match body {
+            CommandBody::SetSetting(value) => of_detail(format!("{} to \"{value}\"", value.key())),
+            CommandBody::DeleteDevice { device, reason } => {
+                Self { device: Some(*device), detail: reason.clone(), ..Self::default() }
+            }
+            CommandBody::CancelDeletion(device)
+            | CommandBody::Retention(
+                RetentionStep::ScheduleDeletion(device) | RetentionStep::AdvanceDeletion(device),
+            ) => Self { device: Some(*device), ..Self::default() },
+            CommandBody::Retention(RetentionStep::DropAudit(archive)) => {
+                let AuditArchive { first, last, name, .. } = archive;
+                of_detail(format!("records {first} to {} in {name}", last.sequence))
+            }
+            _ => Self::default(),
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! The replicated settings.
+
+use holdfast_core::domain::{AuditAction, AuditOutcome, Right, SettingValue};
+
+use super::audit_fields::{AuditFields, detail_text};
+use super::{Batch, Context, RuleResult};
+use crate::query::settings_from;
+use crate::records::{RememberedResponse, keys};
+use crate::{Accepted, Store, StoreError, Table, codec};
+
+impl<S: Store> Batch<'_, S> {
+    /// Changes a setting. The audit record has the old value and the new one.
+    pub(super) fn set_setting(
+        &mut self,
+        context: &Context<'_>,
+        value: &SettingValue,
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeSettings)? {
+            return Ok(accepted);
+        }
+        if let Some(held) = self.hold_if_loosening(context)? {
+            return Ok(held);
+        }
+        let mut settings = settings_from(&self.txn)?;
+        let old = settings.get(value.key());
+        let changed = old != *value;
+        if changed {
+            settings.set(value.clone());
+            self.txn.put(Table::Controls, &keys::SETTINGS.into(), codec::encode(&settings))?;
+        }
+        let detail = detail_text(describe_change(&old, value));
+        let audit_fields = AuditFields { detail, ..AuditFields::default() };
+        self.record(context, AuditAction::SettingChange, AuditOutcome::Ok, audit_fields);
+        if !context.is_released {
+            self.remember(context, RememberedResponse::GrantedChanged(changed))?;
+            self.void_outdated_changes(context)?;
+        }
+        Ok(Accepted::Done { changed })
+    }
+
+    /// Returns a summary of the change if the new value loosens a control.
+    pub(super) fn setting_loosening(
+        &self,
+        value: &SettingValue,
+    ) -> Result<Option<String>, StoreError> {
+        let settings = settings_from(&self.txn)?;
+        let summary = || format!("change {}", describe_change(&settings.get(value.key()), value));
+        Ok(settings.is_loosened_by(value).then(summary))
+    }
+}
+
+fn describe_change(old: &SettingValue, new: &SettingValue) -> String {
+    format!("{} from \"{old}\" to \"{new}\"", new.key())
+}

@@ -1,0 +1,72 @@
+//! Encoding of the settings, of device deletions and of the audit log's retention.
+
+use bytes::Bytes;
+use holdfast_core::domain::{
+    DeviceId, FieldError, ProtectorId, SettingKey, SettingValue, Settings,
+};
+use holdfast_proto::store::v1 as pb;
+
+use super::CodecError;
+use super::fields::*;
+use crate::records::{CancelledDeletion, DeletedKey, Deletion, keys};
+use crate::{ArchivedAudit, AuditArchive, Destination, RetentionStep};
+
+keyless! {
+    Settings = Settings;
+    CancelledDeletion = CancelledDeletion;
+}
+
+keyed! {
+    Deletion[device: deleted_device] = Deletion {
+        administrators, reason, due_day;
+        scheduled_at: scheduled_at_ms,
+    };
+    DeletedKey[protector: ProtectorId::from_slice] = DeletedKey {
+        audit_sequence, groups;
+        deleted_at: deleted_at_ms,
+    };
+}
+
+message! {
+    CancelledDeletion = CancelledDeletion { ; at: at_ms };
+    ArchivedAudit = ArchivedAudit { last; time: time_ms };
+    AuditArchive = AuditArchive { first, last, name, feeds };
+}
+
+choice! { RetentionStep = retention_step::Step in RetentionStep.step {
+    ScheduleDeletion(device) = ScheduleDeletion,
+    CountDay = CountDay,
+    AdvanceDeletion(device) = AdvanceDeletion,
+    DropAudit(archive) = DropAudit,
+} }
+
+fn deleted_device(key: &[u8]) -> Result<DeviceId, FieldError> {
+    DeviceId::from_slice(key.strip_prefix(keys::DELETION_PREFIX).unwrap_or_default())
+}
+
+by_hand! {
+    Destination = String {
+        to |to| to.as_str().to_owned(),
+        from |name, field| {
+            let known = Self::ALL.into_iter().find(|to| to.as_str() == name);
+            Ok(known.ok_or(FieldError::new(field, "is not a destination"))?)
+        },
+    }
+    SettingValue = pb::Setting {
+        to |value| pb::Setting { key: value.key().to_string(), value: value.to_string() },
+        from |stored, _| Ok(stored.key.parse::<SettingKey>()?.parse(&stored.value)?),
+    }
+    Settings = pb::Settings {
+        to |settings| {
+            let values = SettingKey::ALL.map(|key| settings.get(key)).to_vec();
+            pb::Settings { values: values.to_stored() }
+        },
+        from |stored, field| {
+            let mut settings = Self::default();
+            for value in stored.values {
+                settings.set(Codec::from_stored(value, field)?);
+            }
+            Ok(settings)
+        },
+    }
+}

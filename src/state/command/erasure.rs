@@ -1,0 +1,160 @@
+//! The command that erases a user's personal data, and the rule for what belongs to a person.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use holdfast_core::domain::{
+    Actor, AuditAction, AuditRecord, FieldError, Reason, Text, User, UserDomains, limits,
+};
+
+/// A command that begins the erasure of a user's personal data.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EraseUser {
+    pub person: Person,
+    pub reason: Text,
+}
+
+impl EraseUser {
+    /// Checks the kind and the number of the logins, and the size of the request.
+    ///
+    /// # Errors
+    /// Names the field that is invalid.
+    pub fn check(&self) -> Result<(), FieldError> {
+        let (logins, size) = (&self.person.logins, self.to_string().len());
+        let what = if !logins.iter().all(Actor::is_operator) {
+            "must be operator/NAME or oidc/ISSUER#SUBJECT".to_owned()
+        } else if logins.len() > limits::MAX_ERASURE_LOGINS {
+            format!("are more than {}: request several erasures", limits::MAX_ERASURE_LOGINS)
+        } else if size > limits::MAX_ERASURE_REQUEST_BYTES {
+            format!(
+                "have {size} bytes with the user and the reason, at most {} are allowed: shorten \
+                 the reason, or request several erasures",
+                limits::MAX_ERASURE_REQUEST_BYTES
+            )
+        } else {
+            return Ok(());
+        };
+        Err(FieldError::new("logins", what))
+    }
+}
+
+impl fmt::Display for EraseUser {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.person.user)?;
+        for login in &self.person.logins {
+            write!(f, ", {login}")?;
+        }
+        write!(f, ": {}", self.reason)
+    }
+}
+
+/// The identities of a person whose data is erased.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Person {
+    /// The account that devices report and that the help desk names.
+    pub user: User,
+    /// The operator names and OIDC subjects under which the person made requests.
+    pub logins: BTreeSet<Actor>,
+}
+
+impl Person {
+    /// Returns the login that `record` proves to be the person's. Only for self-service and for a
+    /// login at the portal has the identity provider confirmed that the caller is the named user.
+    pub(crate) fn linked_login<'a>(
+        &self,
+        record: &'a AuditRecord,
+        domains: &UserDomains,
+    ) -> Option<&'a Actor> {
+        let is_own = record.is_self_service() || record.action == AuditAction::Login;
+        let is_named = record.user.as_ref().is_some_and(|user| self.has_account(user, domains));
+        record.actor.as_ref().filter(|_| is_own && is_named)
+    }
+
+    /// Returns true if the person made the request of `record`.
+    pub(crate) fn is_caller(&self, record: &AuditRecord) -> bool {
+        record.actor.as_ref().is_some_and(|actor| self.logins.contains(actor))
+    }
+
+    /// Returns true if the subject of `record` has data of the person.
+    pub(crate) fn is_subject(&self, record: &AuditRecord, domains: &UserDomains) -> bool {
+        // Servers write the details of these records without any text from a person, and reports
+        // and auditors rely on them.
+        use AuditAction::{AuditArchive, Erasure, Refuse};
+        if matches!(record.action, Refuse | Erasure | AuditArchive) {
+            return false;
+        }
+        let reason = record.reason.as_ref().map_or("", Reason::text);
+        record.user.as_ref().is_some_and(|user| self.has_account(user, domains))
+            || record.is_self_service() && self.is_caller(record)
+            || [reason, record.ticket.as_str(), record.detail.as_str()]
+                .into_iter()
+                .any(|text| self.is_named_in(text, domains))
+    }
+
+    /// Returns true if `text` has the account or one of the logins as a whole word.
+    pub(crate) fn is_named_in(&self, text: &str, domains: &UserDomains) -> bool {
+        !text.is_empty()
+            && (self.logins.iter().any(|login| has_login(text, login))
+                || self.has_account_in(&text.to_ascii_lowercase(), domains))
+    }
+
+    /// Returns true if `user` is a spelling of the person's account.
+    fn has_account(&self, user: &User, domains: &UserDomains) -> bool {
+        domains.is_same_person(&self.user, user)
+    }
+
+    /// Returns true if the lower-case `text` has the account as `name`, `domain\name` or
+    /// `name@domain`.
+    fn has_account_in(&self, text: &str, domains: &UserDomains) -> bool {
+        let is_in_domain = |c: char| c.is_alphanumeric() || matches!(c, '.' | '-' | '_');
+        let name = self.user.name().to_ascii_lowercase();
+        let is_own = |(before, after): (&str, &str)| {
+            let domain = match (before.strip_suffix('\\'), after.strip_prefix('@')) {
+                (Some(before), _) => before.rsplit(|c| !is_in_domain(c)).next(),
+                (None, Some(after)) => after.split(|c| !is_in_domain(c)).next(),
+                // An operator of the same name may be another person.
+                (None, None) if before.ends_with("operator/") => return false,
+                (None, None) => None,
+            };
+            let domain = domain.unwrap_or_default().trim_end_matches('.');
+            User::new(domain, name.as_str()).is_ok_and(|user| self.has_account(&user, domains))
+        };
+        // A domain may contain characters, such as a space, that otherwise end a word.
+        let has_domain = !self.user.domain().is_empty();
+        occurrences(text, &name).any(is_own)
+            || has_domain && has_word(text, &self.user.to_string().to_ascii_lowercase())
+    }
+}
+
+/// Returns true if `text` has the login as a whole word. The details of grants name an operator
+/// without the prefix `operator/`.
+pub(crate) fn has_login(text: &str, login: &Actor) -> bool {
+    match login {
+        Actor::Operator(name) => occurrences(text, name.as_str())
+            .any(|(before, after)| !before.ends_with('\\') && !after.starts_with('@')),
+        Actor::Oidc(subject) => has_word(text, &subject.to_string()),
+        Actor::Node(_) | Actor::Agent(_) => false,
+    }
+}
+
+fn has_word(text: &str, word: &str) -> bool {
+    occurrences(text, word).next().is_some()
+}
+
+/// Returns the text before and after each occurrence of `word` that is not part of a longer name.
+fn occurrences<'a>(text: &'a str, word: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
+    text.match_indices(word).filter_map(move |(at, _)| {
+        let (before, after) = (text.get(..at)?, text.get(at + word.len()..)?);
+        let is_longer = continues_name(before.chars().rev()) || continues_name(after.chars());
+        (!is_longer).then_some((before, after))
+    })
+}
+
+/// Returns true if the characters next to a word extend it, as in `ivana` and `ivan.petrov` but not
+/// at the end of a sentence.
+fn continues_name(mut neighbours: impl Iterator<Item = char>) -> bool {
+    match neighbours.next() {
+        Some('.' | '-' | '_') => neighbours.next().is_some_and(char::is_alphanumeric),
+        next => next.is_some_and(char::is_alphanumeric),
+    }
+}

@@ -1,0 +1,262 @@
+//! Queries of scheduled and completed deletions. The leader and the state machine both decide with
+//! these functions, so that the leader proposes only steps that have an effect.
+
+use std::collections::BTreeSet;
+
+use holdfast_core::domain::{
+    Actor, DeviceId, DeviceScope, ProtectorId, Right, Settings, Timestamp, limits,
+};
+
+use super::denials::denied_by;
+use super::{
+    Source, decode_records, device_from, device_restrictions, granted_from, groups_from, is_cloned,
+    key_successor, keys, merge_family, policy_from, read_record, settings_from, volume_holders,
+    with_merged,
+};
+use crate::records::{CancelledDeletion, DeletedKey, Deletion, Device, Extent, Inheritance};
+use crate::{Rejection, StateMeta, Store, StoreError, Table};
+
+impl Deletion {
+    /// Returns the earliest time at which the device is deleted. The time moves later for each day
+    /// on which the cluster is down.
+    pub fn due_at(&self, meta: &StateMeta) -> Timestamp {
+        let left = u32::try_from(self.due_day.saturating_sub(meta.waiting_days));
+        let counted = meta.waiting_day_began.plus_days(left.unwrap_or(u32::MAX));
+        counted.max(self.scheduled_at.plus_days(limits::DELETION_WAIT_DAYS))
+    }
+
+    /// Returns whether the waiting period has ended, both by the clock and by the counted days.
+    pub fn is_due(&self, meta: &StateMeta, now: Timestamp) -> bool {
+        meta.waiting_days >= self.due_day
+            && now >= self.scheduled_at.plus_days(limits::DELETION_WAIT_DAYS)
+    }
+}
+
+/// Returns the scheduled deletion of a device, if there is one.
+///
+/// # Errors
+/// Returns an error if the store cannot be read.
+pub fn deletion(store: &impl Store, device: DeviceId) -> Result<Option<Deletion>, StoreError> {
+    deletion_from(store, device)
+}
+
+pub(crate) fn deletion_from(
+    source: &impl Source,
+    device: DeviceId,
+) -> Result<Option<Deletion>, StoreError> {
+    read_record(source, Table::Deletions, &keys::deletion(device))
+}
+
+/// Returns at most `limit` scheduled deletions in the order of their devices' ids, starting after
+/// `after` if given.
+///
+/// # Errors
+/// Returns an error if the store cannot be read.
+pub fn deletions(
+    store: &impl Store,
+    after: Option<DeviceId>,
+    limit: usize,
+) -> Result<Vec<Deletion>, StoreError> {
+    deletions_from(store, after, limit)
+}
+
+pub(crate) fn deletions_from(
+    source: &impl Source,
+    after: Option<DeviceId>,
+    limit: usize,
+) -> Result<Vec<Deletion>, StoreError> {
+    let start = after.map(|device| key_successor(&keys::deletion(device))).unwrap_or_default();
+    let records = source.range(Table::Deletions, keys::DELETION_PREFIX, &start, limit)?;
+    decode_records(Table::Deletions, &records)
+}
+
+/// Returns the tombstones in `scope` of the deleted keys whose ids start with `prefix`. At most
+/// [`limits::MAX_REPLY_KEYS`] are examined.
+///
+/// # Errors
+/// Returns an error if the store cannot be read.
+pub fn deleted_keys(
+    store: &impl Store,
+    prefix: &[u8],
+    scope: &DeviceScope,
+) -> Result<Vec<DeletedKey>, StoreError> {
+    let records = store.scan(Table::DeletedKeys, prefix, &[], limits::MAX_REPLY_KEYS)?;
+    let mut found: Vec<DeletedKey> = decode_records(Table::DeletedKeys, &records)?;
+    found.retain(|key| scope.covers(&key.groups));
+    Ok(found)
+}
+
+pub(crate) fn deleted_key_from(
+    source: &impl Source,
+    protector: ProtectorId,
+) -> Result<Option<DeletedKey>, StoreError> {
+    read_record(source, Table::DeletedKeys, protector.as_bytes())
+}
+
+/// Returns the error for a record of `table` that belongs to a key and is missing. A query is not a
+/// transaction, so this is corruption only if the key was not deleted since the previous read.
+pub(super) fn missing_record_error(
+    source: &impl Source,
+    protector: ProtectorId,
+    table: Table,
+    what: String,
+) -> StoreError {
+    match deleted_key_from(source, protector) {
+        Ok(Some(_)) => StoreError::Deleted,
+        Ok(None) => StoreError::Corrupt { table, what },
+        Err(fault) => fault,
+    }
+}
+
+/// Returns the reason why a device may not be deleted, or `None` if it may.
+pub(crate) fn deletion_obstacle(
+    source: &impl Source,
+    id: DeviceId,
+) -> Result<Option<Rejection>, StoreError> {
+    let Some(device) = device_from(source, id)? else { return Ok(Some(Rejection::UnknownDevice)) };
+    if let Some(into) = device.merged_into {
+        return Ok(Some(Rejection::DeletionMerged(into)));
+    }
+    let records = with_merged(source, device)?;
+    if records.iter().any(|record| record.retired.is_none() && !record.is_replaced_by_merge()) {
+        return Ok(Some(Rejection::DeletionNotRetired));
+    }
+    let own = device_restrictions(source, id)?;
+    if own.hold.is_some() {
+        return Ok(Some(Rejection::DeletionHeld));
+    }
+    let policy = policy_from(source)?.map(|record| record.policy).unwrap_or_default();
+    for heir in heirs(source, &records)? {
+        let Some(record) = device_from(source, heir)? else { continue };
+        // The keys may open the disk that is now under the hold.
+        if merge_family(source, heir)?.iter().any(|one| one.hold.is_some()) {
+            return Ok(Some(Rejection::DeletionHeld));
+        }
+        let groups = groups_from(source, heir)?;
+        let loses_dual_control =
+            own.groups.difference(&groups).any(|group| policy.requires_dual_control(group));
+        if loses_dual_control || (own.lost.is_some() && record.lost.is_none()) {
+            return Ok(Some(Rejection::DeletionInherited(heir)));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the other devices that inherit restrictions from these records through a volume.
+fn heirs(source: &impl Source, records: &[Device]) -> Result<BTreeSet<DeviceId>, StoreError> {
+    let mut found = BTreeSet::new();
+    for (record, volume) in records.iter().flat_map(|one| std::iter::repeat(one).zip(&one.volumes))
+    {
+        if is_cloned(source, volume.id)? {
+            continue;
+        }
+        let holders =
+            volume_holders(source, volume.id.as_bytes(), limits::MAX_RELATED_DEVICES + 1)?;
+        for (_, other) in holders.into_iter().filter(|(_, other)| *other != record.id) {
+            for extent in Extent::ALL {
+                let key = keys::inheritance(other, extent, volume.id);
+                let inherited: Option<Inheritance> =
+                    read_record(source, Table::Inheritances, &key)?;
+                if inherited.is_some_and(|inherited| inherited.holders.contains(&record.id)) {
+                    found.insert(other);
+                }
+            }
+        }
+    }
+    found.retain(|other| records.iter().all(|record| record.id != *other));
+    Ok(found)
+}
+
+/// Returns whether `retired-retention-days` has passed at `now` since the device and the records
+/// in it were retired or merged, and since its deletion was last cancelled.
+fn has_outlived_retention(
+    source: &impl Source,
+    settings: &Settings,
+    device: &Device,
+    now: Timestamp,
+) -> Result<bool, StoreError> {
+    let (Some(days), Some(retired)) = (settings.retired_retention_days, &device.retired) else {
+        return Ok(false);
+    };
+    if now < retired.at.plus_days(days) {
+        return Ok(false);
+    }
+    // Otherwise one administrator could skip the period by merging a device into an old record.
+    for record in with_merged(source, device.clone())? {
+        let retired_at = record.retired.map(|mark| mark.at).unwrap_or_default();
+        if now < retired_at.max(record.merged_at).plus_days(days) {
+            return Ok(false);
+        }
+    }
+    let cancelled: Option<CancelledDeletion> =
+        read_record(source, Table::Deletions, &keys::cancelled_deletion(device.id))?;
+    Ok(cancelled.is_none_or(|cancelled| now >= cancelled.at.plus_days(days)))
+}
+
+/// Returns whether the retention period of a retired device has ended at `now`, and its deletion is
+/// permitted and not yet scheduled. The record of a lost device is evidence, so only administrators
+/// delete it.
+///
+/// # Errors
+/// Returns an error if the store cannot be read.
+pub fn is_deletion_wanted(
+    store: &impl Store,
+    settings: &Settings,
+    device: &Device,
+    now: Timestamp,
+) -> Result<bool, StoreError> {
+    is_deletion_wanted_from(store, settings, device, now)
+}
+
+pub(crate) fn is_deletion_wanted_from(
+    source: &impl Source,
+    settings: &Settings,
+    device: &Device,
+    now: Timestamp,
+) -> Result<bool, StoreError> {
+    Ok(has_outlived_retention(source, settings, device, now)?
+        && deletion_from(source, device.id)?.is_none()
+        && device_restrictions(source, device.id)?.lost.is_none()
+        && deletion_obstacle(source, device.id)?.is_none())
+}
+
+/// Returns why a scheduled deletion must be cancelled at `now`, or `None` if it stands.
+///
+/// # Errors
+/// Returns an error if the store cannot be read.
+pub fn cancellation_cause(
+    store: &impl Store,
+    deletion: &Deletion,
+    now: Timestamp,
+) -> Result<Option<String>, StoreError> {
+    cancellation_cause_from(store, deletion, now)
+}
+
+pub(crate) fn cancellation_cause_from(
+    source: &impl Source,
+    deletion: &Deletion,
+    now: Timestamp,
+) -> Result<Option<String>, StoreError> {
+    if let Some(obstacle) = deletion_obstacle(source, deletion.device)? {
+        return Ok(Some(format!("the device can no longer be deleted ({})", obstacle.reason())));
+    }
+    for actor in &deletion.administrators {
+        // Only the identity provider knows the current roles of its users.
+        let has_role = match actor {
+            Actor::Operator(name) => {
+                granted_from(source, name)?.scope(Right::ManageDevices).is_some()
+            }
+            Actor::Oidc(_) | Actor::Agent(_) | Actor::Node(_) => true,
+        };
+        if !has_role || denied_by(source, actor, None)?.is_some() {
+            return Ok(Some(format!("{actor} was revoked or denied")));
+        }
+    }
+    if deletion.administrators.is_empty()
+        && let Some(device) = device_from(source, deletion.device)?
+        && !has_outlived_retention(source, &settings_from(source)?, &device, now)?
+    {
+        return Ok(Some("retired-retention-days no longer covers the device".to_owned()));
+    }
+    Ok(None)
+}

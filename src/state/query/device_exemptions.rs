@@ -1,0 +1,65 @@
+//! Queries of the exemptions of a device itself and of its volumes, as opposed to its users'.
+
+use holdfast_core::domain::{
+    DeviceId, DevicePolicy, DevicePosture, Exemption, ExemptionSubject, Timestamp, VolumeId,
+};
+
+use super::{exemptions_from, keys};
+use crate::records::{Device, ExemptionRecord};
+use crate::{Store, StoreError};
+
+/// The exemptions of one device and of its volumes, including refused and expired ones.
+#[derive(Debug, Clone, Default)]
+pub struct DeviceExemptions(pub(crate) Vec<ExemptionRecord>);
+
+/// Returns the exemptions of a device and of its volumes.
+///
+/// # Errors
+/// Returns an error if the store cannot be read.
+pub fn device_exemptions(
+    store: &impl Store,
+    device: DeviceId,
+) -> Result<DeviceExemptions, StoreError> {
+    exemptions_from(store, &keys::exemptions_of_hardware(device)).map(DeviceExemptions)
+}
+
+impl DeviceExemptions {
+    /// Returns the exemption that the whole device, or one volume individually, has at `now`.
+    pub fn of(&self, subject: &ExemptionSubject, now: Timestamp) -> Exemption {
+        let record = self.0.iter().find(|record| record.subject == *subject);
+        record.map(|record| record.grants(now)).unwrap_or_default()
+    }
+
+    /// Returns the volumes that are individually exempt at `now`.
+    pub fn volumes(&self, now: Timestamp) -> Vec<VolumeId> {
+        let exempt = self.0.iter().filter(|record| record.grants(now) != Exemption::None);
+        exempt.filter_map(|record| record.subject.volume()).collect()
+    }
+
+    /// Returns the exemption that decides a device's compliance status: the strongest of its
+    /// users', which `posture` has, its own, and that of its volumes at fault. `reported` has the
+    /// ids of the volumes of `posture`.
+    pub(crate) fn effective(
+        &self,
+        posture: DevicePosture<'_>,
+        reported: impl Iterator<Item = VolumeId>,
+        policy: &DevicePolicy,
+        now: Timestamp,
+    ) -> Exemption {
+        let volumes = reported.map(|id| self.of(&ExemptionSubject::Volume(id), now));
+        let by_volumes = posture.exemption_by_volumes(volumes, policy);
+        posture.exemption.max(self.of(&ExemptionSubject::Device, now)).max(by_volumes)
+    }
+
+    /// Like [`Self::effective`], for a stored device whose users have the exemption `of_users`.
+    pub(crate) fn effective_for(
+        &self,
+        device: &Device,
+        of_users: Exemption,
+        policy: &DevicePolicy,
+        now: Timestamp,
+    ) -> Exemption {
+        let (drives, reported) = (device.drives(), device.reported().map(|volume| volume.id));
+        self.effective(device.evaluation_input(&drives, of_users), reported, policy, now)
+    }
+}

@@ -1,0 +1,128 @@
+//! The facts about a device that its signed evidence states.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use holdfast_core::domain::{
+    AuditAction, AuditOutcome, AuditPosition, AuditRecord, DeviceId, DeviceScope, KeyVersion,
+    Timestamp, VolumeId, limits,
+};
+
+use super::{
+    SCAN_RECORDS, audit_records, device_from, device_restrictions, first_audit_record_since,
+    key_history, key_record, merge_family, referenced_key, summary_of,
+};
+use crate::records::{Device, KeyRecord, KeyRef, Mark};
+use crate::{KeySummary, StateMeta, Store, StoreError};
+
+/// The last reported state of a device, and the disclosures of its keys.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeviceEvidence {
+    /// The device, with the last report of each volume.
+    pub device: Device,
+    /// The other records of the same machine.
+    pub merged: Vec<Device>,
+    /// The lost mark that applies to the device, which may be that of a linked record.
+    pub lost: Option<Mark>,
+    /// The legal hold that applies to the device, which may be that of a linked record.
+    pub hold: Option<Mark>,
+    /// The newest key of each of the device's volumes that has one.
+    pub newest_keys: BTreeMap<VolumeId, KeySummary>,
+    /// The audit records of the disclosures, including retries, by sequence number.
+    pub disclosures: BTreeMap<u64, AuditRecord>,
+    /// The keys that were disclosed without a record in the stored audit log: before their import,
+    /// or in the archived part of the log.
+    pub disclosed_without_record: BTreeSet<KeyRef>,
+    /// The sequence number of the newest archived audit record; 0 if none is archived.
+    pub archived_to: u64,
+    /// The newest audit record that was taken into account.
+    pub head: AuditPosition,
+}
+
+/// Returns the facts about a device, or `None` if it is unknown. The disclosures cover the keys of
+/// all merged records, and all other stored keys whose ids those records report.
+///
+/// # Errors
+/// Returns an error if the store cannot be read.
+pub fn device_evidence(
+    store: &impl Store,
+    id: DeviceId,
+) -> Result<Option<DeviceEvidence>, StoreError> {
+    // The head is read first, so that the keys show every disclosure up to the head.
+    let head = StateMeta::load(store)?.audit;
+    let Some(device) = device_from(store, id)? else { return Ok(None) };
+    let mut merged = merge_family(store, id)?;
+    let (mut disclosures, mut disclosed_without_record) = (BTreeMap::new(), BTreeSet::new());
+    for at in keys_of(store, &merged)? {
+        let key = referenced_key(store, at)?;
+        let records = disclosures_of(store, &key, head.sequence)?;
+        let first_recorded = records.first().map(|record| record.time);
+        if key.disclosed_at.is_some()
+            && (first_recorded.is_none() || first_recorded > key.first_disclosed_at)
+        {
+            disclosed_without_record.insert(at);
+        }
+        disclosures.extend(records.into_iter().map(|record| (record.sequence, record)));
+    }
+    merged.retain(|record| record.id != id);
+    let mut newest_keys = BTreeMap::new();
+    for volume in &device.volumes {
+        let Some(at) = volume.key else { continue };
+        newest_keys.insert(volume.id, summary_of(store, &referenced_key(store, at)?, &device)?);
+    }
+    let restrictions = device_restrictions(store, id)?;
+    Ok(Some(DeviceEvidence {
+        device,
+        merged,
+        lost: restrictions.lost,
+        hold: restrictions.hold,
+        newest_keys,
+        disclosures,
+        disclosed_without_record,
+        archived_to: StateMeta::load(store)?.audit_start().sequence,
+        head,
+    }))
+}
+
+/// Returns the key versions of these records, and those of other records whose ids they report.
+fn keys_of(store: &impl Store, records: &[Device]) -> Result<BTreeSet<KeyRef>, StoreError> {
+    let mut keys = BTreeSet::new();
+    for record in records {
+        let own = key_history(store, record.id, None, None, usize::MAX, &DeviceScope::ALL)?;
+        keys.extend(
+            own.iter().map(|key| KeyRef { protector: key.protector, version: key.version }),
+        );
+        let reports = record.volumes.iter().filter_map(|volume| volume.compliance.as_ref());
+        for protector in reports.flat_map(|(report, _)| &report.recovery_keys) {
+            for version in [KeyVersion::NONE, KeyVersion::IMPORTED] {
+                keys.extend(key_record(store, *protector, version)?.map(|key| key.at));
+            }
+        }
+    }
+    Ok(keys)
+}
+
+/// Returns the stored audit records, up to `last`, of a key's disclosures. Only the period from the
+/// first disclosure to the last possible retry is read, because the audit log has no index.
+fn disclosures_of(
+    store: &impl Store,
+    key: &KeyRecord,
+    last: u64,
+) -> Result<Vec<AuditRecord>, StoreError> {
+    let mut found = Vec::new();
+    let Some((first, newest)) = key.first_disclosed_at.zip(key.disclosed_at) else {
+        return Ok(found);
+    };
+    let end = newest.as_millis().saturating_add(limits::DISCLOSURE_RETRY_WINDOW_MS + 1);
+    let end = first_audit_record_since(store, Timestamp::from_millis(end), last)?;
+    let mut next = first_audit_record_since(store, first, last)?;
+    loop {
+        let page = audit_records(store, next, end.saturating_sub(1), SCAN_RECORDS)?;
+        let Some(newest) = page.last() else { return Ok(found) };
+        next = newest.sequence.saturating_add(1);
+        found.extend(page.into_iter().filter(|record| {
+            record.action == AuditAction::Disclose
+                && !matches!(record.outcome, AuditOutcome::Refused(_))
+                && (record.protector, record.version) == (Some(key.at.protector), key.at.version)
+        }));
+    }
+}

@@ -1,0 +1,219 @@
+//! The restrictions of a key or a device: dual control, exclusion from self-service, lost and
+//! legal hold.
+//!
+//! Restrictions are derived on every read from the device and from the devices that are linked to
+//! it, so a mark that is set or removed later takes effect on all of them. They never give access:
+//! the scope of a key does not depend on anything in this file.
+
+use std::collections::BTreeSet;
+
+use holdfast_core::domain::{DeviceId, GroupName, Text, limits};
+
+use super::links::{Link, Related, malformed_key};
+use super::ownership::{possible_holders, restricting_groups};
+use super::{Source, device_from, groups_from, policy_from, referenced_key};
+use crate::records::{Device, KeyRecord, KeyRef, Mark, MarkKind};
+use crate::{Store, StoreError, Table};
+
+/// The reason in a mark that is assumed because not all linked devices could be examined.
+const ASSUMED_REASON: &str = "assumed, because too many devices are linked to this one to rule it out: see `holdfast device show`";
+
+/// The restrictions that apply to a key or a device, from all devices that are linked to it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Restrictions {
+    /// The groups whose dual control and exclusion from self-service apply. They give no access.
+    pub groups: BTreeSet<GroupName>,
+    /// The lost mark of the nearest device that has one.
+    pub lost: Option<Mark>,
+    /// The legal hold of the nearest device that is under one.
+    pub hold: Option<Mark>,
+    /// Whether too many devices are linked to examine them all. The other fields then contain every
+    /// restriction that is in use in the cluster.
+    pub truncated: bool,
+}
+
+impl Restrictions {
+    /// Returns true if one of the groups that have no self-service applies, or may apply.
+    pub(crate) fn excludes_self_service(&self, excluded_groups: &[GroupName]) -> bool {
+        excluded_groups.iter().any(|group| self.truncated || self.groups.contains(group))
+    }
+}
+
+/// Returns the restrictions of a key: those of its device and of the earlier holders of its volume.
+/// An imported key also has those of every device that may have its drive.
+pub(crate) fn restrictions(
+    source: &impl Source,
+    key: &KeyRecord,
+) -> Result<Restrictions, StoreError> {
+    let mut related = Related::default();
+    related.add(key.device, None);
+    related.add_removable(source, key.device, key.volume)?;
+    if key.is_imported() {
+        let holders = possible_holders(source, key)?;
+        related.truncated |= holders.len() > limits::MAX_IMPORT_CLAIMANTS;
+        for device in holders.into_iter().map(|(device, _)| device).chain(key.sealed_for) {
+            related.add(device, None);
+        }
+    }
+    combine(source, related, |device| match device == key.device && !key.is_imported() {
+        true => restricting_groups(source, key),
+        false => groups_from(source, device),
+    })
+}
+
+/// Returns true if disclosing a key with these restrictions needs a second person's approval,
+/// because the key is under dual control or a device is lost.
+pub(crate) fn needs_approval(
+    source: &impl Source,
+    restrictions: &Restrictions,
+) -> Result<bool, StoreError> {
+    let policy = policy_from(source)?.map(|record| record.policy).unwrap_or_default();
+    let is_marked = |group| policy.requires_dual_control(group);
+    Ok(restrictions.lost.is_some() || restrictions.groups.iter().any(is_marked))
+}
+
+/// Returns the lost mark that applies to the stored key version `at`, if any.
+///
+/// # Errors
+/// Returns an error if the store cannot be read or the key is missing.
+pub fn lost_mark(store: &impl Store, at: KeyRef) -> Result<Option<Mark>, StoreError> {
+    Ok(restrictions(store, &referenced_key(store, at)?)?.lost)
+}
+
+/// Returns the restrictions of a device: its own, and those of the devices that are merged with it
+/// or whose built-in disk it has.
+pub(crate) fn device_restrictions(
+    source: &impl Source,
+    device: DeviceId,
+) -> Result<Restrictions, StoreError> {
+    let mut related = Related::default();
+    related.add(device, None);
+    combine(source, related, |device| groups_from(source, device))
+}
+
+fn combine(
+    source: &impl Source,
+    mut related: Related,
+    groups_of: impl Fn(DeviceId) -> Result<BTreeSet<GroupName>, StoreError>,
+) -> Result<Restrictions, StoreError> {
+    related.search(source)?;
+    let mut all = Restrictions { truncated: related.truncated, ..Restrictions::default() };
+    for device in related.devices {
+        all.groups.extend(groups_of(device.id)?);
+        let (lost, hold) = device.record.map(|one| (one.lost, one.hold)).unwrap_or_default();
+        (all.lost, all.hold) = (all.lost.or(lost), all.hold.or(hold));
+    }
+    if all.truncated {
+        if let Some(record) = policy_from(source)? {
+            all.groups.extend(record.policy.parts().dual_control.iter().cloned());
+        }
+        all.lost = all.lost.or(assumed_mark(source, MarkKind::Lost)?);
+        all.hold = all.hold.or(assumed_mark(source, MarkKind::Hold)?);
+    }
+    Ok(all)
+}
+
+/// Returns a mark of this kind if any device has one. Its reason is replaced, because that device
+/// may be unrelated and outside the reader's scope.
+fn assumed_mark(source: &impl Source, kind: MarkKind) -> Result<Option<Mark>, StoreError> {
+    let first = source.range(Table::MarkedDevices, &[kind as u8], &[], 1)?.pop();
+    let Some((key, _)) = first else { return Ok(None) };
+    let malformed = malformed_key(Table::MarkedDevices);
+    let id = DeviceId::from_slice(key.get(1..).unwrap_or_default()).map_err(&malformed)?;
+    let reason = Text::free("reason", ASSUMED_REASON).map_err(&malformed)?;
+    let mark = device_from(source, id)?.and_then(|device| match kind {
+        MarkKind::Lost => device.lost,
+        MarkKind::Hold => device.hold,
+    });
+    // A query is not a transaction, so the mark may have been removed since the index was read.
+    if mark.is_none() && source.value(Table::MarkedDevices, &key)?.is_none() {
+        return assumed_mark(source, kind);
+    }
+    let what = format!("device {id} does not have the mark that the index lists");
+    let mark = mark.ok_or(StoreError::Corrupt { table: Table::MarkedDevices, what })?;
+    Ok(Some(Mark { reason, ..mark }))
+}
+
+/// Another device whose restrictions apply to a device, or to one of its removable volumes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RestrictionSource {
+    /// The other device.
+    pub device: Device,
+    /// The groups of the other device.
+    pub groups: BTreeSet<GroupName>,
+    /// Whether one of those groups is under dual control.
+    pub dual_control: bool,
+    /// The first link on the way to the other device.
+    pub link: Link,
+}
+
+/// The origins of the restrictions that a device has from other devices.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RestrictionSources {
+    /// The linked devices, nearest first.
+    pub devices: Vec<RestrictionSource>,
+    /// Whether too many devices are linked, so that every restriction in use applies.
+    pub truncated: bool,
+    /// The link behind which there are too many devices, if it is known.
+    pub truncated_at: Option<Link>,
+}
+
+/// Returns the other devices whose restrictions apply to a device or to one of its volumes.
+///
+/// # Errors
+/// Returns an error if the store cannot be read.
+pub fn restriction_sources(
+    store: &impl Store,
+    device: &Device,
+) -> Result<RestrictionSources, StoreError> {
+    let mut related = Related::default();
+    related.add(device.id, None);
+    // The links that restrict the whole device are searched first, so that they are the ones shown.
+    related.search(store)?;
+    for volume in device.volumes.iter().filter(|volume| volume.key.is_some()) {
+        related.add_removable(store, device.id, volume.id)?;
+    }
+    related.search(store)?;
+    let policy = policy_from(store)?.map(|record| record.policy);
+    let mut devices = Vec::new();
+    for (device, link) in related.devices.into_iter().filter_map(|one| one.record.zip(one.link)) {
+        let groups = groups_from(store, device.id)?;
+        let dual_control = policy
+            .as_ref()
+            .is_some_and(|policy| groups.iter().any(|group| policy.requires_dual_control(group)));
+        devices.push(RestrictionSource { device, groups, dual_control, link });
+    }
+    let (truncated, truncated_at) = (related.truncated, related.truncated_at);
+    Ok(RestrictionSources { devices, truncated, truncated_at })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::Record;
+
+    /// A state that is empty once its only index entry has been read.
+    struct Overtaken(Cell<Option<Record>>);
+
+    impl Source for Overtaken {
+        fn value(&self, _: Table, _: &[u8]) -> Result<Option<Bytes>, StoreError> {
+            Ok(None)
+        }
+
+        fn range(&self, _: Table, _: &[u8], _: &[u8], _: usize) -> Result<Vec<Record>, StoreError> {
+            Ok(self.0.take().into_iter().collect())
+        }
+    }
+
+    #[test]
+    fn a_mark_that_is_removed_during_a_query_is_not_a_fault() {
+        let id = DeviceId::from_slice(&[7; 16]).unwrap();
+        let key = crate::records::keys::marked_device(MarkKind::Lost, id);
+        let source = Overtaken(Cell::new(Some((key, Bytes::new()))));
+        assert_eq!(assumed_mark(&source, MarkKind::Lost).unwrap(), None);
+    }
+}

@@ -1,0 +1,211 @@
+//! The users of installations, and the rule that decides which names are one person.
+
+use holdfast_core::domain::{
+    DeviceId, KeyVersion, ProtectorId, Text, Timestamp, User, UserDomains,
+};
+
+use super::{
+    SCAN_RECORDS, Source, corruption_error, device_from, enrolment_from, installation_from,
+    key_record, key_successor, keys, read_record, settings_from,
+};
+use crate::records::{
+    Approval, Device, ExemptionRecord, Installation, InstallationId, InstallationUser, KeyRecord,
+    ObservedDomains, Session,
+};
+use crate::{Record, Store, StoreError, Table, codec};
+
+/// Returns the rule that decides which user names are one person: the setting `user-domains`
+/// together with the domains that the cluster has seen. Any device can add to those, so access to
+/// keys and notifications use [`trusted_user_domains`] instead.
+///
+/// # Errors
+/// Returns an error if the store cannot be read.
+pub fn user_domains(store: &impl Store) -> Result<UserDomains, StoreError> {
+    user_domains_from(store)
+}
+
+pub(crate) fn user_domains_from(source: &impl Source) -> Result<UserDomains, StoreError> {
+    let observed = observed_domains_from(source)?;
+    let domains = observed.domains.iter().map(ToString::to_string).collect();
+    Ok(settings_from(source)?.user_domains.with_observed(domains, observed.has_local_accounts))
+}
+
+/// Returns the rule that decides which user names are one person, without any influence of devices:
+/// the setting `user-domains` together with the domains that the server has `configured`.
+///
+/// # Errors
+/// Returns an error if the store cannot be read.
+pub fn trusted_user_domains(
+    store: &impl Store,
+    configured: &[Text],
+) -> Result<UserDomains, StoreError> {
+    trusted_user_domains_from(store, configured)
+}
+
+pub(crate) fn trusted_user_domains_from(
+    source: &impl Source,
+    configured: &[Text],
+) -> Result<UserDomains, StoreError> {
+    let domains = configured.iter().map(ToString::to_string).collect();
+    Ok(settings_from(source)?.user_domains.with_observed(domains, false))
+}
+
+pub(crate) fn observed_domains_from(source: &impl Source) -> Result<ObservedDomains, StoreError> {
+    Ok(read_record(source, Table::Controls, keys::OBSERVED_DOMAINS)?.unwrap_or_default())
+}
+
+/// One installation of a device, with its users.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct InstallationSummary {
+    /// The fingerprint of the installation's first certificate.
+    pub id: InstallationId,
+    /// The host name in the installation's last report.
+    pub host_name: Text,
+    /// Whether this is the device's newest enrolment or, for a device whose certificates come from
+    /// another CA, the installation that wrote last.
+    pub is_current: bool,
+    /// The users, including those that an administrator removed.
+    pub users: Vec<UserSummary>,
+}
+
+/// One user of an installation, with the facts that are derived from the settings.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UserSummary {
+    /// The stored entry. It counts as removed if any spelling of the person was removed.
+    pub entry: InstallationUser,
+    /// Whether the user has logged in on more days than the others.
+    pub is_primary: bool,
+    /// Whether `self-service-users` selects the user. A key may still be withheld, for example
+    /// under dual control.
+    pub has_self_service: bool,
+    /// Whether the name has no domain and gives no self-service until `user-domains` is set.
+    pub is_ambiguous: bool,
+}
+
+/// Returns the installations of a device that have reported, the current one first and at most
+/// 1000 others; `None` if the device is unknown. `claim_domains` lists the domains in
+/// `self_service.claims`.
+///
+/// # Errors
+/// Returns an error if the store cannot be read.
+pub fn installations(
+    store: &impl Store,
+    device: DeviceId,
+    claim_domains: &[Text],
+    now: Timestamp,
+) -> Result<Option<Vec<InstallationSummary>>, StoreError> {
+    let Some(record) = device_from(store, device)? else { return Ok(None) };
+    let current = enrolment_from(store, device)?.map(|known| known.installation);
+    let current = current.or(record.installation);
+    let mut found = Vec::new();
+    if let Some(id) = current {
+        found.extend(installation_from(store, device, id)?.map(|own| (id, own)));
+    }
+    for (key, value) in store.scan(Table::Installations, device.as_bytes(), &[], SCAN_RECORDS)? {
+        let (_, id) = installation_key(&key)?;
+        if Some(id) != current {
+            let other = codec::decode(&key, &value);
+            found.push((id, other.map_err(corruption_error(Table::Installations))?));
+        }
+    }
+    let (who, domains) = (settings_from(store)?.self_service_users, user_domains_from(store)?);
+    let trusted = trusted_user_domains_from(store, claim_domains)?;
+    let summary = |(id, Installation { host_name, users, .. }): (InstallationId, Installation)| {
+        let entitled = users.with_self_service(who, &trusted, now);
+        let user = |entry: &InstallationUser| {
+            let is_ambiguous = entry.user.domain().is_empty() && trusted.is_bare_name_ambiguous();
+            let is_removed = users.is_removed(entry, &domains);
+            UserSummary {
+                entry: InstallationUser { is_removed, ..entry.clone() },
+                is_primary: users.primary(&domains) == Some(entry),
+                has_self_service: !is_ambiguous && entitled.contains(&entry),
+                is_ambiguous,
+            }
+        };
+        let users = users.entries.iter().map(user).collect();
+        InstallationSummary { id, host_name, is_current: Some(id) == current, users }
+    };
+    Ok(Some(found.into_iter().map(summary).collect()))
+}
+
+/// Parses a record key of [`Table::Installations`].
+pub(crate) fn installation_key(key: &[u8]) -> Result<(DeviceId, InstallationId), StoreError> {
+    keys::parse_installation(key).ok_or_else(|| StoreError::Corrupt {
+        table: Table::Installations,
+        what: "a key is malformed".to_owned(),
+    })
+}
+
+/// Returns the users to notify when a key is disclosed: those known at its escrow, and all users
+/// of its installation. Removed users are included, because an administrator could otherwise
+/// silence a user before taking their key.
+///
+/// # Errors
+/// Returns an error if the store cannot be read.
+pub fn users_to_notify(
+    store: &impl Store,
+    protector: ProtectorId,
+    version: KeyVersion,
+) -> Result<Vec<User>, StoreError> {
+    let Some(key) = key_record(store, protector, version)? else { return Ok(Vec::new()) };
+    let own = key.installation.map(|id| installation_from(store, key.device, id));
+    let entries = own.transpose()?.flatten().into_iter().flat_map(|own| own.users.entries);
+    Ok(entries.map(|entry| entry.user).chain(key.users).collect())
+}
+
+/// The tables other than the audit log whose records hold user names, in the order of an erasure.
+/// Installations come first, because the other tables copy their users.
+pub(crate) const TABLES_WITH_USERS: [Table; 6] = [
+    Table::Installations,
+    Table::Devices,
+    Table::Keys,
+    Table::Exemptions,
+    Table::Approvals,
+    Table::Sessions,
+];
+
+/// Returns true if a record of one of [`TABLES_WITH_USERS`] names the person.
+#[expect(clippy::wildcard_enum_match_arm, reason = "the other tables hold no user names")]
+pub(crate) fn names_user(
+    table: Table,
+    (key, value): &Record,
+    user: &User,
+    domains: &UserDomains,
+) -> Result<bool, StoreError> {
+    let users = match table {
+        Table::Installations => codec::decode(key, value)
+            .map(|one: Installation| one.users.entries.into_iter().map(|one| one.user).collect()),
+        Table::Devices => codec::decode(key, value).map(|one: Device| one.users),
+        Table::Keys => codec::decode(key, value).map(|one: KeyRecord| one.users),
+        Table::Exemptions => codec::decode(key, value)
+            .map(|one: ExemptionRecord| Vec::from_iter(one.subject.user().cloned())),
+        Table::Approvals => codec::decode(key, value).map(|one: Approval| Vec::from_iter(one.user)),
+        Table::Sessions => codec::decode(key, value).map(|one: Session| one.accounts),
+        _ => Ok(Vec::new()),
+    };
+    let users: Vec<User> = users.map_err(corruption_error(table))?;
+    Ok(users.iter().any(|other| domains.is_same_person(user, other)))
+}
+
+/// Returns true if any table other than the audit log names the person. This may read all devices
+/// and keys, so it is not for the state machine.
+pub(crate) fn has_user_outside_audit_log(
+    store: &impl Store,
+    user: &User,
+) -> Result<bool, StoreError> {
+    let domains = user_domains_from(store)?;
+    for table in TABLES_WITH_USERS {
+        let mut from = Vec::new();
+        loop {
+            let records = store.scan(table, &[], &from, SCAN_RECORDS)?;
+            let Some((last, _)) = records.last() else { break };
+            from = key_successor(last);
+            for record in &records {
+                if names_user(table, record, user, &domains)? {
+                    return Ok(true);
+                }
+            }
+        }
+    }
+    Ok(false)
+}

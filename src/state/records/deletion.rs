@@ -1,0 +1,37 @@
+//! Stored records of scheduled and completed deletions.
+
+use std::collections::BTreeSet;
+
+use holdfast_core::domain::{Actor, DeviceId, GroupName, ProtectorId, Text, Timestamp};
+
+/// The scheduled deletion of a device, of the records that were merged into it, and of their keys.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Deletion {
+    pub device: DeviceId,
+    /// The administrator who proposed the deletion and the one who approved it; empty if the
+    /// setting `retired-retention-days` scheduled it.
+    pub administrators: Vec<Actor>,
+    pub reason: Text,
+    /// The start of the waiting period, by the state's clock.
+    pub scheduled_at: Timestamp,
+    /// The value of `StateMeta::waiting_days` at which the waiting period ends.
+    pub due_day: u64,
+}
+
+/// The last cancellation of a device's deletion, at which its retention period starts again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct CancelledDeletion {
+    pub(crate) at: Timestamp,
+}
+
+/// The tombstone of a deleted key, which distinguishes deletion from loss. It names no device and
+/// no person.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeletedKey {
+    pub protector: ProtectorId,
+    pub deleted_at: Timestamp,
+    /// The sequence number of the audit record of the deletion.
+    pub audit_sequence: u64,
+    /// The groups that gave access to the key, and now give access to its tombstone.
+    pub groups: BTreeSet<GroupName>,
+}

@@ -1,0 +1,85 @@
+//! Derives the status of a key from the latest report. The verdict, the reports, the search and the
+//! portal all use this derivation.
+
+use holdfast_core::domain::{DeviceId, KeyStatus, KeyVersion, ProtectorId, ProtectorKind};
+
+use super::{Device, Identity, KeyRecord, KeyRef, Volume};
+
+impl Volume {
+    /// Returns the status of a key that was escrowed for this volume.
+    pub fn status_of(&self, key: KeyRef) -> KeyStatus {
+        let is_newest = self.key == Some(key);
+        // The device's clock may be ahead, but a key cannot be verified after its report arrives.
+        let verified_at = self.compliance.as_ref().and_then(|(report, received_at)| {
+            let proven = report.proven.filter(|proven| proven.protector == key.protector)?;
+            Some(proven.at.min(*received_at))
+        });
+        match verified_at {
+            _ if is_newest && self.key_missing => KeyStatus::NotOnVolume,
+            // Another device's claim casts doubt on the key, but cannot prove that it is gone.
+            _ if is_newest && self.moved_to.is_some() => KeyStatus::NotVerified,
+            // A key is escrowed before it is added, and its predecessor is valid until then.
+            Some(at) if is_newest || self.key_missing => KeyStatus::Verified(at),
+            _ if !is_newest => KeyStatus::Superseded,
+            _ if self.key_imported => KeyStatus::Imported,
+            _ => KeyStatus::NotVerified,
+        }
+    }
+
+    /// Returns the status of the volume's newest key; `None` if no key was escrowed.
+    pub fn key_status(&self) -> Option<KeyStatus> {
+        self.key.map(|key| self.status_of(key))
+    }
+
+    /// Returns the earlier key that still unlocks the volume while a rotation is incomplete.
+    pub fn verified_predecessor(&self) -> Option<KeyRef> {
+        let (newest, proven) = (self.key?, self.compliance.as_ref()?.0.proven?);
+        let key = KeyRef { protector: proven.protector, version: proven.version };
+        // A later version is no predecessor: it is a key that a restore has lost.
+        (key.version < newest.version && self.status_of(key).is_current()).then_some(key)
+    }
+
+    /// Returns true if keys were escrowed for the volume, but none of them is known to be on it and
+    /// the newest is known not to be.
+    pub fn has_lost_its_key(&self) -> bool {
+        self.key_status() == Some(KeyStatus::NotOnVolume) && self.verified_predecessor().is_none()
+    }
+
+    /// Returns whether the volume's last report lists a key id; `None` if it cannot tell.
+    pub(crate) fn lists(&self, protector: ProtectorId) -> Option<bool> {
+        let (report, _) = self.compliance.as_ref()?;
+        let is_listed = report.recovery_keys.contains(&protector);
+        (is_listed || report.recovery_keys_complete).then_some(is_listed)
+    }
+}
+
+impl KeyRecord {
+    /// Returns the key's status. `volume` is the key's volume, if `device` has it.
+    pub(crate) fn status(&self, device: &Device, volume: Option<&Volume>) -> KeyStatus {
+        if self.at.version != KeyVersion::IMPORTED {
+            return volume.map_or(KeyStatus::Superseded, |volume| volume.status_of(self.at));
+        }
+        // Once a second installation has used the device id, the report may be an impostor's.
+        let is_trusted =
+            device.identity == Identity::Own || device.installation == self.installation;
+        let has_escrowed = device.volumes.iter().any(|volume| volume.key.is_some());
+        match volume.and_then(|volume| volume.lists(self.at.protector)) {
+            Some(true) => KeyStatus::Imported,
+            Some(false) if is_trusted => KeyStatus::NotOnVolume,
+            _ if has_escrowed => KeyStatus::Superseded,
+            _ => KeyStatus::Imported,
+        }
+    }
+
+    /// Returns true if an agent would report this key's id if the key were on a volume. A LUKS2
+    /// header has ids only for the agent's own keys, and an import derives an id if it has none.
+    pub(crate) fn is_reportable(&self) -> bool {
+        match self.protector_kind {
+            ProtectorKind::BitLockerRecoveryPassword => {
+                !(self.is_imported() && DeviceId::new(self.at.protector.uuid()).is_name_derived())
+            }
+            ProtectorKind::Luks2RecoveryKey => !self.is_imported(),
+            ProtectorKind::SnapdRecoveryKey => false,
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! The marks that record the state of a device: retired, lost and legal hold.
+
+use holdfast_core::domain::{Actor, Text, Timestamp};
+
+use super::Device;
+
+/// The record of who put a device into a state, when and why.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Mark {
+    /// The administrator who set the mark, or the leader for an automatic retirement.
+    pub by: Actor,
+    /// When the mark was set, by the state's clock.
+    pub at: Timestamp,
+    /// The reason that was given for the mark.
+    pub reason: Text,
+}
+
+/// A state by which devices are counted and listed. A device is in exactly one of the first four,
+/// and can be lost or under a legal hold in addition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DeviceState {
+    /// The device has an agent and is in use. Only such devices count in the compliance figures.
+    Active,
+    /// The device is out of use.
+    Retired,
+    /// The device has only imported keys, and has never had an agent.
+    Unmanaged,
+    /// The record was merged into another device, and has not checked in since.
+    Merged,
+    /// The device is marked as lost.
+    Lost,
+    /// The device is under a legal hold.
+    Hold,
+}
+
+impl DeviceState {
+    /// Returns what reports show in place of a compliance status; `None` for an active device.
+    pub const fn report_status(self) -> Option<&'static str> {
+        match self {
+            Self::Retired => Some("Retired"),
+            Self::Unmanaged => Some("Unmanaged"),
+            Self::Merged => Some("Merged"),
+            Self::Active | Self::Lost | Self::Hold => None,
+        }
+    }
+}
+
+impl Device {
+    /// Returns whether the device is active, retired, unmanaged or merged.
+    pub fn state(&self) -> DeviceState {
+        if self.is_replaced_by_merge() {
+            DeviceState::Merged
+        } else if self.retired.is_some() {
+            DeviceState::Retired
+        } else if self.last_contact == Timestamp::default() {
+            DeviceState::Unmanaged
+        } else {
+            DeviceState::Active
+        }
+    }
+
+    /// Returns true if the device is in this state.
+    pub fn is_in(&self, state: DeviceState) -> bool {
+        self.state() == state
+            || state == DeviceState::Lost && self.lost.is_some()
+            || state == DeviceState::Hold && self.hold.is_some()
+    }
+}

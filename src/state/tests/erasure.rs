@@ -1,0 +1,276 @@
+//! Tests of erasure, and of the host names in audit records.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use holdfast_core::domain::*;
+use proptest::prelude::*;
+
+use super::fixtures::*;
+use super::oidc::person;
+use super::self_service::self_service_request;
+use crate::*;
+
+const SECOND: &str = "ruth";
+
+pub(super) fn erase(account: &str, logins: &[Actor]) -> CommandBody {
+    let person = Person { user: user(account), logins: logins.iter().cloned().collect() };
+    CommandBody::EraseUser(EraseUser { person, reason: name("DSR-17") })
+}
+
+pub(super) fn step() -> CommandBody {
+    CommandBody::ContinueErasure { feeds: BTreeSet::new() }
+}
+
+fn hold(d: u8) -> CommandBody {
+    let (transition, reason) = (Transition::PlaceHold, name("case 5"));
+    CommandBody::ChangeDeviceState(StateChange { device: device(d), transition, reason })
+}
+
+fn set_up() -> Vec<(Actor, CommandBody)> {
+    let mut commands = vec![
+        (operator(ROOT), bootstrap()),
+        (operator(ROOT), grant(SECOND, Role::Administrator)),
+        (operator(ROOT), grant(HUGO, Role::HelpDesk)),
+        (operator(ROOT), grant(ADA, Role::AdvancedHelpDesk)),
+    ];
+    for d in [1, 2] {
+        let report = report_of(d, vec![compliance(d, EncryptionState::Encrypted)]);
+        commands.push((agent(d), CommandBody::Escrow(escrow_of(d, d, d, 0, 1))));
+        commands.push((agent(d), CommandBody::ReportCompliance(report)));
+    }
+    commands
+}
+
+/// Returns the commands of the golden file.
+pub(super) fn history() -> Vec<(Actor, CommandBody)> {
+    let mut commands = set_up();
+    commands.extend([
+        (operator(HUGO), disclose_of(1, 0, Some("eve"))),
+        (person("s-1"), self_service_request(1, "eve", &[])),
+        (operator(ROOT), erase("eve", &[])),
+        (operator(SECOND), CommandBody::ApproveChange(1)),
+    ]);
+    commands.extend(std::iter::repeat_n((node(1), step()), 20));
+    commands
+}
+
+fn rig() -> Rig {
+    let mut rig = Rig::empty();
+    assert!(rig.batch(set_up()).iter().all(Result::is_ok));
+    rig
+}
+
+fn begin(rig: &mut Rig, body: CommandBody) {
+    let Accepted::Held(held) = rig.accept(operator(ROOT), body) else { panic!("not held") };
+    rig.accept(operator(SECOND), CommandBody::ApproveChange(held.id));
+}
+
+fn finish(rig: &mut Rig) -> Erasure {
+    while rig.accept(node(1), step()) == (Accepted::Done { changed: true }) {}
+    query::erasures(rig.store()).unwrap().pop().unwrap()
+}
+
+/// Returns the audit log, after verifying its hash chain and its erasures.
+fn verified_log(rig: &Rig) -> Vec<AuditRecord> {
+    let records = query::audit_records(rig.store(), 0, u64::MAX, usize::MAX).unwrap();
+    assert_eq!(verify_chain(AuditPosition::default(), &records), Ok(rig.machine.meta().audit));
+    let mut erasures = ErasureVerifier::default();
+    records.iter().try_for_each(|record| erasures.verify_next(record)).unwrap();
+    assert_eq!(erasures.awaited(), None);
+    records
+}
+
+/// Returns the tables in which a key or a value contains `text`.
+fn tables_with(rig: &Rig, text: &str) -> BTreeSet<Table> {
+    let has = |bytes: &[u8]| bytes.windows(text.len()).any(|window| window == text.as_bytes());
+    let records = rig.store().records().into_iter();
+    records.filter(|(_, (key, value))| has(key) || has(value)).map(|(table, _)| table).collect()
+}
+
+#[test]
+fn an_erasure_removes_the_user_and_her_login_but_not_who_helped_her() {
+    let mut rig = rig();
+    rig.refuse(person("s-1"), CommandBody::FindKeys(FindQuery::Device(device(1))));
+    let helped = rig.run(operator(HUGO), disclose_of(1, 0, Some("eve"))).audit;
+    rig.accept(person("s-1"), self_service_request(2, "eve", &[]));
+    let own = rig.last_audit().sequence;
+    rig.accept(operator(ADA), disclose_of(2, 0, Some("bob")));
+    let unrelated = rig.last_audit();
+    begin(&mut rig, erase("eve", &[]));
+    assert_eq!(query::erasures(rig.store()).unwrap()[0].stage, ErasureStage::Logins);
+    let done = finish(&mut rig);
+    assert_eq!((done.stage, done.erased, done.held), (ErasureStage::Finished, 5, 0));
+
+    let log = verified_log(&rig);
+    let record = |sequence: u64| &log[sequence as usize - 1];
+    let kept = record(helped.sequence);
+    assert_eq!((kept.head(), &kept.actor, &kept.user), (helped, &Some(operator(HUGO)), &None));
+    assert!(kept.host_name.is_empty() && kept.ticket.is_empty());
+    assert!(record(own).is_self_service() && record(own).actor.is_none());
+    assert_eq!(*record(unrelated.sequence), unrelated);
+    assert_eq!(tables_with(&rig, "eve"), BTreeSet::new());
+    assert_eq!(tables_with(&rig, "s-1"), [Table::Requests].into());
+    let unknown = query::check_person_is_known(rig.store(), &person_of("eve")).unwrap();
+    assert_eq!(unknown, Err(Rejection::NothingToErase));
+}
+
+fn person_of(account: &str) -> Person {
+    Person { user: user(account), logins: BTreeSet::new() }
+}
+
+#[test]
+fn a_login_is_erased_only_if_it_is_known_has_no_role_and_is_not_the_requester() {
+    let mut rig = rig();
+    rig.accept(operator(HUGO), disclose_of(1, 0, Some("eve")));
+    let sequence = rig.last_audit().sequence as usize;
+    let typo = Person { logins: [operator("hugp")].into(), ..person_of(HUGO) };
+    let unknown = query::check_person_is_known(rig.store(), &typo).unwrap();
+    assert_eq!(unknown, Err(Rejection::UnknownLogin(operator("hugp"))));
+    for login in [operator(HUGO), operator(ROOT)] {
+        let refused = rig.refuse(operator(ROOT), erase(HUGO, std::slice::from_ref(&login)));
+        assert_eq!(refused, Rejection::LoginInUse(login));
+    }
+    assert!(matches!(rig.refuse(operator(ADA), erase("eve", &[])), Rejection::NotGranted { .. }));
+    assert!(matches!(rig.refuse(operator(ROOT), step()), Rejection::NotGranted { .. }));
+    rig.accept(operator(ROOT), revoke(HUGO, Role::HelpDesk));
+    begin(&mut rig, erase(HUGO, &[operator(HUGO)]));
+    finish(&mut rig);
+    let record = &verified_log(&rig)[sequence - 1];
+    assert_eq!((&record.actor, &record.user), (&None, &Some(user("eve"))));
+    assert_eq!(tables_with(&rig, HUGO), [Table::Requests].into());
+}
+
+#[test]
+fn an_erasure_waits_for_the_feeds_and_keeps_records_under_a_legal_hold() {
+    let mut rig = rig();
+    rig.accept(operator(HUGO), disclose_of(1, 0, Some("eve")));
+    let held = rig.last_audit();
+    rig.accept(operator(ROOT), hold(1));
+    begin(&mut rig, erase("eve", &[]));
+    let number = query::erasures(rig.store()).unwrap()[0].number;
+    let feeds = [Destination::Syslog, Destination::Mail].into();
+    let with_feeds = CommandBody::ContinueErasure { feeds };
+    for (syslog, mail_pending, changed) in
+        [(number - 1, [1].into(), false), (number, [1].into(), false), (number, [].into(), true)]
+    {
+        let reached = Forwarded { syslog, mail: number, mail_pending, ..Forwarded::default() };
+        rig.accept(node(1), CommandBody::NoteForwarded(reached));
+        assert_eq!(rig.accept(node(2), with_feeds.clone()), Accepted::Done { changed });
+    }
+    assert_eq!(finish(&mut rig).held, 1);
+    assert!(verified_log(&rig).contains(&held));
+}
+
+#[test]
+fn steps_are_bounded_and_the_number_of_erasures_is_limited() {
+    let mut rig = rig();
+    let refused = (operator("nobody"), disclose_of(1, 0, Some("eve")));
+    rig.batch(std::iter::repeat_n(refused, limits::MAX_RECORDS_READ_PER_ERASURE_STEP));
+    begin(&mut rig, erase("eve", &[]));
+    rig.accept(node(1), step());
+    assert_eq!(query::erasures(rig.store()).unwrap()[0].read, 1000);
+    for n in 1..limits::MAX_ERASURES {
+        begin(&mut rig, erase(&format!("u{n}"), &[]));
+    }
+    assert_eq!(rig.refuse(operator(ROOT), erase("bob", &[])), Rejection::TooManyErasures(100));
+    while query::erasures(rig.store()).unwrap()[0].stage != ErasureStage::Finished {
+        rig.accept(node(1), step());
+    }
+    assert_eq!(query::erasures(rig.store()).unwrap()[0].erased, 1002);
+    let most = verified_log(&rig).iter().map(|record| record.erased.subjects.len()).max();
+    assert_eq!(most, Some(limits::MAX_RECORDS_ERASED_PER_STEP));
+    begin(&mut rig, erase("bob", &[]));
+    assert_eq!(query::erasures(rig.store()).unwrap().len(), limits::MAX_ERASURES);
+}
+
+#[test]
+fn a_name_in_text_counts_only_as_a_whole_word_of_the_same_domain() {
+    let domains: UserDomains = "corp.example=CORP".parse().unwrap();
+    let ivan = Person { logins: [operator("ip"), person("s-1")].into(), ..person_of("ivan") };
+    let login = format!("approval 3 by {}", person("s-1"));
+    for text in ["user CORP\\Ivan", "for ivan@corp.example.", "IVAN called", "to ip", &login] {
+        assert!(ivan.is_named_in(text, &domains), "{text}");
+    }
+    for text in ["ivana", "ivan.petrov", "LAB\\ivan", "ivan@lab", "operator/ivan", "vip", "s-1"] {
+        assert!(!ivan.is_named_in(text, &domains), "{text}");
+    }
+}
+
+#[test]
+fn a_record_keeps_the_host_name_of_its_moment() {
+    let mut rig = rig();
+    assert_eq!(rig.last_audit().host_name, name("pc-2"), "the first escrow names the device");
+    rig.disclose(1, 0);
+    let old = rig.last_audit();
+    let renamed = ReportCompliance { host_name: name("new"), ..report_of(1, Vec::new()) };
+    let rename = (agent(1), CommandBody::ReportCompliance(renamed));
+    rig.batch([rename, (operator(ADA), disclose_of(1, 0, None))]);
+    assert_eq!((&old.host_name, rig.last_audit().host_name), (&name("pc-1"), name("new")));
+    assert!(verified_log(&rig).contains(&old));
+}
+
+/// Applies the commands in batches of `size`, each command with its own salt.
+fn applied(commands: &[(Actor, CommandBody)], size: usize) -> Machine<MemoryStore> {
+    let entries = commands.iter().cloned().zip(1..).map(|((actor, body), index)| {
+        let command = Command {
+            actor,
+            certificate: None,
+            address: None,
+            roles: BTreeSet::new(),
+            request_id: request(index),
+            time: at(1_700_000_000_000),
+            salt: Salt([index as u8; 16]),
+            body,
+        };
+        (Position { term: 1, index }, Entry::Command(codec::encode_command(&command)))
+    });
+    let mut machine = Machine::open(Arc::new(MemoryStore::default())).unwrap();
+    for batch in entries.collect::<Vec<_>>().chunks(size) {
+        machine.apply(batch.to_vec()).unwrap();
+    }
+    machine
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+
+    /// The reference model is a filter over the log as it was before the erasure.
+    #[test]
+    fn an_erasure_matches_its_model_however_the_log_is_batched(
+        events in prop::collection::vec((0..7_u8, 1..3_u8, any::<bool>()), 0..25),
+        size in 2..60_usize,
+    ) {
+        let mut commands = set_up();
+        commands.extend(events.into_iter().map(|(kind, d, is_eve)| {
+            let account = if is_eve { "eve" } else { "bob" };
+            let login = person(if is_eve { "s-1" } else { "s-2" });
+            match kind {
+                0 | 1 => (operator(ADA), disclose_of(d, 0, Some(account))),
+                2 | 3 => (login, self_service_request(d, account, &[])),
+                4 | 5 => (login, CommandBody::FindKeys(FindQuery::Device(device(d)))),
+                _ => (operator(ROOT), hold(1)),
+            }
+        }));
+        let log = |machine: &Machine<MemoryStore>| {
+            query::audit_records(machine.store().as_ref(), 0, u64::MAX, usize::MAX).unwrap()
+        };
+        let before = log(&applied(&commands, 1));
+        let has_hold = before.iter().any(|record| record.action == AuditAction::HoldPlace);
+        let is_linked =
+            before.iter().any(|record| record.is_self_service() && record.user == Some(user("eve")));
+        commands.push((operator(ROOT), erase("eve", &[])));
+        commands.push((operator(SECOND), CommandBody::ApproveChange(1)));
+        commands.extend(std::iter::repeat_n((node(1), step()), 20));
+        let (single, batched) = (applied(&commands, 1), applied(&commands, size));
+        prop_assert_eq!(single.store().records(), batched.store().records());
+        for (old, new) in before.iter().zip(log(&single)) {
+            let may_erase = !(has_hold && old.device == Some(device(1)));
+            let caller = is_linked && old.actor == Some(person("s-1"));
+            let subject = old.user == Some(user("eve")) || caller && old.is_self_service();
+            let erased = (new.caller.is_erased(), new.subject.is_erased());
+            prop_assert_eq!(erased, (may_erase && caller, may_erase && subject));
+            prop_assert_eq!(new.hash(), old.hash());
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! The model of searches by term, and of id conflicts. It scans all devices instead of an index.
+
+use holdfast_core::domain::*;
+
+use super::{Model, ModelDevice};
+use crate::records::record_run;
+use crate::*;
+
+/// The roles that may search for keys.
+const DESK: [Role; 2] = [Role::HelpDesk, Role::AdvancedHelpDesk];
+
+fn is_volume(term: &SearchTerm, volume: VolumeId) -> bool {
+    volume.to_string().starts_with(term.as_str())
+}
+
+impl ModelDevice {
+    pub(super) fn rename(&mut self, host_name: String) {
+        let previous = std::mem::replace(&mut self.host_name, host_name);
+        self.former_host_names.insert(0, previous);
+        self.former_host_names.retain(|name| !name.is_empty() && *name != self.host_name);
+    }
+
+    /// Returns the audit action that a report of this run causes, if any.
+    pub(super) fn track_run(&mut self, run: Option<u64>, now: u64) -> Option<&'static str> {
+        if run.is_some_and(|run| record_run(&mut self.runs, run, Timestamp::from_millis(now))) {
+            return self.id_conflict_at.replace(now).is_none().then_some("id-conflict");
+        }
+        self.id_conflict_at.take_if(|at| now >= *at + 7 * DAY_MS).map(|_| "id-conflict-end")
+    }
+
+    fn matched_by(&self, term: &SearchTerm) -> Option<MatchKind> {
+        let is_name = |name: &String| host_name_matches(name, term.as_str());
+        let kinds = [
+            (MatchKind::HostName, is_name(&self.host_name)),
+            (MatchKind::SerialNumber, self.serial_number == term.as_str()),
+            (MatchKind::VolumeId, self.volumes.keys().any(|id| is_volume(term, *id))),
+            (MatchKind::FormerHostName, self.former_host_names.iter().any(is_name)),
+        ];
+        kinds.into_iter().find(|(_, matches)| *matches).map(|(kind, _)| kind)
+    }
+}
+
+impl Model {
+    /// Returns the devices that match a term, and appends their keys to `keys`.
+    pub(super) fn search(
+        &self,
+        command: &Command,
+        query: &FindQuery,
+        keys: &mut Vec<KeySummary>,
+    ) -> Vec<DeviceMatch> {
+        let FindQuery::Term(term) = query else { return Vec::new() };
+        let visible = self.devices.iter().filter(|(d, _)| self.covers_device(command, &DESK, **d));
+        let found = visible.filter_map(|(d, device)| {
+            Some(DeviceMatch {
+                device: *d,
+                host_name: Text::name("host_name", device.host_name.clone()).unwrap(),
+                kind: device.matched_by(term)?,
+                first_seen: Timestamp::from_millis(device.first_seen),
+                last_contact: Timestamp::from_millis(device.last_contact),
+            })
+        });
+        let mut found: Vec<_> = found.collect();
+        found.sort_by_key(|one| (one.kind == MatchKind::FormerHostName, one.first_seen));
+        for one in &found {
+            let own = self.keys.iter().filter(|k| {
+                k.escrow.device == one.device
+                    && (one.kind != MatchKind::VolumeId || is_volume(term, k.escrow.volume))
+                    && self.covers_key(command, &DESK, k)
+            });
+            let mut own: Vec<_> = own.map(|k| self.summary(k)).collect();
+            own.sort_by_key(|key| (key.protector, std::cmp::Reverse(key.version)));
+            own.retain(|key| !keys.contains(key));
+            keys.extend(own);
+        }
+        found
+    }
+}

@@ -1,0 +1,60 @@
+//! The model's rules for the status of a key.
+
+use super::*;
+
+impl Model {
+    /// Notes which volumes a report omits, and which newest keys it shows to be missing.
+    pub(super) fn check_keys(
+        &mut self,
+        device: &mut ModelDevice,
+        sender: Fingerprint,
+        report: &ReportCompliance,
+    ) {
+        device.gone = device.volumes.keys().copied().collect();
+        for volume in &report.volumes {
+            device.gone.remove(&volume.volume);
+            let place = (report.device, volume.volume);
+            let is_newest = |k: &ModelKey| k.newest && (k.escrow.device, k.escrow.volume) == place;
+            let Some(key) = self.keys.iter_mut().find(|k| is_newest(k)) else { continue };
+            let has_id = match key.escrow.protector_kind {
+                ProtectorKind::BitLockerRecoveryPassword => true,
+                ProtectorKind::Luks2RecoveryKey => key.importer.is_none(),
+                ProtectorKind::SnapdRecoveryKey => false,
+            };
+            let is_own = key.installation.is_none_or(|owner| owner == sender);
+            key.missing |= has_id && is_own && volume.recovery_keys_complete;
+            key.missing &= !volume.recovery_keys.contains(&key.escrow.protector);
+        }
+    }
+
+    /// Notes that the escrow `e` replaces all keys of its volume.
+    pub(super) fn supersede(&mut self, e: &Escrow) {
+        let is_replaced = |k: &ModelKey| (k.escrow.device, k.escrow.volume) == (e.device, e.volume);
+        for key in self.keys.iter_mut().filter(|k| is_replaced(k)) {
+            (key.newest, key.rotation_due, key.missing) = (false, false, false);
+        }
+    }
+
+    pub(super) fn status(&self, key: &ModelKey) -> KeyStatus {
+        let place = |k: &ModelKey| (k.escrow.device, k.escrow.volume);
+        let is_needed = key.newest || self.keys.iter().any(|k| k.missing && place(k) == place(key));
+        let report = self.devices[&key.escrow.device].volumes[&key.escrow.volume].1.as_ref();
+        if key.missing {
+            return KeyStatus::NotOnVolume;
+        }
+        if key.newest && self.devices[&key.escrow.device].moved.contains(&key.escrow.volume) {
+            return KeyStatus::NotVerified;
+        }
+        if let Some((VolumeCompliance { proven: Some(proven), .. }, at)) = report
+            && is_needed
+            && proven.protector == key.escrow.protector
+        {
+            return KeyStatus::Verified(proven.at.min(Timestamp::from_millis(*at)));
+        }
+        match (key.newest, &key.importer) {
+            (false, _) => KeyStatus::Superseded,
+            (true, Some(_)) => KeyStatus::Imported,
+            (true, None) => KeyStatus::NotVerified,
+        }
+    }
+}

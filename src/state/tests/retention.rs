@@ -1,0 +1,107 @@
+//! Tests of the settings, of the deletion of devices, and of the audit log's retention.
+
+mod archive;
+mod deletion;
+mod model;
+
+use holdfast_core::domain::*;
+
+use super::fixtures::*;
+use crate::*;
+use CommandBody::{ApplyDueChanges, ApproveChange};
+
+const CHANGED: Accepted = Accepted::Done { changed: true };
+const UNCHANGED: Accepted = Accepted::Done { changed: false };
+
+/// Returns a state machine with two administrators from the initial setup, and the keys 2 and 4 on
+/// the devices 1 and 2.
+fn rig_with_keys() -> Rig {
+    let mut rig = Rig::ready();
+    rig.accept(operator(ROOT), grant(RUTH, Role::Administrator));
+    rig.escrow(Escrow { package: Some(sealed(1, 5)), ..escrow_of(1, 1, 2, 0, 1) });
+    rig.escrow(escrow_of(2, 2, 4, 0, 9));
+    rig
+}
+
+fn set(key: &str, value: &str) -> CommandBody {
+    CommandBody::SetSetting(key.parse::<SettingKey>().unwrap().parse(value).unwrap())
+}
+
+fn mark(d: u8, transition: Transition) -> CommandBody {
+    CommandBody::ChangeDeviceState(StateChange { device: device(d), transition, reason: name("x") })
+}
+
+fn delete(d: u8) -> CommandBody {
+    CommandBody::DeleteDevice { device: device(d), reason: name("scrapped") }
+}
+
+fn held(rig: &mut Rig, body: CommandBody) -> Held {
+    match rig.accept(operator(ROOT), body) {
+        Accepted::Held(held) => held,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn by_both(rig: &mut Rig, body: CommandBody) {
+    let id = held(rig, body).id;
+    rig.accept(operator(RUTH), ApproveChange(id));
+}
+
+fn step(rig: &mut Rig, step: RetentionStep) -> Accepted {
+    rig.accept(node(1), CommandBody::Retention(step))
+}
+
+/// Returns the commands for the golden file, each with its day: a deletion that is cancelled, one
+/// that is carried out, one that stays scheduled, and an archive that does not match.
+pub(super) fn history() -> Vec<(u64, Actor, CommandBody)> {
+    let retention = |day, step| (day, node(1), CommandBody::Retention(step));
+    let (root, ruth) = (|body| (0, operator(ROOT), body), |body| (0, operator(RUTH), body));
+    let mut history = vec![root(bootstrap()), root(grant(RUTH, Role::Administrator))];
+    for d in 1..=3 {
+        history.push((0, agent(d), CommandBody::Escrow(escrow_of(d, d, 2 * d, 0, 1))));
+        history.extend([root(mark(d, Transition::Retire)), root(delete(d))]);
+        history.push(ruth(ApproveChange(d.into())));
+    }
+    history.extend([
+        ruth(CommandBody::CancelDeletion(device(2))),
+        root(set("retire-after-days", "90")),
+    ]);
+    history.extend((1..=30).map(|day| retention(day, RetentionStep::CountDay)));
+    let last = AuditPosition { sequence: 1, hash: [7; 32] };
+    let archive =
+        AuditArchive { first: 1, last, name: name("a"), feeds: [Destination::File].into() };
+    history.extend([
+        retention(30, RetentionStep::AdvanceDeletion(device(1))),
+        retention(30, RetentionStep::ScheduleDeletion(device(2))),
+        retention(30, RetentionStep::DropAudit(archive)),
+    ]);
+    history
+}
+
+#[test]
+fn a_stricter_setting_applies_at_once_and_is_audited_with_both_values() {
+    let mut rig = rig_with_keys();
+    assert_eq!(query::settings(rig.store()).unwrap(), Settings::default());
+    let shorter = || set("expired-renewal-days", "off");
+    assert!(matches!(rig.refuse(operator(ODO), shorter()), Rejection::NotGranted { .. }));
+    assert_eq!(rig.accept(operator(ROOT), shorter()), CHANGED);
+    assert_eq!(rig.last_audit().detail.as_str(), r#"expired-renewal-days from "365" to "off""#);
+    assert_eq!(rig.accept(operator(ROOT), shorter()), UNCHANGED);
+    assert_eq!(query::settings(rig.store()).unwrap().expired_renewal_days, 0);
+}
+
+#[test]
+fn a_looser_setting_waits_and_the_delay_never_enables_deletion() {
+    let mut rig = rig_with_keys();
+    assert!(!held(&mut rig, set("audit-retention-days", "400")).needs_approval);
+    assert!(held(&mut rig, set("retired-retention-days", "400")).needs_approval);
+    held(&mut rig, set("self-service-users", "recent"));
+    rig.accept(operator(RUTH), set("self-service-users", "primary"));
+    assert_eq!(query::settings(rig.store()).unwrap(), Settings::default());
+    rig.now += limits::CHANGE_DELAY_MS;
+    rig.accept(node(1), ApplyDueChanges);
+    let expected = Settings { audit_retention_days: Some(400), ..Settings::default() };
+    assert_eq!(query::settings(rig.store()).unwrap(), expected);
+    assert_eq!(rig.last_audit().outcome.as_str(), "SECOND_PERSON_REQUIRED");
+    assert_eq!(query::pending_changes(rig.store(), 0, 9).unwrap(), []);
+}

@@ -1,0 +1,285 @@
+//! Tests of the deletion of a device.
+
+use RetentionStep::{AdvanceDeletion, CountDay, ScheduleDeletion};
+
+use super::*;
+
+fn schedule(rig: &mut Rig, d: u8) {
+    rig.accept(operator(ROOT), mark(d, Transition::Retire));
+    by_both(rig, delete(d));
+}
+
+fn wait(rig: &mut Rig, days: u32) {
+    for _ in 0..days {
+        rig.now += DAY_MS;
+        assert_eq!(step(rig, CountDay), CHANGED);
+    }
+}
+
+fn has_key(rig: &Rig, p: u8) -> bool {
+    query::key(rig.store(), protector(p), KeyVersion::NONE).unwrap().is_some()
+}
+
+fn is_scheduled(rig: &Rig, d: u8) -> bool {
+    query::deletion(rig.store(), device(d)).unwrap().is_some()
+}
+
+/// Returns the tables, other than the logs and the keyring, in which a record contains the id of device `d`.
+fn traces_of(rig: &Rig, d: u8) -> Vec<Table> {
+    let has_id = |bytes: &[u8]| bytes.windows(16).any(|id| id == device(d).as_bytes());
+    let mut records = rig.store().records();
+    records.retain(|(table, (key, value))| {
+        !matches!(table, Table::Audit | Table::Requests | Table::Keyring)
+            && (has_id(key) || has_id(value))
+    });
+    records.into_iter().map(|(table, _)| table).collect()
+}
+
+#[test]
+fn a_deletion_removes_every_record_in_steps_and_names_each_key() {
+    let mut rig = rig_with_keys();
+    let mut fleet = report::Fleet::read(rig.store(), at(rig.now)).unwrap();
+    rig.accept(operator(ROOT), add_to_group(1, "berlin"));
+    // Re-imaging moves the oldest volumes to the archive.
+    let mut versions = 1;
+    for v in 100..170 {
+        for expected in 0..3 {
+            rig.escrow(escrow_of(1, v, v, expected, 1));
+            versions += 1;
+        }
+        let report = report_of(1, vec![compliance(v, EncryptionState::Encrypted)]);
+        rig.accept(agent(1), CommandBody::ReportCompliance(report));
+    }
+    rig.accept(operator(HUGO), request_approval(2));
+    assert!(
+        versions > limits::MAX_DELETED_RECORDS
+            && traces_of(&rig, 1).contains(&Table::ArchivedVolumes)
+    );
+    schedule(&mut rig, 1);
+    wait(&mut rig, 30);
+    let before = rig.machine.meta().audit.sequence;
+    assert_eq!(step(&mut rig, AdvanceDeletion(device(1))), CHANGED);
+    let left = query::key_history(rig.store(), device(1), None, None, 999, &DeviceScope::ALL);
+    assert_eq!(left.unwrap().len(), versions - limits::MAX_DELETED_RECORDS);
+    assert_eq!(step(&mut rig, AdvanceDeletion(device(1))), CHANGED);
+    assert_eq!(step(&mut rig, AdvanceDeletion(device(1))), UNCHANGED);
+
+    assert_eq!(traces_of(&rig, 1), []);
+    assert!(query::package(rig.store(), protector(2), version(1)).unwrap().is_none());
+    assert!(has_key(&rig, 4));
+    let meta = rig.machine.meta().clone();
+    assert_eq!((meta.deletions, meta.approvals_kept, meta.keys_deleted), (0, 0, versions as u64));
+    assert_eq!(Digest::recount(rig.store().records()), (meta.sum, meta.records));
+    let records = query::audit_records(rig.store(), before + 1, u64::MAX, 999).unwrap();
+    let named = records.iter().filter(|record| record.action == AuditAction::KeyDelete);
+    let named: std::collections::BTreeSet<_> = named.map(|it| (it.protector, it.version)).collect();
+    assert_eq!((named.len(), rig.last_audit().action), (versions, AuditAction::DeviceDelete));
+
+    let removed = |table| (table, device(1).as_bytes().to_vec().into(), None);
+    let changes = [removed(Table::Devices), removed(Table::DeviceGroups)];
+    fleet.apply_changes(rig.store(), &changes, at(rig.now)).unwrap();
+    let fresh = report::Fleet::read(rig.store(), at(rig.now)).unwrap();
+    assert_eq!(fleet.counts(&DeviceScope::ALL), fresh.counts(&DeviceScope::ALL));
+    assert!(fleet.mark(device(1)).is_none());
+}
+
+#[test]
+fn a_deleted_key_is_neither_a_fault_nor_unknown() {
+    let mut rig = rig_with_keys();
+    let escrow = || CommandBody::Escrow(escrow_of(3, 3, 6, 0, 1));
+    rig.send(agent(3), 77, escrow()).outcome.unwrap();
+    let stale =
+        query::sealed_key(rig.store(), KeyRef { protector: protector(6), version: version(1) });
+    schedule(&mut rig, 3);
+    wait(&mut rig, 30);
+    step(&mut rig, AdvanceDeletion(device(3)));
+    let deleted = Rejection::KeyDeleted(rig.machine.meta().audit.sequence - 1);
+    assert_eq!(rig.refuse_as(agent(3), 77, escrow()), deleted);
+    assert_eq!(rig.refuse(operator(ADA), disclose_of(6, 0, None)), deleted);
+    let found = |scope| query::deleted_keys(rig.store(), protector(6).as_bytes(), scope).unwrap();
+    let berlin = DeviceScope::of([group_name("berlin")]).unwrap();
+    assert_eq!((found(&DeviceScope::ALL).len(), found(&berlin).len()), (1, 0));
+    let overtaken = query::covers_key(rig.store(), &berlin, stale.unwrap().unwrap().at);
+    assert!(matches!(overtaken, Err(StoreError::Deleted)), "{overtaken:?}");
+}
+
+#[test]
+fn a_deletion_needs_a_retired_device_and_two_established_administrators() {
+    let mut rig = rig_with_keys();
+    assert_eq!(rig.refuse(operator(ROOT), delete(9)), Rejection::UnknownDevice);
+    assert_eq!(rig.refuse(operator(ROOT), delete(1)), Rejection::DeletionNotRetired);
+    rig.accept(operator(ROOT), mark(1, Transition::Retire));
+    assert!(matches!(rig.refuse(operator(ADA), delete(1)), Rejection::NotGranted { .. }));
+    rig.accept(operator(ROOT), grant("puppet", Role::Administrator));
+    let id = held(&mut rig, delete(1)).id;
+    assert_eq!(rig.refuse(operator(ROOT), ApproveChange(id)), Rejection::SecondPersonRequired);
+    let too_new = Rejection::AdministratorTooNew(operator("puppet"));
+    assert_eq!(rig.refuse(operator("puppet"), ApproveChange(id)), too_new);
+    rig.now += u64::from(limits::MIN_ADMINISTRATOR_DAYS) * DAY_MS;
+    rig.accept(node(1), ApplyDueChanges);
+    assert!(!is_scheduled(&rig, 1), "the delay alone schedules nothing");
+
+    let id = held(&mut rig, delete(1)).id;
+    rig.accept(operator("puppet"), ApproveChange(id));
+    assert_eq!(rig.refuse(operator(ROOT), delete(1)), Rejection::DeletionScheduled);
+    rig.accept(operator(RUTH), revoke("puppet", Role::Administrator));
+    wait(&mut rig, 30);
+    step(&mut rig, AdvanceDeletion(device(1)));
+    assert_eq!(rig.last_audit().detail.as_str(), "operator/puppet was revoked or denied");
+    assert!(has_key(&rig, 2));
+    let cancel = CommandBody::CancelDeletion(device(1));
+    assert_eq!(rig.refuse(operator(ROOT), cancel), Rejection::NoDeletion);
+}
+
+#[test]
+fn merged_records_are_deleted_together_and_share_a_hold() {
+    let mut rig = rig_with_keys();
+    let merge = CommandBody::MergeDevice { old: device(1), new: device(2) };
+    if let Accepted::Held(held) = rig.accept(operator(ROOT), merge) {
+        rig.accept(operator(RUTH), ApproveChange(held.id));
+    }
+    rig.accept(operator(ROOT), mark(2, Transition::Retire));
+    rig.accept(operator(ROOT), mark(1, Transition::PlaceHold));
+    assert_eq!(rig.refuse(operator(ROOT), delete(1)), Rejection::DeletionMerged(device(2)));
+    assert_eq!(rig.refuse(operator(ROOT), delete(2)), Rejection::DeletionHeld);
+    by_both(&mut rig, mark(1, Transition::LiftHold));
+    by_both(&mut rig, delete(2));
+    rig.disclose(2, 0);
+    assert!(!is_scheduled(&rig, 2), "a key of the merged record was disclosed");
+    by_both(&mut rig, delete(2));
+    wait(&mut rig, 30);
+    step(&mut rig, AdvanceDeletion(device(2)));
+    assert!(!has_key(&rig, 2) && !has_key(&rig, 4));
+    assert!(query::devices(rig.store(), None, 9).unwrap().is_empty());
+    rig.accept(
+        operator(ROOT),
+        set_policy(0, |parts| parts.dual_control = [group_name("vip")].into()),
+    );
+    held(&mut rig, set_policy(1, |_| {}));
+}
+
+#[test]
+fn deleting_a_lost_device_frees_neither_it_nor_its_disk() {
+    let mut rig = rig_with_keys();
+    let moved = report_of(3, vec![compliance(1, EncryptionState::Encrypted)]);
+    rig.accept(agent(3), CommandBody::ReportCompliance(moved));
+    for d in [1, 2] {
+        rig.accept(operator(ROOT), mark(d, Transition::MarkLost));
+    }
+    rig.accept(operator(ROOT), mark(1, Transition::Retire));
+    assert_eq!(rig.refuse(operator(ROOT), delete(1)), Rejection::DeletionInherited(device(3)));
+    schedule(&mut rig, 2);
+    wait(&mut rig, 30);
+    step(&mut rig, AdvanceDeletion(device(2)));
+    assert!(!has_key(&rig, 4) && !traces_of(&rig, 2).contains(&Table::MarkedDevices));
+    assert_eq!(rig.refuse_escrow(escrow_of(2, 2, 8, 0, 1)), Rejection::CertificateDenied(agent(2)));
+}
+
+#[test]
+fn a_restore_cancels_deletions_and_suspends_retention() {
+    let mut rig = rig_with_keys();
+    schedule(&mut rig, 1);
+    let restore = CommandBody::Restore { detail: name("backup"), state_time: at(1), devices: 2 };
+    rig.accept(operator(ROOT), restore);
+    assert!(!is_scheduled(&rig, 1));
+    let refused = rig.refuse(node(1), CommandBody::Retention(CountDay));
+    assert_eq!(refused, Rejection::RestoreUnconfirmed(at(1)));
+}
+
+#[test]
+fn retention_schedules_a_deletion_and_a_cancellation_restarts_the_period() {
+    let mut rig = rig_with_keys();
+    let propose = |rig: &mut Rig, d| step(rig, ScheduleDeletion(device(d)));
+    rig.accept(operator(ROOT), mark(2, Transition::MarkLost));
+    for d in [1, 2] {
+        rig.accept(operator(ROOT), mark(d, Transition::Retire));
+    }
+    rig.now += 99 * DAY_MS;
+    assert_eq!(propose(&mut rig, 1), UNCHANGED);
+    by_both(&mut rig, set("retired-retention-days", "100"));
+    assert_eq!(propose(&mut rig, 1), UNCHANGED);
+    rig.now += DAY_MS;
+    let forged = CommandBody::Retention(ScheduleDeletion(device(1)));
+    assert!(matches!(rig.refuse(operator(ROOT), forged), Rejection::NotGranted { .. }));
+    assert_eq!([1, 1, 2].map(|d| propose(&mut rig, d)), [CHANGED, UNCHANGED, UNCHANGED]);
+    rig.accept(operator(RUTH), CommandBody::CancelDeletion(device(1)));
+    assert_eq!(propose(&mut rig, 1), UNCHANGED);
+    rig.now += 100 * DAY_MS;
+    assert_eq!(propose(&mut rig, 1), CHANGED);
+    rig.accept(operator(ROOT), set("retired-retention-days", "off"));
+    wait(&mut rig, 30);
+    step(&mut rig, AdvanceDeletion(device(1)));
+    assert!(has_key(&rig, 2) && !is_scheduled(&rig, 1));
+}
+
+#[test]
+fn no_deletion_is_scheduled_beyond_the_limit() {
+    let mut rig = rig_with_keys();
+    rig.accept(operator(ROOT), mark(1, Transition::Retire));
+    let full =
+        StateMeta { deletions: limits::MAX_SCHEDULED_DELETIONS, ..rig.machine.meta().clone() };
+    let (table, key) = StateMeta::record_key();
+    let store = std::sync::Arc::new(MemoryStore::default());
+    let records = rig.store().records().into_iter();
+    let mut records =
+        WriteSet(records.map(|(of, (key, value))| ((of, key), Some(value))).collect());
+    records.0.insert((table, key.into()), Some(full.encode()));
+    store.commit(records).unwrap();
+    rig.machine = Machine::open(store).unwrap();
+    assert_eq!(rig.refuse(operator(ROOT), delete(1)), Rejection::TooManyDeletions(full.deletions));
+}
+
+fn merge(rig: &mut Rig, old: u8, new: u8) {
+    let merge = CommandBody::MergeDevice { old: device(old), new: device(new) };
+    assert_eq!(rig.accept(operator(ROOT), merge), CHANGED);
+}
+
+#[test]
+fn a_report_after_an_unmerge_cancels_no_deletion_however_the_log_is_batched() {
+    for batch_size in [1, 2] {
+        let mut rig = rig_with_keys();
+        rig.escrow(escrow_of(3, 3, 6, 0, 1));
+        merge(&mut rig, 1, 2);
+        merge(&mut rig, 2, 3);
+        schedule(&mut rig, 3);
+        let unmerge = held(&mut rig, CommandBody::UnmergeDevice { old: device(2) }).id;
+        let report = CommandBody::ReportCompliance(report_of(1, Vec::new()));
+        let commands = [(operator(RUTH), ApproveChange(unmerge)), (agent(1), report)];
+        for batch in commands.chunks(batch_size) {
+            assert!(rig.batch(batch.to_vec()).iter().all(Result::is_ok));
+        }
+        assert!(is_scheduled(&rig, 3), "in batches of {batch_size}");
+    }
+}
+
+#[test]
+fn a_merge_adds_no_keys_to_a_proposed_deletion() {
+    let mut rig = rig_with_keys();
+    rig.accept(operator(ROOT), mark(2, Transition::Retire));
+    let id = held(&mut rig, delete(2)).id;
+    merge(&mut rig, 1, 2);
+    assert_eq!(rig.refuse(operator(RUTH), ApproveChange(id)), Rejection::UnknownChange(id));
+}
+
+#[test]
+fn a_merge_restarts_the_retention_period() {
+    let mut rig = rig_with_keys();
+    by_both(&mut rig, set("retired-retention-days", "100"));
+    rig.accept(operator(ROOT), mark(2, Transition::Retire));
+    rig.now += 100 * DAY_MS;
+    merge(&mut rig, 1, 2);
+    assert_eq!(step(&mut rig, ScheduleDeletion(device(2))), UNCHANGED);
+    rig.now += 100 * DAY_MS;
+    assert_eq!(step(&mut rig, ScheduleDeletion(device(2))), CHANGED);
+}
+
+#[test]
+fn a_hold_on_any_record_of_the_machine_that_has_the_disk_prevents_a_deletion() {
+    let mut rig = rig_with_keys();
+    let moved = report_of(3, vec![compliance(1, EncryptionState::Encrypted)]);
+    rig.accept(agent(3), CommandBody::ReportCompliance(moved));
+    merge(&mut rig, 3, 2);
+    rig.accept(operator(ROOT), mark(2, Transition::PlaceHold));
+    rig.accept(operator(ROOT), mark(1, Transition::Retire));
+    assert_eq!(rig.refuse(operator(ROOT), delete(1)), Rejection::DeletionHeld);
+}

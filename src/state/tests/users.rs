@@ -1,0 +1,277 @@
+//! Tests of the users of an installation: who has self-service, who is notified, and erasure.
+
+mod model;
+
+use holdfast_core::domain::*;
+
+use super::enrolment::issued_certificate;
+use super::erasure::{erase, step};
+use super::fixtures::*;
+use super::oidc::{person, send_with_roles};
+use crate::*;
+
+/// Returns the id of the installation of an agent that presents no certificate.
+fn installation() -> InstallationId {
+    Fingerprint::of(&[])
+}
+
+fn change(account: &str) -> UserChange {
+    UserChange { device: device(1), installation: installation(), user: account.parse().unwrap() }
+}
+
+pub(super) fn assign(account: &str) -> CommandBody {
+    CommandBody::AssignUser(change(account))
+}
+
+pub(super) fn remove(account: &str) -> CommandBody {
+    CommandBody::RemoveUser(change(account))
+}
+
+/// Returns a report of device `d` with these configured users, and logins at these times.
+pub(super) fn report(d: u8, configured: &[&str], logins: &[(&str, u64)]) -> CommandBody {
+    let login =
+        |(user, time): &(&str, u64)| Login { user: user.parse().unwrap(), last_login: at(*time) };
+    CommandBody::ReportCompliance(ReportCompliance {
+        users: configured.iter().map(|user| user.parse().unwrap()).collect(),
+        logins: logins.iter().map(login).collect(),
+        ..report_of(d, vec![compliance(d, EncryptionState::Encrypted)])
+    })
+}
+
+/// Returns a cluster with two administrators, in which device 1 has a key and no users.
+fn rig() -> Rig {
+    let mut rig = Rig::ready();
+    rig.accept(operator(ROOT), grant(RUTH, Role::Administrator));
+    rig.accept(agent(1), report(1, &[], &[]));
+    rig.escrow(Escrow { users: Vec::new(), ..escrow_of(1, 1, 1, 0, 1) });
+    rig
+}
+
+/// Lets a day pass, and reports a login on device 1.
+fn log_in(rig: &mut Rig, account: &str) {
+    rig.now += DAY_MS;
+    rig.accept(agent(1), report(1, &[], &[(account, rig.now)]));
+}
+
+/// Proposes a change, which must wait, and has the second administrator approve it.
+fn approve(rig: &mut Rig, body: CommandBody) {
+    let Accepted::Held(held) = rig.accept(operator(ROOT), body) else { panic!("did not wait") };
+    rig.accept(operator(RUTH), CommandBody::ApproveChange(held.id));
+}
+
+fn has_key(rig: &Rig, account: &str) -> bool {
+    has_key_among(rig, account, &["CORP"])
+}
+
+/// Returns whether the account has device 1's key if `self_service.claims` lists these domains.
+fn has_key_among(rig: &Rig, account: &str, domains: &[&str]) -> bool {
+    let domains: Vec<_> = domains.iter().map(|domain| name(domain)).collect();
+    let keys = query::self_service_keys(rig.store(), &[account.parse().unwrap()], &[], &domains);
+    keys.unwrap().iter().any(|key| key.protector == protector(1))
+}
+
+fn shown(rig: &Rig) -> Vec<String> {
+    let users = query::device(rig.store(), device(1)).unwrap().unwrap().users;
+    users.iter().map(ToString::to_string).collect()
+}
+
+/// Returns the tables other than the audit log in which these bytes occur.
+fn tables_with(rig: &Rig, name: &str) -> Vec<Table> {
+    let has = |bytes: &[u8]| bytes.windows(name.len()).any(|part| part == name.as_bytes());
+    let records = rig.store().records().into_iter();
+    let found = records.filter(|(_, (key, value))| has(key) || has(value));
+    found.map(|(table, _)| table).filter(|table| *table != Table::Audit).collect()
+}
+
+fn run_erasure(rig: &mut Rig, account: &str) {
+    approve(rig, erase(account, &[]));
+    while rig.accept(node(1), step()) == (Accepted::Done { changed: true }) {}
+}
+
+#[test]
+fn single_login_does_not_make_a_technician_or_colleague_the_primary_user() {
+    let mut rig = rig();
+    for account in ["CORP\\tech", "CORP\\ivan"] {
+        log_in(&mut rig, account);
+    }
+    assert!(has_key(&rig, "CORP\\ivan") && !has_key(&rig, "CORP\\tech"));
+    log_in(&mut rig, "CORP\\ivan");
+    // A login in the future is clamped, and counts once however often it is reported.
+    for _ in 0..3 {
+        rig.now += DAY_MS;
+        rig.accept(agent(1), report(1, &[], &[("CORP\\maria", u64::MAX)]));
+    }
+    assert!(has_key(&rig, "ivan@corp.example") && !has_key(&rig, "CORP\\maria"));
+    assert_eq!(shown(&rig), ["CORP\\ivan", "CORP\\maria", "CORP\\tech"]);
+    let routine = rig.changes(|rig| drop(rig.accept(agent(1), report(1, &[], &[]))));
+    assert!(routine.iter().all(|(table, _)| *table != Table::Installations), "{routine:?}");
+
+    // Only the main user has to be exempt, under any spelling.
+    let (user, reason) = ("ivan@corp.example".parse().unwrap(), name("travels"));
+    let subject = ExemptionSubject::User(user);
+    let decide = DecideExemption { subject, device: None, approve: true, days: 30, reason };
+    rig.accept(operator(ROOT), CommandBody::DecideExemption(decide));
+    let found = query::device(rig.store(), device(1)).unwrap().unwrap();
+    let exemption = query::exemption_of(rig.store(), (found.id, found.main_users()), at(rig.now));
+    assert_eq!(exemption.unwrap(), Exemption::Granted);
+}
+
+#[test]
+fn recent_logins_have_self_service_for_90_days_if_the_setting_allows_it() {
+    let mut rig = rig();
+    for account in ["ivan", "ivan", "maria"] {
+        log_in(&mut rig, account);
+    }
+    let recent = SettingValue::SelfServiceUsers(SelfServiceUsers::Recent);
+    approve(&mut rig, CommandBody::SetSetting(recent));
+    rig.now += u64::from(limits::RECENT_LOGIN_DAYS) * DAY_MS;
+    rig.accept(agent(1), report(1, &[], &[]));
+    assert!(has_key(&rig, "CORP\\maria") && !has_key(&rig, "CORP\\ivan"));
+}
+
+#[test]
+fn assignment_waits_and_the_other_users_are_still_notified() {
+    let mut rig = rig();
+    log_in(&mut rig, "CORP\\ivan");
+    rig.accept(operator(ROOT), remove("ivan"));
+    assert!(matches!(rig.accept(operator(ROOT), assign("CORP\\root")), Accepted::Held(_)));
+    assert_eq!(rig.last_audit().user, Some(user("root")));
+    assert!(!has_key(&rig, "CORP\\root"));
+    rig.now += limits::CHANGE_DELAY_MS;
+    rig.accept(node(1), CommandBody::ApplyDueChanges);
+    let own = DiscloseOwn {
+        protector: protector(1),
+        reason: Reason::new("LOST_PIN", "").unwrap(),
+        accounts: vec![user("root")],
+        without: Vec::new(),
+        domains: vec![name("CORP")],
+    };
+    send_with_roles(&mut rig, person("root"), &[], 1, CommandBody::DiscloseOwn(own)).unwrap();
+    let notified = query::users_to_notify(rig.store(), protector(1), KeyVersion::NONE).unwrap();
+    assert_eq!(notified, [user("ivan"), user("root")]);
+}
+
+#[test]
+fn bad_changes_are_refused_and_limits_hold() {
+    let mut rig = rig();
+    assert_eq!(rig.refuse(operator(ROOT), remove("ivan")), Rejection::UnknownInstallationUser);
+    assert!(matches!(rig.refuse(operator(HUGO), assign("ivan")), Rejection::NotGranted { .. }));
+    let other = UserChange { installation: Fingerprint::of(b"other"), ..change("ivan") };
+    let refused = rig.refuse(operator(ROOT), CommandBody::AssignUser(other));
+    assert_eq!(refused, Rejection::UnknownInstallation);
+    log_in(&mut rig, "ivan");
+    log_in(&mut rig, "ivan");
+    for n in 0..2 * limits::MAX_DEVICE_USERS {
+        log_in(&mut rig, &format!("guest{n}"));
+    }
+    let found = query::installations(rig.store(), device(1), &[], at(rig.now)).unwrap().unwrap();
+    assert_eq!(found[0].users.len(), limits::MAX_DEVICE_USERS);
+    assert!(has_key(&rig, "ivan"));
+    for n in 0..limits::MAX_DEVICE_USERS {
+        approve(&mut rig, assign(&format!("staff{n}")));
+    }
+    let full = Rejection::TooManyUserDecisions(limits::MAX_DEVICE_USERS);
+    assert_eq!(rig.refuse(operator(ROOT), assign("one-more")), full);
+}
+
+#[test]
+fn domains_that_devices_report_neither_give_nor_end_self_service() {
+    let mut rig = rig();
+    log_in(&mut rig, "ivan");
+    let (accounts, domains) = (vec!["OTHER\\ivan".parse().unwrap()], ["CORP", "OTHER"]);
+    let own = CommandBody::DiscloseOwn(DiscloseOwn {
+        protector: protector(1),
+        reason: Reason::new("LOST_PIN", "").unwrap(),
+        accounts,
+        without: Vec::new(),
+        domains: domains.map(name).to_vec(),
+    });
+    for claimed in ["OTHER\\x", "AzureAD\\x"] {
+        rig.accept(agent(2), report(2, &[claimed], &[]));
+        assert!(has_key(&rig, "CORP\\ivan") && !has_key_among(&rig, "OTHER\\ivan", &domains));
+        // Mail finds the address template of a name by this rule.
+        let rule = query::trusted_user_domains(rig.store(), &[]).unwrap();
+        assert!(rule.is_same_person(&user("ivan"), &"ivan".parse().unwrap()));
+    }
+    let refused = send_with_roles(&mut rig, person("ivan"), &[], 1, own);
+    assert_eq!(refused, Err(Rejection::UnknownKey));
+}
+
+#[test]
+fn removal_promotes_nobody_while_devices_report_several_domains() {
+    let mut rig = rig();
+    rig.accept(agent(2), report(2, &["OTHER\\x"], &[]));
+    for account in ["CORP\\root", "CORP\\ivan"] {
+        log_in(&mut rig, account);
+    }
+    rig.accept(agent(1), report(1, &["ivan"], &[]));
+    rig.accept(operator(ROOT), remove("CORP\\ivan"));
+    assert!(!has_key(&rig, "CORP\\ivan") && !has_key(&rig, "CORP\\root"));
+}
+
+#[test]
+fn bare_name_is_ambiguous_among_several_domains() {
+    let mut rig = rig();
+    log_in(&mut rig, "ivan");
+    rig.accept(agent(2), report(2, &["CORP\\olga", "PC-2\\ivan"], &[]));
+    assert!(has_key(&rig, "ivan@corp.example"));
+    assert!(!has_key(&rig, "PC-2\\ivan") && !has_key(&rig, "OTHER\\ivan"));
+    rig.accept(agent(3), report(3, &["OTHER\\ivan"], &[]));
+    for account in ["CORP\\ivan", "OTHER\\ivan"] {
+        assert!(!has_key_among(&rig, account, &["CORP", "OTHER"]));
+    }
+    assert_eq!(rig.refuse(operator(ROOT), assign("ivan")), Rejection::AmbiguousUser);
+    let person = Person { user: "ivan".parse().unwrap(), logins: Default::default() };
+    let bare = CommandBody::EraseUser(EraseUser { person, reason: name("DSR-17") });
+    assert_eq!(rig.refuse(operator(ROOT), bare), Rejection::AmbiguousUser);
+    run_erasure(&mut rig, "ivan");
+    assert_eq!(shown(&rig), ["ivan"]);
+    let domains = SettingValue::UserDomains("ad.corp.example=CORP".parse().unwrap());
+    approve(&mut rig, CommandBody::SetSetting(domains));
+    assert!(has_key(&rig, "CORP\\ivan") && !has_key(&rig, "OTHER\\ivan"));
+}
+
+#[test]
+fn erasure_reaches_every_table_and_old_reports_do_not_undo_it() {
+    let mut rig = rig();
+    let old = rig.now;
+    let same = report(1, &["eve"], &[("CORP\\eve", old), ("CORP\\tech", old - 1)]);
+    rig.accept(agent(1), same.clone());
+    rig.escrow(escrow_of(1, 1, 2, 1, 2));
+    // A replaced installation, and enough devices that the erasure takes several steps.
+    rig.send_with(agent(2), issued_certificate(1), 1, report(2, &["eve@corp.example"], &[]));
+    rig.send_with(agent(2), issued_certificate(2), 2, report(2, &[], &[]));
+    for n in 0..600_u128 {
+        let device = DeviceId::new(uuid::Uuid::from_u128(0xffff_0000 + n));
+        let body =
+            CommandBody::ReportCompliance(ReportCompliance { device, ..report_of(3, vec![]) });
+        rig.accept(Actor::Agent(device), body);
+    }
+    let (subject, reason) = (ExemptionSubject::User(user("eve")), name("x"));
+    let decide = DecideExemption { subject, device: None, approve: true, days: 9, reason };
+    rig.accept(operator(ROOT), CommandBody::DecideExemption(decide));
+    let keep = KeepSession { number: 0, digest: [1; 32], accounts: vec![user("eve")] };
+    send_with_roles(&mut rig, person("s-1"), &[], 1, CommandBody::KeepSession(keep)).unwrap();
+    rig.accept(operator(HUGO), request_approval(2));
+    rig.accept(operator(ROOT), assign("CORP\\eve"));
+    run_erasure(&mut rig, "eve");
+    assert_eq!(tables_with(&rig, "\x03eve"), []);
+
+    rig.accept(agent(1), same);
+    rig.escrow(escrow_of(1, 1, 3, 2, 3));
+    assert_eq!(tables_with(&rig, "\x03eve"), []);
+    assert!(!has_key(&rig, "CORP\\tech"), "an erasure promotes nobody");
+    log_in(&mut rig, "CORP\\eve");
+    assert_eq!(shown(&rig), ["CORP\\eve", "CORP\\tech"], "a new login is a new fact");
+}
+
+#[test]
+fn legal_hold_keeps_the_users_of_a_device() {
+    let mut rig = rig();
+    log_in(&mut rig, "CORP\\eve");
+    let hold =
+        StateChange { device: device(1), transition: Transition::PlaceHold, reason: name("5") };
+    rig.accept(operator(ROOT), CommandBody::ChangeDeviceState(hold));
+    run_erasure(&mut rig, "eve");
+    assert_eq!(shown(&rig), ["CORP\\eve"]);
+}
