@@ -137,7 +137,13 @@ pub(crate) async fn run(context: &Context, command: StateCommand) -> CommandResu
 async fn evidence(context: &Context, device: &NamedDevice, out: &Path) -> CommandResult {
     let (file, ca) = (OutFile::create(out)?, pinned_ca(context)?);
     let client = context.connection.client()?;
-    let evidence = client.device_evidence(device.id(&client).await?).await?;
+    let mut id = device.id(&client).await;
+    if let Err(error) = &mut id
+        && error.reason() == "ROLE_MISSING"
+    {
+        error.add_advice("give the device id, which needs only the auditor role".to_owned());
+    }
+    let evidence = client.device_evidence(id?).await?;
     let verified = evidence.verify(&ca, SystemClock.now());
     verified.map_err(|error| failed(out, "the server's evidence doesn't verify", &error))?;
     let text = evidence.to_file();

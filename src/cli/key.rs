@@ -286,7 +286,12 @@ async fn disclose(context: &Context, client: &Client, args: DiscloseArgs) -> Com
             if let Some(left) = file.and_then(SecretFile::discard) {
                 context.printer.progress(left);
             }
-            return Err(error.into());
+            let mut error = CliError::from(error);
+            if error.reason() == "APPROVAL_REQUIRED" {
+                let find = format!("`holdfast key find {}`", wanted.protector);
+                error.add_advice(format!("{find} shows when and why, if it is marked as lost"));
+            }
+            return Err(error);
         }
     };
     // Print the key even if the package cannot be written, because the disclosure has been

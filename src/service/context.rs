@@ -60,7 +60,8 @@ pub struct Context {
     pub(super) chain: ChainConflict,
     /// Device groups whose users cannot use self-service and must ask the help desk.
     without_self_service: Vec<GroupName>,
-    /// The account domains in `self_service.claims`.
+    /// The account domains in `self_service.claims`, which decide the domain of a user name without
+    /// one when self-service is granted.
     claim_domains: Vec<Text>,
     /// Semaphore that limits the number of concurrent report data exports on this node.
     pub(super) exports: Arc<Semaphore>,

@@ -69,15 +69,15 @@ impl Context {
         self.scan(move |view| links_of(view, &scope, &device)).await
     }
 
-    /// Returns the records that were merged into a device with this host name, from the local
-    /// state. The caller must have been authorised to read about all devices.
+    /// Returns the devices with this host name or id, and the records that were merged into them,
+    /// from the local state. The caller must have been authorised to read about all devices.
     ///
     /// # Errors
     /// Fails if the state store fails.
-    pub async fn merged_into_named(&self, name: &str) -> Result<BTreeSet<DeviceId>, ServiceError> {
+    pub async fn devices_named(&self, name: &str) -> Result<[BTreeSet<DeviceId>; 2], ServiceError> {
         // A text that cannot be searched for, such as an empty filter, is no device's name.
-        let Ok(name) = SearchTerm::new("computer", name) else { return Ok(BTreeSet::new()) };
-        self.scan(move |view| query::merged_into_named(view, &name)).await
+        let Ok(name) = SearchTerm::new("computer", name) else { return Ok(Default::default()) };
+        self.scan(move |view| query::devices_named(view, &name)).await
     }
 }
 

@@ -85,7 +85,7 @@ pub use keyring::{keyring, seal};
 pub use links::{Link, merge_targets};
 pub(super) use links::{is_cloned, merge_family, merge_targets_from, volume_holders, with_merged};
 pub(super) use merged::summaries_of_records;
-pub use merged::{key_history, merged_into_named};
+pub use merged::{devices_named, key_history};
 pub use ownership::covers_key;
 pub(super) use ownership::{installation_from, is_in_scope, key_scope, summary_of};
 pub use renewal::expired_renewal_refusal;

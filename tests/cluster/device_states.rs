@@ -42,6 +42,8 @@ async fn a_device_is_retired_lost_and_found_and_its_evidence_verifies_offline() 
     assert_eq!(refused.reason(), "APPROVAL_REQUIRED");
     let key = escrow.protector.to_string();
     let wanted = [key.as_str(), "--reason", "LOST_PIN", "--user", "CORP\\eve"];
+    let refused = harness.run(desk, &[&["key", "disclose"], &wanted[..]].concat()).await.stderr();
+    assert!(refused.contains(&format!("`holdfast key find {key}`")), "{refused}");
     harness.run(desk, &[&["approval", "request"], &wanted[..]].concat()).await.assert_code(0);
     for args in [&["approval", "list"][..], &["key", "find", &key], &["device", "show", &id]] {
         let shown = harness.run(desk, args).await.assert_code(0).stdout();
@@ -58,6 +60,9 @@ async fn a_device_is_retired_lost_and_found_and_its_evidence_verifies_offline() 
         (file.display().to_string(), harness.cluster.client_ca().display().to_string());
     let evidence = ["device", "evidence", &id, "--out", &path];
     harness.run(desk, &evidence).await.assert_code(5);
+    let by_name = ["device", "evidence", "laptop-0042", "--out", &path];
+    let refused = harness.run(&harness.auditor, &by_name).await.assert_code(5).stderr();
+    assert!(refused.contains("give the device id"), "{refused}");
     harness.run(&harness.auditor, &evidence).await.assert_code(0);
     let text = std::fs::read_to_string(&file).unwrap();
     for part in [&id, &key, "left on a train", "CORP\\eve", "approval 1 by"] {

@@ -171,7 +171,7 @@ async fn second_user(laptop: &mut Laptop, ivans_key: &str) -> String {
     let found = laptop.desk("key find ber-lt-31 -o json").await.assert_code(0).json();
     assert_eq!(id_of(&found["keys"][0]), key, "the current key comes first: {found}");
     let old = laptop.desk(&format!("key find {ivans_key} -o json")).await.assert_code(0).json();
-    assert_ne!(old["keys"][0]["status"], "verified", "its volume was wiped: {old}");
+    assert_eq!(old["keys"][0]["volume_gone"], true, "its volume was wiped: {old}");
     assert_figures(laptop, ["1", "1", "0"]).await;
     assert_prints(laptop.auditor("audit list --action enrol-again -o json").await, &[&laptop.id]);
     key

@@ -85,7 +85,7 @@ async fn a_new_mainboard_gets_a_working_key_and_keeps_dual_control() {
     let (old, running) = boot_new_mainboard(&machine, "vip").await;
     machine.run(&["protect", machine.disk.to_str().unwrap()], PASSPHRASE).await;
     machine.wait_for_disk_status("protected").await;
-    protected_volume(&machine, &old).await;
+    let before = protected_volume(&machine, &old).await;
     stop(running).await;
 
     let (new, running) = boot_new_mainboard(&machine, "repaired").await;
@@ -101,6 +101,9 @@ async fn a_new_mainboard_gets_a_working_key_and_keeps_dual_control() {
     let shown = show(&old).await.stdout();
     assert!(shown.contains(&format!("Volume {id} is now in device {new}")), "{shown}");
     assert!(shown.contains("is non-compliant"), "{shown}");
+    let find = ["key", "find", before["protector_id"].as_str().unwrap()];
+    let shown = harness.run(&harness.help_desk, &find).await.assert_code(0).stdout();
+    assert!(shown.contains(&format!("by the volume id {id}")) && !shown.contains(&new), "{shown}");
 
     fleet.admin(&["device", "merge", &new, &new]).await.assert_code(2);
     fleet.admin(&["device", "merge", &old, &new]).await.assert_code(0);

@@ -49,28 +49,33 @@ impl KeyView {
         self.status == KeyStatus::NotOnVolume.as_str()
     }
 
+    /// Returns true if a list of keys shows this key's status warning. Old keys are expected in a
+    /// list, and need none.
+    pub fn needs_warning_in_list(&self) -> bool {
+        self.is_not_on_volume() || (self.volume_moved && !self.is_superseded())
+    }
+
     /// Returns why the key will probably not unlock the device, and what to do; `None` if nothing
     /// suggests that.
-    pub fn status_warning(&self) -> Option<&'static str> {
-        if self.is_not_on_volume() {
-            Some(
-                "This key will probably not unlock the disk: the device has reported that it is no longer on the volume. Try another key of the device or the user's own passphrase, and tell an administrator.",
-            )
+    pub fn status_warning(&self) -> Option<String> {
+        let warning = if self.is_not_on_volume() {
+            "This key will probably not unlock the disk: the device has reported that it is no longer on the volume. Try another key of the device or the user's own passphrase, and tell an administrator."
         } else if self.is_superseded() && self.version == KeyVersion::IMPORTED.get() {
-            Some(
-                "This key was imported, and the device has escrowed a newer key since. Use the newest key of the device, unless the locked screen shows this id or the key is for another drive.",
-            )
+            "This key was imported, and the device has escrowed a newer key since. Use the newest key of the device, unless the locked screen shows this id or the key is for another drive."
         } else if self.is_superseded() {
-            Some(
-                "This key will probably not unlock the disk: a newer key has replaced it. Use the newest key of the device, unless the locked screen shows this id or the disk was restored from a backup.",
-            )
+            "This key will probably not unlock the disk: a newer key has replaced it. Use the newest key of the device, unless the locked screen shows this id or the disk was restored from a backup."
+        } else if self.volume_moved {
+            // The other device is not named, because it may be outside the reader's scope.
+            return Some(format!(
+                "This key may no longer unlock the disk: another device has reported this disk since, for example after a mainboard change. Search for its current key by the volume id {}.",
+                self.volume_id
+            ));
         } else if self.volume_gone {
-            Some(
-                "The device's latest report does not list this key's volume, which was reformatted or is disconnected. If the device was reinstalled, use its newest key.",
-            )
+            "The device's latest report does not list this key's volume, which was reformatted or is disconnected. If the device was reinstalled, use its newest key."
         } else {
-            None
-        }
+            return None;
+        };
+        Some(warning.to_owned())
     }
 }
 

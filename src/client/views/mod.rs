@@ -126,6 +126,8 @@ pub struct KeyView {
     pub rotation_due: bool,
     /// Whether the device's latest report omits the key's volume.
     pub volume_gone: bool,
+    /// Whether another device has reported the key's volume since this device last did.
+    pub volume_moved: bool,
     pub escrowed_at_ms: u64,
     pub disclosed_at_ms: u64,
     pub has_key_package: bool,
@@ -173,6 +175,7 @@ impl From<v1::KeySummary> for KeyView {
             verified_at_ms: key.verified_at_ms,
             rotation_due: key.rotation_due,
             volume_gone: key.volume_gone,
+            volume_moved: key.volume_moved,
             escrowed_at_ms: key.escrowed_at_ms,
             disclosed_at_ms: key.disclosed_at_ms,
             has_key_package: key.has_key_package,
@@ -247,7 +250,7 @@ impl Show for FoundView {
         };
         let mut sheet = warn(sheet, |key| key.device_shared, SHARED);
         // A search by device lists old keys on purpose, and needs no warning for each of them.
-        let is_notable = |key: &&KeyView| key.is_not_on_volume() || self.keys.len() == 1;
+        let is_notable = |key: &&KeyView| key.needs_warning_in_list() || self.keys.len() == 1;
         for key in self.keys.iter().filter(is_notable) {
             if let (Some(digits), Some(text)) = (key.protector_id.get(..8), key.status_warning()) {
                 sheet = sheet.line(format!("{digits}: {text}"));

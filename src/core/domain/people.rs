@@ -142,13 +142,17 @@ impl FromStr for User {
     type Err = FieldError;
 
     fn from_str(text: &str) -> Result<Self, FieldError> {
-        if let Some((domain, name)) = text.split_once('\\') {
-            return Self::new(domain, name);
+        let (domain, name) = match (text.split_once('\\'), text.rsplit_once('@')) {
+            (Some((domain, name)), _) | (None, Some((name, domain))) => (domain, name),
+            (None, None) => return Self::new("", text),
+        };
+        if domain.is_empty() {
+            return Err(FieldError::new("user.domain", "must not be empty next to @ or \\"));
         }
-        match text.rsplit_once('@') {
-            Some((name, domain)) => Self::new(domain, name),
-            None => Self::new("", text),
+        if name.starts_with('@') || name.ends_with('@') {
+            return Err(FieldError::new("user.name", "must not begin or end with @"));
         }
+        Self::new(domain, name)
     }
 }
 
@@ -242,6 +246,16 @@ mod tests {
         assert_eq!(Text::name("ticket", "x".repeat(257)).unwrap_err().field, "ticket");
         assert!("o".repeat(256).parse::<OperatorName>().is_ok());
         assert!("o".repeat(257).parse::<OperatorName>().is_err());
+    }
+
+    #[test]
+    fn a_separator_needs_a_name_and_a_domain() {
+        for text in ["x@", "x@@", "x@@corp", "@corp", "\\x", "CORP\\"] {
+            assert!(text.parse::<User>().is_err(), "{text}");
+        }
+        for text in ["a b@CORP", "CORP\\a b"] {
+            assert_eq!(text.parse::<User>().unwrap(), User::new("CORP", "a b").unwrap());
+        }
     }
 
     #[test]

@@ -38,7 +38,7 @@ pub use portal::PortalConfig;
 pub use self_service::SelfServiceConfig;
 pub use syslog::SyslogTarget;
 
-/// Configuration sources.
+/// The command-line arguments that name a server's configuration file and override its settings.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct ConfigSources {
     /// Configuration file (TOML).

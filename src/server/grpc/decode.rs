@@ -117,8 +117,9 @@ pub(super) fn required_reason(reason: String) -> Result<Text, FieldError> {
 /// Decodes a user. Errors name the field `path.domain` or `path.name`.
 pub(super) fn user(path: &str, user: v1::User) -> Result<User, FieldError> {
     // A name that includes its domain is one person with the other spellings of that name.
-    let parsed =
-        if user.domain.is_empty() { user.name.parse() } else { User::new(user.domain, user.name) };
+    // Any other name is kept as it is, so that an odd account cannot fail a device's report.
+    let split = user.name.parse::<User>().ok().filter(|_| user.domain.is_empty());
+    let parsed = split.map_or_else(|| User::new(user.domain, user.name), Ok);
     parsed.map_err(|error| {
         let inner = error.field.strip_prefix("user.").unwrap_or(&error.field);
         FieldError::new(format!("{path}.{inner}"), error.what.clone())
@@ -134,7 +135,7 @@ pub(super) fn named_user(user: v1::User) -> Result<User, FieldError> {
             return Err(FieldError::new(field, "must have a letter or a digit"));
         }
     }
-    self::user("user", user)
+    if user.domain.is_empty() { user.name.parse() } else { self::user("user", user) }
 }
 
 /// Rejects more users or volumes than a device may have. The error is the state machine's own

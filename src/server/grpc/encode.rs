@@ -96,6 +96,7 @@ pub(super) fn key_summary(key: &KeySummary) -> v1::KeySummary {
         verified_at_ms: millis(key.status.verified_at()),
         rotation_due: key.rotation_due,
         volume_gone: key.volume_gone,
+        volume_moved: key.volume_moved,
         escrowed_at_ms: key.escrowed_at.as_millis(),
         disclosed_at_ms: millis(key.disclosed_at),
         has_key_package: key.has_package,

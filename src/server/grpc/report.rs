@@ -56,9 +56,9 @@ impl ReportService for Api {
         let v1::RunRecoveryAuditRequest { stale, csv, .. } = *request.get_ref();
         let begin = |permit, (query, filter): (RecoveryAuditFilter, AuditFilter)| async move {
             let listing = self.audit.list(&permit, filter, stale).await?;
-            let merged = self.context.merged_into_named(&query.computer).await?;
+            let [named, merged] = self.context.devices_named(&query.computer).await?;
             let user_domains = self.context.user_domains()?;
-            Ok((RecoveryAuditFilter { merged, user_domains, ..query }, listing))
+            Ok((RecoveryAuditFilter { named, merged, user_domains, ..query }, listing))
         };
         let begun = self.gate.call(request, Operation::RunRecoveryAudit, begin).await?;
         let parts = if csv { audit_parts::<Csv> } else { audit_parts::<Cells> };
@@ -203,6 +203,7 @@ impl ApiRequest for v1::RunRecoveryAuditRequest {
             helpdesk_user: decode::name("helpdesk_user", self.helpdesk_user)?.to_string(),
             end_user: decode::name("end_user", self.end_user)?.to_string(),
             computer: decode::name("computer", self.computer)?.to_string(),
+            named: Default::default(),
             merged: Default::default(),
             user_domains: Default::default(),
             successful,

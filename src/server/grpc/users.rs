@@ -11,6 +11,9 @@ use super::api::Api;
 use super::authorizer::{ChangeRequest, ask};
 use super::{decode, encode};
 
+/// The characters that no Windows or POSIX account has.
+const NOT_IN_ACCOUNTS: &str = r#""/\[]:;|=,+*?<>"#;
+
 impl Api {
     pub(super) async fn users(
         &self,
@@ -36,6 +39,7 @@ ask!(v1::ListDeviceUsersRequest, DeviceId, |request| {
 ask!(v1::AssignUserRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let change = user_change(&request.device_id, &request.installation_id, request.user)?;
+    check_assignable(&change)?;
     Ok((id, CommandBody::AssignUser(change)))
 });
 
@@ -44,6 +48,18 @@ ask!(v1::RemoveUserRequest, ChangeRequest, |request| {
     let change = user_change(&request.device_id, &request.installation_id, request.user)?;
     Ok((id, CommandBody::RemoveUser(change)))
 });
+
+/// Rejects a name that cannot be an account. A removal accepts it, because a device may report it.
+fn check_assignable(change: &UserChange) -> Result<(), FieldError> {
+    for (field, part) in [("user.domain", change.user.domain()), ("user.name", change.user.name())]
+    {
+        if let Some(found) = part.chars().find(|c| NOT_IN_ACCOUNTS.contains(*c)) {
+            let what = format!("must not contain `{found}`, which no account has");
+            return Err(FieldError::new(field, what));
+        }
+    }
+    Ok(())
+}
 
 fn user_change(
     device: &str,

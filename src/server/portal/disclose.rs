@@ -204,7 +204,12 @@ pub(super) async fn key(
         Ok(disclosed) => disclosed,
         Err(failure) if person.json => return Err(failure),
         Err(failure) if ["APPROVAL_REQUIRED", "QUOTA_EXCEEDED"].contains(&&*failure.reason) => {
-            let (frame, why) = (portal.frame(&person)?, &failure.message);
+            let frame = portal.frame(&person)?;
+            let why = if failure.reason == "APPROVAL_REQUIRED" {
+                "This computer is specially protected, or is marked as lost"
+            } else {
+                failure.message.as_str()
+            };
             // The approval request needs its own request id.
             let asked = DiscloseForm { request_id: DiscloseForm::default().request_id, ..asked };
             let page = ApprovalRequiredPage { frame, id: &id, asked: &asked, why };

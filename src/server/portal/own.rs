@@ -31,7 +31,7 @@ impl OwnDevice {
     }
 }
 
-/// The layout data of a self-service page.
+/// The template data that all self-service pages share, such as the language and its texts.
 struct SelfServiceLayout<'a> {
     language: &'a str,
     words: &'a Translation,

@@ -66,6 +66,8 @@ impl<S: Store> Batch<'_, S> {
             let (mut found, more) =
                 summaries_of_records(&self.txn, &records, one.volume, share, scope)?;
             found.retain(|key| !added.contains(key));
+            // A re-imaged device also has the keys of its wiped disks. The likeliest key is first.
+            found.sort_by_key(|key| (key.volume_gone, !key.status.is_current()));
             added.extend(found);
             truncated |= more;
         }

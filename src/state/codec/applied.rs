@@ -40,7 +40,7 @@ message! {
         device: device_id, volume: volume_id, protector: protector_id, escrowed_at: escrowed_at_ms,
     };
     KeySummary = KeySummary {
-        version, protector_kind, volume_kind, rotation_due, volume_gone,
+        version, protector_kind, volume_kind, rotation_due, volume_gone, volume_moved,
         has_package, host_name, users, device_shared,
         device_denied, device_lost, imported_by;
         protector: protector_id, device: device_id, volume: volume_id, escrowed_at: escrowed_at_ms,

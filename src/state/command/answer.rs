@@ -156,6 +156,8 @@ pub struct KeySummary {
     pub rotation_due: bool,
     /// Whether the device's latest report omits the key's volume.
     pub volume_gone: bool,
+    /// Whether another device has reported the key's volume since this device last did.
+    pub volume_moved: bool,
     pub escrowed_at: Timestamp,
     /// The time of the key's most recent disclosure; `None` if it was never disclosed.
     pub disclosed_at: Option<Timestamp>,

@@ -1,10 +1,14 @@
 //! Queries of the disclosure controls.
 
-use holdfast_core::domain::ApprovalId;
+use holdfast_core::domain::{ApprovalId, Text};
 
-use super::{SCAN_RECORDS, Source, decode_records, key_successor, keys, read_record};
+use super::links::malformed_key;
+use super::{
+    SCAN_RECORDS, Source, decode_records, installation_from, key_successor, keys, read_record,
+    user_domains_from,
+};
 use crate::records::{Approval, MassRecovery, PendingChange, PolicyRecord};
-use crate::{Store, StoreError, Table};
+use crate::{CommandBody, Store, StoreError, Table, UserChange};
 
 /// Returns the current disclosure policy, or `None` before bootstrap.
 ///
@@ -81,7 +85,8 @@ pub(crate) fn all_approvals(source: &impl Source) -> Result<Vec<Approval>, Store
 }
 
 /// Returns at most `limit` pending changes whose numbers are above `after_id`, in ascending order.
-/// That is also the order in which they become due.
+/// That is also the order in which they become due. The summary of an assignment says if the
+/// installation has not reported the user so far, which may be a typing error.
 ///
 /// # Errors
 /// Returns an error if the store cannot be read.
@@ -90,7 +95,28 @@ pub fn pending_changes(
     after_id: u64,
     limit: usize,
 ) -> Result<Vec<PendingChange>, StoreError> {
-    pending_changes_from(store, after_id, limit)
+    let mut changes = pending_changes_from(store, after_id, limit)?;
+    for change in &mut changes {
+        if let CommandBody::AssignUser(assignment) = &change.command.body
+            && !is_reported(store, assignment)?
+        {
+            let text = format!("{}, which has not reported this user", change.summary);
+            change.summary = Text::free("summary", text).map_err(malformed_key(Table::Controls))?;
+        }
+    }
+    Ok(changes)
+}
+
+/// Returns true if the installation has reported the user, in any spelling.
+fn is_reported(source: &impl Source, change: &UserChange) -> Result<bool, StoreError> {
+    let domains = user_domains_from(source)?;
+    let installation = installation_from(source, change.device, change.installation)?;
+    let mut entries = installation.into_iter().flat_map(|one| one.users.entries);
+    Ok(entries.any(|entry| {
+        (entry.is_configured || entry.last_login.is_some())
+            && (entry.user.is_same(&change.user)
+                || domains.is_same_person(&change.user, &entry.user))
+    }))
 }
 
 pub(crate) fn pending_changes_from(

@@ -59,20 +59,28 @@ pub(crate) fn summaries_of_records(
     Ok((found, truncated))
 }
 
-/// Returns the records that were merged into a device that has or had the host name `name`.
+/// Returns the devices that have or had the host name `name` or whose id it is, and the records
+/// that were merged into them.
 ///
 /// # Errors
 /// Returns an error if the store cannot be read.
-pub fn merged_into_named(
+pub fn devices_named(
     store: &impl Store,
     name: &SearchTerm,
-) -> Result<BTreeSet<DeviceId>, StoreError> {
-    let mut found = BTreeSet::new();
-    for device in Candidates::read(store, name, SCAN_RECORDS)?.records(store, None, SCAN_RECORDS)? {
+) -> Result<[BTreeSet<DeviceId>; 2], StoreError> {
+    let candidates = Candidates::read(store, name, SCAN_RECORDS)?;
+    let mut devices = candidates.records(store, None, SCAN_RECORDS)?;
+    devices.retain(|device| {
         let mut names = std::iter::once(&device.host_name).chain(&device.former_host_names);
-        if names.any(|one| name.matches_host_name(one)) {
-            found.extend(with_merged(store, device)?.iter().skip(1).map(|record| record.id));
-        }
+        names.any(|one| name.matches_host_name(one))
+    });
+    if let Ok(id) = name.as_str().parse::<DeviceId>() {
+        devices.extend(device_from(store, id)?);
     }
-    Ok(found)
+    let (mut named, mut merged) = (BTreeSet::new(), BTreeSet::new());
+    for device in devices {
+        named.insert(device.id);
+        merged.extend(with_merged(store, device)?.iter().skip(1).map(|record| record.id));
+    }
+    Ok([named, merged])
 }

@@ -166,6 +166,7 @@ pub(crate) fn summary_of(
         status: condition.status,
         rotation_due: condition.rotation_due,
         volume_gone: condition.volume_gone,
+        volume_moved: condition.volume_moved,
         escrowed_at: key.escrowed_at,
         disclosed_at: key.disclosed_at,
         has_package: key.has_package,

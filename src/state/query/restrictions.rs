@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{DeviceId, GroupName, Text, limits};
+use holdfast_core::domain::{Actor, DeviceId, GroupName, Text, limits};
 
 use super::links::{Link, Related, malformed_key};
 use super::ownership::{possible_holders, restricting_groups};
@@ -18,12 +18,19 @@ use crate::{Store, StoreError, Table};
 /// The reason in a mark that is assumed because not all linked devices could be examined.
 const ASSUMED_REASON: &str = "assumed, because too many devices are linked to this one to rule it out: see `holdfast device show`";
 
+/// The reason in a lost mark that is inherited through a disk.
+const INHERITED_REASON: &str = "this device reports a disk of a lost device";
+
+/// The operator name that stands for the author of another device's mark.
+const WITHHELD_AUTHOR: &str = "withheld";
+
 /// The restrictions that apply to a key or a device, from all devices that are linked to it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Restrictions {
     /// The groups whose dual control and exclusion from self-service apply. They give no access.
     pub groups: BTreeSet<GroupName>,
-    /// The lost mark of the nearest device that has one.
+    /// The lost mark of the nearest device that has one. A mark that is inherited through a disk
+    /// keeps only its date.
     pub lost: Option<Mark>,
     /// The legal hold of the nearest device that is under one.
     pub hold: Option<Mark>,
@@ -98,9 +105,17 @@ fn combine(
 ) -> Result<Restrictions, StoreError> {
     related.search(source)?;
     let mut all = Restrictions { truncated: related.truncated, ..Restrictions::default() };
+    // A link is only the first step to a device, so it cannot show that all steps are merges.
+    let mut merged = BTreeSet::<DeviceId>::new();
     for device in related.devices {
         all.groups.extend(groups_of(device.id)?);
-        let (lost, hold) = device.record.map(|one| (one.lost, one.hold)).unwrap_or_default();
+        let Some(record) = device.record else { continue };
+        let (mut lost, hold) = (record.lost, record.hold);
+        if device.link.is_none() || merged.contains(&device.id) {
+            merged.extend(record.merged_into.into_iter().chain(record.merged_from));
+        } else {
+            lost = lost.map(|mark| withheld(&mark, INHERITED_REASON)).transpose()?;
+        }
         (all.lost, all.hold) = (all.lost.or(lost), all.hold.or(hold));
     }
     if all.truncated {
@@ -113,14 +128,20 @@ fn combine(
     Ok(all)
 }
 
-/// Returns a mark of this kind if any device has one. Its reason is replaced, because that device
-/// may be unrelated and outside the reader's scope.
+/// Returns a mark with only the date of `mark`, whose device may be outside the reader's scope.
+fn withheld(mark: &Mark, reason: &str) -> Result<Mark, StoreError> {
+    let malformed = malformed_key(Table::MarkedDevices);
+    let by = Actor::Operator(WITHHELD_AUTHOR.parse().map_err(&malformed)?);
+    Ok(Mark { by, at: mark.at, reason: Text::free("reason", reason).map_err(&malformed)? })
+}
+
+/// Returns a mark of this kind if any device has one. Its author and reason are replaced, because
+/// that device may be unrelated.
 fn assumed_mark(source: &impl Source, kind: MarkKind) -> Result<Option<Mark>, StoreError> {
     let first = source.range(Table::MarkedDevices, &[kind as u8], &[], 1)?.pop();
     let Some((key, _)) = first else { return Ok(None) };
     let malformed = malformed_key(Table::MarkedDevices);
-    let id = DeviceId::from_slice(key.get(1..).unwrap_or_default()).map_err(&malformed)?;
-    let reason = Text::free("reason", ASSUMED_REASON).map_err(&malformed)?;
+    let id = DeviceId::from_slice(key.get(1..).unwrap_or_default()).map_err(malformed)?;
     let mark = device_from(source, id)?.and_then(|device| match kind {
         MarkKind::Lost => device.lost,
         MarkKind::Hold => device.hold,
@@ -131,7 +152,7 @@ fn assumed_mark(source: &impl Source, kind: MarkKind) -> Result<Option<Mark>, St
     }
     let what = format!("device {id} does not have the mark that the index lists");
     let mark = mark.ok_or(StoreError::Corrupt { table: Table::MarkedDevices, what })?;
-    Ok(Some(Mark { reason, ..mark }))
+    withheld(&mark, ASSUMED_REASON).map(Some)
 }
 
 /// Another device whose restrictions apply to a device, or to one of its removable volumes.

@@ -11,7 +11,7 @@ use holdfast_core::domain::{
 };
 
 use super::{SCAN_RECORDS, Source, device_from, groups_from, merge_targets_from, volume_holders};
-use crate::records::{Claim, Device};
+use crate::records::{Claim, Device, keys};
 use crate::{StoreError, Table};
 
 impl Device {
@@ -74,7 +74,8 @@ impl<'a> Candidates<'a> {
         let holders = holders.transpose()?.unwrap_or_default();
         let is_incomplete = named.len().max(holders.len()) >= limit;
         let mut devices: BTreeMap<DeviceId, Vec<VolumeId>> = BTreeMap::new();
-        for (key, _) in named {
+        // A device chooses its key ids, so the entry of an installation may have the same hash.
+        for (key, _) in named.iter().filter(|(key, _)| keys::claimant(key).is_none()) {
             let id = DeviceId::from_slice(key.get(claim.0.len()..).unwrap_or_default());
             let id = id.map_err(|error| StoreError::Corrupt {
                 table: Table::Claims,
@@ -157,4 +158,38 @@ pub(crate) fn matching_devices(
     let truncated = candidates.is_incomplete || found.len() > limits::MAX_REPLY_DEVICES;
     found.truncate(limits::MAX_REPLY_DEVICES);
     Ok((found, truncated))
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use holdfast_core::domain::Fingerprint;
+
+    use super::*;
+    use crate::Record;
+
+    /// A state in which every range has these records.
+    struct Fixed(Vec<Record>);
+
+    impl Source for Fixed {
+        fn value(&self, _: Table, _: &[u8]) -> Result<Option<Bytes>, StoreError> {
+            Ok(None)
+        }
+
+        fn range(&self, _: Table, _: &[u8], _: &[u8], _: usize) -> Result<Vec<Record>, StoreError> {
+            Ok(self.0.clone())
+        }
+    }
+
+    #[test]
+    fn a_claim_of_an_installation_with_the_same_hash_is_skipped() {
+        let [hostile, real] = [1, 2].map(|n| DeviceId::from_slice(&[n; 16]).unwrap());
+        let (term, claim) = (SearchTerm::new("term", "pc-1").unwrap(), Claim::search("pc-1"));
+        let source = Fixed(vec![
+            (keys::claim(claim, hostile, Fingerprint::of(&[])), Bytes::new()),
+            (keys::search_claim(claim, real), Bytes::new()),
+        ]);
+        let found = Candidates::read(&source, &term, 9).unwrap();
+        assert_eq!(found.devices.into_keys().collect::<Vec<_>>(), [real]);
+    }
 }

@@ -49,6 +49,7 @@ pub(crate) struct KeyCondition {
     pub(crate) status: KeyStatus,
     pub(crate) rotation_due: bool,
     pub(crate) volume_gone: bool,
+    pub(crate) volume_moved: bool,
 }
 
 /// Returns the status of a key of `device`, and what else its volume shows about the key.
@@ -80,6 +81,7 @@ pub(crate) fn condition_of(
         status,
         rotation_due: volume.is_some_and(is_due),
         volume_gone: volume.is_some_and(|volume| volume.gone),
+        volume_moved: volume.is_some_and(|volume| volume.moved_to.is_some()),
     })
 }
 

@@ -204,6 +204,12 @@ fn key_health(
     if status == KeyStatus::NotOnVolume {
         problems.push("no longer on the volume".to_owned());
     }
+    if volume.moved_to.is_some() {
+        problems.push(format!(
+            "another device has reported this disk since: search for its current key by the volume id {}",
+            volume.id
+        ));
+    }
     if fleet.keys().unopened.contains(&at) {
         problems.push("does not open".to_owned());
     }

@@ -47,8 +47,11 @@ pub struct RecoveryAuditFilter {
     pub end_user: String,
     /// The rule by which `end_user` is matched.
     pub user_domains: UserDomains,
-    /// Selects key requests for a device that had this host name then; empty matches all.
+    /// Selects key requests for a device with this id, or with this host name at the time; empty
+    /// matches all.
     pub computer: String,
+    /// The devices that have or had the name `computer`. They match if a host name was erased.
+    pub named: BTreeSet<DeviceId>,
     /// The records that were merged into a device named `computer`. They match under any name.
     pub merged: BTreeSet<DeviceId>,
     /// Selects successful (`true`) or failed (`false`) key requests; `None` matches both.
@@ -91,13 +94,18 @@ impl RecoveryAuditFilter {
             |named: User| user.is_some_and(|user| self.user_domains.finds(&named, user));
         let is =
             |filter: &str, found: &str| filter.is_empty() || filter.eq_ignore_ascii_case(found);
+        let is_computer = |device: DeviceId| {
+            self.merged.contains(&device)
+                || (record.subject.is_erased() && self.named.contains(&device))
+                || self.computer.parse::<DeviceId>().is_ok_and(|id| id == device)
+        };
         let is_match = self.key_type.is_none_or(|filter| filter == key_type)
             && self.successful.is_none_or(|filter| filter == successful)
             && (is(&self.helpdesk_user, helper) || is(&self.helpdesk_user, subject))
             && (self.end_user.is_empty() || self.end_user.parse().is_ok_and(is_end_user))
             && (self.computer.is_empty()
                 || host_name_matches(computer, &self.computer)
-                || record.device.is_some_and(|device| self.merged.contains(&device)));
+                || record.device.is_some_and(is_computer));
         if !is_match {
             return None;
         }
@@ -163,6 +171,19 @@ mod tests {
             erased: Default::default(),
             previous_hash: [0; 32],
         }
+    }
+
+    #[test]
+    fn an_erased_record_is_found_by_its_device() {
+        let id = DeviceId::from_slice(&[7; 16]).unwrap();
+        let mut disclosed = record(AuditAction::Disclose, AuditOutcome::Ok, "");
+        disclosed.device = Some(id);
+        let by = |computer: String| RecoveryAuditFilter { computer, ..Default::default() };
+        let renamed = RecoveryAuditFilter { named: [id].into(), ..by("pc-2".into()) };
+        let filters = [by(id.to_string()), renamed, by("pc-3".into())];
+        assert_eq!(filters.each_ref().map(|f| f.line(&disclosed).is_some()), [true, false, false]);
+        disclosed.erase(PersonalPart::Subject, 8);
+        assert_eq!(filters.each_ref().map(|f| f.line(&disclosed).is_some()), [true, true, false]);
     }
 
     #[test]

@@ -11,6 +11,7 @@ use super::oidc::person;
 use crate::fuzzing::{COMMAND, MEMBERSHIP};
 use crate::*;
 
+#[expect(clippy::too_many_lines, reason = "a list with one entry for each command")]
 fn commands() -> Vec<Command> {
     let mut escrow = escrow_of(1, 1, 1, 0, 1);
     escrow.package = Some(sealed(1, 5));

@@ -80,6 +80,20 @@ fn removed_key_makes_the_device_non_compliant_until_a_new_key_is_escrowed() {
 }
 
 #[test]
+fn key_of_a_moved_disk_is_flagged_until_its_device_reports_the_disk_again() {
+    let mut rig = with_verified_key();
+    rig.escrow(escrow_of(2, 1, 2, 0, 2));
+    assert_eq!([1, 2].map(|p| summary(&rig, p).volume_moved), [true, false]);
+    let problem = format!(
+        "another device has reported this disk since: search for its current key by the volume id {}",
+        volume(1)
+    );
+    assert_eq!(lines(&rig, Report::KeyHealth)[0][5], Cell::from(problem));
+    report(&mut rig, vec![inspected(&[1], Some((1, 1)))]);
+    assert!(!summary(&rig, 1).volume_moved);
+}
+
+#[test]
 fn earlier_key_stays_verified_until_a_rotation_is_complete() {
     let mut rig = with_verified_key();
     rig.disclose(1, 0);

@@ -161,6 +161,7 @@ impl Model {
         Err(Rejection::Unreadable)
     }
 
+    #[expect(clippy::too_many_lines, reason = "an exhaustive match with one arm for each command")]
     pub(super) fn apply(&mut self, position: Position, command: &Command) -> Outcome {
         self.time = self.time.max(command.time.as_millis());
         let outcome = self.decide(position, command);

@@ -72,6 +72,21 @@ fn presented_certificate(
     certificate.map(|certificate| PresentedCertificate { agent_ca: by, ..certificate })
 }
 
+/// Returns the chosen actor of a command, and the roles in that actor's access token.
+fn actor_with_roles(choice: &ActorChoice, body: &BodyChoice) -> (Actor, BTreeSet<Role>) {
+    let actor = match choice {
+        ActorChoice::Permitted => permitted_actor(body),
+        ActorChoice::Agent(n) => agent(*n),
+        ActorChoice::Operator(n) => operator(OPERATORS[usize::from(*n)]),
+        ActorChoice::Node(n) => node(*n),
+        ActorChoice::Person(n, bits) => {
+            let given = Role::ALL.into_iter().enumerate().filter(|(bit, _)| bits & (1 << bit) != 0);
+            return (person(PEOPLE[usize::from(*n)]), given.map(|(_, role)| role).collect());
+        }
+    };
+    (actor, BTreeSet::new())
+}
+
 /// Runs the steps on the model. Returns the model, the log, and the expected outcome of each entry.
 fn run_model(steps: &[(Step, i64)], ready: bool) -> (Model, Vec<(Position, Entry)>, Vec<Outcome>) {
     let mut model = Model::new(usize::try_from(MAX_REMEMBERED_REQUESTS).unwrap());
@@ -95,19 +110,7 @@ fn run_model(steps: &[(Step, i64)], ready: bool) -> (Model, Vec<(Position, Entry
         let position = Position { term: 1, index: log.len() as u64 };
         let entry = match step {
             Step::Command { actor, certificate: shown, request: id, body } => {
-                let mut roles = BTreeSet::new();
-                let actor = match actor {
-                    ActorChoice::Permitted => permitted_actor(body),
-                    ActorChoice::Agent(n) => agent(*n),
-                    ActorChoice::Operator(n) => operator(OPERATORS[usize::from(*n)]),
-                    ActorChoice::Node(n) => node(*n),
-                    ActorChoice::Person(n, bits) => {
-                        let given = Role::ALL.into_iter().enumerate();
-                        let given = given.filter(|(bit, _)| bits & (1 << bit) != 0);
-                        roles = given.map(|(_, role)| role).collect();
-                        person(PEOPLE[usize::from(*n)])
-                    }
-                };
+                let (actor, roles) = actor_with_roles(actor, body);
                 let (what, body) = (body, body_of(body, &model));
                 let certificate = presented_certificate(&model, &actor, what, *shown);
                 let request_id = request(*id);
@@ -203,7 +206,7 @@ fn check_chain(store: &MemoryStore, meta: &StateMeta, answers: &[Applied], model
 
 use super::model;
 
-fn check_queries(store: &MemoryStore, model: &Model) {
+fn check_devices(store: &MemoryStore, model: &Model) {
     let devices = query::devices(store, None, 100).unwrap();
     let ids: Vec<_> = devices.iter().map(|device| device.id).collect();
     assert_eq!(ids, model.devices.keys().copied().collect::<Vec<_>>());
@@ -241,6 +244,10 @@ fn check_queries(store: &MemoryStore, model: &Model) {
             assert_eq!(walked, chain);
         }
     }
+}
+
+fn check_queries(store: &MemoryStore, model: &Model) {
+    check_devices(store, model);
     for key in &model.keys {
         let version = KeyVersion::new(key.version);
         let found = query::key(store, key.escrow.protector, version).unwrap().unwrap();

@@ -152,6 +152,18 @@ fn assignment_waits_and_the_other_users_are_still_notified() {
 }
 
 #[test]
+fn pending_assignment_points_out_a_user_who_was_not_reported() {
+    let mut rig = rig();
+    log_in(&mut rig, "CORP\\ivan");
+    for account in ["ivan@corp.example", "CORP\\iavn"] {
+        rig.accept(operator(ROOT), assign(account));
+    }
+    let pending = query::pending_changes(rig.store(), 0, 9).unwrap();
+    let warned = pending.iter().map(|one| one.summary.as_str().contains("has not reported"));
+    assert_eq!(warned.collect::<Vec<_>>(), [false, true]);
+}
+
+#[test]
 fn bad_changes_are_refused_and_limits_hold() {
     let mut rig = rig();
     assert_eq!(rig.refuse(operator(ROOT), remove("ivan")), Rejection::UnknownInstallationUser);

@@ -430,6 +430,7 @@ fn oversized_search_result_is_marked_as_truncated() {
         status: holdfast_core::domain::KeyStatus::NotVerified,
         rotation_due: false,
         volume_gone: false,
+        volume_moved: false,
         escrowed_at: holdfast_core::domain::Timestamp::from_millis(1),
         disclosed_at: None,
         has_package: false,
@@ -545,6 +546,13 @@ fn user_change_names_an_installation_and_splits_a_qualified_name() {
     assert_eq!((change.user.domain(), change.user.name()), ("corp.example", "ivan"));
     let short = v1::AssignUserRequest { installation_id: "sha256:0f".into(), ..valid.clone() };
     assert_eq!(field(read(short)), "installation_id");
+    let assign = |name: &str| {
+        let user = Some(v1::User { domain: String::new(), name: name.into() });
+        read(v1::AssignUserRequest { user, ..valid.clone() })
+    };
+    assert!(matches!(assign("a b"), Ok((_, CommandBody::AssignUser(_)))));
+    assert_eq!(field(assign("a b<>")), "user.name");
+    assert_eq!(field(assign("x@@")), "user.domain");
     let v1::AssignUserRequest { request_id, device_id, installation_id, .. } = valid;
     let nobody = v1::RemoveUserRequest { request_id, device_id, installation_id, user: None };
     assert_eq!(field(read(nobody)), "user.name");

@@ -6,7 +6,7 @@ use holdfast_core::domain::{
 use holdfast_service::testing::{VOLUME, agent, empty_report, request};
 use holdfast_state::ReportCompliance;
 
-use super::{DESK, PROTECTOR, Portal};
+use super::{DESK, DEVICE, PROTECTOR, Portal};
 
 #[tokio::test]
 async fn help_desk_and_user_are_told_that_a_key_is_not_on_its_volume() {
@@ -37,6 +37,9 @@ async fn help_desk_and_user_are_told_that_a_key_is_not_on_its_volume() {
     let mut hugo = portal.logged_in("hugo", DESK).await;
     let missing = hugo.get("/?q=09090909").await.body;
     assert!(missing.contains("pc-9") && missing.contains("but the key is missing"), "{missing}");
+    let list = hugo.get(&format!("/devices/{DEVICE}")).await.body;
+    let row = "<td colspan=\"6\"><p class=\"warning\">This key will probably not unlock the disk";
+    assert!(list.contains(row), "{list}");
     let page = hugo.get("/?q=03030303").await;
     let shown = hugo.disclose(&page, &[("user", "CORP\\bob")]).await;
     for body in [page.body, shown.body] {

@@ -44,6 +44,22 @@ fn a_mark_that_is_set_after_the_move_applies_within_the_same_batch() {
 }
 
 #[test]
+fn a_lost_mark_keeps_only_its_date_when_it_follows_a_disk() {
+    let mut rig = Rig::ready();
+    for (d, v) in [(1, 1), (2, 1), (3, 3), (4, 4)] {
+        rig.escrow(escrow_of(d, v, d, 0, d));
+    }
+    rig.accept(operator(ROOT), merge(2, 3));
+    rig.accept(operator(ROOT), merge(1, 4));
+    rig.accept(operator(ROOT), mark(1, Transition::MarkLost));
+    let own = record(&rig, 1).lost.unwrap();
+    let reason = name("this device reports a disk of a lost device");
+    let inherited = Mark { by: "operator/withheld".parse().unwrap(), at: own.at, reason };
+    let shown = [1, 2, 3, 4].map(|p| restrictions(&rig, p).lost.unwrap());
+    assert_eq!(shown, [own.clone(), inherited.clone(), inherited, own]);
+}
+
+#[test]
 fn exclusion_from_self_service_and_a_hold_follow_the_disk() {
     let mut rig = Rig::ready();
     rig.accept(operator(ROOT), add_to_group(1, "kiosk"));
@@ -131,6 +147,7 @@ fn beyond_64_clones_every_restriction_in_use_applies_until_the_image_is_declared
     rig.accept(operator(ROOT), mark(99, Transition::MarkLost));
     rig.accept(operator(ROOT), mark(99, Transition::PlaceHold));
     let assumed = restrictions(&rig, 66);
+    assert_eq!(assumed.lost.as_ref().unwrap().by.to_string(), "operator/withheld");
     assert!(assumed.lost.unwrap().reason.as_str().starts_with("assumed") && assumed.hold.is_some());
     let sources = query::restriction_sources(rig.store(), &record(&rig, 66)).unwrap();
     assert_eq!(sources.truncated_at, Some(query::Link::Disk(volume(1))));

@@ -20,8 +20,11 @@ fn a_merge_shares_restrictions_and_searches_but_no_rights() {
     let pages = [None, Some(2), Some(1)].map(|after| page(after, &DeviceScope::ALL));
     assert_eq!(pages, [vec![protector(2)], vec![protector(1)], vec![]]);
     assert_eq!(page(Some(2), &reach(&["berlin"])), []);
-    let name = SearchTerm::new("computer", "PC-2").unwrap();
-    assert_eq!(query::merged_into_named(rig.store(), &name).unwrap(), [device(1)].into());
+    for text in ["PC-2", &device(2).to_string()] {
+        let [named, merged] = query::devices_named(rig.store(), &term(text)).unwrap();
+        assert_eq!(named, [device(2)].into());
+        assert_eq!(merged, [device(1)].into());
+    }
 }
 
 #[test]

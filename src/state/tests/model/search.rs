@@ -70,6 +70,7 @@ impl Model {
             let mut own: Vec<_> = own.map(|k| self.summary(k)).collect();
             own.sort_by_key(|key| (key.protector, std::cmp::Reverse(key.version)));
             own.retain(|key| !keys.contains(key));
+            own.sort_by_key(|key| (key.volume_gone, !key.status.is_current()));
             keys.extend(own);
         }
         found
