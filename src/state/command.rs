@@ -31,13 +31,14 @@ pub use disclosure::{
 };
 pub(crate) use erasure::has_login;
 pub use erasure::{EraseUser, Person};
+pub use holdfast_core::domain::AuditPosition;
 use holdfast_core::domain::{
     Actor, CertificateKey, ClusterId, DenialSubject, DeviceId, DeviceScope, DisclosurePolicy,
     Epoch, Fingerprint, GroupName, KeyIdPrefix, KeyVersion, NodeId, OperatorName,
     PresentedCertificate, ProtectorId, ProtectorKind, RequestId, Role, Salt, Sealed, SearchTerm,
-    ShareSet, Text, Timestamp, TokenBinding, TokenId, User, VolumeCompliance, VolumeId, VolumeKind,
+    SettingValue, ShareSet, Text, Timestamp, TokenBinding, TokenId, User, VolumeCompliance,
+    VolumeId, VolumeKind,
 };
-pub use holdfast_core::domain::{AuditPosition, SettingValue};
 pub use import::ImportedKey;
 pub use keyring::{Rekey, RenewSigner, Reseal, ResealedKey, Rotate, Unseal, UnsealedBy};
 pub use retention::{AuditArchive, Destination, RetentionStep};

@@ -18,7 +18,7 @@ pub struct AuditArgs {
     /// Filter by the user whom the key was for, with or without the domain
     #[arg(long, value_name = "USER", default_value = "", hide_default_value = true)]
     end_user: String,
-    /// Filter by the name that the computer had at the time of the request
+    /// Filter by device id, or by the name that the computer had at the time of the request
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     computer: String,
     /// Filter by the result of the request

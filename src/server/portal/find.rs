@@ -212,7 +212,14 @@ pub(super) async fn search(
         // import.
         let which = |key: &v1::KeySummary| (key.protector_id.clone(), key.device_id.clone());
         let keys: BTreeSet<_> = found.keys.iter().map(which).collect();
-        let is_by_key_id = found.devices.is_empty() && !keys.is_empty();
+        // A device can match too, because the volume of an imported key has the key's id.
+        let digits = term.key_id_prefix().map(|prefix| prefix.to_string());
+        let digits = term.key_id().map(|id| id.to_string()).or(digits);
+        let has_id = |key: &v1::KeySummary| {
+            digits.as_ref().is_some_and(|digits| key.protector_id.starts_with(digits))
+        };
+        let is_by_key_id =
+            !keys.is_empty() && (found.devices.is_empty() || found.keys.iter().all(has_id));
         if is_by_key_id
             && keys.len() == 1
             && let Some(key) = found.keys.first()

@@ -248,7 +248,6 @@ pub(super) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
         since_ms: 5,
         until_ms: 6,
         stale: true,
-        ..Default::default()
     };
     let deny = v1::DenyCertificateRequest {
         request_id: id(),
