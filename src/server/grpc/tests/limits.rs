@@ -209,13 +209,13 @@ fn of_retention() -> Vec<(&'static str, String)> {
         format!("{} to {}", count(*range.start()), count(*range.end()))
     };
     vec![
-        ("`retire-after-days`", days(RETIRE_AFTER_DAYS)),
+        ("Setting `retire-after-days`", days(RETIRE_AFTER_DAYS)),
         (
-            "`expired-renewal-days`",
+            "Setting `expired-renewal-days`",
             format!("{}; {DEFAULT_EXPIRED_RENEWAL_DAYS} by default", days(EXPIRED_RENEWAL_DAYS)),
         ),
-        ("`audit-retention-days`", days(AUDIT_RETENTION_DAYS)),
-        ("`retired-retention-days`", days(RETIRED_RETENTION_DAYS)),
+        ("Setting `audit-retention-days`", days(AUDIT_RETENTION_DAYS)),
+        ("Setting `retired-retention-days`", days(RETIRED_RETENTION_DAYS)),
         ("Waiting period of a deletion, in days", count(DELETION_WAIT_DAYS)),
         (
             "Days as an administrator before taking part in a deletion",
