@@ -295,11 +295,11 @@ async fn i3_i4_corrupt_truncated_or_deleted_state_store_is_rebuilt_and_logged() 
     }
     // The last value of the last indexed batch is live data. If the kill interrupted a flush, the
     // last batch of the file is not indexed, and damage to it is correctly treated as a torn write.
-    // Therefore the last two batches are both damaged.
+    // Therefore the last two batches are both damaged, or the only one.
     killed.restore();
     let bytes = std::fs::read(&values).unwrap();
     let last_batch = bytes.windows(8).rposition(|magic| magic == b"HFREDO01").unwrap();
-    for batch_end in [last_batch, bytes.len()] {
+    for batch_end in [last_batch, bytes.len()].into_iter().filter(|end| *end > 0) {
         flip(&values, batch_end - 9);
     }
     assert_rebuilds(

@@ -14,7 +14,7 @@ use holdfast_proto::peer::v1::unseal_service_client::UnsealServiceClient;
 use tonic::{Code, Status};
 use uuid::Uuid;
 
-use crate::harness::{Harness, WAIT_TIMEOUT, disclosure, write_file};
+use crate::harness::{Harness, WAIT_TIMEOUT, disclosure, stable_leader_settings, write_file};
 use crate::key_leaks::{Search, base64_forms};
 use crate::ports::{Claims, connect};
 use crate::seal::{
@@ -56,6 +56,11 @@ async fn restarted_server_unseals_from_a_peer_but_a_cold_cluster_stays_sealed() 
     let (mut harness, shares) = init_with_shares_and(|config| {
         with_peer_unseal(config);
         config["log"]["level"] = "trace,openraft=trace".into();
+        // A heartbeat that is traced frame by frame outlasts the harness's timeout of 60 ms when
+        // other tests use the CPUs, and the servers then lose contact with the quorum.
+        config.extend(stable_leader_settings());
+        let raft = config["raft"].as_table_mut().unwrap();
+        raft.insert("heartbeat_ms".to_owned(), 500.into());
     })
     .await;
     // One server initialised the cluster, and the others obtained the root key from it.
