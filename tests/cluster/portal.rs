@@ -15,8 +15,8 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tokio::io::{AsyncBufReadExt as _, BufReader};
-use tokio::process::{Child, Command};
+use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
+use tokio::process::{Child, ChildStdout, Command};
 
 use crate::harness::{WAIT_TIMEOUT, write_file};
 use crate::local::{description, paste, signal, start, wait_for_output};
@@ -47,6 +47,24 @@ impl Drop for Browser {
 /// Returns a path below `target`, where `.ci/run` installs its tools.
 fn target(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("target").join(path)
+}
+
+/// Starts chromedriver, and returns its process, its remaining output and its port. The port that
+/// it picks for one IP version can be in use for the other, so it gets three attempts.
+async fn spawn_driver(command: &mut Command) -> (Child, Lines<BufReader<ChildStdout>>, String) {
+    let mut output = Vec::new();
+    for _attempt in 0..3 {
+        let mut driver = command.spawn().unwrap();
+        let mut lines = BufReader::new(driver.stdout.take().unwrap()).lines();
+        while let Some(line) = lines.next_line().await.unwrap() {
+            if let Some((_, port)) = line.split_once("started successfully on port ") {
+                return (driver, lines, port.trim_end_matches('.').to_owned());
+            }
+            output.push(line);
+        }
+        driver.wait().await.unwrap();
+    }
+    panic!("chromedriver did not start: {output:#?}");
 }
 
 impl Browser {
@@ -95,14 +113,7 @@ impl Browser {
     ) -> Self {
         driver.env("TMPDIR", profile.path()).env("HOME", profile.path());
         driver.arg("--port=0").stdin(Stdio::null()).stdout(Stdio::piped()).process_group(0);
-        let mut driver = driver.spawn().unwrap();
-        let mut lines = BufReader::new(driver.stdout.take().unwrap()).lines();
-        let port = loop {
-            let line = lines.next_line().await.unwrap().unwrap();
-            if let Some((_, port)) = line.split_once("started successfully on port ") {
-                break port.trim_end_matches('.').to_owned();
-            }
-        };
+        let (driver, _output, port) = spawn_driver(&mut driver).await;
         let mut args = vec![
             "--headless",
             "--disable-quic",
