@@ -46,7 +46,7 @@ pub enum ReportCommand {
     /// List devices whose certificate expired too long ago to be renewed
     ///
     /// Each must enrol again with a new token, or be retired. The setting expired-renewal-days is
-    /// the period in which a device still renews by itself.
+    /// the period in which a device still renews its certificate automatically.
     ExpiredCertificates(DeviceArgs),
     /// List key searches and disclosures, including denied ones (for auditors)
     RecoveryAudit(recovery_audit::AuditArgs),

@@ -52,7 +52,7 @@ pub fn random_u64() -> u64 {
 }
 
 /// Returns the salt for a command. Outside a simulation it comes from a cryptographically secure
-/// generator, because whoever predicts it can test guesses of erased data.
+/// generator, because an attacker who predicts it can test guesses of erased data.
 pub fn random_salt() -> crate::domain::Salt {
     crate::domain::Salt(SIMULATION_RNG.with_borrow_mut(|rng| {
         let mut bytes = [0; 16];

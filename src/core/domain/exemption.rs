@@ -8,7 +8,7 @@ use super::{User, VolumeId};
 pub enum ExemptionSubject {
     /// A user. A device is exempt if all its users are.
     User(User),
-    /// A whole device, whoever uses it.
+    /// A whole device, for all its users.
     Device,
     /// One volume of a device.
     Volume(VolumeId),

@@ -1,6 +1,6 @@
 //! The schedule of deletions: who may schedule one, its waiting period, and what cancels it.
 //!
-//! A clock that jumps forward advances the state's clock for good, so the waiting period is also
+//! A clock that jumps forward advances the state's clock permanently, so the waiting period is also
 //! counted in days, one command for each.
 
 use holdfast_core::domain::{
