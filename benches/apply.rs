@@ -28,7 +28,7 @@ fn entry(index: u64, actor: Actor, body: CommandBody) -> (Position, Entry) {
         address: None,
         actor,
         certificate: None,
-        roles: Default::default(),
+        claims: Default::default(),
         request_id: RequestId::from_bytes(u128::from(index).to_be_bytes()),
         time: Timestamp::from_millis(1_700_000_000_000 + index),
         body,

@@ -87,6 +87,7 @@ fn report(n: u32) -> Result<ReportCompliance> {
             unlocks: [UnlockMethod::Tpm].into(),
             recovery_keys: Default::default(),
             recovery_keys_complete: false,
+            failure: None,
             proven: None,
         })
     };
@@ -132,7 +133,7 @@ async fn propose(node: Node, n: u32) -> Result<()> {
         actor: Actor::Agent(report.device),
         certificate: None,
         address: None,
-        roles: Default::default(),
+        claims: Default::default(),
         request_id: RequestId::new(Uuid::new_v4()),
         time: SystemClock.now(),
         body: CommandBody::ReportCompliance(report),

@@ -81,6 +81,44 @@ groups:
           summary: "The clock of {{ $labels.instance }} is far behind. The server may reject all certificates as not yet valid."
           runbook: "troubleshoot/alerts.html#holdfastclockbehind"
 
+  - name: holdfast-sync
+    rules:
+      - alert: HoldfastSyncDenied
+        expr: max by (job, source, sync) (holdfast_sync_denied) == 1
+        for: 2m
+        labels: { severity: ticket }
+        annotations:
+          summary: "The sync service {{ $labels.sync }} may not read all keys of {{ $labels.source }}."
+          runbook: "troubleshoot/alerts.html#holdfastsyncdenied"
+      - alert: HoldfastSyncOverdue
+        expr: min by (job, source, sync) (holdfast_sync_overdue) == 1
+        labels: { severity: ticket }
+        annotations:
+          summary: "The sync service {{ $labels.sync }} has had no successful pass over {{ $labels.source }} for 15 minutes."
+          runbook: "troubleshoot/alerts.html#holdfastsyncoverdue"
+      - alert: HoldfastSyncKeysRefused
+        expr: max by (job, source) (holdfast_sync_refused_keys) > 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.source }} has keys that cannot be imported."
+          runbook: "troubleshoot/alerts.html#holdfastsynckeysrefused"
+      - alert: HoldfastSyncKeysVanished
+        # The number is 0 until the first full comparison after a start of the service.
+        expr: max by (job, source, sync) (holdfast_sync_source_keys > 0) < 0.9 * max by (job, source, sync) (max_over_time(holdfast_sync_source_keys[1d]))
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.source }} lists a tenth fewer keys than earlier in the last day."
+          runbook: "troubleshoot/alerts.html#holdfastsynckeysvanished"
+      - alert: HoldfastSyncCertificateExpiring
+        expr: min by (job, sync) (holdfast_sync_certificate_not_after_seconds) - time() < 30 * 86400
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "The certificate of the sync service {{ $labels.sync }} expires within 30 days."
+          runbook: "troubleshoot/alerts.html#holdfastsynccertificateexpiring"
+
   - name: holdfast-integrity
     rules:
       - alert: HoldfastStateDivergence

@@ -210,3 +210,27 @@ tests:
               summary: "The scheduled backup of the cluster is three hours overdue."
               runbook: "troubleshoot/alerts.html#holdfastbackupoverdue"
       - { eval_time: 5h, alertname: HoldfastBackupOverdue }
+
+  - name: one of two sync services is denied, and then sees half of the keys
+    interval: 1m
+    input_series:
+      - { series: 'holdfast_sync_denied{job="holdfast", instance="a", source="dc1", sync="one"}', values: "0x4 1x30" }
+      - { series: 'holdfast_sync_denied{job="holdfast", instance="a", source="dc1", sync="two"}', values: "0x35" }
+      - { series: 'holdfast_sync_source_keys{job="holdfast", instance="a", source="dc1", sync="one"}', values: "100x4 50x30" }
+      - { series: 'holdfast_sync_source_keys{job="holdfast", instance="a", source="dc1", sync="two"}', values: "100x4 95x30" }
+    alert_rule_test:
+      - { eval_time: 6m, alertname: HoldfastSyncDenied }
+      - eval_time: 7m
+        alertname: HoldfastSyncDenied
+        exp_alerts:
+          - exp_labels: &sync_one { severity: ticket, job: holdfast, source: dc1, sync: one }
+            exp_annotations:
+              summary: "The sync service one may not read all keys of dc1."
+              runbook: "troubleshoot/alerts.html#holdfastsyncdenied"
+      - eval_time: 21m
+        alertname: HoldfastSyncKeysVanished
+        exp_alerts:
+          - exp_labels: *sync_one
+            exp_annotations:
+              summary: "dc1 lists a tenth fewer keys than earlier in the last day."
+              runbook: "troubleshoot/alerts.html#holdfastsynckeysvanished"

@@ -3,15 +3,16 @@
 Tests the Holdfast agent with this machine's BitLocker on a separate virtual disk, in ten minutes.
 
 .DESCRIPTION
-Reads holdfast-agent.exe, node-ca.pem, token and the server addresses in agent.toml from the
-script's directory. Each check prints PASS, FAIL or SKIP, and the exit code is 1 if any check fails.
-One check prompts for a key from the help desk.
+Reads holdfast-agent.msi and holdfast-setup.toml from the script's directory. Each check prints
+PASS, FAIL or SKIP, and the exit code is 1 if any check fails. One check prompts for a key from the
+help desk. The script requires Windows PowerShell, because PowerShell 7 lacks its ACL functions.
 
-Other volumes are inspected but not changed. The disk, the service and all files are removed at the
+Other volumes are inspected but not changed. The disk, the package and all files are removed at the
 end. A device named COMPUTER-trial remains on the servers, with the keys of the virtual disk. See
 docs/install/agent-windows.md.
 #>
 #Requires -Version 5.1
+#Requires -PSEdition Desktop
 #Requires -RunAsAdministrator
 #Requires -Modules BitLocker, Storage
 $ErrorActionPreference = 'Stop'
@@ -20,9 +21,11 @@ $ProgressPreference = 'SilentlyContinue'
 $WarningPreference = 'SilentlyContinue'
 
 $work = Join-Path $env:ProgramData "holdfast-trial-$([guid]::NewGuid())"
-$agent = Join-Path $work 'holdfast-agent.exe'
-$config = Join-Path $work 'agent.toml'
-$state = Join-Path $work 'state'
+$package = Join-Path $PSScriptRoot 'holdfast-agent.msi'
+$agent = Join-Path $env:ProgramW6432 'Holdfast\holdfast-agent.exe'
+$state = 'C:\ProgramData\holdfast-agent'
+$config = Join-Path $state 'agent.toml'
+$started = Get-Date
 $image = Join-Path $work 'disk.vhdx'
 $masters = 'S-1-5-18', 'S-1-5-32-544'
 # State shared between the checks. Plain and Encrypted are the drive letters of the two volumes.
@@ -57,9 +60,14 @@ function Wait-Until([string]$What, [scriptblock]$Condition) {
 function Invoke-Agent {
     # Otherwise PowerShell 5.1 treats the first line on standard error as a failure.
     $ErrorActionPreference = 'Continue'
-    $lines = @(& $agent --config $config --output json @args 2>&1)
+    $lines = @(& $agent --output json @args 2>&1)
     if ($LASTEXITCODE -notin 0, 7) { throw "holdfast-agent $args exited with code ${LASTEXITCODE}: $lines" }
     ($lines | Where-Object { $_ -is [string] }) -join "`n" | ConvertFrom-Json
+}
+
+function Invoke-Installer([string]$Action) {
+    $code = (Start-Process msiexec.exe -ArgumentList $Action, "`"$package`"", '/qn' -Wait -PassThru).ExitCode
+    Assert-That ($code -in 0, 3010) "msiexec $Action exited with code $code"
 }
 
 function Get-Standing([string]$Drive) {
@@ -112,41 +120,18 @@ function Add-Volume($Disk) {
 }
 
 function Test-Preparation {
-    Test-Line -Needed 'the program starts, and takes the configuration' {
+    Test-Line -Needed 'the package installs, and its service waits for a configuration' {
         $access = New-Object Security.AccessControl.DirectorySecurity
         $access.SetSecurityDescriptorSddlForm('O:BAD:P(A;OICI;FA;;;SY)(A;OICI;FA;;;BA)')
         [IO.Directory]::CreateDirectory($work, $access)
-        foreach ($name in 'holdfast-agent.exe', 'agent.toml', 'node-ca.pem', 'token') { Copy-Item -LiteralPath (Join-Path $PSScriptRoot $name) $work }
-        $ca = Join-Path $work 'node-ca.pem'
-        $given = Invoke-Agent config show --node-ca $ca
-        # Copy only the server addresses. In particular, copy no volumes and no setting that would
-        # enrol the agent as this machine.
-        Set-Content -Path $config -Encoding UTF8 -Value @(
-            "servers = ['$($given.servers -join "', '")']"
-            "enrolment_servers = ['$($given.enrolment_servers -join "', '")']"
-            "node_ca = '$ca'"
-            "host_name = '$env:COMPUTERNAME-trial'"
-            'report.jitter_s = 0'
-        )
+        Invoke-Installer /i
+        Assert-That ((Get-AgentService).State -eq 'Running') 'the service does not run'
+        Assert-That (Get-Item $agent).VersionInfo.FileVersion 'the program has no version'
     }
-    Test-Line 'the agent knows this machine by the UUID of its firmware' {
-        $look = Join-Path $work 'look'
-        Invoke-Agent prove --state-dir $look
-        $device = (Invoke-Agent status --state-dir $look).device_id
-        $firmware = (Get-CimInstance Win32_ComputerSystemProduct).UUID
-        Assert-That ($device -eq $firmware) "the agent reports $device, and Windows $firmware"
-    }
-    Test-Line 'it refuses a directory that belongs to users' {
-        $foreign = (New-Item -ItemType Directory (Join-Path $work 'foreign')).FullName
-        icacls.exe $foreign /setowner '*S-1-5-32-545'
-        Assert-That ($LASTEXITCODE -eq 0) "icacls exited with code $LASTEXITCODE"
-        $said = try { Invoke-Agent prove --state-dir $foreign; 'nothing' } catch { $_.Exception.Message }
-        Assert-That ("$said" -match 'belongs to S-1-5-32-545') "the agent reports: $said"
-    }
-    Test-Line -Needed 'a virtual disk is created, with a plain volume and one that has a password and two recovery passwords' {
-        # Use a fixed size, because BitLocker does not fully encrypt a dynamically expanding disk.
+    Test-Line -Needed 'a thin virtual disk is created, with a plain volume and one that has a password and two recovery passwords' {
+        # An expandable disk is thinly provisioned, so BitLocker encrypts only its used space.
         $orders = Join-Path $work 'diskpart.txt'
-        Set-Content -Path $orders -Encoding Ascii -Value "create vdisk file=`"$image`" maximum=512 type=fixed"
+        Set-Content -Path $orders -Encoding Ascii -Value "create vdisk file=`"$image`" maximum=512 type=expandable"
         $said = diskpart.exe /s $orders
         Assert-That ($LASTEXITCODE -eq 0) "diskpart reports: $said"
         Mount-DiskImage -ImagePath $image
@@ -157,7 +142,7 @@ function Test-Preparation {
         $trial.Encrypted = Add-Volume $disk[0]
         $password = ConvertTo-SecureString "Aa1!$([guid]::NewGuid())" -AsPlainText -Force
         1, 2 | ForEach-Object { Add-BitLockerKeyProtector -MountPoint $trial.Encrypted -RecoveryPasswordProtector -WarningAction SilentlyContinue }
-        Enable-BitLocker -MountPoint $trial.Encrypted -PasswordProtector -Password $password
+        Enable-BitLocker -MountPoint $trial.Encrypted -UsedSpaceOnly -PasswordProtector -Password $password
         Wait-Until 'Windows has encrypted it' { (Get-BitLockerVolume -MountPoint $trial.Encrypted).ProtectionStatus -eq 'On' }
         $trial.Theirs = @((Get-BitLockerVolume -MountPoint $trial.Encrypted).KeyProtector.KeyProtectorId)
     }
@@ -165,13 +150,32 @@ function Test-Preparation {
 
 function Test-Service {
     Test-Line -Needed 'the agent enrols, as a device of its own' {
-        Add-Content -Path $config -Encoding UTF8 -Value "state_dir = '$state'", "device_id = '$([guid]::NewGuid())'"
-        Invoke-Agent enrol --token (Join-Path $work 'token')
+        Set-Content -Path $config -Encoding Ascii -Value @(
+            "device_id = '$([guid]::NewGuid())'"
+            "host_name = '$env:COMPUTERNAME-trial'"
+            # Otherwise the agent would protect the real volumes of this machine.
+            'manage_system_volumes = false'
+            'report.jitter_s = 0'
+        )
+        Invoke-Agent enrol (Join-Path $PSScriptRoot 'holdfast-setup.toml')
+        Wait-Until 'the service answers' { try { (Invoke-Agent status).running } catch { $false } }
     }
-    Test-Line -Needed 'its service is installed, starts, and answers' {
-        Invoke-Agent service install
-        Start-Service holdfast-agent
-        Wait-Until 'it answers' { try { (Invoke-Agent status).running } catch { $false } }
+    # These options run a second agent that has no certificate and no configured device id.
+    $separate = '--config', (Join-Path $work 'separate.toml'), '--socket', '\\.\pipe\holdfast-trial'
+    Test-Line 'the agent knows this machine by the UUID of its firmware' {
+        Get-Content $config | Where-Object { $_ -notmatch '^(device_id|token_file)' } | Set-Content $separate[1] -Encoding Ascii
+        $look = Join-Path $work 'look'
+        Invoke-Agent prove @separate --state-dir $look
+        $device = (Invoke-Agent status @separate --state-dir $look).device_id
+        $firmware = (Get-CimInstance Win32_ComputerSystemProduct).UUID
+        Assert-That ($device -eq $firmware) "the agent reports $device, and Windows $firmware"
+    }
+    Test-Line 'it refuses a directory that belongs to users' {
+        $foreign = (New-Item -ItemType Directory (Join-Path $work 'foreign')).FullName
+        icacls.exe $foreign /setowner '*S-1-5-32-545'
+        Assert-That ($LASTEXITCODE -eq 0) "icacls exited with code $LASTEXITCODE"
+        $said = try { Invoke-Agent prove @separate --state-dir $foreign; 'nothing' } catch { $_.Exception.Message }
+        Assert-That ("$said" -match 'belongs to S-1-5-32-545') "the agent reports: $said"
     }
     Test-Line 'the service runs as the system, and starts some time after Windows' {
         $service = Get-AgentService
@@ -236,6 +240,12 @@ function Test-Volume {
 }
 
 function Test-End {
+    Test-Line 'the Event Log shows the escrow and the rotation, with their texts' {
+        foreach ($id in 29, 30) {
+            $entry = Get-WinEvent -FilterHashtable @{ LogName = 'Application'; ProviderName = 'Holdfast'; Id = $id; StartTime = $started } -MaxEvents 1
+            Assert-That ($entry.Message -match '^the recovery key') "event $id has the text: $($entry.Message)"
+        }
+    }
     Test-Line 'Windows starts the service again after it was killed (a minute)' {
         $killed = (Get-AgentService).ProcessId
         Assert-That $killed 'it does not run'
@@ -253,23 +263,24 @@ function Test-End {
 }
 
 function Remove-Trial {
-    Test-Line 'the service is removed' {
-        if (Get-AgentService) { Invoke-Agent service uninstall }
+    Test-Line 'the package is removed' {
+        if (Get-AgentService) { Invoke-Installer /x }
         Wait-Until 'it is gone' { -not (Get-AgentService) -and -not (Get-Process | Where-Object { $_.Path -eq $agent }) }
     }
     # Otherwise Windows keeps the auto-unlock key in the registry.
     Test-Line 'the auto-unlock key of the virtual disk is removed' {
         if ($trial.Plain -and (Get-BitLockerVolume -MountPoint $trial.Plain).AutoUnlockEnabled) { Disable-BitLockerAutoUnlock -MountPoint $trial.Plain }
     }
-    Test-Line "the virtual disk and $work are removed" {
+    Test-Line "the virtual disk, $work and $state are removed" {
         if (Test-Path $image) { Dismount-DiskImage -ImagePath $image }
-        if (Test-Path $work) { Remove-Item -Recurse -Force $work }
+        $work, $state | Where-Object { Test-Path $_ } | Remove-Item -Recurse -Force
     }
 }
 
-# An existing agent, or the agent's environment variables, could cause other volumes to be managed.
-if ((Get-AgentService) -or (Get-Process | Where-Object { $_.Name -eq 'holdfast-agent' }) -or (Test-Path Env:HOLDFAST_AGENT_*)) {
-    throw 'this machine has an agent already, or variables HOLDFAST_AGENT_*: take another one'
+# The settings of another agent could cause other volumes to be managed, and its state directory
+# would be deleted at the end.
+foreach ($path in $state, $agent, 'HKLM:\SOFTWARE\Policies\Holdfast\Agent', 'Env:HOLDFAST_AGENT_*') {
+    if (Test-Path $path) { throw "$path exists: use a machine that has never had the agent or its settings" }
 }
 $before = Get-OtherDrive
 try {

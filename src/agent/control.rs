@@ -167,7 +167,7 @@ pub(super) async fn send_request(
     Ok(Some((refusal.map_or(Ok(()), Err), answer.status)))
 }
 
-async fn read_frame(
+pub(super) async fn read_frame(
     stream: &mut (impl AsyncReadExt + Unpin),
     most: usize,
 ) -> io::Result<Zeroizing<Vec<u8>>> {
@@ -181,7 +181,10 @@ async fn read_frame(
     Ok(bytes)
 }
 
-async fn write_frame(stream: &mut (impl AsyncWriteExt + Unpin), bytes: &[u8]) -> io::Result<()> {
+pub(super) async fn write_frame(
+    stream: &mut (impl AsyncWriteExt + Unpin),
+    bytes: &[u8],
+) -> io::Result<()> {
     let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
     stream.write_u32(length).await?;
     stream.write_all(bytes).await?;

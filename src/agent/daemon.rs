@@ -5,6 +5,8 @@
 //! status and are logged once. It contacts the servers when a report is due, and with exponential
 //! backoff while a delivery is pending.
 
+mod users;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,11 +18,14 @@ use rand::Rng as _;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use self::users::UserChannel;
 use super::backoff::CALL_BACKOFF;
 use super::config::Config;
 use super::control::{self, ControlTask};
 use super::engine::{Agent, RoundOutcome, SharedStatus};
+use super::enrolment::pending_setup_path;
 use super::platform::{self, ShutdownSignal, notify};
+use super::prompt::{self, server::SharedPrompts};
 use super::run_id;
 use super::status::Status;
 use super::uploader::DeliveryError;
@@ -46,12 +51,18 @@ pub(super) async fn run(config: Config) -> CommandResult {
     let listener = platform::listen(&config.socket).await?;
     let (orders, inbox) = mpsc::channel(MAX_QUEUED_REQUESTS);
     let control = tokio::spawn(control::serve(listener, Arc::clone(&status), orders));
+    let user_socket = prompt::socket_path(&config.socket);
+    let listener = platform::listen_for_users(&user_socket).await?;
+    let prompts = SharedPrompts::default();
+    let (requests, user_inbox) = mpsc::channel(prompt::server::MAX_CONNECTIONS);
+    let users = UserChannel::new(user_inbox, Arc::clone(&prompts));
+    let prompting = tokio::spawn(prompt::server::serve(listener, prompts, requests));
     let heartbeat = tokio::spawn(run_id::keep_alive());
     notify("READY=1");
     // The work future may be dropped at any point: every step can be interrupted, and cryptsetup is
     // terminated with its caller.
     let ended = tokio::select! {
-        ended = work(&config, status, inbox) => ended,
+        ended = work(&config, status, inbox, users) => ended,
         () = stop.wait() => {
             notify("STOPPING=1");
             tracing::info!("stopping");
@@ -59,7 +70,9 @@ pub(super) async fn run(config: Config) -> CommandResult {
         }
     };
     control.abort();
+    prompting.abort();
     heartbeat.abort();
+    platform::remove(&user_socket);
     platform::remove(&config.socket);
     ended
 }
@@ -68,6 +81,7 @@ async fn work(
     config: &Config,
     status: SharedStatus,
     mut inbox: mpsc::Receiver<ControlTask>,
+    mut users: UserChannel,
 ) -> CommandResult {
     let mut schedule = Schedule::new(config);
     loop {
@@ -76,7 +90,7 @@ async fn work(
                 // Logins are recorded during a round too, which may take minutes.
                 let logins = agent.login_history();
                 tokio::select! {
-                    () = run_rounds(&mut agent, &mut schedule, &mut inbox) => {}
+                    () = run_rounds(&mut agent, &mut schedule, &mut inbox, &mut users) => {}
                     never = logins.watch() => match never {},
                 }
                 "the disk has failed".to_owned()
@@ -92,7 +106,8 @@ async fn work(
                 "the agent can't work; retrying every minute"
             );
         }
-        refuse_for(REOPEN_DELAY, &mut inbox, &error).await;
+        users.withdraw();
+        refuse_for(REOPEN_DELAY, &mut inbox, &mut users, &error).await;
     }
 }
 
@@ -101,6 +116,7 @@ async fn run_rounds(
     agent: &mut Agent,
     schedule: &mut Schedule,
     inbox: &mut mpsc::Receiver<ControlTask>,
+    users: &mut UserChannel,
 ) {
     agent.recover().await;
     // Work that needs no server, such as an interrupted encryption, resumes immediately.
@@ -108,10 +124,15 @@ async fn run_rounds(
     let outcome = agent.round(false).await.map_err(|error| error.to_string());
     schedule.finish_round(false, &outcome);
     while !agent.is_broken() {
+        users.publish(agent, schedule);
         schedule.report_interval = agent.report_interval();
         agent.set_next_round(schedule.next.saturating_duration_since(Instant::now()));
         let task = tokio::select! {
             Some(task) = inbox.recv() => Some(task),
+            Some(task) = users.inbox.recv() => {
+                users.execute(task, agent, schedule).await;
+                continue;
+            }
             () = agent.encryption_finished() => {
                 // Report now, so that the servers learn that a volume is encrypted.
                 if schedule.may_call {
@@ -143,11 +164,20 @@ async fn run_rounds(
     }
 }
 
-/// Rejects control requests with the given error until `pause` has elapsed.
-async fn refuse_for(pause: Duration, inbox: &mut mpsc::Receiver<ControlTask>, why: &str) {
+/// Rejects all requests with the given error until `pause` has elapsed.
+async fn refuse_for(
+    pause: Duration,
+    inbox: &mut mpsc::Receiver<ControlTask>,
+    users: &mut UserChannel,
+    why: &str,
+) {
     let refuse = async {
-        while let Some(task) = inbox.recv().await {
-            drop(task.reply.send(Err(CliError::failed(why))));
+        loop {
+            tokio::select! {
+                Some(task) = inbox.recv() => drop(task.reply.send(Err(CliError::failed(why)))),
+                Some(task) = users.inbox.recv() => drop(task.reply.send(Err(CliError::failed(why)))),
+                else => break,
+            }
         }
         std::future::pending::<()>().await;
     };
@@ -175,7 +205,9 @@ impl Schedule {
     /// Creates a schedule with a random initial delay, so that machines that boot together do not
     /// call the servers together.
     fn new(config: &Config) -> Self {
-        let jitter = Duration::from_secs(config.report.jitter_s);
+        // A device that has just been set up must not wait for its first escrow.
+        let is_new = pending_setup_path(&config.state_dir).exists();
+        let jitter = Duration::from_secs(if is_new { 0 } else { config.report.jitter_s });
         let first = Instant::now() + jitter.mul_f64(rand::rng().random_range(0.0..=1.0));
         let every = Duration::from_secs(config.report.every_s);
         let may_call = jitter.is_zero();
@@ -305,6 +337,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn device_that_has_just_been_set_up_calls_the_servers_at_once() {
+        let (_dir, config) = config();
+        crate::config::tests::write(&pending_setup_path(&config.state_dir), "");
+        let schedule = Schedule::new(&config);
+        assert!(schedule.may_call && schedule.next == Instant::now());
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn backoff_grows_during_an_outage_and_honours_retry_after() {
         let (_dir, mut config) = config();
         config.report.jitter_s = 0;
@@ -360,7 +400,8 @@ mod tests {
         let _command = Agent::open(&config, SharedStatus::default()).unwrap();
         let status = SharedStatus::default();
         let (_orders, inbox) = mpsc::channel(1);
-        let service = work(&config, Arc::clone(&status), inbox);
+        let users = UserChannel::new(mpsc::channel(1).1, SharedPrompts::default());
+        let service = work(&config, Arc::clone(&status), inbox, users);
         assert!(tokio::time::timeout(REOPEN_DELAY * 3, service).await.is_err());
         let fault = status.lock().faults.first().cloned().unwrap();
         assert!(fault.what.contains("another agent is running"), "{fault:?}");

@@ -5,6 +5,8 @@
 
 mod certificate;
 mod delivery_error;
+mod local_secrets;
+mod prompts;
 mod reporting;
 mod request;
 
@@ -15,7 +17,7 @@ use std::time::Duration;
 
 use holdfast_client::console::{CliError, Exit};
 use holdfast_core::clock::{Clock as _, SystemClock};
-use holdfast_core::domain::{ExemptionSubject, ProtectorId, User, UserDomains, VolumeId};
+use holdfast_core::domain::{ExemptionSubject, User, UserDomains, VolumeId};
 use holdfast_core::fs::StdFs;
 use holdfast_core::fs::private::create_private_dir;
 use parking_lot::Mutex;
@@ -27,6 +29,7 @@ use super::logins::LoginHistory;
 use super::machine::{DeviceProfile, Machine, MachineError};
 use super::managed_volumes::ManagedVolumes;
 use super::platform;
+use super::prompt::Prompt;
 use super::reconciler::{
     ReconcileError, Reconciler, ReconcilerOptions, ReconcilerParts, UnlockInput, VolumeReport,
     WaitReason,
@@ -37,6 +40,7 @@ use super::status::{ProtectionStatus, SpoolStatus, SpooledKey, Status, VolumeSta
 use super::uploader::DeliveryError;
 use super::volume::{Volume, VolumeProvider as _};
 use super::volume_store::VolumeStateStore;
+use super::windows::events::EventTracker;
 
 pub(super) use request::ControlRequest;
 
@@ -77,9 +81,12 @@ pub(super) struct Agent {
     finder: platform::Provider,
     reconciler: Reconciler<platform::Provider, ServerLink, platform::PlatformUnlocks>,
     managed: ManagedVolumes,
-    /// The verified keys in the last compliance report; `None` before the first one of this run.
-    reported_keys: Option<BTreeSet<ProtectorId>>,
+    /// The milestones in the last compliance report; `None` before the first one of this run.
+    reported: Option<BTreeSet<reporting::Milestone>>,
     logins: Arc<LoginHistory>,
+    events: EventTracker,
+    /// The questions for users, as of the last round.
+    prompts: Vec<Prompt>,
     status: SharedStatus,
 }
 
@@ -146,9 +153,12 @@ impl Agent {
             volume_store,
             clock: Arc::new(SystemClock),
         };
+        let events = EventTracker::new(status.lock().clone());
         let agent = Self {
             managed: ManagedVolumes::open(&config.state_dir),
-            reported_keys: None,
+            reported: None,
+            prompts: Vec::new(),
+            events,
             logins: Arc::new(LoginHistory::open(&config.state_dir, machine.device)),
             reconciler: Reconciler::new(profile.device.clone(), reconciler_options(config), parts),
             finder: platform::provider(config),
@@ -179,8 +189,11 @@ impl Agent {
         let mut found = found.unwrap_or_default();
         found.extend(named.filter(|named| found.iter().all(|one| one.path != named.path)).cloned());
         self.fault("care", self.managed.fault());
-        let paths =
-            self.managed.paths(&self.config.volumes, &found, self.reconciler.volume_store());
+        let paths = self.managed.paths(
+            &self.wanted_volumes(&found),
+            &found,
+            self.reconciler.volume_store(),
+        );
         for path in &paths {
             // Discovery does not find volumes in files.
             if !found.iter().any(|volume| volume.path == *path)
@@ -242,7 +255,7 @@ impl Agent {
                 done = self.reconcile(report).await;
             }
         }
-        let pause = self.link.requested_delay();
+        let (pause, outage) = (self.link.requested_delay(), self.link.outage());
         self.link.disconnect();
         self.fault("state", done.as_ref().err().map(ToString::to_string));
         let (reports, found) = done?;
@@ -252,7 +265,10 @@ impl Agent {
         if report {
             self.update_notice().await;
         }
+        self.update_prompts(&reports, &found);
         self.update_status(&reports, &found);
+        let events = self.events.observe(&self.status.lock(), report, outage.as_deref());
+        events.iter().for_each(platform::record_event);
         Ok(RoundOutcome {
             delivery_error: match (unanswered, certificate) {
                 (None, Some(_)) => self.delivery_error(&reports, pause),
@@ -261,9 +277,10 @@ impl Agent {
                 (unanswered, _) => unanswered,
             },
             encrypting: is_encrypting(&reports),
-            failed: reports
-                .iter()
-                .any(|report| matches!(report.waiting, WaitReason::Retry(_) | WaitReason::Look(_))),
+            failed: reports.iter().any(|report| {
+                use WaitReason::{Look, Refused, Retry};
+                matches!(report.waiting, Retry(_) | Refused { .. } | Look(_))
+            }),
         })
     }
 
@@ -293,6 +310,7 @@ impl Agent {
         for volume in status.update_volumes(reports, found, now) {
             log_change(&volume);
         }
+        status.add_prompts(&self.prompts);
         if let Err(error) = status.write(&self.config.state_dir) {
             tracing::warn!(%error, event = "agent.status_save_failed", "the status can't be saved");
         }

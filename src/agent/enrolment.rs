@@ -12,37 +12,31 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use holdfast_client::console::time;
+use holdfast_client::setup_file::SetupFile;
 use holdfast_client::{
     Client, ClientError, DEVICE_ID_SHARED, IdentityFiles, NewCertificate, with_causes,
 };
 use holdfast_core::crypto::{CryptoError, DeviceKey, EnrolmentToken, certificate_pem};
-use holdfast_core::domain::{Actor, ClusterId, DeviceId, FieldError, Fingerprint, Timestamp};
+use holdfast_core::domain::{Actor, ClusterId, DeviceId, Fingerprint, Timestamp};
 use holdfast_core::fs::private::{create_private_dir, read_private, replace_private};
-use holdfast_core::fs::text::read_private_text;
 use holdfast_core::tls::Identity;
 
 use super::config::Config;
 use super::machine::Machine;
 use super::platform;
 
-/// Maximum size of a key or token file, in bytes.
+/// Maximum size of a key file, in bytes.
 const MAX_FILE_BYTES: u64 = 64 * 1024;
+/// The error reason with which servers refuse to renew a valid certificate as an expired one.
+pub(crate) const NOT_EXPIRED: &str = "CERTIFICATE_NOT_EXPIRED";
 
 /// An error from enrolling this device or renewing its certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum EnrolmentError {
-    /// The configuration lists no `enrolment_servers`, so the device cannot enrol.
-    #[error("enrolment_servers: is missing")]
-    NoServers,
-    /// The token file does not contain a valid token.
-    #[error("{}: {source}", path.display())]
-    Token {
-        /// Path of the file with the invalid enrolment token.
-        path: PathBuf,
-        /// The error from parsing the enrolment token.
-        source: FieldError,
-    },
-    /// A key, certificate or token file can't be read or written.
+    /// The set-up file with the token is unreadable or invalid.
+    #[error(transparent)]
+    SetupFile(ClientError),
+    /// A key or certificate file can't be read or written.
     #[error(transparent)]
     Io(#[from] io::Error),
     /// The device's private key can't be generated or read.
@@ -66,7 +60,7 @@ pub enum EnrolmentError {
     },
     /// The certificate has expired, the servers refuse to renew it, and there is no valid token.
     #[error(
-        "it expired at {} and can't be renewed: get a token from an administrator, and enrol again (holdfast-agent enrol --again). {}{}",
+        "it expired at {} and can't be renewed: get a token from an administrator, and enrol again (holdfast-agent enrol --again FILE). {}{}",
         time(.at.as_millis()),
         with_causes(.refusal.as_ref()),
         .token_refusal.as_ref().map(|why| format!(". The token in token_file was refused: {why}")).unwrap_or_default()
@@ -81,7 +75,7 @@ pub enum EnrolmentError {
     },
     /// Other machines use the same device id, and this machine has no alternative id.
     #[error(
-        "other machines use the device id {0} as well, and the help desk can't tell them apart: give each a device_id of its own in the configuration, then enrol them (holdfast-agent enrol --again)"
+        "other machines use the device id {0} as well, and the help desk can't tell them apart: give each a device_id of its own in the configuration, then enrol them (holdfast-agent enrol --again FILE)"
     )]
     SharedDeviceId(DeviceId),
     /// Other machines use the same device id, and the servers reject this machine's alternative id.
@@ -113,7 +107,7 @@ fn alternative_id_error(own: DeviceId, source: ClientError) -> EnrolmentError {
 fn hint(error: &ClientError) -> &'static str {
     match error.reason() {
         "DEVICE_ID_TAKEN" => {
-            ". Its system was copied with its machine id: give it another one (on Linux see docs/install/agent.md, \"Device id and host name\"), then enrol it (holdfast-agent enrol --again)"
+            ". Its system was copied with its machine id: give it another one (on Linux see docs/install/agent.md, \"Device id and host name\"), then enrol it (holdfast-agent enrol --again FILE)"
         }
         "TOKEN_FOREIGN_DEVICE" => ". It needs a token for that id, or for a group",
         _ => "",
@@ -123,7 +117,7 @@ fn hint(error: &ClientError) -> &'static str {
 /// Returns the message, with advice, for a certificate that expired at the given time.
 pub(crate) fn expired_message(at: Timestamp) -> String {
     format!(
-        "it expired at {} by this machine's clock: the agent renews it once it reaches an enrolment port (enrolment_servers); otherwise enrol again (holdfast-agent enrol)",
+        "it expired at {} by this machine's clock: the agent renews it once it reaches a server; otherwise enrol again (holdfast-agent enrol FILE)",
         time(at.as_millis())
     )
 }
@@ -221,12 +215,9 @@ pub async fn enrol(
     machine: &Machine,
     token: &EnrolmentToken,
 ) -> Result<(Machine, NewCertificate), EnrolmentError> {
-    if config.enrolment_servers.is_empty() {
-        return Err(EnrolmentError::NoServers);
-    }
     create_private_dir(&config.state_dir)?;
     let key = next_key(&config.state_dir)?;
-    let client = Client::open(config.client_options(&config.enrolment_servers, None))?;
+    let client = Client::open(config.client_options(&config.servers, None))?;
     let (machine, got) = match client.enrol(token, machine.device, None, &key).await {
         Err(error) if error.reason() == DEVICE_ID_SHARED => {
             let (shared_id, machine) = (Some(machine.device), machine.with_alternative_id()?);
@@ -261,23 +252,19 @@ pub async fn renew(
     Ok(got)
 }
 
-/// Renews the certificate after it has expired. The client port rejects such a certificate, so the
-/// request goes to the enrolment port, signed with the certificate's key.
+/// Renews the certificate after it has expired. TLS rejects such a certificate, so the request is
+/// sent without it, signed with the certificate's key.
 ///
 /// # Errors
-/// Fails if no enrolment server is configured, the servers refuse the renewal or do not respond, or
-/// the certificate cannot be saved.
+/// Fails if the servers refuse the renewal or do not respond, or the certificate cannot be saved.
 pub(crate) async fn renew_expired(
     config: &Config,
     old: &Certificate,
 ) -> Result<NewCertificate, EnrolmentError> {
-    if config.enrolment_servers.is_empty() {
-        return Err(EnrolmentError::NoServers);
-    }
     let path = identity_path(&config.state_dir);
     let old_key = DeviceKey::from_pem(&read_private(&path, MAX_FILE_BYTES)?)?;
     let key = next_key(&config.state_dir)?;
-    let client = Client::open(config.client_options(&config.enrolment_servers, None))?;
+    let client = Client::open(config.client_options(&config.servers, None))?;
     let got = client.renew_expired_certificate(old.device, (&old.der, &old_key), &key).await?;
     install_renewed(config, old, &key, &got)?;
     Ok(got)
@@ -337,13 +324,28 @@ pub(crate) fn fall_back(config: &Config, now: Timestamp) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Reads an enrolment token from its file, which must be accessible only to its owner.
+/// Returns the path at which `holdfast-agent enrol` leaves the set-up file for the service. While
+/// the file exists, the service starts without its random delay.
+pub(crate) fn pending_setup_path(state_dir: &Path) -> PathBuf {
+    state_dir.join("setup.toml")
+}
+
+/// Removes the pending set-up file, if any, so that its token cannot be taken from this device.
+pub(crate) fn remove_pending_setup(state_dir: &Path) -> io::Result<()> {
+    let path = pending_setup_path(state_dir);
+    if path.try_exists()? { std::fs::remove_file(path) } else { Ok(()) }
+}
+
+/// Returns the token of the pending set-up file, or else of `token_file`; `None` if neither exists.
 ///
 /// # Errors
-/// Fails if the file cannot be read or does not contain a token.
-pub fn read_token(path: &Path) -> Result<EnrolmentToken, EnrolmentError> {
-    let text = read_private_text(path, MAX_FILE_BYTES)?;
-    text.trim().parse().map_err(|source| EnrolmentError::Token { path: path.to_owned(), source })
+/// Fails if the file is unreadable, accessible to other users, or invalid.
+pub(crate) fn stored_token(config: &Config) -> Result<Option<EnrolmentToken>, EnrolmentError> {
+    let paths = [Some(pending_setup_path(&config.state_dir)), config.token_file.clone()];
+    let Some(path) = paths.into_iter().flatten().find(|path| path.exists()) else {
+        return Ok(None);
+    };
+    Ok(Some(SetupFile::read_private(&path).map_err(EnrolmentError::SetupFile)?.token))
 }
 
 fn next_key(state_dir: &Path) -> Result<DeviceKey, EnrolmentError> {

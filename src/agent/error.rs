@@ -67,6 +67,14 @@ pub enum VolumeError {
         /// The beginning of cryptsetup's error output, for display.
         said: String,
     },
+    /// snapd, which manages the key slots of Ubuntu's TPM-backed encryption, failed or refused.
+    #[error("snapd manages the keys of {}, and can't change them: {why}; snapd 2.74 or newer must be running", path.display())]
+    Snapd {
+        /// Path of the volume.
+        path: PathBuf,
+        /// snapd's error message, or the reason why it could not be called.
+        why: String,
+    },
     /// cryptsetup ran out of memory.
     #[error("cryptsetup ran out of memory when asked to {what}: free some memory, then try again")]
     OutOfMemory {
@@ -156,8 +164,11 @@ pub enum VolumeError {
     /// The recovery key has the format of another encryption system.
     #[error("the recovery key has the format of another system: nothing was changed")]
     WrongKind,
+    /// A new PIN is not between this many and 20 digits long.
+    #[error("the PIN must consist of {0} to 20 digits")]
+    InvalidPin(u32),
     /// A BitLocker operation failed or was refused.
-    #[error("{}: could not {what}: {fault}", path.display())]
+    #[error("{} could not {what}: {fault}", path.display())]
     BitLocker {
         path: PathBuf,
         /// The BitLocker operation that failed, worded to follow "could not".

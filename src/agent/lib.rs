@@ -6,6 +6,7 @@
 //! - [`spool`] stores keys and reports until a server has them. [`uploader`] delivers them, with a
 //!   backoff ([`backoff`]) that keeps an outage from causing a flood of retries.
 //! - [`volume_store`] stores the state of the volumes, and [`report`] reports it to the servers.
+//! - `prompt` is the channel through which a user without privileges answers the service.
 //! - `logins` records who logs in at the console.
 //! - `state_file` reads and writes the small JSON files in the state directory.
 //! - `duplicates` ensures that only one volume per id is managed, whatever copies exist.
@@ -14,7 +15,7 @@
 //! - [`volume`] defines the abstraction shared by LUKS2 and BitLocker. `luks2` implements it with
 //!   the machine's cryptsetup, and [`bitlocker`] with WMI on Windows.
 //! - `platform` contains the operating system interface: one module per system, each with the same
-//!   names.
+//!   names. [`windows`] holds the parts for Windows that can be tested on any system.
 //!
 //! A plaintext recovery key exists only in memory, in types that zeroise it, and never in an
 //! argument, a file, a log line or an error.
@@ -26,6 +27,7 @@ pub mod bitlocker;
 pub mod config;
 mod control;
 mod daemon;
+pub mod deferrals;
 mod duplicates;
 mod engine;
 pub mod enrolment;
@@ -43,6 +45,7 @@ pub mod planner;
 #[cfg_attr(windows, path = "platform/windows/mod.rs")]
 mod platform;
 pub mod program;
+mod prompt;
 pub mod reconciler;
 pub mod report;
 mod run_id;
@@ -56,6 +59,7 @@ pub mod unlocks;
 pub mod uploader;
 pub mod volume;
 pub mod volume_store;
+pub mod windows;
 
 #[cfg(test)]
 mod testing;

@@ -134,7 +134,7 @@ impl From<DeviceId> for Machine {
 }
 
 /// Instructions for the administrator when a machine uses another machine's id.
-const IDENTITY_CONFLICT_ADVICE: &str = "two machines can't share one identity. If this one is a copy, give it a device_id of its own in the configuration, then enrol it; if it is the same one with a new mainboard or machine id, enrol it again (holdfast-agent enrol --again)";
+const IDENTITY_CONFLICT_ADVICE: &str = "two machines can't share one identity. If this one is a copy, give it a device_id of its own in the configuration, then enrol it; if it is the same one with a new mainboard or machine id, enrol it again (holdfast-agent enrol --again FILE)";
 
 impl Machine {
     /// Determines the device identity. State copied from another machine is detected, and is not

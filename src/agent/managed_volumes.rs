@@ -102,6 +102,17 @@ impl ManagedVolumes {
         }
     }
 
+    /// Returns the paths of those of the `found` volumes that no administrator has named.
+    pub(super) fn unrequested(&self, configured: &[PathBuf], found: &[Volume]) -> Vec<PathBuf> {
+        let names = configured.iter().chain(&self.persistent).chain(&self.transient);
+        let named: Vec<_> = names.filter_map(|name| platform::path_of(name, found)).collect();
+        found
+            .iter()
+            .map(|volume| volume.path.clone())
+            .filter(|path| !named.contains(path))
+            .collect()
+    }
+
     /// Returns the paths of the managed volumes without duplicates, both those that were found and
     /// those that should be present.
     pub(super) fn paths(

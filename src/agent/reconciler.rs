@@ -5,8 +5,10 @@
 //! state store, so the process may exit at any moment.
 
 mod encrypting;
+mod enforcing;
 mod observed;
 mod requests;
+mod resend;
 mod secrets;
 mod status;
 mod steps;
@@ -25,6 +27,7 @@ use holdfast_core::domain::{
 };
 
 use self::encrypting::Encryptions;
+use self::enforcing::EnforcementState;
 use super::VolumeError;
 use super::planner::Step;
 use super::spool::{Spool, SpoolError};
@@ -155,8 +158,12 @@ pub struct Reconciler<P, S, U> {
     parts: ReconcilerParts<Arc<P>, S, U>,
     keys_in_memory: BTreeMap<VolumeId, PlaintextKey>,
     encryptions: Encryptions,
+    enforcement: EnforcementState,
     /// Volumes whose key must be verified now, however recent the last verification is.
     verification_due: BTreeSet<VolumeId>,
+    /// Keys that were sent again since startup and have no new receipt, so that a rejected key is
+    /// not sent after every report.
+    resend_attempts: BTreeSet<ProtectorId>,
     /// Volumes that the supplied secret does not unlock. Cleared when another secret is supplied.
     wrong_secret: BTreeSet<VolumeId>,
     /// Disclosed recovery passwords that the agent did not create. The servers repeat them in the
@@ -196,7 +203,9 @@ where
             parts: ReconcilerParts { provider, servers, unlocks, spool, volume_store, clock },
             keys_in_memory: BTreeMap::new(),
             encryptions: Encryptions::default(),
+            enforcement: EnforcementState::default(),
             verification_due: BTreeSet::new(),
+            resend_attempts: BTreeSet::new(),
             wrong_secret: BTreeSet::new(),
             exposed: Vec::new(),
             report_follows: false,
@@ -279,11 +288,18 @@ where
     /// Delivers the spool's pending keys and report, and records the outcomes. Returns true if no
     /// server currently accepts anything.
     async fn deliver(&mut self) -> Result<bool, ReconcileError> {
-        let round = deliver(&mut self.parts.spool, &self.parts.servers).await?;
-        for event in &round.events {
-            self.handle_event(event)?;
+        loop {
+            let round = deliver(&mut self.parts.spool, &self.parts.servers).await?;
+            let spooled = self.parts.spool.waiting().count();
+            for event in &round.events {
+                self.handle_event(event)?;
+            }
+            self.delivery_error = round.delivery_error;
+            // Only the response to a report spools a key here, and there is one report.
+            if self.parts.spool.waiting().count() == spooled {
+                break;
+            }
         }
-        self.delivery_error = round.delivery_error;
         Ok(self.delivery_error.as_ref().is_some_and(|delivery_error| !delivery_error.partial))
     }
 
@@ -292,6 +308,10 @@ where
         match event {
             UploadEvent::Escrowed { receipt, .. } => {
                 let fields = &receipt.fields;
+                let key = KeyName { id: fields.protector, version: fields.version };
+                if self.record_resent(fields.volume, key)? {
+                    return Ok(());
+                }
                 let mut record = self.record(fields.volume, None);
                 // Use the local clock, by which the key's age is measured: the servers' clocks may
                 // differ by years.
@@ -308,7 +328,11 @@ where
             // replaces it.
             UploadEvent::Refused { volume, reason, current, .. } => {
                 let mut record = self.record(*volume, None);
-                record.set_last_event(status::rejection_message(reason, *current), now);
+                let message = match record.resent.take() {
+                    Some(_) => status::resend_rejection_message(reason),
+                    None => status::rejection_message(reason, *current),
+                };
+                record.set_last_event(message, now);
                 if let Some(current) = current {
                     record.set_server_version(*current);
                 }
@@ -329,8 +353,10 @@ where
                         tracing::debug!(%volume, "the servers requested a key rotation for an unknown volume");
                         continue;
                     };
-                    record.request_rotation(RotationCause::Servers, now);
-                    self.parts.volume_store.put(record)?;
+                    if self.deferred_until(&record).is_none() {
+                        record.request_rotation(RotationCause::Servers, now);
+                        self.parts.volume_store.put(record)?;
+                    }
                 }
             }
         }
@@ -349,6 +375,9 @@ where
         else {
             return Ok(());
         };
+        if self.resend_if_lost(volume, newest)? {
+            return Ok(());
+        }
         let now = self.parts.clock.now();
         let Some(escrowed) = record.receipt else {
             // The servers were restored again, and have the lost key back, before another key could
@@ -388,12 +417,13 @@ where
     }
 
     /// Repairs header state that would block every later key. Returns true if a repair was needed.
-    async fn repair(&self, volume: &Volume, id: VolumeId) -> Result<bool, VolumeError> {
+    async fn repair(&self, volume: &Volume, id: VolumeId) -> Result<bool, ReconcileError> {
         // cryptsetup failed or was killed while a key was being added.
         if observed::has_incomplete_key(volume) {
-            return self.recover_volume(&volume.path).await.map(|()| true);
+            self.recover_volume(&volume.path).await?;
+            return Ok(true);
         }
-        self.restore_token(volume, id).await
+        Ok(self.restore_token(volume, id).await?)
     }
 
     /// Takes every step that is currently possible for one volume.
@@ -415,9 +445,7 @@ where
                 match self.repair(&volume, id).await {
                     Ok(false) => {}
                     Ok(true) => continue,
-                    Err(error) => {
-                        return Ok(self.report(&volume, id, WaitReason::after(&error.into())));
-                    }
+                    Err(error) => return Ok(self.report(&volume, id, WaitReason::after(&error))),
                 }
             }
             let mut observed = match self.observe(&volume, id).await {
@@ -435,6 +463,7 @@ where
             }
             tracing::debug!(path = %path.display(), ?step, "next step");
             let done = match step {
+                Step::Nothing if P::ENFORCES_POLICY => return self.enforce(&volume, id).await,
                 Step::AwaitReceipt | Step::AwaitVolume(_) | Step::Nothing | Step::Exhausted => {
                     let mut waiting = match failed_unlock_steps.first() {
                         Some((_, error)) if step == Step::Nothing => WaitReason::after(error),

@@ -2,19 +2,26 @@
 //! decide whether they comply.
 //!
 //! The report includes every managed volume, and all other volumes that are in use or encrypted,
-//! except removable volumes and boot partitions.
+//! except boot partitions.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use holdfast_client::{new_request_id, wire};
-use holdfast_core::domain::{Login, VolumeKind, limits};
+use holdfast_core::domain::{Login, limits};
 use holdfast_proto::v1;
 
 use super::machine::DeviceProfile;
 use super::reconciler::VolumeReport;
 use super::run_id;
-use super::volume::{KeyStatus, Protector, ProtectorType, Volume, VolumeState, plain_id};
+use super::volume::{
+    KeyStatus, Protector, ProtectorType, Unsupported, Volume, VolumeState, plain_id,
+};
+
+/// The directories at or beneath which boot partitions are mounted. The last three are those of
+/// Ubuntu's TPM-backed encryption.
+const BOOT_MOUNT_POINTS: [&str; 5] =
+    ["/boot", "/efi", "/run/mnt/ubuntu-boot", "/run/mnt/ubuntu-seed", "/var/lib/snapd/seed"];
 
 /// Builds the compliance report from the console logins, the discovered volumes and the
 /// reconciler's reports on the managed volumes.
@@ -36,6 +43,15 @@ pub fn compliance(
         compliance_of(volume, here.or_else(|| reports.iter().find(is_match)))
     });
     let listed = listed.filter(|volume| ids.insert(volume.volume_id.clone()));
+    let mut listed: Vec<_> = listed.collect();
+    // A report that exceeds the limit must not lose the volumes that decide the verdict.
+    if listed.len() > limits::MAX_DEVICE_VOLUMES {
+        listed.sort_by_key(|volume| {
+            volume.volume_kind() != v1::VolumeKind::OperatingSystem
+                && volume.encryption_state() == v1::EncryptionState::Encrypted
+        });
+        listed.truncate(limits::MAX_DEVICE_VOLUMES);
+    }
     v1::ReportComplianceRequest {
         request_id: new_request_id(),
         device_id: profile.device.id.to_string(),
@@ -47,7 +63,7 @@ pub fn compliance(
         run_id: run_id::current().get(),
         users: profile.device.users.iter().take(limits::MAX_DEVICE_USERS).map(wire::user).collect(),
         logins: logins.iter().map(encode_login).collect(),
-        volumes: listed.take(limits::MAX_DEVICE_VOLUMES).collect(),
+        volumes: listed,
         has_tpm: profile.has_tpm,
         is_portable: profile.is_portable,
     }
@@ -90,6 +106,9 @@ fn compliance_of(volume: &Volume, report: Option<&VolumeReport>) -> Option<v1::V
         recovery_keys_complete: is_inspected
             && is_identified
             && keys.len() <= limits::MAX_VOLUME_RECOVERY_KEYS,
+        failure: report.and_then(|report| report.waiting.failure()).map(|failure| {
+            v1::VolumeFailure { code: failure.code, text: failure.text.to_string() }
+        }),
         proven_key: report.filter(|report| report.protected).and_then(verified_key),
     })
 }
@@ -97,11 +116,9 @@ fn compliance_of(volume: &Volume, report: Option<&VolumeReport>) -> Option<v1::V
 /// Returns true if a policy may apply to this unmanaged volume. Boot partitions are never
 /// encrypted.
 fn is_subject_to_policy(volume: &Volume) -> bool {
-    let starts = ["/boot", "/efi"];
-    let is_start = |at: &PathBuf| starts.iter().any(|start| at.starts_with(start));
+    let is_boot = |at: &PathBuf| BOOT_MOUNT_POINTS.iter().any(|boot| at.starts_with(boot));
     let is_plain = matches!(volume.state, VolumeState::Plain { .. });
-    let is_used = !volume.mount_points.is_empty() && !volume.mount_points.iter().any(is_start);
-    volume.kind != VolumeKind::RemovableData && (!is_plain || is_used)
+    !is_plain || !volume.mount_points.iter().all(is_boot)
 }
 
 /// Returns the cipher strength. XTS uses two keys, which LUKS2 counts together and BitLocker does
@@ -129,8 +146,12 @@ const fn unlock_method(kind: &ProtectorType) -> v1::UnlockMethod {
         ProtectorType::RecoveryKey | ProtectorType::RecoveryPassword(_) => {
             v1::UnlockMethod::RecoveryKey
         }
-        ProtectorType::Tpm => v1::UnlockMethod::Tpm,
-        ProtectorType::TpmPin => v1::UnlockMethod::TpmPin,
+        ProtectorType::Tpm | ProtectorType::SnapdTpm { needs_secret: false } => {
+            v1::UnlockMethod::Tpm
+        }
+        ProtectorType::TpmPin | ProtectorType::SnapdTpm { needs_secret: true } => {
+            v1::UnlockMethod::TpmPin
+        }
         ProtectorType::TpmStartupKey => v1::UnlockMethod::TpmStartupKey,
         ProtectorType::TpmPinStartupKey => v1::UnlockMethod::TpmPinStartupKey,
         ProtectorType::Passphrase => v1::UnlockMethod::Password,
@@ -170,7 +191,10 @@ const fn encryption(state: &VolumeState) -> v1::EncryptionState {
     match state {
         VolumeState::Plain { .. } => v1::EncryptionState::NotEncrypted,
         VolumeState::Encrypting(_) => v1::EncryptionState::Encrypting,
-        VolumeState::Protected | VolumeState::Locked => v1::EncryptionState::Encrypted,
+        VolumeState::Protected | VolumeState::Locked | VolumeState::Suspended => {
+            v1::EncryptionState::Encrypted
+        }
+        VolumeState::Unsupported(Unsupported::Decrypting) => v1::EncryptionState::Decrypting,
         VolumeState::Unsupported(_) | VolumeState::Damaged | VolumeState::Unknown(_) => {
             v1::EncryptionState::Unknown
         }
@@ -199,12 +223,12 @@ fn truncate_name(text: &str) -> String {
 mod tests {
     use std::path::PathBuf;
 
-    use holdfast_core::domain::{KeyVersion, ProtectorId, Text};
+    use holdfast_core::domain::{KeyVersion, ProtectorId, Text, VolumeKind};
 
     use super::*;
     use crate::reconciler::{DeviceIdentity, WaitReason};
     use crate::testing::{DEVICE, volume as id};
-    use crate::volume::{EncryptionBlocker, KeyName, Progress, Slots, Unsupported};
+    use crate::volume::{EncryptionBlocker, KeyName, Progress, Slots};
 
     fn volume(number: u8, state: VolumeState) -> Volume {
         let plain = matches!(state, VolumeState::Plain { .. });
@@ -267,6 +291,7 @@ mod tests {
             (VolumeState::Protected, Encrypted),
             (plain, NotEncrypted),
             (half, Encrypting),
+            (VolumeState::Suspended, Encrypted),
             (VolumeState::Damaged, Unknown),
             (VolumeState::Unsupported(Unsupported::Luks1), Unknown),
         ] {
@@ -282,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn used_or_encrypted_volumes_are_reported_except_boot_and_removable() {
+    fn used_or_encrypted_volumes_are_reported_except_boot_partitions() {
         let plain = |number| volume(number, VolumeState::Plain { blocker: None });
         let at = |mount: &str, volume| Volume { mount_points: vec![mount.into()], ..volume };
         let stick = Volume { kind: VolumeKind::RemovableData, ..volume(3, VolumeState::Locked) };
@@ -295,7 +320,10 @@ mod tests {
             at("/", plain(5)),
         ];
         let sent = report(&found, &[]);
-        let [foreign, root] = &sent.volumes[..] else { panic!("{sent:?}") };
+        let [foreign, stick, root] = &sent.volumes[..] else { panic!("{sent:?}") };
+        assert_eq!(stick.volume_kind(), v1::VolumeKind::RemovableData);
+        let shared = Volume { mount_points: vec!["/boot".into(), "/home".into()], ..plain(6) };
+        assert_eq!(report(&[shared], &[]).volumes.len(), 1, "it is more than a boot partition");
         assert_eq!(foreign.volume_id, id(1).to_string());
         assert_eq!(root.mount_point, "/");
         let again = report(&[at("/", plain(7))], &[]);
@@ -354,8 +382,10 @@ mod tests {
             mount_points: vec!["/ä\n".repeat(300).into()],
             ..volume(number, VolumeState::Protected)
         };
-        let volumes: Vec<_> = (0..100).map(long).collect();
+        let mut volumes: Vec<_> = (0..100).map(long).collect();
+        volumes.push(Volume { id: None, state: VolumeState::Plain { blocker: None }, ..long(100) });
         let sent = report(&volumes, &[]);
+        assert_eq!(sent.volumes[0].encryption_state(), v1::EncryptionState::NotEncrypted);
         assert_eq!(sent.volumes.len(), limits::MAX_DEVICE_VOLUMES);
         for volume in sent.volumes {
             let taken = Text::name("mount_point", volume.mount_point).unwrap();

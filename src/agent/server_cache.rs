@@ -6,16 +6,18 @@
 //!   check.
 //! - The cluster's policy for this device. The agent's own configuration can only make it stricter.
 //! - The exemptions of this device and its volumes.
+//! - The disclosed keys that wait for a new passphrase.
 
 use std::io;
 use std::path::Path;
 
 use holdfast_client::EscrowEpoch;
-use holdfast_core::domain::{ClusterId, Epoch, Rules};
+use holdfast_core::domain::{ClusterId, Epoch, Rules, Timestamp};
 use holdfast_core::fs::StdFs;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use super::deferrals::Deferrals;
 use super::exemptions::Exemptions;
 use super::state_file::{State, StateFile};
 
@@ -25,7 +27,12 @@ struct ServerState {
     escrow_key: Option<SavedEpoch>,
     /// The cluster's policy for this device in TOML, as the servers sent it.
     policy: String,
+    /// The end of the grace period by the local clock, in milliseconds since the Unix epoch; 0 if
+    /// it has ended, and `None` until a server has sent a policy.
+    grace_ends_ms: Option<u64>,
     exemptions: Exemptions,
+    #[serde(default)]
+    deferrals: Deferrals,
 }
 
 impl State for ServerState {
@@ -105,6 +112,23 @@ impl ServerCache {
         }
     }
 
+    /// Returns the end of the grace period; `None` if no server has sent a policy yet.
+    pub(super) fn grace_ends(&self) -> Option<Timestamp> {
+        self.state.lock().grace_ends_ms.map(Timestamp::from_millis)
+    }
+
+    /// Saves the remaining grace period. The servers send a duration, because this machine's clock
+    /// may differ from theirs.
+    pub(super) fn save_grace(&self, remaining_ms: u64, now: Timestamp) {
+        let ends = if remaining_ms == 0 { 0 } else { now.as_millis().saturating_add(remaining_ms) };
+        let mut state = self.state.lock();
+        state.grace_ends_ms = Some(ends);
+        let change = |saved: &mut ServerState| saved.grace_ends_ms = Some(ends);
+        if let Err(error) = self.update_file(state.escrow_key, change) {
+            tracing::warn!(path = %self.file.path().display(), %error, event = "agent.policy_cache_save_failed", "the end of the grace period can't be saved");
+        }
+    }
+
     /// Returns the exemptions that a server sent last.
     pub(super) fn exemptions(&self) -> Exemptions {
         self.state.lock().exemptions.clone()
@@ -117,6 +141,21 @@ impl ServerCache {
         let change = |saved: &mut ServerState| saved.exemptions = exemptions;
         if let Err(error) = self.update_file(state.escrow_key, change) {
             tracing::warn!(path = %self.file.path().display(), %error, event = "agent.policy_cache_save_failed", "the exemptions from the policy can't be saved");
+        }
+    }
+
+    /// Returns the deferred rotations that a server sent last.
+    pub(super) fn deferrals(&self) -> Deferrals {
+        self.state.lock().deferrals.clone()
+    }
+
+    /// Saves the deferred rotations that a server sent.
+    pub(super) fn save_deferrals(&self, deferrals: Deferrals) {
+        let mut state = self.state.lock();
+        state.deferrals = deferrals.clone();
+        let change = |saved: &mut ServerState| saved.deferrals = deferrals;
+        if let Err(error) = self.update_file(state.escrow_key, change) {
+            tracing::warn!(path = %self.file.path().display(), %error, event = "agent.policy_cache_save_failed", "the deferred rotations can't be saved");
         }
     }
 

@@ -9,11 +9,12 @@ use std::time::Duration;
 use holdfast_client::{Client, ClientError, NewEscrow, Receipt, SealedEscrow};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::Secret;
-use holdfast_core::domain::{RecoveryKey, Rules, Timestamp};
+use holdfast_core::domain::{ClusterId, RecoveryKey, Rules, Timestamp};
 use holdfast_proto::v1;
 use parking_lot::Mutex;
 
 use super::config::Config;
+use super::deferrals::Deferrals;
 use super::enrolment::{cluster, fall_back, identity_files, identity_path};
 use super::exemptions::Exemptions;
 use super::server_cache::ServerCache;
@@ -93,7 +94,7 @@ impl ServerLink {
         }
         let path = identity_path(&self.0.config.state_dir);
         if !path.exists() {
-            let why = "this device is not enrolled yet (holdfast-agent enrol)".to_owned();
+            let why = "this device is not enrolled yet (holdfast-agent enrol FILE)".to_owned();
             return Err(ClientError::Deferred(why));
         }
         let identity = Some(identity_files(&self.0.config));
@@ -152,6 +153,12 @@ impl ServerLink {
     /// agent started.
     pub fn answered_at(&self) -> Option<Timestamp> {
         *self.0.answered_at.lock()
+    }
+
+    /// Returns the reason why no server could be reached since the connection was last closed, if
+    /// a call failed in that way.
+    pub fn outage(&self) -> Option<String> {
+        self.0.unreachable_reason.lock().clone()
     }
 
     /// Returns the longest retry delay that the servers have requested since the connection was
@@ -218,15 +225,33 @@ impl Servers for ServerLink {
         let answer =
             self.record_outcome(self.client()?.report_compliance(request.clone()).await)?;
         self.0.cache.save_policy(&answer.policy);
+        self.0.cache.save_grace(answer.grace_remaining_ms, SystemClock.now());
         self.0.cache.save_exemptions(Exemptions::of(&answer));
+        self.0.cache.save_deferrals(Deferrals::of(&answer));
         if answer.renew_certificate {
             self.0.needs_new_certificate.store(true, Ordering::Relaxed);
         }
         Ok(answer)
     }
 
+    fn is_cluster(&self, id: ClusterId) -> bool {
+        cluster(&self.0.config) == Some(id)
+    }
+
+    fn check_available(&self) -> Result<(), ClientError> {
+        self.client().map(drop)
+    }
+
+    fn policy(&self) -> Option<(Rules, Timestamp)> {
+        Some((self.rules(), self.0.cache.grace_ends()?))
+    }
+
     fn exemptions(&self) -> Exemptions {
         self.0.cache.exemptions()
+    }
+
+    fn deferrals(&self) -> Deferrals {
+        self.0.cache.deferrals()
     }
 }
 

@@ -37,7 +37,7 @@ pub enum ProtectionStatus {
     Blocked,
     /// An operation on the volume failed and will be retried.
     Retrying,
-    /// The volume stays unencrypted, because it or its device is exempt from the policy.
+    /// The volume stays unencrypted, because of an exemption, the grace period or the policy.
     Exempt,
     /// The volume is not managed by the agent.
     NotInCare,
@@ -233,6 +233,15 @@ impl Status {
         changed
     }
 
+    /// Adds to the description of each volume what its users are being asked for.
+    pub(super) fn add_prompts(&mut self, prompts: &[crate::prompt::Prompt]) {
+        for volume in &mut self.volumes {
+            for prompt in prompts.iter().filter(|one| Some(one.volume) == volume.volume_id) {
+                volume.says = format!("{}; {}", volume.says, prompt.status_note());
+            }
+        }
+    }
+
     /// Returns true if there are no faults, and every volume that the agent should protect is
     /// protected.
     pub fn is_healthy(&self) -> bool {
@@ -281,17 +290,17 @@ impl VolumeStatus {
         let standing = match &report.waiting {
             // This applies even if the volume is encrypted: it has no regular unlock method, or its
             // key cannot be rotated.
-            WaitReason::Person(_) => ProtectionStatus::WaitingForPerson,
+            WaitReason::Person(_) | WaitReason::Pin => ProtectionStatus::WaitingForPerson,
             // This also applies to an encrypted volume: a disclosed key still unlocks it until
             // there is space for another key.
             WaitReason::Volume(_) => ProtectionStatus::Blocked,
             // The failure may be preventing the rotation of a disclosed key.
-            WaitReason::Retry(_) => ProtectionStatus::Retrying,
+            WaitReason::Retry(_) | WaitReason::Refused { .. } => ProtectionStatus::Retrying,
             // If a protected volume is waiting for anything else, it is for a newer key.
             _ if report.protected => ProtectionStatus::Protected,
             WaitReason::Encryption { .. } => ProtectionStatus::Encrypting,
             WaitReason::Escrow(_) | WaitReason::Report => ProtectionStatus::WaitingForEscrow,
-            WaitReason::ExemptionEnd => ProtectionStatus::Exempt,
+            WaitReason::ExemptionEnd | WaitReason::Policy(_) => ProtectionStatus::Exempt,
             WaitReason::Nothing | WaitReason::Look(_) => ProtectionStatus::Retrying,
         };
         Self {
@@ -322,9 +331,17 @@ impl VolumeStatus {
             volume_id: volume.id,
             standing: ProtectionStatus::NotInCare,
             since_ms: 0,
-            says: format!(
-                "{path} is not managed by the agent{but}: holdfast-agent protect {path}, or name it in the configuration"
-            ),
+            says: match &volume.state {
+                VolumeState::Unknown(why) => format!("{path} is reported as unknown: {why}"),
+                VolumeState::Unsupported(why) => format!("{path} can't be protected: {why}"),
+                VolumeState::Plain { .. } if !volume.mount_points.is_empty() => format!(
+                    "{path} is not managed by the agent, and holds {} unencrypted",
+                    volume.mount_points.first().unwrap_or(&volume.path).display()
+                ),
+                _ => format!(
+                    "{path} is not managed by the agent{but}: holdfast-agent protect {path}, or name it in the configuration"
+                ),
+            },
             finished: !is_lost,
             needs_person: None,
             news: None,

@@ -14,9 +14,12 @@ use holdfast_client::{
     Client, ClientError, ErrorKind, NewEscrow, Receipt, SealedEscrow, with_causes,
 };
 use holdfast_core::crypto::Secret;
-use holdfast_core::domain::{FieldError, KeyVersion, ProtectorId, RecoveryKey, VolumeId};
+use holdfast_core::domain::{
+    ClusterId, FieldError, KeyVersion, ProtectorId, RecoveryKey, Rules, Timestamp, VolumeId,
+};
 use holdfast_proto::v1;
 
+use super::deferrals::Deferrals;
 use super::exemptions::Exemptions;
 use super::spool::{Spool, SpoolError, SpooledEscrow};
 use super::volume::KeyName;
@@ -53,9 +56,33 @@ pub trait Servers {
         request: &v1::ReportComplianceRequest,
     ) -> impl Future<Output = Result<v1::ReportComplianceResponse, ClientError>> + Send;
 
+    /// Returns true if the servers belong to this cluster.
+    fn is_cluster(&self, _: ClusterId) -> bool {
+        true
+    }
+
+    /// Fails if it is known without a call that no server would accept a key now.
+    ///
+    /// # Errors
+    /// Returns the reason why calls are not possible.
+    fn check_available(&self) -> Result<(), ClientError> {
+        Ok(())
+    }
+
+    /// Returns the device's rules and the end of its grace period, as the response to the last
+    /// report stated them; `None` if there has never been one.
+    fn policy(&self) -> Option<(Rules, Timestamp)> {
+        Some(Default::default())
+    }
+
     /// Returns the exemptions in the response to the last report.
     fn exemptions(&self) -> Exemptions {
         Exemptions::default()
+    }
+
+    /// Returns the deferred rotations in the response to the last report.
+    fn deferrals(&self) -> Deferrals {
+        Deferrals::default()
     }
 }
 

@@ -4,6 +4,7 @@
 //! [`KeyVerification`], which only [`VolumeProvider::verify_key`] creates (or starting an
 //! encryption with a key, which verifies that key).
 
+mod enforcement;
 mod provider;
 mod secret;
 
@@ -16,6 +17,7 @@ use holdfast_core::domain::{
 };
 use sha2::{Digest as _, Sha256};
 
+pub use enforcement::{Demands, Enforcement, ProtectionHistory};
 pub use provider::VolumeProvider;
 pub(crate) use secret::without_line_end;
 pub use secret::{MAX_UNLOCK_SECRET_BYTES, UnlockOrigin, UnlockSecret};
@@ -97,6 +99,11 @@ pub enum ProtectorType {
     TpmStartupKey,
     /// A protector that unlocks the volume with the TPM, a PIN and a startup key.
     TpmPinStartupKey,
+    /// A protector of Ubuntu's TPM-backed encryption. snapd manages all slots of such a volume.
+    SnapdTpm {
+        /// True if the user also has to enter a PIN or passphrase.
+        needs_secret: bool,
+    },
     /// A key in a file, including the key with which a data volume is unlocked automatically.
     ExternalKey,
     Fido2,
@@ -112,14 +119,14 @@ impl fmt::Display for ProtectorType {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::RecoveryPassword(id) => return write!(f, "recovery password {}", id.prefix()),
-            Self::TpmPin => "TPM and PIN",
+            Self::TpmPin | Self::SnapdTpm { needs_secret: true } => "TPM and PIN",
             Self::TpmStartupKey => "TPM and startup key",
             Self::TpmPinStartupKey => "TPM, PIN and startup key",
             Self::ExternalKey => "external key",
             Self::RecoveryKey => "recovery key",
             Self::AdminKey => "the agent's own key",
             Self::Passphrase => "passphrase",
-            Self::Tpm => "TPM",
+            Self::Tpm | Self::SnapdTpm { needs_secret: false } => "TPM",
             Self::Fido2 => "FIDO2",
             Self::SmartCard => "smart card",
             Self::Network => "network",
@@ -155,9 +162,25 @@ pub enum Unsupported {
         "it is LUKS1, which has no room for the id of a recovery key: convert it (cryptsetup convert --type luks2)"
     )]
     Luks1,
+    /// The volume uses LUKS1 and contains `/boot`. GRUB is installed with the module for one LUKS
+    /// version, so a conversion alone can leave the machine unable to boot.
+    #[error(
+        "it is LUKS1, which has no room for the id of a recovery key, and it contains /boot: do NOT simply convert it to LUKS2, because GRUB would no longer unlock it and this machine would not boot; follow \"Convert a LUKS1 volume\" in the manual"
+    )]
+    Luks1WithBoot,
+    /// The LUKS2 volume uses the null cipher, which stores data unencrypted.
+    #[error(
+        "its cipher is cipher_null, which does not encrypt: choose a cipher (cryptsetup reencrypt --cipher)"
+    )]
+    NullCipher,
     /// The volume is encrypted with BitLocker, and the agent is not running on Windows.
     #[error("it is a BitLocker volume: protect it from Windows")]
     BitLocker,
+    /// The volume has Ubuntu's TPM-backed encryption from before snapd could add recovery keys.
+    #[error(
+        "its TPM-backed encryption is too old for snapd to add a recovery key: import the key that `snap recovery --show-keys` prints (holdfast import)"
+    )]
+    OldSnapd,
     /// The LUKS UUID is not a valid UUID.
     #[error("its LUKS UUID is not a UUID: give it one (cryptsetup luksUUID --uuid)")]
     Uuid,
@@ -172,12 +195,6 @@ pub enum Unsupported {
     /// Windows is decrypting the volume.
     #[error("Windows is decrypting it: let that finish, or turn it on again (manage-bde -on)")]
     Decrypting,
-    /// Protection is suspended: the key is stored on the volume in the clear, so the data is
-    /// readable without a recovery key.
-    #[error(
-        "its protection is suspended, and its key is on it unencrypted: resume protection (manage-bde -protectors -enable)"
-    )]
-    Suspended,
 }
 
 /// The reason why an unencrypted volume cannot currently be encrypted in place.
@@ -222,19 +239,12 @@ pub enum EncryptionBlocker {
         "the Windows volume has to be encrypted first, since the key that unlocks this one is saved there"
     )]
     SystemFirst,
-    /// The volume was protected before, and its PIN may be in the middle of being replaced. Adding
-    /// a TPM-only protector would bypass the PIN.
-    #[error(
-        "its protection is off, and it no longer has a regular unlock method: add the TPM, a PIN or a password (manage-bde -protectors -add), then resume protection (manage-bde -protectors -enable)"
-    )]
-    UnlockRemoved,
 }
 
 /// The encryption state of a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum VolumeState {
-    /// The volume is not encrypted, or is a BitLocker volume whose key is in the clear and that has
-    /// no regular unlock method.
+    /// The volume is not encrypted.
     Plain {
         /// The condition that prevents in-place encryption, if any.
         blocker: Option<EncryptionBlocker>,
@@ -244,6 +254,9 @@ pub enum VolumeState {
     Encrypting(Progress),
     /// The volume is encrypted and currently unlocked.
     Protected,
+    /// The volume is encrypted with BitLocker, but its protection is suspended or has never been
+    /// turned on. Its key is stored on it in the clear.
+    Suspended,
     /// The volume is encrypted and currently locked.
     Locked,
     /// The agent can't protect the volume, for the given reason.
@@ -287,6 +300,11 @@ pub struct Volume {
 }
 
 impl Volume {
+    /// Returns true if snapd manages the volume's key slots, which it changes without a secret.
+    pub(crate) fn is_managed_by_snapd(&self) -> bool {
+        self.protectors.iter().any(|one| matches!(one.kind, ProtectorType::SnapdTpm { .. }))
+    }
+
     /// Returns the status of one of the agent's keys; `None` if the volume has no trace of it.
     pub(crate) fn key_status(&self, key: ProtectorId) -> Option<KeyStatus> {
         let mut own = self.protectors.iter().filter_map(|protector| protector.own);
@@ -408,6 +426,4 @@ pub enum RecoveryOutcome {
     Begun(EncryptionPlan),
     /// An encryption is complete, and its key now has its token.
     Encrypted(KeyName),
-    /// An indefinite suspension was ended, and the volume is protected again.
-    Resumed,
 }

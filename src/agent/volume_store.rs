@@ -13,7 +13,7 @@ use holdfast_core::fs::Fs;
 use serde::{Deserialize, Serialize};
 
 use super::state_file::{State, StateFile};
-use super::volume::KeyName;
+use super::volume::{KeyName, ProtectionHistory};
 
 const SUFFIX: &str = ".json";
 const TEMPORARY: &str = ".tmp";
@@ -59,6 +59,11 @@ pub struct VolumeRecord {
     /// be relied on as escrowed.
     #[serde(default)]
     pub lost: Option<ProtectorId>,
+    /// What the agent has observed of a BitLocker volume's protection.
+    #[serde(default)]
+    pub protection: ProtectionHistory,
+    /// The key that was sent again after a restore of the servers, until they accept or reject it.
+    pub resent: Option<ProtectorId>,
 }
 
 /// A request to rotate a key.
@@ -116,6 +121,8 @@ impl VolumeRecord {
             news: None,
             encrypted: false,
             lost: None,
+            protection: ProtectionHistory::default(),
+            resent: None,
         }
     }
 

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use holdfast_core::causes::with_causes;
 use holdfast_core::crypto::read_pem_certificates;
 use holdfast_core::tls::{TlsError, describe_connect_error, provider_config};
-use http::header::{ACCEPT, CONTENT_TYPE, HeaderValue};
+use http::header::{ACCEPT, HeaderValue};
 use http::{Method, Request, Response, StatusCode, Uri};
 use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
@@ -21,7 +21,6 @@ use hyper::body::Body;
 use rustls::ClientConfig;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
-const FORM: HeaderValue = HeaderValue::from_static("application/x-www-form-urlencoded");
 
 /// The reason why an HTTP request to a third-party server failed.
 #[derive(Debug, thiserror::Error)]
@@ -138,22 +137,6 @@ impl Fetcher {
             StatusCode::OK => Ok(response.into_body()),
             status => Err(FetchError::Status(status)),
         }
-    }
-
-    /// Posts a form. Returns the body for any status, because an error response carries the reason.
-    ///
-    /// # Errors
-    /// Fails if no response arrives in time.
-    pub async fn post(
-        &self,
-        url: &str,
-        form: String,
-        max_bytes: usize,
-    ) -> Result<(StatusCode, Bytes), FetchError> {
-        let request = Request::builder().method(Method::POST).header(ACCEPT, JSON);
-        let request = request.header(CONTENT_TYPE, FORM);
-        let response = self.send(url, request, form.into(), max_bytes).await?;
-        Ok((response.status(), response.into_body()))
     }
 
     /// Sends a request to an `https://` URL and reads a body of at most `max_bytes` bytes. A

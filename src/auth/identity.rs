@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use holdfast_core::crypto::{Authority, CertificateError, Leaf, Purpose};
 use holdfast_core::domain::{
-    Actor, ClusterId, Fingerprint, OidcSubject, PresentedCertificate, Role, SpiffeError, Timestamp,
-    User,
+    Actor, ClusterId, Fingerprint, LoginClaims, OidcSubject, PresentedCertificate, Role,
+    SpiffeError, Text, Timestamp, User,
 };
 use holdfast_core::tls::PeerCertificates;
 use parking_lot::RwLock;
@@ -169,8 +169,24 @@ pub struct Caller {
     serial: String,
     certificate: Option<PresentedCertificate>,
     address: Option<IpAddr>,
-    roles: BTreeSet<Role>,
+    claims: LoginClaims,
     accounts: Vec<User>,
+}
+
+/// What the audit record of a refused call states about its caller.
+#[derive(Debug, Clone, Copy)]
+pub struct Origin<'a> {
+    pub actor: &'a Actor,
+    /// The IP address from which the caller connected, if known.
+    pub address: Option<IpAddr>,
+    /// The display name of a person who has logged in.
+    pub display_name: Option<&'a Text>,
+}
+
+impl<'a> From<(&'a Actor, Option<IpAddr>)> for Origin<'a> {
+    fn from((actor, address): (&'a Actor, Option<IpAddr>)) -> Self {
+        Self { actor, address, display_name: None }
+    }
 }
 
 impl Caller {
@@ -178,24 +194,24 @@ impl Caller {
     /// certificates, the server uses only [`identify`].
     pub fn authenticated(actor: Actor, not_after: Timestamp, serial: impl Into<String>) -> Self {
         let not_before = Timestamp::default();
-        let (certificate, address, roles) = (None, None, BTreeSet::new());
+        let (certificate, address, claims) = (None, None, LoginClaims::default());
         let serial = serial.into();
         let accounts = Vec::new();
-        Self { actor, not_before, not_after, serial, certificate, address, roles, accounts }
+        Self { actor, not_before, not_after, serial, certificate, address, claims, accounts }
     }
 
-    /// Creates a caller from a verified token: its expiry, the roles that it grants, and the
+    /// Creates a caller from a verified token or login: its expiry, what it asserts, and the
     /// connection's certificate, if any.
     pub fn from_token(
         subject: OidcSubject,
         not_after: Timestamp,
-        roles: BTreeSet<Role>,
+        claims: LoginClaims,
         certificate: Option<Fingerprint>,
     ) -> Self {
         let certificate = certificate.map(PresentedCertificate::from);
         Self {
             certificate,
-            roles,
+            claims,
             ..Self::authenticated(Actor::Oidc(subject), not_after, String::new())
         }
     }
@@ -255,14 +271,21 @@ impl Caller {
     }
 
     /// Returns the caller's identity and, if known, its IP address.
-    pub const fn origin(&self) -> (&Actor, Option<IpAddr>) {
-        (&self.actor, self.address)
+    pub const fn origin(&self) -> Origin<'_> {
+        let display_name = Some(&self.claims.display_name);
+        Origin { actor: &self.actor, address: self.address, display_name }
+    }
+
+    /// Returns what was asserted about a person who logged in. Empty for a caller with a
+    /// certificate.
+    pub const fn claims(&self) -> &LoginClaims {
+        &self.claims
     }
 
     /// Returns the roles that the caller's access token grants. Empty for a caller with a
     /// certificate, whose roles come from grants.
-    pub const fn roles(&self) -> &BTreeSet<Role> {
-        &self.roles
+    pub fn roles(&self) -> BTreeSet<Role> {
+        self.claims.grants.roles()
     }
 
     /// Returns the device accounts that the OIDC provider attributes to the user. Empty for a
@@ -307,7 +330,7 @@ pub fn identify(
         serial: leaf.serial,
         certificate: Some(PresentedCertificate { fingerprint, agent_ca }),
         address: None,
-        roles: BTreeSet::new(),
+        claims: LoginClaims::default(),
         accounts: Vec::new(),
     };
     Ok(caller.with_address(peer.remote()))

@@ -8,6 +8,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod directory;
 pub mod fetch;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
@@ -17,7 +18,7 @@ mod operation;
 mod permit;
 mod token;
 
-pub use identity::{Authorities, Caller, IdentityError, identify, identify_cached};
+pub use identity::{Authorities, Caller, IdentityError, Origin, identify, identify_cached};
 pub use operation::Operation;
 pub use permit::{Denied, Permit, authorize};
 pub use token::TokenError;

@@ -51,6 +51,8 @@ operations! {
     GetEscrowKey: AnyAgentOr(ImportKeys);
     EscrowRecoveryKey: OwnAgentOr(ImportKeys);
     ImportKeys: Has(ImportKeys);
+    ListMissingImports: Has(ImportKeys);
+    ReportSync: Has(ImportKeys);
     ReportCompliance: OwnAgent;
     RenewCertificate: AnyAgent;
 
@@ -143,6 +145,7 @@ operations! {
     PromoteNode: Has(ChangeCluster);
     RemoveNode: Has(ChangeCluster);
     TransferLeadership: Has(ChangeCluster);
+    ForgetSync: Has(ChangeCluster);
 }
 
 impl Operation {

@@ -16,8 +16,9 @@ use super::{Caller, Operation};
 #[error("{message}")]
 pub struct Denied {
     /// The reason code in UPPER_SNAKE: `NOT_AN_AGENT`, `NOT_AN_OPERATOR`, `NOT_A_PERSON`,
-    /// `FOREIGN_DEVICE`, `ROLE_MISSING`, `OUTSIDE_GROUPS`, `CERTIFICATE_DENIED` or
-    /// `AGENT_CA_WITHDRAWN`; or the reason why another node may not have the root key.
+    /// `FOREIGN_DEVICE`, `ROLE_MISSING`, `OUTSIDE_GROUPS`, `SECOND_FACTOR_REQUIRED`,
+    /// `CERTIFICATE_DENIED` or `AGENT_CA_WITHDRAWN`; or the reason why another node may not have
+    /// the root key.
     pub reason: &'static str,
     /// The human-readable explanation of why the caller is not authorised.
     pub message: String,
@@ -103,6 +104,11 @@ pub fn authorize(
     roles: &BTreeSet<Role>,
 ) -> Result<Permit, Denied> {
     decide(caller.actor(), (operation, device), roles)?;
+    let discloses = matches!(operation, Operation::DiscloseKey | Operation::DiscloseOwnKey);
+    if discloses && caller.claims().lacks_second_factor {
+        let message = "a recovery key is shown only after a login with a second factor: log out, and log in again with your second factor";
+        return Err(Denied { reason: "SECOND_FACTOR_REQUIRED", message: message.to_owned() });
+    }
     Ok(Permit { caller: caller.clone(), operation, device })
 }
 

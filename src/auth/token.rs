@@ -3,11 +3,13 @@
 use holdfast_core::domain::FieldError;
 
 /// The reason why an access token is rejected: it authenticates no user, or a user without any
-/// permission. No variant reveals any of the token's content.
+/// permission. A variant quotes single claims at most, never the token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// OIDC is not configured on this server, so it accepts only certificates and no access tokens.
-    #[error("this server takes no access tokens: it has no [oidc] in its configuration")]
+    #[error(
+        "this server takes no access tokens of a provider: oidc.audience is not in its configuration"
+    )]
     Off,
     /// The call does not have exactly one `authorization: Bearer <JWT>` header, or the token is not
     /// a signed JWT.
@@ -17,8 +19,10 @@ pub enum TokenError {
     #[error("the access token has {0} bytes, more than are allowed: too many groups?")]
     TooLarge(usize),
     /// The token is unsigned, or signed with an algorithm that is not allowed.
-    #[error("the access token is signed with an algorithm that is not allowed here")]
-    Algorithm,
+    #[error(
+        "the access token is signed with the algorithm {0}, which is not in oidc.algorithms or does not fit the provider's key"
+    )]
+    Algorithm(String),
     /// The provider has no key with the token's key id.
     #[error("the access token is signed by a key that the provider does not publish")]
     UnknownKey,
@@ -38,8 +42,8 @@ pub enum TokenError {
     #[error("the access token is from another issuer")]
     Issuer,
     /// The access token's audience does not include this service.
-    #[error("the access token is for another audience")]
-    Audience,
+    #[error("the access token is for the audience {0}, which does not include oidc.audience")]
+    Audience(String),
     #[error("the access token has expired; log in again")]
     Expired,
     /// The token exceeds the maximum age, regardless of its own expiry.
@@ -65,11 +69,11 @@ pub enum TokenError {
     #[error("access tokens are for people: this connection's certificate is not an operator's")]
     ForeignCertificate,
     /// None of the token's groups maps to a role.
-    #[error("none of the access token's groups has a role here")]
-    NoRole,
+    #[error("none of your groups has a role here: {0}")]
+    NoRole(String),
     /// The provider omitted the groups from the token.
     #[error(
-        "the provider has left the groups out of the access token, because there are too many (Entra ID: more than 200). Have it include only \
+        "the provider has left the groups out of the token, because there are too many (Entra ID: more than 200). Have it include only \
          those that are assigned to the application, or roles of the application instead"
     )]
     GroupsOmitted,
@@ -82,21 +86,21 @@ impl TokenError {
             Self::Off => "OIDC_OFF",
             Self::Malformed(_) => "OIDC_MALFORMED",
             Self::TooLarge(_) => "OIDC_TOO_LARGE",
-            Self::Algorithm => "OIDC_ALGORITHM",
+            Self::Algorithm(_) => "OIDC_ALGORITHM",
             Self::UnknownKey => "OIDC_KEY_UNKNOWN",
             Self::NoKeys => "OIDC_KEYS_UNAVAILABLE",
             Self::Signature => "OIDC_SIGNATURE",
             Self::NotAnAccessToken => "OIDC_NOT_ACCESS_TOKEN",
             Self::Claim(_) => "OIDC_CLAIM",
             Self::Issuer => "OIDC_ISSUER",
-            Self::Audience => "OIDC_AUDIENCE",
+            Self::Audience(_) => "OIDC_AUDIENCE",
             Self::Expired => "OIDC_EXPIRED",
             Self::TooOld => "OIDC_TOO_OLD",
             Self::NotYetValid => "OIDC_NOT_YET_VALID",
             Self::NoSubject(_) | Self::Subject(_) => "OIDC_SUBJECT",
             Self::Binding => "OIDC_BINDING",
             Self::ForeignCertificate => "OIDC_FOREIGN_CERTIFICATE",
-            Self::NoRole => "OIDC_NO_ROLE",
+            Self::NoRole(_) => "OIDC_NO_ROLE",
             Self::GroupsOmitted => "OIDC_GROUPS_LEFT_OUT",
         }
     }

@@ -72,7 +72,7 @@ pub struct ListArgs {
     /// End at this sequence number (inclusive); 0 means the newest record
     #[arg(long, default_value_t = 0)]
     to: u64,
-    /// Filter by actor, such as operator/alice or agent/PC-123
+    /// Filter by actor, such as operator/alice or agent/PC-123, or by part of a person's name
     #[arg(long, default_value = "")]
     actor: String,
     /// Filter by action
@@ -299,7 +299,11 @@ pub struct RecordView {
     sequence: u64,
     time_ms: u64,
     actor: String,
+    /// The display name of a person who logged in; may be empty.
+    actor_name: String,
     caller_kind: String,
+    /// The caller's IP address; empty if there was no caller.
+    address: String,
     action: String,
     outcome: String,
     request_id: String,
@@ -338,12 +342,14 @@ impl From<v1::AuditRecord> for RecordView {
             sequence: record.sequence,
             time_ms: record.time_ms,
             actor: record.actor,
+            actor_name: record.actor_name,
             action: record.action,
             outcome: record.outcome,
             request_id: record.request_id,
             device_id: record.device_id,
             host_name: record.host_name,
             caller_kind: record.caller_kind,
+            address: record.address,
             caller_erased: record.caller.is_some_and(|part| part.erased_by > 0),
             subject_erased: record.subject.is_some_and(|part| part.erased_by > 0),
             erased_callers: record.erased_callers,
@@ -420,7 +426,8 @@ impl Show for RecordsView {
                 time(record.time_ms),
                 match record.caller_erased {
                     true => format!("{} (erased)", record.caller_kind),
-                    false => record.actor.clone(),
+                    false if record.actor_name.is_empty() => record.actor.clone(),
+                    false => format!("{}, {}", record.actor_name, record.actor),
                 },
                 record.action.clone(),
                 record.outcome.clone(),

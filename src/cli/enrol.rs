@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Show, TextOutput, time};
+use holdfast_client::setup_file::SetupFile;
 use holdfast_client::{Client, ClientError, NewCertificate};
-use holdfast_core::crypto::{DeviceKey, EnrolmentToken, Leaf, certificate_pem};
+use holdfast_core::crypto::{DeviceKey, Leaf, certificate_pem};
 use holdfast_core::domain::{DeviceId, Fingerprint};
 use holdfast_core::tls::Identity;
 use serde::Serialize;
@@ -42,10 +43,10 @@ enum EnrolCommand {
     },
 }
 
-/// The arguments for enrolling a device. --addr must be the enrolment port.
+/// The arguments for enrolling a device.
 #[derive(Debug, clap::Args)]
 struct DeviceArgs {
-    /// File with the enrolment token that an administrator issued
+    /// Set-up file with the enrolment token, from `holdfast enrol token create`
     #[arg(long, value_name = "FILE")]
     token_file: PathBuf,
     /// Id of this device
@@ -68,8 +69,7 @@ pub async fn run(context: &Context, args: EnrolArgs) -> CommandResult {
 }
 
 async fn enrol(context: &Context, args: &DeviceArgs) -> CommandResult {
-    let text = read_private(&args.token_file)?;
-    let token: EnrolmentToken = text.trim().parse()?;
+    let token = SetupFile::read_private(&args.token_file)?.token;
     let client = Client::open(context.connection.anonymous_options()?)?;
     let target = CertificateTarget::prepare(&args.out, args.device)?;
     let got =

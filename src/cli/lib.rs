@@ -38,6 +38,7 @@ pub mod receipt;
 pub mod report;
 mod secret_file;
 pub mod settings;
+pub mod sync;
 pub mod token;
 mod token_file;
 pub mod user;

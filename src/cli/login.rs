@@ -1,5 +1,6 @@
-//! `holdfast login` and `holdfast logout`: fetch a user's access token from the OIDC provider into
-//! a private file, and remove it.
+//! `holdfast login` and `holdfast logout`: obtain an access token through the portal into a private
+//! file, and remove it. The portal performs the login, so it works with every OIDC provider and
+//! with Active Directory.
 //!
 //! The browser is redirected to a loopback port that is open for a limited time. No secret is read
 //! from or written to an argument list, a log or a terminal.
@@ -10,20 +11,19 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use holdfast_auth::fetch::Fetcher;
-use holdfast_auth::oidc::{Login, LoginClient, LoginError, LoginSecret, Metadata, ProviderError};
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Show, TextOutput, time};
-use holdfast_client::with_causes;
-use holdfast_core::domain::{FieldError, Issuer};
+use holdfast_core::crypto::system_rng;
+use rand::Rng as _;
 use serde::Serialize;
+use sha2::{Digest as _, Sha256};
 use tokio::sync::mpsc;
+use zeroize::Zeroizing;
 
 use self::callback::{AuthorizationResponse, Callback};
 use crate::Context;
 use crate::token_file;
 
-/// Timeout for a request to the OIDC provider.
-const PROVIDER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the loopback redirect endpoint is still served after a login. A browser that has
 /// prefetched the page requests it again when the user opens it.
 const CALLBACK_LINGER_WINDOW: Duration = Duration::from_secs(3);
@@ -31,25 +31,12 @@ const CALLBACK_LINGER_WINDOW: Duration = Duration::from_secs(3);
 /// Arguments of `holdfast login`.
 #[derive(Debug, clap::Args)]
 pub struct LoginArgs {
-    /// Issuer URL of the OIDC provider, as configured on the servers
-    #[arg(long, env = "HOLDFAST_LOGIN_ISSUER", value_name = "URL")]
-    issuer: String,
-    /// OAuth client id of this program (a public client, without a secret)
-    #[arg(long, env = "HOLDFAST_LOGIN_CLIENT_ID", value_name = "ID")]
-    client_id: String,
-    /// CA (PEM) of the provider's certificate; no other CA is trusted
-    #[arg(long, env = "HOLDFAST_LOGIN_CA", value_name = "FILE")]
-    provider_ca: PathBuf,
-    /// OAuth scopes to request
-    #[arg(long, env = "HOLDFAST_LOGIN_SCOPE", value_name = "WORDS", default_value = "openid")]
-    scope: String,
-    /// Resource indicator for the token, if the provider needs one (RFC 8707)
-    #[arg(long, env = "HOLDFAST_LOGIN_RESOURCE", value_name = "URI")]
-    resource: Option<String>,
+    /// URL of the portal, such as https://keys.example.org
+    #[arg(long, env = "HOLDFAST_LOGIN_PORTAL", value_name = "URL")]
+    portal: String,
     /// Local port for the browser redirect (default: any free port)
     ///
-    /// Set it if the provider needs a fixed port (AD FS), or if the browser runs on another machine
-    /// (ssh -L PORT:127.0.0.1:PORT).
+    /// Set it if the browser runs on another machine (ssh -L PORT:127.0.0.1:PORT).
     #[arg(
         long,
         env = "HOLDFAST_LOGIN_PORT",
@@ -67,17 +54,15 @@ pub struct LoginArgs {
 /// Output of `holdfast login`.
 #[derive(Debug, Serialize)]
 struct LoggedIn {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    subject: Option<String>,
+    actor: String,
     expires_ms: u64,
     file: PathBuf,
 }
 
 impl Show for LoggedIn {
     fn text_output(&self) -> TextOutput {
-        let subject = self.subject.clone();
         TextOutput::new().key_values([
-            ("subject", subject.unwrap_or_else(|| "the token has no sub".to_owned())),
+            ("logged in as", self.actor.clone()),
             ("expires", time(self.expires_ms)),
             ("access token", self.file.display().to_string()),
         ])
@@ -104,38 +89,37 @@ impl Show for LoggedOut {
 
 pub async fn run(context: &Context, args: LoginArgs) -> CommandResult {
     let file = token_file::path(&context.connection)?;
-    let issuer: Issuer = args
-        .issuer
-        .parse()
-        .map_err(|error: FieldError| CliError::usage(format!("--issuer: {}", error.what)))?;
-    let fetcher = Fetcher::new(&args.provider_ca, PROVIDER_TIMEOUT)
-        .map_err(|error| CliError::usage(format!("--provider-ca: {}", with_causes(&error))))?;
-    let metadata = Metadata::discover(&fetcher, &issuer).await.map_err(provider_failed)?;
-    let port = args.port;
+    let LoginArgs { portal, port, wait } = args;
+    if !Fetcher::accepts_url(&portal) {
+        return Err(CliError::usage("--portal: must be a URL such as https://keys.example.org"));
+    }
     let listening = |error| CliError::failed(format!("listening on 127.0.0.1:{port}: {error}"));
     let callback = Callback::listen(port).await.map_err(listening)?;
-    let LoginArgs { client_id, scope, resource, wait, .. } = args;
-    let client = LoginClient { issuer, client_id, scope, resource };
-    let secret = LoginSecret::generate();
-    let login = Login::new(&secret, &metadata, client, callback.url().to_owned());
-    let login = login.map_err(login_failed)?;
+    // The verifier is the half of the access token that never enters the browser.
+    let verifier = Zeroizing::new(system_rng().random::<[u8; 16]>());
+    let challenge = hex::encode(Sha256::digest(verifier.as_slice()));
+    let state = hex::encode(system_rng().random::<[u8; 16]>());
     context.printer.progress("open this address in a browser on this machine, and log in there:");
-    context.printer.progress(login.url());
+    context.printer.progress(format!(
+        "{}/login/command?port={}&state={state}&challenge={challenge}",
+        portal.trim_end_matches('/'),
+        callback.port
+    ));
     let (sender, answers) = mpsc::channel(1);
     let finishing = async {
-        let code = answer(answers, wait).await?.map_err(login_failed)?;
-        let token = login.redeem(&fetcher, &code, None).await.map_err(login_failed)?;
-        token_file::write(&file, &token.token)?;
-        context.printer.print(&LoggedIn {
-            subject: token.subject,
-            expires_ms: token.expires_s.unwrap_or_default().saturating_mul(1000),
-            file,
-        })?;
+        let AuthorizationResponse::Granted { code, actor, expires_ms } =
+            answer(answers, wait).await?
+        else {
+            return Err(CliError::new(Exit::Denied, "the login was cancelled in the browser"));
+        };
+        let token = Zeroizing::new(format!("{code}{}", hex::encode(verifier.as_slice())));
+        token_file::write(&file, &token)?;
+        context.printer.print(&LoggedIn { actor, expires_ms, file })?;
         tokio::time::sleep(CALLBACK_LINGER_WINDOW).await;
         Ok(Exit::Ok)
     };
     tokio::select! {
-        Err(error) = callback.serve(&login, sender) => Err(listening(error)),
+        Err(error) = callback.serve(&state, sender) => Err(listening(error)),
         done = finishing => done,
     }
 }
@@ -167,17 +151,4 @@ fn remove(file: &Path) -> Result<bool, CliError> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
         Err(error) => Err(CliError::failed(format!("{}: {error}", file.display()))),
     }
-}
-
-fn provider_failed(error: ProviderError) -> CliError {
-    CliError::new(Exit::Unavailable, error.to_string())
-}
-
-fn login_failed(error: LoginError) -> CliError {
-    let exit = match error {
-        LoginError::Refused(_) => Exit::Denied,
-        LoginError::Fetch(_) => Exit::Unavailable,
-        LoginError::Endpoint(_) | LoginError::Foreign(_) | LoginError::Answer(_) => Exit::Failed,
-    };
-    CliError::new(exit, error.to_string())
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use holdfast_client::Client;
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Show, TextOutput, time};
-use holdfast_client::views::{ChangedView, DeviceView};
+use holdfast_client::views::{ChangedView, DeviceView, dry_run};
 use holdfast_core::domain::{CompliancePolicy, limits};
 use holdfast_core::fs::text;
 use holdfast_core::report::Report;
@@ -16,10 +16,6 @@ use serde::Serialize;
 use crate::Context;
 use crate::named::{self, NamedDevice};
 
-/// Name of the column of the enterprise compliance report that counts all devices.
-const ALL_DEVICES_COLUMN: &str = "Managed Computers";
-/// MBAM's non-compliance code for policy rules that contradict each other.
-const CONTRADICTION: u32 = 11;
 /// The note shown with a policy that the server has filtered for a caller who is limited to groups.
 const FILTERED: &str = "Rules of groups outside your grants are not shown.";
 
@@ -69,7 +65,9 @@ pub async fn run(context: &Context, command: PolicyCommand) -> CommandResult {
             context.printer.print(&PolicyView::from(current_policy(&client).await?))?
         }
         PolicyCommand::Set { file, dry_run: true } => {
-            context.printer.print(&dry_run(&client, read(&file)?).await?)?;
+            context
+                .printer
+                .print(&dry_run(read(&file)?, |request| summary(&client, request)).await?)?;
         }
         PolicyCommand::Set { file, dry_run: false } => {
             let text = read(&file)?;
@@ -118,42 +116,6 @@ async fn current_policy(client: &Client) -> Result<v1::CompliancePolicy, CliErro
         policy: CompliancePolicy::built_in().to_string(),
         ..Default::default()
     }))
-}
-
-/// Evaluates a policy against all devices, and collects warnings about possible mistakes.
-async fn dry_run(client: &Client, text: String) -> Result<DryRunView, CliError> {
-    let policy = CompliancePolicy::parse(&text)?;
-    let under_it = v1::RunReportRequest { policy: Some(text), ..Default::default() };
-    let now = summary(client, v1::RunReportRequest::default()).await?;
-    let then = summary(client, under_it.clone()).await?;
-    let count = async |request| {
-        Ok::<_, CliError>(summary(client, request).await?.get(ALL_DEVICES_COLUMN).copied())
-    };
-    let mut warnings = Vec::new();
-    if let (Some(0), Some(1..)) = (then.get("Compliant"), then.get(ALL_DEVICES_COLUMN)) {
-        warnings.push("NO DEVICE MEETS THIS POLICY".to_owned());
-    }
-    let contradictory = v1::RunReportRequest { reason: Some(CONTRADICTION), ..under_it };
-    if let Some(devices @ 1..) = count(contradictory).await? {
-        warnings.push(format!(
-            "devices that can never meet it: {devices}. One section requires of them what another forbids (code {CONTRADICTION})"
-        ));
-    }
-    for group in policy.groups() {
-        if policy.for_groups(&[group.clone()].into()).conflict {
-            warnings.push(format!(
-                "[groups.{group}] contradicts [all]: no device of that group can meet both"
-            ));
-        }
-        let of_it = v1::RunReportRequest { group: group.to_string(), ..Default::default() };
-        if count(of_it).await? == Some(0) {
-            warnings.push(format!("no device is in the group {group}"));
-        }
-    }
-    if policy.sections().all(|(_, rules)| rules.entries().is_empty()) {
-        warnings.push("it has no rules: no drive would have to be encrypted".to_owned());
-    }
-    Ok(DryRunView { now, then, warnings })
 }
 
 /// Returns the number of devices per compliance status, among those that `request` selects.
@@ -236,28 +198,6 @@ impl Show for PolicyView {
         };
         let head = if self.filtered { format!("{head}\n# {FILTERED}") } else { head };
         TextOutput::new().line(head).line(self.policy.trim_end().replace("\r\n", "\n"))
-    }
-}
-
-/// The number of devices per compliance status, under the current and the proposed policy.
-#[derive(Serialize)]
-struct DryRunView {
-    now: BTreeMap<String, u64>,
-    then: BTreeMap<String, u64>,
-    warnings: Vec<String>,
-}
-
-impl Show for DryRunView {
-    fn text_output(&self) -> TextOutput {
-        let of = |counts: &BTreeMap<String, u64>, column: &str| {
-            counts.get(column).copied().unwrap_or_default().to_string()
-        };
-        let rows = self
-            .now
-            .keys()
-            .map(|column| [column.clone(), of(&self.now, column), of(&self.then, column)]);
-        let sheet = TextOutput::new().table(["devices", "now", "with this policy"], rows);
-        self.warnings.iter().fold(sheet, |sheet, warning| sheet.line(format!("warning: {warning}")))
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Show, TextOutput, dash, time};
 use holdfast_client::views::ChangedView;
-use holdfast_client::{Client, NewToken};
+use holdfast_client::{Client, IssuedToken, NewToken};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::{EnrolmentToken, certificate_pem, system_rng};
 use holdfast_core::domain::{DenialSubject, Fingerprint, GroupName, TokenBinding, TokenId};
@@ -16,17 +16,18 @@ use serde::Serialize;
 
 use crate::Context;
 use crate::named::{self, NamedDevice};
-use crate::pki::write_private;
+use crate::out_file::OutFile;
 use crate::values::guid;
 
 /// Subcommands of `holdfast enrol token`.
 #[derive(Debug, clap::Subcommand)]
 pub enum TokenCommand {
-    /// Create an enrolment token
+    /// Create a set-up file with a new enrolment token
     ///
-    /// The token is generated locally and shown once. The cluster stores only its hash.
+    /// The file also carries the servers' addresses and the node CA, so `holdfast-agent enrol FILE`
+    /// needs nothing else. The token is generated locally. The cluster stores only its hash.
     ///
-    /// Example: `holdfast enrol token create --group finance --count 50 --ttl 7d`
+    /// Example: `holdfast enrol token create --group finance --count 50 --ttl 7d --out finance.toml`
     Create(CreateArgs),
     /// List enrolment tokens, without their secrets
     List,
@@ -58,7 +59,7 @@ pub struct CreateArgs {
     /// Lifetime of the token, such as 30m, 24h or 7d (1m to 90d)
     #[arg(long, default_value = "24h", value_parser = ttl)]
     ttl: Duration,
-    /// Write the token to this owner-only file instead of printing it
+    /// Write the set-up file to this new, owner-only file instead of printing it
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
 }
@@ -94,22 +95,16 @@ pub(crate) async fn run(context: &Context, command: TokenCommand) -> CommandResu
         TokenCommand::Create(args) => {
             let token = EnrolmentToken::generate(&mut system_rng());
             let new = NewToken { binding: args.binding(&client).await?, ttl: args.ttl, token };
-            // Write the file before the call, so that an issued token cannot be lost.
-            if let Some(path) = &args.out {
-                let text = format!("{}\n", new.token.expose_text().as_str());
-                write_private(path, zeroize::Zeroizing::new(text).as_bytes())?;
-            }
-            let issued = client.issue_token(&new).await.map_err(CliError::from);
-            let expires_at_ms = issued.map_err(|mut error| {
-                if let Some(Err(kept)) = args.out.as_ref().map(std::fs::remove_file) {
-                    error.add_advice(format!("the file of the token can't be removed: {kept}"));
-                }
-                error
-            })?;
+            let (token_id, binding) = (new.token.id(), new.binding.to_string());
+            let file = args.out.as_deref().map(OutFile::create).transpose()?;
+            let IssuedToken { setup, expires_at_ms } = client.issue_token(new).await?;
+            let text = setup.expose_text();
+            file.map(|file| file.write(text.as_bytes())).transpose()?;
             context.printer.print(&NewTokenView {
-                token_id: new.token.id(),
-                binding: new.binding.to_string(),
-                token: args.out.is_none().then(|| new.token.expose_text().to_string()),
+                token_id,
+                binding,
+                servers: setup.servers.iter().map(ToString::to_string).collect(),
+                setup_file: args.out.is_none().then(|| text.to_string()),
                 file: args.out,
                 expires_at_ms,
             })?;
@@ -129,13 +124,14 @@ pub(crate) async fn run(context: &Context, command: TokenCommand) -> CommandResu
     Ok(Exit::Ok)
 }
 
-/// Output of `holdfast enrol token create`: the new enrolment token, or the file that holds it.
+/// Output of `holdfast enrol token create`: the set-up file, or its path.
 #[derive(Serialize)]
 struct NewTokenView {
     token_id: TokenId,
     binding: String,
+    servers: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    token: Option<String>,
+    setup_file: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     file: Option<PathBuf>,
     expires_at_ms: u64,
@@ -143,16 +139,21 @@ struct NewTokenView {
 
 impl Show for NewTokenView {
     fn text_output(&self) -> TextOutput {
-        let sheet = TextOutput::new().key_values([
-            ("token id", self.token_id.to_string()),
-            ("for", self.binding.clone()),
-            ("valid until", time(self.expires_at_ms)),
-        ]);
-        match (&self.token, &self.file) {
-            (Some(token), _) => sheet.line(token),
-            (None, Some(file)) => sheet.line(format!("The token is in {}.", file.display())),
-            (None, None) => sheet,
-        }
+        let until = time(self.expires_at_ms);
+        let Some(file) = &self.file else {
+            // The output is a valid set-up file, so that it can be redirected or pasted.
+            let about = format!("# Token {} for {}, until {until}", self.token_id, self.binding);
+            let lines = self.setup_file.iter().flat_map(|text| text.lines());
+            return lines.fold(TextOutput::new().line(about), TextOutput::line);
+        };
+        TextOutput::new()
+            .key_values([
+                ("token id", self.token_id.to_string()),
+                ("for", self.binding.clone()),
+                ("valid until", until),
+                ("servers", self.servers.join(", ")),
+            ])
+            .line(format!("On each device, run as root: holdfast-agent enrol {}", file.display()))
     }
 }
 

@@ -76,6 +76,7 @@ impl Client {
             since_ms: filter.since_ms,
             until_ms: filter.until_ms,
             stale: filter.stale,
+            ..Default::default()
         };
         let client = self.clone();
         AuditListing {

@@ -95,7 +95,10 @@ impl Pool {
         for (index, ServerError { what, .. }) in reported {
             let address = self.endpoints.get(*index).map(|endpoint| endpoint.address().to_string());
             match summary.iter_mut().find(|(before, _)| before == what) {
-                Some((_, addresses)) => addresses.extend(address),
+                Some((_, addresses)) => {
+                    let new = address.filter(|address| !addresses.contains(address));
+                    addresses.extend(new);
+                }
                 None => summary.push((what, address.into_iter().collect())),
             }
         }

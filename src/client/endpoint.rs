@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::domain::FieldError;
+use holdfast_core::proxy::ProxySettings;
 use hyper_util::rt::TokioIo;
 use rustls::CertificateError;
 use rustls_pki_types::ServerName;
@@ -17,6 +19,7 @@ use tonic::transport::{Channel, Uri};
 use super::address::Address;
 use super::evidence::format_time;
 use super::non_vectored::NonVectoredStream;
+use super::tunnel::ProxyRoute;
 
 /// Timeout for the TCP connect and the TLS handshake together.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -31,6 +34,8 @@ pub(super) struct Endpoint {
     uri: Uri,
     name: ServerName<'static>,
     tls: Arc<rustls::ClientConfig>,
+    /// The route through a proxy; `None` for a direct connection.
+    route: Option<ProxyRoute>,
 }
 
 /// A failure to establish the TCP, TLS or HTTP/2 connection to a server.
@@ -38,6 +43,8 @@ pub(super) struct Endpoint {
 pub(super) enum ConnectError {
     #[error("connecting failed: {0}")]
     Tcp(#[source] std::io::Error),
+    #[error("{0}")]
+    Proxy(String),
     #[error("{0}")]
     Untrusted(String),
     #[error("the TLS handshake failed: {0}")]
@@ -66,13 +73,19 @@ impl Endpoint {
     pub(super) fn new(
         address: Address,
         tls: Arc<rustls::ClientConfig>,
-    ) -> Result<Self, holdfast_core::domain::FieldError> {
-        let bad = |what: String| holdfast_core::domain::FieldError::new("addr", what);
+    ) -> Result<Self, FieldError> {
+        let bad = |what: String| FieldError::new("addr", what);
         let name = ServerName::try_from(address.host().to_owned())
             .map_err(|_| bad(format!("{address} has no valid host name")))?;
         let uri = Uri::try_from(format!("http://{address}"))
             .map_err(|_| bad(format!("{address} is not an address")))?;
-        Ok(Self { address, uri, name, tls })
+        Ok(Self { address, uri, name, tls, route: None })
+    }
+
+    /// Makes the endpoint connect through `proxy`, unless its settings exempt this server.
+    pub(super) fn through(self, proxy: Option<&ProxySettings>) -> Result<Self, FieldError> {
+        let route = proxy.map(|proxy| ProxyRoute::new(proxy, &self.address)).transpose()?;
+        Ok(Self { route: route.flatten(), ..self })
     }
 
     pub(super) const fn address(&self) -> &Address {
@@ -84,11 +97,11 @@ impl Endpoint {
     pub(super) fn channel(&self) -> Channel {
         let connector = TlsConnector::from(Arc::clone(&self.tls));
         let (name, target) = (self.name.clone(), self.address.clone());
+        let route = self.route.clone();
         let connect = tower::service_fn(move |_: Uri| {
             let (connector, name, target) = (connector.clone(), name.clone(), target.clone());
-            async move {
-                connect(connector, name, target).await.map(NonVectoredStream).map(TokioIo::new)
-            }
+            let connecting = connect(connector, name, target, route.clone());
+            async move { connecting.await.map(NonVectoredStream).map(TokioIo::new) }
         });
         tonic::transport::Endpoint::from(self.uri.clone())
             .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
@@ -103,10 +116,16 @@ async fn connect(
     connector: TlsConnector,
     name: ServerName<'static>,
     target: Address,
+    route: Option<ProxyRoute>,
 ) -> Result<tokio_rustls::client::TlsStream<TcpStream>, ConnectError> {
     let dial = async {
-        let tcp = TcpStream::connect((target.host(), target.port())).await;
-        let tcp = tcp.map_err(ConnectError::Tcp)?;
+        let tcp = match &route {
+            Some(route) => route.connect().await.map_err(ConnectError::Proxy)?,
+            None => {
+                let tcp = TcpStream::connect((target.host(), target.port())).await;
+                tcp.map_err(ConnectError::Tcp)?
+            }
+        };
         tcp.set_nodelay(true).map_err(ConnectError::Tcp)?;
         let tls = connector.connect(name, tcp).await.map_err(handshake_error)?;
         if tls.get_ref().1.alpn_protocol() == Some(b"h2") {
@@ -117,7 +136,12 @@ async fn connect(
     };
     match tokio::time::timeout(CONNECT_TIMEOUT, dial).await {
         Ok(result) => result,
-        Err(_) => Err(ConnectError::Timeout(CONNECT_TIMEOUT)),
+        Err(_) => Err(route.as_ref().map_or(ConnectError::Timeout(CONNECT_TIMEOUT), |route| {
+            let proxy = route.proxy();
+            ConnectError::Proxy(format!(
+                "no connection through the proxy {proxy} within {CONNECT_TIMEOUT:?}"
+            ))
+        })),
     }
 }
 

@@ -14,6 +14,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::error::ClientError;
 use super::pages::{self, PAGE_SIZE};
+use super::setup_file::SetupFile;
 use super::{Client, new_request_id};
 
 /// Maximum lifetime of a device certificate that the client accepts, in milliseconds: four times
@@ -44,8 +45,17 @@ pub struct NewToken {
     pub ttl: Duration,
 }
 
+/// An enrolment token that the cluster has issued.
+#[derive(Debug)]
+pub struct IssuedToken {
+    /// The set-up file that carries the token.
+    pub setup: SetupFile,
+    /// Expiry time of the token, in milliseconds since the Unix epoch.
+    pub expires_at_ms: u64,
+}
+
 impl Client {
-    /// Enrols a device at the enrolment port. The call is idempotent: the same token and key yield
+    /// Enrols a device that has no certificate. The call is idempotent: the same token and key yield
     /// the same certificate. `shared_id` is the id for which this machine was refused with
     /// [`DEVICE_ID_SHARED`], if any.
     ///
@@ -92,7 +102,7 @@ impl Client {
         self.next_certificate(device, String::new(), old, key).await
     }
 
-    /// Renews an expired certificate of `device` at the enrolment port. `expired` is the
+    /// Renews an expired certificate of `device`, without presenting it in TLS. `expired` is the
     /// certificate in DER with its private key. The request id is that of an ordinary renewal with
     /// the same `key`, so this call also recovers the lost response to such a renewal.
     ///
@@ -186,12 +196,12 @@ impl Client {
         Ok(answer.cas)
     }
 
-    /// Issues an enrolment token without sending its secret. Returns the expiry time, in
-    /// milliseconds since the Unix epoch.
+    /// Issues an enrolment token without sending its secret. The set-up file gets this client's
+    /// pinned node CA.
     ///
     /// # Errors
     /// Fails if the caller is not an administrator, a value is out of range, or no server responds.
-    pub async fn issue_token(&self, new: &NewToken) -> Result<u64, ClientError> {
+    pub async fn issue_token(&self, new: NewToken) -> Result<IssuedToken, ClientError> {
         use v1::issue_token_request::Binding;
         let binding = match &new.binding {
             TokenBinding::Device(device) => Binding::DeviceId(device.to_string()),
@@ -211,7 +221,9 @@ impl Client {
                 CertificateServiceClient::new(channel).issue_token(request).await
             })
             .await?;
-        Ok(answer.expires_at_ms)
+        let setup = SetupFile::new(new.token, &self.inner.anchors, &answer)
+            .map_err(|error| ClientError::BadResponse(error.to_string()))?;
+        Ok(IssuedToken { setup, expires_at_ms: answer.expires_at_ms })
     }
 
     /// Revokes an enrolment token. Returns false if it was already revoked.

@@ -7,12 +7,13 @@ use holdfast_core::domain::{
     DeviceId, KeyVersion, ProtectorId, RecoveryKey, Text, Timestamp, VolumeId, VolumeKind, limits,
 };
 use holdfast_proto::v1;
+use holdfast_proto::v1::cluster_service_client::ClusterServiceClient;
 use holdfast_proto::v1::escrow_service_client::EscrowServiceClient;
 use prost::Message as _;
 use zeroize::Zeroizing;
 
 use super::escrow::{UNKNOWN_EPOCH, encryption_error, sealed_message};
-use super::{Client, ClientError, EscrowKey, wire};
+use super::{Client, ClientError, EscrowKey, new_request_id, wire};
 pub use v1::ImportOutcome;
 
 /// A plaintext recovery key from another system, with its metadata, to be imported into the
@@ -32,6 +33,17 @@ pub struct NewImport {
     pub created: Timestamp,
     /// Whether the key was disclosed in the source system and has not been replaced since.
     pub disclosed: bool,
+    /// The volume's id in the source system; `None` if it has none.
+    pub source_volume: Option<VolumeId>,
+}
+
+/// The ids of keys that were neither imported nor deleted.
+#[derive(Debug, Default)]
+pub struct MissingImports {
+    /// The ids under which no key is stored.
+    pub unknown: Vec<ProtectorId>,
+    /// The ids under which a device has escrowed a key, which may differ from the source's.
+    pub escrowed: Vec<ProtectorId>,
 }
 
 impl NewImport {
@@ -59,6 +71,7 @@ impl NewImport {
             host_name: self.host_name.to_string(),
             created_ms: self.created.as_millis(),
             disclosed: self.disclosed,
+            source_volume_id: self.source_volume.map(|id| id.to_string()).unwrap_or_default(),
         })
     }
 }
@@ -82,6 +95,56 @@ impl Client {
             }
             other => other,
         }
+    }
+
+    /// Returns those of `ids` that were neither imported nor deleted.
+    ///
+    /// # Errors
+    /// Fails if the caller may not import, or no server responds.
+    pub async fn missing_imports(
+        &self,
+        ids: &[ProtectorId],
+    ) -> Result<MissingImports, ClientError> {
+        let parse = |ids: &[String]| {
+            let ids = ids.iter().map(|id| id.parse()).collect::<Result<Vec<ProtectorId>, _>>();
+            ids.map_err(|error| ClientError::BadResponse(error.to_string()))
+        };
+        let mut missing = MissingImports::default();
+        for ids in ids.chunks(limits::MAX_IMPORTED_KEYS) {
+            let protector_ids = ids.iter().map(ToString::to_string).collect();
+            let message = v1::ListMissingImportsRequest { protector_ids };
+            let answer = self.read(&message, |channel, request| async move {
+                EscrowServiceClient::new(channel).list_missing_imports(request).await
+            });
+            let answer = answer.await?;
+            missing.unknown.extend(parse(&answer.unknown_ids)?);
+            missing.escrowed.extend(parse(&answer.escrowed_ids)?);
+        }
+        Ok(missing)
+    }
+
+    /// Reports the result of a pass of `holdfast sync`.
+    ///
+    /// # Errors
+    /// Fails if the caller may not import, or no server responds.
+    pub async fn report_sync(&self, report: v1::SyncReport) -> Result<(), ClientError> {
+        let message = v1::ReportSyncRequest { request_id: new_request_id(), report: Some(report) };
+        let answer = self.call(&message, |channel, request| async move {
+            ClusterServiceClient::new(channel).report_sync(request).await
+        });
+        answer.await.map(drop)
+    }
+
+    /// Removes the statuses of a sync source.
+    ///
+    /// # Errors
+    /// Fails if the caller is not an administrator, the source is unknown, or no server responds.
+    pub async fn forget_sync(&self, source: String) -> Result<(), ClientError> {
+        let message = v1::ForgetSyncRequest { request_id: new_request_id(), source };
+        let answer = self.call(&message, |channel, request| async move {
+            ClusterServiceClient::new(channel).forget_sync(request).await
+        });
+        answer.await.map(drop)
     }
 
     async fn try_import(

@@ -41,6 +41,8 @@ mod receipt;
 mod recovery;
 mod report;
 mod retention;
+pub mod setup_file;
+mod tunnel;
 mod users;
 pub mod views;
 pub mod wire;
@@ -58,10 +60,10 @@ pub use audit::{AuditFilter, AuditListing};
 pub use backup::IncomingBackup;
 pub use chain::{ChainVerifier, encode_record};
 pub use disclosure::ApprovalRequest;
-pub use enrolment::{DEVICE_ID_SHARED, NewCertificate, NewToken};
+pub use enrolment::{DEVICE_ID_SHARED, IssuedToken, NewCertificate, NewToken};
 pub use error::{ClientError, ErrorKind, Refusal};
 pub use escrow::{EscrowEpoch, EscrowKey, NewEscrow, SealedEscrow};
-pub use import::{ImportOutcome, NewImport};
+pub use import::{ImportOutcome, MissingImports, NewImport};
 pub use options::{ClientOptions, IdentityFiles};
 pub use raw::{EncodedEscrow, Method};
 pub use receipt::Receipt;
@@ -72,6 +74,7 @@ pub use holdfast_core::causes::with_causes;
 use holdfast_core::clock::{SharedClock, SystemClock};
 use holdfast_core::crypto::Authority;
 use holdfast_core::domain::RequestId;
+pub use holdfast_core::proxy::ProxySettings;
 use holdfast_core::tls::{Identity, TlsError, client_config};
 
 use call::{CallTimeouts, Pool};
@@ -142,7 +145,9 @@ impl Client {
         })?;
         let config = tls_config(&options, &anchors)?;
         let endpoints = options.endpoints.into_iter();
-        let endpoints = endpoints.map(|address| Endpoint::new(address, Arc::clone(&config)));
+        let endpoints = endpoints.map(|address| {
+            Endpoint::new(address, Arc::clone(&config))?.through(options.proxy.as_ref())
+        });
         let bearer = options.access_token.as_deref().map(bearer::read).transpose()?;
         let pool = Pool::new(endpoints.collect::<Result<_, _>>()?, bearer);
         let timeouts = CallTimeouts { deadline: options.deadline, attempt: options.attempt };

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use holdfast_core::domain::FieldError;
+use holdfast_core::proxy::ProxySettings;
 
 use super::address::Address;
 use super::escrow::EscrowEpoch;
@@ -38,6 +39,8 @@ pub struct ClientOptions {
     /// The cluster and epoch of the newest escrow key seen before; `None` if none was. Escrow keys
     /// of another cluster or an older epoch are rejected. Epoch 0 is older than all others.
     pub escrow_epoch: Option<EscrowEpoch>,
+    /// The HTTP proxy through which the servers are reached; `None` for direct connections.
+    pub proxy: Option<ProxySettings>,
 }
 
 impl ClientOptions {
@@ -55,6 +58,7 @@ impl ClientOptions {
             deadline: Duration::from_secs(15),
             attempt: Duration::from_secs(5),
             escrow_epoch: None,
+            proxy: None,
         })
     }
 

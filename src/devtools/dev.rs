@@ -2,6 +2,7 @@
 //! until it is stopped.
 
 mod environment;
+mod fleet;
 mod portal;
 mod provider;
 
@@ -45,6 +46,9 @@ pub struct DevArgs {
     /// Directory for all cluster files; the data is kept across restarts
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
+    /// Number of example devices that the first start creates; 0 for none
+    #[arg(long, value_name = "N", default_value_t = 300)]
+    devices: u16,
     /// Log filter of the servers, such as info,holdfast_replication::raft=debug
     #[arg(long, default_value = "info")]
     server_log: String,
@@ -78,10 +82,7 @@ pub async fn run(context: &Context, args: DevArgs) -> CommandResult {
     options.extra.extend(portal.tables());
     let mut cluster = LocalCluster::prepare(options)?;
     portal.ensure_certificate()?;
-    let public = PublicEndpoints {
-        enrolment: cluster.open_ports("enrolment_listen")?.join(","),
-        portal: portal.url(),
-    };
+    let public = PublicEndpoints { portal: portal.url() };
     let mut pages = JoinSet::new();
     let portals = cluster.open_ports("portal_listen")?;
     portal.serve(&cluster, portals, &mut pages).await?;
@@ -92,8 +93,9 @@ pub async fn run(context: &Context, args: DevArgs) -> CommandResult {
         if again { ", with the data of an earlier start" } else { "" }
     ));
     let example = Example::new(again);
+    let devices = if again { 0 } else { args.devices };
     let outcome = tokio::select! {
-        served = serve(&mut cluster, printer, &public, &example) => served,
+        served = serve(&mut cluster, printer, &public, &example, devices) => served,
         () = stop.wait() => Ok(()),
     };
     printer.progress("stopping the servers");
@@ -113,6 +115,7 @@ async fn serve(
     printer: Printer,
     public: &PublicEndpoints,
     example: &Example,
+    new_devices: u16,
 ) -> Result<(), CliError> {
     cluster.start().await?;
     let identities = Identities::create(cluster).await?;
@@ -123,7 +126,16 @@ async fn serve(
         write_json(&cluster.dir().join("dev.json"), &view)?;
         Ok::<_, LocalError>(view)
     };
-    printer.print(&describe(cluster)?)?;
+    // People can start while the fleet is created. Programs wait for the files.
+    printer.print(&DevView::new(cluster, &identities, public, example))?;
+    if new_devices > 0 {
+        printer.progress(format!(
+            "adding {new_devices} example devices; the portal can be used meanwhile"
+        ));
+        fleet::create(cluster, &cluster.client(&identities.help_desk)?, new_devices).await?;
+        printer.progress("the example devices are complete");
+    }
+    describe(cluster)?;
     let mut ended: BTreeMap<u64, Instant> = BTreeMap::new();
     loop {
         match cluster.check_running() {
@@ -169,8 +181,6 @@ fn log_table(level: &str) -> toml::Value {
 
 /// The endpoints for users and devices that have no certificate.
 struct PublicEndpoints {
-    /// Enrolment addresses, separated by commas.
-    enrolment: String,
     /// URL of the portal.
     portal: String,
 }
@@ -280,8 +290,6 @@ struct DevView {
     /// The executable that runs the servers.
     program: PathBuf,
     endpoints: String,
-    /// Enrolment addresses, separated by commas.
-    enrolment: String,
     /// URL of the portal.
     portal: String,
     node_ca: PathBuf,
@@ -329,7 +337,6 @@ impl DevView {
             cluster_id: pki.cluster().to_string(),
             program: cluster.program().to_owned(),
             endpoints: cluster.endpoints(),
-            enrolment: public.enrolment.clone(),
             portal: public.portal.clone(),
             node_ca: pki.ca_path(CaKind::Node),
             agent_ca: pki.ca_path(CaKind::Agent),
@@ -378,7 +385,7 @@ impl Show for DevView {
             .table(["node", "pid", "clients", "peers", "metrics", "log"], rows)
             .line("")
             .line(format!("In a browser: {}", self.portal))
-            .line("Expect a warning about the generated test certificate. Log in as hugo of the help desk, and search for 4812E034; or as
+            .line("Expect a warning about the generated test certificate. Log in as root to see the fleet; as hugo of the help desk, and search for 4812E034; or as
 alice, whose computer is locked, at /me.")
             .line("")
             .line("In another terminal:")

@@ -1,4 +1,6 @@
-//! `holdfast config`: checks or shows a server's configuration.
+//! `holdfast config`: checks or shows a server's configuration, and tests its login.
+
+mod test_login;
 
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Format, Printer, Show, TextOutput};
@@ -22,6 +24,14 @@ pub(crate) enum ConfigCommand {
     /// Flags override the environment, which overrides the file, which overrides the defaults.
     /// Secrets appear only as file paths.
     Show(Box<ConfigSources>),
+    /// Perform a login with a server configuration, and print the claims and roles
+    ///
+    /// With an OIDC provider, the command prints an address to open in any browser, and asks for
+    /// the address at which the login ends. With Active Directory, it checks every controller and
+    /// asks for the password of --account. No server has to run, and no session is created.
+    ///
+    /// Example: `holdfast config test-login --config /etc/holdfast/server.toml`
+    TestLogin(Box<test_login::TestLoginArgs>),
 }
 
 /// Output of `holdfast config check` for a valid configuration. An invalid one returns an error
@@ -83,6 +93,7 @@ pub(crate) fn run(command: ConfigCommand, printer: Printer) -> CommandResult {
             let view = ValidView { valid, node_id, known_at, peer_address, recovery_url };
             printer.print(&view)?;
         }
+        ConfigCommand::TestLogin(args) => return test_login::run(*args, printer),
         ConfigCommand::Show(sources) => {
             let config = load(*sources)?;
             let text = match printer.format() {

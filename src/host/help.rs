@@ -21,6 +21,7 @@ pub(crate) const GROUPS: [(&str, &[&str]); 6] = [
             "exemption",
             "user",
             "import",
+            "sync",
             "completions",
         ],
     ),

@@ -77,6 +77,14 @@ enum Command {
     ///
     /// Example: `holdfast import ldaps://dc1.corp.example --user importer@corp.example --yes`
     Import(import::ImportArgs),
+    /// Import new recovery keys from Active Directory or Entra ID continuously
+    ///
+    /// Run this as a service on a host that is not a server, with a certificate that has the role
+    /// data-migration. `holdfast cluster status` shows its last success.
+    ///
+    /// Example: `holdfast sync ldaps://dc1.corp.example --user sync@corp.example --password-file
+    /// password`
+    Sync(holdfast_cli::sync::SyncArgs),
     /// Verify saved escrow receipts offline
     #[command(subcommand)]
     Receipt(receipt::ReceiptCommand),
@@ -121,12 +129,12 @@ enum Command {
     /// Manage the CAs that sign the certificates of enrolling devices
     #[command(subcommand)]
     AgentCa(token::AgentCaCommand),
-    /// Log in with an OIDC provider, to work without a certificate
+    /// Log in through the portal, to work without a certificate
     ///
-    /// The access token is saved in a file and is valid for a few minutes.
+    /// The command prints an address to open in a browser. The access token is saved in a file and
+    /// is valid for 15 minutes.
     ///
-    /// Example: `holdfast login --issuer https://login.corp.example --client-id holdfast-cli
-    /// --provider-ca provider-ca.pem`
+    /// Example: `holdfast login --portal https://keys.example.org`
     Login(login::LoginArgs),
     /// Delete the access token of the last login
     Logout,
@@ -257,6 +265,7 @@ async fn dispatch(context: Context, command: Command) -> CommandResult {
         Command::Change(command) => change::run(&context, command).await,
         Command::Settings(command) => holdfast_cli::settings::run(&context, command).await,
         Command::Audit(command) => audit::run(&context, command).await,
+        Command::Sync(args) => holdfast_cli::sync::run(&context, args).await,
         Command::Import(args) => import::run(&context, args).await,
         Command::Backup(BackupCommand::Routine(command)) => backup::run(&context, command).await,
         Command::Backup(BackupCommand::Restore(args)) => restore::restore(&context, *args).await,

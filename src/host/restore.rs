@@ -1,7 +1,6 @@
 //! `holdfast backup restore` and `holdfast backup from-data-dir`: disaster recovery after the
 //! permanent loss of a majority of the servers.
 
-use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
@@ -254,7 +253,7 @@ fn first_commands(
             _ => administrator.actor().clone(),
         },
         certificate: administrator.certificate(),
-        roles: BTreeSet::new(),
+        claims: Default::default(),
         request_id: RequestId::new(Uuid::new_v4()),
         time: now,
         body,

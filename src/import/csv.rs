@@ -1,105 +1,101 @@
 //! Reader for delimited text tables, separated by commas, semicolons, tabs or vertical bars.
 
-use std::io::{self, BufRead as _};
+use std::io::Read;
 use std::sync::Arc;
 
 use csv::{ByteRecord, ReaderBuilder};
 use zeroize::Zeroizing;
 
-use super::table::{ColumnOverrides, TableImporter};
-use super::text::{RecordLimiter, RecordSize, TextReader};
-use super::{ImportResult, ReadError, Row, SourceLocation};
+use super::fields::{field_of, is_record, plain};
+use super::table::TableImporter;
+use super::text::{Input, RecordLimiter, RecordSize, decode, is_blank_or_comment};
+use super::{ImportResult, ReadError, Row};
 
-/// Reads all rows of a delimited text file, and adds their keys and computers to the import result.
+/// Reads all rows of a delimited table into the import result. `sample` is a row of a table that
+/// has no header line.
 pub(super) fn read(
-    source: &Arc<str>,
-    mut text: TextReader<'_>,
-    overrides: &ColumnOverrides,
+    input: &Input<'_>,
+    text: impl Read,
+    (delimiter, sample): (u8, Option<Vec<String>>),
     results: &mut ImportResult,
 ) -> Result<(), ReadError> {
-    let location = |line| SourceLocation { source: Arc::clone(source), line };
-    let failed = |error| ReadError::Io { name: Arc::clone(source), error };
-    let Header { skipped, delimiter, is_crlf } = skip_to_header(&mut text).map_err(failed)?;
     let meter = RecordSize::default();
-    let mut rows = ReaderBuilder::new()
-        .delimiter(delimiter)
-        .has_headers(false)
-        .flexible(true)
-        .from_reader(RecordLimiter(text, meter.clone()));
-    let (mut table, mut record) =
-        (TableImporter::new(Arc::clone(source), overrides), ByteRecord::new());
-    let mut is_header = true;
-    while rows.read_byte_record(&mut record).map_err(|error| failed(error.into()))? {
+    let mut rows = parser(delimiter).from_reader(RecordLimiter(text, meter.clone()));
+    let mut table = TableImporter::new(Arc::clone(&input.source), input.overrides);
+    let mut width = None;
+    if let Some(sample) = sample {
+        table.guess_columns(&sample, results).map_err(|what| input.malformed(1, what))?;
+        width = Some(sample.len());
+    }
+    let mut record = ByteRecord::new();
+    while rows.read_byte_record(&mut record).map_err(|error| input.unreadable(error.into()))? {
         meter.reset();
-        // The parser counts a line after reading its last byte. With "\r\n" line endings, it reads
-        // that byte as part of the next record.
-        let late = u64::from(is_crlf && !is_header);
-        let line = record.position().map_or(0, csv::Position::line).saturating_add(skipped + late);
-        let cells: Vec<_> = record.iter().map(|cell| Zeroizing::new(decode_cell(cell))).collect();
-        if is_header {
-            let names: Vec<&str> = cells.iter().map(|cell| cell.as_str()).collect();
-            table
-                .set_header(&names)
-                .map_err(|what| ReadError::Format { place: location(line), what })?;
-            is_header = false;
-        } else if !is_sqlcmd_decoration(&cells) {
+        // The record's own position precedes the empty lines before it, so count back from its end.
+        let breaks = record.as_slice().iter().map(|byte| u64::from(*byte == b'\n')).sum::<u64>();
+        let line = rows.position().line().saturating_sub(breaks + 1).max(1);
+        let cells: Vec<_> = record.iter().map(|cell| Zeroizing::new(decode(cell))).collect();
+        let texts: Vec<&str> = cells.iter().map(|cell| cell.as_str()).collect();
+        let has_record = texts.iter().any(|cell| is_record(cell));
+        let first = texts.first().copied().unwrap_or_default().trim();
+        let is_comment = texts.len() == 1 && is_blank_or_comment(first);
+        if is_comment || texts.iter().all(|cell| is_rule(cell)) {
+            continue;
+        }
+        // Appended exports and sqlcmd's pages repeat the header.
+        let known = || texts.iter().filter(|name| field_of(&plain(name)).is_some()).count();
+        if width.is_none() || !has_record && (known() > 1 || table.has_header(&texts)) {
+            table.set_header(&texts).map_err(|what| input.malformed(line, what))?;
+            width = Some(texts.len());
+        } else if !has_record && is_message(&texts, width != Some(texts.len())) {
+            input.skip(line);
+        } else {
             let cells = cells.into_iter().map(Some).collect();
-            table.add_row(&Row { location: location(line), cells }, results);
+            table.add_row(&Row { location: input.location(line), cells }, results);
         }
     }
     table.finish(results);
     Ok(())
 }
 
-/// The position, delimiter and line ending of a CSV file's header line, which holds the column
-/// names.
-struct Header {
-    /// Number of comment or blank lines before the CSV header line.
-    skipped: u64,
-    delimiter: u8,
-    /// True if the CSV header line ends with CRLF.
-    is_crlf: bool,
+/// Returns true if a line without a key or an id is a message, such as `(3 rows affected)`, and not
+/// the row of a computer.
+fn is_message(cells: &[&str], has_other_width: bool) -> bool {
+    let is_name = |c: char| c.is_alphanumeric() || "-_.$\\".contains(c);
+    let is_prose = |cell: &&str| !cell.trim().chars().all(is_name) || cell.ends_with('.');
+    matches!(cells, [cell] if cell.starts_with('('))
+        || has_other_width && cells.iter().any(is_prose)
 }
 
-/// Skips the lines before the header (PowerShell's `#TYPE ...`, Excel's `sep=;`), and detects the
-/// delimiter and the line ending.
-fn skip_to_header(text: &mut TextReader<'_>) -> io::Result<Header> {
-    let mut skipped = 0;
-    loop {
-        let head = text.fill_buf()?;
-        let end = head.iter().position(|byte| *byte == b'\n').map_or(head.len(), |end| end + 1);
-        let line = head.get(..end).unwrap_or_default();
-        let plain = line.trim_ascii().strip_prefix(b"\"").unwrap_or(line.trim_ascii());
-        if line.is_empty()
-            || !(plain.is_empty() || plain.starts_with(b"#") || plain.starts_with(b"sep="))
-        {
-            let mut counts = [(0_usize, b','), (0, b';'), (0, b'\t'), (0, b'|')];
-            let mut is_quoted = false;
-            for byte in line {
-                is_quoted ^= *byte == b'"';
-                for (count, separator) in &mut counts {
-                    *count = count.saturating_add(usize::from(byte == separator && !is_quoted));
-                }
-            }
-            // Choose the most frequent separator, or the first one if there is a tie.
-            let best = counts.iter().rev().max_by_key(|(count, _)| count);
-            let delimiter = best.map_or(b',', |(_, separator)| *separator);
-            return Ok(Header { skipped, delimiter, is_crlf: line.ends_with(b"\r\n") });
+fn parser(delimiter: u8) -> ReaderBuilder {
+    let mut builder = ReaderBuilder::new();
+    builder.delimiter(delimiter).has_headers(false).flexible(true);
+    builder
+}
+
+/// Returns the most frequent separator outside quotes, or the first one if there is a tie.
+pub(super) fn delimiter(line: &str) -> u8 {
+    let mut counts = [(0_usize, b','), (0, b';'), (0, b'\t'), (0, b'|')];
+    let mut is_quoted = false;
+    for byte in line.bytes() {
+        is_quoted ^= byte == b'"';
+        for (count, separator) in &mut counts {
+            *count = count.saturating_add(usize::from(byte == *separator && !is_quoted));
         }
-        text.consume(end);
-        skipped = skipped.saturating_add(1);
     }
+    counts.iter().rev().max_by_key(|(count, _)| count).map_or(b',', |(_, separator)| *separator)
 }
 
-/// Returns true for the decoration that sqlcmd adds: a line of dashes below the header, and the row
-/// count.
-fn is_sqlcmd_decoration(cells: &[Zeroizing<String>]) -> bool {
-    cells.iter().all(|cell| cell.trim().bytes().all(|byte| byte == b'-'))
-        || matches!(cells, [cell] if cell.starts_with('(') && cell.ends_with(')'))
+/// Splits one line into its cells.
+pub(super) fn cells(line: &str, delimiter: u8) -> Vec<String> {
+    let mut is_quoted = false;
+    let is_between = |c: char| {
+        is_quoted ^= c == '"';
+        c == char::from(delimiter) && !is_quoted
+    };
+    line.split(is_between).map(|cell| cell.trim_matches('"').to_owned()).collect()
 }
 
-/// Decodes a cell as UTF-8, falling back to Latin-1, as Excel writes in Western locales.
-fn decode_cell(cell: &[u8]) -> String {
-    std::str::from_utf8(cell)
-        .map_or_else(|_| cell.iter().copied().map(char::from).collect(), str::to_owned)
+/// Returns true for the horizontal lines that database clients draw, and for empty text.
+pub(super) fn is_rule(text: &str) -> bool {
+    text.bytes().all(|byte| b"-+= ".contains(&byte))
 }

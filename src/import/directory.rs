@@ -20,14 +20,16 @@ const MULTIPLE_KEYS_REASON: &str = "is in an entry with several recovery passwor
 
 /// The Active Directory attributes that the importer uses, in lower case. Sources may omit all
 /// others.
-pub const ATTRIBUTES: [&str; 12] = [
+pub const ATTRIBUTES: [&str; 14] = [
     "cn",
     "distinguishedname",
     "dnshostname",
+    "isdeleted",
     "lastknownparent",
     "msfve-keypackage",
     "msfve-recoveryguid",
     "msfve-recoverypassword",
+    "msfve-volumeguid",
     "name",
     "objectclass",
     "objectcategory",
@@ -59,8 +61,7 @@ impl DirectoryImporter {
     /// computer. Ignores other entries.
     pub fn add_entry(&mut self, entry: Entry, results: &mut ImportResult) {
         self.entries = self.entries.saturating_add(1);
-        let text =
-            |name: &str| value(&entry, name).and_then(|value| std::str::from_utf8(value).ok());
+        let text = |name: &str| entry.text(name);
         let dn = if entry.dn.is_empty() { text("distinguishedname") } else { Some(&*entry.dn) };
         let named = ParsedDn::new(dn.unwrap_or_default());
         let is = |class: &str| {
@@ -69,7 +70,7 @@ impl DirectoryImporter {
             })
         };
         let password = text(PASSWORD).filter(|password| !password.is_empty());
-        let has = |name| value(&entry, name).is_some_and(|value| !value.is_empty());
+        let has = |name| entry.value(name).is_some_and(|value| !value.is_empty());
         if has(PASSWORD) || has(GUID) || named.id.is_some() || is("msFVE-RecoveryInformation") {
             self.objects = self.objects.saturating_add(1);
             let in_name = ["name", "cn"].iter().find_map(|name| names::id_in_name(text(name)?));
@@ -99,10 +100,9 @@ impl DirectoryImporter {
         password: Option<&str>,
         results: &mut ImportResult,
     ) {
-        let text =
-            |name: &str| value(entry, name).and_then(|value| std::str::from_utf8(value).ok());
+        let text = |name: &str| entry.text(name);
         let in_name = named.id.or(in_name);
-        let guid = value(entry, GUID).filter(|guid| !guid.is_empty()).map(names::id_of_attribute);
+        let guid = entry.value(GUID).filter(|guid| !guid.is_empty()).map(names::id_of_attribute);
         let id = if [PASSWORD, GUID].iter().any(|name| values(entry, name).nth(1).is_some()) {
             Err(MULTIPLE_KEYS_REASON)
         } else if guid == Some(None) && in_name.is_none() {
@@ -112,10 +112,20 @@ impl DirectoryImporter {
         };
         // For a deleted object, only this attribute identifies the former parent.
         let parent = text("lastknownparent").map(|parent| ParsedDn::new(parent).computer);
-        let computer = parent.unwrap_or(named.computer);
+        let deleted =
+            named.computer.deleted || text("isdeleted").and_then(names::flag) == Some(true);
+        // The attribute also remains on an object that was restored or moved.
+        let computer = parent.filter(|_| deleted || named.computer.name.is_empty());
+        let computer = computer.unwrap_or(named.computer);
+        let named_at = ["name", "cn"].iter().find_map(|name| names::time(text(name)?));
+        let stored_at = text("whencreated").and_then(names::time);
+        let volume = entry.value("msfve-volumeguid").and_then(names::id_of_attribute);
         let about = KeyMetadata {
-            created: text("whencreated").and_then(names::time).or(named.created),
-            package: value(entry, "msfve-keypackage")
+            created: results.key_time(named.created.or(named_at), stored_at),
+            volume: volume.and_then(names::volume_of_guid),
+            deleted: deleted || computer.deleted,
+            package: entry
+                .value("msfve-keypackage")
                 .map(|package| Zeroizing::new(package.to_vec())),
             ..KeyMetadata::new(entry.location.clone(), computer, id.unwrap_or(in_name))
         };
@@ -167,11 +177,6 @@ impl DirectoryImporter {
             ));
         }
     }
-}
-
-/// Returns the first value of a directory entry's attribute, or `None` if the entry lacks it.
-fn value<'a>(entry: &'a Entry, name: &str) -> Option<&'a [u8]> {
-    values(entry, name).next()
 }
 
 /// Returns all values of a directory entry's attribute.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
-use holdfast_core::domain::{DeviceId, ProtectorId, RecoveryKey, Timestamp, VolumeKind};
+use holdfast_core::domain::{DeviceId, ProtectorId, RecoveryKey, Timestamp, VolumeId, VolumeKind};
 use zeroize::Zeroizing;
 
 use super::unread::HandledKeys;
@@ -21,9 +21,13 @@ pub struct ImportResult {
     pub incomplete: Vec<IncompleteSource>,
     /// Informational notes about the import for the administrator.
     pub notes: Vec<String>,
-    /// Keys that an import source lists without their secret, by key id. [`super::merge`] reports
-    /// an [`IncompleteSource`] for those that no source provides.
+    /// Keys that an import source lists without their secret, by key id. [`super::merge`] keeps
+    /// those that no source provides, and reports an [`IncompleteSource`] for them.
     pub listed: BTreeMap<ProtectorId, ListedKey>,
+    /// Keys that the sources have below several computers, as found by [`super::merge`].
+    pub shared: Vec<SharedKey>,
+    /// The number of recovery objects that were created more than a day from their key's time.
+    pub(super) redated: u64,
     /// Maps a source's alias for a computer, such as an Entra device id, to the computer's name.
     /// [`super::merge`] applies the mapping.
     pub aliases: BTreeMap<Computer, Computer>,
@@ -38,6 +42,8 @@ pub struct ListedKey {
     pub location: SourceLocation,
     pub computer: Computer,
     pub volume_kind: VolumeKind,
+    /// The source's name for the listed key's volume; `None` if it has none.
+    pub volume: Option<VolumeName>,
     /// When the listed key was stored in the import source; `None` if unknown.
     pub created: Option<Timestamp>,
     /// Advice on what is needed to obtain the listed key's secret, such as a permission or a
@@ -55,7 +61,11 @@ pub struct FoundKey {
     /// The kind of volume that the found key unlocks. Defaults to the operating system volume if
     /// the source does not specify a kind.
     pub volume_kind: VolumeKind,
-    /// When the found key was stored in the import source; `None` if unknown.
+    /// The source's name for the found key's volume; `None` if it has none.
+    pub volume: Option<VolumeName>,
+    /// True if the key or its computer was deleted in the source.
+    pub deleted: bool,
+    /// When the found key was made, or else stored in the import source; `None` if unknown.
     pub created: Option<Timestamp>,
     pub key: RecoveryKey,
     /// Describes the damage to the key's text that the importer repaired; `None` if the key was
@@ -65,6 +75,27 @@ pub struct FoundKey {
     pub package: Option<Zeroizing<Vec<u8>>>,
     /// True if the source has disclosed the key and the key has not been replaced since.
     pub disclosed: bool,
+}
+
+/// How an import source identifies a volume.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum VolumeName {
+    /// A name that is unique only within a computer, such as a row number or a drive letter.
+    Label(String),
+    /// The volume's GUID, such as Active Directory's `msFVE-VolumeGuid`.
+    Guid(VolumeId),
+}
+
+/// A recovery password that the sources have below two computers, for example after a machine was
+/// joined to the domain again or cloned.
+#[derive(Debug)]
+pub struct SharedKey {
+    /// The location of the record that names `other`.
+    pub location: SourceLocation,
+    pub protector: Option<ProtectorId>,
+    /// The computer under which the key is imported.
+    pub kept: Computer,
+    pub other: Computer,
 }
 
 /// A computer as identified by an import source: its domain, host name and optional firmware UUID.
@@ -79,6 +110,17 @@ pub struct Computer {
     pub device: Option<DeviceId>,
     /// True if the computer was deleted in the source.
     pub deleted: bool,
+}
+
+impl Computer {
+    /// Returns the computer's host name as agents report it, with the domain appended.
+    pub fn qualified_name(&self) -> String {
+        match self.domain.as_str() {
+            _ if self.name.is_empty() => String::new(),
+            "" => self.name.clone(),
+            domain => format!("{}.{domain}", self.name),
+        }
+    }
 }
 
 /// The location of a record in an import source: the file or server, and the line or record number.

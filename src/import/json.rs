@@ -1,8 +1,10 @@
 //! Reader for the JSON of Entra (Graph), ldap3, Fleet, Crypt-Server and Cauliflower Vest, and for
 //! any table written as JSON.
 
+mod filter;
+
 use std::fmt;
-use std::io::{self, BufRead as _, Cursor, Read};
+use std::io::Read;
 use std::sync::Arc;
 
 use base64::Engine as _;
@@ -15,9 +17,10 @@ use zeroize::Zeroizing;
 
 use super::directory::{ATTRIBUTES, DirectoryImporter};
 use super::names::displayable;
-use super::table::{ColumnOverrides, TableImporter};
-use super::text::{RecordLimiter, RecordSize, TextReader};
+use super::table::TableImporter;
+use super::text::{Input, RecordLimiter, RecordSize};
 use super::{Entry, ImportResult, IncompleteSource, ReadError, Row, SourceLocation};
+use filter::JsonFilter;
 
 /// Names of the JSON fields in which a wrapper object holds the actual records to import.
 const WRAPPER_FIELDS: [&str; 9] =
@@ -26,18 +29,11 @@ const WRAPPER_FIELDS: [&str; 9] =
 /// Reads all objects of a JSON file into the import result. The file holds one or more documents,
 /// each either a list of objects or an object that contains such a list.
 pub(super) fn read(
-    source: &Arc<str>,
-    mut text: TextReader<'_>,
-    overrides: &ColumnOverrides,
+    section: &Input<'_>,
+    text: impl Read,
     results: &mut ImportResult,
 ) -> Result<(), ReadError> {
-    let head =
-        text.fill_buf().map_err(|error| ReadError::Io { name: Arc::clone(source), error })?;
-    // Cauliflower Vest adds this prefix so that a browser cannot run the response as a script.
-    if head.starts_with(b")]}'") {
-        let end = head.iter().position(|byte| *byte == b'\n').unwrap_or(head.len());
-        text.consume(end);
-    }
+    let (source, overrides) = (&section.source, section.overrides);
     let meter = RecordSize::default();
     let mut objects = ObjectImporter {
         source: Arc::clone(source),
@@ -50,8 +46,11 @@ pub(super) fn read(
         fault: None,
         results,
     };
-    let mut input =
-        serde_json::Deserializer::from_reader(LongNumberQuoter::new(RecordLimiter(text, meter)));
+    // The filter also removes the line that Cauliflower Vest puts first, so that a browser cannot
+    // run the response as a script.
+    let text = RecordLimiter(text, meter);
+    let text = JsonFilter::new(text, section.offset + 1, section.skipped.clone());
+    let mut input = serde_json::Deserializer::from_reader(text);
     while input.end().is_err() {
         let read = DocumentVisitor { objects: &mut objects, is_top: true }.deserialize(&mut input);
         let location = |line| SourceLocation { source: Arc::clone(source), line };
@@ -65,68 +64,12 @@ pub(super) fn read(
                 Category::Eof => "the file ends in the middle of an object",
                 Category::Syntax | Category::Data => "this is not valid JSON",
             };
-            let line = u64::try_from(error.line()).unwrap_or(u64::MAX);
-            return Err(ReadError::Format { place: location(line), what: what.to_owned() });
+            let line = u64::try_from(error.line()).unwrap_or_default();
+            return Err(section.malformed(line, what.to_owned()));
         }
     }
     objects.finish();
     Ok(())
-}
-
-/// A reader that puts quotes around numbers of 40 or more digits. Python writes a key without
-/// dashes as a number, of which a JSON parser would keep only 17 digits.
-struct LongNumberQuoter<R> {
-    input: R,
-    output: Cursor<Vec<u8>>,
-    number: Vec<u8>,
-    is_text: bool,
-    is_escaped: bool,
-}
-
-impl<R> LongNumberQuoter<R> {
-    fn new(input: R) -> Self {
-        let (output, number) = (Cursor::default(), Vec::new());
-        Self { input, output, number, is_text: false, is_escaped: false }
-    }
-
-    fn end_number(&mut self, output: &mut Vec<u8>) {
-        let is_key = self.number.len() >= 40 && self.number.iter().all(u8::is_ascii_digit);
-        let quote: &[u8] = if is_key { b"\"" } else { b"" };
-        output.extend_from_slice(quote);
-        output.append(&mut self.number);
-        output.extend_from_slice(quote);
-    }
-}
-
-impl<R: Read> Read for LongNumberQuoter<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        loop {
-            let read = self.output.read(buffer)?;
-            if read > 0 || buffer.is_empty() {
-                return Ok(read);
-            }
-            let mut bytes = [0; 4096];
-            let count = self.input.read(&mut bytes)?;
-            if count == 0 && self.number.is_empty() {
-                return Ok(0);
-            }
-            let mut output = Vec::with_capacity(bytes.len());
-            for byte in bytes.into_iter().take(count) {
-                if !self.is_text && matches!(byte, b'0'..=b'9' | b'+' | b'-' | b'.' | b'e' | b'E') {
-                    self.number.push(byte);
-                    continue;
-                }
-                self.end_number(&mut output);
-                self.is_text ^= byte == b'"' && !self.is_escaped;
-                self.is_escaped = byte == b'\\' && !self.is_escaped;
-                output.push(byte);
-            }
-            if count == 0 {
-                self.end_number(&mut output);
-            }
-            self.output = Cursor::new(output);
-        }
-    }
 }
 
 /// A streaming serde visitor that passes each object of a JSON document to the importer as soon as
@@ -221,8 +164,10 @@ impl ObjectImporter<'_> {
         }
         // Output of PowerShell's Get-BitLockerVolume: a volume with its key protectors, some of
         // which are recovery passwords.
-        if let Some(Value::Array(protectors)) = object.remove("KeyProtector") {
-            return self.add_volume(object, protectors);
+        match object.remove("KeyProtector") {
+            Some(Value::Array(protectors)) => return self.add_volume(object, protectors),
+            Some(protector @ Value::Object(_)) => return self.add_volume(object, vec![protector]),
+            _ => {}
         }
         let has_more = object.contains_key("@odata.nextLink");
         self.has_more |= has_more;
@@ -281,9 +226,13 @@ impl ObjectImporter<'_> {
     /// computer if it has none.
     fn add_volume(
         &mut self,
-        volume: Map<String, Value>,
+        mut volume: Map<String, Value>,
         protectors: Vec<Value>,
     ) -> Result<(), &'static str> {
+        // In this enumeration 1 is a data volume, whereas in Entra's it is the system volume.
+        if let Some(kind) = volume.get_mut("VolumeType").filter(|kind| **kind == 1) {
+            *kind = "Data".into();
+        }
         let rows = self.rows;
         // PowerShell writes the protector type either by name or by number.
         let is_password = |kind: &Value| kind == "RecoveryPassword" || kind == 3;
@@ -299,10 +248,14 @@ impl ObjectImporter<'_> {
                         self.add_value(Value::Object(both))?;
                     }
                 }
-                name if is_password(&name) => self.report_incomplete(
-                    "a volume has only the names of the protectors".to_owned(),
-                    "the protectors themselves: ConvertTo-Json -Depth 4",
-                ),
+                name if is_password(&name)
+                    || name.as_str().is_some_and(|name| name.starts_with("@{")) =>
+                {
+                    self.report_incomplete(
+                        "a volume has only the names of the protectors".to_owned(),
+                        "the protectors themselves: ConvertTo-Json -Depth 4",
+                    )
+                }
                 _ => {}
             }
         }
@@ -376,7 +329,7 @@ fn text(value: &Value) -> Option<String> {
         Value::Array(list) => Some(list.iter().filter_map(text).collect::<Vec<_>>().join(" ")),
         // Binary data as written by ldap3 or PowerShell.
         Value::Object(object) => {
-            object.get("encoded").or_else(|| object.get("value")).and_then(text)
+            ["encoded", "value", "Guid"].iter().find_map(|name| object.get(*name)).and_then(text)
         }
     }
 }

@@ -6,7 +6,7 @@ use holdfast_core::domain::{
 };
 use zeroize::Zeroizing;
 
-use super::{Computer, FoundKey, ImportResult, ListedKey, RefusedKey, SourceLocation};
+use super::{Computer, FoundKey, ImportResult, ListedKey, RefusedKey, SourceLocation, VolumeName};
 
 const BITLOCKER: ProtectorKind = ProtectorKind::BitLockerRecoveryPassword;
 const SNAPD: ProtectorKind = ProtectorKind::SnapdRecoveryKey;
@@ -18,6 +18,8 @@ const ZEROS_REPAIR: &str = "leading zeros were missing";
 const LAST_DIGIT_REPAIR: &str =
     "its last digit was missing, as ldapsearch writes that on the next line";
 const NUMBER_REASON: &str = "was converted to a number and lost most of its digits: export it again, with dashes or as text";
+const CUT_OFF_REASON: &str =
+    "was cut off to fit a column: export it with Export-Csv, or with Out-String -Width 4096";
 const AMBIGUOUS_REASON: &str = "has 5 digits in group 8: either a leading zero or the last digit is missing, and both would fit. Export it again as text";
 
 /// The metadata that an import source provides for a recovery key, such as its computer, id and
@@ -28,6 +30,8 @@ pub(super) struct KeyMetadata {
     pub(super) computer: Computer,
     pub(super) protector: Option<ProtectorId>,
     pub(super) volume_kind: VolumeKind,
+    pub(super) volume: Option<VolumeName>,
+    pub(super) deleted: bool,
     pub(super) created: Option<Timestamp>,
     pub(super) package: Option<Zeroizing<Vec<u8>>>,
     pub(super) disclosed: bool,
@@ -43,9 +47,11 @@ impl KeyMetadata {
     ) -> Self {
         Self {
             location,
+            deleted: computer.deleted,
             computer,
             protector,
             volume_kind: VolumeKind::OperatingSystem,
+            volume: None,
             created: None,
             package: None,
             disclosed: false,
@@ -78,9 +84,10 @@ impl KeyMetadata {
         remedy: &'static str,
         results: &mut ImportResult,
     ) {
-        let Self { location, computer, volume_kind, created, .. } = self;
+        let Self { location, computer, volume_kind, volume, created, .. } = self;
         results.add_computer(&computer);
-        results.listed.insert(id, ListedKey { location, computer, volume_kind, created, remedy });
+        let listed = ListedKey { location, computer, volume_kind, volume, created, remedy };
+        results.listed.insert(id, listed);
     }
 
     fn record_found(
@@ -89,23 +96,40 @@ impl KeyMetadata {
         repaired: Option<&'static str>,
         results: &mut ImportResult,
     ) {
-        let Self { location, computer, protector, volume_kind, created, package, disclosed } = self;
-        results.add_computer(&computer);
+        results.add_computer(&self.computer);
         results.keys.push(FoundKey {
-            location,
-            computer,
-            protector,
-            volume_kind,
-            created,
+            location: self.location,
+            computer: self.computer,
+            protector: self.protector,
+            volume_kind: self.volume_kind,
+            volume: self.volume,
+            deleted: self.deleted,
+            created: self.created,
             key,
             repaired,
-            package,
-            disclosed,
+            package: self.package,
+            disclosed: self.disclosed,
         });
     }
 }
 
 impl ImportResult {
+    /// Returns when a key was made. The time in a recovery object's name is the key's own. The
+    /// object may be much younger, for example after a migration to another domain. A name that is
+    /// later than its object comes from a wrong clock.
+    pub(super) fn key_time(
+        &mut self,
+        in_name: Option<Timestamp>,
+        of_object: Option<Timestamp>,
+    ) -> Option<Timestamp> {
+        let (Some(in_name), Some(of_object)) = (in_name, of_object) else {
+            return in_name.or(of_object);
+        };
+        let is_ahead = in_name > of_object.plus_days(1);
+        self.redated += u64::from(is_ahead || of_object > in_name.plus_days(1));
+        Some(if is_ahead { of_object } else { in_name })
+    }
+
     /// Adds a computer to the import result, unless its name is unknown.
     pub(super) fn add_computer(&mut self, computer: &Computer) {
         if !computer.name.is_empty() && !self.computers.contains(computer) {
@@ -146,6 +170,11 @@ pub(super) fn is_snapd(text: &str) -> bool {
     text.split('-').count() == GROUPS && text.split('-').all(is_group)
 }
 
+/// Returns true if PowerShell has shortened a value to the width of its column.
+pub(super) fn is_cut_off(text: &str) -> bool {
+    text.ends_with("...") || text.ends_with('…')
+}
+
 /// Returns true if a program has converted a key to scientific notation: `4.27E+47`, `4,27438E+47`.
 pub(super) fn is_scientific_notation(text: &str) -> bool {
     text.contains(['e', 'E'])
@@ -158,6 +187,9 @@ type ParsedKey = (RecoveryKey, Option<&'static str>);
 
 fn parse_key(text: &str, is_folded: bool) -> Result<ParsedKey, String> {
     let text = text.trim_matches(|c: char| c.is_whitespace() || "\"'`{}[]=".contains(c));
+    if is_cut_off(text) && !is_key(text.trim_end_matches(['.', '…'])) {
+        return Err(CUT_OFF_REASON.to_owned());
+    }
     let digits = text.bytes().filter(u8::is_ascii_digit);
     // Programs that treat a key as a number keep 15 to 17 digits and pad with zeros. A group of
     // zeros is divisible by 11, so it would pass validation.

@@ -9,23 +9,24 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use zeroize::Zeroizing;
 
+use super::console::SkippedLines;
 use super::directory::{ATTRIBUTES, DirectoryImporter};
 use super::names::{ParsedDn, displayable, other_domain};
-use super::text::{self, MAX_RECORD_BYTES};
+use super::text::{self, Input, MAX_RECORD_BYTES};
 use super::{Entry, ImportResult, IncompleteSource, RefusedKey, SourceLocation};
 
 const PAGED_SEARCH_REMEDY: &str = "a paged search (ldapsearch -E pr=1000/noprompt)";
 
 /// Reads all entries of an LDIF file or similar directory listing into the import result.
 pub(super) fn read(
-    source: &Arc<str>,
+    input: &Input<'_>,
     text: &mut impl BufRead,
     results: &mut ImportResult,
 ) -> io::Result<()> {
-    let mut ldif = LdifParser::new(source);
+    let mut ldif = LdifParser::new(input);
     // The current line joined with its continuation lines, and the number of its first line.
     let (mut whole, mut begin) = (Zeroizing::new(Vec::new()), 0);
-    for number in 1.. {
+    for number in input.offset + 1.. {
         let Some(line) = text::line(text)? else { break };
         match line.strip_prefix(b" ") {
             Some(rest) if !whole.is_empty() => whole.extend_from_slice(rest),
@@ -47,6 +48,7 @@ pub(super) fn read(
 
 struct LdifParser {
     source: Arc<str>,
+    skipped: SkippedLines,
     directory: DirectoryImporter,
     entry: Entry,
     /// Size of the LDIF entry being parsed so far, in bytes.
@@ -63,8 +65,10 @@ struct LdifParser {
 }
 
 impl LdifParser {
-    fn new(source: &Arc<str>) -> Self {
+    fn new(input: &Input<'_>) -> Self {
+        let source = &input.source;
         Self {
+            skipped: input.skipped.clone(),
             source: Arc::clone(source),
             directory: DirectoryImporter::new(Arc::clone(source)),
             entry: entry(source),
@@ -86,10 +90,13 @@ impl LdifParser {
         // With -L, ldapsearch writes everything that is not LDIF as comments.
         let line =
             line.strip_prefix(b"# pagedresults").map_or(line, |_| line.get(2..).unwrap_or(line));
-        let Some(colon) =
-            line.iter().position(|byte| *byte == b':').filter(|_| !line.starts_with(b"#"))
-        else {
+        if line.starts_with(b"#") {
             return;
+        }
+        let is_name =
+            |colon: &usize| !line.get(..*colon).unwrap_or_default().trim_ascii().contains(&b' ');
+        let Some(colon) = line.iter().position(|byte| *byte == b':').filter(is_name) else {
+            return self.skipped.add(number);
         };
         let (name, value) = line.split_at(colon);
         // AdFind prefixes attributes with ">" and has its own format for binary values.

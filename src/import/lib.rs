@@ -6,11 +6,17 @@
 
 #![forbid(unsafe_code)]
 
-use std::io::{self, BufRead as _, Read};
+use std::io::{self, BufRead, BufReader, Read};
 use std::sync::Arc;
 
+use zeroize::Zeroizing;
+
+mod columns;
+mod console;
 mod csv;
+mod detect;
 mod directory;
+mod fields;
 mod found;
 mod json;
 mod key;
@@ -27,12 +33,18 @@ mod text;
 mod unread;
 
 pub use directory::{ATTRIBUTES, DirectoryImporter};
+pub use fields::ColumnOverrides;
 pub use found::{
-    Computer, FoundKey, ImportResult, IncompleteSource, ListedKey, RefusedKey, SourceLocation,
+    Computer, FoundKey, ImportResult, IncompleteSource, ListedKey, RefusedKey, SharedKey,
+    SourceLocation, VolumeName,
 };
 pub use merge::{computers_without_key, merge};
 pub use raw::{Entry, Row};
-pub use table::{ColumnOverrides, TableImporter};
+pub use table::TableImporter;
+
+use console::{Sections, SkippedLines};
+use detect::Format;
+use text::Input;
 
 /// An error that stops the reading of a file. The records before the error remain in the
 /// [`ImportResult`].
@@ -77,70 +89,82 @@ pub fn read(
     let seen = unread::SeenKeys::default();
     results.handled = unread::HandledKeys::default();
     let mut text = text::open(head, reader, &seen);
-    match detect_format(text.fill_buf().map_err(failed)?) {
-        Ok(Format::Json) => json::read(&name, text, columns, results),
-        Ok(Format::List) => list::read(&name, text, columns, results),
-        Ok(Format::Ldif) => ldif::read(&name, &mut text, results).map_err(failed),
-        Ok(Format::Saved) => saved::read(&name, &mut text, results).map_err(failed),
-        Ok(Format::Csv) => csv::read(&name, text, columns, results),
-        Err(what) => {
-            let place = SourceLocation { source: Arc::clone(&name), line: 1 };
-            Err(ReadError::Format { place, what: what.to_owned() })
-        }
-    }?;
+    let mut input = Input {
+        source: Arc::clone(&name),
+        overrides: columns,
+        offset: 0,
+        skipped: SkippedLines::default(),
+    };
+    check_is_text(text.fill_buf().map_err(failed)?)
+        .map_err(|what| input.malformed(1, what.to_owned()))?;
+    let (mut sections, mut has_data) = (Sections::new(text, input.skipped.clone()), false);
+    while let Some(first_line) = sections.next_section() {
+        input.offset = first_line - 1;
+        has_data |= read_section(&mut input, &mut sections, results)?;
+    }
+    if !has_data {
+        results.incomplete.push(IncompleteSource {
+            source: Arc::clone(&name),
+            symptom: "none of its commands printed keys or computers".to_owned(),
+            remedy: "a table with column names, LDIF or JSON".to_owned(),
+        });
+    }
+    input.skipped.report(&name, results);
     results.incomplete.extend(seen.unread(&name, &results.handled));
     Ok(())
 }
 
-enum Format {
-    Json,
-    List,
-    Ldif,
-    Saved,
-    Csv,
-}
-
-/// Detects the format of an import file from its first bytes. For an unsupported format, returns a
-/// message for the user.
-fn detect_format(head: &[u8]) -> Result<Format, &'static str> {
-    if head.starts_with(b"PK") {
+fn check_is_text(head: &[u8]) -> Result<(), &'static str> {
+    if head.starts_with(b"PK\x03") || head.starts_with(b"PK\x05") {
         return Err("this is a workbook or an archive: save the table as CSV");
     }
-    if head.contains(&0) {
-        return Err("this is not a text file: expected LDIF, CSV or JSON");
+    // bcp writes a zero byte for an empty string, so a zero byte in a field of its own is text.
+    let is_border = |byte: &u8| b"\t,;|\r\n".contains(byte);
+    let is_binary = |bytes: &[u8]| matches!(bytes, [one, 0] | [0, one] if !is_border(one));
+    if head.windows(2).any(is_binary) {
+        return Err("this is not a text file: expected LDIF, CSV or JSON (bcp: use -c or -w)");
     }
-    if matches!(head.trim_ascii_start(), [b'{' | b'[', ..] | [b')', b']', b'}', ..]) {
-        return Ok(Format::Json);
+    Ok(())
+}
+
+/// Reads the output of one command, or a whole file that has no prompts. Returns false if the
+/// section holds no data.
+fn read_section(
+    input: &mut Input<'_>,
+    sections: &mut Sections<impl BufRead>,
+    results: &mut ImportResult,
+) -> Result<bool, ReadError> {
+    let head = Zeroizing::new(text::head(sections).map_err(|error| input.unreadable(error))?);
+    let raw: Vec<&[u8]> = head.split_inclusive(|byte| *byte == b'\n').collect();
+    let lines: Vec<_> = raw.iter().map(|line| Zeroizing::new(text::decode(line))).collect();
+    let lines: Vec<&str> = lines.iter().map(|line| line.trim_end_matches('\n')).collect();
+    let data = match detect::find_data(&lines, input.overrides) {
+        None if input.offset == 0 && !sections.is_before_prompt() => {
+            Some(detect::fallback(&lines).map_err(|what| input.malformed(1, what.to_owned()))?)
+        }
+        data => data,
+    };
+    let before = data.as_ref().map_or(lines.len(), |(before, _)| *before);
+    for line in lines.iter().take(before) {
+        if !text::is_blank_or_comment(line) && !csv::is_rule(line) {
+            input.skip(1);
+        }
+        input.offset += 1;
     }
-    if head.trim_ascii_start().starts_with(b"<") {
-        return Err("this is XML: export a table as CSV instead (PowerShell: Export-Csv)");
-    }
-    let mut lines = head.split(|byte| *byte == b'\n');
-    if lines.any(|line| line.get(..3).is_some_and(|name| name.eq_ignore_ascii_case(b"dn:"))) {
-        return Ok(Format::Ldif);
-    }
-    // Skip LDIF comments and their continuation lines. They do not prove that the file is LDIF,
-    // because PowerShell starts CSV with "#TYPE".
-    let mut is_comment = false;
-    let line = head.split(|byte| *byte == b'\n').find(|line| {
-        is_comment = line.starts_with(b"#") || is_comment && line.starts_with(b" ");
-        !is_comment && !line.trim_ascii().is_empty()
-    });
-    let Some(line) = line.map(<[u8]>::trim_ascii) else { return Ok(Format::Ldif) };
-    let text = |line: &[u8]| String::from_utf8_lossy(line).trim().to_owned();
-    let (name, _) = line.split_at(line.iter().position(|byte| *byte == b':').unwrap_or(0));
-    if list::is_property(line) {
-        return Ok(Format::List);
-    }
-    let is_table = line.iter().any(|byte| b",;|\t".contains(byte));
-    if !is_table && head.split(|byte| *byte == b'\n').any(|line| saved::is_key_line(&text(line))) {
-        return Ok(Format::Saved);
-    }
-    let is_attribute = |byte: &u8| byte.is_ascii_alphanumeric() || b"-;. ".contains(byte);
-    // The concatenated snapd output of several devices looks like LDIF. Read it as a table, because
-    // that reader reports which format is needed.
-    let is_ldif = !name.is_empty() && name != b"recovery" && name.iter().all(is_attribute);
-    Ok(if is_ldif { Format::Ldif } else { Format::Csv })
+    let Some((_, format)) = data else { return Ok(false) };
+    let start = raw.iter().take(before).map(|line| line.len()).sum();
+    let mut text = BufReader::new(head.get(start..).unwrap_or_default().chain(sections));
+    match format {
+        Format::Json => json::read(input, text, results),
+        Format::List => list::read(input, &mut text, results),
+        Format::Ldif => ldif::read(input, &mut text, results).map_err(|e| input.unreadable(e)),
+        Format::Saved => saved::read(input, &mut text, results).map_err(|e| input.unreadable(e)),
+        Format::Columns { sample } => columns::read(input, &mut text, sample, results),
+        Format::Delimited { delimiter, sample } => {
+            csv::read(input, text, (delimiter, sample), results)
+        }
+    }?;
+    Ok(true)
 }
 
 #[cfg(test)]

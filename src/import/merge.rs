@@ -8,7 +8,10 @@ use std::sync::Arc;
 use holdfast_core::domain::{ProtectorId, Timestamp, VolumeKind};
 
 use super::directory::REQUIRED_RIGHTS;
-use super::{Computer, FoundKey, ImportResult, IncompleteSource, RefusedKey, SourceLocation};
+use super::{
+    Computer, FoundKey, ImportResult, IncompleteSource, RefusedKey, SharedKey, SourceLocation,
+    VolumeName,
+};
 
 /// Merges the import results after the last source was read: resolves computer names, and removes
 /// duplicate keys within and across sources. An id with two different keys is refused at each of
@@ -16,7 +19,7 @@ use super::{Computer, FoundKey, ImportResult, IncompleteSource, RefusedKey, Sour
 pub fn merge(results: &mut ImportResult) {
     resolve_computer_names(results);
     normalise_domains(results);
-    let keys = &mut results.keys;
+    let (keys, shared) = (&mut results.keys, &mut results.shared);
     // Keep one copy of each key: with its id if any source has one, and with the most complete
     // metadata.
     keys.sort_unstable_by(|one, other| dedup_order(one).cmp(&dedup_order(other)));
@@ -24,6 +27,14 @@ pub fn merge(results: &mut ImportResult) {
         let is_same =
             next.key == kept.key && (next.protector == kept.protector || next.protector.is_none());
         if is_same {
+            if are_different(&kept.computer, &next.computer) {
+                shared.push(SharedKey {
+                    location: next.location.clone(),
+                    protector: kept.protector,
+                    kept: kept.computer.clone(),
+                    other: next.computer.clone(),
+                });
+            }
             kept.fill_from(next);
         }
         is_same
@@ -38,9 +49,14 @@ pub fn merge(results: &mut ImportResult) {
             "keys without a computer, which can be found only by their ids: {alone}."
         ));
     }
+    note_assumptions(results);
+    for id in results.refused.iter().filter_map(|refused| refused.protector) {
+        results.listed.remove(&id);
+    }
     let mut missing: BTreeMap<(Arc<str>, &str), u64> = BTreeMap::new();
-    for listed in mem::take(&mut results.listed).into_values() {
-        let count = missing.entry((listed.location.source, listed.remedy)).or_default();
+    for listed in results.listed.values() {
+        let source = Arc::clone(&listed.location.source);
+        let count = missing.entry((source, listed.remedy)).or_default();
         *count = count.saturating_add(1);
     }
     let missing = missing.into_iter().map(|((source, remedy), count)| IncompleteSource {
@@ -56,6 +72,42 @@ pub fn merge(results: &mut ImportResult) {
             symptom: what,
             remedy: REQUIRED_RIGHTS.to_owned(),
         });
+    }
+}
+
+/// Returns true if a computer is known only by Entra's device id, or not at all.
+fn is_unnamed(computer: &Computer) -> bool {
+    computer.name.is_empty() || super::fields::is_guid(&computer.name)
+}
+
+/// Returns true if two records name different computers. One of them may lack the domain.
+fn are_different(one: &Computer, other: &Computer) -> bool {
+    let has_domains = !one.domain.is_empty() && !other.domain.is_empty();
+    !is_unnamed(one)
+        && !is_unnamed(other)
+        && (!one.name.eq_ignore_ascii_case(&other.name)
+            || has_domains && !one.domain.eq_ignore_ascii_case(&other.domain))
+}
+
+/// Adds notes about the times and the volume kinds that the import had to choose.
+fn note_assumptions(results: &mut ImportResult) {
+    if results.redated > 0 {
+        results.notes.push(format!(
+            "recovery objects that were created more than a day from the time in their name: {}. The time in the name is imported, unless it is the later one.",
+            results.redated
+        ));
+    }
+    let mut volumes: BTreeMap<&Computer, BTreeSet<&VolumeName>> = BTreeMap::new();
+    for found in results.keys.iter().filter(|found| !found.computer.name.is_empty()) {
+        if let (VolumeKind::OperatingSystem, Some(volume)) = (found.volume_kind, &found.volume) {
+            volumes.entry(&found.computer).or_default().insert(volume);
+        }
+    }
+    let several = volumes.values().filter(|volumes| volumes.len() > 1).count();
+    if several > 0 {
+        results.notes.push(format!(
+            "computers with keys of several volumes that are all listed as operating system volumes: {several}. Some may be data volumes, because Active Directory does not record the kind."
+        ));
     }
 }
 
@@ -142,9 +194,13 @@ fn resolve_computer_names(results: &mut ImportResult) {
         {
             found.computer = listed.computer;
             found.volume_kind = listed.volume_kind;
+            found.volume = found.volume.take().or(listed.volume);
             found.created = found.created.or(listed.created);
         }
         found.computer = rename(mem::take(&mut found.computer));
+    }
+    for listed in results.listed.values_mut() {
+        listed.computer = rename(mem::take(&mut listed.computer));
     }
     for refused in &mut results.refused {
         let computer = Computer { name: mem::take(&mut refused.computer), ..Computer::default() };
@@ -155,10 +211,11 @@ fn resolve_computer_names(results: &mut ImportResult) {
 /// Returns the sort key for deduplication: the secret first, then records with an id before those
 /// without, then the most complete and the newest record.
 fn dedup_order(found: &FoundKey) -> impl Ord {
-    let Computer { name, domain, deleted, .. } = &found.computer;
-    let lacks = (*deleted, name.is_empty(), domain.is_empty(), found.repaired.is_some());
+    let Computer { name, domain, .. } = &found.computer;
+    let is_nameless = (name.is_empty(), is_unnamed(&found.computer));
+    let lacks = (found.deleted, is_nameless, domain.is_empty(), found.repaired.is_some());
     let id = (found.protector.is_none(), found.protector);
-    (found.key.expose_secret(), id, lacks, Reverse(found.created))
+    (found.key.expose_secret(), id, lacks, Reverse(found.created), name)
 }
 
 impl FoundKey {
@@ -166,6 +223,8 @@ impl FoundKey {
     fn fill_from(&mut self, other: &mut Self) {
         self.package = self.package.take().or(other.package.take());
         self.created = self.created.or(other.created);
+        // A GUID is the greater, and the better id.
+        self.volume = self.volume.take().max(other.volume.take());
         self.disclosed |= other.disclosed;
         if self.volume_kind == VolumeKind::OperatingSystem {
             self.volume_kind = other.volume_kind;
@@ -202,23 +261,24 @@ fn refuse_ambiguous(results: &mut ImportResult) {
 }
 
 /// Clears the disclosed flag of keys that have since been replaced, because they need no rotation.
-/// This is known only for the operating system volume: a computer may have several volumes of the
-/// other kinds.
+/// Without a volume id, this is known only for the operating system volume: a computer may have
+/// several volumes of the other kinds.
 fn clear_superseded_disclosures(keys: &mut [FoundKey]) {
     // Keys without a computer may come from different computers, so none replaces another.
-    let is_system = |found: &FoundKey| {
+    let volume_of = |found: &FoundKey| {
         let has_computer = !found.computer.name.is_empty() || found.computer.device.is_some();
-        has_computer && found.volume_kind == VolumeKind::OperatingSystem
+        let is_known = found.volume.is_some() || found.volume_kind == VolumeKind::OperatingSystem;
+        (has_computer && is_known).then(|| (found.computer.clone(), found.volume.clone()))
     };
-    let mut newest: BTreeMap<Computer, Option<Timestamp>> =
-        keys.iter().filter(|key| key.disclosed).map(|key| (key.computer.clone(), None)).collect();
-    for found in keys.iter().filter(|found| is_system(found)) {
-        if let Some(newest) = newest.get_mut(&found.computer) {
+    let disclosed = keys.iter().filter(|key| key.disclosed).filter_map(volume_of);
+    let mut newest: BTreeMap<_, Option<Timestamp>> = disclosed.map(|at| (at, None)).collect();
+    for found in keys.iter() {
+        if let Some(newest) = volume_of(found).and_then(|at| newest.get_mut(&at)) {
             *newest = found.created.max(*newest);
         }
     }
-    for found in keys.iter_mut().filter(|found| found.disclosed && is_system(found)) {
-        let newest = newest.get(&found.computer).copied().flatten();
+    for found in keys.iter_mut().filter(|found| found.disclosed) {
+        let newest = volume_of(found).and_then(|at| *newest.get(&at)?);
         found.disclosed = found.created >= newest || found.created.is_none();
     }
 }

@@ -2,11 +2,11 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use holdfast_core::domain::{ProtectorId, Text, Timestamp, VolumeKind};
+use holdfast_core::domain::{ProtectorId, Text, Timestamp, VolumeId, VolumeKind};
 use uuid::Uuid;
 
-use super::Computer;
 use super::unread::holds_key;
+use super::{Computer, VolumeName};
 
 /// The reason for refusing to import a key whose id cannot be parsed, worded to follow its
 /// location.
@@ -27,9 +27,10 @@ pub(super) struct ParsedDn {
 }
 
 impl ParsedDn {
-    /// Extracts the computer, key id and creation time from a distinguished name (RFC 4514).
+    /// Extracts the computer, key id and creation time from a distinguished name (RFC 4514) or a
+    /// canonical name (`corp.example/Laptops/PC-0042`).
     pub(super) fn new(dn: &str) -> Self {
-        let parts = parts(dn);
+        let parts = if dn.contains('=') { parts(&unescape_csvde(dn)) } else { canonical_parts(dn) };
         let id = parts.first().and_then(|(_, name)| id_in_name(name));
         let created = parts.first().filter(|_| id.is_some()).and_then(|(_, name)| time(name));
         let domain: Vec<&str> = parts
@@ -41,7 +42,8 @@ impl ParsedDn {
         let computer = match named {
             // A name that does not end with the domain was truncated, possibly within this
             // component.
-            Some((_, name)) if !domain.is_empty() => {
+            Some((_, name)) if !domain.is_empty() && !dn.ends_with("...") && !dn.ends_with('…') =>
+            {
                 let (name, mark) = name.split_once('\n').unwrap_or((name, ""));
                 let is_container = name == "Deleted Objects";
                 let name = if is_container { "" } else { name };
@@ -55,6 +57,19 @@ impl ParsedDn {
         };
         Self { id, created, computer }
     }
+}
+
+/// Undoes csvde's doubling of the backslashes in a distinguished name.
+fn unescape_csvde(dn: &str) -> String {
+    let is_doubled = ["\\\\+", "\\\\0A", "\\\\,"].iter().any(|escape| dn.contains(escape));
+    if is_doubled { dn.replace("\\\\", "\\") } else { dn.to_owned() }
+}
+
+/// Converts a canonical name to the parts of the equivalent distinguished name.
+fn canonical_parts(name: &str) -> Vec<(String, String)> {
+    let Some((domain, path)) = name.split_once('/') else { return Vec::new() };
+    let objects = path.rsplit('/').map(|object| ("cn".to_owned(), object.to_owned()));
+    objects.chain(domain.split('.').map(|label| ("dc".to_owned(), label.to_owned()))).collect()
 }
 
 /// Splits a distinguished name into pairs of lower-case attribute and unescaped value.
@@ -134,6 +149,34 @@ pub(super) fn id(text: &str) -> Option<ProtectorId> {
     id_from_bytes(&bytes.ok()?)
 }
 
+/// Returns the volume with this GUID; `None` for the nil GUID, which stands for an unknown volume.
+pub(super) fn volume_of_guid(guid: ProtectorId) -> Option<VolumeName> {
+    (!guid.uuid().is_nil()).then(|| VolumeName::Guid(VolumeId::new(guid.uuid())))
+}
+
+/// Parses a volume's id: a GUID in any form that [`id`] accepts or in a path such as
+/// `\\?\Volume{...}\`, a row number or a drive letter. Returns `None` for other text.
+pub(super) fn volume(text: &str) -> Option<VolumeName> {
+    let in_braces = || text.split_once('{')?.1.split_once('}')?.0.parse().ok();
+    if let Some(guid) = id(text).or_else(in_braces) {
+        return volume_of_guid(guid);
+    }
+    let label = text.trim_end_matches([':', '\\']);
+    let is_label = (1..=20).contains(&label.len()) && label.chars().all(char::is_alphanumeric);
+    is_label.then(|| VolumeName::Label(label.to_uppercase()))
+}
+
+/// Parses binary data that was written as text: csvde's `X'ff00'`, SQL's `0xFF00`, decimal numbers
+/// or base64. Returns `None` for other text, and for a list that PowerShell has cut off.
+pub(super) fn bytes(text: &str) -> Option<Vec<u8>> {
+    if let Some(hex) = text.strip_prefix("X'").or_else(|| text.strip_prefix("0x")) {
+        return hex::decode(hex.trim_end_matches('\'')).ok();
+    }
+    let numbers = text.split([' ', ',', '{', '}']).filter(|number| !number.is_empty());
+    let numbers: Result<Vec<u8>, _> = numbers.map(str::parse).collect();
+    numbers.ok().or_else(|| STANDARD.decode(text).ok()).filter(|bytes| !bytes.is_empty())
+}
+
 /// Returns the key id from an object's attribute or its name, which must agree if both have one.
 ///
 /// # Errors
@@ -157,7 +200,9 @@ pub(super) fn same_id(
 /// Parses a timestamp as written by LDAP, SQL, JSON or PowerShell. A time without an offset is
 /// treated as UTC. Returns `None` if the text is invalid or ambiguous, such as `3/4/2026`.
 pub(super) fn time(text: &str) -> Option<Timestamp> {
-    let text = text.split('{').next()?.trim();
+    // .NET on Linux and recent Windows put a narrow space before AM and PM.
+    let text = text.split('{').next()?.trim().replace('\u{202f}', " ").replace("\\+", "+");
+    let text = text.as_str();
     let civil = |time: jiff::civil::DateTime| {
         time.to_zoned(jiff::tz::TimeZone::UTC).ok().map(|time| time.timestamp())
     };
@@ -167,19 +212,40 @@ pub(super) fn time(text: &str) -> Option<Timestamp> {
     } else if text.len() >= 14 && text.bytes().take(14).all(|byte| byte.is_ascii_digit()) {
         jiff::civil::DateTime::strptime("%Y%m%d%H%M%S", text.get(..14)?).ok().and_then(civil)
     } else {
-        let formats = ["%m/%d/%Y %I:%M:%S %p", "%d.%m.%Y %H:%M:%S", "%d.%m.%Y %H:%M"];
+        let formats = [
+            "%m/%d/%Y %I:%M:%S %p",
+            "%m/%d/%Y %I:%M %p",
+            "%A, %B %d, %Y %I:%M:%S %p",
+            "%d.%m.%Y %H:%M:%S",
+            "%d.%m.%Y %H:%M",
+            "%Y/%m/%d %H:%M:%S",
+        ];
         let local = || formats.iter().find_map(|f| jiff::civil::DateTime::strptime(f, text).ok());
-        let plain = || text.parse::<jiff::civil::DateTime>().ok().or_else(local).and_then(civil);
-        text.parse::<jiff::Timestamp>().ok().or_else(plain)
+        let plain = || {
+            let time = text.parse::<jiff::civil::DateTime>().ok().or_else(local);
+            time.or_else(|| slashed_time(text)).and_then(civil)
+        };
+        // SQL Server puts a space before the offset.
+        let joined = text.replace(" +", "+").replace(" -", "-");
+        joined.parse::<jiff::Timestamp>().ok().or_else(plain)
     };
     u64::try_from(time?.as_millisecond()).ok().map(Timestamp::from_millis)
+}
+
+/// Parses a 24-hour time whose date has slashes, if it is clear which number is the month.
+fn slashed_time(text: &str) -> Option<jiff::civil::DateTime> {
+    let parse = |format| jiff::civil::DateTime::strptime(format, text).ok();
+    match (parse("%m/%d/%Y %H:%M:%S"), parse("%d/%m/%Y %H:%M:%S")) {
+        (Some(one), Some(other)) if one != other => None,
+        (one, other) => one.or(other),
+    }
 }
 
 /// Parses a volume kind from the names or numbers that MBAM and Entra use. Returns `None` for other
 /// text.
 pub(super) fn volume_kind(text: &str) -> Option<VolumeKind> {
     let text = text.trim().to_ascii_lowercase();
-    if text == "2" || text.contains("fixed") {
+    if ["2", "data", "data volume"].contains(&text.as_str()) || text.contains("fixed") {
         Some(VolumeKind::FixedData)
     } else if text == "3" || text.contains("remov") {
         Some(VolumeKind::RemovableData)

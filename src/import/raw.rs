@@ -17,6 +17,18 @@ pub struct Entry {
     pub attributes: Vec<(String, Zeroizing<Vec<u8>>)>,
 }
 
+impl Entry {
+    /// Returns the first value of an attribute; `None` if the entry lacks it.
+    pub(crate) fn value(&self, name: &str) -> Option<&[u8]> {
+        self.attributes.iter().find(|(other, _)| other == name).map(|(_, value)| value.as_slice())
+    }
+
+    /// Returns the first value of an attribute; `None` if the entry lacks it or it is not text.
+    pub(crate) fn text(&self, name: &str) -> Option<&str> {
+        str::from_utf8(self.value(name)?).ok()
+    }
+}
+
 /// A row of a CSV file or of a query result. The consumer of the rows knows the column names.
 #[derive(Debug)]
 pub struct Row {

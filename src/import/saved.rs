@@ -2,13 +2,15 @@
 //! saves, and the output of `manage-bde -protectors -get`.
 
 use std::io::{self, BufRead};
-use std::sync::Arc;
+
+use holdfast_core::domain::VolumeKind;
 
 use super::key::{self, KeyMetadata, is_key};
-use super::{Computer, ImportResult, SourceLocation, names, text};
+use super::text::{self, Input};
+use super::{Computer, ImportResult, VolumeName, fields, names};
 
 /// The heading that an English `manage-bde` prints above the id of a recovery password.
-const HEADING: &str = "Numerical Password:";
+pub(super) const HEADING: &str = "Numerical Password:";
 const UNLOCKED_VOLUME_REMEDY: &str =
     "the output of manage-bde for the unlocked volume, run as an administrator";
 
@@ -26,24 +28,65 @@ fn is_like_id(word: &str) -> bool {
     first.len() == 8 && first.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
+/// The computer and the volume that `manage-bde` names above the protectors.
+#[derive(Default)]
+struct Headings {
+    computer: Computer,
+    volume: Option<VolumeName>,
+    kind: Option<VolumeKind>,
+}
+
+impl Headings {
+    /// Records the heading in `line`. Returns false if the line is no heading.
+    fn read(&mut self, line: &str, results: &mut ImportResult) -> bool {
+        if line.starts_with("BitLocker") {
+            // The output of another run begins, which may be from another computer.
+            if self.volume.is_some() {
+                *self = Self::default();
+            }
+            return false;
+        }
+        if let Some(kind) = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+            self.kind = names::volume_kind(kind).or(self.kind);
+            return false;
+        }
+        let Some((label, value)) = line.split_once(':') else { return false };
+        if let Some(letter) = label.strip_prefix("Volume ").map(|name| name.trim_matches('"')) {
+            self.volume = names::volume(letter);
+            self.kind = fields::kind_of_drive(letter);
+            return true;
+        }
+        let is_computer =
+            ["computername", "computer", "hostname"].contains(&&*fields::plain(label));
+        if is_computer {
+            *self = Self { computer: fields::computer_named(value.trim(), ""), ..Self::default() };
+            results.add_computer(&self.computer);
+        }
+        is_computer
+    }
+}
+
 /// Reads all keys of a saved BitLocker recovery key file, or of `manage-bde` output, into the
-/// import result. This format does not identify the computer.
+/// import result.
 pub(super) fn read(
-    source: &Arc<str>,
+    input: &Input<'_>,
     text: &mut impl BufRead,
     results: &mut ImportResult,
 ) -> io::Result<()> {
     // The id of the next key; `Err` if it is damaged.
     let (mut id, mut is_password) = (Ok(None), false);
+    let mut headings = Headings::default();
     for line in 1.. {
         let Some(bytes) = text::line(text)? else { break };
-        let words = String::from_utf8_lossy(&bytes);
-        let metadata = |id| {
-            KeyMetadata::new(
-                SourceLocation { source: Arc::clone(source), line },
-                Computer::default(),
-                id,
-            )
+        let words = zeroize::Zeroizing::new(text::decode(&bytes));
+        if headings.read(words.trim(), results) {
+            (id, is_password) = (Ok(None), false);
+            continue;
+        }
+        let metadata = |id| KeyMetadata {
+            volume: headings.volume.clone(),
+            volume_kind: headings.kind.unwrap_or(VolumeKind::OperatingSystem),
+            ..KeyMetadata::new(input.location(line), headings.computer.clone(), id)
         };
         if is_key_line(&words) {
             match std::mem::replace(&mut id, Ok(None)) {

@@ -1,110 +1,30 @@
 //! Importer for tables whose columns are identified by name: files, query results and lists of
 //! objects.
 
-use std::collections::BTreeMap;
+mod summary;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use holdfast_core::domain::{ProtectorId, VolumeKind};
+use zeroize::Zeroizing;
 
 use super::directory::REQUIRED_RIGHTS;
-use super::key::{self, KeyMetadata, is_key, is_scientific_notation, is_snapd};
+use super::fields::{
+    self, ColumnOverrides, FIELDS, cell, computer, placeholder_computer, plain, split,
+};
+use super::key::{self, KeyMetadata, is_cut_off, is_key, is_snapd};
 use super::names::{self, ParsedDn};
-use super::{Computer, ImportResult, IncompleteSource, Row};
+use super::{ImportResult, IncompleteSource, Row, VolumeName};
 
-/// The fields that the table importer reads, each with the column names that hold it in known
-/// exports, in order of preference. The names are in lower case, with only letters and digits.
-const FIELDS: [(&str, &[&str]); 11] = [
-    (
-        "key",
-        &[
-            "msfverecoverypassword",
-            "recoverypassword",
-            "recoverykey",
-            "bitlockerrecoverypassword",
-            "bitlockerrecoverykey",
-            "bitlockerkey",
-            "numericalpassword",
-            "encryptionkey",
-            "passphrase",
-            "password",
-            "secret",
-            "key",
-        ],
-    ),
-    (
-        "id",
-        &[
-            "msfverecoveryguid",
-            "recoverykeyid",
-            "recoveryguid",
-            "recoverypasswordid",
-            "bitlockerkeyid",
-            "bitlockerrecoverykeyid",
-            "keyprotectorid",
-            "protectorid",
-            "passwordid",
-            "keyid",
-            "recoveryid",
-            "id",
-        ],
-    ),
-    (
-        "computer",
-        &[
-            "computername",
-            "computer",
-            "machinename",
-            "machine",
-            "hostname",
-            "devicename",
-            "displayname",
-            "netbiosname",
-            "host",
-            "device",
-            "dnshostname",
-            "pcname",
-            "pc",
-            "name",
-        ],
-    ),
-    ("domain", &["domainname", "domain"]),
-    (
-        "time",
-        &[
-            "whencreated",
-            "createddatetime",
-            "lastupdatetime",
-            "dateescrowed",
-            "created",
-            "createdat",
-            "updatedat",
-            "dateadded",
-            "date",
-        ],
-    ),
-    ("kind", &["volumetype", "volumetypename", "typename", "drivetype"]),
-    ("disclosed", &["disclosed", "rotationrequired", "forcerekeying"]),
-    ("dn", &["distinguishedname", "dn"]),
-    ("device", &["deviceid", "azureaddeviceid", "hostid"]),
-    ("system", &["operatingsystem"]),
-    ("class", &["objectclass"]),
-];
+/// Maximum number of columns that the note about unused columns names.
+const MAX_UNUSED_COLUMNS: usize = 40;
 
-/// Row counts at which scripts and servers truncate a table.
-const TRUNCATION_LIMITS: [u64; 2] = [1000, 10_000];
-
-/// Maximum number of recovery keys in one cell of an imported table. A cell with more parts is not
-/// a list of keys.
-const MAX_KEYS_PER_CELL: usize = 100;
-
+const NO_HEADER: &str = "it begins with a key instead of column names, and not exactly one column holds GUIDs: add a header line, or name the column of the key ids with --column id=NUMBER";
 const EXTRA_CELLS_REASON: &str = "is in a row with more cells than the table has columns: put cells that hold the separator in quotes";
 const TYPE_NAME_REASON: &str = "has the name of a type, such as System.Byte[], for its id: export the id as text, or the object's name";
 const MASTER_KEY_REMEDY: &str = "ConfigMgr: the node on which the database's master key is open (it is closed after a failover); otherwise an account that may read keys";
 const SELECT_KEY_REMEDY: &str = "a request for each key: GET /informationProtection/bitlocker/recoveryKeys/{id}?$select=key, as the list has none";
-
-/// Overrides for columns that cannot be recognised by name. Maps a field (`id`, `key`, `computer`,
-/// `domain`, `time`, `kind` or `disclosed`) to a column name.
-pub type ColumnOverrides = BTreeMap<String, String>;
 
 /// Importer that extracts recovery keys and computers from the rows of one table, identifying
 /// columns by name.
@@ -119,13 +39,47 @@ pub struct TableImporter<'a> {
     /// For each column with values that cannot be interpreted: their count, and the line of the
     /// first.
     ignored: BTreeMap<String, (u64, u64)>,
+    /// The names of the columns that have a value in a key's row, but hold no field.
+    unused: BTreeSet<String>,
 }
 
 impl<'a> TableImporter<'a> {
     /// Creates a table importer whose columns are not known until the header is set.
     pub fn new(source: Arc<str>, overrides: &'a ColumnOverrides) -> Self {
         let (names, columns) = (Vec::new(), BTreeMap::new());
-        Self { source, overrides, names, columns, rows: 0, with_key: 0, ignored: BTreeMap::new() }
+        let (ignored, unused) = (BTreeMap::new(), BTreeSet::new());
+        Self { source, overrides, names, columns, rows: 0, with_key: 0, ignored, unused }
+    }
+
+    /// Returns true if the table's columns have these names.
+    pub(super) fn has_header(&self, names: &[&str]) -> bool {
+        names == self.names
+    }
+
+    /// Identifies the columns of a table without a header, as bcp writes it, by the cells of one
+    /// row. The columns are named by their numbers, and a note lists the result.
+    pub(super) fn guess_columns(
+        &mut self,
+        sample: &[String],
+        results: &mut ImportResult,
+    ) -> Result<(), String> {
+        let numbers: Vec<String> = (1..=sample.len()).map(|number| number.to_string()).collect();
+        self.set_header(&numbers.iter().map(String::as_str).collect::<Vec<_>>())?;
+        for (field, column) in fields::guess(sample) {
+            if !self.columns.values().any(|chosen| *chosen == column) {
+                self.columns.entry(field).or_insert(column);
+            }
+        }
+        if !["id", "dn"].iter().any(|field| self.columns.contains_key(field)) {
+            return Err(NO_HEADER.to_owned());
+        }
+        let chosen = self.columns.iter().map(|(field, at)| format!("{field}={}", at + 1));
+        results.notes.push(format!(
+            "{}: it has no header line, so its columns were identified by their content: {}. Correct that with --column WHAT=NUMBER.",
+            self.source,
+            chosen.collect::<Vec<_>>().join(", ")
+        ));
+        Ok(())
     }
 
     /// Sets the table's column names for the rows that follow, and maps the importer's fields to
@@ -177,21 +131,28 @@ impl<'a> TableImporter<'a> {
             self.columns.extend(key.map(|key| ("key", key)));
         }
         self.count_ignored(row);
+        self.count_unused(row);
         let cell = |field: &str| cell(&self.columns, row, field);
-        let dn = ParsedDn::new(cell("dn").unwrap_or_default());
+        // csvde writes text that is not ASCII in hexadecimal.
+        let dn = cell("dn").unwrap_or_default();
+        let decoded = dn.starts_with("X'").then(|| String::from_utf8(names::bytes(dn)?).ok());
+        let dn = ParsedDn::new(decoded.flatten().as_deref().unwrap_or(dn));
         let name = row.cells.iter().flatten().find(|cell| names::id_in_name(cell).is_some());
         let name = name.map(|name| name.as_str()).unwrap_or_default();
         let in_name = dn.id.or_else(|| names::id_in_name(name));
-        let created = cell("time").and_then(names::time).or(dn.created);
-        let metadata = |protector| KeyMetadata {
-            volume_kind: cell("kind")
-                .and_then(names::volume_kind)
-                .unwrap_or(VolumeKind::OperatingSystem),
-            created: created.or_else(|| names::time(name)),
-            disclosed: cell("disclosed").and_then(names::flag).unwrap_or(false),
-            ..KeyMetadata::new(row.location.clone(), computer(&cell, &dn.computer), protector)
-        };
+        let named_at = dn.created.or_else(|| names::time(name));
+        let created = results.key_time(named_at, cell("time").and_then(names::time));
+        let metadata = |protector| KeyMetadata { protector, created, ..self.metadata(row, &dn) };
         let Some(text) = cell("key") else {
+            // A volume's other protectors, such as its TPM, have ids but no password.
+            let is_password = |kind: &str| {
+                kind == "3"
+                    || plain(kind).ends_with("lpassword")
+                    || plain(kind).contains("recovery")
+            };
+            if cell("protector").is_some_and(|kind| !is_password(kind)) {
+                return results.add_computer(&metadata(None).computer);
+            }
             return match self.listed_ids(row, in_name) {
                 Ok(ids) if ids.is_empty() => self.add_keyless_row(&metadata(None), row, results),
                 Ok(ids) => ids
@@ -200,7 +161,6 @@ impl<'a> TableImporter<'a> {
                 Err(why) => metadata(None).refuse(format!("is missing, and {why}"), results),
             };
         };
-        self.with_key = self.with_key.saturating_add(1);
         if text.ends_with("...}") || text.ends_with("…}") {
             results.incomplete.push(IncompleteSource {
                 source: Arc::clone(&self.source),
@@ -216,15 +176,64 @@ impl<'a> TableImporter<'a> {
                 Err(why) => metadata(in_name).refuse_key(key, why, results),
             }
         }
+        self.with_key = self.with_key.saturating_add(1);
     }
 
-    /// Counts the time, volume kind and disclosed values of a key's row that cannot be interpreted,
-    /// for a note at the end of the import.
+    /// Returns what a row records about its keys, except for their ids and their time.
+    fn metadata(&self, row: &Row, dn: &ParsedDn) -> KeyMetadata {
+        let cell = |field: &str| cell(&self.columns, row, field);
+        let is_set = |field| cell(field).and_then(names::flag).unwrap_or(false);
+        let deleted = dn.computer.deleted || is_set("deleted");
+        let parent =
+            cell("parent").filter(|_| deleted).map(|parent| ParsedDn::new(parent).computer);
+        let mut computer = computer(&cell, parent.as_ref().unwrap_or(&dn.computer));
+        computer.deleted |= deleted && dn.id.is_none();
+        let kind = cell("kind").and_then(names::volume_kind);
+        let kind = kind.or_else(|| cell("drive").and_then(fields::kind_of_drive));
+        // Different removable drives get the same letter. A computer has one system volume.
+        let drive = cell("drive").filter(|_| kind != Some(VolumeKind::RemovableData));
+        let system = (kind == Some(VolumeKind::OperatingSystem)).then(|| "C".to_owned());
+        let volume = [cell("volume"), drive].into_iter().flatten().find_map(names::volume);
+        KeyMetadata {
+            volume_kind: kind.unwrap_or(VolumeKind::OperatingSystem),
+            volume: volume.or(system.map(VolumeName::Label)),
+            deleted: deleted || computer.deleted,
+            package: cell("package").and_then(names::bytes).map(Zeroizing::new),
+            disclosed: is_set("disclosed"),
+            ..KeyMetadata::new(row.location.clone(), computer, None)
+        }
+    }
+
+    /// Records the columns that hold no field but have a value in a key's row.
+    fn count_unused(&mut self, row: &Row) {
+        if cell(&self.columns, row, "key").is_none() {
+            return;
+        }
+        for (at, (name, value)) in self.names.iter().zip(&row.cells).enumerate() {
+            // The name of a recovery object gives the key's id and time, in whichever column it is.
+            let is_unused = |value: &str| !value.is_empty() && names::id_in_name(value).is_none();
+            if value.as_ref().is_some_and(|value| is_unused(value.trim()))
+                && !self.columns.values().any(|used| *used == at)
+                && self.unused.len() < MAX_UNUSED_COLUMNS
+                && !self.unused.contains(name.trim())
+            {
+                self.unused.insert(names::displayable(name.trim()).to_owned());
+            }
+        }
+    }
+
+    /// Counts the values of a key's row that cannot be interpreted, for a note at the end of the
+    /// import.
     fn count_ignored(&mut self, row: &Row) {
         let cell = |field: &str| cell(&self.columns, row, field);
         for (field, is_ignored) in [
             ("time", cell("time").is_some_and(|text| names::time(text).is_none())),
             ("kind", cell("kind").is_some_and(|text| names::volume_kind(text).is_none())),
+            ("volume", cell("volume").is_some_and(|text| names::volume(text).is_none())),
+            ("package", cell("package").is_some_and(|text| names::bytes(text).is_none())),
+            ("computer", cell("computer").is_some_and(is_cut_off)),
+            ("domain", cell("domain").is_some_and(is_cut_off)),
+            ("dn", cell("dn").is_some_and(is_cut_off)),
             ("disclosed", cell("disclosed").is_some_and(|text| names::flag(text).is_none())),
         ] {
             if is_ignored && cell("key").is_some() {
@@ -338,108 +347,4 @@ impl<'a> TableImporter<'a> {
         }
         results.add_computer(&metadata.computer);
     }
-
-    /// Records notes and signs of missing keys in the import result, after the table's last row.
-    pub fn finish(self, results: &mut ImportResult) {
-        let mut short = |what: String, remedy: &str| {
-            let source = Arc::clone(&self.source);
-            results.incomplete.push(IncompleteSource {
-                source,
-                symptom: what,
-                remedy: remedy.to_owned(),
-            });
-        };
-        if self.rows == 0 {
-            short("it has no rows".to_owned(), "an account that may read keys");
-        } else if self.columns.contains_key("key") && self.with_key == 0 {
-            let right =
-                if self.columns.contains_key("dn") { REQUIRED_RIGHTS } else { MASTER_KEY_REMEDY };
-            short(format!("all {} rows lack the key", self.rows), right);
-        } else if !["key", "device", "kind"].iter().any(|field| self.columns.contains_key(field)) {
-            results.notes.push(format!(
-                "{}: no key column was recognised, so this is treated as a list of computers. If a column holds keys, name it \
-                 with --column key=NAME.",
-                self.source
-            ));
-        }
-        let names = |fields: &[&str]| fields.iter().any(|field| self.columns.contains_key(field));
-        if self.with_key > 0 && !names(&["computer", "dn", "device"]) {
-            results.notes.push(format!(
-                "{}: no computer column was recognised. If there is one, name it with --column computer=NAME.",
-                self.source
-            ));
-        }
-        if self.with_key > 0 && !names(&["id", "dn"]) {
-            results.notes.push(format!(
-                "{}: no column has the key ids, by which users request their keys. If there is one, name it with --column id=NAME.",
-                self.source
-            ));
-        }
-        for (column, (count, line)) in &self.ignored {
-            results.notes.push(format!(
-                "{}: values in the column {column:?} that can't be interpreted and are ignored: {count}, the first in line {line}.",
-                self.source
-            ));
-        }
-        if TRUNCATION_LIMITS.contains(&self.rows) {
-            let what = format!(
-                "it has exactly {} rows, a limit at which scripts and servers truncate a table",
-                self.rows
-            );
-            short(what, "a query without a limit, such as TOP (1000)");
-        }
-    }
-}
-
-fn plain(name: &str) -> String {
-    name.chars().filter(|c| c.is_alphanumeric()).flat_map(char::to_lowercase).collect()
-}
-
-/// Returns the cell of a field's column. Returns `None` if it is absent, empty, or the text NULL
-/// that databases write to files.
-fn cell<'r>(columns: &BTreeMap<&'static str, usize>, row: &'r Row, field: &str) -> Option<&'r str> {
-    let cell = row.cells.get(*columns.get(field)?)?.as_ref()?.trim();
-    Some(cell).filter(|cell| !cell.is_empty() && !cell.eq_ignore_ascii_case("null"))
-}
-
-/// Splits a cell that holds several keys or ids. PowerShell joins them with spaces, and scripts
-/// with commas or semicolons.
-fn split(text: &str) -> Vec<&str> {
-    let parts = |between: fn(char) -> bool| -> Vec<&str> {
-        text.split(between).map(str::trim).filter(|part| !part.is_empty()).collect()
-    };
-    let words = parts(|c| c.is_whitespace() || ",;|".contains(c));
-    if !words.is_empty() && words.iter().all(|word| matches!(word.matches('-').count(), 4 | 7)) {
-        return words;
-    }
-    if words.is_empty()
-        || is_scientific_notation(text)
-        || is_key(text)
-        || words.len() > MAX_KEYS_PER_CELL
-    {
-        vec![text]
-    } else {
-        parts(|c| ",;|".contains(c))
-    }
-}
-
-/// Returns a placeholder for a computer that the source identifies only by its own device id.
-fn placeholder_computer(device: &str) -> Computer {
-    Computer { name: names::displayable(device).to_lowercase(), ..Computer::default() }
-}
-
-fn computer<'r>(cell: &impl Fn(&str) -> Option<&'r str>, dn: &Computer) -> Computer {
-    // Prefer the distinguished name: a directory's "name" column may refer to any object.
-    if !dn.name.is_empty() {
-        return dn.clone();
-    }
-    let Some(name) = cell("computer").filter(|name| names::id_in_name(name).is_none()) else {
-        return cell("device").map(placeholder_computer).unwrap_or_default();
-    };
-    let (domain, name) = name.rsplit_once('\\').unwrap_or(("", name));
-    let (name, suffix) = name.split_once('.').unwrap_or((name, ""));
-    let domain = [cell("domain").unwrap_or_default(), domain, suffix];
-    let domain = domain.into_iter().find(|domain| !domain.is_empty()).unwrap_or_default();
-    let name = names::displayable(name.trim_end_matches('$')).to_owned();
-    Computer { domain: names::displayable(domain).to_owned(), name, ..Computer::default() }
 }

@@ -6,6 +6,8 @@ use proptest::prelude::*;
 use super::*;
 
 mod malformed;
+mod metadata;
+mod printed;
 mod snapd;
 mod tables;
 

@@ -4,11 +4,15 @@
 use std::cell::Cell;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::rc::Rc;
+use std::sync::Arc;
 
 use holdfast_core::fs::utf16::{ByteOrder, LossyReader};
 use zeroize::Zeroizing;
 
+use super::console::SkippedLines;
+use super::fields::ColumnOverrides;
 use super::unread::SeenKeys;
+use super::{ReadError, SourceLocation};
 
 /// Number of bytes at the start of an import file that are inspected to detect its format.
 pub(super) const HEAD_BYTES: usize = 64 * 1024;
@@ -19,6 +23,46 @@ pub(super) const MAX_RECORD_BYTES: usize = 1024 * 1024;
 /// A buffered reader of an import file's text as UTF-8, without a byte order mark. UTF-16 is
 /// detected by its byte order mark, or by the zero bytes in its first two characters.
 pub(super) type TextReader<'a> = BufReader<Box<dyn Read + 'a>>;
+
+/// The section of an import file that a reader is given. Readers count its lines from 1.
+pub(super) struct Input<'a> {
+    pub(super) source: Arc<str>,
+    pub(super) overrides: &'a ColumnOverrides,
+    /// The number of the file's lines before the section.
+    pub(super) offset: u64,
+    pub(super) skipped: SkippedLines,
+}
+
+impl Input<'_> {
+    pub(super) fn location(&self, line: u64) -> SourceLocation {
+        SourceLocation { source: Arc::clone(&self.source), line: self.offset + line }
+    }
+
+    /// Records that a line is not data.
+    pub(super) fn skip(&self, line: u64) {
+        self.skipped.add(self.offset + line);
+    }
+
+    pub(super) fn malformed(&self, line: u64, what: String) -> ReadError {
+        ReadError::Format { place: self.location(line), what }
+    }
+
+    pub(super) fn unreadable(&self, error: io::Error) -> ReadError {
+        ReadError::Io { name: Arc::clone(&self.source), error }
+    }
+}
+
+/// Decodes text as UTF-8, falling back to Latin-1, as Excel writes in Western locales.
+pub(super) fn decode(bytes: &[u8]) -> String {
+    std::str::from_utf8(bytes)
+        .map_or_else(|_| bytes.iter().copied().map(char::from).collect(), str::to_owned)
+}
+
+/// Returns true for an empty line, a comment, PowerShell's `#TYPE` and Excel's `sep=`.
+pub(super) fn is_blank_or_comment(line: &str) -> bool {
+    let line = line.trim().trim_start_matches('"');
+    line.is_empty() || line.starts_with('#') || line.starts_with("sep=")
+}
 
 /// Reads the first [`HEAD_BYTES`] of a source, or all of a shorter source.
 pub(super) fn head(reader: &mut impl Read) -> io::Result<Vec<u8>> {

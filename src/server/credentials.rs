@@ -5,9 +5,11 @@ use std::sync::Arc;
 use holdfast_auth::Authorities;
 use holdfast_core::crypto::{Authority, Purpose, chain_not_before};
 use holdfast_core::domain::Actor;
-use holdfast_core::tls::{
-    ClientCertificate, Identity, browser_port_config, client_port_config, peer_port_config,
-};
+use holdfast_core::settings::invalid_setting;
+use holdfast_core::tls::{Identity, browser_port_config, client_port_config, peer_port_config};
+use rustls::client::verify_server_name;
+use rustls::server::ParsedCertificate;
+use rustls_pki_types::ServerName;
 
 use super::config::Config;
 use super::error::ServeError;
@@ -49,13 +51,9 @@ impl Credentials {
         let verified = chain_not_before(identity.chain())
             .and_then(|begin| authorities.node().verify(identity.chain(), Purpose::Server, begin));
         verified.map_err(|error| ServeError::Identity(error.into()))?;
-        client_port_config(
-            &authorities.agent(),
-            &authorities.operator(),
-            &identity,
-            ClientCertificate::Required,
-        )
-        .map_err(ServeError::Identity)?;
+        check_public_names(config, &identity)?;
+        client_port_config(&authorities.agent(), &authorities.operator(), &identity)
+            .map_err(ServeError::Identity)?;
         peer_port_config(&authorities.node(), &identity).map_err(ServeError::Identity)?;
         let portal = config.portal.as_ref();
         let portal =
@@ -64,4 +62,24 @@ impl Credentials {
         config.audit.webhook.as_ref().map(Webhook::new).transpose()?;
         Ok(Self { identity, authorities: Arc::new(authorities) })
     }
+}
+
+/// Checks that the certificate names every public address. A renewed certificate that omits one
+/// would lock out the devices that use it.
+fn check_public_names(config: &Config, identity: &Identity) -> Result<(), ServeError> {
+    let leaf = identity.chain().first().and_then(|der| ParsedCertificate::try_from(der).ok());
+    for host in config.public_hosts() {
+        let name = ServerName::try_from(host).ok();
+        if leaf
+            .as_ref()
+            .zip(name)
+            .is_none_or(|(leaf, name)| verify_server_name(leaf, &name).is_err())
+        {
+            let what = format!(
+                "the certificate in tls.cert is not valid for {host}: issue one with `holdfast pki issue node` and an additional `--host {host}`"
+            );
+            return Err(invalid_setting("public_addresses", what).into());
+        }
+    }
+    Ok(())
 }

@@ -28,10 +28,12 @@ mod syslog;
 mod tests;
 mod threads;
 mod tls_reload;
+mod validity;
 mod webhook;
 
 pub use checkpoints::CheckpointFileError;
 pub use credentials::Credentials;
 pub use error::ServeError;
+pub use portal::CALLBACK_PATH;
 pub use process::{ServerArgs, run};
 pub use serve::{HttpLimits, Listeners, Outcome, Server, serve_pages};

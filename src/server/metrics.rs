@@ -4,6 +4,7 @@
 mod changes;
 mod ports;
 mod retention;
+mod sync;
 
 use std::fmt;
 use std::sync::Arc;
@@ -23,10 +24,10 @@ use prometheus_client::registry::Registry;
 
 use super::backups::BackupScheduler;
 use super::checkpoints::CheckpointSink as _;
-use super::expiry::{LongLivedCertificates, ValidityPeriod};
 use super::retention::Retention;
 use super::serve::AuditExports;
 use super::tls_reload::TlsReloader;
+use super::validity::{LongLivedCertificates, ValidityPeriod};
 use crate::grpc::{RpcMetrics, TokenMetrics};
 use crate::portal::PortCounters;
 use holdfast_service::{Context, Sealing};
@@ -37,7 +38,6 @@ pub(super) struct Sources {
     pub(super) sealing: Arc<Sealing>,
     pub(super) client_port: Arc<ConnectionCounters>,
     pub(super) peer_port: Arc<ConnectionCounters>,
-    pub(super) enrolment_port: Arc<ConnectionCounters>,
     /// Counters of the portal's internal port and of its self-service port, in that order.
     pub(super) portal_ports: [Arc<PortCounters>; 2],
     pub(super) renewal: Arc<TlsReloader>,
@@ -255,7 +255,7 @@ impl Sources {
     fn certificates(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         // A state store failure stops the node elsewhere, and is logged there.
         let Ok(LongLivedCertificates { signer, cas }) =
-            LongLivedCertificates::load(&self.context, &self.renewal)
+            LongLivedCertificates::load(&self.context, self.renewal.authorities())
         else {
             return Ok(());
         };
@@ -480,6 +480,7 @@ impl Collector for Sources {
         self.disclosure(&mut out)?;
         self.changes(&mut out)?;
         self.retention(&mut out)?;
+        self.sync(&mut out)?;
         self.enrolment(&mut out)?;
         self.oidc(&mut out)?;
         self.ports(&mut out)

@@ -1,7 +1,6 @@
 //! Starts the listeners and background tasks around a running node, and shuts them down gracefully.
 
 mod checkpoints;
-mod enrolment;
 mod oidc;
 mod portal;
 mod ports;
@@ -44,8 +43,6 @@ pub use portal::{HttpLimits, serve_pages};
 
 /// Interval between HTTP/2 keepalive pings on an idle connection, and the timeout for the reply.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
-/// Maximum total size of a request's headers, in bytes, on ports that receive no access tokens.
-const MAX_HEADER_BYTES: u32 = 16 * 1024;
 /// Maximum total size of a request's headers, in bytes, on ports that accept access tokens.
 const MAX_TOKEN_HEADER_BYTES: u32 = 32 * 1024;
 const _: () = assert!(MAX_TOKEN_HEADER_BYTES as usize == 2 * limits::MAX_ACCESS_TOKEN_BYTES);
@@ -62,8 +59,6 @@ pub struct Listeners {
     pub peer: TcpListener,
     /// Listening socket of the monitoring port, for metrics and health checks.
     pub http: TcpListener,
-    /// The port for enrolling devices, if enrolment is enabled.
-    pub enrolment: Option<TcpListener>,
     /// The portal's port, if the portal is enabled.
     pub portal: Option<TcpListener>,
     /// The port that serves only the self-service pages, if it is enabled.
@@ -81,7 +76,6 @@ impl Listeners {
             client: listen("client_listen", config.client_listen).await?,
             peer: listen("peer_listen", config.peer_listen).await?,
             http: listen("http_listen", config.http_listen).await?,
-            enrolment: listen_if("enrolment_listen", config.enrolment_listen).await?,
             portal: listen_if("portal_listen", config.portal_listen).await?,
             self_service: listen_if(
                 "portal_self_service_listen",
@@ -176,7 +170,7 @@ impl Server {
         let descriptors =
             public_descriptors().map_err(|error| ServeError::Descriptors(error.to_string()))?;
         let (reporter, rpc) = (HealthReporter::new(), RpcMetrics::new(method_names(&descriptors)));
-        let [client_port, peer_port, enrolment_port] = <[Arc<ConnectionCounters>; 3]>::default();
+        let [client_port, peer_port] = <[Arc<ConnectionCounters>; 2]>::default();
         let [portal_port, self_service_port] = <[Arc<PortCounters>; 2]>::default();
         let readiness = Readiness {
             context: Arc::clone(&self.context),
@@ -200,7 +194,6 @@ impl Server {
             sealing: Arc::clone(&self.sealing),
             client_port: Arc::clone(&client_port),
             peer_port: Arc::clone(&peer_port),
-            enrolment_port: Arc::clone(&enrolment_port),
             portal_ports: [Arc::clone(&portal_port), Arc::clone(&self_service_port)],
             renewal: Arc::clone(&renewal),
             retention: self.spawn_retention(&mut background, &checkpoints),
@@ -214,10 +207,6 @@ impl Server {
         let peer = self.peer_routes(&mut background);
         let peer = self.peer_server((listeners.peer, peer), peer_port, &renewal);
         background.spawn_on(peer, self.node.runtime());
-        if let Some(listener) = listeners.enrolment {
-            let port = self.enrolment_server(listener, enrolment_port, &renewal, rpc.clone());
-            background.spawn(port);
-        }
         let api = self.api(reporter, descriptors, &renewal)?;
         let callers = (rpc, tokens, token_metrics);
         let pages = [(listeners.portal, portal_port), (listeners.self_service, self_service_port)];

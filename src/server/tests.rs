@@ -79,7 +79,6 @@ struct TestServer {
     authorities: Arc<Authorities>,
     port: u16,
     http: u16,
-    enrolment: u16,
     portal: u16,
     self_service: u16,
     stop: oneshot::Sender<()>,
@@ -96,7 +95,8 @@ fn config(bench: &Bench, max_requests: usize) -> Config {
         client_listen: here,
         peer_listen: here,
         http_listen: here,
-        enrolment_listen: Some(here),
+        public_addresses: Vec::new(),
+        client_proxies: Vec::new(),
         portal_listen: None,
         portal_self_service_listen: None,
         client_address: "localhost:1".into(),
@@ -146,6 +146,7 @@ fn config(bench: &Bench, max_requests: usize) -> Config {
         },
         backup: None,
         oidc: None,
+        directory: None,
         portal: None,
         self_service: None,
         mail: None,
@@ -175,9 +176,8 @@ impl TestServer {
         let listeners = Listeners::bind(&config).await.unwrap();
         let port = listeners.client.local_addr().unwrap().port();
         let http = listeners.http.local_addr().unwrap().port();
-        let [enrolment, portal, self_service] =
-            [&listeners.enrolment, &listeners.portal, &listeners.self_service]
-                .map(|port| port.as_ref().map_or(0, |port| port.local_addr().unwrap().port()));
+        let [portal, self_service] = [&listeners.portal, &listeners.self_service]
+            .map(|port| port.as_ref().map_or(0, |port| port.local_addr().unwrap().port()));
         let clock = bench.clock.clone();
         let server = Server::new(config, bench.node.clone(), credentials, clock);
         let (stop, stopped) = oneshot::channel();
@@ -191,7 +191,6 @@ impl TestServer {
             authorities,
             port,
             http,
-            enrolment,
             portal,
             self_service,
             stop,

@@ -10,10 +10,7 @@ use std::time::Duration;
 
 use holdfast_auth::Authorities;
 use holdfast_core::crypto::{Leaf, NodeSigner};
-use holdfast_core::tls::{
-    ClientCertificate, Identity, browser_port_config, client_port_config, enrolment_port_config,
-    peer_port_config,
-};
+use holdfast_core::tls::{Identity, browser_port_config, client_port_config, peer_port_config};
 use holdfast_replication::raft::Node;
 use parking_lot::Mutex;
 use rustls::ServerConfig;
@@ -38,7 +35,6 @@ pub(super) struct TlsReloader {
     identity: Mutex<Identity>,
     client_port: watch::Sender<Arc<ServerConfig>>,
     peer_port: watch::Sender<Arc<ServerConfig>>,
-    enrolment_port: watch::Sender<Arc<ServerConfig>>,
     /// Publishes the portal's current TLS configuration; `None` if the portal is disabled.
     portal: Option<watch::Sender<Arc<ServerConfig>>>,
     signer: watch::Sender<Arc<NodeSigner>>,
@@ -51,7 +47,6 @@ pub(super) struct TlsReloader {
 struct TlsMaterial {
     client_port: Arc<ServerConfig>,
     peer_port: Arc<ServerConfig>,
-    enrolment_port: Arc<ServerConfig>,
     signer: Arc<NodeSigner>,
     leaf: Leaf,
 }
@@ -63,18 +58,12 @@ impl TlsMaterial {
         authorities: &Authorities,
     ) -> Result<Self, ServeError> {
         let (agent, operator) = (authorities.agent(), authorities.operator());
-        let nameless = if config.oidc.is_some() {
-            ClientCertificate::Optional
-        } else {
-            ClientCertificate::Required
-        };
         let signer = identity.node_signer(config.cluster_id, config.node_id);
         Ok(Self {
-            client_port: client_port_config(&agent, &operator, identity, nameless)
+            client_port: client_port_config(&agent, &operator, identity)
                 .map_err(ServeError::Identity)?,
             peer_port: peer_port_config(&authorities.node(), identity)
                 .map_err(ServeError::Identity)?,
-            enrolment_port: enrolment_port_config(identity).map_err(ServeError::Identity)?,
             signer: Arc::new(signer.map_err(ServeError::Identity)?),
             leaf: identity.leaf().clone(),
         })
@@ -104,7 +93,6 @@ impl TlsReloader {
         Ok(Self {
             authorities: Arc::clone(authorities),
             identity: Mutex::new(identity.clone()),
-            enrolment_port: watch::Sender::new(first.enrolment_port),
             portal: portal_port(config, authorities)?.map(watch::Sender::new),
             client_port: watch::Sender::new(first.client_port),
             peer_port: watch::Sender::new(first.peer_port),
@@ -120,10 +108,6 @@ impl TlsReloader {
 
     pub(super) fn peer_port(&self) -> watch::Receiver<Arc<ServerConfig>> {
         self.peer_port.subscribe()
-    }
-
-    pub(super) fn enrolment_port(&self) -> watch::Receiver<Arc<ServerConfig>> {
-        self.enrolment_port.subscribe()
     }
 
     pub(super) fn portal_port(&self) -> Option<watch::Receiver<Arc<ServerConfig>>> {
@@ -195,7 +179,6 @@ impl TlsReloader {
     fn publish(&self, new: TlsMaterial) {
         self.client_port.send_replace(new.client_port);
         self.peer_port.send_replace(new.peer_port);
-        self.enrolment_port.send_replace(new.enrolment_port);
         self.signer.send_replace(new.signer);
         self.leaf.send_replace(new.leaf);
     }

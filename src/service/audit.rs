@@ -21,6 +21,8 @@ use super::{Context, ServiceError};
 /// Maximum time by which a checkpoint may be dated ahead of this node's clock. It is half of what
 /// verifiers tolerate, because their clocks are skewed too.
 const MAX_CHECKPOINT_SKEW_MS: u64 = 300_000;
+/// Maximum number of audit records with one timestamp that are searched for a display name.
+const MAX_SIMULTANEOUS_RECORDS: usize = 16;
 
 /// Selects the audit records to list. All fields that are set must match.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -32,6 +34,8 @@ pub struct Filter {
     /// when the listing begins.
     pub last: u64,
     pub actor: Option<Actor>,
+    /// Part of a person's display name, or their whole operator name or subject.
+    pub actor_name: Option<Text>,
     pub action: Option<AuditAction>,
     pub device: Option<DeviceId>,
     pub protector: Option<ProtectorId>,
@@ -39,6 +43,13 @@ pub struct Filter {
     pub since: Option<Timestamp>,
     /// Time before which listed audit records must lie (exclusive); `None` for no upper bound.
     pub until: Option<Timestamp>,
+    /// Text in lower case that one of a record's names, ids or free texts must contain; empty for
+    /// any record.
+    pub text: String,
+    /// Whether the listing starts with the newest record.
+    pub newest_first: bool,
+    /// Maximum number of records to list; `None` for all.
+    pub limit: Option<usize>,
 }
 
 impl Filter {
@@ -46,11 +57,13 @@ impl Filter {
     pub fn matches(&self, record: &AuditRecord) -> bool {
         let field_matches = |set: bool, equal: bool| !set || equal;
         field_matches(self.actor.is_some(), record.actor == self.actor)
+            && self.actor_name.as_ref().is_none_or(|name| record.has_actor_named(name.as_str()))
             && field_matches(self.action.is_some(), Some(record.action) == self.action)
             && field_matches(self.device.is_some(), record.device == self.device)
             && field_matches(self.protector.is_some(), record.protector == self.protector)
             && self.since.is_none_or(|bound| record.time >= bound)
             && self.until.is_none_or(|bound| record.time < bound)
+            && (self.text.is_empty() || searchable_text(record).contains(&self.text))
     }
 
     /// Describes the filter as text for the listing's own audit record.
@@ -62,15 +75,36 @@ impl Filter {
         add("from", (self.first > 0).then(|| self.first.to_string()));
         add("to", (self.last > 0).then(|| self.last.to_string()));
         add("actor", self.actor.as_ref().map(ToString::to_string));
+        // The searched text is omitted, because an erasure could not recognise a part of a name.
+        add("actor", self.actor_name.as_ref().map(|_| "by name".to_owned()));
         add("action", self.action.map(|action| action.to_string()));
         add("device", self.device.map(|device| device.to_string()));
         add("key", self.protector.map(|protector| protector.to_string()));
         add("since", self.since.map(|time| time.to_string()));
         add("until", self.until.map(|time| time.to_string()));
+        // The text itself is left out, because it may name a person and could not be erased.
+        add("text", (!self.text.is_empty()).then(|| "search".to_owned()));
         let text = if parts.is_empty() { "all".to_owned() } else { parts.join(", ") };
         // Every part has a bounded length, and their sum is far below the limit.
         Text::free("detail", text).unwrap_or_default()
     }
+}
+
+/// Returns the fields of a record that a text search covers, in lower case and one per line.
+fn searchable_text(record: &AuditRecord) -> String {
+    let fields = [
+        record.actor.as_ref().map(ToString::to_string),
+        Some(record.actor_name.to_string()),
+        record.address.map(|address| address.to_string()),
+        Some(record.host_name.to_string()),
+        record.user.as_ref().map(ToString::to_string),
+        record.protector.map(|protector| protector.to_string()),
+        record.reason.as_ref().map(|reason| format!("{} {}", reason.code(), reason.text())),
+        Some(record.ticket.to_string()),
+        Some(record.outcome.as_str().to_owned()),
+        Some(record.detail.to_string()),
+    ];
+    fields.into_iter().flatten().collect::<Vec<_>>().join("\n").to_lowercase()
 }
 
 /// The head of the audit log, and the point at which it was read.
@@ -162,6 +196,9 @@ pub struct Listing {
     filter: Filter,
     next: u64,
     last: u64,
+    /// The number of records that the next page examines. A listing with a limit starts small,
+    /// because its first records often all match.
+    page_size: usize,
     /// The head of the audit log when the listing began.
     pub head: Head,
 }
@@ -229,7 +266,26 @@ impl AuditService {
         let (since, until) = between.await?;
         let next = filter.first.max(1).max(since.unwrap_or_default());
         let last = until.map_or(last, |end| last.min(end.saturating_sub(1)));
-        Ok(Listing { context: Arc::clone(&self.context), filter, next, last, head })
+        let page_size = filter.limit.unwrap_or(usize::MAX).clamp(1, limits::MAX_PAGE_ITEMS);
+        Ok(Listing { context: Arc::clone(&self.context), filter, next, last, page_size, head })
+    }
+}
+
+impl Context {
+    /// Returns the display name under which `actor` acted at this time, as the audit log records
+    /// it. The name is empty if the actor has none, or if it was erased or archived.
+    ///
+    /// # Errors
+    /// Fails if the state store fails.
+    pub fn display_name(&self, actor: &Actor, at: Timestamp) -> Result<String, ServiceError> {
+        if matches!(actor, Actor::Operator(_) | Actor::Agent(_) | Actor::Node(_)) {
+            return Ok(String::new());
+        }
+        let (view, newest) = (self.consensus().state_store(), self.state_meta()?.audit.sequence);
+        let first = query::first_audit_record_since(view, at, newest)?;
+        let records = query::audit_records(view, first, newest, MAX_SIMULTANEOUS_RECORDS)?;
+        let own = records.into_iter().find(|record| record.actor.as_ref() == Some(actor));
+        Ok(own.map(|record| record.actor_name.to_string()).unwrap_or_default())
     }
 }
 
@@ -240,14 +296,17 @@ impl Listing {
     /// # Errors
     /// Fails if the state store fails or a record is missing.
     pub async fn next_page(&mut self) -> Result<Option<Vec<AuditRecord>>, ServiceError> {
-        if self.next > self.last {
+        if self.next > self.last || self.filter.limit == Some(0) {
             return Ok(None);
         }
-        let (from, to) = (self.next, self.last);
-        let page = self
-            .context
-            .scan(move |view| query::audit_records(view, from, to, limits::MAX_PAGE_ITEMS))
-            .await?;
+        let (to, size) =
+            (self.last, std::mem::replace(&mut self.page_size, limits::MAX_PAGE_ITEMS));
+        let from = match self.filter.newest_first {
+            true => self.next.max(to.saturating_sub(size as u64 - 1)),
+            false => self.next,
+        };
+        let mut page =
+            self.context.scan(move |view| query::audit_records(view, from, to, size)).await?;
         // Records may be archived while the listing runs.
         if page.first().is_none_or(|first| first.sequence > from) {
             let archived = self.context.state_meta()?.audit_start();
@@ -265,7 +324,17 @@ impl Listing {
             }
             return Err(ServiceError::Integrity(format!("audit record {from} is missing")));
         };
-        self.next = newest.sequence.saturating_add(1);
-        Ok(Some(page.into_iter().filter(|record| self.filter.matches(record)).collect()))
+        if self.filter.newest_first {
+            self.last = from.saturating_sub(1);
+            page.reverse();
+        } else {
+            self.next = newest.sequence.saturating_add(1);
+        }
+        page.retain(|record| self.filter.matches(record));
+        if let Some(limit) = &mut self.filter.limit {
+            page.truncate(*limit);
+            *limit = limit.saturating_sub(page.len());
+        }
+        Ok(Some(page))
     }
 }

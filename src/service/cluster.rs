@@ -74,6 +74,10 @@ pub struct Status {
     pub mass_recovery_until: Option<Timestamp>,
     /// The cluster's most recent restore from a backup; `None` if it was never restored.
     pub restored: Option<holdfast_state::RestoreStatus>,
+    /// The statuses of the sync services.
+    pub syncs: Vec<holdfast_state::SyncStatus>,
+    /// The time at which the status was taken.
+    pub now: Timestamp,
 }
 
 /// The service that initialises the cluster, reports its status and changes its membership.
@@ -300,7 +304,8 @@ impl ClusterService {
         let lifted = Some(heads.mass_recovery_until).filter(|until| now < *until);
         let (cluster, node) = (heads.cluster, self.context.node());
         let restored = heads.restored;
-        Ok(Status { cluster, node, view, mass_recovery_until: lifted, restored })
+        let syncs = holdfast_state::query::syncs(self.context.consensus().state_store())?;
+        Ok(Status { cluster, node, view, mass_recovery_until: lifted, restored, syncs, now })
     }
 
     /// Adds a learner (a non-voting member).

@@ -6,7 +6,8 @@ use holdfast_core::domain::{
     Timestamp, VolumeId,
 };
 use holdfast_state::{
-    Accepted, CommandBody, KeyRef, PolicyVersion, Position, ReportCompliance, query,
+    Accepted, CommandBody, ExemptionRecord, KeyRef, PolicyVersion, Position, ReportCompliance,
+    query,
 };
 
 use super::{Context, ServiceError};
@@ -16,6 +17,8 @@ use super::{Context, ServiceError};
 pub struct ReportResponse {
     /// Volumes whose newest key was disclosed and has to be rotated.
     pub rotation_due: Vec<VolumeId>,
+    /// The due rotations that may wait for the user's new passphrase, each with the end of the wait.
+    pub deferred: Vec<(VolumeId, Timestamp)>,
     /// The newest key of each of the device's volumes, or `None` if no key was escrowed.
     pub newest: Vec<(VolumeId, Option<KeyRef>)>,
     /// Ids of the device's disclosed recovery passwords that are not their volumes' newest keys.
@@ -27,6 +30,8 @@ pub struct ReportResponse {
     /// The compliance rules that apply to the device, as the `key = value` lines of a policy
     /// section.
     pub policy: String,
+    /// Milliseconds until the device's grace period ends; 0 if it has ended.
+    pub grace_remaining_ms: u64,
     /// True if the whole device is exempt from the policy, so that the agent starts no encryption.
     pub device_exempt: bool,
     /// The device's volumes that are exempt individually, which the agent does not encrypt.
@@ -50,6 +55,25 @@ pub struct VisiblePolicy {
 }
 
 impl Context {
+    /// Pairs each exemption with the host name of its device, which is empty if there is none.
+    ///
+    /// # Errors
+    /// Fails if the state store fails.
+    pub async fn with_host_names(
+        &self,
+        exemptions: Vec<ExemptionRecord>,
+    ) -> Result<Vec<(ExemptionRecord, String)>, ServiceError> {
+        self.scan(move |view| {
+            let named = |exemption: ExemptionRecord| {
+                let device = exemption.device.map(|id| query::device(view, id)).transpose()?;
+                let name = device.flatten().map(|device| device.host_name.to_string());
+                Ok((exemption, name.unwrap_or_default()))
+            };
+            exemptions.into_iter().map(named).collect()
+        })
+        .await
+    }
+
     /// Returns at most `limit` versions of the compliance policy, newest first, starting at the
     /// newest version or below `before`. A caller whose scope is limited to groups sees only those
     /// groups' rules.
@@ -96,39 +120,68 @@ impl Context {
             self.consensus().state_store(),
             permit.caller().certificate(),
         )?;
-        let may_encrypt =
-            report.volumes.iter().any(|one| one.encryption == EncryptionState::NotEncrypted);
+        let may_encrypt = report.volumes.iter().any(|one| match one.encryption {
+            EncryptionState::NotEncrypted => true,
+            EncryptionState::Encrypted => !one.protection_on,
+            _ => false,
+        });
         let body = CommandBody::ReportCompliance(report);
         let answer = self.propose(permit, request_id, body).await?;
         let Accepted::Reported { rotation_due, newest, shared, exposed } = answer.accepted else {
             return Err(ServiceError::Unexpected("wrong result type for a compliance report"));
         };
-        let (renew, policy) = (moves || shared, self.policy_of(device)?);
-        // An encryption cannot be called back, so the exemptions must not be stale before one.
-        if may_encrypt {
+        // An encryption cannot be called back, so the policy and the exemptions must not be stale
+        // before one. Neither can a rotation, so the same applies to its deferral.
+        if may_encrypt || !rotation_due.is_empty() {
             self.wait_applied(answer.position).await?;
         }
         let exemptions = query::device_exemptions(self.consensus().state_store(), device)?;
         let now = self.now();
+        let (policy, grace_remaining_ms) = self.policy_of(device, now)?;
         Ok(ReportResponse {
+            grace_remaining_ms,
             device_exempt: exemptions.of(&ExemptionSubject::Device, now) != Exemption::None,
             exempt_volumes: exemptions.volumes(now),
+            deferred: self.deferred_rotations(device, &rotation_due, now)?,
             rotation_due,
             newest,
             exposed,
-            renew,
+            renew: moves || shared,
             policy,
             position: answer.position,
         })
     }
 
-    /// Returns the policy rules for `device` from the locally applied state. A stale policy is
-    /// corrected by the response to the next report.
-    fn policy_of(&self, device: DeviceId) -> Result<String, ServiceError> {
+    /// Returns those of the `due` rotations that may still wait, each with the end of its wait.
+    fn deferred_rotations(
+        &self,
+        device: DeviceId,
+        due: &[VolumeId],
+        now: Timestamp,
+    ) -> Result<Vec<(VolumeId, Timestamp)>, ServiceError> {
+        if due.is_empty() {
+            return Ok(Vec::new());
+        }
+        let view = self.consensus().state_store();
+        let hours = query::disclosed_key_hours(view, device)?;
+        let volumes = query::device(view, device)?.map(|it| it.volumes).unwrap_or_default();
+        let volumes = volumes.iter().filter(|volume| due.contains(&volume.id));
+        let deferred = volumes.filter_map(|it| Some((it.id, it.rotation_deferred_until(hours)?)));
+        Ok(deferred.filter(|(_, until)| *until > now).collect())
+    }
+
+    /// Returns the policy rules for `device` from the locally applied state, and the milliseconds
+    /// that remain of its grace period. A stale policy is corrected by the next report.
+    fn policy_of(&self, device: DeviceId, now: Timestamp) -> Result<(String, u64), ServiceError> {
         let view = self.consensus().state_store();
         let (_, policy) = query::compliance_policy(view)?;
         let rules = policy.for_groups(&query::groups_of(view, device)?).rules;
         let lines = rules.entries().into_iter().map(|(key, value)| format!("{key} = {value}\n"));
-        Ok(lines.collect())
+        // The device's record is read only if there is a grace period.
+        let first_seen = match rules.grace_days {
+            None | Some(0) => None,
+            Some(_) => query::device(view, device)?.map(|device| device.first_seen),
+        };
+        Ok((lines.collect(), rules.grace_remaining_ms(first_seen.unwrap_or(now), now)))
     }
 }

@@ -196,7 +196,7 @@ impl Context {
         if !stale {
             self.check_fresh()?;
         }
-        let roles = self.roles_of(caller.actor(), caller.roles())?;
+        let roles = self.roles_of(caller.actor(), &caller.roles())?;
         let permit = match authorize(caller, (operation, device), &roles) {
             Ok(permit) => permit,
             Err(denied) => {
@@ -213,7 +213,7 @@ impl Context {
                 return Err(denied.into());
             }
         };
-        if let (Some(device), Actor::Operator(_)) = (device, caller.actor()) {
+        if let (Some(device), Actor::Operator(_) | Actor::Oidc(_)) = (device, caller.actor()) {
             self.check_scope(&permit, device)?;
         }
         Ok(permit)

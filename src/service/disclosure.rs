@@ -55,7 +55,7 @@ impl Context {
         permit: &Permit,
         after: Option<ApprovalId>,
         limit: usize,
-    ) -> Result<Vec<(Approval, Option<Mark>)>, ServiceError> {
+    ) -> Result<Vec<(Approval, Option<Mark>, holdfast_core::domain::Text)>, ServiceError> {
         self.read_permitted(permit, false).await?;
         let scope = self.scope(permit)?;
         self.scan(move |view| approvals_in_scope(view, after, limit, &scope)).await
@@ -123,13 +123,15 @@ fn approvals_in_scope(
     after: Option<ApprovalId>,
     limit: usize,
     scope: &DeviceScope,
-) -> Result<Vec<(Approval, Option<Mark>)>, StoreError> {
+) -> Result<Vec<(Approval, Option<Mark>, holdfast_core::domain::Text)>, StoreError> {
     let max_scanned = usize::try_from(limits::MAX_APPROVALS).unwrap_or(usize::MAX);
     let mut found = Vec::new();
     for approval in query::approvals(view, after, max_scanned)? {
         if found.len() < limit && query::covers_key(view, scope, approval.key)? {
             let lost = query::lost_mark(view, approval.key)?;
-            found.push((approval, lost));
+            let key = query::key(view, approval.key.protector, approval.key.version)?;
+            let host_name = key.map(|key| key.summary.host_name).unwrap_or_default();
+            found.push((approval, lost, host_name));
         }
     }
     Ok(found)

@@ -11,7 +11,7 @@ use holdfast_core::domain::{
     limits,
 };
 use holdfast_state::query::{self, DeviceEvidence};
-use holdfast_state::{CommandBody, Identity, KeyRef, Mark, Volume, report};
+use holdfast_state::{CommandBody, Identity, KeyRef, Mark, Volume};
 use sha2::{Digest as _, Sha256};
 
 use super::audit::{AuditService, signing_time};
@@ -109,7 +109,8 @@ fn text_of(facts: &DeviceEvidence, cluster: ClusterId, now: Timestamp) -> String
 }
 
 fn volume_lines(facts: &DeviceEvidence, volume: &Volume) -> Vec<String> {
-    let mut lines = vec![format!("  Volume {} ({})", volume.id, report::kind(volume.kind))];
+    let mut lines =
+        vec![format!("  Volume {} ({})", volume.id, holdfast_report::kind(volume.kind))];
     let mut add = |label: &str, value: String| lines.push(format!("  {}", field(label, value)));
     if let Some((reported, at)) = &volume.compliance {
         let is_present = facts.device.reported().any(|one| one.id == volume.id);
@@ -117,9 +118,9 @@ fn volume_lines(facts: &DeviceEvidence, volume: &Volume) -> Vec<String> {
         let absent = if is_present { "" } else { " (missing from the device's last report)" };
         add("Reported", format!("{}{absent}", date(*at)));
         add("Mounted at", reported.mount_point.to_string());
-        add("Encryption", report::encryption(reported.encryption).to_owned());
+        add("Encryption", holdfast_report::encryption(reported.encryption).to_owned());
         add("Protection", if reported.protection_on { "on" } else { "OFF" }.to_owned());
-        add("Cipher", report::cipher(reported).to_owned());
+        add("Cipher", holdfast_report::cipher(reported).to_owned());
         add("Unlocked by", methods.join(", "));
     } else {
         add("Encryption", "never reported".to_owned());
@@ -172,6 +173,9 @@ fn record_lines(record: &AuditRecord) -> Vec<String> {
     add("Recovery key", key.map(key_name).unwrap_or_default());
     let actor = record.actor.as_ref().map_or_else(|| "(erased)".to_owned(), ToString::to_string);
     add("Disclosed to", format!("{actor} ({})", record.caller_kind.as_str()));
+    if !record.actor_name.is_empty() {
+        add("Name", record.actor_name.to_string());
+    }
     let reason = record.reason.as_ref().map(|it| format!("{} {}", it.code(), it.text()));
     add("Reason", reason.unwrap_or_default().trim().to_owned());
     if record.subject.is_erased() {

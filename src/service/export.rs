@@ -5,7 +5,7 @@ use std::sync::Arc;
 use holdfast_auth::Permit;
 use holdfast_core::domain::{ClusterId, Right, Text, Timestamp};
 use holdfast_replication::storage::state_store::{FrozenState, StateStore};
-use holdfast_state::report::{ExportLine, Exporter};
+use holdfast_report::{ExportLine, Exporter};
 use holdfast_state::{CommandBody, StoreError, Table, query};
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -43,7 +43,7 @@ impl Export {
         context.check_unlimited(permit)?;
         let slot = Arc::clone(&context.exports).try_acquire_owned();
         let slot = slot.map_err(|_| ServiceError::TooManyExports)?;
-        let roles = context.roles_of(permit.actor(), permit.caller().roles())?;
+        let roles = context.roles_of(permit.actor(), &permit.caller().roles())?;
         let with_audit = Right::ReadAudit.roles().iter().any(|role| roles.contains(role));
         if with_audit && !stale {
             let detail = Text::free("detail", "all, for an export of reports")?;

@@ -104,6 +104,20 @@ impl EscrowService {
         Ok(outcomes)
     }
 
+    /// Returns those of `ids` that were neither imported nor deleted.
+    ///
+    /// # Errors
+    /// Fails if the caller's grant is limited to groups, or there is no quorum.
+    pub async fn missing_imports(
+        &self,
+        permit: &Permit,
+        ids: Vec<ProtectorId>,
+    ) -> Result<query::MissingImports, ServiceError> {
+        self.context.read_permitted(permit, false).await?;
+        self.context.check_unlimited(permit)?;
+        self.context.scan(move |view| query::missing_imports(view, &ids)).await
+    }
+
     /// Commits imported keys through Raft. Later log entries must wait until an import entry is
     /// applied, so while other clients are writing, the entries are small and separated by pauses.
     async fn store(&self, permit: &Permit, mut keys: &[ImportedKey]) -> Result<(), ServiceError> {

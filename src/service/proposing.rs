@@ -1,10 +1,9 @@
 //! Proposing commands: the proposer's identity, rate limits, and the outcome.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use holdfast_auth::{Caller, Permit};
-use holdfast_core::domain::{Actor, DeviceId, PresentedCertificate, RequestId, Role};
+use holdfast_core::domain::{Actor, DeviceId, LoginClaims, PresentedCertificate, RequestId};
 use holdfast_replication::raft::{RaftError, Refusal};
 use holdfast_state::{Accepted, Applied, AuditPosition, Command, CommandBody, Position};
 
@@ -36,7 +35,7 @@ pub(super) struct Proposer {
     actor: Actor,
     certificate: Option<PresentedCertificate>,
     address: Option<IpAddr>,
-    roles: BTreeSet<Role>,
+    claims: LoginClaims,
     /// The operation name under which a rate-limit refusal of the proposal is audited.
     operation: &'static str,
 }
@@ -48,21 +47,21 @@ impl Proposer {
             actor: caller.actor().clone(),
             certificate: caller.certificate(),
             address: caller.address(),
-            roles: caller.roles().clone(),
+            claims: caller.claims().clone(),
             operation,
         }
     }
 
     /// Creates a proposer for a device that has proved possession of a certificate's private key
     /// outside TLS. `operation` is the operation name in audit records.
-    pub(super) const fn for_device(
+    pub(super) fn for_device(
         device: DeviceId,
         certificate: PresentedCertificate,
         address: Option<IpAddr>,
         operation: &'static str,
     ) -> Self {
         let (actor, certificate) = (Actor::Agent(device), Some(certificate));
-        Self { actor, certificate, address, roles: BTreeSet::new(), operation }
+        Self { actor, certificate, address, claims: LoginClaims::default(), operation }
     }
 }
 
@@ -76,8 +75,14 @@ impl Context {
     /// Returns a proposer identity for a command that this node proposes for a possibly
     /// unauthenticated client at `address`.
     pub(super) fn node_proposer_for(&self, address: Option<IpAddr>) -> Proposer {
-        let (certificate, roles) = (None, BTreeSet::new());
-        Proposer { actor: Actor::Node(self.node()), certificate, address, roles, operation: "Node" }
+        let (certificate, claims) = (None, LoginClaims::default());
+        Proposer {
+            actor: Actor::Node(self.node()),
+            certificate,
+            address,
+            claims,
+            operation: "Node",
+        }
     }
 
     /// Returns the proposer identity for commands that this node proposes on its own behalf.
@@ -99,7 +104,7 @@ impl Context {
             (Actor::Agent(device), _) => RateLimitKey::Device(*device),
             (person, CommandBody::DiscloseOwn(_)) => RateLimitKey::User(person.clone()),
             (person, CommandBody::KeepSession(keep))
-                if self.unchanged_session(person, &proposer.roles, keep)?.is_none() =>
+                if self.unchanged_session(person, &proposer.claims, keep)?.is_none() =>
             {
                 RateLimitKey::Logins(person.clone())
             }
@@ -141,7 +146,7 @@ impl Context {
         body: CommandBody,
     ) -> Result<ProposalResult, ServiceError> {
         let reservations = self.reserve_capacity(&proposer, &body)?;
-        let Proposer { actor, certificate, address, roles, operation: _ } = proposer;
+        let Proposer { actor, certificate, address, claims, operation: _ } = proposer;
         let time = self.now();
         let is_count = matches!(body, CommandBody::Refusals(_));
         let command = Command {
@@ -149,7 +154,7 @@ impl Context {
             actor,
             certificate,
             address,
-            roles,
+            claims,
             request_id,
             time,
             body,

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use holdfast_auth::Origin;
 use holdfast_core::domain::{Actor, DeviceId, RequestId, Text, limits};
 use holdfast_state::{CommandBody, RefusalCount};
 use parking_lot::Mutex;
@@ -34,9 +35,9 @@ pub struct Refusals {
 
 #[derive(Debug, Default)]
 struct RefusalState {
-    /// The count and the most recent client address for each kind of refusal that is not in a batch
-    /// yet.
-    counts: BTreeMap<RefusalKind, (u64, Option<IpAddr>)>,
+    /// The count, and the most recent client address and display name, for each kind of refusal
+    /// that is not in a batch yet.
+    counts: BTreeMap<RefusalKind, (u64, Option<IpAddr>, Text)>,
     /// The batch of refusals being committed, if any. It keeps its request id until the outcome is
     /// known, so that it is recorded only once.
     pending: Option<(RequestId, Vec<RefusalCount>)>,
@@ -59,13 +60,14 @@ impl Refusals {
     /// Counts one refusal. Each further kind of refusal by the same actor becomes a separate
     /// record, so it is charged to the rate limit through `has_capacity`. If the limit is
     /// exhausted, it is counted under `MERGED_ACTION`.
-    pub fn count(
+    pub fn count<'a>(
         &self,
-        (actor, address): (&Actor, Option<IpAddr>),
+        from: impl Into<Origin<'a>>,
         (action, reason): (&'static str, &'static str),
         device: Option<DeviceId>,
         has_capacity: impl FnOnce() -> bool,
     ) {
+        let Origin { actor, address, display_name } = from.into();
         let mut state = self.state.lock();
         let mut kind = (actor.clone(), action, reason, device);
         let mut known = state.counts.contains_key(&kind);
@@ -79,7 +81,11 @@ impl Refusals {
         } else {
             (self.node.clone(), "Other", "OVERFLOW", None)
         };
-        let (count, last) = state.counts.entry(kind).or_default();
+        let display_name = display_name.filter(|_| kind.0 == *actor);
+        let (count, last, name) = state.counts.entry(kind).or_default();
+        if let Some(display_name) = display_name {
+            name.clone_from(display_name);
+        }
         *count = count.saturating_add(1);
         *last = address;
     }
@@ -90,14 +96,16 @@ impl Refusals {
         let mut state = self.state.lock();
         if state.pending.is_none() && !state.counts.is_empty() {
             let counts = std::mem::take(&mut state.counts);
-            let of_kind = |((actor, action, reason, device), (count, address))| RefusalCount {
-                actor,
-                action: text(action),
-                reason: text(reason),
-                count,
-                device,
-                address,
-            };
+            let of_kind =
+                |((actor, action, reason, device), (count, address, actor_name))| RefusalCount {
+                    actor,
+                    actor_name,
+                    action: text(action),
+                    reason: text(reason),
+                    count,
+                    device,
+                    address,
+                };
             let counts = counts.into_iter().map(of_kind);
             state.pending = Some((new_request_id(), counts.collect()));
         }
@@ -113,9 +121,9 @@ impl Refusals {
 
 impl Context {
     /// Counts a refused call, to be audited later.
-    pub(super) fn count_denied(
+    pub(super) fn count_denied<'a>(
         &self,
-        from: (&Actor, Option<IpAddr>),
+        from: impl Into<Origin<'a>>,
         what: &'static str,
         reason: &'static str,
     ) {
@@ -123,15 +131,16 @@ impl Context {
     }
 
     /// Counts a refused call, to be audited later with the `device` that it concerns, if any.
-    pub(super) fn count_denied_for_device(
+    pub(super) fn count_denied_for_device<'a>(
         &self,
-        from: (&Actor, Option<IpAddr>),
+        from: impl Into<Origin<'a>>,
         what: &'static str,
         reason: &'static str,
         device: Option<DeviceId>,
     ) {
         self.counters().refused();
-        let source = RateLimitKey::for_refusals(from.0);
+        let from: Origin<'a> = from.into();
+        let source = RateLimitKey::for_refusals(from.actor);
         let has_capacity =
             || source.is_none_or(|source| self.record_limiter.reserve_uncounted(source).is_ok());
         self.refusals.count(from, (what, reason), device, has_capacity);
@@ -194,6 +203,14 @@ mod tests {
         refusals.count((&agent(1), None), ("FindKeys", "NOT_GRANTED"), None, || true);
         let (_, counts) = refusals.begin().unwrap();
         assert_eq!(counts.iter().map(|c| c.count).collect::<Vec<_>>(), [5, 1]);
+    }
+
+    #[test]
+    fn refusal_keeps_the_display_name_of_its_caller() {
+        let (refusals, actor, name) = (refusals(), "ad/S-1-5-7".parse().unwrap(), text("Hugo"));
+        let origin = Origin { actor: &actor, address: None, display_name: Some(&name) };
+        refusals.count(origin, ("Login", "WRONG_PASSWORD"), None, || true);
+        assert_eq!(refusals.begin().unwrap().1[0].actor_name, name);
     }
 
     #[test]

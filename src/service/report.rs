@@ -7,7 +7,7 @@ use holdfast_auth::Permit;
 use holdfast_core::domain::{CompliancePolicy, DAY_MS, DeviceId, DeviceScope, Timestamp, limits};
 use holdfast_core::report::{Cell, LineSink, Report};
 use holdfast_replication::storage::state_store::StateStore;
-use holdfast_state::report::{
+use holdfast_report::{
     DeviceCursor, Fleet, HostNameMatch, KeyHealthInputs, Order, Selection, day_line, device_lines,
     summary_line,
 };
@@ -53,6 +53,10 @@ pub struct ReportHeader {
     pub policy_version: u64,
     /// When the report was generated.
     pub time: Timestamp,
+    /// The number of devices on all pages; 0 for a summary.
+    pub total: usize,
+    /// True if some of the counted devices may have no line in the report.
+    pub is_upper_bound: bool,
 }
 
 /// A report that is being generated, whose lines are returned in batches.
@@ -288,7 +292,9 @@ impl ReportService {
             } else if report.is_per_device() {
                 let limit = selection.limit;
                 let and_one = Selection { limit: limit.saturating_add(1), ..selection };
-                begun.devices = fleet.select(report, &and_one, &within, time);
+                let selected = fleet.select(report, &and_one, &within, view, time)?;
+                (begun.total, begun.is_upper_bound) = (selected.total, selected.is_upper_bound);
+                begun.devices = selected.devices;
                 if begun.devices.len() > limit {
                     begun.devices.truncate(limit);
                     begun.next = begun.devices.last().and_then(|last| fleet.mark(*last));
@@ -299,9 +305,9 @@ impl ReportService {
             }
             Ok(Some(begun))
         });
-        let ReportSetup { summary, devices, next, policy_version } =
+        let ReportSetup { summary, devices, next, policy_version, total, is_upper_bound } =
             begun.await?.ok_or(ServiceError::ReportsNotReady)?;
-        let heading = ReportHeader { read, policy_version, time };
+        let heading = ReportHeader { read, policy_version, time, total, is_upper_bound };
         let (service, next) = (Arc::clone(self), next.map(|mark| (order, mark)));
         Ok(ReportStream { service, report, summary, devices, done: 0, scope, next, heading })
     }
@@ -312,6 +318,8 @@ struct ReportSetup {
     summary: Option<Vec<Vec<Cell>>>,
     devices: Vec<DeviceId>,
     next: Option<DeviceCursor>,
+    total: usize,
+    is_upper_bound: bool,
     policy_version: u64,
 }
 

@@ -35,7 +35,7 @@ impl Context {
             query::denial_of(self.consensus().state_store(), actor, permit.caller().certificate())?;
         let checked = match entry {
             Some(entry) => Err(Denied::by_deny_list(actor, &entry)),
-            None => permit.check(&self.roles_of(actor, permit.caller().roles())?),
+            None => permit.check(&self.roles_of(actor, &permit.caller().roles())?),
         };
         checked.map_err(|denied| {
             self.count_denied(permit.caller().origin(), permit.operation().name(), denied.reason);
@@ -45,14 +45,16 @@ impl Context {
 
     /// Returns the devices for which the caller holds the permitted right. Fails if the right has
     /// been revoked since.
-    pub(super) fn scope(&self, permit: &Permit) -> Result<DeviceScope, ServiceError> {
+    pub fn scope(&self, permit: &Permit) -> Result<DeviceScope, ServiceError> {
         let granted = match permit.actor() {
             Actor::Operator(name) => match permit.operation().right() {
                 Some(right) => query::granted(self.consensus().state_store(), name)?.scope(right),
                 None => None,
             },
-            // The roles come from this call's token, which carries no device groups.
-            Actor::Oidc(_) => Some(DeviceScope::ALL),
+            Actor::Oidc(_) => {
+                let grants = &permit.caller().claims().grants;
+                permit.operation().right().and_then(|right| grants.scope(right))
+            }
             Actor::Agent(_) | Actor::Node(_) => None,
         };
         granted.ok_or_else(|| self.out_of_scope(permit))

@@ -5,12 +5,14 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::net::IpAddr;
 use std::str::FromStr;
 
 use holdfast_auth::Caller;
+use holdfast_auth::directory::Lockout;
 use holdfast_core::crypto::system_rng;
-use holdfast_core::domain::{Actor, FieldError, Role, Timestamp};
-use holdfast_state::{Accepted, CommandBody, KeepSession, Session, query};
+use holdfast_core::domain::{Actor, FieldError, LoginClaims, Role, Timestamp, limits};
+use holdfast_state::{Accepted, CommandBody, KeepSession, LoginAttempt, Session, query};
 use rand::Rng as _;
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
@@ -22,6 +24,11 @@ use super::{Context, ServiceError};
 /// How long a portal session's roles stay valid if they cannot be refreshed from the identity
 /// provider, in milliseconds.
 const ROLES_TTL_MS: u64 = 75 * 60_000;
+/// Lifetime of a session that is not renewed, in milliseconds: that of the command line, and that
+/// of a person without a role, who is often at a colleague's computer.
+const SHORT_SESSION_MS: u64 = limits::MAX_ACCESS_TOKEN_AGE_S * 1000;
+/// Size of the server's half of a command-line session's secret, in bytes.
+const CODE_BYTES: usize = 16;
 /// Shortest interval between two log entries that only renew a session, in milliseconds.
 const MIN_RENEWAL_INTERVAL_MS: u64 = 60_000;
 /// The operation name in audit records of refused portal logins and logouts.
@@ -33,11 +40,35 @@ const LOGIN_OPERATION: &str = "Login";
 pub struct SessionKey {
     number: u64,
     secret: Zeroizing<[u8; 32]>,
+    /// Whether the key was presented as an access token instead of a cookie. The two have different
+    /// digests, so that neither is valid as the other.
+    is_command_line: bool,
+}
+
+/// Returns the digest of a command-line session. Its secret has two halves, as in PKCE: a code
+/// that reaches `holdfast login` through the browser, and a verifier that never enters the browser,
+/// of which `challenge` is the SHA-256.
+fn command_line_digest(code: &[u8], challenge: &[u8]) -> [u8; 32] {
+    Sha256::new()
+        .chain_update(b"command line\0")
+        .chain_update(code)
+        .chain_update(challenge)
+        .finalize()
+        .into()
 }
 
 impl SessionKey {
+    /// Parses the access token that `holdfast login` stores; `None` for any other token.
+    pub fn from_access_token(token: &str) -> Option<Self> {
+        Some(Self { is_command_line: true, ..token.parse().ok()? })
+    }
+
     fn digest(&self) -> [u8; 32] {
-        Sha256::digest(self.secret.as_ref()).into()
+        if !self.is_command_line {
+            return Sha256::digest(self.secret.as_ref()).into();
+        }
+        let (code, verifier) = self.secret.split_at(CODE_BYTES);
+        command_line_digest(code, &Sha256::digest(verifier))
     }
 
     /// Returns the session key as text for the browser, including its secret: `NUMBER.HEX_SECRET`.
@@ -62,7 +93,7 @@ impl FromStr for SessionKey {
         hex::decode_to_slice(digits, secret.as_mut()).map_err(|_| bad())?;
         // Number 0 would start a new session with a secret that an attacker has chosen.
         let number = number.parse().ok().filter(|number| *number != 0).ok_or_else(bad)?;
-        Ok(Self { number, secret })
+        Ok(Self { number, secret, is_command_line: false })
     }
 }
 
@@ -75,8 +106,8 @@ pub struct LoggedIn {
 }
 
 impl Context {
-    /// Renews the session of a user who has just authenticated with a token from the identity
-    /// provider, or starts a new session.
+    /// Renews the session of a user who has just authenticated at the identity provider or with
+    /// Active Directory, or starts a new session.
     ///
     /// # Errors
     /// Fails if the user is on the deny-list or has reached the login rate limit, or if no quorum
@@ -88,16 +119,92 @@ impl Context {
     ) -> Result<SessionKey, ServiceError> {
         self.refuse_denied(caller, LOGIN_OPERATION)?;
         if let Some(key) = known
-            && self.propose_session(caller, &key).await?.is_some()
+            && self.renew_session(caller, &key).await?
         {
             return Ok(key);
         }
         let mut secret = Zeroizing::new([0; 32]);
         system_rng().fill(secret.as_mut_slice());
-        let key = SessionKey { number: 0, secret };
-        let number = self.propose_session(caller, &key).await?;
-        let number = number.ok_or(ServiceError::Unexpected("a new session was refused"))?;
-        Ok(SessionKey { number, ..key })
+        let key = SessionKey { number: 0, secret, is_command_line: false };
+        Ok(SessionKey { number: self.start_session(caller, key.digest()).await?, ..key })
+    }
+
+    /// Stores the current roles of a session's user. Returns false if the session has ended or
+    /// belongs to another person.
+    ///
+    /// # Errors
+    /// See [`Context::keep_session`].
+    pub async fn renew_session(
+        &self,
+        caller: &Caller,
+        key: &SessionKey,
+    ) -> Result<bool, ServiceError> {
+        Ok(self.propose_session(caller, key.number, key.digest()).await?.is_some())
+    }
+
+    /// Starts a session for the `holdfast login` that has the verifier of `challenge`. Returns the
+    /// text that forms the access token when the verifier is appended in hexadecimal.
+    ///
+    /// # Errors
+    /// See [`Context::keep_session`].
+    pub async fn start_command_line_session(
+        &self,
+        caller: &Caller,
+        challenge: &[u8; 32],
+    ) -> Result<String, ServiceError> {
+        self.refuse_denied(caller, LOGIN_OPERATION)?;
+        let code: [u8; CODE_BYTES] = system_rng().random();
+        let number = self.start_session(caller, command_line_digest(&code, challenge)).await?;
+        Ok(format!("{number}.{}", hex::encode(code)))
+    }
+
+    async fn start_session(&self, caller: &Caller, digest: [u8; 32]) -> Result<u64, ServiceError> {
+        let number = self.propose_session(caller, 0, digest).await?;
+        number.ok_or(ServiceError::Unexpected("a new session was refused"))
+    }
+
+    /// Counts a password for `account` on all servers, before it is sent to a domain controller.
+    /// Returns false if the password must not be sent.
+    ///
+    /// # Errors
+    /// Fails if no quorum is reachable or the state store fails.
+    pub async fn count_login_attempt(
+        &self,
+        account: &Caller,
+        lockout: Lockout,
+    ) -> Result<bool, ServiceError> {
+        let (login, Lockout { limit, window_ms, .. }) = (account.actor().clone(), lockout);
+        // Anybody can send passwords, so attempts beyond the limit must not fill the log.
+        let counted = query::login_attempts(self.consensus().state_store(), &login, self.now())?;
+        if lockout.is_exhausted || counted >= limit {
+            return Ok(false);
+        }
+        let body = CommandBody::CountLoginAttempt(LoginAttempt { login, limit, window_ms });
+        let answer = self.propose_as(self.node_proposer(), new_request_id(), body).await?;
+        Ok(matches!(answer.accepted, Accepted::Done { changed: true }))
+    }
+
+    /// Resets the count of login attempts after a domain controller has accepted a password.
+    ///
+    /// # Errors
+    /// Fails if no quorum is reachable.
+    pub async fn clear_login_attempts(&self, account: &Caller) -> Result<(), ServiceError> {
+        let body = CommandBody::ClearLoginAttempts(account.actor().clone());
+        self.propose_as(self.node_proposer(), new_request_id(), body).await.map(drop)
+    }
+
+    /// Counts a refused login for later auditing, under the account if there is one. The name that
+    /// was typed is not recorded, because people type passwords into that field.
+    pub fn count_refused_login(
+        &self,
+        account: Option<&Caller>,
+        address: IpAddr,
+        reason: &'static str,
+    ) {
+        match account {
+            Some(account) => self.count_denied(account.origin(), LOGIN_OPERATION, reason),
+            None => self.count_unauthenticated(Some(address), LOGIN_OPERATION, reason),
+        }
     }
 
     /// Starts or renews a portal session. Returns the command's log index, which is a new session's
@@ -106,12 +213,13 @@ impl Context {
     async fn propose_session(
         &self,
         caller: &Caller,
-        key: &SessionKey,
+        number: u64,
+        digest: [u8; 32],
     ) -> Result<Option<u64>, ServiceError> {
         let accounts = caller.accounts().to_vec();
-        let keep = KeepSession { number: key.number, digest: key.digest(), accounts };
+        let keep = KeepSession { number, digest, accounts };
         let now = self.now().as_millis();
-        if let Some(session) = self.unchanged_session(caller.actor(), caller.roles(), &keep)?
+        if let Some(session) = self.unchanged_session(caller.actor(), caller.claims(), &keep)?
             && now.saturating_sub(session.renewed_at.as_millis()) < MIN_RENEWAL_INTERVAL_MS
         {
             return Ok(Some(session.number));
@@ -129,14 +237,14 @@ impl Context {
     pub(super) fn unchanged_session(
         &self,
         person: &Actor,
-        roles: &BTreeSet<Role>,
+        claims: &LoginClaims,
         keep: &KeepSession,
     ) -> Result<Option<Session>, ServiceError> {
         let stored = query::session(self.consensus().state_store(), keep.number)?;
         Ok(stored.filter(|session| {
             session.digest == keep.digest
                 && session.person == *person
-                && session.roles == *roles
+                && session.claims == *claims
                 && session.accounts == keep.accounts
                 && self.now() < session.ends_at()
         }))
@@ -165,9 +273,11 @@ impl Context {
         let now = self.now();
         Ok(found.filter(|session| now < session.ends_at()).and_then(|session| {
             let Actor::Oidc(person) = session.person.clone() else { return None };
-            let roles_end = session.renewed_at.as_millis().saturating_add(ROLES_TTL_MS);
+            let is_short = key.is_command_line || session.claims.grants.is_empty();
+            let ttl = if is_short { SHORT_SESSION_MS } else { ROLES_TTL_MS };
+            let roles_end = session.renewed_at.as_millis().saturating_add(ttl);
             let end = session.ends_at().min(Timestamp::from_millis(roles_end));
-            let caller = Caller::from_token(person, end, session.roles, None);
+            let caller = Caller::from_token(person, end, session.claims, None);
             let caller = caller.with_accounts(session.accounts);
             caller.check_valid(now).ok()?;
             Some(LoggedIn { caller, renewed_at: session.renewed_at })
@@ -185,7 +295,7 @@ impl Context {
         let Actor::Oidc(person) = session.person else {
             return Err(ServiceError::Unexpected("a session does not belong to an OIDC user"));
         };
-        let caller = Caller::from_token(person, end, session.roles, None);
+        let caller = Caller::from_token(person, end, session.claims, None);
         let body = CommandBody::EndSession(key.number);
         self.propose_as(Proposer::for_caller(&caller, LOGIN_OPERATION), new_request_id(), body)
             .await
@@ -198,7 +308,7 @@ impl Context {
     /// # Errors
     /// Fails if the state store fails.
     pub fn roles(&self, caller: &Caller) -> Result<BTreeSet<Role>, ServiceError> {
-        self.roles_of(caller.actor(), caller.roles())
+        self.roles_of(caller.actor(), &caller.roles())
     }
 
     /// Returns the time until which a mass recovery lifts the disclosure quotas according to the

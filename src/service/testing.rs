@@ -504,5 +504,6 @@ pub fn sealed_import(
         host_name: Text::name("host_name", "pc-1").unwrap(),
         created: Timestamp::default(),
         disclosed: false,
+        source_volume: None,
     }
 }

@@ -18,8 +18,9 @@ mod meta;
 pub mod query;
 mod records;
 mod rejection;
-pub mod report;
 mod store;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 #[cfg(test)]
 mod tests;
 mod txn;
@@ -30,8 +31,8 @@ pub use command::{
     Accepted, AgentCa, Applied, AuditArchive, AuditPosition, Bootstrap, Command, CommandBody,
     DayTotal, DecideApproval, DecideExemption, Destination, DeviceCertificate, DeviceMatch,
     Disclose, DiscloseOwn, DisclosureFailed, Enrol, Enrolled, EpochRecord, Escrow, FindQuery,
-    Forwarded, Held, ImportedKey, IssueToken, KeepSession, KeySummary, NewAgentCa, Outcome,
-    Position, ProposeMassRecovery, ReceiptBody, RefusalCount, Rekey, Renew, RenewSigner,
+    Forwarded, Held, ImportedKey, IssueToken, KeepSession, KeySummary, LoginAttempt, NewAgentCa,
+    Outcome, Position, ProposeMassRecovery, ReceiptBody, RefusalCount, Rekey, Renew, RenewSigner,
     ReportCompliance, RequestApproval, RequestExemption, Reseal, ResealedKey, RetentionStep,
     Rotate, SetCompliancePolicy, SetDisclosurePolicy, Signer, StateChange, StoredBackup,
     Transition, Unseal, UnsealedBy, UserChange, Wrapped,
@@ -46,7 +47,7 @@ pub use records::{
     InstallationId, InstallationUser, KeyRef, Keyring, Mark, MassRecovery, Membership,
     PendingChange, PolicyRecord, PolicyVersion, Seal, SealedKey, Session, StoredKey, Token, Volume,
 };
-pub use records::{Erasure, ErasureStage};
+pub use records::{Erasure, ErasureStage, SyncOutcome, SyncReport, SyncStatus};
 pub use rejection::{Rejection, RejectionKind, Unusable};
 pub use store::{MemoryStore, Record, Store, StoreError, Table, WriteSet};
 pub use version::StateVersion;

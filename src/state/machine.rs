@@ -104,7 +104,7 @@ impl<S: Store> Machine<S> {
 
     /// Lowers the number of remembered requests. This is for tests only, because all nodes of a
     /// cluster must agree on the number.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "testing"))]
     pub(super) const fn with_max_remembered_requests(mut self, requests: u64) -> Self {
         self.max_remembered_requests = requests;
         self

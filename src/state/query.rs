@@ -48,8 +48,8 @@ pub use audit::{audit_records, first_audit_record_since, forwarded};
 pub use backups::backups;
 pub(super) use backups::backups_from;
 pub use compliance::{
-    DeviceEvaluation, compliance_policies, compliance_policy, exemption_of, exemptions,
-    parsed_policy, totals, verdict,
+    DeviceEvaluation, compliance_policies, compliance_policy, disclosed_key_hours, exemption_of,
+    exemptions, parsed_policy, totals, verdict,
 };
 pub(super) use compliance::{exemption_from, exemptions_from, policy_version_from};
 pub(super) use controls::{
@@ -78,8 +78,8 @@ pub use grants::{granted, grants, roles_of};
 pub(super) use grants::{granted_from, grants_from};
 pub(super) use groups::{assigned_groups_from, groups_from};
 pub use groups::{devices_in, groups_of};
-pub(super) use imports::{imports_from, summaries_of_imports};
-pub use imports::{keys_of_device, reports_import};
+pub use imports::{MissingImports, keys_of_device, missing_imports, reports_import, syncs};
+pub(super) use imports::{imports_from, summaries_of_imports, syncs_from};
 pub(super) use keyring::keyring_from;
 pub use keyring::{keyring, seal};
 pub use links::{Link, merge_targets};
@@ -98,8 +98,8 @@ pub use sealed::{is_needed, sealed_key, sealed_keys};
 pub(super) use search::{MatchedDevice, matching_devices};
 pub(super) use self_service::self_service_account;
 pub use self_service::self_service_keys;
-pub use session::session;
-pub(super) use session::session_from;
+pub use session::{login_attempts, session};
+pub(super) use session::{login_attempts_from, session_from};
 pub use settings::settings;
 pub(super) use settings::settings_from;
 pub use users::{
@@ -114,7 +114,7 @@ pub use volumes::{ReportedKey, reported_keys};
 pub(super) use volumes::{condition_of, volume_from, volumes_of_device};
 
 /// Maximum number of records that one scan reads from the store.
-pub(super) const SCAN_RECORDS: usize = 1000;
+pub const SCAN_RECORDS: usize = 1000;
 
 /// A source of records: a store, or a batch's transaction on top of a store.
 pub(super) trait Source {
@@ -348,6 +348,23 @@ fn escrowed_history(
             return Ok(found);
         }
     }
+}
+
+/// Returns true if an agent would report the id of this key if the key were on a volume.
+///
+/// # Errors
+/// Returns an error if the store cannot be read or lacks the key.
+pub fn is_key_reportable(store: &impl Store, at: KeyRef) -> Result<bool, StoreError> {
+    Ok(referenced_key(store, at)?.is_reportable())
+}
+
+/// Returns the first [`SCAN_RECORDS`] imported keys of a device, in id order.
+///
+/// # Errors
+/// Returns an error if the store cannot be read.
+pub fn imported_keys(store: &impl Store, device: &Device) -> Result<Vec<KeySummary>, StoreError> {
+    let all = &holdfast_core::domain::DeviceScope::ALL;
+    summaries_of_imports(store, device, |_| true, None, SCAN_RECORDS, all)
 }
 
 /// Returns a key that a volume or another key refers to. A missing key is corruption.

@@ -14,6 +14,7 @@ mod mark;
 mod pending;
 mod runs;
 mod session;
+mod sync;
 mod users;
 
 use std::collections::BTreeSet;
@@ -45,7 +46,10 @@ pub use mark::{DeviceState, Mark};
 pub use pending::PendingChange;
 pub use runs::AgentRun;
 pub(super) use runs::record_run;
+pub(crate) use session::LoginAttempts;
 pub use session::Session;
+pub(super) use sync::Syncs;
+pub use sync::{SyncOutcome, SyncReport, SyncStatus};
 pub use users::InstallationUser;
 pub(super) use users::{InstallationUsers, ObservedDomains};
 
@@ -146,6 +150,11 @@ pub struct Volume {
     /// Whether the newest key must be rotated, because it was disclosed or an administrator ordered
     /// a rotation.
     pub rotation_due: bool,
+    /// Whether the only reason for the due rotation is the disclosure of a LUKS2 key, with which
+    /// the user may need to set a new passphrase first.
+    pub rotation_deferrable: bool,
+    /// When the device first reported the volume after that disclosure; zero until then.
+    pub rotation_deferred_at: Timestamp,
     /// The volume's last reported compliance state and when it was received; `None` if never
     /// reported.
     pub compliance: Option<(VolumeCompliance, Timestamp)>,
@@ -236,6 +245,8 @@ impl Volume {
             kind,
             key: None,
             rotation_due: false,
+            rotation_deferrable: false,
+            rotation_deferred_at: Timestamp::from_millis(0),
             compliance: None,
             exposed: BTreeSet::new(),
             moved_to: None,
@@ -243,6 +254,23 @@ impl Volume {
             key_imported: false,
             key_missing: false,
         }
+    }
+
+    /// Sets whether the newest key must be rotated, without any deferral. Returns true if that
+    /// changed the record.
+    pub(super) const fn set_rotation_due(&mut self, is_due: bool) -> bool {
+        let changed = self.rotation_due != is_due || self.rotation_deferrable;
+        (self.rotation_due, self.rotation_deferrable) = (is_due, false);
+        self.rotation_deferred_at = Timestamp::from_millis(0);
+        changed
+    }
+
+    /// Returns when the deferral of the rotation ends under a policy that allows `hours`; `None` if
+    /// the rotation cannot be deferred, or the device has not reported since the disclosure.
+    pub fn rotation_deferred_until(&self, hours: u16) -> Option<Timestamp> {
+        let since = self.rotation_deferred_at.as_millis();
+        let until = since.saturating_add(u64::from(hours) * 3_600_000);
+        (since > 0 && hours > 0).then_some(Timestamp::from_millis(until))
     }
 
     /// Returns the version of the newest key, or [`KeyVersion::NONE`] if none was escrowed.
@@ -310,6 +338,8 @@ pub(super) struct KeyRecord {
     /// For a key imported from another system, the device id for which it was encrypted; `None` for
     /// any other key.
     pub(super) sealed_for: Option<DeviceId>,
+    /// The volume of an imported key in its source system; `None` if the source names none.
+    pub(super) source_volume: Option<SourceVolume>,
     /// The installation that escrowed the key. For an imported key, the installation that had
     /// written last when the key was imported or merged, if any.
     pub(super) installation: Option<InstallationId>,
@@ -323,7 +353,22 @@ pub(super) struct KeyRecord {
     pub(super) users: Vec<User>,
 }
 
+/// The volume of an imported key, as the source system records it. An agent may use another id.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct SourceVolume {
+    pub(super) id: VolumeId,
+    /// When the source system received the key; `None` if unknown.
+    pub(super) created: Option<Timestamp>,
+    /// Whether a newer key of this volume was imported.
+    pub(super) superseded: bool,
+}
+
 impl KeyRecord {
+    /// Returns the volume of an imported key while no agent has reported the key.
+    pub(super) fn unreported_volume(&self) -> VolumeId {
+        self.source_volume.map_or(VolumeId::new(self.at.protector.uuid()), |volume| volume.id)
+    }
+
     /// Returns the fields of the key's receipt, which never change.
     pub(super) fn receipt(&self) -> ReceiptBody {
         ReceiptBody {

@@ -442,6 +442,12 @@ rejections! {
     /// No deletion of the device is scheduled.
     #[error("no deletion of the device is scheduled (`holdfast device deletions`); one that awaits approval is in `holdfast change list`")]
     NoDeletion => "NO_DELETION", NotFound;
+    /// No sync service has reported the source.
+    #[error("no sync service has reported this source: `holdfast cluster status` lists the sources")]
+    UnknownSyncSource => "UNKNOWN_SYNC_SOURCE", NotFound;
+    /// The maximum number of sync statuses is stored.
+    #[error("{0} sync statuses are stored, the maximum: remove unused sources with `holdfast sync --forget`")]
+    TooManySyncs(count: usize) => "TOO_MANY_SYNCS", Limit("syncs");
     /// The maximum number of deletions is scheduled.
     #[error("{0} deletions are scheduled, the maximum: wait until some are done, or cancel some")]
     TooManyDeletions(count: u64) => "TOO_MANY_DELETIONS", Limit("deletions");

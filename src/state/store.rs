@@ -52,10 +52,12 @@ pub enum Table {
     Approvals = 14,
     /// Disclosure counters in time buckets; key: the actor's display form, or `cluster` for the
     /// cluster-wide counters. Self-service uses `own/` before the actor, and `own` for the cluster.
+    /// Login attempts use `login/` before the actor.
     Tallies = 15,
     /// Disclosure controls and other single records; keys: `policy`, `mass-recovery` once one was
     /// proposed, `backups` once a scheduled backup was started, and `forwarded` once audit records
     /// were forwarded. Pending changes use `change` and their number (8 bytes, big-endian).
+    /// `syncs` holds the statuses of the sync services.
     /// Erasures use `erasure` and their number in the same way; see also [`Table::PURGE_MARKER`].
     Controls = 16,
     /// Versions of the compliance policy; key: number from 1 (8 bytes, big-endian).

@@ -71,6 +71,7 @@ impl CommandBody {
     /// Returns the lowest state version at which this command may be written. This is the only
     /// place that defines it. The match lists every command, so that a new one must be given a
     /// version.
+    #[allow(clippy::too_many_lines, reason = "an exhaustive match that lists every command")]
     pub fn required_version(&self) -> StateVersion {
         match self {
             Self::RaiseVersion(to) => *to,
@@ -133,9 +134,13 @@ impl CommandBody {
             | Self::NoteTotal(_)
             | Self::NoteForwarded(_)
             | Self::KeepSession(_)
+            | Self::CountLoginAttempt(_)
+            | Self::ClearLoginAttempts(_)
             | Self::EndSession(_)
             | Self::DiscloseOwn(_)
             | Self::ImportKeys(_)
+            | Self::ReportSync(_)
+            | Self::ForgetSync(_)
             | Self::MergeDevice { .. }
             | Self::UnmergeDevice { .. }
             | Self::EndInheritance { .. }

@@ -12,14 +12,14 @@ use crate::end_to_end::TestEnvironment;
 use crate::fixture::{PASSPHRASE, add_key, assert_success, cryptsetup, damage, dump, opens};
 
 /// An enrolled device with its own state directory.
-struct Machine {
-    world: TestEnvironment,
-    config: PathBuf,
+pub(crate) struct Machine {
+    pub(crate) world: TestEnvironment,
+    pub(crate) config: PathBuf,
 }
 
 impl Machine {
     /// Returns `None`, which skips the test, if this host cannot protect volumes.
-    async fn start(volumes: &[&str]) -> Option<Self> {
+    pub(crate) async fn start(volumes: &[&str]) -> Option<Self> {
         let world = TestEnvironment::start().await?;
         let dir = world.rig.path("machine");
         let state = dir.join("state");
@@ -31,7 +31,7 @@ impl Machine {
         let endpoints = world.cluster.endpoints();
         let volumes: Vec<_> = volumes.iter().map(|name| world.rig.luks2(name)).collect();
         let text = format!(
-            "servers = {:?}\nnode_ca = {:?}\nstate_dir = {state:?}\nsocket = {:?}\ndevice_id = \"{}\"\nvolumes = {volumes:?}\n[keys]\nseal_with = \"host\"\n",
+            "servers = {:?}\nnode_ca = {:?}\nstate_dir = {state:?}\nsocket = {:?}\ndevice_id = \"{}\"\nvolumes = {volumes:?}\nmanage_system_volumes = false\n[keys]\nseal_with = \"host\"\n",
             endpoints.split(',').collect::<Vec<_>>(),
             world.cluster.client_ca(),
             dir.join("agent.sock"),
@@ -43,7 +43,7 @@ impl Machine {
     }
 
     /// Runs a command, asserts its exit code, and returns its JSON output.
-    fn run(&self, args: &[&str], input: &[u8], code: i32) -> Value {
+    pub(crate) fn run(&self, args: &[&str], input: &[u8], code: i32) -> Value {
         let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast-agent"));
         command.arg("--config").arg(&self.config).args(["-o", "json"]).args(args);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -55,12 +55,12 @@ impl Machine {
         serde_json::from_slice(&output.stdout).unwrap_or_default()
     }
 
-    fn path(&self, name: &str) -> String {
+    pub(crate) fn path(&self, name: &str) -> String {
         self.world.rig.path(name).to_str().unwrap().to_owned()
     }
 
     /// Returns the entry for one volume from a command's output.
-    fn volume(&self, printed: &Value, name: &str) -> Value {
+    pub(crate) fn volume(&self, printed: &Value, name: &str) -> Value {
         let path = self.path(name);
         let volumes = printed["volumes"].as_array().unwrap();
         volumes.iter().find(|volume| volume["path"] == path.as_str()).unwrap().clone()

@@ -21,7 +21,9 @@ use holdfast_agent::volume_store::VolumeStateStore;
 use holdfast_cli::pki::IssuedPaths;
 use holdfast_client::{Client, ClientOptions, DisclosureRequest, KeyQuery};
 use holdfast_core::clock::SystemClock;
-use holdfast_core::domain::{DeviceId, KeyVersion, Reason, RecoveryKey, Role, Text, VolumeId};
+use holdfast_core::domain::{
+    DeviceId, KeyVersion, ProtectorKind, Reason, RecoveryKey, Role, Text, VolumeId,
+};
 use holdfast_core::fs::StdFs;
 use holdfast_devtools::local_cluster::{LocalCluster, LocalOptions};
 use holdfast_proto::v1;
@@ -231,7 +233,11 @@ impl TestEnvironment {
         let disclosed = self.help_desk.disclose(&request).await.unwrap();
         use secrecy::ExposeSecret as _;
         let key = disclosed.recovery_key.expose_secret();
-        RecoveryKey::parse(holdfast_core::domain::ProtectorKind::Luks2RecoveryKey, key).unwrap()
+        let kind = match newest.protector_kind() {
+            v1::ProtectorKind::SnapdRecoveryKey => ProtectorKind::SnapdRecoveryKey,
+            _ => ProtectorKind::Luks2RecoveryKey,
+        };
+        RecoveryKey::parse(kind, key).unwrap()
     }
 
     /// Asserts that the disclosed key is the volume's only recovery key, and that both it and the

@@ -21,6 +21,12 @@ if [ "$1" = encrypt ]; then
     exit
 fi
 opened=$(base64 -d)
+# While the file `lockout` exists, this behaves like systemd 262 on a TPM in lockout: it still opens
+# a new credential (here, only the agent's probe), and fails on an older one with this message.
+if [ -e "$tpm/lockout" ] && [ "${opened#*:}" != probe ]; then
+    echo "Failed to unseal secret using TPM2: No locks available" >&2
+    exit 1
+fi
 case $opened in
 "$key/any":* | "$key/$now":*) printf %s "${opened#*:}" ;;
 *) echo "another TPM or system has sealed this" >&2 && exit 1 ;;

@@ -94,6 +94,8 @@ pub(crate) fn options(dir: &Path, program: PathBuf) -> Luks2Options {
         program,
         work_dir: dir.join("work"),
         run_dir: dir.join("run"),
+        crypttab: dir.join("crypttab"),
+        installer_key: dir.join("install.key"),
         deadline: Duration::from_secs(120),
         stall_timeout: Duration::from_secs(120),
         unlock_iteration_time: Duration::from_millis(1),

@@ -21,7 +21,7 @@ use crate::require;
 
 /// Adds the key to slot 31 with its marker iteration count, using cryptsetup directly.
 fn add_marked(path: &Path, key: &RecoveryKey, name: KeyName) {
-    add_key(path, 31, key.expose_secret().as_bytes(), mark(name), "sha512");
+    add_key(path, 31, key.expose_secret().as_bytes(), mark(name), "sha256");
 }
 
 #[tokio::test]
@@ -74,7 +74,7 @@ async fn slot_filled_by_another_program_is_not_claimed() {
     let name = new_name(3);
     import_token(&path, &own_token(name, &[]));
     // First the same key derivation without the marker, then the marker with a different hash.
-    for (iterations, hash) in [(mark(name) + 1, "sha512"), (mark(name), "sha256")] {
+    for (iterations, hash) in [(mark(name) + 1, "sha256"), (mark(name), "sha512")] {
         add_key(&path, 31, b"somebody else's", iterations, hash);
         let settled = rig.provider.recover(&path).await.unwrap();
         assert_eq!(settled, [RecoveryOutcome::NoSlot(name)]);
@@ -122,7 +122,7 @@ fn interrupted_start(rig: &Fixture, path: &Path) -> (RecoveryKey, EncryptionPlan
     let begin =
         ["reencrypt", "-q", "--encrypt", "--init-only", "--type", "luks2", "--key-file", "-"];
     let reduce = ["--reduce-device-size", "32M", "--uuid", &uuid, "--subsystem", &label];
-    let derive = ["--pbkdf", "pbkdf2", "--hash", "sha512", "--pbkdf-force-iterations", &iterations];
+    let derive = ["--pbkdf", "pbkdf2", "--hash", "sha256", "--pbkdf-force-iterations", &iterations];
     let args = [&begin[..], &reduce, &derive, &[path_str(&copy)]].concat();
     assert_success(&cryptsetup(&args, key.expose_secret().as_bytes()));
     let begun = std::fs::read(&copy).unwrap();

@@ -27,9 +27,15 @@ mod interrupted;
 #[cfg(feature = "server")]
 mod kill_switch;
 mod killed;
+mod layouts;
+mod local_secrets;
+#[cfg(feature = "server")]
+mod prompts;
 mod protectors;
 #[path = "../cluster/require.rs"]
 mod require;
+#[cfg(feature = "server")]
+mod snapd;
 mod soft_tpm;
 mod unlocks;
 mod volumes;

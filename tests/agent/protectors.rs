@@ -124,7 +124,7 @@ async fn key_removal_requires_fresh_verification_of_another_key() {
     // Another program rewrites the slot of the verified key, with the same key.
     let iterations = mark(new.key()).to_string();
     let convert = ["luksConvertKey", "-q", "--key-slot", "30", "--key-file", "-", "--pbkdf"];
-    let derive = ["pbkdf2", "--hash", "sha512", "--pbkdf-force-iterations", &iterations];
+    let derive = ["pbkdf2", "--hash", "sha256", "--pbkdf-force-iterations", &iterations];
     let key = new_key.expose_secret().as_bytes();
     assert_success(&cryptsetup(&[&convert[..], &derive, &[path_str(&path)]].concat(), key));
     let refused = rig.provider.remove_protector(&path, old.key().id, &new, &new_key).await;

@@ -16,6 +16,7 @@ use uuid::Uuid;
 use crate::fixture::{
     Fixture, PASSPHRASE, new_key, new_name, opens, options, passphrase, secret, slots, tokens,
 };
+use crate::layouts::{capture, recreate};
 use crate::require;
 use crate::soft_tpm::SoftTpm;
 
@@ -234,4 +235,49 @@ async fn tpm_is_the_regular_unlock_method_and_protects_the_admin_key() {
     assert!(matches!(wrong, Err(VolumeError::Tpm { .. })), "{wrong:?}");
     assert_eq!(slots(&path).len(), 2);
     assert!(opens(&path, Some(0), PASSPHRASE));
+}
+
+#[tokio::test]
+async fn admin_key_on_an_encrypted_root_survives_a_change_of_pcr_7() {
+    let (Some(tpm), Some(rig)) = (SoftTpm::start(), rig()) else { return };
+    if !require::tool("tpm2_pcrextend") {
+        return;
+    }
+    let on_plain_root =
+        UnlockOptions { tpm2_device: tpm.device(), ..options_without_tpm(&rig, SealWith::Auto) };
+    let kernel = recreate(&rig.path("root"), &capture("lvm-in-luks"));
+    let on_encrypted_root = UnlockOptions { kernel, ..on_plain_root.clone() };
+    for (name, options, survives) in [("a", on_encrypted_root, true), ("b", on_plain_root, false)] {
+        let (volume, _) = inspect(&rig, &rig.luks2(name)).await;
+        let unlocks = SystemUnlocks::new(options);
+        let (before, _) = unlocks.admin_key(&volume).await.unwrap().unwrap();
+        tpm.tool("tpm2_pcrextend", &[&format!("7:sha256={}", "1".repeat(64))]);
+        let after = unlocks.admin_key(&volume).await.map(|key| key.unwrap().0);
+        assert_eq!(matches!(after, Ok(name) if name == before), survives, "{after:?}");
+    }
+}
+
+#[tokio::test]
+async fn tpm_lockout_after_power_cuts_is_named_and_loses_nothing() {
+    let (Some(mut tpm), Some(rig)) = (SoftTpm::start(), rig()) else { return };
+    if !require::tool("tpm2_dictionarylockout") {
+        return;
+    }
+    let options =
+        UnlockOptions { tpm2_device: tpm.device(), ..options_without_tpm(&rig, SealWith::Auto) };
+    let unlocks = SystemUnlocks::new(options);
+    let (volume, id) = inspect(&rig, &rig.luks2("volume")).await;
+    let mut names = Vec::new();
+    for _ in 0..3 {
+        names.push(unlocks.admin_key(&volume).await.unwrap().unwrap().0);
+        tpm.cut_power();
+    }
+    // Recent versions of systemd exempt their credentials from the lockout, so nothing is counted.
+    if !tpm.tool("tpm2_getcap", &["properties-variable"]).contains("LOCKOUT_COUNTER: 0x0") {
+        let failed = unlocks.admin_key(&volume).await.map(drop).unwrap_err().to_string();
+        assert!(failed.contains("the TPM is in dictionary-attack lockout"), "{failed}");
+        assert_eq!(unlocks.availability(&volume, id).admin, AdminKeyStatus::Stored(names[0].id));
+        tpm.tool("tpm2_dictionarylockout", &["--clear-lockout"]);
+    }
+    assert_eq!(unlocks.admin_key(&volume).await.unwrap().unwrap().0, names[0]);
 }

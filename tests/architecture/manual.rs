@@ -259,10 +259,13 @@ fn metrics_exist() {
         let directory = Path::new(ROOT).join("src").join(name.trim_start_matches("holdfast_"));
         directory.join("Cargo.toml").exists()
     };
+    let role = read("deploy/ansible/roles/holdfast_agent/meta/argument_specs.yml");
+    let is_role_variable = |name: &str| role.contains(&format!(" {name}:"));
     assert_no_findings(&pages(), "these metrics do not exist", |page| {
         page.text
             .split(|character| !is_name_char(character))
             .filter(|word| word.starts_with("holdfast_") && !is_metric(word) && !is_crate(word))
+            .filter(|word| !is_role_variable(word))
             .map(str::to_owned)
             .collect()
     });

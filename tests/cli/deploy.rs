@@ -41,6 +41,20 @@ fn server_unit_is_valid_and_has_an_exposure_score_of_at_most_2() {
 }
 
 #[test]
+fn sync_unit_is_valid_and_has_an_exposure_score_of_at_most_2() {
+    if !require::tool(ANALYZE) {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let tested = env!("CARGO_BIN_EXE_holdfast");
+    let template = unit(dir.path(), "holdfast-sync@.service", "/usr/bin/holdfast", tested);
+    let unit = dir.path().join("holdfast-sync@corp.service");
+    std::fs::rename(template, &unit).unwrap();
+    analyze(&["verify", "--man=no"], &unit);
+    analyze(&["security", "--offline=true", "--no-pager", "--threshold=20"], &unit);
+}
+
+#[test]
 fn agent_unit_is_valid_and_has_an_exposure_score_of_at_most_4() {
     if !require::tool(ANALYZE) {
         return;

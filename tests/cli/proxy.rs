@@ -1,4 +1,4 @@
-//! Tests of `HTTPS_PROXY` and `NO_PROXY`, using the discovery request of `holdfast login`.
+//! Tests of `HTTPS_PROXY` and `NO_PROXY`, using the discovery request of `config test-login`.
 
 use std::io::{Read, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -57,8 +57,18 @@ fn server_tls(ca_file: &str) -> Arc<ServerConfig> {
 #[test]
 fn requests_use_https_proxy_except_for_no_proxy_and_loopback() {
     let dir = tempfile::tempdir().unwrap();
-    let [ca, token] = ["ca.pem", "token"].map(|name| dir.path().join(name).display().to_string());
+    let [ca, config] =
+        ["ca.pem", "server.toml"].map(|name| dir.path().join(name).display().to_string());
     let tls = server_tls(&ca);
+    // The command only checks that the files of the server and of the portal are readable.
+    let settings = format!(
+        "node_id = 1\ncluster_id = '07070707-0707-0707-0707-070707070707'\ndata_dir = '/d'\n\
+         portal_listen = '127.0.0.1:7443'\n\
+         tls = {{ node_ca = {ca:?}, agent_ca = {ca:?}, operator_ca = {ca:?}, cert = {ca:?}, key = {ca:?} }}\n\
+         portal = {{ url = 'https://keys.example', cert = {ca:?}, key = {ca:?}, client_id = 'portal' }}\n\
+         oidc = {{ ca_file = {ca:?}, roles.desk = ['help-desk'] }}\n"
+    );
+    std::fs::File::create(&config).unwrap().write_all(settings.as_bytes()).unwrap();
     let (sender, tunnels) = mpsc::channel();
     let tunnel_tls = Arc::clone(&tls);
     let proxy_port = listen(move |mut stream| {
@@ -78,13 +88,8 @@ fn requests_use_https_proxy_except_for_no_proxy_and_loopback() {
         ("localhost", unsupported, "", "its issuer is \"direct\""),
     ] {
         let issuer = format!("https://{host}:{port}");
-        let args = ["login", "--issuer", &issuer, "--client-id", "cli", "--provider-ca", &ca];
-        let variables = [
-            ("HTTPS_PROXY", https_proxy),
-            ("NO_PROXY", no_proxy),
-            ("no_proxy", ""),
-            ("HOLDFAST_ACCESS_TOKEN_FILE", &token),
-        ];
+        let args = ["config", "test-login", "--config", &config, "--oidc-issuer", &issuer];
+        let variables = [("HTTPS_PROXY", https_proxy), ("NO_PROXY", no_proxy), ("no_proxy", "")];
         let error = String::from_utf8(holdfast_with(&args, &variables).stderr).unwrap();
         assert!(error.contains(expected), "{host}, {https_proxy}, {no_proxy}: {error}");
         assert!(!error.contains("hunter2"), "{error}");

@@ -54,7 +54,7 @@ async fn documented_disk_encryption_walkthrough_succeeds() {
     assert!(first_terminal.contains(&format!("holdfast dev --dir {DIR}")), "{first_terminal}");
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path().to_str().unwrap();
-    let dev = start(&["dev", "--dir", dir]);
+    let dev = start(&["dev", "--devices=0", "--dir", dir]);
     description(temporary.path(), &dev).await;
 
     // If a command fails, the agent must exit too: it inherits the shell's standard output, which

@@ -29,14 +29,19 @@ pub(crate) async fn escrow(harness: &Harness) -> (ProtectorId, RecoveryKey) {
 }
 
 /// Restores a backup on a node that has not been started yet.
-async fn restore(harness: &Harness, node: u64, who: &IssuedPaths, args: &[&str]) -> CommandOutput {
+pub(crate) async fn restore(
+    harness: &Harness,
+    node: u64,
+    who: &IssuedPaths,
+    args: &[&str],
+) -> CommandOutput {
     let config = harness.cluster.node(node).unwrap().config_path().to_owned();
     harness.run(who, &[&["backup", "restore", "--config", text(&config)], args].concat()).await
 }
 
 /// Starts the only server of a restored cluster, confirms the restore and unseals the server.
 /// Returns the newest epoch.
-async fn start_restored_node(harness: &mut Harness, node: u64, key: ProtectorId) -> u64 {
+pub(crate) async fn start_restored_node(harness: &mut Harness, node: u64, key: ProtectorId) -> u64 {
     harness.cluster.start_node(node).await.unwrap();
     let help_desk = harness.client_of_node(node, &harness.help_desk);
     let refused = help_desk.disclose(&disclosure(key)).await.unwrap_err();

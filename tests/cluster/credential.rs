@@ -73,3 +73,29 @@ async fn servers_read_root_key_from_a_host_or_tpm2_encrypted_systemd_credential(
         helen.disclose(&disclosure(protector)).await.unwrap();
     }
 }
+
+#[test]
+fn root_key_credential_opens_again_after_the_documented_cure_for_a_tpm_lockout() {
+    let Some(mut tpm) = SoftTpm::start().filter(|_| tool("tpm2_dictionarylockout")) else { return };
+    let page = include_str!("../../docs/operate/root-key-credential.md");
+    let dir = tempfile::tempdir().unwrap();
+    let (plain, sealed) = (dir.path().join("root.key"), dir.path().join(CREDENTIAL_NAME));
+    crate::harness::write_file(&plain, b"root key");
+    let (plain, sealed) = (plain.to_str().unwrap(), sealed.to_str().unwrap());
+    let device = format!("--tpm2-device={}", tpm.device());
+    run("systemd-creds", &["encrypt", "--with-key=tpm2", &device, "--tpm2-pcrs=16", plain, sealed]);
+    let decrypt = ["decrypt", &device, sealed, "-"];
+    for _ in 0..3 {
+        run("systemd-creds", &decrypt);
+        tpm.cut_power();
+    }
+    // Recent versions of systemd exempt their credentials from the lockout.
+    let attempt = Command::new("systemd-creds").args(decrypt).output().unwrap();
+    if !attempt.status.success() {
+        let stderr = String::from_utf8_lossy(&attempt.stderr);
+        assert!(stderr.contains("0x00000921") && page.contains("0x00000921"), "{stderr}");
+        assert!(page.contains("tpm2_dictionarylockout --clear-lockout"));
+        tpm.tool("tpm2_dictionarylockout", &["--clear-lockout"]);
+    }
+    assert_eq!(run("systemd-creds", &decrypt), b"root key");
+}

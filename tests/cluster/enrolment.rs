@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use holdfast_cli::pki::{IssuedPaths, Subject};
+use holdfast_client::setup_file::SetupFile;
 use holdfast_client::{Client, ClientOptions};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::domain::{DeviceId, Timestamp};
@@ -13,11 +14,9 @@ use uuid::Uuid;
 
 use crate::harness::{CommandOutput, Harness, WAIT_TIMEOUT, new_escrow, new_key};
 
-/// A cluster in which every server has an enrolment port.
+/// A cluster with helpers that enrol devices.
 pub(crate) struct Fleet {
     pub(crate) harness: Harness,
-    /// Comma-separated addresses of the enrolment ports, for `--addr`.
-    enrolment_addresses: String,
 }
 
 pub(crate) fn new_device() -> DeviceId {
@@ -37,15 +36,10 @@ impl Fleet {
         Self::begin(Harness::not_started()).await
     }
 
-    /// Starts the servers of `harness`, which must not be running yet, with enrolment ports.
+    /// Starts the servers of `harness`, which must not be running yet.
     pub(crate) async fn begin(mut harness: Harness) -> Self {
-        let enrolment_addresses = harness.cluster.open_ports("enrolment_listen").unwrap().join(",");
         harness.begin().await;
-        Self { harness, enrolment_addresses }
-    }
-
-    pub(crate) fn enrolment_addresses(&self) -> &str {
-        &self.enrolment_addresses
+        Self { harness }
     }
 
     pub(crate) fn dir(&self, name: &str) -> PathBuf {
@@ -56,7 +50,7 @@ impl Fleet {
         self.harness.run(&self.harness.administrator, args).await
     }
 
-    /// Creates an enrolment token in the file `name`. The arguments in `binding` specify what the
+    /// Creates the set-up file `name`. The arguments in `binding` specify what the
     /// token is bound to.
     pub(crate) async fn token(&self, name: &str, binding: &[&str]) -> (PathBuf, Value) {
         let file = self.dir(name);
@@ -64,14 +58,14 @@ impl Fleet {
         let create = ["enrol", "token", "create", "--out", &out, "-o", "json"];
         let created =
             self.admin(&[create.as_slice(), binding].concat()).await.assert_code(0).json();
-        assert!(created.get("token").is_none(), "it is in the file alone");
+        assert!(created.get("setup_file").is_none(), "it is in the file alone");
         (file, created)
     }
 
     pub(crate) async fn enrol(&self, token: &Path, device: DeviceId, out: &Path) -> CommandOutput {
         let (token, out) = (token.to_str().unwrap(), out.to_str().unwrap());
         let device = device.to_string();
-        let addr = ["enrol", "--addr", &self.enrolment_addresses, "--token-file", token];
+        let addr = ["enrol", "--token-file", token];
         let rest = ["--device", &device, "--out", out, "-o", "json"];
         // An enrolling device has no certificate yet, so the command does not present this caller's
         // certificate.
@@ -166,7 +160,7 @@ async fn device_enrols_after_leader_kill_and_is_served_by_every_node() {
     assert!(records.contains("TOKEN_USED"), "{records}");
     assert!(fleet.audit_records("token-issue").await.contains(&device.to_string()));
     // The token's secret is not stored on any server.
-    let text = std::fs::read_to_string(&token).unwrap();
+    let text = SetupFile::read_private(&token).unwrap().token.expose_text();
     let digits = text.trim().rsplit(':').next().unwrap().to_owned();
     let (id, secret) = (hex::decode(&digits[..32]).unwrap(), hex::decode(&digits[32..]).unwrap());
     for node in fleet.harness.cluster.nodes() {

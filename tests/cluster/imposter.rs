@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_cli::pki::IssuedPaths;
-use holdfast_core::tls::{Identity, IncomingOptions, enrolment_port_config, incoming};
+use holdfast_core::tls::{Identity, IncomingOptions, anonymous_port_config, incoming};
 use holdfast_devtools::local_cluster::wait_for;
 use holdfast_proto::v1;
 use holdfast_proto::v1::compliance_service_client::ComplianceServiceClient;
@@ -68,7 +68,7 @@ impl Imposter {
         other: v1::Receipt,
     ) -> Self {
         let identity = Identity::load(&identity.certificate, &identity.private_key).unwrap();
-        let (_, config) = watch::channel(enrolment_port_config(&identity).unwrap());
+        let (_, config) = watch::channel(anonymous_port_config(&identity).unwrap());
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let attack = Arc::new(Mutex::new(Attack::None));
@@ -159,6 +159,13 @@ impl EscrowService for Api {
             Attack::None | Attack::EscrowKey | Attack::OldEscrowKey | Attack::Pause => {}
         }
         Ok(Response::new(answer))
+    }
+
+    async fn list_missing_imports(
+        &self,
+        _request: Request<v1::ListMissingImportsRequest>,
+    ) -> Result<Response<v1::ListMissingImportsResponse>, Status> {
+        Err(Status::unimplemented("nobody asks for it"))
     }
 
     async fn import_keys(

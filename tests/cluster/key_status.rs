@@ -26,13 +26,13 @@ async fn help_desk(harness: &Harness, args: &str) -> CommandOutput {
 }
 
 /// Returns the newest key of the machine's disk.
-async fn newest_key(machine: &Machine) -> Value {
+pub(crate) async fn newest_key(machine: &Machine) -> Value {
     let history = format!("key history --device {} -o json", machine.device);
     help_desk(&machine.fleet.harness, &history).await.assert_code(0).json()["keys"][0].clone()
 }
 
 /// Discloses a key, and returns whether it unlocks the disk and what was printed to stderr.
-async fn disclose(machine: &Machine, id: &str) -> (bool, String) {
+pub(crate) async fn disclose(machine: &Machine, id: &str) -> (bool, String) {
     let args = format!("key disclose {id} --reason LOST_PASSPHRASE --user eve@corp");
     let output = help_desk(&machine.fleet.harness, &args).await.assert_code(0);
     let key = output.stdout().lines().next().unwrap().to_owned();

@@ -80,7 +80,7 @@ pub(crate) async fn paste(commands: &str) -> (Option<i32>, String, String) {
 async fn dev_prints_working_commands_and_keeps_data_across_a_restart() {
     let temporary = tempfile::tempdir().unwrap();
     let (dir, name) = (temporary.path(), temporary.path().display().to_string());
-    let dev = start(&["dev", "--dir", &name]);
+    let dev = start(&["dev", "--devices=0", "--dir", &name]);
     let first = description(dir, &dev).await;
     for identity in ["administrator", "help_desk", "auditor", "agent"] {
         for file in ["cert", "key"] {
@@ -90,7 +90,7 @@ async fn dev_prints_working_commands_and_keeps_data_across_a_restart() {
     for ca in ["node_ca", "agent_ca", "operator_ca"] {
         assert!(Path::new(first[ca].as_str().unwrap()).is_file(), "{ca}");
     }
-    let (code, _, err) = wait_for_output(start(&["dev", "--dir", &name])).await;
+    let (code, _, err) = wait_for_output(start(&["dev", "--devices=0", "--dir", &name])).await;
     assert_eq!(code, Some(6), "a second one in the same directory: {err}");
     assert!(err.contains("is in use"), "{err}");
 
@@ -110,7 +110,7 @@ async fn dev_prints_working_commands_and_keeps_data_across_a_restart() {
         wait_until_exited(server).await;
     }
 
-    let mut dev = start(&["dev", "--dir", &name]);
+    let mut dev = start(&["dev", "--devices=0", "--dir", &name]);
     let second = description(dir, &dev).await;
     assert_eq!(first["cluster_id"], second["cluster_id"]);
     // The newly printed commands all work again, and the commands from the first start still find
@@ -144,7 +144,7 @@ async fn dev_prints_working_commands_and_keeps_data_across_a_restart() {
 async fn device_enrols_into_dev_cluster_using_its_environment_file() {
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path().to_str().unwrap();
-    let dev = start(&["dev", "--dir", dir]);
+    let dev = start(&["dev", "--devices=0", "--dir", dir]);
     description(temporary.path(), &dev).await;
     let commands = format!(
         ". {dir}/environment
@@ -153,7 +153,7 @@ async fn device_enrols_into_dev_cluster_using_its_environment_file() {
         holdfast agent-ca create
         export HOLDFAST_AGENT_DEVICE_ID=$(cat /proc/sys/kernel/random/uuid) HOLDFAST_AGENT_STATE_DIR={dir}/agent
         holdfast enrol token create --device $HOLDFAST_AGENT_DEVICE_ID --out token
-        holdfast-agent enrol --token token
+        holdfast-agent enrol token
         kill -0 $server1 $server2 $server3"
     );
     let (code, out, err) = paste(&commands).await;

@@ -71,10 +71,9 @@ pub(crate) fn configure(fleet: &Fleet, dir: &Path, more: &str) {
     let list = |addresses: &str| format!("{:?}", addresses.split(',').collect::<Vec<_>>());
     let cluster = &fleet.harness.cluster;
     let config = format!(
-        "servers = {}\nenrolment_servers = {}\nnode_ca = {:?}\nstate_dir = {:?}\nsocket = {:?}\n\
+        "manage_system_volumes = false\nservers = {}\nnode_ca = {:?}\nstate_dir = {:?}\nsocket = {:?}\n\
          luks2.cryptsetup = {QUICK_CRYPTSETUP:?}\n{more}[keys]\nseal_with = \"host\"\n",
         list(&cluster.endpoints()),
-        list(fleet.enrolment_addresses()),
         cluster.client_ca(),
         dir.join("state"),
         dir.join("agent.sock"),
@@ -109,7 +108,7 @@ impl Machine {
     pub(crate) async fn enrol_with(&self, more: &[&str]) -> Value {
         let device = self.device.to_string();
         let (token, _) = self.fleet.token("machine-token", &["--device", &device]).await;
-        let args = ["enrol", "--token", token.to_str().unwrap(), "-o", "json"];
+        let args = ["enrol", token.to_str().unwrap(), "-o", "json"];
         self.run(&[&args, more].concat(), "").await.assert_code(0).json()
     }
 

@@ -26,7 +26,7 @@ async fn boot_new_mainboard(machine: &Machine, group: &str) -> (String, Child) {
     let (id, fleet) = (Uuid::new_v4().to_string(), &machine.fleet);
     write_file(&machine.dir.join("product_uuid"), id.as_bytes());
     let (token, _) = fleet.token(group, &["--group", group, "--count", "1"]).await;
-    let enrol = ["enrol", "--token", token.to_str().unwrap()];
+    let enrol = ["enrol", token.to_str().unwrap()];
     fleet
         .harness
         .run_as(&mut agent(machine), &fleet.harness.agent, &enrol, "")

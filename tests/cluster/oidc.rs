@@ -1,18 +1,18 @@
 //! Command-line tests of authentication by OIDC access token, with a real provider on loopback and
 //! three servers, one of which is killed.
 
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use holdfast_core::domain::ProtectorId;
+use holdfast_core::fs::private::replace_private;
 use holdfast_devtools::local_cluster::wait_for;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     PKCS_ECDSA_P256_SHA256,
 };
 use serde_json::Value;
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 
 use crate::harness::{Harness, WAIT_TIMEOUT, binary, new_escrow, new_key, write_file};
@@ -109,7 +109,7 @@ impl Provider {
 
     /// Returns the path of a subject's token file.
     fn token_file(&self, subject: &str) -> PathBuf {
-        self.dir.path().join(format!("of-{subject}")).join("access-token")
+        self.dir.path().join(format!("token-of-{subject}"))
     }
 
     fn token(&self, subject: &str) -> String {
@@ -154,9 +154,6 @@ fn holdfast(harness: &Harness, provider: &Provider, subject: &str, args: &[&str]
         .env("HOLDFAST_CACERT", harness.cluster.client_ca())
         .env("HOLDFAST_TIMEOUT", "20")
         .env("HOLDFAST_ACCESS_TOKEN_FILE", provider.token_file(subject))
-        .env("HOLDFAST_LOGIN_ISSUER", &provider.issuer)
-        .env("HOLDFAST_LOGIN_CLIENT_ID", "holdfast-cli")
-        .env("HOLDFAST_LOGIN_CA", &provider.ca_file)
         .env_remove("HOLDFAST_CERT")
         .env_remove("HOLDFAST_KEY")
         .stdin(Stdio::null())
@@ -181,51 +178,17 @@ async fn run(
     }
 }
 
-/// A completed login whose command is still answering browser requests.
-struct LoggedIn {
-    /// The command's JSON output.
-    output: Value,
-    err: String,
-    /// The URL that the browser was redirected back to.
-    callback: String,
-    command: Child,
-}
-
-/// Logs in as a user would, by opening the URL that the command prints.
-async fn log_in(harness: &Harness, provider: &Provider, subject: &str) -> LoggedIn {
-    let mut child = holdfast(harness, provider, subject, &["login"]).spawn().unwrap();
-    let mut output = BufReader::new(child.stderr.take().unwrap()).lines();
-    let mut err = String::new();
-    let url = loop {
-        let line = tokio::time::timeout(WAIT_TIMEOUT, output.next_line()).await.unwrap().unwrap();
-        let line = line.unwrap_or_else(|| panic!("no URL: {err}"));
-        err += &format!("{line}\n");
-        if line.starts_with("https://") {
-            break line;
-        }
-    };
-    let mut browser = Command::new(&provider.python);
-    browser.arg(script("oidc_browser.py")).arg(&provider.ca_file).args([&url, subject]);
-    let browsed = tokio::time::timeout(WAIT_TIMEOUT, browser.output()).await.unwrap().unwrap();
-    let callback = String::from_utf8(browsed.stdout).unwrap().trim().to_owned();
-    let browser_errors = String::from_utf8(browsed.stderr).unwrap();
-    assert!(callback.starts_with("http://127.0.0.1:"), "{callback}\n{browser_errors}");
-    let mut printed = BufReader::new(child.stdout.take().unwrap()).lines();
-    let mut out = String::new();
-    let output = loop {
-        match tokio::time::timeout(WAIT_TIMEOUT, printed.next_line()).await.unwrap().unwrap() {
-            Some(line) => out += &line,
-            None => panic!("{out}\n{}", output.next_line().await.unwrap().unwrap_or_default()),
-        }
-        if let Ok(value) = serde_json::from_str(&out) {
-            break value;
-        }
-    };
-    LoggedIn { output, err, callback, command: child }
+/// Obtains an access token from the provider, as a program would, and stores it for `subject`.
+async fn obtain_token(provider: &Provider, subject: &str) {
+    let mut program = Command::new(&provider.python);
+    program.arg(script("oidc_browser.py")).arg(&provider.ca_file).args([&provider.issuer, subject]);
+    let output = tokio::time::timeout(WAIT_TIMEOUT, program.output()).await.unwrap().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    replace_private(&provider.token_file(subject), &output.stdout).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn user_logs_in_and_works_without_a_certificate_despite_a_leader_kill() {
+async fn holder_of_a_jwt_works_without_a_certificate_despite_a_leader_kill() {
     let Some(python) = python_with("oidc_provider_mock") else { return };
     // Alice has the maximum number of groups that Entra ID puts into a token.
     let people = ["alice=desk,and:199", "bob=others", "ada=audit", "root=admins"];
@@ -234,25 +197,12 @@ async fn user_logs_in_and_works_without_a_certificate_despite_a_leader_kill() {
     let (escrow, key) = (new_escrow(harness.device), new_key());
     harness.client(&harness.agent).escrow(&escrow, &key, None).await.unwrap();
 
-    // A caller with neither a certificate nor a token is rejected. Then alice logs in.
+    // A caller with neither a certificate nor a token is rejected. Then alice gets a token.
     let anonymous = run(&harness, &provider, "alice", &["key", "reasons"]).await;
     assert_eq!(anonymous.code, Some(2), "{}", anonymous.err);
-    let mut login = log_in(&harness, &provider, "alice").await;
-    assert_eq!(login.output["subject"], "alice");
+    obtain_token(&provider, "alice").await;
     let token = provider.token("alice");
     assert!(token.len() > 10_000, "{}", token.len());
-    let mode = std::fs::metadata(provider.token_file("alice")).unwrap().permissions().mode();
-    assert_eq!(mode & 0o777, 0o600);
-    assert!(!login.output.to_string().contains(&token) && !login.err.contains(&token));
-    // A further browser request is answered, and then the command exits.
-    let address = login.callback.trim_start_matches("http://").trim_end_matches("/callback");
-    let mut browser = tokio::net::TcpStream::connect(address).await.unwrap();
-    browser.write_all(b"GET / HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n").await.unwrap();
-    let mut page = String::new();
-    browser.read_to_string(&mut page).await.unwrap();
-    assert!(page.starts_with("HTTP/1.1 404"), "{page}");
-    let ended = tokio::time::timeout(WAIT_TIMEOUT, login.command.wait()).await.unwrap().unwrap();
-    assert!(ended.success());
 
     // Alice finds and discloses a key, and can still do so after the leader is killed.
     disclose(&harness, &provider, escrow.protector, key.expose_secret()).await;
@@ -262,7 +212,7 @@ async fn user_logs_in_and_works_without_a_certificate_despite_a_leader_kill() {
 
     // The audit record names her and the provider.
     let alice = format!("oidc/{}#alice", provider.issuer);
-    log_in(&harness, &provider, "ada").await;
+    obtain_token(&provider, "ada").await;
     let audit = ["audit", "list", "--action", "disclose"];
     let list = run(&harness, &provider, "ada", &audit).await;
     assert!(list.out.contains(&alice), "{}\n{}", list.out, list.err);
@@ -270,12 +220,12 @@ async fn user_logs_in_and_works_without_a_certificate_despite_a_leader_kill() {
     // Each user has exactly the roles that their groups map to.
     let audit = run(&harness, &provider, "alice", &audit).await.refusal();
     assert_eq!(audit, (Some(5), "ROLE_MISSING".to_owned()));
-    log_in(&harness, &provider, "bob").await;
+    obtain_token(&provider, "bob").await;
     let bob = run(&harness, &provider, "bob", &["key", "reasons"]).await.refusal();
     assert_eq!(bob, (Some(5), "OIDC_NO_ROLE".to_owned()));
 
     // An administrator who is authenticated by token denies alice.
-    log_in(&harness, &provider, "root").await;
+    obtain_token(&provider, "root").await;
     let deny = ["cert", "deny", &alice, "--reason", "left"];
     let denied = run(&harness, &provider, "root", &deny).await;
     assert_eq!(denied.code, Some(0), "{}", denied.err);
@@ -317,8 +267,6 @@ async fn assert_provider_outage(harness: &Harness, provider: &mut Provider) {
     provider.process.kill().await.unwrap();
     let still = run(harness, provider, "root", &["grant", "list"]).await;
     assert_eq!(still.code, Some(0), "{}", still.err);
-    let login = run(harness, provider, "root", &["login"]).await;
-    assert_eq!(login.code, Some(3), "{}", login.err);
     wait_for("the keys are too old", WAIT_TIMEOUT, || async {
         let refused = run(harness, provider, "root", &["--timeout", "3", "grant", "list"]).await;
         let is_expected = refused.err.contains("the provider's keys could not be read");

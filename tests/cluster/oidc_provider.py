@@ -24,7 +24,7 @@ import flask
 import oidc_provider_mock
 import werkzeug.serving
 from authlib import jose
-from oidc_provider_mock import _app
+from oidc_provider_mock import _app, _storage
 from oidc_provider_mock._storage import storage
 
 LIFETIME_S = 3600
@@ -82,6 +82,8 @@ def main():
     logging.getLogger("werkzeug").setLevel(logging.ERROR)
     # A program on a user's machine is a public client and has no secret.
     _app.AuthorizationCodeGrant.TOKEN_ENDPOINT_AUTH_METHODS = ["none"]
+    # The library omits auth_time, although the specification requires it in answer to max_age.
+    _storage.AuthorizationCode.get_auth_time = lambda _: int(time.time())
     users = []
     for person in people:
         subject, _, groups = person.partition("=")

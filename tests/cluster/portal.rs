@@ -2,6 +2,7 @@
 //! help desk and of a user, by keyboard and on a phone, across the failure of a server. Screenshots
 //! are saved in `target/portal`.
 
+mod console;
 mod failover;
 mod luks2;
 mod proxies;
@@ -192,17 +193,6 @@ impl Browser {
     }
 }
 
-async fn administrators_read_reports(axe: &str, url: &str) {
-    let desk = Browser::open(axe, 1100).await;
-    desk.log_in(&format!("{url}/reports"), "root").await;
-    desk.wait_for_element("h1").await;
-    desk.check("reports").await;
-    for page in ["reports/computer-compliance", "access", "policies", "cluster"] {
-        desk.client.goto(&format!("{url}/{page}")).await.unwrap();
-        desk.check(&page.replace('/', "-")).await;
-    }
-}
-
 /// Checks that an operator can use the portal with a client certificate, at 200% zoom.
 async fn operators_log_in_with_a_certificate(axe: &str, url: &str, pki: &Path) {
     // The OIDC provider is not involved in this authentication.
@@ -232,7 +222,7 @@ async fn help_desk_gets_a_key_by_keyboard_and_a_user_gets_it_on_a_phone() {
     }
     let axe = std::fs::read_to_string(axe).unwrap();
     let dir = tempfile::tempdir().unwrap();
-    let dev = start(&["dev", "--dir", &dir.path().display().to_string()]);
+    let dev = start(&["dev", "--devices=20", "--dir", &dir.path().display().to_string()]);
     let about = description(dir.path(), &dev).await;
     let url = about["portal"].as_str().unwrap();
 
@@ -281,7 +271,7 @@ async fn help_desk_gets_a_key_by_keyboard_and_a_user_gets_it_on_a_phone() {
     phone.check("typing").await;
     luks2::the_visible_key_opens_the_volume((&desk, &phone), &about, dir.path()).await;
 
-    administrators_read_reports(&axe, url).await;
+    console::administrator_and_auditor_work_in_the_console(&axe, url, &phone).await;
     operators_log_in_with_a_certificate(&axe, url, &dir.path().join("pki")).await;
     signal(&dev, Signal::TERM);
     assert_eq!(wait_for_output(dev).await.0, Some(0));

@@ -199,8 +199,11 @@ async fn tls_1_2_and_callers_without_a_valid_certificate_are_refused_at_both_por
             !dial(&address, rustls_config(&harness, tls12, Some(own))).await,
             "{port}: TLS 1.2"
         );
-        assert!(
-            !dial(&address, rustls_config(&harness, tls13, None)).await,
+        // The client port admits enrolling devices, and refuses all their other calls.
+        let admits_anonymous = port == "client";
+        assert_eq!(
+            dial(&address, rustls_config(&harness, tls13, None)).await,
+            admits_anonymous,
             "{port}: no certificate"
         );
         for who in wrong {
@@ -210,7 +213,11 @@ async fn tls_1_2_and_callers_without_a_valid_certificate_are_refused_at_both_por
         // A client sees the refusal before the server counts it.
         wait_for(&format!("{port}: each is counted"), WAIT_TIMEOUT, || async {
             let after = refused_handshakes(&harness, port).await;
-            if after >= before + 5 { Ok(()) } else { Err(format!("{before} to {after}")) }
+            if after >= before + if admits_anonymous { 4 } else { 5 } {
+                Ok(())
+            } else {
+                Err(format!("{before} to {after}"))
+            }
         })
         .await
         .unwrap();

@@ -2,6 +2,8 @@
 //! temporary directory and on its own loopback address. Requires `samba samba-ad-provision
 //! samba-dsdb-modules ldb-tools` and port 389; otherwise the test prints SKIPPED.
 
+mod sync;
+
 use std::fmt::Write as _;
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
@@ -116,6 +118,14 @@ impl Samba {
         }
     }
 
+    /// Kills the domain controller if it runs.
+    fn kill(&mut self) {
+        if let Some(mut server) = self.server.take() {
+            drop(server.kill());
+            drop(server.wait());
+        }
+    }
+
     fn certificate(&self, name: &str) -> CertificateDer<'static> {
         CertificateDer::from_pem_file(self.path("private/tls").join(name)).unwrap()
     }
@@ -136,10 +146,7 @@ impl Samba {
 
 impl Drop for Samba {
     fn drop(&mut self) {
-        if let Some(server) = &mut self.server {
-            drop(server.kill());
-            drop(server.wait());
-        }
+        self.kill();
     }
 }
 
@@ -225,7 +232,7 @@ fn count(entries: &[Entry], name: &str) -> usize {
     values(entries, name).count()
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn import_reads_all_keys_from_a_domain_controller_or_reports_the_gaps() {
     let [_, _, c, d] = std::process::id().to_be_bytes();
     let address = format!("127.77.{c}.{}", d.max(1));
@@ -239,6 +246,9 @@ async fn import_reads_all_keys_from_a_domain_controller_or_reports_the_gaps() {
         return;
     }
     let mut samba = Samba::provision(&address);
+    // The login test copies the empty domain, because provisioning takes most of the time.
+    crate::login::play("active-directory", &["--domain", samba.directory.path().to_str().unwrap()]);
+    sync::two_services_survive_outages_and_report_lost_rights(&mut samba).await;
     fill(&samba);
     samba.start();
     all_keys_are_read_in_pages_over_ldaps_and_starttls(&samba).await;
@@ -287,6 +297,7 @@ async fn hidden_keys_are_counted(samba: &Samba) {
         let seen =
             (count(&entries, "msfve-recoverypassword"), count(&entries, "msfve-recoveryguid"));
         assert_eq!(seen, (keys, objects), "{user}");
+        assert_eq!(result.listed.len(), hidden, "hidden keys are named");
         let what = format!("{hidden} of {all} recovery keys are hidden from {user}");
         assert_eq!(
             result.incomplete.iter().map(|short| &short.symptom).collect::<Vec<_>>(),

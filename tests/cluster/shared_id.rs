@@ -67,7 +67,7 @@ async fn machines_with_the_same_firmware_uuid_become_separate_devices() {
     let fleet = Fleet::start().await;
     fleet.admin(&["agent-ca", "create"]).await.assert_code(0);
     let (token, _) = fleet.token("token", &["--group", "pilot", "--count", "9"]).await;
-    let enrol = ["enrol", "--token", token.to_str().unwrap()];
+    let enrol = ["enrol", token.to_str().unwrap()];
     let (one, two) = (SharedUuidMachine::new(&fleet, "one"), SharedUuidMachine::new(&fleet, "two"));
     for twin in [&one, &two] {
         twin.run(&enrol).await.assert_code(0);

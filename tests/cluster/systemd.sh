@@ -1,7 +1,8 @@
 #!/bin/bash
 # Runs a scenario on a host with a real systemd and the shipped units. The host is a container over
 # a copy of this machine's files, with its own processes and network.
-#   systemd.sh PROGRAM EMPTY_DIRECTORY portal|logins
+#   systemd.sh PROGRAM EMPTY_DIRECTORY portal|logins|rollout
+# The scenario `rollout` is in rollout.sh, and takes the agent from the directory of PROGRAM.
 set -euo pipefail
 
 # The first block of this language in the manual's section.
@@ -80,6 +81,8 @@ logins() {
     echo PASSED
 }
 
+rollout() { . /test/rollout.sh; }
+
 boot() {
     cd "$1/root"
     ip link set lo up
@@ -103,7 +106,14 @@ contain() {
     mkdir "$root/test"
     cp "$0" "$(dirname "$0")"/../../{docs/install/portal.md,deploy/systemd/holdfast-agent.service} "$root/test/"
     local installed=$root/usr/local/bin/holdfast
-    [ "$scenario" = portal ] || installed+=-agent
+    local limit=180
+    case $scenario in
+    logins) installed+=-agent ;;
+    rollout)
+        limit=1200
+        cp -r "$(dirname "$0")"/{rollout.sh,../../deploy} "$program-agent" "$root/test/"
+        ;;
+    esac
     touch "$installed" && mount --bind "$program" "$installed"
     cat >"$root/etc/systemd/system/test.service" <<END
 [Unit]
@@ -113,20 +123,20 @@ FailureAction=exit-force
 [Service]
 ExecStart=/bin/bash -E /test/systemd.sh $scenario
 StandardOutput=append:/test/output
-RuntimeMaxSec=180
+RuntimeMaxSec=$limit
 END
     group=$(findmnt --noheadings --types cgroup2 --output TARGET | head -n 1)/holdfast-test-$$
     mkdir "$group"
     trap 'find "$group" -depth -type d -exec rmdir {} \;' EXIT
     (
         echo "$BASHPID" >"$group/cgroup.procs"
-        exec timeout -s KILL 200 unshare --pid --fork --kill-child --uts --ipc --net --cgroup --mount "$0" boot "$dir"
+        exec timeout -s KILL $((limit + 20)) unshare --pid --fork --kill-child --uts --ipc --net --cgroup --mount "$0" boot "$dir"
     ) || echo "the container ended with $?"
     cat "$root/test/output"
     grep -qx PASSED "$root/test/output"
 }
 
 case $1 in
-portal | logins | boot | contain) "$@" ;;
+portal | logins | rollout | boot | contain) "$@" ;;
 *) exec unshare --mount --propagation private "$0" contain "$@" ;;
 esac

@@ -134,6 +134,8 @@ def digest(record, part):
     else:
         names = "user_domain", "user_name", "host_name", "reason_text", "ticket", "detail"
         fields = [record[name].encode() for name in names]
+    if part == "caller" and "actor_name" in record:
+        fields = [*fields, record["actor_name"].encode()]
     if "salt" in record[part]:
         start = f"holdfast audit {part} v1\0".encode() + bytes.fromhex(record[part]["salt"])
         return hashlib.sha256(start + b"".join(map(sized, fields))).digest()

@@ -112,6 +112,7 @@ impl Files {
 /// field, one that is erased, and the record of that erasure.
 fn chain() -> Vec<AuditRecord> {
     let bare = AuditRecord {
+        actor_name: Default::default(),
         caller_kind: CallerKind::Node,
         host_name: Text::default(),
         caller: Commitment::Salted(Salt([1; 16])),
@@ -139,6 +140,7 @@ fn chain() -> Vec<AuditRecord> {
     };
     let full = AuditRecord {
         sequence: 2,
+        actor_name: Text::name("actor_name", "Hugo Müller (hugo)").unwrap(),
         log_index: 5,
         host_name: Text::name("host_name", "PC-7").unwrap(),
         device: Some(DeviceId::from_bytes([1; 16])),

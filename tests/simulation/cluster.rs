@@ -105,6 +105,7 @@ async fn serve(
         signer: tokio::sync::watch::Sender::new(credentials.node_signer(id)).subscribe(),
         authorities,
         reports: Arc::new(ReportService::new(Arc::clone(&context))),
+        public_addresses: Vec::new(),
     };
     let connections = (
         incoming(PEER_PORT, Arc::clone(&credentials)).await,

@@ -162,7 +162,7 @@ fn responses_sent_before_a_read_do_not_confirm_it() {
             actor: Actor::Node(NodeId::new(id)),
             certificate: None,
             address: None,
-            roles: Default::default(),
+            claims: Default::default(),
             request_id: RequestId::from_bytes([1; 16]),
             time: Timestamp::default(),
             body: CommandBody::Refusals(Vec::new()),

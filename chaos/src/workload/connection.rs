@@ -126,6 +126,7 @@ impl ClientConnection {
             deadline,
             attempt,
             escrow_epoch: None,
+            proxy: None,
         })
     }
 }

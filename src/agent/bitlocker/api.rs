@@ -11,6 +11,7 @@ use holdfast_core::crypto::Secret;
 use zeroize::Zeroizing;
 
 use super::code::BitLockerError;
+use crate::spool::EscrowedKey;
 
 /// An instance of `Win32_EncryptableVolume`, with the properties that the agent needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,6 +41,9 @@ pub struct Conversion {
 ///
 /// Every method may block for seconds. It fails with the errors documented for the WMI method of
 /// the same name, or if WMI itself fails.
+///
+/// The methods that make data depend on a key take an [`EscrowedKey`], which Windows never sees.
+/// They cannot be called without a receipt.
 #[allow(clippy::missing_errors_doc, reason = "the trait's comment covers the errors")]
 pub trait EncryptableVolumes: Send + Sync + 'static {
     /// Returns all instances of the class.
@@ -47,6 +51,16 @@ pub trait EncryptableVolumes: Send + Sync + 'static {
 
     /// Returns the time since Windows booted (`LastBootUpTime` of `Win32_OperatingSystem`).
     fn uptime(&self) -> Result<Duration, BitLockerError>;
+
+    /// Returns a number from BitLocker's Group Policy (`HKLM\SOFTWARE\Policies\Microsoft\FVE`);
+    /// `None` if the setting is not configured.
+    fn policy_value(&self, name: &str) -> Result<Option<u32>, BitLockerError>;
+
+    /// Sets a number in BitLocker's Group Policy.
+    fn set_policy_value(&self, name: &str, value: u32) -> Result<(), BitLockerError>;
+
+    /// Returns true if Windows Update is waiting for a restart.
+    fn is_restart_pending(&self) -> Result<bool, BitLockerError>;
 
     /// Returns 0 if the volume is unlocked and 1 if it is locked.
     fn get_lock_status(&self, volume: &str) -> Result<u32, BitLockerError>;
@@ -112,6 +126,14 @@ pub trait EncryptableVolumes: Send + Sync + 'static {
         friendly_name: &str,
     ) -> Result<String, BitLockerError>;
 
+    /// Adds a TPM-and-PIN protector to the operating system volume, and returns its id.
+    fn protect_key_with_tpm_and_pin(
+        &self,
+        volume: &str,
+        friendly_name: &str,
+        pin: &str,
+    ) -> Result<String, BitLockerError>;
+
     /// Adds an external key protector, whose key Windows generates, and returns the protector's id.
     fn protect_key_with_external_key(
         &self,
@@ -131,12 +153,18 @@ pub trait EncryptableVolumes: Send + Sync + 'static {
     fn delete_key_protector(&self, volume: &str, protector: &str) -> Result<(), BitLockerError>;
 
     /// Starts or continues the volume's BitLocker encryption, without waiting for it to finish.
-    fn encrypt(&self, volume: &str, method: u32, flags: u32) -> Result<(), BitLockerError>;
+    fn encrypt(
+        &self,
+        volume: &str,
+        method: u32,
+        flags: u32,
+        key: &EscrowedKey,
+    ) -> Result<(), BitLockerError>;
 
     /// Resumes a paused encryption or decryption.
-    fn resume_conversion(&self, volume: &str) -> Result<(), BitLockerError>;
+    fn resume_conversion(&self, volume: &str, key: &EscrowedKey) -> Result<(), BitLockerError>;
 
     /// Resumes protection: removes the clear key that is stored on the disk while protection is
     /// suspended.
-    fn enable_key_protectors(&self, volume: &str) -> Result<(), BitLockerError>;
+    fn enable_key_protectors(&self, volume: &str, key: &EscrowedKey) -> Result<(), BitLockerError>;
 }

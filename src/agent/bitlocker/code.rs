@@ -117,12 +117,59 @@ codes! {
     TBS_E_SERVICE_NOT_RUNNING = 0x8028_4008, "the machine has no compatible TPM, or its service does not run";
     /// No TPM was found.
     TBS_E_TPM_NOT_FOUND = 0x8028_400F, "the machine has no compatible TPM";
+    /// No domain controller can be reached.
+    ERROR_NO_SUCH_DOMAIN = 0x8007_054B, "the domain can't be reached";
+    /// A language resource file of Windows is missing.
+    ERROR_MUI_FILE_NOT_FOUND = 0x8007_3AFC, "a language file of Windows is missing: repair Windows (sfc /scannow)";
+    /// Windows' interface to the TPM has failed.
+    TPMAPI_E_INTERNAL_ERROR = 0x8029_0107, "Windows' TPM support reports an internal error: restart the machine, and update its firmware";
+    /// The forest's schema lacks BitLocker's classes.
+    FVE_E_AD_SCHEMA_NOT_INSTALLED = 0x8031_000A, "Active Directory has no schema for the backup of the key";
+    /// Active Directory returned data of an unexpected type.
+    FVE_E_AD_INVALID_DATATYPE = 0x8031_000B, "the backup data in Active Directory have the wrong type";
+    /// Active Directory returned data of an unexpected size.
+    FVE_E_AD_INVALID_DATASIZE = 0x8031_000C, "the backup data in Active Directory have the wrong size";
+    /// An attribute in Active Directory is empty.
+    FVE_E_AD_NO_VALUES = 0x8031_000D, "the backup data in Active Directory are empty";
+    /// An attribute in Active Directory could not be written.
+    FVE_E_AD_ATTR_NOT_SET = 0x8031_000E, "the key can't be written to Active Directory: check the computer account's rights";
+    /// An attribute in Active Directory was not found.
+    FVE_E_AD_GUID_NOT_FOUND = 0x8031_000F, "the backup data can't be found in Active Directory: check the computer account's rights";
+    /// The startup options in Group Policy contradict each other.
+    FVE_E_INVALID_STARTUP_OPTIONS = 0x8031_005B, "the startup options in Group Policy are in conflict: require at most one";
+    /// Group Policy requires that a recovery password is created.
+    FVE_E_POLICY_RECOVERY_PASSWORD_REQUIRED = 0x8031_005D, "Group Policy requires a recovery password";
+    /// Group Policy requires that a 256-bit recovery key is created.
+    FVE_E_POLICY_RECOVERY_KEY_REQUIRED = 0x8031_005F, "Group Policy requires a 256-bit recovery key, which the agent does not create: allow it instead";
+    /// Group Policy does not permit a startup PIN.
+    FVE_E_POLICY_STARTUP_PIN_NOT_ALLOWED = 0x8031_0060, "Group Policy forbids a PIN at startup: allow it";
+    /// The PIN is shorter or longer than Group Policy permits.
+    FVE_E_POLICY_INVALID_PIN_LENGTH = 0x8031_0068, "the length of the PIN is not allowed";
+    /// The recovery settings for the operating system volume contradict each other.
+    FVE_E_POLICY_CONFLICT_OSV_RP_OFF_ADB_ON = 0x8031_0090, "Group Policy both forbids recovery passwords for this volume and requires their backup to Active Directory";
+    /// The recovery settings for fixed data volumes contradict each other.
+    FVE_E_POLICY_CONFLICT_FDV_RP_OFF_ADB_ON = 0x8031_0091, "Group Policy both forbids recovery passwords for data volumes and requires their backup to Active Directory";
+    /// A thinly provisioned disk supports only the encryption of used space.
+    FVE_E_FULL_ENCRYPTION_NOT_ALLOWED_ON_TP_STORAGE = 0x8031_00A5, "the disk is thinly provisioned: let Group Policy allow the encryption of used space only";
+    /// No keyboard is available before Windows starts.
+    FVE_E_NO_PREBOOT_KEYBOARD_DETECTED = 0x8031_00B5, "the machine has no keyboard for a PIN before Windows starts: allow preboot input on slates in Group Policy";
+    /// Neither a keyboard nor the recovery environment is available before Windows starts.
+    FVE_E_NO_PREBOOT_KEYBOARD_OR_WINRE_DETECTED = 0x8031_00B6, "the machine has neither a keyboard before Windows starts nor a recovery environment (reagentc /enable)";
+    /// Shadow copies prevent the encryption.
+    FVE_E_SHADOW_COPY_PRESENT = 0x8031_00BD, "the volume has shadow copies: delete them (vssadmin)";
+    /// Automatic device encryption has not been activated.
+    FVE_E_DE_PROTECTION_NOT_YET_ENABLED = 0x8031_00CB, "device encryption has not been activated on the volume";
 }
 
 impl Code {
     /// Creates an error code from the non-zero return value of a WMI method.
     pub const fn new(value: u32) -> Self {
         Self(value)
+    }
+
+    /// Returns the code as a number.
+    pub const fn get(self) -> u32 {
+        self.0
     }
 
     /// Returns true if the error is transient: a retry may succeed without any other change.
@@ -152,6 +199,14 @@ pub enum BitLockerError {
     /// The WMI method ran and returned a non-zero error code.
     #[error("{0}")]
     Code(Code),
+    /// A method returned this code while Group Policy requires a backup to the directory.
+    #[error(
+        "{0}. Group Policy requires a backup of the key to Active Directory or Entra ID first: connect the machine to it"
+    )]
+    BackupRequired(Code),
+    /// A registry value cannot be read or written.
+    #[error("the registry can't be accessed: {0}")]
+    Registry(String),
     /// WMI failed before it reached the method: the namespace is missing, access is denied, or the
     /// service is not running.
     #[error("WMI failed: {0}")]
@@ -161,6 +216,18 @@ pub enum BitLockerError {
     UnexpectedResponse(String),
     #[error("Windows did not answer within {} s", .0.as_secs_f32())]
     TimedOut(Duration),
+}
+
+impl BitLockerError {
+    /// Returns the code with which Windows refused the operation, if it did.
+    pub const fn code(&self) -> Option<Code> {
+        match self {
+            Self::Code(code) | Self::BackupRequired(code) => Some(*code),
+            Self::Registry(_) | Self::Wmi(_) | Self::UnexpectedResponse(_) | Self::TimedOut(_) => {
+                None
+            }
+        }
+    }
 }
 
 impl From<Code> for BitLockerError {

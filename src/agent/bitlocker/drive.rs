@@ -118,20 +118,6 @@ impl<'a, W: EncryptableVolumes> Drive<'a, W> {
         Ok(self.with_context("read its protection status", status)? == 0)
     }
 
-    /// For a fully encrypted volume, returns true if it unlocks without any key because its
-    /// protection has never been turned on. Machines with automatic device encryption are delivered
-    /// in this state.
-    fn is_inactive(&self, protectors: &[ProtectorInfo]) -> Result<bool, VolumeError> {
-        Ok(!protectors.iter().any(ProtectorInfo::is_regular_unlock) && self.is_protection_off()?)
-    }
-
-    /// Returns true if the volume's protection has been suspended.
-    pub(super) fn is_suspended(&self) -> Result<bool, VolumeError> {
-        let everything =
-            !self.is_locked()? && self.conversion_status()? == ConversionStatus::FullyEncrypted;
-        Ok(everything && self.is_protection_off()? && !self.is_inactive(&self.protectors()?)?)
-    }
-
     pub(super) fn is_locked(&self) -> Result<bool, VolumeError> {
         let status = self.windows.get_lock_status(self.name());
         Ok(self.with_context("read its lock status", status)? == 1)
@@ -145,7 +131,7 @@ impl<'a, W: EncryptableVolumes> Drive<'a, W> {
         Progress { done: done.max(1), total }
     }
 
-    pub(super) fn state(&self, protectors: &[ProtectorInfo]) -> Result<VolumeState, VolumeError> {
+    pub(super) fn state(&self) -> Result<VolumeState, VolumeError> {
         if self.is_locked()? {
             return Ok(VolumeState::Locked);
         }
@@ -155,17 +141,8 @@ impl<'a, W: EncryptableVolumes> Drive<'a, W> {
                 VolumeState::Encrypting(self.progress(percentage))
             }
             ConversionStatus::Decrypting => VolumeState::Unsupported(Unsupported::Decrypting),
-            ConversionStatus::FullyEncrypted if !self.is_protection_off()? => {
-                VolumeState::Protected
-            }
-            ConversionStatus::FullyEncrypted if self.is_inactive(protectors)? => {
-                // No machine is delivered with a recovery password, so this volume has been
-                // protected before.
-                let removed = protectors.iter().any(ProtectorInfo::is_foreign_recovery_password);
-                let removed = removed.then_some(EncryptionBlocker::UnlockRemoved);
-                VolumeState::Plain { blocker: self.blocker()?.or(removed) }
-            }
-            ConversionStatus::FullyEncrypted => VolumeState::Unsupported(Unsupported::Suspended),
+            ConversionStatus::FullyEncrypted if self.is_protection_off()? => VolumeState::Suspended,
+            ConversionStatus::FullyEncrypted => VolumeState::Protected,
         })
     }
 
@@ -207,7 +184,7 @@ impl<'a, W: EncryptableVolumes> Drive<'a, W> {
             kind: self.kind(),
             bytes: self.instance.capacity.unwrap_or(0),
             mount_points: letter.map(|letter| PathBuf::from(format!("{letter}\\"))).collect(),
-            state: self.state(&protectors)?,
+            state: self.state()?,
             cipher: cipher.map(str::to_owned),
             key_bits,
             protectors: protectors.iter().map(ProtectorInfo::describe).collect(),

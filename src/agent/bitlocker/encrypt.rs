@@ -1,133 +1,151 @@
-//! Encrypts a BitLocker volume, and resumes its protection after a suspension.
+//! Encrypts a BitLocker volume, turns its protection on, and adds a PIN. Each needs an escrowed
+//! key that is on the volume.
 
-use std::time::Duration;
+use holdfast_core::domain::{Rules, VolumeKind};
 
-use holdfast_core::domain::{RecoveryKey, VolumeKind};
-
-use super::Method;
 use super::api::EncryptableVolumes;
 use super::code::{BitLockerError, Code};
+use super::decision::{Action, Decision};
 use super::drive::{ConversionStatus, Drive};
+use super::group_policy::{FULL, USED_SPACE_ONLY};
 use super::own::{ProtectorInfo, REGULAR_UNLOCK_NAME};
 use crate::VolumeError;
-use crate::volume::{EncryptionPlan, KeyVerification, Progress, RecoveryOutcome, VolumeState};
+use crate::spool::EscrowedKey;
+use crate::volume::{Demands, Enforcement};
 
-/// Time after a Windows boot during which an indefinite BitLocker suspension is assumed to date
-/// from before the boot, so that the agent resumes protection.
-const RECENT_BOOT_WINDOW: Duration = Duration::from_secs(30 * 60);
-
-/// The cipher and the scope (used space or whole volume) for a new BitLocker encryption.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct EncryptionSettings {
-    pub(super) method: Option<Method>,
-    pub(super) used_space_only: bool,
-}
-
-impl EncryptionSettings {
-    /// Returns the `EncryptionMethod` argument of `Encrypt`; 0 leaves the choice to Group Policy
-    /// and Windows.
-    const fn method(self) -> u32 {
-        match self.method {
-            None => 0,
-            Some(Method::XtsAes128) => 6,
-            Some(Method::XtsAes256) => 7,
-        }
-    }
-
-    /// Returns the `EncryptionFlags` argument of `Encrypt`.
-    const fn flags(self) -> u32 {
-        if self.used_space_only { 1 } else { 0 }
-    }
-}
+/// The lengths of a PIN that Windows accepts by default, in digits.
+const MIN_PIN_DIGITS: u32 = 6;
+const MAX_PIN_DIGITS: u32 = 20;
 
 impl<W: EncryptableVolumes> Drive<'_, W> {
     fn wrong_state(&self, is: &'static str) -> VolumeError {
         VolumeError::WrongState { path: self.path().to_owned(), is }
     }
 
-    /// Starts the encryption, after verifying that the escrowed key is on the volume. Windows
-    /// continues automatically, even after a reboot. If the volume is already encrypted with a
-    /// clear key, that key is removed.
-    pub(super) fn begin(
+    /// Returns the next action, after checking that the escrowed key is on this volume.
+    fn decide(
         &self,
-        plan: &EncryptionPlan,
-        key: &RecoveryKey,
-        manner: EncryptionSettings,
-    ) -> Result<KeyVerification, VolumeError> {
-        if plan.volume != self.id()? {
+        key: &EscrowedKey,
+        demands: &Demands,
+        has_tpm: bool,
+    ) -> Result<Action, VolumeError> {
+        if key.volume() != self.id()? {
             return Err(self.wrong_state("another volume than the key was escrowed for"));
         }
-        if !matches!(self.state(&self.protectors()?)?, VolumeState::Plain { .. }) {
-            return Err(self.wrong_state("not plain"));
-        }
-        let verification = self.verify_key(key, plan.key)?;
-        self.add_regular_unlock()?;
-        let begun = self.windows.encrypt(self.name(), manner.method(), manner.flags());
-        self.with_context("begin to encrypt it", begun)?;
-        self.enable_protection()?;
-        Ok(verification)
+        let protectors = self.protectors()?;
+        self.own(&protectors, key.protector())?;
+        Decision { drive: self, protectors: &protectors, demands, has_tpm }.action()
     }
 
-    /// Turns protection on. While the volume is still being encrypted, this requests protection
-    /// once the encryption completes.
-    fn enable_protection(&self) -> Result<(), VolumeError> {
-        self.with_context("turn its protection on", self.windows.enable_key_protectors(self.name()))
-    }
-
-    /// Resumes the encryption if it is paused, and returns its progress. Returns `None` when it is
-    /// complete.
-    pub(super) fn ensure_encrypting(&self) -> Result<Option<Progress>, VolumeError> {
-        match self.conversion_status()? {
-            ConversionStatus::FullyEncrypted => Ok(None),
-            ConversionStatus::Encrypting { percentage, paused } => {
-                if paused {
-                    let resumed = self.windows.resume_conversion(self.name());
+    /// Performs the next action that the policy requires.
+    pub(super) fn enforce(
+        &self,
+        key: &EscrowedKey,
+        demands: &Demands,
+        has_tpm: bool,
+    ) -> Result<Enforcement, VolumeError> {
+        match self.decide(key, demands, has_tpm)? {
+            Action::None(result) => Ok(result),
+            Action::Encrypt(method) => {
+                self.add_regular_unlock()?;
+                self.start_encryption(key, method, &demands.rules)?;
+                // This takes effect when the encryption is complete, also without the agent.
+                self.enable_protection(key)?;
+                tracing::info!(path = %self.path().display(), "started the encryption");
+                Ok(Enforcement::Encrypting(self.progress(0)))
+            }
+            Action::Continue(progress) => {
+                if let ConversionStatus::Encrypting { paused: true, .. } =
+                    self.conversion_status()?
+                {
+                    let resumed = self.windows.resume_conversion(self.name(), key);
                     self.with_context("resume its encryption", resumed)?;
                 }
-                Ok(Some(self.progress(percentage)))
+                Ok(Enforcement::Encrypting(progress))
             }
-            ConversionStatus::FullyDecrypted => Err(self.wrong_state("plain")),
-            ConversionStatus::Decrypting => Err(self.wrong_state("being decrypted")),
+            Action::Protect => {
+                self.add_regular_unlock()?;
+                self.enable_protection(key)?;
+                tracing::info!(path = %self.path().display(), "turned protection on");
+                Ok(Enforcement::Done)
+            }
         }
     }
 
-    /// Like [`Drive::ensure_encrypting`], and also turns protection on. An agent that exited
-    /// between starting an encryption and [`Drive::enable_protection`] leaves a volume that would
-    /// be encrypted but unprotected.
-    pub(super) fn ensure_encrypting_after_restart(&self) -> Result<Option<Progress>, VolumeError> {
-        let progress = self.ensure_encrypting()?;
-        self.enable_protection()?;
-        Ok(progress)
+    fn start_encryption(
+        &self,
+        key: &EscrowedKey,
+        method: u32,
+        rules: &Rules,
+    ) -> Result<(), VolumeError> {
+        let enforced = self.enforced_flags()?;
+        let preferred = if rules.used_space_only == Some(true) { USED_SPACE_ONLY } else { FULL };
+        let encrypt = |flags| self.windows.encrypt(self.name(), method, flags, key);
+        let mut begun = encrypt(enforced.unwrap_or(preferred));
+        let is_thin = Err(Code::FVE_E_FULL_ENCRYPTION_NOT_ALLOWED_ON_TP_STORAGE.into());
+        if begun == is_thin {
+            if enforced.is_some() {
+                return self.with_context("begin to encrypt", begun);
+            }
+            begun = encrypt(USED_SPACE_ONLY);
+        }
+        self.with_backup_context("begin to encrypt", begun)
     }
 
-    /// Ends an indefinite suspension once Windows has rebooted, as MBAM did. A suspension for a
-    /// number of reboots ends automatically. Before a reboot, a firmware update may be in progress:
-    /// the TPM would then refuse to release the key, and the user would be prompted for it.
-    pub(super) fn resume_protection_after_boot(&self) -> Result<Vec<RecoveryOutcome>, VolumeError> {
-        if !self.is_suspended()? {
-            return Ok(Vec::new());
+    fn enable_protection(&self, key: &EscrowedKey) -> Result<(), VolumeError> {
+        let enabled = self.windows.enable_key_protectors(self.name(), key);
+        self.with_backup_context("turn its protection on", enabled)
+    }
+
+    /// Replaces the TPM protector with TPM and PIN, but only while a PIN is required and missing.
+    /// If this is interrupted, the machine still starts with the TPM alone, and the user is asked
+    /// again.
+    pub(super) fn set_pin(
+        &self,
+        key: &EscrowedKey,
+        demands: &Demands,
+        has_tpm: bool,
+        pin: &[u8],
+    ) -> Result<(), VolumeError> {
+        if self.decide(key, demands, has_tpm)? != Action::None(Enforcement::Pin) {
+            return Err(self.wrong_state("not waiting for a PIN"));
         }
-        let since = self.with_context("read the Windows boot time", self.windows.uptime())?;
-        if since > RECENT_BOOT_WINDOW {
-            return Ok(Vec::new());
+        let minimum = self.minimum_pin_length()?.clamp(MIN_PIN_DIGITS, MAX_PIN_DIGITS);
+        let has_length =
+            u32::try_from(pin.len()).is_ok_and(|n| (minimum..=MAX_PIN_DIGITS).contains(&n));
+        // Other characters depend on the keyboard layout, which is always US before Windows starts.
+        let is_valid = has_length && pin.iter().all(u8::is_ascii_digit);
+        let pin = std::str::from_utf8(pin).ok().filter(|_| is_valid);
+        let pin = pin.ok_or(VolumeError::InvalidPin(minimum))?;
+        self.allow_pin()?;
+        // A volume has at most one PIN. An earlier one was not asked for, so it may be forgotten.
+        self.delete_protectors(ProtectorInfo::has_pin)?;
+        let added =
+            self.windows.protect_key_with_tpm_and_pin(self.name(), REGULAR_UNLOCK_NAME, pin);
+        self.with_context("add a PIN", added)?;
+        if !self.protectors()?.iter().any(ProtectorInfo::has_pin) {
+            let missing = BitLockerError::UnexpectedResponse("no protector for the new PIN".into());
+            return self.with_context("add a PIN", Err(missing));
         }
-        if self.kind() == VolumeKind::OperatingSystem {
-            let restarts = self.windows.get_suspend_count(self.name());
-            if self.with_context("read its suspend count", restarts)? > 0 {
-                return Ok(Vec::new());
-            }
-        }
-        self.enable_protection()?;
-        Ok(vec![RecoveryOutcome::Resumed])
+        self.delete_protectors(ProtectorInfo::is_tpm_only)
+    }
+
+    fn delete_protectors(&self, is_match: fn(&ProtectorInfo) -> bool) -> Result<(), VolumeError> {
+        self.protectors()?.iter().filter(|one| is_match(one)).try_for_each(|one| {
+            let deleted = self.windows.delete_key_protector(self.name(), &one.id);
+            self.with_context("remove the earlier TPM protector", deleted)
+        })
     }
 
     /// Lets the machine unlock the volume automatically: the operating system volume with the TPM,
     /// and a data volume with a key stored on the operating system volume. Adds nothing if the
     /// volume already has a regular unlock method, such as TPM and PIN.
-    pub(super) fn add_regular_unlock(&self) -> Result<(), VolumeError> {
+    fn add_regular_unlock(&self) -> Result<(), VolumeError> {
         let protectors = self.protectors()?;
-        if self.kind() != VolumeKind::OperatingSystem {
-            return self.unlock_automatically(&protectors);
+        match self.kind() {
+            VolumeKind::FixedData => return self.unlock_automatically(&protectors),
+            VolumeKind::RemovableData => return Ok(()),
+            VolumeKind::OperatingSystem => {}
         }
         if protectors.iter().any(ProtectorInfo::is_regular_unlock) {
             return Ok(());
@@ -143,6 +161,7 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         if protectors.iter().any(|found| found.is_regular_unlock() && !found.is_external_key()) {
             return Ok(());
         }
+        self.check_auto_unlock_is_allowed(protectors)?;
         let id = match external {
             Some(external) => {
                 let enabled = self.windows.is_auto_unlock_enabled(self.name());

@@ -1,13 +1,15 @@
 //! A fake Windows whose `Win32_EncryptableVolume` behaves as Microsoft documents it, including the
 //! return values.
 //!
-//! On one point the documentation is silent, and the fake follows what real-world programs do:
-//! after an encryption starts, the volume has a clear key until `EnableKeyProtectors` is called.
+//! Where the documentation is silent, the fake follows reports from real machines: after an
+//! encryption starts, the volume has a clear key until `EnableKeyProtectors` is called, and a PIN is
+//! refused unless Group Policy allows it. The code for a failed backup to the directory is a guess.
 
-#![allow(clippy::panic, reason = "a panic fails the test")]
+#![allow(clippy::panic, clippy::missing_panics_doc, reason = "a panic fails the test")]
 
 mod class;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
@@ -17,37 +19,43 @@ use parking_lot::Mutex;
 use super::api::{Conversion, Instance};
 use super::code::{BitLockerError, Code};
 
-pub(crate) const TPM: u32 = 1;
-pub(crate) const EXTERNAL_KEY: u32 = 2;
-pub(crate) const NUMERICAL_PASSWORD: u32 = 3;
-pub(crate) const CERTIFICATE: u32 = 7;
+pub const TPM: u32 = 1;
+pub const EXTERNAL_KEY: u32 = 2;
+pub const NUMERICAL_PASSWORD: u32 = 3;
+pub const TPM_AND_PIN: u32 = 4;
+pub const CERTIFICATE: u32 = 7;
 
 #[derive(Debug, Clone)]
-pub(crate) struct FakeProtector {
-    pub(crate) id: String,
-    pub(crate) kind: u32,
-    pub(crate) name: String,
-    pub(crate) password: String,
+pub struct FakeProtector {
+    pub id: String,
+    pub kind: u32,
+    pub name: String,
+    pub password: String,
 }
 
 impl FakeProtector {
-    pub(crate) fn new(kind: u32, name: &str, password: &str) -> Self {
+    pub fn new(kind: u32, name: &str, password: &str) -> Self {
         let id = format!("{{{}}}", uuid::Uuid::new_v4()).to_uppercase();
         Self { id, kind, name: name.to_owned(), password: password.to_owned() }
     }
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct FakeVolume {
-    pub(crate) instance: Instance,
-    pub(crate) locked: bool,
-    pub(crate) conversion: Conversion,
+pub struct FakeVolume {
+    pub instance: Instance,
+    pub locked: bool,
+    pub conversion: Conversion,
     /// True if the volume's key is stored on the disk in the clear.
-    pub(crate) clear_key: bool,
-    pub(crate) protectors: Vec<FakeProtector>,
-    pub(crate) auto_unlock: Option<String>,
-    pub(crate) suspend_count: u32,
-    pub(crate) method: u32,
+    pub clear_key: bool,
+    pub protectors: Vec<FakeProtector>,
+    pub auto_unlock: Option<String>,
+    /// The result of `GetSuspendCount` while protection is off; `None` for an error.
+    pub suspend_count: Option<u32>,
+    pub method: u32,
+    /// The `EncryptionFlags` with which the encryption was started.
+    pub flags: Option<u32>,
+    /// True if the disk is thinly provisioned.
+    pub thin: bool,
 }
 
 impl FakeVolume {
@@ -79,35 +87,38 @@ impl FakeVolume {
     }
 
     /// Returns the recovery passwords that unlock the volume.
-    pub(crate) fn passwords(&self) -> Vec<&str> {
+    pub fn passwords(&self) -> Vec<&str> {
         let passwords = self.protectors.iter().filter(|found| found.kind == NUMERICAL_PASSWORD);
         passwords.map(|found| found.password.as_str()).collect()
     }
 }
 
 #[derive(Debug)]
-pub(crate) struct FakeMachine {
-    pub(crate) volumes: Vec<FakeVolume>,
-    pub(crate) uptime: Duration,
-    pub(crate) has_tpm: bool,
+pub struct FakeMachine {
+    pub volumes: Vec<FakeVolume>,
+    pub uptime: Duration,
+    pub has_tpm: bool,
+    /// The values of BitLocker's Group Policy.
+    pub policy: BTreeMap<String, u32>,
+    pub restart_pending: bool,
     /// If false, every recovery password is rejected as invalid.
-    pub(crate) accepts_passwords: bool,
+    pub accepts_passwords: bool,
     /// Percentage by which an encryption advances with each status query.
-    pub(crate) percent_per_poll: u32,
+    pub percent_per_poll: u32,
     /// The next call of the named method fails with this error.
-    pub(crate) fails: Option<(&'static str, BitLockerError)>,
+    pub fails: Option<(&'static str, BitLockerError)>,
     /// If set, the next fake WMI call hangs until this channel's sender is dropped.
-    pub(crate) hangs: Option<Receiver<()>>,
+    pub hangs: Option<Receiver<()>>,
     /// Simulates an agent crash after this many more mutating calls.
-    pub(crate) crash_after: Option<u32>,
+    pub crash_after: Option<u32>,
     /// The names of the mutating WMI methods that succeeded, in call order.
-    pub(crate) changes: Vec<&'static str>,
+    pub changes: Vec<&'static str>,
     /// Overrides the next protector id, as on a self-encrypting drive.
-    pub(crate) next_id: Option<String>,
+    pub next_id: Option<String>,
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct FakeWindows(pub Arc<Mutex<FakeMachine>>);
+pub struct FakeWindows(pub Arc<Mutex<FakeMachine>>);
 
 fn volume(number: u8, letter: Option<&str>, volume_type: u32) -> FakeVolume {
     FakeVolume {
@@ -122,15 +133,23 @@ fn volume(number: u8, letter: Option<&str>, volume_type: u32) -> FakeVolume {
         clear_key: true,
         protectors: Vec::new(),
         auto_unlock: None,
-        suspend_count: 0,
+        suspend_count: Some(0),
+        flags: None,
+        thin: false,
         method: 0,
+    }
+}
+
+impl Default for FakeWindows {
+    fn default() -> Self {
+        Self::new()
     }
 }
 
 impl FakeWindows {
     /// Creates a machine with four unencrypted volumes: `C:` (Windows), `D:` (data), `E:`
     /// (removable) and a recovery volume.
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         let volumes = vec![
             volume(1, Some("C:"), 0),
             volume(2, Some("D:"), 1),
@@ -141,6 +160,8 @@ impl FakeWindows {
             volumes,
             uptime: Duration::from_secs(120),
             has_tpm: true,
+            policy: BTreeMap::new(),
+            restart_pending: false,
             accepts_passwords: true,
             percent_per_poll: 40,
             fails: None,
@@ -153,7 +174,7 @@ impl FakeWindows {
 
     /// Runs a closure on the fake volume with this drive letter, to inspect or change it without
     /// the agent's knowledge.
-    pub(crate) fn with<T>(&self, letter: &str, act: impl FnOnce(&mut FakeVolume) -> T) -> T {
+    pub fn with<T>(&self, letter: &str, act: impl FnOnce(&mut FakeVolume) -> T) -> T {
         let mut machine = self.0.lock();
         let is_match =
             |volume: &&mut FakeVolume| volume.instance.drive_letter.as_deref() == Some(letter);
@@ -161,6 +182,10 @@ impl FakeWindows {
             Some(volume) => act(volume),
             None => panic!("there is no {letter}"),
         }
+    }
+
+    fn policy(&self, name: &str) -> Option<u32> {
+        self.0.lock().policy.get(name).copied()
     }
 
     fn enter(&self, method: &'static str) -> Result<(), BitLockerError> {

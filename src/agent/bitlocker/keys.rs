@@ -26,19 +26,17 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
     /// never escrowed, it is reused, so that unused keys do not accumulate.
     pub(super) fn new_key(&self, version: KeyVersion) -> Result<NewKey, VolumeError> {
         let protectors = self.protectors()?;
+        let is_plain = self.conversion_status()? == ConversionStatus::FullyDecrypted;
+        if is_plain {
+            self.check_auto_unlock_is_allowed(&protectors)?;
+        }
         let mut own = protectors.iter().filter_map(|found| found.own);
         let leftover = own.rfind(|name| name.version == version);
         let (name, key) = match leftover {
             Some(name) => (name, self.key_of(&protectors, name.id)?),
             None => self.add(version)?,
         };
-        if self.conversion_status()? == ConversionStatus::FullyDecrypted {
-            // Add the regular unlock method now, so that anything that would prevent the encryption
-            // fails before the key is escrowed.
-            self.add_regular_unlock()?;
-            return Ok(NewKey { name, key, package: None });
-        }
-        Ok(NewKey { name, key, package: self.package(name.id)? })
+        Ok(NewKey { name, key, package: if is_plain { None } else { self.package(name.id)? } })
     }
 
     fn add(&self, version: KeyVersion) -> Result<(KeyName, RecoveryKey), VolumeError> {
@@ -54,7 +52,7 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
             &friendly_name(version),
             key.expose_secret(),
         );
-        let text = self.with_context("add a recovery key", added)?;
+        let text = self.with_backup_context("add a recovery key", added)?;
         let Some(id) = protector_id(&text) else {
             let deleted = self.windows.delete_key_protector(self.name(), &text);
             self.with_context("remove a recovery key that has no id", deleted)?;
@@ -91,7 +89,7 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         }
     }
 
-    fn own<'f>(
+    pub(super) fn own<'f>(
         &self,
         protectors: &'f [ProtectorInfo],
         id: ProtectorId,

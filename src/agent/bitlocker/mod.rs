@@ -2,20 +2,25 @@
 //!
 //! - `api` models the class as a trait, and `code` its return values. `wmi` calls Windows, and is
 //!   tested only under Wine.
-//! - `own` identifies the agent's protectors, `drive` reads a volume's state, `keys` generates,
-//!   verifies and removes recovery keys, and `encrypt` turns protection on.
+//! - `own` identifies the agent's protectors, `drive` reads a volume's state, and `keys` generates,
+//!   verifies and removes recovery keys.
+//! - `decision` selects what the policy requires next, `group_policy` reads Windows' own settings,
+//!   and `encrypt` makes the change.
 //! - `unlocks` provides the regular unlock method, and `names` handles Windows volume names.
 //!
-//! Two invariants hold: encryption starts only with a key that is verified and (as the planner
-//! ensures) escrowed; and a protector that the agent did not create is never removed, except for a
-//! disclosed recovery password. `docs/operate/agent-bitlocker.md` describes the sequence.
+//! Two invariants hold: encryption starts, and protection is turned on, only with an
+//! [`EscrowedKey`]; and a protector that the agent did not create is never removed, except for a
+//! disclosed recovery password and the TPM protectors that a new PIN replaces.
+//! `docs/operate/agent-bitlocker.md` describes the sequence.
 
 mod api;
 mod code;
+mod decision;
 mod drive;
 mod encrypt;
-#[cfg(test)]
-pub(crate) mod fake;
+#[cfg(any(test, feature = "testing"))]
+pub mod fake;
+mod group_policy;
 mod keys;
 pub mod names;
 mod own;
@@ -25,7 +30,7 @@ mod unlocks;
 #[cfg(windows)]
 mod wmi;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,51 +40,33 @@ use tokio::time::timeout;
 pub use self::api::{Conversion, EncryptableVolumes, Instance};
 pub use self::code::{BitLockerError, Code};
 use self::drive::{Drive, volume_error};
-use self::encrypt::EncryptionSettings;
 pub use self::unlocks::WindowsUnlocks;
 #[cfg(windows)]
 pub use self::wmi::Wmi;
-use holdfast_core::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey};
-
-use super::VolumeError;
-use super::volume::{
-    EncryptionPlan, Fingerprint, KeyName, KeyVerification, NewKey, Progress, RecoveryOutcome,
-    UnlockSecret, Volume, VolumeProvider,
+use holdfast_core::crypto::Secret;
+use holdfast_core::domain::{
+    KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, Requirement, Rules, VolumeKind,
 };
 
-/// A cipher for new encryptions. Ciphers that Windows 10 and later should no longer use are
-/// omitted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Method {
-    /// XTS-AES with a 128-bit key.
-    XtsAes128,
-    /// XTS-AES with a 256-bit key.
-    XtsAes256,
-}
+use super::VolumeError;
+use super::spool::EscrowedKey;
+use super::volume::{
+    Demands, EncryptionBlocker, EncryptionPlan, Enforcement, Fingerprint, KeyName, KeyVerification,
+    NewKey, Progress, RecoveryOutcome, UnlockSecret, Volume, VolumeProvider, VolumeState,
+};
 
 /// Options of the BitLocker provider.
 #[derive(Debug, Clone)]
 pub struct BitLockerOptions {
-    /// The cipher for new encryptions; `None` leaves the choice to Group Policy or Windows. Windows
-    /// refuses a cipher that conflicts with Group Policy.
-    pub method: Option<Method>,
-    /// Encrypt only used space. This is faster, but suitable only for new disks, because deleted
-    /// data stays readable in the free space.
-    pub used_space_only: bool,
     /// Timeout for a WMI operation.
     pub deadline: Duration,
-    /// Interval between polls of the encryption progress.
-    pub poll_interval: Duration,
+    /// False if the machine is known to have no TPM, so that no user is asked for a PIN in vain.
+    pub has_tpm: bool,
 }
 
 impl Default for BitLockerOptions {
     fn default() -> Self {
-        Self {
-            method: None,
-            used_space_only: false,
-            deadline: Duration::from_secs(180),
-            poll_interval: Duration::from_secs(30),
-        }
+        Self { deadline: Duration::from_secs(180), has_tpm: true }
     }
 }
 
@@ -131,7 +118,61 @@ impl<W: EncryptableVolumes> BitLocker<W> {
     }
 }
 
+/// Returns true if the agent manages the volume because the policy requires its encryption.
+fn is_required(volume: &Volume, rules: &Rules) -> bool {
+    let is_eligible = match (&volume.state, volume.kind) {
+        // Only its user can encrypt a removable volume. One with an agent's key belongs to the
+        // machine that added the key, which may be in another organisation.
+        (
+            VolumeState::Encrypting(_) | VolumeState::Suspended | VolumeState::Protected,
+            VolumeKind::RemovableData,
+        ) => volume.protectors.iter().all(|protector| protector.own.is_none()),
+        (_, VolumeKind::RemovableData)
+        | (VolumeState::Plain { blocker: Some(EncryptionBlocker::NoDriveLetter) }, _) => false,
+        _ => true,
+    };
+    is_eligible && rules.encryption(volume.kind) == Some(Requirement::Required)
+}
+
+/// Returns the error for the steps of an encryption that the agent performs itself, as on Linux.
+fn encrypted_by_windows<T>(path: &Path) -> Result<T, VolumeError> {
+    Err(VolumeError::WrongState { path: path.to_owned(), is: "encrypted by Windows itself" })
+}
+
 impl<W: EncryptableVolumes> VolumeProvider for BitLocker<W> {
+    const ENFORCES_POLICY: bool = true;
+
+    fn required_volumes(&self, found: &[Volume], rules: &Rules) -> Vec<PathBuf> {
+        let mut required: Vec<_> = found.iter().filter(|one| is_required(one, rules)).collect();
+        // The key that unlocks a data volume is stored on the operating system volume.
+        required.sort_by_key(|volume| volume.kind != VolumeKind::OperatingSystem);
+        required.into_iter().map(|volume| volume.path.clone()).collect()
+    }
+
+    async fn enforce(
+        &self,
+        path: &Path,
+        key: EscrowedKey,
+        demands: Demands,
+    ) -> Result<Enforcement, VolumeError> {
+        let has_tpm = self.options.has_tpm;
+        self.with_drive(path, move |drive| drive.enforce(&key, &demands, has_tpm)).await
+    }
+
+    async fn set_pin(
+        &self,
+        path: &Path,
+        key: EscrowedKey,
+        demands: Demands,
+        pin: Secret,
+    ) -> Result<(), VolumeError> {
+        let has_tpm = self.options.has_tpm;
+        self.with_drive(path, move |drive| {
+            drive.set_pin(&key, &demands, has_tpm, pin.expose_secret())
+        })
+        .await
+    }
+
     async fn discover(&self) -> Result<Vec<Volume>, VolumeError> {
         let all = Path::new("BitLocker");
         self.run_blocking(all, |windows| {
@@ -148,8 +189,9 @@ impl<W: EncryptableVolumes> VolumeProvider for BitLocker<W> {
         self.with_drive(path, |drive| drive.describe()).await
     }
 
-    async fn recover(&self, path: &Path) -> Result<Vec<RecoveryOutcome>, VolumeError> {
-        self.with_drive(path, |drive| drive.resume_protection_after_boot()).await
+    /// Does nothing, because every WMI call either changes the volume completely or not at all.
+    async fn recover(&self, _: &Path) -> Result<Vec<RecoveryOutcome>, VolumeError> {
+        Ok(Vec::new())
     }
 
     async fn new_key(
@@ -201,51 +243,34 @@ impl<W: EncryptableVolumes> VolumeProvider for BitLocker<W> {
         self.with_drive(path, move |drive| drive.remove(old, &verification, &key)).await
     }
 
-    /// Lets the machine unlock the volume automatically. This needs no secret, and both secrets are
-    /// ignored.
     async fn add_unlock(
         &self,
         path: &Path,
         _: &UnlockSecret,
         _: &UnlockSecret,
     ) -> Result<(), VolumeError> {
-        self.with_drive(path, |drive| drive.add_regular_unlock()).await
+        encrypted_by_windows(path)
     }
 
-    /// Starts the encryption. Unlike with LUKS2, Windows starts encrypting data immediately.
     async fn begin_encryption(
         &self,
         path: &Path,
-        plan: &EncryptionPlan,
-        key: &RecoveryKey,
+        _: &EncryptionPlan,
+        _: &RecoveryKey,
     ) -> Result<KeyVerification, VolumeError> {
-        let settings = EncryptionSettings {
-            method: self.options.method,
-            used_space_only: self.options.used_space_only,
-        };
-        let (plan, key) = (*plan, key.clone());
-        self.with_drive(path, move |drive| drive.begin(&plan, &key, settings)).await
+        encrypted_by_windows(path)
     }
 
-    /// Always fails: a BitLocker encryption never needs to be abandoned, because Windows continues
-    /// it automatically and the key can be read back.
     async fn abandon_encryption(&self, path: &Path) -> Result<(), VolumeError> {
-        Err(VolumeError::WrongState { path: path.to_owned(), is: "encrypted by Windows itself" })
+        encrypted_by_windows(path)
     }
 
     async fn resume_encryption(
         &self,
         path: &Path,
         _: &UnlockSecret,
-        progress: &(dyn Fn(Progress) + Send + Sync),
+        _: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<(), VolumeError> {
-        let mut encrypting =
-            self.with_drive(path, |drive| drive.ensure_encrypting_after_restart()).await?;
-        while let Some(done) = encrypting {
-            progress(done);
-            tokio::time::sleep(self.options.poll_interval).await;
-            encrypting = self.with_drive(path, |drive| drive.ensure_encrypting()).await?;
-        }
-        Ok(())
+        encrypted_by_windows(path)
     }
 }

@@ -53,8 +53,19 @@ impl ProtectorInfo {
         )
     }
 
-    pub(super) const fn is_foreign_recovery_password(&self) -> bool {
-        self.kind == kind::NUMERICAL_PASSWORD && self.own.is_none()
+    /// Returns true if the protector unlocks the volume with the TPM alone.
+    pub(super) const fn is_tpm_only(&self) -> bool {
+        self.kind == kind::TPM
+    }
+
+    /// Returns true if the protector asks for a PIN.
+    pub(super) const fn has_pin(&self) -> bool {
+        matches!(self.kind, kind::TPM_AND_PIN | kind::TPM_PIN_AND_STARTUP_KEY)
+    }
+
+    /// Returns true if the protector needs the TPM and a startup key.
+    pub(super) const fn has_startup_key(&self) -> bool {
+        matches!(self.kind, kind::TPM_AND_STARTUP_KEY | kind::TPM_PIN_AND_STARTUP_KEY)
     }
 
     /// Returns true for an external key, which can be stored on the operating system volume to

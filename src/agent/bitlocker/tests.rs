@@ -12,13 +12,14 @@ use std::path::Path;
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use holdfast_core::crypto::Secret;
+use holdfast_client::SealedEscrow;
+use holdfast_core::domain::{Timestamp, TpmRequirement, VolumeId};
+use holdfast_proto::v1;
 
-use super::fake::{CERTIFICATE, FakeProtector, FakeWindows, NUMERICAL_PASSWORD, TPM};
+use super::fake::{CERTIFICATE, FakeProtector, FakeWindows, NUMERICAL_PASSWORD, TPM, TPM_AND_PIN};
 use super::*;
-use crate::volume::{
-    EncryptionBlocker, KeyStatus, ProtectorType, UnlockOrigin, Unsupported, VolumeState,
-};
+use crate::testing::{self, NOW};
+use crate::volume::{KeyStatus, ProtectorType, UnlockOrigin, Unsupported};
 
 const C: &str = "C:";
 const KIND: ProtectorKind = ProtectorKind::BitLockerRecoveryPassword;
@@ -26,11 +27,7 @@ const KIND: ProtectorKind = ProtectorKind::BitLockerRecoveryPassword;
 const FOREIGN: &str = "471207-278498-422125-177177-561902-537405-468006-693451";
 
 fn provider(windows: &FakeWindows) -> BitLocker<FakeWindows> {
-    let poll = Duration::from_millis(1);
-    BitLocker::new(
-        windows.clone(),
-        BitLockerOptions { poll_interval: poll, ..BitLockerOptions::default() },
-    )
+    BitLocker::new(windows.clone(), BitLockerOptions::default())
 }
 
 /// Returns a dummy secret: BitLocker does not need one.
@@ -56,20 +53,58 @@ async fn protected(windows: &FakeWindows) -> (BitLocker<FakeWindows>, NewKey) {
     let provider = provider(windows);
     let new_key = key(&provider, C, 1).await;
     begin(&provider, C, &new_key).await.unwrap();
-    provider.resume_encryption(Path::new(C), &dummy_secret(), &|_| {}).await.unwrap();
+    finish(&provider, C, &new_key).await;
     windows.0.lock().changes.clear();
     (provider, new_key)
+}
+
+/// Stores a receipt for a key in a spool, and returns the evidence of that.
+fn escrowed(volume: VolumeId, key: ProtectorId) -> EscrowedKey {
+    let (volume_id, protector_id) = (volume.to_string(), key.to_string());
+    let request =
+        v1::EscrowRecoveryKeyRequest { volume_id, protector_id, ..testing::request(1, 1) };
+    let sealed = SealedEscrow::from_message(testing::CLUSTER, request).unwrap();
+    let mut spool = testing::open(&testing::disk());
+    let number = spool.put_escrow(&sealed, NOW).unwrap();
+    assert_eq!(spool.escrowed_key(volume, version(1)).unwrap(), None, "there is no receipt yet");
+    spool.delivered(number, &testing::receipt(&sealed)).unwrap();
+    spool.escrowed_key(volume, version(1)).unwrap().unwrap()
+}
+
+/// Returns the demands on a volume that an administrator has named.
+fn demands() -> Demands {
+    Demands { is_requested: true, is_current: true, now: NOW, ..Demands::default() }
+}
+
+async fn enforce(
+    provider: &BitLocker<FakeWindows>,
+    letter: &str,
+    new_key: &NewKey,
+    demands: &Demands,
+) -> Result<Enforcement, VolumeError> {
+    let path = Path::new(letter);
+    let volume = provider.inspect(path).await.unwrap().id.unwrap();
+    provider.enforce(path, escrowed(volume, new_key.name.id), demands.clone()).await
 }
 
 async fn begin(
     provider: &BitLocker<FakeWindows>,
     letter: &str,
     new_key: &NewKey,
-) -> Result<KeyVerification, VolumeError> {
-    let path = Path::new(letter);
-    let volume = provider.inspect(path).await.unwrap().id.unwrap();
-    let plan = EncryptionPlan { volume, key: new_key.name };
-    provider.begin_encryption(path, &plan, &new_key.key).await
+) -> Result<Enforcement, VolumeError> {
+    enforce(provider, letter, new_key, &demands()).await
+}
+
+/// Enforces the policy until no work remains, and returns the bytes encrypted at each poll.
+async fn finish(provider: &BitLocker<FakeWindows>, letter: &str, new_key: &NewKey) -> Vec<u64> {
+    let mut seen = Vec::new();
+    loop {
+        match begin(provider, letter, new_key).await.unwrap() {
+            Enforcement::Encrypting(progress) => seen.push(progress.done),
+            Enforcement::Done => return seen,
+            other => panic!("{other:?}"),
+        }
+    }
 }
 
 #[tokio::test]

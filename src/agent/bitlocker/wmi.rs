@@ -10,14 +10,34 @@ use std::time::Duration;
 use holdfast_core::crypto::Secret;
 use parking_lot::Mutex;
 use serde::Deserialize;
+use windows_registry::LOCAL_MACHINE;
 use wmi::{AuthLevel, IWbemClassWrapper, Variant, WMIConnection, WMIError, WMIOffsetDateTime};
 use zeroize::Zeroizing;
 
 use super::api::{Conversion, EncryptableVolumes, Instance};
 use super::code::{BitLockerError, Code};
+use crate::spool::EscrowedKey;
 
 const NAMESPACE: &str = r"ROOT\CIMV2\Security\MicrosoftVolumeEncryption";
 const CLASS: &str = "Win32_EncryptableVolume";
+const POLICY_KEY: &str = r"SOFTWARE\Policies\Microsoft\FVE";
+/// The registry key that exists while Windows Update is waiting for a restart.
+const RESTART_KEY: &str =
+    r"SOFTWARE\Microsoft\Windows\CurrentVersion\WindowsUpdate\Auto Update\RebootRequired";
+/// The error code for a missing registry key or value (`ERROR_FILE_NOT_FOUND` as an HRESULT).
+const NOT_FOUND: u32 = 0x8007_0002;
+
+/// Returns the result of a registry call, or `None` if the key or value does not exist.
+fn registry<T>(
+    name: &str,
+    result: windows_registry::Result<T>,
+) -> Result<Option<T>, BitLockerError> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(error) if error.code().0.cast_unsigned() == NOT_FOUND => Ok(None),
+        Err(error) => Err(BitLockerError::Registry(format!("{name}: {error}"))),
+    }
+}
 
 impl From<WMIError> for BitLockerError {
     fn from(error: WMIError) -> Self {
@@ -195,6 +215,19 @@ impl EncryptableVolumes for Wmi {
         Ok(Duration::from_secs(u64::try_from(seconds).unwrap_or(0)))
     }
 
+    fn policy_value(&self, name: &str) -> Result<Option<u32>, BitLockerError> {
+        registry(name, LOCAL_MACHINE.open(POLICY_KEY).and_then(|key| key.get_u32(name)))
+    }
+
+    fn set_policy_value(&self, name: &str, value: u32) -> Result<(), BitLockerError> {
+        let set = LOCAL_MACHINE.create(POLICY_KEY).and_then(|key| key.set_u32(name, value));
+        set.map_err(|error| BitLockerError::Registry(format!("{name}: {error}")))
+    }
+
+    fn is_restart_pending(&self) -> Result<bool, BitLockerError> {
+        Ok(registry("RebootRequired", LOCAL_MACHINE.open(RESTART_KEY))?.is_some())
+    }
+
     fn get_lock_status(&self, volume: &str) -> Result<u32, BitLockerError> {
         self.ask(volume, "GetLockStatus", "LockStatus")
     }
@@ -293,6 +326,16 @@ impl EncryptableVolumes for Wmi {
         answer.text("VolumeKeyProtectorID")
     }
 
+    fn protect_key_with_tpm_and_pin(
+        &self,
+        volume: &str,
+        friendly_name: &str,
+        pin: &str,
+    ) -> Result<String, BitLockerError> {
+        let arguments = [name(friendly_name), ("PIN", Variant::String(pin.to_owned()))];
+        self.call(volume, "ProtectKeyWithTPMAndPIN", arguments)?.text("VolumeKeyProtectorID")
+    }
+
     fn protect_key_with_external_key(
         &self,
         volume: &str,
@@ -314,16 +357,22 @@ impl EncryptableVolumes for Wmi {
         self.act(volume, "DeleteKeyProtector", [id(protector)])
     }
 
-    fn encrypt(&self, volume: &str, method: u32, flags: u32) -> Result<(), BitLockerError> {
+    fn encrypt(
+        &self,
+        volume: &str,
+        method: u32,
+        flags: u32,
+        _: &EscrowedKey,
+    ) -> Result<(), BitLockerError> {
         let method = ("EncryptionMethod", Variant::UI4(method));
         self.act(volume, "Encrypt", [method, ("EncryptionFlags", Variant::UI4(flags))])
     }
 
-    fn resume_conversion(&self, volume: &str) -> Result<(), BitLockerError> {
+    fn resume_conversion(&self, volume: &str, _: &EscrowedKey) -> Result<(), BitLockerError> {
         self.act(volume, "ResumeConversion", [])
     }
 
-    fn enable_key_protectors(&self, volume: &str) -> Result<(), BitLockerError> {
+    fn enable_key_protectors(&self, volume: &str, _: &EscrowedKey) -> Result<(), BitLockerError> {
         self.act(volume, "EnableKeyProtectors", [])
     }
 }

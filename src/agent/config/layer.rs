@@ -12,9 +12,6 @@ layer! {
         /// Server addresses as host:port; the agent fails over between them.
         #[arg(long, env = "HOLDFAST_AGENT_SERVERS", value_delimiter = ',', global = true, value_name = "HOST:PORT,...")]
         servers: Vec<String>,
-        /// Addresses of the servers' enrolment ports as host:port.
-        #[arg(long, env = "HOLDFAST_AGENT_ENROLMENT_SERVERS", value_delimiter = ',', global = true, value_name = "HOST:PORT,...")]
-        enrolment_servers: Vec<String>,
         /// CA certificate (PEM) that server certificates, the escrow key and receipts must chain
         /// to.
         #[arg(long, env = "HOLDFAST_AGENT_NODE_CA", global = true, value_name = "FILE")]
@@ -34,12 +31,16 @@ layer! {
         /// Users of this device, each as name, domain\name or name@domain.
         #[arg(long, env = "HOLDFAST_AGENT_USERS", value_delimiter = ',', global = true, value_name = "USER,...")]
         users: Vec<String>,
-        /// File with a one-time token for automatic enrolment.
+        /// Set-up file whose token the agent uses whenever it has to enrol. Only its owner may have
+        /// access.
         #[arg(long, env = "HOLDFAST_AGENT_TOKEN_FILE", global = true, value_name = "FILE")]
         token_file: PathBuf,
         /// Block devices and files to protect. Unencrypted volumes are encrypted in place.
         #[arg(long, env = "HOLDFAST_AGENT_VOLUMES", value_delimiter = ',', global = true, value_name = "PATH,...")]
         volumes: Vec<PathBuf>,
+        /// Whether the system's own encrypted volumes are managed without being listed.
+        #[arg(long, env = "HOLDFAST_AGENT_MANAGE_SYSTEM_VOLUMES", global = true, value_name = "BOOL")]
+        manage_system_volumes: bool,
     }
     nested {
         report: ReportLayer,

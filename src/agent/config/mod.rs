@@ -1,7 +1,7 @@
 //! The agent's configuration. In order of precedence: flags, `HOLDFAST_AGENT_*` environment
-//! variables, a TOML file, defaults.
+//! variables, Group Policy on Windows, a TOML file, defaults.
 //!
-//! The configuration is read and validated once, at startup, and every error names its key. It
+//! The configuration is validated when it is loaded, and every error names its key. It
 //! contains no secrets: the enrolment token is referenced by the path of its file.
 
 mod layer;
@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 pub use layer::{KeysLayer, Layer, LogLayer, Luks2Layer, ReportLayer};
 
-use holdfast_client::{Address, ClientOptions, IdentityFiles};
+use holdfast_client::{Address, ClientOptions, IdentityFiles, ProxySettings};
 use holdfast_core::crypto::Authority;
 use holdfast_core::domain::{DeviceId, Text, User, limits};
 use holdfast_core::settings::{
@@ -34,6 +34,9 @@ const DAY_S: u64 = 24 * 3600;
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout of one attempt of a call on one server.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Number of servers that the agent assumes behind its only address. That address may be a load
+/// balancer, where a new connection is the way to fail over from a sealed or isolated server.
+const CONNECTIONS_PER_ONLY_ADDRESS: usize = 3;
 
 /// The sources of the configuration.
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -54,6 +57,18 @@ pub struct Sources {
 }
 
 impl Sources {
+    /// Returns the path of the control socket for a user who may not read the default file.
+    ///
+    /// # Errors
+    /// Fails if a file was named and cannot be read.
+    pub fn socket(self) -> Result<PathBuf, ConfigError> {
+        let layer: Layer = match &self.config {
+            Some(file) => read_file(file)?,
+            None => read_file(platform::CONFIG.as_ref()).unwrap_or_default(),
+        };
+        Ok(self.flags.socket.or(layer.socket).unwrap_or_else(|| platform::SOCKET.into()))
+    }
+
     /// Loads the agent's configuration: reads the file, if any, applies flags and environment
     /// variables over it, and validates the result.
     ///
@@ -64,9 +79,12 @@ impl Sources {
         // error.
         let is_there = |path: &PathBuf| path.try_exists().unwrap_or(true);
         let usual = || Some(PathBuf::from(platform::CONFIG)).filter(is_there);
+        // A file that is named explicitly describes another agent than the machine's own.
+        let policy =
+            if self.config.is_none() { platform::policy_settings()? } else { Layer::default() };
         let file = self.config.or_else(usual);
         let layer = file.as_deref().map(read_file).transpose()?.unwrap_or_default();
-        Ok(Config { file, ..Config::from_layer(self.flags.over(layer))? })
+        Ok(Config { file, ..Config::from_layer(self.flags.over(policy).over(layer))? })
     }
 }
 
@@ -78,9 +96,9 @@ pub struct Config {
     pub file: Option<PathBuf>,
     /// Addresses of the Holdfast servers, as `host:port`.
     pub servers: Vec<String>,
-    /// The servers' enrolment ports as `host:port`.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub enrolment_servers: Vec<String>,
+    /// The proxy through which the servers are reached, from the environment or the system.
+    #[serde(skip)]
+    pub proxy: Option<ProxySettings>,
     /// Path of the node CA certificate, with which the agent verifies the servers.
     pub node_ca: PathBuf,
     /// Directory for the agent's state.
@@ -96,11 +114,13 @@ pub struct Config {
     /// Names of the users that the agent reports for this device.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub users: Vec<String>,
-    /// Path of the file with a one-time token for automatic enrolment, if configured.
+    /// Path of the set-up file for automatic enrolment, if configured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token_file: Option<PathBuf>,
     /// Paths of the block devices and files that the agent is configured to protect.
     pub volumes: Vec<PathBuf>,
+    /// True if the system's own encrypted volumes are managed without being listed.
+    pub manage_system_volumes: bool,
     /// Settings for when compliance reports are sent.
     pub report: ReportConfig,
     /// Settings for verifying and rotating recovery keys, and for storing the agent's own keys.
@@ -139,8 +159,8 @@ pub struct KeysConfig {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SealWith {
-    /// Encrypt stored keys with the TPM2. Without a TPM2, use systemd's host key if that is on an
-    /// encrypted disk; otherwise store no key.
+    /// Encrypt stored keys with systemd's host key if that is on an encrypted disk, and otherwise
+    /// with the TPM2. Without either, store no key.
     #[default]
     Auto,
     /// Encrypt stored keys with the TPM2; without a TPM2, store no key.
@@ -179,8 +199,10 @@ impl Config {
         if servers.is_empty() {
             return Err(invalid_setting("servers", "is missing"));
         }
-        let enrolment_servers =
-            addresses("enrolment_servers", layer.enrolment_servers.unwrap_or_default())?;
+        let proxy = match ProxySettings::from_env() {
+            None => platform::system_proxy(&servers)?,
+            given => given,
+        };
         let node_ca = readable("node_ca", layer.node_ca)?;
         Authority::from_pem_file("node", &node_ca)
             .map_err(|error| invalid_setting("node_ca", error.to_string()))?;
@@ -196,7 +218,7 @@ impl Config {
         Ok(Self {
             file: None,
             servers,
-            enrolment_servers,
+            proxy,
             node_ca,
             state_dir: absolute("state_dir", state_dir)?,
             socket: absolute("socket", socket)?,
@@ -205,6 +227,7 @@ impl Config {
             users,
             token_file: layer.token_file.map(|path| absolute("token_file", path)).transpose()?,
             volumes: volumes(layer.volumes.unwrap_or_default())?,
+            manage_system_volumes: layer.manage_system_volumes.unwrap_or(true),
             report: ReportConfig {
                 every_s: between("report.every_s", layer.report.every_s, 5400, 60..=DAY_S)?,
                 jitter_s: between("report.jitter_s", layer.report.jitter_s, 5400, 0..=DAY_S)?,
@@ -233,6 +256,9 @@ impl Config {
         let addresses = addresses.iter().filter_map(|address| address.parse().ok());
         let mut endpoints: Vec<Address> = addresses.collect();
         endpoints.shuffle(&mut rand::rng());
+        if let [only] = endpoints.as_slice() {
+            endpoints = vec![only.clone(); CONNECTIONS_PER_ONLY_ADDRESS];
+        }
         ClientOptions {
             endpoints,
             ca: self.node_ca.clone(),
@@ -241,6 +267,7 @@ impl Config {
             deadline: CALL_TIMEOUT,
             attempt: ATTEMPT_TIMEOUT,
             escrow_epoch: None,
+            proxy: self.proxy.clone(),
         }
     }
 
@@ -286,7 +313,8 @@ fn check_users(users: &[String]) -> Result<(), ConfigError> {
     Ok(())
 }
 
-fn volumes(paths: Vec<PathBuf>) -> Result<Vec<PathBuf>, ConfigError> {
+/// Validates a list of volumes to protect.
+pub(crate) fn volumes(paths: Vec<PathBuf>) -> Result<Vec<PathBuf>, ConfigError> {
     if paths.len() > limits::MAX_DEVICE_VOLUMES {
         return Err(invalid_setting(
             "volumes",

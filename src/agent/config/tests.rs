@@ -85,7 +85,6 @@ fn first_server_is_chosen_at_random() {
 fn every_error_names_its_key() {
     let (dir, text) = valid();
     for (key, line) in [
-        ("enrolment_servers", "enrolment_servers = [\"keys1\"]"),
         ("socket", "socket = \"agent.sock\""),
         ("device_id", "device_id = \"laptop-7\""),
         ("users", "users = [\"CORP\\\\\"]"),

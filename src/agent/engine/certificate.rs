@@ -7,7 +7,7 @@ use holdfast_core::domain::{DAY_MS, Timestamp};
 
 use super::Agent;
 use super::delivery_error::unavailable;
-use crate::enrolment::{self, Certificate, EnrolmentError, expired_message};
+use crate::enrolment::{self, Certificate, EnrolmentError, NOT_EXPIRED, expired_message};
 use crate::machine::Machine;
 use crate::platform;
 use crate::servers::is_withdrawn;
@@ -19,8 +19,6 @@ use crate::uploader::DeliveryError;
 const TOO_EARLY: &str = "RENEWAL_TOO_EARLY";
 /// The error reason with which servers refuse to renew a certificate that expired too long ago.
 const TOO_LATE: &str = "RENEWAL_TOO_LATE";
-/// The error reason with which the enrolment port refuses to renew a valid certificate.
-const NOT_EXPIRED: &str = "CERTIFICATE_NOT_EXPIRED";
 /// The other error reasons after which no retry can renew an expired certificate, apart from those
 /// of [`is_withdrawn`].
 const NOT_RENEWABLE: [&str; 3] = ["CERTIFICATE_SUPERSEDED", "CERTIFICATE_DENIED", DEVICE_ID_SHARED];
@@ -72,7 +70,11 @@ impl Agent {
             Ok(_) | Err(_) => None,
         };
         let (certificate, fault) = match certified {
-            Ok(Some(certificate)) => (Some(certificate), None),
+            Ok(Some(certificate)) => {
+                let removed = enrolment::remove_pending_setup(&self.config.state_dir);
+                let fault = |error| format!("the used set-up file can't be removed: {error}");
+                (Some(certificate), removed.err().map(fault))
+            }
             Ok(None) => (None, Some(self.missing_certificate_reason(machine))),
             Err(error @ (EnrolmentError::Expired { .. } | EnrolmentError::NotRenewable { .. })) => {
                 (None, Some(error.to_string()))
@@ -112,10 +114,10 @@ impl Agent {
         }
         match (machine.copied_from, self.known_certificate(machine)) {
             (Some(from), _) => format!(
-                "this disk was copied from the device {from}: this machine is another device, and has to enrol as one (holdfast-agent enrol)"
+                "this disk was copied from the device {from}: this machine is another device, and has to enrol as one (holdfast-agent enrol FILE)"
             ),
             (None, Some(old)) => expired_message(old.not_after),
-            (None, None) => "this device is not enrolled: holdfast-agent enrol".to_owned(),
+            (None, None) => "this device is not enrolled: holdfast-agent enrol FILE".to_owned(),
         }
     }
 
@@ -180,7 +182,7 @@ impl Agent {
         }
     }
 
-    /// Renews a certificate that may have expired, after the client port has failed with `cause`. A
+    /// Renews a certificate that may have expired, after an ordinary renewal has failed with `cause`. A
     /// token is used only once the servers have refused the renewal, because an enrolment starts a
     /// new installation.
     async fn renew_expired(
@@ -200,10 +202,6 @@ impl Agent {
                 return enrolment::certificate(&self.config, machine);
             }
             Err(EnrolmentError::Servers(error)) => error,
-            Err(EnrolmentError::NoServers) if ended => {
-                return Err(EnrolmentError::Expired { at, unanswered: cause });
-            }
-            Err(EnrolmentError::NoServers) => return Err(cause.into()),
             Err(error) => return Err(error),
         };
         let is_final = is_withdrawn(&error) || NOT_RENEWABLE.contains(&error.reason());
@@ -258,14 +256,12 @@ impl Agent {
         enrolment::certificate(&self.config, machine)
     }
 
-    /// Enrols with the token file from the configuration, if that file exists.
+    /// Enrols with the token of a stored set-up file, if there is one.
     async fn enrol_by_file(
         &self,
         machine: &Machine,
     ) -> Result<Option<Certificate>, EnrolmentError> {
-        let token = self.config.token_file.as_ref().filter(|path| path.exists());
-        let Some(path) = token else { return Ok(None) };
-        let token = enrolment::read_token(path)?;
+        let Some(token) = enrolment::stored_token(&self.config)? else { return Ok(None) };
         // Keep at most one connection open, and none that uses the previous certificate.
         self.link.disconnect();
         let (machine, got) = enrolment::enrol(&self.config, machine, &token).await?;
@@ -284,7 +280,7 @@ impl From<&Certificate> for CertificateStatus {
 impl From<EnrolmentError> for CliError {
     fn from(error: EnrolmentError) -> Self {
         let exit = match &error {
-            EnrolmentError::NoServers | EnrolmentError::Token { .. } => Exit::Usage,
+            EnrolmentError::SetupFile(_) => Exit::Usage,
             EnrolmentError::Io(_) | EnrolmentError::Key(_) | EnrolmentError::ClockAhead(_) => {
                 Exit::Failed
             }

@@ -5,27 +5,43 @@ use std::path::{Path, PathBuf};
 
 use holdfast_core::domain::ProtectorId;
 
-use super::{Agent, is_encrypting};
+use super::{Agent, DiscoveredVolumes, is_encrypting};
 use crate::reconciler::{ReconcileError, VolumeReport, WaitReason};
 use crate::report::compliance;
-use crate::volume::Volume;
+use crate::volume::{Volume, VolumeProvider as _};
 
 impl Agent {
+    /// Reconciles the managed volumes, and then those that the response to the report has added by
+    /// changing the policy.
+    pub(super) async fn reconcile(
+        &mut self,
+        report: bool,
+    ) -> Result<(Vec<VolumeReport>, Vec<Volume>), ReconcileError> {
+        let rules = self.link.rules();
+        let (reports, found) = self.reconcile_managed(report).await?;
+        let required = |rules| self.finder.required_volumes(&found, rules);
+        if required(&rules) == required(&self.link.rules()) {
+            return Ok((reports, found));
+        }
+        self.reconcile_managed(false).await
+    }
+
     /// Reconciles the managed volumes, and sends a report if `report` is set. Rotations requested
     /// in the response are performed immediately.
     ///
     /// The response also lists the exempt volumes. A new encryption therefore waits for the report
     /// of this round, and causes one if the servers have answered none since the agent started.
-    pub(super) async fn reconcile(
+    async fn reconcile_managed(
         &mut self,
         report: bool,
     ) -> Result<(Vec<VolumeReport>, Vec<Volume>), ReconcileError> {
-        let paths = self.discover(None).await.paths;
+        let DiscoveredVolumes { paths, volumes, .. } = self.discover(None).await;
+        self.reconciler.set_unrequested(self.managed.unrequested(&self.config.volumes, &volumes));
         let paths: Vec<&Path> = paths.iter().map(PathBuf::as_path).collect();
         self.reconciler.report_follows = report;
         self.reconciler.postpones_encryption =
             report || self.reconciler.last_report_outcome().is_none();
-        let reports = self.reconciler.round(&paths).await;
+        let reports = self.round_with_local_secrets(&paths).await;
         (self.reconciler.report_follows, self.reconciler.postpones_encryption) = (false, false);
         let mut reports = reports?;
         let is_postponed = reports.iter().any(|one| one.waiting == WaitReason::Report);
@@ -36,7 +52,7 @@ impl Agent {
             // If no server accepted a key just now, none will accept the report either: leave it in
             // the spool.
             if is_postponed || self.reconciler.delivery_error().is_none_or(|error| error.partial) {
-                reports = self.reconciler.round(&paths).await?;
+                reports = self.round_with_local_secrets(&paths).await?;
             }
         }
         // The report was made before the encryption started.
@@ -45,15 +61,16 @@ impl Agent {
             self.spool_report(&found, &reports).await?;
             reports = self.reconciler.round(&paths).await?;
         }
-        // The servers derive the status of a key from the latest report, so a key that was just
-        // replaced or lost must not wait for the next scheduled one.
-        if self.reported_keys.as_ref().is_some_and(|keys| *keys != verified_keys(&reports)) {
+        // The servers derive the status of a key and the verdict from the latest report, so a
+        // milestone must not wait for the next scheduled one.
+        if self.reported.as_ref().is_some_and(|reported| *reported != milestones(&reports)) {
             found = self.discover(None).await.volumes;
             self.spool_report(&found, &reports).await?;
             if self.reconciler.delivery_error().is_none_or(|error| error.partial) {
                 reports = self.reconciler.round(&paths).await?;
             }
         }
+        self.remove_installer_secret(&reports, &found).await;
         Ok((reports, found))
     }
 
@@ -64,12 +81,28 @@ impl Agent {
     ) -> Result<(), ReconcileError> {
         self.logins.refresh().await;
         let report = compliance(&self.profile, &self.logins.logins(), found, reports);
-        self.reported_keys = Some(verified_keys(reports));
+        self.reported = Some(milestones(reports));
         Ok(self.reconciler.put_report(report)?)
     }
 }
 
-/// Returns the ids of the keys that are verified to unlock the managed volumes.
-fn verified_keys(reports: &[VolumeReport]) -> BTreeSet<ProtectorId> {
-    reports.iter().filter_map(|report| report.key_id).collect()
+/// The facts about a managed volume whose change causes a report. The text of a failure is not
+/// among them, because a text that varies would cause a report in every round.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Milestone {
+    key: Option<ProtectorId>,
+    is_protected: bool,
+    is_encrypting: bool,
+    failure_code: Option<u32>,
+}
+
+fn milestones(reports: &[VolumeReport]) -> BTreeSet<Milestone> {
+    let milestone = |report: &VolumeReport| Milestone {
+        key: report.key_id,
+        is_protected: report.protected || report.key_lost,
+        is_encrypting: matches!(report.waiting, WaitReason::Encryption { .. }),
+        failure_code: report.waiting.failure().map(|failure| failure.code),
+    };
+    let is_news = |one: &Milestone| one.key.is_some() || one.failure_code.is_some();
+    reports.iter().map(milestone).filter(is_news).collect()
 }

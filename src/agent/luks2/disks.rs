@@ -1,42 +1,39 @@
-//! The machine's block devices, read from sysfs: how they are stacked, and where they are mounted.
+//! The machine's disks, each with the mounts and swap areas whose data it holds.
 //!
-//! The kernel is read directly instead of through `lsblk`: this needs no program that may be
-//! missing or hang, gives the same result in a container without udev, and can be faked with a
-//! directory in tests.
+//! Every mount and swap area is followed down the block-device graph (`graph`). It belongs to each
+//! encrypted volume on the way. If any path reaches a disk without encryption, it also belongs to
+//! the device that it is mounted from, which is then an unencrypted volume. What cannot be followed
+//! is [`UnknownStorage`].
+//!
+//! `docs/decisions/2026-12-27-block-device-graph.md` explains why the kernel is read directly.
 
-use std::collections::BTreeMap;
-use std::ffi::OsString;
+mod graph;
+mod mounts;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::os::unix::ffi::OsStringExt as _;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 
-/// Size in bytes of the sectors in which sysfs counts, regardless of the device's own sector size.
-const SECTOR_BYTES: u64 = 512;
-/// Name prefixes of devices that never hold a volume.
-const IGNORED_DEVICE_PREFIXES: [&str; 4] = ["ram", "zram", "sr", "fd"];
+pub use self::graph::KernelPaths;
+use self::graph::{Device, Graph, Layer};
+use self::mounts::{Mount, Storage, SwapArea, read_swap_areas};
 
-/// Prefix of the device-mapper UUIDs of the helper devices that cryptsetup inserts between a volume
-/// and its unlocked mapping during an encryption.
-const HELPER_UUID_PREFIX: &str = "CRYPT-SUBDEV-";
-/// Maximum number of device layers that are searched for mounts. No real system has more.
-const MAX_LAYERS: u8 = 8;
+/// The name under which a swap area appears among the mount points, as in `lsblk`.
+pub(super) const SWAP: &str = "[SWAP]";
+/// The directory from which GRUB reads its modules and the kernel.
+const BOOT_DIRECTORY: &str = "/boot";
 
-/// The locations of the kernel's virtual file systems.
-#[derive(Debug, Clone)]
-pub struct KernelPaths {
-    /// The mount point of sysfs.
-    pub sys: PathBuf,
-    /// The mount point of procfs.
-    pub proc: PathBuf,
-    /// The directory of device nodes.
-    pub dev: PathBuf,
-}
-
-impl Default for KernelPaths {
-    fn default() -> Self {
-        Self { sys: "/sys".into(), proc: "/proc".into(), dev: "/dev".into() }
-    }
+/// How a disk takes part in the machine's storage.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Role {
+    /// Nothing is mounted directly from the disk, so its first bytes tell whether it is encrypted.
+    Candidate,
+    /// A file system or swap area on the disk is in use, and nothing beneath encrypts all of it.
+    Plaintext,
+    /// The disk needs no verdict of its own. It is a member of a RAID or volume group, lies inside
+    /// encrypted volumes, or holds a read-only image.
+    Internal,
 }
 
 /// A block device or file that may hold a volume, with its size, mounts and current uses.
@@ -44,10 +41,11 @@ impl Default for KernelPaths {
 pub(super) struct Disk {
     pub(super) path: PathBuf,
     pub(super) bytes: u64,
+    pub(super) role: Role,
     pub(super) removable: bool,
     pub(super) read_only: bool,
     pub(super) is_file: bool,
-    /// Mount points of the device itself or of its unlocked mapping.
+    /// The sorted mount points whose data the disk holds, with [`SWAP`] for swap areas.
     pub(super) mounts: Vec<PathBuf>,
     /// Descriptions of what directly uses the disk: mounts, swap, and devices stacked on it.
     pub(super) users: Vec<String>,
@@ -56,34 +54,173 @@ pub(super) struct Disk {
     /// True if encryption helper devices exist between the volume and its unlocked mapping: an
     /// encryption is running, or was killed.
     pub(super) has_helper_devices: bool,
-    /// True if the device only backs other devices (as a member of a RAID or volume group), which
-    /// are listed themselves.
-    pub(super) is_member: bool,
+    /// True if the disk is an encrypted volume that contains `/boot`, so that a boot loader may
+    /// have to unlock it.
+    pub(super) holds_boot: bool,
 }
 
-/// Lists all candidate volumes: devices that have a non-zero size, are not partitioned, and are not
-/// the unlocked mapping of an encrypted volume.
-pub(super) fn list(kernel: &KernelPaths) -> io::Result<Vec<Disk>> {
-    let devices = kernel.sys.join("class/block");
-    let mounts = Mounts::read(kernel)?;
-    let mut disks = Vec::new();
-    for name in names(&devices)? {
-        let device = Device { directory: devices.join(&name), name };
-        if device.may_be_a_volume()? {
-            disks.push(device.disk(kernel, &devices, &mounts)?);
+/// Mounts or swap areas of which the agent cannot tell whether they are encrypted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct UnknownStorage {
+    /// The sorted mount points. There is at least one.
+    pub(super) mounts: Vec<PathBuf>,
+    pub(super) why: String,
+}
+
+/// Everything on which the machine stores data.
+#[derive(Debug)]
+pub(super) struct Inventory {
+    /// The devices that have a non-zero size, are not partitioned, and are not the unlocked mapping
+    /// of an encrypted volume, together with any other device that exposes data.
+    pub(super) disks: Vec<Disk>,
+    pub(super) unknown: Vec<UnknownStorage>,
+}
+
+/// The mounts and swap areas, assigned to the names of devices.
+#[derive(Default)]
+struct Usage<'a> {
+    mounts: BTreeMap<&'a str, BTreeSet<&'a Path>>,
+    users: BTreeMap<&'a str, Vec<String>>,
+    exposed: BTreeSet<&'a str>,
+    /// The mount points that cannot be followed, by reason.
+    unknown: BTreeMap<String, BTreeSet<&'a Path>>,
+}
+
+impl<'a> Usage<'a> {
+    fn of(graph: &'a Graph, swap_areas: &[SwapArea]) -> Self {
+        let mut usage = Self::default();
+        for mount in &graph.mounts {
+            for name in graph.devices_of(mount).unwrap_or_default() {
+                let user = format!("mounted on {}", mount.point.display());
+                usage.users.entry(name).or_default().push(user);
+            }
+            usage.follow_mount(graph, mount, &mount.point);
+        }
+        let swap = Path::new(SWAP);
+        for area in swap_areas {
+            if let SwapArea::File(path) = area
+                && let Some(mount) = graph.mount_of(path)
+            {
+                usage.follow_mount(graph, mount, swap);
+            } else if let SwapArea::Device(path) = area
+                && let Some(name) = graph.device_at(path)
+            {
+                usage.users.entry(name).or_default().push("used for swap".to_owned());
+                usage.follow_device(graph, name, swap);
+            } else {
+                usage.add_unknown("the device of a swap area was not found".to_owned(), swap);
+            }
+        }
+        usage
+    }
+
+    /// Assigns `point` to the volumes that hold the files of `mount`.
+    fn follow_mount(&mut self, graph: &'a Graph, mount: &Mount, point: &'a Path) {
+        let name = &mount.file_system;
+        match (mount.storage(), graph.devices_of(mount)) {
+            (Storage::Elsewhere, _) => {}
+            (Storage::Devices, Some(devices)) => {
+                devices.into_iter().for_each(|device| self.follow_device(graph, device, point));
+            }
+            (Storage::Devices, None) => {
+                self.add_unknown(format!("the devices of a {name} mount were not found"), point);
+            }
+            (Storage::Unknown, devices) => {
+                // The file system may have further devices, or encryption of its own. An encrypted
+                // volume beneath it still needs its recovery key.
+                for device in devices.unwrap_or_default() {
+                    for volume in graph.backing(device).volumes {
+                        self.mounts.entry(volume).or_default().insert(point);
+                    }
+                }
+                let why =
+                    format!("the agent cannot tell whether {name} file systems are encrypted");
+                self.add_unknown(why, point);
+            }
         }
     }
-    Ok(disks)
+
+    fn follow_device(&mut self, graph: &'a Graph, name: &'a str, point: &'a Path) {
+        let backing = graph.backing(name);
+        let exposed = backing.is_exposed.then_some(name);
+        self.exposed.extend(exposed);
+        for volume in backing.volumes.into_iter().chain(exposed) {
+            self.mounts.entry(volume).or_default().insert(point);
+        }
+    }
+
+    fn add_unknown(&mut self, why: String, point: &'a Path) {
+        self.unknown.entry(why).or_default().insert(point);
+    }
+}
+
+fn owned(paths: &BTreeSet<&Path>) -> Vec<PathBuf> {
+    paths.iter().map(|path| path.to_path_buf()).collect()
+}
+
+/// Lists the machine's storage. `random_keys` names the mappings that get a new random key at each
+/// boot.
+pub(super) fn list(kernel: &KernelPaths, random_keys: &[String]) -> io::Result<Inventory> {
+    Ok(inventory(&Graph::read(kernel, random_keys)?, &read_swap_areas(&kernel.proc)?))
+}
+
+fn inventory(graph: &Graph, swap_areas: &[SwapArea]) -> Inventory {
+    let usage = Usage::of(graph, swap_areas);
+    let unlocked_volumes = graph.unlocked_volumes();
+    let boot = graph.mount_of(Path::new(BOOT_DIRECTORY)).map(|mount| &mount.point);
+    let describe = |(name, device): (&String, &Device)| {
+        let name = name.as_str();
+        let is_helper = |holder: &String| {
+            graph.devices.get(holder).is_some_and(|holder| holder.layer == Layer::Helper)
+        };
+        let has_helper_devices = device.holders.iter().any(is_helper);
+        let unlocked = has_helper_devices || unlocked_volumes.contains(name);
+        let mounts = usage.mounts.get(name).map(owned).unwrap_or_default();
+        let mut users = usage.users.get(name).cloned().unwrap_or_default();
+        users.extend(device.holders.iter().map(|holder| format!("{holder} is built on it")));
+        let role = match (usage.exposed.contains(name), unlocked || users.is_empty()) {
+            (true, _) => Role::Plaintext,
+            (false, true) => Role::Candidate,
+            (false, false) => Role::Internal,
+        };
+        let may_be_a_volume =
+            device.layer == Layer::Transparent && device.bytes > 0 && !device.is_partitioned;
+        (may_be_a_volume || !mounts.is_empty()).then(|| Disk {
+            path: graph.path_of(name),
+            bytes: device.bytes,
+            role,
+            removable: device.removable,
+            read_only: device.read_only,
+            is_file: false,
+            holds_boot: unlocked && boot.is_some_and(|boot| mounts.contains(boot)),
+            mounts,
+            users,
+            unlocked,
+            has_helper_devices,
+        })
+    };
+    let unknown = usage.unknown.iter();
+    Inventory {
+        disks: graph.devices.iter().filter_map(describe).collect(),
+        unknown: unknown
+            .map(|(why, at)| UnknownStorage { mounts: owned(at), why: why.clone() })
+            .collect(),
+    }
 }
 
 /// Returns the description of the block device or file at `path`. Fails if it cannot hold a volume.
-pub(super) fn look_up(kernel: &KernelPaths, path: &Path) -> io::Result<Disk> {
+pub(super) fn look_up(
+    kernel: &KernelPaths,
+    random_keys: &[String],
+    path: &Path,
+) -> io::Result<Disk> {
     let path = path.canonicalize()?;
     let about = path.metadata()?;
-    let listed = list(kernel)?.into_iter().find(|disk| disk.path == path);
-    match listed {
+    let graph = Graph::read(kernel, random_keys)?;
+    let disks = inventory(&graph, &read_swap_areas(&kernel.proc)?).disks;
+    match disks.into_iter().find(|disk| disk.path == path) {
         Some(disk) => Ok(disk),
-        None if about.is_file() => file(kernel, path, about.len()),
+        None if about.is_file() => Ok(file(&graph, path, &about)),
         None if about.file_type().is_block_device() => {
             let why = "is empty (a loop device without a file, a drive without a medium), divided into partitions, or the unlocked mapping of an encrypted volume";
             Err(io::Error::new(io::ErrorKind::InvalidInput, why))
@@ -94,199 +231,37 @@ pub(super) fn look_up(kernel: &KernelPaths, path: &Path) -> io::Result<Disk> {
     }
 }
 
-fn file(kernel: &KernelPaths, path: PathBuf, bytes: u64) -> io::Result<Disk> {
-    let devices = kernel.sys.join("class/block");
-    let mut users = Vec::new();
-    for name in names(&devices)? {
-        let backing = read(&devices.join(&name).join("loop/backing_file"))?;
-        if backing.is_some_and(|backing| Path::new(&backing) == path) {
-            users.push(name);
-        }
-    }
-    let read_only = path.metadata()?.permissions().readonly();
-    Ok(Disk {
+fn file(graph: &Graph, path: PathBuf, about: &std::fs::Metadata) -> Disk {
+    let loops = graph.devices.iter().filter(|(_, one)| one.backing_path.as_ref() == Some(&path));
+    Disk {
+        users: loops.map(|(name, _)| name.clone()).collect(),
         path,
-        bytes,
+        bytes: about.len(),
+        role: Role::Candidate,
         removable: false,
-        read_only,
+        read_only: about.permissions().readonly(),
         is_file: true,
         mounts: Vec::new(),
-        users,
         unlocked: false,
         has_helper_devices: false,
-        is_member: false,
-    })
-}
-
-struct Device {
-    directory: PathBuf,
-    name: String,
-}
-
-impl Device {
-    fn may_be_a_volume(&self) -> io::Result<bool> {
-        let of_none = IGNORED_DEVICE_PREFIXES.iter().any(|kind| {
-            let rest = self.name.strip_prefix(kind);
-            rest.is_some_and(|rest| rest.bytes().all(|byte| byte.is_ascii_digit()))
-        });
-        if of_none || self.bytes()? == 0 || self.crypt_uuid()?.is_some() {
-            return Ok(false);
-        }
-        let parts = names(&self.directory)?;
-        Ok(!parts.iter().any(|part| self.directory.join(part).join("partition").exists()))
-    }
-
-    fn bytes(&self) -> io::Result<u64> {
-        let sectors = read(&self.directory.join("size"))?.and_then(|size| size.parse().ok());
-        Ok(sectors.unwrap_or(0_u64).saturating_mul(SECTOR_BYTES))
-    }
-
-    /// Returns the device-mapper UUID if the device is a mapping of an encrypted volume.
-    fn crypt_uuid(&self) -> io::Result<Option<String>> {
-        let uuid = read(&self.directory.join("dm/uuid"))?;
-        Ok(uuid.filter(|uuid| uuid.starts_with("CRYPT-")))
-    }
-
-    fn flag(&self, name: &str) -> io::Result<bool> {
-        Ok(read(&self.directory.join(name))?.as_deref() == Some("1"))
-    }
-
-    fn disk(&self, kernel: &KernelPaths, devices: &Path, mounts: &Mounts) -> io::Result<Disk> {
-        let own = mounts.of(&self.directory)?;
-        let mut disk = Disk {
-            path: kernel.dev.join(self.name.replace('!', "/")),
-            bytes: self.bytes()?,
-            // A partition is removable if its disk is, which is its parent directory in sysfs.
-            removable: self.flag("removable")? || self.flag("../removable")?,
-            read_only: self.flag("ro")?,
-            is_file: false,
-            users: own.iter().map(|mount| format!("mounted on {}", mount.display())).collect(),
-            mounts: own,
-            unlocked: false,
-            has_helper_devices: false,
-            is_member: false,
-        };
-        if mounts.swaps.contains(&disk.path) {
-            disk.users.push("used for swap".to_owned());
-        }
-        for name in names(&self.directory.join("holders"))? {
-            let holder = Device { directory: devices.join(&name), name };
-            match holder.crypt_uuid()? {
-                Some(uuid) => {
-                    disk.unlocked = true;
-                    disk.has_helper_devices |= uuid.starts_with(HELPER_UUID_PREFIX);
-                    disk.mounts.extend(holder.mounts_above(devices, mounts, MAX_LAYERS)?);
-                }
-                None => {
-                    disk.is_member = true;
-                    disk.mounts.extend(mounts.of(&holder.directory)?);
-                }
-            }
-            disk.users.push(format!("{} is built on it", holder.name));
-        }
-        disk.mounts.sort_unstable();
-        disk.mounts.dedup();
-        Ok(disk)
-    }
-
-    /// Returns the mount points of this device and of everything stacked on it, such as a volume
-    /// group inside an encrypted volume or the layers of a running encryption.
-    fn mounts_above(
-        &self,
-        devices: &Path,
-        mounts: &Mounts,
-        layers: u8,
-    ) -> io::Result<Vec<PathBuf>> {
-        let mut found = mounts.of(&self.directory)?;
-        if let Some(layers) = layers.checked_sub(1) {
-            for name in names(&self.directory.join("holders"))? {
-                let holder = Device { directory: devices.join(&name), name };
-                found.extend(holder.mounts_above(devices, mounts, layers)?);
-            }
-        }
-        Ok(found)
+        holds_boot: false,
     }
 }
 
-/// The mount table and the swap devices.
-struct Mounts {
-    /// Mount points by device number, as `major:minor`.
-    by_device: BTreeMap<String, Vec<PathBuf>>,
-    swaps: Vec<PathBuf>,
-}
-
-impl Mounts {
-    fn read(kernel: &KernelPaths) -> io::Result<Self> {
-        let mut by_device: BTreeMap<String, Vec<PathBuf>> = BTreeMap::new();
-        let mounts = std::fs::read(kernel.proc.join("self/mountinfo"))?;
-        for line in mounts.split(|byte| *byte == b'\n') {
-            let mut fields = line.split(|byte| *byte == b' ');
-            if let (Some(device), Some(point)) = (fields.nth(2), fields.nth(1)) {
-                let device = String::from_utf8_lossy(device).into_owned();
-                by_device.entry(device).or_default().push(unescape(point));
-            }
-        }
-        let swaps = read(&kernel.proc.join("swaps"))?.unwrap_or_default();
-        let swaps = swaps.lines().skip(1).filter_map(|line| line.split_whitespace().next());
-        Ok(Self { by_device, swaps: swaps.map(|path| unescape(path.as_bytes())).collect() })
-    }
-
-    fn of(&self, device: &Path) -> io::Result<Vec<PathBuf>> {
-        let number = read(&device.join("dev"))?.unwrap_or_default();
-        Ok(self.by_device.get(&number).cloned().unwrap_or_default())
-    }
-}
-
-/// Decodes a path in which the kernel has escaped spaces and similar characters as three octal
-/// digits.
-fn unescape(text: &[u8]) -> PathBuf {
-    let mut path = Vec::with_capacity(text.len());
-    let mut rest = text;
-    while let Some((first, behind)) = rest.split_first() {
-        let octal = (*first == b'\\').then(|| behind.get(..3)).flatten();
-        let octal = octal.and_then(|digits| std::str::from_utf8(digits).ok());
-        match octal.and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
-            Some(byte) => {
-                path.push(byte);
-                rest = behind.get(3..).unwrap_or_default();
-            }
-            None => {
-                path.push(*first);
-                rest = behind;
-            }
-        }
-    }
-    PathBuf::from(OsString::from_vec(path))
-}
-
-/// Returns the sorted names in a directory; empty if the directory does not exist (any more).
-fn names(directory: &Path) -> io::Result<Vec<String>> {
-    let entries = match std::fs::read_dir(directory) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(error),
+/// Returns true if this file, or its nearest existing parent directory, is encrypted against an
+/// attacker who removes the disks. Returns false if that cannot be determined.
+pub(crate) fn is_encrypted_at_rest(kernel: &KernelPaths, path: &Path) -> io::Result<bool> {
+    let Some(path) = path.ancestors().find_map(|path| path.canonicalize().ok()) else {
+        return Ok(false);
     };
-    let mut names = Vec::new();
-    for entry in entries {
-        names.extend(entry?.file_name().into_string().ok());
-    }
-    names.sort_unstable();
-    Ok(names)
-}
-
-/// Reads one sysfs value without its line ending; `None` if it does not exist (any more).
-fn read(path: &Path) -> io::Result<Option<String>> {
-    match std::fs::read(path) {
-        Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).trim_end().to_owned())),
-        // `is_gone` covers a device that was removed between two reads.
-        Err(error) if error.kind() == io::ErrorKind::NotFound || is_gone(&error) => Ok(None),
-        Err(error) => Err(error),
-    }
-}
-
-fn is_gone(error: &io::Error) -> bool {
-    let codes = [rustix::io::Errno::NODEV, rustix::io::Errno::NXIO, rustix::io::Errno::NOTDIR];
-    codes.iter().any(|code| error.raw_os_error() == Some(code.raw_os_error()))
+    let graph = Graph::read(kernel, &[])?;
+    let mount = graph.mount_of(&path).filter(|mount| mount.storage() == Storage::Devices);
+    let is_encrypted = |device: &&str| {
+        let backing = graph.backing(device);
+        !backing.is_exposed && !backing.volumes.is_empty()
+    };
+    let devices = mount.and_then(|mount| graph.devices_of(mount));
+    Ok(devices.is_some_and(|devices| devices.iter().all(is_encrypted)))
 }
 
 #[cfg(test)]

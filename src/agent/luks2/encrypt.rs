@@ -347,7 +347,9 @@ fn encryptable_file_system(probed: &ProbedDisk) -> Result<FileSystem, VolumeErro
         Content::Luks2(_) | Content::DamagedLuks2 => {
             return Err(VolumeError::WrongState { path, is: "encrypted already" });
         }
-        Content::Luks1 => return Err(VolumeError::Unsupported { path, why: Unsupported::Luks1 }),
+        Content::Luks1 => {
+            return Err(VolumeError::Unsupported { path, why: super::luks1(&probed.disk) });
+        }
         Content::BitLocker => {
             return Err(VolumeError::Unsupported { path, why: Unsupported::BitLocker });
         }

@@ -26,6 +26,7 @@ const BINARY_BYTES: usize = 4096;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Header {
     pub(super) uuid: String,
+    pub(super) label: String,
     pub(super) subsystem: String,
     sequence: u64,
 }
@@ -108,6 +109,8 @@ fn decode(mut copy: Vec<u8>, bytes: u64) -> Option<Header> {
     }
     Some(Header {
         uuid: text(&copy, 168, 40)?,
+        // The label is free text that the agent only compares.
+        label: text(&copy, 24, 48).unwrap_or_default(),
         subsystem: text(&copy, 208, 48)?,
         sequence: number::<8>(&copy, 16).map(u64::from_be_bytes)?,
     })

@@ -46,7 +46,7 @@ impl Luks2Volume {
         Ok(KeyPlacement { slot, token })
     }
 
-    fn free_slot(&self, token_bytes: usize) -> Result<u8, VolumeError> {
+    pub(super) fn free_slot(&self, token_bytes: usize) -> Result<u8, VolumeError> {
         let path = || self.disk.path.clone();
         let (_, slot) = self.metadata.free_slots();
         let slot = slot.ok_or_else(|| VolumeError::NoFreeSlot { path: path() })?;
@@ -130,7 +130,7 @@ impl Luks2 {
         unlock: &UnlockSecret,
     ) -> Result<(), VolumeError> {
         let volume = self.read_volume(path).await?;
-        self.tool.test_secret(&volume.disk.path, None, unlock.expose_secret()).await
+        self.tool.test_unlock(&volume.disk.path, unlock).await
     }
 
     pub(super) async fn add_unlock_secret(
@@ -167,17 +167,16 @@ impl Luks2 {
 
     pub(super) async fn fingerprint_key(
         &self,
-        path: &Path,
+        volume: &Luks2Volume,
         id: ProtectorId,
     ) -> Result<Fingerprint, VolumeError> {
-        let volume = self.read_volume(path).await?;
         match volume.own(id)?.slot() {
-            Some(slot) => self.fingerprint_slot(&volume, slot).await,
-            None => Err(VolumeError::VerificationFailed { id, path: volume.disk.path }),
+            Some(slot) => self.fingerprint_slot(volume, slot).await,
+            None => Err(VolumeError::VerificationFailed { id, path: volume.disk.path.clone() }),
         }
     }
 
-    async fn fingerprint_slot(
+    pub(super) async fn fingerprint_slot(
         &self,
         volume: &Luks2Volume,
         slot: u8,

@@ -286,7 +286,7 @@ impl Metadata {
         slot.insert("priority".to_owned(), PREFERRED.into());
         slot.insert(
             "kdf".to_owned(),
-            serde_json::json!({ "type": "pbkdf2", "hash": "sha512", "iterations": u32::MAX, "salt": salt }),
+            serde_json::json!({ "type": "pbkdf2", "hash": "sha256", "iterations": u32::MAX, "salt": salt }),
         );
         if let Some(area) = slot.get_mut("area").and_then(Value::as_object_mut) {
             area.insert(

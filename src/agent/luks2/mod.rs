@@ -3,17 +3,19 @@
 //! - `run` starts a subprocess, and `detached` the one that encrypts. `tool` wraps cryptsetup's
 //!   actions and exit codes. `program` and `tpm` run systemd's programs.
 //! - `metadata` parses a header's JSON, `header` and `ext` read the raw bytes of a volume, and
-//!   `disks` lists the block devices.
+//!   `disks` follows mounts down to the block devices.
 //! - `token` and `own` identify the agent's slots. `keys` adds, verifies and removes keys.
 //!   `encrypt` encrypts in place, `abandon` rolls that back, and `finish` does what cryptsetup 2.6
 //!   cannot.
+//! - `crypttab` and `local_secrets` find a first secret, and `passphrase` replaces a forgotten one.
+//! - `snapd` has snapd change the volumes of Ubuntu's TPM-backed encryption.
 //!
 //! Two invariants hold across any interruption: a slot that is not known to be the agent's is never
 //! removed, and neither is the last slot. `docs/develop/agent-luks2.md` covers every point at which
 //! the agent or cryptsetup can be killed.
 
 mod abandon;
-mod at_rest;
+mod crypttab;
 mod detached;
 mod disks;
 mod encrypt;
@@ -21,10 +23,13 @@ mod ext;
 mod finish;
 mod header;
 mod keys;
+mod local_secrets;
 mod metadata;
 mod own;
+mod passphrase;
 mod program;
 mod run;
+mod snapd;
 mod token;
 mod tool;
 mod tpm;
@@ -36,21 +41,24 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-pub(super) use self::at_rest::is_encrypted_at_rest;
-use self::disks::Disk;
 pub use self::disks::KernelPaths;
+pub(super) use self::disks::is_encrypted_at_rest;
+use self::disks::{Disk, Role};
 pub(super) use self::encrypt::file_system_at;
 use self::header::{Content, Header};
 use self::metadata::{Conversion, Metadata};
 use self::own::OwnKey;
-pub(super) use self::program::{Program, TPM2_PCRS};
-use holdfast_core::domain::{ProtectorId, ProtectorKind, RecoveryKey, VolumeId, VolumeKind};
+pub(super) use self::program::{Program, TPM_LOCKOUT, TPM2_PCRS};
+use holdfast_core::domain::{
+    KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, VolumeId, VolumeKind,
+};
 
 use self::tool::{Cryptsetup, REDUCE_BYTES};
 use super::VolumeError;
 use super::volume::{
-    EncryptionBlocker, EncryptionPlan, Fingerprint, KeyName, KeyVerification, Progress,
-    RecoveryOutcome, Slots, UnlockSecret, Unsupported, Volume, VolumeProvider, VolumeState,
+    EncryptionBlocker, EncryptionPlan, Fingerprint, KeyName, KeyVerification, NewKey, Progress,
+    RecoveryOutcome, Slots, UnlockOrigin, UnlockSecret, Unsupported, Volume, VolumeProvider,
+    VolumeState,
 };
 
 /// Options of the LUKS2 provider.
@@ -77,6 +85,14 @@ pub struct Luks2Options {
     pub cryptenroll: PathBuf,
     /// The TPM device, as for `systemd-cryptenroll --tpm2-device`.
     pub tpm2_device: String,
+    /// Path of the table of volumes that are unlocked at boot.
+    pub crypttab: PathBuf,
+    /// Path of the file in which an installer may leave a passphrase for the agent.
+    pub installer_key: PathBuf,
+    /// Path of snapd's socket.
+    pub snapd_socket: PathBuf,
+    /// For tests: an image file that takes the place of the system volume that snapd manages.
+    pub snapd_test_volume: Option<PathBuf>,
 }
 
 impl Default for Luks2Options {
@@ -92,6 +108,10 @@ impl Default for Luks2Options {
             unlock_iteration_time: Duration::from_secs(2),
             cryptenroll: "/usr/bin/systemd-cryptenroll".into(),
             tpm2_device: "auto".to_owned(),
+            crypttab: "/etc/crypttab".into(),
+            installer_key: "/var/lib/holdfast-agent/install.key".into(),
+            snapd_socket: "/run/snapd.socket".into(),
+            snapd_test_volume: None,
         }
     }
 }
@@ -100,6 +120,8 @@ impl Default for Luks2Options {
 pub struct Luks2 {
     options: Luks2Options,
     tool: Cryptsetup,
+    /// The key that snapd generated last, and snapd's id for it.
+    snapd_pending: parking_lot::Mutex<Option<(ProtectorId, String)>>,
 }
 
 /// A device or file, with its content type.
@@ -145,7 +167,7 @@ impl Luks2 {
     /// Creates a LUKS2 volume provider without doing any I/O. Its first operation checks that
     /// cryptsetup is available.
     pub fn new(options: Luks2Options) -> Self {
-        Self { tool: Cryptsetup::new(options.clone()), options }
+        Self { tool: Cryptsetup::new(options.clone()), options, snapd_pending: Default::default() }
     }
 
     /// Runs blocking file or device I/O on a separate thread, with a timeout.
@@ -174,13 +196,21 @@ impl Luks2 {
             return Err(VolumeError::io(path.display().to_string(), error));
         }
         let (kernel, requested) = (self.options.kernel.clone(), path.to_owned());
-        let disk = self.blocking(path, move || disks::look_up(&kernel, &requested)).await?;
+        let table = self.options.crypttab.clone();
+        let look_up = move || disks::look_up(&kernel, &crypttab::random_keys(&table), &requested);
+        let disk = self.blocking(path, look_up).await?;
         self.probe_disk(disk).await
     }
 
     async fn probe_disk(&self, disk: Disk) -> Result<ProbedDisk, VolumeError> {
         let path = disk.path.clone();
         let content = self.blocking(&disk.path, move || header::probe(&File::open(path)?)).await?;
+        let content = match content {
+            Content::Ext(_) => content,
+            // Not every mkfs erases an earlier header, but the mount proves that it is obsolete.
+            _ if disk.role == Role::Plaintext => Content::Other,
+            _ => content,
+        };
         Ok(ProbedDisk { disk, content })
     }
 
@@ -193,7 +223,7 @@ impl Luks2 {
             Content::Luks2(header) => header,
             Content::DamagedLuks2 => return Err(VolumeError::Damaged { path }),
             Content::Luks1 => {
-                return Err(VolumeError::Unsupported { path, why: Unsupported::Luks1 });
+                return Err(VolumeError::Unsupported { path, why: luks1(&disk) });
             }
             Content::BitLocker => {
                 return Err(VolumeError::Unsupported { path, why: Unsupported::BitLocker });
@@ -227,8 +257,12 @@ impl Luks2 {
             slots: Slots::default(),
         };
         match &probed.content {
-            Content::Luks1 => volume.state = VolumeState::Unsupported(Unsupported::Luks1),
+            Content::Luks1 => volume.state = VolumeState::Unsupported(luks1(disk)),
             Content::BitLocker => volume.state = VolumeState::Unsupported(Unsupported::BitLocker),
+            Content::Ext(_) | Content::Other if disk.unlocked => {
+                let why = "dm-crypt is built on it, but it has no LUKS header for a recovery key";
+                volume.state = VolumeState::Unknown(why.to_owned());
+            }
             Content::Ext(_) | Content::Other => {
                 volume.state = VolumeState::Plain { blocker: probed.blocker() };
             }
@@ -236,6 +270,11 @@ impl Luks2 {
             Content::Luks2(header) => {
                 let metadata = self.tool.metadata(&disk.path).await?;
                 describe(&mut volume, disk, header, &metadata);
+                if snapd::is_managed(&metadata) {
+                    self.mark_snapd_key(&mut volume, &metadata)?;
+                } else if header.label == snapd::DATA_LABEL {
+                    volume.state = VolumeState::Unsupported(Unsupported::OldSnapd);
+                }
             }
         }
         Ok(volume)
@@ -243,6 +282,12 @@ impl Luks2 {
 }
 
 impl ProbedDisk {
+    /// Returns true for snapd's encrypted save volume, which counts as a part of the system volume.
+    fn is_snapd_save_volume(&self) -> bool {
+        matches!(&self.content, Content::Luks2(header) if header.label == snapd::SAVE_LABEL)
+            && kind(&self.disk) == VolumeKind::FixedData
+    }
+
     /// Returns what prevents an unencrypted volume from being encrypted in place, if anything.
     fn blocker(&self) -> Option<EncryptionBlocker> {
         let may = self.disk.bytes.saturating_sub(REDUCE_BYTES);
@@ -264,11 +309,15 @@ impl ProbedDisk {
 fn kind(disk: &Disk) -> VolumeKind {
     if disk.mounts.iter().any(|mount| mount == Path::new("/")) {
         VolumeKind::OperatingSystem
-    } else if disk.removable {
+    } else if disk.removable && !disk.mounts.iter().any(|mount| mount == Path::new(disks::SWAP)) {
         VolumeKind::RemovableData
     } else {
         VolumeKind::FixedData
     }
+}
+
+const fn luks1(disk: &Disk) -> Unsupported {
+    if disk.holds_boot { Unsupported::Luks1WithBoot } else { Unsupported::Luks1 }
 }
 
 fn describe(volume: &mut Volume, disk: &Disk, header: &Header, metadata: &Metadata) {
@@ -281,6 +330,9 @@ fn describe(volume: &mut Volume, disk: &Disk, header: &Header, metadata: &Metada
             VolumeState::Encrypting(metadata.progress(disk.bytes))
         }
         (None, Some(Conversion::Other)) => VolumeState::Unsupported(Unsupported::Conversion),
+        (None, None) if metadata.cipher().is_some_and(|cipher| cipher.contains("cipher_null")) => {
+            VolumeState::Unsupported(Unsupported::NullCipher)
+        }
         (None, None) if volume.id.is_none() => VolumeState::Unsupported(Unsupported::Uuid),
         (None, None) if disk.unlocked => VolumeState::Protected,
         (None, None) => VolumeState::Locked,
@@ -295,20 +347,36 @@ fn describe(volume: &mut Volume, disk: &Disk, header: &Header, metadata: &Metada
 impl VolumeProvider for Luks2 {
     async fn discover(&self) -> Result<Vec<Volume>, VolumeError> {
         self.tool.check().await?;
-        let kernel = self.options.kernel.clone();
-        let listed = self.blocking(&self.options.kernel.sys, move || disks::list(&kernel)).await?;
+        let (kernel, table) = (self.options.kernel.clone(), self.options.crypttab.clone());
+        let list = move || disks::list(&kernel, &crypttab::random_keys(&table));
+        let inventory = self.blocking(&self.options.kernel.sys, list).await?;
         let mut volumes = Vec::new();
-        for disk in listed.into_iter().filter(|disk| !disk.is_member) {
-            let unknown = unknown(&disk.path, kind(&disk), disk.bytes);
+        for disk in inventory.disks.into_iter().filter(|disk| disk.role != Role::Internal) {
+            let (path, kind, mounts) = (disk.path.clone(), kind(&disk), disk.mounts.clone());
+            let bytes = disk.bytes;
             let examined = match self.probe_disk(disk).await {
+                Ok(probed) if probed.is_snapd_save_volume() => continue,
                 Ok(probed) => self.examine(probed).await,
                 Err(error) => Err(error),
             };
-            volumes.push(examined.unwrap_or_else(unknown));
+            let failed = |error: VolumeError| Volume {
+                bytes,
+                ..unknown(&path, kind, mounts, error.to_string())
+            };
+            volumes.push(examined.unwrap_or_else(failed));
+        }
+        for storage in inventory.unknown {
+            // Such storage has no device, so it is named after its first mount point.
+            let path = storage.mounts.first().cloned().unwrap_or_default();
+            let is_root = path == Path::new("/");
+            let kind = if is_root { VolumeKind::OperatingSystem } else { VolumeKind::FixedData };
+            volumes.push(unknown(&path, kind, storage.mounts, storage.why));
         }
         for file in &self.options.files {
-            let unknown = unknown(file, VolumeKind::FixedData, 0);
-            volumes.push(self.inspect(file).await.unwrap_or_else(unknown));
+            let failed = |error: VolumeError| {
+                unknown(file, VolumeKind::FixedData, Vec::new(), error.to_string())
+            };
+            volumes.push(self.inspect(file).await.unwrap_or_else(failed));
         }
         Ok(volumes)
     }
@@ -323,6 +391,18 @@ impl VolumeProvider for Luks2 {
         self.recover_volume(path).await
     }
 
+    async fn new_key(
+        &self,
+        path: &Path,
+        kind: ProtectorKind,
+        version: KeyVersion,
+    ) -> Result<NewKey, VolumeError> {
+        match self.snapd_volume(path).await? {
+            Some(_) => self.new_snapd_key(path, version).await,
+            None => Ok(NewKey::generate(kind, version)),
+        }
+    }
+
     async fn check_key_capacity(&self, path: &Path) -> Result<(), VolumeError> {
         self.read_volume(path).await?.find_placement(token::MAX_TOKEN_BYTES).map(drop)
     }
@@ -334,6 +414,11 @@ impl VolumeProvider for Luks2 {
         key: &RecoveryKey,
         name: KeyName,
     ) -> Result<(), VolumeError> {
+        if key.kind() == ProtectorKind::SnapdRecoveryKey
+            && let Some(volume) = self.snapd_volume(path).await?
+        {
+            return self.add_snapd_key(&volume, name).await;
+        }
         self.add_key(path, unlock, key, name).await
     }
 
@@ -342,10 +427,45 @@ impl VolumeProvider for Luks2 {
         path: &Path,
         secret: &UnlockSecret,
     ) -> Result<(), VolumeError> {
-        let Some(key) = secret.recovery_key(ProtectorKind::Luks2RecoveryKey) else {
-            return Ok(());
-        };
-        self.reclaim_slots(&self.read_volume(path).await?, &key).await.map(drop)
+        let volume = self.read_volume(path).await?;
+        match secret.recovery_key(ProtectorKind::Luks2RecoveryKey) {
+            Some(key) => self.reclaim_slots(&volume, &key).await.map(drop),
+            None => self.release_slots(&volume, secret).await,
+        }
+    }
+
+    fn system_volumes(&self, found: &[Volume]) -> Vec<PathBuf> {
+        crypttab::system_volumes(&self.options.crypttab, found)
+    }
+
+    async fn find_local_secret(&self, path: &Path) -> Result<Option<UnlockSecret>, VolumeError> {
+        self.local_secret(&self.read_volume(path).await?).await
+    }
+
+    async fn remove_installer_secret(
+        &self,
+        protected: &[&Path],
+        waiting: &[&Path],
+    ) -> Result<(), VolumeError> {
+        self.retire_installer_key(protected, waiting).await
+    }
+
+    async fn old_passphrases(
+        &self,
+        path: &Path,
+        key: &UnlockSecret,
+    ) -> Result<Vec<u8>, VolumeError> {
+        self.removable_slots(&self.read_volume(path).await?, key).await
+    }
+
+    async fn set_passphrase(
+        &self,
+        path: &Path,
+        key: &UnlockSecret,
+        new: &UnlockSecret,
+        remove: &[u8],
+    ) -> Result<(), VolumeError> {
+        self.replace_passphrase(&self.read_volume(path).await?, key, new, remove).await
     }
 
     async fn restore_token(&self, path: &Path, name: KeyName) -> Result<bool, VolumeError> {
@@ -358,11 +478,20 @@ impl VolumeProvider for Luks2 {
         key: &RecoveryKey,
         name: KeyName,
     ) -> Result<KeyVerification, VolumeError> {
+        if key.kind() == ProtectorKind::SnapdRecoveryKey
+            && let Some(volume) = self.snapd_volume(path).await?
+        {
+            return self.verify_snapd_key(&volume, key, name).await;
+        }
         self.verify_slot_key(path, key, name).await
     }
 
     async fn fingerprint(&self, path: &Path, id: ProtectorId) -> Result<Fingerprint, VolumeError> {
-        self.fingerprint_key(path, id).await
+        let volume = self.read_volume(path).await?;
+        if snapd::is_managed(&volume.metadata) {
+            return self.fingerprint_snapd_key(&volume, id).await;
+        }
+        self.fingerprint_key(&volume, id).await
     }
 
     async fn remove_protector(
@@ -385,6 +514,10 @@ impl VolumeProvider for Luks2 {
     }
 
     async fn test_secret(&self, path: &Path, unlock: &UnlockSecret) -> Result<(), VolumeError> {
+        // snapd needs no secret.
+        if unlock.origin() == UnlockOrigin::System && self.snapd_volume(path).await?.is_some() {
+            return Ok(());
+        }
         self.try_secret(path, unlock).await
     }
 
@@ -415,20 +548,15 @@ impl VolumeProvider for Luks2 {
     }
 }
 
-/// Returns a function that builds the description of a volume that could not be inspected.
-fn unknown(
-    path: &Path,
-    kind: VolumeKind,
-    bytes: u64,
-) -> impl FnOnce(VolumeError) -> Volume + use<> {
-    let path = path.to_owned();
-    move |error| Volume {
-        path,
+/// Returns the description of a volume whose state could not be determined.
+fn unknown(path: &Path, kind: VolumeKind, mount_points: Vec<PathBuf>, why: String) -> Volume {
+    Volume {
+        path: path.to_owned(),
         id: None,
         kind,
-        bytes,
-        mount_points: Vec::new(),
-        state: VolumeState::Unknown(error.to_string()),
+        bytes: 0,
+        mount_points,
+        state: VolumeState::Unknown(why),
         cipher: None,
         key_bits: None,
         protectors: Vec::new(),

@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use super::header::Header;
 use super::metadata::{Metadata, Token};
+use super::snapd;
 use super::token::{OwnToken, RECOVERY_TYPE, has_marker, read_label};
 use crate::volume::{KeyName, KeyStatus, Protector, ProtectorType};
 
@@ -150,12 +151,13 @@ const fn kind_of(own: &OwnKey) -> ProtectorType {
 }
 
 /// Returns the protector type of a slot according to its token.
-fn kind(metadata: &Metadata, slot: u8) -> ProtectorType {
+pub(super) fn kind(metadata: &Metadata, slot: u8) -> ProtectorType {
     let mut tokens = metadata.tokens().values();
     let token = tokens.find(|token| token.slots().any(|one| one == slot));
     let Some(token) = token else { return ProtectorType::Passphrase };
     match token.kind.as_str() {
-        RECOVERY_TYPE => ProtectorType::RecoveryKey,
+        RECOVERY_TYPE | snapd::RECOVERY_TOKEN => ProtectorType::RecoveryKey,
+        snapd::PLATFORM_TOKEN => snapd::protector_type(token),
         "systemd-tpm2" if opens_for_any_system(token) => {
             ProtectorType::Other("TPM bound to no PCR, for any system".to_owned())
         }

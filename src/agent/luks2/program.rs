@@ -15,6 +15,11 @@ use super::run::{self, Call};
 /// NEWS).
 pub(crate) const TPM2_PCRS: &str = "--tpm2-pcrs=7";
 
+/// The failure of a program that found the TPM in dictionary-attack lockout.
+pub(crate) const TPM_LOCKOUT: &str = "the TPM is in dictionary-attack lockout, for example after \
+    several power cuts; nothing is lost: leave the machine on until the lockout ends, or end it now \
+    (tpm2_dictionarylockout --clear-lockout)";
+
 /// A systemd program, with its timeout.
 pub(crate) struct Program<'a> {
     pub(crate) path: &'a Path,
@@ -52,6 +57,7 @@ impl Program<'_> {
         let call = Call { program, args, input, file, directory: Path::new("/"), deadline };
         match run::run(&call).await {
             Ok(answer) if answer.code == 0 => Ok(answer.output),
+            Ok(answer) if answer.is_tpm_lockout => Err(TPM_LOCKOUT.to_owned()),
             Ok(answer) => {
                 let name = program.file_name().unwrap_or_default().to_string_lossy();
                 Err(format!("{name} exited with code {}: {}", answer.code, answer.stderr))

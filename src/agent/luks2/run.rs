@@ -24,6 +24,10 @@ const MAX_OUTPUT_BYTES: usize = 5 * 1024 * 1024;
 const INITIAL_BUFFER_BYTES: usize = 16 * 1024;
 /// Maximum number of characters of error output that are kept for error messages.
 const MAX_STDERR_CHARS: usize = 300;
+/// The ways in which systemd and the TSS library report a TPM lockout: the TPM's response code, its
+/// name, and the `ENOLCK` to which systemd maps it (`findings/systemd-creds-tpm-lockout.sh`).
+const TPM_LOCKOUT_MARKERS: [&str; 4] =
+    ["(0x00000921)", "lockout mode", "lock-out mode", "TPM2: No locks available"];
 /// Timeout for a killed program to exit. A process that is blocked on a dead disk cannot be killed.
 const REAP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -51,6 +55,9 @@ pub(super) struct ProcessOutput {
     pub(super) output: Zeroizing<Vec<u8>>,
     /// The beginning of the error output, for display only: no decision depends on it.
     pub(super) stderr: String,
+    /// True if the error output reports that the TPM is in dictionary-attack lockout. systemd's
+    /// programs have no exit code for that state.
+    pub(super) is_tpm_lockout: bool,
 }
 
 /// An error that prevented the program from running to completion.
@@ -103,8 +110,9 @@ pub(super) fn process_output(
     let words = String::from_utf8_lossy(errors);
     let words: Vec<&str> = words.split(|c: char| c.is_whitespace() || c.is_control()).collect();
     let words = words.into_iter().filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ");
+    let is_tpm_lockout = TPM_LOCKOUT_MARKERS.iter().any(|marker| words.contains(marker));
     let stderr = words.chars().take(MAX_STDERR_CHARS).collect();
-    ProcessOutput { code: status.code().unwrap_or(-1), output, stderr }
+    ProcessOutput { code: status.code().unwrap_or(-1), output, stderr, is_tpm_lockout }
 }
 
 /// Builds the command, with its own process group and a pipe for its standard input.

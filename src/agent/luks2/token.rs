@@ -21,8 +21,9 @@ const FIELDS: &str = "holdfast";
 const FORMAT: u32 = 1;
 /// Maximum size of the agent's LUKS2 token as JSON, in bytes.
 pub(super) const MAX_TOKEN_BYTES: usize = 144;
-/// The PBKDF2 hash of the agent's slots.
-pub(super) const PBKDF_HASH: &str = "sha512";
+/// The PBKDF2 hash of the agent's slots. It is the only hash that `grub-install` embeds for LUKS2,
+/// and GRUB refuses the key of a slot with any other.
+pub(super) const PBKDF_HASH: &str = "sha256";
 /// Minimum iteration count of the agent's slots. A recovery key has 256 bits, so no key derivation
 /// makes it harder to guess. systemd-cryptenroll creates its own slots with 1000, the minimum that
 /// LUKS2 allows.

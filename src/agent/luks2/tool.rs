@@ -8,13 +8,14 @@
 //! the agent therefore restricts it to a token type that does not exist. And `luksKillSlot -q` with
 //! an empty key skips the key check; an [`UnlockSecret`] is therefore never empty.
 
+mod slots;
+
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use holdfast_core::domain::{RecoveryKey, VolumeId};
 use serde::Deserialize;
 use tokio::sync::OnceCell;
-use zeroize::Zeroizing;
 
 use super::Luks2Options;
 use super::detached;
@@ -22,7 +23,7 @@ use super::metadata::{Metadata, Number};
 use super::run::{self, Call, ProcessOutput, RunError};
 use super::token::PBKDF_HASH;
 use crate::VolumeError;
-use crate::volume::{Progress, UnlockSecret};
+use crate::volume::{Progress, UnlockOrigin, UnlockSecret};
 
 /// Minimum cryptsetup version, which introduced `--new-key-slot` and `--progress-json`.
 const MIN_VERSION: (u32, u32) = (2, 6);
@@ -75,6 +76,14 @@ fn add<const N: usize>(args: &mut Vec<OsString>, more: [OsString; N]) {
     args.extend(more);
 }
 
+/// Returns the arguments with which cryptsetup unlocks through the token that `unlock` refers to;
+/// `None` for any other secret.
+fn token_args(unlock: &UnlockSecret) -> Option<Vec<OsString>> {
+    let number =
+        unlock.expose_secret().first().filter(|_| unlock.origin() == UnlockOrigin::Token)?;
+    Some(words(["--token-only", "--token-id", &number.to_string()]))
+}
+
 impl Cryptsetup {
     pub(super) fn new(options: Luks2Options) -> Self {
         Self { options, checked: OnceCell::new() }
@@ -123,6 +132,19 @@ impl Cryptsetup {
         self.test_secret(path, None, key).await
     }
 
+    /// Tests a secret, or the token that it refers to, against any slot.
+    pub(super) async fn test_unlock(
+        &self,
+        path: &Path,
+        unlock: &UnlockSecret,
+    ) -> Result<(), VolumeError> {
+        let Some(token) = token_args(unlock) else {
+            return self.test_secret(path, None, unlock.expose_secret()).await;
+        };
+        let args = [words(["open", "-q", "--test-passphrase"]), token, vec![path.into()]].concat();
+        self.call_checked("try the token", path, args, &[]).await.map(drop)
+    }
+
     /// Tests a secret against the given slot, or against any slot.
     pub(super) async fn test_secret(
         &self,
@@ -137,57 +159,6 @@ impl Cryptsetup {
         }
         args.push(path.into());
         self.call_checked("try the key", path, args, secret).await.map(drop)
-    }
-
-    /// Adds the key `new` with the slot number and derivation in `slot`. Without `slot`, cryptsetup
-    /// chooses the slot and uses its own derivation.
-    pub(super) async fn add_key(
-        &self,
-        path: &Path,
-        unlock: &UnlockSecret,
-        new: &[u8],
-        slot: Option<&NewSlot>,
-    ) -> Result<(), VolumeError> {
-        let mut args = words(["luksAddKey", "-q", "--force-password", "--new-keyfile", "-"]);
-        if let Some(slot) = slot {
-            args.extend(words(["--pbkdf", "pbkdf2", "--hash", PBKDF_HASH]));
-            add(&mut args, ["--pbkdf-force-iterations".into(), slot.iterations.to_string().into()]);
-            add(&mut args, ["--new-key-slot".into(), slot.slot.to_string().into()]);
-        } else {
-            let time = self.options.unlock_iteration_time.as_millis();
-            add(&mut args, ["--iter-time".into(), time.to_string().into()]);
-        }
-        let old = unlock.expose_secret();
-        // Both secrets are sent through one pipe. A newline marks where the second begins, so that
-        // no argument reveals the length of a passphrase. Only a key file that contains a newline
-        // is delimited by its length.
-        let line_end = !old.contains(&b'\n');
-        if !line_end {
-            args.extend(words(["--key-file", "-", "--keyfile-size"]));
-            args.push(old.len().to_string().into());
-        }
-        args.push(path.into());
-        let length = old.len().saturating_add(1).saturating_add(new.len());
-        let mut input = Zeroizing::new(Vec::with_capacity(length));
-        input.extend_from_slice(old);
-        if line_end {
-            input.push(b'\n');
-        }
-        input.extend_from_slice(new);
-        self.call_checked("add a key", path, args, &input).await.map(drop)
-    }
-
-    /// Removes a slot, provided that `key` unlocks another one.
-    pub(super) async fn kill_slot(
-        &self,
-        path: &Path,
-        slot: u8,
-        key: &RecoveryKey,
-    ) -> Result<(), VolumeError> {
-        let mut args = words(["luksKillSlot", "-q", "--key-file", "-"]);
-        add(&mut args, [path.into(), slot.to_string().into()]);
-        let key = key.expose_secret().as_bytes();
-        self.call_checked("remove a key slot", path, args, key).await.map(drop)
     }
 
     /// Writes a token into the LUKS2 header, or replaces an existing token.

@@ -1,87 +1,208 @@
-//! `holdfast-agent enrol`: obtains the device's certificate.
+//! `holdfast-agent enrol`: sets up the device from a set-up file.
 
 use std::path::PathBuf;
 
+use holdfast_client::ErrorKind;
 use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput, time};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::domain::DeviceId;
+use holdfast_core::fs::private::{create_private_dir, replace_private};
 use serde::Serialize;
 
 use super::Context;
+use super::setup::StagedSetup;
+use crate::config::{Config, Sources};
 use crate::control;
 use crate::engine::ControlRequest;
-use crate::enrolment::{certificate, enrol, read_token};
+use crate::enrolment::{EnrolmentError, certificate, enrol, pending_setup_path, renew_expired};
 use crate::machine::Machine;
 use crate::platform;
 
 /// Arguments of `enrol`.
 #[derive(Debug, clap::Args)]
 pub(super) struct EnrolArgs {
-    /// File with the enrolment token from an administrator; defaults to token_file in the
-    /// configuration
-    #[arg(id = "enrol-token-file", long = "token", value_name = "FILE")]
-    token: Option<PathBuf>,
-    /// Enrol even if the device has a valid certificate, or another machine has enrolled with its
-    /// id
+    /// Set-up file from `holdfast enrol token create`, or - for standard input
+    #[arg(id = "setup-file", value_name = "FILE")]
+    file: PathBuf,
+    /// Enrol even if the device is enrolled, or another machine has enrolled with its id
     #[arg(long)]
     again: bool,
+    /// Leave the enrolment to the next start of the service, as is needed for a disk image
+    #[arg(long, conflicts_with = "again")]
+    defer: bool,
+    #[arg(skip)]
+    setup: Option<Box<StagedSetup>>,
 }
 
-/// The output of `holdfast-agent enrol`: the device id, the certificate's expiry, and whether the
-/// device had enrolled before.
+impl EnrolArgs {
+    /// Reads the set-up file, and adds its settings to `sources`, which may have none of their own.
+    pub(super) fn prepare(&mut self, sources: &mut Sources) -> Result<(), CliError> {
+        self.setup = Some(Box::new(StagedSetup::read(&self.file, sources)?));
+        Ok(())
+    }
+}
+
+/// The state of the device's enrolment after the command.
 #[derive(Debug, Serialize)]
-struct EnrolledView {
-    device: DeviceId,
-    not_after_ms: u64,
-    /// True if the device had enrolled before.
-    again: bool,
+#[serde(tag = "enrolment", rename_all = "snake_case")]
+enum Outcome {
+    /// The command has obtained a certificate. `again` is true if the device had enrolled before.
+    Enrolled { device: DeviceId, not_after_ms: u64, again: bool },
+    /// The device was enrolled before the command, so the token was not used.
+    AlreadyEnrolled { device: DeviceId, not_after_ms: u64 },
+    /// The service will enrol the device.
+    Pending { reason: String },
 }
 
-impl Show for EnrolledView {
+/// The output of `holdfast-agent enrol`.
+#[derive(Debug, Serialize)]
+struct SetupView {
+    #[serde(flatten)]
+    outcome: Outcome,
+    /// True if the command changed a file, for configuration management.
+    changed: bool,
+    service_running: bool,
+}
+
+impl Show for SetupView {
     fn text_output(&self) -> TextOutput {
-        let sheet = TextOutput::new().key_values([
-            ("device", self.device.to_string()),
-            ("valid until", time(self.not_after_ms)),
-        ]);
-        if self.again {
-            sheet.line(
-                "This device had enrolled before; that is recorded. If it was not reinstalled, another machine may use its id.",
-            )
-        } else {
-            sheet
-        }
+        let certificate = |device: &DeviceId, until: &u64| {
+            TextOutput::new()
+                .key_values([("device", device.to_string()), ("valid until", time(*until))])
+        };
+        let sheet = match &self.outcome {
+            Outcome::Enrolled { device, not_after_ms, again: false } => {
+                certificate(device, not_after_ms)
+            }
+            Outcome::Enrolled { device, not_after_ms, again: true } => {
+                certificate(device, not_after_ms).line(
+                    "This device had enrolled before; that is recorded. If it was not reinstalled, another machine may use its id.",
+                )
+            }
+            Outcome::AlreadyEnrolled { device, not_after_ms } => certificate(device, not_after_ms)
+                .line("This device is enrolled already, so the token was not used (see --again)."),
+            Outcome::Pending { reason } => TextOutput::new()
+                .line(format!("The device is not enrolled yet: {reason}"))
+                .line("The service enrols it as soon as it reaches a server. The token must still be valid then."),
+        };
+        sheet.line(match self.service_running {
+            true => "The service is running. Its state: holdfast-agent status",
+            false => "The service is not running yet.",
+        })
     }
 }
 
 pub(super) async fn run(context: &Context, args: EnrolArgs) -> CommandResult {
     let config = &context.config;
+    let setup = args.setup.ok_or_else(|| CliError::usage("give a set-up file"))?;
+    // An installer may not yet have given the system the machine id with which it will boot, and a
+    // chroot may be an image for other machines.
+    let deferred = args.defer || (setup.is_for_service() && platform::is_chroot());
+    let outcome = match (deferred, args.again) {
+        (true, true) => return Err(CliError::usage("--again: run it in the booted system")),
+        (true, false) => {
+            refuse_other_cluster(config, &setup)?;
+            Outcome::Pending { reason: "that is left to the next start of the service".to_owned() }
+        }
+        (false, again) => enrol_now(config, &setup, again).await?,
+    };
+    let mut changed = setup.commit(config)?;
+    let is_pending = matches!(outcome, Outcome::Pending { .. });
+    let is_new = matches!(outcome, Outcome::Enrolled { .. });
+    if is_pending || (is_new && setup.is_for_service()) {
+        changed |= leave_for_service(config, &setup)?;
+    }
+    changed |= is_new;
+    let service_running = if setup.is_for_service() {
+        changed |= platform::enable_service()?;
+        !deferred && platform::start_service(changed)?
+    } else {
+        wake_up(context).await
+    };
+    context.printer.print(&SetupView { outcome, changed, service_running })?;
+    Ok(Exit::Ok)
+}
+
+/// Fails if the device has a certificate and the set-up file would replace all CAs that it trusts.
+pub(super) fn refuse_other_cluster(config: &Config, setup: &StagedSetup) -> Result<(), CliError> {
+    if setup.changes_ca() && crate::enrolment::cluster(config).is_some() {
+        let what = "node_ca: this device is enrolled under another CA, so the set-up file is for another cluster or out of date. To move the device to that cluster, use --again";
+        return Err(CliError::new(Exit::Conflict, what));
+    }
+    Ok(())
+}
+
+async fn enrol_now(config: &Config, setup: &StagedSetup, again: bool) -> Result<Outcome, CliError> {
     let machine_info = platform::machine().map_err(|error| CliError::failed(error.to_string()))?;
     let machine = Machine::identify(config, &machine_info)
         .map_err(|error| CliError::usage(error.to_string()))?;
-    if let Some(why) = machine.identity_conflict().filter(|_| !args.again) {
-        return Err(CliError::new(Exit::Conflict, why));
+    let mut known = None;
+    if !again {
+        refuse_other_cluster(config, setup)?;
+        if let Some(why) = machine.identity_conflict() {
+            return Err(CliError::new(Exit::Conflict, why));
+        }
+        known = certificate(config, &machine)?;
     }
-    let now = SystemClock.now();
-    let known = certificate(config, &machine)?.filter(|known| now < known.not_after);
-    if let Some(known) = known.filter(|_| !args.again) {
-        let until = time(known.not_after.as_millis());
-        let what = format!(
-            "the device {} is enrolled until {until}, and renews its certificate automatically; use --again to re-enrol it",
-            machine.device
-        );
-        return Err(CliError::new(Exit::Conflict, what));
+    let enrolled = async {
+        if let Some(known) = known {
+            let kept =
+                |not_after_ms| Outcome::AlreadyEnrolled { device: known.device, not_after_ms };
+            if SystemClock.now() < known.not_after {
+                return Ok(kept(known.not_after.as_millis()));
+            }
+            // An enrolment would start a new installation, so the token is the last resort.
+            match renew_expired(config, &known).await {
+                Ok(got) => return Ok(kept(got.not_after_ms)),
+                Err(error) if !is_final_refusal(&error) => return Err(error),
+                Err(_) => {}
+            }
+        }
+        let (machine, got) = enrol(config, &machine, &setup.file.token).await?;
+        let (device, not_after_ms) = (machine.device, got.not_after_ms);
+        Ok(Outcome::Enrolled { device, not_after_ms, again: got.re_enrolled })
+    };
+    match enrolled.await {
+        // The service would not enrol a device again that has a certificate.
+        Err(error) if is_unavailable(&error) && !again => {
+            Ok(Outcome::Pending { reason: error.to_string() })
+        }
+        outcome => Ok(outcome?),
     }
-    let path = args.token.as_ref().or(config.token_file.as_ref());
-    let path = path.ok_or_else(|| CliError::usage("give --token, or set token_file"))?;
-    let (machine, got) = enrol(config, &machine, &read_token(path)?).await?;
-    // Wake up a running agent, which has been waiting for the certificate.
-    if let Err(error) = control::send_request(&config.socket, &ControlRequest::Look, None).await {
-        context
-            .printer
-            .progress(format!("the running agent will pick up the certificate later: {error}"));
+}
+
+fn is_unavailable(error: &EnrolmentError) -> bool {
+    matches!(error, EnrolmentError::Servers(error) if error.kind() == ErrorKind::Unavailable)
+}
+
+/// Returns true if the servers have decided against a renewal, and not because of the local clock.
+fn is_final_refusal(error: &EnrolmentError) -> bool {
+    let is_refusal = matches!(
+        error,
+        EnrolmentError::Servers(error @ holdfast_client::ClientError::Refused(_))
+            if error.reason() != crate::enrolment::NOT_EXPIRED
+    );
+    is_refusal && !is_unavailable(error)
+}
+
+/// Stores the set-up file for the service. Returns false if the same file is there already.
+fn leave_for_service(config: &Config, setup: &StagedSetup) -> Result<bool, CliError> {
+    let (path, text) = (pending_setup_path(&config.state_dir), setup.file.expose_text());
+    if std::fs::read(&path).is_ok_and(|stored| stored == text.as_bytes()) {
+        return Ok(false);
     }
-    let again = got.re_enrolled;
-    let view = EnrolledView { device: machine.device, not_after_ms: got.not_after_ms, again };
-    context.printer.print(&view)?;
-    Ok(Exit::Ok)
+    create_private_dir(&config.state_dir)
+        .and_then(|()| replace_private(&path, text.as_bytes()))
+        .map_err(|error| CliError::failed(error.to_string()))?;
+    Ok(true)
+}
+
+/// Wakes up an agent that runs with this configuration. Returns false if there is none.
+async fn wake_up(context: &Context) -> bool {
+    let sent = control::send_request(&context.config.socket, &ControlRequest::Look, None).await;
+    sent.map(|answer| answer.is_some()).unwrap_or_else(|error| {
+        let note = format!("the running agent will pick up the certificate later: {error}");
+        context.printer.progress(note);
+        true
+    })
 }

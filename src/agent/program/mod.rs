@@ -6,9 +6,13 @@
 mod commands;
 mod config;
 mod enrol;
+#[cfg(windows)]
+mod msi;
+mod prompt;
 mod secret;
 #[cfg(windows)]
 mod service;
+mod setup;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -50,13 +54,21 @@ struct Cli {
 enum Command {
     /// Run the agent in the foreground, as the service does
     Run,
-    /// Enrol this device: obtain its certificate with a one-time token
+    /// Set up this device from a set-up file: configure the agent, enrol, and start the service
+    ///
+    /// The command can be repeated safely. If no server is reachable, or in an installer's chroot,
+    /// the service enrols the device later.
     #[command(alias = "enroll")]
     Enrol(enrol::EnrolArgs),
     /// Show which volumes are protected, and what is pending, why and since when
     Status(commands::StatusArgs),
     /// Protect a volume: escrow a recovery key, and encrypt it in place if it is unencrypted
     Protect(commands::ProtectArgs),
+    /// Answer the agent's pending questions, such as the passphrase for a first recovery key. Needs
+    /// no privileges
+    Prompt(prompt::PromptArgs),
+    /// Set a new passphrase with the recovery key from the help desk. Needs no privileges
+    SetPassphrase,
     /// Rotate the recovery key of one volume or of all volumes
     Rotate(commands::VolumeArgs),
     /// Verify now that the escrowed keys unlock their volumes
@@ -71,10 +83,10 @@ enum Command {
     /// Validate or print the configuration
     #[command(subcommand)]
     Config(config::ConfigCommand),
-    /// Install or remove the Windows service
+    /// Run an action of the MSI
     #[cfg(windows)]
-    #[command(subcommand)]
-    Service(service::ServiceCommand),
+    #[command(subcommand, hide = true)]
+    Msi(msi::MsiCommand),
 }
 
 /// The configuration and printer shared by all commands.
@@ -110,14 +122,25 @@ fn run_line(line: impl IntoIterator<Item = OsString>) -> ExitCode {
     finish(if is_service { platform::host(work) } else { work() }, printer)
 }
 
-fn run_command(cli: Cli, printer: Printer) -> CommandResult {
+fn run_command(mut cli: Cli, printer: Printer) -> CommandResult {
     hardening::keep_memory_private().map_err(|error| {
         CliError::failed(format!("this process's memory can't be kept private: {error}"))
     })?;
-    // The service can be uninstalled even if its configuration is missing or invalid.
+    // These commands must work while the configuration is missing or invalid.
     #[cfg(windows)]
-    if matches!(cli.command, Command::Service(service::ServiceCommand::Uninstall)) {
-        return service::uninstall(printer);
+    match &cli.command {
+        Command::Msi(command) => return msi::run(command, printer),
+        Command::Run if platform::service::is_running() => return service::run(&cli.sources),
+        _ => {}
+    }
+    // The commands for users need only the socket, because users may not read the configuration.
+    let prompt_args = if let Command::Prompt(args) = cli.command { Some(args) } else { None };
+    if prompt_args.is_some() || matches!(cli.command, Command::SetPassphrase) {
+        let socket = cli.sources.socket().map_err(|error| CliError::usage(error.to_string()))?;
+        return prompt::run(&socket, prompt_args, printer);
+    }
+    if let Command::Enrol(args) = &mut cli.command {
+        args.prepare(&mut cli.sources)?;
     }
     let config = cli.sources.load().map_err(|error| CliError::usage(error.to_string()))?;
     let service = matches!(cli.command, Command::Run);
@@ -130,15 +153,19 @@ fn run_command(cli: Cli, printer: Printer) -> CommandResult {
             event = "agent.memory_lock_failed", "this process has no permission to lock its memory, so secrets may be swapped to disk unless its service forbids that (MemorySwapMax=0)"
         );
     }
-    // Use a single thread: the agent mostly sleeps, and should have a small footprint.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime =
-        runtime.map_err(|error| CliError::failed(format!("starting the runtime: {error}")))?;
+    let runtime = runtime()?;
     let context = Context { config, printer };
     let done = runtime.block_on(dispatch(context, cli.command));
     // Do not wait for a disk read that hangs.
     runtime.shutdown_background();
     done
+}
+
+/// Creates a runtime with a single thread: the agent mostly sleeps, and should have a small
+/// footprint.
+fn runtime() -> Result<tokio::runtime::Runtime, CliError> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(|error| CliError::failed(format!("starting the runtime: {error}")))
 }
 
 async fn dispatch(context: Context, command: Command) -> CommandResult {
@@ -148,14 +175,16 @@ async fn dispatch(context: Context, command: Command) -> CommandResult {
         Command::Status(args) => commands::status(&context, &args).await,
         Command::Protect(args) => commands::protect(&context, args).await,
         Command::Rotate(args) => commands::rotate(&context, args).await,
+        Command::Prompt(_) | Command::SetPassphrase => {
+            Err(CliError::failed("this is a bug in the agent: the command needs no configuration"))
+        }
         Command::Prove => commands::prove(&context).await,
         Command::Report => commands::report(&context).await,
         Command::RequestExemption(args) => commands::request_exemption(&context, args).await,
         Command::Spool => commands::spool(&context).await,
         Command::Config(command) => config::run(&context, &command),
-        // Uninstalling was handled before the configuration was loaded.
         #[cfg(windows)]
-        Command::Service(_) => service::install(&context),
+        Command::Msi(command) => msi::run(&command, context.printer),
     }
 }
 
@@ -177,7 +206,7 @@ mod tests {
             "holdfast-agent --servers a:1,b:1 status -o json --check",
             "holdfast-agent protect /dev/sdb1 --key-file -",
             "holdfast-agent rotate",
-            "holdfast-agent enroll --token FILE",
+            "holdfast-agent enroll FILE",
             "holdfast-agent config show",
         ] {
             let parsed = Cli::try_parse_from(line.split(' '));

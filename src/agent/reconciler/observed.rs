@@ -10,9 +10,7 @@ use super::{
 use crate::VolumeError;
 use crate::planner::{EncryptionPhase, ObservedState};
 use crate::uploader::Servers;
-use crate::volume::{
-    EncryptionBlocker, KeyName, KeyStatus, ProtectorType, Volume, VolumeProvider, VolumeState,
-};
+use crate::volume::{KeyName, KeyStatus, ProtectorType, Volume, VolumeProvider, VolumeState};
 use crate::volume_store::{RotationCause, VolumeRecord};
 
 impl<P, S, U> Reconciler<P, S, U>
@@ -45,14 +43,17 @@ where
         {
             record.known = newest.get();
         }
-        let phase = if has_lost_unlock_method(volume, &record) {
-            EncryptionPhase::Unusable(EncryptionBlocker::UnlockRemoved.to_string())
-        } else {
-            phase(&volume.state)
-        };
+        let mut phase = phase(&volume.state);
         if matches!(phase, EncryptionPhase::Encrypted | EncryptionPhase::Encrypting { begun: true })
         {
             record.encrypted = true;
+        }
+        if P::ENFORCES_POLICY {
+            record.protection.observe(volume, self.parts.clock.now());
+            // The planner only maintains the key, which such a volume accepts in every phase.
+            if !matches!(phase, EncryptionPhase::Unusable(_)) {
+                phase = EncryptionPhase::Encrypted;
+            }
         }
         self.request_rotation_by_age(&mut record);
         let receipt = record.receipt.map(|id| KeyName { id, version: record.known() });
@@ -114,7 +115,8 @@ where
 
     fn request_rotation_by_age(&self, record: &mut VolumeRecord) {
         let now = self.parts.clock.now();
-        let most = self.options.rotate_after;
+        // A user may depend on a disclosed key, which is replaced soon in any case.
+        let most = self.options.rotate_after.filter(|_| self.deferred_until(record).is_none());
         if let (Some(most), Some(since)) = (most, record.escrowed_at_ms)
             && has_elapsed(since, most, now)
         {
@@ -178,6 +180,12 @@ where
             // verification is due.
             return Ok((held.verification.is_some() && !is_due).then_some(name));
         }
+        // snapd removes the earlier key when it adds the new one.
+        let is_added = |held: &PlaintextKey| on_volume.contains(&held.name);
+        if volume.is_managed_by_snapd() && self.keys_in_memory.get(&id).is_some_and(is_added) {
+            record.proof = None;
+            return Ok(None);
+        }
         let what = if on_volume.contains(&name) {
             if !is_due {
                 return Ok(Some(name));
@@ -223,18 +231,6 @@ pub(super) fn has_incomplete_key(volume: &Volume) -> bool {
     own.any(|(_, status)| status == KeyStatus::Incomplete)
 }
 
-/// Returns true if a previously protected volume is now unprotected and still has the same key. The
-/// volume alone cannot distinguish this from a pre-encrypted machine that has just received its
-/// first key.
-fn has_lost_unlock_method(volume: &Volume, record: &VolumeRecord) -> bool {
-    let is_unprotected =
-        matches!(volume.state, VolumeState::Plain { .. }) && volume.cipher.is_some();
-    let verification = record.proof.as_ref().filter(|_| record.encrypted);
-    is_unprotected
-        && verification
-            .is_some_and(|verification| volume.key_status(verification.protector).is_some())
-}
-
 fn is_admin_due(volume: &Volume, availability: &UnlockAvailability) -> bool {
     match &availability.admin {
         AdminKeyStatus::NotNeeded | AdminKeyStatus::Impossible(_) => false,
@@ -275,7 +271,9 @@ fn phase(state: &VolumeState) -> EncryptionPhase {
             EncryptionPhase::Encrypting { begun: progress.done > 0 }
         }
         // A recovery key can be added and verified while the volume is locked.
-        VolumeState::Protected | VolumeState::Locked => EncryptionPhase::Encrypted,
+        VolumeState::Protected | VolumeState::Locked | VolumeState::Suspended => {
+            EncryptionPhase::Encrypted
+        }
         VolumeState::Unsupported(why) => EncryptionPhase::Unusable(why.to_string()),
         VolumeState::Damaged => EncryptionPhase::Unusable("its header is damaged".to_owned()),
         VolumeState::Unknown(why) => EncryptionPhase::Unusable(why.clone()),

@@ -7,7 +7,7 @@ use super::{ReconcileError, Reconciler, UnlockProvider};
 use crate::spool::SpoolError;
 use crate::uploader::{DeliveryError, Servers};
 use crate::volume::VolumeProvider;
-use crate::volume_store::RotationCause;
+use crate::volume_store::{RotationCause, VolumeRecord};
 
 impl<P, S, U> Reconciler<P, S, U>
 where
@@ -24,6 +24,13 @@ where
     /// been none since startup.
     pub fn last_report_outcome(&self) -> Option<Result<(), &str>> {
         self.report.as_ref().map(|taken| taken.as_ref().copied().map_err(String::as_str))
+    }
+
+    /// Returns until when a volume's disclosed key waits for a new passphrase, in milliseconds since
+    /// the Unix epoch; `None` if it does not, or a rotation is under way for another reason.
+    pub fn deferred_until(&self, record: &VolumeRecord) -> Option<u64> {
+        let key = record.proof.as_ref().filter(|_| !record.is_rotation_due())?.protector;
+        self.parts.servers.deferrals().until_ms(record.volume, key)
     }
 
     /// Spools a compliance report, replacing any pending one. The next round delivers it.
@@ -61,5 +68,6 @@ where
     pub fn try_again(&mut self) {
         self.wrong_secret.clear();
         self.encryptions.try_again();
+        self.enforcement.pin_refusals.clear();
     }
 }

@@ -129,6 +129,9 @@ pub trait UnlockProvider: Send + Sync {
         Ok(())
     }
 
+    /// Holds a secret that the machine itself has for a volume, until no work remains.
+    fn hold_local_secret(&self, _volume: &Volume, _secret: UnlockSecret) {}
+
     /// Replaces the secret that was supplied for a volume with one that differs only in its line
     /// ending, and that unlocks the volume.
     fn replace_secret(&self, _volume: &Volume, _secret: UnlockSecret) {}
@@ -189,6 +192,10 @@ impl<U: UnlockProvider> UnlockProvider for Arc<U> {
 
     fn wipe_saved(&self, id: VolumeId) -> Result<(), VolumeError> {
         U::wipe_saved(self, id)
+    }
+
+    fn hold_local_secret(&self, volume: &Volume, secret: UnlockSecret) {
+        U::hold_local_secret(self, volume, secret);
     }
 
     fn replace_secret(&self, volume: &Volume, secret: UnlockSecret) {

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use holdfast_core::domain::{KeyVersion, ProtectorId, VolumeId};
+use holdfast_core::domain::{KeyVersion, ProtectorId, VolumeFailure, VolumeId};
 use serde::Serialize;
 
 use super::{AdminKeyStatus, ReconcileError, Reconciler, UnlockProvider};
@@ -25,6 +25,10 @@ pub enum WaitReason {
     Report,
     /// The volume stays unencrypted until its exemption from the policy ends.
     ExemptionEnd,
+    /// The policy leaves the volume unencrypted for now, for this reason.
+    Policy(String),
+    /// The volume is waiting for a user to choose a startup PIN.
+    Pin,
     /// The volume is waiting for its running encryption to finish.
     Encryption {
         /// Bytes encrypted so far.
@@ -32,13 +36,19 @@ pub enum WaitReason {
         /// Total number of bytes to encrypt.
         total: u64,
     },
-    /// The volume is waiting for a user to supply a secret once, as the message explains. The agent
-    /// never prompts.
+    /// The volume is waiting for a user to supply a secret once, as the message explains.
     Person(String),
     /// A problem with the volume or its disk must be resolved.
     Volume(String),
     /// An operation on the volume failed with this error, and will be retried.
     Retry(String),
+    /// Windows has refused an operation on the volume, which will be retried.
+    Refused {
+        /// The error code that Windows returned.
+        code: u32,
+        /// The operation and the meaning of the code.
+        why: String,
+    },
     /// Inspecting the volume failed and will be retried. The other fields of the report hold the
     /// last known values.
     Look(String),
@@ -50,9 +60,30 @@ impl From<Progress> for WaitReason {
     }
 }
 
+/// The description of a volume that is waiting for a PIN.
+const PIN_MESSAGE: &str = "it is waiting for the user to choose a startup PIN";
+
 impl WaitReason {
+    /// Returns the failure for the compliance report; `None` if the wait is part of the normal
+    /// course or is caused by the servers.
+    pub fn failure(&self) -> Option<VolumeFailure> {
+        match self {
+            Self::Refused { code, why } => Some(VolumeFailure::lossy(*code, why)),
+            Self::Person(why) | Self::Volume(why) | Self::Retry(why) | Self::Look(why) => {
+                Some(VolumeFailure::lossy(0, why))
+            }
+            Self::Pin => Some(VolumeFailure::lossy(0, PIN_MESSAGE)),
+            _ => None,
+        }
+    }
+
     /// Returns the condition to wait for after a step has failed.
     pub(super) fn after(error: &ReconcileError) -> Self {
+        if let ReconcileError::Volume(VolumeError::BitLocker { fault, .. }) = error
+            && let Some(code) = fault.code()
+        {
+            return Self::Refused { code: code.get(), why: error.to_string() };
+        }
         match error {
             ReconcileError::NoUnlockMethod
             | ReconcileError::NoSecret
@@ -133,9 +164,12 @@ impl VolumeReport {
                 let percent = done.saturating_mul(100).checked_div(*total).unwrap_or(0);
                 format!("{path} is being encrypted: {percent} %")
             }
-            WaitReason::Person(why) => format!("{is}; {why}"),
+            WaitReason::Person(why) | WaitReason::Policy(why) => format!("{is}; {why}"),
+            WaitReason::Pin => format!("{is}; {PIN_MESSAGE}"),
             WaitReason::Volume(why) => format!("{is}, and can't be changed now: {why}"),
-            WaitReason::Retry(why) => format!("{is}; something failed, retrying: {why}"),
+            WaitReason::Retry(why) | WaitReason::Refused { why, .. } => {
+                format!("{is}; something failed, retrying: {why}")
+            }
             WaitReason::Look(why) => {
                 let known = self.key_id.map_or_else(String::new, |key| {
                     let version = self.version;
@@ -186,6 +220,9 @@ where
         observed: &ObservedState,
         step: &Step,
     ) -> Option<VolumeReport> {
+        if P::ENFORCES_POLICY {
+            return self.reason_to_leave(volume, id).map(|why| self.report(volume, id, why));
+        }
         if observed.phase != EncryptionPhase::Plain {
             return None;
         }
@@ -290,7 +327,7 @@ pub(super) fn leftover_key_message(volume: &Volume) -> Option<String> {
     let (key, version) = (name.id.prefix(), name.version);
     let slot = slot.map_or_else(String::new, |slot| format!(" {slot}"));
     Some(format!(
-        "its earlier key {key} (version {version}) may still open it: its key slot{slot} was changed outside the agent. Get that key from the help desk and supply it (holdfast-agent protect), so that the agent can remove it. If there is another key in the slot now, remove the slot's token (cryptsetup luksDump, then cryptsetup token remove)"
+        "its earlier key {key} (version {version}) may still open it: its key slot{slot} was changed outside the agent. Give the secret that is in the slot now (holdfast-agent prompt, or holdfast-agent protect): a new passphrase stays, and the earlier key from the help desk is removed"
     ))
 }
 
@@ -302,6 +339,17 @@ pub(super) fn superseded_message(newest: Option<KeyName>) -> String {
     );
     format!(
         "the servers have {has}, which is not the one on it: their data or this machine's was restored from a backup, or another machine uses this device's identity (then enrol one of them again). A new key replaces it"
+    )
+}
+
+/// Returns the message for the user when the servers reject a key that was sent again.
+pub(super) fn resend_rejection_message(reason: &str) -> String {
+    let why = match reason {
+        "UNKNOWN_EPOCH" => "it is encrypted to an escrow key that their backup lacks",
+        reason => reason,
+    };
+    format!(
+        "the servers have lost its key and refused it when it was sent again, so it needs a new key: {why}"
     )
 }
 

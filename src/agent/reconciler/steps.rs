@@ -187,7 +187,13 @@ where
                 self.reject_input(volume, id);
                 Err(ReconcileError::WrongSecret)
             }
-            Err(error) => Err(error.into()),
+            Err(error) => {
+                // A token that has stopped working must not keep other sources from being tried.
+                if unlock.origin() == UnlockOrigin::Token {
+                    self.parts.unlocks.forget(volume);
+                }
+                Err(error.into())
+            }
         }
     }
 
@@ -234,6 +240,10 @@ where
         version: KeyVersion,
     ) -> Result<(), ReconcileError> {
         self.check_key_can_be_added(volume, id).await?;
+        if P::ENFORCES_POLICY {
+            // The key is added now, and the recovery screen would ask for a key that no server has.
+            self.parts.servers.check_available()?;
+        }
         let made =
             self.parts.provider.new_key(&volume.path, self.options.key_kind, version).await?;
         let NewKey { name, key, package } = made;
@@ -355,6 +365,7 @@ where
             proven_at_ms: self.parts.clock.now().as_millis(),
         });
         self.parts.volume_store.put(record)?;
+        self.parts.spool.keep_only(id, verification.key().id);
         self.verification_due.remove(&id);
         if let Some(held) = self.keys_in_memory.get_mut(&id) {
             held.verification = Some(verification);

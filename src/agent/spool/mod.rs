@@ -5,6 +5,7 @@
 //! LOCK                              locked while an agent uses the spool
 //! escrows/<number>.sealed           encrypted keys waiting for their receipts, oldest first
 //! refused/<number>.sealed           permanently rejected keys; no data was encrypted with them
+//! kept/<volume>.<key id>.sealed     delivered keys, to be sent again after a restore
 //! receipts/<volume>.<version>.json  receipts, in the format of `holdfast receipt verify`
 //! report.pending                    the newest undelivered compliance report
 //! ```
@@ -24,6 +25,8 @@
 
 mod entry;
 mod error;
+mod escrowed;
+mod kept;
 mod read;
 #[cfg(test)]
 mod tests;
@@ -36,6 +39,7 @@ use holdfast_proto::v1;
 
 pub use entry::{SpooledEscrow, SpooledReport};
 pub use error::{Damage, SpoolError};
+pub use escrowed::EscrowedKey;
 
 use holdfast_client::{Receipt, SealedEscrow};
 use holdfast_core::domain::{DeviceId, KeyVersion, Timestamp, VolumeId};
@@ -50,6 +54,7 @@ pub const MAX_ESCROW_BYTES: u64 = 4 * 1024 * 1024;
 const LOCK_FILE: &str = "LOCK";
 const ESCROW_DIR: &str = "escrows";
 const REFUSED_DIR: &str = "refused";
+const KEPT_DIR: &str = "kept";
 const RECEIPT_DIR: &str = "receipts";
 const REPORT_FILE: &str = "report.pending";
 const SEALED: &str = ".sealed";
@@ -92,7 +97,7 @@ impl Spool {
         let fs = fs.into();
         fs.create_dir_all(dir)?;
         let lock = lock(&fs, dir)?;
-        for name in [ESCROW_DIR, REFUSED_DIR, RECEIPT_DIR] {
+        for name in [ESCROW_DIR, REFUSED_DIR, KEPT_DIR, RECEIPT_DIR] {
             fs.create_dir_all(&dir.join(name))?;
         }
         fs.sync_dir(dir)?;
@@ -119,6 +124,7 @@ impl Spool {
         spool.remove(ESCROW_DIR, &twice);
         spool.read_report()?;
         spool.sweep(dir)?;
+        spool.sweep(&dir.join(KEPT_DIR))?;
         spool.sweep(&dir.join(RECEIPT_DIR))?;
         Ok(spool)
     }
@@ -222,7 +228,7 @@ impl Spool {
         Ok(())
     }
 
-    /// Stores the receipt of an entry, and removes the entry. The receipt is durable when this
+    /// Stores the receipt and a copy of an entry, and removes the entry. Both are durable when this
     /// returns. An entry that cannot be removed is delivered again, and gets the same receipt.
     ///
     /// # Errors
@@ -235,6 +241,7 @@ impl Spool {
         }
         let (volume, version) = (entry.sealed.volume(), entry.sealed.version());
         let text = receipt.to_file().map_err(io::Error::other)?;
+        self.keep(&entry.clone())?;
         self.write(&self.receipt_path(volume, version), text.as_bytes())?;
         let superseded = self.refused_of(volume);
         self.remove(ESCROW_DIR, &[number]);

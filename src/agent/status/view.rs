@@ -21,7 +21,7 @@ impl Show for StatusView {
         let enrolled = match &status.certificate {
             Some(certificate) => format!("yes, until {}", time(certificate.not_after_ms)),
             None if status.device_id.is_none() => "not known yet".to_owned(),
-            None => "no: holdfast-agent enrol".to_owned(),
+            None => "no: holdfast-agent enrol FILE".to_owned(),
         };
         let agent = if self.running {
             "running".to_owned()

@@ -161,6 +161,9 @@ impl Credentials {
                     .to_owned())
             }
             (SealWith::Host, _) => Ok(vec![KeySource::Host]),
+            // The encrypted disk protects the host key. A TPM would add a way to lose the credential:
+            // one update of the Secure Boot lists changes PCR 7 on a whole fleet.
+            (SealWith::Auto, _) if host_is_safe() => Ok(vec![KeySource::Host]),
             (SealWith::Auto, _) => {
                 let mut means = Vec::new();
                 if self.has_tpm() {
@@ -168,7 +171,7 @@ impl Credentials {
                 }
                 // A key that is on the disk for a few hours, next to data that is not encrypted
                 // yet, exposes little.
-                if purpose == Purpose::InterimKey || host_is_safe() {
+                if purpose == Purpose::InterimKey {
                     means.push(KeySource::Host);
                 }
                 if means.is_empty() {

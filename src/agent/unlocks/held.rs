@@ -56,6 +56,9 @@ pub(super) struct HeldInput {
     /// A recovery key that the user supplied. It unlocks the volume now, but must not become its
     /// regular unlock method.
     pub(super) recovery: Option<UnlockSecret>,
+    /// A secret that the machine holds anyway, such as a key file. It is never saved, and never
+    /// becomes a regular unlock method.
+    pub(super) local: Option<UnlockSecret>,
     pub(super) tpm2: bool,
     /// The volume's content when the input was supplied, and its content once it is encrypted.
     /// Empty if the input was saved by an agent that did not record this.

@@ -33,7 +33,7 @@ pub use super::reconciler::UnlockInput;
 use holdfast_core::crypto::{Secret, system_rng};
 use holdfast_core::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, VolumeId};
 
-use super::luks2::KernelPaths;
+use super::luks2::{KernelPaths, TPM_LOCKOUT};
 use super::reconciler::{
     AdminKeyStatus, RegularUnlock, SavedKey, UnlockAvailability, UnlockProvider,
 };
@@ -152,12 +152,18 @@ impl SystemUnlocks {
             Ok(secret) => return Ok(Some(secret)),
             Err(error) => error,
         };
-        if !self.credentials.round_trip_works(Purpose::Admin, credential).await {
+        // A TPM in lockout can refuse an old credential and still accept a new one, so the round
+        // trip proves nothing in that state.
+        let is_lockout = |error: &VolumeError| matches!(error, VolumeError::Credential { why, .. } if why == TPM_LOCKOUT);
+        if is_lockout(&failed)
+            || !self.credentials.round_trip_works(Purpose::Admin, credential).await
+        {
             return Err(failed);
         }
         // The failure may have been transient, so try once more.
         match self.credentials.open(Purpose::Admin, credential).await {
             Ok(secret) => Ok(Some(secret)),
+            Err(error) if is_lockout(&error) => Err(error),
             Err(error) => {
                 tracing::error!(path = %volume.path.display(), %error, event = "agent.admin_key_lost", "the agent's own key is lost: generating a new one");
                 self.lost.lock().insert(credential.name().id);
@@ -199,6 +205,7 @@ impl SystemUnlocks {
         let held = HeldInput {
             secret: secret.and_then(|it| UnlockSecret::new(UnlockOrigin::Passphrase, it).ok()),
             recovery: None,
+            local: None,
             tpm2,
             contents: credential.contents,
             saved_for: Some(id),
@@ -216,7 +223,7 @@ impl SystemUnlocks {
             || matches!(volume.state, VolumeState::Encrypting(_));
         let find = |held: &HeldInput| {
             let secret = held.secret.as_ref().filter(|_| opens);
-            held.recovery.as_ref().or(secret).map(UnlockSecret::duplicate)
+            held.recovery.as_ref().or(secret).or(held.local.as_ref()).map(UnlockSecret::duplicate)
         };
         self.with_held(volume, find).flatten()
     }
@@ -224,6 +231,10 @@ impl SystemUnlocks {
 
 impl UnlockProvider for SystemUnlocks {
     fn availability(&self, volume: &Volume, id: VolumeId) -> UnlockAvailability {
+        if volume.is_managed_by_snapd() {
+            let admin = AdminKeyStatus::NotNeeded;
+            return UnlockAvailability { admin, can_unlock: true, unlock_method_pending: false };
+        }
         let kept = self.admin(volume, id).map(|credential| credential.name().id);
         let is_on_volume = kept.is_some_and(|key| volume.key_status(key).is_some());
         let admin = match (kept, self.credentials.key_sources(Purpose::Admin)) {
@@ -241,6 +252,9 @@ impl UnlockProvider for SystemUnlocks {
     }
 
     async fn unlock_secret(&self, volume: &Volume) -> Result<Option<UnlockSecret>, VolumeError> {
+        if volume.is_managed_by_snapd() {
+            return Ok(Some(UnlockSecret::placeholder()));
+        }
         let admin = volume.id.and_then(|id| self.admin(volume, id));
         if let Some(credential) = admin.filter(|one| volume.key_status(one.name().id).is_some()) {
             match self.open_admin(volume, &credential).await {
@@ -383,6 +397,16 @@ impl UnlockProvider for SystemUnlocks {
             held.saved_for = None;
         }
         Ok(())
+    }
+
+    fn hold_local_secret(&self, volume: &Volume, secret: UnlockSecret) {
+        let Some(content) = volume.id.map(ContentId::Luks2) else { return };
+        let mut all = self.held.lock();
+        let held = all.entry(volume.path.clone()).or_default();
+        if !held.contents.contains(&content) {
+            *held = HeldInput { contents: vec![content], ..HeldInput::default() };
+        }
+        held.local = Some(secret);
     }
 
     fn replace_secret(&self, volume: &Volume, secret: UnlockSecret) {

@@ -33,7 +33,7 @@ fn machine(tpm: &Path) -> SystemUnlocks {
 }
 
 #[tokio::test]
-async fn admin_key_survives_a_busy_tpm_but_not_a_replaced_one() {
+async fn admin_key_survives_a_busy_or_locked_tpm_but_not_a_replaced_one() {
     let dir = tempfile::tempdir().unwrap();
     let unlocks = machine(dir.path());
     let id = VolumeId::new(uuid::Uuid::new_v4());
@@ -48,7 +48,12 @@ async fn admin_key_survives_a_busy_tpm_but_not_a_replaced_one() {
     assert!(failed.to_string().contains("the TPM is busy"), "{failed}");
     assert!(unlocks.admin_key(&volume).await.is_err(), "no other key takes its place");
     assert_eq!(unlocks.availability(&volume, id).admin, AdminKeyStatus::Stored(name.id));
-    std::fs::remove_file(&busy).unwrap();
+    let lockout = dir.path().join("lockout");
+    std::fs::rename(&busy, &lockout).unwrap();
+    let failed = unlocks.admin_key(&volume).await.map(drop).unwrap_err();
+    assert!(failed.to_string().contains("tpm2_dictionarylockout --clear-lockout"), "{failed}");
+    assert_eq!(unlocks.availability(&volume, id).admin, AdminKeyStatus::Stored(name.id));
+    std::fs::remove_file(&lockout).unwrap();
     let opener = unlocks.unlock_secret(&volume).await.unwrap().unwrap();
     assert_eq!(opener.origin(), UnlockOrigin::AdminKey);
 

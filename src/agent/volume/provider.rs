@@ -1,14 +1,16 @@
 //! The operations that a platform provides on the machine's volumes.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use holdfast_core::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey};
+use holdfast_core::crypto::Secret;
+use holdfast_core::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, Rules};
 
 use super::{
-    EncryptionPlan, Fingerprint, KeyName, KeyVerification, NewKey, Progress, RecoveryOutcome,
-    UnlockSecret, Volume,
+    Demands, EncryptionPlan, Enforcement, Fingerprint, KeyName, KeyVerification, NewKey, Progress,
+    RecoveryOutcome, UnlockSecret, Volume,
 };
 use crate::VolumeError;
+use crate::spool::EscrowedKey;
 
 /// A backend that protects the volumes of a machine. All state is stored on the volume itself, so a
 /// provider has no state to lose.
@@ -17,6 +19,38 @@ use crate::VolumeError;
 /// unexpected output, or because the volume disappears.
 #[allow(clippy::missing_errors_doc, reason = "the trait and method comments cover the errors")]
 pub trait VolumeProvider: Send + Sync {
+    /// True if the operating system encrypts, and a volume accepts recovery keys in every state.
+    /// The reconciler then maintains the key first and calls [`Self::enforce`] afterwards, instead
+    /// of running an encryption.
+    const ENFORCES_POLICY: bool = false;
+
+    /// Returns the paths of those of the `found` volumes that are managed because of the policy.
+    fn required_volumes(&self, _found: &[Volume], _rules: &Rules) -> Vec<PathBuf> {
+        Vec::new()
+    }
+
+    /// Takes the next step that `demands` require on the volume that has this key.
+    fn enforce(
+        &self,
+        _path: &Path,
+        _key: EscrowedKey,
+        _demands: Demands,
+    ) -> impl Future<Output = Result<Enforcement, VolumeError>> + Send {
+        async { Ok(Enforcement::Done) }
+    }
+
+    /// Adds a startup PIN. Fails unless [`Self::enforce`] would return [`Enforcement::Pin`].
+    fn set_pin(
+        &self,
+        path: &Path,
+        _key: EscrowedKey,
+        _demands: Demands,
+        _pin: Secret,
+    ) -> impl Future<Output = Result<(), VolumeError>> + Send {
+        let is = "not waiting for a PIN";
+        std::future::ready(Err(VolumeError::WrongState { path: path.to_owned(), is }))
+    }
+
     /// Returns all volumes of the machine, and the configured ones. A volume that cannot be
     /// inspected has the state [`super::VolumeState::Unknown`].
     fn discover(&self) -> impl Future<Output = Result<Vec<Volume>, VolumeError>> + Send;
@@ -63,9 +97,9 @@ pub trait VolumeProvider: Send + Sync {
         name: KeyName,
     ) -> impl Future<Output = Result<(), VolumeError>> + Send;
 
-    /// Reclaims an externally changed slot of the agent ([`super::KeyStatus::Changed`]) if the
-    /// secret is the recovery key that the slot was created for. The slot can then be removed like
-    /// any other. Does nothing for any other secret.
+    /// Resolves an externally changed slot of the agent ([`super::KeyStatus::Changed`]) that the
+    /// secret unlocks. A recovery key's slot is reclaimed, and can then be removed like any other.
+    /// A slot with any other secret becomes an ordinary passphrase slot.
     fn reclaim_changed_slot(
         &self,
         _path: &Path,
@@ -129,6 +163,53 @@ pub trait VolumeProvider: Send + Sync {
         async { Ok(()) }
     }
 
+    /// Returns the paths of those of the `found` volumes that belong to the running system and are
+    /// managed by default. None of them is unencrypted, so this never causes an encryption.
+    fn system_volumes(&self, _found: &[Volume]) -> Vec<PathBuf> {
+        Vec::new()
+    }
+
+    /// Returns a tested secret for the volume that the machine holds without the agent, such as a
+    /// key file that it boots with; `None` if there is none.
+    fn find_local_secret(
+        &self,
+        _path: &Path,
+    ) -> impl Future<Output = Result<Option<UnlockSecret>, VolumeError>> + Send {
+        async { Ok(None) }
+    }
+
+    /// Removes the secret that an installer left for the agent, unless it unlocks one of the
+    /// `waiting` volumes. The `protected` volumes have a verified, escrowed key.
+    fn remove_installer_secret(
+        &self,
+        _protected: &[&Path],
+        _waiting: &[&Path],
+    ) -> impl Future<Output = Result<(), VolumeError>> + Send {
+        async { Ok(()) }
+    }
+
+    /// Returns the key slots that a user who has the volume's recovery key may remove as forgotten
+    /// passphrases. Fails with [`VolumeError::WrongSecret`] for any secret but that key.
+    fn old_passphrases(
+        &self,
+        path: &Path,
+        _key: &UnlockSecret,
+    ) -> impl Future<Output = Result<Vec<u8>, VolumeError>> + Send {
+        std::future::ready(Err(VolumeError::WrongSecret { path: path.to_owned() }))
+    }
+
+    /// Adds and tests a passphrase, authorised by the volume's recovery key, and then removes the
+    /// slots in `remove`, which must be among [`Self::old_passphrases`].
+    fn set_passphrase(
+        &self,
+        path: &Path,
+        _key: &UnlockSecret,
+        _new: &UnlockSecret,
+        _remove: &[u8],
+    ) -> impl Future<Output = Result<(), VolumeError>> + Send {
+        std::future::ready(Err(VolumeError::WrongSecret { path: path.to_owned() }))
+    }
+
     /// Adds the machine's TPM as an unlock method. The provider decides what the TPM binds it to.
     fn add_tpm(
         &self,
@@ -140,7 +221,7 @@ pub trait VolumeProvider: Send + Sync {
     }
 
     /// Creates the header of an unencrypted volume with this key, and verifies the key. This
-    /// encrypts no data, except that BitLocker starts immediately.
+    /// encrypts no data.
     fn begin_encryption(
         &self,
         path: &Path,

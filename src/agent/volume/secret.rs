@@ -18,6 +18,8 @@ pub enum UnlockOrigin {
     RecoveryKey,
     /// The agent's admin key, which has its own slot.
     AdminKey,
+    /// A LUKS2 token through which cryptsetup obtains the secret. The bytes are the token's number.
+    Token,
     /// No secret: the operating system unlocks the volume itself.
     System,
 }

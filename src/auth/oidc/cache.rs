@@ -45,7 +45,8 @@ impl KeyRefreshTimes {
 /// The OIDC provider's metadata and signing keys from the last successful refresh.
 struct CachedProvider {
     metadata: Metadata,
-    signer: Arc<Signer>,
+    /// `None` if the API accepts no access tokens of the provider, which then may publish no keys.
+    signer: Option<Arc<Signer>>,
     at: Instant,
 }
 
@@ -115,6 +116,11 @@ impl TokenVerifier {
             .map(|cached| cached.metadata.clone())
     }
 
+    /// Returns the rules by which claims are interpreted.
+    pub const fn rules(&self) -> &TokenRules {
+        &self.rules
+    }
+
     /// Returns the HTTPS client for the provider.
     pub const fn fetcher(&self) -> &Fetcher {
         &self.fetcher
@@ -148,6 +154,7 @@ impl TokenVerifier {
     }
 
     fn check(&self, token: &str, now: Timestamp) -> Result<ValidatedToken, TokenRejection> {
+        self.rules.audience.as_ref().ok_or(TokenError::Off)?;
         let signer = self.signer().ok_or(TokenError::NoKeys)?;
         self.rules.check(&signer, token, now)
     }
@@ -157,7 +164,7 @@ impl TokenVerifier {
     fn signer(&self) -> Option<Arc<Signer>> {
         let cached = self.cached.read();
         let cached = cached.as_ref().filter(|cached| cached.at.elapsed() <= self.times.max_age)?;
-        Some(Arc::clone(&cached.signer))
+        cached.signer.clone()
     }
 
     /// Requests a refresh of the OIDC provider's keys and waits for it. Returns `false` if too many
@@ -214,7 +221,7 @@ impl TokenVerifier {
         let found = self.fetch().await;
         let outcome = match found {
             Ok((metadata, signer)) => {
-                let (signer, at) = (Arc::new(signer), Instant::now());
+                let (signer, at) = (signer.map(Arc::new), Instant::now());
                 *self.cached.write() = Some(CachedProvider { metadata, signer, at });
                 Ok(())
             }
@@ -232,9 +239,12 @@ impl TokenVerifier {
         outcome
     }
 
-    async fn fetch(&self) -> Result<(Metadata, Signer), ProviderError> {
+    async fn fetch(&self) -> Result<(Metadata, Option<Signer>), ProviderError> {
         let metadata = Metadata::discover(&self.fetcher, &self.rules.issuer).await?;
-        let signer = metadata.signer(&self.fetcher).await?;
+        let signer = match self.rules.audience {
+            Some(_) => Some(metadata.signer(&self.fetcher).await?),
+            None => None,
+        };
         Ok((metadata, signer))
     }
 }

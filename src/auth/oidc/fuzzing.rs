@@ -6,7 +6,8 @@ use holdfast_core::domain::{Actor, Fingerprint, Role};
 use holdfast_core::fuzzing::NOW;
 use serde_json::Value;
 
-use super::jwt::{Claims, ValidatedToken};
+use super::claims::Claims;
+use super::jwt::ValidatedToken;
 use super::provider::{Metadata, Signer};
 use super::{KeySet, SigningAlgorithm, TokenRules};
 
@@ -20,11 +21,13 @@ fn fixed() -> &'static (TokenRules, Signer) {
     FIXED.get_or_init(|| {
         let rules = TokenRules {
             issuer: ISSUER.parse().unwrap(),
-            audience: "holdfast".to_owned(),
+            audience: Some("holdfast".to_owned()),
             algorithms: SigningAlgorithm::ALL.iter().copied().collect(),
             subject_claim: "sub".to_owned(),
             group_claim: "groups".to_owned(),
-            roles: [("desk".to_owned(), [Role::HelpDesk].into())].into(),
+            roles: [("desk".to_owned(), Role::HelpDesk.into())].into(),
+            second_factor_acr: Vec::new(),
+            second_factor_amr: Vec::new(),
             accounts: Default::default(),
             max_age_s: 900,
             leeway_s: 30,
@@ -41,7 +44,7 @@ fn check_caller(checked: ValidatedToken) -> bool {
         let actor = caller.actor();
         assert!(matches!(actor, Actor::Oidc(_)));
         assert_eq!(actor.to_string().parse().as_ref(), Ok(actor));
-        assert_eq!(caller.roles(), &[Role::HelpDesk].into());
+        assert_eq!(caller.roles(), [Role::HelpDesk].into());
         true
     })
 }

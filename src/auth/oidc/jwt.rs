@@ -9,13 +9,15 @@ use std::str::FromStr;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use holdfast_core::domain::{
-    FieldError, Fingerprint, Issuer, OidcSubject, Role, Timestamp, User, limits,
+    FieldError, Fingerprint, Grants, Issuer, LoginClaims, OidcSubject, Timestamp, User,
+    display_name, limits,
 };
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, Validation};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
+use super::claims::{ACCOUNT_NAME_CLAIMS, Claims, quoted};
 use super::provider::Signer;
 use crate::{Caller, TokenError};
 
@@ -76,8 +78,9 @@ impl FromStr for SigningAlgorithm {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TokenRules {
     pub issuer: Issuer,
-    /// The audience (`aud` claim) that access tokens must name.
-    pub audience: String,
+    /// The audience (`aud` claim) that access tokens must name; `None` if the API accepts no access
+    /// tokens of the provider.
+    pub audience: Option<String>,
     /// The signature algorithms that access tokens may use.
     pub algorithms: BTreeSet<SigningAlgorithm>,
     /// Name of the token claim that identifies the user.
@@ -85,9 +88,13 @@ pub struct TokenRules {
     /// Name of the token claim that lists the user's groups.
     pub group_claim: String,
     /// The roles that each of the OIDC provider's groups grants, by group name.
-    pub roles: BTreeMap<String, BTreeSet<Role>>,
+    pub roles: BTreeMap<String, Grants>,
     /// For each account domain, the claim that holds the user's account name in it.
     pub accounts: BTreeMap<String, String>,
+    /// The `acr` values that prove a second factor.
+    pub second_factor_acr: Vec<String>,
+    /// The `amr` values that prove a second factor. If both lists are empty, none is required.
+    pub second_factor_amr: Vec<String>,
     /// Maximum age of a token, regardless of its own expiry, in seconds.
     pub max_age_s: u64,
     /// Allowed skew between the OIDC provider's clock and the server's, in seconds.
@@ -113,7 +120,7 @@ impl From<TokenError> for TokenRejection {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ValidatedToken {
     subject: OidcSubject,
-    roles: BTreeSet<Role>,
+    claims: LoginClaims,
     accounts: Vec<User>,
     /// The error to report if the token grants no roles.
     no_role_error: TokenError,
@@ -127,22 +134,22 @@ impl ValidatedToken {
     /// Converts the validated token to a caller. Fails if the token is bound to a certificate other
     /// than the connection's `certificate`, or grants neither roles nor accounts.
     pub(super) fn caller(self, certificate: Option<Fingerprint>) -> Result<Caller, TokenRejection> {
-        let Self { subject, roles, accounts, no_role_error, not_after, binding } = self;
+        let Self { subject, claims, accounts, no_role_error, not_after, binding } = self;
         let refused = |error| Err(TokenRejection { error, subject: Some(subject.clone()) });
         if binding.is_some() && binding != certificate {
             return refused(TokenError::Binding);
         }
-        if roles.is_empty() && accounts.is_empty() {
+        if claims.grants.is_empty() && accounts.is_empty() {
             return refused(no_role_error);
         }
-        Ok(Caller::from_token(subject, not_after, roles, certificate).with_accounts(accounts))
+        Ok(Caller::from_token(subject, not_after, claims, certificate).with_accounts(accounts))
     }
 }
 
 /// The fields of a token's header that are checked.
 #[derive(Deserialize)]
-struct Header {
-    alg: String,
+pub(super) struct Header {
+    pub(super) alg: String,
     #[serde(default)]
     kid: Option<String>,
     #[serde(default)]
@@ -176,14 +183,52 @@ impl TokenRules {
         let refused = |error| TokenRejection { error, subject: Some(subject.clone()) };
         let not_after = self.check_time(claims, now).map_err(refused)?;
         let binding = claims.binding().map_err(refused)?;
-        let roles = self.roles_of(claims);
-        let no_role_error = if claims.groups_omitted(&self.group_claim) {
-            TokenError::GroupsOmitted
-        } else {
-            TokenError::NoRole
+        Ok(ValidatedToken { binding, ..self.interpret(subject, claims, not_after) })
+    }
+
+    /// Derives a person's roles, accounts and display name from verified claims.
+    pub(super) fn interpret(
+        &self,
+        subject: OidcSubject,
+        claims: &Claims,
+        not_after: Timestamp,
+    ) -> ValidatedToken {
+        let name = &self.group_claim;
+        let no_role_error = match claims.texts(name) {
+            _ if claims.groups_omitted(name) => TokenError::GroupsOmitted,
+            Some(groups) => {
+                TokenError::NoRole(format!("the claim {name:?} has {}", quoted(groups)))
+            }
+            None => {
+                let others = quoted(claims.0.keys().map(String::as_str));
+                TokenError::NoRole(format!("the claim {name:?} is not among the claims {others}"))
+            }
+        };
+        let account = ACCOUNT_NAME_CLAIMS.iter().find_map(|name| claims.text(name));
+        let full_name = claims.text("name").unwrap_or_default();
+        let asserted = LoginClaims {
+            grants: self.grants_of(claims),
+            display_name: display_name(full_name, account.unwrap_or_default()),
+            lacks_second_factor: self.lacks_second_factor(claims),
         };
         let accounts = self.accounts_of(claims);
-        Ok(ValidatedToken { subject, roles, accounts, no_role_error, not_after, binding })
+        ValidatedToken {
+            subject,
+            claims: asserted,
+            accounts,
+            no_role_error,
+            not_after,
+            binding: None,
+        }
+    }
+
+    fn lacks_second_factor(&self, claims: &Claims) -> bool {
+        let required = [("acr", &self.second_factor_acr), ("amr", &self.second_factor_amr)];
+        let is_proven = |(name, accepted): &(&str, &Vec<String>)| {
+            let values = claims.texts(name).unwrap_or_default();
+            accepted.iter().any(|one| values.contains(&one.as_str()))
+        };
+        required.iter().any(|(_, accepted)| !accepted.is_empty()) && !required.iter().any(is_proven)
     }
 
     /// Verifies an access token's header and signature, and returns its claims.
@@ -196,9 +241,10 @@ impl TokenRules {
             return Err(TokenError::TooLarge(token.len()));
         }
         let header = header_of(token)?;
+        let wrong_algorithm = || TokenError::Algorithm(quoted([header.alg.as_str()]));
         let pinned = header.alg.parse::<SigningAlgorithm>().ok();
         let algorithm = pinned.filter(|alg| self.algorithms.contains(alg));
-        let algorithm = algorithm.ok_or(TokenError::Algorithm)?.jwt();
+        let algorithm = algorithm.ok_or_else(wrong_algorithm)?.jwt();
         if header.crit.is_some() {
             return Err(TokenError::Malformed("it has critical extensions"));
         }
@@ -207,7 +253,7 @@ impl TokenRules {
         }
         let candidates = signer.keys.candidates(header.kid.as_deref());
         let mut refused =
-            if candidates.is_empty() { TokenError::UnknownKey } else { TokenError::Algorithm };
+            if candidates.is_empty() { TokenError::UnknownKey } else { wrong_algorithm() };
         for key in candidates.into_iter().filter(|key| key.supports(algorithm)) {
             let decoded = jsonwebtoken::decode(token, &key.decoding, &signature_only(algorithm));
             refused = match decoded {
@@ -216,7 +262,7 @@ impl TokenRules {
                     // The token may be signed by a key that is newer than the cached ones.
                     ErrorKind::InvalidSignature if header.kid.is_none() => TokenError::UnknownKey,
                     ErrorKind::InvalidSignature => TokenError::Signature,
-                    ErrorKind::InvalidAlgorithm => TokenError::Algorithm,
+                    ErrorKind::InvalidAlgorithm => wrong_algorithm(),
                     _ => return Err(TokenError::Malformed("its payload can't be read")),
                 },
             };
@@ -234,8 +280,8 @@ impl TokenRules {
             return Err(TokenError::Issuer);
         }
         let audience = claims.texts("aud").ok_or(TokenError::Claim("aud"))?;
-        if !audience.contains(&self.audience.as_str()) {
-            return Err(TokenError::Audience);
+        if !audience.contains(&self.audience.as_deref().ok_or(TokenError::Off)?) {
+            return Err(TokenError::Audience(quoted(audience)));
         }
         // These claims mark an ID token, which describes a login to a client. The client may pass
         // it on to anyone, so it must not grant access. Keycloak before 25 puts the nonce into all
@@ -251,7 +297,7 @@ impl TokenRules {
 
     /// Returns the subject from the configured claim only, because another claim may identify a
     /// different user.
-    fn subject(&self, claims: &Claims) -> Result<OidcSubject, TokenError> {
+    pub(super) fn subject(&self, claims: &Claims) -> Result<OidcSubject, TokenError> {
         let subject = claims.text(&self.subject_claim);
         let subject = subject.ok_or_else(|| TokenError::NoSubject(self.subject_claim.clone()))?;
         Ok(OidcSubject::new(self.issuer.clone(), subject)?)
@@ -292,14 +338,14 @@ impl TokenRules {
         self.accounts.iter().filter_map(account).collect()
     }
 
-    fn roles_of(&self, claims: &Claims) -> BTreeSet<Role> {
+    fn grants_of(&self, claims: &Claims) -> Grants {
         let groups = claims.texts(&self.group_claim).unwrap_or_default();
-        let roles = groups.into_iter().filter_map(|group| self.roles.get(group));
-        roles.flatten().copied().collect()
+        let granted = groups.into_iter().filter_map(|group| self.roles.get(group));
+        granted.flat_map(Grants::iter).map(|(role, scope)| (role, scope.clone())).collect()
     }
 }
 
-fn header_of(token: &str) -> Result<Header, TokenError> {
+pub(super) fn header_of(token: &str) -> Result<Header, TokenError> {
     let malformed = TokenError::Malformed("it doesn't have the three parts of a signed JWT");
     let parts: Vec<&str> = token.splitn(4, '.').collect();
     let [header, payload, _] = parts[..] else { return Err(malformed) };
@@ -326,55 +372,4 @@ fn signature_only(algorithm: Algorithm) -> Validation {
     validation.validate_aud = false;
     validation.required_spec_claims.clear();
     validation
-}
-
-/// The claims of a JWT whose signature has been verified.
-pub(super) struct Claims(pub(super) Map<String, Value>);
-
-impl Claims {
-    fn text(&self, name: &str) -> Option<&str> {
-        self.0.get(name)?.as_str()
-    }
-
-    /// Returns a claim that is a string or an array of strings, or `None` for any other type.
-    fn texts(&self, name: &str) -> Option<Vec<&str>> {
-        match self.0.get(name)? {
-            Value::String(one) => Some(vec![one]),
-            Value::Array(several) => several.iter().map(Value::as_str).collect(),
-            Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => None,
-        }
-    }
-
-    /// Returns true if the provider omitted the groups, as Entra ID does when there are too many
-    /// for a token. It then indicates where to query them (`_claim_names`), or only that some exist
-    /// (`hasgroups`).
-    fn groups_omitted(&self, group_claim: &str) -> bool {
-        let elsewhere = self.0.get("_claim_names").and_then(|names| names.get(group_claim));
-        elsewhere.is_some() || (group_claim == "groups" && self.0.contains_key("hasgroups"))
-    }
-
-    /// Returns a time claim in seconds since the Unix epoch, with fractions truncated.
-    fn seconds(&self, name: &'static str) -> Result<Option<u64>, TokenError> {
-        let Some(value) = self.0.get(name) else { return Ok(None) };
-        let whole = value.as_u64().or_else(|| {
-            let parts = value.as_f64().filter(|parts| (0.0..1e15).contains(parts))?;
-            #[allow(
-                clippy::cast_possible_truncation,
-                clippy::cast_sign_loss,
-                reason = "within the range just checked"
-            )]
-            Some(parts as u64)
-        });
-        whole.map(Some).ok_or(TokenError::Claim(name))
-    }
-
-    /// Returns the certificate that the token is bound to (RFC 8705). A token with a binding that
-    /// cannot be checked here is rejected.
-    fn binding(&self) -> Result<Option<Fingerprint>, TokenError> {
-        let Some(confirmation) = self.0.get("cnf") else { return Ok(None) };
-        let thumbprint = confirmation.get("x5t#S256").and_then(Value::as_str);
-        let bytes = thumbprint.and_then(|text| URL_SAFE_NO_PAD.decode(text).ok());
-        let bound = bytes.and_then(|bytes| Fingerprint::from_slice(&bytes).ok());
-        bound.map(Some).ok_or(TokenError::Binding)
-    }
 }

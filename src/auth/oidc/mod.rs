@@ -1,4 +1,5 @@
-//! User authentication by OIDC access token: provider discovery and token validation.
+//! User authentication with OpenID Connect: provider discovery, the portal's login, and the
+//! validation of access tokens for the API.
 //!
 //! One background task polls the provider, and calls read its cached results. A call therefore
 //! never waits for a provider that is down, except briefly for a key that has not been seen yet.
@@ -8,6 +9,7 @@
 //! the node that receives a call validates its token, and the result travels in the command.
 
 mod cache;
+mod claims;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
 mod jwt;
@@ -22,5 +24,5 @@ mod tests;
 pub use cache::{KeyRefreshTimes, TokenVerifier};
 pub use jwt::{SigningAlgorithm, TokenRejection, TokenRules};
 pub use keys::{KeySet, KeySetError};
-pub use login::{AccessToken, Login, LoginClient, LoginError, LoginSecret};
+pub use login::{Login, LoginClient, LoginError, LoginKind, LoginSecret, ProviderLogin};
 pub use provider::{Metadata, ProviderError, Signer};

@@ -9,7 +9,7 @@ use crate::fetch::{FetchError, Fetcher};
 /// Maximum size of an OIDC provider's discovery document, in bytes.
 const MAX_METADATA_BYTES: usize = 64 * 1024;
 /// Maximum size of an OIDC provider's key set (JWKS), in bytes.
-const MAX_KEY_SET_BYTES: usize = 256 * 1024;
+pub(super) const MAX_KEY_SET_BYTES: usize = 256 * 1024;
 const WELL_KNOWN: &str = ".well-known/openid-configuration";
 
 /// The reason why an OIDC provider's metadata or keys cannot be used.
@@ -42,11 +42,15 @@ pub struct Metadata {
     /// another for ID tokens ([MS-OIDCE] 3.2.5.3.1.3).
     #[serde(default)]
     access_token_issuer: Option<String>,
-    jwks_uri: String,
+    pub(super) jwks_uri: String,
     #[serde(default)]
     pub(super) authorization_endpoint: String,
     #[serde(default)]
     pub(super) token_endpoint: String,
+    pub(super) userinfo_endpoint: Option<String>,
+    pub(super) end_session_endpoint: Option<String>,
+    pub(super) scopes_supported: Option<Vec<String>>,
+    pub(super) token_endpoint_auth_methods_supported: Option<Vec<String>>,
 }
 
 impl Metadata {

@@ -133,11 +133,13 @@ pub fn claims(issuer: &str, subject: &str, groups: &[&str]) -> Value {
 pub fn rules(issuer: &str) -> TokenRules {
     TokenRules {
         issuer: issuer.parse().unwrap(),
-        audience: AUDIENCE.to_owned(),
+        audience: Some(AUDIENCE.to_owned()),
         algorithms: [SigningAlgorithm::EdDsa, SigningAlgorithm::Es256].into(),
         subject_claim: "sub".to_owned(),
         group_claim: "groups".to_owned(),
-        roles: Role::ALL.map(|role| (role.as_str().to_owned(), [role].into())).into(),
+        roles: Role::ALL.map(|role| (role.as_str().to_owned(), role.into())).into(),
+        second_factor_acr: Vec::new(),
+        second_factor_amr: Vec::new(),
         accounts: [("CORP".to_owned(), "account".to_owned())].into(),
         max_age_s: 900,
         leeway_s: 30,
@@ -210,6 +212,24 @@ impl TestProvider {
         state.keys = shape.keys.clone();
     }
 
+    /// Adds a field to the provider's metadata.
+    pub fn advertise(&self, field: &str, value: Value) {
+        self.state.lock().metadata[field] = value;
+    }
+
+    /// Returns an authorization code for which the provider issues an ID token with `claims`, and
+    /// an opaque access token for which its userinfo endpoint returns `userinfo`.
+    pub fn code(key: &TestKey, claims: &Value, userinfo: &Value) -> String {
+        let mut header = key.header();
+        header["typ"] = "JWT".into();
+        let answer = json!({
+            "access_token": part(userinfo.to_string().as_bytes()),
+            "token_type": "Bearer",
+            "id_token": key.sign(&header, claims),
+        });
+        part(answer.to_string().as_bytes())
+    }
+
     /// Returns the number of metadata requests.
     pub fn metadata_requests(&self) -> u64 {
         self.state.lock().metadata_requests
@@ -262,6 +282,9 @@ async fn serve(
                 let redeems =
                     request.uri().path() == "/token" && state.lock().behaviour == Behaviour::Normal;
                 async move {
+                    if request.uri().path() == "/userinfo" {
+                        return Ok(userinfo(&request));
+                    }
                     if redeems {
                         return Ok::<_, Infallible>(redeemed(request).await);
                     }
@@ -280,6 +303,12 @@ async fn redeemed(request: Request<Incoming>) -> Response<Full<Bytes>> {
     Response::new(Full::new(URL_SAFE_NO_PAD.decode(code.as_bytes()).unwrap().into()))
 }
 
+/// Handles a userinfo request. The access token is the response itself, in base64url.
+fn userinfo(request: &Request<Incoming>) -> Response<Full<Bytes>> {
+    let token = &request.headers()["authorization"].as_bytes()["Bearer ".len()..];
+    Response::new(Full::new(URL_SAFE_NO_PAD.decode(token).unwrap().into()))
+}
+
 async fn answer(describes: bool, state: &Mutex<State>, issuer: &str) -> Response<Full<Bytes>> {
     let (behaviour, mut metadata, keys) = {
         let mut state = state.lock();
@@ -290,8 +319,11 @@ async fn answer(describes: bool, state: &Mutex<State>, issuer: &str) -> Response
     let body = if describes {
         metadata["issuer"] = named.into();
         metadata["jwks_uri"] = format!("{issuer}/keys").into();
-        for (field, path) in [("authorization_endpoint", "authorize"), ("token_endpoint", "token")]
-        {
+        for (field, path) in [
+            ("authorization_endpoint", "authorize"),
+            ("token_endpoint", "token"),
+            ("userinfo_endpoint", "userinfo"),
+        ] {
             metadata[field] = format!("{issuer}/{path}").into();
         }
         metadata.to_string()

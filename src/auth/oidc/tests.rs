@@ -1,5 +1,6 @@
 //! Tests that each kind of invalid token yields its own error.
 
+mod login;
 mod provider;
 
 use base64::Engine as _;
@@ -60,6 +61,10 @@ fn signer(keys: &[Value]) -> Signer {
     Signer { issuer: ISSUER.to_owned(), keys }
 }
 
+fn algorithm(name: &str) -> TokenError {
+    TokenError::Algorithm(format!("{name:?}"))
+}
+
 fn good() -> Value {
     claims(ISSUER, "alice", &["help-desk", "strangers"])
 }
@@ -87,12 +92,12 @@ fn valid_token_yields_its_subject_and_the_roles_of_its_groups() {
     let caller = bench.check(&bench.key.token(&good())).unwrap();
     assert_eq!(caller.actor().to_string(), "oidc/https://idp.example#alice");
     assert!(matches!(caller.actor(), Actor::Oidc(_)));
-    assert_eq!(caller.roles(), &[Role::HelpDesk].into());
+    assert_eq!(caller.roles(), [Role::HelpDesk].into());
     assert_eq!(caller.certificate(), None);
     // A single group may be a string, and the audience may be a list.
     let other = with(json!({ "groups": "auditor", "aud": ["x", AUDIENCE] }));
     let caller = bench.check(&bench.key.token(&other)).unwrap();
-    assert_eq!(caller.roles(), &[Role::Auditor].into());
+    assert_eq!(caller.roles(), [Role::Auditor].into());
 }
 
 #[test]
@@ -102,7 +107,7 @@ fn a_token_that_is_not_signed_by_a_pinned_algorithm_is_refused() {
     for alg in ["none", "None", ""] {
         let header = json!({ "alg": alg, "kid": "k1" });
         let token = format!("{}.", unsigned(&header, &good()));
-        assert_eq!(bench.check(&token).unwrap_err().error, TokenError::Algorithm, "{alg}");
+        assert_eq!(bench.check(&token).unwrap_err().error, algorithm(alg), "{alg}");
     }
     // Algorithm confusion: signed with the public key as an HMAC secret.
     let public = bench.key.jwk().to_string();
@@ -113,17 +118,17 @@ fn a_token_that_is_not_signed_by_a_pinned_algorithm_is_refused() {
         let signed =
             jsonwebtoken::crypto::sign(message.as_bytes(), &secret, jsonwebtoken::Algorithm::HS256);
         let token = format!("{message}.{}", signed.unwrap());
-        assert_eq!(bench.check(&token).unwrap_err().error, TokenError::Algorithm);
+        assert_eq!(bench.check(&token).unwrap_err().error, algorithm("HS256"));
     }
     // An algorithm that matches the provider's key but is not allowed here.
     let mut narrow = Bench::new();
     narrow.rules.algorithms = [SigningAlgorithm::Es256].into();
     let refused = narrow.check(&narrow.key.token(&good())).unwrap_err();
-    assert_eq!(refused.error, TokenError::Algorithm);
+    assert_eq!(refused.error, algorithm("EdDSA"));
     // A secure algorithm that does not match the key.
-    assert_eq!(bench.refusal_of_header(json!({ "alg": "RS256" })), TokenError::Algorithm);
-    assert_eq!(bench.refusal_of_header(json!({ "alg": "ES256" })), TokenError::Algorithm);
-    assert_eq!(bench.refusal_of_header(json!({ "kid": "k2" })), TokenError::Algorithm);
+    assert_eq!(bench.refusal_of_header(json!({ "alg": "RS256" })), algorithm("RS256"));
+    assert_eq!(bench.refusal_of_header(json!({ "alg": "ES256" })), algorithm("ES256"));
+    assert_eq!(bench.refusal_of_header(json!({ "kid": "k2" })), algorithm("EdDSA"));
 }
 
 #[test]
@@ -190,8 +195,10 @@ fn token_with_another_issuer_or_audience_is_rejected() {
     for other in
         [json!("holdfast-cli"), json!([]), json!(["x", "y"]), json!(format!("{AUDIENCE}/"))]
     {
-        assert_eq!(bench.refusal(json!({ "aud": other })), TokenError::Audience);
+        assert_eq!(bench.refusal(json!({ "aud": other })).reason(), "OIDC_AUDIENCE");
     }
+    let named = bench.refusal(json!({ "aud": ["x", "y"] })).to_string();
+    assert!(named.contains(r#"audience "x", "y""#), "{named}");
     assert_eq!(bench.refusal(json!({ "aud": 7 })), TokenError::Claim("aud"));
     assert_eq!(bench.refusal(json!({ "iss": null })), TokenError::Claim("iss"));
 }
@@ -273,7 +280,7 @@ fn token_without_a_role_is_rejected_but_identifies_its_subject() {
     for groups in [json!(["strangers"]), json!([]), json!(null), json!(7), json!(["HELP-DESK"])] {
         let token = bench.key.token(&with(json!({ "groups": groups })));
         let refused = bench.check(&token).unwrap_err();
-        assert_eq!(refused.error, TokenError::NoRole);
+        assert_eq!(refused.error.reason(), "OIDC_NO_ROLE");
         assert_eq!(refused.subject.unwrap().subject(), "alice");
     }
 }
@@ -345,7 +352,7 @@ fn all_keys_that_share_an_id_are_tried() {
     let mut other = ed.jwk();
     other["alg"] = "ES256".into();
     let refused = rules.check(&signer(&[other]), &ed.token(&good), now()).unwrap_err();
-    assert_eq!(refused.error, TokenError::Algorithm);
+    assert_eq!(refused.error, algorithm("EdDSA"));
 }
 
 #[test]

@@ -21,7 +21,7 @@ fn allowed(caller: &Caller, roles: &[Role]) -> Vec<&'static str> {
 }
 
 /// The operations that an administrator may perform.
-const ADMINISTRATOR: [&str; 65] = [
+const ADMINISTRATOR: [&str; 66] = [
     "ListNamesakes",
     "MergeDevice",
     "UnmergeDevice",
@@ -67,6 +67,7 @@ const ADMINISTRATOR: [&str; 65] = [
     "PromoteNode",
     "RemoveNode",
     "TransferLeadership",
+    "ForgetSync",
     "ListAgentCas",
     "CreateAgentCa",
     "ListTokens",
@@ -145,7 +146,14 @@ fn operator_without_a_grant_may_only_initialise_the_cluster() {
 
 #[test]
 fn data_migration_role_escrows_for_any_device_and_reads_nothing() {
-    let expected = ["GetEscrowKey", "EscrowRecoveryKey", "ImportKeys", "InitCluster"];
+    let expected = [
+        "GetEscrowKey",
+        "EscrowRecoveryKey",
+        "ImportKeys",
+        "ListMissingImports",
+        "ReportSync",
+        "InitCluster",
+    ];
     assert_eq!(allowed(&alice(), &[Role::DataMigration]), expected);
     let roles = BTreeSet::from([Role::DataMigration]);
     let report = (Operation::ReportCompliance, Some(DEVICE));
@@ -153,7 +161,12 @@ fn data_migration_role_escrows_for_any_device_and_reads_nothing() {
     // Importing with an access token is refused: a key records its importer by the name in a
     // certificate.
     let Ok(Actor::Oidc(subject)) = "oidc/https://idp.example/realm#alice".parse() else { panic!() };
-    let person = Caller::from_token(subject, Timestamp::from_millis(u64::MAX), roles.clone(), None);
+    let person = Caller::from_token(
+        subject,
+        Timestamp::from_millis(u64::MAX),
+        roles.iter().copied().collect(),
+        None,
+    );
     for request in [(Operation::GetEscrowKey, None), (Operation::EscrowRecoveryKey, Some(DEVICE))] {
         assert_eq!(authorize(&person, request, &roles).unwrap_err().reason, "NOT_AN_AGENT");
     }

@@ -1,31 +1,23 @@
 //! `holdfast import`: imports recovery keys from other systems.
 
-mod sources;
+pub(crate) mod send;
+pub(crate) mod sources;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use holdfast_client::console::CommandResult;
-use holdfast_client::console::{CliError, Exit, Show, TextOutput};
-use holdfast_client::{Client, ImportOutcome, NewImport};
-use holdfast_core::domain::{DeviceId, ProtectorId, Text, limits};
-use holdfast_import::{Computer, FoundKey, IncompleteSource};
+use holdfast_client::ImportOutcome;
+use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput};
+use holdfast_core::domain::ProtectorId;
+use holdfast_import::{Computer, FoundKey, ImportResult, IncompleteSource, SourceLocation};
 use serde::Serialize;
-use zeroize::Zeroizing;
 
 use crate::Context;
+use send::{BATCH_SIZE, PendingKey, SentKey, send_batch};
 use sources::Sources;
 
 /// Number of concurrent import requests.
 const IN_FLIGHT: usize = 4;
-/// Number of keys per import request. A server processes imports slowly while agents are writing,
-/// and all concurrent requests must be answered before their deadline.
-const BATCH_SIZE: usize = limits::MAX_IMPORTED_KEYS / 4;
-/// Maximum size of a key package in bytes, chosen so that the encrypted package fits its limit.
-const MAX_PACKAGE_BYTES: usize = 60 * 1024;
-/// Maximum number of derived ids that are tried for one computer's imported keys that have no id.
-const MAX_KEYS_WITHOUT_ID: u32 = 1000;
 /// Maximum number of lines per list in the text output of an import. JSON output is complete.
 const MAX_LISTED_LINES: usize = 20;
 
@@ -57,6 +49,12 @@ struct ImportView {
     known: usize,
     repaired: Vec<RepairedView>,
     refused: Vec<RefusedView>,
+    /// Keys that a source lists without their secret.
+    withheld: Vec<NamedKeyView>,
+    /// Keys that are imported although they or their computers were deleted in the source.
+    deleted: Vec<NamedKeyView>,
+    /// Keys that the sources have below several computers.
+    shared: Vec<SharedView>,
     /// Keys that have no id in their source. They can be found only by their computer.
     without_id: Vec<WithoutIdView>,
     /// Names of the computers for which the import sources contain no key.
@@ -86,6 +84,33 @@ struct RefusedView {
 }
 
 #[derive(Debug, Serialize)]
+struct NamedKeyView {
+    place: String,
+    computer: String,
+    protector_id: Option<ProtectorId>,
+}
+
+impl NamedKeyView {
+    fn new(place: &SourceLocation, computer: &Computer, id: Option<ProtectorId>) -> Self {
+        Self { place: place.to_string(), computer: computer.qualified_name(), protector_id: id }
+    }
+
+    fn description(&self) -> String {
+        let id = self.protector_id.map(|id| format!(" {id}")).unwrap_or_default();
+        let of = if self.computer.is_empty() { "" } else { " of " };
+        format!("{}: the key{id}{of}{}", self.place, self.computer)
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct SharedView {
+    #[serde(flatten)]
+    key: NamedKeyView,
+    /// The other computer, under which the key is imported.
+    imported_under: String,
+}
+
+#[derive(Debug, Serialize)]
 struct WithoutIdView {
     place: String,
     computer: String,
@@ -105,6 +130,41 @@ struct MissingView {
 }
 
 impl ImportView {
+    /// Returns the lines about withheld, deleted and shared keys.
+    fn exceptions(&self) -> [Vec<String>; 3] {
+        let withheld = |key: &NamedKeyView| {
+            format!("withheld: {} is listed without its password", key.description())
+        };
+        let deleted = |key: &NamedKeyView| {
+            format!("deleted in the source: {} is imported all the same", key.description())
+        };
+        let shared = |SharedView { key, imported_under }: &SharedView| {
+            format!(
+                "below two computers: {} is also a key of {imported_under}, and is imported only under that name",
+                key.description()
+            )
+        };
+        [
+            self.withheld.iter().map(withheld).collect(),
+            self.deleted.iter().map(deleted).collect(),
+            self.shared.iter().map(shared).collect(),
+        ]
+    }
+
+    /// Records the keys that the sources withhold, have deleted, or have below several computers.
+    fn add_exceptions(&mut self, imported: &ImportResult) {
+        for (id, key) in &imported.listed {
+            self.withheld.push(NamedKeyView::new(&key.location, &key.computer, Some(*id)));
+        }
+        for key in imported.keys.iter().filter(|key| key.deleted) {
+            self.deleted.push(NamedKeyView::new(&key.location, &key.computer, key.protector));
+        }
+        for shared in &imported.shared {
+            let key = NamedKeyView::new(&shared.location, &shared.other, shared.protector);
+            self.shared.push(SharedView { key, imported_under: shared.kept.qualified_name() });
+        }
+    }
+
     /// Returns the number of refused keys for each cause, most frequent first. Empty if every
     /// refusal is listed individually.
     fn causes(&self) -> Vec<String> {
@@ -134,6 +194,7 @@ impl Show for ImportView {
             ("already stored", self.known.to_string()),
             ("repaired", self.repaired.len().to_string()),
             ("refused", self.refused.len().to_string()),
+            ("withheld", self.withheld.len().to_string()),
             ("without an id", self.without_id.len().to_string()),
             ("computers", self.computers.to_string()),
             ("computers without a key", self.without_key.len().to_string()),
@@ -161,9 +222,13 @@ impl Show for ImportView {
             missing.map(|key| format!("not stored: key {} of {}", key.protector_id, key.computer));
         let without = self.without_key.iter().map(|name| format!("without a key: {name}"));
         let notes = self.notes.iter().map(|note| format!("note: {note}"));
+        let [withheld, deleted, shared] = self.exceptions();
         for lines in [
             refused.collect(),
             self.causes(),
+            withheld,
+            deleted,
+            shared,
             repaired.collect(),
             without_id.collect(),
             missing.collect(),
@@ -194,8 +259,8 @@ pub async fn run(context: &Context, args: ImportArgs) -> CommandResult {
     let mut imported = args.sources.read(context.printer).await?;
     holdfast_import::merge(&mut imported);
     let dry_run = !args.yes;
-    let without_key =
-        holdfast_import::computers_without_key(&imported).into_iter().map(qualified_name).collect();
+    let without_key = holdfast_import::computers_without_key(&imported).into_iter();
+    let without_key = without_key.map(Computer::qualified_name).collect();
     let repaired = imported.keys.iter().filter_map(|found| {
         let what = found.repaired?;
         let (place, computer) = (found.location.to_string(), found.computer.name.clone());
@@ -207,10 +272,11 @@ pub async fn run(context: &Context, args: ImportArgs) -> CommandResult {
         computers: imported.computers.len(),
         repaired: repaired.collect(),
         without_key,
-        notes: imported.notes,
         missing: args.compare.then(Vec::new),
         ..ImportView::default()
     };
+    view.add_exceptions(&imported);
+    view.notes = imported.notes;
     view.refused.extend(imported.refused.into_iter().map(|refused| RefusedView {
         place: refused.location.to_string(),
         computer: refused.computer,
@@ -293,106 +359,5 @@ impl ImportView {
                 });
             }
         }
-    }
-}
-
-/// A key that was sent in an import request, and the outcome that the server reported for it.
-struct SentKey {
-    location: String,
-    computer: String,
-    protector: ProtectorId,
-    outcome: ImportOutcome,
-}
-
-/// A key from an import source that is ready to be sent to the servers.
-struct PendingKey {
-    location: String,
-    key: NewImport,
-    /// The key's assumed position, from 1, among its computer's keys without an id; 0 if it has an
-    /// id.
-    number: u32,
-}
-
-impl PendingKey {
-    fn new(found: FoundKey, notes: &mut Vec<String>) -> Result<Self, String> {
-        let host_name = qualified_name(&found.computer);
-        let number = u32::from(found.protector.is_none());
-        if number > 0 && host_name.is_empty() {
-            return Err("has neither an id nor a computer: no search could find it".to_owned());
-        }
-        let protector = found.protector.unwrap_or_else(|| derive_key_id(&host_name, number));
-        // A key without a known computer gets a device of its own.
-        let known_as = if host_name.is_empty() { protector.to_string() } else { host_name.clone() };
-        let place = found.location.to_string();
-        let fits = |package: &Zeroizing<Vec<u8>>| (1..=MAX_PACKAGE_BYTES).contains(&package.len());
-        let package = found.package.filter(|package| {
-            if !fits(package) {
-                notes.push(format!("{place}: the key package is empty or too large, and left out"));
-            }
-            fits(package)
-        });
-        let key = NewImport {
-            device: found.computer.device.unwrap_or_else(|| DeviceId::of_name(&known_as)),
-            protector,
-            host_name: Text::name("its computer", host_name).map_err(|error| error.to_string())?,
-            volume_kind: found.volume_kind,
-            key: found.key,
-            package,
-            created: found.created.unwrap_or_default(),
-            disclosed: found.disclosed,
-        };
-        Ok(Self { location: place, key, number })
-    }
-}
-
-/// Derives an id for a key that has none, from its computer's name and a number. The domain is left
-/// out, because a later import may or may not know it.
-fn derive_key_id(host_name: &str, number: u32) -> ProtectorId {
-    let name = host_name.split_once('.').map_or(host_name, |(name, _)| name);
-    ProtectorId::new(DeviceId::of_name(&format!("{name}/{number}")).uuid())
-}
-
-/// Sends a batch of keys for import and returns their outcomes. A key without an id gets the first
-/// derived id of its computer that does not already hold a different key.
-async fn send_batch(
-    client: &Client,
-    mut part: Vec<PendingKey>,
-    dry_run: bool,
-) -> Result<Vec<SentKey>, CliError> {
-    let mut sent = Vec::with_capacity(part.len());
-    while !part.is_empty() {
-        let mut keys = Vec::with_capacity(part.len());
-        let about: Vec<_> = part
-            .drain(..)
-            .map(|PendingKey { location: place, key, number }| {
-                keys.push(key);
-                (place, number)
-            })
-            .collect();
-        let keys = Arc::new(keys);
-        let outcomes = client.import(Arc::clone(&keys), dry_run).await?;
-        let keys = Arc::into_inner(keys).ok_or_else(|| {
-            CliError::failed("the outcome of some keys is unknown: run the import again")
-        })?;
-        for (((place, number), mut key), outcome) in about.into_iter().zip(keys).zip(outcomes) {
-            if outcome == ImportOutcome::Different && (1..MAX_KEYS_WITHOUT_ID).contains(&number) {
-                let number = number + 1;
-                key.protector = derive_key_id(key.host_name.as_str(), number);
-                part.push(PendingKey { location: place, key, number });
-            } else {
-                let (computer, protector) = (key.host_name.to_string(), key.protector);
-                sent.push(SentKey { location: place, computer, protector, outcome });
-            }
-        }
-    }
-    Ok(sent)
-}
-
-/// Returns the computer's host name as agents report it, with the domain appended.
-fn qualified_name(computer: &Computer) -> String {
-    match computer.domain.as_str() {
-        _ if computer.name.is_empty() => String::new(),
-        "" => computer.name.clone(),
-        domain => format!("{}.{domain}", computer.name),
     }
 }

@@ -19,7 +19,8 @@ use rustls_pki_types::CertificateDer;
 use zeroize::Zeroizing;
 
 /// The field names that `--column` accepts for mapping a column of an import source.
-const COLUMNS: [&str; 7] = ["id", "key", "computer", "domain", "time", "kind", "disclosed"];
+const COLUMNS: [&str; 8] =
+    ["id", "key", "computer", "domain", "time", "kind", "volume", "disclosed"];
 /// Maximum size in bytes of the file with an import source's password or application secret.
 const MAX_SECRET_BYTES: u64 = 4096;
 /// Timeout for a response from a domain controller.
@@ -30,7 +31,7 @@ const LDAP_RESPONSE_TIMEOUT: Duration = Duration::from_secs(130);
 pub(super) struct Sources {
     /// Files with recovery keys, or URLs of domain controllers
     ///
-    /// Files can be LDIF, CSV or JSON, as other systems export them. Give a domain controller as
+    /// Files can be LDIF, CSV, JSON or the saved output of a command. Give a domain controller as
     /// ldaps://HOST, or as ldap://HOST for StartTLS.
     #[arg(value_name = "FILE|URL", required_unless_present_any = ["mbam", "entra"])]
     sources: Vec<String>,
@@ -40,22 +41,38 @@ pub(super) struct Sources {
     /// Hardware".
     #[arg(long, value_name = "CONNECTION")]
     mbam: Option<String>,
+    #[command(flatten)]
+    access: SourceAccess,
+    /// Include the keys of deleted computers that the directory still retains
+    #[arg(long)]
+    deleted: bool,
+    /// Map a column whose name is not recognised to a field
+    ///
+    /// WHAT is one of id, key, computer, domain, time, kind, volume or disclosed. In a table without
+    /// a header line, NAME is the number of the column.
+    #[arg(long = "column", value_name = "WHAT=NAME", value_parser = column)]
+    columns: Vec<(String, String)>,
+}
+
+/// The options for connecting to a domain controller, a database or an Entra tenant.
+#[derive(Debug, clap::Args)]
+pub(crate) struct SourceAccess {
     /// Import from this Entra ID tenant (id or domain)
     ///
     /// Every key that is read creates a record in Entra's audit log.
     #[arg(long, value_name = "TENANT", requires = "client_id")]
-    entra: Option<String>,
+    pub(crate) entra: Option<String>,
     /// Id of the application registered in Entra ID for the import
     #[arg(long, value_name = "UUID")]
     client_id: Option<String>,
     /// User for the directory (name@domain or DOMAIN\name) or the database
     #[arg(long, value_name = "NAME")]
-    user: Option<String>,
+    pub(crate) user: Option<String>,
     /// File with the user's password, or the Entra application's secret
     ///
-    /// Without it, you are prompted for the password, or you log in to Entra ID interactively.
+    /// Without it, `import` prompts for the password, or has you log in to Entra ID.
     #[arg(long, value_name = "FILE")]
-    password_file: Option<PathBuf>,
+    pub(crate) password_file: Option<PathBuf>,
     /// CA (PEM) of the domain controllers, if this machine does not trust it
     #[arg(long, value_name = "FILE")]
     directory_ca: Option<PathBuf>,
@@ -65,14 +82,6 @@ pub(super) struct Sources {
     /// certificate.
     #[arg(long, value_name = "SHA256", value_parser = fingerprint, conflicts_with = "directory_ca")]
     pin: Option<Fingerprint>,
-    /// Include the keys of deleted computers that the directory still retains
-    #[arg(long)]
-    deleted: bool,
-    /// Map a column whose name is not recognised to a field
-    ///
-    /// WHAT is one of id, key, computer, domain, time, kind or disclosed.
-    #[arg(long = "column", value_name = "WHAT=NAME", value_parser = column)]
-    columns: Vec<(String, String)>,
     /// Entra ID login URL, for a national cloud
     #[arg(long, hide = true, default_value = "https://login.microsoftonline.com")]
     entra_login: String,
@@ -106,15 +115,15 @@ impl Sources {
         let mut password = None;
         for source in &self.sources {
             if source.starts_with("ldap://") || source.starts_with("ldaps://") {
-                let password = self.password(&mut password)?;
+                let password = self.access.password(&mut password)?;
                 self.directory(source, password, &mut imported).await?;
             } else {
                 read_file(Path::new(source), &columns, &mut imported)?;
             }
         }
         if let Some(connection) = &self.mbam {
-            let login = match &self.user {
-                Some(user) => Some((user.as_str(), self.password(&mut password)?)),
+            let login = match &self.access.user {
+                Some(user) => Some((user.as_str(), self.access.password(&mut password)?)),
                 None => None,
             };
             let mut table = TableImporter::new("the database".into(), &columns);
@@ -125,15 +134,62 @@ impl Sources {
             read.await.map_err(|error| CliError::failed(with_causes(&error)))?;
             table.finish(&mut imported);
         }
-        if let Some(tenant) = &self.entra {
+        if let Some(tenant) = &self.access.entra {
             self.entra(tenant, printer, &columns, &mut imported).await?;
         }
         Ok(imported)
     }
 
+    async fn directory(
+        &self,
+        address: &str,
+        password: Zeroizing<String>,
+        imported: &mut ImportResult,
+    ) -> Result<(), CliError> {
+        let ldap_config =
+            ldap::LdapConfig { deleted: self.deleted, ..self.access.ldap(address, password)? };
+        let mut directory = DirectoryImporter::new(address.into());
+        let read = ldap::read(&ldap_config, imported, |imported, entry| {
+            directory.add_entry(entry, imported)
+        });
+        read.await.map_err(|error| CliError::failed(with_causes(&error)))?;
+        directory.finish(true, imported);
+        Ok(())
+    }
+
+    async fn entra(
+        &self,
+        tenant: &str,
+        printer: Printer,
+        columns: &ColumnOverrides,
+        imported: &mut ImportResult,
+    ) -> Result<(), CliError> {
+        printer.progress(
+            "each key that is read leaves a record in Entra's audit log: notify the team that monitors it",
+        );
+        let (entra, mut failed) = (self.access.entra(tenant)?, None);
+        let read = graph::read(
+            &entra,
+            imported,
+            |what| printer.progress(what),
+            |imported, page| {
+                let page = Zeroizing::new(page.to_string());
+                if let Err(error) =
+                    holdfast_import::read(tenant, page.as_bytes(), columns, imported)
+                {
+                    failed.get_or_insert(error);
+                }
+            },
+        );
+        read.await.map_err(|error| CliError::failed(with_causes(&error)))?;
+        failed.map_or(Ok(()), |error| Err(CliError::failed(with_causes(&error))))
+    }
+}
+
+impl SourceAccess {
     /// Returns the password of `--user` for the import sources. It is read from `--password-file`
     /// or prompted for once, and cached in `known`.
-    fn password(
+    pub(crate) fn password(
         &self,
         known: &mut Option<Zeroizing<String>>,
     ) -> Result<Zeroizing<String>, CliError> {
@@ -157,12 +213,12 @@ impl Sources {
         Ok(known.insert(password).clone())
     }
 
-    async fn directory(
+    /// Returns the settings for connecting to a domain controller.
+    pub(crate) fn ldap(
         &self,
         address: &str,
         password: Zeroizing<String>,
-        imported: &mut ImportResult,
-    ) -> Result<(), CliError> {
+    ) -> Result<ldap::LdapConfig, CliError> {
         let trust = match (self.pin, &self.directory_ca) {
             (Some(pin), _) => Trust::Pinned(pin),
             (None, Some(path)) => Trust::Cas(
@@ -171,60 +227,29 @@ impl Sources {
             ),
             (None, None) => Trust::Cas(system_roots()),
         };
-        let ldap_config = ldap::LdapConfig {
+        Ok(ldap::LdapConfig {
             address: address.to_owned(),
             user: self.user.clone().unwrap_or_default(),
             password,
             trust,
-            deleted: self.deleted,
+            deleted: false,
             timeout: LDAP_RESPONSE_TIMEOUT,
-        };
-        let mut directory = DirectoryImporter::new(address.into());
-        let read = ldap::read(&ldap_config, imported, |imported, entry| {
-            directory.add_entry(entry, imported)
-        });
-        read.await.map_err(|error| CliError::failed(with_causes(&error)))?;
-        directory.finish(true, imported);
-        Ok(())
+        })
     }
 
-    async fn entra(
-        &self,
-        tenant: &str,
-        printer: Printer,
-        columns: &ColumnOverrides,
-        imported: &mut ImportResult,
-    ) -> Result<(), CliError> {
-        printer.progress(
-            "each key that is read leaves a record in Entra's audit log: notify the team that monitors it",
-        );
+    /// Returns the settings for connecting to an Entra tenant.
+    pub(crate) fn entra(&self, tenant: &str) -> Result<EntraConfig, CliError> {
         let fetcher = provider_config(&system_roots())
             .and_then(|tls| Fetcher::with_tls(&tls, graph::FETCH_OPTIONS));
         let fetcher = fetcher.map_err(|error| CliError::failed(with_causes(&error)))?;
-        let entra = EntraConfig {
+        Ok(EntraConfig {
             tenant: tenant.to_owned(),
             client: self.client_id.clone().unwrap_or_default(),
             secret: self.password_file.as_deref().map(secret).transpose()?,
             login: self.entra_login.clone(),
             graph: self.entra_graph.clone(),
             fetcher,
-        };
-        let mut failed = None;
-        let read = graph::read(
-            &entra,
-            imported,
-            |what| printer.progress(what),
-            |imported, page| {
-                let page = Zeroizing::new(page.to_string());
-                if let Err(error) =
-                    holdfast_import::read(tenant, page.as_bytes(), columns, imported)
-                {
-                    failed.get_or_insert(error);
-                }
-            },
-        );
-        read.await.map_err(|error| CliError::failed(with_causes(&error)))?;
-        failed.map_or(Ok(()), |error| Err(CliError::failed(with_causes(&error))))
+        })
     }
 }
 

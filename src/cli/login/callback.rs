@@ -11,7 +11,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use holdfast_auth::oidc::{Login, LoginError};
 use http::header::{
     ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
     ALLOW, CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue, ORIGIN,
@@ -23,9 +22,9 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
+use sha2::{Digest as _, Sha256};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
-use zeroize::Zeroizing;
 
 const PATH: &str = "/callback";
 /// Timeout for reading the headers of a request to the OAuth redirect endpoint.
@@ -37,14 +36,49 @@ const ALLOW_PRIVATE_NETWORK: HeaderName =
     HeaderName::from_static("access-control-allow-private-network");
 const METHODS: HeaderValue = HeaderValue::from_static("GET, OPTIONS");
 
-/// The OIDC provider's authorization response: an authorization code, or the reason why there is
-/// none.
-pub(super) type AuthorizationResponse = Result<Zeroizing<String>, LoginError>;
+/// The portal's response to a login.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum AuthorizationResponse {
+    Granted {
+        /// The first half of the access token.
+        code: String,
+        /// The person who has logged in, as the audit log names them.
+        actor: String,
+        /// The expiry of the access token, in milliseconds since the Unix epoch.
+        expires_ms: u64,
+    },
+    /// The person has declined in the browser.
+    Cancelled,
+}
+
+impl AuthorizationResponse {
+    /// Parses the query of the redirect, or returns why it is not for the login with `state`.
+    fn parse(query: &str, state: &str) -> Result<Self, &'static str> {
+        let field = |wanted: &str| {
+            let found = form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == wanted);
+            let is_plain = |value: &String| value.bytes().all(|byte| byte.is_ascii_graphic());
+            found.map(|(_, value)| value.into_owned()).filter(is_plain)
+        };
+        // Digests are compared, so that the time of the comparison reveals nothing about the state.
+        if field("state").is_none_or(|given| Sha256::digest(given) != Sha256::digest(state)) {
+            return Err("another state");
+        }
+        if field("error").is_some() {
+            return Ok(Self::Cancelled);
+        }
+        Ok(Self::Granted {
+            code: field("code").ok_or("no code")?,
+            actor: field("actor").ok_or("no actor")?,
+            expires_ms: field("expires_ms").and_then(|ms| ms.parse().ok()).ok_or("no expiry")?,
+        })
+    }
+}
 
 /// A loopback listener that receives the browser's OAuth redirect during a login.
 pub(super) struct Callback {
     listener: TcpListener,
-    url: String,
+    /// The port to which the portal must send the browser.
+    pub(super) port: u16,
 }
 
 impl Callback {
@@ -52,23 +86,17 @@ impl Callback {
     /// is 0.
     pub(super) async fn listen(port: u16) -> io::Result<Self> {
         let listener = TcpListener::bind(("127.0.0.1", port)).await?;
-        let url = format!("http://127.0.0.1:{}{PATH}", listener.local_addr()?.port());
-        Ok(Self { listener, url })
-    }
-
-    /// Returns the loopback URL to which the OIDC provider must redirect the browser.
-    pub(super) fn url(&self) -> &str {
-        &self.url
+        Ok(Self { port: listener.local_addr()?.port(), listener })
     }
 
     /// Serves the OAuth redirect endpoint until the future is dropped. The first authorization
-    /// response for `login` is sent to `answers` after the browser has received its page.
+    /// response with `state` is sent to `answers` after the browser has received its page.
     ///
     /// # Errors
     /// Fails if the listener can no longer accept connections.
     pub(super) async fn serve(
         &self,
-        login: &Login,
+        state: &str,
         answers: mpsc::Sender<AuthorizationResponse>,
     ) -> io::Result<Infallible> {
         let mut connections = FuturesUnordered::new();
@@ -77,7 +105,7 @@ impl Callback {
                 accepted = self.listener.accept() => {
                     let (stream, _) = accepted?;
                     if connections.len() < MAX_CONNECTIONS {
-                        connections.push(serve_one_request(stream, login));
+                        connections.push(serve_one_request(stream, state));
                     }
                 }
                 Some(given) = connections.next() => {
@@ -92,10 +120,10 @@ impl Callback {
 }
 
 /// Serves one request, and returns the authorization response that it carried, if any.
-async fn serve_one_request(stream: TcpStream, login: &Login) -> Option<AuthorizationResponse> {
+async fn serve_one_request(stream: TcpStream, state: &str) -> Option<AuthorizationResponse> {
     let given = Mutex::new(None);
     let service = service_fn(|request: Request<Incoming>| {
-        let (response, answer) = respond(&request, login);
+        let (response, answer) = respond(&request, state);
         *given.lock() = answer;
         async move { Ok::<_, Infallible>(response) }
     });
@@ -112,7 +140,7 @@ async fn serve_one_request(stream: TcpStream, login: &Login) -> Option<Authoriza
 
 fn respond<B>(
     request: &Request<B>,
-    login: &Login,
+    state: &str,
 ) -> (Response<Full<Bytes>>, Option<AuthorizationResponse>) {
     if request.method() == Method::OPTIONS {
         return (preflight_response(request.headers().get(ORIGIN)), None);
@@ -125,14 +153,14 @@ fn respond<B>(
         response.headers_mut().insert(ALLOW, METHODS);
         return (response, None);
     }
-    match login.code(request.uri().query().unwrap_or_default()) {
-        Err(LoginError::Foreign(what)) => {
+    match AuthorizationResponse::parse(request.uri().query().unwrap_or_default(), state) {
+        Err(what) => {
             let text = format!(
                 "This response does not match the pending login ({what}). To continue, open the address that `holdfast login` has printed last."
             );
             (page(StatusCode::BAD_REQUEST, &text), None)
         }
-        answer => {
+        Ok(answer) => {
             let text =
                 "Holdfast has received the response. See the terminal; this window can be closed.";
             (page(StatusCode::OK, text), Some(answer))
@@ -140,7 +168,7 @@ fn respond<B>(
     }
 }
 
-/// Answers a preflight request, which allows the provider's page to redirect here. Chrome 123 and
+/// Answers a preflight request, which allows the portal's page to redirect here. Chrome 123 and
 /// later send one before they navigate from the internet to this machine (Private Network Access).
 /// Allowing any origin is safe: the endpoint serves no secrets, and a response is accepted only
 /// with the right `state`.

@@ -165,11 +165,11 @@ impl Pki {
     pub fn certify_node(
         &self,
         id: NodeId,
-        host: String,
+        hosts: Vec<String>,
         public_key: &CertificateKey,
         now: Timestamp,
     ) -> Result<CertificateDer<'static>, PkiError> {
-        let subject = Subject::Node { id, hosts: vec![host] };
+        let subject = Subject::Node { id, hosts };
         let params = self.params(&subject, subject.default_days(), now)?;
         let key = public_key_info(public_key)?;
         Ok(self.certify(params, &key, CaKind::Node, now)?.into())

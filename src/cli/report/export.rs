@@ -229,7 +229,7 @@ impl Show for ExportView {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_state::report::ExportTable;
+    use holdfast_report::ExportTable;
 
     fn table(name: &str, column: &str) -> v1::ExportedTable {
         let columns = vec![v1::ExportedColumn { name: column.to_owned(), numbers: false }];

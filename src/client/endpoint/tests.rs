@@ -8,7 +8,7 @@ use std::time::Duration;
 use holdfast_core::crypto::Secret;
 use holdfast_core::crypto::testing::{CertificateSpec, TestCa};
 use holdfast_core::tls::{
-    Identity, IncomingOptions, client_config, enrolment_port_config, incoming,
+    Identity, IncomingOptions, anonymous_port_config, client_config, incoming,
 };
 use holdfast_proto::v1;
 use holdfast_proto::v1::escrow_service_client::EscrowServiceClient;
@@ -53,6 +53,13 @@ impl EscrowService for Api {
         Err(Status::unimplemented("nobody asks for it"))
     }
 
+    async fn list_missing_imports(
+        &self,
+        _request: Request<v1::ListMissingImportsRequest>,
+    ) -> Result<Response<v1::ListMissingImportsResponse>, Status> {
+        Err(Status::unimplemented("nobody asks for it"))
+    }
+
     async fn import_keys(
         &self,
         _request: Request<v1::ImportKeysRequest>,
@@ -73,7 +80,7 @@ impl CountingProxy {
     async fn start(ca: &TestCa, api: Api) -> Self {
         let made = ca.issue(&CertificateSpec::node(1));
         let identity = Identity::new(vec![made.certificate], Secret::new(made.private_key));
-        let (_, config) = watch::channel(enrolment_port_config(&identity.unwrap()).unwrap());
+        let (_, config) = watch::channel(anonymous_port_config(&identity.unwrap()).unwrap());
         let bind = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (server, proxy) = (bind().await, bind().await);
         let (behind, port) = (server.local_addr().unwrap(), proxy.local_addr().unwrap().port());

@@ -104,6 +104,9 @@ pub(super) struct RecordLine {
     count: u64,
     version: u32,
     actor: String,
+    /// The display name of the actor; omitted from the JSON if there is none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    actor_name: String,
     caller_kind: String,
     action: String,
     outcome: String,
@@ -177,6 +180,7 @@ impl RecordLine {
             count: record.count,
             version: record.version.get(),
             actor: text(record.actor.as_ref()),
+            actor_name: record.actor_name.to_string(),
             caller_kind: record.caller_kind.as_str().to_owned(),
             action: record.action.to_string(),
             outcome: record.outcome.as_str().to_owned(),
@@ -229,6 +233,7 @@ impl RecordLine {
             canonical: Bytes::new(),
             address: self.address.clone(),
             host_name: self.host_name.clone(),
+            actor_name: self.actor_name.clone(),
             caller_kind: self.caller_kind.clone(),
             caller: Some(self.caller.message("caller")?),
             subject: Some(self.subject.message("subject")?),

@@ -1,6 +1,8 @@
 //! Output types for devices and their volumes.
 
-use holdfast_core::domain::{ComplianceStatus, UnlockMethod, Verdict, ViolationCodes};
+use holdfast_core::domain::{
+    ComplianceStatus, UnlockMethod, Verdict, ViolationCodes, VolumeFailure,
+};
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -71,7 +73,7 @@ fn unlock_method(method: v1::UnlockMethod) -> &'static str {
 /// The output form of a device's volume: its key, encryption state and policy violations.
 #[derive(Debug, Clone, Serialize)]
 pub struct VolumeView {
-    pub(crate) volume_id: String,
+    pub volume_id: String,
     pub volume_kind: &'static str,
     pub(crate) key_version: u32,
     pub protector_id: String,
@@ -83,8 +85,10 @@ pub struct VolumeView {
     pub reasons: Vec<u32>,
     pub(crate) encryption: &'static str,
     pub cipher: String,
-    pub(crate) unlocked_by: Vec<&'static str>,
+    pub unlocked_by: Vec<&'static str>,
     pub mount_point: String,
+    /// Why the agent cannot protect the volume or replace its key, with Windows' error code.
+    pub failure: Option<String>,
     pub reported_at_ms: u64,
     /// Whether the device's last report listed the volume. If not, the disk is gone, holds another
     /// volume, or cannot be inspected.
@@ -129,7 +133,7 @@ pub struct DeviceView {
     /// The reason codes for why the device does not comply with the policy.
     pub reasons: Vec<u32>,
     /// The reasons for the device's compliance status, as human-readable text.
-    pub(crate) details: String,
+    pub details: String,
 }
 
 impl DeviceView {
@@ -210,6 +214,9 @@ impl From<v1::Device> for DeviceView {
                 encryption: encryption_state(report.encryption_state),
                 unlocked_by: report.unlock_methods().map(unlock_method).collect(),
                 cipher: report.cipher,
+                failure: report
+                    .failure
+                    .map(|failure| VolumeFailure::lossy(failure.code, &failure.text).to_string()),
                 mount_point: report.mount_point,
                 reported_at_ms: volume.reported_at_ms,
                 in_last_report: reported && !volume.gone,
@@ -259,6 +266,12 @@ impl VolumeView {
     /// Returns the status of the newest key for display, and whether its rotation is due.
     pub fn key_status_in_words(&self) -> String {
         status_in_words(self.key_status, 0, self.rotation_due)
+    }
+
+    /// Returns a sentence with the failure that the agent reports for the volume, if it is present.
+    pub fn failure_in_words(&self) -> Option<String> {
+        let failure = self.failure.as_ref().filter(|_| self.in_last_report)?;
+        Some(format!("The agent reports for the volume {}: {failure}", self.mount_point))
     }
 
     pub fn encryption_in_words(&self) -> String {
@@ -313,6 +326,7 @@ impl Show for DeviceAnswerView {
                 ("read at index", self.applied_index.to_string()),
             ])
             .line(device.compliance_in_words())
+            .lines(device.volumes.iter().filter_map(VolumeView::failure_in_words))
             .lines(device.marks_in_words())
             .line(match device.id_conflict_warning() {
                 warning if warning.is_empty() && device.shared => SHARED.to_owned(),

@@ -49,6 +49,21 @@ impl KeyView {
         self.status == KeyStatus::NotOnVolume.as_str()
     }
 
+    /// Returns true if the prompt that asks for this key shows the key's id, as only BitLocker does.
+    pub fn prompt_shows_id(&self) -> bool {
+        self.protector_kind == "bitlocker"
+    }
+
+    /// Returns true if this is a current key of a volume whose prompt shows no id to choose it by.
+    pub fn is_offered_without_id(&self) -> bool {
+        !self.prompt_shows_id() && !self.is_superseded() && !self.is_not_on_volume()
+    }
+
+    /// Returns true if the agent lets the user set a new passphrase with this key.
+    pub fn allows_new_passphrase(&self) -> bool {
+        self.protector_kind == "luks2" && self.imported_by.is_empty()
+    }
+
     /// Returns true if a list of keys shows this key's status warning. Old keys are expected in a
     /// list, and need none.
     pub fn needs_warning_in_list(&self) -> bool {
@@ -61,7 +76,9 @@ impl KeyView {
         let warning = if self.is_not_on_volume() {
             "This key will probably not unlock the disk: the device has reported that it is no longer on the volume. Try another key of the device or the user's own passphrase, and tell an administrator."
         } else if self.is_superseded() && self.version == KeyVersion::IMPORTED.get() {
-            "This key was imported, and the device has escrowed a newer key since. Use the newest key of the device, unless the locked screen shows this id or the key is for another drive."
+            "This key was imported, and the device has a newer key. Use the newest key of the device, unless the locked screen shows this id or the key is for another drive."
+        } else if self.is_superseded() && !self.prompt_shows_id() {
+            "This key will probably not unlock the disk: a newer key has replaced it. Use the newest key of the device, unless the disk was restored from a backup."
         } else if self.is_superseded() {
             "This key will probably not unlock the disk: a newer key has replaced it. Use the newest key of the device, unless the locked screen shows this id or the disk was restored from a backup."
         } else if self.volume_moved {

@@ -3,12 +3,14 @@
 mod approval;
 mod deletion;
 mod device;
+mod dry_run;
 mod key_status;
 mod links;
 mod mark;
 mod report;
 mod search;
 mod status;
+mod sync;
 
 use std::collections::BTreeMap;
 
@@ -20,6 +22,7 @@ use crate::console::{Show, TextOutput, dash, time};
 pub use approval::{ApprovalView, ApprovalsView};
 pub use deletion::{DeletedKeyView, DeletionView, archived_notice};
 pub use device::{DeviceAnswerView, DeviceView, DevicesView};
+pub use dry_run::{DryRunView, dry_run};
 pub use key_status::MissingKeyView;
 use key_status::{key_status, status_in_words};
 pub use links::LinksView;
@@ -128,6 +131,9 @@ pub struct KeyView {
     pub volume_gone: bool,
     /// Whether another device has reported the key's volume since this device last did.
     pub volume_moved: bool,
+    /// Whether the key is imported and no agent has reported its volume.
+    #[serde(skip)]
+    pub volume_unreported: bool,
     pub escrowed_at_ms: u64,
     pub disclosed_at_ms: u64,
     pub has_key_package: bool,
@@ -160,8 +166,7 @@ impl KeyView {
     /// Returns true if no agent removes the key after a disclosure: it is a snapd key, or an
     /// imported key that no agent has found on a volume.
     pub fn stays_valid(&self) -> bool {
-        self.protector_kind == "snapd"
-            || self.version == KeyVersion::IMPORTED.get() && self.volume_id == self.protector_id
+        self.protector_kind == "snapd" || self.volume_unreported
     }
 }
 
@@ -176,6 +181,7 @@ impl From<v1::KeySummary> for KeyView {
             rotation_due: key.rotation_due,
             volume_gone: key.volume_gone,
             volume_moved: key.volume_moved,
+            volume_unreported: key.volume_unreported,
             escrowed_at_ms: key.escrowed_at_ms,
             disclosed_at_ms: key.disclosed_at_ms,
             has_key_package: key.has_key_package,

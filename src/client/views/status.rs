@@ -3,6 +3,7 @@
 use holdfast_proto::v1;
 use serde::Serialize;
 
+use super::sync::SyncView;
 use crate::console::{Exit, Show, TextOutput, dash, time};
 
 /// The output form of the cluster status (leader, quorum and members), as the responding node
@@ -23,6 +24,8 @@ pub struct StatusView {
     /// Unix epoch; 0 if they are not lifted.
     mass_recovery_until_ms: u64,
     restored: Option<RestoredView>,
+    /// The status of each `holdfast sync` service for each of its sources.
+    syncs: Vec<SyncView>,
 }
 
 /// The status of the cluster's last restore from a backup: the backup's time and how many devices
@@ -132,6 +135,7 @@ impl From<v1::GetStatusResponse> for StatusView {
             state_version: status.state_version,
             members,
             mass_recovery_until_ms: status.mass_recovery_until_ms,
+            syncs: status.syncs.into_iter().map(SyncView::from).collect(),
             restored: status.restored.map(|last| RestoredView {
                 state_time_ms: last.state_time_ms,
                 devices: last.devices,
@@ -151,7 +155,9 @@ impl StatusView {
             Exit::Failed
         } else if self.leader_id == 0 || !self.quorum {
             Exit::Unavailable
-        } else if self.members.iter().any(MemberView::needs_attention) {
+        } else if self.members.iter().any(MemberView::needs_attention)
+            || self.syncs.iter().any(|sync| sync.fault().is_some())
+        {
             Exit::Partial
         } else {
             Exit::Ok
@@ -180,7 +186,7 @@ impl StatusView {
     }
 
     /// Describes each cluster member that is unreachable, sealed, low on disk space or started from
-    /// a disk copy.
+    /// a disk copy, and each sync source that is denied or overdue.
     pub fn problems(&self) -> String {
         let mut problems = Vec::new();
         for member in &self.members {
@@ -205,6 +211,7 @@ impl StatusView {
                 ));
             }
         }
+        problems.extend(self.syncs.iter().filter_map(SyncView::fault));
         problems.join("; ")
     }
 }
@@ -297,7 +304,9 @@ impl Show for StatusView {
             );
             ("restored", format!("to the state of {state}; {since}"))
         });
-        TextOutput::new().key_values(facts.into_iter().chain(restored)).line("").table(header, rows)
+        let syncs = self.syncs.iter().map(|sync| ("sync", sync.summary()));
+        let facts = facts.into_iter().chain(restored).chain(syncs);
+        TextOutput::new().key_values(facts).line("").table(header, rows)
     }
 }
 

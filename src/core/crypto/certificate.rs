@@ -176,6 +176,16 @@ impl Authority {
         Ok(Self { name, certificates, anchors })
     }
 
+    /// Creates a set of trust anchors from CA certificates in PEM.
+    ///
+    /// # Errors
+    /// Fails if the text contains anything but complete certificates, and as
+    /// [`Authority::from_der`] does.
+    pub fn from_pem(name: &'static str, text: &[u8]) -> Result<Self, CertificateError> {
+        let certificates = pem::read(text, &[pem::CERTIFICATE]);
+        Self::from_der(name, certificates.map_err(|_| CertificateError::Malformed)?)
+    }
+
     /// Creates a set of trust anchors from the CA certificates in a PEM file.
     ///
     /// # Errors

@@ -5,8 +5,8 @@ use std::str::FromStr;
 
 use super::{ClusterId, DeviceId, FieldError, NodeId, OidcSubject, OperatorName};
 
-/// An authenticated identity. Displayed as `node/1`, `agent/UUID`, `operator/alice` or
-/// `oidc/ISSUER#SUBJECT`.
+/// An authenticated identity. Displayed as `node/1`, `agent/UUID`, `operator/alice`,
+/// `oidc/ISSUER#SUBJECT` or `ad/SID`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Actor {
     /// A server of the cluster.
@@ -15,8 +15,8 @@ pub enum Actor {
     Agent(DeviceId),
     /// A user with an operator certificate.
     Operator(OperatorName),
-    /// A user with an access token from an OIDC provider. Never equal to a user with a certificate,
-    /// whatever name the provider gives them.
+    /// A user who has logged in at an OIDC provider or with Active Directory. Never equal to a user
+    /// with a certificate, whatever name the provider gives them.
     Oidc(OidcSubject),
 }
 
@@ -77,6 +77,7 @@ impl fmt::Display for Actor {
             Self::Node(id) => write!(f, "node/{id}"),
             Self::Agent(id) => write!(f, "agent/{id}"),
             Self::Operator(name) => write!(f, "operator/{name}"),
+            Self::Oidc(subject) if subject.issuer().is_none() => write!(f, "ad/{subject}"),
             Self::Oidc(subject) => write!(f, "oidc/{subject}"),
         }
     }
@@ -87,8 +88,7 @@ impl FromStr for Actor {
 
     fn from_str(text: &str) -> Result<Self, FieldError> {
         let bad = || {
-            let what =
-                "must be node/<id>, agent/<device>, operator/<name> or oidc/<issuer>#<subject>";
+            let what = "must be node/<id>, agent/<device>, operator/<name>, oidc/<issuer>#<subject> or ad/<SID>";
             FieldError::new("actor", what)
         };
         let (kind, name) = text.split_once('/').ok_or_else(bad)?;
@@ -100,6 +100,7 @@ impl FromStr for Actor {
             "agent" => name.parse().map(Self::Agent).map_err(|_| bad()),
             "operator" => name.parse().map(Self::Operator).map_err(|_| bad()),
             "oidc" => name.parse().map(Self::Oidc).map_err(|_| bad()),
+            "ad" => OidcSubject::of_directory(name).map(Self::Oidc).map_err(|_| bad()),
             _ => Err(bad()),
         }
     }

@@ -52,6 +52,8 @@ pub struct AuditRecord {
     /// The caller who performed the audited action; `None` if the command could not be decoded or
     /// the caller was erased.
     pub actor: Option<Actor>,
+    /// The actor's display name at the time; empty unless the actor is a person who logged in.
+    pub actor_name: Text,
     pub caller_kind: CallerKind,
     pub action: AuditAction,
     pub outcome: AuditOutcome,
@@ -96,6 +98,18 @@ impl AuditRecord {
     /// Returns true if a user requested the key of their own device without the help desk.
     pub fn is_self_service(&self) -> bool {
         self.caller_kind == CallerKind::SelfService
+    }
+
+    /// Returns true if the actor's display name contains `text`, or if `text` is the actor's
+    /// operator name or subject. Case is ignored.
+    pub fn has_actor_named(&self, text: &str) -> bool {
+        let identifier = match &self.actor {
+            Some(Actor::Operator(name)) => name.as_str(),
+            Some(Actor::Oidc(person)) => person.subject(),
+            Some(Actor::Node(_) | Actor::Agent(_)) | None => return false,
+        };
+        identifier.eq_ignore_ascii_case(text)
+            || self.actor_name.as_str().to_lowercase().contains(&text.to_lowercase())
     }
 
     /// Returns the canonical bytes that are hashed, excluding the previous hash, as
@@ -148,7 +162,10 @@ impl AuditRecord {
     pub fn erase(&mut self, part: PersonalPart, by: u64) {
         let erased = Commitment::Erased { digest: self.digest(part), by };
         match part {
-            PersonalPart::Caller => (self.caller, self.actor, self.address) = (erased, None, None),
+            PersonalPart::Caller => {
+                (self.caller, self.actor, self.address) = (erased, None, None);
+                self.actor_name = Text::default();
+            }
             PersonalPart::Subject => {
                 (self.subject, self.user) = (erased, None);
                 (self.host_name, self.ticket, self.detail) = Default::default();
@@ -192,7 +209,10 @@ impl AuditRecord {
             PersonalPart::Caller => {
                 let actor = self.actor.as_ref().map(ToString::to_string).unwrap_or_default();
                 let address = self.address.map(address_bytes).unwrap_or_default();
-                read(&[actor.as_bytes(), address.as_slice()])
+                match self.actor_name.as_str() {
+                    "" => read(&[actor.as_bytes(), address.as_slice()]),
+                    name => read(&[actor.as_bytes(), address.as_slice(), name.as_bytes()]),
+                }
             }
             PersonalPart::Subject => {
                 let texts = [

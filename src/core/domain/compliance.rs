@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::{KeyVersion, ProtectorId, Text, Timestamp, VolumeId, VolumeKind};
+use super::{KeyVersion, ProtectorId, Text, Timestamp, VolumeId, VolumeKind, limits};
 
 /// The encryption progress of a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -151,6 +151,49 @@ pub struct VerifiedKey {
     pub at: Timestamp,
 }
 
+/// The reason why an agent cannot protect a volume or replace its key. The device chooses both
+/// parts, so they are only displayed and never affect a verdict.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VolumeFailure {
+    /// The error code that Windows returned (an HRESULT); 0 if there is none.
+    pub code: u32,
+    /// The agent's description, with a remedy if it knows one.
+    pub text: Text,
+}
+
+impl VolumeFailure {
+    /// Creates a failure from untrusted text. Every character that could break a line, reorder the
+    /// text or hide in it becomes a space, and the text is cut at [`limits::MAX_NAME_BYTES`]. An
+    /// odd description must not cost a device its whole report.
+    pub fn lossy(code: u32, text: &str) -> Self {
+        let mut kept = String::new();
+        for letter in text.chars() {
+            let is_safe = letter.is_ascii_graphic() || letter.is_alphanumeric();
+            let letter = if is_safe { letter } else { ' ' };
+            if kept.len().saturating_add(letter.len_utf8()) > limits::MAX_NAME_BYTES {
+                break;
+            }
+            kept.push(letter);
+        }
+        Self { code, text: Text::name("failure", kept.trim()).unwrap_or_default() }
+    }
+
+    /// Returns the code as Microsoft writes it, such as `0x803100A5`; empty if there is none.
+    pub fn code_text(&self) -> String {
+        if self.code == 0 { String::new() } else { format!("{:#010X}", self.code) }
+    }
+}
+
+impl std::fmt::Display for VolumeFailure {
+    /// Writes the description, and the code unless the description contains it.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.code_text() {
+            code if self.text.as_str().contains(&code) => write!(f, "{}", self.text),
+            code => write!(f, "{} ({code})", self.text),
+        }
+    }
+}
+
 /// The encryption state of one volume, as its device reports it for compliance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VolumeCompliance {
@@ -173,11 +216,21 @@ pub struct VolumeCompliance {
     pub recovery_keys_complete: bool,
     /// The escrowed key that was verified to unlock the volume, if any.
     pub proven: Option<VerifiedKey>,
+    /// Why the agent cannot protect the volume or replace its key; `None` if nothing prevents that.
+    pub failure: Option<VolumeFailure>,
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn failure_text_is_bounded_and_sanitised() {
+        let hostile = VolumeFailure::lossy(0x8031_00A5, "\ta\u{202e}b\r\nc\u{200b}ä\u{1b}[0m");
+        assert_eq!(hostile.to_string(), "a b  c ä [0m (0x803100A5)");
+        let long = VolumeFailure::lossy(0, &"ä".repeat(limits::MAX_NAME_BYTES));
+        assert_eq!(long.to_string().len(), limits::MAX_NAME_BYTES);
+    }
 
     #[test]
     fn cipher_meets_requirements_with_no_more_bits_and_no_stronger_mode() {

@@ -126,7 +126,7 @@ impl FromStr for DenialSubject {
     /// colons between its bytes and upper-case digits, as other tools print it.
     fn from_str(text: &str) -> Result<Self, FieldError> {
         let bad = || {
-            let what = "must be node/<id>, agent/<device>, operator/<name>, oidc/<issuer>#<subject>, agent-ca/<number> or sha256:<64 hex digits>";
+            let what = "must be node/<id>, agent/<device>, operator/<name>, oidc/<issuer>#<subject>, ad/<SID>, agent-ca/<number> or sha256:<64 hex digits>";
             FieldError::new("subject", what)
         };
         if let Some(number) = text.strip_prefix(AGENT_CA_PREFIX) {

@@ -133,6 +133,16 @@ impl Grants {
         self.0.keys().copied().collect()
     }
 
+    /// Returns true if no role is granted.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns each role with its scope.
+    pub fn iter(&self) -> impl Iterator<Item = (Role, &DeviceScope)> {
+        self.0.iter().map(|(role, scope)| (*role, scope))
+    }
+
     /// Returns the scope of `role`, or `None` if the role is not granted.
     pub fn scope_of(&self, role: Role) -> Option<&DeviceScope> {
         self.0.get(&role)
@@ -148,9 +158,36 @@ impl Grants {
     }
 }
 
+/// Grants one role for all devices.
+impl From<Role> for Grants {
+    fn from(role: Role) -> Self {
+        Self([(role, DeviceScope::ALL)].into())
+    }
+}
+
+/// Lists the roles, such as `help-desk (devices of berlin), auditor`.
+impl fmt::Display for Grants {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let named = self.iter().map(|(role, scope)| match scope.is_limited() {
+            true => format!("{role} ({scope})"),
+            false => role.to_string(),
+        });
+        f.write_str(&named.collect::<Vec<_>>().join(", "))
+    }
+}
+
+/// Collects grants. A role that occurs several times gets the union of its scopes.
 impl FromIterator<(Role, DeviceScope)> for Grants {
     fn from_iter<I: IntoIterator<Item = (Role, DeviceScope)>>(grants: I) -> Self {
-        Self(grants.into_iter().collect())
+        let mut all: BTreeMap<Role, DeviceScope> = BTreeMap::new();
+        for (role, scope) in grants {
+            let scope = match all.remove(&role) {
+                Some(earlier) => earlier.union(&scope),
+                None => scope,
+            };
+            all.insert(role, scope);
+        }
+        Self(all)
     }
 }
 

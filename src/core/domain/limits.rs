@@ -45,6 +45,8 @@ pub const MAX_RECORDS_ERASED_PER_STEP: usize = 100;
 /// Maximum number of volumes in a report, and of a device's present volumes that have keys. The
 /// device record retains the same number of gone volumes with a key, and of volumes without one.
 pub const MAX_DEVICE_VOLUMES: usize = 64;
+/// Maximum number of key versions that one escrow may skip in a cluster that was restored.
+pub const MAX_SKIPPED_KEY_VERSIONS: u32 = 1000;
 /// Maximum number of reported but missing keys in the result of a search.
 pub const MAX_MISSING_KEYS: usize = 20;
 /// Maximum number of key versions in a response.
@@ -104,6 +106,12 @@ pub const MAX_SKIPPED_EPOCHS: u32 = 100_000;
 pub const MAX_RESEALED_KEYS: usize = 64;
 /// Maximum number of keys imported by one Raft log entry.
 pub const MAX_IMPORTED_KEYS: usize = 1000;
+/// Maximum number of a device's imported keys among which a new one finds the keys of its volume.
+pub const MAX_COMPARED_IMPORTS: usize = 64;
+/// Maximum number of sync statuses: one for each source of each `holdfast sync` service.
+pub const MAX_SYNC_STATUSES: usize = 64;
+/// Time without a successful pass after which a sync source is overdue, in milliseconds.
+pub const SYNC_OVERDUE_MS: u64 = 15 * 60 * 1000;
 /// Maximum length of a device group's name, in bytes.
 pub const MAX_GROUP_NAME_BYTES: usize = 64;
 /// Maximum number of groups that a device belongs to.

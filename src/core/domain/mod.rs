@@ -6,6 +6,7 @@
 mod access;
 mod actor;
 mod audit;
+mod claims;
 mod compliance;
 mod denial;
 mod disclosure;
@@ -37,8 +38,9 @@ pub use audit::{
     ChainFault, Commitment, ErasedParts, ErasureVerifier, PersonalPart, Salt, address_bytes,
     verify_chain, verify_hashed_record,
 };
+pub use claims::{LoginClaims, display_name};
 pub use compliance::{
-    CipherStrength, EncryptionState, UnlockMethod, VerifiedKey, VolumeCompliance,
+    CipherStrength, EncryptionState, UnlockMethod, VerifiedKey, VolumeCompliance, VolumeFailure,
 };
 pub use denial::{
     DenialSubject, Fingerprint, PresentedCertificate, ca_withdrawn_message, denied_message,

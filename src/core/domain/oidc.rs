@@ -1,4 +1,4 @@
-//! Identities of users authenticated by an OIDC provider.
+//! Identities of users authenticated by an OIDC provider or by Active Directory.
 
 use std::fmt;
 use std::str::FromStr;
@@ -49,9 +49,11 @@ impl fmt::Display for Issuer {
 
 /// A user's identity at an OIDC provider: a token's issuer and subject, which together are unique
 /// and never reassigned. Displayed as `<issuer>#<subject>`; an issuer contains no `#`.
+///
+/// An Active Directory account has no issuer. Its subject is its SID, which is globally unique.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OidcSubject {
-    issuer: Issuer,
+    issuer: Option<Issuer>,
     subject: String,
 }
 
@@ -65,14 +67,29 @@ impl OidcSubject {
         if (1..=limits::MAX_OIDC_SUBJECT_BYTES).contains(&subject.len())
             && is_visible_ascii(&subject)
         {
-            Ok(Self { issuer, subject })
+            Ok(Self { issuer: Some(issuer), subject })
         } else {
             Err(FieldError::new("subject", "must be 1 to 255 bytes of visible ASCII"))
         }
     }
 
-    pub const fn issuer(&self) -> &Issuer {
-        &self.issuer
+    /// Creates the identity of an Active Directory account from its SID.
+    ///
+    /// # Errors
+    /// Fails unless `sid` is a SID in its canonical text form, such as `S-1-5-21-1-2-3-1104`.
+    pub fn of_directory(sid: &str) -> Result<Self, FieldError> {
+        let is_number = |part: &str| part.parse::<u32>().is_ok_and(|n| n.to_string() == part);
+        let is_sid = sid.strip_prefix("S-1-").is_some_and(|rest| rest.split('-').all(is_number));
+        if is_sid && sid.len() <= limits::MAX_OIDC_SUBJECT_BYTES {
+            Ok(Self { issuer: None, subject: sid.to_owned() })
+        } else {
+            Err(FieldError::new("subject", "must be a SID, such as S-1-5-21-1-2-3-1104"))
+        }
+    }
+
+    /// Returns the OIDC provider, or `None` for an Active Directory account.
+    pub const fn issuer(&self) -> Option<&Issuer> {
+        self.issuer.as_ref()
     }
 
     /// Returns the provider's identifier for the user (`sub`).
@@ -93,7 +110,10 @@ impl FromStr for OidcSubject {
 
 impl fmt::Display for OidcSubject {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}#{}", self.issuer, self.subject)
+        match &self.issuer {
+            Some(issuer) => write!(f, "{issuer}#{}", self.subject),
+            None => f.write_str(&self.subject),
+        }
     }
 }
 
@@ -108,7 +128,17 @@ mod tests {
             assert_eq!(read.to_string(), text);
         }
         let read: OidcSubject = "https://idp.example#a#b".parse().unwrap();
-        assert_eq!((read.issuer().as_str(), read.subject()), ("https://idp.example", "a#b"));
+        assert_eq!(read.issuer().unwrap().as_str(), "https://idp.example");
+        assert_eq!(read.subject(), "a#b");
+    }
+
+    #[test]
+    fn directory_account_has_exactly_one_spelling() {
+        let actor: crate::domain::Actor = "ad/S-1-5-21-1-2-3-1104".parse().unwrap();
+        assert_eq!(actor.to_string(), "ad/S-1-5-21-1-2-3-1104");
+        for bad in ["", "S-1-", "s-1-5", "S-1-5-021", "S-1-5-+1", "S-1-5-", "alice"] {
+            assert!(OidcSubject::of_directory(bad).is_err(), "{bad}");
+        }
     }
 
     #[test]

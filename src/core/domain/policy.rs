@@ -8,7 +8,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{CipherStrength, DeviceScope, FieldError, GroupName, VolumeKind, limits};
+use super::{
+    CipherStrength, DAY_MS, DeviceScope, FieldError, GroupName, Timestamp, VolumeKind, limits,
+};
 
 /// Whether a compliance rule requires or forbids a feature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +30,11 @@ pub enum TpmRequirement {
     WithPin,
 }
 
+/// The default of [`Rules::disclosed_key_hours`], which spans a weekend.
+const DEFAULT_DISCLOSED_KEY_HOURS: u16 = 72;
+/// The maximum of [`Rules::disclosed_key_hours`]: 30 days.
+const MAX_DISCLOSED_KEY_HOURS: u16 = 720;
+
 /// The compliance rules for a device. An omitted rule imposes no requirement.
 ///
 /// Older servers cannot parse a policy with an unknown rule. When adding a rule, raise the state
@@ -44,6 +51,8 @@ pub struct Rules {
     pub encrypt_removable_data: Option<Requirement>,
     /// The minimum cipher strength of volumes that must be encrypted; `None` accepts any cipher.
     pub cipher: Option<CipherStrength>,
+    /// Whether BitLocker encrypts only the used space of a volume. Defaults to false.
+    pub used_space_only: Option<bool>,
     /// The TPM requirement for the operating system volume.
     pub tpm: Option<TpmRequirement>,
     /// Whether a password on data volumes is required or forbidden; `None` allows both.
@@ -54,6 +63,9 @@ pub struct Rules {
     pub grace_days: Option<u16>,
     /// Maximum interval between two compliance reports of a device, in minutes.
     pub report_minutes: Option<u16>,
+    /// Hours for which a disclosed LUKS2 key stays on its volume while the user has set no new
+    /// passphrase, counted from the device's first report after the disclosure. Defaults to 72.
+    pub disclosed_key_hours: Option<u16>,
     /// Whether BitLocker key packages are escrowed with recovery passwords. Defaults to true.
     pub escrow_key_packages: Option<bool>,
 }
@@ -188,6 +200,19 @@ impl Rules {
         }
     }
 
+    /// Returns the hours for which a disclosed LUKS2 key may wait for a new passphrase.
+    pub fn effective_disclosed_key_hours(&self) -> u16 {
+        self.disclosed_key_hours.unwrap_or(DEFAULT_DISCLOSED_KEY_HOURS)
+    }
+
+    /// Returns the milliseconds until the grace period of a device ends; 0 if it has ended. Zero
+    /// grace days mean no grace period, even if this server's clock is behind that of the server
+    /// that first saw the device.
+    pub fn grace_remaining_ms(&self, first_seen: Timestamp, now: Timestamp) -> u64 {
+        let grace = u64::from(self.grace_days.unwrap_or_default()).saturating_mul(DAY_MS);
+        grace.saturating_sub(now.as_millis().saturating_sub(first_seen.as_millis()))
+    }
+
     /// Returns each rule's key and value in TOML notation.
     pub fn entries(&self) -> Vec<(String, String)> {
         let table = toml::Table::try_from(self).unwrap_or_default();
@@ -202,6 +227,7 @@ impl Rules {
             _ => Ok(()),
         };
         within("grace_days", self.grace_days, 0, limits::MAX_GRACE_DAYS)?;
+        within("disclosed_key_hours", self.disclosed_key_hours, 0, MAX_DISCLOSED_KEY_HOURS)?;
         within("report_minutes", self.report_minutes, 5, 1440)
     }
 
@@ -225,8 +251,14 @@ impl Rules {
             password: demand(self.password, other.password),
             auto_unlock: demand(self.auto_unlock, other.auto_unlock),
             cipher: stricter(self.cipher, other.cipher, CipherStrength::combine),
+            used_space_only: stricter(self.used_space_only, other.used_space_only, bool::min),
             tpm: self.tpm.max(other.tpm),
             grace_days: stricter(self.grace_days, other.grace_days, u16::min),
+            disclosed_key_hours: stricter(
+                self.disclosed_key_hours,
+                other.disclosed_key_hours,
+                u16::min,
+            ),
             report_minutes: stricter(self.report_minutes, other.report_minutes, u16::min),
             escrow_key_packages: self.escrow_key_packages.max(other.escrow_key_packages),
         };
@@ -288,6 +320,7 @@ encrypt_operating_system = "forbidden"
             ("[all]\nciphers = \"aes-128\"", "unknown field `ciphers`"),
             ("[all]\ncipher = \"other\"", "line 2"),
             ("[groups.\"a/b\"]\n", "line 1"),
+            ("[all]\ndisclosed_key_hours = 721", "all.disclosed_key_hours: must be 0 to 720"),
             ("[all]\nreport_minutes = 4", "all.report_minutes: must be 5 to 1440"),
             ("[groups.lab]\ngrace_days = 366", "groups.lab.grace_days: must be 0 to 365"),
             ("nonsense", "line 1"),

@@ -5,7 +5,7 @@ use std::fmt;
 
 use super::policy::{DevicePolicy, Requirement, Rules, TpmRequirement};
 use super::{
-    CipherStrength, DAY_MS, EncryptionState, Timestamp, UnlockMethod, VolumeCompliance, VolumeKind,
+    CipherStrength, EncryptionState, Timestamp, UnlockMethod, VolumeCompliance, VolumeKind,
 };
 
 /// Whether a device meets its policy.
@@ -243,11 +243,7 @@ impl DevicePosture<'_> {
         for drive in self.drives {
             codes.0 |= self.evaluate_volume(*drive, rules).0;
         }
-        let grace = u64::from(rules.grace_days.unwrap_or_default()).saturating_mul(DAY_MS);
-        // Zero grace days mean no grace period, even if this server's clock is behind that of the
-        // server that first saw the device.
-        let in_grace =
-            grace > 0 && now.as_millis() < self.first_seen.as_millis().saturating_add(grace);
+        let in_grace = rules.grace_remaining_ms(self.first_seen, now) > 0;
         let required =
             |drive: &&VolumePosture| rules.encryption(drive.kind) == Some(Requirement::Required);
         let mut required = self.drives.iter().filter(required);
@@ -323,8 +319,9 @@ impl DevicePosture<'_> {
             Some(_) => codes.add(0, true),
             None => {}
         }
-        let with_pin = drive.unlocks.has(&[TpmPin, TpmPinStartupKey]);
-        let with_tpm = with_pin || drive.unlocks.has(&[Tpm, TpmStartupKey]);
+        let with_tpm = drive.unlocks.has(&[Tpm, TpmStartupKey, TpmPin, TpmPinStartupKey]);
+        // The PIN is not asked for if the TPM also releases the key without it.
+        let with_pin = with_tpm && !drive.unlocks.has(&[Tpm, TpmStartupKey]);
         codes.add(6, with_tpm && self.has_tpm == Some(false));
         if drive.kind == VolumeKind::OperatingSystem {
             let lacks_tpm = rules.tpm.is_some() && self.has_tpm == Some(false);
@@ -349,6 +346,7 @@ impl DevicePosture<'_> {
 
 #[cfg(test)]
 mod tests {
+    use super::super::DAY_MS;
     use super::super::policy::CompliancePolicy;
     use super::*;
 
@@ -397,6 +395,12 @@ mod tests {
                 format!("{system_rule}tpm = \"required\""),
             ),
             (vec![4], vec![system], None, format!("{system_rule}tpm = \"with-pin\"")),
+            (
+                vec![4],
+                vec![unlocked_by(system, &[UnlockMethod::Tpm, UnlockMethod::TpmPin])],
+                None,
+                format!("{system_rule}tpm = \"with-pin\""),
+            ),
             (
                 vec![5],
                 vec![unlocked_by(system, &[UnlockMethod::Password])],

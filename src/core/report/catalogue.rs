@@ -57,7 +57,7 @@ reports! {
     /// rotation for another reason, and may still unlock their volumes.
     NotRotated: "disclosed-not-rotated" [
         "Computer Name", "Drive Letter", "Recovery Key ID", "Disclosed", "Device Users",
-        "Key Status", "Last Contact", "Device ID",
+        "Key Status", "Replacement", "Kept Until", "Last Contact", "Device ID",
     ];
     /// The report that lists volumes whose newest key is not on the volume, cannot be decrypted, is
     /// encrypted to an old epoch, or has not been verified for a long time.

@@ -48,7 +48,7 @@ fn roots(authorities: &[&Authority]) -> Result<RootCertStore, TlsError> {
 
 /// Whether a port accepts connections without a client certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ClientCertificate {
+enum ClientCertificate {
     /// A client certificate is required.
     Required,
     /// A client certificate is optional; such callers authenticate in each call. A certificate that
@@ -57,7 +57,7 @@ pub enum ClientCertificate {
 }
 
 /// Returns the configuration of the client port. It accepts certificates of the agent CA and the
-/// operator CA, and requires one unless `client_certificate` allows connections without.
+/// operator CA, and connections without a certificate.
 ///
 /// # Errors
 /// Fails if the two CAs share a key or the identity is unusable.
@@ -65,12 +65,11 @@ pub fn client_port_config(
     agent: &Authority,
     operator: &Authority,
     identity: &Identity,
-    client_certificate: ClientCertificate,
 ) -> Result<Arc<ServerConfig>, TlsError> {
     if agent.overlaps(operator) {
         return Err(TlsError::SharedCa);
     }
-    server_config(&[agent, operator], identity, client_certificate)
+    server_config(&[agent, operator], identity, ClientCertificate::Optional)
 }
 
 /// Returns the configuration of the peer port, which requires a certificate of the node CA.
@@ -84,12 +83,12 @@ pub fn peer_port_config(
     server_config(&[node], identity, ClientCertificate::Required)
 }
 
-/// Returns the configuration of the enrolment port. It requests no client certificate, because its
-/// callers are there to obtain one.
+/// Returns the configuration of a port that requests no client certificate, such as the one at which
+/// an invited server obtains its certificate.
 ///
 /// # Errors
 /// Fails if the identity is unusable.
-pub fn enrolment_port_config(identity: &Identity) -> Result<Arc<ServerConfig>, TlsError> {
+pub fn anonymous_port_config(identity: &Identity) -> Result<Arc<ServerConfig>, TlsError> {
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(VERSIONS)?
         .with_no_client_auth()

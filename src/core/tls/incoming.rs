@@ -1,10 +1,10 @@
 //! The accept loop, which turns TCP connections into TLS connections for tonic to serve.
 //!
 //! Handshakes run concurrently, each with a timeout, so a slow client cannot block others. The
-//! number of connections is bounded, including those in a handshake. Nothing that an
-//! unauthenticated client does ends the loop or is logged; it is only counted.
+//! number of connections is bounded, including those in a handshake, which are evicted when the port
+//! is full. Nothing that an unauthenticated client does ends the loop or is logged; it is only
+//! counted.
 
-use std::any::Any;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
@@ -14,18 +14,18 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::Stream;
-use parking_lot::RwLock;
 use rustls::ServerConfig;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, Sleep};
+use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::server::TlsStream;
-use tonic::transport::server::Connected;
 
-use crate::slots::{Slot, SlotLimit, Slots, origin};
+use super::conn::{Conn, PeerCertificates};
+use super::proxy_protocol::read_source;
+use super::unauthenticated::{EvictableSlots, Eviction, Lease};
+use crate::slots::{SlotLimit, origin};
 
 /// Capacity of the queue of established connections that wait for the server.
 const READY_QUEUE_CAPACITY: usize = 64;
@@ -48,6 +48,7 @@ pub struct ConnectionCounters {
     refused: AtomicU64,
     refused_per_address: AtomicU64,
     accept_failed: AtomicU64,
+    proxy_header_invalid: AtomicU64,
 }
 
 /// A snapshot of [`ConnectionCounters`].
@@ -66,6 +67,8 @@ pub struct ConnectionCounts {
     pub refused_per_address: u64,
     /// Number of failures to accept a TCP connection, or to bind the port again after a pause.
     pub accept_failed: u64,
+    /// Number of connections from a listed proxy that did not begin with a valid PROXY header.
+    pub proxy_header_invalid: u64,
 }
 
 impl ConnectionCounters {
@@ -78,6 +81,7 @@ impl ConnectionCounters {
             refused: self.refused.load(Ordering::Relaxed),
             refused_per_address: self.refused_per_address.load(Ordering::Relaxed),
             accept_failed: self.accept_failed.load(Ordering::Relaxed),
+            proxy_header_invalid: self.proxy_header_invalid.load(Ordering::Relaxed),
         }
     }
 }
@@ -106,6 +110,9 @@ pub struct IncomingOptions {
     /// Addresses of proxies, to which `max_per_address` does not apply because they carry many
     /// clients.
     pub proxies: Vec<IpAddr>,
+    /// Whether connections from `proxies` must begin with a PROXY header. The address in the header
+    /// then replaces the proxy's, for the limits and for the server.
+    pub proxy_protocol: bool,
     /// A channel that pauses the port: it stops listening until the time that is sent. Open
     /// connections are not affected. `None` if the port is never paused.
     pub paused_until: Option<watch::Receiver<Instant>>,
@@ -115,7 +122,8 @@ pub struct IncomingOptions {
 }
 
 /// Limits on connections without a client certificate, on ports that accept both kinds. Such
-/// clients are not yet authenticated and must not crowd out authenticated ones.
+/// clients are not yet authenticated and must not crowd out authenticated ones. At a limit, they
+/// are evicted in favour of new connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AnonymousLimits {
     /// Maximum number of concurrent anonymous connections.
@@ -139,128 +147,11 @@ impl Default for IncomingOptions {
             max_connections: 10_000,
             max_per_address: usize::MAX,
             proxies: Vec::new(),
+            proxy_protocol: false,
             paused_until: None,
             anonymous: AnonymousLimits::default(),
             counters: Arc::default(),
         }
-    }
-}
-
-/// A cached value, with the version of the inputs that it was computed from.
-type Memo = (u64, Box<dyn Any + Send + Sync>);
-
-/// The peer of a connection, as verified by TLS. There is one value per connection; clones share
-/// the cache.
-#[derive(Clone)]
-pub struct PeerCertificates {
-    chain: Arc<Vec<Vec<u8>>>,
-    remote: SocketAddr,
-    memo: Arc<RwLock<Option<Memo>>>,
-}
-
-impl PeerCertificates {
-    /// Creates a peer from its chain (DER, leaf first) and its address.
-    pub fn new(chain: Vec<Vec<u8>>, remote: SocketAddr) -> Self {
-        Self { chain: Arc::new(chain), remote, memo: Arc::default() }
-    }
-
-    /// Replaces the remote address with the client address that a proxy reported.
-    #[must_use]
-    pub fn with_remote(self, remote: SocketAddr) -> Self {
-        Self { remote, ..self }
-    }
-
-    /// Returns the peer's certificate chain in DER, leaf first; empty if none was presented.
-    pub fn chain(&self) -> &[Vec<u8>] {
-        &self.chain
-    }
-
-    pub const fn remote(&self) -> SocketAddr {
-        self.remote
-    }
-
-    /// Caches a value derived from the chain. Once `make` succeeds, later calls on this connection
-    /// return its result, as long as they pass the same `version` of the other inputs. Errors are
-    /// not cached, because their cause, such as a wrong clock, may be temporary.
-    ///
-    /// # Errors
-    /// Returns the error of `make`.
-    pub fn memo<T: Clone + Send + Sync + 'static, E>(
-        &self,
-        version: u64,
-        make: impl FnOnce() -> Result<T, E>,
-    ) -> Result<T, E> {
-        if let Some((cached_version, known)) = &*self.memo.read()
-            && *cached_version == version
-            && let Some(known) = known.downcast_ref::<T>()
-        {
-            return Ok(known.clone());
-        }
-        let value = make()?;
-        *self.memo.write() = Some((version, Box::new(value.clone())));
-        Ok(value)
-    }
-}
-
-impl std::fmt::Debug for PeerCertificates {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "PeerCertificates({}, {} certificates)", self.remote, self.chain.len())
-    }
-}
-
-/// An accepted TLS connection. It counts against the port's connection limits until it is dropped.
-#[derive(Debug)]
-pub struct Conn {
-    stream: TlsStream<TcpStream>,
-    peer: PeerCertificates,
-    /// The deadline at which an anonymous connection is closed, regardless of activity; `None` if
-    /// its lifetime is unlimited.
-    end: Option<Pin<Box<Sleep>>>,
-    _slots: (Slot<IpAddr>, Option<Slot<IpAddr>>),
-}
-
-impl Connected for Conn {
-    type ConnectInfo = PeerCertificates;
-
-    fn connect_info(&self) -> PeerCertificates {
-        self.peer.clone()
-    }
-}
-
-impl AsyncRead for Conn {
-    fn poll_read(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let this = self.get_mut();
-        if let Some(end) = &mut this.end
-            && end.as_mut().poll(context).is_ready()
-        {
-            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
-        }
-        Pin::new(&mut this.stream).poll_read(context, buffer)
-    }
-}
-
-/// Vectored writes are deliberately not supported. With them, h2 makes one system call for each
-/// message above 256 bytes, such as a receipt. Without them, it coalesces messages below 1 KiB, and
-/// a larger one takes two calls.
-impl AsyncWrite for Conn {
-    fn poll_write(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.get_mut().stream).poll_write(context, bytes)
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().stream).poll_flush(context)
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().stream).poll_shutdown(context)
     }
 }
 
@@ -301,9 +192,9 @@ async fn accept_loop(
     mut options: IncomingOptions,
     ready: mpsc::Sender<Conn>,
 ) {
-    let slots = Slots::new(options.max_connections, options.max_per_address);
+    let slots = EvictableSlots::new(options.max_connections, options.max_per_address);
     let anonymous =
-        Slots::new(options.anonymous.max_connections, options.anonymous.max_per_address);
+        EvictableSlots::new(options.anonymous.max_connections, options.anonymous.max_per_address);
     let mut handshakes = JoinSet::new();
     loop {
         let accepted = tokio::select! {
@@ -324,12 +215,8 @@ async fn accept_loop(
         };
         // Closing immediately makes a client try another node; a full backlog would give it no
         // signal.
-        let slot = if options.proxies.contains(&remote.ip().to_canonical()) {
-            slots.take_up_to(origin(remote), usize::MAX)
-        } else {
-            slots.take(origin(remote))
-        };
-        let slot = match slot {
+        let is_proxy = options.proxies.contains(&remote.ip().to_canonical());
+        let slot = match slots.take(origin(remote), is_proxy) {
             Ok(slot) => slot,
             Err(full) => {
                 options.counters.refuse(full);
@@ -340,11 +227,16 @@ async fn accept_loop(
             acceptor: TlsAcceptor::from(Arc::clone(&config.borrow())),
             timeout: options.handshake_timeout,
             counters: options.counters.clone(),
+            slots: slots.clone(),
             anonymous: anonymous.clone(),
             anonymous_max_age: options.anonymous.max_age,
             ready: ready.clone(),
         };
-        handshakes.spawn(handshake.run(stream, remote, slot));
+        if is_proxy && options.proxy_protocol {
+            handshakes.spawn(handshake.run_proxied(stream, remote, slot));
+        } else {
+            handshakes.spawn(handshake.run(stream, remote, slot));
+        }
     }
 }
 
@@ -402,45 +294,85 @@ struct Handshake {
     acceptor: TlsAcceptor,
     timeout: Duration,
     counters: Arc<ConnectionCounters>,
-    anonymous: Slots<IpAddr>,
+    slots: EvictableSlots,
+    anonymous: EvictableSlots,
     anonymous_max_age: Option<Duration>,
     ready: mpsc::Sender<Conn>,
 }
 
 impl Handshake {
-    async fn run(self, stream: TcpStream, remote: SocketAddr, slot: Slot<IpAddr>) {
+    /// Reads the PROXY header, and continues as if the client had connected from the address in it.
+    async fn run_proxied(
+        self,
+        mut stream: TcpStream,
+        proxy: SocketAddr,
+        (lease, mut eviction): (Lease, Eviction),
+    ) {
+        let remote = match self.step(read_source(&mut stream), &mut eviction).await {
+            Some(Ok(source)) => source.unwrap_or(proxy),
+            Some(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
+                return count(&self.counters.proxy_header_invalid);
+            }
+            Some(Err(_)) => return count(&self.counters.handshake_failed),
+            None => return,
+        };
+        drop(lease);
+        match self.slots.take(origin(remote), false) {
+            Ok(slot) => self.run(stream, remote, slot).await,
+            Err(full) => self.counters.refuse(full),
+        }
+    }
+
+    async fn run(
+        self,
+        stream: TcpStream,
+        remote: SocketAddr,
+        (lease, mut eviction): (Lease, Eviction),
+    ) {
         // If setting the option fails, the socket is already dead, and the handshake will report
         // that.
         drop(stream.set_nodelay(true));
         let accepting = self.acceptor.accept(stream).into_fallible();
-        let stream = match tokio::time::timeout(self.timeout, accepting).await {
-            Ok(Ok(stream)) => stream,
-            Ok(Err((error, stream))) => {
+        let stream = match self.step(accepting, &mut eviction).await {
+            Some(Ok(stream)) => stream,
+            Some(Err((error, stream))) => {
                 count(&self.counters.handshake_failed);
                 tracing::debug!(%remote, %error, "TLS handshake failed");
                 // Best effort: the client may be gone, or too slow to read the alert.
-                drop(tokio::time::timeout(LINGER_TIMEOUT, linger(stream)).await);
+                tokio::select! {
+                    _ = tokio::time::timeout(LINGER_TIMEOUT, linger(stream)) => {}
+                    _ = eviction => {}
+                }
                 return;
             }
-            Err(_) => {
-                count(&self.counters.handshake_timed_out);
-                return;
-            }
+            None => return,
         };
+        let Some(slot) = lease.redeem() else { return self.counters.refuse(SlotLimit::Total) };
         let presented = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let chain: Vec<_> = presented.iter().map(|der| der.to_vec()).collect();
-        let (mut anonymous, mut end) = (None, None);
-        if chain.is_empty() {
-            match self.anonymous.take(origin(remote)) {
-                Ok(slot) => anonymous = Some(slot),
+        let is_anonymous = chain.is_empty();
+        let mut conn = Conn::new(stream, PeerCertificates::new(chain, remote), slot);
+        if is_anonymous {
+            match self.anonymous.take(origin(remote), false) {
+                Ok((lease, eviction)) => conn.limit(lease, eviction, self.anonymous_max_age),
                 Err(full) => return self.counters.refuse(full),
             }
-            end = self.anonymous_max_age.map(|age| Box::pin(tokio::time::sleep(age)));
         }
         count(&self.counters.accepted);
-        let peer = PeerCertificates::new(chain, remote);
-        let sent = self.ready.send(Conn { stream, peer, end, _slots: (slot, anonymous) }).await;
         // If the receiver is gone, the server is shutting down, and the connection is closed.
-        drop(sent);
+        drop(self.ready.send(conn).await);
+    }
+
+    /// Runs one step of the handshake. Returns `None` if it times out or the connection is evicted.
+    async fn step<T>(&self, step: impl Future<Output = T>, eviction: &mut Eviction) -> Option<T> {
+        tokio::select! {
+            done = tokio::time::timeout(self.timeout, step) => {
+                done.inspect_err(|_| count(&self.counters.handshake_timed_out)).ok()
+            }
+            _ = eviction => {
+                self.counters.refuse(SlotLimit::Total);
+                None
+            }
+        }
     }
 }

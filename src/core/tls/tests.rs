@@ -19,6 +19,8 @@ use crate::crypto::testing::{CLUSTER, CertificateSpec, DEVICE, TestCa, TestCerti
 use crate::crypto::{CertificateError, Secret};
 use crate::domain::{Actor, NodeId};
 
+mod edge;
+
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn identity(issued: &TestCertificate) -> Identity {
@@ -39,13 +41,8 @@ impl Cas {
     }
 
     fn client_port(&self) -> Arc<ServerConfig> {
-        self.client_port_with(ClientCertificate::Required)
-    }
-
-    fn client_port_with(&self, anonymous: ClientCertificate) -> Arc<ServerConfig> {
         let server = identity(&self.node.issue(&CertificateSpec::node(1)));
-        client_port_config(&self.agent.authority(), &self.operator.authority(), &server, anonymous)
-            .unwrap()
+        client_port_config(&self.agent.authority(), &self.operator.authority(), &server).unwrap()
     }
 
     fn peer_port(&self, node: u64) -> Arc<ServerConfig> {
@@ -151,15 +148,12 @@ async fn client_port_rejects_all_other_clients() {
     for issued in [foreign, expired, cas.node.issue(&CertificateSpec::node(2))] {
         refused(&mut port, cas.dial_as(&issued)).await;
     }
-    let anonymous_config = client_config(&cas.node.authority(), None).unwrap();
-    refused(&mut port, anonymous_config).await;
 }
 
 #[tokio::test]
 async fn optional_client_certificate_may_be_missing_but_not_invalid() {
     let cas = Cas::new();
-    let mut port =
-        port(cas.client_port_with(ClientCertificate::Optional), IncomingOptions::default()).await;
+    let mut port = port(cas.client_port(), IncomingOptions::default()).await;
     let anonymous_config = client_config(&cas.node.authority(), None).unwrap();
     let number = port.address.port();
     let _dialled =
@@ -185,7 +179,7 @@ async fn anonymous_connections_have_their_own_limit_and_expire() {
         max_age: Some(Duration::from_secs(1)),
     };
     let options = IncomingOptions { anonymous, ..Default::default() };
-    let mut port = port(cas.client_port_with(ClientCertificate::Optional), options).await;
+    let mut port = port(cas.client_port(), options).await;
     let anonymous_config = client_config(&cas.node.authority(), None).unwrap();
     let stranger = Connector::new(anonymous_config, TEST_TIMEOUT);
     let number = port.address.port();
@@ -218,6 +212,7 @@ async fn peer_port_accepts_only_nodes() {
     for issued in [cas.agent(), person, signer] {
         refused(&mut port, cas.dial_as(&issued)).await;
     }
+    refused(&mut port, client_config(&cas.node.authority(), None).unwrap()).await;
     let connector =
         Connector::new(cas.dial_as(&cas.node.issue(&CertificateSpec::node(2))), TEST_TIMEOUT);
     let _dialled = connector.connect("127.0.0.1", port.address.port()).await.unwrap();
@@ -439,7 +434,6 @@ fn mismatched_key_and_shared_ca_are_configuration_errors() {
     assert!(peer_port_config(&cas.node.authority(), &identity(&other)).is_err());
     let agent = cas.agent.authority();
     let server = identity(&cas.node.issue(&CertificateSpec::node(1)));
-    let error =
-        client_port_config(&agent, &agent, &server, ClientCertificate::Required).unwrap_err();
+    let error = client_port_config(&agent, &agent, &server).unwrap_err();
     assert!(matches!(error, TlsError::SharedCa));
 }

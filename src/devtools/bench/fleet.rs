@@ -15,11 +15,11 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 use holdfast_agent::backoff::CALL_BACKOFF;
 use holdfast_agent::config::{Config, Layer};
-use holdfast_agent::enrolment::read_token;
 use holdfast_agent::fleet::{FleetDevice, FleetError};
 use holdfast_cli::Context;
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Printer, Show, TextOutput};
+use holdfast_client::setup_file::SetupFile;
 use holdfast_client::{NewToken, with_causes};
 use holdfast_core::crypto::{EnrolmentToken, system_rng};
 use holdfast_core::domain::{DeviceId, TokenBinding};
@@ -109,9 +109,8 @@ pub(super) async fn run(context: &Context, args: &BenchArgs) -> CommandResult {
     let (dir, _temporary) = directory(args)?;
     let report = if args.local {
         let mut cluster = LocalCluster::prepare(LocalOptions::of_this_program(&dir)?)?;
-        let enrolment_addrs = cluster.open_ports("enrolment_listen")?.join(",");
         context.printer.progress("starting three servers");
-        let measured = local(context.printer, args, &mut cluster, &enrolment_addrs).await;
+        let measured = local(context.printer, args, &mut cluster).await;
         let stopped = cluster.stop().await;
         let report = measured?;
         stopped?;
@@ -148,7 +147,6 @@ async fn local(
     printer: Printer,
     args: &BenchArgs,
     cluster: &mut LocalCluster,
-    enrolment_addrs: &str,
 ) -> Result<Report, CliError> {
     cluster.start().await?;
     let pids: Vec<_> =
@@ -160,11 +158,10 @@ async fn local(
     let token = EnrolmentToken::generate(&mut system_rng());
     let binding = TokenBinding::Group { name: "bench".parse()?, count: args.devices };
     let new = NewToken { token, binding, ttl: Duration::from_secs(24 * 3600) };
-    administrator.issue_token(&new).await?;
+    let token = administrator.issue_token(new).await?.setup.token;
     let list = |addresses: &str| addresses.split(',').map(str::to_owned).collect();
-    let config = config(list(&cluster.endpoints()), list(enrolment_addrs), &cluster.client_ca())?;
-    let report =
-        measure(printer, args, &config, new.token, &cluster.dir().join("fleet"), &pids).await;
+    let config = config(list(&cluster.endpoints()), &cluster.client_ca())?;
+    let report = measure(printer, args, &config, token, &cluster.dir().join("fleet"), &pids).await;
     cluster.check_running()?;
     report
 }
@@ -175,25 +172,16 @@ fn remote(context: &Context, args: &BenchArgs) -> Result<(Config, EnrolmentToken
     let (Some(addr), Some(ca), Some(token)) =
         (&context.connection.addr, &context.connection.cacert, &args.token_file)
     else {
-        let what = "give --addr, --cacert, --enrolment-addr and --token-file, or --local";
+        let what = "give --addr, --cacert and --token-file, or --local";
         return Err(CliError::usage(what));
     };
     let servers = addr.split(',').map(str::to_owned).collect();
-    let token = read_token(token).map_err(|error| CliError::usage(with_causes(&error)))?;
-    Ok((config(servers, args.enrolment_addr.clone(), ca)?, token))
+    let token = SetupFile::read_private(token)?.token;
+    Ok((config(servers, ca)?, token))
 }
 
-fn config(
-    servers: Vec<String>,
-    enrolment_servers: Vec<String>,
-    ca: &Path,
-) -> Result<Config, CliError> {
-    let layer = Layer {
-        servers: Some(servers),
-        enrolment_servers: Some(enrolment_servers),
-        node_ca: Some(ca.to_owned()),
-        ..Layer::default()
-    };
+fn config(servers: Vec<String>, ca: &Path) -> Result<Config, CliError> {
+    let layer = Layer { servers: Some(servers), node_ca: Some(ca.to_owned()), ..Layer::default() };
     Config::from_layer(layer).map_err(|error| CliError::usage(error.to_string()))
 }
 

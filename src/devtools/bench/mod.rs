@@ -91,10 +91,7 @@ pub struct BenchArgs {
     /// Number of devices in the fleet workload
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::MAX_DEVICES_PER_TOKEN)))]
     devices: u32,
-    /// Enrolment addresses for the fleet workload
-    #[arg(long, value_name = "HOST:PORT,...", conflicts_with = "local", value_delimiter = ',')]
-    enrolment_addr: Vec<String>,
-    /// File with an enrolment token for the fleet workload
+    /// Set-up file with an enrolment token for the fleet workload
     ///
     /// It must be a group token with at least --devices enrolments left.
     #[arg(long, value_name = "FILE", conflicts_with = "local")]

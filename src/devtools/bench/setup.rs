@@ -131,6 +131,7 @@ impl Identities<'_> {
             deadline: REQUEST_TIMEOUT,
             attempt: Duration::from_secs(5),
             escrow_epoch: None,
+            proxy: None,
         };
         Ok(Client::open(options)?)
     }

@@ -31,6 +31,7 @@ const AGENT_ENV_PREFIX: &[u8] = b"HOLDFAST_AGENT_";
 const CRYPTSETUP: &str = "/usr/sbin/cryptsetup";
 /// The passphrase with which the demo's user normally unlocks the disk.
 const PASSPHRASE: &str = "correct horse battery staple";
+const NEW_PASSPHRASE: &str = "a passphrase that is easier to remember";
 const MIB: u64 = 1024 * 1024;
 const HOST_NAME: &str = "laptop-0042";
 
@@ -46,8 +47,8 @@ pub(super) async fn run_agent(story: &mut Narrator, dir: PathBuf) -> Result<(), 
     check_machine()?;
     story.line("A laptop's disk is encrypted in place, its recovery key is with three servers first, and help comes when its user")?;
     story.line("has forgotten the passphrase although a server is dead. Servers, agent and cryptsetup are real; the disk is a file.")?;
-    let (mut cluster, enrolment_addrs) = set_up(story, &dir).await?;
-    let laptop = enrol(story, &cluster, &dir, &enrolment_addrs).await?;
+    let mut cluster = set_up(story, &dir).await?;
+    let laptop = enrol(story, &cluster, &dir).await?;
     let _agent = protect(story, &laptop).await?;
     show_report(story, &laptop).await?;
     let leader = cluster.leader().await?;
@@ -77,58 +78,48 @@ fn check_machine() -> Result<(), CliError> {
     if mkfs.is_err() { skipped("mkfs.ext4 is missing (Debian package e2fsprogs)") } else { Ok(()) }
 }
 
-async fn set_up(story: &mut Narrator, dir: &Path) -> Result<(LocalCluster, String), CliError> {
+async fn set_up(story: &mut Narrator, dir: &Path) -> Result<LocalCluster, CliError> {
     story.begin("Three servers start and form a cluster")?;
     let mut cluster = LocalCluster::prepare(LocalOptions::of_this_program(&dir.join("servers"))?)?;
-    let enrolment_addrs = cluster.open_ports("enrolment_listen")?.join(",");
     cluster.start().await?;
     cluster.grant(&"helen".parse::<OperatorName>()?, &[Role::HelpDesk]).await?;
     cluster.administrator()?.create_agent_ca(1).await?;
     story.note("helen is help desk; devices that come with a token get their certificates")?;
     story.pass()?;
-    Ok((cluster, enrolment_addrs))
+    Ok(cluster)
 }
 
 async fn enrol(
     story: &mut Narrator,
     cluster: &LocalCluster,
     dir: &Path,
-    enrolment_addrs: &str,
 ) -> Result<Laptop, CliError> {
     story.begin("A laptop enrols with a one-time token")?;
     let failed = |error: std::io::Error| CliError::failed(error.to_string());
     let device = DeviceId::new(Uuid::new_v4());
     let token = EnrolmentToken::generate(&mut system_rng());
-    let file = dir.join("token");
-    replace_private(&file, token.expose_text().as_bytes()).map_err(failed)?;
     let (binding, ttl) = (TokenBinding::Device(device), Duration::from_secs(3600));
-    cluster.administrator()?.issue_token(&NewToken { token, binding, ttl }).await?;
+    let issued = cluster.administrator()?.issue_token(NewToken { token, binding, ttl }).await?;
+    let file = dir.join("setup.toml");
+    replace_private(&file, issued.setup.expose_text().as_bytes()).map_err(failed)?;
     let help_desk = cluster.client(&cluster.operator(&"helen".parse::<OperatorName>()?)?)?;
     let laptop = Laptop { config: dir.join("agent.toml"), disk: dir.join("disk"), help_desk };
-    let list = |addresses: &str| {
-        let addresses = addresses.split(',').map(|address| toml::Value::from(address.to_owned()));
-        toml::Value::Array(addresses.collect())
-    };
     let mut config = toml::Table::new();
-    config.insert("servers".to_owned(), list(&cluster.endpoints()));
-    config.insert("enrolment_servers".to_owned(), list(enrolment_addrs));
-    for (key, value) in [
-        ("node_ca", cluster.client_ca()),
-        ("state_dir", dir.join("agent")),
-        ("socket", dir.join("agent.sock")),
-    ] {
+    for (key, value) in [("state_dir", dir.join("agent")), ("socket", dir.join("agent.sock"))] {
         config.insert(key.to_owned(), value.display().to_string().into());
     }
     config.insert("device_id".to_owned(), device.to_string().into());
     config.insert("host_name".to_owned(), HOST_NAME.into());
     config.insert("users".to_owned(), toml::Value::Array(vec!["CORP\\alice".into()]));
+    // The demonstration must not touch the disks of the machine that it runs on.
+    config.insert("manage_system_volumes".to_owned(), false.into());
     // This lets the agent rotate keys without prompting. A machine whose disk is not encrypted
     // should use a TPM2 instead.
     let mut keys = toml::Table::new();
     keys.insert("seal_with".to_owned(), "host".into());
     config.insert("keys".to_owned(), keys.into());
     replace_private(&laptop.config, config.to_string().as_bytes()).map_err(failed)?;
-    laptop.agent(&["enrol", "--token", &file.display().to_string()], "").await?;
+    laptop.agent(&["enrol", &file.display().to_string()], "").await?;
     story.note(format!(
         "device {device}; its private key was generated on it and never leaves it"
     ))?;
@@ -174,8 +165,7 @@ async fn show_report(story: &mut Narrator, laptop: &Laptop) -> Result<(), CliErr
 }
 
 async fn disclose(story: &mut Narrator, laptop: &Laptop) -> Result<String, CliError> {
-    story
-        .begin("The user has forgotten the passphrase, and reads eight digits to the help desk")?;
+    story.begin("The user has forgotten the passphrase, and calls the help desk")?;
     let key = laptop.key().await?;
     let found = laptop.help_desk.find_keys(KeyQuery::Prefix(key.prefix())).await?;
     if found.keys.is_empty() {
@@ -207,17 +197,20 @@ async fn disclose(story: &mut Narrator, laptop: &Laptop) -> Result<String, CliEr
 }
 
 async fn rotate(story: &mut Narrator, laptop: &Laptop, old: &str) -> Result<(), CliError> {
-    story.begin(
-        "The agent calls as it does every 90 minutes, and learns that its key was disclosed",
-    )?;
+    story.begin("The user sets a new passphrase with that key, and the agent replaces the key")?;
     let before = laptop.key().await?;
     laptop.agent(&["report"], "").await?;
+    let mut command = laptop.command()?;
+    command.arg("set-passphrase");
+    run(command, &format!("{old}\n{NEW_PASSPHRASE}\n{NEW_PASSPHRASE}\ny\n")).await?;
+    if !laptop.unlocks(NEW_PASSPHRASE).await? || laptop.unlocks(PASSPHRASE).await? {
+        return Err(CliError::failed("the new passphrase has not replaced the forgotten one"));
+    }
+    story.note("the new passphrase opens the disk, and the forgotten one is removed")?;
+    // The agent answers this request once the rotation is complete.
+    laptop.agent(&["report"], "").await?;
     let after = laptop.key().await?;
-    story.note(format!(
-        "{} is replaced by {}; no user action was needed",
-        before.prefix(),
-        after.prefix()
-    ))?;
+    story.note(format!("{} is replaced by {}", before.prefix(), after.prefix()))?;
     if before == after || laptop.unlocks(old).await? {
         return Err(CliError::failed("the disclosed key still opens the disk"));
     }

@@ -6,14 +6,14 @@ use super::{DevView, quoted};
 /// defines a function to switch identity (`as admin`), and sets each server's process id.
 pub(super) fn environment(view: &DevView) -> String {
     let program = quoted(view.program.parent().unwrap_or(&view.program));
-    let (servers, doors, ca) = (&view.endpoints, &view.enrolment, quoted(&view.node_ca));
+    let (servers, ca) = (&view.endpoints, quoted(&view.node_ca));
     let who = quoted(&view.identities);
     let processes: String =
         view.nodes.iter().map(|node| process(node.node_id, node.pid) + "\n").collect();
     format!(
         "PATH={program}:$PATH\n\
          export HOLDFAST_ADDR={servers} HOLDFAST_CACERT={ca}\n\
-         export HOLDFAST_AGENT_SERVERS={servers} HOLDFAST_AGENT_ENROLMENT_SERVERS={doors} HOLDFAST_AGENT_NODE_CA={ca}\n\
+         export HOLDFAST_AGENT_SERVERS={servers} HOLDFAST_AGENT_NODE_CA={ca}\n\
          as() {{ export HOLDFAST_CERT={who}/operator-\"$1\".pem HOLDFAST_KEY={who}/operator-\"$1\".key; }}\n\
          {processes}"
     )

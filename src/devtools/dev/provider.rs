@@ -164,6 +164,10 @@ async fn token(
     if let (Some(access), Some(id)) = (access.as_object_mut(), id.as_object_mut()) {
         access.insert("groups".to_owned(), json!(groups));
         access.insert(ACCOUNT.to_owned(), json!(who));
+        id.insert("groups".to_owned(), json!(groups));
+        id.insert(ACCOUNT.to_owned(), json!(who));
+        id.insert("preferred_username".to_owned(), json!(who));
+        id.insert("auth_time".to_owned(), json!(now));
         id.insert("nonce".to_owned(), json!(request.nonce));
     }
     let header = Header { kid: Some(KEY_ID.to_owned()), ..Header::new(Algorithm::EdDSA) };

@@ -5,7 +5,7 @@ use super::files::{io, write_atomically};
 use super::{LocalCluster, ports};
 
 impl LocalCluster {
-    /// Adds a listen address such as `enrolment_listen` to each server's configuration, effective
+    /// Adds a listen address such as `portal_listen` to each server's configuration, effective
     /// at its next start. Returns the addresses.
     ///
     /// # Errors

@@ -23,7 +23,7 @@ use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::{RootKey, RootKeyTransfer, certificate_pem, system_rng};
 use holdfast_core::domain::{Actor, DenialSubject, Fingerprint, NodeId};
 use holdfast_core::fs::text;
-use holdfast_core::tls::{Identity, IncomingOptions, enrolment_port_config, incoming};
+use holdfast_core::tls::{Identity, IncomingOptions, anonymous_port_config, incoming};
 use holdfast_proto::setup::v1 as pb;
 use holdfast_proto::setup::v1::join_service_server::JoinServiceServer;
 use holdfast_proto::v1;
@@ -51,8 +51,18 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Time before failed attempts to add the new server are reported.
 const FAILURE_REPORT_DELAY: Duration = Duration::from_secs(10);
 /// The configuration keys that all servers of a cluster share, which a new server copies unchanged.
-const SHARED_CONFIG_KEYS: [&str; 8] =
-    ["cluster_id", "peer_unseal", "lock_memory", "log", "raft", "storage", "limits", "backup"];
+const SHARED_CONFIG_KEYS: [&str; 10] = [
+    "cluster_id",
+    "public_addresses",
+    "client_proxies",
+    "peer_unseal",
+    "lock_memory",
+    "log",
+    "raft",
+    "storage",
+    "limits",
+    "backup",
+];
 
 /// Arguments of `holdfast cluster invite`.
 #[derive(Debug, clap::Args)]
@@ -152,7 +162,7 @@ impl Inviter {
             host: host.clone(),
         });
         let identity = Identity::load(&self.config.tls.cert, &self.config.tls.key);
-        let tls = enrolment_port_config(&identity.map_err(failed)?).map_err(failed)?;
+        let tls = anonymous_port_config(&identity.map_err(failed)?).map_err(failed)?;
         self.printer.print_or_fail(
             &TextOutput::new()
                 .line(format!("On {host}, which is to be server {node}, run"))
@@ -266,8 +276,9 @@ impl Inviter {
         candidate: &Candidate,
     ) -> Result<(pb::JoinResponse, Fingerprint), CliError> {
         let Self { config, node, args: InviteArgs { host, .. }, .. } = self;
-        let certificate =
-            self.pki.certify_node(*node, host.clone(), &candidate.key, SystemClock.now())?;
+        let hosts = config.public_hosts().filter(|public| public != host).map(str::to_owned);
+        let hosts = std::iter::once(host.clone()).chain(hosts).collect();
+        let certificate = self.pki.certify_node(*node, hosts, &candidate.key, SystemClock.now())?;
         let mut answer = pb::JoinResponse {
             node_id: node.get(),
             admitted_by: config.node_id.get(),

@@ -179,6 +179,7 @@ async fn first(
     client.init_cluster(vec![spec], &args.admin, &pki.signer(now)?).await?;
     host::wait_until_joined().await?;
     grant(&client, &args.admin).await?;
+    client.create_agent_ca(1).await?;
     Ok(SetupView { node_id: 1, cluster_id: pki.cluster().to_string(), first: true })
 }
 
@@ -288,5 +289,6 @@ impl Show for SetupView {
             .line("  2. `holdfast setup check`: escrows a test key and discloses it.")
             .line("  3. Copy /etc/holdfast/root.key into a safe: without it no key can ever be opened again.")
             .line("  4. Move /etc/holdfast/pki to a machine that is not a server: its keys can be used to impersonate any user or device.")
+            .line("  5. `holdfast enrol token create --group NAME --count N --out FILE`: creates the set-up file for your devices.")
     }
 }

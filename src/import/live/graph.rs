@@ -4,6 +4,8 @@
 //! The key list does not contain the secrets. Each key is requested by its id, and each such
 //! request adds a "Read BitLocker key" record to the tenant's audit log, so warn the user first.
 
+mod feed;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +19,7 @@ use serde_json::Value;
 use zeroize::Zeroizing;
 
 use crate::{ImportResult, RefusedKey, SourceLocation};
+pub use feed::EntraFeed;
 
 /// Maximum number of concurrent requests to Microsoft Graph, which responds to more with HTTP 429.
 const MAX_CONCURRENT_REQUESTS: usize = 4;
@@ -102,12 +105,7 @@ pub async fn read(
     let mut line = 0;
     for path in [DEVICES_PATH, KEYS_PATH] {
         let mut next = Some(format!("{}{path}", entra.graph));
-        while let Some(url) = next {
-            let mut page = client.get(&url).await?;
-            if !page.get("value").is_some_and(Value::is_array) {
-                return Err(response_error(&url, "the response has no list"));
-            }
-            next = client.take_next_link(&url, &mut page)?;
+        while let Some(mut page) = client.next_page(&mut next).await? {
             if path == KEYS_PATH {
                 client.add_keys(&mut page, results, &mut line).await?;
             }
@@ -280,6 +278,17 @@ impl Client<'_> {
 
     async fn get(&self, url: &str) -> Result<Value, GraphError> {
         self.get_optional(url).await?.ok_or_else(|| response_error(url, "404 Not Found"))
+    }
+
+    /// Returns the page of a list at the URL in `next`, and replaces that URL with the next page's.
+    async fn next_page(&self, next: &mut Option<String>) -> Result<Option<Value>, GraphError> {
+        let Some(url) = next.take() else { return Ok(None) };
+        let mut page = self.get(&url).await?;
+        if !page.get("value").is_some_and(Value::is_array) {
+            return Err(response_error(&url, "the response has no list"));
+        }
+        *next = self.take_next_link(&url, &mut page)?;
+        Ok(Some(page))
     }
 
     /// Removes the next page's URL from `page` and returns it. Rejects URLs outside Graph, so that

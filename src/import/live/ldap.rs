@@ -4,22 +4,27 @@
 //! read and still reports success, so the names of all objects are counted too: an account that may
 //! not read a recovery key can still see that it exists.
 
-mod tls;
+mod feed;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_core::domain::Fingerprint;
+use holdfast_core::tls::directory as tls;
+pub use holdfast_core::tls::directory::Trust;
 use http::Uri;
 use ldap3::adapters::PagedResults;
 use ldap3::controls::RawControl;
 use ldap3::{Ldap, LdapConnAsync, LdapConnSettings, LdapError, ResultEntry, Scope};
-use rustls_pki_types::CertificateDer;
 use tokio::task::JoinSet;
 use zeroize::Zeroizing;
 
-use crate::names::other_domain;
+use crate::directory::REQUIRED_RIGHTS;
+use crate::key::KeyMetadata;
+use crate::names::{ParsedDn, other_domain};
 use crate::{Entry, ImportResult, IncompleteSource, SourceLocation};
+pub use feed::DirectoryFeed;
 
 /// Number of entries per page of an LDAP search, which is the most that a domain controller
 /// returns.
@@ -29,6 +34,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// OID of the LDAP control that includes deleted objects in a search
 /// (LDAP_SERVER_SHOW_DELETED_OID).
 const SHOW_DELETED: &str = "1.2.840.113556.1.4.417";
+/// The reason for a refused login that counts towards the lockout of the account.
+const WRONG_PASSWORD: &str =
+    "the name or the password is wrong (names are name@domain or DOMAIN\\name)";
+/// The only filter that matches an object whose attributes the account may not read.
+const ANY_OBJECT: &str = "(objectClass=*)";
 const SEARCH_FILTER: &str = "(|(objectClass=msFVE-RecoveryInformation)(objectClass=computer))";
 const ATTRIBUTES: &[&str] = &[
     "objectClass",
@@ -61,15 +71,6 @@ pub struct LdapConfig {
     pub deleted: bool,
     /// Timeout for each LDAP response. A domain controller's own limit is two minutes.
     pub timeout: Duration,
-}
-
-/// How the domain controller's certificate is verified.
-pub enum Trust {
-    /// The domain controller's certificate must chain to one of these CAs and match the host name.
-    Cas(Vec<CertificateDer<'static>>),
-    /// The domain controller's certificate must have this pinned fingerprint. Its content is not
-    /// checked.
-    Pinned(Fingerprint),
 }
 
 /// An error from reading Active Directory over LDAP. The first field of each variant is the server
@@ -120,6 +121,13 @@ pub enum DirectoryError {
     NotActiveDirectory(Arc<str>),
 }
 
+impl DirectoryError {
+    /// Returns true if repeating the login could lock the account.
+    pub fn is_wrong_password(&self) -> bool {
+        matches!(self, Self::Login(_, _, reason) if *reason == WRONG_PASSWORD)
+    }
+}
+
 /// Reads all recovery keys and computers of a domain, and passes each to `on_entry` as it arrives.
 /// Keys that the account may not read, and referrals to other servers, are reported in `results`.
 ///
@@ -132,29 +140,36 @@ pub async fn read(
 ) -> Result<(), DirectoryError> {
     let mut session = Session::open(directory).await?;
     let base = session.base().await?;
-    let mut named: u64 = 0;
+    let mut hidden = BTreeSet::new();
     let mut other_domains = Vec::new();
     session
-        .search(&base, "(objectClass=*)", NO_ATTRIBUTES, results, |_, item| match item {
-            SearchItem::Entry(entry) => named += u64::from(is_recovery_key(&entry.dn)),
+        .search(&base, ANY_OBJECT, NO_ATTRIBUTES, results, |_, item| match item {
+            SearchItem::Entry(entry) => {
+                hidden.extend(Some(entry.dn).filter(|dn| is_recovery_key(dn)))
+            }
             SearchItem::Referral(url) => other_domains.extend(other_domain(&url)),
         })
         .await?;
-    let mut read: u64 = 0;
+    let named = hidden.len();
     session
         .search(&base, SEARCH_FILTER, ATTRIBUTES, results, |results, item| {
             if let SearchItem::Entry(entry) = item {
-                read += u64::from(is_recovery_key(&entry.dn));
+                hidden.remove(&entry.dn);
                 on_entry(results, entry);
             }
         })
         .await?;
-    if read < named {
+    for (line, dn) in (1..).zip(&hidden) {
+        let ParsedDn { id: Some(id), computer, .. } = ParsedDn::new(dn) else { continue };
+        let location = SourceLocation { source: Arc::clone(&session.server), line };
+        KeyMetadata::new(location, computer, Some(id)).record_listed(id, REQUIRED_RIGHTS, results);
+    }
+    if !hidden.is_empty() {
         results.incomplete.push(IncompleteSource {
             source: Arc::clone(&session.server),
             symptom: format!(
                 "{} of {named} recovery keys are hidden from {}",
-                named.saturating_sub(read),
+                hidden.len(),
                 directory.user
             ),
             remedy: "an account that may read msFVE-RecoveryInformation objects (read all properties, and control access); by default \
@@ -258,22 +273,31 @@ impl Session {
 
     /// Returns the distinguished name of the domain (`defaultNamingContext`).
     async fn base(&mut self) -> Result<String, DirectoryError> {
-        let search = self.ldap.with_timeout(self.timeout).search(
-            "",
-            Scope::Base,
-            "(objectClass=*)",
-            vec!["defaultNamingContext"],
-        );
-        let found = search.await.and_then(ldap3::SearchResult::success);
-        let (found, _) = found.map_err(|error| directory_error(&self.server, "search", error))?;
-        let location = || SourceLocation { source: Arc::clone(&self.server), line: 1 };
-        let mut found =
-            found.into_iter().filter_map(|raw| match SearchItem::read(raw, location())? {
-                SearchItem::Entry(entry) => entry.attributes.into_iter().next(),
-                SearchItem::Referral(_) => None,
-            });
-        let base = found.next().and_then(|(_, base)| String::from_utf8(base.to_vec()).ok());
+        let root = self.entry("", ANY_OBJECT, &["defaultNamingContext"]).await?;
+        let base = root.and_then(|root| root.text("defaultnamingcontext").map(str::to_owned));
         base.ok_or_else(|| DirectoryError::NotActiveDirectory(Arc::clone(&self.server)))
+    }
+
+    /// Reads one object. Returns `None` if it does not exist, is hidden or does not match `filter`.
+    async fn entry(
+        &mut self,
+        dn: &str,
+        filter: &str,
+        attributes: &[&str],
+    ) -> Result<Option<Entry>, DirectoryError> {
+        let search =
+            self.ldap.with_timeout(self.timeout).search(dn, Scope::Base, filter, attributes);
+        let found = match search.await.and_then(ldap3::SearchResult::success) {
+            Ok((found, _)) => found,
+            // noSuchObject.
+            Err(LdapError::LdapResult { result }) if result.rc == 32 => return Ok(None),
+            Err(error) => return Err(directory_error(&self.server, "search", error)),
+        };
+        let Some(raw) = found.into_iter().next() else { return Ok(None) };
+        match SearchItem::read(raw, SourceLocation { source: Arc::clone(&self.server), line: 1 }) {
+            Some(SearchItem::Entry(entry)) => Ok(Some(entry)),
+            _ => Err(DirectoryError::Broken(Arc::clone(&self.server), "search")),
+        }
     }
 
     /// Runs a paged LDAP search of the subtree at `base`, and passes each item to `each`. A
@@ -344,7 +368,7 @@ fn bind_failure_reason(text: &str) -> &'static str {
         Some("533") => "the account is disabled",
         Some("701") => "the account has expired",
         Some("775") => "the account is locked",
-        _ => "the name or the password is wrong (names are name@domain or DOMAIN\\name)",
+        _ => WRONG_PASSWORD,
     }
 }
 

@@ -23,7 +23,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 const SCHEMA: &str = "RecoveryAndHardwareCore";
 /// The column names of the recovery key rows read from an MBAM or ConfigMgr database, in cell
 /// order.
-pub const COLUMNS: [&str; 7] = [
+pub const COLUMNS: [&str; 8] = [
     "ComputerName",
     "DomainName",
     "VolumeType",
@@ -31,6 +31,7 @@ pub const COLUMNS: [&str; 7] = [
     "RecoveryKey",
     "LastUpdateTime",
     "Disclosed",
+    "VolumeId",
 ];
 
 /// An error from reading recovery keys from an MBAM or ConfigMgr database on SQL Server.
@@ -280,7 +281,8 @@ impl Tables {
         let time = optional("LastUpdateTime", "CONVERT(nvarchar(33), k.LastUpdateTime, 126)");
         let disclosed = optional("Disclosed", "CONVERT(nvarchar(5), k.Disclosed)");
         Ok(format!(
-            "SELECT m.Name, {domain}, {kind}, CONVERT(nvarchar(36), k.RecoveryKeyId), CONVERT(nvarchar(100), {key}), {time}, {disclosed} \
+            "SELECT m.Name, {domain}, {kind}, CONVERT(nvarchar(36), k.RecoveryKeyId), CONVERT(nvarchar(100), {key}), {time}, {disclosed}, \
+             CONVERT(nvarchar(36), k.VolumeId) \
              FROM {} k LEFT JOIN {} mv ON mv.VolumeId = k.VolumeId LEFT JOIN {} m ON m.Id = mv.MachineId{join}{types}",
             self.name("Keys"),
             self.name("Machines_Volumes"),

@@ -209,7 +209,7 @@ fn command_and_answer() -> (bytes::Bytes, bytes::Bytes) {
         actor: Actor::Node(NodeId::new(1)),
         certificate: None,
         address: None,
-        roles: Default::default(),
+        claims: Default::default(),
         request_id: RequestId::from_bytes([7; 16]),
         time: Timestamp::from_millis(5),
         body: CommandBody::BeginBackup,

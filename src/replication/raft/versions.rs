@@ -23,7 +23,7 @@ impl LeaderLink {
             address: None,
             actor: Actor::Node(self.id()),
             certificate: None,
-            roles: Default::default(),
+            claims: Default::default(),
             request_id: RequestId::new(holdfast_core::runtime::random_uuid()),
             time: self.time.now(),
             body: CommandBody::RaiseVersion(next),

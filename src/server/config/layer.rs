@@ -8,6 +8,10 @@ use std::path::PathBuf;
 use holdfast_core::settings::layer;
 use holdfast_core::telemetry::LogFormat;
 
+mod login;
+
+pub use login::{DirectoryLayer, OidcLayer};
+
 layer! {
     /// Server settings.
     Layer {
@@ -31,10 +35,6 @@ layer! {
         /// so keep it on an internal network. Default: 127.0.0.1:7403.
         #[arg(long, env = "HOLDFAST_HTTP_LISTEN")]
         http_listen: SocketAddr,
-        /// IP address and port on which to listen for enrolling devices, which have no certificate
-        /// yet. Default: enrolment is disabled.
-        #[arg(long, env = "HOLDFAST_ENROLMENT_LISTEN")]
-        enrolment_listen: SocketAddr,
         /// IP address and port on which to serve the web portal. Default: the portal is disabled.
         #[arg(long, env = "HOLDFAST_PORTAL_LISTEN")]
         portal_listen: SocketAddr,
@@ -47,6 +47,15 @@ layer! {
         /// if that is a wildcard address.
         #[arg(long, env = "HOLDFAST_CLIENT_ADDRESS")]
         client_address: String,
+        /// Addresses (host:port) that set-up files give to devices, such as that of a TCP proxy on
+        /// the internet. The server's certificate must name their hosts. Default: the
+        /// client_address of every server.
+        #[arg(long, env = "HOLDFAST_PUBLIC_ADDRESSES", value_delimiter = ',')]
+        public_addresses: Vec<String>,
+        /// IP addresses of TCP proxies in front of the client port. Connections from these
+        /// addresses, and only those, must begin with a PROXY protocol header. Default: none.
+        #[arg(long, env = "HOLDFAST_CLIENT_PROXIES", value_delimiter = ',')]
+        client_proxies: Vec<IpAddr>,
         /// Address (host:port) at which the other servers reach this server. Default: peer_listen.
         /// Required if that is a wildcard address.
         #[arg(long, env = "HOLDFAST_PEER_ADDRESS")]
@@ -73,6 +82,7 @@ layer! {
         audit: AuditLayer,
         backup: BackupLayer,
         oidc: OidcLayer,
+        directory: DirectoryLayer,
         portal: PortalLayer,
         self_service: SelfServiceLayer,
         mail: MailLayer,
@@ -265,53 +275,6 @@ layer! {
 }
 
 layer! {
-    /// Authentication of users with access tokens from an OIDC provider, in addition to
-    /// certificates. Disabled unless oidc.issuer is set.
-    OidcLayer {
-        /// Issuer URL of the OIDC provider, exactly as it appears in the iss claim of its tokens.
-        /// Signing keys are found through OIDC discovery. Default: OIDC is disabled.
-        #[arg(id = "oidc-issuer", long = "oidc-issuer", env = "HOLDFAST_OIDC_ISSUER")]
-        issuer: String,
-        /// Audience (aud claim) that tokens must have: the provider's identifier for this cluster,
-        /// never that of a client application. Required with oidc.issuer.
-        #[arg(id = "oidc-audience", long = "oidc-audience", env = "HOLDFAST_OIDC_AUDIENCE")]
-        audience: String,
-        /// Accepted token signature algorithms. Default: RS256,ES256.
-        #[arg(id = "oidc-algorithms", long = "oidc-algorithms", env = "HOLDFAST_OIDC_ALGORITHMS", value_delimiter = ',')]
-        algorithms: Vec<String>,
-        /// PEM file with the CA certificate that verifies the provider. No other CA is trusted.
-        /// Required with oidc.issuer.
-        #[arg(id = "oidc-ca-file", long = "oidc-ca-file", env = "HOLDFAST_OIDC_CA_FILE")]
-        ca_file: PathBuf,
-        /// Token claim that permanently identifies a user. Changing this setting changes every
-        /// user's identity in Holdfast. Default: sub.
-        #[arg(id = "oidc-subject-claim", long = "oidc-subject-claim", env = "HOLDFAST_OIDC_SUBJECT_CLAIM")]
-        subject_claim: String,
-        /// Token claim that lists a user's groups. Default: groups.
-        #[arg(id = "oidc-group-claim", long = "oidc-group-claim", env = "HOLDFAST_OIDC_GROUP_CLAIM")]
-        group_claim: String,
-        /// Table that maps each group to its roles. Configuration file only. Required with
-        /// oidc.issuer.
-        #[arg(skip)]
-        roles: BTreeMap<String, Vec<String>>,
-        /// Maximum age of a token, regardless of its own expiry time, in seconds (60 to 900).
-        /// Default: 900.
-        #[arg(id = "oidc-max-age-s", long = "oidc-max-age-s", env = "HOLDFAST_OIDC_MAX_AGE_S")]
-        max_age_s: u64,
-        /// Allowed clock skew between the provider and this server, in seconds. Default: 30.
-        #[arg(id = "oidc-leeway-s", long = "oidc-leeway-s", env = "HOLDFAST_OIDC_LEEWAY_S")]
-        leeway_s: u64,
-        /// Interval at which the provider's signing keys are refreshed, in seconds. Default: 300.
-        #[arg(id = "oidc-keys-refresh-s", long = "oidc-keys-refresh-s", env = "HOLDFAST_OIDC_KEYS_REFRESH_S")]
-        keys_refresh_s: u64,
-        /// Time for which cached signing keys stay valid while they cannot be refreshed, in
-        /// seconds. Must be at least oidc.keys_refresh_s. Default: 3600.
-        #[arg(id = "oidc-keys-max-age-s", long = "oidc-keys-max-age-s", env = "HOLDFAST_OIDC_KEYS_MAX_AGE_S")]
-        keys_max_age_s: u64,
-    }
-}
-
-layer! {
     /// The web portal, which is served at portal_listen.
     PortalLayer {
         /// The portal's single public URL, such as https://keys.example.org. The host name must
@@ -326,16 +289,21 @@ layer! {
         /// PEM file with the private key of portal.cert. Required with portal_listen.
         #[arg(id = "portal-key", long = "portal-key", env = "HOLDFAST_PORTAL_KEY")]
         key: PathBuf,
-        /// The portal's client id at the OIDC provider. Default: none, so users can log in only
-        /// with operator certificates.
+        /// The portal's client id at the OIDC provider. Default: none, so users log in with
+        /// Active Directory or with operator certificates.
         #[arg(id = "portal-client-id", long = "portal-client-id", env = "HOLDFAST_PORTAL_CLIENT_ID")]
         client_id: String,
         /// File with the portal's OIDC client secret, if the provider requires one. Default: none.
         #[arg(id = "portal-client-secret-file", long = "portal-client-secret-file", env = "HOLDFAST_PORTAL_CLIENT_SECRET_FILE")]
         client_secret_file: PathBuf,
-        /// OAuth scopes to request from the provider. Default: openid.
+        /// OAuth scopes to request from the provider. Default: openid, and those of profile, email
+        /// and groups that the provider lists.
         #[arg(id = "portal-scope", long = "portal-scope", env = "HOLDFAST_PORTAL_SCOPE")]
         scope: String,
+        /// Time after which a person must authenticate at the provider again to keep a session, in
+        /// seconds (300 to 28800). Default: 3600.
+        #[arg(id = "portal-max-login-age-s", long = "portal-max-login-age-s", env = "HOLDFAST_PORTAL_MAX_LOGIN_AGE_S")]
+        max_login_age_s: u64,
         /// Resource indicator (RFC 8707) to request tokens for, if the provider requires one.
         /// Default: none.
         #[arg(id = "portal-resource", long = "portal-resource", env = "HOLDFAST_PORTAL_RESOURCE")]
@@ -368,9 +336,9 @@ layer! {
     /// Self-service recovery, which lets users retrieve the keys of their own devices without the
     /// help desk. Disabled unless self_service.claims is set.
     SelfServiceLayer {
-        /// Table that maps each account domain, as devices report it, to the access token claim
-        /// that holds a user's account name in that domain. Requires OIDC. Configuration file only.
-        /// Default: self-service is disabled.
+        /// Table that maps each account domain, as devices report it, to the claim that holds a
+        /// user's account name in that domain; with Active Directory, to sAMAccountName.
+        /// Configuration file only. Default: self-service is disabled.
         #[arg(skip)]
         claims: BTreeMap<String, String>,
         /// Device groups that are excluded from self-service. Their users must contact the help

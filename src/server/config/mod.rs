@@ -5,17 +5,19 @@
 //! contains no secrets, only the paths of files that hold them.
 
 mod backup;
+mod directory;
 mod layer;
 mod mail;
 mod oidc;
 mod portal;
+mod roles;
 mod self_service;
 mod syslog;
 #[cfg(test)]
 mod tests;
 mod validate;
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -27,10 +29,11 @@ use holdfast_state::StateVersion;
 use serde::Serialize;
 
 pub use backup::{BackupConfig, TimeOfDay};
+pub use directory::DirectoryConfig;
 pub use holdfast_core::settings::ConfigError;
 pub use layer::{
-    AuditLayer, BackupLayer, Layer, LimitsLayer, LogLayer, MailLayer, OidcLayer, PortalLayer,
-    RaftLayer, SelfServiceLayer, StorageLayer, TlsLayer,
+    AuditLayer, BackupLayer, DirectoryLayer, Layer, LimitsLayer, LogLayer, MailLayer, OidcLayer,
+    PortalLayer, RaftLayer, SelfServiceLayer, StorageLayer, TlsLayer,
 };
 pub use mail::MailConfig;
 pub use oidc::OidcConfig;
@@ -72,9 +75,6 @@ pub struct Config {
     pub peer_listen: SocketAddr,
     /// Listen address for metrics and health checks.
     pub http_listen: SocketAddr,
-    /// Listen address for enrolling devices. `None` disables enrolment.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub enrolment_listen: Option<SocketAddr>,
     /// Listen address of the portal. `None` disables the portal.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub portal_listen: Option<SocketAddr>,
@@ -83,6 +83,12 @@ pub struct Config {
     pub portal_self_service_listen: Option<SocketAddr>,
     /// The `host:port` that is advertised to clients.
     pub client_address: String,
+    /// The addresses that set-up files give to devices. If empty, those of all members are given.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub public_addresses: Vec<String>,
+    /// The TCP proxies whose connections to the client port begin with a PROXY header.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub client_proxies: Vec<IpAddr>,
     /// The `host:port` that is advertised to other nodes.
     pub peer_address: String,
     /// File from which the server loads the root key to unseal automatically after a restart;
@@ -107,6 +113,9 @@ pub struct Config {
     /// authentication.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub oidc: Option<OidcConfig>,
+    /// Settings for logging in with Active Directory. `None` disables such logins.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub directory: Option<DirectoryConfig>,
     /// Settings of the web portal. `None` disables the portal.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub portal: Option<PortalConfig>,
@@ -234,9 +243,20 @@ pub(super) fn is_privileged(address: SocketAddr) -> bool {
 }
 
 impl Config {
+    /// Returns, for each account domain of self-service, the claim that holds the account name.
+    pub fn account_claims(&self) -> std::collections::BTreeMap<String, String> {
+        self.self_service.as_ref().map(|own| own.claims.clone()).unwrap_or_default()
+    }
+
+    /// Returns the host of each public address. An IPv6 address has no brackets.
+    pub fn public_hosts(&self) -> impl Iterator<Item = &str> {
+        let hosts = self.public_addresses.iter().filter_map(|address| address.rsplit_once(':'));
+        hosts.map(|(host, _)| host.trim_matches(['[', ']']))
+    }
+
     /// Returns the addresses to listen on whose port is below 1024.
     pub fn privileged_addresses(&self) -> Vec<SocketAddr> {
-        let optional = [self.enrolment_listen, self.portal_listen, self.portal_self_service_listen];
+        let optional = [self.portal_listen, self.portal_self_service_listen];
         let all = [self.client_listen, self.peer_listen, self.http_listen].into_iter();
         all.chain(optional.into_iter().flatten())
             .filter(|address| is_privileged(*address))

@@ -7,19 +7,16 @@ use std::time::Duration;
 use holdfast_auth::fetch::Fetcher;
 use holdfast_auth::oidc::{KeyRefreshTimes, SigningAlgorithm, TokenRules, TokenVerifier};
 use holdfast_core::domain::limits::MAX_ACCESS_TOKEN_AGE_S;
-use holdfast_core::domain::{FieldError, Issuer, Role};
+use holdfast_core::domain::{FieldError, Grants, Issuer};
 use holdfast_core::settings::{between, invalid_setting, readable, required};
 use holdfast_core::tls::TlsError;
 use serde::{Serialize, Serializer};
 
+use super::roles::{self, name};
 use super::{ConfigError, OidcLayer};
 
 /// Timeout for a request to the OIDC provider.
 const PROVIDER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum length of an audience, claim or group name, in bytes.
-const MAX_NAME_BYTES: usize = 256;
-/// Maximum number of OIDC groups that `oidc.roles` may map to roles.
-const MAX_GROUPS: usize = 1000;
 
 /// Settings for authenticating users with access tokens from an OIDC provider.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -27,8 +24,9 @@ pub struct OidcConfig {
     /// Issuer URL of the OIDC provider, as it appears in the `iss` claim of its tokens.
     #[serde(serialize_with = "printed")]
     pub issuer: Issuer,
-    /// The audience (`aud` claim) that access tokens must have.
-    pub audience: String,
+    /// The audience (`aud` claim) that access tokens must have; `None` if the API accepts none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub audience: Option<String>,
     /// The signature algorithms accepted for access tokens.
     #[serde(serialize_with = "algorithm_names")]
     pub algorithms: BTreeSet<SigningAlgorithm>,
@@ -38,6 +36,10 @@ pub struct OidcConfig {
     pub subject_claim: String,
     /// Name of the access token claim that lists a user's groups.
     pub group_claim: String,
+    /// The `acr` values that prove a second factor, which disclosures then require.
+    pub second_factor_acr: Vec<String>,
+    /// The `amr` values that prove a second factor, which disclosures then require.
+    pub second_factor_amr: Vec<String>,
     /// Maximum age of an access token, regardless of its own expiry time, in seconds.
     pub max_age_s: u64,
     /// Allowed clock skew between the OIDC provider and this server, in seconds.
@@ -47,8 +49,8 @@ pub struct OidcConfig {
     /// Time for which cached signing keys stay valid while they cannot be refreshed, in seconds.
     pub keys_max_age_s: u64,
     /// For each OIDC group, the roles that its members have.
-    #[serde(serialize_with = "role_names")]
-    pub roles: BTreeMap<String, BTreeSet<Role>>,
+    #[serde(serialize_with = "roles::serialize")]
+    pub roles: BTreeMap<String, Grants>,
 }
 
 fn printed<S: Serializer>(issuer: &Issuer, out: S) -> Result<S::Ok, S::Error> {
@@ -60,14 +62,6 @@ fn algorithm_names<S: Serializer>(
     out: S,
 ) -> Result<S::Ok, S::Error> {
     out.collect_seq(algorithms.iter().map(|algorithm| algorithm.as_str()))
-}
-
-fn role_names<S: Serializer>(
-    roles: &BTreeMap<String, BTreeSet<Role>>,
-    out: S,
-) -> Result<S::Ok, S::Error> {
-    let names = |roles: &BTreeSet<Role>| -> Vec<_> { roles.iter().map(|r| r.as_str()).collect() };
-    out.collect_map(roles.iter().map(|(group, roles)| (group, names(roles))))
 }
 
 impl OidcConfig {
@@ -85,6 +79,8 @@ impl OidcConfig {
             group_claim: self.group_claim.clone(),
             roles: self.roles.clone(),
             accounts,
+            second_factor_acr: self.second_factor_acr.clone(),
+            second_factor_amr: self.second_factor_amr.clone(),
             max_age_s: self.max_age_s,
             leeway_s: self.leeway_s,
         };
@@ -103,6 +99,8 @@ pub(super) fn oidc(layer: OidcLayer) -> Result<Option<OidcConfig>, ConfigError> 
         && layer.ca_file.is_none()
         && layer.subject_claim.is_none()
         && layer.group_claim.is_none()
+        && layer.second_factor_acr.is_none()
+        && layer.second_factor_amr.is_none()
         && layer.roles.is_none()
         && layer.max_age_s.is_none()
         && layer.leeway_s.is_none()
@@ -114,7 +112,7 @@ pub(super) fn oidc(layer: OidcLayer) -> Result<Option<OidcConfig>, ConfigError> 
     let issuer = required("oidc.issuer", layer.issuer)?;
     let issuer: Issuer =
         issuer.parse().map_err(|error: FieldError| invalid_setting("oidc.issuer", error.what))?;
-    let audience = name("oidc.audience", required("oidc.audience", layer.audience)?)?;
+    let audience = layer.audience.map(|audience| name("oidc.audience", audience)).transpose()?;
     let subject_claim = layer.subject_claim.unwrap_or_else(|| "sub".to_owned());
     let group_claim = layer.group_claim.unwrap_or_else(|| "groups".to_owned());
     let max_age_s = between(
@@ -136,11 +134,13 @@ pub(super) fn oidc(layer: OidcLayer) -> Result<Option<OidcConfig>, ConfigError> 
         ca_file: readable("oidc.ca_file", layer.ca_file)?,
         subject_claim: name("oidc.subject_claim", subject_claim)?,
         group_claim: name("oidc.group_claim", group_claim)?,
+        second_factor_acr: names("oidc.second_factor_acr", layer.second_factor_acr)?,
+        second_factor_amr: names("oidc.second_factor_amr", layer.second_factor_amr)?,
         max_age_s,
         leeway_s,
         keys_refresh_s: refresh,
         keys_max_age_s: max_age,
-        roles: roles(layer.roles)?,
+        roles: roles::roles("oidc.roles", layer.roles)?,
     };
     // Reject an unusable CA file now rather than on first use.
     match config.tokens(BTreeMap::new()) {
@@ -149,14 +149,6 @@ pub(super) fn oidc(layer: OidcLayer) -> Result<Option<OidcConfig>, ConfigError> 
             let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}"));
             Err(invalid_setting("oidc.ca_file", format!("{error}{}", cause.unwrap_or_default())))
         }
-    }
-}
-
-fn name(key: &'static str, text: String) -> Result<String, ConfigError> {
-    if (1..=MAX_NAME_BYTES).contains(&text.len()) && !text.chars().any(char::is_control) {
-        Ok(text)
-    } else {
-        Err(invalid_setting(key, "must be 1 to 256 bytes without control characters"))
     }
 }
 
@@ -175,33 +167,6 @@ fn algorithms(names: Option<Vec<String>>) -> Result<BTreeSet<SigningAlgorithm>, 
     }
 }
 
-fn roles(
-    groups: Option<BTreeMap<String, Vec<String>>>,
-) -> Result<BTreeMap<String, BTreeSet<Role>>, ConfigError> {
-    let key = "oidc.roles";
-    let groups = groups.unwrap_or_default();
-    if groups.is_empty() {
-        return Err(invalid_setting(key, "must assign a role to at least one group"));
-    }
-    if groups.len() > MAX_GROUPS {
-        return Err(invalid_setting(
-            key,
-            format!("has {} groups, but the maximum is {MAX_GROUPS}", groups.len()),
-        ));
-    }
-    let mut roles = BTreeMap::new();
-    for (group, names) in groups {
-        let of = |what: &str| invalid_setting(key, format!("{group:?}: {what}"));
-        let parsed: Result<BTreeSet<Role>, FieldError> =
-            names.iter().map(|name| name.parse()).collect();
-        let parsed = parsed.map_err(|error| of(&error.what))?;
-        if parsed.is_empty() {
-            return Err(of("has no role"));
-        }
-        if parsed.contains(&Role::DataMigration) {
-            return Err(of("the data-migration role requires a certificate"));
-        }
-        roles.insert(name(key, group)?, parsed);
-    }
-    Ok(roles)
+fn names(key: &'static str, texts: Option<Vec<String>>) -> Result<Vec<String>, ConfigError> {
+    texts.unwrap_or_default().into_iter().map(|text| name(key, text)).collect()
 }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use holdfast_auth::fetch::Fetcher;
 use holdfast_auth::oidc::LoginClient;
 use holdfast_core::fs::text;
-use holdfast_core::settings::{invalid_setting, is_host_and_port, readable, required};
+use holdfast_core::settings::{between, invalid_setting, is_host_and_port, readable, required};
 use serde::Serialize;
 use zeroize::Zeroizing;
 
@@ -25,14 +25,18 @@ pub struct PortalConfig {
     pub cert: PathBuf,
     /// PEM file with the private key of the portal's certificate.
     pub key: PathBuf,
-    /// The portal's OIDC client id. With `None`, users can log in only with certificates.
+    /// The portal's OIDC client id. With `None`, the portal uses no OIDC provider.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_id: Option<String>,
     /// File with the portal's OIDC client secret; `None` if the provider requires none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_secret_file: Option<PathBuf>,
-    /// OAuth scopes that the portal requests from the OIDC provider at login.
-    pub scope: String,
+    /// OAuth scopes that the portal requests from the OIDC provider at login; `None` selects them
+    /// from the provider's metadata.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scope: Option<String>,
+    /// Time after which a person must authenticate at the provider again, in seconds.
+    pub max_login_age_s: u64,
     /// Resource indicator (RFC 8707), if the provider requires one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resource: Option<String>,
@@ -54,13 +58,18 @@ pub struct PortalConfig {
 
 impl PortalConfig {
     /// Returns the OIDC client through which users log in, or `None` without a client id.
-    pub fn login_client(&self, oidc: &OidcConfig) -> Option<LoginClient> {
-        Some(LoginClient {
-            issuer: oidc.issuer.clone(),
-            client_id: self.client_id.clone()?,
+    ///
+    /// # Errors
+    /// Fails if the file with the client secret cannot be read.
+    pub fn login_client(&self) -> Result<Option<LoginClient>, ConfigError> {
+        let secret = self.client_secret()?;
+        Ok(self.client_id.clone().map(|client_id| LoginClient {
+            client_id,
+            secret,
             scope: self.scope.clone(),
             resource: self.resource.clone(),
-        })
+            max_login_age_s: self.max_login_age_s,
+        }))
     }
 
     /// Loads the portal's theme: its colour and logo.
@@ -85,7 +94,7 @@ impl PortalConfig {
     ///
     /// # Errors
     /// Fails if the file cannot be read.
-    pub fn client_secret(&self) -> Result<Option<Zeroizing<String>>, ConfigError> {
+    fn client_secret(&self) -> Result<Option<Zeroizing<String>>, ConfigError> {
         let Some(path) = &self.client_secret_file else { return Ok(None) };
         let read = text::read(path, MAX_SECRET_BYTES);
         let read = read.map_err(|error| {
@@ -126,7 +135,13 @@ pub(super) fn portal(
         key: readable("portal.key", layer.key)?,
         client_id: layer.client_id,
         client_secret_file: layer.client_secret_file,
-        scope: layer.scope.unwrap_or_else(|| "openid".to_owned()),
+        scope: layer.scope,
+        max_login_age_s: between(
+            "portal.max_login_age_s",
+            layer.max_login_age_s,
+            3600,
+            300..=28_800,
+        )?,
         resource: layer.resource,
         notice: layer.notice.unwrap_or_default(),
         help_desk: layer.help_desk.unwrap_or_default(),

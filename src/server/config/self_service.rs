@@ -6,7 +6,7 @@ use holdfast_core::domain::{FieldError, GroupName, Text};
 use holdfast_core::settings::invalid_setting;
 use serde::{Serialize, Serializer};
 
-use super::{ConfigError, OidcConfig, SelfServiceLayer};
+use super::{ConfigError, SelfServiceLayer};
 
 /// Maximum number of account domains in `self_service.claims`.
 const MAX_DOMAINS: usize = 100;
@@ -28,7 +28,8 @@ fn names<S: Serializer>(groups: &[GroupName], out: S) -> Result<S::Ok, S::Error>
 /// Validates the `[self_service]` settings. Returns `None` if no claims are configured.
 pub(super) fn self_service(
     layer: SelfServiceLayer,
-    oidc: Option<&OidcConfig>,
+    has_oidc: bool,
+    has_directory: bool,
 ) -> Result<Option<SelfServiceConfig>, ConfigError> {
     let Some(claims) = layer.claims else {
         return match layer.without {
@@ -37,8 +38,11 @@ pub(super) fn self_service(
         };
     };
     let key = "self_service.claims";
-    if oidc.is_none() {
-        return Err(invalid_setting(key, "requires an [oidc] section"));
+    if !has_oidc && !has_directory {
+        return Err(invalid_setting(key, "requires an [oidc] or a [directory] section"));
+    }
+    if has_directory && claims.values().any(|claim| claim != "sAMAccountName") {
+        return Err(invalid_setting(key, "with [directory], every value must be sAMAccountName"));
     }
     if claims.is_empty() || claims.len() > MAX_DOMAINS {
         return Err(invalid_setting(key, format!("must be for 1 to {MAX_DOMAINS} domains")));

@@ -49,16 +49,23 @@ fn key_at_fault(result: Result<Config, ConfigError>) -> &'static str {
 }
 
 #[test]
-fn enrolment_is_off_by_default_and_needs_its_own_port() {
+fn optional_port_needs_an_address_of_its_own() {
     let (dir, text) = valid();
-    assert_eq!(load(&dir, &text, &[]).unwrap().enrolment_listen, None);
-    let flag = ["--enrolment-listen", "127.0.0.1:7404"];
-    let config = load(&dir, &text, &flag).unwrap();
-    assert_eq!(config.enrolment_listen, Some("127.0.0.1:7404".parse().unwrap()));
     for taken in ["127.0.0.1:7401", "127.0.0.1:7402", "127.0.0.1:7403", "224.0.0.1:7404"] {
-        let found = load(&dir, &text, &["--enrolment-listen", taken]);
-        assert_eq!(key_at_fault(found), "enrolment_listen", "{taken}");
+        let found = load(&dir, &text, &["--portal-listen", taken]);
+        assert_eq!(key_at_fault(found), "portal_listen", "{taken}");
     }
+}
+
+#[test]
+fn public_addresses_need_a_port_and_proxies_are_matched_in_canonical_form() {
+    let (dir, text) = valid();
+    let flags = ["--public-addresses=a.example:443,[::1]:443", "--client-proxies=::ffff:10.0.0.1"];
+    let config = load(&dir, &text, &flags).unwrap();
+    assert_eq!(config.public_hosts().collect::<Vec<_>>(), ["a.example", "::1"]);
+    assert_eq!(config.client_proxies, [std::net::IpAddr::from([10, 0, 0, 1])]);
+    let found = load(&dir, &text, &["--public-addresses", "a.example"]);
+    assert_eq!(key_at_fault(found), "public_addresses");
 }
 
 #[test]
@@ -105,7 +112,7 @@ fn every_flag_has_the_environment_variable_of_its_name() {
         assert_eq!(arg.get_env().unwrap().to_str().unwrap(), expected);
         seen += 1;
     }
-    assert_eq!(seen, 81);
+    assert_eq!(seen, 89);
 }
 
 #[test]
@@ -272,9 +279,36 @@ fn oidc_is_off_by_default_and_has_the_documented_defaults() {
     assert_eq!((oidc.subject_claim.as_str(), oidc.group_claim.as_str()), ("sub", "groups"));
     let algorithms: Vec<_> = oidc.algorithms.iter().map(|one| one.as_str()).collect();
     assert_eq!(algorithms, ["ES256", "RS256"]);
-    assert_eq!(oidc.roles["desk"].len(), 2);
+    assert_eq!(oidc.roles["desk"].roles().len(), 2);
     // The output of `config show` loads as the same configuration.
     assert_eq!(load(&dir, &config.to_toml().unwrap(), &[]).unwrap(), config);
+}
+
+#[test]
+fn directory_settings_round_trip_and_invalid_ones_are_reported_with_their_key() {
+    let (dir, text) = with_oidc("");
+    let file = dir.path().join("provider.pem");
+    let text = format!(
+        "portal_listen = '127.0.0.1:7443'\n{text}[portal]\nurl = 'https://keys.example'\ncert = {file:?}\nkey = {file:?}\n\
+         [self_service.claims]\nCORP = 'sAMAccountName'\n\
+         [directory]\ncontrollers = ['ldaps://dc1']\nca_file = {file:?}\nuser = 'svc@corp'\npassword_file = {file:?}\n\
+         roles.Desk = ['help-desk:berlin', 'help-desk:potsdam']\n"
+    );
+    let config = load(&dir, &text, &[]).unwrap();
+    assert_eq!(load(&dir, &config.to_toml().unwrap(), &[]).unwrap(), config);
+    let five = ["'ldaps://dc1'"; 5].join(", ");
+    for (from, to, key) in [
+        ("ldaps://dc1", "ldap://dc1", "directory.controllers"),
+        ("'ldaps://dc1'", five.as_str(), "directory.controllers"),
+        ("[portal]", "[portal]\nclient_id = 'portal'", "directory.controllers"),
+        ("[oidc]", "[oidc]\nsecond_factor_amr = ['mfa']", "directory.controllers"),
+        ("[portal]", "[portal]\nmax_login_age_s = 299", "portal.max_login_age_s"),
+        ("user = 'svc@corp'", "", "directory.user"),
+        ("help-desk:berlin", "auditor:berlin", "directory.roles"),
+        ("sAMAccountName", "mail", "self_service.claims"),
+    ] {
+        assert_eq!(key_at_fault(load(&dir, &text.replace(from, to), &[])), key, "{to}");
+    }
 }
 
 #[test]
@@ -298,7 +332,7 @@ fn invalid_oidc_setting_is_reported_with_its_key() {
     for (from, to, key) in [
         ("issuer = \"https", "issuer = \"http", "oidc.issuer"),
         ("issuer = ", "#", "oidc.issuer"),
-        ("audience = ", "#", "oidc.audience"),
+        ("audience = \"holdfast\"", "audience = \"\"", "oidc.audience"),
         ("ca_file = ", "#", "oidc.ca_file"),
         ("provider.pem", "cert", "oidc.ca_file"),
         ("provider.pem", "nothing.pem", "oidc.ca_file"),

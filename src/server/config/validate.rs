@@ -12,6 +12,7 @@ use holdfast_core::settings::{between, invalid_setting, is_host_and_port, readab
 use holdfast_core::telemetry;
 
 use super::backup::backup;
+use super::directory::directory;
 use super::mail::mail;
 use super::oidc::oidc;
 use super::portal::portal;
@@ -58,6 +59,16 @@ fn advertised(
         Ok(address)
     } else {
         Err(invalid_setting(key, "must be host:port, such as node-1.example:7401 or [::1]:7401"))
+    }
+}
+
+fn public_addresses(addresses: Vec<String>) -> Result<Vec<String>, ConfigError> {
+    match addresses.iter().find(|address| !is_host_and_port(address)) {
+        Some(bad) => Err(invalid_setting(
+            "public_addresses",
+            format!("{bad:?} must be host:port, such as keys.example.org:443"),
+        )),
+        None => Ok(addresses),
     }
 }
 
@@ -120,8 +131,6 @@ impl Config {
         let http_listen = listen("http_listen", layer.http_listen, 7403)?;
         check_distinct(client_listen, peer_listen, http_listen)?;
         let mut taken = vec![client_listen, peer_listen, http_listen];
-        let enrolment_listen =
-            optional_listen("enrolment_listen", layer.enrolment_listen, &mut taken)?;
         let portal_listen = optional_listen("portal_listen", layer.portal_listen, &mut taken)?;
         let self_service_listen = optional_listen(
             "portal_self_service_listen",
@@ -129,6 +138,7 @@ impl Config {
             &mut taken,
         )?;
         let client_address = advertised("client_address", layer.client_address, client_listen)?;
+        let proxies = layer.client_proxies.into_iter().flatten();
         let peer_address = advertised("peer_address", layer.peer_address, peer_listen)?;
         let auto_unseal_key_file =
             layer.auto_unseal_key_file.map(expand_credential_path).transpose()?;
@@ -139,7 +149,8 @@ impl Config {
         let backup = backup(layer.backup, &data_dir)?;
         let oidc = oidc(layer.oidc)?;
         let portal = portal([portal_listen, self_service_listen], layer.portal, oidc.as_ref())?;
-        let self_service = self_service(layer.self_service, oidc.as_ref())?;
+        let directory = directory(layer.directory, portal.as_ref(), oidc.as_ref())?;
+        let self_service = self_service(layer.self_service, oidc.is_some(), directory.is_some())?;
         Ok(Self {
             node_id: NodeId::new(node_id),
             cluster_id,
@@ -147,10 +158,11 @@ impl Config {
             client_listen,
             peer_listen,
             http_listen,
-            enrolment_listen,
             portal_listen,
             portal_self_service_listen: self_service_listen,
             client_address,
+            public_addresses: public_addresses(layer.public_addresses.unwrap_or_default())?,
+            client_proxies: proxies.map(|proxy| proxy.to_canonical()).collect(),
             peer_address,
             auto_unseal_key_file,
             peer_unseal: layer.peer_unseal.unwrap_or_default(),
@@ -163,6 +175,7 @@ impl Config {
             audit,
             backup,
             oidc,
+            directory,
             portal,
             self_service,
             mail: mail(layer.mail)?,

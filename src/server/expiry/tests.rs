@@ -1,4 +1,7 @@
+use holdfast_core::crypto::CertificateError;
 use holdfast_core::crypto::testing::{TestCa, days_from_now, now};
+use holdfast_core::domain::DAY_MS;
+use holdfast_state::query;
 
 use super::*;
 use holdfast_service::testing::{Bench, trusting};

@@ -5,8 +5,8 @@ use holdfast_core::domain::{
     DenialSubject, DeviceId, FieldError, GroupName, OperatorName, RequestId, Role, SearchTerm, Text,
 };
 use holdfast_proto::v1;
+use holdfast_report::HostNameMatch;
 use holdfast_state::query::{self, DeviceEvaluation};
-use holdfast_state::report::HostNameMatch;
 use holdfast_state::{CommandBody, Denial, Device, Grant, Identity, Volume};
 
 use super::api::{Api, serve};

@@ -2,6 +2,10 @@
 
 use std::sync::Arc;
 
+use holdfast_auth::Authorities;
+use holdfast_core::crypto::NodeSigner;
+use tokio::sync::watch;
+
 use super::authorizer::RequestAuthorizer;
 use holdfast_service::{
     AuditService, BackupService, ClusterService, Context, EnrolmentService, EscrowService,
@@ -13,6 +17,10 @@ use holdfast_service::{
 pub(super) struct Api {
     pub(super) gate: Arc<RequestAuthorizer>,
     pub(super) context: Arc<Context>,
+    /// The trusted CAs, whose expiry the cluster status reports.
+    pub(super) authorities: Arc<Authorities>,
+    /// This node's current certificate and signing key.
+    pub(super) signer: watch::Receiver<Arc<NodeSigner>>,
     pub(super) escrow: EscrowService,
     pub(super) recovery: RecoveryService,
     pub(super) audit: AuditService,
@@ -21,6 +29,7 @@ pub(super) struct Api {
     pub(super) operator: OperatorService,
     pub(super) cluster: ClusterService,
     pub(super) reports: Arc<ReportService>,
+    pub(super) public_addresses: Vec<String>,
 }
 
 /// Implements a gRPC service, with one line per RPC.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures::Stream;
 use holdfast_auth::Operation;
 use holdfast_client::encode_record;
-use holdfast_core::domain::{Actor, AuditAction, AuditRecord, FieldError};
+use holdfast_core::domain::{Actor, AuditAction, AuditRecord, FieldError, Text};
 use holdfast_proto::v1;
 use holdfast_proto::v1::audit_service_server::AuditService;
 use tonic::{Request, Response, Status};
@@ -69,6 +69,7 @@ impl AuditService for Api {
                 applied_index: head.read.applied_index,
                 age_ms: encode::age_ms(head.read.age),
                 checkpoint: checkpoint.map(encode_checkpoint),
+                checkpoint_conflict: self.context.chain_conflict().unwrap_or_default().to_owned(),
             })
         };
         self.gate.call(request, Operation::GetHead, answer).await
@@ -108,15 +109,21 @@ impl ApiRequest for v1::ListRecordsRequest {
             return Err(FieldError::new("last_sequence", "is less than first_sequence").into());
         }
         let [since, until] = decode::time_range(self.since_ms, self.until_ms)?;
+        let is_name = !self.actor.is_empty() && !self.actor.contains('/');
+        let actor_name = is_name.then(|| Text::name("actor", self.actor.as_str())).transpose()?;
         Ok(Filter {
             first: self.first_sequence,
             last: self.last_sequence,
-            actor: decode::optional_id::<Actor>("actor", &self.actor)?,
+            actor: if is_name { None } else { decode::optional_id::<Actor>("actor", &self.actor)? },
+            actor_name,
             action: decode::optional_id::<AuditAction>("action", &self.action)?,
             device: decode::optional_id("device_id", &self.device_id)?,
             protector: decode::optional_id("protector_id", &self.protector_id)?,
             since,
             until,
+            text: decode::name("text", self.text)?.as_str().to_lowercase(),
+            newest_first: self.newest_first,
+            limit: (self.limit > 0).then_some(self.limit as usize),
         })
     }
 

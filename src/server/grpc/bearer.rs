@@ -1,5 +1,6 @@
-//! Bearer token authentication middleware for the client port. It verifies the access token and
-//! identifies the caller. A call with neither a client certificate nor a token is refused, whatever
+//! Bearer token authentication middleware for the client port. It verifies the access token,
+//! which is a provider's JWT or the session of `holdfast login`, and identifies the caller.
+//! A call with neither a client certificate nor a token is refused, whatever
 //! its method.
 //!
 //! The token is removed from the request here, so no inner layer sees it. It is never logged.
@@ -26,7 +27,7 @@ use tower::{Layer, Service};
 use zeroize::Zeroizing;
 
 use super::status;
-use holdfast_service::{Context, ServiceError};
+use holdfast_service::{Context, ServiceError, SessionKey};
 
 const SCHEME: &str = "bearer ";
 /// The operation name in the audit record when the certificate presented with a token is on the
@@ -111,17 +112,9 @@ impl BearerAuthLayer {
         Some(self.authenticate(take_token(headers)?, Some(peer)).await)
     }
 
-    /// Authenticates a token that was received directly from the identity provider at the end of a
-    /// login.
-    ///
-    /// # Errors
-    /// Fails if the token is invalid.
-    pub async fn authenticate_login(
-        &self,
-        token: Zeroizing<String>,
-        remote: SocketAddr,
-    ) -> Result<Arc<Caller>, Status> {
-        self.authenticate(Ok(token), Some(&PeerCertificates::new(Vec::new(), remote))).await
+    /// Counts a login whose claims were rejected, and returns its status.
+    pub fn reject_login(&self, rejection: TokenRejection, remote: SocketAddr) -> Status {
+        self.refuse(AuthFailure::Token(rejection), Some(remote))
     }
 
     /// Authenticates a token. An invalid token is refused and there is no fallback to the
@@ -131,17 +124,20 @@ impl BearerAuthLayer {
         token: Result<Zeroizing<String>, TokenError>,
         peer: Option<&PeerCertificates>,
     ) -> Result<Arc<Caller>, Status> {
-        let failure = match self.verify(token, peer).await {
+        match self.verify(token, peer).await {
             Ok(caller) => {
                 self.metrics.count("OK");
-                return Ok(Arc::new(caller));
+                Ok(Arc::new(caller))
             }
-            Err(failure) => failure,
-        };
+            Err(failure) => Err(self.refuse(failure, peer.map(PeerCertificates::remote))),
+        }
+    }
+
+    fn refuse(&self, failure: AuthFailure, remote: Option<SocketAddr>) -> Status {
         let error = match failure {
             AuthFailure::Token(TokenRejection { error, subject: proven }) => {
                 self.metrics.count(error.reason());
-                let address = peer.map(|peer| peer.remote().ip().to_canonical());
+                let address = remote.map(|remote| remote.ip().to_canonical());
                 self.context.count_rejected_token((proven, address), &error);
                 ServiceError::Unauthenticated(IdentityError::Token(error))
             }
@@ -150,7 +146,7 @@ impl BearerAuthLayer {
                 error
             }
         };
-        Err(self.status(&error))
+        self.status(&error)
     }
 
     async fn verify(
@@ -158,7 +154,6 @@ impl BearerAuthLayer {
         token: Result<Zeroizing<String>, TokenError>,
         peer: Option<&PeerCertificates>,
     ) -> Result<Caller, AuthFailure> {
-        let tokens = self.tokens.as_ref().ok_or(TokenError::Off)?;
         let token = token?;
         let now = self.context.now();
         let shown = peer.filter(|peer| !peer.chain().is_empty());
@@ -168,7 +163,16 @@ impl BearerAuthLayer {
             }
             None => None,
         };
-        let caller = tokens.caller(&token, certificate, now).await.map_err(AuthFailure::Token)?;
+        let caller = match SessionKey::from_access_token(&token) {
+            Some(key) => {
+                let session = self.context.session(&key).await.map_err(AuthFailure::Other)?;
+                session.ok_or(TokenError::Expired)?.caller
+            }
+            None => {
+                let tokens = self.tokens.as_ref().ok_or(TokenError::Off)?;
+                tokens.caller(&token, certificate, now).await.map_err(AuthFailure::Token)?
+            }
+        };
         Ok(match peer {
             Some(peer) => caller.with_address(peer.remote()),
             None => caller,
@@ -267,6 +271,9 @@ where
         Box::pin(async move {
             match bearer.authenticate(token, peer.as_ref()).await {
                 Ok(caller) => {
+                    if let Some(peer) = &peer {
+                        peer.mark_authenticated();
+                    }
                     request.extensions_mut().insert(TokenCaller(caller));
                     inner.call(request).await
                 }

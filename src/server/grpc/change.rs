@@ -28,7 +28,14 @@ impl Api {
             .context
             .read_linearizable(&permit, move |view| query::pending_changes(view, after, limit))
             .await?;
-        let (changes, next_page_token) = page.cut(&found, encode_change, |change| change.id);
+        let mut named = Vec::new();
+        for change in &found {
+            named.push(encode_change(
+                change,
+                self.context.display_name(&change.command.actor, change.proposed_at)?,
+            ));
+        }
+        let (changes, next_page_token) = page.cut(&named, Clone::clone, |change| change.change_id);
         Ok(v1::ListChangesResponse { changes, next_page_token })
     }
 }
@@ -51,8 +58,9 @@ fn change_id(id: u64) -> Result<u64, FieldError> {
     if id == 0 { Err(FieldError::new("change_id", "must be 1 or more")) } else { Ok(id) }
 }
 
-fn encode_change(change: &PendingChange) -> v1::PendingChange {
+fn encode_change(change: &PendingChange, proposer_name: String) -> v1::PendingChange {
     v1::PendingChange {
+        proposer_name,
         change_id: change.id,
         summary: change.summary.to_string(),
         proposed_by: change.command.actor.to_string(),

@@ -4,15 +4,18 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use holdfast_auth::Permit;
+use holdfast_core::crypto::Leaf;
 use holdfast_core::crypto::{RootKey, Secret, SigningMaterial};
 use holdfast_core::domain::{FieldError, Fingerprint, NodeId, RequestId, Text, limits};
 use holdfast_proto::v1;
 use holdfast_replication::raft::{Member, MemberRole, MemberStatus};
 use holdfast_state::CommandBody;
+use holdfast_state::query;
 
 use super::api::{Api, serve};
 use super::authorizer::{ApiRequest, ChangeRequest, ask};
 use super::{decode, encode, operator};
+use crate::validity::LongLivedCertificates;
 use holdfast_service::{
     self as service, InitCluster, MAX_INITIAL_NODES, NodeSpec, ServiceError, SplitRootKey,
 };
@@ -32,6 +35,8 @@ serve! { cluster_service_server::ClusterService {
     promote_node(PromoteNodeRequest) -> PromoteNodeResponse: PromoteNode => promote;
     remove_node(RemoveNodeRequest) -> RemoveNodeResponse: RemoveNode => remove;
     transfer_leadership(TransferLeadershipRequest) -> TransferLeadershipResponse: TransferLeadership => transfer;
+    report_sync(ReportSyncRequest) -> ReportSyncResponse: ReportSync;
+    forget_sync(ForgetSyncRequest) -> ForgetSyncResponse: ForgetSync;
 } }
 
 impl Api {
@@ -49,7 +54,16 @@ impl Api {
         permit: Permit,
         all: bool,
     ) -> Result<v1::GetStatusResponse, ServiceError> {
-        Ok(encode_status(&self.cluster.status(&permit, all).await?))
+        let status = self.cluster.status(&permit, all).await?;
+        let backups = query::backups(self.context.consensus().state_store())?;
+        let stored = backups.and_then(|backups| backups.stored);
+        let own = self.signer.borrow().chain().first().and_then(|der| Leaf::read(der).ok());
+        let certificates = LongLivedCertificates::load(&self.context, &self.authorities)?;
+        Ok(v1::GetStatusResponse {
+            last_backup_ms: encode::millis(stored.map(|stored| stored.taken_at)),
+            certificates: certificates.status(own.as_ref(), self.context.now()),
+            ..encode_status(&status)
+        })
     }
 
     async fn admit(
@@ -230,6 +244,7 @@ fn encode_status(status: &service::Status) -> v1::GetStatusResponse {
         members: status.view.members.iter().map(encode_member).collect(),
         mass_recovery_until_ms: encode::millis(status.mass_recovery_until),
         state_version: status.view.state_version.get(),
+        syncs: status.syncs.iter().map(|one| super::sync::encode_status(one, status.now)).collect(),
         restored: status.restored.map(|last| v1::Restored {
             state_time_ms: last.state_time.as_millis(),
             devices: last.devices,
@@ -237,6 +252,7 @@ fn encode_status(status: &service::Status) -> v1::GetStatusResponse {
             newer: last.newer,
             confirmed: last.confirmed,
         }),
+        ..Default::default()
     }
 }
 

@@ -31,15 +31,21 @@ impl Api {
                 .iter()
                 .map(ToString::to_string)
                 .collect(),
+            deferred_rotations: reported.deferred.iter().map(deferred_rotation).collect(),
             position: Some(encode::position(reported.position)),
             newest_keys: reported.newest.iter().map(newest_key).collect(),
             exposed_key_ids: reported.exposed.iter().map(ToString::to_string).collect(),
             renew_certificate: reported.renew,
             policy: reported.policy,
+            grace_remaining_ms: reported.grace_remaining_ms,
             device_exempt: reported.device_exempt,
             exempt_volume_ids: reported.exempt_volumes.iter().map(ToString::to_string).collect(),
         })
     }
+}
+
+fn deferred_rotation((volume, until): &(VolumeId, Timestamp)) -> v1::DeferredRotation {
+    v1::DeferredRotation { volume_id: volume.to_string(), until_ms: until.as_millis() }
 }
 
 fn newest_key((volume, key): &(VolumeId, Option<KeyRef>)) -> v1::NewestKey {

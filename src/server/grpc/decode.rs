@@ -8,7 +8,7 @@ use bytes::Bytes;
 use holdfast_core::domain::{
     ApprovalId, DeviceScope, Epoch, FieldError, GroupName, KeyVersion, OperatorName, ProtectorId,
     Reason, RequestId, Role, Sealed, Text, Timestamp, UnlockMethod, User, VerifiedKey,
-    VolumeCompliance, limits,
+    VolumeCompliance, VolumeFailure, limits,
 };
 use holdfast_proto::v1;
 use holdfast_state::Rejection;
@@ -191,6 +191,7 @@ pub(super) fn compliance(
         unlocks: unlock_methods(&part("unlock_methods"), &volume.unlock_methods)?,
         recovery_keys: recovery_keys(&part("recovery_key_ids"), &volume.recovery_key_ids)?,
         recovery_keys_complete: volume.recovery_keys_complete,
+        failure: volume.failure.map(|failure| VolumeFailure::lossy(failure.code, &failure.text)),
         proven: volume
             .proven_key
             .map(|proven| verified_key(&part("proven_key"), &proven))

@@ -63,7 +63,17 @@ impl Api {
         page: Page<ApprovalId>,
     ) -> Result<v1::ListApprovalsResponse, ServiceError> {
         let found = self.context.approvals(&permit, page.after, page.limit()).await?;
-        let (approvals, next_page_token) = page.cut(&found, encode_approval, |found| found.0.id);
+        let (now, mut named) = (self.context.now(), Vec::new());
+        for one @ (approval, ..) in &found {
+            let mut message = encode_approval(one);
+            if now < approval.expires_at {
+                message.requester_name =
+                    self.context.display_name(&approval.requester, approval.requested_at)?;
+            }
+            named.push((approval.id, message));
+        }
+        let (approvals, next_page_token) =
+            page.cut(&named, |(_, message)| message.clone(), |(id, _)| *id);
         Ok(v1::ListApprovalsResponse { approvals, next_page_token })
     }
 
@@ -198,7 +208,9 @@ fn number(number: u64) -> Result<u64, FieldError> {
     if number == 0 { Err(FieldError::new("number", "must be 1 or more")) } else { Ok(number) }
 }
 
-fn encode_approval((approval, lost): &(Approval, Option<Mark>)) -> v1::Approval {
+fn encode_approval(
+    (approval, lost, host_name): &(Approval, Option<Mark>, holdfast_core::domain::Text),
+) -> v1::Approval {
     use v1::ApprovalState as State;
     let (state, used_at) = match approval.state {
         ApprovalState::Pending => (State::Pending, None),
@@ -214,6 +226,8 @@ fn encode_approval((approval, lost): &(Approval, Option<Mark>)) -> v1::Approval 
         device_id: approval.device.to_string(),
         device_lost: lost.as_ref().map(encode::mark),
         volume_id: approval.volume.to_string(),
+        host_name: host_name.to_string(),
+        requester_name: String::new(),
         requester: approval.requester.to_string(),
         requested_at_ms: approval.requested_at.as_millis(),
         reason: Some(v1::Reason {

@@ -48,6 +48,10 @@ pub(super) fn compliance(volume: &VolumeCompliance) -> v1::VolumeCompliance {
         unlock_methods: volume.unlocks.iter().map(|way| unlock_method(*way).into()).collect(),
         recovery_key_ids: volume.recovery_keys.iter().map(ToString::to_string).collect(),
         recovery_keys_complete: volume.recovery_keys_complete,
+        failure: volume.failure.as_ref().map(|failure| v1::VolumeFailure {
+            code: failure.code,
+            text: failure.text.to_string(),
+        }),
         proven_key: volume.proven.map(|proven| v1::ProvenKey {
             protector_id: proven.protector.to_string(),
             version: proven.version.get(),
@@ -97,6 +101,7 @@ pub(super) fn key_summary(key: &KeySummary) -> v1::KeySummary {
         rotation_due: key.rotation_due,
         volume_gone: key.volume_gone,
         volume_moved: key.volume_moved,
+        volume_unreported: key.volume_unreported,
         escrowed_at_ms: key.escrowed_at.as_millis(),
         disclosed_at_ms: millis(key.disclosed_at),
         has_key_package: key.has_package,

@@ -18,7 +18,7 @@ use super::page::Page;
 use super::{decode, encode};
 use holdfast_service::{AgentCaView, EnrolmentService, ExpiredRenewal, ServiceError};
 
-/// The gRPC service of the enrolment port, for devices that have no valid certificate.
+/// The gRPC service for devices that have no valid certificate.
 pub(super) struct EnrolmentApi {
     pub(super) gate: RequestAuthorizer,
     pub(super) service: EnrolmentService,
@@ -126,7 +126,13 @@ impl Api {
         (id, issue): (RequestId, IssueToken),
     ) -> Result<v1::IssueTokenResponse, ServiceError> {
         let issued = self.enrolment.issue_token(&permit, id, issue).await?;
+        let mut servers = self.public_addresses.clone();
+        if servers.is_empty() {
+            let members = self.context.consensus().statuses(false).await.members;
+            servers.extend(members.into_iter().map(|status| status.member.client_address));
+        }
         Ok(v1::IssueTokenResponse {
+            servers,
             expires_at_ms: issued.expires_at.as_millis(),
             position: Some(encode::position(issued.position)),
         })

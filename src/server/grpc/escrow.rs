@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 use holdfast_auth::Permit;
-use holdfast_core::domain::{DeviceId, FieldError, KeyVersion, RequestId, Text, Timestamp, limits};
+use holdfast_core::domain::{
+    DeviceId, FieldError, KeyVersion, ProtectorId, RequestId, Text, Timestamp, limits,
+};
 use holdfast_proto::v1;
 use holdfast_state::{Escrow, ImportedKey};
 
@@ -15,6 +17,7 @@ serve! { escrow_service_server::EscrowService {
     get_escrow_key(GetEscrowKeyRequest) -> GetEscrowKeyResponse: GetEscrowKey => escrow_key;
     escrow_recovery_key(EscrowRecoveryKeyRequest) -> EscrowRecoveryKeyResponse: EscrowRecoveryKey => escrow;
     import_keys(ImportKeysRequest) -> ImportKeysResponse: ImportKeys => import;
+    list_missing_imports(ListMissingImportsRequest) -> ListMissingImportsResponse: ListMissingImports => missing_imports;
 } }
 
 impl Api {
@@ -40,6 +43,19 @@ impl Api {
     ) -> Result<v1::EscrowRecoveryKeyResponse, ServiceError> {
         let receipt = Some(encode_receipt(self.escrow.escrow(&permit, id, escrow).await?));
         Ok(v1::EscrowRecoveryKeyResponse { receipt })
+    }
+
+    async fn missing_imports(
+        &self,
+        permit: Permit,
+        ids: Vec<ProtectorId>,
+    ) -> Result<v1::ListMissingImportsResponse, ServiceError> {
+        let missing = self.escrow.missing_imports(&permit, ids).await?;
+        let texts = |ids: &[ProtectorId]| ids.iter().map(ToString::to_string).collect();
+        Ok(v1::ListMissingImportsResponse {
+            unknown_ids: texts(&missing.unknown),
+            escrowed_ids: texts(&missing.escrowed),
+        })
     }
 
     async fn import(
@@ -80,6 +96,15 @@ ask!(v1::ImportKeysRequest, (Vec<ImportedKey>, bool), |request| {
     Ok((keys.collect::<Result<_, _>>()?, request.dry_run))
 });
 
+ask!(v1::ListMissingImportsRequest, Vec<ProtectorId>, |request| {
+    let ids = request.protector_ids;
+    if ids.len() > limits::MAX_IMPORTED_KEYS {
+        let what = format!("are {}, at most {} fit", ids.len(), limits::MAX_IMPORTED_KEYS);
+        return Err(FieldError::new("protector_ids", what).into());
+    }
+    Ok(ids.iter().map(|id| decode::id("protector_ids", id)).collect::<Result<_, _>>()?)
+});
+
 fn imported(n: usize, key: v1::ImportedKey) -> Result<ImportedKey, FieldError> {
     let read = || {
         let package =
@@ -98,6 +123,7 @@ fn imported(n: usize, key: v1::ImportedKey) -> Result<ImportedKey, FieldError> {
             host_name: decode::name("host_name", key.host_name)?,
             created: Timestamp::from_millis(key.created_ms),
             disclosed: key.disclosed,
+            source_volume: decode::optional_id("source_volume_id", &key.source_volume_id)?,
         })
     };
     read().map_err(|FieldError { field, what }| FieldError::new(format!("keys[{n}].{field}"), what))

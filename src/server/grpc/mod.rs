@@ -2,7 +2,8 @@
 //! response.
 //!
 //! This layer contains no business rules. `status` holds the only error mapping. The `observe`
-//! middleware wraps every call, and `bearer` wraps every call on the client port.
+//! middleware wraps every call, and `bearer` wraps every call on the client port except those of
+//! enrolling devices.
 
 mod admin;
 mod api;
@@ -20,6 +21,7 @@ mod device;
 mod disclosure;
 mod encode;
 mod enrolment;
+mod enrolment_layer;
 mod enums;
 mod erasure;
 mod escrow;
@@ -37,6 +39,7 @@ mod report;
 mod routes;
 mod settings;
 mod status;
+mod sync;
 #[cfg(test)]
 mod tests;
 mod unseal;
@@ -47,9 +50,10 @@ pub use bearer::{BearerAuth, BearerAuthLayer, TokenMetrics, on_behalf_of};
 pub use caller_limits::CallerLimits;
 pub use cluster::encode_member;
 pub use disclosure::approvals_from;
+pub use enrolment_layer::{EnrolmentLayer, WithEnrolment};
 pub use guard::{CallGuard, CallGuardLayer};
 pub use observe::{ObserveLayer, Observed, RpcMetrics};
 pub use peer::PeerApi;
-pub use routes::{Services, enrolment_routes, method_names, public_descriptors, routes};
+pub use routes::{Services, method_names, public_descriptors, routes};
 pub use status::DOMAIN;
 pub use unseal::UnsealApi;

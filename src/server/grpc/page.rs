@@ -6,8 +6,8 @@ use holdfast_core::domain::{
     ApprovalId, ComplianceStatus, DenialSubject, DeviceId, ExemptionSubject, FieldError,
     KeyVersion, OperatorName, ProtectorId, Role, Timestamp, TokenId, User, limits,
 };
+use holdfast_report::{DeviceCursor, Order};
 use holdfast_state::KeyRef;
-use holdfast_state::report::{DeviceCursor, Order};
 use prost::Message;
 
 use super::{decode, encode};

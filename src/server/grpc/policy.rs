@@ -42,8 +42,9 @@ impl Api {
     ) -> Result<v1::ListExemptionsResponse, ServiceError> {
         let (after, limit) = (page.after.clone(), page.limit());
         let found = self.context.exemptions(&permit, after, limit).await?;
+        let named = self.context.with_host_names(found).await?;
         let (exemptions, next_page_token) =
-            page.cut(&found, encode_exemption, |found| (found.scope(), found.subject.clone()));
+            page.cut(&named, encode_exemption, |(found, _)| (found.scope(), found.subject.clone()));
         Ok(v1::ListExemptionsResponse { exemptions, next_page_token })
     }
 }
@@ -58,7 +59,7 @@ fn encode_policy(policy: &VisiblePolicy) -> v1::CompliancePolicy {
     }
 }
 
-fn encode_exemption(exemption: &ExemptionRecord) -> v1::Exemption {
+fn encode_exemption((exemption, host_name): &(ExemptionRecord, String)) -> v1::Exemption {
     v1::Exemption {
         user: exemption.subject.user().map(encode::user),
         volume_id: exemption.subject.volume().map(|id| id.to_string()).unwrap_or_default(),
@@ -69,6 +70,7 @@ fn encode_exemption(exemption: &ExemptionRecord) -> v1::Exemption {
         reason: exemption.reason.to_string(),
         device_id: exemption.device.map(|device| device.to_string()).unwrap_or_default(),
         device_only: exemption.device_only,
+        host_name: host_name.clone(),
     }
 }
 

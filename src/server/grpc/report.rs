@@ -12,10 +12,11 @@ use holdfast_core::domain::{
 use holdfast_core::report::{Cell, Cells, Csv, LineSink, Report};
 use holdfast_proto::v1;
 use holdfast_proto::v1::report_service_server::ReportService;
-use holdfast_state::report::{
+use holdfast_report::{
     AUDIT_COLUMNS, DeviceCursor, ExportLine, ExportTable, Filter, KeyType, Order,
     RecoveryAuditFilter, Selection,
 };
+use holdfast_state::DeviceState;
 use prost::Message;
 use tonic::{Request, Response, Status};
 
@@ -137,6 +138,8 @@ fn report_parts<F: WireFormat>(
             age_ms: encode::age_ms(heading.read.age),
             policy_version: heading.policy_version,
             time_ms: heading.time.as_millis(),
+            total_devices: heading.total as u64,
+            total_is_upper_bound: heading.is_upper_bound,
             linearizable: !stale,
             ..F::head(running.report().columns())
         };
@@ -210,7 +213,9 @@ impl ApiRequest for v1::RunRecoveryAuditRequest {
             key_type: key_type.map(|is_key| if is_key { KeyType::Password } else { KeyType::Id }),
         };
         let [since, until] = decode::time_range(self.since_ms, self.until_ms)?;
-        Ok((query, AuditFilter { since, until, ..AuditFilter::default() }))
+        let Self { first_sequence: first, last_sequence: last, newest_first, .. } = self;
+        let range = AuditFilter { first, last, since, until, newest_first, ..Default::default() };
+        Ok((query, range))
     }
 
     fn stale(&self) -> bool {
@@ -290,6 +295,7 @@ impl ApiRequest for v1::RunReportRequest {
             user: decode::name("user", user)?.to_string(),
             group: decode::optional_id("group", &self.group)?,
             silent_days: self.silent_days,
+            state: listed_state(self.state)?,
         };
         let policy = match (self.policy, report) {
             (None, _) => None,
@@ -301,12 +307,24 @@ impl ApiRequest for v1::RunReportRequest {
             }
         };
         let after = page.after.map(|(_, mark)| mark);
-        let selection = Selection { filter, order, after, limit };
+        let (descending, skip) = (self.descending, self.skip as usize);
+        let selection = Selection { filter, order, descending, after, skip, limit };
         Ok(DecodedRequest { report, selection, policy })
     }
 
     fn stale(&self) -> bool {
         self.stale
+    }
+}
+
+/// Decodes the device state that a report is limited to.
+fn listed_state(state: i32) -> Result<Option<DeviceState>, FieldError> {
+    match v1::DeviceState::try_from(state) {
+        Ok(v1::DeviceState::Unspecified) => Ok(None),
+        Ok(v1::DeviceState::Active) => Ok(Some(DeviceState::Active)),
+        Ok(v1::DeviceState::Retired) => Ok(Some(DeviceState::Retired)),
+        Ok(v1::DeviceState::Unmanaged) => Ok(Some(DeviceState::Unmanaged)),
+        Ok(_) | Err(_) => Err(FieldError::new("state", "must be active, retired or unmanaged")),
     }
 }
 

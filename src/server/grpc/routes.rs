@@ -15,7 +15,6 @@ use holdfast_proto::v1::cluster_service_server::ClusterServiceServer;
 use holdfast_proto::v1::compliance_service_server::ComplianceServiceServer;
 use holdfast_proto::v1::device_service_server::DeviceServiceServer;
 use holdfast_proto::v1::disclosure_service_server::DisclosureServiceServer;
-use holdfast_proto::v1::enrolment_service_server::EnrolmentServiceServer;
 use holdfast_proto::v1::erasure_service_server::ErasureServiceServer;
 use holdfast_proto::v1::escrow_service_server::EscrowServiceServer;
 use holdfast_proto::v1::operator_service_server::OperatorServiceServer;
@@ -30,15 +29,11 @@ use tonic::service::Routes;
 
 use super::api::Api;
 use super::authorizer::RequestAuthorizer;
-use super::enrolment::EnrolmentApi;
 use holdfast_service::{
     AuditService, BackupService, ClusterService, Context, EnrolmentService, EscrowService,
     OperatorService, RecoveryService, ReportService, Sealing,
 };
 
-/// Maximum size, in bytes, of a request on the enrolment port, whose callers are not yet
-/// authenticated.
-const MAX_ENROLMENT_MESSAGE_BYTES: usize = 16 * 1024;
 /// The protobuf package of the public API.
 const PUBLIC_PACKAGE: &str = "holdfast.v1";
 
@@ -54,14 +49,18 @@ pub struct Services {
     pub authorities: Arc<Authorities>,
     /// The report service, which holds the table of all devices.
     pub reports: Arc<ReportService>,
+    /// The addresses for set-up files. If there are none, those of the members are used.
+    pub public_addresses: Vec<String>,
 }
 
 /// Builds the tonic routes for the public gRPC API on the client port, with message size limits.
 pub fn routes(services: Services) -> Routes {
-    let Services { context, sealing, signer, authorities, reports } = services;
+    let Services { context, sealing, signer, authorities, reports, public_addresses } = services;
     let (shared, keys) = (|| Arc::clone(&context), || Arc::clone(&sealing));
     let (node_ca, trusted) = (authorities.node(), Authorities::clone(&authorities));
     let api = Arc::new(Api {
+        authorities: Arc::clone(&authorities),
+        signer: signer.clone(),
         gate: Arc::new(RequestAuthorizer::new(shared(), authorities)),
         context: shared(),
         escrow: EscrowService::new(shared(), keys(), signer.clone()),
@@ -72,6 +71,7 @@ pub fn routes(services: Services) -> Routes {
         operator: OperatorService::new(shared(), keys(), trusted),
         cluster: ClusterService::new(shared(), keys(), node_ca),
         reports,
+        public_addresses,
     });
     macro_rules! serve {
         ($($server:ident),+) => {
@@ -100,20 +100,6 @@ pub fn routes(services: Services) -> Routes {
         ErasureServiceServer,
         ReportServiceServer
     )
-}
-
-/// Returns the route of the enrolment port's only service.
-pub fn enrolment_routes(
-    context: Arc<Context>,
-    sealing: Arc<Sealing>,
-    authorities: Arc<Authorities>,
-) -> Routes {
-    let gate = RequestAuthorizer::new(Arc::clone(&context), authorities);
-    let service = EnrolmentService::new(context, sealing);
-    let enrolment = EnrolmentServiceServer::new(EnrolmentApi { gate, service })
-        .max_decoding_message_size(MAX_ENROLMENT_MESSAGE_BYTES)
-        .max_encoding_message_size(MAX_MESSAGE_BYTES);
-    Routes::new(enrolment)
 }
 
 /// Returns the protobuf file descriptors of the public API, without those of peer calls and stored

@@ -216,19 +216,19 @@ fn map_token_error(error: &TokenError) -> StatusBuilder {
                 .retry(LONG_RETRY_DELAY);
         }
         // The caller is authenticated but not authorised.
-        TokenError::NoRole | TokenError::GroupsOmitted | TokenError::ForeignCertificate => {
+        TokenError::NoRole(_) | TokenError::GroupsOmitted | TokenError::ForeignCertificate => {
             Code::PermissionDenied
         }
         TokenError::Off
         | TokenError::Malformed(_)
         | TokenError::TooLarge(_)
-        | TokenError::Algorithm
+        | TokenError::Algorithm(_)
         | TokenError::UnknownKey
         | TokenError::Signature
         | TokenError::NotAnAccessToken
         | TokenError::Claim(_)
         | TokenError::Issuer
-        | TokenError::Audience
+        | TokenError::Audience(_)
         | TokenError::Expired
         | TokenError::TooOld
         | TokenError::NotYetValid

@@ -194,6 +194,7 @@ fn is_disclosure(record: &AuditRecord) -> bool {
 
 fn body(record: &AuditRecord, computer: &str) -> String {
     let who = match &record.actor {
+        Some(_) if !record.actor_name.is_empty() => record.actor_name.to_string(),
         Some(Actor::Oidc(person)) => person.subject().to_owned(),
         Some(actor) => actor.to_string(),
         None => "an unknown user".to_owned(),

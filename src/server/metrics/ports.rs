@@ -11,7 +11,6 @@ impl Sources {
         let ports = [
             ("client", &self.client_port),
             ("peer", &self.peer_port),
-            ("enrolment", &self.enrolment_port),
             ("portal", &portal.connections),
             ("self_service", &self_service.connections),
         ];
@@ -35,6 +34,11 @@ impl Sources {
                 counts.refused_per_address,
             )?;
         }
+        out.counter(
+            "client_proxy_headers_invalid",
+            "Connections from an address in client_proxies that had no valid PROXY header",
+            self.client_port.counts().proxy_header_invalid,
+        )?;
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         for (port, counters) in [("portal", portal), ("self_service", self_service)] {
             out.counter(

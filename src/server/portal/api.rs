@@ -1,12 +1,24 @@
 //! In-process calls to the public API.
 
+use std::collections::BTreeMap;
+
 use futures::{Stream, TryStreamExt as _};
-use holdfast_client::views::cell_text;
+use holdfast_auth::Operation;
+use holdfast_client::views::{ApprovalView, StatusView, cell_text};
+use holdfast_core::domain::DeviceScope;
+use holdfast_core::report::Report;
 use holdfast_proto::v1;
 use holdfast_proto::v1::admin_service_client::AdminServiceClient;
+use holdfast_proto::v1::audit_service_client::AuditServiceClient;
+use holdfast_proto::v1::certificate_service_client::CertificateServiceClient;
+use holdfast_proto::v1::change_service_client::ChangeServiceClient;
+use holdfast_proto::v1::cluster_service_client::ClusterServiceClient;
+use holdfast_proto::v1::device_service_client::DeviceServiceClient;
 use holdfast_proto::v1::disclosure_service_client::DisclosureServiceClient;
+use holdfast_proto::v1::policy_service_client::PolicyServiceClient;
 use holdfast_proto::v1::recovery_service_client::RecoveryServiceClient;
 use holdfast_proto::v1::report_service_client::ReportServiceClient;
+use holdfast_proto::v1::settings_service_client::SettingsServiceClient;
 use tonic::Status;
 use tonic::service::Routes;
 
@@ -21,71 +33,230 @@ pub(crate) type LocalApi = Observed<CallGuard<Routes>>;
 /// Maximum number of devices that one report query of the portal's search, by host name or by user,
 /// returns.
 const MAX_DEVICES: u32 = 20;
+/// Number of items that the portal requests per page when it reads a complete list.
+const LISTING_PAGE_SIZE: u32 = 1000;
 /// Maximum number of disclosures on a device's page, which links to the full list.
-const MAX_RECENT_DISCLOSURES: usize = 5;
-/// How far before a device's newest disclosure to search for others, in milliseconds.
-const DISCLOSURE_WINDOW_MS: u64 = 30 * 24 * 3600 * 1000;
-/// The columns of the Recovery Audit report from which a device's recent disclosures are listed.
-const DISCLOSURE_COLUMNS: [&str; 5] =
-    ["Device ID", "Request Date and Time", "Helpdesk User", "End User", "Ticket"];
+const MAX_RECENT_DISCLOSURES: usize = 3;
+
+/// Defines a method that returns the client of each service.
+macro_rules! clients {
+    ($($name:ident: $client:ident,)+) => {
+        $(pub(super) fn $name(&self) -> $client<LocalApi> {
+            $client::new(self.api.clone())
+        })+
+    };
+}
+
+/// Defines a method that returns the items on all pages of each listing.
+macro_rules! listings {
+    ($($name:ident: $client:ident.$method:ident($request:ident).$field:ident -> $item:ident,)+) => {
+        $(pub(super) async fn $name(&self, person: &PortalUser) -> Result<Vec<v1::$item>, Failure> {
+            let (mut all, mut page_token) = (Vec::new(), String::new());
+            loop {
+                let request = person.api_request(v1::$request { page_size: LISTING_PAGE_SIZE, page_token });
+                let page = self.$client().$method(request).await?.into_inner();
+                all.extend(page.$field);
+                page_token = page.next_page_token;
+                if page_token.is_empty() {
+                    return Ok(all);
+                }
+            }
+        })+
+    };
+}
 
 impl Portal {
-    pub(super) fn recovery(&self) -> RecoveryServiceClient<LocalApi> {
-        RecoveryServiceClient::new(self.api.clone())
+    clients! {
+        recovery: RecoveryServiceClient,
+        reports: ReportServiceClient,
+        admin: AdminServiceClient,
+        disclosures: DisclosureServiceClient,
+        audit: AuditServiceClient,
+        certificates: CertificateServiceClient,
+        changes: ChangeServiceClient,
+        cluster: ClusterServiceClient,
+        device_states: DeviceServiceClient,
+        policies: PolicyServiceClient,
+        settings: SettingsServiceClient,
     }
 
-    pub(super) fn reports(&self) -> ReportServiceClient<LocalApi> {
-        ReportServiceClient::new(self.api.clone())
+    listings! {
+        grants: admin.list_grants(ListGrantsRequest).grants -> Grant,
+        denials: admin.list_denials(ListDenialsRequest).denials -> Denial,
+        enrolment_tokens: certificates.list_tokens(ListTokensRequest).tokens -> EnrolmentToken,
+        exemptions: policies.list_exemptions(ListExemptionsRequest).exemptions -> Exemption,
+        policy_versions: policies.list_compliance_policies(ListCompliancePoliciesRequest).policies -> CompliancePolicy,
+        pending_changes: changes.list_changes(ListChangesRequest).changes -> PendingChange,
+        approvals: disclosures.list_approvals(ListApprovalsRequest).approvals -> Approval,
     }
 
-    pub(super) fn admin(&self) -> AdminServiceClient<LocalApi> {
-        AdminServiceClient::new(self.api.clone())
+    /// Applies the API's authorisation of an operation to a page that only leads to it, such as an
+    /// empty form. Returns the same audited refusal as the call would.
+    pub(super) fn require(&self, person: &PortalUser, operation: Operation) -> Result<(), Failure> {
+        let permit = self.context.permit(&person.caller, operation, (None, None), true);
+        permit.map(drop).map_err(|error| self.bearer.status(&error).into())
     }
 
-    pub(super) fn disclosures(&self) -> DisclosureServiceClient<LocalApi> {
-        DisclosureServiceClient::new(self.api.clone())
+    /// Returns whether the user's reports cover all devices, and not only some groups.
+    pub(super) fn reads_all_devices(&self, person: &PortalUser) -> Result<bool, Failure> {
+        let permit = self.context.permit(&person.caller, Operation::RunReport, (None, None), true);
+        let scope = permit.and_then(|permit| self.context.scope(&permit));
+        Ok(scope.map_err(|error| self.bearer.status(&error))? == DeviceScope::ALL)
     }
 
-    /// Runs a report as this user and returns the given columns as text, for at most `MAX_DEVICES`
-    /// rows.
+    /// Returns the pending changes. In a summary, a device's name is put before its id if the user
+    /// may see devices.
+    pub(super) async fn described_changes(
+        &self,
+        person: &PortalUser,
+    ) -> Result<Vec<v1::PendingChange>, Failure> {
+        let mut changes = self.pending_changes(person).await?;
+        if !self.frame(person)?.reads_devices {
+            return Ok(changes);
+        }
+        for change in &mut changes {
+            let words = change.summary.split([' ', ':', ',']);
+            let ids: Vec<_> = words
+                .filter(|word| uuid::Uuid::try_parse(word).is_ok())
+                .map(str::to_owned)
+                .collect();
+            for id in ids {
+                let request = v1::GetDeviceRequest { device_id: id.clone(), stale: true };
+                let device = match self.admin().get_device(person.api_request(request)).await {
+                    Ok(found) => found.into_inner().device.unwrap_or_default(),
+                    // The id may be that of a volume.
+                    Err(status) if status.code() == tonic::Code::NotFound => continue,
+                    Err(status) => return Err(status.into()),
+                };
+                change.summary =
+                    change.summary.replace(&id, &format!("{} ({id})", device.host_name));
+            }
+        }
+        Ok(changes)
+    }
+
+    /// Returns the approval requests that can still be decided or used.
+    pub(super) async fn open_approvals(
+        &self,
+        person: &PortalUser,
+    ) -> Result<Vec<ApprovalView>, Failure> {
+        let (all, now) = (self.approvals(person).await?, self.context.now().as_millis());
+        Ok(all
+            .into_iter()
+            .map(|one| ApprovalView::new(one, now))
+            .filter(ApprovalView::open)
+            .collect())
+    }
+
+    pub(super) async fn disclosure_status(
+        &self,
+        person: &PortalUser,
+    ) -> Result<v1::GetDisclosureStatusResponse, Failure> {
+        let request = person.api_request(v1::GetDisclosureStatusRequest {});
+        Ok(self.disclosures().get_disclosure_status(request).await?.into_inner())
+    }
+
+    pub(super) async fn list_settings(
+        &self,
+        person: &PortalUser,
+    ) -> Result<Vec<v1::Setting>, Failure> {
+        let request = person.api_request(v1::ListSettingsRequest {});
+        Ok(self.settings().list_settings(request).await?.into_inner().settings)
+    }
+
+    /// Returns the status of all servers, as the API's message and in its form for display.
+    pub(super) async fn cluster_status(
+        &self,
+        person: &PortalUser,
+    ) -> Result<(v1::GetStatusResponse, StatusView), Failure> {
+        let request = person.api_request(v1::GetStatusRequest { all_members: true });
+        let status = self.cluster().get_status(request).await?.into_inner();
+        Ok((status.clone(), status.into()))
+    }
+
+    /// Returns a device's current installation with its users, or `None` if it has not reported.
+    pub(super) async fn installation(
+        &self,
+        person: &PortalUser,
+        device_id: &str,
+    ) -> Result<Option<v1::Installation>, Failure> {
+        let request =
+            person.api_request(v1::ListDeviceUsersRequest { device_id: device_id.to_owned() });
+        let all = self.device_states().list_device_users(request).await?.into_inner().installations;
+        Ok(all.into_iter().find(|installation| installation.current))
+    }
+
+    /// Runs a report, and returns its first message with all rows and the next page's token.
+    pub(super) async fn report(
+        &self,
+        person: &PortalUser,
+        request: v1::RunReportRequest,
+    ) -> Result<v1::RunReportResponse, Failure> {
+        let mut parts = self.reports().run_report(person.api_request(request)).await?.into_inner();
+        let mut whole = parts.try_next().await?.unwrap_or_default();
+        while let Some(part) = parts.try_next().await? {
+            whole.lines.extend(part.lines);
+            whole.next_page_token = part.next_page_token;
+        }
+        Ok(whole)
+    }
+
+    /// Returns the numbers of the enterprise compliance report for a filter, by column name.
+    pub(super) async fn counts(
+        &self,
+        person: &PortalUser,
+        filter: v1::RunReportRequest,
+    ) -> Result<BTreeMap<String, u64>, Failure> {
+        let report = Report::EnterpriseCompliance.name().to_owned();
+        let summary = self.report(person, v1::RunReportRequest { report, ..filter }).await?;
+        let cells = summary.lines.into_iter().flat_map(|line| line.cells);
+        let number = |(column, cell): (String, v1::ReportCell)| match cell.value {
+            Some(v1::report_cell::Value::Number(number)) => Some((column, number)),
+            _ => None,
+        };
+        Ok(summary.columns.into_iter().zip(cells).filter_map(number).collect())
+    }
+
+    /// Runs a report as this user. Returns the given columns as text for at most `MAX_DEVICES`
+    /// rows, and the number of all devices that match.
     pub(super) async fn devices<const N: usize>(
         &self,
         person: &PortalUser,
         filter: v1::RunReportRequest,
         column_names: [&str; N],
-    ) -> Result<Vec<[String; N]>, Failure> {
+    ) -> Result<(Vec<[String; N]>, u64), Failure> {
         let request = v1::RunReportRequest { page_size: MAX_DEVICES, ..filter };
-        let parts = self.reports().run_report(person.api_request(request)).await?.into_inner();
-        cells(parts, column_names).await
+        let report = self.report(person, request).await?;
+        let total = report.total_devices;
+        Ok((cells(futures::stream::iter([Ok(report)]), column_names).await?, total))
     }
 
-    /// Returns the most recent disclosures of a device's keys, newest first: time, requester, end
-    /// user and ticket. Searches only the 30 days up to `until_ms`, because the audit log is long.
+    /// Returns the audit records of the most recent disclosures of a device's keys, at the times
+    /// that the keys themselves record. The audit log has no index by device, and is too long to
+    /// be searched for a page.
     pub(super) async fn disclosed(
         &self,
         person: &PortalUser,
-        (device_id, host_name): (&str, &str),
-        until_ms: u64,
-    ) -> Result<Vec<[String; 4]>, Failure> {
-        let request = v1::RunRecoveryAuditRequest {
-            computer: host_name.to_owned(),
-            result: v1::RecoveryResult::Successful.into(),
-            key_type: v1::RecoveryKeyType::Password.into(),
-            since_ms: until_ms.saturating_sub(DISCLOSURE_WINDOW_MS),
-            until_ms: until_ms.saturating_add(1),
-            ..Default::default()
-        };
-        let parts =
-            self.reports().run_recovery_audit(person.api_request(request)).await?.into_inner();
-        let parts = parts.map_ok(|answer| answer.part.unwrap_or_default());
-        let lines = cells(parts, DISCLOSURE_COLUMNS).await?.into_iter().rev();
-        let own = lines.filter(|[device, ..]| device == device_id).take(MAX_RECENT_DISCLOSURES);
-        let shown = own.map(|[_, when, who, user, ticket]| {
-            // A user who logs in through OIDC appears as `oidc/ISSUER#SUBJECT`.
-            let who = who.rsplit('#').next().unwrap_or_default().to_owned();
-            [when, who, user, ticket]
-        });
-        Ok(shown.collect())
+        device_id: &str,
+        mut times_ms: Vec<u64>,
+    ) -> Result<Vec<v1::AuditRecord>, Failure> {
+        times_ms.sort_unstable();
+        times_ms.dedup();
+        let mut found = Vec::new();
+        for since_ms in times_ms.into_iter().rev().take(MAX_RECENT_DISCLOSURES) {
+            let request = person.api_request(v1::ListRecordsRequest {
+                device_id: device_id.to_owned(),
+                action: "disclose".to_owned(),
+                since_ms,
+                until_ms: since_ms.saturating_add(1),
+                ..Default::default()
+            });
+            let mut parts = self.audit().list_records(request).await?.into_inner();
+            while let Some(part) = parts.try_next().await? {
+                found.extend(part.records);
+            }
+        }
+        Ok(found)
     }
 }
 

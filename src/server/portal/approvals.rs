@@ -75,19 +75,7 @@ pub(super) async fn request(
 }
 
 pub(super) async fn list(State(portal): State<Arc<Portal>>, person: PortalUser) -> HandlerResult {
-    let now = portal.context.now().as_millis();
-    let (mut approvals, mut page_token) = (Vec::new(), String::new());
-    loop {
-        let request = v1::ListApprovalsRequest { page_size: 0, page_token };
-        let found =
-            portal.disclosures().list_approvals(person.api_request(request)).await?.into_inner();
-        let found_now = found.approvals.into_iter().map(|one| ApprovalView::new(one, now));
-        approvals.extend(found_now.filter(ApprovalView::open));
-        page_token = found.next_page_token;
-        if page_token.is_empty() {
-            break;
-        }
-    }
+    let approvals = portal.open_approvals(&person).await?;
     let (frame, found) = (portal.frame(&person)?, ApprovalsView { approvals });
     Ok(show(&person, &ApprovalsPage { frame, found }))
 }

@@ -78,7 +78,7 @@ impl DiscloseForm {
 
     /// Returns a warning if the key is for someone who is not a known user of the device. People
     /// borrow computers, so the warning is shown once and does not block the disclosure.
-    fn warning(&self) -> Option<String> {
+    fn warning(&self, frame: &Frame) -> Option<String> {
         let user = self.user.trim().parse::<User>().ok()?;
         let known: Vec<_> = self.known.lines().collect();
         let is_known =
@@ -87,9 +87,9 @@ impl DiscloseForm {
             return None;
         }
         let (user, known) = (self.user.trim(), known.join(", "));
-        Some(format!(
-            "{user} is not known at this computer; its users are {known}. People borrow computers: if you have verified the caller, you can show the key anyway."
-        ))
+        let unknown = frame.fill("{} is not known at this computer", user);
+        let advice = frame.fill("its users are {}. People borrow computers: if you have verified the caller, you can show the key anyway.", known);
+        Some(format!("{unknown}; {advice}"))
     }
 
     pub(super) fn user(&self) -> Result<Option<v1::User>, FieldError> {
@@ -195,7 +195,7 @@ pub(super) async fn key(
     Path(id): Path<String>,
     Submitted(asked): Submitted<DiscloseForm>,
 ) -> HandlerResult {
-    if let Some(warning) = asked.warning() {
+    if let Some(warning) = asked.warning(&portal.frame(&person)?) {
         let key = portal.find_key(&person, &id).await?;
         let stranger = asked.user.clone();
         return portal.key_page(&person, key, (DiscloseForm { stranger, ..asked }, warning)).await;
@@ -308,13 +308,17 @@ mod tests {
         };
         let known = "CORP\\alice\r\nCORP\\bob";
         for user in ["CORP\\Bob", "bob@corp", "bob@corp.example.org", " bob "] {
-            assert_eq!(asked(user, known, "").warning(), None, "{user}");
+            assert_eq!(asked(user, known, "").warning(&Frame::default()), None, "{user}");
         }
         for user in ["CORP\\eve", "OTHER\\bob", "eve"] {
-            let warning = asked(user, known, "CORP\\mallory").warning().unwrap();
+            let warning = asked(user, known, "CORP\\mallory").warning(&Frame::default()).unwrap();
             assert!(warning.contains(user) && warning.contains("CORP\\alice, CORP\\bob"));
-            assert_eq!(asked(user, known, user).warning(), None, "{user}");
-            assert_eq!(asked(user, "", "").warning(), None, "nobody is known there");
+            assert_eq!(asked(user, known, user).warning(&Frame::default()), None, "{user}");
+            assert_eq!(
+                asked(user, "", "").warning(&Frame::default()),
+                None,
+                "nobody is known there"
+            );
         }
     }
 }

@@ -25,7 +25,7 @@ use super::client_address::ViaProxy;
 use super::login::EmptyForm;
 use super::person::Submitted;
 use super::response::{Failure, NextAction, Retry};
-use super::words::{english, words};
+use super::words::words;
 
 /// URL path of the portal's health check.
 pub(super) const HEALTH_PATH: &str = "/healthz";
@@ -37,7 +37,7 @@ const PAUSE_DURATION: Duration = Duration::from_millis(2500);
 const WATCHDOG_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Middleware that aborts a request if this server falls behind the cluster, and turns a 503 into
-/// the retry page.
+/// the retry page. A form that needs a new login is kept in the same way.
 pub(super) async fn offer_retry(
     State(portal): State<Arc<Portal>>,
     request: Request,
@@ -51,15 +51,19 @@ pub(super) async fn offer_retry(
     let path = parts.uri.path();
     let for_users = portal.self_service_only || path == "/me" || path.starts_with("/me/");
     // The form token is copied, never filled in, so a forged form stays invalid when it is retried.
-    let fields = || form_urlencoded::parse(&body).into_owned().collect();
+    // A password is never written into a page.
+    let fields = || {
+        form_urlencoded::parse(&body).into_owned().filter(|(name, _)| name != "password").collect()
+    };
     let retry = Retry {
         target: parts.uri.path_and_query().map_or(path, |all| all.as_str()).to_owned(),
         fields: (parts.method == Method::POST).then(fields),
-        language: if for_users { words(&parts.headers) } else { english() },
+        language: words(&parts.headers),
         links_reports: !for_users,
     };
     // These pages work without a majority, so the watchdog must not abort them.
-    let needs_majority = !path.starts_with("/reports") && path != "/cluster";
+    let needs_majority =
+        !path.starts_with("/reports") && !["/cluster", "/home", "/devices"].contains(&path);
     let mut response = tokio::select! {
         biased;
         response = handler.run(Request::from_parts(parts, Body::from(body))) => response,
@@ -67,11 +71,14 @@ pub(super) async fn offer_retry(
             Failure::from(portal.bearer.status(&error)).into_response()
         }
     };
-    if let Some(failure) = response.extensions_mut().get_mut::<Failure>()
-        && failure.status == StatusCode::SERVICE_UNAVAILABLE
-        && matches!(failure.next, NextAction::Home)
-    {
-        failure.next = NextAction::Retry(Box::new(retry));
+    if let Some(failure) = response.extensions_mut().get_mut::<Failure>() {
+        if failure.status == StatusCode::SERVICE_UNAVAILABLE
+            && matches!(failure.next, NextAction::Home)
+        {
+            failure.next = NextAction::Retry(Box::new(retry));
+        } else if failure.reason == "NOT_LOGGED_IN" && retry.fields.is_some() {
+            failure.next = NextAction::LogInAndResend(Box::new(retry));
+        }
     }
     Ok(response)
 }

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::Portal;
 use super::disclose::DiscloseForm;
 use super::frame::Frame;
+use super::params::Params;
 use super::person::PortalUser;
 use super::response::{Failure, HandlerResult, show};
 
@@ -39,6 +40,14 @@ struct FoundDevice {
     last_contact: String,
     /// The attribute that matched, such as `serial-number`.
     matched_by: &'static str,
+}
+
+impl FoundDevice {
+    /// Returns the time of the last contact in milliseconds since the Unix epoch; 0 for never.
+    fn last_contact_ms(&self) -> u64 {
+        let time = self.last_contact.parse::<jiff::Timestamp>().ok();
+        time.and_then(|time| time.as_millisecond().try_into().ok()).unwrap_or_default()
+    }
 }
 
 impl From<v1::Device> for FoundDevice {
@@ -70,6 +79,9 @@ struct SearchPage {
     /// Keys with the searched id that were deleted deliberately.
     deleted: Vec<DeletedKeyView>,
     devices: Vec<FoundDevice>,
+    /// The lists of all matches by name and by user, if they have more than the page shows.
+    #[serde(skip)]
+    more: Vec<(u64, String)>,
 }
 
 /// The page of one key, with its disclosure form.
@@ -121,18 +133,26 @@ impl Portal {
         Ok((devices, !page.next_page_token.is_empty()))
     }
 
-    /// Adds the devices whose host name contains `text`, or that have `text` as a user.
+    /// Adds the first devices whose host name contains `text`, or that have `text` as a user.
+    /// Returns the total and the URL of each of these two lists that has more devices.
     async fn add_similar_devices(
         &self,
         person: &PortalUser,
         text: &str,
         found: &mut Vec<FoundDevice>,
-    ) -> Result<(), Failure> {
+    ) -> Result<Vec<(u64, String)>, Failure> {
         let report = || v1::RunReportRequest { report: REPORT.to_owned(), ..Default::default() };
         let by_name = v1::RunReportRequest { computer: text.to_owned(), ..report() };
         let by_user = v1::RunReportRequest { user: text.to_owned(), ..report() };
-        for (request, matched_by) in [(by_name, "part-of-host-name"), (by_user, "user")] {
-            for row in self.devices(person, request, COLUMNS).await? {
+        let mut more = Vec::new();
+        for (request, filter, matched_by) in
+            [(by_name, "computer", "part-of-host-name"), (by_user, "user", "user")]
+        {
+            let (rows, total) = self.devices(person, request, COLUMNS).await?;
+            if total > rows.len() as u64 {
+                more.push((total, Params::from([(filter, text)]).url("/devices")));
+            }
+            for row in rows {
                 let [device_id, host_name, users, last_contact] = row;
                 if found.iter().all(|known| known.device_id != device_id) {
                     found.push(FoundDevice {
@@ -145,7 +165,7 @@ impl Portal {
                 }
             }
         }
-        Ok(())
+        Ok(more)
     }
 
     /// Renders the page of a key, with the submitted form and its error if there is one.
@@ -202,6 +222,7 @@ pub(super) async fn search(
         return Ok(Redirect::to(frame.home()).into_response());
     }
     let (mut found, mut devices) = (v1::FindKeysResponse::default(), Vec::new());
+    let mut more = Vec::new();
     if !wanted.is_empty() {
         let term = SearchTerm::new("q", &wanted)?;
         // A user who may not find keys gets the API's audited refusal for a key id.
@@ -227,19 +248,30 @@ pub(super) async fn search(
             return portal.key_page(&person, key.clone(), Default::default()).await;
         }
         if !is_by_key_id && frame.reads_devices {
-            let more;
-            (devices, more) = portal.matching_devices(&person, &term).await?;
-            found.truncated |= more;
-            portal.add_similar_devices(&person, &wanted, &mut devices).await?;
+            let truncated;
+            (devices, truncated) = portal.matching_devices(&person, &term).await?;
+            found.truncated |= truncated;
+            more = portal.add_similar_devices(&person, &wanted, &mut devices).await?;
         }
     }
     let v1::FindKeysResponse { keys, truncated, sound_alike, missing, deleted, .. } = found;
+    let truncated = truncated || !more.is_empty();
     let deleted = deleted.into_iter().map(DeletedKeyView::from).collect();
     let missing = missing.into_iter().map(MissingKeyView::from).collect();
     let keys = keys.into_iter().map(KeyView::from).collect();
     Ok(show(
         &person,
-        &SearchPage { frame, wanted, keys, truncated, sound_alike, missing, deleted, devices },
+        &SearchPage {
+            frame,
+            wanted,
+            keys,
+            truncated,
+            sound_alike,
+            missing,
+            deleted,
+            devices,
+            more,
+        },
     ))
 }
 

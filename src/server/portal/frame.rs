@@ -1,11 +1,62 @@
 //! The page layout for the logged-in user.
 
-use holdfast_client::console::time;
+use std::borrow::Borrow;
+
+use holdfast_auth::Operation;
 use holdfast_core::domain::{Actor, Right, Role};
 
 use super::Portal;
+use super::catalogue::{ACTIONS, Action};
+use super::cell::{Cell, Link};
+use super::params::Params;
 use super::person::PortalUser;
+use super::phrases::translate;
 use super::response::Failure;
+
+/// A section of the menu: its heading, and entries with a label, a path and the permission that the
+/// page needs.
+type MenuSection = (&'static str, &'static [(&'static str, &'static str, Right)]);
+
+const MENU: [MenuSection; 5] = [
+    (
+        "",
+        &[
+            ("Home", "/home", Right::ReadStatus),
+            ("Find a key", "/", Right::FindKeys),
+            ("Approvals", "/approvals", Right::ReadApprovals),
+        ],
+    ),
+    (
+        "Fleet",
+        &[
+            ("Devices", "/devices", Right::ReadDevices),
+            ("Reports", "/reports", Right::ReadDevices),
+            ("Enrolment", "/enrolment", Right::ReadEnrolment),
+            ("Policy", "/policies", Right::ReadDevices),
+            ("Exemptions", "/exemptions", Right::ReadDevices),
+        ],
+    ),
+    (
+        "Security",
+        &[
+            ("Roles", "/access", Right::ReadGrants),
+            ("Deny-list", "/deny-list", Right::ReadDenials),
+            ("Disclosure limits", "/limits", Right::ReadStatus),
+            ("Pending changes", "/changes", Right::ReadPendingChanges),
+        ],
+    ),
+    (
+        "Audit",
+        &[
+            ("Key requests", "/audit", Right::ReadAudit),
+            ("Audit log", "/audit/log", Right::ReadAudit),
+        ],
+    ),
+    (
+        "Cluster",
+        &[("Servers", "/cluster", Right::ReadStatus), ("Settings", "/settings", Right::ReadStatus)],
+    ),
+];
 
 /// The data for a page's layout: the user, their permissions, and notices.
 #[derive(Debug, Clone, Default)]
@@ -15,25 +66,109 @@ pub(super) struct Frame {
     /// The CSRF token for the user's forms.
     pub(super) token: String,
     pub(super) finds_keys: bool,
-    pub(super) reads_approvals: bool,
     pub(super) approves: bool,
     pub(super) reads_devices: bool,
     pub(super) reads_audit: bool,
-    pub(super) reads_grants: bool,
     /// Whether the user must name the end user for a disclosure.
     pub(super) names_user: bool,
-    /// The formatted time until which mass recovery lifts the disclosure quotas; empty if it is not
-    /// active, or if the user has no role.
-    pub(super) mass_recovery: String,
+    /// The time until which mass recovery lifts the disclosure quotas, in milliseconds; 0 if it is
+    /// not active, or if the user has no role.
+    pub(super) mass_recovery_until_ms: u64,
+    /// The user's permissions. They decide only what a page offers; the API enforces them.
+    rights: Vec<Right>,
+    /// The path of the page.
+    pub(super) path: String,
+    /// The tag of the user's language; `None` if the user is unknown.
+    language: Option<&'static str>,
+    /// The time at which the page is rendered, in milliseconds since the Unix epoch.
+    pub(super) now_ms: u64,
+    /// The confirmation of the action that led to this page; empty if there was none.
+    pub(super) done: &'static str,
 }
 
 impl Frame {
     /// Returns the start page for a user who cannot search for keys.
-    pub(super) const fn home(&self) -> &'static str {
-        match self {
-            Self { reads_devices: true, .. } => "/reports",
-            Self { reads_audit: true, .. } => "/audit",
-            _ => "/me",
+    pub(super) fn home(&self) -> &'static str {
+        if self.rights.contains(&Right::ReadStatus) { "/home" } else { "/me" }
+    }
+
+    /// Returns whether one of the user's roles permits the operation.
+    pub(super) fn may(&self, operation: Operation) -> bool {
+        operation.right().is_some_and(|right| self.rights.contains(&right))
+    }
+
+    /// Returns the link to an action's form with these values filled in, or `None` if the user may
+    /// not take the action.
+    pub(super) fn action<const N: usize>(
+        &self,
+        name: &str,
+        values: [(&str, &str); N],
+    ) -> Option<Link> {
+        let action = Action::named(name).filter(|action| self.may(action.operation))?;
+        Some(Link::new(action.label, Params::from(values).url(&format!("/actions/{name}"))))
+    }
+
+    /// Returns the sections of the menu that have an entry for the user, in their language.
+    pub(super) fn menu(&self) -> Vec<(String, Vec<Link>)> {
+        let section = |(heading, entries): MenuSection| {
+            let permitted = entries.iter().filter(|(.., right)| self.rights.contains(right));
+            let links: Vec<_> =
+                permitted.map(|(label, path, _)| Link::new(self.t(label), *path)).collect();
+            (!links.is_empty()).then(|| (self.t(heading), links))
+        };
+        MENU.into_iter().filter_map(section).collect()
+    }
+
+    /// Returns whether the page belongs to this entry of the menu.
+    pub(super) fn is_at(&self, entry: &Link) -> bool {
+        let paths = MENU.iter().flat_map(|(_, entries)| entries.iter()).map(|(_, path, _)| *path);
+        let own = if self.path.starts_with("/keys/") { "/" } else { self.path.as_str() };
+        let is_above = |path: &&str| own == *path || own.starts_with(&format!("{path}/"));
+        paths.filter(is_above).max_by_key(|path| path.len()) == Some(entry.href.as_str())
+    }
+
+    /// Returns the tag of the user's language.
+    pub(super) fn language(&self) -> &'static str {
+        self.language.unwrap_or("en")
+    }
+
+    /// Translates an English text of the help desk's pages into the user's language.
+    pub(super) fn t(&self, english: impl AsRef<str>) -> String {
+        translate(self.language(), english.as_ref()).to_owned()
+    }
+
+    /// Translates a text, and replaces its `{}` with a value.
+    pub(super) fn fill(&self, english: &str, value: impl std::fmt::Display) -> String {
+        self.t(english).replace("{}", &value.to_string())
+    }
+
+    /// Returns a time relative to the present.
+    pub(super) fn ago(&self, ms: impl Borrow<u64>) -> Cell {
+        Cell::ago(*ms.borrow(), self.now_ms)
+    }
+
+    /// Returns a name such as `fixed-data` as translated words.
+    pub(super) fn word(&self, name: impl AsRef<str>) -> String {
+        self.t(super::cell::sentence(name.as_ref()))
+    }
+
+    /// Returns a status with its colour, in the user's language.
+    pub(super) fn status(&self, status: impl AsRef<str>) -> Cell {
+        Cell::badge(self.word(status.as_ref()), super::cell::Tone::of(status.as_ref()))
+    }
+}
+
+/// Returns the confirmation that the parameter `done` of a URL asks for. Only fixed texts are shown,
+/// because anyone can write a URL.
+fn confirmation(query: &str) -> &'static str {
+    match query.split('&').find_map(|pair| pair.strip_prefix("done=")) {
+        Some("pending") => {
+            "The change is not in force yet. It waits here for a second administrator."
+        }
+        Some("unchanged") => "Nothing was changed, because this was already the case.",
+        Some("policy") => "The policy is in force. Devices receive it with their next report.",
+        name => {
+            ACTIONS.iter().find(|action| Some(action.name) == name).map_or("", |action| action.done)
         }
     }
 }
@@ -48,18 +183,24 @@ impl Portal {
         let until = until.filter(|_| !roles.is_empty());
         Ok(Frame {
             who: match person.caller.actor() {
+                _ if !person.caller.claims().display_name.is_empty() => {
+                    person.caller.claims().display_name.to_string()
+                }
                 Actor::Oidc(person) => person.subject().to_owned(),
                 actor => actor.to_string(),
             },
             token: person.csrf_token.clone(),
             finds_keys: may(Right::FindKeys),
-            reads_approvals: may(Right::ReadApprovals),
             approves: may(Right::ApproveDisclosures),
             reads_devices: may(Right::ReadDevices),
             reads_audit: may(Right::ReadAudit),
-            reads_grants: may(Right::ReadGrants),
             names_user: !roles.contains(&Role::AdvancedHelpDesk),
-            mass_recovery: until.map(|until| time(until.as_millis())).unwrap_or_default(),
+            mass_recovery_until_ms: until.map_or(0, |until| until.as_millis()),
+            rights: Right::ALL.into_iter().filter(|right| may(*right)).collect(),
+            path: person.uri.path().to_owned(),
+            language: Some(person.language),
+            now_ms: self.context.now().as_millis(),
+            done: confirmation(person.uri.query().unwrap_or_default()),
         })
     }
 }

@@ -5,21 +5,36 @@
 //! replicated state, and the next page may come from another server. A program that sends `Accept:
 //! application/json` receives the page's data as JSON.
 
+mod actions;
 mod api;
 mod approvals;
+mod audit;
 mod branding;
+mod catalogue;
+mod cell;
+mod chart;
 mod client_address;
+mod controls;
+mod device;
 mod disclose;
 mod failover;
 mod find;
+mod form;
 mod frame;
+mod home;
+mod layout;
+mod lists;
 mod login;
 mod middleware;
 mod own;
+mod params;
+mod perform;
 mod person;
+mod phrases;
+mod policy;
 mod reports;
 mod response;
-mod state;
+mod table;
 mod words;
 
 use std::net::IpAddr;
@@ -29,14 +44,13 @@ use std::sync::atomic::AtomicU64;
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::middleware::from_fn_with_state;
-use axum::routing::{get, post};
+use axum::routing::{MethodRouter, get, post};
 use holdfast_auth::Authorities;
 use holdfast_auth::oidc::{LoginClient, TokenVerifier};
 use holdfast_core::tls::ConnectionCounters;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use zeroize::Zeroizing;
 
 use crate::grpc::BearerAuthLayer;
 use holdfast_service::{Context, ReportService, Sealing};
@@ -44,9 +58,14 @@ use holdfast_service::{Context, ReportService, Sealing};
 pub(crate) use api::LocalApi;
 pub(crate) use branding::Branding;
 use client_address::AddressRateLimiter;
+pub use login::CALLBACK_PATH;
+pub(crate) use login::PasswordLogin;
 
 /// Maximum size of the body of a portal request, in bytes.
 const MAX_FORM_BYTES: usize = 16 * 1024;
+/// Maximum size of the body of a request to the policy editor, in bytes. URL encoding can triple
+/// the size of the policy.
+const MAX_POLICY_FORM_BYTES: usize = 4 * holdfast_core::domain::limits::MAX_POLICY_BYTES;
 
 /// The portal's configuration and shared state.
 pub(crate) struct Portal {
@@ -68,8 +87,10 @@ pub(crate) struct Portal {
     /// In-process handle to this server's public gRPC API, which the portal calls on behalf of
     /// users.
     pub api: LocalApi,
-    /// The OIDC provider. Without one, only client certificates are accepted.
+    /// The OIDC provider. `None` if people do not log in there.
     pub provider: Option<Provider>,
+    /// Active Directory. `None` if people do not log in with it.
+    pub directory: Option<PasswordLogin>,
     /// Whether this is the Internet-facing port, which serves only the self-service pages.
     pub self_service_only: bool,
     /// This server's seal state and keys, which the portal's health check uses to decide whether
@@ -108,8 +129,6 @@ pub(crate) struct Provider {
     pub tokens: Arc<TokenVerifier>,
     /// The portal's client registration at the provider.
     pub client: LoginClient,
-    /// The client secret, if the provider requires one.
-    pub secret: Option<Zeroizing<String>>,
 }
 
 /// Returns the router of a portal port: all pages, or only the self-service pages with a
@@ -123,8 +142,17 @@ pub(crate) fn router(portal: Portal) -> Router {
         let limiter = (Arc::<AddressRateLimiter>::default(), Arc::clone(&portal.counters));
         self_service.merge(health()).layer(from_fn_with_state(limiter, client_address::rate_limit))
     } else {
+        let editor: MethodRouter<Arc<Portal>> =
+            get(policy::edit).post(policy::submit).layer(retry.clone());
+        let editor = editor.layer(DefaultBodyLimit::max(MAX_POLICY_FORM_BYTES));
         let menu = from_fn_with_state(Arc::clone(&portal), middleware::with_menu);
-        staff().merge(common()).route_layer(retry).merge(health()).layer(menu)
+        staff()
+            .merge(console())
+            .merge(common())
+            .route_layer(retry)
+            .route(policy::EDITOR_PATH, editor)
+            .merge(health())
+            .layer(menu)
     };
     with_middleware(pages, portal)
 }
@@ -133,19 +161,38 @@ pub(crate) fn router(portal: Portal) -> Router {
 fn staff() -> Router<Arc<Portal>> {
     Router::new()
         .route("/", get(find::search))
-        .route("/devices/{id}", get(state::device))
+        .route("/devices/{id}", get(device::page))
+        .route("/login/command", get(login::command::ask).post(login::command::confirm))
         .route("/keys/{id}", get(find::key))
         .route("/keys/{id}/disclose", post(disclose::key))
         .route("/keys/{id}/package", post(disclose::package))
         .route("/keys/{id}/approval", post(approvals::request))
         .route("/reports", get(reports::overview))
         .route("/reports/{name}", get(reports::one))
-        .route("/audit", get(reports::audit))
-        .route("/cluster", get(state::cluster))
-        .route("/access", get(state::access))
-        .route("/policies", get(state::policies))
+        .route("/audit", get(audit::requests))
+        .route("/cluster", get(controls::cluster))
+        .route("/access", get(lists::access))
+        .route("/policies", get(policy::show))
         .route("/approvals", get(approvals::list))
         .route("/approvals/{number}", get(approvals::one).post(approvals::decide))
+}
+
+/// Returns the routes that only browsers use. Programs make these changes through the gRPC API.
+fn console() -> Router<Arc<Portal>> {
+    let pages = [
+        ("/home", get(home::show)),
+        ("/devices", get(reports::devices)),
+        ("/enrolment", get(lists::enrolment)),
+        ("/exemptions", get(lists::exemptions)),
+        ("/deny-list", get(lists::denials)),
+        ("/limits", get(controls::limits)),
+        ("/changes", get(controls::changes)),
+        ("/settings", get(controls::settings)),
+        ("/audit/log", get(audit::log)),
+        ("/audit/verify", get(audit::verify)),
+        ("/actions/{name}", get(actions::form).post(actions::submit)),
+    ];
+    pages.into_iter().fold(Router::new(), |router, (path, page)| router.route(path, page))
 }
 
 /// Returns the routes for the health check and for the request with which a browser leaves an
@@ -161,6 +208,8 @@ fn common() -> Router<Arc<Portal>> {
         .route("/me/keys/{id}", post(own::disclose))
         .route("/login", get(login::begin))
         .route(login::CALLBACK_PATH, get(login::finish))
+        .route("/login/password", post(login::password::submit))
+        .route("/login/done", get(login::done))
         .route("/logout", post(login::logout))
         .route("/portal.css", get(response::style))
         .route("/portal.js", get(response::script))

@@ -25,9 +25,18 @@ struct OwnDevice {
 }
 
 impl OwnDevice {
-    /// Returns whether the computer has a key whose boot prompt shows no key ID.
-    fn hides_key_id(&self) -> bool {
-        self.keys.iter().any(|key| key.protector_kind != "bitlocker")
+    /// Returns whether the computer has a key whose boot prompt shows the key ID.
+    fn shows_key_id(&self) -> bool {
+        self.keys.iter().any(KeyView::prompt_shows_id)
+    }
+
+    /// Returns the keys that the page offers. Without an ID to compare, a user cannot choose among
+    /// the keys of a volume, so its older keys are omitted if it has a current one.
+    fn offered(&self) -> impl Iterator<Item = &KeyView> {
+        self.keys.iter().filter(|key| {
+            let mut of_volume = self.keys.iter().filter(|other| other.volume_id == key.volume_id);
+            key.is_offered_without_id() || !of_volume.any(KeyView::is_offered_without_id)
+        })
     }
 }
 

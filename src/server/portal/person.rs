@@ -36,6 +36,8 @@ pub(super) enum Cookie {
     Login,
     /// The cookie that holds the CSRF token, which every portal form must also carry.
     Form,
+    /// The cookie that holds the ID token of the last login, for the logout at the provider.
+    IdToken,
 }
 
 impl Cookie {
@@ -44,6 +46,7 @@ impl Cookie {
             Self::Session => "__Host-session",
             Self::Login => "__Host-login",
             Self::Form => "__Host-form",
+            Self::IdToken => "__Host-id",
         }
     }
 
@@ -99,6 +102,10 @@ pub(super) struct PortalUser {
     pub(super) json: bool,
     /// The CSRF token for the user's forms.
     pub(super) csrf_token: String,
+    /// The URL of the request, from which the layout marks the menu entry.
+    pub(super) uri: http::Uri,
+    /// The tag of the language that the browser prefers among those of the portal.
+    pub(super) language: &'static str,
     /// The `X-Request-Id` header, which a proxy keeps unchanged when it retries the request.
     proxy_request_id: Option<Uuid>,
 }
@@ -134,7 +141,15 @@ impl FromRequestParts<Arc<Portal>> for PortalUser {
         // Other proxies use this header for tracing, with values that are not UUIDs.
         let id = parts.headers.get("x-request-id");
         let proxy_request_id = id.and_then(|id| Uuid::try_parse_ascii(id.as_bytes()).ok());
-        let person = Self { caller, json, csrf_token: form.unwrap_or_default(), proxy_request_id };
+        let (uri, language) = (parts.uri.clone(), super::words::words(&parts.headers).0);
+        let person = Self {
+            caller,
+            uri,
+            language,
+            json,
+            csrf_token: form.unwrap_or_default(),
+            proxy_request_id,
+        };
         if let Some(AuthenticatedUserSlot(known)) = parts.extensions.get() {
             known.get_or_init(|| person.clone());
         }
@@ -163,9 +178,9 @@ impl Portal {
         Err(Failure::log_in(back_to(parts), "You are not logged in."))
     }
 
-    /// Returns the user of the session with this key. If the session's roles are old, requires a
-    /// new login to refresh them, provided that the provider is reachable. While it is unreachable
-    /// or a login is in progress, the old roles are used until the session rejects them.
+    /// Returns the user of the session with this key. If the session's roles are old, they are
+    /// read from Active Directory again, or a new login at the provider is required. While neither
+    /// is reachable, the old roles are used until the session rejects them.
     async fn logged_in(
         &self,
         key: &SessionKey,
@@ -177,13 +192,20 @@ impl Portal {
             return Ok(None);
         };
         let age = self.context.now().as_millis().saturating_sub(found.renewed_at.as_millis());
-        let most = if parts.method == Method::GET {
+        if let Some(login) = &self.directory {
+            let caller = login.refresh(self, key, (found.caller, age), peer.remote()).await?;
+            return Ok(caller.map(Arc::new));
+        }
+        // A person who has returned from a login that does not complete can still open pages.
+        let is_logging_in = cookie(&parts.headers, Cookie::Login).is_some();
+        let most = if parts.method == Method::GET && !is_logging_in {
             MAX_ROLE_AGE_FOR_PAGE_MS
         } else {
             MAX_ROLE_AGE_FOR_FORM_MS
         };
-        let under_way = cookie(&parts.headers, Cookie::Login).is_some();
-        let provider = self.provider.as_ref().filter(|_| age > most && !under_way);
+        // A session without a role is never renewed.
+        let provider =
+            self.provider.as_ref().filter(|_| age > most && !found.caller.roles().is_empty());
         if let Some(provider) = provider
             && provider.tokens.provider().await.is_some()
         {
@@ -195,19 +217,12 @@ impl Portal {
     }
 }
 
-/// Returns how to resume after a login: a GET request is repeated automatically, and a form
-/// submission returns to the form's page.
+/// Returns how to resume after a login: a GET request is repeated automatically. A submitted form
+/// is kept by [`super::failover::offer_retry`].
 fn back_to(parts: &Parts) -> NextAction {
     let from = parts.headers.get("sec-fetch-site").map(http::HeaderValue::as_bytes);
     match parts.uri.path_and_query() {
-        Some(path) if parts.method != Method::GET => {
-            let form = path.path();
-            let page = ["/disclose", "/package", "/approval"]
-                .iter()
-                .find_map(|end| form.strip_suffix(end));
-            let page = page.unwrap_or(if form.starts_with("/me/") { "/me" } else { "/" });
-            NextAction::LogIn(page.to_owned())
-        }
+        _ if parts.method != Method::GET => NextAction::LogIn("/".to_owned()),
         // Browsers do not follow a form's redirect to another host (`form-action`), and this may be
         // the search form.
         Some(path) if from == Some(b"same-origin") => NextAction::RefreshLogin(path.to_string()),

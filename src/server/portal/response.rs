@@ -40,6 +40,8 @@ pub(super) enum NextAction {
     Stale(String),
     /// The retry page resends the failed request, to another server if there is one.
     Retry(Box<Retry>),
+    /// The error page keeps the submitted form while the user logs in in another tab.
+    LogInAndResend(Box<Retry>),
 }
 
 /// A failed request, in the form in which the retry page sends it again.
@@ -82,6 +84,19 @@ struct RetryPage<'a> {
     frame: Frame,
     failure: &'a Failure,
     retry: &'a Retry,
+}
+
+#[derive(Template)]
+#[template(path = "resend.html")]
+struct ResendPage<'a> {
+    failure: &'a Failure,
+    retry: &'a Retry,
+}
+
+impl ResendPage<'_> {
+    fn t<'a>(&self, english: &'a str) -> &'a str {
+        super::phrases::translate(self.retry.language.0, english)
+    }
 }
 
 #[derive(Serialize)]
@@ -131,6 +146,9 @@ impl Failure {
         let Some(rest) = self.message.strip_prefix(&format!("{actor} may not ")) else { return };
         let who_grants = match actor {
             _ if self.reason != "ROLE_MISSING" => "",
+            Actor::Oidc(person) if person.issuer().is_none() => {
+                ". Your roles come from your groups in Active Directory. Ask the administrator of those groups."
+            }
             Actor::Oidc(_) => {
                 ". Your roles come from your groups at your identity provider. Ask the administrator of those groups, then log out and in again."
             }
@@ -141,6 +159,7 @@ impl Failure {
 
     fn html(&self, frame: Frame) -> Response {
         let (next, link) = match &self.next {
+            NextAction::LogInAndResend(retry) => return page(&ResendPage { failure: self, retry }),
             NextAction::Retry(retry) => return page(&RetryPage { frame, failure: self, retry }),
             NextAction::Home if frame.who.is_empty() || frame.finds_keys => {
                 ("Search for a key", "/".to_owned())

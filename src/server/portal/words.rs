@@ -24,7 +24,8 @@ pub(super) struct Translation {
     pub(super) title: String,
     pub(super) log_out: String,
     pub(super) choose: String,
-    pub(super) choose_newest: String,
+    system_drive: String,
+    data_drive: String,
     pub(super) none: String,
     newest: String,
     verified: String,
@@ -45,6 +46,8 @@ pub(super) struct Translation {
     pub(super) gone: String,
     pub(super) again: String,
     pub(super) next: String,
+    pub(super) next_passphrase: String,
+    pub(super) next_expiry: String,
     pub(super) enough: String,
     pub(super) later: String,
     pub(super) unavailable: String,
@@ -56,6 +59,15 @@ pub(super) struct Translation {
 }
 
 impl Translation {
+    /// Returns the name of a key's drive. A data drive also has the start of its LUKS UUID, which
+    /// some boot prompts show.
+    pub(super) fn drive_label(&self, key: &KeyView) -> String {
+        if key.volume_kind == "operating-system" {
+            return self.system_drive.clone();
+        }
+        format!("{} {}", self.data_drive, key.volume_id.get(..8).unwrap_or_default())
+    }
+
     /// Returns the words that tell a user whether to choose this key.
     pub(super) fn key_label(&self, key: &KeyView) -> String {
         if key.is_not_on_volume() {
@@ -90,7 +102,7 @@ pub(super) fn words(headers: &HeaderMap) -> &'static (&'static str, Translation)
 }
 
 /// Returns the English texts, with their language tag.
-pub(super) fn english() -> &'static (&'static str, Translation) {
+fn english() -> &'static (&'static str, Translation) {
     LANGUAGES.first().unwrap_or(&NONE)
 }
 

@@ -29,7 +29,7 @@ use super::{MAX_TOKEN_HEADER_BYTES, Server, TlsReloader};
 use crate::config::PortalConfig;
 use crate::error::ServeError;
 use crate::grpc::{BearerAuthLayer, CallerLimits, ObserveLayer, RpcMetrics};
-use crate::portal::{LocalApi, PortCounters, Portal, Provider, router};
+use crate::portal::{LocalApi, PasswordLogin, PortCounters, Portal, Provider, router};
 
 /// Maximum number of connections from one address at the self-service port. A browser opens six.
 const MAX_SELF_SERVICE_CONNECTIONS_PER_ADDRESS: usize = 32;
@@ -117,9 +117,9 @@ impl Server {
         (bearer, tokens): (&BearerAuthLayer, Option<&Arc<TokenVerifier>>),
         api: &LocalApi,
     ) -> Result<Portal, ServeError> {
-        let client = self.config.oidc.as_ref().and_then(|oidc| config.login_client(oidc));
-        let secret = config.client_secret()?;
-        let provider = tokens.cloned().zip(client);
+        let provider = tokens.cloned().zip(config.login_client()?);
+        let domains = self.config.account_claims().into_keys().collect();
+        let directory = self.config.directory.as_ref().map(|directory| directory.client(domains));
         let own_url = config.self_service_url.as_ref().filter(|_| self_service_only);
         Ok(Portal {
             url: own_url.unwrap_or(&config.url).clone(),
@@ -131,7 +131,8 @@ impl Server {
             authorities: Arc::clone(&self.credentials.authorities),
             bearer: bearer.clone(),
             api: api.clone(),
-            provider: provider.map(|(tokens, client)| Provider { tokens, client, secret }),
+            provider: provider.map(|(tokens, client)| Provider { tokens, client }),
+            directory: directory.transpose()?.map(PasswordLogin::new),
             self_service_only,
             sealing: Arc::clone(&self.sealing),
             report_table: Arc::clone(&self.reports),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_core::domain::limits;
-use holdfast_core::tls::{ConnectionCounters, IncomingOptions, incoming};
+use holdfast_core::tls::{AnonymousLimits, ConnectionCounters, IncomingOptions, incoming};
 use prost_types::FileDescriptorSet;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -16,8 +16,8 @@ use tonic_health::server::HealthReporter;
 use super::{KEEPALIVE_INTERVAL, MAX_TOKEN_HEADER_BYTES, Server, TlsReloader};
 use crate::error::ServeError;
 use crate::grpc::{
-    BearerAuthLayer, CallGuardLayer, CallerLimits, ObserveLayer, RpcMetrics, Services,
-    routes as api_routes,
+    BearerAuthLayer, CallGuardLayer, CallerLimits, EnrolmentLayer, ObserveLayer, RpcMetrics,
+    Services, routes as api_routes,
 };
 
 /// Maximum number of connections to the peer port: a handful of nodes with a few each.
@@ -26,6 +26,16 @@ const MAX_PEER_CONNECTIONS: usize = 256;
 /// cannot use up the limit. A node has four connections, plus as many that are being replaced, and
 /// several nodes may share an address.
 const MAX_PEER_CONNECTIONS_PER_ADDRESS: usize = 64;
+/// Maximum number of concurrent client port connections whose client has not authenticated.
+/// `ANONYMOUS_CONNECTION_DIVISOR` also limits them to a fraction of all connections. This reserves
+/// capacity for authenticated clients.
+const MAX_ANONYMOUS_CONNECTIONS: usize = 256;
+const ANONYMOUS_CONNECTION_DIVISOR: usize = 4;
+/// Maximum number of those connections from one address. Many devices may share an address.
+const MAX_ANONYMOUS_CONNECTIONS_PER_ADDRESS: usize = 64;
+/// Maximum age of a client port connection without a client certificate. It does not exceed the
+/// maximum age of an access token.
+const ANONYMOUS_CONNECTION_TTL: Duration = Duration::from_secs(15 * 60);
 
 impl Server {
     pub(super) fn peer_server(
@@ -63,15 +73,26 @@ impl Server {
         mut drain: watch::Receiver<bool>,
     ) -> impl Future<Output = ()> + Send + use<> {
         let options = self.incoming_options(self.config.limits.max_connections, counters);
-        let max_per_address = self.config.limits.max_connections_per_address;
-        let options =
-            IncomingOptions { max_per_address, anonymous: self.anonymous_limits(), ..options };
+        let options = IncomingOptions {
+            max_per_address: self.config.limits.max_connections_per_address,
+            anonymous: self.anonymous_limits(),
+            proxies: self.config.client_proxies.clone(),
+            proxy_protocol: true,
+            ..options
+        };
+        let enrolment = EnrolmentLayer::new(
+            Arc::clone(&self.context),
+            Arc::clone(&self.sealing),
+            Arc::clone(&self.credentials.authorities),
+            rpc.clone(),
+        );
         let connections = incoming(listener, renewal.client_port(), options);
         let server = GrpcServer::builder()
             .max_concurrent_streams(Some(limits::MAX_CONNECTION_STREAMS))
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEPALIVE_INTERVAL))
             .http2_max_header_list_size(Some(MAX_TOKEN_HEADER_BYTES))
+            .layer(enrolment)
             .layer(ObserveLayer::new(rpc, self.config.limits.max_requests))
             .layer(bearer)
             .layer(
@@ -88,6 +109,15 @@ impl Server {
             if let Err(error) = served {
                 tracing::error!(%error, event = "server.client_port_stopped", "the client port stopped serving");
             }
+        }
+    }
+
+    fn anonymous_limits(&self) -> AnonymousLimits {
+        let part = (self.config.limits.max_connections / ANONYMOUS_CONNECTION_DIVISOR).max(1);
+        AnonymousLimits {
+            max_connections: part.min(MAX_ANONYMOUS_CONNECTIONS),
+            max_per_address: MAX_ANONYMOUS_CONNECTIONS_PER_ADDRESS,
+            max_age: Some(ANONYMOUS_CONNECTION_TTL),
         }
     }
 
@@ -121,6 +151,7 @@ impl Server {
             signer: renewal.signer(),
             authorities: Arc::clone(&self.credentials.authorities),
             reports: Arc::clone(&self.reports),
+            public_addresses: self.config.public_addresses.clone(),
         };
         let describe =
             |error: tonic_reflection::server::Error| ServeError::Descriptors(error.to_string());

@@ -188,7 +188,7 @@ async fn checkpoints_continue_after_a_clock_was_an_hour_ahead() {
         address: None,
         actor: operator("alice"),
         certificate: None,
-        roles: Default::default(),
+        claims: Default::default(),
         request_id: request(60),
         time: Timestamp::from_millis(now().as_millis() + 3_600_000),
         body: CommandBody::AuditRead { detail: Text::default() },

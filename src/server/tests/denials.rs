@@ -29,7 +29,7 @@ async fn fill(bench: &Bench) {
             address: None,
             actor: operator("alice"),
             certificate: None,
-            roles: Default::default(),
+            claims: Default::default(),
             request_id: holdfast_core::domain::RequestId::new(uuid::Uuid::new_v4()),
             time: bench.context.now(),
             body: CommandBody::AuditRead { detail },

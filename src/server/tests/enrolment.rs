@@ -1,4 +1,4 @@
-//! Tests of the enrolment port, and of enrolled devices on the client port.
+//! Tests of enrolment, and of enrolled devices on the client port.
 
 use holdfast_core::crypto::{DeviceKey, EnrolmentToken, system_rng};
 use holdfast_core::domain::{DeviceId, Fingerprint};
@@ -51,7 +51,7 @@ impl TestServer {
         device: DeviceId,
         csr: Vec<u8>,
     ) -> Result<v1::EnrolResponse, tonic::Status> {
-        let channel = self.connect_anonymously(self.enrolment).await.unwrap();
+        let channel = self.connect_anonymously(self.port).await.unwrap();
         let request = v1::EnrolRequest {
             shared_device_id: String::new(),
             request_id: new_id(),
@@ -114,6 +114,23 @@ async fn a_device_that_enrolled_is_served_at_the_client_port_until_it_is_denied(
 }
 
 #[tokio::test]
+async fn setup_files_get_the_public_addresses() {
+    let bench = Bench::ready().await;
+    let public_addresses = vec!["devices.example.org:443".to_owned()];
+    let config = Config { public_addresses: public_addresses.clone(), ..config(&bench, 100) };
+    let running = TestServer::start_with(bench, config).await;
+    let request = v1::IssueTokenRequest {
+        request_id: new_id(),
+        token_id: new_id(),
+        digest: vec![0; 32].into(),
+        ttl_ms: 3_600_000,
+        binding: Some(v1::issue_token_request::Binding::DeviceId(DEVICE.to_string())),
+    };
+    let issued = running.certificates().await.issue_token(request).await.unwrap();
+    assert_eq!(issued.into_inner().servers, public_addresses);
+}
+
+#[tokio::test]
 async fn refused_enrolment_reports_a_specific_reason() {
     let running = TestServer::start(100).await;
     let key = DeviceKey::generate().unwrap();
@@ -153,9 +170,9 @@ async fn refused_enrolment_reports_a_specific_reason() {
 }
 
 #[tokio::test]
-async fn enrolment_port_serves_only_enrolment_and_client_port_requires_a_certificate() {
+async fn caller_without_credentials_reaches_only_the_enrolment_service() {
     let running = TestServer::start(100).await;
-    let channel = running.connect_anonymously(running.enrolment).await.unwrap();
+    let channel = running.connect_anonymously(running.port).await.unwrap();
     for rpc in offered() {
         let called = call(channel.clone(), &rpc, v1::EnrolRequest::default().raw()).await;
         let code = called.unwrap_err().code();
@@ -163,15 +180,37 @@ async fn enrolment_port_serves_only_enrolment_and_client_port_requires_a_certifi
             "EnrolmentService/Enrol" | "EnrolmentService/RenewExpiredCertificate" => {
                 Code::InvalidArgument
             }
-            _ => Code::Unimplemented,
+            _ => Code::Unauthenticated,
         };
         assert_eq!(code, expected, "{rpc}");
     }
-    // The TLS alert arrives after the client has finished its half of the handshake, so it may
-    // surface only on the first call.
-    if let Ok(channel) = running.connect_anonymously(running.port).await {
-        let mut escrow = EscrowServiceClient::new(channel);
-        let refused = escrow.get_escrow_key(v1::GetEscrowKeyRequest {}).await.unwrap_err();
-        assert!(std::error::Error::source(&refused).is_some(), "no server answered: {refused:?}");
+    let large = v1::EnrolRequest { csr: vec![0; 16 * 1024].into(), ..Default::default() };
+    let refused = EnrolmentServiceClient::new(channel).enrol(large).await.unwrap_err();
+    assert_eq!(refused.code(), Code::OutOfRange);
+}
+
+#[tokio::test]
+async fn stalled_enrolment_blocks_only_its_own_connection() {
+    let running = TestServer::start(1).await;
+    running.create_ca().await;
+    let stranger = running.connect_anonymously(running.port).await.unwrap();
+    let mut grpc = tonic::client::Grpc::new(stranger.clone());
+    let stalled = async {
+        let path = http::uri::PathAndQuery::from_static("/holdfast.v1.EnrolmentService/Enrol");
+        let codec = tonic_prost::ProstCodec::<v1::EnrolRequest, v1::EnrolResponse>::default();
+        grpc.ready().await.unwrap();
+        grpc.client_streaming(Request::new(futures::stream::pending()), path, codec).await
+    };
+    let others = async {
+        while !running.get("/metrics").await.1.contains("holdfast_rpc_in_flight 1\n") {}
+        let second = EnrolmentServiceClient::new(stranger).enrol(v1::EnrolRequest::default()).await;
+        assert_eq!(reason(&second.unwrap_err()), "OVERLOADED");
+        let token = running.token(DEVICE).await;
+        let csr = DeviceKey::generate().unwrap().csr(None).unwrap();
+        running.enrol(&token, DEVICE, csr).await.unwrap();
+    };
+    tokio::select! {
+        ended = stalled => panic!("{ended:?}"),
+        () = others => {}
     }
 }

@@ -36,7 +36,7 @@ pub(super) async fn running() -> (TestServer, Provider) {
 pub(super) fn settings(shown: &TestProvider) -> OidcConfig {
     OidcConfig {
         issuer: shown.issuer.parse().unwrap(),
-        audience: AUDIENCE.to_owned(),
+        audience: Some(AUDIENCE.to_owned()),
         algorithms: [SigningAlgorithm::EdDsa].into(),
         ca_file: shown.ca_file.clone(),
         subject_claim: "sub".to_owned(),
@@ -45,7 +45,9 @@ pub(super) fn settings(shown: &TestProvider) -> OidcConfig {
         leeway_s: 30,
         keys_refresh_s: 300,
         keys_max_age_s: 3600,
-        roles: Role::ALL.map(|role| (role.as_str().to_owned(), [role].into())).into(),
+        roles: Role::ALL.map(|role| (role.as_str().to_owned(), role.into())).into(),
+        second_factor_acr: Vec::new(),
+        second_factor_amr: Vec::new(),
     }
 }
 
@@ -101,9 +103,9 @@ async fn search_as(shape: impl Fn(&str) -> ProviderProfile) -> (Status, Option<S
     shown.imitate(&shape);
     let mut settings = settings(&shown);
     settings.algorithms = [SigningAlgorithm::Rs256].into();
-    settings.audience = shape.audience;
+    settings.audience = Some(shape.audience);
     settings.subject_claim = shape.subject_claim.to_owned();
-    settings.roles = [(shape.group, [Role::HelpDesk].into())].into();
+    settings.roles = [(shape.group, Role::HelpDesk.into())].into();
     let running = start(settings).await;
     let channel = running.connect_anonymously(running.port).await.unwrap();
     let query = Some(v1::find_keys_request::Query::DeviceId(DEVICE.to_string()));
@@ -230,7 +232,7 @@ async fn token_takes_precedence_and_the_certificate_is_checked_too() {
     let proposed = running.bench.staged().proposed.lock().last().unwrap().clone();
     assert_eq!(proposed.actor.to_string(), format!("oidc/{}#alice", provider.shown.issuer));
     assert_eq!(proposed.certificate, Some(fingerprint.into()));
-    assert_eq!(proposed.roles, [Role::HelpDesk].into());
+    assert_eq!(proposed.claims.grants.roles(), [Role::HelpDesk].into());
     // An invalid token does not fall back to the certificate.
     assert_eq!(reason(&call(Some("a.b.c")).await), "OIDC_MALFORMED");
     // A user's token is rejected on a device's connection.
@@ -286,18 +288,10 @@ async fn server_without_oidc_rejects_tokens_and_requires_a_certificate() {
     let token = TestKey::ed("k1").token(&json!({}));
     let found = refusal(&running.alice().await, &token).await;
     assert_eq!(found, (Code::Unauthenticated, "OIDC_OFF".to_owned()));
-    // In TLS 1.3, the client learns of the rejection only with the first response.
-    if let Ok(channel) = running.connect_anonymously(running.port).await {
-        assert!(is_transport_error(&list_reasons(&channel, None).await.unwrap_err()));
-    }
+    let channel = running.connect_anonymously(running.port).await.unwrap();
+    assert_eq!(list_reasons(&channel, None).await.unwrap_err().code(), Code::Unauthenticated);
     let (_, metrics) = running.get("/metrics").await;
-    assert!(!metrics.contains("holdfast_client_tls_handshake_failures_total 0"), "{metrics}");
     assert!(!metrics.contains("holdfast_oidc"), "{metrics}");
-}
-
-/// Returns whether the status came from the transport rather than from a server.
-fn is_transport_error(status: &Status) -> bool {
-    status.get_details_error_info().is_none()
 }
 
 #[tokio::test]

@@ -57,10 +57,12 @@ ChangeService/CancelChange            . . . . X . . . .
 ChangeService/ListChanges             . . . U X . . . .
 ClusterService/AddLearner             . . . . X . . . .
 ClusterService/AdmitNode              . . . . X . . . .
+ClusterService/ForgetSync             . . . . X . . . .
 ClusterService/GetStatus              H A R U X . . . .
 ClusterService/InitCluster            H A R U X M n . .
 ClusterService/PromoteNode            . . . . X . . . .
 ClusterService/RemoveNode             . . . . X . . . .
+ClusterService/ReportSync             . . . . . M . . .
 ClusterService/TransferLeadership     . . . . X . . . .
 ComplianceService/ReportCompliance    . . . . . . . a .
 DeviceService/AssignUser              . . . . X . . . .
@@ -93,6 +95,7 @@ ErasureService/ListErasures           . . . U X . . . .
 EscrowService/EscrowRecoveryKey       . . . . . M . a .
 EscrowService/GetEscrowKey            . . . . . M . a o
 EscrowService/ImportKeys              . . . . . M . . .
+EscrowService/ListMissingImports      . . . . . M . . .
 OperatorService/GetSealStatus         H A R U X . . . .
 OperatorService/GiveShare             H A R U X . . . .
 OperatorService/RekeyRootKey          . . . . X . . . .

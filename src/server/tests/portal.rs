@@ -2,15 +2,16 @@
 //! follow redirects.
 
 mod browser;
+mod console;
 mod documented;
 mod key_status;
 mod login;
 mod ports;
+mod rights;
+mod sessions;
 
 use std::collections::BTreeMap;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use holdfast_auth::oidc::testing::{Behaviour, TestKey, TestProvider};
 use holdfast_core::domain::{KeyVersion, Role};
@@ -80,7 +81,8 @@ impl Portal {
             key: private,
             client_id: Some("portal".to_owned()),
             client_secret_file: None,
-            scope: "openid".to_owned(),
+            scope: None,
+            max_login_age_s: 3600,
             resource: None,
             notice: String::new(),
             help_desk: "+49 30 1234".to_owned(),
@@ -140,19 +142,29 @@ impl Portal {
     /// Starts a login, and returns the callback path that the provider would redirect the browser
     /// to.
     async fn begin_login(&self, browser: &mut Browser, who: &str, groups: &[&str]) -> String {
+        self.begin_login_with(browser, who, groups, serde_json::json!({})).await
+    }
+
+    /// Starts a login like `begin_login`, with further claims in the ID token.
+    async fn begin_login_with(
+        &self,
+        browser: &mut Browser,
+        who: &str,
+        groups: &[&str],
+        more: Value,
+    ) -> String {
         let page = browser.get("/login?to=%2Fapprovals").await;
         let (_, query) = page.location().split_once('?').unwrap();
         let asked: BTreeMap<_, _> = form_urlencoded::parse(query.as_bytes()).into_owned().collect();
         assert_eq!(asked["redirect_uri"], format!("{URL}/login/answer"));
-        let issuer = &self.provider.shown.issuer;
-        let id = serde_json::json!({ "iss": issuer, "aud": "portal", "nonce": asked["nonce"] });
-        let mut claims = self.provider.shown.claims(who, groups);
-        claims["account"] = who.into();
-        let access = self.provider.key.token(&claims);
-        let answer = serde_json::json!({
-            "access_token": access, "token_type": "Bearer", "id_token": self.provider.key.token(&id),
+        let now = self.running.bench.context.now().as_millis() / 1000;
+        let mut id = serde_json::json!({
+            "iss": self.provider.shown.issuer, "aud": "portal", "sub": who, "nonce": asked["nonce"],
+            "iat": now, "exp": now + 600, "auth_time": now, "groups": groups,
         });
-        let code = URL_SAFE_NO_PAD.encode(answer.to_string());
+        id.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        let userinfo = serde_json::json!({ "sub": who, "account": who });
+        let code = TestProvider::code(&self.provider.key, &id, &userinfo);
         format!("/login/answer?code={code}&state={}", asked["state"])
     }
 }
@@ -206,7 +218,7 @@ async fn imported_key_without_a_volume_is_not_shown_as_older_or_rotating() {
     let key = sealed_import(bench, holdfast_core::crypto::testing::DEVICE, id, &portal.secret);
     bench.escrow.import(&may_import(bench).await, vec![key], false).await.unwrap();
     let page = hugo.get("/?q=07070707").await;
-    assert!(page.body.contains("imported by") && !page.body.contains("older key"), "{}", page.body);
+    assert!(page.body.contains("Imported by") && !page.body.contains("older key"), "{}", page.body);
     let (token, request) = (page.field("token"), page.field("request_id"));
     let asked = [
         ("token", &*token),
@@ -249,7 +261,7 @@ async fn search_by_name_or_mistyped_key_id_suggests_matches() {
     }
     let page = hugo.get("/?q=PC-1.corp.example").await;
     assert!(
-        page.body.contains("<td>host name</td>") && page.body.contains("/keys/"),
+        page.body.contains("<td>Host name</td>") && page.body.contains("/keys/"),
         "{}",
         page.body
     );
@@ -320,7 +332,7 @@ async fn dual_control_page_waits_for_approval_and_then_continues() {
     let waiting = hugo.get("/approvals/1").await;
     assert!(waiting.body.contains("http-equiv=\"refresh\""), "{}", waiting.body);
     let mut ida = portal.logged_in("ida", &["advanced-help-desk"]).await;
-    assert!(ida.get("/approvals").await.body.contains("/approvals/1"));
+    assert!(ida.get("/approvals").await.body.contains("/approvals/1\">pc-1"));
     let page = ida.get("/approvals/1").await;
     assert!(page.body.contains("hugo") && page.body.contains("CORP\\bob"), "{}", page.body);
     let token = page.field("token");
@@ -376,12 +388,14 @@ async fn report_access_and_cluster_pages_render_and_reports_export_as_csv() {
     hugo.disclose(&page, &[("user", "CORP\\bob"), ("ticket", "INC-7")]).await;
     let mut rita = portal.logged_in("rita", &["administrator", "auditor"]).await;
     for (path, expected) in [
-        ("/reports", "Managed Computers"),
+        ("/reports", "/reports/key-health"),
+        ("/reports/enterprise-compliance", "Managed Computers"),
         ("/reports/computer-compliance?computer=pc", "pc-1"),
         ("/reports/compliance-over-time", "Nothing matches"),
         ("/audit?result=failed", "Nothing matches"),
-        ("/access", "operator/alice"),
-        ("/policies", "2000"),
+        ("/access", "<td>alice</td>"),
+        ("/policies", "encrypt_operating_system"),
+        ("/limits", "2,000"),
         ("/cluster", "All servers are healthy"),
     ] {
         let page = rita.get(path).await;
@@ -391,7 +405,7 @@ async fn report_access_and_cluster_pages_render_and_reports_export_as_csv() {
     assert!(
         page.body.contains("pc-1") && page.body.contains(&PROTECTOR.to_string().to_uppercase())
     );
-    let disclosed = "<td>hugo</td><td>CORP\\bob</td><td>INC-7</td>";
+    let disclosed = "hugo · CORP\\bob · INC-7";
     assert!(page.body.contains(disclosed), "{}", page.body);
     let page = hugo.get(&format!("/devices/{DEVICE}")).await;
     assert!(
@@ -406,5 +420,5 @@ async fn report_access_and_cluster_pages_render_and_reports_export_as_csv() {
     assert!(page.headers["content-type"].to_str().unwrap().starts_with("text/csv"));
     assert!(page.body.lines().count() == 2 && page.body.contains("\"pc-1\""), "{}", page.body);
     let page = rita.get("/reports/computer-compliance?status=odd").await;
-    assert!(page.status == 400 && page.body.contains("status:"), "{}", page.body);
+    assert!(page.status == 400 && page.body.contains("Status: must be"), "{}", page.body);
 }

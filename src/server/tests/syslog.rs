@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use holdfast_client::evidence::Checkpoint;
 use holdfast_core::crypto::testing::now;
 use holdfast_core::domain::Role;
-use holdfast_core::tls::{enrolment_port_config, peer_port_config};
+use holdfast_core::tls::{anonymous_port_config, peer_port_config};
 use holdfast_state::StateMeta;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -294,7 +294,7 @@ async fn syslog_over_tls_authenticates_both_sides() {
     let port = collector.kill().await;
     let stranger = TestCa::new("collector");
     let other = identity(stranger.issue(&CertificateSpec::uris(&["https://logs.example.org"])));
-    let impostor = TlsAcceptor::from(enrolment_port_config(&other).unwrap());
+    let impostor = TlsAcceptor::from(anonymous_port_config(&other).unwrap());
     let impostor = TestSyslogServer::start(Behaviour::Tls(impostor), port).await;
     running.bench.grant(60, "bob", Role::HelpDesk).await;
     metric(&running, "audit_syslog_failing", 1).await;
@@ -314,7 +314,7 @@ async fn syslog_over_tls_authenticates_both_sides() {
 async fn missing_close_notify_causes_a_resend_once_one_has_been_seen() {
     let (bench, collectors) = (Bench::ready().await, TestCa::new("collector"));
     let own = identity(collectors.issue(&CertificateSpec::uris(&["https://logs.example.org"])));
-    let acceptor = TlsAcceptor::from(enrolment_port_config(&own).unwrap());
+    let acceptor = TlsAcceptor::from(anonymous_port_config(&own).unwrap());
     let collector = TestSyslogServer::start(Behaviour::NoCloseNotify(acceptor.clone()), 0).await;
     let config = sending(&bench, collector.address.port(), Some(&collectors));
     let running = TestServer::start_with(bench, config).await;

@@ -172,7 +172,7 @@ async fn an_audit_listing_streams_messages_of_at_most_a_thousand_records() {
             address: None,
             actor: operator("alice"),
             certificate: None,
-            roles: Default::default(),
+            claims: Default::default(),
             request_id: holdfast_core::domain::RequestId::new(uuid::Uuid::new_v4()),
             time: bench.context.now(),
             body: holdfast_state::CommandBody::AuditRead { detail },

@@ -1,4 +1,4 @@
-//! Renewal of an expired device certificate, at the enrolment port.
+//! Renewal of an expired device certificate, on a connection without a client certificate.
 //!
 //! TLS rejects an expired certificate everywhere, so it never yields a caller or a permit. The
 //! device signs its request instead. The certificate is compared with the one that the cluster

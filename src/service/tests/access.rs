@@ -98,7 +98,7 @@ async fn node_permits_match_the_state_machines_authorisation() {
                 address: None,
                 actor,
                 certificate: None,
-                roles: Default::default(),
+                claims: Default::default(),
                 request_id: request(n),
                 time: bench.context.now(),
                 body,
@@ -150,7 +150,8 @@ async fn permits_are_refused_without_recent_quorum_contact() {
 #[tokio::test]
 async fn lagging_node_rechecks_permits_after_catching_up() {
     let Ok(Actor::Oidc(zoe)) = "oidc/https://idp.example#zoe".parse() else { panic!() };
-    let (shown, roles) = (Fingerprint::from_bytes([7; 32]), [Role::Administrator].into());
+    let (shown, roles) =
+        (Fingerprint::from_bytes([7; 32]), [Role::Administrator].into_iter().collect());
     let by_token = Caller::from_token(zoe, days_from_now(1), roles, Some(shown));
     let deny = CommandBody::Deny {
         subject: DenialSubject::Certificate(shown),
@@ -171,7 +172,7 @@ async fn lagging_node_rechecks_permits_after_catching_up() {
             address: None,
             actor: alice().actor().clone(),
             certificate: None,
-            roles: Default::default(),
+            claims: Default::default(),
             request_id: request(51),
             time: bench.context.now(),
             body: missed,

@@ -103,7 +103,7 @@ impl Scenario {
             address: None,
             actor,
             certificate: None,
-            roles: Default::default(),
+            claims: Default::default(),
             request_id: holdfast_core::domain::RequestId::new(uuid::Uuid::new_v4()),
             time: self.bench.context.now(),
             body,

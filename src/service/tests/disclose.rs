@@ -138,14 +138,14 @@ async fn forged_leader_response_does_not_decrypt_a_key() {
     let (node, now) = (bench.node.clone(), bench.context.now());
     let another_request = move |_: Applied| {
         let body = CommandBody::Disclose(disclosure());
-        let (actor, certificate, roles) = (operator("alice"), None, Default::default());
+        let (actor, certificate, claims) = (operator("alice"), None, Default::default());
         let request_id = request(30);
         let other = Command {
             salt: Default::default(),
             address: None,
             actor,
             certificate,
-            roles,
+            claims,
             request_id,
             time: now,
             body,

@@ -207,7 +207,7 @@ async fn token_expires_by_the_replicated_clock() {
         address: None,
         actor: alice().actor().clone(),
         certificate: None,
-        roles: Default::default(),
+        claims: Default::default(),
         request_id: request(60),
         time: holdfast_core::domain::Timestamp::from_millis(later),
         body: CommandBody::RevokeToken(holdfast_core::domain::TokenId::from_bytes([9; 16])),

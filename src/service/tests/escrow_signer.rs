@@ -135,7 +135,7 @@ async fn renewal_is_refused_after_a_concurrent_renewal() {
         address: None,
         actor: alice().actor().clone(),
         certificate: None,
-        roles: Default::default(),
+        claims: Default::default(),
         request_id: request(30),
         time: bench.context.now(),
         body: CommandBody::RenewSigner(RenewSigner { replaces, chain: first.clone() }),

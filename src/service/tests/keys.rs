@@ -91,11 +91,18 @@ async fn a_report_names_the_volumes_that_have_to_rotate() {
             unlocks: Default::default(),
             recovery_keys: Default::default(),
             recovery_keys_complete: false,
+            failure: None,
             proven: None,
         }],
         ..empty_report()
     };
     let permit = bench.permit(&agent(), Operation::ReportCompliance).unwrap();
+    // The rotation of a LUKS2 key waits for 72 hours from the first report.
+    for (id, hours, is_deferred) in [(22, 71, true), (23, 1, true), (24, 0, false)] {
+        let reported = bench.context.report(&permit, request(id), report.clone()).await.unwrap();
+        assert_eq!(reported.deferred.iter().any(|(volume, _)| *volume == VOLUME), is_deferred);
+        bench.clock.forward(std::time::Duration::from_secs(hours * 3600));
+    }
     let reported = bench.context.report(&permit, request(21), report).await.unwrap();
     assert_eq!(reported.rotation_due, [VOLUME]);
     let [(VOLUME, Some(newest))] = reported.newest[..] else { panic!("{reported:?}") };
@@ -179,7 +186,7 @@ async fn a_signed_head_is_never_dated_before_its_record() {
         address: None,
         actor: operator("alice"),
         certificate: None,
-        roles: Default::default(),
+        claims: Default::default(),
         request_id: request(90),
         time,
         body: CommandBody::AuditRead { detail: Text::default() },
@@ -208,6 +215,7 @@ async fn stale_listing_reports_its_age_and_needs_no_quorum() {
 #[test]
 fn every_filter_of_a_listing_has_to_match() {
     let record = holdfast_core::domain::AuditRecord {
+        actor_name: Default::default(),
         caller_kind: holdfast_core::domain::CallerKind::Operator,
         host_name: Text::default(),
         caller: Default::default(),
@@ -242,6 +250,8 @@ fn every_filter_of_a_listing_has_to_match() {
         protector: Some(PROTECTOR),
         since: Some(holdfast_core::domain::Timestamp::from_millis(50)),
         until: Some(holdfast_core::domain::Timestamp::from_millis(51)),
+        text: record.protector.unwrap().to_string(),
+        ..Filter::default()
     };
     assert!(all.matches(&record));
     for wrong in [
@@ -252,6 +262,7 @@ fn every_filter_of_a_listing_has_to_match() {
             protector: Some(holdfast_core::domain::ProtectorId::from_bytes([4; 16])),
             ..all.clone()
         },
+        Filter { text: "mallory".to_owned(), ..all.clone() },
         Filter { since: all.until, ..all.clone() },
         Filter { until: all.since, ..all.clone() },
     ] {

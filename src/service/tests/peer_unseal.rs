@@ -171,7 +171,7 @@ async fn concurrent_seal_stops_the_root_key_transfer() {
         address: None,
         actor: alice.actor().clone(),
         certificate: None,
-        roles: Default::default(),
+        claims: Default::default(),
         request_id: RequestId::from_bytes([77; 16]),
         time: bench.context.now(),
         body: CommandBody::Seal { reason: Text::name("reason", "x").unwrap() },

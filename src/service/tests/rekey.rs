@@ -143,7 +143,7 @@ fn command(bench: &Bench, n: u8, (actor, body): (Actor, CommandBody)) -> Command
         address: None,
         actor,
         certificate: None,
-        roles: Default::default(),
+        claims: Default::default(),
         request_id,
         time,
         body,

@@ -8,7 +8,7 @@ use holdfast_auth::Operation;
 use holdfast_core::domain::*;
 use holdfast_core::report::{Cell, Cells, Report};
 use holdfast_replication::storage::state_store::StateStoreError;
-use holdfast_state::report::{DeviceCursor, ExportTable, Filter, Fleet, Order, Selection};
+use holdfast_report::{DeviceCursor, ExportTable, Filter, Fleet, Order, Selection};
 use holdfast_state::{
     CommandBody, DecideExemption, ReportCompliance, SetCompliancePolicy, StoreError,
 };
@@ -38,6 +38,7 @@ fn volume(encryption: EncryptionState, recovery_keys: &[u8]) -> VolumeCompliance
         unlocks: [UnlockMethod::Tpm].into(),
         recovery_keys: recovery_keys.iter().map(|n| ProtectorId::from_bytes([*n; 16])).collect(),
         recovery_keys_complete: !recovery_keys.is_empty(),
+        failure: None,
         proven: None,
     }
 }

@@ -125,7 +125,7 @@ async fn unsealed_node_does_not_publish_an_epoch_it_cannot_unlock() {
         address: None,
         actor: alice().actor().clone(),
         certificate: None,
-        roles: Default::default(),
+        claims: Default::default(),
         request_id: request(30),
         time: bench.context.now(),
         body: CommandBody::Rotate(rotate),

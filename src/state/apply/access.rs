@@ -37,10 +37,7 @@ impl<S: Store> Batch<'_, S> {
         let grants = match actor {
             Actor::Operator(operator) => granted_from(&self.txn, operator)?,
             // The roles come from the identity provider, through the node that verified the token.
-            // The provider does not specify device groups.
-            Actor::Oidc(_) => {
-                context.command.roles.iter().map(|role| (*role, DeviceScope::ALL)).collect()
-            }
+            Actor::Oidc(_) => context.command.claims.grants.clone(),
             Actor::Agent(_) | Actor::Node(_) => Grants::default(),
         };
         if let Some(scope) = grants.scope(right) {

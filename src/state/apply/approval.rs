@@ -183,7 +183,7 @@ impl<S: Store> Batch<'_, S> {
             Actor::Operator(name) => {
                 granted_from(&self.txn, name)?.scope(Right::ApproveDisclosures)
             }
-            // The identity provider asserted the role when the approval was given. The state
+            // The identity provider asserted the role and its scope at the decision. The state
             // machine cannot know the current roles, so only a denial invalidates the approval.
             Actor::Oidc(_) => Some(DeviceScope::ALL),
             Actor::Agent(_) | Actor::Node(_) => None,

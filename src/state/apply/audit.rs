@@ -50,8 +50,8 @@ impl DeviceName {
 
 /// The input of an audit record: the actor, the action and its outcome.
 struct AuditEvent {
-    /// The actor and the kind of caller; `None` if the command could not be decoded.
-    caller: Option<(Actor, CallerKind)>,
+    /// The actor, the kind of caller and the display name; `None` if the command could not be decoded.
+    caller: Option<(Actor, CallerKind, Text)>,
     request_id: Option<RequestId>,
     action: AuditAction,
     outcome: AuditOutcome,
@@ -89,7 +89,8 @@ impl<S: Store> Batch<'_, S> {
             true => CallerKind::SelfService,
             false => CallerKind::of(&context.command.actor),
         };
-        let caller = Some((context.command.actor.clone(), kind));
+        let name = context.command.claims.display_name.clone();
+        let caller = Some((context.command.actor.clone(), kind, name));
         let (request_id, address) = (Some(context.command.request_id), context.command.address);
         self.append(
             context.position,
@@ -113,7 +114,11 @@ impl<S: Store> Batch<'_, S> {
     pub(super) fn record_refusal(&mut self, context: &Context<'_>, refusal: &RefusalCount) {
         let node = &context.command.actor;
         let event = AuditEvent {
-            caller: Some((refusal.actor.clone(), CallerKind::of(&refusal.actor))),
+            caller: Some((
+                refusal.actor.clone(),
+                CallerKind::of(&refusal.actor),
+                refusal.actor_name.clone(),
+            )),
             request_id: Some(context.command.request_id),
             action: AuditAction::Refuse,
             outcome: AuditOutcome::Refused(refusal.reason.as_str().to_owned().into()),
@@ -137,7 +142,11 @@ impl<S: Store> Batch<'_, S> {
         audit_fields: AuditFields,
     ) {
         let event = AuditEvent {
-            caller: Some((failed.requester.clone(), CallerKind::of(&failed.requester))),
+            caller: Some((
+                failed.requester.clone(),
+                CallerKind::of(&failed.requester),
+                Text::default(),
+            )),
             request_id: Some(failed.request),
             action: AuditAction::Disclose,
             outcome: AuditOutcome::Refused(DECRYPTION_FAILED_REASON.into()),
@@ -212,7 +221,9 @@ impl<S: Store> Batch<'_, S> {
             self.auditing.fault = Some(fault);
             Text::default()
         });
-        let ((actor, caller_kind), sequence) = (caller.unzip(), self.meta.audit.sequence + 1);
+        let (actor, caller_kind, actor_name) =
+            caller.map(|(actor, kind, name)| (Some(actor), kind, name)).unwrap_or_default();
+        let sequence = self.meta.audit.sequence + 1;
         let [caller, subject] = PersonalPart::ALL
             .map(|part| Commitment::Salted(self.auditing.salt.derive(sequence, part)));
         let record = AuditRecord {
@@ -222,7 +233,8 @@ impl<S: Store> Batch<'_, S> {
             log_index: position.index,
             count,
             actor,
-            caller_kind: caller_kind.unwrap_or_default(),
+            actor_name,
+            caller_kind,
             action,
             outcome,
             request_id,

@@ -195,6 +195,8 @@ impl AuditFields {
                 ..of_detail(detail_text(erase.to_string()))
             },
             CommandBody::ImportKeys(_)
+            | CommandBody::ReportSync(_)
+            | CommandBody::ForgetSync(_)
             | CommandBody::MergeDevice { .. }
             | CommandBody::UnmergeDevice { .. }
             | CommandBody::EndInheritance { .. } => Self::of_import(body),
@@ -202,6 +204,8 @@ impl AuditFields {
             | CommandBody::ContinueErasure { .. }
             | CommandBody::RetireSilentDevices(_)
             | CommandBody::KeepSession(_)
+            | CommandBody::CountLoginAttempt(_)
+            | CommandBody::ClearLoginAttempts(_)
             | CommandBody::EndSession(_) => Self::default(),
             CommandBody::Refusals(counts) => {
                 of_detail(detail_text(format!("{} refusals", counts.len())))
@@ -221,6 +225,14 @@ impl AuditFields {
             CommandBody::ImportKeys(keys) => {
                 Self { detail: detail_text(format!("{} keys", keys.len())), ..Self::default() }
             }
+            CommandBody::ReportSync(report) => Self {
+                detail: detail_text(format!("status of sync source {}", report.source)),
+                ..Self::default()
+            },
+            CommandBody::ForgetSync(source) => Self {
+                detail: detail_text(format!("sync source {source} is forgotten")),
+                ..Self::default()
+            },
             CommandBody::MergeDevice { old, new } => Self {
                 device: Some(*new),
                 detail: detail_text(format!("{old} is merged into it")),
@@ -390,6 +402,7 @@ fn unsealed_by(by: &UnsealedBy) -> String {
 }
 
 /// Returns the audit action of a command.
+#[allow(clippy::too_many_lines, reason = "an exhaustive match that lists every command")]
 pub(super) const fn action_of(body: &CommandBody) -> AuditAction {
     match body {
         CommandBody::Bootstrap(_) => AuditAction::Bootstrap,
@@ -451,9 +464,13 @@ pub(super) const fn action_of(body: &CommandBody) -> AuditAction {
         CommandBody::RequestExemption(_) => AuditAction::ExemptionRequest,
         CommandBody::DecideExemption(decide) if decide.approve => AuditAction::ExemptionGrant,
         CommandBody::DecideExemption(_) => AuditAction::ExemptionDeny,
-        CommandBody::KeepSession(_) => AuditAction::Login,
+        CommandBody::KeepSession(_)
+        | CommandBody::CountLoginAttempt(_)
+        | CommandBody::ClearLoginAttempts(_) => AuditAction::Login,
         CommandBody::EndSession(_) => AuditAction::Logout,
-        CommandBody::ImportKeys(_) => AuditAction::Import,
+        CommandBody::ImportKeys(_) | CommandBody::ReportSync(_) | CommandBody::ForgetSync(_) => {
+            AuditAction::Import
+        }
         CommandBody::MergeDevice { .. } => AuditAction::DeviceMerge,
         CommandBody::UnmergeDevice { .. } => AuditAction::DeviceUnmerge,
         CommandBody::EndInheritance { .. } => AuditAction::InheritanceEnd,

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use holdfast_core::domain::{Actor, AuditAction, AuditOutcome, Right, Role, User, limits};
+use holdfast_core::domain::{
+    Actor, AuditAction, AuditOutcome, ProtectorKind, Right, Role, User, limits,
+};
 
 use super::access::Authorization;
 use super::audit_fields::{AuditFields, detail_text};
@@ -69,8 +71,13 @@ impl<S: Store> Batch<'_, S> {
         key.first_disclosed_at.get_or_insert(self.meta.time);
         key.disclosed_at = Some(self.meta.time);
         if key.is_newest(&device) {
+            // Only with LUKS2 does the user need the disclosed key to set a new passphrase.
+            let is_deferrable =
+                key.protector_kind == ProtectorKind::Luks2RecoveryKey && !key.is_imported();
             let mut changed = self.take_device(device);
             if let Some(volume) = changed.volume_mut(key.volume) {
+                // A further disclosure neither extends a deferral nor defers an ordered rotation.
+                volume.rotation_deferrable |= !volume.rotation_due && is_deferrable;
                 volume.rotation_due = true;
             }
             device = self.put_device(changed);

@@ -118,12 +118,14 @@ impl<S: Store> Batch<'_, S> {
         Ok(())
     }
 
-    /// Removes the disclosure counters of the person's logins, and the pending changes that name
+    /// Removes the counters and sessions of the person's logins, and the pending changes that name
     /// the person, which would otherwise bring the name back.
     fn erase_controls(&mut self, context: &Context<'_>, person: &Person) -> Result<(), StoreError> {
         for login in &person.logins {
             self.txn.remove(Table::Tallies, &keys::quota(login))?;
             self.txn.remove(Table::Tallies, &keys::self_service_quota(login))?;
+            self.txn.remove(Table::Tallies, &keys::login_attempts(login))?;
+            self.end_sessions_of(login)?;
         }
         let domains = user_domains_from(&self.txn)?;
         for change in self.pending_changes()? {

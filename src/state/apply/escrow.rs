@@ -79,7 +79,8 @@ impl<S: Store> Batch<'_, S> {
         if imported_by.is_some() && volume.as_deref().is_some_and(has_own_key) {
             return Err(Rejection::EscrowedByDevice.into());
         }
-        let at = next_key(&device, volume.as_deref(), escrow)?;
+        let may_skip = sender.is_some() && self.meta.restored.is_some();
+        let at = next_key(&device, volume.as_deref(), escrow, may_skip)?;
         let device = if sender.is_some() { self.end_retirement(context, device) } else { device };
         self.store_key(context, escrow, device, KeyToStore { at, digest, imported_by, sender })
     }
@@ -199,6 +200,7 @@ impl<S: Store> Batch<'_, S> {
             previous: volume.key,
             imported_by,
             sealed_for: None,
+            source_volume: None,
             installation,
             membership,
             host_name,
@@ -206,10 +208,11 @@ impl<S: Store> Batch<'_, S> {
         };
         volume.kind = escrow.volume_kind;
         volume.key = Some(at);
-        (volume.rotation_due, volume.gone) = (false, false);
+        volume.set_rotation_due(false);
+        volume.gone = false;
         (volume.key_imported, volume.key_missing) = (!own, false);
         self.put_device(device);
-        // The version is the volume's next, and the id belongs only to this volume, so the record
+        // The version is later than the volume's, and the id belongs only to this volume, so the record
         // cannot exist yet.
         self.txn.insert(Table::Keys, keys::key(at), codec::encode(&key));
         if let Some(package) = &escrow.package {
@@ -253,11 +256,22 @@ fn is_same_volume(key: &KeyRecord, escrow: &Escrow) -> bool {
 
 /// Returns the reference of the key that an escrow creates. Rejects the escrow if its expected
 /// version is not the volume's current version, or if the device has too many present volumes.
-fn next_key(device: &Device, volume: Option<&Volume>, escrow: &Escrow) -> RuleResult<KeyRef> {
+///
+/// With `may_skip`, the expected version may be ahead. A device that sends a key again after a
+/// restore cannot change its version, which the encryption authenticates, and no longer has the
+/// keys in between. The limit keeps one request from using up a volume's versions.
+fn next_key(
+    device: &Device,
+    volume: Option<&Volume>,
+    escrow: &Escrow,
+    may_skip: bool,
+) -> RuleResult<KeyRef> {
     let current = volume.map_or(KeyVersion::NONE, Volume::key_version);
     let expected = escrow.expected_version;
+    let max_skipped = if may_skip { limits::MAX_SKIPPED_KEY_VERSIONS } else { 0 };
+    let skipped = expected.get().checked_sub(current.get());
     // The version overflows after 4,294,967,295.
-    let next = expected.next().filter(|_| expected == current);
+    let next = expected.next().filter(|_| skipped.is_some_and(|count| count <= max_skipped));
     let version = next.ok_or(Rejection::StaleVersion { expected, current })?;
     let counts = |one: &&Volume| one.key.is_some() && !one.gone && one.id != escrow.volume;
     if device.volumes.iter().filter(counts).count() >= limits::MAX_DEVICE_VOLUMES {

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use holdfast_core::domain::{
-    Actor, DeviceId, KeyVersion, OperatorName, ProtectorId, Right, Timestamp, VolumeId,
+    Actor, DeviceId, KeyVersion, OperatorName, ProtectorId, Right, Timestamp, VolumeId, limits,
     sealed_digest,
 };
 
@@ -16,7 +16,7 @@ use crate::query::{
     SCAN_RECORDS, assigned_groups_from, enrolment_from, groups_from, imports_from, key_record,
     referenced_key,
 };
-use crate::records::{Device, Enrolment, KeyRecord, KeyRef, keys, moves_imports};
+use crate::records::{Device, Enrolment, KeyRecord, KeyRef, SourceVolume, keys, moves_imports};
 use crate::{Accepted, ImportedKey, Rejection, Store, StoreError, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
@@ -67,10 +67,11 @@ impl<S: Store> Batch<'_, S> {
         let now = self.meta.time;
         let created = Some(imported.created).filter(|created| *created != Timestamp::default());
         let escrowed_at = created.map_or(now, |created| created.min(now));
+        let source_volume = |id| SourceVolume { id, created, superseded: false };
         let mut key = KeyRecord {
             at,
             device: device.id,
-            volume: VolumeId::new(at.protector.uuid()),
+            volume: imported.source_volume.unwrap_or(VolumeId::new(at.protector.uuid())),
             protector_kind: imported.protector_kind,
             volume_kind: imported.volume_kind,
             sealed: imported.key.clone(),
@@ -85,17 +86,43 @@ impl<S: Store> Batch<'_, S> {
             previous: None,
             imported_by: by,
             sealed_for: Some(imported.device),
+            source_volume: imported.source_volume.map(source_volume),
             installation: device.installation,
             membership,
             host_name: imported.host_name.clone(),
             users: Vec::new(),
         };
+        self.supersede_older_imports(&mut key)?;
         if let Some(package) = &imported.package {
             self.txn.insert(Table::Packages, keys::key(at), codec::encode(package));
         }
         self.txn.insert(Table::Imports, keys::import(device.id, at.protector), Default::default());
         self.assign_to_volume(device, &mut key);
         self.txn.insert(Table::Keys, keys::key(at), codec::encode(&key));
+        Ok(())
+    }
+
+    /// Compares a new imported key with the imported keys of the same source volume, and marks the
+    /// older of each pair as superseded. Keys may arrive in any order.
+    fn supersede_older_imports(&mut self, new: &mut KeyRecord) -> Result<(), StoreError> {
+        let Some(own) = new.source_volume.as_mut().filter(|own| own.created.is_some()) else {
+            return Ok(());
+        };
+        for protector in imports_from(&self.txn, new.device, None, limits::MAX_COMPARED_IMPORTS)? {
+            let at = KeyRef { protector, version: KeyVersion::IMPORTED };
+            let mut key = referenced_key(&self.txn, at)?;
+            // The volumes of cloned machines have the same id.
+            let is_same_computer = key.sealed_for == new.sealed_for;
+            let other = key.source_volume.as_mut();
+            let Some(other) = other.filter(|other| is_same_computer && other.id == own.id) else {
+                continue;
+            };
+            own.superseded |= other.created > own.created;
+            if other.created.is_some() && other.created < own.created && !other.superseded {
+                other.superseded = true;
+                self.txn.put(Table::Keys, &keys::key(at), codec::encode(&key))?;
+            }
+        }
         Ok(())
     }
 
@@ -198,7 +225,7 @@ impl<S: Store> Batch<'_, S> {
             let key =
                 referenced_key(&self.txn, KeyRef { protector, version: KeyVersion::IMPORTED })?;
             if key.sealed_for == Some(imported) {
-                let key = KeyRecord { volume: VolumeId::new(protector.uuid()), ..key };
+                let key = KeyRecord { volume: key.unreported_volume(), ..key };
                 self.move_import(key, imported, None)?;
             }
         }
@@ -247,7 +274,7 @@ impl<S: Store> Batch<'_, S> {
 /// and also unlocks the volume. The agent removes it and generates a new key.
 pub(super) fn mark_exposed(device: &mut Device, key: &KeyRecord) {
     if let Some(volume) = device.volume_mut(key.volume) {
-        volume.rotation_due |= volume.key.is_some();
+        volume.set_rotation_due(volume.rotation_due || volume.key.is_some());
         volume.exposed.insert(key.at.protector);
     }
 }

@@ -140,8 +140,9 @@ impl<S: Store> Batch<'_, S> {
             let Some(volume) = device.volume_mut(reported.volume) else { continue };
             let Some(newest) = volume.key else { continue };
             let key = key_record(&self.txn, newest.protector, newest.version)?;
-            volume.rotation_due |=
-                key.is_some_and(|key| !key.is_imported() && key.installation != Some(id));
+            if key.is_some_and(|key| !key.is_imported() && key.installation != Some(id)) {
+                volume.set_rotation_due(true);
+            }
         }
         Ok(())
     }

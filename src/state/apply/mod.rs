@@ -45,6 +45,7 @@ mod search;
 mod self_service;
 mod session;
 mod settings;
+mod sync;
 mod user_erasure;
 mod users;
 mod version;
@@ -330,8 +331,12 @@ impl<'a, S: Store> Batch<'a, S> {
             CommandBody::NoteForwarded(note) => self.update_forwarding_progress(context, note),
             CommandBody::KeepSession(keep) => self.keep_session(context, keep),
             CommandBody::EndSession(number) => self.end_session(context, *number),
+            CommandBody::CountLoginAttempt(attempt) => self.count_login_attempt(context, attempt),
+            CommandBody::ClearLoginAttempts(login) => self.clear_login_attempts(context, login),
             CommandBody::DiscloseOwn(self_service) => self.disclose_own(context, self_service),
             CommandBody::ImportKeys(keys) => self.import(context, keys),
+            CommandBody::ReportSync(report) => self.report_sync(context, report),
+            CommandBody::ForgetSync(source) => self.forget_sync(context, source),
             CommandBody::MergeDevice { old, new } => self.merge(context, *old, *new),
             CommandBody::UnmergeDevice { old } => self.unmerge(context, *old),
             CommandBody::EndInheritance { volume, device } => {

@@ -32,13 +32,12 @@ impl<S: Store> Batch<'_, S> {
 }
 
 /// Marks the key of one volume, or of all volumes, as due for rotation. Returns true if any key was
-/// not due before.
+/// not due before, or its rotation could be deferred.
 pub(super) fn set_rotation_due(device: &mut Device, volume: Option<VolumeId>) -> bool {
     let mut changed = false;
     for one in &mut device.volumes {
-        if volume.is_none_or(|id| id == one.id) && one.key.is_some() && !one.rotation_due {
-            one.rotation_due = true;
-            changed = true;
+        if volume.is_none_or(|id| id == one.id) && one.key.is_some() {
+            changed |= one.set_rotation_due(true);
         }
     }
     changed

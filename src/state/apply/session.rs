@@ -1,15 +1,13 @@
 //! Portal login sessions. As for every command of a portal user, the node that received the request
 //! has verified the user's identity and roles.
 
-use std::collections::BTreeSet;
-
-use holdfast_core::domain::{Actor, AuditAction, AuditOutcome, Role, Text};
+use holdfast_core::domain::{Actor, AuditAction, AuditOutcome, Grants, Text, Timestamp};
 
 use super::audit_fields::{AuditFields, action_of, detail_text};
-use super::{Batch, Context, RuleResult};
-use crate::query::{SCAN_RECORDS, Source as _, key_successor, session_from};
-use crate::records::{Session, keys};
-use crate::{Accepted, KeepSession, Rejection, Store, StoreError, Table, codec};
+use super::{Batch, Context, RuleResult, require_node};
+use crate::query::{SCAN_RECORDS, Source as _, key_successor, login_attempts_from, session_from};
+use crate::records::{LoginAttempts, Session, keys};
+use crate::{Accepted, KeepSession, LoginAttempt, Rejection, Store, StoreError, Table, codec};
 
 /// Maximum number of expired sessions that each new session deletes. It is greater than one, so
 /// that the backlog shrinks.
@@ -24,7 +22,7 @@ impl<S: Store> Batch<'_, S> {
         context: &Context<'_>,
         keep: &KeepSession,
     ) -> RuleResult<Accepted> {
-        let (person, roles) = (&context.command.actor, &context.command.roles);
+        let (person, claims) = (&context.command.actor, &context.command.claims);
         if !matches!(person, Actor::Oidc(_)) {
             let action = action_of(&context.command.body);
             return Err(Rejection::NotGranted { actor: person.clone(), action }.into());
@@ -37,7 +35,7 @@ impl<S: Store> Batch<'_, S> {
                 number: context.position.index,
                 digest: keep.digest,
                 person: person.clone(),
-                roles: roles.clone(),
+                claims: claims.clone(),
                 accounts: keep.accounts.clone(),
                 begun_at: now,
                 renewed_at: now,
@@ -50,17 +48,17 @@ impl<S: Store> Batch<'_, S> {
                     && now < session.ends_at()
             });
             let Some(found) = found else { return Ok(Accepted::Done { changed: false }) };
-            let previous_roles = Some(found.roles.clone());
+            let previous_roles = Some(found.claims.grants.clone());
             let accounts = keep.accounts.clone();
-            (Session { roles: roles.clone(), accounts, renewed_at: now, ..found }, previous_roles)
+            (Session { claims: claims.clone(), accounts, renewed_at: now, ..found }, previous_roles)
         };
         let key = keys::sequence(session.number);
         self.txn.put(Table::Sessions, &key, codec::encode(&session))?;
-        if previous_roles.as_ref() != Some(roles) {
+        if previous_roles.as_ref() != Some(&claims.grants) {
             // The account links the login to the user, so that an erasure finds the login.
             let audit_fields = AuditFields {
                 user: session.accounts.first().cloned(),
-                detail: detail_text(roles_detail(roles)),
+                detail: detail_text(roles_detail(&claims.grants)),
                 ..AuditFields::default()
             };
             self.record(context, AuditAction::Login, AuditOutcome::Ok, audit_fields);
@@ -81,6 +79,36 @@ impl<S: Store> Batch<'_, S> {
             self.record(context, AuditAction::Logout, AuditOutcome::Ok, AuditFields::default());
         }
         Ok(Accepted::Done { changed })
+    }
+
+    /// Counts a login attempt. `changed` in the response is false if the account has reached its
+    /// limit. Such an attempt reaches no domain controller, so it does not extend the window.
+    pub(super) fn count_login_attempt(
+        &mut self,
+        context: &Context<'_>,
+        attempt: &LoginAttempt,
+    ) -> RuleResult<Accepted> {
+        require_node(context)?;
+        let now = self.meta.time;
+        let earlier = login_attempts_from(&self.txn, &attempt.login, now)?;
+        let changed = earlier < attempt.limit;
+        if changed {
+            let until = Timestamp::from_millis(now.as_millis().saturating_add(attempt.window_ms));
+            let attempts = codec::encode(&LoginAttempts { count: earlier + 1, until });
+            self.txn.put(Table::Tallies, &keys::login_attempts(&attempt.login), attempts)?;
+        }
+        Ok(Accepted::Done { changed })
+    }
+
+    /// Resets an account's count of login attempts.
+    pub(super) fn clear_login_attempts(
+        &mut self,
+        context: &Context<'_>,
+        login: &Actor,
+    ) -> RuleResult<Accepted> {
+        require_node(context)?;
+        self.txn.remove(Table::Tallies, &keys::login_attempts(login))?;
+        Ok(Accepted::Done { changed: true })
     }
 
     /// Ends all sessions of a denied user, who must log in again if the denial is lifted.
@@ -114,7 +142,6 @@ impl<S: Store> Batch<'_, S> {
     }
 }
 
-fn roles_detail(roles: &BTreeSet<Role>) -> String {
-    let names: Vec<_> = roles.iter().map(|role| role.as_str()).collect();
-    if names.is_empty() { "without a role".to_owned() } else { format!("as {}", names.join(", ")) }
+fn roles_detail(grants: &Grants) -> String {
+    if grants.is_empty() { "without a role".to_owned() } else { format!("as {grants}") }
 }

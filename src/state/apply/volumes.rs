@@ -27,6 +27,10 @@ impl<S: Store> Batch<'_, S> {
             volume.exposed.retain(|key| report.recovery_keys.contains(key));
             volume.compliance = Some((report.clone(), self.meta.time));
             volume.key_missing = self.is_key_missing(volume, sender)?;
+            // The time runs from this report: a machine may stay offline for days after a recovery.
+            if volume.rotation_deferrable && volume.rotation_deferred_at.as_millis() == 0 {
+                volume.rotation_deferred_at = self.meta.time;
+            }
         }
         // Every USB stick is a volume, so volumes without a key are dropped and not archived.
         for volume in take_oldest(device, |volume| volume.key.is_none()) {
@@ -68,7 +72,7 @@ impl<S: Store> Batch<'_, S> {
         let key = keys::archived_volume(device.id, id);
         if let Some(volume) = read_record::<Volume>(&self.txn, Table::ArchivedVolumes, &key)? {
             self.txn.remove(Table::ArchivedVolumes, &key)?;
-            device.volume_or_insert(id, || Volume { rotation_due: true, ..volume });
+            device.volume_or_insert(id, || volume).set_rotation_due(true);
         }
         Ok(())
     }

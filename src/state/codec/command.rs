@@ -13,10 +13,10 @@ use super::fields::*;
 use crate::{
     AgentCa, Bootstrap, Command, CommandBody, DayTotal, DecideApproval, DecideExemption,
     DeviceCertificate, Disclose, DiscloseOwn, DisclosureFailed, Enrol, EpochRecord, Escrow,
-    FindQuery, Forwarded, ImportedKey, IssueToken, KeepSession, NewAgentCa, ProposeMassRecovery,
-    RefusalCount, Rekey, Renew, RenewSigner, ReportCompliance, RequestApproval, RequestExemption,
-    Reseal, ResealedKey, Rotate, SetCompliancePolicy, SetDisclosurePolicy, Signer, StateChange,
-    StateVersion, StoredBackup, Unseal, UnsealedBy,
+    FindQuery, Forwarded, ImportedKey, IssueToken, KeepSession, LoginAttempt, NewAgentCa,
+    ProposeMassRecovery, RefusalCount, Rekey, Renew, RenewSigner, ReportCompliance,
+    RequestApproval, RequestExemption, Reseal, ResealedKey, Rotate, SetCompliancePolicy,
+    SetDisclosurePolicy, Signer, StateChange, StateVersion, StoredBackup, Unseal, UnsealedBy,
 };
 
 /// Encodes a command as a log entry.
@@ -33,7 +33,7 @@ pub fn encode_command(command: &Command) -> Bytes {
         certificate,
         address: command.address.to_stored(),
         agent_ca,
-        roles: command.roles.to_stored(),
+        claims: command.claims.to_stored(),
         salt: command.salt.to_stored(),
         state_version: command.body.required_version().to_stored(),
     })
@@ -80,7 +80,7 @@ pub(crate) fn decode_entry(bytes: &Bytes) -> Result<(Command, [u8; 32]), CodecEr
         time: Codec::from_stored(command.time_ms, "time_ms")?,
         certificate: fingerprint.map(|fingerprint| PresentedCertificate { fingerprint, agent_ca }),
         address: Codec::from_stored(command.address, "address")?,
-        roles: Codec::from_stored(command.roles, "roles")?,
+        claims: Codec::from_stored(command.claims, "claims")?,
         salt: Codec::from_stored(command.salt, "salt")?,
         body: Codec::from_stored(from_bytes::<pb::CommandBody>(&command.body)?, "body")?,
     };
@@ -159,8 +159,12 @@ choice! { CommandBody = command_body::Body in CommandBody.body {
     NoteForwarded(forwarded) = NoteForwarded,
     KeepSession(keep) = KeepSession,
     EndSession(number) = EndSession,
+    CountLoginAttempt(attempt) = CountLoginAttempt,
+    ClearLoginAttempts(login) = ClearLoginAttempts,
     DiscloseOwn(own) = DiscloseOwn,
     ImportKeys(import) = ImportKeys,
+    ReportSync(report) = ReportSync,
+    ForgetSync(source) = ForgetSync,
     MergeDevice { old: old_id, new: new_id } as MergeDevice = MergeDevice,
     UnmergeDevice { old: old_id } as UnmergeDevice = UnmergeDevice,
     EndInheritance { volume: volume_id, device: device_id } as EndInheritance = EndInheritance,
@@ -211,13 +215,15 @@ message! {
     };
     Forwarded = Forwarded { file, syslog, webhook, mail, mail_pending };
     KeepSession = KeepSession { number, digest, accounts };
+    LoginAttempt = LoginAttempt { login, limit, window_ms };
     DiscloseOwn = DiscloseOwn { reason, accounts, without, domains; protector: protector_id };
     ImportedKey = ImportedKey {
         protector_kind, volume_kind, key, package, host_name, disclosed;
         device: device_id, protector: protector_id, created: created_ms,
+        source_volume: source_volume_id,
     };
     DecideExemption = DecideExemption { subject, approve, days, reason; device: device_id };
-    RefusalCount = RefusalCount { actor, action, reason, count, address; device: device_id };
+    RefusalCount = RefusalCount { actor, actor_name, action, reason, count, address; device: device_id };
 
     Unseal = Unseal { seals; by: (node, shares, given_by) };
     Rotate = Rotate { root_check, epoch };

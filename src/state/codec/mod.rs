@@ -18,6 +18,7 @@ mod command;
 mod erasure;
 mod records;
 mod retention;
+mod sync;
 mod users;
 mod values;
 

@@ -13,9 +13,9 @@ use super::CodecError;
 use super::fields::*;
 use crate::records::{
     AgentRun, Approval, ApprovalState, BackupRecord, Decision, Denial, Device, Enrolment,
-    ExemptionRecord, Grant, Inheritance, Installation, KeyRecord, KeyRef, Mark, MassRecovery,
-    Membership, PendingChange, PolicyRecord, PolicyVersion, RememberedResponse, Replaced,
-    RequestRecord, Seal, Session, Tallies, Tally, Token, Volume, keys,
+    ExemptionRecord, Grant, Inheritance, Installation, KeyRecord, KeyRef, LoginAttempts, Mark,
+    MassRecovery, Membership, PendingChange, PolicyRecord, PolicyVersion, RememberedResponse,
+    Replaced, RequestRecord, Seal, Session, Tallies, Tally, Token, Volume, keys,
 };
 use crate::{AgentCa, DayTotal, EpochRecord, Forwarded, RestoreStatus, Signer, StateMeta};
 
@@ -37,6 +37,7 @@ keyless! {
     DayTotal = DayTotal;
     Forwarded = Forwarded;
     Tallies = Tallies;
+    LoginAttempts = LoginAttempts;
     Installation = Installation;
     Volume = Volume;
     Inheritance = Inheritance;
@@ -55,14 +56,14 @@ keyed! {
     };
     KeyRecord[at: key_ref] = Key {
         protector_kind, volume_kind, sealed, has_package, sealed_digest, position, audit,
-        request_id, previous, imported_by, sealed_for, installation,
+        request_id, previous, imported_by, sealed_for, source_volume, installation,
         membership, host_name, users;
         device: device_id, volume: volume_id, escrowed_at: escrowed_at_ms,
         first_disclosed_at: first_disclosed_at_ms, disclosed_at: disclosed_at_ms,
     };
     AuditRecord[sequence: sequence_from] = AuditRecord {
         actor, caller_kind, action, outcome, request_id, version, user, host_name, ticket, detail,
-        count, address, caller, subject, previous_hash;
+        actor_name, count, address, caller, subject, previous_hash;
         reason: (reason_code, reason_text), erased: (erased_callers, erased_subjects),
         time: time_ms, device: device_id, volume: volume_id, protector: protector_id,
         (log_term, log_index): position,
@@ -81,7 +82,7 @@ keyed! {
         token: token_id, enrolled_at: enrolled_at_ms, issued_at: issued_at_ms,
     };
     Session[number: sequence_from] = Session {
-        digest, person, roles, accounts;
+        digest, person, claims, accounts;
         begun_at: begun_at_ms, renewed_at: renewed_at_ms,
     };
     PolicyVersion[version: sequence_from] = CompliancePolicy { text, set_by; set_at: set_at_ms };
@@ -109,7 +110,8 @@ message! {
     } check check_counter_bounds;
     RestoreStatus = Restored { index, devices, called, newer, confirmed; state_time: state_time_ms };
     Volume = Volume {
-        kind, key, rotation_due, gone, key_imported, key_missing;
+        kind, key, rotation_due, rotation_deferrable, gone, key_imported, key_missing;
+        rotation_deferred_at: rotation_deferred_at_ms,
         id: volume_id, compliance: (compliance, reported_at_ms), exposed: exposed_ids,
         moved_to: moved_to_id,
     };
@@ -130,6 +132,7 @@ message! {
         ended: (ended_by, ended_at_ms),
     };
     BackupRecord = BackupRecord { running, stored; node: node_id, begun_at: begun_at_ms };
+    LoginAttempts = LoginAttempts { count; until: until_ms };
     Tallies = Tallies { minutes, hours };
     ExemptionRecord = ExemptionRecord {
         subject, state, by, reason, device_only;

@@ -8,15 +8,16 @@ use holdfast_core::domain::{
     Actor, ApprovalId, AuditAction, AuditOutcome, CallerKind, CipherStrength, ClusterId,
     DenialSubject, DeviceId, DeviceScope, DisclosurePolicy, EncryptionState, Epoch,
     ExemptionSubject, FieldError, Fingerprint, GroupName, Issuer, KeyStatus, KeyVersion, Login,
-    MatchKind, NodeId, OidcSubject, OperatorName, PolicyParts, PolicyText, ProtectorId,
-    ProtectorKind, QuotaScope, Reason, RequestId, Role, Sealed, SearchTerm, ShareSet, ShareSetId,
-    Text, Timestamp, TokenId, UnlockMethod, User, VerifiedKey, VolumeCompliance, VolumeId,
-    VolumeKind, address_bytes, limits,
+    LoginClaims, MatchKind, NodeId, OidcSubject, OperatorName, PolicyParts, PolicyText,
+    ProtectorId, ProtectorKind, QuotaScope, Reason, RequestId, Role, Sealed, SearchTerm, ShareSet,
+    ShareSetId, Text, Timestamp, TokenId, UnlockMethod, User, VerifiedKey, VolumeCompliance,
+    VolumeFailure, VolumeId, VolumeKind, address_bytes, limits,
 };
 use holdfast_proto::store::v1 as pb;
 
 use super::CodecError;
 use super::fields::*;
+use crate::SyncOutcome;
 use crate::records::{ErasureStage, ExemptionState, Identity, KeyRef};
 use crate::{AuditPosition, Digest, Position, StateVersion, Transition, Unusable, Wrapped};
 
@@ -50,8 +51,9 @@ enums! {
         Fido2, Network, Other,
     }
     EncryptionState { NotEncrypted, Encrypting, Encrypted, Decrypting, Unknown }
+    SyncOutcome { Succeeded, Failed, Denied }
     Role { HelpDesk, AdvancedHelpDesk, ReportReader, Auditor, Administrator, DataMigration }
-    CallerKind { Unknown, Node, Agent, Operator, Oidc, SelfService }
+    CallerKind { Unknown, Node, Agent, Operator, Oidc, Directory, SelfService }
     ErasureStage { Logins, Devices, AuditLog, Finished }
     AuditAction {
         Bootstrap, Escrow, Find, Disclose, Grant, Revoke, AuditRead, Refuse, Report, ClusterChange,
@@ -164,9 +166,9 @@ by_hand! {
     }
     Text = String {
         to |text| text.as_str().to_owned(),
-        // Details are free text. Every other field is a name, or has the length limit of a name.
+        // Details and problems are free text. Every other field has the length limit of a name.
         from |text, field| {
-            let detail = field == "detail";
+            let detail = matches!(field, "detail" | "problem");
             Ok(if detail { Self::free(field, text)? } else { Self::name(field, text)? })
         },
     }
@@ -236,10 +238,45 @@ by_hand! {
     }
     OidcSubject = pb::OidcSubject {
         to |person| pb::OidcSubject {
-            issuer: person.issuer().to_stored(),
+            issuer: person.issuer().map(Issuer::to_string).unwrap_or_default(),
             subject: person.subject().to_owned(),
         },
-        from |person, _| Ok(Self::new(person.issuer.parse()?, person.subject)?),
+        from |person, _| Ok(match person.issuer.as_str() {
+            "" => Self::of_directory(&person.subject)?,
+            issuer => Self::new(issuer.parse()?, person.subject)?,
+        }),
+    }
+    // The field is absent from the commands of devices, so that their reports stay small.
+    LoginClaims = Option<pb::LoginClaims> {
+        to |claims| (*claims != Self::default()).then(|| pb::LoginClaims {
+            grants: claims.grants.iter().map(|(role, scope)| pb::ScopedRole {
+                role: role.to_stored(),
+                groups: scope.to_stored(),
+            }).collect(),
+            display_name: claims.display_name.to_string(),
+            lacks_second_factor: claims.lacks_second_factor,
+        }),
+        from |claims, field| {
+            let claims = claims.unwrap_or_default();
+            let mut grants = Vec::new();
+            for pb::ScopedRole { role, groups } in claims.grants {
+                let role = <Role as Codec<i32>>::from_stored(role, field)?;
+                if groups.is_empty() {
+                    grants.push((role, DeviceScope::ALL));
+                }
+                // A person in several groups may have more device groups than one grant can have.
+                for group in groups {
+                    let scope = DeviceScope::of([group.parse::<GroupName>()?])?;
+                    scope.check(role)?;
+                    grants.push((role, scope));
+                }
+            }
+            Ok(Self {
+                grants: grants.into_iter().collect(),
+                display_name: Text::name(field, claims.display_name)?,
+                lacks_second_factor: claims.lacks_second_factor,
+            })
+        },
     }
     ShareSet = pb::ShareSet {
         to |set| pb::ShareSet {
@@ -298,9 +335,10 @@ message! {
         cluster_hour: cluster_per_hour, dual_control: dual_control_groups,
     };
     VerifiedKey = ProvenKey { at; (protector, version): key };
+    VolumeFailure = VolumeFailure { code, text };
     VolumeCompliance = VolumeCompliance {
         mount_point, encryption, protection_on, cipher, strength, unlocks, recovery_keys, proven,
-        recovery_keys_complete;
+        recovery_keys_complete, failure;
         volume: volume_id, kind: volume_kind,
     };
 }

@@ -158,6 +158,8 @@ pub struct KeySummary {
     pub volume_gone: bool,
     /// Whether another device has reported the key's volume since this device last did.
     pub volume_moved: bool,
+    /// Whether the key is imported and no agent has reported its volume.
+    pub volume_unreported: bool,
     pub escrowed_at: Timestamp,
     /// The time of the key's most recent disclosure; `None` if it was never disclosed.
     pub disclosed_at: Option<Timestamp>,

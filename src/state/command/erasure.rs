@@ -22,7 +22,7 @@ impl EraseUser {
     pub fn check(&self) -> Result<(), FieldError> {
         let (logins, size) = (&self.person.logins, self.to_string().len());
         let what = if !logins.iter().all(Actor::is_operator) {
-            "must be operator/NAME or oidc/ISSUER#SUBJECT".to_owned()
+            "must be operator/NAME, oidc/ISSUER#SUBJECT or ad/SID".to_owned()
         } else if logins.len() > limits::MAX_ERASURE_LOGINS {
             format!("are more than {}: request several erasures", limits::MAX_ERASURE_LOGINS)
         } else if size > limits::MAX_ERASURE_REQUEST_BYTES {

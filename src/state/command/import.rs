@@ -1,12 +1,12 @@
 //! Commands that import keys from other systems.
 
 use holdfast_core::domain::{
-    DeviceId, ProtectorId, ProtectorKind, Sealed, Text, Timestamp, VolumeKind,
+    DeviceId, ProtectorId, ProtectorKind, Sealed, Text, Timestamp, VolumeId, VolumeKind,
 };
 
 /// A key from another system. It is encrypted as version
 /// [`holdfast_core::domain::KeyVersion::IMPORTED`], with the key id as the volume id, because no
-/// other system knows the volume's id.
+/// other system knows the id that an agent gives the volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImportedKey {
     /// The device for which the key is encrypted: [`DeviceId::of_name`] if the source system has no
@@ -25,4 +25,6 @@ pub struct ImportedKey {
     pub created: Timestamp,
     /// Whether the key was disclosed in the source system and has not been rotated since.
     pub disclosed: bool,
+    /// The volume's id in the source system; `None` if it has none.
+    pub source_volume: Option<VolumeId>,
 }

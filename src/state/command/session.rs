@@ -1,6 +1,6 @@
 //! Commands for portal sessions and self-service recovery.
 
-use holdfast_core::domain::{GroupName, ProtectorId, Reason, Text, User};
+use holdfast_core::domain::{Actor, GroupName, ProtectorId, Reason, Text, User};
 
 /// A command that creates or renews a portal session.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -12,6 +12,18 @@ pub struct KeepSession {
     pub digest: [u8; 32],
     /// The user's accounts, as asserted by the identity provider.
     pub accounts: Vec<User>,
+}
+
+/// A command that counts a password before it is sent to a domain controller. The limit and the
+/// window come from the domain's lockout policy.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LoginAttempt {
+    /// The account, identified by its SID, so that all spellings of its name share one count.
+    pub login: Actor,
+    /// Maximum number of attempts without a successful login.
+    pub limit: u32,
+    /// Time after the last counted attempt at which the count starts again, in milliseconds.
+    pub window_ms: u64,
 }
 
 /// A command that requests the self-service disclosure of a key of the actor's own device.

@@ -51,6 +51,16 @@ pub fn compliance_policy(store: &impl Store) -> Result<(u64, CompliancePolicy), 
     Ok((newest.version, parsed_policy(&newest)?))
 }
 
+/// Returns the hours for which the policy lets a disclosed LUKS2 key of a device wait for a new
+/// passphrase.
+///
+/// # Errors
+/// Fails if the store fails or holds a record that cannot be decoded.
+pub fn disclosed_key_hours(store: &impl Store, device: DeviceId) -> Result<u16, StoreError> {
+    let (_, policy) = compliance_policy(store)?;
+    Ok(policy.for_groups(&super::groups_of(store, device)?).rules.effective_disclosed_key_hours())
+}
+
 /// Parses a stored version of the compliance policy.
 ///
 /// # Errors

@@ -10,7 +10,7 @@ use crate::{Store, StoreError};
 
 /// The exemptions of one device and of its volumes, including refused and expired ones.
 #[derive(Debug, Clone, Default)]
-pub struct DeviceExemptions(pub(crate) Vec<ExemptionRecord>);
+pub struct DeviceExemptions(pub Vec<ExemptionRecord>);
 
 /// Returns the exemptions of a device and of its volumes.
 ///
@@ -39,7 +39,7 @@ impl DeviceExemptions {
     /// Returns the exemption that decides a device's compliance status: the strongest of its
     /// users', which `posture` has, its own, and that of its volumes at fault. `reported` has the
     /// ids of the volumes of `posture`.
-    pub(crate) fn effective(
+    pub fn effective(
         &self,
         posture: DevicePosture<'_>,
         reported: impl Iterator<Item = VolumeId>,
@@ -52,7 +52,7 @@ impl DeviceExemptions {
     }
 
     /// Like [`Self::effective`], for a stored device whose users have the exemption `of_users`.
-    pub(crate) fn effective_for(
+    pub fn effective_for(
         &self,
         device: &Device,
         of_users: Exemption,

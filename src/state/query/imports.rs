@@ -3,10 +3,11 @@
 use holdfast_core::domain::{DeviceId, DeviceScope, KeyVersion, ProtectorId, VolumeId};
 
 use super::{
-    SCAN_RECORDS, Source, device_from, is_in_scope, key_successor, referenced_key, summary_of,
+    SCAN_RECORDS, Source, deleted_key_from, device_from, is_in_scope, key_record, key_successor,
+    read_record, referenced_key, summary_of,
 };
-use crate::records::{Device, KeyRef, keys, moves_imports};
-use crate::{KeySummary, Store, StoreError, Table};
+use crate::records::{Device, KeyRef, Syncs, keys, moves_imports};
+use crate::{KeySummary, Store, StoreError, SyncStatus, Table};
 
 /// Returns at most `limit` ids of a device's imported keys in id order, starting after `after_key`
 /// if given.
@@ -87,4 +88,50 @@ pub fn keys_of_device(
     let imported = imports_from(store, device.id, None, limit)?.into_iter();
     let imported = imported.map(|protector| KeyRef { protector, version: KeyVersion::IMPORTED });
     Ok(device.volumes.iter().filter_map(|volume| volume.key).chain(imported).collect())
+}
+
+/// The ids of keys that were neither imported nor deleted deliberately.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct MissingImports {
+    /// The ids under which no key is stored.
+    pub unknown: Vec<ProtectorId>,
+    /// The ids under which a device has escrowed a key, which may differ from the source's.
+    pub escrowed: Vec<ProtectorId>,
+}
+
+/// Returns those of `ids` that a continuous import still has to read. A deleted key is not among
+/// them, because every full comparison would otherwise undo its deletion.
+///
+/// # Errors
+/// Returns an error if the store cannot be read.
+pub fn missing_imports(
+    store: &impl Store,
+    ids: &[ProtectorId],
+) -> Result<MissingImports, StoreError> {
+    let mut missing = MissingImports::default();
+    for &id in ids {
+        if key_record(store, id, KeyVersion::IMPORTED)?.is_some()
+            || deleted_key_from(store, id)?.is_some()
+        {
+            continue;
+        }
+        match key_record(store, id, KeyVersion::NONE)? {
+            Some(_) => missing.escrowed.push(id),
+            None => missing.unknown.push(id),
+        }
+    }
+    Ok(missing)
+}
+
+/// Returns the statuses of the sync services, ordered by source and service.
+///
+/// # Errors
+/// Returns an error if the store cannot be read.
+pub fn syncs(store: &impl Store) -> Result<Vec<SyncStatus>, StoreError> {
+    syncs_from(store)
+}
+
+pub(crate) fn syncs_from(source: &impl Source) -> Result<Vec<SyncStatus>, StoreError> {
+    let syncs: Option<Syncs> = read_record(source, Table::Controls, keys::SYNCS)?;
+    Ok(syncs.unwrap_or_default().statuses)
 }

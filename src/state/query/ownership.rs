@@ -167,6 +167,7 @@ pub(crate) fn summary_of(
         rotation_due: condition.rotation_due,
         volume_gone: condition.volume_gone,
         volume_moved: condition.volume_moved,
+        volume_unreported: condition.volume_unreported,
         escrowed_at: key.escrowed_at,
         disclosed_at: key.disclosed_at,
         has_package: key.has_package,

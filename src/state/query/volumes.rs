@@ -50,6 +50,7 @@ pub(crate) struct KeyCondition {
     pub(crate) rotation_due: bool,
     pub(crate) volume_gone: bool,
     pub(crate) volume_moved: bool,
+    pub(crate) volume_unreported: bool,
 }
 
 /// Returns the status of a key of `device`, and what else its volume shows about the key.
@@ -82,6 +83,7 @@ pub(crate) fn condition_of(
         rotation_due: volume.is_some_and(is_due),
         volume_gone: volume.is_some_and(|volume| volume.gone),
         volume_moved: volume.is_some_and(|volume| volume.moved_to.is_some()),
+        volume_unreported: key.sealed_for.is_some() && volume.is_none(),
     })
 }
 

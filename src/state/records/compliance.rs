@@ -56,7 +56,7 @@ impl ExemptionRecord {
 
     /// Returns true if this is an exemption of `user`. A name without a domain that is ambiguous in
     /// the company is not ambiguous on a single device.
-    pub(crate) fn is_for(&self, user: &User, domains: &UserDomains) -> bool {
+    pub fn is_for(&self, user: &User, domains: &UserDomains) -> bool {
         self.subject.user().is_some_and(|own| {
             domains.is_same_person(own, user) || self.device_only && own.is_same(user)
         })

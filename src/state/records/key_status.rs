@@ -46,7 +46,7 @@ impl Volume {
     }
 
     /// Returns whether the volume's last report lists a key id; `None` if it cannot tell.
-    pub(crate) fn lists(&self, protector: ProtectorId) -> Option<bool> {
+    pub fn lists(&self, protector: ProtectorId) -> Option<bool> {
         let (report, _) = self.compliance.as_ref()?;
         let is_listed = report.recovery_keys.contains(&protector);
         (is_listed || report.recovery_keys_complete).then_some(is_listed)
@@ -63,10 +63,11 @@ impl KeyRecord {
         let is_trusted =
             device.identity == Identity::Own || device.installation == self.installation;
         let has_escrowed = device.volumes.iter().any(|volume| volume.key.is_some());
+        let is_replaced = self.source_volume.is_some_and(|volume| volume.superseded);
         match volume.and_then(|volume| volume.lists(self.at.protector)) {
             Some(true) => KeyStatus::Imported,
             Some(false) if is_trusted => KeyStatus::NotOnVolume,
-            _ if has_escrowed => KeyStatus::Superseded,
+            _ if has_escrowed || is_replaced => KeyStatus::Superseded,
             _ => KeyStatus::Imported,
         }
     }

@@ -20,6 +20,7 @@ pub(crate) const AGENT_CA_PREFIX: &[u8] = b"agent-ca";
 pub(crate) const POLICY: &[u8] = b"policy";
 pub(crate) const MASS_RECOVERY: &[u8] = b"mass-recovery";
 pub(crate) const BACKUPS: &[u8] = b"backups";
+pub(crate) const SYNCS: &[u8] = b"syncs";
 pub(crate) const FORWARDED: &[u8] = b"forwarded";
 /// The key of the replicated settings in `Table::Controls`.
 pub(crate) const SETTINGS: &[u8] = b"settings";
@@ -245,6 +246,11 @@ pub(crate) fn self_service_quota(actor: &Actor) -> Bytes {
 
 pub(crate) fn quota(actor: &Actor) -> Bytes {
     Bytes::from(actor.to_string().into_bytes())
+}
+
+/// Returns the record key of an account's login attempts in `Table::Tallies`.
+pub(crate) fn login_attempts(login: &Actor) -> Bytes {
+    Bytes::from(format!("login/{login}").into_bytes())
 }
 
 /// The first byte of the record keys of scheduled deletions.

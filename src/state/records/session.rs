@@ -1,8 +1,6 @@
 //! Stored records of portal sessions.
 
-use std::collections::BTreeSet;
-
-use holdfast_core::domain::{Actor, Role, Timestamp, User, limits};
+use holdfast_core::domain::{Actor, LoginClaims, Timestamp, User, limits};
 
 /// A user's login session at the portal.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -13,8 +11,8 @@ pub struct Session {
     pub digest: [u8; 32],
     /// The logged-in user.
     pub person: Actor,
-    /// The user's roles at the last check with the identity provider.
-    pub roles: BTreeSet<Role>,
+    /// The user's roles and display name at the last check with the identity provider.
+    pub claims: LoginClaims,
     /// The user's accounts, as asserted by the identity provider.
     pub accounts: Vec<User>,
     /// The time of login.
@@ -28,4 +26,12 @@ impl Session {
     pub const fn ends_at(&self) -> Timestamp {
         Timestamp::from_millis(self.begun_at.as_millis().saturating_add(limits::MAX_SESSION_MS))
     }
+}
+
+/// The passwords that were tried for an Active Directory account since its last successful login.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct LoginAttempts {
+    pub(crate) count: u32,
+    /// The time at which the count starts again.
+    pub(crate) until: Timestamp,
 }

@@ -2,7 +2,7 @@
 
 use holdfast_core::domain::*;
 
-use super::fixtures::*;
+use crate::testing::*;
 use crate::*;
 
 #[test]
@@ -101,6 +101,7 @@ fn the_first_administrator_can_appoint_an_auditor() {
 #[test]
 fn each_reported_refusal_is_audited_once_despite_retries() {
     let refusal = |n, count| RefusalCount {
+        actor_name: Default::default(),
         address: None,
         actor: agent(n),
         action: name("EscrowRecoveryKey"),

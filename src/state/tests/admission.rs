@@ -3,7 +3,7 @@
 
 use holdfast_core::domain::{AuditAction, AuditOutcome, DenialSubject, NodeId};
 
-use super::fixtures::*;
+use crate::testing::*;
 use crate::{Accepted, CommandBody, Rejection, query};
 
 fn admit(id: u64) -> CommandBody {

@@ -2,7 +2,7 @@
 
 use holdfast_core::domain::limits;
 
-use super::fixtures::*;
+use crate::testing::*;
 use crate::*;
 
 fn begin(rig: &mut Rig, by: u64) -> bool {

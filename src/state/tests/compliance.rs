@@ -2,7 +2,7 @@
 
 use holdfast_core::domain::*;
 
-use super::fixtures::*;
+use crate::testing::*;
 use crate::*;
 
 const POLICY: &str = "[all]\nencrypt_fixed_data = \"required\"\n";
@@ -51,8 +51,8 @@ pub(super) fn history() -> Vec<(Actor, CommandBody)> {
         (operator(ROOT), request("bob", None)),
         (operator(ROOT), decide("eve", true)),
         (operator(ROOT), decide("bob", false)),
-        (operator(ROOT), super::device_exemption::request(1, ExemptionSubject::Device)),
-        (operator(ROOT), super::device_exemption::decide(1, 1, true)),
+        (operator(ROOT), request_device_exemption(1, ExemptionSubject::Device)),
+        (operator(ROOT), decide_device_exemption(1, 1, true)),
         (node(1), total(20_000, 7)),
     ]
 }

@@ -10,7 +10,7 @@ mod quota;
 
 use holdfast_core::domain::*;
 
-use super::fixtures::*;
+use crate::testing::*;
 use crate::*;
 
 const MINUTE: u64 = 60_000;

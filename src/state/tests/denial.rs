@@ -3,7 +3,7 @@
 use holdfast_core::domain::limits::MAX_DENIALS;
 use holdfast_core::domain::*;
 
-use super::fixtures::*;
+use crate::testing::*;
 use crate::*;
 
 const CHANGED: Outcome = Ok(Accepted::Done { changed: true });

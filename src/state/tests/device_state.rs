@@ -3,13 +3,11 @@
 mod model;
 
 use holdfast_core::domain::*;
-use holdfast_core::report::Report;
 
-use super::fixtures::*;
 use super::oidc::{person, send_with_roles};
 use super::self_service::self_service_request;
 use crate::Transition::{LiftHold, MarkFound, MarkLost, PlaceHold, Retire};
-use crate::report::{Fleet, Selection};
+use crate::testing::*;
 use crate::*;
 
 fn check_in(d: u8) -> CommandBody {
@@ -74,31 +72,6 @@ fn a_retired_device_keeps_its_keys_and_returns_when_it_checks_in() {
     let receipt = rig.escrow(escrow_of(1, 1, 5, 1, 5));
     assert_eq!(record(&rig, 1).state(), DeviceState::Active);
     assert_eq!(receipt.audit, rig.last_audit().head(), "the receipt names the escrow's record");
-}
-
-#[test]
-fn only_active_devices_are_in_the_compliance_figures() {
-    let mut rig = rig();
-    rig.accept(operator(MIA), CommandBody::Escrow(escrow_of(3, 3, 6, 0, 1)));
-    rig.escrow(Escrow { device: DeviceId::SETUP_CHECK, ..escrow_of(4, 4, 8, 0, 1) });
-    rig.accept(operator(ROOT), change_state(2, Retire));
-    let (now, all) = (at(rig.now), DeviceScope::ALL);
-    let fleet = Fleet::read(rig.store(), now).unwrap();
-    let counts = fleet.counts(&all);
-    assert_eq!((counts.active.iter().sum::<u64>(), counts.retired, counts.unmanaged), (1, 1, 1));
-    let selection = Selection { limit: 9, ..Selection::default() };
-    assert_eq!(fleet.select(Report::SilentDevices, &selection, &all, now), [device(1)]);
-    // The portal's search reads this report, and must find every device that has keys.
-    assert_eq!(fleet.select(Report::ComputerCompliance, &selection, &all, now).len(), 3);
-    assert_eq!(fleet.silent_devices(1, at(rig.now + DAY_MS), 9), [device(1)]);
-    assert!(fleet.silent_devices(1, at(rig.now + DAY_MS - 1), 9).is_empty());
-    let listed = |state| {
-        let found = query::devices_in(rig.store(), None, (9, 9), (None, state), |_| true);
-        found.unwrap().0.into_iter().map(|(device, _)| device.id).collect::<Vec<_>>()
-    };
-    assert_eq!(listed(None), [device(1), device(2), device(3)]);
-    assert_eq!(listed(Some(DeviceState::Retired)), [device(2)]);
-    assert_eq!(listed(Some(DeviceState::Unmanaged)), [device(3)]);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use holdfast_core::domain::limits::{DEFAULT_REQUESTER_PER_HOUR, DISCLOSURE_RETRY_WINDOW_MS};
 use holdfast_core::domain::*;
 
-use super::fixtures::*;
+use crate::testing::*;
 use crate::*;
 
 fn with_key() -> Rig {

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use holdfast_core::domain::*;
 use proptest::prelude::*;
 
-use super::fixtures::*;
 use super::oidc::person;
 use super::self_service::self_service_request;
+use crate::testing::*;
 use crate::*;
 
 const SECOND: &str = "ruth";
@@ -217,7 +217,7 @@ fn applied(commands: &[(Actor, CommandBody)], size: usize) -> Machine<MemoryStor
             actor,
             certificate: None,
             address: None,
-            roles: BTreeSet::new(),
+            claims: Default::default(),
             request_id: request(index),
             time: at(1_700_000_000_000),
             salt: Salt([index as u8; 16]),

@@ -2,7 +2,7 @@
 
 use holdfast_core::domain::*;
 
-use super::fixtures::*;
+use crate::testing::*;
 use crate::*;
 
 #[test]
@@ -166,4 +166,26 @@ fn an_escrow_that_names_no_host_and_no_users_keeps_those_that_are_known() {
 fn escrow_is_rejected_before_bootstrap() {
     let mut rig = Rig::empty();
     assert_eq!(rig.refuse_escrow(escrow_of(1, 1, 1, 0, 1)), Rejection::NotBootstrapped);
+}
+
+#[test]
+fn only_after_a_restore_may_a_device_skip_versions_and_at_most_1000() {
+    let mut rig = Rig::ready();
+    rig.escrow(escrow_of(1, 1, 1, 0, 1));
+    let stale = |expected, current| Rejection::StaleVersion {
+        expected: version(expected),
+        current: version(current),
+    };
+    assert_eq!(rig.refuse_escrow(escrow_of(1, 1, 2, 2, 2)), stale(2, 1));
+    let restore = CommandBody::Restore { detail: name("backup"), state_time: at(1), devices: 1 };
+    rig.accept(operator(ROOT), restore);
+    assert_eq!(rig.refuse_escrow(escrow_of(1, 1, 2, 1002, 2)), stale(1002, 1));
+    let import = CommandBody::Escrow(escrow_of(2, 2, 4, 5, 2));
+    assert_eq!(rig.refuse(operator(MIA), import), stale(5, 0));
+    let receipt = rig.escrow(escrow_of(1, 1, 2, 1001, 2));
+    assert_eq!(rig.escrow(escrow_of(1, 1, 2, 1001, 2)), receipt);
+    assert_eq!(rig.disclose(2, 0).version, version(1002));
+    assert_eq!(rig.refuse_escrow(escrow_of(1, 1, 3, 500, 3)), stale(500, 1002));
+    let history = query::key_history(rig.store(), device(1), None, None, 9, &DeviceScope::ALL);
+    assert_eq!(history.unwrap().len(), 2);
 }

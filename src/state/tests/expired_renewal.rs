@@ -3,7 +3,7 @@
 use holdfast_core::domain::*;
 
 use super::enrolment::issued_certificate;
-use super::fixtures::*;
+use crate::testing::*;
 use crate::*;
 
 /// The start and the end of the validity of the certificates from [`enrol_of`].

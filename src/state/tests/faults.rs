@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use holdfast_core::domain::*;
 
-use super::fixtures::*;
+use crate::testing::*;
 use crate::*;
 
 #[test]
@@ -108,7 +108,7 @@ fn an_enum_value_of_a_newer_version_is_an_error_and_no_default() {
         address: None,
         actor: operator(ROOT),
         certificate: None,
-        roles: Default::default(),
+        claims: Default::default(),
         request_id: request(1),
         time: at(1),
         body,
@@ -201,7 +201,7 @@ fn lifting_an_uncounted_denial_is_reported_as_corruption() {
         address: None,
         actor: operator(ROOT),
         certificate: None,
-        roles: Default::default(),
+        claims: Default::default(),
         request_id: request(9),
         time: at(rig.now),
         body: allow("operator/hugo"),
@@ -223,7 +223,7 @@ fn search_on_a_follower_is_audited_without_reading_keys() {
         address: None,
         actor: operator(HUGO),
         certificate: None,
-        roles: Default::default(),
+        claims: Default::default(),
         request_id: request(900),
         time: at(rig.now),
         body: CommandBody::FindKeys(FindQuery::Prefix(protector(1).prefix())),

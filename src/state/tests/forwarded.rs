@@ -2,7 +2,7 @@
 
 use holdfast_core::domain::Role;
 
-use super::fixtures::*;
+use crate::testing::*;
 use crate::{Accepted, Command, CommandBody, Entry, Forwarded, codec, query};
 
 #[test]
@@ -53,7 +53,7 @@ fn audit_records_have_the_client_address() {
         address,
         actor: operator(ROOT),
         certificate: None,
-        roles: Default::default(),
+        claims: Default::default(),
         request_id: request(900),
         time: at(rig.now),
         body: grant("zoe", Role::HelpDesk),

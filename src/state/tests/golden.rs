@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use holdfast_core::domain::*;
 
-use super::fixtures::*;
+use crate::testing::*;
 use crate::*;
 
 /// The golden file for the base history, which has the most common commands.
@@ -59,7 +59,7 @@ fn command(actor: Actor, id: u64, body: CommandBody) -> Command {
         address: None,
         actor,
         certificate: None,
-        roles: Default::default(),
+        claims: Default::default(),
         request_id: request(id),
         time: at(1_700_000_000_000 + id),
         body,
@@ -106,6 +106,7 @@ fn history() -> Vec<Command> {
     with_package.package = Some(sealed(1, 0x33));
     with_package.protector_kind = ProtectorKind::Luks2RecoveryKey;
     let refusal = RefusalCount {
+        actor_name: Default::default(),
         address: None,
         actor: agent(9),
         action: name("EscrowRecoveryKey"),
@@ -122,7 +123,10 @@ fn history() -> Vec<Command> {
             agent(1),
             CommandBody::ReportCompliance(report_of(
                 1,
-                vec![compliance(2, EncryptionState::NotEncrypted)],
+                vec![holdfast_core::domain::VolumeCompliance {
+                    failure: Some(holdfast_core::domain::VolumeFailure::lossy(0x8031_0018, "TPM")),
+                    ..compliance(2, EncryptionState::NotEncrypted)
+                }],
             )),
         ),
         (operator(HUGO), CommandBody::FindKeys(FindQuery::Prefix(protector(1).prefix()))),

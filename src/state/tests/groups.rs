@@ -2,7 +2,7 @@
 
 use holdfast_core::domain::*;
 
-use super::fixtures::*;
+use crate::testing::*;
 use crate::*;
 
 const CHANGED: Outcome = Ok(Accepted::Done { changed: true });

@@ -6,9 +6,9 @@ use holdfast_core::domain::*;
 use holdfast_core::fuzzing::{Seed, join};
 use holdfast_core::testing::survives;
 
-use super::fixtures::*;
 use super::oidc::person;
 use crate::fuzzing::{COMMAND, MEMBERSHIP};
+use crate::testing::*;
 use crate::*;
 
 #[expect(clippy::too_many_lines, reason = "a list with one entry for each command")]
@@ -16,6 +16,7 @@ fn commands() -> Vec<Command> {
     let mut escrow = escrow_of(1, 1, 1, 0, 1);
     escrow.package = Some(sealed(1, 5));
     let refusal = RefusalCount {
+        actor_name: Default::default(),
         address: None,
         actor: agent(1),
         action: name("EscrowRecoveryKey"),
@@ -73,6 +74,8 @@ fn commands() -> Vec<Command> {
         CommandBody::ApproveChange(1),
         CommandBody::CancelChange(1),
         CommandBody::ApplyDueChanges,
+        super::session::attempt(1),
+        CommandBody::ClearLoginAttempts(super::session::account(1)),
         super::erasure::erase("eve", &[operator("eve")]),
         super::erasure::step(),
         CommandBody::RetireSilentDevices(vec![device(1)]),
@@ -95,7 +98,7 @@ fn commands() -> Vec<Command> {
         address: None,
         actor: operator(who),
         certificate: certificate(7),
-        roles: Default::default(),
+        claims: Default::default(),
         request_id: request(7),
         time: at(5),
         body,
@@ -153,8 +156,9 @@ fn permitted_actor(body: &CommandBody) -> Actor {
         | CommandBody::FinishBackup(_) => node(1),
         CommandBody::AuditRead { .. } | CommandBody::Unseal(_) => operator(ODO),
         CommandBody::AuditEvidence(_) => operator(ODO),
-        CommandBody::ImportKeys(_) => operator(MIA),
+        CommandBody::ImportKeys(_) | CommandBody::ReportSync(_) => operator(MIA),
         CommandBody::MergeDevice { .. }
+        | CommandBody::ForgetSync(_)
         | CommandBody::UnmergeDevice { .. }
         | CommandBody::EndInheritance { .. }
         | CommandBody::Bootstrap(_)
@@ -194,6 +198,7 @@ fn permitted_actor(body: &CommandBody) -> Actor {
         | CommandBody::OrderRotation { .. }
         | CommandBody::ChangeDeviceState(_)
         | CommandBody::RemoveFromGroup { .. } => operator(ROOT),
+        CommandBody::CountLoginAttempt(_) | CommandBody::ClearLoginAttempts(_) => node(1),
         CommandBody::KeepSession(_) | CommandBody::EndSession(_) | CommandBody::DiscloseOwn(_) => {
             person("1234")
         }
@@ -213,7 +218,7 @@ pub(crate) fn fuzzing_seeds() -> Vec<Seed> {
             address: None,
             actor,
             certificate: None,
-            roles: Default::default(),
+            claims: Default::default(),
             request_id: request(n),
             time: at(n),
             body,
@@ -233,7 +238,7 @@ pub(crate) fn fuzzing_seeds() -> Vec<Seed> {
             address: None,
             actor: permitted_actor(&body),
             certificate: None,
-            roles: Default::default(),
+            claims: Default::default(),
             request_id: request(99),
             time: at(99),
             body,

@@ -4,7 +4,7 @@ use holdfast_core::domain::limits::{MAX_DEVICE_GROUPS, MAX_REPLACED_ENROLMENTS};
 use holdfast_core::domain::*;
 
 use super::enrolment::{expect_enrolled, issued_certificate};
-use super::fixtures::*;
+use crate::testing::*;
 use crate::*;
 
 /// A cluster with a token for many devices, and the number of the last request.

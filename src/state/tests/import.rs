@@ -3,7 +3,7 @@
 
 use holdfast_core::domain::*;
 
-use super::fixtures::*;
+use crate::testing::*;
 use crate::*;
 
 fn import(rig: &mut Rig, escrow: Escrow) -> ReceiptBody {
@@ -129,21 +129,6 @@ fn scoped_import_covers_only_devices_in_its_group() {
     assert_eq!(rig.last_audit().device, Some(device(2)));
 }
 
-/// Returns an imported key of a device that is identified by its host name or by its own id.
-pub(super) fn imported(device: DeviceId, p: u8, fill: u8) -> ImportedKey {
-    ImportedKey {
-        device,
-        protector: protector(p),
-        protector_kind: ProtectorKind::BitLockerRecoveryPassword,
-        volume_kind: VolumeKind::OperatingSystem,
-        key: sealed(1, fill),
-        package: None,
-        host_name: name("pc-1"),
-        created: at(1),
-        disclosed: false,
-    }
-}
-
 /// Returns a state in which device 1 has escrowed key 9 for volume 1, and reports these recovery
 /// passwords on that volume.
 fn with_agent(reported: &[u8]) -> Rig {
@@ -176,8 +161,7 @@ pub(super) fn history() -> Vec<(Actor, CommandBody)> {
         ..compliance(1, EncryptionState::Encrypted)
     };
     let report = || (agent(1), CommandBody::ReportCompliance(report_of(1, vec![volume.clone()])));
-    let key =
-        ImportedKey { package: Some(sealed(1, 3)), ..imported(DeviceId::of_name("pc-1"), 2, 2) };
+    let key = ImportedKey { package: Some(sealed(1, 3)), ..of_source_volume(2, 7, 1) };
     let end_inheritance = |device| CommandBody::EndInheritance { volume: volume.volume, device };
     vec![
         (operator(ROOT), bootstrap()),
@@ -200,6 +184,11 @@ pub(super) fn history() -> Vec<(Actor, CommandBody)> {
         (operator(ROOT), end_inheritance(None)),
         (operator(RUTH), CommandBody::ApproveChange(3)),
         (operator(ROOT), CommandBody::MergeDevice { old: device(2), new: device(3) }),
+        (operator(MIA), CommandBody::ImportKeys(vec![of_source_volume(5, 7, 2)])),
+        (operator(MIA), sync_report("dc1", SyncOutcome::Succeeded)),
+        (operator(MIA), sync_report("dc2", SyncOutcome::Denied)),
+        (operator(ROOT), CommandBody::ForgetSync(name("dc2"))),
+        (operator(ROOT), CommandBody::ForgetSync(name("dc2"))),
     ]
 }
 
@@ -300,4 +289,78 @@ fn enrolment_under_a_name_derived_id_is_rejected() {
     let CommandBody::Enrol(enrol) = enrol_of(1, 1, 1, 1) else { unreachable!() };
     let taken = CommandBody::Enrol(Enrol { device: victim, ..enrol });
     assert_eq!(rig.refuse(node(1), taken), Rejection::DeviceIdTaken);
+}
+
+/// Returns key `p` of source volume `v` of the computer pc-1, created at `time`.
+fn of_source_volume(p: u8, v: u8, time: u64) -> ImportedKey {
+    let (source_volume, created) = (Some(volume(v)), Timestamp::from_millis(time));
+    ImportedKey { source_volume, created, ..imported(DeviceId::of_name("pc-1"), p, p) }
+}
+
+fn sync_report(source: &str, outcome: SyncOutcome) -> CommandBody {
+    CommandBody::ReportSync(SyncReport {
+        source: name(source),
+        outcome,
+        problem: Text::free("problem", "x".repeat(300)).unwrap(),
+        keys: 7,
+        refused: 1,
+        certificate_not_after: at(9),
+    })
+}
+
+#[test]
+fn newest_key_of_a_source_volume_supersedes_the_others_in_any_order() {
+    use holdfast_core::domain::KeyStatus::{Imported, Superseded};
+    let mut rig = Rig::ready();
+    import_all(&mut rig, vec![of_source_volume(2, 7, 20), of_source_volume(1, 7, 10)]);
+    import_all(&mut rig, vec![of_source_volume(3, 7, 30), of_source_volume(4, 8, 5)]);
+    // A key without a time is neither older nor newer.
+    import_all(&mut rig, vec![of_source_volume(5, 7, 0)]);
+    let (mut keys, _) = rig.find(FindQuery::Device(DeviceId::of_name("pc-1")));
+    keys.sort_by_key(|key| key.protector);
+    let found: Vec<_> = keys.iter().map(|key| (key.volume, key.status)).collect();
+    let expected = [(7, Superseded), (7, Superseded), (7, Imported), (8, Imported), (7, Imported)];
+    assert_eq!(found, expected.map(|(v, status)| (volume(v), status)));
+    assert!(keys.iter().all(|key| key.volume_unreported));
+}
+
+#[test]
+fn key_id_that_a_device_has_escrowed_does_not_count_as_imported() {
+    let mut rig = with_agent(&[9]);
+    import_all(&mut rig, vec![of_source_volume(2, 7, 1)]);
+    let missing = query::missing_imports(rig.store(), &[2, 3, 9].map(protector)).unwrap();
+    assert_eq!((missing.unknown, missing.escrowed), (vec![protector(3)], vec![protector(9)]));
+}
+
+#[test]
+fn device_can_escrow_a_key_that_was_imported_first() {
+    let mut rig = Rig::ready();
+    import_all(&mut rig, vec![of_source_volume(2, 7, 1)]);
+    rig.escrow(escrow_of(1, 1, 2, 0, 2));
+}
+
+#[test]
+fn sync_status_keeps_the_last_success_and_is_limited() {
+    use holdfast_core::domain::limits::{MAX_SYNC_STATUSES, SYNC_OVERDUE_MS};
+    let mut rig = Rig::ready();
+    let audited = rig.machine.meta().audit;
+    rig.accept(operator(MIA), sync_report("dc", SyncOutcome::Succeeded));
+    let success = rig.machine.meta().time;
+    rig.accept(operator(MIA), sync_report("dc", SyncOutcome::Denied));
+    assert_eq!(rig.machine.meta().audit, audited);
+    let status = query::syncs(rig.store()).unwrap().remove(0);
+    assert_eq!((status.report.outcome, status.succeeded_at), (SyncOutcome::Denied, Some(success)));
+    let after = |ms| Timestamp::from_millis(success.as_millis() + ms);
+    assert!(!status.is_overdue(after(SYNC_OVERDUE_MS - 1)));
+    assert!(status.is_overdue(after(SYNC_OVERDUE_MS)));
+
+    rig.refuse(operator(ROOT), sync_report("dc", SyncOutcome::Succeeded));
+    rig.refuse(operator(MIA), CommandBody::ForgetSync(name("dc")));
+    for number in 1..MAX_SYNC_STATUSES {
+        rig.accept(operator(MIA), sync_report(&format!("dc{number}"), SyncOutcome::Failed));
+    }
+    let more = || sync_report("more", SyncOutcome::Failed);
+    assert_eq!(rig.refuse(operator(MIA), more()), Rejection::TooManySyncs(MAX_SYNC_STATUSES));
+    rig.accept(operator(ROOT), CommandBody::ForgetSync(name("dc")));
+    rig.accept(operator(MIA), more());
 }

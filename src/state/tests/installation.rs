@@ -4,10 +4,9 @@
 use holdfast_core::domain::*;
 
 use super::enrolment::{expect_enrolled, issued_certificate};
-use super::fixtures::*;
-use super::import::imported;
 use super::oidc::{person, send_with_roles};
 use super::self_service::self_service_request;
+use crate::testing::*;
 use crate::*;
 
 /// Tokens for the victim's site, the attacker's site, and a group under dual control.

@@ -192,6 +192,8 @@ impl Model {
                 CommandBody::Deny { .. } => ("deny", None, None),
                 CommandBody::Allow { .. } => ("allow", None, None),
                 CommandBody::ImportKeys(_)
+                | CommandBody::ReportSync(_)
+                | CommandBody::ForgetSync(_)
                 | CommandBody::MergeDevice { .. }
                 | CommandBody::UnmergeDevice { .. }
                 | CommandBody::EndInheritance { .. } => {
@@ -230,7 +232,10 @@ impl Model {
                     unreachable!("see tests/users/model")
                 }
                 CommandBody::NoteForwarded(_) => unreachable!("see tests/forwarded"),
-                CommandBody::KeepSession(_) | CommandBody::EndSession(_) => {
+                CommandBody::KeepSession(_)
+                | CommandBody::EndSession(_)
+                | CommandBody::CountLoginAttempt(_)
+                | CommandBody::ClearLoginAttempts(_) => {
                     unreachable!("see tests/session")
                 }
                 CommandBody::DiscloseOwn(_) => unreachable!("see tests/self_service"),
@@ -296,7 +301,7 @@ impl Model {
     fn has(&self, command: &Command, role: Role) -> bool {
         match &command.actor {
             Actor::Operator(name) => self.grants.contains_key(&(name.as_str().to_owned(), role)),
-            Actor::Oidc(_) => command.roles.contains(&role),
+            Actor::Oidc(_) => command.claims.grants.scope_of(role).is_some(),
             Actor::Agent(_) | Actor::Node(_) => false,
         }
     }

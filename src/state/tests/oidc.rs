@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use holdfast_core::domain::*;
 
-use super::fixtures::*;
+use crate::testing::*;
 use crate::*;
 
 pub(super) fn person(subject: &str) -> Actor {
@@ -25,7 +25,7 @@ pub(super) fn send_with_roles(
         address: None,
         actor,
         certificate: None,
-        roles: roles.iter().copied().collect(),
+        claims: roles.iter().copied().collect(),
         request_id: request(id),
         time: at(rig.now),
         body,
@@ -131,6 +131,7 @@ fn oidc_administrator_does_not_count_as_the_last_administrator() {
 fn a_refusal_is_recorded_in_the_name_of_the_person() {
     let mut rig = Rig::ready();
     let refusal = RefusalCount {
+        actor_name: Default::default(),
         address: None,
         actor: person("alice"),
         action: name("AccessToken"),
@@ -150,6 +151,7 @@ pub(super) fn history() -> Vec<Command> {
     let alice = || person("auth0|alice");
     let all: BTreeSet<Role> = Role::ALL.into();
     let refusal = RefusalCount {
+        actor_name: Default::default(),
         address: None,
         actor: alice(),
         action: name("AccessToken"),
@@ -166,6 +168,9 @@ pub(super) fn history() -> Vec<Command> {
         (node(2), 0, BTreeSet::new(), CommandBody::Refusals(vec![refusal])),
         (operator(ROOT), 0, BTreeSet::new(), deny("oidc/https://idp.example/realm#auth0|alice")),
         (alice(), 0, all, CommandBody::FindKeys(FindQuery::Device(device(1)))),
+        (node(1), 0, BTreeSet::new(), super::session::attempt(1)),
+        (node(1), 0, BTreeSet::new(), super::session::attempt(2)),
+        (node(2), 0, BTreeSet::new(), CommandBody::ClearLoginAttempts(super::session::account(1))),
     ];
     let numbered = bodies.into_iter().zip(1..);
     let commands = numbered.map(|((actor, shown, roles, body), id)| Command {
@@ -173,7 +178,10 @@ pub(super) fn history() -> Vec<Command> {
         address: None,
         actor,
         certificate: certificate(shown),
-        roles,
+        claims: holdfast_core::domain::LoginClaims {
+            display_name: name(if roles.is_empty() { "" } else { "Alice Adler (alice)" }),
+            ..roles.into_iter().collect()
+        },
         request_id: request(id),
         time: at(1_700_000_000_000 + id),
         body,

@@ -9,13 +9,13 @@ use bytes::Bytes;
 use holdfast_core::domain::*;
 use proptest::prelude::*;
 
-use super::fixtures::*;
 use super::model::Model;
 use super::oidc::person;
 use super::steps::{
     ActorChoice, BodyChoice, CertificateChoice, OPERATORS, PEOPLE, Step, body_of, permitted_actor,
     step, tick,
 };
+use crate::testing::*;
 use crate::*;
 
 /// The number of remembered requests, low enough that requests are evicted constantly.
@@ -41,7 +41,7 @@ fn set_up() -> Vec<Command> {
             address: None,
             actor: if let CommandBody::Enrol(_) = body { node(1) } else { operator(ROOT) },
             certificate: None,
-            roles: Default::default(),
+            claims: Default::default(),
             request_id: request(id),
             time: at(1_000_000),
             body,
@@ -120,7 +120,7 @@ fn run_model(steps: &[(Step, i64)], ready: bool) -> (Model, Vec<(Position, Entry
                     actor,
                     certificate,
                     address,
-                    roles,
+                    claims: roles.into_iter().collect(),
                     request_id,
                     time,
                     body,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use holdfast_core::domain::limits::MAX_REMEMBERED_REQUESTS;
 use holdfast_core::domain::{AuditOutcome, Role};
 
-use super::fixtures::*;
+use crate::testing::*;
 use crate::*;
 
 #[test]
@@ -59,7 +59,7 @@ fn a_machine_remembers_65536_requests_and_not_one_more() {
             address: None,
             actor: node(1),
             certificate: None,
-            roles: Default::default(),
+            claims: Default::default(),
             request_id: request(n),
             time: at(rig.now),
             body: CommandBody::Refusals(vec![]),
@@ -91,6 +91,7 @@ fn effects(rig: &Rig) -> Vec<Vec<(bytes::Bytes, bytes::Bytes)>> {
 fn a_command_of_any_kind_that_is_proposed_twice_has_one_effect() {
     let mut rig = Rig::empty();
     let refusal = RefusalCount {
+        actor_name: Default::default(),
         address: None,
         actor: agent(9),
         action: name("EscrowRecoveryKey"),

@@ -6,7 +6,7 @@ mod model;
 
 use holdfast_core::domain::*;
 
-use super::fixtures::*;
+use crate::testing::*;
 use crate::*;
 use CommandBody::{ApplyDueChanges, ApproveChange};
 

@@ -2,7 +2,7 @@
 
 use holdfast_core::domain::*;
 
-use super::fixtures::*;
+use crate::testing::*;
 use crate::*;
 
 fn order(d: u8, volume: Option<VolumeId>) -> CommandBody {
@@ -63,7 +63,7 @@ fn a_command_is_read_back_as_it_was_written() {
             address: None,
             actor: operator(ROOT),
             certificate: None,
-            roles: Default::default(),
+            claims: Default::default(),
             request_id: request(1),
             time: at(5),
             body: order(1, volume),

@@ -3,7 +3,7 @@
 
 use holdfast_core::domain::*;
 
-use super::fixtures::*;
+use crate::testing::*;
 use crate::*;
 
 /// A help-desk operator for Berlin, who must name the user.
@@ -188,7 +188,7 @@ fn scoped_grant_of_a_non_device_role_is_unreadable() {
         address: None,
         actor: operator(ROOT),
         certificate: None,
-        roles: Default::default(),
+        claims: Default::default(),
         request_id: request(1),
         time: at(rig.now),
         body: CommandBody::Grant {

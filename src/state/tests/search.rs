@@ -4,7 +4,7 @@ use holdfast_core::domain::MatchKind::{FormerHostName, HostName, SerialNumber};
 use holdfast_core::domain::limits::{MAX_FORMER_HOST_NAMES, MAX_REPLY_DEVICES, MAX_REPLY_KEYS};
 use holdfast_core::domain::*;
 
-use super::fixtures::*;
+use crate::testing::*;
 use crate::*;
 
 /// The result of a search: the key ids, the devices with the attribute that matched, and whether it

@@ -3,8 +3,8 @@
 
 use holdfast_core::domain::{EncryptionState, Reason, limits};
 
-use super::fixtures::*;
 use super::oidc::{person, send_with_roles};
+use crate::testing::*;
 use crate::{Accepted, CommandBody, DiscloseOwn, Outcome, Rejection};
 
 pub(super) fn self_service_request(p: u8, account: &str, without: &[&str]) -> CommandBody {

@@ -2,14 +2,49 @@
 
 use holdfast_core::domain::{Actor, AuditAction, DenialSubject, Role, limits};
 
-use super::fixtures::*;
 use super::oidc::{person, send_with_roles};
-use crate::{Accepted, CommandBody, KeepSession, Rejection, Session, Table, query};
+use crate::testing::*;
+use crate::{Accepted, CommandBody, KeepSession, LoginAttempt, Rejection, Session, Table, query};
 
 const DESK: &[Role] = &[Role::HelpDesk];
 
 fn keep(number: u64, secret: u8) -> CommandBody {
     CommandBody::KeepSession(KeepSession { number, digest: [secret; 32], accounts: Vec::new() })
+}
+
+pub(super) fn account(rid: u32) -> Actor {
+    format!("ad/S-1-5-21-1-2-3-{rid}").parse().unwrap()
+}
+
+/// Returns a login attempt for an account that is allowed two attempts a minute.
+pub(super) fn attempt(rid: u32) -> CommandBody {
+    CommandBody::CountLoginAttempt(LoginAttempt {
+        login: account(rid),
+        limit: 2,
+        window_ms: 60_000,
+    })
+}
+
+#[test]
+fn login_attempts_are_counted_per_account_across_nodes_until_the_window_has_passed() {
+    let mut rig = Rig::ready();
+    let allowed = |rig: &mut Rig, at: u8, rid| {
+        send_with_roles(rig, node(at.into()), &[], 1, attempt(rid)).unwrap()
+            == Accepted::Done { changed: true }
+    };
+    assert_eq!([1, 2, 3].map(|at| allowed(&mut rig, at, 1)), [true, true, false]);
+    assert!(allowed(&mut rig, 1, 2), "another account has its own count");
+    rig.now += 59_000;
+    assert!(!allowed(&mut rig, 1, 1));
+    rig.now += 1_000;
+    assert_eq!([1, 2, 3].map(|at| allowed(&mut rig, at, 1)), [true, true, false]);
+    let clear = || CommandBody::ClearLoginAttempts(account(1));
+    for body in [clear(), attempt(3)] {
+        let refused = send_with_roles(&mut rig, account(1), &[Role::Administrator], 2, body);
+        assert!(matches!(refused, Err(Rejection::NotGranted { .. })), "{refused:?}");
+    }
+    send_with_roles(&mut rig, node(2), &[], 3, clear()).unwrap();
+    assert!(allowed(&mut rig, 1, 1));
 }
 
 fn begun(rig: &mut Rig, who: &Actor, secret: u8) -> Session {
@@ -24,7 +59,7 @@ fn session_has_the_latest_roles_and_only_role_changes_are_audited() {
     let mut rig = Rig::ready();
     let alice = person("alice");
     let session = begun(&mut rig, &alice, 7);
-    assert_eq!((&session.person, session.roles.len()), (&alice, 1));
+    assert_eq!((&session.person, session.claims.grants.roles().len()), (&alice, 1));
     let record = rig.last_audit();
     assert_eq!((record.action, record.detail.as_str()), (AuditAction::Login, "as help-desk"));
     rig.now += 1000;

@@ -3,9 +3,9 @@
 use holdfast_core::domain::*;
 use proptest::prelude::*;
 
-use super::fixtures::*;
 use super::model::Model;
 use super::oidc::person;
+use crate::testing::*;
 use crate::*;
 
 /// One step of a sequence. Numbers come from small pools, so that steps often concern the same
@@ -407,6 +407,7 @@ fn next_signer(model: &Model, to: u8, late: bool) -> CommandBody {
 
 fn refusal_of(n: u8) -> RefusalCount {
     RefusalCount {
+        actor_name: Default::default(),
         address: None,
         actor: agent(n),
         action: name("EscrowRecoveryKey"),

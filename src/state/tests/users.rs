@@ -6,8 +6,8 @@ use holdfast_core::domain::*;
 
 use super::enrolment::issued_certificate;
 use super::erasure::{erase, step};
-use super::fixtures::*;
 use super::oidc::{person, send_with_roles};
+use crate::testing::*;
 use crate::*;
 
 /// Returns the id of the installation of an agent that presents no certificate.

@@ -2,7 +2,7 @@
 
 use holdfast_core::domain::AuditAction;
 
-use super::fixtures::*;
+use crate::testing::*;
 use crate::*;
 
 /// A hypothetical next version.
@@ -57,7 +57,7 @@ fn server_stops_at_an_unsupported_version_and_names_it() {
         address: None,
         actor: node(1),
         certificate: None,
-        roles: Default::default(),
+        claims: Default::default(),
         request_id: request(1),
         time: at(rig.now),
         body: CommandBody::RaiseVersion(SECOND),
@@ -78,7 +78,7 @@ fn command_above_the_state_version_is_unreadable_on_all_servers() {
         address: None,
         actor: agent(1),
         certificate: None,
-        roles: Default::default(),
+        claims: Default::default(),
         request_id: request(1),
         time: at(old.now),
         body: CommandBody::Escrow(escrow_of(1, 1, 1, 0, 1)),

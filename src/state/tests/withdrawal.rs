@@ -3,7 +3,7 @@
 use holdfast_core::domain::*;
 
 use super::enrolment::issued_certificate;
-use super::fixtures::*;
+use crate::testing::*;
 use crate::*;
 
 const START_MS: u64 = 1_700_000_000_000;
@@ -115,7 +115,7 @@ pub(super) fn history() -> Vec<Command> {
         address: None,
         actor,
         certificate,
-        roles: Default::default(),
+        claims: Default::default(),
         request_id: request(id),
         time: at(START_MS + id),
         body,

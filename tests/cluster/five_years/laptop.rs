@@ -134,7 +134,7 @@ impl Laptop {
         let token = self.file(&format!("token-{}", self.day));
         let create = format!("enrol token create --group {group} --count 1 --out {token}");
         self.admin(&create).await.assert_code(0);
-        let (harness, enrol) = (self.harness(), ["enrol", "--token", &token]);
+        let (harness, enrol) = (self.harness(), ["enrol", &token]);
         harness.run_as(&mut self.agent_command(), &harness.agent, &enrol, "").await.assert_code(0);
     }
 

@@ -52,6 +52,9 @@ pub(super) async fn the_visible_key_opens_the_volume(
     phone.client.goto(&format!("{url}/me")).await.unwrap();
     phone.wait_for_element("#reason").await;
     phone.check("own-computer-luks2").await;
+    let button = format!("return document.querySelector(\"[formaction*='{id}']\").innerText");
+    let button = phone.run(&button).await.to_string();
+    assert!(button.contains(" drive") && !button.contains(&id.to_uppercase()), "{button}");
     phone.run(choose_reason).await;
     phone.click(&format!("[formaction*='{id}']")).await;
     type_into_cryptsetup(phone, ".typing", &volume).await;
@@ -64,7 +67,7 @@ pub(super) async fn the_visible_key_opens_the_volume(
     desk.check("read-aloud-luks2").await;
     for browser in [desk, phone] {
         let text = browser.run("return document.body.innerText").await.to_string();
-        for hint in ["lower case", "Enter only", "number pad"] {
+        for hint in ["lower case", "Enter only", "number pad", "holdfast-agent set-passphrase"] {
             assert!(text.contains(hint), "{hint}: {text}");
         }
     }

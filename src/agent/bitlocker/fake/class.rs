@@ -5,8 +5,9 @@ use std::time::Duration;
 use holdfast_core::crypto::Secret;
 use zeroize::Zeroizing;
 
-use super::{EXTERNAL_KEY, FakeProtector, FakeWindows, NUMERICAL_PASSWORD, TPM};
+use super::{EXTERNAL_KEY, FakeProtector, FakeWindows, NUMERICAL_PASSWORD, TPM, TPM_AND_PIN};
 use crate::bitlocker::{BitLockerError, Code, Conversion, EncryptableVolumes, Instance};
+use crate::spool::EscrowedKey;
 
 /// Returns true for 48 digits, optionally separated by spaces or hyphens, that form eight numbers
 /// below 720896 and divisible by 11.
@@ -29,6 +30,19 @@ impl EncryptableVolumes for FakeWindows {
 
     fn uptime(&self) -> Result<Duration, BitLockerError> {
         Ok(self.0.lock().uptime)
+    }
+
+    fn policy_value(&self, name: &str) -> Result<Option<u32>, BitLockerError> {
+        Ok(self.policy(name))
+    }
+
+    fn set_policy_value(&self, name: &str, value: u32) -> Result<(), BitLockerError> {
+        self.0.lock().policy.insert(name.to_owned(), value);
+        Ok(())
+    }
+
+    fn is_restart_pending(&self) -> Result<bool, BitLockerError> {
+        Ok(self.0.lock().restart_pending)
     }
 
     fn get_lock_status(&self, volume: &str) -> Result<u32, BitLockerError> {
@@ -65,7 +79,7 @@ impl EncryptableVolumes for FakeWindows {
             let suspended = volume.conversion.status == 1 && volume.clear_key;
             // ERROR_NOT_SUPPORTED
             let supported = suspended && volume.instance.volume_type == 0;
-            if supported { Ok(volume.suspend_count) } else { Err(Code::new(50).into()) }
+            volume.suspend_count.filter(|_| supported).ok_or(Code::new(50).into())
         })
     }
 
@@ -148,8 +162,12 @@ impl EncryptableVolumes for FakeWindows {
         friendly_name: &str,
     ) -> Result<String, BitLockerError> {
         let has_tpm = self.0.lock().has_tpm;
+        let needs_pin = self.policy("UseTPMPIN") == Some(1);
         self.change("ProtectKeyWithTPM", volume, |volume| {
             let volume = volume.unlocked()?;
+            if needs_pin {
+                return Err(Code::FVE_E_POLICY_STARTUP_PIN_REQUIRED.into());
+            }
             if !has_tpm {
                 return Err(Code::TBS_E_SERVICE_NOT_RUNNING.into());
             }
@@ -163,12 +181,39 @@ impl EncryptableVolumes for FakeWindows {
         })
     }
 
+    fn protect_key_with_tpm_and_pin(
+        &self,
+        volume: &str,
+        friendly_name: &str,
+        pin: &str,
+    ) -> Result<String, BitLockerError> {
+        let is_allowed =
+            self.policy("UseAdvancedStartup") == Some(1) && self.policy("UseTPMPIN") != Some(0);
+        self.change("ProtectKeyWithTPMAndPIN", volume, |volume| {
+            let volume = volume.unlocked()?;
+            if !is_allowed {
+                return Err(Code::FVE_E_POLICY_STARTUP_PIN_NOT_ALLOWED.into());
+            }
+            if !(6..=20).contains(&pin.len()) {
+                return Err(Code::FVE_E_POLICY_INVALID_PIN_LENGTH.into());
+            }
+            if volume.protectors.iter().any(|found| found.kind == TPM_AND_PIN) {
+                return Err(Code::FVE_E_PROTECTOR_EXISTS.into());
+            }
+            Ok(volume.add(FakeProtector::new(TPM_AND_PIN, friendly_name, pin)))
+        })
+    }
+
     fn protect_key_with_external_key(
         &self,
         volume: &str,
         friendly_name: &str,
     ) -> Result<String, BitLockerError> {
+        let is_forbidden = self.policy("FDVRecoveryKey") == Some(0);
         self.change("ProtectKeyWithExternalKey", volume, |volume| {
+            if is_forbidden {
+                return Err(Code::FVE_E_POLICY_RECOVERY_KEY_NOT_ALLOWED.into());
+            }
             let added = FakeProtector::new(EXTERNAL_KEY, friendly_name, "");
             Ok(volume.unlocked()?.active()?.add(added))
         })
@@ -220,9 +265,32 @@ impl EncryptableVolumes for FakeWindows {
         })
     }
 
-    fn encrypt(&self, volume: &str, method: u32, _: u32) -> Result<(), BitLockerError> {
+    fn encrypt(
+        &self,
+        volume: &str,
+        method: u32,
+        flags: u32,
+        _: &EscrowedKey,
+    ) -> Result<(), BitLockerError> {
+        let policy = self.0.lock().policy.clone();
         self.change("Encrypt", volume, |volume| {
             let volume = volume.unlocked()?;
+            let (kind, suffix) =
+                if volume.instance.volume_type == 0 { ("OS", "Os") } else { ("FDV", "Fdv") };
+            let setting = |name: String| policy.get(&name).copied();
+            let selected = setting(format!("EncryptionMethodWithXts{suffix}"));
+            if selected.is_some_and(|selected| method != 0 && method != selected)
+                || setting(format!("{kind}EncryptionType")).is_some_and(|kind| kind != flags + 1)
+            {
+                return Err(Code::E_INVALIDARG.into());
+            }
+            // The machine is away from its domain.
+            if setting(format!("{kind}RequireActiveDirectoryBackup")) == Some(1) {
+                return Err(Code::ERROR_NO_SUCH_DOMAIN.into());
+            }
+            if volume.thin && flags == 0 {
+                return Err(Code::FVE_E_FULL_ENCRYPTION_NOT_ALLOWED_ON_TP_STORAGE.into());
+            }
             if volume.protectors.is_empty() {
                 return Err(Code::FVE_E_CANNOT_ENCRYPT_NO_KEY.into());
             }
@@ -233,7 +301,8 @@ impl EncryptableVolumes for FakeWindows {
                 1 | 2 => {}
                 status => {
                     volume.clear_key |= status == 0;
-                    volume.method = if method == 0 { 6 } else { method };
+                    volume.method = if method == 0 { selected.unwrap_or(6) } else { method };
+                    volume.flags = Some(flags);
                     volume.conversion.status = 2;
                 }
             }
@@ -241,7 +310,7 @@ impl EncryptableVolumes for FakeWindows {
         })
     }
 
-    fn resume_conversion(&self, volume: &str) -> Result<(), BitLockerError> {
+    fn resume_conversion(&self, volume: &str, _: &EscrowedKey) -> Result<(), BitLockerError> {
         self.change("ResumeConversion", volume, |volume| {
             let status = &mut volume.unlocked()?.conversion.status;
             *status = match *status {
@@ -253,7 +322,7 @@ impl EncryptableVolumes for FakeWindows {
         })
     }
 
-    fn enable_key_protectors(&self, volume: &str) -> Result<(), BitLockerError> {
+    fn enable_key_protectors(&self, volume: &str, _: &EscrowedKey) -> Result<(), BitLockerError> {
         self.change("EnableKeyProtectors", volume, |volume| {
             let volume = volume.active()?;
             if volume.protectors.is_empty() {

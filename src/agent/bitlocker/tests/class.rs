@@ -36,7 +36,8 @@ fn volume_without_protectors_returns_not_activated() {
     for (method, ask) in METADATA_CALLS.iter().chain(&SENSITIVE_CALLS) {
         assert_eq!(ask(&windows, &volume, "{}"), not_enabled, "{method}");
     }
-    assert_eq!(windows.enable_key_protectors(&volume), not_enabled);
+    let key = escrowed(testing::volume(1), ProtectorId::from_bytes([1; 16]));
+    assert_eq!(windows.enable_key_protectors(&volume, &key), not_enabled);
 }
 
 #[tokio::test]

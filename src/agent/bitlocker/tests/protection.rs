@@ -1,6 +1,8 @@
 //! Tests of the transition from unencrypted to protected, including failures along the way.
 
 use super::*;
+use crate::bitlocker::decision::SUSPENSION_LIMIT;
+use crate::bitlocker::fake::FakeVolume;
 
 #[tokio::test]
 async fn encryption_starts_after_key_is_verified_and_tpm_is_added() {
@@ -8,18 +10,21 @@ async fn encryption_starts_after_key_is_verified_and_tpm_is_added() {
     let provider = provider(&windows);
     let new_key = key(&provider, C, 1).await;
     let other = RecoveryKey::parse(KIND, FOREIGN).unwrap();
-    let wrong = NewKey { name: new_key.name, key: other, package: None };
-    let refused = begin(&provider, C, &wrong).await;
+    let refused = provider.verify_key(Path::new(C), &other, new_key.name).await;
     assert!(matches!(refused, Err(VolumeError::VerificationFailed { .. })), "{refused:?}");
+    let foreign = escrowed(testing::volume(9), new_key.name.id);
+    let refused = provider.enforce(Path::new(C), foreign, demands()).await;
+    assert!(matches!(refused, Err(VolumeError::WrongState { .. })), "{refused:?}");
+    let stale = Demands { is_current: false, ..demands() };
+    assert_eq!(enforce(&provider, C, &new_key, &stale).await.unwrap(), Enforcement::Report);
     assert_eq!(state(&provider, C).await, VolumeState::Plain { blocker: None });
 
-    let proof = begin(&provider, C, &new_key).await.unwrap();
-    assert_eq!(proof.key(), new_key.name);
+    begin(&provider, C, &new_key).await.unwrap();
     let order =
         ["ProtectKeyWithNumericalPassword", "ProtectKeyWithTPM", "Encrypt", "EnableKeyProtectors"];
     assert_eq!(windows.0.lock().changes, order);
     assert!(matches!(state(&provider, C).await, VolumeState::Encrypting(_)));
-    provider.resume_encryption(Path::new(C), &dummy_secret(), &|_| {}).await.unwrap();
+    finish(&provider, C, &new_key).await;
     assert_eq!(state(&provider, C).await, VolumeState::Protected);
 }
 
@@ -52,11 +57,7 @@ async fn encryption_completes_after_a_crash_between_any_two_changes() {
         died += 1;
         windows.0.lock().crash_after = None;
         let next = provider(&windows);
-        if matches!(state(&next, C).await, VolumeState::Plain { .. }) {
-            let new_key = key(&next, C, 1).await;
-            begin(&next, C, &new_key).await.unwrap();
-        }
-        next.resume_encryption(Path::new(C), &dummy_secret(), &|_| {}).await.unwrap();
+        finish(&next, C, &key(&next, C, 1).await).await;
         assert_eq!(state(&next, C).await, VolumeState::Protected, "died after {steps}");
         assert_eq!(windows.with(C, |volume| volume.passwords().len()), 1);
     }
@@ -69,18 +70,16 @@ async fn paused_encryption_is_resumed_and_decryption_is_reported() {
     let provider = provider(&windows);
     let new_key = key(&provider, C, 1).await;
     begin(&provider, C, &new_key).await.unwrap();
-    windows.with(C, |volume| volume.conversion.status = 4);
-    let seen = std::sync::Mutex::new(Vec::new());
-    let note = |progress: Progress| seen.lock().unwrap().push(progress.done);
-    provider.resume_encryption(Path::new(C), &dummy_secret(), &note).await.unwrap();
-    let seen = seen.into_inner().unwrap();
+    windows.with(C, |volume| volume.conversion = Conversion { status: 4, percentage: 1 });
+    windows.0.lock().percent_per_poll = 10;
+    let seen = finish(&provider, C, &new_key).await;
     assert!(seen.len() >= 2 && seen.is_sorted() && seen[0] > 0, "{seen:?}");
 
     windows.with(C, |volume| volume.conversion.status = 5);
     let decrypting = VolumeState::Unsupported(Unsupported::Decrypting);
     assert_eq!(state(&provider, C).await, decrypting);
-    let resumed = provider.resume_encryption(Path::new(C), &dummy_secret(), &|_| {}).await;
-    assert!(matches!(resumed, Err(VolumeError::WrongState { .. })), "{resumed:?}");
+    begin(&provider, C, &new_key).await.unwrap();
+    assert_eq!(state(&provider, C).await, decrypting, "a decryption is not resumed");
 }
 
 #[tokio::test]
@@ -93,64 +92,122 @@ async fn clear_key_of_a_pre_encrypted_machine_is_removed() {
         volume.protectors.push(FakeProtector::new(CERTIFICATE, "", ""));
     });
     let provider = provider(&windows);
-    assert_eq!(state(&provider, C).await, VolumeState::Plain { blocker: None });
+    assert_eq!(state(&provider, C).await, VolumeState::Suspended);
     let new_key = key(&provider, C, 1).await;
-    assert_eq!(state(&provider, C).await, VolumeState::Plain { blocker: None });
+    assert_eq!(state(&provider, C).await, VolumeState::Suspended);
     begin(&provider, C, &new_key).await.unwrap();
     assert_eq!(state(&provider, C).await, VolumeState::Protected);
     assert!(windows.with(C, |volume| volume.protectors.iter().any(|found| found.kind == TPM)));
 }
 
-#[tokio::test]
-async fn volume_during_pin_change_is_not_treated_as_pre_encrypted() {
-    let windows = FakeWindows::new();
-    windows.with(C, |volume| {
-        volume.conversion = Conversion { status: 1, percentage: 100 };
-        volume.clear_key = true;
-        volume.protectors.push(FakeProtector::new(NUMERICAL_PASSWORD, "", FOREIGN));
-    });
-    let provider = provider(&windows);
-    let removed = VolumeState::Plain { blocker: Some(EncryptionBlocker::UnlockRemoved) };
-    assert_eq!(state(&provider, C).await, removed);
-    // If protection were resumed, only the recovery password could unlock the volume at boot.
-    windows.0.lock().uptime = Duration::from_secs(60);
-    assert!(provider.recover(Path::new(C)).await.unwrap().is_empty());
+/// Suspends the protection of `C:`, and returns the demands that apply this long afterwards.
+async fn suspend(windows: &FakeWindows, elapsed: Duration) -> Demands {
+    let mut demands = demands();
+    for clear_key in [false, true] {
+        windows.with(C, |volume| volume.clear_key = clear_key);
+        demands.history.observe(&provider(windows).inspect(Path::new(C)).await.unwrap(), NOW);
+    }
+    let elapsed = u64::try_from(elapsed.as_millis()).unwrap();
+    Demands { now: Timestamp::from_millis(NOW.as_millis() + elapsed), ..demands }
 }
 
 #[tokio::test]
-async fn indefinite_suspension_ends_only_after_a_reboot() {
+async fn volume_during_pin_change_gets_no_way_around_the_pin() {
     let windows = FakeWindows::new();
-    let (provider, _) = protected(&windows).await;
-    let suspended = VolumeState::Unsupported(Unsupported::Suspended);
-    let hour = Duration::from_secs(3600);
-    for (since_start, restarts, then) in [
-        (hour, 0, suspended.clone()),
-        (Duration::from_secs(60), 2, suspended),
-        (Duration::from_secs(60), 0, VolumeState::Protected),
+    let (provider, new_key) = protected(&windows).await;
+    windows.with(C, |volume| volume.protectors[1].kind = TPM_AND_PIN);
+    let soon = suspend(&windows, Duration::from_secs(60)).await;
+    let late = suspend(&windows, SUSPENSION_LIMIT * 2).await;
+    windows.with(C, |volume| volume.protectors.truncate(1));
+    let held = enforce(&provider, C, &new_key, &soon).await.unwrap();
+    assert!(matches!(held, Enforcement::Blocked(_)), "{held:?}");
+    assert_eq!(enforce(&provider, C, &new_key, &late).await.unwrap(), Enforcement::Pin);
+    assert!(windows.0.lock().changes.is_empty());
+}
+
+#[tokio::test]
+async fn indefinite_suspension_ends_only_after_a_reboot_or_at_the_limit() {
+    let windows = FakeWindows::new();
+    let (provider, new_key) = protected(&windows).await;
+    let (minute, month) = (Duration::from_secs(60), Duration::from_secs(30 * 24 * 3600));
+    for (uptime, elapsed, restarts, is_resumed) in [
+        (minute * 2, minute, 0, false),
+        (minute, minute * 2, 2, false),
+        (minute, minute * 2, 0, true),
+        (month, SUSPENSION_LIMIT, 0, false),
+        (month, SUSPENSION_LIMIT + minute, 0, true),
     ] {
-        windows.0.lock().uptime = since_start;
-        windows.with(C, |volume| (volume.clear_key, volume.suspend_count) = (true, restarts));
-        let settled = provider.recover(Path::new(C)).await.unwrap();
-        assert_eq!(state(&provider, C).await, then);
-        assert_eq!(!settled.is_empty(), then == VolumeState::Protected);
+        windows.0.lock().uptime = uptime;
+        windows.with(C, |volume| volume.suspend_count = Some(restarts));
+        enforce(&provider, C, &new_key, &suspend(&windows, elapsed).await).await.unwrap();
+        let is_protected = state(&provider, C).await == VolumeState::Protected;
+        assert_eq!(is_protected, is_resumed, "{uptime:?} {elapsed:?} {restarts}");
     }
-    assert!(provider.recover(Path::new(C)).await.unwrap().is_empty(), "nothing is left to do");
+}
+
+#[tokio::test]
+async fn machine_stays_bootable_after_a_crash_while_its_pin_is_set() {
+    for steps in 0..3 {
+        let windows = FakeWindows::new();
+        let (provider, new_key) = protected(&windows).await;
+        windows.with(C, |volume| volume.protectors.push(FakeProtector::new(TPM_AND_PIN, "", "?")));
+        let mut demands = demands();
+        demands.rules.tpm = Some(TpmRequirement::WithPin);
+        let id = provider.inspect(Path::new(C)).await.unwrap().id.unwrap();
+        let key = escrowed(id, new_key.name.id);
+        let set = async |pin: &str| {
+            provider.set_pin(Path::new(C), key, demands.clone(), Secret::new(pin.into())).await
+        };
+        windows.0.lock().policy.insert("MinimumPIN".to_owned(), 8);
+        assert!(matches!(set("1234567").await, Err(VolumeError::InvalidPin(8))));
+        windows.0.lock().crash_after = Some(steps);
+        set("73914682").await.unwrap_err();
+        assert!(windows.with(C, |volume| volume.protectors.iter().any(|one| one.kind == TPM)));
+        windows.0.lock().crash_after = None;
+        set(&"7".repeat(20)).await.unwrap();
+        let kinds = |volume: &mut FakeVolume| volume.protectors.iter().map(|it| it.kind).collect();
+        assert_eq!(windows.with::<Vec<_>>(C, kinds), [NUMERICAL_PASSWORD, TPM_AND_PIN]);
+        set("11111111").await.unwrap_err();
+    }
+}
+
+#[tokio::test]
+async fn grace_period_delays_only_an_encryption_that_nobody_requested() {
+    let windows = FakeWindows::new();
+    let provider = provider(&windows);
+    let new_key = key(&provider, C, 1).await;
+    let mut demands = Demands { is_requested: false, grace_ends: Some(NOW), ..demands() };
+    assert_eq!(enforce(&provider, C, &new_key, &demands).await.unwrap(), Enforcement::GracePeriod);
+    demands.is_requested = true;
+    let begun = enforce(&provider, C, &new_key, &demands).await.unwrap();
+    assert!(matches!(begun, Enforcement::Encrypting(_)), "{begun:?}");
+}
+
+#[tokio::test]
+async fn removable_volume_with_the_key_of_another_agent_is_left_alone() {
+    let windows = FakeWindows::new();
+    windows.with("E:", |volume| (volume.conversion.status, volume.clear_key) = (1, false));
+    let provider = provider(&windows);
+    let required = Some(Requirement::Required);
+    let rules = Rules { encrypt_removable_data: required, ..Rules::default() };
+    let managed = async || provider.required_volumes(&provider.discover().await.unwrap(), &rules);
+    assert_eq!(managed().await, [Path::new("E:")]);
+    key(&provider, "E:", 3).await;
+    assert!(managed().await.is_empty());
 }
 
 #[tokio::test]
 async fn data_volume_waits_for_os_volume_and_gets_auto_unlock() {
     let windows = FakeWindows::new();
-    let data = Path::new("D:");
     let first = VolumeState::Plain { blocker: Some(EncryptionBlocker::SystemFirst) };
     assert_eq!(state(&provider(&windows), "D:").await, first);
     let (provider, _) = protected(&windows).await;
     assert_eq!(state(&provider, "D:").await, VolumeState::Plain { blocker: None });
     // The agent is killed after adding the external key and before enabling automatic unlocking.
     windows.0.lock().fails = Some(("EnableAutoUnlock", BitLockerError::Wmi("killed".to_owned())));
-    provider.new_key(data, KIND, version(1)).await.unwrap_err();
     let new_key = key(&provider, "D:", 1).await;
-    begin(&provider, "D:", &new_key).await.unwrap();
-    provider.resume_encryption(data, &dummy_secret(), &|_| {}).await.unwrap();
+    begin(&provider, "D:", &new_key).await.unwrap_err();
+    finish(&provider, "D:", &new_key).await;
     assert_eq!(state(&provider, "D:").await, VolumeState::Protected);
     windows.with("D:", |volume| {
         assert!(volume.auto_unlock.is_some());
@@ -175,11 +232,11 @@ async fn volumes_that_cannot_be_encrypted_report_their_blocker() {
 }
 
 #[tokio::test]
-async fn no_key_is_returned_for_escrow_without_a_tpm() {
+async fn nothing_is_encrypted_without_a_tpm() {
     let windows = FakeWindows::new();
     windows.0.lock().has_tpm = false;
-    let new_key = provider(&windows).new_key(Path::new(C), KIND, version(1)).await;
-    let error = new_key.unwrap_err().to_string();
+    let new_key = key(&provider(&windows), C, 1).await;
+    let error = begin(&provider(&windows), C, &new_key).await.unwrap_err().to_string();
     assert!(error.contains("no compatible TPM"), "{error}");
     assert_eq!(windows.with(C, |volume| volume.conversion.status), 0);
 }

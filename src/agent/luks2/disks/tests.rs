@@ -1,4 +1,5 @@
-//! Tests against a fake sysfs, procfs and `/dev` in a temporary directory.
+//! Tests against a fake sysfs, procfs and `/dev` in a temporary directory. `tests/agent/layouts.rs`
+//! tests the layouts that were captured from real guests.
 
 use super::*;
 
@@ -30,6 +31,10 @@ impl Machine {
             self.put(&format!("sys/devices/{at}/{file}"), &format!("{text}\n"));
         }
         let target = self.root.path().join("sys/devices").join(at);
+        // The kernel lists each link between two devices on both of them.
+        for holder in files.iter().filter_map(|(file, _)| file.strip_prefix("holders/")) {
+            self.put(&format!("sys/devices/{holder}/slaves/{name}"), "");
+        }
         let link = self.root.path().join("sys/class/block").join(name);
         std::os::unix::fs::symlink(target, link).unwrap();
         self.put(&format!("dev/{}", name.replace('!', "/")), "");
@@ -41,7 +46,7 @@ impl Machine {
     }
 
     fn list(&self) -> Vec<(String, Disk)> {
-        let disks = list(&self.kernel()).unwrap().into_iter();
+        let disks = list(&self.kernel(), &[]).unwrap().disks.into_iter();
         let dev = self.kernel().dev;
         disks
             .map(|disk| {
@@ -97,7 +102,11 @@ fn unlocked_volume_has_the_mounts_of_its_unlisted_mapping() {
     assert!(sda.unlocked);
     assert_eq!(sda.mounts, [Path::new("/home/two words")]);
     let (_, sdb) = &list[2];
-    assert!(!sdb.unlocked && sdb.is_member && !sda.is_member);
+    assert!(!sdb.unlocked);
+    assert_eq!(
+        [list[0].1.role, sda.role, sdb.role],
+        [Role::Plaintext, Role::Candidate, Role::Internal]
+    );
     assert_eq!(sdb.users, ["dm-1 is built on it"]);
     assert_eq!(list[0].1.users, ["mounted on /srv"]);
 }
@@ -130,9 +139,7 @@ fn mounts_are_found_through_encryption_and_lvm_layers() {
 fn swap_counts_as_use() {
     let machine = Machine::new();
     machine.device("sda", "8:0", &[]);
-    let sda = machine.kernel().dev.join("sda");
-    let swaps = format!("Filename Type Size Used Priority\n{} partition 1 0 -2\n", sda.display());
-    machine.put("proc/swaps", &swaps);
+    machine.put("proc/swaps", "Filename Type Size Used Priority\n/dev/sda partition 1 0 -2\n");
     assert_eq!(machine.list()[0].1.users, ["used for swap"]);
 }
 
@@ -143,7 +150,7 @@ fn file_is_in_use_by_its_loop_devices() {
     machine.put("volume", "12345");
     machine.device("loop0", "7:0", &[("loop/backing_file", file.to_str().unwrap())]);
     machine.device("loop1", "7:1", &[("loop/backing_file", "/elsewhere")]);
-    let disk = look_up(&machine.kernel(), &file).unwrap();
+    let disk = look_up(&machine.kernel(), &[], &file).unwrap();
     assert!(disk.is_file);
     assert_eq!((disk.bytes, disk.users), (5, vec!["loop0".to_owned()]));
 }
@@ -151,8 +158,47 @@ fn file_is_in_use_by_its_loop_devices() {
 #[test]
 fn lookup_fails_for_missing_paths_and_directories() {
     let machine = Machine::new();
-    let missing = look_up(&machine.kernel(), &machine.root.path().join("none")).unwrap_err();
+    let missing = look_up(&machine.kernel(), &[], &machine.root.path().join("none")).unwrap_err();
     assert_eq!(missing.kind(), io::ErrorKind::NotFound);
-    let directory = look_up(&machine.kernel(), machine.root.path()).unwrap_err();
+    let directory = look_up(&machine.kernel(), &[], machine.root.path()).unwrap_err();
     assert_eq!(directory.kind(), io::ErrorKind::InvalidInput);
+}
+
+#[test]
+fn file_is_encrypted_at_rest_if_all_underlying_devices_are() {
+    let (luks, plain) = ("CRYPT-LUKS2-1854c11f-root", "part1-mpath");
+    for (uuids, encrypted) in [
+        (&[luks][..], true),
+        (&[plain], false),
+        (&["CRYPT-INTEGRITY-root"], false),
+        (&["CRYPT-VERITY-1854c11f-root"], false),
+        (&[luks, luks], true),
+        (&[luks, plain], false),
+    ] {
+        let machine = Machine::new();
+        machine.put("proc/self/mountinfo", "22 1 254:9 / / rw - ext4 /dev/dm-9 rw\n");
+        assert!(!is_encrypted_at_rest(&machine.kernel(), Path::new("/none")).unwrap());
+        machine.device("dm-9", "254:9", &[("dm/uuid", "LVM-root")]);
+        for (number, uuid) in uuids.iter().enumerate() {
+            let name = format!("dm-{number}");
+            machine.device(&format!("vd{number}"), "8:0", &[(&format!("holders/{name}"), "")]);
+            machine.device(&name, "254:0", &[("dm/uuid", uuid), ("holders/dm-9", "")]);
+        }
+        let found = is_encrypted_at_rest(&machine.kernel(), Path::new("/none")).unwrap();
+        assert_eq!(found, encrypted, "{uuids:?}");
+    }
+}
+
+#[test]
+fn loop_device_is_followed_to_a_device_and_out_of_a_cycle() {
+    let machine = Machine::new();
+    machine.device("sda", "8:0", &[]);
+    machine.device("loop0", "7:0", &[("loop/backing_file", "/dev/sda")]);
+    machine.device("loop1", "7:1", &[("loop/backing_file", "/srv/image")]);
+    let mounts = "21 1 0:5 / /dev rw - devtmpfs udev rw\n\
+                  22 1 7:0 / /home rw - ext4 /dev/loop0 rw\n\
+                  23 1 7:1 / /srv rw - ext4 /dev/loop1 rw\n";
+    machine.put("proc/self/mountinfo", mounts);
+    let roles: Vec<_> = machine.list().into_iter().map(|(_, disk)| disk.role).collect();
+    assert_eq!(roles, [Role::Plaintext, Role::Internal, Role::Candidate]);
 }

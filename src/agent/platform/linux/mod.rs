@@ -2,7 +2,9 @@
 //! files.
 
 mod boot;
+mod desktop;
 mod notify;
+mod service;
 mod sessions;
 mod socket;
 
@@ -12,12 +14,18 @@ use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 
 pub(super) use self::boot::{boot_mount_entry, has_secure_boot};
+pub(super) use self::desktop::Desktop;
 pub(super) use self::notify::notify;
-pub(super) use self::sessions::{SessionMonitor, console_sessions};
-pub(super) use self::socket::{Listener, Stream, connect, is_authorised, listen, remove};
+pub(super) use self::service::{enable_service, is_chroot, start_service};
+pub(super) use self::sessions::{SessionMonitor, console_sessions, session_has_ended};
+pub(super) use self::socket::{
+    Listener, Stream, connect, connect as connect_as_user, is_authorised, listen, listen_for_users,
+    peer, remove,
+};
+use holdfast_client::ProxySettings;
 use holdfast_client::console::CommandResult;
 
-use super::config::Config;
+use super::config::{Config, Layer};
 use super::luks2::{Luks2, Luks2Options};
 use super::machine::MachineInfo;
 use super::unlocks::{SystemUnlocks, UnlockOptions};
@@ -25,6 +33,7 @@ use super::volume::Volume;
 pub(super) use holdfast_client::console::ShutdownSignal;
 use holdfast_core::domain::{ProtectorKind, VolumeId};
 use holdfast_core::fs::parent;
+use holdfast_core::settings::ConfigError;
 use holdfast_core::telemetry::{self, TelemetryError};
 
 pub(super) const CONFIG: &str = "/etc/holdfast/agent.toml";
@@ -48,6 +57,14 @@ const MAX_FILE_BYTES: usize = 64 * 1024;
 pub(super) type Provider = Luks2;
 pub(super) type PlatformUnlocks = SystemUnlocks;
 
+/// Returns the settings from Group Policy, of which Linux has none.
+pub(super) fn policy_settings() -> Result<Layer, ConfigError> {
+    Ok(Layer::default())
+}
+
+/// The Linux counterpart of writing to the Event Log, which does nothing: the journal has the log.
+pub(super) const fn record_event(_: &super::windows::events::Event) {}
+
 pub(super) fn provider(config: &Config) -> Provider {
     Luks2::new(Luks2Options {
         program: config.luks2.cryptsetup.clone(),
@@ -55,6 +72,7 @@ pub(super) fn provider(config: &Config) -> Provider {
         run_dir: parent(&config.socket).join("luks2"),
         files: config.volumes.iter().filter(|path| path.is_file()).cloned().collect(),
         tpm2_device: config.keys.tpm2_device.clone(),
+        installer_key: config.state_dir.join("install.key"),
         ..Luks2Options::default()
     })
 }
@@ -75,6 +93,11 @@ pub(super) fn host(work: impl FnOnce() -> CommandResult) -> CommandResult {
 
 pub(super) fn start_log(config: &Config, level: &str) -> Result<(), TelemetryError> {
     telemetry::init(config.log.format, level, "")
+}
+
+/// Returns no proxy, because Linux has no system-wide setting apart from the environment.
+pub(super) const fn system_proxy(_: &[String]) -> Result<Option<ProxySettings>, ConfigError> {
+    Ok(None)
 }
 
 pub(super) fn names_volume(path: &Path) -> bool {

@@ -44,7 +44,20 @@ fn read_text(path: &Path) -> io::Result<Option<String>> {
     }
 }
 
-fn uid_min() -> io::Result<u32> {
+/// Returns true if the login session of this process is over. logind does not always end the
+/// processes of such a session.
+pub(crate) fn session_has_ended() -> bool {
+    let Some(id) = std::env::var_os("XDG_SESSION_ID") else { return false };
+    let session = read_text(&Path::new(SESSIONS_DIR).join(id));
+    session.is_ok_and(|text| text.is_none_or(|text| text.contains("\nSTATE=closing")))
+}
+
+/// Returns true if a user id is a person's, and not that of a system account.
+pub(super) fn is_person(uid: u32, uid_min: u32) -> bool {
+    uid >= uid_min && !SYSTEM_UIDS.iter().any(|uids| uids.contains(&uid))
+}
+
+pub(super) fn uid_min() -> io::Result<u32> {
     for path in LOGIN_DEFS {
         if let Some(uid) = read_text(Path::new(path))?.as_deref().and_then(parse_uid_min) {
             return Ok(uid);
@@ -80,7 +93,7 @@ fn console_session(text: &str, uid_min: u32) -> Option<ConsoleSession> {
     let value =
         |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
     let uid: u32 = value("UID")?.parse().ok()?;
-    let is_person = uid >= uid_min && !SYSTEM_UIDS.iter().any(|uids| uids.contains(&uid));
+    let is_person = is_person(uid, uid_min);
     let is_console = value("SEAT").is_some_and(|seat| !seat.is_empty())
         && value("REMOTE") != Some("1")
         && USER_CLASSES.contains(&value("CLASS")?);

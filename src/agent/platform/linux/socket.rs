@@ -1,4 +1,5 @@
-//! The Unix control socket. The file has mode 0600, and the peer's user id is checked.
+//! The Unix sockets. The control socket has mode 0600, and the prompt channel's has 0666. On both,
+//! the peer's user id is checked.
 
 use std::io;
 use std::os::unix::fs::PermissionsExt as _;
@@ -8,6 +9,9 @@ use holdfast_client::console::{CliError, Exit};
 use holdfast_core::fs::parent;
 use holdfast_core::fs::private::create_private_dir;
 use tokio::net::{UnixListener, UnixStream};
+
+use super::sessions::{is_person, uid_min};
+use crate::prompt::Peer;
 
 pub(crate) type Stream = UnixStream;
 
@@ -40,6 +44,31 @@ pub(crate) async fn listen(path: &Path) -> Result<Listener, CliError> {
     let private = std::fs::Permissions::from_mode(0o600);
     std::fs::set_permissions(path, private).map_err(failed)?;
     Ok(Listener(listener))
+}
+
+/// Binds the socket of the prompt channel, to which every user may connect.
+pub(crate) async fn listen_for_users(path: &Path) -> Result<Listener, CliError> {
+    let listener = listen(path).await?;
+    let set_mode = |path: &Path, mode| {
+        std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))
+            .map_err(|error| CliError::failed(format!("{}: {error}", path.display())))
+    };
+    set_mode(path, 0o666)?;
+    // The unit's RuntimeDirectoryMode also applies to cryptsetup's lock directory, which must stay
+    // private. Any directory but the default one is the administrator's, and keeps its mode.
+    if parent(path) == parent(Path::new(super::SOCKET)) {
+        set_mode(parent(path), 0o711)?;
+    }
+    Ok(listener)
+}
+
+/// Returns the privilege of a client of the prompt channel; `None` for a system account, so that a
+/// compromised service cannot guess passphrases.
+pub(crate) fn peer(stream: &Stream) -> Option<Peer> {
+    if is_authorised(stream) {
+        return Some(Peer::Administrator);
+    }
+    is_person(stream.peer_cred().ok()?.uid(), uid_min().ok()?).then_some(Peer::User)
 }
 
 pub(crate) async fn connect(path: &Path) -> io::Result<Stream> {

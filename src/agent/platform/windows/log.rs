@@ -22,7 +22,7 @@ pub(crate) fn start_log(config: &Config, level: &str) -> Result<(), TelemetryErr
 }
 
 /// Logs to the `log` directory inside the state directory.
-pub(super) fn log_to_files(
+pub(crate) fn log_to_files(
     state_dir: &Path,
     format: LogFormat,
     level: &str,

@@ -3,10 +3,13 @@
 //!
 //! Windows unlocks the volumes itself, so users never supply a secret to the agent.
 
+mod desktop;
+mod event_log;
 mod log;
 mod machine;
 mod mbam;
 mod pipe;
+mod registry;
 pub(crate) mod service;
 mod sessions;
 
@@ -15,11 +18,17 @@ use std::path::{Path, PathBuf};
 
 use tokio::signal::windows::{CtrlC, CtrlClose, ctrl_c, ctrl_close};
 
-pub(super) use self::log::start_log;
+pub(super) use self::desktop::{Desktop, session_has_ended};
+pub(super) use self::event_log::record_event;
+pub(super) use self::log::{log_to_files, start_log};
 pub(super) use self::machine::machine;
 pub(super) use self::mbam::notice;
-pub(super) use self::pipe::{Listener, Stream, connect, is_authorised, listen, remove};
-pub(super) use self::service::host;
+pub(super) use self::pipe::{
+    Listener, Stream, connect, connect_as_user, is_authorised, listen, listen_for_users, peer,
+    remove,
+};
+pub(super) use self::registry::{policy_settings, system_proxy};
+pub(super) use self::service::{host, start_service};
 pub(super) use self::sessions::{SessionMonitor, console_sessions};
 pub(super) use super::bitlocker::names::path_of;
 use holdfast_client::console::CliError;
@@ -40,8 +49,20 @@ pub(super) const ASKS_FOR_SECRETS: bool = false;
 pub(super) type Provider = BitLocker<Wmi>;
 pub(super) type PlatformUnlocks = WindowsUnlocks;
 
+/// Returns false, because Windows has no chroot.
+pub(super) const fn is_chroot() -> bool {
+    false
+}
+
+/// Changes nothing, because the installer has made the service start with Windows.
+pub(super) const fn enable_service() -> Result<bool, CliError> {
+    Ok(false)
+}
+
 pub(super) fn provider(_: &Config) -> Provider {
-    BitLocker::new(Wmi::default(), BitLockerOptions::default())
+    // The agent does not start if the machine cannot be queried.
+    let has_tpm = machine().ok().and_then(|machine| machine.has_tpm) != Some(false);
+    BitLocker::new(Wmi::default(), BitLockerOptions { has_tpm, ..BitLockerOptions::default() })
 }
 
 pub(super) const fn unlock_provider(_: &Config) -> PlatformUnlocks {

@@ -5,6 +5,7 @@
 //! impersonate the agent.
 
 use std::io;
+use std::os::windows::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -17,8 +18,18 @@ use windows_permissions::constants::{SeObjectType, SecurityInformation};
 use windows_permissions::wrappers::SetSecurityInfo;
 use windows_permissions::{LocalBox, SecurityDescriptor};
 
+use crate::prompt::Peer;
+
 /// The control pipe's ACL in SDDL: full control for SYSTEM and administrators only.
 const ACCESS: &str = "D:P(A;;FA;;;SY)(A;;FA;;;BA)";
+/// The rights that a user needs on a pipe: `FILE_GENERIC_READ` and `FILE_GENERIC_WRITE` without
+/// `FILE_CREATE_PIPE_INSTANCE`, with which one user could receive the PIN of another.
+const USER_RIGHTS: u32 = 0x0012_019B;
+/// The ACL of the prompt channel. It adds [`USER_RIGHTS`] for the group Console Logon, which
+/// excludes Remote Desktop, network logons, services and scheduled tasks.
+const PROMPT_ACCESS: &str = "D:P(A;;FA;;;SY)(A;;FA;;;BA)(A;;0x12019b;;;S-1-2-1)";
+/// The flag that keeps a pipe's server from acting as its client (`SECURITY_IDENTIFICATION`).
+const IDENTIFICATION_ONLY: u32 = 0x0001_0000;
 /// The error code while all pipe instances are serving other clients (`ERROR_PIPE_BUSY`).
 const BUSY: i32 = 231;
 /// The error code for a client that disconnected before it was accepted (`ERROR_NO_DATA`).
@@ -31,6 +42,8 @@ pub(crate) type Stream = NamedPipeServer;
 
 pub(crate) struct Listener {
     name: PathBuf,
+    /// The pipe's ACL in SDDL.
+    access: &'static str,
     /// The pipe instance for the next client.
     next: NamedPipeServer,
 }
@@ -46,13 +59,28 @@ impl Listener {
                 connected => break connected?,
             }
         }
-        let next = instance(&self.name, false)?;
+        let next = instance(&self.name, self.access, false)?;
         Ok(std::mem::replace(&mut self.next, next))
     }
 }
 
 /// Creates the agent's control pipe. Fails if a pipe with this name exists.
 pub(crate) async fn listen(name: &Path) -> Result<Listener, CliError> {
+    listen_with(name, ACCESS).await
+}
+
+/// Creates the pipe of the prompt channel. Fails if a pipe with this name exists.
+pub(crate) async fn listen_for_users(name: &Path) -> Result<Listener, CliError> {
+    listen_with(name, PROMPT_ACCESS).await
+}
+
+/// Accepts every client of the prompt channel, because the pipe's ACL has already checked it.
+#[allow(clippy::unnecessary_wraps, reason = "the Linux version rejects some clients")]
+pub(crate) const fn peer(_: &Stream) -> Option<Peer> {
+    Some(Peer::User)
+}
+
+async fn listen_with(name: &Path, access: &'static str) -> Result<Listener, CliError> {
     let path = name.display();
     match connect(name).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -64,28 +92,41 @@ pub(crate) async fn listen(name: &Path) -> Result<Listener, CliError> {
             return Err(CliError::new(Exit::Conflict, what));
         }
     }
-    let next = instance(name, true);
+    let next = instance(name, access, true);
     let next = next.map_err(|error| CliError::failed(format!("{path}: {error}")))?;
-    Ok(Listener { name: name.to_owned(), next })
+    Ok(Listener { name: name.to_owned(), access, next })
 }
 
 /// Creates the pipe instance for the next client. For a moment it has the default ACL, which lets
 /// any user read from it. However, nothing is written to a client that has sent no request, and
 /// only administrators can write even then.
-fn instance(name: &Path, is_first: bool) -> io::Result<NamedPipeServer> {
+fn instance(name: &Path, access: &str, is_first: bool) -> io::Result<NamedPipeServer> {
     let mut options = ServerOptions::new();
     options.first_pipe_instance(is_first).reject_remote_clients(true).write_dac(true);
     let mut pipe = options.create(name)?;
-    let access: LocalBox<SecurityDescriptor> = ACCESS.parse()?;
+    let access: LocalBox<SecurityDescriptor> = access.parse()?;
     let (kind, what) = (SeObjectType::SE_KERNEL_OBJECT, SecurityInformation::Dacl);
     SetSecurityInfo(&mut pipe, kind, what, None, None, access.dacl(), None)?;
     Ok(pipe)
 }
 
 pub(crate) async fn connect(name: &Path) -> io::Result<NamedPipeClient> {
+    when_free(|| ClientOptions::new().open(name)).await
+}
+
+/// Connects to the prompt channel. The pipe is opened as a file, because [`ClientOptions`] asks for
+/// more rights than a user has.
+pub(crate) async fn connect_as_user(name: &Path) -> io::Result<tokio::fs::File> {
+    let mut options = std::fs::OpenOptions::new();
+    options.access_mode(USER_RIGHTS).security_qos_flags(IDENTIFICATION_ONLY);
+    when_free(|| options.open(name)).await.map(tokio::fs::File::from_std)
+}
+
+/// Opens a pipe, and tries again while all its instances are busy.
+async fn when_free<T>(open: impl Fn() -> io::Result<T>) -> io::Result<T> {
     let deadline = Instant::now() + CONNECT_TIMEOUT;
     loop {
-        match ClientOptions::new().open(name) {
+        match open() {
             Err(error) if error.raw_os_error() == Some(BUSY) && Instant::now() < deadline => {
                 sleep(CONNECT_RETRY_INTERVAL).await;
             }

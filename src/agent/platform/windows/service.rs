@@ -1,19 +1,17 @@
-//! The agent as a Windows service: installation, start and stop through the service control
-//! manager.
+//! The agent as a Windows service: its settings, start and stop in the service control manager.
 
 use std::ffi::OsString;
 use std::sync::{Arc, LazyLock, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use holdfast_client::console::{CliError, CommandResult, Exit};
 use holdfast_client::with_causes;
-use holdfast_core::telemetry::LogFormat;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use windows_service::service::{
     Service, ServiceAccess, ServiceAction, ServiceActionType, ServiceControl, ServiceControlAccept,
-    ServiceErrorControl, ServiceExitCode, ServiceFailureActions, ServiceFailureResetPeriod,
-    ServiceInfo, ServiceStartType, ServiceState, ServiceStatus, ServiceType,
+    ServiceExitCode, ServiceFailureActions, ServiceFailureResetPeriod, ServiceState, ServiceStatus,
+    ServiceType,
 };
 use windows_service::service_control_handler::{
     self, ServiceControlHandlerResult, ServiceStatusHandle,
@@ -21,13 +19,15 @@ use windows_service::service_control_handler::{
 use windows_service::service_manager::{ServiceManager, ServiceManagerAccess};
 use windows_service::{Error, define_windows_service, service_dispatcher};
 
-use super::STATE_DIR;
-use super::log::log_to_files;
+use super::record_event;
+use crate::windows::events::EventKind;
 
 const NAME: &str = "holdfast-agent";
 /// Time that the service may take to stop. At most one WMI call is in progress, and it can be
 /// interrupted at any point.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+/// Interval between checks whether the service has stopped.
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Delay before the service is restarted after a failure.
 const RESTART_DELAY: Duration = Duration::from_secs(60);
 
@@ -37,6 +37,13 @@ const NOT_A_SERVICE: i32 = 1063;
 /// The error codes for stopping a service that is not running or is already stopping
 /// (`ERROR_SERVICE_NOT_ACTIVE`, `ERROR_SERVICE_CANNOT_ACCEPT_CTRL`).
 const ALREADY_STOPPING_CODES: [i32; 2] = [1062, 1061];
+/// The error code for starting a service that is running (`ERROR_SERVICE_ALREADY_RUNNING`).
+const ALREADY_RUNNING: i32 = 1056;
+/// The error code for a service that is not installed (`ERROR_SERVICE_DOES_NOT_EXIST`).
+const NOT_INSTALLED: i32 = 1060;
+/// The error code for a service setting that the system does not have (`ERROR_INVALID_LEVEL`). Wine
+/// returns it; every supported version of Windows has all the settings.
+const UNKNOWN_SETTING: i32 = 124;
 
 /// A function that runs the agent until it exits.
 type Agent = Box<dyn FnOnce() -> CommandResult + Send>;
@@ -57,7 +64,7 @@ enum State {
 }
 
 /// Returns true if this process is running as a Windows service.
-pub(super) fn is_running() -> bool {
+pub(crate) fn is_running() -> bool {
     *STATE.borrow() != State::None
 }
 
@@ -129,9 +136,7 @@ fn serve_until_stopped() -> windows_service::Result<()> {
     known.get_or_init(|| handle);
     report(handle, ServiceState::Running, 0)?;
     let exit = work_now().unwrap_or_else(|error| {
-        // A configuration error occurs before the configured log is set up, so use the default log
-        // directory.
-        drop(log_to_files(STATE_DIR.as_ref(), LogFormat::Text, "info"));
+        record_event(&EventKind::Fault.with(format!("the agent can't run: {error}")));
         tracing::error!(%error, event = "agent.service_failed", "the agent can't run");
         error.exit()
     });
@@ -164,84 +169,71 @@ fn report(
     })
 }
 
-/// Installs this program as a service with delayed automatic start, so that its prerequisites start
-/// first. It runs as SYSTEM, because only administrators may query BitLocker. If the installation
-/// fails, no service is left behind.
-///
-/// # Errors
-/// Fails if the caller is not an administrator, or the service already exists.
-pub(crate) fn install(arguments: Vec<OsString>) -> Result<(), CliError> {
-    let service = create(arguments).map_err(|error| failed("installed", &error))?;
-    set_up(&service).map_err(|error| {
-        let mut why = failed("installed", &error);
-        // The service would start without its restart actions, and would block the next
-        // installation attempt.
-        if let Err(error) = service.delete() {
-            let left = with_causes(&error);
-            why.add_advice(format!("it is partly installed, and can't be rolled back ({left}): remove it (holdfast-agent service uninstall)"));
-        }
-        why
-    })
-}
-
-fn create(arguments: Vec<OsString>) -> windows_service::Result<Service> {
-    let access = ServiceManagerAccess::CONNECT | ServiceManagerAccess::CREATE_SERVICE;
-    let manager = ServiceManager::local_computer(None::<&str>, access)?;
-    let info = ServiceInfo {
-        name: NAME.into(),
-        display_name: "Holdfast agent".into(),
-        service_type: ServiceType::OWN_PROCESS,
-        start_type: ServiceStartType::AutoStart,
-        error_control: ServiceErrorControl::Normal,
-        executable_path: std::env::current_exe().map_err(Error::Winapi)?,
-        launch_arguments: arguments,
-        dependencies: Vec::new(),
-        account_name: None,
-        account_password: None,
-    };
-    // Configuring a restart action requires the right to start the service.
-    let access = ServiceAccess::CHANGE_CONFIG | ServiceAccess::START | ServiceAccess::DELETE;
-    manager.create_service(&info, access)
-}
-
-/// Applies the settings that Windows accepts only for an existing service.
-fn set_up(service: &Service) -> windows_service::Result<()> {
-    service.set_delayed_auto_start(true)?;
-    service.set_failure_actions_on_non_crash_failures(true)?;
-    service.update_failure_actions(ServiceFailureActions {
-        reset_period: ServiceFailureResetPeriod::Never,
-        reboot_msg: None,
-        command: None,
-        actions: Some(vec![ServiceAction {
-            action_type: ServiceActionType::Restart,
-            delay: RESTART_DELAY,
-        }]),
-    })?;
-    service
-        .set_description("Escrows the recovery keys of this machine's volumes, and encrypts them")
-}
-
-/// Stops the service and deletes it. Windows removes it once it has stopped.
+/// Applies the settings that an MSI cannot declare reliably: a restart after each failure, and a
+/// delayed start, so that the service's prerequisites start first.
 ///
 /// # Errors
 /// Fails if the caller is not an administrator, or the service does not exist.
-pub(crate) fn uninstall() -> Result<(), CliError> {
-    let uninstall = || {
-        let manager = ServiceManager::local_computer(None::<&str>, ServiceManagerAccess::CONNECT)?;
-        let access = ServiceAccess::STOP | ServiceAccess::DELETE;
-        let service = manager.open_service(NAME, access)?;
-        match service.stop() {
-            Err(Error::Winapi(error))
-                if error
-                    .raw_os_error()
-                    .is_some_and(|code| ALREADY_STOPPING_CODES.contains(&code)) => {}
-            stopped => {
-                stopped?;
+pub(crate) fn configure() -> Result<(), CliError> {
+    let configure = || {
+        // Configuring a restart action requires the right to start the service.
+        let service = open(ServiceAccess::CHANGE_CONFIG | ServiceAccess::START)?;
+        let restart =
+            ServiceAction { action_type: ServiceActionType::Restart, delay: RESTART_DELAY };
+        service.update_failure_actions(ServiceFailureActions {
+            reset_period: ServiceFailureResetPeriod::Never,
+            reboot_msg: None,
+            command: None,
+            actions: Some(vec![restart]),
+        })?;
+        accept(&[UNKNOWN_SETTING], service.set_failure_actions_on_non_crash_failures(true))?;
+        accept(&[UNKNOWN_SETTING], service.set_delayed_auto_start(true))
+    };
+    configure().map_err(|error| failed("configured", &error))
+}
+
+/// Starts the service, or restarts it if `restart` is set. Returns false if it is not installed.
+///
+/// # Errors
+/// Fails if the caller is not an administrator, or the service is disabled or does not stop.
+pub(crate) fn start_service(restart: bool) -> Result<bool, CliError> {
+    let start = || {
+        let service =
+            open(ServiceAccess::START | ServiceAccess::STOP | ServiceAccess::QUERY_STATUS)?;
+        if restart {
+            accept(&ALREADY_STOPPING_CODES, service.stop().map(drop))?;
+            let deadline = Instant::now() + STOP_TIMEOUT;
+            while service.query_status()?.current_state != ServiceState::Stopped {
+                if Instant::now() >= deadline {
+                    return Err(Error::Winapi(std::io::ErrorKind::TimedOut.into()));
+                }
+                std::thread::sleep(STOP_POLL_INTERVAL);
             }
         }
-        service.delete()
+        accept(&[ALREADY_RUNNING], service.start::<&str>(&[]))
     };
-    uninstall().map_err(|error| failed("removed", &error))
+    match start() {
+        Ok(()) => Ok(true),
+        Err(Error::Winapi(error)) if error.raw_os_error() == Some(NOT_INSTALLED) => Ok(false),
+        Err(error) => Err(failed("started", &error)),
+    }
+}
+
+fn open(access: ServiceAccess) -> windows_service::Result<Service> {
+    let manager = ServiceManager::local_computer(None::<&str>, ServiceManagerAccess::CONNECT)?;
+    manager.open_service(NAME, access)
+}
+
+/// Treats the errors with these codes as success.
+fn accept(codes: &[i32], result: windows_service::Result<()>) -> windows_service::Result<()> {
+    match result {
+        Err(Error::Winapi(error))
+            if error.raw_os_error().is_some_and(|code| codes.contains(&code)) =>
+        {
+            Ok(())
+        }
+        result => result,
+    }
 }
 
 fn failed(what: &str, error: &Error) -> CliError {

@@ -10,10 +10,8 @@ const C: &str = "C:";
 type WindowsReconciler = Reconciler<BitLocker<FakeWindows>, World, WindowsUnlocks>;
 
 fn start(fs: &SimFs, windows: &FakeWindows, servers: &World) -> WindowsReconciler {
-    let poll = Duration::from_millis(1);
-    let options = BitLockerOptions { poll_interval: poll, ..BitLockerOptions::default() };
     let parts = ReconcilerParts {
-        provider: BitLocker::new(windows.clone(), options),
+        provider: BitLocker::new(windows.clone(), BitLockerOptions::default()),
         servers: servers.clone(),
         unlocks: WindowsUnlocks,
         spool: Spool::open(fs.clone(), dir(), DEVICE).unwrap(),
@@ -33,9 +31,7 @@ async fn round(reconciler: &mut WindowsReconciler) -> VolumeReport {
     loop {
         let mut reports = reconciler.round(&[Path::new(C)]).await.unwrap();
         match reports.remove(0) {
-            VolumeReport { waiting: WaitReason::Encryption { .. }, .. } => {
-                reconciler.encryption_finished().await
-            }
+            VolumeReport { waiting: WaitReason::Encryption { .. }, .. } => {}
             report => return report,
         }
     }
@@ -128,4 +124,15 @@ async fn foreign_recovery_password_is_removed_once_disclosed() {
     let told = UploadEvent::Reported { rotation_due: vec![], newest: vec![], exposed: vec![id] };
     reconciler.handle_event(&told).unwrap();
     assert_protected(&windows, &servers, &round(&mut reconciler).await, 2);
+}
+
+#[tokio::test]
+async fn refusal_stays_in_the_report_that_precedes_the_next_attempt() {
+    let (fs, windows, servers) = (disk(), FakeWindows::new(), World::new());
+    windows.0.lock().has_tpm = false;
+    let mut reconciler = start(&fs, &windows, &servers);
+    let failure = round(&mut reconciler).await.waiting.failure().unwrap();
+    assert_eq!(failure.code, 0x8028_4008);
+    reconciler.postpones_encryption = true;
+    assert_eq!(round(&mut reconciler).await.waiting.failure(), Some(failure));
 }

@@ -3,6 +3,51 @@
 use super::*;
 
 #[tokio::test]
+async fn key_is_sent_again_after_a_restore_without_any_secret() {
+    for in_backup in 0..3 {
+        let (fs, world) = (disk(), World::new());
+        let mut reconciler = start(&fs, &world);
+        let id = round(&mut reconciler).await.volume_id.unwrap();
+        for _ in 0..2 {
+            reconciler.request_rotation(id).unwrap();
+            round(&mut reconciler).await;
+        }
+        let slots = world.0.lock().slots.clone();
+        world.0.lock().secret_known = false;
+        // The second restore shows that the request is kept after it was sent again.
+        for _ in 0..2 {
+            world.0.lock().restore_to(in_backup);
+            drop(reconciler);
+            reconciler = start(&fs, &world);
+            reconciler.put_report(report("fd-0007")).unwrap();
+            let report = round(&mut reconciler).await;
+            assert!(is_done(&report) && report.version == 3, "{}", report.summary());
+            let inner = world.0.lock();
+            assert!(inner.slots == slots && inner.opens(&inner.disclosed()));
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_key_on_the_volume_is_sent_again_and_not_a_newer_one_that_was_never_added() {
+    let (fs, world) = (disk(), World::new());
+    let mut reconciler = start(&fs, &world);
+    let id = round(&mut reconciler).await.volume_id.unwrap();
+    reconciler.request_rotation(id).unwrap();
+    world.0.lock().interrupts_next_add = true;
+    round(&mut reconciler).await;
+    drop(reconciler);
+    world.0.lock().restore_to(0);
+    world.0.lock().secret_known = false;
+    let mut reconciler = start(&fs, &world);
+    reconciler.put_report(report("fd-0007")).unwrap();
+    let report = round(&mut reconciler).await;
+    assert!(report.protected && report.version == 1, "{}", report.summary());
+    let inner = world.0.lock();
+    assert!(inner.opens(&inner.disclosed()));
+}
+
+#[tokio::test]
 async fn volume_with_lost_key_is_unprotected_until_it_gets_a_new_key() {
     // The servers have: no key; another key of the same version; later keys; no key and then
     // another key of the same version.

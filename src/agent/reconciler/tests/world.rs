@@ -56,6 +56,10 @@ pub(super) struct Inner {
     /// The keys that the servers have, each with the receipt that a repeated request gets.
     pub(super) escrowed: BTreeMap<ProtectorId, (KeyName, Receipt)>,
     pub(super) current: KeyVersion,
+    /// Keys that are encrypted to an epoch that the servers have lost.
+    of_lost_epoch: Vec<ProtectorId>,
+    /// True if the servers were restored, so that a key may skip versions.
+    is_restored: bool,
     pub(super) servers_up: bool,
     pub(super) forged: bool,
     /// True if the servers reject every key with `UNKNOWN_EPOCH`.
@@ -106,6 +110,8 @@ impl World {
             sealed_package: None,
             escrowed: BTreeMap::new(),
             current: KeyVersion::NONE,
+            of_lost_epoch: Vec::new(),
+            is_restored: false,
             servers_up: true,
             forged: false,
             refuses_all: false,

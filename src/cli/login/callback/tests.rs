@@ -1,9 +1,19 @@
 //! Tests of the requests that browsers make during a login, and of the responses.
 
-use holdfast_auth::oidc::{LoginClient, LoginSecret, Metadata};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
+
+/// The other fields of the portal's response.
+const REST: &str = "actor=ad%2FS-1-5&expires_ms=7";
+
+fn granted() -> AuthorizationResponse {
+    AuthorizationResponse::Granted {
+        code: "c1".to_owned(),
+        actor: "ad/S-1-5".to_owned(),
+        expires_ms: 7,
+    }
+}
 
 /// Sends a request to the port and returns the whole response.
 async fn ask(port: u16, request: &str) -> String {
@@ -19,26 +29,11 @@ async fn ask(port: u16, request: &str) -> String {
 /// Serves a pending login while `browser` runs with the port and the login's `state`. Returns the
 /// first authorization response.
 async fn with_pending_login(browser: impl AsyncFnOnce(u16, &str)) -> Option<AuthorizationResponse> {
-    let metadata: Metadata = serde_json::from_value(serde_json::json!({
-        "issuer": "https://idp.example", "jwks_uri": "https://idp.example/keys",
-        "authorization_endpoint": "https://idp.example/authorize", "token_endpoint": "https://idp.example/token",
-    }))
-    .unwrap();
-    let client = LoginClient {
-        issuer: "https://idp.example".parse().unwrap(),
-        client_id: "cli".to_owned(),
-        scope: "openid".to_owned(),
-        resource: None,
-    };
     let callback = Callback::listen(0).await.unwrap();
-    let port = callback.listener.local_addr().unwrap().port();
-    assert_eq!(callback.url(), format!("http://127.0.0.1:{port}/callback"));
-    let login =
-        Login::new(&LoginSecret::generate(), &metadata, client, callback.url().to_owned()).unwrap();
-    let state = login.url().split("&state=").nth(1).unwrap().split('&').next().unwrap();
+    let (port, state) = (callback.port, "s1");
     let (sender, mut answers) = mpsc::channel(1);
     tokio::select! {
-        Err(error) = callback.serve(&login, sender) => panic!("{error}"),
+        Err(error) = callback.serve(state, sender) => panic!("{error}"),
         () = browser(port, state) => answers.try_recv().ok(),
     }
 }
@@ -50,10 +45,10 @@ async fn response_with_wrong_state_is_rejected_and_login_keeps_waiting() {
             let page = ask(port, &format!("GET /callback?{other}")).await;
             assert!(page.starts_with("HTTP/1.1 400") && page.contains("another state"), "{page}");
         }
-        let page = ask(port, &format!("GET /callback?code=c1&state={state}")).await;
+        let page = ask(port, &format!("GET /callback?code=c1&state={state}&{REST}")).await;
         assert!(page.starts_with("HTTP/1.1 200") && page.contains("no-store"), "{page}");
     });
-    assert_eq!(*answer.await.unwrap().unwrap(), "c1");
+    assert_eq!(answer.await, Some(granted()));
 }
 
 #[tokio::test]
@@ -84,19 +79,18 @@ async fn unrelated_browser_requests_are_answered_and_ignored() {
 async fn prefetching_browser_gets_each_page_and_first_code_is_used() {
     let answer = with_pending_login(async |port, state| {
         for code in ["c1", "c2", "c3"] {
-            let page = ask(port, &format!("GET /callback?code={code}&state={state}")).await;
+            let page = ask(port, &format!("GET /callback?code={code}&state={state}&{REST}")).await;
             assert!(page.starts_with("HTTP/1.1 200"), "{page}");
         }
     });
-    assert_eq!(*answer.await.unwrap().unwrap(), "c1");
+    assert_eq!(answer.await, Some(granted()));
 }
 
 #[tokio::test]
-async fn provider_error_is_delivered_as_the_response() {
+async fn cancellation_is_delivered_as_the_response() {
     let answer = with_pending_login(async |port, state| {
         let page = ask(port, &format!("GET /callback?error=access_denied&state={state}")).await;
         assert!(page.starts_with("HTTP/1.1 200") && page.contains("terminal"), "{page}");
     });
-    let refused = answer.await.unwrap().unwrap_err();
-    assert_eq!(refused.to_string(), "the provider refused: access_denied");
+    assert_eq!(answer.await, Some(AuthorizationResponse::Cancelled));
 }

@@ -21,6 +21,7 @@ pub(super) fn chain(records: u64, ticket: &str) -> Vec<AuditRecord> {
     let mut chain: Vec<AuditRecord> = Vec::new();
     for sequence in 1..=records {
         let record = AuditRecord {
+            actor_name: Default::default(),
             caller_kind: CallerKind::Operator,
             host_name: Text::name("host_name", "PC-7").unwrap(),
             caller: Commitment::Salted(Salt([1; 16])),

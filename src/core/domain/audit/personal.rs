@@ -33,7 +33,7 @@ impl Salt {
 /// A group of an audit record's fields that is erased as a whole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PersonalPart {
-    /// Who made the request: the actor and the client address.
+    /// Who made the request: the actor, the display name and the client address.
     Caller,
     /// Whom the request concerned: the user, host name, reason text, ticket and detail.
     Subject,
@@ -145,7 +145,9 @@ pub enum CallerKind {
     Operator,
     /// A person who logged in through an OIDC provider.
     Oidc,
-    /// A person who logged in through an OIDC provider and requested their own device's key.
+    /// A person who logged in with Active Directory.
+    Directory,
+    /// A person who logged in and requested their own device's key.
     SelfService,
 }
 
@@ -156,6 +158,7 @@ impl CallerKind {
             Actor::Node(_) => Self::Node,
             Actor::Agent(_) => Self::Agent,
             Actor::Operator(_) => Self::Operator,
+            Actor::Oidc(person) if person.issuer().is_none() => Self::Directory,
             Actor::Oidc(_) => Self::Oidc,
         }
     }
@@ -168,6 +171,7 @@ impl CallerKind {
             Self::Agent => "agent",
             Self::Operator => "operator",
             Self::Oidc => "oidc",
+            Self::Directory => "directory",
             Self::SelfService => "self-service",
         }
     }
@@ -177,7 +181,8 @@ impl FromStr for CallerKind {
     type Err = FieldError;
 
     fn from_str(text: &str) -> Result<Self, FieldError> {
-        [Self::Unknown, Self::Node, Self::Agent, Self::Operator, Self::Oidc, Self::SelfService]
+        use CallerKind::{Agent, Directory, Node, Oidc, Operator, SelfService, Unknown};
+        [Unknown, Node, Agent, Operator, Oidc, Directory, SelfService]
             .into_iter()
             .find(|kind| kind.as_str() == text)
             .ok_or_else(|| FieldError::new("caller_kind", "is not the name of a kind of caller"))

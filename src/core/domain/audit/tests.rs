@@ -23,6 +23,7 @@ fn vectors() -> [AuditRecord; 3] {
         ticket: Text::default(),
         detail: Text::free("detail", "first administrator alice").unwrap(),
         address: None,
+        actor_name: Default::default(),
         caller_kind: CallerKind::Operator,
         host_name: Text::default(),
         caller: Commitment::Salted(Salt([0x11; 16])),
@@ -49,18 +50,18 @@ fn vectors() -> [AuditRecord; 3] {
         ticket: Text::name("ticket", "INC-7").unwrap(),
         detail: Text::default(),
         address: Some("192.0.2.7".parse().unwrap()),
-        caller_kind: CallerKind::Operator,
         host_name: Text::name("host_name", "PC-7").unwrap(),
         caller: Commitment::Salted(Salt([0x21; 16])),
         subject: Commitment::Salted(Salt([0x22; 16])),
-        erased: ErasedParts::default(),
         previous_hash: first.hash(),
+        ..first.clone()
     };
     let third = AuditRecord {
         sequence: 3,
         time: Timestamp::from_millis(1_700_000_120_000),
         log_index: 12,
         actor: Some("node/1".parse().unwrap()),
+        actor_name: Default::default(),
         caller_kind: CallerKind::Node,
         action: AuditAction::Erasure,
         request_id: Some("00000000-0000-0000-0000-000000000003".parse().unwrap()),
@@ -90,7 +91,8 @@ fn documented_test_vectors_match_the_canonical_bytes_and_hashes() {
 fn every_field_is_part_of_the_hash() {
     let [_, record, _] = vectors();
     let id: RequestId = "00000000-0000-0000-0000-000000000009".parse().unwrap();
-    let changes: [fn(&mut AuditRecord); 24] = [
+    let changes: [fn(&mut AuditRecord); 25] = [
+        |r| r.actor_name = Text::name("name", "Bob").unwrap(),
         |r| r.sequence = 3,
         |r| r.time = Timestamp::from_millis(1),
         |r| r.log_term = 2,

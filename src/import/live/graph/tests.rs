@@ -206,3 +206,18 @@ async fn failed_login_reports_the_tenant_error_message() {
         "cannot log in to corp.example: 401 Unauthorized: AADSTS7000215: Invalid client secret";
     assert_eq!(error.to_string(), expected);
 }
+
+#[tokio::test]
+async fn feed_lists_all_ids_and_reads_only_the_requested_keys() {
+    let mut tasks = tokio::task::JoinSet::new();
+    let (tenant, fetcher) = serve(&mut tasks).await;
+    let mut feed = EntraFeed::new(entra(&tenant, fetcher, Some("s1")));
+    let listing = feed.list().await.unwrap();
+    assert!(listing.ids.len() == 5 && listing.is_full && feed.withheld().is_none());
+    assert!(tenant.lock().unwrap().seen.is_empty(), "listing reads no key");
+    let results = feed.read(&listing.ids[..1]).await.unwrap();
+    let read = format!("{KEYS_PATH}/{}?$select=key", id(1));
+    assert_eq!(tenant.lock().unwrap().seen, BTreeSet::from([read]));
+    // The fake tenant's secrets are not valid keys.
+    assert_eq!(results.refused[0].computer, "PC-0042");
+}

@@ -31,7 +31,8 @@ fn mbam_query_uses_plain_left_joins() {
     assert_eq!(
         mbam().keys_query().unwrap(),
         "SELECT m.Name, d.DomainName, t.TypeName, CONVERT(nvarchar(36), k.RecoveryKeyId), CONVERT(nvarchar(100), k.RecoveryKey), \
-         CONVERT(nvarchar(33), k.LastUpdateTime, 126), CONVERT(nvarchar(5), k.Disclosed) \
+         CONVERT(nvarchar(33), k.LastUpdateTime, 126), CONVERT(nvarchar(5), k.Disclosed), \
+         CONVERT(nvarchar(36), k.VolumeId) \
          FROM [RecoveryAndHardwareCore].[Keys] k \
          LEFT JOIN [RecoveryAndHardwareCore].[Machines_Volumes] mv ON mv.VolumeId = k.VolumeId \
          LEFT JOIN [RecoveryAndHardwareCore].[Machines] m ON m.Id = mv.MachineId \
@@ -55,7 +56,7 @@ fn configmgr_decrypts_its_keys_and_may_lack_columns() {
         tables.keys_query().unwrap(),
         "SELECT m.Name, CAST(NULL AS nvarchar(1)), CAST(NULL AS nvarchar(1)), CONVERT(nvarchar(36), k.RecoveryKeyId), \
          CONVERT(nvarchar(100), RecoveryAndHardwareCore.DecryptString(k.RecoveryKey, DEFAULT)), \
-         CAST(NULL AS nvarchar(1)), CAST(NULL AS nvarchar(1)) \
+         CAST(NULL AS nvarchar(1)), CAST(NULL AS nvarchar(1)), CONVERT(nvarchar(36), k.VolumeId) \
          FROM [dbo].[RecoveryAndHardwareCore_Keys] k \
          LEFT JOIN [dbo].[RecoveryAndHardwareCore_Machines_Volumes] mv ON mv.VolumeId = k.VolumeId \
          LEFT JOIN [dbo].[RecoveryAndHardwareCore_Machines] m ON m.Id = mv.MachineId"

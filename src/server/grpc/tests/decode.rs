@@ -383,6 +383,24 @@ fn requests_that_link_devices_name_their_invalid_field() {
 }
 
 #[test]
+fn sync_requests_name_the_invalid_field() {
+    let report = |source: &str, outcome, problem: &str| {
+        let (source, problem) = (source.into(), problem.into());
+        let report = v1::SyncReport { source, outcome, problem, ..Default::default() };
+        read(v1::ReportSyncRequest { request_id: ID.into(), report: Some(report) })
+    };
+    assert!(report("dc1.corp.example:636", 1, "").is_ok());
+    assert_eq!(field(report("dc\"1", 1, "")), "report.source");
+    assert_eq!(field(report("dc1", 0, "")), "report.outcome");
+    assert_eq!(field(report("dc1", 2, &"x".repeat(1025))), "report.problem");
+    let forget = v1::ForgetSyncRequest { request_id: ID.into(), source: String::new() };
+    assert_eq!(field(read(forget)), "source");
+    let ids = |count| read(v1::ListMissingImportsRequest { protector_ids: vec![ID.into(); count] });
+    assert!(ids(1000).is_ok());
+    assert_eq!(field(ids(1001)), "protector_ids");
+}
+
+#[test]
 fn rotation_order_requires_a_device_and_takes_an_optional_volume() {
     let order = v1::OrderRotationRequest {
         request_id: ID.into(),
@@ -411,7 +429,7 @@ fn an_audit_filter_that_can_match_nothing_is_refused() {
     assert!(read(v1::ListRecordsRequest::default()).is_ok());
     assert_eq!(fault(|r| (r.first_sequence, r.last_sequence) = (5, 4)), "last_sequence");
     assert_eq!(fault(|r| (r.since_ms, r.until_ms) = (5, 5)), "until_ms");
-    assert_eq!(fault(|r| r.actor = "alice".into()), "actor");
+    assert_eq!(fault(|r| r.actor = "robot/alice".into()), "actor");
     assert_eq!(fault(|r| r.action = "steal".into()), "action");
     assert_eq!(fault(|r| r.protector_id = "x".into()), "protector_id");
 }
@@ -431,6 +449,7 @@ fn oversized_search_result_is_marked_as_truncated() {
         rotation_due: false,
         volume_gone: false,
         volume_moved: false,
+        volume_unreported: false,
         escrowed_at: holdfast_core::domain::Timestamp::from_millis(1),
         disclosed_at: None,
         has_package: false,

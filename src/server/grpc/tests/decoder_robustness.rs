@@ -72,6 +72,9 @@ fn audit_filter_decoder_survives_arbitrary_bytes() {
         since_ms: 5,
         until_ms: 6,
         stale: true,
+        text: "alice".into(),
+        newest_first: true,
+        limit: 7,
     };
     survives(vec![message.encode_to_vec()], is_valid::<v1::ListRecordsRequest>);
 }
@@ -248,6 +251,7 @@ pub(super) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
         since_ms: 5,
         until_ms: 6,
         stale: true,
+        ..Default::default()
     };
     let deny = v1::DenyCertificateRequest {
         request_id: id(),

@@ -259,6 +259,12 @@ fn of_the_cluster() -> Vec<(&'static str, String)> {
         ("Epoch numbers that a rotation skips", count(MAX_SKIPPED_EPOCHS)),
         ("Keys re-encrypted in one step", MAX_RESEALED_KEYS.to_string()),
         ("Keys that are imported by one call", MAX_IMPORTED_KEYS.to_string()),
+        (
+            "Imported keys of a device that a new one can supersede",
+            MAX_COMPARED_IMPORTS.to_string(),
+        ),
+        ("Sync statuses, one for each source of each service", MAX_SYNC_STATUSES.to_string()),
+        ("Time without a successful pass until a sync source is overdue", time(SYNC_OVERDUE_MS)),
         ("Time for a scheduled backup, before another server takes over", time(BACKUP_TIMEOUT_MS)),
         ("Host name that a device reports", size(MAX_HOST_NAME_BYTES)),
         ("Label of such a host name", size(MAX_HOST_LABEL_BYTES)),

@@ -47,6 +47,10 @@ pub(super) fn volume(n: u8) -> v1::VolumeCompliance {
         cipher_strength: 4,
         unlock_methods: (1..=11).collect(),
         recovery_keys_complete: true,
+        failure: Some(v1::VolumeFailure {
+            code: u32::MAX,
+            text: "f".repeat(limits::MAX_NAME_BYTES),
+        }),
         recovery_key_ids: (1..=limits::MAX_VOLUME_RECOVERY_KEYS)
             .map(|n| format!("{n:032x}"))
             .collect(),

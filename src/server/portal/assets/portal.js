@@ -1,5 +1,5 @@
-// Shows a key group by group for reading aloud, and clears it from the page. Without this script,
-// the whole key is shown and the page navigates away automatically.
+// Conveniences for the portal's pages, all of which also work without this script. It shows a key
+// group by group for reading aloud and clears it from the page, and helps with lists and times.
 "use strict";
 
 const MINUTE = 60_000;
@@ -15,7 +15,7 @@ function readAloud(list) {
     groups.forEach((group, place) => {
       group.className = place === now ? "now" : place < now ? "done" : "";
     });
-    get("place").textContent = `group ${now + 1} of ${groups.length}`;
+    get("place").textContent = get("place").dataset.text.replace("{}", now + 1).replace("#", groups.length);
   };
   document.querySelector(".aloud").hidden = false;
   get("before").onclick = () => show(now - 1);
@@ -23,11 +23,11 @@ function readAloud(list) {
   groups.forEach((group, place) => { group.onclick = () => show(place); });
   get("copy").onclick = async () => {
     await navigator.clipboard.writeText(key);
-    get("copy").textContent = "Copied";
+    get("copy").textContent = get("copy").dataset.done;
   };
   document.addEventListener("keydown", (event) => {
     const steps = { ArrowRight: 1, ArrowDown: 1, ArrowLeft: -1, ArrowUp: -1 };
-    if (event.key in steps) {
+    if (event.key in steps && !(event.target instanceof HTMLInputElement)) {
       show(now + steps[event.key]);
       event.preventDefault();
     }
@@ -89,6 +89,52 @@ async function failOver(retry) {
   setWaiting(false);
 }
 
+// Shows each time in the page's language, with the exact local time as its tooltip.
+function localiseTimes() {
+  for (const element of document.querySelectorAll("time")) {
+    const language = element.closest("[lang]").lang;
+    element.title = new Date(element.dateTime).toLocaleString(language, { dateStyle: "full", timeStyle: "long" });
+    if (language === "en" || !element.matches(".ago")) continue;
+    // The server's words are translated, because the browser's clock may be wrong.
+    const [, future, count, unit] = element.textContent.match(/^(in )?(\d+) ([a-z]+)/) ?? [, , 0, "second"];
+    const format = new Intl.RelativeTimeFormat(language, { numeric: "auto" });
+    element.textContent = format.format(future ? +count : -count, unit);
+  }
+}
+
+// Counts the selected devices, and lets one checkbox select the whole page.
+function selectDevices(all) {
+  const boxes = [...all.form.querySelectorAll("[name=device]")];
+  all.hidden = false;
+  all.form.onchange = (event) => {
+    if (event.target === all) boxes.forEach((box) => { box.checked = all.checked; });
+    const picked = boxes.filter((box) => box.checked);
+    all.checked = picked.length === boxes.length;
+    all.indeterminate = picked.length > 0 && !all.checked;
+    get("picked").textContent = `${new Set(picked.map((box) => box.value)).size} selected`;
+  };
+}
+
+// Keeps one part of the page current without moving the focus. If the server's page no longer has
+// that part, the whole page is loaded again.
+function keepCurrent(part) {
+  setInterval(async () => {
+    const response = await fetch(location.href).catch(() => null);
+    if (!response) return;
+    const page = new DOMParser().parseFromString(await response.text(), "text/html");
+    const current = page.getElementById(part.id);
+    if (!current) return location.reload();
+    if (current.innerHTML === part.innerHTML || part.contains(document.activeElement)) return;
+    part.replaceChildren(...current.childNodes);
+    localiseTimes();
+  }, part.dataset.seconds * 1000);
+}
+
+localiseTimes();
+if (get("pick-all")) selectDevices(get("pick-all"));
+if (get("live")) keepCurrent(get("live"));
+// A confirmation is not shown again when the page is reloaded or bookmarked.
+if (get("done")) history.replaceState(null, "", location.href.replace(/[?&]done=[^&]*$/, ""));
 if (get("retry")) failOver(get("retry"));
 const groups = get("groups");
 if (groups) readAloud(groups);

@@ -57,9 +57,11 @@ async fn login_with_too_many_groups_or_a_provider_outage_shows_advice() {
     let kept: usize = hugo.cookies.values().map(String::len).sum();
     assert!(kept < 500, "the browser keeps {kept} bytes, whatever the token has");
     let mut ida = portal.browser();
-    let answer = portal.begin_login(&mut ida, "ida", &more).await;
+    portal.logged_in("hugo", &more).await;
+    let omitted = serde_json::json!({ "_claim_names": { "groups": "src1" } });
+    let answer = portal.begin_login_with(&mut ida, "ida#EXT#", &[], omitted).await;
     let page = ida.get(&answer).await;
-    assert!(page.status == 502 && page.body.contains("fewer groups"), "{}", page.body);
+    assert!(page.status == 403 && page.body.contains("there are too many"), "{}", page.body);
     let answer = portal.begin_login(&mut ida, "ida", DESK).await;
     portal.provider.shown.set(Behaviour::Fails);
     let page = ida.get(&answer).await;

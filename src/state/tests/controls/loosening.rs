@@ -87,7 +87,7 @@ fn group_changes_are_held_for_devices_under_dual_control_only() {
 fn a_merge_is_held_if_it_adds_a_device_under_dual_control_to_a_group() {
     let mut rig = rig_with_controls(with_dual_control);
     let imported = DeviceId::of_name("pc-1");
-    let key = crate::tests::import::imported(imported, 7, 7);
+    let key = crate::testing::imported(imported, 7, 7);
     rig.accept(operator(MIA), CommandBody::ImportKeys(vec![key]));
     let (device, group) = (device(2), group_name("berlin"));
     rig.accept(operator(ROOT), CommandBody::AddToGroup { device: imported, group: group.clone() });

@@ -139,7 +139,7 @@ fn run_model(steps: &[Step]) -> (Model, Vec<Entry>, Vec<Result<(), &'static str>
             address: None,
             actor,
             certificate: None,
-            roles: Default::default(),
+            claims: Default::default(),
             request_id,
             time: at(time),
             body,

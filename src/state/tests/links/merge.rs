@@ -49,7 +49,7 @@ fn a_merge_moves_no_self_service_and_undoing_it_always_waits() {
 fn a_merge_that_adds_a_lost_device_to_a_group_waits() {
     let mut rig = Rig::ready();
     let old = DeviceId::of_name("pc-1");
-    let key = crate::tests::import::imported(old, 7, 7);
+    let key = crate::testing::imported(old, 7, 7);
     rig.accept(operator(MIA), CommandBody::ImportKeys(vec![key]));
     rig.accept(operator(ROOT), CommandBody::AddToGroup { device: old, group: group_name("paris") });
     rig.escrow(escrow_of(1, 1, 1, 0, 1));

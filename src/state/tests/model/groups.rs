@@ -85,7 +85,11 @@ impl Model {
     ) -> bool {
         let name = match &command.actor {
             Actor::Operator(name) => name,
-            Actor::Oidc(_) => return roles.iter().any(|role| command.roles.contains(role)),
+            Actor::Oidc(_) => {
+                let mut scopes =
+                    roles.iter().filter_map(|role| command.claims.grants.scope_of(*role));
+                return scopes.any(|scope| scope.covers(groups));
+            }
             Actor::Agent(_) | Actor::Node(_) => return false,
         };
         roles.iter().any(|role| {

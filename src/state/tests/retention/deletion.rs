@@ -38,7 +38,6 @@ fn traces_of(rig: &Rig, d: u8) -> Vec<Table> {
 #[test]
 fn a_deletion_removes_every_record_in_steps_and_names_each_key() {
     let mut rig = rig_with_keys();
-    let mut fleet = report::Fleet::read(rig.store(), at(rig.now)).unwrap();
     rig.accept(operator(ROOT), add_to_group(1, "berlin"));
     // Re-imaging moves the oldest volumes to the archive.
     let mut versions = 1;
@@ -74,13 +73,6 @@ fn a_deletion_removes_every_record_in_steps_and_names_each_key() {
     let named = records.iter().filter(|record| record.action == AuditAction::KeyDelete);
     let named: std::collections::BTreeSet<_> = named.map(|it| (it.protector, it.version)).collect();
     assert_eq!((named.len(), rig.last_audit().action), (versions, AuditAction::DeviceDelete));
-
-    let removed = |table| (table, device(1).as_bytes().to_vec().into(), None);
-    let changes = [removed(Table::Devices), removed(Table::DeviceGroups)];
-    fleet.apply_changes(rig.store(), &changes, at(rig.now)).unwrap();
-    let fresh = report::Fleet::read(rig.store(), at(rig.now)).unwrap();
-    assert_eq!(fleet.counts(&DeviceScope::ALL), fresh.counts(&DeviceScope::ALL));
-    assert!(fleet.mark(device(1)).is_none());
 }
 
 #[test]

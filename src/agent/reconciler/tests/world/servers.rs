@@ -46,9 +46,16 @@ impl Inner {
         self.id.map(entry).into_iter().collect()
     }
 
+    /// Restores the servers from a backup that has the current epoch and the keys up to a version.
+    pub(in crate::reconciler::tests) fn restore_to(&mut self, version: u32) {
+        (self.current, self.is_restored) = (KeyVersion::new(version), true);
+        self.escrowed.retain(|_, (name, _)| name.version.get() <= version);
+    }
+
     /// Sets the newest version, as if another machine had escrowed up to it, or the servers had
-    /// been restored to it.
+    /// been restored to it from a backup that lacks the epoch of the current keys.
     pub(in crate::reconciler::tests) fn set_newest_version(&mut self, version: u32) {
+        self.of_lost_epoch.extend(self.escrowed.keys().copied());
         self.current = KeyVersion::new(version);
         self.escrowed.retain(|_, (name, _)| name.version < self.current);
         if version > 0 {
@@ -71,6 +78,7 @@ impl Servers for World {
         if !inner.servers_up {
             return Err(unreachable_error());
         }
+        inner.of_lost_epoch.retain(|key| *key != escrow.protector);
         inner.sealed_package = package.map(|package| package.expose_secret().to_vec());
         inner.sealed.insert(escrow.protector, key.expose_secret().to_owned());
         let mut part = sealed_part(1, 87);
@@ -101,13 +109,14 @@ impl Servers for World {
         {
             return Ok(before.clone());
         }
-        if inner.refuses_all {
+        if inner.refuses_all || inner.of_lost_epoch.contains(&name.id) {
             return Err(refusal("UNKNOWN_EPOCH", None));
         }
         if let Some(claimed) = inner.claimed.take() {
             return Err(refusal("STALE_VERSION", Some(claimed)));
         }
-        if Some(name.version) != inner.current.next() {
+        let may_skip = inner.is_restored && name.version > inner.current;
+        if Some(name.version) != inner.current.next() && !may_skip {
             return Err(refusal("STALE_VERSION", Some(inner.current)));
         }
         let receipt = receipt(sealed);

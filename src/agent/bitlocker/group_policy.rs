@@ -1,0 +1,151 @@
+//! Windows' own BitLocker settings, from Group Policy or mobile device management. Windows refuses
+//! a call that contradicts them, so they take precedence over the cluster's policy.
+
+use holdfast_core::domain::{CipherStrength, Rules, VolumeKind};
+
+use super::api::EncryptableVolumes;
+use super::code::{BitLockerError, Code};
+use super::drive::Drive;
+use super::own::ProtectorInfo;
+use crate::VolumeError;
+
+/// The values of a setting that can forbid, require or allow a feature.
+const FORBIDDEN: u32 = 0;
+const REQUIRED: u32 = 1;
+const ALLOWED: u32 = 2;
+/// The value of a setting that is turned on.
+const ENABLED: u32 = 1;
+
+/// The `EncryptionFlags` of `Encrypt`.
+pub(super) const FULL: u32 = 0;
+pub(super) const USED_SPACE_ONLY: u32 = 1;
+
+/// The values of `EncryptionMethod` that Group Policy can select.
+const METHODS: [(u32, CipherStrength); 4] = [
+    (3, CipherStrength::Aes128),
+    (4, CipherStrength::Aes256),
+    (6, CipherStrength::XtsAes128),
+    (7, CipherStrength::XtsAes256),
+];
+
+impl<W: EncryptableVolumes> Drive<'_, W> {
+    fn setting(&self, name: &str) -> Result<Option<u32>, VolumeError> {
+        self.with_context("read Group Policy", self.windows.policy_value(name))
+    }
+
+    /// Returns the variant of a setting for this kind of volume. The agent encrypts no removable
+    /// volume, so those count as fixed.
+    fn setting_for(&self, system: &str, data: &str) -> Result<Option<u32>, VolumeError> {
+        self.setting(if self.kind() == VolumeKind::OperatingSystem { system } else { data })
+    }
+
+    /// Returns the `EncryptionMethod` for `Encrypt`, where 0 leaves the choice to Windows. Returns
+    /// `None` if Group Policy selects a cipher that is weaker than `rules` permit.
+    pub(super) fn encryption_method(&self, rules: &Rules) -> Result<Option<u32>, VolumeError> {
+        let Some(required) = rules.cipher else { return Ok(Some(0)) };
+        let selected =
+            self.setting_for("EncryptionMethodWithXtsOs", "EncryptionMethodWithXtsFdv")?;
+        let mut sufficient = METHODS.into_iter().filter(|(_, cipher)| cipher.meets(required));
+        let chosen = sufficient.find(|(method, cipher)| match selected {
+            Some(selected) => selected == *method,
+            None => cipher.meets(CipherStrength::XtsAes128),
+        });
+        Ok(chosen.map(|(method, _)| method))
+    }
+
+    /// Returns the `EncryptionFlags` that Group Policy enforces, if it does.
+    pub(super) fn enforced_flags(&self) -> Result<Option<u32>, VolumeError> {
+        Ok(match self.setting_for("OSEncryptionType", "FDVEncryptionType")? {
+            Some(1) => Some(FULL),
+            Some(2) => Some(USED_SPACE_ONLY),
+            _ => None,
+        })
+    }
+
+    /// Returns true if Group Policy requires a PIN, or leaves no other startup option that the
+    /// agent can set up.
+    pub(super) fn windows_requires_pin(&self) -> Result<bool, VolumeError> {
+        if self.setting("UseAdvancedStartup")? != Some(ENABLED) {
+            return Ok(false);
+        }
+        Ok(match self.setting("UseTPMPIN")? {
+            Some(REQUIRED) => true,
+            Some(ALLOWED) => self.setting("UseTPM")? == Some(FORBIDDEN),
+            _ => false,
+        })
+    }
+
+    /// Fails with the code that Windows would return if Group Policy forbids a PIN.
+    pub(super) fn check_pin_is_allowed(&self) -> Result<(), VolumeError> {
+        if [self.setting("UseAdvancedStartup")?, self.setting("UseTPMPIN")?]
+            .contains(&Some(FORBIDDEN))
+        {
+            let forbidden = Code::FVE_E_POLICY_STARTUP_PIN_NOT_ALLOWED;
+            return self.with_context("add a PIN", Err(forbidden.into()));
+        }
+        Ok(())
+    }
+
+    /// Allows all startup options if they are not configured, because Windows then refuses a PIN.
+    /// A configured value is never changed.
+    pub(super) fn allow_pin(&self) -> Result<(), VolumeError> {
+        if self.setting("UseAdvancedStartup")?.is_some() {
+            return Ok(());
+        }
+        let options =
+            ["UseTPM", "UseTPMPIN", "UseTPMKey", "UseTPMKeyPIN"].map(|name| (name, ALLOWED));
+        for (name, value) in options.into_iter().chain([("UseAdvancedStartup", ENABLED)]) {
+            if self.setting(name)?.is_none() {
+                self.with_context("allow a PIN", self.windows.set_policy_value(name, value))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the minimum length of a PIN that Group Policy sets; 0 if it sets none.
+    pub(super) fn minimum_pin_length(&self) -> Result<u32, VolumeError> {
+        Ok(self.setting("MinimumPIN")?.unwrap_or_default())
+    }
+
+    /// Fails with the code that Windows would return if a data volume needs automatic unlocking,
+    /// and Group Policy forbids the kind of key that this uses.
+    pub(super) fn check_auto_unlock_is_allowed(
+        &self,
+        protectors: &[ProtectorInfo],
+    ) -> Result<(), VolumeError> {
+        if self.kind() == VolumeKind::FixedData
+            && !protectors.iter().any(ProtectorInfo::is_regular_unlock)
+            && self.setting("FDVRecovery")? == Some(ENABLED)
+            && self.setting("FDVRecoveryKey")? == Some(FORBIDDEN)
+        {
+            let forbidden = Code::FVE_E_POLICY_RECOVERY_KEY_NOT_ALLOWED;
+            return self.with_context("enable automatic unlocking", Err(forbidden.into()));
+        }
+        Ok(())
+    }
+
+    /// Like [`Drive::with_context`], for a call that Windows refuses until the key is backed up to
+    /// the directory. The code of that refusal depends on why the backup failed.
+    pub(super) fn with_backup_context<T>(
+        &self,
+        what: &'static str,
+        result: Result<T, BitLockerError>,
+    ) -> Result<T, VolumeError> {
+        match result {
+            Err(BitLockerError::Code(code))
+                if !code.is_transient()
+                    && code != Code::FVE_E_LOCKED_VOLUME
+                    && self.needs_backup()? =>
+            {
+                self.with_context(what, Err(BitLockerError::BackupRequired(code)))
+            }
+            other => self.with_context(what, other),
+        }
+    }
+
+    fn needs_backup(&self) -> Result<bool, VolumeError> {
+        let required =
+            self.setting_for("OSRequireActiveDirectoryBackup", "FDVRequireActiveDirectoryBackup")?;
+        Ok(required == Some(ENABLED))
+    }
+}

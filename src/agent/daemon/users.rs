@@ -1,0 +1,113 @@
+//! Executes the requests of the prompt channel between rounds, and decides which prompts are shown.
+
+use std::time::Duration;
+
+use holdfast_client::console::Exit;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use super::Schedule;
+use crate::engine::Agent;
+use crate::prompt::server::{SharedPrompts, UserTask};
+use crate::prompt::{AttemptLimiter, Peer, Prompt, PromptKind, Reply, UserRequest};
+
+/// Minimum interval between two reports that users cause by asking for the prompts.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The service's state of the prompt channel.
+pub(super) struct UserChannel {
+    pub(super) inbox: mpsc::Receiver<UserTask>,
+    prompts: SharedPrompts,
+    attempts: AttemptLimiter,
+    /// When a user last caused a report; `None` if none has.
+    refreshed_at: Option<Instant>,
+    /// True if the last round that could call the servers did not reach them.
+    is_offline: bool,
+}
+
+impl UserChannel {
+    pub(super) fn new(inbox: mpsc::Receiver<UserTask>, prompts: SharedPrompts) -> Self {
+        let attempts = AttemptLimiter::default();
+        Self { inbox, prompts, attempts, refreshed_at: None, is_offline: false }
+    }
+
+    /// Publishes the prompts after a round, without those that need unreachable servers.
+    pub(super) fn publish(&mut self, agent: &Agent, schedule: &Schedule) {
+        if schedule.calling {
+            self.is_offline = !agent.has_reached_servers();
+        }
+        let is_shown = |prompt: &&Prompt| !(self.is_offline && prompt.kind.needs_servers());
+        *self.prompts.lock() = agent.prompts().iter().filter(is_shown).cloned().collect();
+    }
+
+    /// Withdraws all prompts, because the agent cannot act on an answer.
+    pub(super) fn withdraw(&self) {
+        self.prompts.lock().clear();
+    }
+
+    /// Executes a user's request. A secret that is accepted is used at once, in a round that the
+    /// user does not wait for.
+    pub(super) async fn execute(
+        &mut self,
+        task: UserTask,
+        agent: &mut Agent,
+        schedule: &mut Schedule,
+    ) {
+        let UserTask { request, answer, peer, reply } = task;
+        let has_secret = !matches!(request, UserRequest::List | UserRequest::Refresh);
+        // A new PIN is not a guess at a secret.
+        let is_pin = matches!(request, UserRequest::Answer { kind: PromptKind::NewPin, .. });
+        let is_limited = has_secret && !is_pin && peer == Peer::User;
+        let outcome = match (if is_limited { self.attempts.check() } else { Ok(()) }, request) {
+            (Err(error), _) => Err(error),
+            (_, UserRequest::List | UserRequest::Refresh) => {
+                Ok(self.refresh(agent, schedule).await)
+            }
+            (_, UserRequest::Answer { kind, volume }) => agent.answer(kind, volume, answer).await,
+            (_, UserRequest::CheckRecoveryKey) => agent.check_recovery_key(answer).await,
+            (_, UserRequest::SetPassphrase { remove_slots }) => {
+                agent.set_passphrase(answer, &remove_slots).await
+            }
+        };
+        // Every failure of the test counts: cryptsetup also fails if it is short of memory, which a
+        // user can arrange.
+        if is_limited
+            && let Err(error) = &outcome
+            && error.exit() != Exit::Unavailable
+        {
+            self.attempts.record_failure();
+            tracing::warn!(%error, event = "agent.user_secret_refused", "a user's answer was refused");
+        }
+        // The servers also learn at once why Windows has refused a PIN.
+        let is_done = matches!(outcome, Ok(Reply::Done))
+            || is_pin && outcome.as_ref().is_err_and(|error| error.exit() == Exit::Failed);
+        if is_done {
+            self.withdraw();
+        }
+        // The client may have stopped waiting for the response.
+        drop(reply.send(outcome));
+        if is_done {
+            self.report(agent, schedule).await;
+        }
+    }
+
+    /// Returns the prompts to show. The last report may be hours old, so a new one must reach the
+    /// servers before a user is asked for something that needs them. During an outage, only the
+    /// agent's backoff calls the servers.
+    async fn refresh(&mut self, agent: &mut Agent, schedule: &mut Schedule) -> Reply {
+        let needs_servers = self.prompts.lock().iter().any(|prompt| prompt.kind.needs_servers());
+        if needs_servers && self.refreshed_at.is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL) {
+            self.report(agent, schedule).await;
+            self.refreshed_at = Some(Instant::now());
+        }
+        Reply::Prompts(self.prompts.lock().clone())
+    }
+
+    async fn report(&mut self, agent: &mut Agent, schedule: &mut Schedule) {
+        schedule.begin(true);
+        agent.defer_calls(schedule.deferral_reason());
+        let outcome = agent.round(true).await;
+        schedule.finish_round(outcome.is_ok(), &outcome);
+        self.publish(agent, schedule);
+    }
+}

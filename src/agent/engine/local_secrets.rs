@@ -1,0 +1,91 @@
+//! Protects the system's volumes with nobody present: manages them by default, and finds their
+//! first secret on the machine.
+
+use std::path::{Path, PathBuf};
+
+use super::Agent;
+use crate::reconciler::{ReconcileError, UnlockProvider as _, VolumeReport, WaitReason};
+use crate::volume::{Volume, VolumeProvider as _, VolumeState};
+
+impl Agent {
+    /// Returns the configured volumes and, unless that is turned off, the system's and those that
+    /// the policy requires.
+    pub(super) fn wanted_volumes(&self, found: &[Volume]) -> Vec<PathBuf> {
+        let mut wanted = self.config.volumes.clone();
+        if self.config.manage_system_volumes {
+            wanted.extend(self.finder.system_volumes(found));
+            // A system volume that cannot be inspected now must not vanish from the status.
+            let was_encrypted = |path: &&PathBuf| {
+                let mut records = self.reconciler.volume_store().records();
+                records.any(|record| record.encrypted && record.path == **path)
+            };
+            let is_unknown = |volume: &&Volume| {
+                matches!(volume.state, VolumeState::Unknown(_)) && !volume.mount_points.is_empty()
+            };
+            let unknown = found.iter().filter(is_unknown).map(|volume| &volume.path);
+            wanted.extend(unknown.filter(was_encrypted).cloned());
+            wanted.extend(self.finder.required_volumes(found, &self.link.rules()));
+        }
+        wanted
+    }
+
+    /// Returns true if an encrypted volume waits because the agent has no secret that unlocks it.
+    pub(super) fn lacks_secret(&self, report: &VolumeReport, volume: &Volume) -> bool {
+        let unlocks = self.reconciler.unlocks();
+        matches!(report.waiting, WaitReason::Person(_))
+            && is_encrypted(volume)
+            && volume.id.is_some_and(|id| !unlocks.availability(volume, id).can_unlock)
+    }
+
+    /// Runs a round, and a second one if the machine has a secret that the first one lacked.
+    pub(super) async fn round_with_local_secrets(
+        &mut self,
+        paths: &[&Path],
+    ) -> Result<Vec<VolumeReport>, ReconcileError> {
+        let reports = self.reconciler.round(paths).await?;
+        let (mut has_found, mut fault) = (false, None);
+        for report in reports.iter().filter(|it| matches!(it.waiting, WaitReason::Person(_))) {
+            let find = async {
+                let volume = self.finder.inspect(&report.path).await?;
+                if !self.lacks_secret(report, &volume) {
+                    return Ok(None);
+                }
+                let found = self.finder.find_local_secret(&volume.path).await;
+                found.map(|secret| secret.map(|secret| (volume, secret)))
+            };
+            match find.await {
+                Ok(Some((volume, secret))) => {
+                    self.reconciler.unlocks().hold_local_secret(&volume, secret);
+                    has_found = true;
+                }
+                Ok(None) => {}
+                Err(error) => fault = Some(format!("no local secret can be read: {error}")),
+            }
+        }
+        self.fault("secrets", fault);
+        if has_found { self.reconciler.round(paths).await } else { Ok(reports) }
+    }
+
+    /// Removes the secret that an installer left, once no managed volume needs it.
+    pub(super) async fn remove_installer_secret(&self, reports: &[VolumeReport], found: &[Volume]) {
+        let (mut protected, mut waiting) = (Vec::new(), Vec::new());
+        for report in reports {
+            let is_it = |volume: &Volume| volume.path == report.path && is_encrypted(volume);
+            if report.protected && report.waiting == WaitReason::Nothing {
+                protected.push(report.path.as_path());
+            } else if found.iter().any(is_it) {
+                waiting.push(report.path.as_path());
+            } else if matches!(report.waiting, WaitReason::Look(_)) {
+                // A volume that cannot be inspected now may need the secret.
+                return;
+            }
+        }
+        let removed = self.finder.remove_installer_secret(&protected, &waiting).await;
+        let describe = |error| format!("the installer's secret can't be removed: {error}");
+        self.fault("installer", removed.err().map(describe));
+    }
+}
+
+fn is_encrypted(volume: &Volume) -> bool {
+    matches!(volume.state, VolumeState::Protected | VolumeState::Locked)
+}

@@ -1,0 +1,150 @@
+//! The mount table and the swap areas, and where each type of file system keeps its files.
+
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::ffi::OsStringExt as _;
+use std::path::{Path, PathBuf};
+
+/// File systems that store their files, unencrypted, on the block device that they are mounted
+/// from.
+const ON_DEVICE: &str = "btrfs exfat ext2 ext3 ext4 f2fs fuseblk hfsplus jfs msdos nilfs2 ntfs ntfs3 reiserfs udf vfat xfs";
+/// Read-only images of software, to which no user's data can be written.
+const IMAGES: &str = "cramfs erofs iso9660 romfs squashfs";
+/// File systems in memory, and interfaces of the kernel.
+const IN_MEMORY: &str = "autofs binder binfmt_misc bpf cgroup cgroup2 configfs cpuset debugfs \
+    devpts devtmpfs efivarfs functionfs fusectl hugetlbfs mqueue nfsd nsfs pidfs proc pstore ramfs \
+    resctrl rootfs rpc_pipefs securityfs selinuxfs smackfs sysfs tmpfs tracefs xenfs";
+/// File systems whose files are on another machine.
+const REMOTE: &str = "9p afs ceph cifs fuse.glusterfs fuse.rclone fuse.s3fs fuse.sshfs \
+    fuse.vmhgfs-fuse lustre nfs nfs4 smb3 vboxsf virtiofs";
+/// File systems that present the files of other mounts, which are judged themselves.
+const STACKED: &str = "ecryptfs fuse.bindfs fuse.fuse-overlayfs fuse.gvfsd-fuse fuse.lxcfs \
+    fuse.mergerfs fuse.portal fuse.snapfuse fuse.vmware-vmblock overlay";
+/// Mount options that name a further block device of the file system.
+const DEVICE_OPTIONS: [&str; 2] = ["logdev=", "rtdev="];
+
+/// Where a file system keeps its files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Storage {
+    /// On the block devices that it is mounted from.
+    Devices,
+    /// Nothing is written to a disk of this machine, except through another mount.
+    Elsewhere,
+    /// The agent does not know the type of the file system.
+    Unknown,
+}
+
+/// One line of mountinfo.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Mount {
+    /// The device number, as `major:minor`. The major number is 0 for btrfs, and for a file system
+    /// without a block device.
+    pub(super) number: String,
+    pub(super) point: PathBuf,
+    pub(super) file_system: String,
+    pub(super) source: PathBuf,
+    /// The options of the file system, as opposed to those of this mount.
+    options: String,
+}
+
+impl Mount {
+    fn parse(line: &[u8]) -> Option<Self> {
+        let text = |field| String::from_utf8_lossy(field).into_owned();
+        let mut fields = line.split(|byte| *byte == b' ');
+        let (number, point) = (text(fields.nth(2)?), unescape(fields.nth(1)?));
+        let mut fields = fields.skip_while(|field| *field != b"-").skip(1);
+        let (file_system, source) = (text(fields.next()?), unescape(fields.next()?));
+        Some(Self { number, point, file_system, source, options: text(fields.next()?) })
+    }
+
+    pub(super) fn storage(&self) -> Storage {
+        let is_in = |list: &&str| list.split_whitespace().any(|name| name == self.file_system);
+        // Any user can mount a FUSE file system under any name, but cannot open a disk for it.
+        let is_of_a_user = self.file_system.split('.').next() == Some("fuse")
+            && !self.options.split(',').any(|option| option == "user_id=0");
+        if is_in(&ON_DEVICE) {
+            Storage::Devices
+        } else if is_of_a_user || [IMAGES, IN_MEMORY, REMOTE, STACKED].iter().any(is_in) {
+            Storage::Elsewhere
+        } else {
+            Storage::Unknown
+        }
+    }
+
+    /// Returns the paths of the devices that the mount options name, such as an external log.
+    pub(super) fn further_devices(&self) -> impl Iterator<Item = &Path> {
+        self.options.split(',').filter_map(|option| {
+            DEVICE_OPTIONS.iter().find_map(|name| option.strip_prefix(name)).map(Path::new)
+        })
+    }
+}
+
+/// An active swap area.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum SwapArea {
+    Device(PathBuf),
+    File(PathBuf),
+}
+
+/// Reads the machine's mounts.
+///
+/// The table is that of process 1, because the sandbox of the agent's unit adds mounts to the
+/// agent's own table and hides others. File systems that only the agent's table has are appended.
+pub(super) fn read_mounts(proc: &Path) -> io::Result<Vec<Mount>> {
+    let mut mounts = match read_table(&proc.join("1/mountinfo")) {
+        // The `hidepid` option of procfs hides process 1 from users other than root.
+        Err(error) if is_hidden(&error) => Vec::new(),
+        table => table?,
+    };
+    let mut own = read_table(&proc.join("self/mountinfo"))?;
+    own.retain(|own| mounts.iter().all(|mount| mount.number != own.number));
+    mounts.extend(own);
+    Ok(mounts)
+}
+
+fn is_hidden(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied)
+}
+
+fn read_table(path: &Path) -> io::Result<Vec<Mount>> {
+    let table = std::fs::read(path)?;
+    let lines = table.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
+    let malformed = || io::Error::other(format!("{} has a malformed line", path.display()));
+    lines.map(|line| Mount::parse(line).ok_or_else(malformed)).collect()
+}
+
+/// Reads the active swap areas. A kernel without swap support has no such table.
+pub(super) fn read_swap_areas(proc: &Path) -> io::Result<Vec<SwapArea>> {
+    let table = match std::fs::read(proc.join("swaps")) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        table => table?,
+    };
+    let area = |line: &[u8]| {
+        let mut fields = line.split(u8::is_ascii_whitespace).filter(|field| !field.is_empty());
+        let path = unescape(fields.next()?);
+        Some(if fields.next()? == b"file" { SwapArea::File(path) } else { SwapArea::Device(path) })
+    };
+    Ok(table.split(|byte| *byte == b'\n').skip(1).filter_map(area).collect())
+}
+
+/// Decodes a path in which the kernel has escaped spaces and similar characters as three octal
+/// digits.
+fn unescape(text: &[u8]) -> PathBuf {
+    let mut path = Vec::with_capacity(text.len());
+    let mut rest = text;
+    while let Some((first, behind)) = rest.split_first() {
+        let octal = (*first == b'\\').then(|| behind.get(..3)).flatten();
+        let octal = octal.and_then(|digits| std::str::from_utf8(digits).ok());
+        match octal.and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
+            Some(byte) => {
+                path.push(byte);
+                rest = behind.get(3..).unwrap_or_default();
+            }
+            None => {
+                path.push(*first);
+                rest = behind;
+            }
+        }
+    }
+    PathBuf::from(OsString::from_vec(path))
+}

@@ -1,0 +1,247 @@
+//! Finds a secret for a volume without asking anybody: a key file in crypttab, an enrolled TPM2, a
+//! Clevis binding, or the file that an installer left for the agent.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::time::Duration;
+
+use holdfast_core::crypto::Secret;
+use holdfast_core::fs::parent;
+
+use super::crypttab::{self, Entry, read_key_file};
+use super::program::Program;
+use super::{Luks2, Luks2Volume, own};
+use crate::VolumeError;
+use crate::volume::{ProtectorType, UnlockOrigin, UnlockSecret};
+
+const CLEVIS: &str = "/usr/bin/clevis";
+/// Timeout for Clevis, whose Tang server may be out of reach.
+const CLEVIS_TIMEOUT: Duration = Duration::from_secs(30);
+
+impl Luks2Volume {
+    /// Returns the slots without a token, which hold passphrases and key files.
+    pub(super) fn passphrase_slots(&self) -> BTreeSet<u8> {
+        let protectors = own::protectors(&self.metadata, &self.header).into_iter();
+        protectors
+            .filter(|it| it.kind == ProtectorType::Passphrase)
+            .filter_map(|it| it.slot)
+            .collect()
+    }
+}
+
+impl Luks2 {
+    /// Returns the first secret that unlocks the volume. A source that fails is logged and skipped.
+    pub(super) async fn local_secret(
+        &self,
+        volume: &Luks2Volume,
+    ) -> Result<Option<UnlockSecret>, VolumeError> {
+        let found = |source: &str, secret| {
+            tracing::info!(path = %volume.disk.path.display(), source, "found a secret that opens the volume");
+            Ok(Some(secret))
+        };
+        for entry in self.crypttab_entries(volume)? {
+            let key = entry.key().map_err(|error| error.to_string());
+            if let Some(key) = key.transpose()
+                && let Some(key) = self.tested(volume, "crypttab key file", key).await
+            {
+                return found("crypttab key file", key);
+            }
+        }
+        if let Some(token) = self.tpm2_token(volume).await {
+            return found("TPM2", token);
+        }
+        if let Some(secret) = self.clevis_secret(volume).await {
+            return found("Clevis", secret);
+        }
+        let Some(key) = self.installer_key()? else { return Ok(None) };
+        match self.opening_variant(volume, None, &key).await? {
+            Some(key) => found("installer's file", key),
+            None => {
+                log_unusable(volume, "installer's file", "it does not open the volume");
+                Ok(None)
+            }
+        }
+    }
+
+    pub(super) fn crypttab_entries(&self, volume: &Luks2Volume) -> Result<Vec<Entry>, VolumeError> {
+        let table = &self.options.crypttab;
+        crypttab::entries_of(table, &volume.disk.path, volume.id)
+            .map_err(|error| VolumeError::io(table.display().to_string(), error))
+    }
+
+    async fn tested(
+        &self,
+        volume: &Luks2Volume,
+        source: &str,
+        secret: Result<UnlockSecret, String>,
+    ) -> Option<UnlockSecret> {
+        let test = async {
+            let secret = secret?;
+            let tested = self.tool.test_unlock(&volume.disk.path, &secret).await;
+            tested.map(|()| secret).map_err(|error| error.to_string())
+        };
+        test.await.inspect_err(|why: &String| log_unusable(volume, source, why)).ok()
+    }
+
+    /// Returns a TPM2 token that unlocks the volume now. Tokens with a PIN are never tried, because
+    /// each failure would count towards the TPM's lockout.
+    async fn tpm2_token(&self, volume: &Luks2Volume) -> Option<UnlockSecret> {
+        for (number, token) in volume.metadata.tokens() {
+            let has_pin =
+                token.rest.get("tpm2-pin").is_some_and(|pin| pin.as_bool() != Some(false));
+            if token.kind == "systemd-tpm2" && !has_pin {
+                let secret = UnlockSecret::new(UnlockOrigin::Token, Secret::new(vec![*number]));
+                let secret = secret.map_err(|error| error.to_string());
+                if let Some(secret) = self.tested(volume, "TPM2", secret).await {
+                    return Some(secret);
+                }
+            }
+        }
+        None
+    }
+
+    async fn clevis_secret(&self, volume: &Luks2Volume) -> Option<UnlockSecret> {
+        let bindings = volume.metadata.tokens().values().filter(|token| token.kind == "clevis");
+        let slots: Vec<u8> = bindings.flat_map(|token| token.slots()).collect();
+        for slot in slots {
+            let (path, slot) = (volume.disk.path.clone().into(), slot.to_string().into());
+            let args = ["luks".into(), "pass".into(), "-d".into(), path, "-s".into(), slot];
+            let clevis = Program { path: Path::new(CLEVIS), deadline: CLEVIS_TIMEOUT };
+            let secret = clevis.run(&args, &[]).await.and_then(|output| {
+                read_key_file(output.as_slice()).map_err(|error| error.to_string())
+            });
+            if let Some(secret) = self.tested(volume, "Clevis", secret).await {
+                return Some(secret);
+            }
+        }
+        None
+    }
+
+    /// Reads the installer's file; `None` if there is none.
+    fn installer_key(&self) -> Result<Option<UnlockSecret>, VolumeError> {
+        let path = &self.options.installer_key;
+        let read = || {
+            let about = match path.symlink_metadata() {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+                other => other?,
+            };
+            // The file is overwritten later, so it must not be another name of a key file.
+            if !about.is_file() || about.nlink() != 1 {
+                return Err(io::Error::other("it must be a regular file without other links"));
+            }
+            read_key_file(File::open(path)?).map(Some)
+        };
+        read().map_err(|error| VolumeError::io(path.display().to_string(), error))
+    }
+
+    /// Returns true if the exact secret unlocks the given slot, or any slot.
+    pub(super) async fn opens(
+        &self,
+        volume: &Luks2Volume,
+        slot: Option<u8>,
+        secret: &UnlockSecret,
+    ) -> Result<bool, VolumeError> {
+        match self.tool.test_secret(&volume.disk.path, slot, secret.expose_secret()).await {
+            Err(VolumeError::WrongSecret { .. }) => Ok(false),
+            other => other.map(|()| true),
+        }
+    }
+
+    /// Returns the secret as it unlocks the given slot, or any slot: with or without a line ending.
+    pub(super) async fn opening_variant(
+        &self,
+        volume: &Luks2Volume,
+        slot: Option<u8>,
+        secret: &UnlockSecret,
+    ) -> Result<Option<UnlockSecret>, VolumeError> {
+        for variant in
+            [Some(secret.duplicate()), secret.with_line_end_toggled()].into_iter().flatten()
+        {
+            if self.opens(volume, slot, &variant).await? {
+                return Ok(Some(variant));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Removes the installer's slots and then its file, so that an interruption is repeated.
+    pub(super) async fn retire_installer_key(
+        &self,
+        protected: &[&Path],
+        waiting: &[&Path],
+    ) -> Result<(), VolumeError> {
+        let Some(key) = self.installer_key()?.filter(|_| !protected.is_empty()) else {
+            return Ok(());
+        };
+        for path in waiting {
+            if self.opening_variant(&self.read_volume(path).await?, None, &key).await?.is_some() {
+                return Ok(());
+            }
+        }
+        let file = &self.options.installer_key;
+        let mut is_boot_key = false;
+        for path in protected {
+            let volume = self.read_volume(path).await?;
+            let entries = self.crypttab_entries(&volume)?;
+            let mut key_files = entries.iter().filter_map(|it| it.key_file()?.canonicalize().ok());
+            is_boot_key |= key_files.any(|named| file.canonicalize().is_ok_and(|it| it == named));
+            self.remove_installer_slots(&volume, &key).await?;
+        }
+        if is_boot_key {
+            return Ok(());
+        }
+        wipe(file).map_err(|error| VolumeError::io(file.display().to_string(), error))?;
+        tracing::info!(file = %file.display(), "removed the installer's file");
+        Ok(())
+    }
+
+    async fn remove_installer_slots(
+        &self,
+        volume: &Luks2Volume,
+        key: &UnlockSecret,
+    ) -> Result<(), VolumeError> {
+        let path = &volume.disk.path;
+        let (mut slots, mut has_other) = (Vec::new(), false);
+        for slot in self.slots_without_key_files(volume).await? {
+            match self.opening_variant(volume, Some(slot), key).await? {
+                Some(_) => slots.push(slot),
+                None => has_other = true,
+            }
+        }
+        if slots.is_empty() {
+            return Ok(());
+        }
+        // A key file does not count as a way to boot, because it may be inside the volume. An
+        // enrolled TPM2 counts only if the boot is configured to use it.
+        let entries = self.crypttab_entries(volume)?;
+        let uses_tpm2 = entries.iter().any(|entry| entry.option("tpm2-device").is_some());
+        let can_boot = has_other
+            || (uses_tpm2 && self.tpm2_token(volume).await.is_some())
+            || self.clevis_secret(volume).await.is_some();
+        if !can_boot {
+            tracing::warn!(path = %path.display(), ?slots, event = "agent.installer_slot_kept", "the installer's passphrase is the only way to boot, so its key slot stays: have the user change it");
+            return Ok(());
+        }
+        for slot in slots {
+            self.tool.kill_slot_unchecked(path, slot).await?;
+            tracing::info!(path = %path.display(), slot, "removed the installer's key slot");
+        }
+        Ok(())
+    }
+}
+
+fn log_unusable(volume: &Luks2Volume, source: &str, why: &str) {
+    tracing::warn!(path = %volume.disk.path.display(), source, why, event = "agent.local_secret_unusable", "a secret on this machine can't be used for the volume: trying the next source");
+}
+
+/// Overwrites a file with zeros and removes it.
+fn wipe(path: &Path) -> io::Result<()> {
+    let mut file = File::options().write(true).open(path)?;
+    io::copy(&mut io::repeat(0).take(file.metadata()?.len()), &mut file)?;
+    file.sync_all()?;
+    std::fs::remove_file(path)?;
+    File::open(parent(path))?.sync_all()
+}

@@ -1,0 +1,108 @@
+//! The actions of cryptsetup that add and remove key slots.
+
+use std::ffi::OsString;
+use std::path::Path;
+
+use holdfast_core::domain::RecoveryKey;
+use zeroize::Zeroizing;
+
+use super::{Cryptsetup, NewSlot, PBKDF_HASH, add, token_args, words};
+use crate::VolumeError;
+use crate::volume::UnlockSecret;
+
+impl Cryptsetup {
+    /// Adds the key `new` with the slot number and derivation in `slot`. Without `slot`, cryptsetup
+    /// chooses the slot and uses its own derivation.
+    pub(in crate::luks2) async fn add_key(
+        &self,
+        path: &Path,
+        unlock: &UnlockSecret,
+        new: &[u8],
+        slot: Option<&NewSlot>,
+    ) -> Result<(), VolumeError> {
+        let mut args = words(["luksAddKey", "-q", "--force-password", "--new-keyfile", "-"]);
+        if let Some(slot) = slot {
+            args.extend(words(["--pbkdf", "pbkdf2", "--hash", PBKDF_HASH]));
+            add(&mut args, ["--pbkdf-force-iterations".into(), slot.iterations.to_string().into()]);
+            add(&mut args, ["--new-key-slot".into(), slot.slot.to_string().into()]);
+        } else {
+            let time = self.options.unlock_iteration_time.as_millis();
+            add(&mut args, ["--iter-time".into(), time.to_string().into()]);
+        }
+        self.call_add_key(path, args, unlock, new).await
+    }
+
+    /// Adds a user's passphrase to a slot. With `pbkdf2_hash`, the slot uses PBKDF2 with that hash
+    /// instead of cryptsetup's default derivation.
+    pub(in crate::luks2) async fn add_passphrase(
+        &self,
+        path: &Path,
+        unlock: &UnlockSecret,
+        new: &[u8],
+        (slot, pbkdf2_hash): (u8, Option<&str>),
+    ) -> Result<(), VolumeError> {
+        let mut args = words(["luksAddKey", "-q", "--force-password", "--new-keyfile", "-"]);
+        let time = self.options.unlock_iteration_time.as_millis().to_string();
+        args.extend(words(["--iter-time", &time, "--new-key-slot", &slot.to_string()]));
+        if let Some(hash) = pbkdf2_hash {
+            args.extend(words(["--pbkdf", "pbkdf2", "--hash", hash]));
+        }
+        self.call_add_key(path, args, unlock, new).await
+    }
+
+    async fn call_add_key(
+        &self,
+        path: &Path,
+        mut args: Vec<OsString>,
+        unlock: &UnlockSecret,
+        new: &[u8],
+    ) -> Result<(), VolumeError> {
+        if let Some(token) = token_args(unlock) {
+            args.extend(token);
+            args.push(path.into());
+            return self.call_checked("add a key", path, args, new).await.map(drop);
+        }
+        let old = unlock.expose_secret();
+        // Both secrets are sent through one pipe. A newline marks where the second begins, so that
+        // no argument reveals the length of a passphrase. Only a key file that contains a newline
+        // is delimited by its length.
+        let line_end = !old.contains(&b'\n');
+        if !line_end {
+            args.extend(words(["--key-file", "-", "--keyfile-size"]));
+            args.push(old.len().to_string().into());
+        }
+        args.push(path.into());
+        let length = old.len().saturating_add(1).saturating_add(new.len());
+        let mut input = Zeroizing::new(Vec::with_capacity(length));
+        input.extend_from_slice(old);
+        if line_end {
+            input.push(b'\n');
+        }
+        input.extend_from_slice(new);
+        self.call_checked("add a key", path, args, &input).await.map(drop)
+    }
+
+    /// Removes a slot, provided that `key` unlocks another one.
+    pub(in crate::luks2) async fn kill_slot(
+        &self,
+        path: &Path,
+        slot: u8,
+        key: &RecoveryKey,
+    ) -> Result<(), VolumeError> {
+        let mut args = words(["luksKillSlot", "-q", "--key-file", "-"]);
+        add(&mut args, [path.into(), slot.to_string().into()]);
+        let key = key.expose_secret().as_bytes();
+        self.call_checked("remove a key slot", path, args, key).await.map(drop)
+    }
+
+    /// Removes a slot without a key. The caller has established that other slots unlock the volume.
+    pub(in crate::luks2) async fn kill_slot_unchecked(
+        &self,
+        path: &Path,
+        slot: u8,
+    ) -> Result<(), VolumeError> {
+        let mut args = words(["luksKillSlot", "-q"]);
+        add(&mut args, [path.into(), slot.to_string().into()]);
+        self.call_checked("remove a key slot", path, args, &[]).await.map(drop)
+    }
+}

@@ -1,0 +1,76 @@
+//! Enables and starts the agent's systemd service.
+
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::process::Command;
+
+use holdfast_client::ProxySettings;
+use holdfast_client::console::CliError;
+use holdfast_core::fs::private::replace_private;
+
+const UNIT: &str = "holdfast-agent.service";
+/// The unit's `EnvironmentFile`, which carries the proxy settings.
+const ENVIRONMENT_FILE: &str = "/etc/holdfast/agent.env";
+/// A directory that exists only if systemd runs.
+const SYSTEMD_RUNTIME_DIR: &str = "/run/systemd/system";
+
+/// Returns true if this process's root directory is not that of the running system.
+pub(crate) fn is_chroot() -> bool {
+    let inode = |path: &str| std::fs::metadata(path).map(|found| (found.dev(), found.ino()));
+    let has_other_root = match (inode("/"), inode("/proc/1/root")) {
+        (Ok(own), Ok(init)) => own != init,
+        // A container may hide its first process, whereas a bare chroot has no /proc at all.
+        (_, Err(error)) | (Err(error), _) => error.kind() == io::ErrorKind::NotFound,
+    };
+    // An installer may also give the chroot its own process ids, together with the installer's /run.
+    let init = std::fs::read_to_string("/proc/1/comm").unwrap_or_default();
+    has_other_root || (Path::new(SYSTEMD_RUNTIME_DIR).exists() && init.trim() != "systemd")
+}
+
+/// Makes the service start at boot, with this process's proxy settings if it has any. Returns true
+/// if those settings changed.
+pub(crate) fn enable_service() -> Result<bool, CliError> {
+    let saved = ProxySettings::from_env().map(|proxy| save_proxy(&proxy)).transpose()?;
+    systemctl("enable")?;
+    Ok(saved == Some(true))
+}
+
+/// Starts the service, or restarts it if `restart` is set. Returns false if systemd does not run.
+pub(crate) fn start_service(restart: bool) -> Result<bool, CliError> {
+    if !Path::new(SYSTEMD_RUNTIME_DIR).exists() {
+        return Ok(false);
+    }
+    systemctl(if restart { "restart" } else { "start" })
+}
+
+/// Writes the proxy settings for the service, which inherits no variables from a shell. Returns
+/// false if the file had these settings already.
+fn save_proxy(ProxySettings { url, no_proxy }: &ProxySettings) -> Result<bool, CliError> {
+    // systemd takes everything between double quotes literally, except for these escapes.
+    let quoted = |value: &str| value.replace('\\', r"\\").replace('"', "\\\"");
+    let text = format!("HTTPS_PROXY=\"{}\"\nNO_PROXY=\"{}\"\n", quoted(url), quoted(no_proxy));
+    if std::fs::read(ENVIRONMENT_FILE).is_ok_and(|saved| saved == text.as_bytes()) {
+        return Ok(false);
+    }
+    replace_private(Path::new(ENVIRONMENT_FILE), text.as_bytes())
+        .map_err(|error| CliError::failed(error.to_string()))?;
+    Ok(true)
+}
+
+/// Applies a `systemctl` command to the unit. Returns false on a system without systemd.
+fn systemctl(verb: &str) -> Result<bool, CliError> {
+    let mut command = Command::new("systemctl");
+    if is_chroot() {
+        command.env("SYSTEMD_OFFLINE", "1");
+    }
+    let why = match command.args([verb, UNIT]).output() {
+        Ok(output) if output.status.success() => return Ok(true),
+        Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        Err(error) => error.to_string(),
+    };
+    Err(CliError::failed(format!(
+        "the agent is configured, but `systemctl {verb} {UNIT}` failed: {why}"
+    )))
+}

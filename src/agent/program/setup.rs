@@ -1,0 +1,136 @@
+//! Applies a set-up file to the agent's configuration, in two steps, so that a refused token leaves
+//! the configuration unchanged.
+
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf, absolute};
+
+use holdfast_client::console::CliError;
+use holdfast_client::setup_file::SetupFile;
+use holdfast_core::crypto::Authority;
+use holdfast_core::fs::private::{create_private_dir, replace_private};
+use holdfast_core::fs::{FileSystem as _, StdFs, parent, text};
+use tempfile::{NamedTempFile, TempDir};
+use toml_edit::{Array, DocumentMut, value};
+
+use crate::config::{Config, Sources};
+use crate::platform;
+
+/// The name of the CA file beside the configuration. A server on the same host owns `node-ca.pem`.
+const CA_FILE: &str = "agent-node-ca.pem";
+/// Maximum size of the configuration file, in bytes.
+pub(super) const MAX_CONFIG_BYTES: u64 = 1024 * 1024;
+
+/// A set-up file that is in effect for this process, but has not been written to the configuration.
+#[derive(Debug)]
+pub(super) struct StagedSetup {
+    pub(super) file: SetupFile,
+    /// The configuration file to update; `None` if flags or the environment replace it.
+    target: Option<PathBuf>,
+    /// The current contents of the configuration file.
+    document: DocumentMut,
+    /// The CA that the configuration file names now, if it is readable.
+    current_ca: Option<Authority>,
+    _directory: TempDir,
+}
+
+fn failed(path: &Path) -> impl FnOnce(io::Error) -> CliError {
+    move |error| CliError::failed(format!("{}: {error}", path.display()))
+}
+
+impl StagedSetup {
+    /// Reads the set-up file at `path` (`-` for standard input), and makes `sources` yield its
+    /// servers and its CA.
+    pub(super) fn read(path: &Path, sources: &mut Sources) -> Result<Self, CliError> {
+        let contents = match path == Path::new("-") {
+            true => text::read_from(io::stdin(), SetupFile::MAX_BYTES),
+            false => text::read(path, SetupFile::MAX_BYTES),
+        };
+        let invalid = |path: &Path, what| CliError::usage(format!("{}: {what}", path.display()));
+        let file = contents
+            .map_err(|error| error.to_string())
+            .and_then(|contents| contents.parse::<SetupFile>().map_err(|error| error.to_string()));
+        let file = file.map_err(|what| invalid(path, what))?;
+
+        let directory = tempfile::tempdir().map_err(failed(&std::env::temp_dir()))?;
+        let stage = |name: &str, contents: &str| {
+            let path = directory.path().join(name);
+            replace_private(&path, contents.as_bytes()).map_err(failed(&path)).map(|()| path)
+        };
+        let target = sources.config.clone().unwrap_or_else(|| platform::CONFIG.into());
+        let target = absolute(&target).map_err(failed(&target))?;
+        let mut document = DocumentMut::new();
+        if target.try_exists().map_err(failed(&target))? {
+            let current = text::read(&target, MAX_CONFIG_BYTES).map_err(failed(&target))?;
+            document = current.parse().map_err(|error| invalid(&target, format!("{error}")))?;
+        } else if sources.config.is_some() {
+            sources.config = Some(stage("agent.toml", "")?);
+        }
+        let current_ca = document.get("node_ca").and_then(|path| path.as_str());
+        let current_ca =
+            current_ca.and_then(|it| Authority::from_pem_file("node", it.as_ref()).ok());
+
+        let flags = &mut sources.flags;
+        let target = (flags.servers.is_none() || flags.node_ca.is_none()).then_some(target);
+        flags.servers.get_or_insert_with(|| file.servers.iter().map(ToString::to_string).collect());
+        flags.node_ca.get_or_insert(stage(CA_FILE, &file.node_ca_pem())?);
+        Ok(Self { file, target, document, current_ca, _directory: directory })
+    }
+
+    /// Returns true if the configuration to update is the one that the installed service reads.
+    pub(super) fn is_for_service(&self) -> bool {
+        self.target.as_deref() == Some(Path::new(platform::CONFIG))
+    }
+
+    /// Returns true if the configuration trusts a CA, and the set-up file has no CA in common with it.
+    pub(super) fn changes_ca(&self) -> bool {
+        self.current_ca.as_ref().is_some_and(|current| !current.overlaps(&self.file.node_ca))
+    }
+
+    /// Writes the servers and the CA to the configuration, and keeps its other settings and its
+    /// comments. Returns true if anything changed.
+    pub(super) fn commit(&self, config: &Config) -> Result<bool, CliError> {
+        let Some(target) = &self.target else { return Ok(false) };
+        // On Windows the configuration is in the state directory, which must be private.
+        create_private_dir(&config.state_dir).map_err(failed(&config.state_dir))?;
+        let mut document = self.document.clone();
+        // During a CA rotation the device trusts more CAs than an older set-up file carries.
+        let has_ca = self.current_ca.as_ref().is_some_and(|current| {
+            self.file.node_ca.certificates().iter().all(|ca| current.certificates().contains(ca))
+        });
+        if !has_ca {
+            let path = target.with_file_name(CA_FILE);
+            replace_public(&path, &self.file.node_ca_pem()).map_err(failed(&path))?;
+            *document.entry("node_ca").or_insert(value("")) = value(path.display().to_string());
+        }
+        let servers: Vec<String> = self.file.servers.iter().map(ToString::to_string).collect();
+        let listed = document.get("servers").and_then(|servers| servers.as_array());
+        let has_servers = listed.is_some_and(|listed| {
+            listed.iter().map(|it| it.as_str()).eq(servers.iter().map(|it| Some(it.as_str())))
+        });
+        if !has_servers {
+            *document.entry("servers").or_insert(value("")) = value(Array::from_iter(servers));
+        }
+        let changed = !has_ca || !has_servers;
+        if changed {
+            replace_public(target, &document.to_string()).map_err(failed(target))?;
+        }
+        Ok(changed)
+    }
+}
+
+/// Atomically replaces a file that contains no secret, and keeps its permissions. A new file is
+/// readable by all users, because their commands read the configuration too.
+fn replace_public(path: &Path, contents: &str) -> io::Result<()> {
+    let directory = parent(path);
+    std::fs::create_dir_all(directory)?;
+    let mut file = NamedTempFile::new_in(directory)?;
+    file.write_all(contents.as_bytes())?;
+    #[cfg(unix)]
+    file.as_file().set_permissions(std::fs::metadata(path).map_or_else(
+        |_| std::os::unix::fs::PermissionsExt::from_mode(0o644),
+        |current| current.permissions(),
+    ))?;
+    file.as_file().sync_all()?;
+    file.persist(path).map_err(|error| error.error)?;
+    StdFs.sync_dir(directory)
+}

@@ -1,0 +1,71 @@
+//! The user's end of the prompt channel.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use holdfast_client::console::{CliError, Exit};
+
+use super::{Answer, MAX_TYPED_BYTES, Prompt, Reply, Response, UserRequest, socket_path};
+use crate::control::{read_frame, write_frame};
+use crate::platform;
+
+/// Maximum size of a response, in bytes.
+const MAX_RESPONSE_BYTES: usize = 512 * 1024;
+
+/// A client of the running agent's prompt channel. Each request uses a new connection.
+pub(crate) struct PromptClient(PathBuf);
+
+impl PromptClient {
+    pub(crate) fn new(control_socket: &Path) -> Self {
+        Self(socket_path(control_socket))
+    }
+
+    /// Sends a request and returns the agent's reply.
+    pub(crate) async fn send(
+        &self,
+        request: &UserRequest,
+        answer: &Answer,
+    ) -> Result<Reply, CliError> {
+        if answer.secret.len().max(answer.new_secret.len()) > MAX_TYPED_BYTES {
+            return Err(CliError::usage(format!("a secret has at most {MAX_TYPED_BYTES} bytes")));
+        }
+        let talk = async {
+            let mut stream = platform::connect_as_user(&self.0).await?;
+            write_frame(&mut stream, &serde_json::to_vec(request)?).await?;
+            write_frame(&mut stream, &answer.secret).await?;
+            write_frame(&mut stream, &answer.new_secret).await?;
+            let response = read_frame(&mut stream, MAX_RESPONSE_BYTES).await?;
+            Ok::<Response, io::Error>(serde_json::from_slice(&response)?)
+        };
+        let response = talk.await.map_err(|error| {
+            let (socket, start) = (self.0.display(), platform::START_COMMAND);
+            let what = format!(
+                "the agent does not answer at {socket} ({error}): it must be running ({start}), and it does not answer system accounts"
+            );
+            CliError::new(Exit::Unavailable, what)
+        })?;
+        response.map_err(|(exit, what)| CliError::new(Exit::from_code(exit), what))
+    }
+
+    /// Returns the prompts as of the agent's last round, which costs the agent no work.
+    pub(crate) async fn listed(&self) -> Result<Vec<Prompt>, CliError> {
+        self.prompts(&UserRequest::List).await
+    }
+
+    /// Returns the prompts that may be shown now.
+    pub(crate) async fn current(&self) -> Result<Vec<Prompt>, CliError> {
+        self.prompts(&UserRequest::Refresh).await
+    }
+
+    async fn prompts(&self, request: &UserRequest) -> Result<Vec<Prompt>, CliError> {
+        match self.send(request, &Answer::default()).await? {
+            Reply::Prompts(prompts) => Ok(prompts),
+            _ => Err(unexpected_reply()),
+        }
+    }
+}
+
+/// Returns the error for a reply that does not belong to the request.
+pub(super) fn unexpected_reply() -> CliError {
+    CliError::failed("the agent's reply does not fit the request: restart the agent")
+}

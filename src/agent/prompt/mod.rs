@@ -1,0 +1,228 @@
+//! The prompt channel between the service and an unprivileged user.
+//!
+//! The service never opens a window. It lists what it needs ([`Prompt`]) on a second socket, and a
+//! command in the user's session asks the user and sends the answer. Being logged in authorises
+//! nothing: an answer has an effect only together with a secret that unlocks the volume. The one
+//! exception is a PIN that is required and missing, which the user at the console may choose.
+//!
+//! - `server` accepts requests, and `attempts` limits wrong secrets.
+//! - `client` sends requests, `conversation` asks the user, and `terminal` is the text interface.
+//!
+//! A request is three frames: a [`UserRequest`] as JSON, and the two secrets of an [`Answer`]. A
+//! response is one frame. Postponing is not a request: the user's own process remembers it, so that
+//! no user can hide a prompt from another.
+
+mod attempts;
+pub(crate) mod client;
+pub(crate) mod conversation;
+pub(crate) mod server;
+pub(crate) mod terminal;
+
+use std::path::{Path, PathBuf};
+
+use holdfast_client::console::{CliError, time};
+use holdfast_core::domain::{ProtectorKind, RecoveryKey, VolumeId};
+use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
+
+pub(crate) use self::attempts::AttemptLimiter;
+
+/// Maximum size in bytes of a secret that a user types, which is also cryptsetup's limit.
+pub(crate) const MAX_TYPED_BYTES: usize = 512;
+/// Minimum length of a new passphrase, in characters.
+pub(crate) const MIN_PASSPHRASE_CHARS: usize = 8;
+
+/// The width at which questions are wrapped, in characters.
+const LINE_CHARS: usize = 72;
+
+/// Text that a user typed, which is zeroised on drop.
+pub(crate) type Typed = Zeroizing<Vec<u8>>;
+
+/// What the service needs from a user.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum PromptKind {
+    /// A passphrase of the volume, so that the agent can add a recovery key.
+    CurrentPassphrase,
+    /// The secret in a recovery key's slot that another program has overwritten.
+    OverwrittenSlot,
+    /// A new passphrase, because the volume's recovery key was disclosed.
+    NewPassphrase,
+    /// A startup PIN, which the policy requires and the volume lacks.
+    NewPin,
+}
+
+impl PromptKind {
+    /// Returns true if the prompt is shown only while the servers are reachable. A new passphrase
+    /// is the exception: it needs no server, and the user needs it for the next boot.
+    pub(crate) const fn needs_servers(self) -> bool {
+        !matches!(self, Self::NewPassphrase)
+    }
+}
+
+/// A pending question about one volume. Every local user may read it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Prompt {
+    pub(crate) kind: PromptKind,
+    pub(crate) volume: VolumeId,
+    /// The volume's path, for display.
+    pub(crate) path: PathBuf,
+    /// When the chance to answer ends, in milliseconds since the Unix epoch; `None` if never. For a
+    /// PIN, when the chance to postpone ends; `None` if it has ended.
+    pub(crate) until_ms: Option<u64>,
+}
+
+impl Prompt {
+    /// Returns the clause that `holdfast-agent status` adds to the volume's description.
+    pub(crate) fn status_note(&self) -> String {
+        match self.until_ms.filter(|_| self.kind == PromptKind::NewPassphrase) {
+            Some(until) => format!(
+                "the key was disclosed, and stays until a new passphrase is set (holdfast-agent set-passphrase) or until {}",
+                time(until)
+            ),
+            None => {
+                "a logged-in user is asked while the servers are reachable (holdfast-agent prompt)"
+                    .to_owned()
+            }
+        }
+    }
+}
+
+/// A request of a user's process.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "request", rename_all = "kebab-case", deny_unknown_fields)]
+pub(crate) enum UserRequest {
+    /// Returns the prompts as of the last round, without any work.
+    List,
+    /// Returns the prompts that may be shown now. If one needs the servers, a report is sent first.
+    Refresh,
+    /// Answers a pending prompt with [`Answer::secret`].
+    Answer { kind: PromptKind, volume: VolumeId },
+    /// Finds the volume whose recovery key is [`Answer::secret`], and returns its old passphrases.
+    CheckRecoveryKey,
+    /// Adds [`Answer::new_secret`] to the volume whose recovery key is [`Answer::secret`].
+    SetPassphrase {
+        /// The key slots of the old passphrases whose removal the user has confirmed.
+        remove_slots: Vec<u8>,
+    },
+}
+
+/// The secrets of a request. Each is empty if the request does not need it.
+#[derive(Default)]
+pub(crate) struct Answer {
+    /// The secret that authorises the request.
+    pub(crate) secret: Typed,
+    /// The secret that the user has chosen.
+    pub(crate) new_secret: Typed,
+}
+
+/// The response to a request that succeeded.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Reply {
+    Prompts(Vec<Prompt>),
+    /// The recovery key unlocks the volume at `path`.
+    OldPassphrases {
+        path: PathBuf,
+        /// The key slots that hold neither a known key file nor a key with a token.
+        slots: Vec<u8>,
+    },
+    Done,
+}
+
+/// A response on the wire: the reply, or the exit code and message of a refusal.
+type Response = Result<Reply, (u8, String)>;
+
+/// The privilege of the process at the other end of the channel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Peer {
+    /// An administrator, who could test secrets without the agent and has no attempt limit.
+    #[cfg_attr(windows, expect(dead_code, reason = "the pipe does not identify its client"))]
+    Administrator,
+    User,
+}
+
+/// A way to ask the user: a terminal, or dialogs on the desktop. Every method blocks until the user
+/// responds, and fails if the question cannot be shown.
+pub(crate) trait Interface {
+    /// Asks for a secret; `None` if the user postpones. A desktop may show the text of a secret
+    /// that `is_long`, which nobody types correctly without seeing it.
+    fn ask(&mut self, text: &str, is_long: bool) -> Result<Option<Typed>, CliError>;
+
+    /// Asks for a new PIN and its repetition; `None` if the user declines. A desktop offers to
+    /// postpone only if `may_postpone`.
+    fn ask_pin(
+        &mut self,
+        text: &str,
+        _may_postpone: bool,
+    ) -> Result<Option<(Typed, Typed)>, CliError> {
+        let Some(pin) = self.ask(text, false)? else { return Ok(None) };
+        Ok(self.ask("Repeat the PIN.", false)?.map(|repeated| (pin, repeated)))
+    }
+
+    /// Asks a question whose default answer is no.
+    fn confirm(&mut self, text: &str) -> Result<bool, CliError>;
+
+    /// Shows a message.
+    fn inform(&mut self, text: &str) -> Result<(), CliError>;
+
+    /// Returns true if the answers come from a script, which cannot correct a refused answer.
+    fn is_script(&self) -> bool {
+        false
+    }
+}
+
+/// Returns the path of the prompt channel's socket or pipe, given that of the control socket.
+pub(crate) fn socket_path(control_socket: &Path) -> PathBuf {
+    control_socket.with_extension("prompt")
+}
+
+/// Checks that a new passphrase is long enough, and can be typed at a boot prompt.
+pub(crate) fn check_new_passphrase(typed: &[u8]) -> Result<(), CliError> {
+    let what = match std::str::from_utf8(typed) {
+        Ok(text) if text.chars().count() < MIN_PASSPHRASE_CHARS => {
+            format!("must have at least {MIN_PASSPHRASE_CHARS} characters")
+        }
+        Ok(text) if text.len() > MAX_TYPED_BYTES => format!("must fit {MAX_TYPED_BYTES} bytes"),
+        // The disclosed key would otherwise unlock the volume forever.
+        Ok(text) if RecoveryKey::parse_lenient(ProtectorKind::Luks2RecoveryKey, text).is_ok() => {
+            "must not be a recovery key".to_owned()
+        }
+        Ok(text) if !text.contains(char::is_control) => return Ok(()),
+        _ => "must be text without control characters".to_owned(),
+    };
+    Err(CliError::usage(format!("the new passphrase {what}")))
+}
+
+/// Breaks a text into lines at spaces. Dialog programs do not wrap every kind of label.
+pub(crate) fn wrap(text: &str) -> String {
+    let mut lines: Vec<String> = Vec::new();
+    for paragraph in text.lines() {
+        let mut line = String::new();
+        for word in paragraph.split(' ') {
+            if !line.is_empty() && line.len() + word.len() >= LINE_CHARS {
+                lines.push(std::mem::take(&mut line));
+            }
+            line.extend([if line.is_empty() { "" } else { " " }, word]);
+        }
+        lines.push(line);
+    }
+    lines.join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_passphrase_is_8_characters_to_512_bytes_of_text_and_no_recovery_key() {
+        for good in ["12345678", "pferd hölzern", &"x".repeat(512)] {
+            check_new_passphrase(good.as_bytes()).unwrap();
+        }
+        let key = ["CBDEFGHI"; 8].join(" ");
+        for bad in ["ääääääa", &"x".repeat(513), "two\nlines of text", &key] {
+            assert!(check_new_passphrase(bad.as_bytes()).is_err(), "{bad}");
+        }
+        assert!(check_new_passphrase(&[0xff; 9]).is_err());
+    }
+}

@@ -1,0 +1,92 @@
+//! The service's end of the prompt channel. It has its own limits and queue, so that a user cannot
+//! keep an administrator from the control socket.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_client::console::{CliError, Exit};
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::time::timeout;
+
+use super::{Answer, MAX_TYPED_BYTES, Peer, Prompt, Reply, Response, UserRequest};
+use crate::control::{read_frame, write_frame};
+use crate::platform::{self, Listener, Stream};
+
+/// Maximum size of a request's JSON frame, in bytes.
+const MAX_REQUEST_BYTES: usize = 1024;
+/// Maximum number of concurrent connections.
+pub(crate) const MAX_CONNECTIONS: usize = 8;
+/// Timeout for a client to send its request, and again to read the response.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The prompts that [`UserRequest::List`] returns, readable while a round is in progress.
+pub(crate) type SharedPrompts = Arc<Mutex<Vec<Prompt>>>;
+
+/// A user's request for the agent, with the channel for its response.
+pub(crate) struct UserTask {
+    pub(crate) request: UserRequest,
+    pub(crate) answer: Answer,
+    pub(crate) peer: Peer,
+    pub(crate) reply: oneshot::Sender<Result<Reply, CliError>>,
+}
+
+/// Serves connections until the task is aborted.
+pub(crate) async fn serve(
+    mut listener: Listener,
+    prompts: SharedPrompts,
+    tasks: mpsc::Sender<UserTask>,
+) {
+    let callers = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    while let Ok(caller) = Arc::clone(&callers).acquire_owned().await {
+        let stream = match listener.accept().await {
+            Ok(stream) => stream,
+            Err(error) => {
+                tracing::warn!(%error, event = "agent.control_accept_failed", "failed to accept a connection on the prompt channel");
+                // Usually caused by too many open files, which an immediate retry does not fix.
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                continue;
+            }
+        };
+        let (prompts, tasks) = (Arc::clone(&prompts), tasks.clone());
+        tokio::spawn(async move {
+            if let Err(error) = respond(stream, &prompts, &tasks).await {
+                tracing::debug!(%error, "a user's request was not completed");
+            }
+            drop(caller);
+        });
+    }
+}
+
+async fn respond(
+    mut stream: Stream,
+    prompts: &SharedPrompts,
+    tasks: &mpsc::Sender<UserTask>,
+) -> io::Result<()> {
+    let Some(peer) = platform::peer(&stream) else { return Ok(()) };
+    let read = async {
+        let request = read_frame(&mut stream, MAX_REQUEST_BYTES).await?;
+        let secret = read_frame(&mut stream, MAX_TYPED_BYTES).await?;
+        let new_secret = read_frame(&mut stream, MAX_TYPED_BYTES).await?;
+        Ok::<_, io::Error>((request, Answer { secret, new_secret }))
+    };
+    let (request, answer) = timeout(TRANSFER_TIMEOUT, read).await??;
+    let outcome = match serde_json::from_slice(&request) {
+        Ok(UserRequest::List) => Ok(Reply::Prompts(prompts.lock().clone())),
+        Ok(request) => {
+            let ending = || CliError::new(Exit::Unavailable, "the agent is shutting down");
+            let (reply, replied) = oneshot::channel();
+            match tasks.send(UserTask { request, answer, peer, reply }).await {
+                Ok(()) => replied.await.unwrap_or_else(|_| Err(ending())),
+                Err(_) => Err(ending()),
+            }
+        }
+        Err(error) => {
+            Err(CliError::usage(format!("the agent does not support this request: {error}")))
+        }
+    };
+    let response: Response = outcome.map_err(|error| (error.exit() as u8, error.to_string()));
+    let text = serde_json::to_vec(&response).map_err(io::Error::other)?;
+    timeout(TRANSFER_TIMEOUT, write_frame(&mut stream, &text)).await?
+}

@@ -1,0 +1,187 @@
+//! Enforces the policy on volumes that the operating system encrypts, once their key is escrowed.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use holdfast_client::console::time;
+use holdfast_core::crypto::Secret;
+use holdfast_core::domain::{Requirement, Timestamp, VolumeId};
+
+use super::encrypting::has_elapsed;
+use super::{ReconcileError, Reconciler, UnlockProvider, VolumeReport, WaitReason};
+use crate::VolumeError;
+use crate::planner::Step;
+use crate::spool::EscrowedKey;
+use crate::uploader::Servers;
+use crate::volume::{Demands, Enforcement, Volume, VolumeProvider, VolumeState};
+use crate::volume_store::RotationCause;
+
+/// Time for which no user is asked for a PIN after Windows has refused to add one.
+const PIN_RETRY_DELAY: Duration = Duration::from_secs(24 * 3600);
+
+/// The reconciler's memory between attempts to enforce the policy.
+#[derive(Default)]
+pub(super) struct EnforcementState {
+    /// The volumes that no administrator of the machine has named.
+    unrequested: Vec<PathBuf>,
+    /// The last refusal by Windows for each volume. A report is made before the next attempt, and
+    /// must still contain it.
+    refusals: BTreeMap<VolumeId, WaitReason>,
+    /// Windows' refusals to add a PIN, with their time.
+    pub(super) pin_refusals: BTreeMap<VolumeId, (WaitReason, Timestamp)>,
+}
+
+const fn is_protected(volume: &Volume) -> bool {
+    matches!(volume.state, VolumeState::Protected | VolumeState::Locked)
+}
+
+impl<P, S, U> Reconciler<P, S, U>
+where
+    P: VolumeProvider + 'static,
+    S: Servers + Sync,
+    U: UnlockProvider,
+{
+    /// Sets the volumes that are encrypted only if and when the policy requires it.
+    pub fn set_unrequested(&mut self, paths: Vec<PathBuf>) {
+        self.enforcement.unrequested = paths;
+    }
+
+    /// Returns the end of the device's grace period by the local clock; `None` if it has ended.
+    pub fn grace_ends(&self) -> Option<Timestamp> {
+        let (_, ends) = self.parts.servers.policy()?;
+        Some(ends).filter(|ends| *ends > self.parts.clock.now())
+    }
+
+    fn demands(&self, volume: &Volume, id: VolumeId) -> Demands {
+        let rules = self.parts.servers.policy().map(|(rules, _)| rules);
+        let is_reporting = self.postpones_encryption || self.parts.spool.report().is_some();
+        Demands {
+            is_current: rules.is_some() && !is_reporting,
+            rules: rules.unwrap_or_default(),
+            grace_ends: self.grace_ends(),
+            is_requested: !self.enforcement.unrequested.contains(&volume.path),
+            is_exempt: self.parts.servers.exemptions().exempt_id(volume, id).is_some(),
+            history: self.record(id, None).protection,
+            now: self.parts.clock.now(),
+        }
+    }
+
+    fn grace_period(&self) -> WaitReason {
+        let ends = time(self.grace_ends().unwrap_or_default().as_millis());
+        WaitReason::Policy(format!("its encryption starts when the grace period ends at {ends}"))
+    }
+
+    /// Returns why a volume that has never been protected gets no key and stays as it is.
+    pub(super) fn reason_to_leave(&self, volume: &Volume, id: VolumeId) -> Option<WaitReason> {
+        let demands = self.demands(volume, id);
+        let is_blocked = match &volume.state {
+            VolumeState::Plain { blocker } => blocker.is_some(),
+            VolumeState::Suspended if !demands.history.was_protected() => false,
+            _ => return None,
+        };
+        let policy = |why: &str| Some(WaitReason::Policy(why.to_owned()));
+        match demands.rules.encryption(volume.kind) {
+            _ if demands.is_exempt => Some(WaitReason::ExemptionEnd),
+            Some(Requirement::Forbidden) => policy("the policy forbids its encryption"),
+            None if !demands.is_requested => policy("the policy does not require its encryption"),
+            _ if is_blocked && demands.may_postpone() => Some(self.grace_period()),
+            _ => None,
+        }
+    }
+
+    /// Returns the volume's key if it is verified, is the servers' newest, and has a receipt.
+    fn escrowed_key(&self, id: VolumeId) -> Result<Option<EscrowedKey>, ReconcileError> {
+        let record = self.record(id, None);
+        let verified = record.proof.as_ref().map(|proof| proof.protector);
+        let newest = record.receipt.filter(|newest| Some(*newest) == verified);
+        let key = self.parts.spool.escrowed_key(id, record.known())?;
+        Ok(key.filter(|key| Some(key.protector()) == newest))
+    }
+
+    /// Enforces the policy on a volume whose key needs no further step, and returns its report.
+    pub(super) async fn enforce(
+        &mut self,
+        volume: &Volume,
+        id: VolumeId,
+    ) -> Result<VolumeReport, ReconcileError> {
+        self.wipe_secrets(volume, id);
+        let waiting = match self.enforce_once(volume, id).await {
+            Err(error) if error.is_volume_specific() => WaitReason::after(&error),
+            other => other?,
+        };
+        if matches!(waiting, WaitReason::Refused { .. }) {
+            self.enforcement.refusals.insert(id, waiting.clone());
+        } else {
+            self.enforcement.refusals.remove(&id);
+        }
+        if is_protected(volume) {
+            return Ok(self.report(volume, id, waiting));
+        }
+        let volume = match self.parts.provider.inspect(&volume.path).await {
+            Ok(changed) => changed,
+            Err(error) => return Ok(self.last_known_report(&volume.path, &error)),
+        };
+        let mut record = self.record(id, None);
+        record.protection.observe(&volume, self.parts.clock.now());
+        self.parts.volume_store.put(record)?;
+        Ok(self.report(&volume, id, waiting))
+    }
+
+    async fn enforce_once(
+        &mut self,
+        volume: &Volume,
+        id: VolumeId,
+    ) -> Result<WaitReason, ReconcileError> {
+        let demands = self.demands(volume, id);
+        let now = demands.now;
+        let Some(key) = self.escrowed_key(id)? else {
+            let mut record = self.record(id, None);
+            record.request_rotation(RotationCause::Person, now);
+            self.parts.volume_store.put(record)?;
+            let why = "the receipt for its key is missing or damaged, so it gets a new key";
+            return Ok(WaitReason::Retry(why.to_owned()));
+        };
+        Ok(match self.parts.provider.enforce(&volume.path, key, demands).await? {
+            Enforcement::Done if is_protected(volume) => self.waiting(volume, id, &Step::Nothing),
+            Enforcement::Done => WaitReason::Nothing,
+            Enforcement::Encrypting(progress) => progress.into(),
+            Enforcement::Pin => match self.enforcement.pin_refusals.get(&id) {
+                Some((why, at)) if !has_elapsed(at.as_millis(), PIN_RETRY_DELAY, now) => {
+                    why.clone()
+                }
+                _ => WaitReason::Pin,
+            },
+            Enforcement::GracePeriod => self.grace_period(),
+            Enforcement::Report => {
+                self.enforcement.refusals.get(&id).cloned().unwrap_or(WaitReason::Report)
+            }
+            Enforcement::Blocked(why) => WaitReason::Volume(why),
+        })
+    }
+
+    /// Adds the startup PIN that a user has chosen. The next round turns protection on.
+    ///
+    /// # Errors
+    /// Fails if the volume is not waiting for a PIN, the PIN is invalid, or Windows refuses it.
+    pub async fn set_pin(&mut self, path: &Path, pin: Secret) -> Result<(), ReconcileError> {
+        let volume = self.parts.provider.inspect(path).await?;
+        let id = self.id_of(&volume);
+        let Some(key) = self.escrowed_key(id)? else {
+            let is = "waiting for the escrow of its recovery key";
+            return Err(VolumeError::WrongState { path: path.to_owned(), is }.into());
+        };
+        let demands = self.demands(&volume, id);
+        if let Err(error) = self.parts.provider.set_pin(path, key, demands, pin).await {
+            let error = error.into();
+            if let refusal @ WaitReason::Refused { .. } = WaitReason::after(&error) {
+                self.enforcement.pin_refusals.insert(id, (refusal, self.parts.clock.now()));
+            }
+            return Err(error);
+        }
+        tracing::info!(path = %path.display(), "a user has set the startup PIN");
+        let mut record = self.record(id, None);
+        record.protection.end_suspension();
+        Ok(self.parts.volume_store.put(record)?)
+    }
+}

@@ -1,0 +1,158 @@
+//! Login with Active Directory over LDAPS.
+//!
+//! A service account first looks up the person, so that every spelling of a name leads to one SID
+//! before any password is tried. The caller counts the attempt under that SID, and only then binds
+//! with the password. The service account also refreshes the roles of sessions.
+
+mod account;
+mod connection;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use holdfast_core::crypto::{CertificateError, read_pem_certificates};
+use holdfast_core::domain::{Grants, Timestamp};
+use holdfast_core::tls::{TlsError, directory};
+use parking_lot::Mutex;
+use rustls::ClientConfig;
+use zeroize::Zeroizing;
+
+pub use account::{Account, AccountQuery, Lockout};
+use connection::Connection;
+pub use connection::PasswordCheck;
+
+/// Timeout for looking up an account at one domain controller, and for checking a password.
+const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long the directory counts as unavailable after all domain controllers have failed.
+const OUTAGE_BACKOFF: Duration = Duration::from_secs(30);
+
+/// The settings of logins with Active Directory.
+#[derive(Clone)]
+pub struct DirectoryRules {
+    /// The `ldaps://` URLs of the domain's controllers, in the order of preference.
+    pub controllers: Vec<String>,
+    /// The service account, as `name@domain` or `DOMAIN\name`.
+    pub user: String,
+    /// The password of the service account.
+    pub password: Zeroizing<String>,
+    /// The roles that each group grants, by the group's `sAMAccountName` or SID.
+    pub roles: BTreeMap<String, Grants>,
+    /// The names under which devices report this domain, for self-service.
+    pub account_domains: Vec<String>,
+}
+
+/// The error for a request that no domain controller has answered. It lists each controller with
+/// its fault.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct DirectoryError(String);
+
+/// A client of one Active Directory domain.
+pub struct Directory {
+    rules: DirectoryRules,
+    tls: Arc<ClientConfig>,
+    /// Index of the controller that answered last, which is asked first.
+    preferred: AtomicUsize,
+    /// When all controllers failed; `None` if one has answered since.
+    failed_at: Mutex<Option<Instant>>,
+}
+
+/// An account, and the connection to the domain controller that has described it.
+pub struct FoundAccount {
+    pub account: Account,
+    connection: Connection,
+    controller: String,
+}
+
+impl Directory {
+    /// Creates a client that trusts the CAs, or the controllers' own certificates, in `ca_file`.
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable or contains no certificate.
+    pub fn new(rules: DirectoryRules, ca_file: &Path) -> Result<Self, TlsError> {
+        let trust = directory::Trust::Cas(read_pem_certificates(ca_file)?);
+        let tls = directory::config(&trust).ok_or(CertificateError::NotACa)?;
+        Ok(Self { rules, tls, preferred: AtomicUsize::new(0), failed_at: Mutex::default() })
+    }
+
+    /// Returns true if all controllers have failed within the last 30 seconds. Requests that can
+    /// do without the directory should then not wait for it.
+    pub fn is_unavailable(&self) -> bool {
+        self.failed_at.lock().is_some_and(|at| at.elapsed() < OUTAGE_BACKOFF)
+    }
+
+    /// Looks up an account at the first controller that answers. Returns `None` if there is none.
+    ///
+    /// # Errors
+    /// Fails if no controller answers.
+    pub async fn find(
+        &self,
+        query: AccountQuery<'_>,
+        now: Timestamp,
+    ) -> Result<Option<FoundAccount>, DirectoryError> {
+        let (controllers, mut faults) = (&self.rules.controllers, Vec::new());
+        let first = self.preferred.load(Ordering::Relaxed);
+        for turn in first..first + controllers.len() {
+            let index = turn % controllers.len();
+            let Some(controller) = controllers.get(index) else { continue };
+            match within_timeout(self.find_at(controller, query, now)).await {
+                Ok(found) => {
+                    self.preferred.store(index, Ordering::Relaxed);
+                    *self.failed_at.lock() = None;
+                    return Ok(found);
+                }
+                Err(error) => {
+                    tracing::warn!(%controller, %error, event = "directory.controller_failed", "a domain controller did not answer a login; the next one is tried");
+                    faults.push(format!("{controller}: {error}"));
+                }
+            }
+        }
+        *self.failed_at.lock() = Some(Instant::now());
+        Err(DirectoryError(faults.join("; ")))
+    }
+
+    /// Connects to every controller as the service account, and returns the fault of each.
+    pub async fn check_controllers(&self) -> Vec<(String, Option<String>)> {
+        let mut checked = Vec::new();
+        for controller in &self.rules.controllers {
+            let opened = within_timeout(Connection::open(controller, &self.tls, &self.rules)).await;
+            checked.push((controller.clone(), opened.err()));
+        }
+        checked
+    }
+
+    async fn find_at(
+        &self,
+        controller: &str,
+        query: AccountQuery<'_>,
+        now: Timestamp,
+    ) -> Result<Option<FoundAccount>, String> {
+        let mut connection = Connection::open(controller, &self.tls, &self.rules).await?;
+        let found = account::read(&mut connection, &self.rules, query, now).await?;
+        let controller = controller.to_owned();
+        Ok(found.map(|account| FoundAccount { account, connection, controller }))
+    }
+}
+
+impl FoundAccount {
+    /// Binds as the account. A failure is not repeated at another controller, because the first may
+    /// already have counted the password.
+    ///
+    /// # Errors
+    /// Fails if the controller does not answer.
+    pub async fn check_password(
+        &mut self,
+        password: &str,
+    ) -> Result<PasswordCheck, DirectoryError> {
+        let checked = within_timeout(self.connection.bind(&self.account.dn, password)).await;
+        checked.map_err(|error| DirectoryError(format!("{}: {error}", self.controller)))
+    }
+}
+
+async fn within_timeout<T>(work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+    let timed_out = |_| Err(format!("no answer within {CONTROLLER_TIMEOUT:?}"));
+    tokio::time::timeout(CONTROLLER_TIMEOUT, work).await.unwrap_or_else(timed_out)
+}

@@ -1,0 +1,154 @@
+//! An LDAPS connection to a domain controller. Errors are descriptions for an administrator.
+
+use std::sync::Arc;
+
+use holdfast_core::tls::directory::rejected_certificate;
+use ldap3::{Ldap, LdapConnAsync, LdapConnSettings, LdapError, ResultEntry, Scope};
+use rustls::ClientConfig;
+use tokio::task::JoinSet;
+
+use super::DirectoryRules;
+
+/// The LDAP result code `invalidCredentials`.
+const INVALID_CREDENTIALS: u32 = 49;
+/// The LDAP result code `noSuchObject`, which also hides an object that may not be read.
+const NO_SUCH_OBJECT: u32 = 32;
+
+/// A domain controller's verdict on a password.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PasswordCheck {
+    Accepted,
+    /// The password is correct, but has expired or must be changed at the next login.
+    MustChange,
+    /// The password is wrong or empty, or the account may not log in.
+    Refused,
+}
+
+/// An object of the directory.
+#[derive(Debug, Default)]
+pub(super) struct Entry {
+    pub(super) dn: String,
+    /// Each value with the name of its attribute.
+    values: Vec<(String, Vec<u8>)>,
+}
+
+impl Entry {
+    /// Parses a search result. The parser of `ldap3` panics on malformed input, and treats a SID as
+    /// text if it happens to be valid UTF-8.
+    fn parse(raw: ResultEntry) -> Option<Self> {
+        let mut parts = raw.0.expect_constructed()?.into_iter();
+        let dn = String::from_utf8(parts.next()?.expect_primitive()?).ok()?;
+        let mut values = Vec::new();
+        for attribute in parts.next()?.expect_constructed()? {
+            let mut attribute = attribute.expect_constructed()?.into_iter();
+            let name = String::from_utf8(attribute.next()?.expect_primitive()?).ok()?;
+            for value in attribute.next()?.expect_constructed()? {
+                values.push((name.clone(), value.expect_primitive()?));
+            }
+        }
+        Some(Self { dn, values })
+    }
+
+    pub(super) fn all<'a>(&'a self, attribute: &'a str) -> impl Iterator<Item = &'a [u8]> {
+        let own = self.values.iter().filter(move |(name, _)| name.eq_ignore_ascii_case(attribute));
+        own.map(|(_, value)| value.as_slice())
+    }
+
+    pub(super) fn text<'a>(&'a self, attribute: &'a str) -> Option<&'a str> {
+        std::str::from_utf8(self.all(attribute).next()?).ok()
+    }
+
+    pub(super) fn number(&self, attribute: &str) -> Option<i64> {
+        self.text(attribute)?.parse().ok()
+    }
+}
+
+/// A connection that is bound as the service account until [`Connection::bind`] is called again.
+pub(super) struct Connection {
+    ldap: Ldap,
+    /// The task that drives the connection's I/O. It ends when the connection is dropped.
+    _driver: JoinSet<()>,
+}
+
+impl Connection {
+    pub(super) async fn open(
+        url: &str,
+        tls: &Arc<ClientConfig>,
+        rules: &DirectoryRules,
+    ) -> Result<Self, String> {
+        let settings = LdapConnSettings::new().set_config(Arc::clone(tls));
+        let (io, ldap) = LdapConnAsync::with_settings(settings, url).await.map_err(describe)?;
+        let mut driver = JoinSet::new();
+        // An I/O error also fails the pending operation, which reports it.
+        driver.spawn(async move { drop(io.drive().await) });
+        let mut connection = Self { ldap, _driver: driver };
+        let fault = match connection.bind(&rules.user, &rules.password).await? {
+            PasswordCheck::Accepted => return Ok(connection),
+            PasswordCheck::MustChange => "its password has expired",
+            PasswordCheck::Refused => "its name or password is wrong, or it is disabled or locked",
+        };
+        Err(format!("the service account {} (directory.user) is refused: {fault}", rules.user))
+    }
+
+    pub(super) async fn bind(
+        &mut self,
+        name: &str,
+        password: &str,
+    ) -> Result<PasswordCheck, String> {
+        // A bind with an empty password may succeed as an anonymous one (RFC 4513, 5.1.2), and a
+        // server may end a password at a zero byte.
+        if password.is_empty() || password.contains('\0') {
+            return Ok(PasswordCheck::Refused);
+        }
+        let result = self.ldap.simple_bind(name, password).await.map_err(describe)?;
+        let must_change = ["data 532", "data 773"].iter().any(|code| result.text.contains(code));
+        match result.rc {
+            0 => Ok(PasswordCheck::Accepted),
+            INVALID_CREDENTIALS if must_change => Ok(PasswordCheck::MustChange),
+            INVALID_CREDENTIALS => Ok(PasswordCheck::Refused),
+            _ => Err(describe(result.into())),
+        }
+    }
+
+    /// Returns the objects below `base` that match `filter`.
+    pub(super) async fn search(
+        &mut self,
+        base: &str,
+        filter: &str,
+        attributes: &[&str],
+    ) -> Result<Vec<Entry>, String> {
+        self.entries(base, Scope::Subtree, filter, attributes).await
+    }
+
+    /// Returns one object. It has no attributes if it does not exist or may not be read.
+    pub(super) async fn read(&mut self, dn: &str, attributes: &[&str]) -> Result<Entry, String> {
+        let mut found = self.entries(dn, Scope::Base, "(objectClass=*)", attributes).await?;
+        Ok(found.pop().unwrap_or_default())
+    }
+
+    async fn entries(
+        &mut self,
+        base: &str,
+        scope: Scope,
+        filter: &str,
+        attributes: &[&str],
+    ) -> Result<Vec<Entry>, String> {
+        let found = self.ldap.search(base, scope, filter, attributes).await.map_err(describe)?;
+        if found.1.rc == NO_SUCH_OBJECT {
+            return Ok(Vec::new());
+        }
+        let entries = found.success().map_err(describe)?.0.into_iter().map(Entry::parse);
+        entries.collect::<Option<_>>().ok_or_else(|| "a search result is malformed".to_owned())
+    }
+}
+
+fn describe(error: LdapError) -> String {
+    if let LdapError::Io { source } = &error
+        && let Some((why, fingerprint)) = rejected_certificate(source)
+    {
+        return format!(
+            "its certificate ({fingerprint}) is refused: {why}. Add its CA, or the certificate itself, to directory.ca_file"
+        );
+    }
+    error.to_string().replace(char::is_control, "")
+}

@@ -1,0 +1,220 @@
+//! The server's requests to the provider at the end of a login: tokens, keys and userinfo.
+
+use std::pin::Pin;
+use std::time::{Duration, UNIX_EPOCH};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use holdfast_core::causes::with_causes;
+use holdfast_core::domain::Timestamp;
+use openidconnect::core::{CoreGenderClaim, CoreIdToken, CoreJsonWebKeySet, CoreTokenResponse};
+use openidconnect::{
+    AdditionalClaims, AsyncHttpClient, AuthType, AuthorizationCode, HttpRequest, HttpResponse,
+    OAuth2TokenResponse as _, RequestTokenError, SubjectIdentifier, TokenUrl, UserInfoClaims,
+    UserInfoError, UserInfoUrl,
+};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use zeroize::Zeroizing;
+
+use super::{Login, LoginError, ProviderLogin, parse_url, plain};
+use crate::fetch::{FetchError, Fetcher};
+use crate::oidc::claims::{ACCOUNT_NAME_CLAIMS, Claims, quoted};
+use crate::oidc::jwt::header_of;
+use crate::oidc::provider::MAX_KEY_SET_BYTES;
+
+/// Maximum size of a response of the token endpoint or the userinfo endpoint, in bytes.
+const MAX_RESPONSE_BYTES: usize = 256 * 1024;
+/// The claims that describe the authentication. Only the ID token may supply them.
+const AUTHENTICATION_CLAIMS: [&str; 3] = ["acr", "amr", "auth_time"];
+
+/// The claims of a userinfo response that the specification does not define.
+#[derive(Debug, Deserialize, Serialize)]
+struct OtherClaims {
+    #[serde(flatten)]
+    all: Map<String, Value>,
+}
+
+impl AdditionalClaims for OtherClaims {}
+
+impl<'c> AsyncHttpClient<'c> for Fetcher {
+    type Error = FetchError;
+    type Future = Pin<Box<dyn Future<Output = Result<HttpResponse, FetchError>> + Send + 'c>>;
+
+    fn call(&'c self, request: HttpRequest) -> Self::Future {
+        Box::pin(async move {
+            let (head, body) = request.into_parts();
+            let mut request = http::Request::builder().method(head.method);
+            for (name, value) in &head.headers {
+                request = request.header(name, value);
+            }
+            let url = head.uri.to_string();
+            let response = self.send(&url, request, body.into(), MAX_RESPONSE_BYTES).await?;
+            match response.status() {
+                status if status.is_server_error() => Err(FetchError::Status(status)),
+                _ => Ok(response.map(Vec::from)),
+            }
+        })
+    }
+}
+
+impl Login<'_> {
+    /// Exchanges the authorization code for an ID token and validates it. Asks the userinfo
+    /// endpoint if the ID token lacks a claim that Holdfast uses.
+    ///
+    /// # Errors
+    /// Fails if the provider is unreachable, refuses the code, or returns an invalid ID token.
+    pub async fn redeem(
+        &self,
+        fetcher: &Fetcher,
+        code: &str,
+        now: Timestamp,
+    ) -> Result<ProviderLogin, LoginError> {
+        let tokens = self.request_tokens(fetcher, code).await?;
+        let id_token = tokens.extra_fields().id_token();
+        let id_token =
+            id_token.ok_or_else(|| unusable("it has no ID token: allow the scope openid"))?;
+        let text = Zeroizing::new(id_token.to_string());
+        let algorithm = header_of(&text).map_err(|_| unusable("the ID token is malformed"))?.alg;
+        // The client secret verifies these algorithms, and such a provider may publish no keys.
+        let is_symmetric = algorithm.starts_with("HS");
+        let keys =
+            if is_symmetric { CoreJsonWebKeySet::default() } else { self.keys(fetcher).await? };
+        let subject = self.verify(id_token, keys.clone(), now).map_err(|what| {
+            unusable(&format!("the ID token (algorithm {}): {what}", quoted([algorithm.as_str()])))
+        })?;
+        let mut claims = payload(&text).ok_or_else(|| unusable("the ID token is malformed"))?;
+        let auth_time_s = claims.seconds("auth_time").ok().flatten().ok_or_else(|| {
+            unusable("the ID token has no auth_time, although max_age was sent: add that claim")
+        })?;
+        let mut userinfo_error = None;
+        if let Some(endpoint) = &self.metadata.userinfo_endpoint
+            && self.lacks_claims(&claims)
+        {
+            let endpoint = parse_url("userinfo_endpoint", endpoint, UserInfoUrl::new)?;
+            let client = self.oidc_client(keys)?.set_user_info_url(endpoint);
+            let request = client.user_info(tokens.access_token().clone(), Some(subject));
+            let has_groups = claims.0.contains_key(&self.rules.group_claim);
+            match request.request_async(fetcher).await {
+                Ok(userinfo) => supplement(&mut claims, &userinfo)?,
+                Err(UserInfoError::Request(error)) if !has_groups => return Err(error.into()),
+                Err(UserInfoError::ClaimsVerification(error)) => {
+                    return Err(unusable(&format!("userinfo: {}", with_causes(&error))));
+                }
+                // Some providers refuse userinfo for an access token that is meant for an API.
+                Err(error) => userinfo_error = Some(plain(&with_causes(&error))),
+            }
+        }
+        Ok(ProviderLogin { claims, auth_time_s, id_token: text, algorithm, userinfo_error })
+    }
+
+    /// Calls the token endpoint. The metadata lists how clients may authenticate, but not which
+    /// method this client was registered with, so a refused client tries the other method.
+    async fn request_tokens(
+        &self,
+        fetcher: &Fetcher,
+        code: &str,
+    ) -> Result<CoreTokenResponse, LoginError> {
+        let listed = self.metadata.token_endpoint_auth_methods_supported.as_ref();
+        let has_basic = listed.is_none_or(|all| all.iter().any(|one| one == "client_secret_basic"));
+        let mut uses_basic = has_basic && self.client.secret.is_some();
+        loop {
+            let endpoint =
+                parse_url("token_endpoint", &self.metadata.token_endpoint, TokenUrl::new)?;
+            let method = if uses_basic { AuthType::BasicAuth } else { AuthType::RequestBody };
+            let client = self.oidc_client(CoreJsonWebKeySet::default())?;
+            let client = client.set_token_uri(endpoint).set_auth_type(method);
+            let mut request = client
+                .exchange_code(AuthorizationCode::new(code.to_owned()))
+                .set_pkce_verifier(self.secret.verifier());
+            if let Some(resource) = &self.client.resource {
+                request = request.add_extra_param("resource", resource);
+            }
+            let refusal = match request.request_async(fetcher).await {
+                Ok(tokens) => return Ok(tokens),
+                Err(RequestTokenError::ServerResponse(refusal)) => refusal,
+                Err(RequestTokenError::Request(error)) => return Err(error.into()),
+                // The parser's message may quote a token, so only the field is named.
+                Err(RequestTokenError::Parse(error, _)) => {
+                    let field = error.path();
+                    return Err(unusable(&format!("the token response is malformed at `{field}`")));
+                }
+                Err(RequestTokenError::Other(what)) => return Err(unusable(&what)),
+            };
+            let error: &str = refusal.error().as_ref();
+            if !uses_basic || !matches!(error, "invalid_client" | "unauthorized_client") {
+                return Err(LoginError::Refused(plain(&refusal.to_string())));
+            }
+            uses_basic = false;
+        }
+    }
+
+    /// Fetches the provider's keys. Logins are rare, so no cache can delay a key rotation.
+    async fn keys(&self, fetcher: &Fetcher) -> Result<CoreJsonWebKeySet, LoginError> {
+        let bytes = fetcher.get(&self.metadata.jwks_uri, MAX_KEY_SET_BYTES).await?;
+        serde_json::from_slice(&bytes).map_err(|error| unusable(&format!("its key set: {error}")))
+    }
+
+    /// Validates the ID token (OpenID Connect Core 3.1.3.7), and returns its subject or the fault.
+    fn verify(
+        &self,
+        id_token: &CoreIdToken,
+        keys: CoreJsonWebKeySet,
+        now: Timestamp,
+    ) -> Result<SubjectIdentifier, String> {
+        let earliest = now.as_millis().saturating_sub(self.rules.leeway_s.saturating_mul(1000));
+        let client = self.oidc_client(keys).map_err(|error| error.to_string())?;
+        let verifier = client
+            .id_token_verifier()
+            // An unsigned token is still refused.
+            .allow_any_alg()
+            .set_other_audience_verifier_fn(|_| true)
+            .set_time_fn(move || (UNIX_EPOCH + Duration::from_millis(earliest)).into());
+        let claims = id_token.claims(&verifier, &self.secret.nonce());
+        let claims = claims.map_err(|error| with_causes(&error))?;
+        let audiences = claims.audiences();
+        let is_ours = match claims.authorized_party() {
+            Some(party) => party.as_str() == self.client.client_id,
+            None => audiences.len() == 1,
+        };
+        if !is_ours {
+            let audiences = quoted(audiences.iter().map(|one| one.as_str()));
+            return Err(format!("its audience is {audiences}, and azp is not portal.client_id"));
+        }
+        Ok(claims.subject().clone())
+    }
+
+    fn lacks_claims(&self, claims: &Claims) -> bool {
+        let has = |name: &str| claims.0.contains_key(name);
+        let configured = [&self.rules.group_claim, &self.rules.subject_claim];
+        !configured.into_iter().chain(self.rules.accounts.values()).all(|name| has(name))
+            || !has("name")
+            || !ACCOUNT_NAME_CLAIMS.into_iter().any(has)
+    }
+}
+
+/// Adds the userinfo claims that the ID token does not have.
+fn supplement(
+    claims: &mut Claims,
+    userinfo: &UserInfoClaims<OtherClaims, CoreGenderClaim>,
+) -> Result<(), LoginError> {
+    let Ok(Value::Object(userinfo)) = serde_json::to_value(userinfo) else {
+        return Err(unusable("userinfo is not a JSON object"));
+    };
+    for (name, value) in userinfo {
+        if !AUTHENTICATION_CLAIMS.contains(&name.as_str()) {
+            claims.0.entry(name).or_insert(value);
+        }
+    }
+    Ok(())
+}
+
+/// Returns all claims of a JWT, without verifying it.
+fn payload(token: &str) -> Option<Claims> {
+    let bytes = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
+    serde_json::from_slice(&bytes).ok().map(Claims)
+}
+
+fn unusable(what: &str) -> LoginError {
+    LoginError::Answer(plain(what))
+}

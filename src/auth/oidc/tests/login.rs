@@ -1,0 +1,184 @@
+//! Tests of the portal's login flow against a provider on loopback.
+
+use std::collections::BTreeMap;
+
+use super::*;
+use crate::fetch::Fetcher;
+
+struct LoginBench {
+    key: TestKey,
+    provider: TestProvider,
+    fetcher: Fetcher,
+    rules: TokenRules,
+    client: LoginClient,
+    metadata: Metadata,
+}
+
+impl LoginBench {
+    async fn start(key: TestKey) -> Self {
+        let provider = TestProvider::start(&[&key]).await;
+        provider.advertise("scopes_supported", json!(["openid", "groups", "offline_access"]));
+        let fetcher = Fetcher::new(&provider.ca_file, std::time::Duration::from_secs(20)).unwrap();
+        let rules = rules(&provider.issuer);
+        let metadata = Metadata::discover(&fetcher, &rules.issuer).await.unwrap();
+        let client = LoginClient {
+            client_id: "portal".to_owned(),
+            secret: None,
+            scope: None,
+            resource: Some("https://holdfast.example".to_owned()),
+            max_login_age_s: 3600,
+        };
+        Self { key, provider, fetcher, rules, client, metadata }
+    }
+
+    fn login(&self) -> Login<'_> {
+        let Self { rules, client, metadata, .. } = self;
+        let redirect_uri = "https://keys.example/login/answer".to_owned();
+        Login { rules, client, metadata, redirect_uri, secret: LoginSecret::from_text("secret") }
+    }
+
+    fn request(&self, kind: LoginKind) -> BTreeMap<String, String> {
+        let url = self.login().url(kind).unwrap();
+        form_urlencoded::parse(url.split_once('?').unwrap().1.as_bytes()).into_owned().collect()
+    }
+
+    fn id_claims(&self, changed: Value) -> Value {
+        let mut claims = self.provider.claims("s-1", &[]);
+        let nonce = &self.request(LoginKind::New)["nonce"];
+        merge(&mut claims, json!({ "aud": "portal", "nonce": nonce, "auth_time": now_s() }));
+        merge(&mut claims, json!({ "groups": null }));
+        merge(&mut claims, changed);
+        claims
+    }
+
+    async fn redeem(&self, changed: Value, userinfo: Value) -> Result<ProviderLogin, LoginError> {
+        let code = TestProvider::code(&self.key, &self.id_claims(changed), &userinfo);
+        self.login().redeem(&self.fetcher, &code, now()).await
+    }
+}
+
+fn userinfo() -> Value {
+    json!({ "sub": "s-1", "groups": ["help-desk"], "name": "Hugo Müller", "email": "hugo@corp" })
+}
+
+#[tokio::test]
+async fn authorization_url_has_pkce_and_asks_for_a_recent_authentication() {
+    let mut bench = LoginBench::start(TestKey::ed("k1")).await;
+    bench.rules.second_factor_acr = vec!["gold".to_owned()];
+    let (new, renewal) = (bench.request(LoginKind::New), bench.request(LoginKind::Renewal));
+    let fields = ["code_challenge_method", "resource", "scope", "prompt", "max_age", "acr_values"];
+    let expected = ["S256", "https://holdfast.example", "openid groups", "login", "300", "gold"];
+    assert_eq!(fields.map(|name| new[name].as_str()), expected);
+    assert_eq!((renewal.get("prompt"), renewal["max_age"].as_str()), (None, "3600"));
+    assert!(new["state"] != new["nonce"] && !new.contains_key("code_verifier"));
+    let other = Login { secret: LoginSecret::generate(), ..bench.login() };
+    assert!(!other.url(LoginKind::New).unwrap().contains(&new["code_challenge"]));
+    bench.metadata.authorization_endpoint = "http://idp.example/authorize".to_owned();
+    let refused = bench.login().url(LoginKind::New).unwrap_err();
+    assert!(matches!(refused, LoginError::Endpoint("authorization_endpoint")));
+    bench.metadata.token_endpoint = "http://idp.example/token".to_owned();
+    let refused = bench.login().redeem(&bench.fetcher, "c", now()).await.err().unwrap();
+    assert!(matches!(refused, LoginError::Endpoint("token_endpoint")));
+}
+
+#[tokio::test]
+async fn code_is_accepted_only_with_the_state_of_this_login() {
+    let bench = LoginBench::start(TestKey::ed("k1")).await;
+    let (login, state) = (bench.login(), &bench.request(LoginKind::New)["state"]);
+    assert_eq!(*login.code(&format!("code=c1&state={state}")).unwrap(), "c1");
+    for bad in [
+        "code=c1".to_owned(),
+        "code=c1&state=".to_owned(),
+        format!("code=c1&state={state}x"),
+        format!("code=c1&code=c2&state={state}"),
+        format!("code=&state={state}"),
+        format!("code=c1&state={state}&iss=https%3A%2F%2Fother.example"),
+    ] {
+        let error = login.code(&bad).unwrap_err();
+        assert!(matches!(error, LoginError::Foreign(_)), "{bad}: {error}");
+    }
+    let response =
+        format!("error=invalid_scope%0a&error_description=AADSTS70011%3A+no&state={state}");
+    let refused = login.code(&response).unwrap_err();
+    assert_eq!(refused.to_string(), "the provider refused: invalid_scope: AADSTS70011: no");
+}
+
+#[tokio::test]
+async fn groups_and_name_come_from_userinfo_unless_the_id_token_has_them() {
+    for key in [TestKey::ed("k1"), TestKey::ec("k1"), TestKey::rsa("k1")] {
+        let bench = LoginBench::start(key).await;
+        for (groups, role) in [(json!(null), Role::HelpDesk), (json!("auditor"), Role::Auditor)] {
+            let found = bench.redeem(json!({ "groups": groups }), userinfo()).await.unwrap();
+            let caller = bench.login().caller(&found, now()).unwrap();
+            assert_eq!(caller.roles(), [role].into());
+            assert_eq!(caller.claims().display_name.as_str(), "Hugo Müller (hugo@corp)");
+        }
+    }
+}
+
+#[tokio::test]
+async fn invalid_id_token_is_refused_with_what_it_contained() {
+    let bench = LoginBench::start(TestKey::ed("k1")).await;
+    for (changed, named) in [
+        (json!({ "nonce": "other" }), "nonce"),
+        (json!({ "iss": "https://other.example" }), "https://other.example"),
+        (json!({ "aud": "other-client" }), "other-client"),
+        (json!({ "aud": ["portal", "x"] }), "\"portal\", \"x\""),
+        (json!({ "azp": "x" }), "azp"),
+        (json!({ "exp": now_s() - 60 }), "expired"),
+        (json!({ "auth_time": null }), "auth_time"),
+        (json!({ "sub": "s-2" }), "userinfo"),
+    ] {
+        let error = bench.redeem(changed, userinfo()).await.err().unwrap().to_string();
+        assert!(error.contains(named), "{named}: {error}");
+    }
+    bench.redeem(json!({ "aud": ["portal", "x"], "azp": "portal" }), userinfo()).await.unwrap();
+    let claims = bench.id_claims(json!({}));
+    let tokens = |id_token: Value| {
+        let tokens = json!({ "access_token": "a", "token_type": "bearer", "id_token": id_token });
+        URL_SAFE_NO_PAD.encode(tokens.to_string())
+    };
+    for (code, named) in [
+        (TestProvider::code(&TestKey::ed("k1"), &claims, &userinfo()), "EdDSA"),
+        (tokens(format!("{}.", unsigned(&json!({ "alg": "none" }), &claims)).into()), "none"),
+        (tokens(Value::Null), "no ID token"),
+    ] {
+        let error = bench.login().redeem(&bench.fetcher, &code, now()).await.err().unwrap();
+        assert!(error.to_string().contains(named), "{named}: {error}");
+    }
+    let found = bench.redeem(json!({ "groups": ["sales"] }), userinfo()).await.unwrap();
+    let error = bench.login().caller(&found, now()).unwrap_err().error.to_string();
+    assert!(error.contains(r#"the claim "groups" has "sales""#), "{error}");
+}
+
+#[tokio::test]
+async fn old_authentication_may_renew_a_session_but_not_start_one() {
+    let bench = LoginBench::start(TestKey::ed("k1")).await;
+    let start = now_s();
+    let found = bench.redeem(json!({ "auth_time": start }), userinfo()).await.unwrap();
+    for (kind, allowed) in [(LoginKind::New, 330), (LoginKind::Renewal, 3630)] {
+        let check = |age| {
+            bench.login().check_age(&found, kind, Timestamp::from_millis((start + age) * 1000))
+        };
+        assert!(check(allowed).is_ok() && check(allowed + 1).is_err(), "{kind:?}");
+    }
+}
+
+#[tokio::test]
+async fn only_the_id_token_can_prove_a_second_factor() {
+    let mut bench = LoginBench::start(TestKey::ed("k1")).await;
+    bench.rules.second_factor_acr = vec!["gold".to_owned()];
+    bench.rules.second_factor_amr = vec!["otp".to_owned()];
+    let mut claimed = userinfo();
+    merge(&mut claimed, json!({ "acr": "gold", "amr": ["otp"] }));
+    for (changed, lacks) in [
+        (json!({}), true),
+        (json!({ "acr": "otp", "amr": ["pwd", "gold"] }), true),
+        (json!({ "acr": "gold" }), false),
+        (json!({ "amr": ["pwd", "otp"] }), false),
+    ] {
+        let found = bench.redeem(changed.clone(), claimed.clone()).await.unwrap();
+        let caller = bench.login().caller(&found, now()).unwrap();
+        assert_eq!(caller.claims().lacks_second_factor, lacks, "{changed}");
+    }
+}

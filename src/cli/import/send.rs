@@ -1,0 +1,117 @@
+//! Sends the keys that were read from a source to the servers.
+
+use std::sync::Arc;
+
+use holdfast_client::console::CliError;
+use holdfast_client::{Client, ImportOutcome, NewImport};
+use holdfast_core::domain::{DeviceId, ProtectorId, Text, VolumeId, limits};
+use holdfast_import::{FoundKey, VolumeName};
+use zeroize::Zeroizing;
+
+/// Number of keys per import request. A server processes imports slowly while agents are writing,
+/// and all concurrent requests must be answered before their deadline.
+pub(crate) const BATCH_SIZE: usize = limits::MAX_IMPORTED_KEYS / 4;
+/// Maximum size of a key package in bytes, chosen so that the encrypted package fits its limit.
+const MAX_PACKAGE_BYTES: usize = 60 * 1024;
+/// Maximum number of derived ids that are tried for one computer's imported keys that have no id.
+const MAX_KEYS_WITHOUT_ID: u32 = 1000;
+
+/// A key that was sent in an import request, and the outcome that the server reported for it.
+pub(crate) struct SentKey {
+    pub(crate) location: String,
+    pub(crate) computer: String,
+    pub(crate) protector: ProtectorId,
+    pub(crate) outcome: ImportOutcome,
+}
+
+/// A key from an import source that is ready to be sent to the servers.
+pub(crate) struct PendingKey {
+    location: String,
+    key: NewImport,
+    /// The key's assumed position, from 1, among its computer's keys without an id; 0 if it has an
+    /// id.
+    number: u32,
+}
+
+impl PendingKey {
+    /// Prepares a key, or returns why it is refused. Anything that is left out is added to `notes`.
+    pub(crate) fn new(found: FoundKey, notes: &mut Vec<String>) -> Result<Self, String> {
+        let host_name = found.computer.qualified_name();
+        let number = u32::from(found.protector.is_none());
+        if number > 0 && host_name.is_empty() {
+            return Err("has neither an id nor a computer: no search could find it".to_owned());
+        }
+        let protector = found.protector.unwrap_or_else(|| derive_key_id(&host_name, number));
+        // A key without a known computer gets a device of its own.
+        let known_as = if host_name.is_empty() { protector.to_string() } else { host_name.clone() };
+        let place = found.location.to_string();
+        let fits = |package: &Zeroizing<Vec<u8>>| (1..=MAX_PACKAGE_BYTES).contains(&package.len());
+        let package = found.package.filter(|package| {
+            if !fits(package) {
+                notes.push(format!("{place}: the key package is empty or too large, and left out"));
+            }
+            fits(package)
+        });
+        let source_volume = found.volume.map(|volume| match volume {
+            VolumeName::Guid(id) => id,
+            VolumeName::Label(label) => {
+                VolumeId::new(DeviceId::of_name(&format!("{known_as}/volume/{label}")).uuid())
+            }
+        });
+        let key = NewImport {
+            device: found.computer.device.unwrap_or_else(|| DeviceId::of_name(&known_as)),
+            protector,
+            host_name: Text::name("its computer", host_name).map_err(|error| error.to_string())?,
+            volume_kind: found.volume_kind,
+            key: found.key,
+            package,
+            created: found.created.unwrap_or_default(),
+            disclosed: found.disclosed,
+            source_volume,
+        };
+        Ok(Self { location: place, key, number })
+    }
+}
+
+/// Derives an id for a key that has none, from its computer's name and a number. The domain is left
+/// out, because a later import may or may not know it.
+fn derive_key_id(host_name: &str, number: u32) -> ProtectorId {
+    let name = host_name.split_once('.').map_or(host_name, |(name, _)| name);
+    ProtectorId::new(DeviceId::of_name(&format!("{name}/{number}")).uuid())
+}
+
+/// Sends a batch of keys for import and returns their outcomes. A key without an id gets the first
+/// derived id of its computer that does not already hold a different key.
+pub(crate) async fn send_batch(
+    client: &Client,
+    mut part: Vec<PendingKey>,
+    dry_run: bool,
+) -> Result<Vec<SentKey>, CliError> {
+    let mut sent = Vec::with_capacity(part.len());
+    while !part.is_empty() {
+        let mut keys = Vec::with_capacity(part.len());
+        let about: Vec<_> = part
+            .drain(..)
+            .map(|PendingKey { location: place, key, number }| {
+                keys.push(key);
+                (place, number)
+            })
+            .collect();
+        let keys = Arc::new(keys);
+        let outcomes = client.import(Arc::clone(&keys), dry_run).await?;
+        let keys = Arc::into_inner(keys).ok_or_else(|| {
+            CliError::failed("the outcome of some keys is unknown: run the import again")
+        })?;
+        for (((place, number), mut key), outcome) in about.into_iter().zip(keys).zip(outcomes) {
+            if outcome == ImportOutcome::Different && (1..MAX_KEYS_WITHOUT_ID).contains(&number) {
+                let number = number + 1;
+                key.protector = derive_key_id(key.host_name.as_str(), number);
+                part.push(PendingKey { location: place, key, number });
+            } else {
+                let (computer, protector) = (key.host_name.to_string(), key.protector);
+                sent.push(SentKey { location: place, computer, protector, outcome });
+            }
+        }
+    }
+    Ok(sent)
+}

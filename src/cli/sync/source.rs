@@ -1,0 +1,112 @@
+//! The systems that `holdfast sync` follows, behind one interface.
+
+use std::time::Duration;
+
+use holdfast_client::ClientError;
+use holdfast_client::console::CliError;
+use holdfast_core::causes::with_causes;
+use holdfast_core::domain::ProtectorId;
+use holdfast_import::ImportResult;
+use holdfast_import::live::Listing;
+use holdfast_import::live::graph::{EntraFeed, GraphError};
+use holdfast_import::live::ldap::{DirectoryError, DirectoryFeed};
+
+/// The pause between two passes over a domain controller.
+const DIRECTORY_INTERVAL: Duration = Duration::from_secs(15);
+/// The pause between two passes over an Entra tenant, each of which lists all keys.
+const ENTRA_INTERVAL: Duration = Duration::from_secs(300);
+
+/// A system from which keys are imported continuously.
+pub(super) enum Source {
+    Directory(Box<DirectoryFeed>),
+    Entra(Box<EntraFeed>),
+}
+
+/// The reason why a pass did not succeed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Failure {
+    /// The source or the cluster is unavailable.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The source refuses the login or withholds keys.
+    #[error("{0}")]
+    Denied(String),
+    /// The directory refuses the password, and may lock the account after a few attempts.
+    #[error("{0}")]
+    WrongPassword(String),
+}
+
+impl From<DirectoryError> for Failure {
+    fn from(error: DirectoryError) -> Self {
+        match error {
+            _ if error.is_wrong_password() => Self::WrongPassword(error.to_string()),
+            DirectoryError::Login(..) => Self::Denied(error.to_string()),
+            _ => Self::Unavailable(with_causes(&error)),
+        }
+    }
+}
+
+impl From<GraphError> for Failure {
+    fn from(error: GraphError) -> Self {
+        match error {
+            GraphError::Login(..) | GraphError::Forbidden(..) => Self::Denied(error.to_string()),
+            GraphError::GraphResponse(..) => Self::Unavailable(error.to_string()),
+        }
+    }
+}
+
+impl From<CliError> for Failure {
+    fn from(error: CliError) -> Self {
+        Self::Unavailable(format!("the cluster: {error}"))
+    }
+}
+
+impl From<ClientError> for Failure {
+    fn from(error: ClientError) -> Self {
+        CliError::from(error).into()
+    }
+}
+
+impl Source {
+    pub(super) const fn interval(&self) -> Duration {
+        match self {
+            Self::Directory(_) => DIRECTORY_INTERVAL,
+            Self::Entra(_) => ENTRA_INTERVAL,
+        }
+    }
+
+    /// Returns true if reading a key leaves a record in the source's audit log, so that a refused
+    /// key is not read again.
+    pub(super) const fn audits_reads(&self) -> bool {
+        matches!(self, Self::Entra(_))
+    }
+
+    pub(super) async fn list(&mut self) -> Result<Listing, Failure> {
+        Ok(match self {
+            Self::Directory(feed) => feed.list().await?,
+            Self::Entra(feed) => feed.list().await?,
+        })
+    }
+
+    pub(super) async fn read(&mut self, ids: &[ProtectorId]) -> Result<ImportResult, Failure> {
+        Ok(match self {
+            Self::Directory(feed) => feed.read(ids).await?,
+            Self::Entra(feed) => feed.read(ids).await?,
+        })
+    }
+
+    /// Ends a pass whose readable keys are all stored. Fails if the source withholds others.
+    pub(super) fn finish(&mut self) -> Result<(), Failure> {
+        let withheld = match self {
+            Self::Directory(feed) => {
+                feed.finish();
+                feed.withheld()
+            }
+            Self::Entra(feed) => {
+                feed.finish();
+                feed.withheld()
+            }
+        };
+        withheld.map_or(Ok(()), |what| Err(Failure::Denied(what.to_owned())))
+    }
+}

@@ -1,0 +1,79 @@
+//! Output type for the status of a `holdfast sync` service.
+
+use holdfast_proto::v1;
+use serde::Serialize;
+
+use crate::console::time;
+
+/// The output form of one sync service's status for one source.
+#[derive(Debug, Serialize)]
+pub(super) struct SyncView {
+    source: String,
+    /// The operator name in the service's certificate.
+    service: String,
+    /// How the last reported pass ended: `succeeded`, `failed` or `denied`.
+    outcome: &'static str,
+    /// When the last successful pass was reported; 0 if none was.
+    last_success_ms: u64,
+    /// Whether no pass has succeeded for 15 minutes.
+    overdue: bool,
+    keys: u64,
+    refused: u64,
+    problem: String,
+}
+
+impl From<v1::SyncStatus> for SyncView {
+    fn from(status: v1::SyncStatus) -> Self {
+        let report = status.report.unwrap_or_default();
+        let outcome = match report.outcome() {
+            v1::SyncOutcome::Succeeded => "succeeded",
+            v1::SyncOutcome::Failed | v1::SyncOutcome::Unspecified => "failed",
+            v1::SyncOutcome::Denied => "denied",
+        };
+        Self {
+            source: report.source,
+            service: status.service,
+            outcome,
+            last_success_ms: status.succeeded_at_ms,
+            overdue: status.overdue,
+            keys: report.keys,
+            refused: report.refused,
+            problem: report.problem,
+        }
+    }
+}
+
+impl SyncView {
+    /// Returns the line that `cluster status` shows.
+    pub(super) fn summary(&self) -> String {
+        let Self { source, service, keys, problem, .. } = self;
+        let success = match self.last_success_ms {
+            0 => "no success yet".to_owned(),
+            ms => format!("last success {}", time(ms)),
+        };
+        let state = match (self.outcome, self.overdue) {
+            ("denied", _) => ", DENIED",
+            (_, true) => ", OVERDUE",
+            ("failed", _) => ", FAILING",
+            _ => "",
+        };
+        // The number is not known before the first full comparison.
+        let keys = if *keys == 0 { String::new() } else { format!(", {keys} keys") };
+        let colon = if problem.is_empty() { "" } else { ": " };
+        format!("{source} by {service}: {success}{keys}{state}{colon}{problem}")
+    }
+
+    /// Describes a fault that needs an administrator; `None` if there is none. A short outage, such
+    /// as the restart of a domain controller, is not one.
+    pub(super) fn fault(&self) -> Option<String> {
+        let Self { source, service, .. } = self;
+        if self.outcome == "denied" {
+            return Some(format!("sync service {service} may not read all keys of {source}"));
+        }
+        self.overdue.then(|| {
+            format!(
+                "sync service {service} has had no successful pass over {source} for 15 minutes: check its log, or remove a retired source with `holdfast sync --forget {source}`"
+            )
+        })
+    }
+}

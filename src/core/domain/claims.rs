@@ -1,0 +1,62 @@
+//! What an identity provider or a directory asserts about a person who has logged in.
+
+use super::{DeviceScope, Grants, Role, Text, limits};
+
+/// The assertions about a person who has logged in. The server that receives a call verifies them,
+/// and the command carries them. They are empty for every caller with a certificate.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct LoginClaims {
+    /// The roles that the person's groups grant, each with its device scope.
+    pub grants: Grants,
+    /// The person's name for readers of the audit log; may be empty. Many providers let people
+    /// change their own name, so no rule may depend on it.
+    pub display_name: Text,
+    /// Whether disclosures require a second factor that this login did not use.
+    pub lacks_second_factor: bool,
+}
+
+/// Collects roles that cover all devices.
+impl FromIterator<Role> for LoginClaims {
+    fn from_iter<I: IntoIterator<Item = Role>>(roles: I) -> Self {
+        let grants = roles.into_iter().map(|role| (role, DeviceScope::ALL)).collect();
+        Self { grants, ..Self::default() }
+    }
+}
+
+/// Returns `Full Name (account)`, or the one of the two that is not empty. Characters that could
+/// hide or reorder text are removed, and each part is shortened so that the result fits.
+pub fn display_name(full_name: &str, account: &str) -> Text {
+    let clean = |text: &str| {
+        let is_invisible = |c: char| {
+            matches!(c, '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}')
+                || matches!(c, '\u{2060}'..='\u{2069}' | '\u{feff}')
+        };
+        let mut text: String =
+            text.trim().chars().filter(|c| !c.is_control() && !is_invisible(*c)).collect();
+        text.truncate(text.floor_char_boundary((limits::MAX_NAME_BYTES - " ()".len()) / 2));
+        text
+    };
+    let name = match (clean(full_name), clean(account)) {
+        (name, account) if account.is_empty() || name == account => name,
+        (name, account) if name.is_empty() => account,
+        (name, account) => format!("{name} ({account})"),
+    };
+    // The name is short enough and has no control characters, so it is always valid.
+    Text::name("display_name", name).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn display_name_is_bounded_and_keeps_the_account_visible() {
+        assert_eq!(display_name("Hugo Müller", "hugo").as_str(), "Hugo Müller (hugo)");
+        assert_eq!(display_name("", "hugo").as_str(), "hugo");
+        assert_eq!(display_name("Hugo", "").as_str(), "Hugo");
+        assert_eq!(display_name("A\u{202e}d\na", "eve").as_str(), "Ada (eve)");
+        let long = display_name(&"ü".repeat(500), "eve");
+        assert!(long.as_str().ends_with("ü (eve)"), "{long}");
+        assert!(!display_name(&"ü".repeat(500), &"x".repeat(500)).is_empty());
+    }
+}

@@ -1,0 +1,178 @@
+//! An accepted TLS connection, and the identity of its peer.
+
+use std::any::Any;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use parking_lot::RwLock;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio_rustls::server::TlsStream;
+use tonic::transport::server::Connected;
+
+use super::unauthenticated::{Eviction, Lease};
+use crate::slots::Slot;
+
+/// A cached value, with the version of the inputs that it was computed from.
+type Memo = (u64, Box<dyn Any + Send + Sync>);
+
+/// The peer of a connection, as verified by TLS. There is one value per connection; clones share
+/// the cache.
+#[derive(Clone)]
+pub struct PeerCertificates {
+    chain: Arc<Vec<Vec<u8>>>,
+    remote: SocketAddr,
+    memo: Arc<RwLock<Option<Memo>>>,
+    /// The connection's slot among the anonymous connections, if it has one.
+    anonymous: Weak<Lease>,
+}
+
+impl PeerCertificates {
+    /// Creates a peer from its chain (DER, leaf first) and its address.
+    pub fn new(chain: Vec<Vec<u8>>, remote: SocketAddr) -> Self {
+        Self { chain: Arc::new(chain), remote, memo: Arc::default(), anonymous: Weak::new() }
+    }
+
+    /// Records that the client has authenticated without a certificate. Its connection no longer
+    /// counts as anonymous, so that strangers cannot have it evicted.
+    pub fn mark_authenticated(&self) {
+        drop(self.anonymous.upgrade().and_then(|lease| lease.redeem()));
+    }
+
+    /// Replaces the remote address with the client address that a proxy reported.
+    #[must_use]
+    pub fn with_remote(self, remote: SocketAddr) -> Self {
+        Self { remote, ..self }
+    }
+
+    /// Returns the peer's certificate chain in DER, leaf first; empty if none was presented.
+    pub fn chain(&self) -> &[Vec<u8>] {
+        &self.chain
+    }
+
+    pub const fn remote(&self) -> SocketAddr {
+        self.remote
+    }
+
+    /// Caches a value derived from the chain. Once `make` succeeds, later calls on this connection
+    /// return its result, as long as they pass the same `version` of the other inputs. Errors are
+    /// not cached, because their cause, such as a wrong clock, may be temporary.
+    ///
+    /// # Errors
+    /// Returns the error of `make`.
+    pub fn memo<T: Clone + Send + Sync + 'static, E>(
+        &self,
+        version: u64,
+        make: impl FnOnce() -> Result<T, E>,
+    ) -> Result<T, E> {
+        if let Some((cached_version, known)) = &*self.memo.read()
+            && *cached_version == version
+            && let Some(known) = known.downcast_ref::<T>()
+        {
+            return Ok(known.clone());
+        }
+        let value = make()?;
+        *self.memo.write() = Some((version, Box::new(value.clone())));
+        Ok(value)
+    }
+}
+
+impl std::fmt::Debug for PeerCertificates {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "PeerCertificates({}, {} certificates)", self.remote, self.chain.len())
+    }
+}
+
+/// An accepted TLS connection. It counts against the port's connection limits until it is dropped.
+pub struct Conn {
+    stream: TlsStream<TcpStream>,
+    peer: PeerCertificates,
+    /// Completes when an anonymous connection is evicted or has reached its maximum age.
+    end: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
+    has_ended: bool,
+    _slot: Slot<IpAddr>,
+}
+
+impl Conn {
+    pub(super) fn new(
+        stream: TlsStream<TcpStream>,
+        peer: PeerCertificates,
+        slot: Slot<IpAddr>,
+    ) -> Self {
+        Self { stream, peer, end: None, has_ended: false, _slot: slot }
+    }
+
+    /// Makes the connection fail once it is evicted, or at `max_age` regardless of its activity.
+    pub(super) fn limit(&mut self, lease: Lease, eviction: Eviction, max_age: Option<Duration>) {
+        let lease = Arc::new(lease);
+        self.peer.anonymous = Arc::downgrade(&lease);
+        let expiry = tokio::time::sleep(max_age.unwrap_or(Duration::MAX));
+        self.end = Some(Box::pin(async move {
+            let _lease = lease;
+            tokio::select! {
+                Ok(()) = eviction => {}
+                () = expiry => {}
+            }
+        }));
+    }
+
+    /// Returns the stream, unless the connection has ended. Writes check this too, because a server
+    /// stops reading from a client that does not read.
+    fn stream(&mut self, context: &mut Context<'_>) -> io::Result<Pin<&mut TlsStream<TcpStream>>> {
+        self.has_ended = self.has_ended
+            || self.end.as_mut().is_some_and(|end| end.as_mut().poll(context).is_ready());
+        if self.has_ended {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        Ok(Pin::new(&mut self.stream))
+    }
+}
+
+impl std::fmt::Debug for Conn {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Conn({:?})", self.peer)
+    }
+}
+
+impl Connected for Conn {
+    type ConnectInfo = PeerCertificates;
+
+    fn connect_info(&self) -> PeerCertificates {
+        self.peer.clone()
+    }
+}
+
+impl AsyncRead for Conn {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        self.get_mut().stream(context)?.poll_read(context, buffer)
+    }
+}
+
+/// Vectored writes are deliberately not supported. With them, h2 makes one system call for each
+/// message above 256 bytes, such as a receipt. Without them, it coalesces messages below 1 KiB, and
+/// a larger one takes two calls.
+impl AsyncWrite for Conn {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.get_mut().stream(context)?.poll_write(context, bytes)
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.get_mut().stream(context)?.poll_flush(context)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.get_mut().stream(context)?.poll_shutdown(context)
+    }
+}

@@ -1,0 +1,219 @@
+//! `holdfast config test-login`: performs the portal's login without a server, and explains it.
+
+use std::collections::BTreeMap;
+use std::io::IsTerminal as _;
+
+use holdfast_auth::Caller;
+use holdfast_auth::directory::{AccountQuery, Directory, PasswordCheck};
+use holdfast_auth::oidc::{Login, LoginError, LoginKind, LoginSecret, Metadata};
+use holdfast_client::console::{CliError, CommandResult, Exit, Printer, Show, TextOutput};
+use holdfast_client::with_causes;
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_server::CALLBACK_PATH;
+use holdfast_server::config::{Config, ConfigSources};
+use secrecy::{ExposeSecret as _, SecretString};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+/// Arguments of `holdfast config test-login`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct TestLoginArgs {
+    /// Active Directory account to log in as; its password is prompted for, or read from stdin
+    #[arg(long, value_name = "NAME")]
+    account: Option<String>,
+    #[command(flatten)]
+    sources: ConfigSources,
+}
+
+/// Output of `holdfast config test-login`.
+#[derive(Debug, Default, Serialize)]
+struct LoginView {
+    /// The claims of the provider, or what was read from the directory.
+    claims: BTreeMap<String, Value>,
+    /// The identity in the audit log; empty if the claims do not allow a login.
+    actor: String,
+    display_name: String,
+    roles: String,
+    /// The accounts whose devices the person may unlock through self-service.
+    accounts: Vec<String>,
+    /// Faults that do not prevent the login.
+    warnings: Vec<String>,
+}
+
+impl LoginView {
+    fn describe(&mut self, caller: &Caller) {
+        self.actor = caller.actor().to_string();
+        self.display_name = caller.claims().display_name.to_string();
+        self.roles = caller.claims().grants.to_string();
+        self.accounts = caller.accounts().iter().map(ToString::to_string).collect();
+        if caller.claims().lacks_second_factor {
+            self.warnings.push("this login may not disclose keys: neither acr nor amr has a value of oidc.second_factor_acr or oidc.second_factor_amr".to_owned());
+        }
+    }
+}
+
+impl Show for LoginView {
+    fn text_output(&self) -> TextOutput {
+        let or_none = |text: &str| if text.is_empty() { "none" } else { text }.to_owned();
+        TextOutput::new()
+            .lines(
+                self.claims
+                    .iter()
+                    .map(|(name, value)| format!("{} = {value}", name.escape_debug())),
+            )
+            .line("")
+            .key_values([
+                ("actor", or_none(&self.actor)),
+                ("display name", or_none(&self.display_name)),
+                ("roles", or_none(&self.roles)),
+                ("self-service", or_none(&self.accounts.join(", "))),
+            ])
+            .lines(self.warnings.iter().map(|warning| format!("warning: {warning}")))
+    }
+}
+
+pub(super) fn run(args: TestLoginArgs, printer: Printer) -> CommandResult {
+    let config = args.sources.load().map_err(usage)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime =
+        runtime.map_err(|error| CliError::failed(format!("starting the runtime: {error}")))?;
+    match (&config.directory, args.account) {
+        (Some(directory), Some(account)) => {
+            let directory = directory.client(config.account_claims().into_keys().collect());
+            runtime.block_on(with_directory(&directory.map_err(usage)?, &account, printer))
+        }
+        (Some(_), None) => Err(usage("give --account NAME: the configuration has [directory]")),
+        (None, Some(_)) => Err(usage("--account needs a [directory] section in the configuration")),
+        (None, None) => runtime.block_on(with_provider(&config, printer)),
+    }
+}
+
+async fn with_provider(config: &Config, printer: Printer) -> CommandResult {
+    let missing =
+        || usage("the portal has no login: set [oidc] and portal.client_id, or [directory]");
+    let (oidc, portal) = config.oidc.as_ref().zip(config.portal.as_ref()).ok_or_else(missing)?;
+    let client = portal.login_client().map_err(usage)?.ok_or_else(missing)?;
+    let tokens =
+        oidc.tokens(config.account_claims()).map_err(|error| usage(with_causes(&error)))?;
+    let metadata = Metadata::discover(tokens.fetcher(), &oidc.issuer).await.map_err(unavailable)?;
+    let login = Login {
+        rules: tokens.rules(),
+        client: &client,
+        metadata: &metadata,
+        redirect_uri: format!("{}{CALLBACK_PATH}", portal.url),
+        secret: LoginSecret::generate_for_test(),
+    };
+    printer.progress("open this address in a browser, and log in there:");
+    printer.progress(login.url(LoginKind::New).map_err(login_failed)?);
+    printer.progress(format!(
+        "the browser ends at {}, whether or not that page loads. Paste its whole address here:",
+        login.redirect_uri
+    ));
+    let address = read_line()?;
+    let query = address.split(['?', '#']).nth(1).unwrap_or_default();
+    let code = login.code(query.trim()).map_err(login_failed)?;
+    let now = SystemClock.now();
+    let found = login.redeem(tokens.fetcher(), &code, now).await.map_err(login_failed)?;
+    printer.progress(format!("the ID token is valid, and signed with {}", found.algorithm));
+    let mut view =
+        LoginView { claims: found.claims().clone().into_iter().collect(), ..LoginView::default() };
+    view.warnings
+        .extend(found.userinfo_error.iter().map(|error| format!("userinfo failed: {error}")));
+    if client.logout_url(&metadata, None).is_none() {
+        view.warnings.push(
+            "the provider lists no end_session_endpoint, so a logout leaves its session open"
+                .to_owned(),
+        );
+    }
+    let caller = login.caller(&found, now);
+    if let Ok(caller) = &caller {
+        view.describe(caller);
+    }
+    printer.print(&view)?;
+    caller.map_err(|rejection| denied(rejection.error))?;
+    login.check_age(&found, LoginKind::New, now).map_err(login_failed)?;
+    Ok(Exit::Ok)
+}
+
+async fn with_directory(directory: &Directory, name: &str, printer: Printer) -> CommandResult {
+    let password = SecretString::from(match std::io::stdin().is_terminal() {
+        true => rpassword::prompt_password(format!("Password of {name}: ")).map_err(usage)?,
+        false => read_line()?,
+    });
+    let mut view = LoginView::default();
+    for (controller, fault) in directory.check_controllers().await {
+        match fault {
+            Some(fault) => view.warnings.push(format!("{controller}: {fault}")),
+            None => printer.progress(format!("{controller} accepts the service account")),
+        }
+    }
+    let found =
+        directory.find(AccountQuery::Name(name), SystemClock.now()).await.map_err(unavailable)?;
+    let mut found =
+        found.ok_or_else(|| denied(format!("the domain has no person named {name:?}")))?;
+    let account = found.account.clone();
+    let lockout = account.lockout;
+    view.describe(&account.caller);
+    view.claims = [
+        ("groups with a role", json!(account.groups)),
+        ("lockout threshold", json!(lockout.threshold)),
+        ("attempts at the portal", json!(lockout.limit)),
+        ("minutes until they are counted anew", json!(lockout.window_ms / 60_000)),
+    ]
+    .map(|(name, value)| (name.to_owned(), value))
+    .into();
+    let unknown = account.unknown_groups.iter();
+    view.warnings
+        .extend(unknown.map(|group| format!("directory.roles: the domain has no group {group:?}")));
+    if lockout.threshold.is_none() {
+        view.warnings.push("directory.user may not read this account's fine-grained password policy, so the portal may lock the account".to_owned());
+    }
+    printer.print(&view)?;
+    if !account.is_enabled {
+        return Err(denied("the account is disabled or has expired"));
+    }
+    if lockout.is_exhausted {
+        return Err(denied(
+            "the password was not tried: the account is locked, or one more wrong password would lock it",
+        ));
+    }
+    match found.check_password(password.expose_secret()).await.map_err(unavailable)? {
+        PasswordCheck::Accepted if account.has_access() => Ok(Exit::Ok),
+        PasswordCheck::Accepted => Err(denied(
+            "the account is in no security group of directory.roles, and self-service is off",
+        )),
+        PasswordCheck::MustChange => Err(denied("the password must be changed first")),
+        PasswordCheck::Refused => {
+            Err(denied("the password is wrong, or the account may not log in from here"))
+        }
+    }
+}
+
+fn read_line() -> Result<String, CliError> {
+    let mut line = String::new();
+    std::io::stdin().read_line(&mut line).map_err(|error| usage(format!("stdin: {error}")))?;
+    line.truncate(line.trim_end_matches(['\r', '\n']).len());
+    Ok(line)
+}
+
+fn login_failed(error: LoginError) -> CliError {
+    match error {
+        LoginError::Refused(_) => denied(error),
+        LoginError::Fetch(_) => unavailable(error),
+        LoginError::Endpoint(_) | LoginError::Foreign(_) | LoginError::Answer(_) => {
+            CliError::failed(error.to_string())
+        }
+    }
+}
+
+fn usage(error: impl ToString) -> CliError {
+    CliError::usage(error.to_string())
+}
+
+fn denied(error: impl ToString) -> CliError {
+    CliError::new(Exit::Denied, error.to_string())
+}
+
+fn unavailable(error: impl ToString) -> CliError {
+    CliError::new(Exit::Unavailable, error.to_string())
+}

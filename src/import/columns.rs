@@ -1,0 +1,199 @@
+//! Reader for tables that are laid out with spaces: PowerShell's `Format-Table`, and the text
+//! output of sqlcmd and SQL Server Management Studio. A line of dashes marks the columns.
+
+use std::io::BufRead;
+use std::ops::Range;
+use std::sync::Arc;
+
+use zeroize::Zeroizing;
+
+use super::fields::{ColumnOverrides, is_record, names_columns};
+use super::key::is_key;
+use super::table::TableImporter;
+use super::text::{self, Input, MAX_RECORD_BYTES};
+use super::{ImportResult, ReadError, Row};
+
+/// A word of a line, and the character positions that it covers.
+struct Word {
+    text: Zeroizing<String>,
+    at: Range<usize>,
+}
+
+/// Splits a line at spaces. A date, its time and its zone stay together.
+fn split(line: &str) -> Vec<Word> {
+    let (mut words, mut start) = (Vec::<Word>::new(), 0);
+    for text in line.split(' ') {
+        let at = start..start + text.chars().count();
+        start = at.end + 1;
+        match words.last_mut() {
+            _ if text.is_empty() => {}
+            Some(last) if last.at.end + 1 == at.start && continues_time(&last.text, text) => {
+                last.text.extend([" ", text]);
+                last.at.end = at.end;
+            }
+            _ => words.push(Word { text: Zeroizing::new(text.to_owned()), at }),
+        }
+    }
+    words
+}
+
+fn continues_time(before: &str, word: &str) -> bool {
+    let is_date = before.starts_with(|c: char| c.is_ascii_digit())
+        && before.len() < 30
+        && before.matches(['/', '-', '.']).count() >= 2;
+    let is_time = word.starts_with(|c: char| c.is_ascii_digit() || "+-".contains(c))
+        && word.contains(':')
+        && !word.contains('{');
+    is_date && (is_time || word == "AM" || word == "PM")
+}
+
+/// Returns the words of a line, with each date and its time as one word.
+pub(super) fn words(line: &str) -> Vec<String> {
+    split(line).iter().map(|word| word.text.to_string()).collect()
+}
+
+/// Returns true for the line of dashes below a header.
+pub(super) fn is_ruler(line: &str) -> bool {
+    line.contains("--") && line.bytes().all(|byte| b"- ".contains(&byte))
+}
+
+/// Returns true if `line`, above `ruler`, is the header of a table of keys or computers.
+pub(super) fn is_header(line: &str, ruler: &str, overrides: &ColumnOverrides) -> bool {
+    names_columns(&Layout::of_ruler(ruler).names(line), overrides)
+}
+
+/// The character positions of the dashes of each column. They are all empty if there is no ruler.
+struct Layout(Vec<Range<usize>>);
+
+impl Layout {
+    fn of_ruler(ruler: &str) -> Self {
+        Self(split(ruler).into_iter().map(|word| word.at).collect())
+    }
+
+    fn names(&self, header: &str) -> Vec<String> {
+        let name = |at: &Range<usize>| header.chars().skip(at.start).take(at.len()).collect();
+        self.0.iter().map(name).collect()
+    }
+
+    /// Returns the cells of a line whose words are below their columns; `None` if a word is not. A
+    /// right-aligned value starts before its column's dashes, so a word belongs where it ends.
+    fn aligned(&self, line: &str) -> Option<Vec<Zeroizing<String>>> {
+        let mut cells = vec![Zeroizing::<String>::default(); self.0.len()];
+        for word in split(line) {
+            let column = self.0.iter().rposition(|column| column.start < word.at.end)?;
+            let before = column.checked_sub(1).and_then(|before| self.0.get(before));
+            let is_spanning = before.is_some_and(|before| word.at.start <= before.end);
+            let cell = cells.get_mut(column).filter(|_| !is_spanning)?;
+            let space = if cell.is_empty() { "" } else { " " };
+            cell.extend([space, &word.text]);
+        }
+        Some(cells)
+    }
+
+    /// Returns the cells of a line; `None` if the line does not fit the columns. With `sqlcmd -W`,
+    /// the values are not aligned, and only their order identifies them.
+    fn cells(&self, line: &str) -> Option<Vec<Zeroizing<String>>> {
+        self.aligned(line).or_else(|| {
+            let words: Vec<_> = split(line).into_iter().map(|word| word.text).collect();
+            (words.len() == self.0.len()).then_some(words)
+        })
+    }
+}
+
+/// The tables of one section, and the row that a further line may continue.
+struct Tables<'a> {
+    input: &'a Input<'a>,
+    table: TableImporter<'a>,
+    layout: Layout,
+    row: Option<(u64, Vec<Zeroizing<String>>)>,
+    /// Whether an empty line or a message has ended the table, after which text is no computer.
+    has_ended: bool,
+}
+
+/// Reads all tables of a section into the import result. `sample` is a row of a table that has no
+/// header line.
+pub(super) fn read(
+    input: &Input<'_>,
+    text: &mut impl BufRead,
+    sample: Option<Vec<String>>,
+    results: &mut ImportResult,
+) -> Result<(), ReadError> {
+    let table = TableImporter::new(Arc::clone(&input.source), input.overrides);
+    let mut tables =
+        Tables { input, table, layout: Layout(Vec::new()), row: None, has_ended: true };
+    if let Some(sample) = sample {
+        tables.table.guess_columns(&sample, results).map_err(|what| input.malformed(1, what))?;
+        tables.layout = Layout(vec![0..0; sample.len()]);
+    }
+    // A line is a header or a row depending on the line after it.
+    let mut previous = Zeroizing::<String>::default();
+    for number in 0.. {
+        let line = text::line(text).map_err(|error| input.unreadable(error))?;
+        let is_end = line.is_none();
+        let line = Zeroizing::new(line.map(|line| text::decode(&line)).unwrap_or_default());
+        if is_ruler(&line) && !previous.trim().is_empty() && !is_record(&previous) {
+            tables.end_row(results);
+            (tables.layout, tables.has_ended) = (Layout::of_ruler(&line), false);
+            let names = tables.layout.names(&previous);
+            let names: Vec<&str> = names.iter().map(|name| name.trim()).collect();
+            tables.table.set_header(&names).map_err(|what| input.malformed(number, what))?;
+        } else if !is_ruler(&previous) {
+            tables.add_line(number, &previous, results);
+        }
+        previous = line;
+        if is_end {
+            break;
+        }
+    }
+    tables.end_row(results);
+    tables.table.finish(results);
+    Ok(())
+}
+
+impl Tables<'_> {
+    fn add_line(&mut self, number: u64, line: &str, results: &mut ImportResult) {
+        if let (Some((_, row)), Some(more)) = (&mut self.row, self.layout.aligned(line))
+            && is_continuation(row, &more)
+        {
+            row.iter_mut().zip(more).for_each(|(cell, more)| cell.push_str(&more));
+            return;
+        }
+        self.end_row(results);
+        let is_row = |cells: &Vec<Zeroizing<String>>| {
+            let is_name = cells.first().is_some_and(|first| !first.contains([' ', '(', ':']));
+            cells.iter().any(|cell| is_record(cell) || is_partial_key(cell))
+                || is_name && !self.has_ended && !line.trim().is_empty()
+        };
+        self.row = self.layout.cells(line).filter(is_row).map(|cells| (number, cells));
+        self.has_ended = self.row.is_none();
+        if self.has_ended && !line.trim().is_empty() {
+            self.input.skip(number);
+        }
+    }
+
+    fn end_row(&mut self, results: &mut ImportResult) {
+        if let Some((number, cells)) = self.row.take() {
+            let cells = cells.into_iter().map(Some).collect();
+            self.table.add_row(&Row { location: self.input.location(number), cells }, results);
+        }
+    }
+}
+
+/// Returns true for the beginning of a recovery password.
+fn is_partial_key(cell: &str) -> bool {
+    let is_groups = cell.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-');
+    is_groups && cell.find('-') == Some(6) && cell.len() < 55 && !is_key(cell)
+}
+
+/// Returns true if `more` holds the rest of values that `Format-Table -Wrap` has broken.
+fn is_continuation(row: &[Zeroizing<String>], more: &[Zeroizing<String>]) -> bool {
+    let pairs = || row.iter().zip(more).filter(|(_, more)| !more.is_empty());
+    let completes_key = pairs().any(|(cell, more)| {
+        is_partial_key(cell) && cell.len() + more.len() <= 55 && more.as_str() != "NULL"
+    });
+    let is_indented = more.first().is_some_and(|first| first.is_empty())
+        && pairs().next().is_some()
+        && !more.iter().any(|cell| is_record(cell));
+    let size: usize = row.iter().map(|cell| cell.len()).sum();
+    (completes_key || is_indented) && size < MAX_RECORD_BYTES
+}

@@ -1,0 +1,268 @@
+//! Separates data from what tools print around it: transcripts, prompts, progress messages, errors
+//! and colours. A prompt ends a section, because the next command may print another format.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::io::{self, BufRead, Read};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use zeroize::Zeroizing;
+
+use super::text::HEAD_BYTES;
+use super::{ImportResult, IncompleteSource};
+
+/// The line above and below the header and the footer of a PowerShell transcript.
+const TRANSCRIPT_RULE: &str = "**********************";
+/// Maximum number of ranges of line numbers in a message.
+const MAX_LISTED_RANGES: usize = 20;
+/// Prompts that end without a line break, so that the first line of data follows on their line.
+const PASSWORD_PROMPTS: [&str; 2] = ["Enter LDAP Password:", "Password for ["];
+/// The beginnings of lines in which a tool reports that it has not exported everything.
+const ERRORS: [&str; 17] = [
+    "Sqlcmd: Error",
+    "Error = [",
+    "ERROR:",
+    "ERROR(",
+    "ldap_bind:",
+    "ldap_result:",
+    "ldap_sasl_bind(",
+    "ldap_sasl_interactive_bind",
+    "ldap_search_ext:",
+    "Size limit exceeded (",
+    "Time limit exceeded (",
+    "Administrative limit exceeded (",
+    "Insufficient access (",
+    "Operations error (",
+    "search error",
+    "Search Failed",
+    "curl: (",
+];
+/// The verbs of the cmdlets that an export uses. PowerShell starts an error with the cmdlet's name.
+const VERBS: [&str; 8] =
+    ["Get", "Invoke", "Export", "Import", "Connect", "Select", "ForEach", "Where"];
+/// The beginnings of messages that can appear between lines of data.
+const MESSAGES: [&str; 12] = [
+    "WARNING: ",
+    "VERBOSE: ",
+    "DEBUG: ",
+    "INFO: ",
+    "Warning: ",
+    ">> ",
+    "At line:",
+    "    + ",
+    "SQLState = ",
+    "Changed database context",
+    "Completion time: ",
+    "SASL",
+];
+
+/// The numbers of the lines of an import file that are not data. Clones share their content.
+#[derive(Clone, Default)]
+pub(super) struct SkippedLines(Rc<RefCell<Skipped>>);
+
+#[derive(Default)]
+struct Skipped {
+    text: BTreeSet<u64>,
+    errors: BTreeSet<u64>,
+}
+
+impl SkippedLines {
+    pub(super) fn add(&self, line: u64) {
+        self.0.borrow_mut().text.insert(line);
+    }
+
+    /// Reports the skipped lines by number only, because they may contain a part of a key.
+    pub(super) fn report(&self, source: &Arc<str>, results: &mut ImportResult) {
+        let Skipped { text, errors } = &*self.0.borrow();
+        if !text.is_empty() {
+            results.notes.push(format!(
+                "{source}: lines that were skipped because they are not data, such as a tool's messages: {} (line {}).",
+                text.len(),
+                ranges(text)
+            ));
+        }
+        if !errors.is_empty() {
+            results.incomplete.push(IncompleteSource {
+                source: Arc::clone(source),
+                symptom: format!("the exporting tool reported an error (line {})", ranges(errors)),
+                remedy: "an export that ends without an error".to_owned(),
+            });
+        }
+    }
+}
+
+/// Formats line numbers like `1-18, 40`.
+fn ranges(lines: &BTreeSet<u64>) -> String {
+    let mut ranges: Vec<(u64, u64)> = Vec::new();
+    for &line in lines {
+        match ranges.last_mut() {
+            Some((_, last)) if *last + 1 == line => *last = line,
+            _ => ranges.push((line, line)),
+        }
+    }
+    let range = |(first, last): &(u64, u64)| match first == last {
+        true => first.to_string(),
+        false => format!("{first}-{last}"),
+    };
+    let listed: Vec<_> = ranges.iter().take(MAX_LISTED_RANGES).map(range).collect();
+    listed.join(", ") + if ranges.len() > MAX_LISTED_RANGES { ", ..." } else { "" }
+}
+
+/// A reader of one section of a file at a time. Every line ends with a line feed alone, and a
+/// tool's message becomes an empty line, so that line numbers are preserved.
+pub(super) struct Sections<R> {
+    text: R,
+    skipped: SkippedLines,
+    /// The number of lines that have been started.
+    lines: u64,
+    current: Zeroizing<Vec<u8>>,
+    /// The number of bytes of `current` that have been returned.
+    returned: usize,
+    position: Position,
+    /// Whether the lines belong to the header or the footer of a transcript.
+    is_in_banner: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Position {
+    LineStart,
+    /// Inside a line that is too long to be a message.
+    InLine,
+    SectionEnd,
+    FileEnd,
+}
+
+impl<R: BufRead> Sections<R> {
+    pub(super) fn new(text: R, skipped: SkippedLines) -> Self {
+        let (current, position) = (Zeroizing::default(), Position::LineStart);
+        Self { text, skipped, lines: 0, current, returned: 0, position, is_in_banner: false }
+    }
+
+    /// Starts the next section and returns the number of its first line; `None` after the last.
+    /// The unread rest of a section counts as the next section.
+    pub(super) fn next_section(&mut self) -> Option<u64> {
+        let is_in_line = self.position == Position::InLine || self.returned < self.current.len();
+        if self.position == Position::SectionEnd {
+            self.position = Position::LineStart;
+        }
+        (self.position != Position::FileEnd).then_some(self.lines + u64::from(!is_in_line))
+    }
+
+    /// Returns true if the current section was ended by a prompt or a transcript's banner.
+    pub(super) fn is_before_prompt(&self) -> bool {
+        self.position == Position::SectionEnd
+    }
+
+    fn read_line(&mut self) -> io::Result<()> {
+        self.current.clear();
+        self.returned = 0;
+        let limit = u64::try_from(HEAD_BYTES).unwrap_or(u64::MAX);
+        let read = self.text.by_ref().take(limit).read_until(b'\n', &mut self.current)?;
+        if read == 0 {
+            self.position = Position::FileEnd;
+            return Ok(());
+        }
+        let is_start = self.position == Position::LineStart;
+        let is_end = read < HEAD_BYTES || self.current.ends_with(b"\n");
+        self.position = if is_end { Position::LineStart } else { Position::InLine };
+        self.lines += u64::from(is_start);
+        if !is_end {
+            return Ok(());
+        }
+        while self.current.pop_if(|byte| matches!(*byte, b'\r' | b'\n')).is_some() {}
+        if is_start {
+            clean(&mut self.current);
+            self.remove_message();
+        }
+        if self.position != Position::SectionEnd {
+            self.current.push(b'\n');
+        }
+        Ok(())
+    }
+
+    fn remove_message(&mut self) {
+        let line = Zeroizing::new(String::from_utf8_lossy(&self.current).into_owned());
+        let is_rule = line.trim_end() == TRANSCRIPT_RULE;
+        self.is_in_banner = (self.is_in_banner ^ is_rule) && !line.is_empty();
+        if is_error(&line) {
+            self.skipped.0.borrow_mut().errors.insert(self.lines);
+        } else if is_rule || is_prompt(&line) {
+            self.skipped.add(self.lines);
+            self.position = Position::SectionEnd;
+        } else if self.is_in_banner || MESSAGES.iter().any(|start| line.starts_with(start)) {
+            self.skipped.add(self.lines);
+        } else {
+            return;
+        }
+        self.current.clear();
+    }
+}
+
+impl<R: BufRead> Read for Sections<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let is_open = matches!(self.position, Position::LineStart | Position::InLine);
+        if self.returned == self.current.len() && is_open {
+            self.read_line()?;
+        }
+        let count = self.current.get(self.returned..).unwrap_or_default().read(buffer)?;
+        self.returned += count;
+        Ok(count)
+    }
+}
+
+/// Removes colours, a password prompt, the byte order mark of an appended file, and the zero byte
+/// that bcp writes for an empty string.
+fn clean(line: &mut Vec<u8>) {
+    while let Some(start) = line.windows(2).position(|pair| pair == b"\x1b[") {
+        let length = line.iter().skip(start).position(u8::is_ascii_alphabetic);
+        line.drain(start..length.map_or(line.len(), |length| start + length + 1));
+    }
+    let mark = "\u{feff}".as_bytes();
+    if line.starts_with(mark) {
+        line.drain(..mark.len());
+    }
+    if PASSWORD_PROMPTS.iter().any(|prompt| line.starts_with(prompt.as_bytes()))
+        && let Some(colon) = line.iter().position(|byte| *byte == b':')
+    {
+        let spaces = line.iter().skip(colon + 1).take_while(|byte| **byte == b' ').count();
+        line.drain(..=colon + spaces);
+    }
+    line.retain(|byte| *byte != 0);
+    line.iter_mut().filter(|byte| **byte == b'\r').for_each(|byte| *byte = b'\n');
+}
+
+/// Returns true for a prompt of PowerShell, cmd, sqlcmd or a Unix shell.
+fn is_prompt(line: &str) -> bool {
+    let is_drive = |text: &str| text.get(1..3) == Some(":\\");
+    let is_windows = line.split_once('>').is_some_and(|(before, _)| {
+        let is_number = !before.is_empty() && before.bytes().all(|byte| byte.is_ascii_digit());
+        // A remote session puts "[HOST]: " first.
+        let before = before.split_once("]: ").map_or(before, |(_, local)| local);
+        before == "PS" || before.starts_with("PS ") || is_drive(before) || is_number
+    });
+    let is_unix = line.split_once(['$', '#']).is_some_and(|(before, command)| {
+        let is_host = before.contains('@') && (before.contains(":~") || before.contains(":/"));
+        let is_bracketed = before.starts_with('[') && before.contains('@') && before.ends_with(']');
+        let is_plain = !before.contains([',', ';', '"', '\t']) && !before.starts_with(' ');
+        is_plain && (is_bracketed || is_host && !before.contains(' ')) && !command.starts_with(',')
+    });
+    is_windows || is_unix || line.starts_with("$ ")
+}
+
+fn is_error(line: &str) -> bool {
+    let number = |text: &str| text.split([',', ' ']).next()?.parse::<u32>().ok();
+    let level = || number(line.strip_prefix("Msg ")?.split_once("Level ")?.1);
+    let status = || number(line.strip_prefix("HTTP/")?.split_once(' ')?.1);
+    let is_cmdlet = |name: &str| {
+        let (verb, noun) = name.trim_end().split_once('-').unwrap_or_default();
+        VERBS.contains(&verb) && noun.bytes().all(|byte| byte.is_ascii_alphabetic())
+    };
+    ERRORS.iter().any(|start| line.starts_with(start))
+        || line.contains("TerminatingError(")
+        || line.starts_with("    + CategoryInfo")
+        || line.split_once(':').is_some_and(|(name, _)| is_cmdlet(name))
+        // SQL Server's levels up to 10 are informational.
+        || level().is_some_and(|level| level > 10)
+        || status().is_some_and(|status| status >= 400)
+}

@@ -1,0 +1,140 @@
+//! Finds where the data of a section begins, and in which format. The search goes by structure, so
+//! that the text before the data can be in any language.
+
+use super::fields::{ColumnOverrides, is_guid, is_record, names_columns};
+use super::key::is_key;
+use super::text::is_blank_or_comment;
+use super::{columns, csv, list, saved};
+
+/// The beginnings of lines that only LDIF has, in lower case. `grep` may have removed the others.
+const LDIF_LINES: [&str; 6] =
+    ["dn:", "msfve-recoverypassword:", "msfve-recoveryguid:", "search: ", "result: ", "ref: ldap"];
+
+/// The format of a section. A table without a header line holds the cells of its fullest row.
+pub(super) enum Format {
+    Json,
+    List,
+    Ldif,
+    Saved,
+    Delimited { delimiter: u8, sample: Option<Vec<String>> },
+    Columns { sample: Option<Vec<String>> },
+}
+
+/// Returns the index of the first line of data and its format; `None` if no data is recognised.
+pub(super) fn find_data(lines: &[&str], overrides: &ColumnOverrides) -> Option<(usize, Format)> {
+    if lines.iter().any(|line| line.trim() == saved::HEADING) {
+        return Some((0, Format::Saved));
+    }
+    if lines.iter().any(|line| starts_with(line, "dn:")) {
+        return Some((0, Format::Ldif));
+    }
+    (0..lines.len()).find_map(|at| format_at(lines, at, overrides))
+}
+
+fn starts_with(line: &str, start: &str) -> bool {
+    line.get(..start.len()).is_some_and(|first| first.eq_ignore_ascii_case(start))
+}
+
+fn format_at(lines: &[&str], at: usize, overrides: &ColumnOverrides) -> Option<(usize, Format)> {
+    let line = *lines.get(at).filter(|line| !is_blank_or_comment(line))?;
+    let next = lines.get(at + 1).copied().unwrap_or_default();
+    if is_json(line) {
+        return Some((at, Format::Json));
+    }
+    if LDIF_LINES.iter().any(|start| starts_with(line, start)) {
+        return Some((0, Format::Ldif));
+    }
+    if saved::is_key_line(line) {
+        return Some((0, Format::Saved));
+    }
+    // French headings also have a space before the colon, but no value.
+    if list::is_property(line) && (!line.trim_end().ends_with(':') || list::is_property(next)) {
+        return Some((at, Format::List));
+    }
+    if columns::is_ruler(next) {
+        let row = lines.get(at + 2).copied().unwrap_or_default();
+        let is_wanted = columns::is_header(line, next, overrides) || is_record(row);
+        return is_wanted.then_some((at, Format::Columns { sample: None }));
+    }
+    let delimiter = csv::delimiter(line);
+    let cells = csv::cells(line, delimiter);
+    if cells.len() > 1 && cells.iter().any(|cell| is_key(cell.trim())) {
+        let (at, sample) = without_header(lines, at, |line| csv::cells(line, delimiter));
+        return Some((at, Format::Delimited { delimiter, sample }));
+    }
+    // A sentence can contain a comma and a column's name, but no row follows it.
+    let mut rows = lines.iter().skip(at + 1).filter(|row| !row.trim().is_empty());
+    let has_row = rows.next().is_none_or(|row| {
+        csv::cells(row, delimiter).len() >= cells.len() || row.contains('"') || csv::is_rule(row)
+    });
+    if cells.len() > 1 && has_row && names_columns(&cells, overrides) {
+        return Some((at, Format::Delimited { delimiter, sample: None }));
+    }
+    let words = columns::words(line);
+    if words.iter().any(|word| is_key(word)) && words.iter().any(|word| is_guid(word)) {
+        let (at, sample) = without_header(lines, at, columns::words);
+        return sample.is_some().then_some((at, Format::Columns { sample }));
+    }
+    None
+}
+
+/// Finds the start of a table whose line `at` holds a key although no header was recognised.
+/// Returns the index of its first line and, unless that line is a header, its fullest row.
+fn without_header(
+    lines: &[&str],
+    at: usize,
+    split: impl Fn(&str) -> Vec<String>,
+) -> (usize, Option<Vec<String>>) {
+    let width = lines.get(at).map_or(0, |line| split(line).len());
+    let before = lines.iter().enumerate().take(at).rev();
+    let first = before.take_while(|(_, line)| split(line).len() == width).last();
+    if let Some((first, line)) = first
+        && !is_record(line)
+        && !line.contains("NULL")
+        && split(line).iter().filter(|cell| cell.trim().is_empty()).count() <= width / 3
+    {
+        return (first, None);
+    }
+    let is_filled = |cell: &&String| !cell.trim().is_empty() && cell.trim() != "NULL";
+    let rows = lines.iter().skip(at).rev().map(|line| split(line));
+    let rows = rows.filter(|row| row.len() == width && row.iter().any(|cell| is_key(cell.trim())));
+    let sample = rows.max_by_key(|row| row.iter().filter(is_filled).count());
+    (first.map_or(at, |(first, _)| first), sample)
+}
+
+/// Returns true if a JSON document begins in this line, and not a GUID or a message like `[1/5]`.
+fn is_json(line: &str) -> bool {
+    let mut signs = line.bytes().filter(|byte| !byte.is_ascii_whitespace());
+    line.starts_with(")]}")
+        || matches!(
+            (signs.next(), signs.next()),
+            (Some(b'{'), None | Some(b'"' | b'}'))
+                | (Some(b'['), None | Some(b'{' | b'[' | b'"' | b']'))
+        )
+}
+
+/// Chooses a reader for a whole file in which no data was recognised. The reader then reports what
+/// is missing.
+pub(super) fn fallback(lines: &[&str]) -> Result<(usize, Format), &'static str> {
+    // An LDIF comment continues on lines that start with a space.
+    let mut is_comment = false;
+    let first = lines.iter().enumerate().find(|(_, line)| {
+        is_comment = line.starts_with('#') || is_comment && line.starts_with(' ');
+        !is_comment && !is_blank_or_comment(line)
+    });
+    let Some((at, line)) = first else { return Ok((0, Format::Ldif)) };
+    if line.trim_start().starts_with('<') {
+        return Err("this is XML or HTML: export a table as CSV instead (PowerShell: Export-Csv)");
+    }
+    if line.trim_start().starts_with(['{', '[']) {
+        return Ok((at, Format::Json));
+    }
+    let (name, _) = line.split_once(':').unwrap_or_default();
+    let is_attribute = |byte: u8| byte.is_ascii_alphanumeric() || b"-;. ".contains(&byte);
+    // The concatenated snapd output of several devices looks like LDIF. Read it as a table, because
+    // that reader reports which format is needed.
+    if !name.is_empty() && name != "recovery" && name.bytes().all(is_attribute) {
+        return Ok((0, Format::Ldif));
+    }
+    Ok((at, Format::Delimited { delimiter: csv::delimiter(line), sample: None }))
+}

@@ -1,0 +1,236 @@
+//! The fields of a table: the column names that identify them, and the syntax of their cells.
+
+use std::collections::BTreeMap;
+
+use holdfast_core::domain::VolumeKind;
+
+use super::key::{is_cut_off, is_key, is_scientific_notation};
+use super::unread::holds_key;
+use super::{Computer, Row, names};
+
+/// The fields that the table importer reads, each with the column names that hold it in known
+/// exports, in order of preference. The names are in lower case, with only letters and digits.
+pub(super) const FIELDS: [(&str, &[&str]); 17] = [
+    (
+        "key",
+        &[
+            "msfverecoverypassword",
+            "recoverypassword",
+            "recoverykey",
+            "bitlockerrecoverypassword",
+            "bitlockerrecoverykey",
+            "bitlockerkey",
+            "numericalpassword",
+            "encryptionkey",
+            "passphrase",
+            "password",
+            "secret",
+            "key",
+        ],
+    ),
+    (
+        "id",
+        &[
+            "msfverecoveryguid",
+            "recoverykeyid",
+            "recoveryguid",
+            "recoverypasswordid",
+            "bitlockerkeyid",
+            "bitlockerrecoverykeyid",
+            "keyprotectorid",
+            "protectorid",
+            "passwordid",
+            "keyid",
+            "recoveryid",
+            "id",
+        ],
+    ),
+    (
+        "computer",
+        &[
+            "computername",
+            "computer",
+            "machinename",
+            "machine",
+            "hostname",
+            "devicename",
+            "displayname",
+            "netbiosname",
+            "netbiosname0",
+            "name0",
+            "pscomputername",
+            "host",
+            "device",
+            "dnshostname",
+            "pcname",
+            "pc",
+            "name",
+        ],
+    ),
+    ("domain", &["domainname", "domain"]),
+    (
+        "time",
+        &[
+            "whencreated",
+            "createddatetime",
+            "lastupdatetime",
+            "dateescrowed",
+            "created",
+            "createdat",
+            "createddate",
+            "createtimestamp",
+            "updatedat",
+            "dateadded",
+            "date",
+        ],
+    ),
+    ("kind", &["volumetype", "volumetypename", "typename", "drivetype"]),
+    ("disclosed", &["disclosed", "rotationrequired", "forcerekeying"]),
+    ("dn", &["distinguishedname", "dn", "canonicalname"]),
+    ("parent", &["lastknownparent"]),
+    ("deleted", &["isdeleted", "deleted"]),
+    ("volume", &["msfvevolumeguid", "volumeguid", "volumeid", "volumeuuid"]),
+    ("drive", &["mountpoint", "driveletter", "drive", "volume"]),
+    ("package", &["msfvekeypackage", "recoverykeypackage", "keypackage"]),
+    ("protector", &["keyprotectortype", "protectortype"]),
+    ("device", &["deviceid", "azureaddeviceid", "hostid"]),
+    ("system", &["operatingsystem"]),
+    ("class", &["objectclass"]),
+];
+
+/// Maximum number of recovery keys in one cell of an imported table. A cell with more parts is not
+/// a list of keys.
+const MAX_KEYS_PER_CELL: usize = 100;
+
+/// Overrides for columns that cannot be recognised by name. Maps a field (`id`, `key`, `computer`,
+/// `domain`, `time`, `kind`, `volume` or `disclosed`) to a column's name, or to its number if the
+/// table has no header.
+pub type ColumnOverrides = BTreeMap<String, String>;
+
+/// Returns the field that a column holds, given its [`plain`] name.
+pub(super) fn field_of(name: &str) -> Option<&'static str> {
+    FIELDS.iter().find(|(_, names)| names.contains(&name)).map(|(field, _)| *field)
+}
+
+/// Returns true if `names` look like the header of a table of keys or computers. Generic names do
+/// not count, because the output of any command may have them.
+pub(super) fn names_columns(names: &[String], overrides: &ColumnOverrides) -> bool {
+    names.iter().map(|name| plain(name)).any(|name| {
+        overrides.values().any(|chosen| plain(chosen) == name)
+            || field_of(&name).is_some() && !["name", "id", "date"].contains(&name.as_str())
+    })
+}
+
+/// Returns true if the text is a GUID with dashes.
+pub(super) fn is_guid(text: &str) -> bool {
+    text.len() >= 36 && uuid::Uuid::try_parse(text).is_ok()
+}
+
+/// Returns true if the text holds a key or a GUID, so that it is neither a header nor a message.
+pub(super) fn is_record(text: &str) -> bool {
+    let mut words = text.split(|c: char| !c.is_ascii_hexdigit() && c != '-');
+    text.len() >= 36 && (words.any(is_guid) || holds_key(text))
+}
+
+/// Returns the fields that the cells of a row evidently hold, for a table without a header. The id
+/// is not among them unless exactly one cell is a GUID.
+pub(super) fn guess(cells: &[String]) -> Vec<(&'static str, usize)> {
+    let cells: Vec<&str> = cells.iter().map(|cell| cell.trim()).collect();
+    let find = |is: &dyn Fn(&str) -> bool| cells.iter().position(|cell| is(cell));
+    let is_kind = |cell: &str| {
+        let words = ["volume", "data", "operatingsystem", "drive"];
+        names::volume_kind(cell).is_some() && words.iter().any(|word| plain(cell).contains(word))
+    };
+    let is_host = |cell: &str| {
+        cell.contains(char::is_alphabetic)
+            && cell.chars().all(|c| c.is_alphanumeric() || "-_.$\\".contains(c))
+            && !(is_record(cell) || is_kind(cell) || names::flag(cell).is_some() || cell == "NULL")
+    };
+    let computer = find(&is_host);
+    let domain = computer.map(|at| at + 1).filter(|at| cells.get(*at).is_some_and(|c| is_host(c)));
+    let has_one_guid = cells.iter().filter(|cell| is_guid(cell)).count() == 1;
+    let guesses = [
+        ("key", find(&is_key)),
+        ("id", find(&is_guid).filter(|_| has_one_guid)),
+        ("dn", find(&|cell| cell.contains("DC="))),
+        ("computer", computer),
+        ("domain", domain),
+        ("kind", find(&is_kind)),
+        ("time", find(&|cell| cell.contains(':') && names::time(cell).is_some())),
+    ];
+    guesses.into_iter().filter_map(|(field, at)| Some((field, at?))).collect()
+}
+
+/// Returns the kind of the volume with a drive letter. A running Windows is on `C:`.
+pub(super) fn kind_of_drive(drive: &str) -> Option<VolumeKind> {
+    match drive.trim_end_matches([':', '\\']).as_bytes() {
+        [b'C' | b'c'] => Some(VolumeKind::OperatingSystem),
+        [letter] if letter.is_ascii_alphabetic() => Some(VolumeKind::FixedData),
+        _ => None,
+    }
+}
+
+/// Returns a column's name in lower case, with only letters and digits.
+pub(super) fn plain(name: &str) -> String {
+    name.chars().filter(|c| c.is_alphanumeric()).flat_map(char::to_lowercase).collect()
+}
+
+/// Returns the cell of a field's column. Returns `None` if it is absent, empty, or the text NULL
+/// that databases write to files.
+pub(super) fn cell<'r>(
+    columns: &BTreeMap<&'static str, usize>,
+    row: &'r Row,
+    field: &str,
+) -> Option<&'r str> {
+    let cell = row.cells.get(*columns.get(field)?)?.as_ref()?.trim();
+    Some(cell).filter(|cell| !cell.is_empty() && !cell.eq_ignore_ascii_case("null"))
+}
+
+/// Splits a cell that holds several keys or ids. PowerShell joins them with spaces, and scripts
+/// with commas or semicolons.
+pub(super) fn split(text: &str) -> Vec<&str> {
+    let parts = |between: fn(char) -> bool| -> Vec<&str> {
+        text.split(between).map(str::trim).filter(|part| !part.is_empty()).collect()
+    };
+    let words = parts(|c| c.is_whitespace() || ",;|".contains(c));
+    if !words.is_empty() && words.iter().all(|word| matches!(word.matches('-').count(), 4 | 7)) {
+        return words;
+    }
+    if words.is_empty()
+        || is_scientific_notation(text)
+        || is_key(text)
+        || words.len() > MAX_KEYS_PER_CELL
+    {
+        vec![text]
+    } else {
+        parts(|c| ",;|".contains(c))
+    }
+}
+
+/// Returns a placeholder for a computer that the source identifies only by its own device id.
+pub(super) fn placeholder_computer(device: &str) -> Computer {
+    Computer { name: names::displayable(device).to_lowercase(), ..Computer::default() }
+}
+
+pub(super) fn computer<'r>(cell: &impl Fn(&str) -> Option<&'r str>, dn: &Computer) -> Computer {
+    // Prefer the distinguished name: a directory's "name" column may refer to any object.
+    if !dn.name.is_empty() {
+        return dn.clone();
+    }
+    let is_whole = |name: &&str| names::id_in_name(name).is_none() && !is_cut_off(name);
+    let Some(name) = cell("computer").filter(is_whole) else {
+        return cell("device").map(placeholder_computer).unwrap_or_default();
+    };
+    computer_named(name, cell("domain").filter(|domain| !is_cut_off(domain)).unwrap_or_default())
+}
+
+/// Returns the computer with a name such as `PC`, `CORP\PC$` or `PC.corp.example`. A `domain` that
+/// is not empty takes precedence over the one in the name.
+pub(super) fn computer_named(name: &str, domain: &str) -> Computer {
+    let (prefix, name) = name.rsplit_once('\\').unwrap_or(("", name));
+    let (name, suffix) = name.split_once('.').unwrap_or((name, ""));
+    let domain = [domain, prefix, suffix];
+    let domain = domain.into_iter().find(|domain| !domain.is_empty()).unwrap_or_default();
+    let name = names::displayable(name.trim_end_matches('$')).to_owned();
+    Computer { domain: names::displayable(domain).to_owned(), name, ..Computer::default() }
+}

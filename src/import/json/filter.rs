@@ -1,0 +1,100 @@
+//! Prepares text for the JSON parser.
+
+use std::io::{self, Cursor, Read};
+
+use crate::console::SkippedLines;
+
+/// A reader that removes the text between JSON documents, such as the HTTP headers that curl
+/// prints, and puts quotes around numbers of 40 or more digits. Python writes a key without dashes
+/// as a number, of which a JSON parser would keep only 17 digits.
+pub(super) struct JsonFilter<R> {
+    input: R,
+    output: Cursor<Vec<u8>>,
+    skipped: SkippedLines,
+    line: u64,
+    number: Vec<u8>,
+    /// The number of open objects and lists.
+    depth: u64,
+    state: State,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    Structure,
+    String,
+    /// After a backslash in a string.
+    Escape,
+    /// After a bracket between documents, which may also begin a message such as `[1/5]`.
+    Bracket(u8),
+    /// In a line that is not JSON.
+    Message,
+}
+
+impl<R> JsonFilter<R> {
+    /// Creates a filter for text that begins in line `line` of its file.
+    pub(super) fn new(input: R, line: u64, skipped: SkippedLines) -> Self {
+        let (output, number, state) = (Cursor::default(), Vec::new(), State::Structure);
+        Self { input, output, skipped, line, number, depth: 0, state }
+    }
+
+    fn end_number(&mut self, output: &mut Vec<u8>) {
+        let is_key = self.number.len() >= 40 && self.number.iter().all(u8::is_ascii_digit);
+        let quote: &[u8] = if is_key { b"\"" } else { b"" };
+        output.extend_from_slice(quote);
+        output.append(&mut self.number);
+        output.extend_from_slice(quote);
+    }
+
+    fn push(&mut self, byte: u8, output: &mut Vec<u8>) {
+        if let State::Bracket(bracket) = self.state {
+            if !byte.is_ascii_whitespace() && !b"{}[]\"".contains(&byte) {
+                return self.begin_message();
+            }
+            output.push(bracket);
+            (self.depth, self.state) = (1, State::Structure);
+        }
+        match (self.state, byte) {
+            (State::Message, b'\n') | (State::String, b'"') => self.state = State::Structure,
+            (State::Message, _) => return,
+            (State::String, b'\\') => self.state = State::Escape,
+            (State::String | State::Escape, _) => self.state = State::String,
+            (_, b'{' | b'[') if self.depth == 0 => return self.state = State::Bracket(byte),
+            (_, _) if self.depth == 0 && !byte.is_ascii_whitespace() => {
+                return self.begin_message();
+            }
+            (_, b'0'..=b'9' | b'+' | b'-' | b'.' | b'e' | b'E') => return self.number.push(byte),
+            (_, b'"') => self.state = State::String,
+            (_, b'{' | b'[') => self.depth += 1,
+            (_, b'}' | b']') => self.depth -= 1,
+            _ => {}
+        }
+        self.end_number(output);
+        self.line += u64::from(byte == b'\n');
+        output.push(byte);
+    }
+
+    fn begin_message(&mut self) {
+        self.state = State::Message;
+        self.skipped.add(self.line);
+    }
+}
+
+impl<R: Read> Read for JsonFilter<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        loop {
+            let read = self.output.read(buffer)?;
+            if read > 0 || buffer.is_empty() {
+                return Ok(read);
+            }
+            let mut bytes = [0; 4096];
+            let count = self.input.read(&mut bytes)?;
+            // Text ends with a line feed, so no number is pending.
+            if count == 0 {
+                return Ok(0);
+            }
+            let mut output = Vec::with_capacity(bytes.len());
+            bytes.into_iter().take(count).for_each(|byte| self.push(byte, &mut output));
+            self.output = Cursor::new(output);
+        }
+    }
+}

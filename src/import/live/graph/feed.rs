@@ -1,0 +1,113 @@
+//! Follows the recovery keys of an Entra tenant. Graph cannot list changes, so each pass lists all
+//! ids, which is not audited. Only the keys that the caller asks for are read.
+
+use std::collections::BTreeMap;
+
+use holdfast_core::causes::with_causes;
+use holdfast_core::domain::ProtectorId;
+use serde_json::{Value, json};
+use zeroize::Zeroizing;
+
+use super::{Client, DEVICES_PATH, EntraConfig, GraphError, KEYS_PATH, response_error};
+use crate::live::Listing;
+use crate::{ColumnOverrides, ImportResult};
+
+/// The state of a continuous import from an Entra tenant, with an application's secret.
+pub struct EntraFeed {
+    config: EntraConfig,
+    /// The entries of the current pass, which have no secrets.
+    keys: BTreeMap<ProtectorId, Value>,
+    /// The tenant's devices by device id. They are listed only in a pass that reads a key.
+    devices: Option<BTreeMap<String, Value>>,
+    withheld: Option<String>,
+}
+
+impl EntraFeed {
+    /// Creates the feed without connecting.
+    pub const fn new(config: EntraConfig) -> Self {
+        Self { config, keys: BTreeMap::new(), devices: None, withheld: None }
+    }
+
+    /// Describes the keys that the application did not get in this pass; `None` if there are none.
+    pub fn withheld(&self) -> Option<&str> {
+        self.withheld.as_deref()
+    }
+
+    /// Begins a pass, and lists all keys.
+    ///
+    /// # Errors
+    /// Fails if the tenant cannot be queried.
+    pub async fn list(&mut self) -> Result<Listing, GraphError> {
+        self.finish();
+        for entry in Client::of_application(&self.config).await?.list(KEYS_PATH).await? {
+            let id = entry.get("id").and_then(Value::as_str).and_then(|id| id.parse().ok());
+            let id = id.ok_or_else(|| response_error(KEYS_PATH, "an entry has no id"))?;
+            self.keys.insert(id, entry);
+        }
+        self.withheld = self.keys.is_empty().then(|| {
+            "the application sees no recovery key. If there are any, grant it BitlockerKey.Read.All"
+                .to_owned()
+        });
+        Ok(Listing { ids: self.keys.keys().copied().collect(), is_full: true })
+    }
+
+    /// Reads listed keys of the current pass. Each leaves a record in the tenant's audit log.
+    ///
+    /// # Errors
+    /// Fails if the tenant cannot be queried.
+    pub async fn read(&mut self, ids: &[ProtectorId]) -> Result<ImportResult, GraphError> {
+        let client = Client::of_application(&self.config).await?;
+        let device_id = |entry: &Value| Some(entry.get("deviceId")?.as_str()?.to_lowercase());
+        if self.devices.is_none() {
+            let devices = client.list(DEVICES_PATH).await?.into_iter();
+            self.devices = Some(devices.filter_map(|one| Some((device_id(&one)?, one))).collect());
+        }
+        let entries: Vec<_> = ids.iter().filter_map(|id| self.keys.get(id)).collect();
+        let devices = entries.iter().filter_map(|key| self.devices.as_ref()?.get(&device_id(key)?));
+        let devices = json!({ "value": devices.collect::<Vec<_>>() });
+        let (mut keys, mut results) = (json!({ "value": entries }), ImportResult::default());
+        client.add_keys(&mut keys, &mut results, &mut 0).await?;
+        for page in [devices, keys] {
+            let page = Zeroizing::new(page.to_string());
+            crate::read(
+                &self.config.tenant,
+                page.as_bytes(),
+                &ColumnOverrides::new(),
+                &mut results,
+            )
+            .map_err(|error| response_error(KEYS_PATH, &with_causes(&error)))?;
+        }
+        crate::merge(&mut results);
+        if let Some(id) = results.listed.keys().next() {
+            self.withheld = Some(format!(
+                "Graph returned key {} without its secret: grant the application BitlockerKey.Read.All",
+                id.prefix()
+            ));
+        }
+        Ok(results)
+    }
+
+    /// Ends a pass, and frees its lists.
+    pub fn finish(&mut self) {
+        (self.keys, self.devices) = (BTreeMap::new(), None);
+    }
+}
+
+impl<'a> Client<'a> {
+    async fn of_application(entra: &'a EntraConfig) -> Result<Self, GraphError> {
+        let client = Self { entra, token: tokio::sync::Mutex::default() };
+        client.renew("").await?;
+        Ok(client)
+    }
+
+    /// Returns the entries of all pages of a list.
+    async fn list(&self, path: &str) -> Result<Vec<Value>, GraphError> {
+        let (mut next, mut entries) = (Some(format!("{}{path}", self.entra.graph)), Vec::new());
+        while let Some(mut page) = self.next_page(&mut next).await? {
+            if let Some(Value::Array(more)) = page.get_mut("value") {
+                entries.append(more);
+            }
+        }
+        Ok(entries)
+    }
+}

@@ -1,0 +1,79 @@
+//! What an import reports about a table as a whole.
+
+use std::sync::Arc;
+
+use super::{MASTER_KEY_REMEDY, TableImporter};
+use crate::directory::REQUIRED_RIGHTS;
+use crate::{ImportResult, IncompleteSource};
+
+/// Row counts at which scripts and servers truncate a table.
+const TRUNCATION_LIMITS: [u64; 2] = [1000, 10_000];
+
+impl TableImporter<'_> {
+    /// Records notes and signs of missing keys in the import result, after the table's last row.
+    pub fn finish(self, results: &mut ImportResult) {
+        self.report_incomplete(results);
+        self.report_columns(results);
+    }
+
+    fn report_incomplete(&self, results: &mut ImportResult) {
+        let mut short = |what: String, remedy: &str| {
+            let source = Arc::clone(&self.source);
+            results.incomplete.push(IncompleteSource {
+                source,
+                symptom: what,
+                remedy: remedy.to_owned(),
+            });
+        };
+        if self.rows == 0 {
+            short("it has no rows".to_owned(), "an account that may read keys");
+        } else if self.columns.contains_key("key") && self.with_key == 0 {
+            let right =
+                if self.columns.contains_key("dn") { REQUIRED_RIGHTS } else { MASTER_KEY_REMEDY };
+            short(format!("all {} rows lack the key", self.rows), right);
+        }
+        if TRUNCATION_LIMITS.contains(&self.rows) {
+            let what = format!(
+                "it has exactly {} rows, a limit at which scripts and servers truncate a table",
+                self.rows
+            );
+            short(what, "a query without a limit, such as TOP (1000)");
+        }
+    }
+
+    fn report_columns(&self, results: &mut ImportResult) {
+        if self.rows > 0
+            && !["key", "device", "kind"].iter().any(|field| self.columns.contains_key(field))
+        {
+            results.notes.push(format!(
+                "{}: no key column was recognised, so this is treated as a list of computers. If a column holds keys, name it \
+                 with --column key=NAME.",
+                self.source
+            ));
+        }
+        let names = |fields: &[&str]| fields.iter().any(|field| self.columns.contains_key(field));
+        if self.with_key > 0 && !names(&["computer", "dn", "device"]) {
+            results.notes.push(format!(
+                "{}: no computer column was recognised. If there is one, name it with --column computer=NAME.",
+                self.source
+            ));
+        }
+        if self.with_key > 0 && !names(&["id", "dn"]) {
+            results.notes.push(format!(
+                "{}: no column has the key ids, by which users request their keys. If there is one, name it with --column id=NAME.",
+                self.source
+            ));
+        }
+        if !self.unused.is_empty() {
+            let unused: Vec<_> = self.unused.iter().map(|name| format!("{name:?}")).collect();
+            let (source, unused) = (&self.source, unused.join(", "));
+            results.notes.push(format!("{source}: columns that are not imported: {unused}."));
+        }
+        for (column, (count, line)) in &self.ignored {
+            results.notes.push(format!(
+                "{}: values in the column {column:?} that can't be interpreted and are ignored: {count}, the first in line {line}.",
+                self.source
+            ));
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! Tests for what an import keeps and reports about a key besides its password.
+
+use super::*;
+
+const VOLUME: &str = "a303517c-07f1-4000-9ae9-8586a452783a";
+
+fn dn(computer: &str) -> String {
+    format!("CN=2026-03-29T03:15:00\\+02:00{{{ID}}},CN={computer},DC=corp,DC=example")
+}
+
+fn object(computer: &str, more: &str) -> String {
+    format!("dn: {}\nmsFVE-RecoveryPassword: {KEY}\n{more}\n", dn(computer))
+}
+
+#[test]
+fn volume_ids_and_key_packages_are_read_from_every_source() {
+    let guid = VolumeName::Guid(VOLUME.parse().unwrap());
+    let csvde = dn("PC1").replace('\\', "\\\\");
+    for file in [
+        object("PC1", "msFVE-VolumeGuid:: fFEDo/EHAECa6YWGpFJ4Og==\nmsFVE-KeyPackage:: /wA=\n"),
+        format!(
+            "DN,msFVE-RecoveryPassword,msFVE-VolumeGuid,msFVE-KeyPackage\n\"{csvde}\",{KEY},X'7c5103a3f10700409ae98586a452783a',X'ff00'\n"
+        ),
+        format!(
+            r#"{{"CanonicalName":"corp.example/PC1/2026-03-29T03:15:00+02:00{{{ID}}}","Key":"{KEY}","VolumeId":"\\\\?\\Volume{{{VOLUME}}}\\","KeyPackage":[255,0]}}"#
+        ),
+    ] {
+        let imported = imported(&[&file]);
+        assert_eq!(keys(&imported), [format!("PC1 {ID} {KEY}")], "{file}");
+        let key = &imported.keys[0];
+        assert_eq!(key.volume.as_ref(), Some(&guid), "{file}");
+        assert_eq!(key.package.as_ref().unwrap().as_slice(), [255, 0]);
+        assert_eq!(key.created.unwrap().as_millis(), 1_774_746_900_000);
+    }
+    let rows = format!(
+        "Name,VolumeId,KeyId,Key,Owner\nPC1,1187,{ID},{KEY},eve\nPC1,1188,{OTHER_ID},{OTHER},\n"
+    );
+    let imported = imported(&[&rows]);
+    assert_eq!(imported.keys[0].volume, Some(VolumeName::Label("1188".to_owned())));
+    let notes = imported.notes.join("\n");
+    assert!(
+        notes.contains("not imported: \"Owner\"") && notes.contains("several volumes"),
+        "{notes}"
+    );
+}
+
+#[test]
+fn key_has_the_time_in_its_name_unless_its_object_is_older() {
+    for (stored, expected) in
+        [("20261201000000.0Z", 1_774_746_900_000), ("20200101000000.0Z", 1_577_836_800_000)]
+    {
+        for file in [
+            object("PC1", &format!("whenCreated: {stored}\n")),
+            format!("DN,Key,whenCreated\n\"{}\",{KEY},{stored}\n", dn("PC1")),
+        ] {
+            let imported = imported(&[&file]);
+            assert_eq!(imported.keys[0].created.unwrap().as_millis(), expected);
+            assert!(imported.notes[0].contains("from the time in their name: 1"));
+        }
+    }
+}
+
+#[test]
+fn deleted_shared_and_withheld_keys_are_named() {
+    let deleted = object("OLD\\0ADEL:4c991f09,CN=Deleted Objects", "");
+    assert!(imported(&[&deleted]).keys[0].deleted);
+    let rejoined = imported(&[&deleted, &object("PC1", ""), &object("pc1", "")]);
+    assert_eq!(keys(&rejoined), [format!("PC1 {ID} {KEY}")]);
+    let [shared] = rejoined.shared.as_slice() else { panic!("{rejoined:?}") };
+    assert_eq!([&*shared.kept.name, &*shared.other.name], ["PC1", "OLD"]);
+    assert!(!rejoined.keys[0].deleted);
+    let withheld = imported(&[&format!("dn: {}\n", dn("PC1"))]);
+    assert_eq!(withheld.listed[&ID.parse().unwrap()].computer.name, "PC1");
+}

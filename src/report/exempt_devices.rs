@@ -1,0 +1,66 @@
+//! An in-memory table of the exemptions of devices and volumes, for evaluating many devices.
+
+use std::collections::BTreeMap;
+
+use holdfast_core::domain::{
+    DeviceId, DevicePolicy, DevicePosture, Exemption, Timestamp, VolumeId,
+};
+
+use holdfast_state::query::{self, DeviceExemptions};
+use holdfast_state::{Device, ExemptionRecord, Store, StoreError};
+
+/// The devices that have an exemption of their own or of a volume.
+#[derive(Debug, Default)]
+pub(crate) struct ExemptDevices(BTreeMap<DeviceId, ExemptDevice>);
+
+#[derive(Debug, Default)]
+struct ExemptDevice {
+    exemptions: DeviceExemptions,
+    /// The volumes of the device's last report. Its row has no ids, which few devices need.
+    reported: Vec<VolumeId>,
+}
+
+impl ExemptDevices {
+    /// Adds the exemption of a device or a volume, and ignores that of a user.
+    pub(crate) fn add(&mut self, record: &ExemptionRecord) {
+        if let (Some(device), None) = (record.device, record.subject.user()) {
+            self.0.entry(device).or_default().exemptions.0.push(record.clone());
+        }
+    }
+
+    /// Reads the reported volumes of all devices in the table.
+    pub(crate) fn read_volumes(&mut self, store: &impl Store) -> Result<(), StoreError> {
+        for id in self.0.keys().copied().collect::<Vec<_>>() {
+            if let Some(device) = query::device(store, id)? {
+                self.update_volumes(&device);
+            }
+        }
+        Ok(())
+    }
+
+    /// Records the reported volumes of a device, if it is in the table.
+    pub(crate) fn update_volumes(&mut self, device: &Device) {
+        if let Some(known) = self.0.get_mut(&device.id) {
+            known.reported = device.reported().map(|volume| volume.id).collect();
+        }
+    }
+
+    /// Returns the exemptions of a device and its volumes, or `None` if there are none.
+    pub(crate) fn get(&self, device: DeviceId) -> Option<&DeviceExemptions> {
+        self.0.get(&device).map(|known| &known.exemptions)
+    }
+
+    /// Returns the exemption that decides a device's compliance status. `posture` has that of its
+    /// users.
+    pub(crate) fn effective(
+        &self,
+        device: DeviceId,
+        posture: DevicePosture<'_>,
+        policy: &DevicePolicy,
+        now: Timestamp,
+    ) -> Exemption {
+        self.0.get(&device).map_or(posture.exemption, |known| {
+            known.exemptions.effective(posture, known.reported.iter().copied(), policy, now)
+        })
+    }
+}

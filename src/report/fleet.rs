@@ -1,0 +1,441 @@
+//! An in-memory table of all devices, with one row and one compliance verdict per device.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use holdfast_core::domain::{
+    CompliancePolicy, ComplianceStatus, DeviceId, DevicePolicy, DevicePosture, DeviceScope, Epoch,
+    GroupName, Timestamp, UserDomains,
+};
+use holdfast_core::report::{Cells, Report};
+
+use super::exempt_devices::ExemptDevices;
+use super::exemptions::Exemptions;
+use super::idle::{at_idle_priority, yield_periodically};
+use super::kinds::{covers, device_lines, needs_record};
+use super::row::{Entry, Row, attributes_of, lacks_key, text_of};
+use super::rows::Rows;
+use super::selection::{DeviceCursor, Filter, Selected, Selection};
+use holdfast_state::{DeviceState, KeyRef, Store, StoreError, Table, query};
+
+/// Number of devices per read from the store.
+const PAGE_DEVICES: usize = 1000;
+/// Maximum number of devices whose records are read to count exactly which of them have a line in a
+/// report.
+const MAX_EXACT_COUNT_DEVICES: usize = 1000;
+/// The set of groups in the row of a deleted device. No set has this number.
+const DELETED_SET: u32 = u32::MAX;
+/// How long compliance verdicts are cached, in milliseconds. A verdict can change with time alone,
+/// when an exemption or a grace period ends.
+const VERDICT_TTL_MS: u64 = 60_000;
+
+/// A distinct set of device groups, with its effective compliance policy and the status counts of
+/// its devices.
+#[derive(Debug, Clone, Default)]
+struct GroupSet {
+    names: BTreeSet<GroupName>,
+    policy: DevicePolicy,
+    counts: Counts,
+}
+
+/// The number of active devices with each compliance status, and of the devices that are counted
+/// apart.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Counts {
+    /// The number of active devices with each status, in the order of [`ComplianceStatus::ALL`].
+    pub active: [u64; ComplianceStatus::ALL.len()],
+    /// The number of retired devices.
+    pub retired: u64,
+    /// The number of imported devices that have never had an agent.
+    pub unmanaged: u64,
+    /// The number of records that were merged into another device.
+    pub merged: u64,
+}
+
+impl Counts {
+    /// Changes the count that includes the device of `row`.
+    fn add(&mut self, row: &Row, by: i64) {
+        let count = match row.state {
+            DeviceState::Retired => Some(&mut self.retired),
+            DeviceState::Unmanaged => Some(&mut self.unmanaged),
+            DeviceState::Merged => Some(&mut self.merged),
+            _ => self.active.get_mut(row.status as usize),
+        };
+        if let Some(count) = count {
+            *count = count.saturating_add_signed(by);
+        }
+    }
+}
+
+/// The inputs of the key health report that are not in any device's record: the newest epoch, and
+/// the keys that failed to decrypt.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct KeyHealthInputs {
+    /// The newest epoch of the escrow key; `None` if unknown.
+    pub epoch: Option<Epoch>,
+    /// Keys that this server failed to decrypt when it last tried.
+    pub unopened: BTreeSet<KeyRef>,
+}
+
+/// The in-memory table of all devices with their compliance verdicts, from which reports are built.
+#[derive(Debug)]
+pub struct Fleet {
+    pub(crate) rows: Rows,
+    sets: Vec<GroupSet>,
+    policy: CompliancePolicy,
+    version: u64,
+    exemptions: Exemptions,
+    exempt_devices: ExemptDevices,
+    domains: UserDomains,
+    evaluated_at: Timestamp,
+    keys: KeyHealthInputs,
+}
+
+impl Fleet {
+    /// Loads all devices from the store.
+    ///
+    /// # Errors
+    /// Fails if the local store fails.
+    pub fn read(store: &impl Store, now: Timestamp) -> Result<Self, StoreError> {
+        let mut fleet = Self {
+            rows: Rows::default(),
+            sets: vec![GroupSet::default()],
+            policy: CompliancePolicy::default(),
+            version: 0,
+            exemptions: Exemptions::default(),
+            domains: UserDomains::default(),
+            exempt_devices: ExemptDevices::default(),
+            evaluated_at: now,
+            keys: KeyHealthInputs::default(),
+        };
+        fleet.read_rules(store)?;
+        let mut from = Vec::new();
+        loop {
+            let records = store.scan(Table::Devices, &[], &from, PAGE_DEVICES)?;
+            for (key, value) in &records {
+                fleet.put(store, key, value)?;
+            }
+            match records.last() {
+                Some((key, _)) if records.len() == PAGE_DEVICES => from = [key, &[0][..]].concat(),
+                _ => break,
+            }
+        }
+        fleet.rows.update_name_order();
+        Ok(fleet)
+    }
+
+    /// Updates the in-memory device table with changed store records, oldest first.
+    /// [`Fleet::update_name_order`] must be called before devices are selected.
+    ///
+    /// # Errors
+    /// Fails if the local store fails.
+    pub fn apply_changes(
+        &mut self,
+        store: &impl Store,
+        changes: &[(Table, Bytes, Option<Bytes>)],
+        now: Timestamp,
+    ) -> Result<(), StoreError> {
+        let is_rule = |table: Table| matches!(table, Table::Policies | Table::Exemptions);
+        let new_rules = changes.iter().any(|(table, ..)| is_rule(*table))
+            || query::user_domains(store)? != self.domains;
+        if new_rules {
+            self.read_rules(store)?;
+        }
+        for (table, key, value) in changes {
+            match (table, value) {
+                (Table::Devices, Some(value)) => self.put(store, key, value)?,
+                (Table::Devices, None) => self.remove(key),
+                (Table::DeviceGroups | Table::Enrolments, _) => self.regroup(store, key)?,
+                _ => {}
+            }
+        }
+        self.rows.compact();
+        let age = now.as_millis().saturating_sub(self.evaluated_at.as_millis());
+        if new_rules || age > VERDICT_TTL_MS {
+            self.evaluate_all(now);
+        }
+        Ok(())
+    }
+
+    /// Merges the names of new devices into the sort order. A large batch costs far less per device
+    /// than a small one.
+    pub fn update_name_order(&mut self) {
+        self.rows.update_name_order();
+    }
+
+    fn read_rules(&mut self, store: &impl Store) -> Result<(), StoreError> {
+        (self.version, self.policy) = query::compliance_policy(store)?;
+        self.domains = query::user_domains(store)?;
+        self.exemptions = Exemptions::new(self.domains.clone());
+        self.exempt_devices = ExemptDevices::default();
+        let mut last = None;
+        loop {
+            let page = query::exemptions(store, last.as_ref(), PAGE_DEVICES)?;
+            let Some(newest) = page.last() else { break };
+            last = Some((newest.scope(), newest.subject.clone()));
+            page.iter().for_each(|one| self.exempt_devices.add(one));
+            page.into_iter().for_each(|one| self.exemptions.add(one));
+        }
+        self.exempt_devices.read_volumes(store)?;
+        for set in &mut self.sets {
+            set.policy = self.policy.for_groups(&set.names);
+        }
+        Ok(())
+    }
+
+    /// Returns the number of this set of groups, adding the set if it is new.
+    fn set_of(&mut self, names: BTreeSet<GroupName>) -> u32 {
+        let known = self.sets.iter().position(|set| set.names == names);
+        let number = known.unwrap_or_else(|| {
+            let policy = self.policy.for_groups(&names);
+            self.sets.push(GroupSet { names, policy, ..GroupSet::default() });
+            self.sets.len() - 1
+        });
+        u32::try_from(number).unwrap_or_default()
+    }
+
+    fn put(&mut self, store: &impl Store, key: &[u8], value: &Bytes) -> Result<(), StoreError> {
+        let device = query::decode_device(key, value)?;
+        if device.id == DeviceId::SETUP_CHECK {
+            return Ok(());
+        }
+        let groups = match self.entry(device.id, &DeviceScope::ALL) {
+            Some(known) => known.groups,
+            None => {
+                let names = query::groups_of(store, device.id)?;
+                self.set_of(names)
+            }
+        };
+        self.exempt_devices.update_volumes(&device);
+        let keyless = match lacks_key(store, &device) {
+            // The change that deletes the device, or some of its keys, follows.
+            Err(StoreError::Deleted) => true,
+            keyless => keyless?,
+        };
+        let (text, traits) = (text_of(&device), attributes_of(&device));
+        let (slot, old) = self.rows.put(Row::of(&device, groups, keyless), &text, traits);
+        if let Some(old) = old {
+            self.count(&old, -1);
+        }
+        self.evaluate(slot, self.evaluated_at);
+        Ok(())
+    }
+
+    /// Empties the row of a deleted device. The row keeps its slot, but no report finds it, because
+    /// it belongs to no set of groups.
+    fn remove(&mut self, key: &[u8]) {
+        let Ok(id) = DeviceId::from_slice(key) else { return };
+        let Some(old) = self.entry(id, &DeviceScope::ALL).map(|entry| *entry.row) else { return };
+        self.count(&old, -1);
+        let row = Row { groups: DELETED_SET, state: DeviceState::Retired, ..Row::empty(id) };
+        self.rows.put(row, "", Default::default());
+    }
+
+    fn regroup(&mut self, store: &impl Store, key: &[u8]) -> Result<(), StoreError> {
+        let Ok(id) = DeviceId::from_slice(key) else { return Ok(()) };
+        let known = self.entry(id, &DeviceScope::ALL).and(self.rows.slot(id));
+        let Some(slot) = known else { return Ok(()) };
+        let names = query::groups_of(store, id)?;
+        let groups = self.set_of(names);
+        if let Some(row) = self.rows.row_mut(slot) {
+            let old = *row;
+            row.groups = groups;
+            self.count(&old, -1);
+            self.evaluate(slot, self.evaluated_at);
+        }
+        Ok(())
+    }
+
+    fn count(&mut self, row: &Row, by: i64) {
+        if let Some(set) = self.sets.get_mut(row.groups as usize) {
+            set.counts.add(row, by);
+        }
+    }
+
+    /// Returns a device's inputs for the evaluation against `policy`, with all its exemptions.
+    fn posture<'a>(
+        &self,
+        entry: Entry<'a>,
+        policy: &DevicePolicy,
+        now: Timestamp,
+    ) -> DevicePosture<'a> {
+        let users = entry.users().take(entry.main_users.into());
+        let exemption = self.exemptions.for_device(entry.id, users, now);
+        let posture = DevicePosture { exemption, ..entry.compliance_inputs() };
+        let exemption = self.exempt_devices.effective(entry.id, posture, policy, now);
+        DevicePosture { exemption, ..posture }
+    }
+
+    /// Evaluates the compliance of the device in this slot, and adds it to the counts.
+    fn evaluate(&mut self, slot: usize, now: Timestamp) {
+        let Some(entry) = self.rows.entry(slot) else { return };
+        let Some(set) = self.sets.get(entry.groups as usize) else { return };
+        let posture = self.posture(entry, &set.policy, now);
+        let (exemption, verdict) = (posture.exemption, posture.evaluate(&set.policy, now));
+        if let Some(row) = self.rows.row_mut(slot) {
+            (row.exemption, row.status, row.codes) = (exemption, verdict.status, verdict.codes);
+            let judged = *row;
+            self.count(&judged, 1);
+        }
+    }
+
+    /// Re-evaluates the compliance of all devices, after the policy or exemptions have changed or
+    /// time has passed.
+    fn evaluate_all(&mut self, now: Timestamp) {
+        for set in &mut self.sets {
+            set.counts = Counts::default();
+        }
+        for slot in 0..self.rows.len() {
+            self.evaluate(slot, now);
+        }
+        self.evaluated_at = now;
+    }
+
+    /// Replaces the inputs of the key health report: the newest epoch, and the keys that failed to
+    /// decrypt.
+    pub fn set_key_health(&mut self, keys: KeyHealthInputs) {
+        self.keys = keys;
+    }
+
+    pub(crate) const fn keys(&self) -> &KeyHealthInputs {
+        &self.keys
+    }
+
+    /// Returns the version of the policy used to evaluate devices, or 0 for the default policy.
+    pub const fn policy_version(&self) -> u64 {
+        self.version
+    }
+
+    /// Returns the compliance policy that applies to a device's set of groups.
+    pub(crate) fn policy_of(&self, row: &Row) -> Option<&DevicePolicy> {
+        self.sets.get(row.groups as usize).map(|set| &set.policy)
+    }
+
+    /// Returns a device's row in the in-memory table, or `None` if the device is unknown or outside
+    /// `scope`.
+    pub(crate) fn entry(&self, id: DeviceId, scope: &DeviceScope) -> Option<Entry<'_>> {
+        let entry = self.rows.entry(self.rows.slot(id)?)?;
+        let set = self.sets.get(entry.groups as usize)?;
+        scope.covers(&set.names).then_some(entry)
+    }
+
+    /// Returns a pagination cursor at a device, which is valid for any sort order.
+    pub fn mark(&self, id: DeviceId) -> Option<DeviceCursor> {
+        self.entry(id, &DeviceScope::ALL).map(Entry::cursor)
+    }
+
+    /// Returns the number of devices in scope with each compliance status.
+    pub fn counts(&self, scope: &DeviceScope) -> Counts {
+        let mut counts = Counts::default();
+        for set in self.sets.iter().filter(|set| scope.covers(&set.names)) {
+            counts.active.iter_mut().zip(set.counts.active).for_each(|(all, some)| *all += some);
+            counts.retired += set.counts.retired;
+            counts.unmanaged += set.counts.unmanaged;
+            counts.merged += set.counts.merged;
+        }
+        counts
+    }
+
+    /// Like [`Fleet::counts`], but only for devices that match `filter`. If `policy` is given, the
+    /// devices are evaluated against it, and the filter applies to those verdicts.
+    pub fn counts_of(
+        &self,
+        filter: &Filter,
+        policy: Option<&CompliancePolicy>,
+        scope: &DeviceScope,
+        now: Timestamp,
+    ) -> Counts {
+        if policy.is_none() && *filter == Filter::default() {
+            return self.counts(scope);
+        }
+        let policies =
+            policy.map(|policy| self.sets.iter().map(|set| policy.for_groups(&set.names)));
+        let policies: Option<Vec<_>> = policies.map(Iterator::collect);
+        let within = self.within(filter, scope);
+        let mut counts = Counts::default();
+        at_idle_priority(|| {
+            let found = self.rows.find(filter, |row| is_in(&within, &row));
+            let found = found.into_iter().inspect(|slot| yield_periodically(*slot));
+            for entry in found.filter_map(|slot| self.rows.entry(slot as usize)) {
+                let policy = policies.as_ref().and_then(|all| all.get(entry.groups as usize));
+                let verdict = policy.map_or(entry.verdict(), |policy| {
+                    self.posture(entry, policy, now).evaluate(policy, now)
+                });
+                let row = Row { status: verdict.status, codes: verdict.codes, ..*entry.row };
+                if filter.matches(Entry { row: &row, ..entry }, &self.domains, now) {
+                    counts.add(&row, 1);
+                }
+            }
+        });
+        counts
+    }
+
+    /// Returns, for each set of groups, whether it is in scope and matches the filter.
+    fn within(&self, filter: &Filter, scope: &DeviceScope) -> Vec<bool> {
+        let is_match = |set: &GroupSet| {
+            scope.covers(&set.names)
+                && filter.group.as_ref().is_none_or(|group| set.names.contains(group))
+        };
+        self.sets.iter().map(is_match).collect()
+    }
+
+    /// Returns at most `limit` active devices that have not checked in for `days` days.
+    pub fn silent_devices(&self, days: u32, now: Timestamp, limit: usize) -> Vec<DeviceId> {
+        let rows = (0..self.rows.len()).filter_map(|slot| self.rows.entry(slot));
+        rows.filter(|row| row.state == DeviceState::Active)
+            .filter(|row| row.silent_days(now) >= u64::from(days))
+            .map(|row| row.id)
+            .take(limit)
+            .collect()
+    }
+
+    /// Returns a page of the devices in scope that match the selection, and how many match.
+    ///
+    /// # Errors
+    /// Fails if the local store fails.
+    pub fn select(
+        &self,
+        report: Report,
+        selection: &Selection,
+        scope: &DeviceScope,
+        store: &impl Store,
+        now: Timestamp,
+    ) -> Result<Selected, StoreError> {
+        let (filter, within) = (&selection.filter, self.within(&selection.filter, scope));
+        let mut found = at_idle_priority(|| {
+            self.rows.find(filter, |row| {
+                is_in(&within, &row)
+                    && lists_state(report, row.state)
+                    && covers(report, &row)
+                    && filter.matches(row, &self.domains, now)
+            })
+        });
+        let is_upper_bound = needs_record(report) && found.len() > MAX_EXACT_COUNT_DEVICES;
+        if needs_record(report) && !is_upper_bound {
+            for slot in std::mem::take(&mut found) {
+                let Some(entry) = self.rows.entry(slot as usize) else { continue };
+                let mut cells = Cells::default();
+                device_lines(report, self, (entry.id, scope), store, now, &mut cells)?;
+                found.extend((!cells.lines.is_empty()).then_some(slot));
+            }
+        }
+        let total = found.len();
+        let devices = at_idle_priority(|| self.rows.sorted(found, selection));
+        Ok(Selected { devices, total, is_upper_bound })
+    }
+}
+
+/// Returns true if the report lists devices in this state.
+fn lists_state(report: Report, state: DeviceState) -> bool {
+    match report {
+        // The help desk looks devices up in these reports, and their keys can still be disclosed.
+        Report::ComputerCompliance | Report::ComputerDrives => state != DeviceState::Merged,
+        // A disclosed imported key still unlocks its volume, and no agent will replace it.
+        Report::NotRotated => matches!(state, DeviceState::Active | DeviceState::Unmanaged),
+        _ => state == DeviceState::Active,
+    }
+}
+
+fn is_in(within: &[bool], row: &Row) -> bool {
+    within.get(row.groups as usize).copied().unwrap_or_default()
+}

@@ -1,0 +1,356 @@
+//! Builds the lines of each report from the state of the devices.
+
+use holdfast_core::domain::{
+    CipherStrength, ComplianceStatus, DAY_MS, DeviceId, DeviceScope, EncryptionState, Exemption,
+    ExemptionSubject, KeyStatus, Requirement, Rules, Text, Timestamp, ViolationCodes,
+    VolumeCompliance, VolumeKind,
+};
+use holdfast_core::report::{Cell, LineSink, Report};
+use uuid::Uuid;
+
+use super::fleet::{Counts, Fleet};
+use super::pool::DeviceAttributes;
+use super::row::{Entry, Row, has_escrowed_key};
+use holdfast_state::query::{self, DeviceEvaluation};
+use holdfast_state::{DayTotal, Device, Store, StoreError, Volume};
+
+/// Number of days without verification that a key unlocks its volume, after which the key is
+/// reported. Agents verify keys daily, or at least every 30 days.
+const MAX_UNVERIFIED_DAYS: u64 = 45;
+
+/// Returns true if the device can have a line in the report.
+pub(crate) const fn covers(which: Report, row: &Row) -> bool {
+    match which {
+        Report::NoKeyHere => row.keyless,
+        Report::NotRotated => row.rotation_due,
+        Report::IdConflicts => row.id_conflict,
+        _ => true,
+    }
+}
+
+/// Returns true if only a device's stored records decide whether it has a line in the report.
+pub(super) const fn needs_record(which: Report) -> bool {
+    matches!(which, Report::NotRotated | Report::KeyHealth | Report::ExpiredCertificates)
+}
+
+/// Returns the line of the compliance summary report: the number of active devices, their
+/// percentages and counts by status, and the numbers of the devices that are counted apart.
+pub fn summary_line(counts: Counts) -> Vec<Cell> {
+    let Counts { active, retired, unmanaged, merged } = counts;
+    let of = |status: ComplianceStatus| active.get(status as usize).copied().unwrap_or_default();
+    let all: u64 = active.iter().sum();
+    let exempt = of(ComplianceStatus::Exempt) + of(ComplianceStatus::TemporarilyExempt);
+    let (compliant, not) = (of(ComplianceStatus::Compliant), of(ComplianceStatus::NonCompliant));
+    #[allow(clippy::cast_precision_loss, reason = "no fleet has 2^52 devices")]
+    let percent = |part: u64| Cell::Percent(100.0 * part as f64 / all.max(1) as f64);
+    vec![
+        all.into(),
+        percent(compliant),
+        percent(not),
+        percent(exempt),
+        percent(all - exempt),
+        compliant.into(),
+        not.into(),
+        exempt.into(),
+        (all - exempt).into(),
+        of(ComplianceStatus::PolicyNotEnforced).into(),
+        of(ComplianceStatus::Unknown).into(),
+        retired.into(),
+        unmanaged.into(),
+        merged.into(),
+    ]
+}
+
+/// Returns one day's line of the report of compliance over time.
+pub fn day_line(total: &DayTotal) -> Vec<Cell> {
+    let mut counts = Counts::default();
+    counts.active.iter_mut().zip(&total.counts).for_each(|(count, kept)| *count = *kept);
+    let summary = summary_line(counts);
+    let at = Timestamp::from_millis(u64::from(total.day).saturating_mul(DAY_MS));
+    // These summary columns are: total, % compliant, compliant, non-compliant, exempt, not
+    // enforced, unknown.
+    let chosen = [0, 1, 5, 6, 7, 9, 10].into_iter().filter_map(|n| summary.get(n).cloned());
+    let read = [total.policy_version.into(), total.index.into()];
+    std::iter::once(at.into()).chain(chosen).chain(read).collect()
+}
+
+/// Appends a device's lines to a report, or none if the device is no longer in scope. Data that the
+/// in-memory table lacks is read from the store.
+///
+/// # Errors
+/// Fails if the local store fails.
+pub fn device_lines(
+    which: Report,
+    fleet: &Fleet,
+    (id, scope): (DeviceId, &DeviceScope),
+    store: &impl Store,
+    now: Timestamp,
+    out: &mut impl LineSink,
+) -> Result<(), StoreError> {
+    let Some(row) = fleet.entry(id, scope) else { return Ok(()) };
+    let status = row.status.as_str();
+    match which {
+        Report::EnterpriseCompliance | Report::OverTime => {}
+        Report::EnterpriseComplianceDetails => line(row, out, |out| {
+            let details = row.verdict().details();
+            let texts = [row.domain(), status, exemption(row.exemption), &details];
+            texts.into_iter().for_each(|text| out.text(text));
+        }),
+        Report::IdConflicts => {
+            let Some(device) = query::device(store, row.id)? else { return Ok(()) };
+            line(row, out, |out| {
+                out.text(device.serial_number.as_str());
+                out.cell(device.id_conflict_at.unwrap_or_default().into());
+                out.text(&row.user_list());
+            });
+        }
+        Report::SilentDevices => line(row, out, |out| {
+            out.text(row.domain());
+            out.cell(row.silent_days(now).into());
+            out.text(status);
+        }),
+        Report::ExpiredCertificates => expired_certificate(row, store, now, out)?,
+        Report::ComputerCompliance => line(row, out, |out| {
+            computer(row, fleet.policy_of(&row).map(|policy| &policy.rules), out);
+        }),
+        Report::NotRotated => {
+            let Some(device) = query::device(store, row.id)? else { return Ok(()) };
+            for cells in super::unrotated::lines(&device, store, &row.user_list())? {
+                line(row, out, |out| cells.into_iter().for_each(|cell| out.cell(cell)));
+            }
+        }
+        Report::ComputerDrives | Report::NoKeyHere | Report::KeyHealth => {
+            let Some(device) = query::device(store, row.id)? else { return Ok(()) };
+            let policy = fleet.policy_of(&row).cloned().unwrap_or_default();
+            let judged = DeviceEvaluation::of(&device, policy, row.exemption, now);
+            // An imported device can have an escrowed key without ever having sent a report.
+            let reported = |volume: &&Volume| {
+                !volume.gone && (which == Report::KeyHealth || volume.compliance.is_some())
+            };
+            for volume in device.volumes.iter().filter(reported) {
+                let cells = match which {
+                    Report::KeyHealth => key_health(fleet, volume, store, now)?,
+                    _ => drive(which, &device, volume, &judged, store, now)?,
+                };
+                if let Some(cells) = cells {
+                    line(row, out, |out| cells.into_iter().for_each(|cell| out.cell(cell)));
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the cells of a volume's report line that go between the device name and the last
+/// contact, or `None` if the report does not cover the volume.
+fn drive(
+    which: Report,
+    device: &Device,
+    volume: &Volume,
+    judged: &DeviceEvaluation,
+    store: &impl Store,
+    now: Timestamp,
+) -> Result<Option<Vec<Cell>>, StoreError> {
+    let users = || Cell::from(users(device));
+    let letter = volume.compliance.as_ref().map(|(report, _)| report.mount_point.to_string());
+    let letter = Cell::from(letter.unwrap_or_default());
+    Ok(match (which, &volume.compliance) {
+        (Report::NoKeyHere, Some((report, _))) if !has_escrowed_key(store, device.id, volume)? => {
+            let ids: Vec<_> = report.recovery_keys.iter().map(ToString::to_string).collect();
+            Some(vec![letter, ids.join(" ").into(), users()])
+        }
+        (Report::ComputerDrives, Some((report, _))) if volume.kind != VolumeKind::RemovableData => {
+            let codes = judged.codes_of(device, volume.id);
+            let methods: Vec<_> = report.unlocks.iter().map(|method| method.as_str()).collect();
+            let own = query::device_exemptions(store, device.id)?;
+            let subjects = [ExemptionSubject::Device, ExemptionSubject::Volume(volume.id)];
+            let status = match subjects.iter().map(|subject| own.of(subject, now)).max() {
+                _ if codes.is_empty() => "Compliant",
+                Some(level) if level != Exemption::None && !volume.has_lost_its_key() => {
+                    exemption(level)
+                }
+                _ => "Non-compliant",
+            };
+            Some(vec![
+                letter,
+                kind(volume.kind).into(),
+                cipher(report).into(),
+                methods.join(", ").into(),
+                if report.protection_on { "ON" } else { "OFF" }.into(),
+                encryption(report.encryption).into(),
+                status.into(),
+                details(codes, report).into(),
+            ])
+        }
+        _ => None,
+    })
+}
+
+/// Returns the rules that a volume violates, followed by the failure that its agent reports.
+fn details(codes: ViolationCodes, report: &VolumeCompliance) -> String {
+    let violations = (!codes.is_empty()).then(|| codes.to_string());
+    let failure = report.failure.as_ref().map(|failure| format!("the agent reports: {failure}"));
+    violations.into_iter().chain(failure).collect::<Vec<_>>().join("; ")
+}
+
+/// Returns the cells, between the device name and the last contact, that describe the problems with
+/// a volume's newest key. Returns `None` if there are none.
+fn key_health(
+    fleet: &Fleet,
+    volume: &Volume,
+    store: &impl Store,
+    now: Timestamp,
+) -> Result<Option<Vec<Cell>>, StoreError> {
+    let Some(at) = volume.key else { return Ok(None) };
+    let Some(key) = query::key(store, at.protector, at.version)? else { return Ok(None) };
+    let report = volume.compliance.as_ref().map(|(report, _)| report);
+    let proven = report.and_then(|report| report.proven);
+    let proven = proven.filter(|it| it.protector == at.protector);
+    // The time of a key verification comes from the device's clock.
+    let reported = volume.compliance.as_ref().map_or(0, |(_, at)| at.as_millis());
+    let is_ahead = proven.is_some_and(|it| it.at.as_millis().saturating_sub(reported) > DAY_MS);
+    let since = proven.map(|proven| proven.at).unwrap_or_default().max(key.summary.escrowed_at);
+    let days = now.as_millis().saturating_sub(since.as_millis()) / DAY_MS;
+    let (epoch, newest) = (key.sealed.epoch, fleet.keys().epoch);
+    let mut problems = Vec::new();
+    let status = key.summary.status;
+    if status == KeyStatus::NotOnVolume {
+        problems.push("no longer on the volume".to_owned());
+    }
+    if volume.moved_to.is_some() {
+        problems.push(format!(
+            "another device has reported this disk since: search for its current key by the volume id {}",
+            volume.id
+        ));
+    }
+    if fleet.keys().unopened.contains(&at) {
+        problems.push("does not open".to_owned());
+    }
+    if newest.is_some_and(|newest| epoch < newest) {
+        problems.push("sealed to an old epoch".to_owned());
+    }
+    if is_ahead {
+        problems.push("verified at a time in the future: check the device's clock".to_owned());
+    }
+    if days >= MAX_UNVERIFIED_DAYS && status.is_current() {
+        problems.push(format!("not verified for {days} days"));
+    }
+    let letter = report.map(|report| report.mount_point.to_string()).unwrap_or_default();
+    Ok((!problems.is_empty()).then(|| {
+        vec![
+            letter.into(),
+            at.protector.to_string().into(),
+            u64::from(epoch.get()).into(),
+            proven.map(|proven| proven.at).unwrap_or_default().into(),
+            problems.join("; ").into(),
+            status.as_str().into(),
+        ]
+    }))
+}
+
+/// Writes the line of a device whose newest certificate expired too long ago to be renewed.
+fn expired_certificate(
+    row: Entry<'_>,
+    store: &impl Store,
+    now: Timestamp,
+    out: &mut impl LineSink,
+) -> Result<(), StoreError> {
+    let Some(enrolment) = query::enrolment(store, row.id)? else { return Ok(()) };
+    let expired = enrolment.certificate.not_after;
+    // A device that has checked in since then has a certificate of the configured CA.
+    if now <= expired || row.last_contact > expired {
+        return Ok(());
+    }
+    let until = enrolment.renewable_until(query::settings(store)?.expired_renewal_days);
+    if now > until {
+        line(row, out, |out| {
+            out.cell(expired.into());
+            out.cell(until.into());
+            out.text(&row.user_list());
+        });
+    }
+    Ok(())
+}
+
+/// Writes a device's line: its name, the report-specific cells, the last contact and its id.
+fn line<L: LineSink>(row: Entry<'_>, out: &mut L, write_cells: impl FnOnce(&mut L)) {
+    out.text(row.host_name());
+    write_cells(out);
+    out.cell(row.last_contact.into());
+    out.text(row.id.uuid().hyphenated().encode_lower(&mut Uuid::encode_buffer()));
+    out.end();
+}
+
+fn computer(row: Entry<'_>, rules: Option<&Rules>, out: &mut impl LineSink) {
+    let traits = row.attributes();
+    let attribute = |of: fn(&DeviceAttributes) -> &Text| traits.map_or("", |it| of(it).as_str());
+    let kind = match traits.and_then(|traits| traits.is_portable) {
+        Some(true) => "Portable",
+        Some(false) => "Non-Portable",
+        None => "Unknown",
+    };
+    let (users, counted_apart) = (row.user_list(), row.state.report_status());
+    let details = if counted_apart.is_some() { String::new() } else { row.verdict().details() };
+    let texts = [
+        row.domain(),
+        kind,
+        attribute(|traits| &traits.operating_system),
+        counted_apart.unwrap_or(row.status.as_str()),
+        rules.and_then(|rules| rules.cipher).map_or("Not configured", CipherStrength::as_str),
+        demand(rules.and_then(|rules| rules.encrypt_operating_system)),
+        demand(rules.and_then(|rules| rules.encrypt_fixed_data)),
+        demand(rules.and_then(|rules| rules.encrypt_removable_data)),
+        &users,
+        exemption(row.exemption),
+        attribute(|traits| &traits.manufacturer),
+        attribute(|traits| &traits.model),
+        &details,
+    ];
+    texts.into_iter().for_each(|text| out.text(text));
+}
+
+fn users(device: &Device) -> String {
+    device.users.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}
+
+const fn demand(demand: Option<Requirement>) -> &'static str {
+    match demand {
+        Some(Requirement::Required) => "Encrypted",
+        Some(Requirement::Forbidden) => "Not encrypted",
+        None => "Not configured",
+    }
+}
+
+pub(crate) const fn exemption(exemption: Exemption) -> &'static str {
+    match exemption {
+        Exemption::None => "Non-Exempt",
+        Exemption::Temporary => "Temporarily exempt",
+        Exemption::Granted => "Exempt",
+    }
+}
+
+/// Returns the name of a kind of volume, as reports show it.
+pub const fn kind(kind: VolumeKind) -> &'static str {
+    match kind {
+        VolumeKind::OperatingSystem => "Operating System Drive",
+        VolumeKind::FixedData => "Fixed Data Drive",
+        VolumeKind::RemovableData => "Removable Data Drive",
+    }
+}
+
+/// Returns the cipher of a volume: its strength if that is known, and otherwise the name that the
+/// device reported.
+pub fn cipher(report: &VolumeCompliance) -> &str {
+    report.strength.map_or(report.cipher.as_str(), |strength| strength.as_str())
+}
+
+/// Returns the name of an encryption state, as reports show it.
+pub const fn encryption(state: EncryptionState) -> &'static str {
+    match state {
+        EncryptionState::NotEncrypted => "Not Encrypted",
+        EncryptionState::Encrypting => "Encrypting",
+        EncryptionState::Encrypted => "Encrypted",
+        EncryptionState::Decrypting => "Decrypting",
+        EncryptionState::Unknown => "Unknown",
+    }
+}

@@ -1,0 +1,30 @@
+//! Reports: an in-memory table of the state of all devices, and the queries on it.
+//!
+//! The table is derived from the applied state and kept up to date with it (`docs/decisions`,
+//! "Reports come from a table in memory"). This crate does no authorisation: callers specify which
+//! device groups are in scope.
+
+#![forbid(unsafe_code)]
+
+mod exempt_devices;
+mod exemptions;
+mod export;
+mod fleet;
+mod idle;
+mod kinds;
+mod name_matches;
+mod pool;
+mod recovery_audit;
+mod row;
+mod rows;
+mod selection;
+#[cfg(test)]
+mod tests;
+mod unrotated;
+
+pub use export::{ExportLine, ExportTable, Exporter};
+pub use fleet::{Counts, Fleet, KeyHealthInputs};
+pub use kinds::{cipher, day_line, device_lines, encryption, kind, summary_line};
+pub use name_matches::HostNameMatch;
+pub use recovery_audit::{AUDIT_COLUMNS, KeyType, RecoveryAuditFilter};
+pub use selection::{DeviceCursor, Filter, Order, Selected, Selection};

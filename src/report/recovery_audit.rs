@@ -1,0 +1,236 @@
+//! The Recovery Audit report: who searched for recovery keys and who received them, according to
+//! the audit log. It has MBAM's columns (MBAM 2.5, "Understanding MBAM 2.5 stand-alone reports")
+//! and three more.
+
+use std::collections::BTreeSet;
+
+use holdfast_core::domain::{
+    Actor, AuditAction, AuditOutcome, AuditRecord, DeviceId, User, UserDomains, host_name_matches,
+};
+use holdfast_core::report::Cell;
+
+/// The columns of the Recovery Audit report.
+pub const AUDIT_COLUMNS: [&str; 12] = [
+    "Request Date and Time",
+    "Audit Request Source",
+    "Request Status",
+    "Helpdesk User",
+    "End User",
+    "Computer",
+    "Key Type",
+    "Reason Description",
+    "Ticket",
+    "Recovery Key ID",
+    "Device ID",
+    "Audit Record",
+];
+
+/// The text of a cell whose value was erased.
+const ERASED: &str = "(erased)";
+
+/// What a request in the Recovery Audit report asked for: the recovery key itself or only its id.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KeyType {
+    /// The request was for the disclosure of the recovery key itself.
+    Password,
+    /// The request was a key search, which shows key ids but no key.
+    Id,
+}
+
+/// The filter of the Recovery Audit report, which selects key requests. An empty or `None` field
+/// matches everything.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RecoveryAuditFilter {
+    /// Selects key requests made by this actor, or by people whose display name contains the
+    /// text; empty matches all.
+    pub helpdesk_user: String,
+    /// Selects key requests for this end user, given with or without the domain; empty matches all.
+    pub end_user: String,
+    /// The rule by which `end_user` is matched.
+    pub user_domains: UserDomains,
+    /// Selects key requests for a device with this id, or with this host name at the time; empty
+    /// matches all.
+    pub computer: String,
+    /// The devices that have or had the name `computer`. They match if a host name was erased.
+    pub named: BTreeSet<DeviceId>,
+    /// The records that were merged into a device named `computer`. They match under any name.
+    pub merged: BTreeSet<DeviceId>,
+    /// Selects successful (`true`) or failed (`false`) key requests; `None` matches both.
+    pub successful: Option<bool>,
+    pub key_type: Option<KeyType>,
+}
+
+impl KeyType {
+    /// Returns what a record's request asked for, or `None` if the record is not about a key
+    /// request. A call that the server rejected before it became a key request is recognised by the
+    /// call's name.
+    fn of(record: &AuditRecord) -> Option<Self> {
+        let refused = |call: &str| {
+            record.action == AuditAction::Refuse && record.detail.as_str().starts_with(call)
+        };
+        if record.action == AuditAction::Disclose || refused("DiscloseKey") {
+            Some(Self::Password)
+        } else if record.action == AuditAction::Find || refused("FindKeys") {
+            Some(Self::Id)
+        } else {
+            None
+        }
+    }
+}
+
+impl RecoveryAuditFilter {
+    /// Returns the Recovery Audit report's line for an audit record, or `None` if the filter
+    /// excludes it. Fields that were erased are shown as such.
+    pub fn line(&self, record: &AuditRecord) -> Option<Vec<Cell>> {
+        let key_type = KeyType::of(record)?;
+        let computer = record.host_name.as_str();
+        let successful = matches!(record.outcome, AuditOutcome::Ok | AuditOutcome::Repeated);
+        let actor = record.actor.as_ref().map(ToString::to_string).unwrap_or_default();
+        let helper = actor.strip_prefix("operator/").unwrap_or(&actor);
+        let shown_helper = match &record.actor {
+            Some(Actor::Oidc(person)) if !record.actor_name.is_empty() => {
+                match record.actor_name.as_str() {
+                    name if name == person.subject() => name.to_owned(),
+                    name => format!("{name} [{}]", person.subject()),
+                }
+            }
+            Some(_) | None => helper.to_owned(),
+        };
+        let user = record.user.as_ref();
+        let domain_user = user.map(ToString::to_string).unwrap_or_default();
+        let is_end_user =
+            |named: User| user.is_some_and(|user| self.user_domains.finds(&named, user));
+        let is =
+            |filter: &str, found: &str| filter.is_empty() || filter.eq_ignore_ascii_case(found);
+        let is_computer = |device: DeviceId| {
+            self.merged.contains(&device)
+                || (record.subject.is_erased() && self.named.contains(&device))
+                || self.computer.parse::<DeviceId>().is_ok_and(|id| id == device)
+        };
+        let is_match = self.key_type.is_none_or(|filter| filter == key_type)
+            && self.successful.is_none_or(|filter| filter == successful)
+            && (is(&self.helpdesk_user, helper) || record.has_actor_named(&self.helpdesk_user))
+            && (self.end_user.is_empty() || self.end_user.parse().is_ok_and(is_end_user))
+            && (self.computer.is_empty()
+                || host_name_matches(computer, &self.computer)
+                || record.device.is_some_and(is_computer));
+        if !is_match {
+            return None;
+        }
+        let status = match successful {
+            true => "Successful".to_owned(),
+            false => format!("Failed ({})", record.outcome.as_str()),
+        };
+        let key_type = match key_type {
+            KeyType::Password => "Recovery Key Password",
+            KeyType::Id => "Recovery Key ID",
+        };
+        let reason =
+            record.reason.as_ref().map(|reason| format!("{} {}", reason.code(), reason.text()));
+        Some(vec![
+            record.time.into(),
+            if record.is_self_service() { "Self-Service Portal" } else { "Helpdesk" }.into(),
+            status.into(),
+            if record.caller.is_erased() { ERASED } else { shown_helper.as_str() }.into(),
+            if record.subject.is_erased() { ERASED } else { domain_user.as_str() }.into(),
+            if record.subject.is_erased() { ERASED } else { computer }.into(),
+            key_type.into(),
+            reason.unwrap_or_default().trim().into(),
+            record.ticket.to_string().into(),
+            record.protector.map(|key| key.to_string()).unwrap_or_default().into(),
+            record.device.map(|device| device.to_string()).unwrap_or_default().into(),
+            record.sequence.into(),
+        ])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::borrow::Cow;
+
+    use holdfast_core::domain::{CallerKind, PersonalPart, Reason, Text, Timestamp, User};
+
+    use super::*;
+
+    fn record(action: AuditAction, outcome: AuditOutcome, detail: &str) -> AuditRecord {
+        AuditRecord {
+            sequence: 7,
+            time: Timestamp::from_millis(1),
+            log_term: 1,
+            log_index: 9,
+            count: 1,
+            actor: Some("operator/alice".parse().unwrap()),
+            action,
+            outcome,
+            request_id: None,
+            device: None,
+            volume: None,
+            protector: None,
+            version: Default::default(),
+            reason: Some(Reason::new("OTHER", "moved house").unwrap()),
+            user: Some(User::new("CORP", "bob").unwrap()),
+            ticket: Text::default(),
+            detail: Text::free("detail", detail).unwrap(),
+            address: None,
+            host_name: Text::name("host_name", "PC-1.corp.example").unwrap(),
+            actor_name: Default::default(),
+            caller_kind: CallerKind::Operator,
+            caller: Default::default(),
+            subject: Default::default(),
+            erased: Default::default(),
+            previous_hash: [0; 32],
+        }
+    }
+
+    #[test]
+    fn an_erased_record_is_found_by_its_device() {
+        let id = DeviceId::from_slice(&[7; 16]).unwrap();
+        let mut disclosed = record(AuditAction::Disclose, AuditOutcome::Ok, "");
+        disclosed.device = Some(id);
+        let by = |computer: String| RecoveryAuditFilter { computer, ..Default::default() };
+        let renamed = RecoveryAuditFilter { named: [id].into(), ..by("pc-2".into()) };
+        let filters = [by(id.to_string()), renamed, by("pc-3".into())];
+        assert_eq!(filters.each_ref().map(|f| f.line(&disclosed).is_some()), [true, false, false]);
+        disclosed.erase(PersonalPart::Subject, 8);
+        assert_eq!(filters.each_ref().map(|f| f.line(&disclosed).is_some()), [true, true, false]);
+    }
+
+    #[test]
+    fn only_key_requests_have_a_line() {
+        let refused = || AuditOutcome::Refused(Cow::Borrowed("ROLE_MISSING"));
+        let disclosed = record(AuditAction::Disclose, AuditOutcome::Ok, "");
+        let denied = record(AuditAction::Refuse, refused(), "DiscloseKey");
+        let found = record(AuditAction::Find, AuditOutcome::Ok, "key 4812E034");
+        let other = record(AuditAction::Refuse, refused(), "GrantRole");
+        let line = |filter: &RecoveryAuditFilter, record| {
+            let line = filter.line(record);
+            line.map(|cells| {
+                assert_eq!(cells.len(), AUDIT_COLUMNS.len());
+                [cells[2].clone(), cells[3].clone(), cells[4].clone(), cells[6].clone()]
+            })
+        };
+        let all = RecoveryAuditFilter::default();
+        let cells =
+            |status: &str, kind: &str| Some([status, "alice", "CORP\\bob", kind].map(Cell::from));
+        assert_eq!(line(&all, &disclosed), cells("Successful", "Recovery Key Password"));
+        assert_eq!(line(&all, &denied), cells("Failed (ROLE_MISSING)", "Recovery Key Password"));
+        assert_eq!(line(&all, &found), cells("Successful", "Recovery Key ID"));
+        assert_eq!(line(&all, &other), None);
+        let mut erased = disclosed.clone();
+        erased.erase(PersonalPart::Subject, 8);
+        let shown = ["Successful", "alice", ERASED, "Recovery Key Password"].map(Cell::from);
+        assert_eq!(all.line(&erased).map(|c| [2, 3, 4, 6].map(|at| c[at].clone())), Some(shown));
+        for (filter, takes) in [
+            (RecoveryAuditFilter { computer: "pc-1".into(), ..all.clone() }, true),
+            (RecoveryAuditFilter { computer: "pc".into(), ..all.clone() }, false),
+            (RecoveryAuditFilter { end_user: "BOB".into(), ..all.clone() }, true),
+            (RecoveryAuditFilter { end_user: "corp\\bob".into(), ..all.clone() }, true),
+            (RecoveryAuditFilter { end_user: "CORP".into(), ..all.clone() }, false),
+            (RecoveryAuditFilter { helpdesk_user: "bob".into(), ..all.clone() }, false),
+            (RecoveryAuditFilter { successful: Some(false), ..all.clone() }, false),
+            (RecoveryAuditFilter { key_type: Some(KeyType::Id), ..all.clone() }, false),
+        ] {
+            assert_eq!(line(&filter, &disclosed).is_some(), takes, "{filter:?}");
+        }
+    }
+}

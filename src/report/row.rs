@@ -1,0 +1,254 @@
+//! The in-memory representation of a device.
+
+use std::borrow::Cow;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::ops::Deref;
+
+use holdfast_core::domain::{
+    ComplianceStatus, DAY_MS, DeviceId, DevicePosture, EncryptionState, Exemption, KeyVersion,
+    Timestamp, User, UserDomains, Verdict, ViolationCodes,
+};
+
+use super::pool::{DeviceAttributes, Pool};
+use super::selection::{DeviceCursor, SortKey};
+use holdfast_state::{Device, DeviceState, KeyRef, Store, StoreError, Volume, query};
+
+/// The fixed-size data of one device in the in-memory report table. Its text and attributes are in
+/// the pool.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Row {
+    pub(crate) id: DeviceId,
+    pub(crate) first_seen: Timestamp,
+    pub(crate) last_contact: Timestamp,
+    /// The index of the device's set of groups in the fleet's list of distinct sets.
+    pub(crate) groups: u32,
+    /// The index of the device's text in the pool: its name followed by its users, one per line.
+    pub(crate) text: u32,
+    /// The index of the device's attributes in the pool.
+    pub(crate) attributes: u32,
+    /// True if a key of the device may be due for rotation, because it was disclosed or for another
+    /// reason.
+    pub(crate) rotation_due: bool,
+    /// True if one of the device's volumes is encrypted but has no escrowed key.
+    pub(crate) keyless: bool,
+    /// Whether the device is active, retired, unmanaged or merged.
+    pub(crate) state: DeviceState,
+    /// True if several running machines act as the device, and it is not retired.
+    pub(crate) id_conflict: bool,
+    /// The number of the device's main users, who come first in its text.
+    pub(crate) main_users: u8,
+    pub(crate) exemption: Exemption,
+    pub(crate) status: ComplianceStatus,
+    pub(crate) codes: ViolationCodes,
+}
+
+impl Row {
+    /// Creates the row of a device that has not reported anything.
+    pub(crate) fn empty(id: DeviceId) -> Self {
+        Self {
+            id,
+            first_seen: Timestamp::default(),
+            last_contact: Timestamp::default(),
+            groups: 0,
+            text: 0,
+            attributes: 0,
+            rotation_due: false,
+            id_conflict: false,
+            keyless: false,
+            state: DeviceState::Active,
+            main_users: 0,
+            exemption: Exemption::None,
+            status: ComplianceStatus::Unknown,
+            codes: ViolationCodes::default(),
+        }
+    }
+
+    /// Creates the row of a device, without a compliance verdict and without the data that belongs
+    /// in the pool.
+    pub(crate) fn of(device: &Device, groups: u32, keyless: bool) -> Self {
+        Self {
+            id: device.id,
+            first_seen: device.first_seen,
+            last_contact: device.last_contact,
+            id_conflict: device.id_conflict_at.is_some() && device.retired.is_none(),
+            groups,
+            text: 0,
+            attributes: 0,
+            rotation_due: device.has_disclosed_import
+                || device.volumes.iter().any(|volume| volume.rotation_due || volume.key_missing),
+            keyless,
+            state: device.state(),
+            main_users: u8::try_from(device.main_users().len()).unwrap_or(u8::MAX),
+            exemption: Exemption::None,
+            status: ComplianceStatus::Unknown,
+            codes: ViolationCodes::default(),
+        }
+    }
+
+    /// Returns the number of days since the device last checked in. For an imported device that
+    /// never has, this counts from the import.
+    pub(crate) fn silent_days(&self, now: Timestamp) -> u64 {
+        let since = self.last_contact.max(self.first_seen);
+        now.as_millis().saturating_sub(since.as_millis()) / DAY_MS
+    }
+
+    pub(crate) const fn sort_key(&self) -> SortKey {
+        (self.id, self.last_contact, self.status)
+    }
+
+    pub(crate) const fn verdict(&self) -> Verdict {
+        Verdict { status: self.status, codes: self.codes }
+    }
+}
+
+/// Returns the searchable text of a device's row: its host name followed by its users, one per
+/// line.
+pub(crate) fn text_of(device: &Device) -> String {
+    let users = device.users.iter().map(|user| format!("\n{user}"));
+    std::iter::once(device.host_name.to_string()).chain(users).collect()
+}
+
+pub(crate) fn attributes_of(device: &Device) -> DeviceAttributes {
+    DeviceAttributes {
+        operating_system: device.operating_system.clone(),
+        manufacturer: device.manufacturer.clone(),
+        model: device.model.clone(),
+        is_portable: device.is_portable,
+        has_tpm: device.has_tpm,
+        drives: device.drives(),
+    }
+}
+
+/// A row together with the pool that holds its text and attributes.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Entry<'a> {
+    pub(crate) row: &'a Row,
+    pub(crate) pool: &'a Pool,
+}
+
+impl Deref for Entry<'_> {
+    type Target = Row;
+
+    fn deref(&self) -> &Row {
+        self.row
+    }
+}
+
+impl<'a> Entry<'a> {
+    /// Returns the host name, and the users with one per line.
+    fn texts(self) -> (&'a str, &'a str) {
+        let text = self.pool.text(self.row.text);
+        let end = memchr::memchr(b'\n', text.as_bytes()).unwrap_or(text.len());
+        (text.get(..end).unwrap_or_default(), text.get(end + 1..).unwrap_or_default())
+    }
+
+    pub(crate) fn host_name(self) -> &'a str {
+        self.texts().0
+    }
+
+    /// Returns the device's users in display form, `DOMAIN\name` or the name alone.
+    pub(crate) fn users(self) -> impl Iterator<Item = &'a str> {
+        self.texts().1.lines()
+    }
+
+    /// Returns the users as a comma-separated list.
+    pub(crate) fn user_list(self) -> Cow<'a, str> {
+        let (_, users) = self.texts();
+        if users.contains('\n') { users.replace('\n', ", ").into() } else { users.into() }
+    }
+
+    pub(crate) fn attributes(self) -> Option<&'a DeviceAttributes> {
+        self.pool.attributes(self.row.attributes)
+    }
+
+    /// Returns the domain of the host name or, failing that, of the first user.
+    pub(crate) fn domain(self) -> &'a str {
+        let of_name = self.host_name().split_once('.').map(|(_, domain)| domain);
+        let of_user = || self.users().next()?.split_once('\\').map(|(domain, _)| domain);
+        of_name.or_else(of_user).unwrap_or_default()
+    }
+
+    /// Returns true if a search for the user `needle`, in display form, finds this device.
+    pub(crate) fn has_user(self, needle: &str, domains: &UserDomains) -> bool {
+        let is_named = |user: &&str| account_name(user).eq_ignore_ascii_case(account_name(needle));
+        let mut named = self.users().filter(is_named).filter_map(|user| user.parse::<User>().ok());
+        named.any(|user| needle.parse().is_ok_and(|needle| domains.finds(&needle, &user)))
+    }
+
+    /// Returns a pagination cursor at this device, which is valid for any sort order.
+    pub(crate) fn cursor(self) -> DeviceCursor {
+        let Row { id, last_contact, status, .. } = *self.row;
+        DeviceCursor { id, last_contact, status, host_name: self.host_name().to_owned() }
+    }
+
+    pub(crate) fn compliance_inputs(self) -> DevicePosture<'a> {
+        let Row { first_seen, exemption, .. } = *self.row;
+        let attributes = self.attributes();
+        let drives = attributes.map(|attributes| attributes.drives.as_slice()).unwrap_or_default();
+        let has_tpm = attributes.and_then(|attributes| attributes.has_tpm);
+        DevicePosture { drives, has_tpm, first_seen, exemption }
+    }
+}
+
+/// Returns a user's name without the domain.
+pub(crate) fn account_name(user: &str) -> &str {
+    user.rsplit_once('\\').map_or(user, |(_, name)| name)
+}
+
+/// Returns a Bloom filter with five bits per user name, so that a search for a user needs to read
+/// few texts.
+pub(crate) fn user_bloom_filter<'a>(users: impl IntoIterator<Item = &'a str>) -> u32 {
+    let bits = |user: &str| {
+        let mut hasher = DefaultHasher::new();
+        account_name(user).to_ascii_lowercase().hash(&mut hasher);
+        let hash = hasher.finish();
+        // Pick five distinct bits, which almost always succeeds. Fewer bits would match many other
+        // users.
+        let candidates = (0..12).map(|n| 1_u32 << (hash >> (5 * n) & 31));
+        candidates.fold(0_u32, |bits, bit| if bits.count_ones() < 5 { bits | bit } else { bits })
+    };
+    users.into_iter().fold(0, |all, user| all | bits(user))
+}
+
+/// Returns true if a volume is encrypted and its newest escrowed key is not among the keys that the
+/// device reports.
+fn may_lack_key(volume: &Volume) -> bool {
+    let Some((report, _)) = &volume.compliance else { return false };
+    let is_there = |key: KeyRef| !volume.key_missing && volume.lists(key.protector) != Some(false);
+    report.encryption == EncryptionState::Encrypted && !volume.key.is_some_and(is_there)
+}
+
+/// Returns true if the device has an encrypted volume without an escrowed key.
+pub(crate) fn lacks_key(store: &impl Store, device: &Device) -> Result<bool, StoreError> {
+    for volume in device.reported().filter(|volume| may_lack_key(volume)) {
+        if !has_escrowed_key(store, device.id, volume)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Returns true if one of the keys that a device reports for a volume, possibly an old key, was
+/// escrowed for that device.
+pub(crate) fn has_escrowed_key(
+    store: &impl Store,
+    device: DeviceId,
+    volume: &Volume,
+) -> Result<bool, StoreError> {
+    if !may_lack_key(volume) {
+        return Ok(true);
+    }
+    if let Some(newest) = volume.key
+        && !query::is_key_reportable(store, newest)?
+    {
+        return Ok(true);
+    }
+    let keys = volume.compliance.iter().flat_map(|(report, _)| &report.recovery_keys);
+    for key in keys {
+        let known = query::key(store, *key, KeyVersion::NONE)?;
+        if known.is_some_and(|key| key.summary.device == device) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}

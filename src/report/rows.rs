@@ -1,0 +1,352 @@
+//! The device rows, with indexes for finding a few among a million without examining all of them.
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+
+use holdfast_core::domain::DeviceId;
+
+use super::idle::{STEPS_PER_YIELD, yield_periodically};
+use super::pool::{DeviceAttributes, Pool, number};
+use super::row::{Entry, Row, user_bloom_filter};
+use super::selection::{Filter, Order, Selection};
+
+/// Maximum number of matching devices that a report sorts directly. Larger results are picked from
+/// the precomputed name order, unless they are ordered by last contact.
+const MAX_DIRECT_SORT_ROWS: usize = 1000;
+
+/// Number of rows whose user Bloom filters are tested together.
+const BLOOM_CHUNK_ROWS: usize = 64;
+
+/// The device rows of the in-memory report table, with their indexes by id, name and user. Each row
+/// keeps its slot permanently.
+#[derive(Debug, Default)]
+pub(crate) struct Rows {
+    rows: Vec<Row>,
+    /// The Bloom filter of each row's users.
+    users: Vec<u32>,
+    pool: Pool,
+    /// The number of leading device rows that are sorted by id, and so can be found by binary
+    /// search.
+    in_order: usize,
+    /// The slots, by device id, of the rows that follow the leading rows that are sorted by id.
+    others: BTreeMap<DeviceId, u32>,
+    /// The slots of the device rows in host name order. Not up to date for the slots in `changed`.
+    by_name: Vec<u32>,
+    /// The slots of rows that are new or whose text has changed since `by_name` was updated.
+    changed: Vec<u32>,
+}
+
+impl Rows {
+    pub(crate) const fn len(&self) -> usize {
+        self.rows.len()
+    }
+
+    pub(crate) fn entry(&self, slot: usize) -> Option<Entry<'_>> {
+        self.rows.get(slot).map(|row| Entry { row, pool: &self.pool })
+    }
+
+    pub(crate) fn row_mut(&mut self, slot: usize) -> Option<&mut Row> {
+        self.rows.get_mut(slot)
+    }
+
+    pub(crate) fn slot(&self, id: DeviceId) -> Option<usize> {
+        let ordered = self.rows.get(..self.in_order).unwrap_or_default();
+        let found = ordered.binary_search_by_key(&id, |row| row.id).ok();
+        found.or_else(|| self.others.get(&id).map(|slot| *slot as usize))
+    }
+
+    /// Stores a row with its text and attributes, replacing the device's old row. Returns the slot
+    /// and the old row.
+    pub(crate) fn put(
+        &mut self,
+        mut row: Row,
+        text: &str,
+        attributes: DeviceAttributes,
+    ) -> (usize, Option<Row>) {
+        row.attributes = self.pool.add_attributes(attributes);
+        let slot = self.slot(row.id);
+        let old = slot.and_then(|slot| self.rows.get(slot).copied());
+        let slot = slot.unwrap_or(self.rows.len());
+        if let Some(old) = old.filter(|old| old.attributes != row.attributes) {
+            self.pool.drop_attributes(old.attributes);
+        }
+        match old {
+            Some(old) if self.pool.text(old.text) == text => row.text = old.text,
+            _ => {
+                if let Some(old) = old {
+                    self.pool.drop_text(old.text);
+                }
+                row.text = self.pool.add_text(slot, text);
+                self.changed.push(number(slot));
+            }
+        }
+        let users = user_bloom_filter(text.lines().skip(1));
+        match (self.rows.get_mut(slot), self.users.get_mut(slot)) {
+            (Some(kept), Some(bits)) => (*kept, *bits) = (row, users),
+            _ => {
+                let is_last = self.rows.last().is_none_or(|last| last.id < row.id);
+                if is_last && self.in_order == self.rows.len() {
+                    self.in_order += 1;
+                } else {
+                    self.others.insert(row.id, number(slot));
+                }
+                self.rows.push(row);
+                self.users.push(users);
+            }
+        }
+        (slot, old)
+    }
+
+    /// Rebuilds the pool of texts and attributes without its unused entries, if much of it is
+    /// unused.
+    pub(crate) fn compact(&mut self) {
+        if self.pool.is_wasteful() {
+            let old = std::mem::take(&mut self.pool);
+            for (slot, row) in self.rows.iter_mut().enumerate() {
+                let attributes = old.attributes(row.attributes).cloned().unwrap_or_default();
+                row.attributes = self.pool.add_attributes(attributes);
+                row.text = self.pool.add_text(slot, old.text(row.text));
+            }
+        }
+    }
+
+    /// Merges the rows that are new or renamed into the index that orders devices by host name.
+    pub(crate) fn update_name_order(&mut self) {
+        if self.changed.is_empty() {
+            return;
+        }
+        let mut changed = std::mem::take(&mut self.changed);
+        changed.sort_unstable();
+        changed.dedup();
+        let mut by_name = std::mem::take(&mut self.by_name);
+        // Slots are assigned sequentially, so a slot beyond the length of the name order belongs to
+        // a new row.
+        if changed.first().is_some_and(|slot| (*slot as usize) < by_name.len()) {
+            by_name.retain(|slot| changed.binary_search(slot).is_err());
+        }
+        // Most names differ in their first bytes, which can be cached as a sort key instead of
+        // looking up each name repeatedly.
+        let beginning = |slot: u32| {
+            let name = self.entry(slot as usize).map_or("", Entry::host_name);
+            let mut bytes = [0; 16];
+            bytes
+                .iter_mut()
+                .zip(name.bytes())
+                .for_each(|(to, byte)| *to = byte.to_ascii_lowercase());
+            u128::from_be_bytes(bytes)
+        };
+        changed.sort_by_cached_key(|slot| beginning(*slot));
+        for alike in changed.chunk_by_mut(|one, other| beginning(*one) == beginning(*other)) {
+            alike.sort_unstable_by(|one, other| self.compare(Order::Name, *one, *other));
+        }
+        let mut merged = Vec::with_capacity(by_name.len() + changed.len());
+        let mut rest = by_name.as_slice();
+        for slot in changed {
+            let before = rest.partition_point(|one| self.compare(Order::Name, *one, slot).is_lt());
+            let (now, later) = rest.split_at_checked(before).unwrap_or((rest, &[]));
+            merged.extend_from_slice(now);
+            merged.push(slot);
+            rest = later;
+        }
+        merged.extend_from_slice(rest);
+        self.by_name = merged;
+    }
+
+    fn compare(&self, order: Order, one: u32, other: u32) -> Ordering {
+        match (self.entry(one as usize), self.entry(other as usize)) {
+            (Some(one), Some(other)) => {
+                let names = || [one.host_name(), other.host_name()];
+                order.compare(one.sort_key(), other.sort_key(), names)
+            }
+            _ => Ordering::Equal,
+        }
+    }
+
+    /// Returns the slots of the rows that may match the filter's user or device name and that
+    /// satisfy `is_match`.
+    pub(crate) fn find(&self, filter: &Filter, is_match: impl Fn(Entry<'_>) -> bool) -> Vec<u32> {
+        if filter.user.is_empty() && filter.computer.is_empty() {
+            let mut found = Vec::new();
+            for (first, piece) in (0..)
+                .step_by(STEPS_PER_YIELD as usize)
+                .zip(self.rows.chunks(STEPS_PER_YIELD as usize))
+            {
+                yield_periodically(first);
+                let matching = (first..)
+                    .zip(piece)
+                    .filter(|(_, row)| is_match(Entry { row, pool: &self.pool }));
+                found.extend(matching.map(|(slot, _)| slot));
+            }
+            return found;
+        }
+        let is_match = |slot: &u32| self.entry(*slot as usize).is_some_and(&is_match);
+        if !filter.user.is_empty() {
+            let bits = user_bloom_filter([filter.user.as_str()]);
+            let may = |users: &u32| users & bits == bits;
+            // Without a branch per row, one SIMD instruction tests many rows.
+            let pieces = (0..).step_by(BLOOM_CHUNK_ROWS).zip(self.users.chunks(BLOOM_CHUNK_ROWS));
+            let pieces =
+                pieces.filter(|(_, piece)| piece.iter().fold(false, |any, users| any | may(users)));
+            let may_use = pieces
+                .flat_map(|(first, piece)| (first..).zip(piece))
+                .filter(|(_, users)| may(users));
+            return may_use.map(|(slot, _)| slot).filter(is_match).collect();
+        }
+        self.pool.search(&filter.computer).into_iter().filter(is_match).collect()
+    }
+
+    /// Sorts the devices in these slots, and returns the page that the selection asks for.
+    pub(super) fn sorted(&self, mut found: Vec<u32>, selection: &Selection) -> Vec<DeviceId> {
+        let Selection { order, descending, skip, limit, .. } = *selection;
+        let after = selection.after.as_ref();
+        let directed = |ordering: Ordering| if descending { ordering.reverse() } else { ordering };
+        let is_after = |slot: &u32| {
+            let (Some(mark), Some(entry)) = (after, self.entry(*slot as usize)) else {
+                return true;
+            };
+            let names = || [entry.host_name(), &mark.host_name];
+            directed(order.compare(entry.sort_key(), mark.sort_key(), names)).is_gt()
+        };
+        // Many devices have the same status, so the name order helps. Almost none have the same
+        // last contact.
+        if order != Order::LastContact && found.len() > MAX_DIRECT_SORT_ROWS {
+            let mut is_found = vec![false; self.rows.len()];
+            for slot in found {
+                is_found.iter_mut().skip(slot as usize).take(1).for_each(|it| *it = true);
+            }
+            let in_order = self.by_name.iter().copied();
+            found = in_order.filter(|slot| is_found.get(*slot as usize) == Some(&true)).collect();
+            if order == Order::Status {
+                found.sort_by_key(|slot| self.entry(*slot as usize).map(|entry| entry.status));
+            }
+            if descending {
+                found.reverse();
+            }
+            let begin = found.partition_point(|slot| !is_after(slot)).saturating_add(skip);
+            found = found.into_iter().skip(begin).take(limit).collect();
+        } else {
+            found.retain(is_after);
+            let mut steps = 0_u32;
+            let mut compare = |one: &u32, other: &u32| {
+                steps = steps.wrapping_add(1);
+                yield_periodically(steps);
+                directed(self.compare(order, *one, *other))
+            };
+            if (1..found.len()).contains(&skip) {
+                found.select_nth_unstable_by(skip, &mut compare);
+            }
+            found.drain(..skip.min(found.len()));
+            if limit < found.len() {
+                found.select_nth_unstable_by(limit, &mut compare);
+                found.truncate(limit);
+            }
+            found.sort_unstable_by(compare);
+        }
+        found
+            .into_iter()
+            .filter_map(|slot| self.entry(slot as usize).map(|entry| entry.id))
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_core::domain::{ComplianceStatus, Text, Timestamp};
+
+    fn row(id: u32) -> Row {
+        Row {
+            first_seen: Timestamp::from_millis(1),
+            last_contact: Timestamp::from_millis(u64::from(id % 7)),
+            status: ComplianceStatus::ALL[id as usize % 3],
+            ..Row::empty(DeviceId::from_bytes(u128::from(id).to_be_bytes()))
+        }
+    }
+
+    /// Compares the table's results with those of a brute-force search of all texts.
+    fn check(table: &Rows, texts: &BTreeMap<u32, String>) {
+        let pages = |filter: &Filter, order: Order, descending: bool, limit: usize| {
+            let (mut all, mut after) = (Vec::<DeviceId>::new(), None);
+            loop {
+                let (domains, now) = (Default::default(), Timestamp::default());
+                let found = table.find(filter, |entry| filter.matches(entry, &domains, now));
+                let by_cursor =
+                    Selection { order, descending, after, limit, ..Selection::default() };
+                let page = table.sorted(found.clone(), &by_cursor);
+                let by_offset = Selection { after: None, skip: all.len(), ..by_cursor };
+                assert_eq!(table.sorted(found, &by_offset), page);
+                let Some(last) = page.last() else { return all };
+                after = table.entry(table.slot(*last).unwrap()).map(Entry::cursor);
+                all.extend(page);
+            }
+        };
+        for (computer, user) in
+            [("", ""), ("C-1", ""), ("", "eve7"), ("", "corp\\EVE7"), ("eve", "")]
+        {
+            let filter =
+                Filter { computer: computer.into(), user: user.into(), ..Filter::default() };
+            let is_match = |text: &&String| {
+                let (name, users) = text.split_once('\n').unwrap();
+                name.to_lowercase().contains(&computer.to_lowercase())
+                    && (user.is_empty() || users == "CORP\\eve7")
+            };
+            let matching = texts.iter().filter(|(_, text)| is_match(text));
+            let slot = |(id, text): (&u32, &String)| {
+                let Row { id, last_contact, status, .. } = row(*id);
+                (last_contact, status, text.split('\n').next().unwrap().to_lowercase(), id)
+            };
+            let mut matching: Vec<_> = matching.map(slot).collect();
+            for order in [Order::Name, Order::LastContact, Order::Status] {
+                matching.sort_by_key(|(last_contact, status, name, id)| {
+                    let first = match order {
+                        Order::Name => 0,
+                        Order::LastContact => u64::MAX - last_contact.as_millis(),
+                        Order::Status => *status as u64,
+                    };
+                    (first, name.clone(), *id)
+                });
+                let mut matching: Vec<_> = matching.iter().map(|(.., id)| *id).collect();
+                let (limit, case) = (2 * MAX_DIRECT_SORT_ROWS / 3, format!("{filter:?} {order:?}"));
+                assert_eq!(pages(&filter, order, false, limit), matching, "{case}");
+                matching.reverse();
+                assert_eq!(pages(&filter, order, true, 3 * limit), matching, "{case}");
+                assert_eq!(pages(&filter, order, true, usize::MAX), matching, "{case}");
+            }
+        }
+    }
+
+    #[test]
+    fn search_sort_and_paging_survive_many_inserts_and_updates() {
+        let (mut table, mut texts) = (Rows::default(), BTreeMap::new());
+        for round in 0..4 {
+            for id in (0..3000).map(|id| id * (round % 2 + 1)) {
+                let name = 7919 * (id + round) % 3001;
+                let host = if id % 2 == 0 { "PC" } else { "pc" };
+                let long = if id % 3 == 0 { "-of-the-same-beginning" } else { "" };
+                let text = format!("{host}{long}-{name}\nCORP\\eve{}", name % 97);
+                table.put(row(id), &text, DeviceAttributes::default());
+                texts.insert(id, text);
+            }
+            table.update_name_order();
+            check(&table, &texts);
+        }
+    }
+
+    #[test]
+    fn memory_stays_bounded_when_a_device_reports_new_data_each_time() {
+        let (mut table, mut peak_bytes) = (Rows::default(), 0);
+        table.put(row(1), "pc-1", DeviceAttributes::default());
+        for n in 0..20_000 {
+            let model = Text::name("model", format!("{n:0250}")).unwrap();
+            let text = format!("pc-2\n{n:04000}");
+            table.put(row(2), &text, DeviceAttributes { model, ..DeviceAttributes::default() });
+            table.compact();
+            table.update_name_order();
+            peak_bytes = peak_bytes.max(table.pool.bytes());
+            assert_eq!(table.entry(1).unwrap().host_name(), "pc-2");
+        }
+        assert!(peak_bytes < 40 * 1024 * 1024, "{peak_bytes}");
+        assert_eq!(table.entry(0).unwrap().host_name(), "pc-1");
+        assert_eq!(table.pool.search("pc-2"), [1]);
+    }
+}

@@ -1,0 +1,126 @@
+//! Filtering, sorting and pagination of the devices in a report.
+
+use std::cmp::Ordering;
+
+use holdfast_core::domain::{ComplianceStatus, DeviceId, GroupName, Timestamp, UserDomains};
+
+use super::row::Entry;
+use holdfast_state::DeviceState;
+
+/// The criteria that select the devices in a report.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Filter {
+    /// Selects only devices with this compliance status; `None` matches all.
+    pub status: Option<ComplianceStatus>,
+    /// Selects only devices with this code among their reasons for non-compliance; `None` matches
+    /// all.
+    pub code: Option<u32>,
+    /// Selects only devices whose host name contains this text, ignoring case; empty matches all.
+    pub computer: String,
+    /// Selects only devices used by this user, given with or without the domain; empty matches all.
+    pub user: String,
+    /// Selects only devices in this group; `None` matches all.
+    pub group: Option<GroupName>,
+    /// Only devices that have not checked in for this many days. 0 matches all devices.
+    pub silent_days: u32,
+    /// Selects only devices in this state; `None` matches all that the report lists.
+    pub state: Option<DeviceState>,
+}
+
+/// The sort order of devices. Ties are broken by name, then by id.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Order {
+    #[default]
+    Name,
+    /// Sorts devices by the time of their last contact, newest first.
+    LastContact,
+    Status,
+}
+
+/// A pagination cursor: a device's position in any sort order. The cursor does not move when the
+/// device reports, so pages neither repeat nor skip devices.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeviceCursor {
+    pub id: DeviceId,
+    /// When the device last checked in.
+    pub last_contact: Timestamp,
+    pub status: ComplianceStatus,
+    pub host_name: String,
+}
+
+/// The query for one page of the devices in a report: filter, sort order, cursor and page size.
+#[derive(Debug, Clone, Default)]
+pub struct Selection {
+    pub filter: Filter,
+    pub order: Order,
+    /// Whether the sort order is reversed.
+    pub descending: bool,
+    /// The pagination cursor after which the page of devices starts; `None` for the first page.
+    pub after: Option<DeviceCursor>,
+    /// Number of devices after the cursor that the page leaves out.
+    pub skip: usize,
+    /// Maximum number of devices in the report page.
+    pub limit: usize,
+}
+
+/// One page of the devices in a report.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Selected {
+    /// The devices of the page, in the order of the selection.
+    pub devices: Vec<DeviceId>,
+    /// The number of devices on all pages.
+    pub total: usize,
+    /// True if some of the counted devices may have no line in the report.
+    pub is_upper_bound: bool,
+}
+
+/// The sort key of a device, excluding its name.
+pub(crate) type SortKey = (DeviceId, Timestamp, ComplianceStatus);
+
+impl DeviceCursor {
+    pub(crate) const fn sort_key(&self) -> SortKey {
+        (self.id, self.last_contact, self.status)
+    }
+}
+
+impl Filter {
+    pub(crate) fn matches(&self, row: Entry<'_>, domains: &UserDomains, now: Timestamp) -> bool {
+        let is_active = row.state == DeviceState::Active;
+        self.status.is_none_or(|status| is_active && row.status == status)
+            && self.state.is_none_or(|state| row.state == state)
+            && self.code.is_none_or(|code| is_active && row.codes.contains(code))
+            && (self.silent_days == 0 || row.silent_days(now) >= u64::from(self.silent_days))
+            && (self.computer.is_empty() || contains(row.host_name(), &self.computer))
+            && (self.user.is_empty() || row.has_user(&self.user, domains))
+    }
+}
+
+impl Order {
+    /// Compares two devices. `names` is called only if the primary sort key does not decide.
+    pub(crate) fn compare<'a>(
+        self,
+        one: SortKey,
+        other: SortKey,
+        names: impl FnOnce() -> [&'a str; 2],
+    ) -> Ordering {
+        let first = match self {
+            Self::Name => Ordering::Equal,
+            Self::LastContact => other.1.cmp(&one.1),
+            Self::Status => one.2.cmp(&other.2),
+        };
+        let by_name = || {
+            let [one, other] = names();
+            let one = one.bytes().map(|byte| byte.to_ascii_lowercase());
+            one.cmp(other.bytes().map(|byte| byte.to_ascii_lowercase()))
+        };
+        first.then_with(by_name).then_with(|| one.0.cmp(&other.0))
+    }
+}
+
+/// Returns true if `text` contains `part`, ignoring case.
+fn contains(text: &str, part: &str) -> bool {
+    if !part.is_ascii() {
+        return text.to_lowercase().contains(&part.to_lowercase());
+    }
+    text.as_bytes().windows(part.len()).any(|piece| piece.eq_ignore_ascii_case(part.as_bytes()))
+}

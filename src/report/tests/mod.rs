@@ -1,0 +1,5 @@
+//! Tests of reports on a real state machine.
+
+mod device_exemption;
+mod device_state;
+mod key_status;

@@ -1,0 +1,57 @@
+//! Metrics of the `holdfast sync` services. The servers export them, so that a service that has
+//! stopped is noticed without a scrape target of its own.
+
+use std::fmt;
+
+use holdfast_state::{SyncOutcome, SyncStatus, query};
+use prometheus_client::encoding::EncodeMetric as _;
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::gauge::ConstGauge;
+
+use super::{MetricWriter, Sources};
+
+impl Sources {
+    pub(super) fn sync(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
+        // A state store failure stops the node elsewhere, and is logged there.
+        let Ok(statuses) = query::syncs(self.context.consensus().state_store()) else {
+            return Ok(());
+        };
+        let now = self.context.now();
+        let mut gauge = |name, help, value: &dyn Fn(&SyncStatus) -> u64| {
+            let mut family = out.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
+            statuses.iter().try_for_each(|status| {
+                let labels =
+                    [("source", status.report.source.as_str()), ("sync", status.service.as_str())];
+                ConstGauge::new(value(status) as f64).encode(family.encode_family(&labels)?)
+            })
+        };
+        gauge(
+            "sync_last_success_seconds",
+            "Time of a sync service's last successful pass over a source, in seconds since the Unix epoch; 0 if there was none",
+            &|status| status.succeeded_at.unwrap_or_default().as_millis() / 1000,
+        )?;
+        gauge(
+            "sync_overdue",
+            "Whether a sync service has had no successful pass over a source for 15 minutes",
+            &|status| status.is_overdue(now).into(),
+        )?;
+        gauge(
+            "sync_denied",
+            "Whether a source refused a sync service's login or withheld keys in the last pass",
+            &|status| (status.report.outcome == SyncOutcome::Denied).into(),
+        )?;
+        gauge(
+            "sync_source_keys",
+            "Keys that a source listed in the last full comparison",
+            &|status| status.report.keys,
+        )?;
+        gauge("sync_refused_keys", "Keys of a source that cannot be imported", &|status| {
+            status.report.refused
+        })?;
+        gauge(
+            "sync_certificate_not_after_seconds",
+            "Expiry time of a sync service's certificate, in seconds since the Unix epoch",
+            &|status| status.report.certificate_not_after.as_millis() / 1000,
+        )
+    }
+}

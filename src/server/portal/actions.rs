@@ -1,0 +1,336 @@
+//! The page of an action: it shows what will happen to what, and keeps the input if the API
+//! refuses.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use axum::extract::{Path, Query, State};
+use axum::response::{IntoResponse as _, Redirect, Response};
+use holdfast_auth::Operation;
+use holdfast_client::setup_file::SetupFile;
+use holdfast_client::views::DeviceView;
+use holdfast_core::domain::FieldError;
+use holdfast_proto::v1;
+use http::StatusCode;
+use uuid::Uuid;
+
+use super::Portal;
+use super::catalogue::{Action, DEVICES};
+use super::cell::{Cell, Link, Tone, full_name};
+use super::controls::{limit_facts, mass_recovery_facts};
+use super::form::{Field, Form, Input};
+use super::layout::{Page, download};
+use super::params::Params;
+use super::perform::{Call, unknown_action};
+use super::person::{PortalUser, Submitted};
+use super::response::{Failure, HandlerResult};
+use super::table::{PAGE_ROWS, Row, Table};
+
+/// The API's names of fields that the forms ask for under another name or in another unit.
+const FIELD_NAMES: [(&str, &str); 7] = [
+    ("ttl_ms", "days"),
+    ("duration_ms", "hours"),
+    ("approval_ms", "approval_minutes"),
+    ("name", "group"),
+    ("name", "user"),
+    ("domain", "user"),
+    ("new_device_id", "into"),
+];
+
+/// The request for an action's page.
+struct Request<'a> {
+    portal: &'a Portal,
+    person: &'a PortalUser,
+    action: &'static Action,
+    values: Params,
+    /// The selected devices on which the action has not been taken yet.
+    devices: Vec<String>,
+}
+
+impl<'a> Request<'a> {
+    fn new(
+        portal: &'a Portal,
+        person: &'a PortalUser,
+        name: &str,
+        values: Params,
+    ) -> Result<Self, Failure> {
+        let action = Action::named(name).ok_or_else(unknown_action)?;
+        // A report can have several rows for one device.
+        let devices: BTreeSet<_> = values.all("device").into_iter().collect();
+        if action.back == DEVICES && !(1..=PAGE_ROWS as usize).contains(&devices.len()) {
+            let what = format!("go back and select 1 to {PAGE_ROWS} devices");
+            return Err(FieldError::new("device", what).into());
+        }
+        let devices = devices.into_iter().filter(|_| action.back == DEVICES).collect();
+        Ok(Self { portal, person, action, values, devices })
+    }
+
+    /// Returns the page that the user came from. Only a list of devices is taken from the request,
+    /// so that a link cannot send the user to another site.
+    fn back(&self) -> String {
+        let back = self.values.get("back");
+        let is_list = [DEVICES, "/reports/"].iter().any(|list| back.starts_with(list));
+        match self.devices.as_slice() {
+            _ if is_list && back.bytes().all(|byte| byte.is_ascii_graphic()) => back.to_owned(),
+            [device] if Uuid::try_parse(device).is_ok() => format!("{DEVICES}/{device}"),
+            _ => self.action.back.to_owned(),
+        }
+    }
+
+    /// Renders the form, with the errors of its last submission.
+    async fn page(&self, errors: &[(String, Failure)]) -> HandlerResult {
+        let Self { portal, person, action, .. } = *self;
+        let mut page = Page::new(portal.frame(person)?, action.title, action.effect);
+        let mut form = Form::post(&page.frame.path, &page.frame.token, action.title);
+        // The menu marks the list that the action belongs to.
+        action.back.clone_into(&mut page.frame.path);
+        form = form.with(action.fields, &self.values).with(&[Field::hidden("back")], &self.values);
+        form.inputs.extend(self.devices.iter().map(|id| Input::new(Field::hidden("device"), id)));
+        (form.dangerous, form.cancel) = (action.dangerous, Some(Link::new("Back", self.back())));
+        let messages: BTreeSet<_> = errors
+            .iter()
+            .map(|(_, failure)| form.blame(&in_form_terms(action, &failure.message)))
+            .collect();
+        for message in messages {
+            page.notice(Tone::Bad, super::cell::sentence(&message));
+        }
+        self.describe_devices(&mut page, errors).await?;
+        self.describe_subject(&mut page).await?;
+        page.form(form);
+        let status = errors.first().map_or(StatusCode::OK, |(_, failure)| failure.status);
+        Ok((status, page).into_response())
+    }
+
+    /// Adds the devices that the action is about, as the servers know them.
+    async fn describe_devices(
+        &self,
+        page: &mut Page,
+        errors: &[(String, Failure)],
+    ) -> Result<(), Failure> {
+        let named = Some(self.values.text("device_id")).filter(|id| !id.is_empty());
+        let mut rows = Vec::new();
+        for device_id in self.devices.iter().cloned().chain(named) {
+            // The names only inform the user, and the action itself is checked by a quorum.
+            let request = self
+                .person
+                .api_request(v1::GetDeviceRequest { device_id: device_id.clone(), stale: true });
+            let device = match self.portal.admin().get_device(request).await {
+                Ok(found) => DeviceView::from(found.into_inner().device.unwrap_or_default()),
+                Err(status) if status.code() == tonic::Code::NotFound => {
+                    rows.push(Row::new([
+                        Cell::code(device_id),
+                        Cell::default(),
+                        Cell::default(),
+                        Cell::text("Unknown device"),
+                    ]));
+                    continue;
+                }
+                Err(status) => return Err(status.into()),
+            };
+            rows.push(Row::new([
+                Cell::device(&device.host_name, &device.device_id),
+                Cell::text(device.users.join(", ")),
+                Cell::text(device.groups.join(", ")),
+                page.frame.ago(device.last_contact_ms),
+            ]));
+        }
+        let done = self.values.all("device").into_iter().collect::<BTreeSet<_>>().len();
+        if !errors.is_empty() && done > self.devices.len() && !self.devices.is_empty() {
+            let done = done - self.devices.len();
+            page.notice(
+                Tone::Good,
+                format!("The action succeeded for {done} of the selected devices. These remain:"),
+            );
+        }
+        if !rows.is_empty() {
+            page.table(Table::new(
+                "Devices",
+                ["Computer", "Users", "Groups", "Last contact"],
+                rows,
+            ));
+        }
+        Ok(())
+    }
+
+    /// Adds what the action's number or name refers to. It is read from the servers, so that a
+    /// link cannot present one change as another.
+    async fn describe_subject(&self, page: &mut Page) -> Result<(), Failure> {
+        let (portal, person) = (self.portal, self.person);
+        let number = self.values.get("number");
+        match self.action.operation {
+            Operation::ApproveChange | Operation::CancelChange => {
+                let changes = portal.described_changes(person).await?;
+                match changes.into_iter().find(|change| change.change_id.to_string() == number) {
+                    Some(change) => page.facts([
+                        ("Change", Cell::text(change.summary)),
+                        (
+                            "Proposed by",
+                            Cell::text(full_name(&change.proposer_name, &change.proposed_by)),
+                        ),
+                        ("Proposed", page.frame.ago(change.proposed_at_ms)),
+                    ]),
+                    None => return Err(gone("This change is no longer pending.")),
+                }
+            }
+            Operation::ConfirmMassRecovery | Operation::EndMassRecovery => {
+                let recovery = portal.disclosure_status(person).await?.mass_recovery;
+                match recovery.filter(|recovery| recovery.number.to_string() == number) {
+                    Some(recovery) => page.facts(mass_recovery_facts(&recovery, page.frame.now_ms)),
+                    None => return Err(gone("This is not the current mass recovery.")),
+                }
+            }
+            Operation::SetDisclosurePolicy => {
+                let status = portal.disclosure_status(person).await?;
+                page.heading("In force now", None);
+                page.facts(limit_facts(&status, page.frame.now_ms));
+            }
+            Operation::SetSetting => {
+                let mut settings = portal.list_settings(person).await?.into_iter();
+                let setting = settings.find(|setting| setting.key == self.values.get("key"));
+                page.facts(setting.into_iter().flat_map(|setting| {
+                    [
+                        ("Meaning", setting.description),
+                        ("In force now", setting.value),
+                        ("Default", setting.default_value),
+                    ]
+                    .map(|(label, text)| (label, Cell::text(text)))
+                }));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Takes the action once, or once for each selected device. Returns each device with its result.
+    async fn perform(&self) -> Vec<(String, Result<bool, Failure>)> {
+        let Self { portal, person, action, .. } = *self;
+        let request_id = person.request_id(self.values.get("request_id"));
+        let call = |request_id| Call { portal, person, form: &self.values, request_id };
+        if self.devices.is_empty() {
+            return vec![(String::new(), call(request_id).on_cluster(action.name).await)];
+        }
+        let mut results = Vec::new();
+        for device in &self.devices {
+            // A form that is sent again repeats the same request for each device.
+            let [form, own] =
+                [&request_id, device].map(|id| Uuid::try_parse(id).unwrap_or_default().as_u128());
+            let id = uuid::Builder::from_random_bytes((form ^ own).to_be_bytes()).into_uuid();
+            let result = call(id.to_string()).on_device(action.name, device.clone()).await;
+            let is_fatal = result.as_ref().is_err_and(|failure| !is_about_input(failure));
+            results.push((device.clone(), result));
+            if is_fatal {
+                break;
+            }
+        }
+        results
+    }
+}
+
+/// Returns true for an error that is shown above the form. The others have their own page: a
+/// missing role, the login, and the retry page, which also keeps the input.
+pub(super) fn is_about_input(failure: &Failure) -> bool {
+    failure.status.is_client_error()
+        && failure.status != StatusCode::UNAUTHORIZED
+        && failure.reason != "ROLE_MISSING"
+}
+
+/// Replaces the API's name of the field at the start of an error with the form's name.
+fn in_form_terms(action: &Action, message: &str) -> String {
+    let Some((field, problem)) = message.split_once(": ") else { return message.to_owned() };
+    let field = if field.contains(' ') { field } else { field.rsplit('.').next().unwrap_or(field) };
+    let mut names = FIELD_NAMES.iter().filter(|(api, _)| *api == field).map(|(_, own)| *own);
+    let own = names.find(|own| action.fields.iter().any(|field| field.name == *own));
+    format!("{}: {problem}", own.unwrap_or(field))
+}
+
+fn gone(what: &str) -> Failure {
+    let message = format!("{what} It was decided or has expired since the page was opened.");
+    Failure::new(StatusCode::NOT_FOUND, "NOT_FOUND", message)
+}
+
+/// Redirects to a page that then shows the confirmation `done`.
+pub(super) fn redirect(page: &str, done: &str) -> Response {
+    let separator = if page.contains('?') { '&' } else { '?' };
+    Redirect::to(&format!("{page}{separator}done={done}")).into_response()
+}
+
+/// Shows the form of an action. The query string can fill in its values.
+pub(super) async fn form(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+    Path(name): Path<String>,
+    Query(values): Query<Params>,
+) -> HandlerResult {
+    let mut request = Request::new(&portal, &person, &name, values)?;
+    portal.require(&person, request.action.operation)?;
+    for field in request.action.fields {
+        if request.values.get(field.name).is_empty() {
+            request.values = request.values.with(field.name, field.initial);
+        }
+    }
+    if request.action.operation == Operation::SetDisclosurePolicy {
+        let status = portal.disclosure_status(&person).await?;
+        let policy = status.policy.unwrap_or_default();
+        request.values = Params::default()
+            .with("revision", status.revision)
+            .with("requester_per_hour", policy.requester_per_hour)
+            .with("requester_per_day", policy.requester_per_day)
+            .with("cluster_per_hour", policy.cluster_per_hour)
+            .with("approval_minutes", policy.approval_ms / 60_000)
+            .with("dual_control_groups", policy.dual_control_groups.join(", "));
+    }
+    request.page(&[]).await
+}
+
+/// Takes an action, and redirects to its result or shows the form again.
+pub(super) async fn submit(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+    Path(name): Path<String>,
+    Submitted(values): Submitted<Params>,
+) -> HandlerResult {
+    let mut request = Request::new(&portal, &person, &name, values)?;
+    portal.require(&person, request.action.operation)?;
+    let results = if request.action.operation == Operation::IssueToken {
+        let call = Call {
+            portal: &portal,
+            person: &person,
+            form: &request.values,
+            request_id: String::new(),
+        };
+        match call.setup_file(name == "device-token").await {
+            Ok(file) => {
+                let text = file.expose_text().to_string();
+                return Ok(download(SetupFile::FILE_NAME, "application/toml", text.into()));
+            }
+            Err(failure) => vec![(String::new(), Err(failure))],
+        }
+    } else {
+        request.perform().await
+    };
+    let (mut changed, mut pending, mut errors) = (false, false, Vec::new());
+    for (device, result) in results {
+        match result {
+            Ok(own) => changed |= own,
+            Err(failure) if failure.reason == "CHANGE_PENDING" => pending = true,
+            Err(failure) if is_about_input(&failure) => errors.push((device, failure)),
+            Err(failure) => return Err(failure),
+        }
+    }
+    if errors.is_empty() {
+        return Ok(match (pending, changed) {
+            (true, _) => redirect("/changes", "pending"),
+            (false, true) => redirect(&request.back(), &name),
+            (false, false) => redirect(&request.back(), "unchanged"),
+        });
+    }
+    for (_, failure) in errors.iter_mut().filter(|(_, failure)| failure.reason == "POLICY_CHANGED")
+    {
+        // The page shows the other administrator's values, so a second submission is deliberate.
+        let revision = portal.disclosure_status(&person).await?.revision;
+        request.values = request.values.with("revision", revision);
+        "Another administrator changed the limits while you were editing, so nothing was saved. Compare your values with those in force now, and submit the form again.".clone_into(&mut failure.message);
+    }
+    request.devices.retain(|device| errors.iter().any(|(failed, _)| failed == device));
+    request.page(&errors).await
+}

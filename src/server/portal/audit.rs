@@ -1,0 +1,494 @@
+//! The auditor's pages: the requests for keys, the whole audit log, and the verification of its
+//! hash chain.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::{Query, State};
+use axum::response::IntoResponse as _;
+use futures::{StreamExt as _, TryStreamExt as _};
+use holdfast_client::ChainVerifier;
+use holdfast_client::views::{archived_notice, cell_text, user_text};
+use holdfast_core::domain::{AuditAction, AuditPosition, FieldError};
+use holdfast_proto::v1;
+use holdfast_proto::v1::report_cell::Value;
+use http::StatusCode;
+use tokio::time::Instant;
+
+use super::Portal;
+use super::cell::{Cell, Link, Tone, full_name, grouped, person_name, reason_title, sentence};
+use super::form::{Control, Field, Form};
+use super::frame::Frame;
+use super::layout::{Page, csv_download};
+use super::params::Params;
+use super::person::PortalUser;
+use super::reports::as_json;
+use super::response::{Failure, HandlerResult};
+use super::table::{PAGE_ROWS, Row, Table, csv_rows};
+
+/// Maximum number of audit records that a page without a filter examines.
+const MAX_BROWSED_RECORDS: u64 = 20_000;
+/// Maximum number of audit records that one page of a search examines. The log has no index.
+const MAX_SEARCHED_RECORDS: u64 = 500_000;
+/// How long the portal verifies the hash chain, which is less than the time limit of a request.
+const VERIFICATION_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum number of characters of a record's details on a page. The CSV file has all of them.
+const MAX_DETAIL_CHARS: usize = 240;
+/// The period that a program receives if it gives no filter, in milliseconds.
+const DEFAULT_JSON_PERIOD_MS: u64 = 30 * holdfast_core::domain::DAY_MS;
+
+const SINCE: Field = Field::new(Control::Date, "since", "From");
+const UNTIL: Field = Field::new(Control::Date, "until", "Before");
+const REQUEST_FILTERS: [Field; 7] = [
+    Field::text("helpdesk_user", "Requested by"),
+    Field::text("end_user", "End user"),
+    Field::text("computer", "Full computer name"),
+    Field::select(
+        "result",
+        "Result",
+        &[("", "Any"), ("successful", "Successful"), ("failed", "Failed")],
+    ),
+    Field::select(
+        "key_type",
+        "Request",
+        &[("", "Any"), ("password", "Disclosure"), ("id", "Search")],
+    ),
+    SINCE,
+    UNTIL,
+];
+const LOG_FILTERS: [Field; 5] = [
+    Field::text("text", "Name, ticket or other text"),
+    Field::select("action", "Action", &[("", "Any")]),
+    Field::new(Control::Fixed, "device_id", "Device ID"),
+    SINCE,
+    UNTIL,
+];
+const LOG_COLUMNS: [&str; 7] =
+    ["Time (UTC)", "Who", "Action", "Result", "Computer", "Details", "Record"];
+
+/// The range of the audit log that one page examines.
+#[derive(Debug, PartialEq, Eq)]
+struct Window {
+    first: u64,
+    last: u64,
+    /// False for the page of newer records, which is read upwards.
+    newest_first: bool,
+    /// The sequence numbers of the oldest and the newest stored record.
+    stored: (u64, u64),
+}
+
+impl Window {
+    /// Returns the range next to the record that the parameter `before` or `after` names.
+    fn new(
+        params: &Params,
+        filters: &[Field],
+        head: &v1::GetHeadResponse,
+    ) -> Result<Self, FieldError> {
+        let sequence = |head: &Option<v1::AuditHead>| head.as_ref().map_or(0, |head| head.sequence);
+        let oldest = sequence(&head.archived).saturating_add(1);
+        let newest = sequence(&head.head).max(oldest);
+        let is_search = filters.iter().any(|field| !params.get(field.name).is_empty());
+        let span = if is_search { MAX_SEARCHED_RECORDS } else { MAX_BROWSED_RECORDS };
+        let stored = (oldest, newest);
+        Ok(match (params.number::<u64>("before")?, params.number::<u64>("after")?) {
+            (_, after) if (oldest..newest).contains(&after) => Self {
+                first: after + 1,
+                last: newest.min(after.saturating_add(span)),
+                newest_first: false,
+                stored,
+            },
+            (before, _) => {
+                let last = before.checked_sub(1).map_or(newest, |last| last.clamp(oldest, newest));
+                Self {
+                    first: oldest.max(last.saturating_sub(span - 1)),
+                    last,
+                    newest_first: true,
+                    stored,
+                }
+            }
+        })
+    }
+
+    /// Builds the page's table from the records in the order in which they were read. There is one
+    /// more than a page holds if the range has further matches.
+    fn table(
+        mut self,
+        columns: &[&str],
+        mut found: Vec<(u64, Row)>,
+        (path, params): (&str, &Params),
+    ) -> Table {
+        if found.len() > PAGE_ROWS as usize {
+            found.truncate(PAGE_ROWS as usize);
+            let end = if self.newest_first { &mut self.first } else { &mut self.last };
+            *end = found.last().map_or(*end, |(sequence, _)| *sequence);
+        }
+        found.sort_by_key(|(sequence, _)| std::cmp::Reverse(*sequence));
+        let rows = found.into_iter().map(|(_, row)| row);
+        let mut table = Table::new("Audit records", columns.iter().copied(), rows);
+        let (first, last, newest) =
+            (grouped(self.first), grouped(self.last), grouped(self.stored.1));
+        table.position = format!("{} in records {first}–{last} of {newest}", table.rows.len());
+        table.class = "wide";
+        let params = params.without(&["before", "after"]);
+        if self.last < self.stored.1 {
+            table.links.push(Link::new("Newer", params.with("after", self.last).url(path)));
+        }
+        if self.first > self.stored.0 {
+            table.links.push(Link::new("Older", params.with("before", self.first).url(path)));
+            table = table.or_else(
+                "Nothing matches in this part of the log. Continue with the older records.",
+            );
+        }
+        table.links.push(Link::new("Download CSV", params.with("format", "csv").url(path)));
+        table
+    }
+}
+
+impl Portal {
+    /// Starts one of the auditor's lists, with the warnings about the audit log as a whole.
+    async fn audit_page(
+        &self,
+        person: &PortalUser,
+        title: &str,
+        intro: &str,
+    ) -> Result<(Page, v1::GetHeadResponse), Failure> {
+        let request = person.api_request(v1::GetHeadRequest { stale: false });
+        let head = self.audit().get_head(request).await?.into_inner();
+        let mut page = Page::new(self.frame(person)?, title, intro);
+        if !head.checkpoint_conflict.is_empty() {
+            let conflict = &head.checkpoint_conflict;
+            page.notice(
+                Tone::Bad,
+                format!("The audit log contradicts a signed checkpoint: {conflict}."),
+            );
+        }
+        if let Some(notice) = head.archived.as_ref().and_then(|last| archived_notice(last.sequence))
+        {
+            page.text(format!("Note: {notice}."));
+        }
+        Ok((page, head))
+    }
+}
+
+/// Ends a page with its filter and its table, or with the error in the filter.
+fn finish(mut page: Page, mut filter: Form, table: Result<Table, Failure>) -> HandlerResult {
+    page.buttons([Link::new("Verify the chain", "/audit/verify")]);
+    match table {
+        Ok(table) => {
+            page.form(filter);
+            page.table(table);
+            Ok(page.into_response())
+        }
+        Err(failure) if failure.status == StatusCode::BAD_REQUEST => {
+            page.notice(Tone::Bad, filter.blame(&failure.message.replace("_ms", "")));
+            page.form(filter);
+            Ok((failure.status, page).into_response())
+        }
+        Err(failure) => Err(failure),
+    }
+}
+
+fn recovery_request(params: &Params) -> Result<v1::RunRecoveryAuditRequest, FieldError> {
+    Ok(v1::RunRecoveryAuditRequest {
+        helpdesk_user: params.text("helpdesk_user"),
+        end_user: params.text("end_user"),
+        computer: params.text("computer"),
+        result: params.named("result", ("RECOVERY_RESULT", v1::RecoveryResult::from_str_name))?,
+        key_type: params
+            .named("key_type", ("RECOVERY_KEY_TYPE", v1::RecoveryKeyType::from_str_name))?,
+        since_ms: params.time_ms("since")?,
+        until_ms: params.time_ms("until")?,
+        csv: params.get("format") == "csv",
+        ..Default::default()
+    })
+}
+
+/// Returns the name of a device, as a link if the user may open its page.
+fn computer(frame: &Frame, host_name: &str, device_id: &str) -> Cell {
+    let cell = Cell::device(host_name, device_id);
+    if frame.reads_devices { cell } else { cell.to("") }
+}
+
+/// Converts a line of the Recovery Audit report to its sequence number and its row.
+fn request_row(columns: &[String], line: &v1::ReportLine, frame: &Frame) -> (u64, Row) {
+    let find = |name: &str| line.cells.get(columns.iter().position(|own| own == name)?);
+    let text = |name: &str| find(name).map(cell_text).unwrap_or_default();
+    let number = |name: &str| match find(name).and_then(|cell| cell.value.as_ref()) {
+        Some(Value::Number(number) | Value::TimeMs(number)) => *number,
+        _ => 0,
+    };
+    let reason = text("Reason Description");
+    let (code, remarks) = reason.split_once(' ').unwrap_or((&reason, ""));
+    let kind = match (
+        text("Key Type").ends_with("Password"),
+        text("Audit Request Source") == "Helpdesk",
+    ) {
+        (false, _) => "Search",
+        (true, true) => "Disclosure",
+        (true, false) => "Self-service",
+    };
+    let cells = [
+        Cell::at(number("Request Date and Time")),
+        Cell::text(person_name(&text("Helpdesk User"))),
+        Cell::text(kind),
+        Cell::status(&text("Request Status")),
+        computer(frame, &text("Computer"), &text("Device ID")),
+        Cell::text(text("End User")),
+        Cell::text(shortened(&joined([reason_title(code), remarks]))),
+        Cell::text(text("Ticket")),
+    ];
+    (number("Audit Record"), Row::new(cells))
+}
+
+/// Returns the first message of the Recovery Audit report with its first `most` lines.
+async fn collect(
+    mut parts: tonic::Streaming<v1::RunRecoveryAuditResponse>,
+    most: usize,
+) -> Result<v1::RunReportResponse, Failure> {
+    let mut report = parts.try_next().await?.and_then(|first| first.part).unwrap_or_default();
+    while report.lines.len() < most
+        && let Some(next) = parts.try_next().await?
+    {
+        report.lines.extend(next.part.unwrap_or_default().lines);
+    }
+    report.lines.truncate(most);
+    Ok(report)
+}
+
+/// Shows the Recovery Audit report. Its CSV and JSON have MBAM's columns.
+pub(super) async fn requests(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+    Query(params): Query<Params>,
+) -> HandlerResult {
+    let run = |request| {
+        let (mut reports, request) = (portal.reports(), person.api_request(request));
+        async move { reports.run_recovery_audit(request).await.map(tonic::Response::into_inner) }
+    };
+    if params.get("format") == "csv" {
+        let parts = run(recovery_request(&params)?).await?;
+        let lines = parts.map_ok(|answer| answer.part.unwrap_or_default().csv);
+        return Ok(csv_download(
+            "recovery-audit",
+            Body::from_stream(lines.map_err(std::io::Error::other)),
+        ));
+    }
+    if person.json {
+        let mut asked = recovery_request(&params)?;
+        if asked == v1::RunRecoveryAuditRequest::default() {
+            asked.since_ms =
+                portal.context.now().as_millis().saturating_sub(DEFAULT_JSON_PERIOD_MS);
+        }
+        let report = collect(run(asked).await?, usize::MAX).await?;
+        return Ok(Json(as_json(&report)).into_response());
+    }
+    let intro =
+        "MBAM's Recovery Audit: searches for keys and disclosures, including refused attempts.";
+    let (page, head) = portal.audit_page(&person, "Key requests", intro).await?;
+    let found = async {
+        let window = Window::new(&params, &REQUEST_FILTERS, &head)?;
+        let Window { first: first_sequence, last: last_sequence, newest_first, .. } = window;
+        let asked = recovery_request(&params)?;
+        let parts = run(v1::RunRecoveryAuditRequest {
+            first_sequence,
+            last_sequence,
+            newest_first,
+            ..asked
+        })
+        .await?;
+        Ok::<_, Failure>((window, collect(parts, PAGE_ROWS as usize + 1).await?))
+    };
+    let found = found.await;
+    let table = found.map(|(window, report)| {
+        let rows = report.lines.iter().map(|line| request_row(&report.columns, line, &page.frame));
+        let columns = [
+            "Time (UTC)",
+            "Requested by",
+            "Request",
+            "Result",
+            "Computer",
+            "End user",
+            "Reason",
+            "Ticket",
+        ];
+        window.table(&columns, rows.collect(), ("/audit", &params))
+    });
+    finish(page, Form::filter("/audit", &REQUEST_FILTERS, &params), table)
+}
+
+/// Joins the texts that are not empty.
+fn joined<const N: usize>(texts: [&str; N]) -> String {
+    texts.into_iter().filter(|text| !text.is_empty()).collect::<Vec<_>>().join(" · ")
+}
+
+fn shortened(text: &str) -> String {
+    match text.char_indices().nth(MAX_DETAIL_CHARS).and_then(|(end, _)| text.get(..end)) {
+        Some(beginning) => format!("{beginning}…"),
+        None => text.to_owned(),
+    }
+}
+
+/// Converts an audit record to a row. `shorten` limits the length of its details.
+fn record_row(record: &v1::AuditRecord, frame: &Frame, shorten: fn(&str) -> String) -> Row {
+    let labelled = |label: &str, value: &str| {
+        if value.is_empty() { String::new() } else { format!("{label} {value}") }
+    };
+    let reason = record.reason.clone().unwrap_or_default();
+    let is_erased =
+        |part: &Option<v1::Commitment>| part.as_ref().is_some_and(|part| part.erased_by != 0);
+    let details = joined([
+        if is_erased(&record.subject) { "(erased)" } else { "" },
+        &labelled("for", &record.user.as_ref().map(user_text).unwrap_or_default()),
+        reason_title(&reason.code),
+        &reason.text,
+        &labelled("ticket", &record.ticket),
+        &record.detail,
+        &labelled("key", record.protector_id.get(..8).unwrap_or_default()),
+        &labelled("from", &record.address),
+    ]);
+    let caller = full_name(&record.actor_name, &record.actor);
+    let who = match record.caller_kind.as_str() {
+        _ if is_erased(&record.caller) => "(erased)",
+        "agent" if record.actor.ends_with(&record.device_id) && !record.device_id.is_empty() => {
+            "The device"
+        }
+        _ => &caller,
+    };
+    let result = match record.outcome.as_str() {
+        "ok" => Cell::badge("OK", Tone::Good),
+        "repeated" => Cell::badge("Repeated", Tone::Neutral),
+        refusal if record.count > 1 => {
+            Cell::badge(format!("{refusal} × {}", record.count), Tone::Bad)
+        }
+        refusal => Cell::badge(refusal, Tone::Bad),
+    };
+    Row::new([
+        Cell::at(record.time_ms),
+        Cell::text(who),
+        Cell::text(sentence(&record.action)),
+        result,
+        computer(frame, &record.host_name, &record.device_id),
+        Cell::text(shorten(&details)),
+        Cell::text(record.sequence.to_string()),
+    ])
+}
+
+fn log_request(params: &Params) -> Result<v1::ListRecordsRequest, FieldError> {
+    Ok(v1::ListRecordsRequest {
+        text: params.text("text"),
+        action: params.text("action"),
+        device_id: params.text("device_id"),
+        since_ms: params.time_ms("since")?,
+        until_ms: params.time_ms("until")?,
+        ..Default::default()
+    })
+}
+
+/// Shows the audit log, newest first.
+pub(super) async fn log(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+    Query(params): Query<Params>,
+) -> HandlerResult {
+    let intro = "Everything that was done or refused. Reading it is recorded too.";
+    let (page, head) = portal.audit_page(&person, "Audit log", intro).await?;
+    if params.get("format") == "csv" {
+        let request = person.api_request(log_request(&params)?);
+        let (parts, frame) = (portal.audit().list_records(request).await?.into_inner(), page.frame);
+        let lines = parts.map_err(std::io::Error::other).map_ok(move |part| {
+            let rows = part.records.iter().map(|record| record_row(record, &frame, str::to_owned));
+            csv_rows(&rows.collect::<Vec<_>>())
+        });
+        let header = futures::stream::iter([Ok(Table::new("", LOG_COLUMNS, []).csv())]);
+        return Ok(csv_download("audit-log", Body::from_stream(header.chain(lines))));
+    }
+    let table = async {
+        let window = Window::new(&params, &LOG_FILTERS, &head)?;
+        let request = person.api_request(v1::ListRecordsRequest {
+            first_sequence: window.first,
+            last_sequence: window.last,
+            newest_first: window.newest_first,
+            limit: PAGE_ROWS + 1,
+            ..log_request(&params)?
+        });
+        let (mut parts, mut rows) =
+            (portal.audit().list_records(request).await?.into_inner(), Vec::new());
+        while let Some(part) = parts.try_next().await? {
+            for record in &part.records {
+                rows.push((record.sequence, record_row(record, &page.frame, shortened)));
+            }
+        }
+        Ok::<_, Failure>(window.table(&LOG_COLUMNS, rows, ("/audit/log", &params)))
+    };
+    let table = table.await;
+    let mut actions =
+        AuditAction::ALL.map(|action| (action.to_string(), sentence(action.as_str())));
+    actions.sort();
+    let filter =
+        Form::filter("/audit/log", &LOG_FILTERS, &params).offer("action", actions.into_iter());
+    finish(page, filter, table)
+}
+
+/// Recomputes the hash chain of the stored audit log, and shows the result.
+pub(super) async fn verify(State(portal): State<Arc<Portal>>, person: PortalUser) -> HandlerResult {
+    let intro = "The hash of each record is computed again and compared with the next record.";
+    let (mut page, head) =
+        portal.audit_page(&person, "Verification of the audit log", intro).await?;
+    let (start, end) = (head.archived.unwrap_or_default(), head.head.unwrap_or_default());
+    // Without an archive the hash is empty, and the chain starts with zeros.
+    let hash = start.hash.as_ref().try_into().unwrap_or_default();
+    let mut chain = ChainVerifier::after(AuditPosition { sequence: start.sequence, hash });
+    let request = v1::ListRecordsRequest { last_sequence: end.sequence, ..Default::default() };
+    let mut parts = portal.audit().list_records(person.api_request(request)).await?.into_inner();
+    let deadline = Instant::now() + VERIFICATION_TIMEOUT;
+    let (tone, verdict) = loop {
+        let part = parts.try_next().await?;
+        let checked = match &part {
+            Some(part) => part.records.iter().try_for_each(|record| chain.verify_next(record)),
+            None => chain.finish(&end).map(drop),
+        };
+        match (checked, part, chain.erasures().awaited()) {
+            (Err(error), ..) => break (Tone::Bad, format!("The chain does NOT verify: {error}. Treat this as a security incident.")),
+            (Ok(()), None, None) => break (Tone::Good, "The chain verifies.".to_owned()),
+            (Ok(()), None, Some(by)) => break (Tone::Warning, format!("A record is marked as erased by record {by}, which did not exist when the verification began. Verify again; if this repeats, treat it as a security incident.")),
+            _ if Instant::now() > deadline => break (Tone::Warning, "The records so far verify, but the log is too long for a page. Verify all of it with: holdfast audit verify".to_owned()),
+            _ => tokio::task::yield_now().await,
+        }
+    };
+    page.notice(tone, verdict);
+    let verified = chain.head();
+    page.facts([
+        ("Verified records", Cell::number(verified.sequence.saturating_sub(start.sequence))),
+        ("Stored records", Cell::number(end.sequence.saturating_sub(start.sequence))),
+        ("Records with erased personal data", Cell::number(chain.erasures().erased())),
+        ("Hash of the last verified record", Cell::code(hex::encode(verified.hash))),
+    ]);
+    page.text("This check runs on a server. For evidence that does not depend on the servers, run holdfast audit verify on your own computer, with a checkpoint that you have kept.");
+    page.buttons([Link::new("Back to the audit log", "/audit/log")]);
+    Ok(page.into_response())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn page_examines_a_bounded_range_next_to_the_given_record() {
+        let at = |sequence| Some(v1::AuditHead { sequence, ..Default::default() });
+        let head =
+            v1::GetHeadResponse { head: at(1_000_000), archived: at(100), ..Default::default() };
+        let range = |params: Params| {
+            let window = Window::new(&params, &LOG_FILTERS, &head).unwrap();
+            (window.first, window.last, window.newest_first)
+        };
+        assert_eq!(range(Params::default()), (980_001, 1_000_000, true));
+        assert_eq!(range([("text", "bob")].into()), (500_001, 1_000_000, true));
+        assert_eq!(range([("before", "500")].into()), (101, 499, true));
+        assert_eq!(range([("before", "1")].into()), (101, 101, true));
+        assert_eq!(range([("after", "499")].into()), (500, 20_499, false));
+        assert_eq!(range([("after", "1000000")].into()), (980_001, 1_000_000, true));
+        assert_eq!(recovery_request(&[("since", "yesterday")].into()).unwrap_err().field, "since");
+    }
+}

@@ -1,0 +1,201 @@
+//! The smallest parts of a page: a value with its presentation, a link, and readable numbers, names
+//! and times.
+
+use askama::Template;
+use holdfast_client::console::time;
+use holdfast_core::domain::REASONS;
+
+/// The colour of a status. The status is always written out as well.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Tone {
+    Good,
+    Bad,
+    Warning,
+    Neutral,
+}
+
+impl Tone {
+    /// Returns the CSS class of the tone.
+    pub(super) const fn class(self) -> &'static str {
+        match self {
+            Self::Good => "good",
+            Self::Bad => "bad",
+            Self::Warning => "warn",
+            Self::Neutral => "neutral",
+        }
+    }
+
+    /// Returns the tone for the status of a device, a key or a request.
+    pub(super) fn of(status: &str) -> Self {
+        match status.to_ascii_lowercase().replace('-', " ").as_str() {
+            "compliant" | "verified" | "approved" | "active" | "successful" | "ok" => Self::Good,
+            "non compliant" | "not on volume" | "denied" => Self::Bad,
+            "policy not enforced" | "temporarily exempt" | "waiting" => Self::Warning,
+            failure if failure.starts_with("failed") => Self::Bad,
+            _ => Self::Neutral,
+        }
+    }
+}
+
+/// A value in a table or in a list of facts.
+#[derive(Debug, Clone, Default, Template)]
+#[template(path = "cell.html")]
+pub(super) struct Cell {
+    pub(super) text: String,
+    /// The page that the text links to; empty for plain text.
+    link: String,
+    /// Set if the text is a status.
+    tone: Option<Tone>,
+    /// The time that the text describes, in RFC 3339; empty for any other value.
+    time: String,
+    /// The CSS class of the text; may be empty.
+    class: &'static str,
+    /// The number by which the cell is sorted before its text.
+    pub(super) rank: u64,
+}
+
+impl Cell {
+    pub(super) fn text(text: impl Into<String>) -> Self {
+        Self { text: text.into(), ..Self::default() }
+    }
+
+    /// Creates a cell for an id or other text that is compared character by character.
+    pub(super) fn code(text: impl Into<String>) -> Self {
+        Self { class: "id", ..Self::text(text) }
+    }
+
+    pub(super) fn number(number: u64) -> Self {
+        Self { rank: number, ..Self::text(grouped(number)) }
+    }
+
+    /// Creates a status in the colour that belongs to it.
+    pub(super) fn status(status: &str) -> Self {
+        Self::badge(sentence(status), Tone::of(status))
+    }
+
+    pub(super) fn badge(text: impl Into<String>, tone: Tone) -> Self {
+        Self { tone: Some(tone), ..Self::text(text) }
+    }
+
+    /// Creates a time relative to `now_ms`, such as "3 hours ago". The time 0 is shown as a dash.
+    pub(super) fn ago(ms: u64, now_ms: u64) -> Self {
+        if ms == 0 {
+            return Self::text("–");
+        }
+        Self { class: "ago", text: relative(ms, now_ms), ..Self::at(ms) }
+    }
+
+    /// Creates an exact time in UTC, for records that serve as evidence.
+    pub(super) fn at(ms: u64) -> Self {
+        let time = time(ms);
+        let text = time.replace('T', " ").replace('Z', "");
+        Self { time, rank: ms, ..Self::text(text) }
+    }
+
+    /// Creates the name of a device as a link to its page.
+    pub(super) fn device(host_name: &str, device_id: &str) -> Self {
+        let name = Self::text(if host_name.is_empty() { device_id } else { host_name });
+        if device_id.is_empty() { name } else { name.to(format!("/devices/{device_id}")) }
+    }
+
+    /// Turns the cell into a link.
+    pub(super) fn to(self, link: impl Into<String>) -> Self {
+        Self { link: link.into(), ..self }
+    }
+
+    /// Returns the value for a CSV file, where a time is exact.
+    pub(super) fn exact(&self) -> &str {
+        if self.time.is_empty() { &self.text } else { &self.time }
+    }
+}
+
+/// A link with its label.
+#[derive(Debug, Clone)]
+pub(super) struct Link {
+    pub(super) label: String,
+    pub(super) href: String,
+}
+
+impl Link {
+    pub(super) fn new(label: impl Into<String>, href: impl Into<String>) -> Self {
+        Self { label: label.into(), href: href.into() }
+    }
+}
+
+/// Formats a number with commas between the thousands.
+pub(super) fn grouped(number: u64) -> String {
+    match number / 1000 {
+        0 => number.to_string(),
+        thousands => format!("{},{:03}", grouped(thousands), number % 1000),
+    }
+}
+
+/// Converts a name such as `not-on-volume` to words that start with a capital letter.
+pub(super) fn sentence(name: &str) -> String {
+    let keeps_hyphens = name.contains(' ') || name.to_ascii_lowercase().starts_with("non-");
+    let words = if keeps_hyphens { name.to_owned() } else { name.replace('-', " ") };
+    let mut letters = words.chars();
+    letters.next().into_iter().flat_map(char::to_uppercase).chain(letters).collect()
+}
+
+/// Returns the short name of a person who is recorded as `operator/NAME` or `oidc/ISSUER#SUBJECT`.
+pub(super) fn person_name(actor: &str) -> &str {
+    match actor.strip_prefix("oidc/").and_then(|rest| rest.split_once('#')) {
+        Some((_, subject)) => subject,
+        None => actor.strip_prefix("operator/").unwrap_or(actor),
+    }
+}
+
+/// Returns a person's display name. People may be able to choose it, so the account follows it.
+pub(super) fn full_name(display_name: &str, actor: &str) -> String {
+    match (display_name, person_name(actor)) {
+        (name, account) if name.is_empty() || name == account => account.to_owned(),
+        (name, account) if name.ends_with(&format!("({account})")) => name.to_owned(),
+        (name, account) => format!("{name} · {account}"),
+    }
+}
+
+/// Returns the title of a disclosure reason, or the code itself if it is unknown.
+pub(super) fn reason_title(code: &str) -> &str {
+    REASONS.iter().find(|reason| reason.code == code).map_or(code, |reason| reason.title)
+}
+
+/// Describes a time relative to the present. The portal's script translates the result.
+fn relative(ms: u64, now_ms: u64) -> String {
+    let minutes = ms.abs_diff(now_ms).saturating_add(30_000) / 60_000;
+    let (count, unit) = match minutes {
+        0 => return "just now".to_owned(),
+        1..60 => (minutes, "minute"),
+        60..2880 => ((minutes + 30) / 60, "hour"),
+        2880..1_051_200 => ((minutes + 720) / 1440, "day"),
+        _ => (minutes / 525_600, "year"),
+    };
+    let span = format!("{count} {unit}{}", if count == 1 { "" } else { "s" });
+    if ms > now_ms { format!("in {span}") } else { format!("{span} ago") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_names_and_times_are_readable() {
+        assert_eq!([0, 999, 1000, 1_002_003].map(grouped), ["0", "999", "1,000", "1,002,003"]);
+        assert_eq!(
+            ["non-compliant", "not-on-volume"].map(sentence),
+            ["Non-compliant", "Not on volume"]
+        );
+        assert_eq!(["operator/al", "oidc/https://x#b#c"].map(person_name), ["al", "b#c"]);
+        let now = 1_000_000_000_000;
+        let ago = |minutes: u64| relative(now - minutes * 60_000, now);
+        let expected = ["just now", "1 minute ago", "3 hours ago", "45 days ago"];
+        assert_eq!([0, 1, 180, 45 * 1440].map(ago), expected);
+        assert_eq!(relative(now + 7 * 86_400_000 - 5000, now), "in 7 days");
+    }
+
+    #[test]
+    fn cell_escapes_what_a_device_reports() {
+        let html = Cell::device("<b>", "\"x").to_string();
+        assert!(!html.contains("<b>") && !html.contains("\"x"), "{html}");
+    }
+}

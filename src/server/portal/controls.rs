@@ -1,0 +1,218 @@
+//! The pages of the disclosure limits, the pending changes, the settings and the servers.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{Query, State};
+use axum::response::IntoResponse as _;
+use holdfast_client::console::Exit;
+use holdfast_client::views::StatusView;
+use holdfast_proto::v1;
+
+use super::Portal;
+use super::cell::{Cell, Tone, full_name, person_name, sentence};
+use super::layout::Page;
+use super::params::Params;
+use super::person::PortalUser;
+use super::response::HandlerResult;
+use super::table::{Row, Table};
+
+/// Describes the disclosure limits that are in force.
+pub(super) fn limit_facts(
+    status: &v1::GetDisclosureStatusResponse,
+    now_ms: u64,
+) -> Vec<(&'static str, Cell)> {
+    let policy = status.policy.clone().unwrap_or_default();
+    let groups = Some(policy.dual_control_groups.join(", ")).filter(|groups| !groups.is_empty());
+    let mut facts = vec![
+        ("Keys per person and hour", Cell::number(policy.requester_per_hour.into())),
+        ("Keys per person and day", Cell::number(policy.requester_per_day.into())),
+        ("Keys per hour in total", Cell::number(policy.cluster_per_hour.into())),
+        ("Minutes for which an approval is valid", Cell::number(policy.approval_ms / 60_000)),
+        ("Groups under dual control", Cell::text(groups.unwrap_or_else(|| "None".to_owned()))),
+    ];
+    if !status.set_by.is_empty() {
+        facts.push(("Set by", Cell::text(person_name(&status.set_by))));
+        facts.push(("Set", Cell::ago(status.set_at_ms, now_ms)));
+    }
+    facts
+}
+
+/// Returns true if a mass recovery has been proposed, and can still be confirmed.
+pub(super) fn awaits_confirmation(recovery: &v1::MassRecovery, now_ms: u64) -> bool {
+    recovery.confirmed_at_ms == 0
+        && recovery.ended_at_ms == 0
+        && now_ms < recovery.proposal_expires_at_ms
+}
+
+/// Describes a mass recovery that is proposed or active.
+pub(super) fn mass_recovery_facts(
+    recovery: &v1::MassRecovery,
+    now_ms: u64,
+) -> Vec<(&'static str, Cell)> {
+    let mut facts = vec![
+        ("Reason", Cell::text(&recovery.reason)),
+        ("Duration", Cell::text(format!("{} minutes", recovery.duration_ms / 60_000))),
+        ("Proposed by", Cell::text(person_name(&recovery.proposed_by))),
+    ];
+    if recovery.confirmed_by.is_empty() {
+        facts.push(("The proposal expires", Cell::ago(recovery.proposal_expires_at_ms, now_ms)));
+    } else {
+        facts.push(("Confirmed by", Cell::text(person_name(&recovery.confirmed_by))));
+        facts.push(("Ends", Cell::ago(recovery.until_ms, now_ms)));
+    }
+    facts
+}
+
+/// Shows the quotas, dual control and the mass recovery.
+pub(super) async fn limits(State(portal): State<Arc<Portal>>, person: PortalUser) -> HandlerResult {
+    let status = portal.disclosure_status(&person).await?;
+    let intro = "How many keys can be disclosed, and when a second person has to approve.";
+    let mut page = Page::new(portal.frame(&person)?, "Disclosure limits", intro);
+    let (frame, now_ms) = (page.frame.clone(), status.time_ms);
+    page.heading("Quotas and dual control", frame.action("quotas", []));
+    page.facts(limit_facts(&status, now_ms));
+    let is_current =
+        |one: &v1::MassRecovery| awaits_confirmation(one, now_ms) || now_ms < one.until_ms;
+    let Some(recovery) = status.mass_recovery.filter(is_current) else {
+        page.heading("Mass recovery", frame.action("mass-recovery", []));
+        page.text("The quotas apply. If many computers are locked at once, two administrators can lift them for up to 24 hours.");
+        return Ok(page.into_response());
+    };
+    let number = recovery.number.to_string();
+    let is_waiting = awaits_confirmation(&recovery, now_ms);
+    let is_other = recovery.proposed_by != person.caller.actor().to_string();
+    let confirm = frame
+        .action("mass-recovery-confirm", [("number", &number)])
+        .filter(|_| is_waiting && is_other);
+    let end = frame.action("mass-recovery-end", [("number", &number)]);
+    page.heading("Mass recovery", confirm.into_iter().chain(end));
+    let status =
+        if is_waiting { "Waiting for a second administrator" } else { "The quotas are lifted" };
+    let status = [("Status", Cell::badge(status, Tone::Warning))];
+    page.facts(status.into_iter().chain(mass_recovery_facts(&recovery, now_ms)));
+    Ok(page.into_response())
+}
+
+/// Shows the changes that wait for a second administrator.
+pub(super) async fn changes(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+    Query(params): Query<Params>,
+) -> HandlerResult {
+    let changes = portal.described_changes(&person).await?;
+    let intro = "A change that loosens a control waits here for a second administrator.";
+    let page = Page::new(portal.frame(&person)?, "Pending changes", intro);
+    let own = person.caller.actor().to_string();
+    let row = |change: &v1::PendingChange| {
+        let number = change.change_id.to_string();
+        let approve = page.frame.action("change-approve", [("number", &number)]);
+        Row::new([
+            Cell::text(sentence(&change.summary)),
+            Cell::text(full_name(&change.proposer_name, &change.proposed_by)),
+            page.frame.ago(change.proposed_at_ms),
+            Cell::text(if change.needs_approval { "Expires" } else { "Takes effect" }),
+            page.frame.ago(change.effective_at_ms),
+        ])
+        .action(approve.filter(|_| change.proposed_by != own))
+        .action(page.frame.action("change-cancel", [("number", &number)]))
+    };
+    let columns = ["Change", "Proposed by", "Proposed", "Without approval", "When"];
+    let table =
+        Table::new("Changes", columns, changes.iter().map(row)).or_else("No change is pending.");
+    page.list(table, &params)
+}
+
+/// Shows the replicated settings.
+pub(super) async fn settings(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+) -> HandlerResult {
+    let settings = portal.list_settings(&person).await?;
+    let mut page =
+        Page::new(portal.frame(&person)?, "Settings", "These values are the same on all servers.");
+    let row = |setting: &v1::Setting| {
+        let v1::Setting { key, value, default_value, description } = setting;
+        Row::new([
+            Cell::code(key),
+            Cell::text(value),
+            Cell::text(default_value),
+            Cell::text(sentence(description)),
+        ])
+        .action(page.frame.action("setting", [("key", key), ("value", value)]))
+    };
+    let columns = ["Setting", "Value", "Default", "Meaning"];
+    let table = Table::new("List of settings", columns, settings.iter().map(row));
+    page.table(table);
+    Ok(page.into_response())
+}
+
+/// Describes the cluster's problems; the text is empty if there are none.
+pub(super) fn cluster_problems(status: &StatusView) -> String {
+    match status.exit() {
+        Exit::Unavailable => status.leaderless(),
+        Exit::Failed => status.diverged(),
+        _ => status.problems(),
+    }
+}
+
+/// Shows the servers, the last backup and the certificates.
+pub(super) async fn cluster(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+) -> HandlerResult {
+    let (raw, status) = portal.cluster_status(&person).await?;
+    if person.json {
+        return Ok(Json(status).into_response());
+    }
+    let intro = "The root key and the cluster's members are managed on the command line.";
+    let mut page = Page::new(portal.frame(&person)?, "Servers", intro);
+    match cluster_problems(&status).as_str() {
+        "" => page.notice(Tone::Good, "All servers are healthy."),
+        problems => page.notice(Tone::Bad, format!("The cluster needs attention: {problems}.")),
+    }
+    let rows = status.members.iter().map(|member| {
+        let health = match (member.reachable, member.unsealed, member.fault()) {
+            (false, ..) => Cell::badge("Unreachable", Tone::Bad),
+            (_, Some(false), _) => Cell::badge("Sealed", Tone::Bad),
+            (_, _, "") => Cell::badge("Healthy", Tone::Good),
+            _ => Cell::badge("Needs attention", Tone::Warning),
+        };
+        let [role, fault] = [member.role, member.fault()].map(|text| Cell::text(sentence(text)));
+        Row::new([
+            Cell::text(format!("Server {}", member.node_id)),
+            health,
+            role,
+            Cell::text(&member.version),
+            fault,
+        ])
+    });
+    page.table(Table::new("Members", ["Server", "Health", "Role", "Version", "Problem"], rows));
+    page.heading("Backup", None);
+    match raw.last_backup_ms {
+        0 => page.notice(Tone::Warning, "No scheduled backup has been stored. Set a destination in the section [backup] of the servers' configuration."),
+        at => page.facts([("Last scheduled backup", page.frame.ago(at))]),
+    }
+    page.heading(&format!("Certificates, as server {} has them", raw.node_id), None);
+    let row = |certificate: &v1::CertificateExpiry| {
+        let status = match certificate {
+            _ if certificate.not_after_ms <= page.frame.now_ms => {
+                Cell::badge("Not valid", Tone::Bad)
+            }
+            _ if certificate.renewal_due => Cell::badge("Renew now", Tone::Warning),
+            _ => Cell::badge("Valid", Tone::Good),
+        };
+        Row::new([
+            Cell::text(sentence(&certificate.name)),
+            status,
+            page.frame.ago(certificate.not_after_ms),
+        ])
+    };
+    let table = Table::new(
+        "Certificates",
+        ["Certificate", "Status", "Expires"],
+        raw.certificates.iter().map(row),
+    );
+    page.table(table);
+    Ok(page.into_response())
+}

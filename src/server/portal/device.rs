@@ -1,0 +1,203 @@
+//! The page of a device: its status, keys, drives, users and timeline, and the actions on it.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use askama::Template;
+use axum::extract::{Path, State};
+use holdfast_client::views::{DeletionView, DeviceView, KeyView, LinksView, user_text};
+use holdfast_proto::v1;
+use serde::Serialize;
+
+use super::Portal;
+use super::cell::{Link, Tone, full_name, person_name};
+use super::frame::Frame;
+use super::person::PortalUser;
+use super::response::{Failure, HandlerResult, show};
+
+/// Maximum number of keys, and of events of the timeline, on a device's page.
+const MAX_LISTED: usize = 30;
+
+/// An entry of a device's timeline.
+struct Event {
+    at_ms: u64,
+    tone: Tone,
+    text: String,
+    /// Who caused the event and why; may be empty.
+    detail: String,
+}
+
+#[derive(Template, Serialize)]
+#[template(path = "device.html")]
+struct DevicePage {
+    #[serde(skip)]
+    frame: Frame,
+    device: DeviceView,
+    /// How the device is linked to other devices.
+    links: LinksView,
+    deletion: Option<DeletionView>,
+    /// All keys that the device has ever had, grouped by volume, newest first.
+    keys: Vec<KeyView>,
+    /// The users of the current installation, except those that were removed.
+    #[serde(skip)]
+    users: Vec<v1::InstallationUser>,
+    /// The audit records of the latest disclosures; empty unless the user may read the audit log.
+    #[serde(skip)]
+    disclosed: Vec<v1::AuditRecord>,
+}
+
+impl DevicePage {
+    /// Returns whether the computer has a key whose boot prompt shows the key ID.
+    fn shows_key_id(&self) -> bool {
+        self.keys.iter().any(KeyView::prompt_shows_id)
+    }
+
+    /// Returns the link to an action on this device, with one more value filled in.
+    fn action(&self, name: &str, field: &str, value: impl AsRef<str>) -> Option<Link> {
+        self.frame.action(name, [("device", &self.device.device_id), (field, value.as_ref())])
+    }
+
+    /// Returns the actions that the user may take and that fit the device's state.
+    fn actions(&self) -> Vec<Link> {
+        let DeviceView { state, lost, hold, device_id, .. } = &self.device;
+        let is_active = *state == "active";
+        let may_exempt = self.action("exempt", "", "").is_some();
+        let fitting = [
+            ("rotate", is_active),
+            (if may_exempt { "exempt" } else { "exemption-request" }, is_active),
+            (if lost.is_some() { "found" } else { "lost" }, true),
+            ("retire", is_active || *state == "unmanaged"),
+            (if *state == "merged" { "unmerge" } else { "merge" }, true),
+            (if hold.is_some() { "lift-hold" } else { "hold" }, true),
+        ];
+        let links = fitting.into_iter().filter(|(_, fits)| *fits);
+        let links = links.filter_map(|(name, _)| self.action(name, "", ""));
+        links.chain(self.frame.action("device-token", [("device_id", device_id)])).collect()
+    }
+
+    /// Returns the keys to list, with the replaced ones last.
+    fn listed_keys(&self) -> Vec<KeyView> {
+        let mut keys = self.keys.clone();
+        keys.sort_by_key(KeyView::is_superseded);
+        keys.truncate(MAX_LISTED);
+        keys
+    }
+
+    /// Returns a user's name, and how the user came to be linked to the device.
+    fn describe(&self, user: &v1::InstallationUser) -> (String, String) {
+        let frame = &self.frame;
+        let kinds = [
+            user.primary.then(|| frame.t("primary user")),
+            user.assigned.then(|| frame.t("assigned")),
+            user.self_service.then(|| frame.t("self-service")),
+        ];
+        let kinds: Vec<_> = kinds.into_iter().flatten().collect();
+        (user.user.as_ref().map(user_text).unwrap_or_default(), kinds.join(", "))
+    }
+
+    /// Returns who received a key at this time, for whom, and the ticket.
+    fn disclosure_detail(&self, key: &KeyView) -> String {
+        let is_it = |record: &&v1::AuditRecord| {
+            record.time_ms == key.disclosed_at_ms && record.protector_id == key.protector_id
+        };
+        let Some(record) = self.disclosed.iter().find(is_it) else { return String::new() };
+        let user = record.user.as_ref().map(user_text).unwrap_or_default();
+        let parts = [full_name(&record.actor_name, &record.actor), user, record.ticket.clone()];
+        parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(" · ")
+    }
+
+    /// Returns the device's history, newest first, as far as its record and its keys show it.
+    fn timeline(&self) -> Vec<Event> {
+        let Self { frame, device, .. } = self;
+        let event = |at_ms, tone, text| Event { at_ms, tone, text, detail: String::new() };
+        let mut events = vec![
+            event(device.last_contact_ms, Tone::Neutral, frame.t("Last contact")),
+            event(
+                device.id_conflict_at_ms,
+                Tone::Warning,
+                frame.t("Several machines used this device ID"),
+            ),
+        ];
+        let marks = [
+            (&device.lost, Tone::Bad, frame.t("Marked as lost")),
+            (&device.hold, Tone::Warning, frame.t("Placed under a legal hold")),
+            (&device.retired, Tone::Neutral, frame.t("Retired")),
+        ];
+        for (mark, tone, text) in marks {
+            let Some(mark) = mark else { continue };
+            let detail = format!("{} · {}", person_name(&mark.by), mark.reason);
+            events.push(Event { detail, ..event(mark.at_ms, tone, text) });
+        }
+        for key in &self.keys {
+            let id = key.protector_id.get(..8).unwrap_or_default().to_uppercase();
+            let disclosed =
+                event(key.disclosed_at_ms, Tone::Warning, frame.fill("Key {} disclosed", &id));
+            let stored = if key.imported_by.is_empty() {
+                frame.fill("Key {} escrowed", &id)
+            } else {
+                frame.fill("Key {} imported", &id)
+            };
+            events.extend([
+                Event { detail: self.disclosure_detail(key), ..disclosed },
+                event(key.verified_at_ms, Tone::Good, frame.fill("Key {} verified", &id)),
+                event(key.escrowed_at_ms, Tone::Good, stored),
+            ]);
+        }
+        events.push(event(device.first_seen_ms, Tone::Neutral, frame.t("First seen")));
+        events.retain(|event| event.at_ms != 0);
+        events.sort_by_key(|event| Reverse(event.at_ms));
+        events.truncate(MAX_LISTED);
+        events
+    }
+}
+
+impl Portal {
+    async fn all_keys(
+        &self,
+        person: &PortalUser,
+        device_id: &str,
+    ) -> Result<Vec<KeyView>, Failure> {
+        let (mut keys, mut page_token) = (Vec::new(), String::new());
+        loop {
+            let request = v1::ListKeysRequest {
+                device_id: device_id.to_owned(),
+                page_token,
+                ..Default::default()
+            };
+            let page = self.recovery().list_keys(person.api_request(request)).await?.into_inner();
+            keys.extend(page.keys.into_iter().map(KeyView::from));
+            page_token = page.next_page_token;
+            if page_token.is_empty() {
+                return Ok(keys);
+            }
+        }
+    }
+}
+
+pub(super) async fn page(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+    Path(device_id): Path<String>,
+) -> HandlerResult {
+    let request = v1::GetDeviceRequest { device_id: device_id.clone(), stale: false };
+    let found = portal.admin().get_device(person.api_request(request)).await?.into_inner();
+    let mut page = DevicePage {
+        frame: portal.frame(&person)?,
+        device: found.device.unwrap_or_default().into(),
+        links: found.links.unwrap_or_default().into(),
+        deletion: found.deletion.map(Into::into),
+        keys: portal.all_keys(&person, &device_id).await?,
+        users: Vec::new(),
+        disclosed: Vec::new(),
+    };
+    if !person.json {
+        page.users = portal.installation(&person, &device_id).await?.unwrap_or_default().users;
+        page.users.retain(|user| !user.removed);
+        if page.frame.reads_audit {
+            let times =
+                page.keys.iter().map(|key| key.disclosed_at_ms).filter(|ms| *ms != 0).collect();
+            page.disclosed = portal.disclosed(&person, &device_id, times).await?;
+        }
+    }
+    Ok(show(&person, &page))
+}

@@ -1,0 +1,174 @@
+//! The form of the console. It is filled from the request's parameters, so that a form that is
+//! shown again keeps what was typed.
+
+use askama::Template;
+
+use super::cell::Link;
+use super::params::Params;
+
+/// The kind of control of a field.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Control {
+    Text,
+    Number,
+    Date,
+    /// A text of many lines.
+    Editor,
+    /// A choice among the field's options.
+    Select,
+    /// A value that the user sees and cannot change.
+    Fixed,
+    Hidden,
+}
+
+/// The definition of a field.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Field {
+    pub(super) name: &'static str,
+    label: &'static str,
+    control: Control,
+    hint: &'static str,
+    required: bool,
+    /// The value of a new form.
+    pub(super) initial: &'static str,
+    /// The values and labels of a choice.
+    options: &'static [(&'static str, &'static str)],
+}
+
+impl Field {
+    pub(super) const fn new(control: Control, name: &'static str, label: &'static str) -> Self {
+        Self { name, label, control, hint: "", required: false, initial: "", options: &[] }
+    }
+
+    pub(super) const fn text(name: &'static str, label: &'static str) -> Self {
+        Self::new(Control::Text, name, label)
+    }
+
+    pub(super) const fn hidden(name: &'static str) -> Self {
+        Self::new(Control::Hidden, name, "")
+    }
+
+    pub(super) const fn select(
+        name: &'static str,
+        label: &'static str,
+        options: &'static [(&'static str, &'static str)],
+    ) -> Self {
+        Self { options, ..Self::new(Control::Select, name, label) }
+    }
+
+    pub(super) const fn hint(self, hint: &'static str) -> Self {
+        Self { hint, ..self }
+    }
+
+    pub(super) const fn required(self) -> Self {
+        Self { required: true, ..self }
+    }
+
+    pub(super) const fn initially(self, initial: &'static str) -> Self {
+        Self { initial, ..self }
+    }
+}
+
+/// A field with its value.
+#[derive(Debug, Clone, Template)]
+#[template(path = "input.html")]
+pub(super) struct Input {
+    field: Field,
+    value: String,
+    /// The values and labels of a choice.
+    pub(super) options: Vec<(String, String)>,
+    /// Whether the error above the form is about this field.
+    invalid: bool,
+}
+
+impl Input {
+    pub(super) fn new(field: Field, value: impl Into<String>) -> Self {
+        let owned = |(value, label): &(&str, &str)| ((*value).to_owned(), (*label).to_owned());
+        let options = field.options.iter().map(owned).collect();
+        Self { field, value: value.into(), options, invalid: false }
+    }
+
+    /// Returns the `type` attribute of a single-line control.
+    const fn kind(&self) -> &'static str {
+        match self.field.control {
+            Control::Number => "number",
+            Control::Date => "date",
+            _ => "text",
+        }
+    }
+
+    fn is(&self, control: Control) -> bool {
+        self.field.control == control
+    }
+
+    fn has_value(&self, value: &str) -> bool {
+        self.value == value
+    }
+}
+
+/// A form that changes something, or that filters a list.
+#[derive(Debug, Clone, Template)]
+#[template(path = "form.html")]
+pub(super) struct Form {
+    action: String,
+    /// The CSRF token; `None` for a filter, which is sent with GET.
+    token: Option<String>,
+    pub(super) inputs: Vec<Input>,
+    submit: String,
+    /// Whether the button is red, because the action is hard to undo.
+    pub(super) dangerous: bool,
+    /// The link that leaves the form or clears the filter.
+    pub(super) cancel: Option<Link>,
+}
+
+impl Form {
+    /// Creates a form with a new request id, which makes a double click one request.
+    pub(super) fn post(action: &str, token: &str, submit: &str) -> Self {
+        let id = holdfast_core::runtime::random_uuid().to_string();
+        Self {
+            action: action.to_owned(),
+            token: Some(token.to_owned()),
+            inputs: vec![Input::new(Field::hidden("request_id"), id)],
+            submit: submit.to_owned(),
+            dangerous: false,
+            cancel: None,
+        }
+    }
+
+    /// Creates the filter of the list at `path`. It keeps the list's sort order.
+    pub(super) fn filter(path: &str, fields: &[Field], params: &Params) -> Self {
+        let is_set = fields.iter().any(|field| !params.get(field.name).is_empty());
+        let cancel = is_set.then(|| Link::new("Clear", path));
+        let form =
+            Self { token: None, inputs: Vec::new(), cancel, ..Self::post(path, "", "Filter") };
+        form.with(fields, params).with(&["sort", "reverse"].map(Field::hidden), params)
+    }
+
+    /// Adds fields with their values from `params`.
+    pub(super) fn with(mut self, fields: &[Field], params: &Params) -> Self {
+        self.inputs.extend(fields.iter().map(|field| Input::new(*field, params.get(field.name))));
+        self
+    }
+
+    /// Sets the options of a choice that are not known in advance.
+    pub(super) fn offer(
+        mut self,
+        name: &str,
+        options: impl Iterator<Item = (String, String)>,
+    ) -> Self {
+        if let Some(input) = self.inputs.iter_mut().find(|input| input.field.name == name) {
+            input.options.extend(options);
+        }
+        self
+    }
+
+    /// Marks the field that an error of the form `FIELD: PROBLEM` is about, and returns the error
+    /// with the field's label in place of its name.
+    pub(super) fn blame(&mut self, error: &str) -> String {
+        let (name, problem) = error.split_once(": ").unwrap_or_default();
+        let is_it = |input: &&mut Input| input.field.name == name && !input.is(Control::Hidden);
+        let Some(input) = self.inputs.iter_mut().find(is_it) else { return error.to_owned() };
+        input.invalid = true;
+        format!("{}: {problem}", input.field.label)
+    }
+}

@@ -1,0 +1,252 @@
+//! The home page: what needs attention today. Each number links to its list.
+
+use std::sync::Arc;
+
+use askama::Template;
+use axum::extract::State;
+use holdfast_auth::Operation;
+use holdfast_client::console::Exit;
+use holdfast_client::views::{StatusView, cell_text};
+use holdfast_core::domain::DAY_MS;
+use holdfast_core::report::Report;
+use holdfast_proto::v1;
+use holdfast_proto::v1::report_cell::Value;
+
+use super::Portal;
+use super::cell::{Cell, Tone, grouped};
+use super::chart::Chart;
+use super::controls::{awaits_confirmation, cluster_problems};
+use super::frame::Frame;
+use super::lists::is_waiting;
+use super::person::PortalUser;
+use super::response::{Failure, HandlerResult, page};
+
+/// The number of days without a report after which a device counts as silent.
+const SILENT_DAYS: u32 = 30;
+/// The reason for non-compliance that means that the escrowed key is no longer on its volume.
+const DEAD_KEY: u32 = 17;
+/// The age of the last backup, in milliseconds, from which it is shown as a warning.
+const MAX_BACKUP_AGE_MS: u64 = 2 * DAY_MS;
+
+/// A number with the link to its list.
+struct Count {
+    label: &'static str,
+    number: u64,
+    href: String,
+    /// The tone of the number; [`Tone::Neutral`] if nothing needs to be done.
+    tone: Tone,
+    /// Whether the real number may be lower.
+    is_upper_bound: bool,
+}
+
+impl Count {
+    fn new(label: &'static str, number: u64, href: impl Into<String>, tone: Tone) -> Self {
+        let tone = if number == 0 { Tone::Neutral } else { tone };
+        Self { label, number, href: href.into(), tone, is_upper_bound: false }
+    }
+
+    fn text(&self) -> String {
+        format!("{}{}", if self.is_upper_bound { "≤ " } else { "" }, grouped(self.number))
+    }
+}
+
+/// The compliance of the devices that the user may see.
+struct Compliance {
+    managed: u64,
+    /// The percentage of compliant devices, formatted.
+    percent: String,
+    statuses: Vec<Count>,
+    /// The daily percentages; `None` for a user who is limited to groups, for which none are kept.
+    chart: Option<Chart>,
+}
+
+#[derive(Template)]
+#[template(path = "home.html")]
+struct HomePage {
+    frame: Frame,
+    /// The cluster's problems; empty if there are none.
+    problems: String,
+    /// The devices that need attention.
+    attention: Vec<Count>,
+    compliance: Option<Compliance>,
+    /// The requests that wait for a decision.
+    waiting: Vec<Count>,
+    /// The health of the servers, the backup and the certificates.
+    health: Vec<(&'static str, Cell)>,
+}
+
+impl Portal {
+    /// Counts the devices that need attention.
+    async fn attention(&self, person: &PortalUser) -> Result<Vec<Count>, Failure> {
+        let of = |report: Report| v1::RunReportRequest {
+            report: report.name().to_owned(),
+            page_size: 1,
+            ..Default::default()
+        };
+        let devices = || v1::RunReportRequest {
+            state: v1::DeviceState::Active.into(),
+            ..of(Report::ComputerCompliance)
+        };
+        let path = |report: Report| format!("/reports/{}", report.name());
+        let silent =
+            format!("/devices?status=active&silent={SILENT_DAYS}&sort=last-contact&reverse=yes");
+        let dead = v1::RunReportRequest { reason: Some(DEAD_KEY), ..devices() };
+        let mut counts = Vec::new();
+        for (label, request, href, tone) in [
+            (
+                "Encrypted without an escrowed key",
+                of(Report::NoKeyHere),
+                path(Report::NoKeyHere),
+                Tone::Bad,
+            ),
+            (
+                "Key no longer unlocks its drive",
+                dead,
+                format!("/devices?error={DEAD_KEY}"),
+                Tone::Bad,
+            ),
+            (
+                "Key disclosed and not yet rotated",
+                of(Report::NotRotated),
+                path(Report::NotRotated),
+                Tone::Warning,
+            ),
+            (
+                "No report for 30 days",
+                v1::RunReportRequest { silent_days: SILENT_DAYS, ..devices() },
+                silent,
+                Tone::Warning,
+            ),
+            (
+                "Several machines share one ID",
+                of(Report::IdConflicts),
+                path(Report::IdConflicts),
+                Tone::Warning,
+            ),
+        ] {
+            let report = self.report(person, request).await?;
+            let count = Count::new(label, report.total_devices, href, tone);
+            counts.push(Count { is_upper_bound: report.total_is_upper_bound, ..count });
+        }
+        Ok(counts)
+    }
+
+    async fn compliance(&self, person: &PortalUser, now_ms: u64) -> Result<Compliance, Failure> {
+        let all = self.counts(person, v1::RunReportRequest::default()).await?;
+        let compliance_status = v1::ComplianceStatus::TemporarilyExempt.into();
+        let requested = self
+            .counts(person, v1::RunReportRequest { compliance_status, ..Default::default() })
+            .await?;
+        let of = |column: &str| all.get(column).copied().unwrap_or_default();
+        let requested = requested.get("Exempt").copied().unwrap_or_default();
+        let statuses = [
+            ("Compliant", of("Compliant")),
+            ("Non-compliant", of("Non-Compliant")),
+            ("Policy not enforced", of("Not Enforced")),
+            ("Temporarily exempt", requested),
+            ("Exempt", of("Exempt").saturating_sub(requested)),
+            ("Unknown", of("Unknown")),
+            ("Unmanaged", of("Unmanaged")),
+            ("Retired", of("Retired")),
+        ];
+        let count = |(label, number): (&'static str, u64)| {
+            let href = format!("/devices?status={}", label.to_lowercase().replace(' ', "-"));
+            Count::new(label, number, href, Tone::of(label))
+        };
+        let managed = of("Managed Computers");
+        let permille = u32::try_from((of("Compliant") * 1000 + managed / 2) / managed.max(1))
+            .unwrap_or_default();
+        let percent = f64::from(permille) / 10.0;
+        let mut chart = None;
+        if self.reads_all_devices(person)? {
+            let report = Report::OverTime.name().to_owned();
+            let days =
+                self.report(person, v1::RunReportRequest { report, ..Default::default() }).await?;
+            let column = days.columns.iter().position(|column| column == "% Compliant");
+            let point = |line: &v1::ReportLine| match line.cells.first()?.value {
+                Some(Value::TimeMs(day)) => {
+                    Some((day, cell_text(line.cells.get(column?)?).parse().ok()?))
+                }
+                _ => None,
+            };
+            chart = Some(Chart::new(days.lines.iter().filter_map(point), (now_ms, percent)));
+        }
+        let statuses = statuses.into_iter().map(count).collect();
+        Ok(Compliance { managed, percent: format!("{percent:.1}"), statuses, chart })
+    }
+
+    /// Counts the requests that wait for a decision, among those that the user may see.
+    async fn waiting(&self, person: &PortalUser, frame: &Frame) -> Result<Vec<Count>, Failure> {
+        let count =
+            |label, number: usize, href| Count::new(label, number as u64, href, Tone::Warning);
+        let mut counts = Vec::new();
+        if frame.may(Operation::ListApprovals) {
+            let open = self.open_approvals(person).await?;
+            let waiting = open.iter().filter(|approval| approval.state == "waiting").count();
+            counts.push(count("Requests for a key", waiting, "/approvals"));
+        }
+        if frame.may(Operation::ListExemptions) {
+            let all = self.exemptions(person).await?;
+            let waiting = all.iter().filter(|one| is_waiting(one, frame.now_ms)).count();
+            counts.push(count("Requests for an exemption", waiting, "/exemptions?q=waiting"));
+        }
+        if frame.may(Operation::ListChanges) {
+            counts.push(count(
+                "Pending changes",
+                self.pending_changes(person).await?.len(),
+                "/changes",
+            ));
+            let status = self.disclosure_status(person).await?;
+            if status.mass_recovery.is_some_and(|one| awaits_confirmation(&one, status.time_ms)) {
+                counts.push(count("Proposed mass recovery", 1, "/limits"));
+            }
+        }
+        Ok(counts)
+    }
+}
+
+/// Summarises the servers, the last backup and the certificates.
+fn health(
+    raw: &v1::GetStatusResponse,
+    status: &StatusView,
+    now_ms: u64,
+) -> Vec<(&'static str, Cell)> {
+    let members = status.members.iter();
+    let healthy =
+        members.filter(|one| one.unsealed == Some(true) && one.fault().is_empty()).count();
+    let tone = if healthy == status.members.len() { Tone::Good } else { Tone::Bad };
+    let servers = Cell::badge(format!("{healthy} of {} healthy", status.members.len()), tone);
+    let backup = match raw.last_backup_ms {
+        0 => Cell::badge("None stored", Tone::Warning),
+        at if now_ms.saturating_sub(at) > MAX_BACKUP_AGE_MS => {
+            Cell::badge(Cell::ago(at, now_ms).text, Tone::Warning)
+        }
+        at => Cell::badge(Cell::ago(at, now_ms).text, Tone::Good),
+    };
+    let certificates = match raw.certificates.iter().filter(|one| one.renewal_due).count() {
+        0 => Cell::badge("None due", Tone::Good),
+        due => Cell::badge(format!("{due} to renew"), Tone::Warning),
+    };
+    let all = [
+        ("Servers", servers),
+        ("Last scheduled backup", backup),
+        ("Expiring certificates", certificates),
+    ];
+    all.into_iter().map(|(label, cell)| (label, cell.to("/cluster"))).collect()
+}
+
+pub(super) async fn show(State(portal): State<Arc<Portal>>, person: PortalUser) -> HandlerResult {
+    let (raw, status) = portal.cluster_status(&person).await?;
+    let frame = portal.frame(&person)?;
+    let (mut attention, mut compliance, mut waiting) = (Vec::new(), None, Vec::new());
+    // Without a majority, the state of the servers is all that can be shown.
+    if status.exit() != Exit::Unavailable {
+        if frame.reads_devices {
+            attention = portal.attention(&person).await?;
+            compliance = Some(portal.compliance(&person, frame.now_ms).await?);
+        }
+        waiting = portal.waiting(&person, &frame).await?;
+    }
+    let (problems, health) = (cluster_problems(&status), health(&raw, &status, frame.now_ms));
+    Ok(page(&HomePage { frame, problems, attention, compliance, waiting, health }))
+}

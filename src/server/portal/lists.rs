@@ -1,0 +1,189 @@
+//! The lists of roles, denied identities, enrolment tokens and exemptions.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{Query, State};
+use axum::response::IntoResponse as _;
+use holdfast_client::views::{DenialsView, GrantsView, role, user_text};
+use holdfast_proto::v1;
+
+use super::Portal;
+use super::cell::{Cell, Tone, grouped, person_name, sentence};
+use super::frame::Frame;
+use super::layout::Page;
+use super::params::Params;
+use super::person::PortalUser;
+use super::response::HandlerResult;
+use super::table::{Row, Table};
+
+/// Shows the role grants. A program also receives the deny-list.
+pub(super) async fn access(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+    Query(params): Query<Params>,
+) -> HandlerResult {
+    let grants = portal.grants(&person).await?;
+    if person.json {
+        let denials = DenialsView::from(portal.denials(&person).await?).denials;
+        let grants = GrantsView::from(grants).grants;
+        return Ok(
+            Json(serde_json::json!({ "grants": grants, "denials": denials })).into_response()
+        );
+    }
+    let intro = "The roles of operators with a certificate. People who log in get their roles from their groups in the directory.";
+    let mut page = Page::new(portal.frame(&person)?, "Roles", intro);
+    page.buttons(page.frame.action("grant", []));
+    let row = |grant: &v1::Grant| {
+        let groups =
+            if grant.groups.is_empty() { "All".to_owned() } else { grant.groups.join(", ") };
+        Row::new([
+            Cell::text(&grant.operator),
+            Cell::text(sentence(role(grant.role))),
+            Cell::text(groups),
+            Cell::text(person_name(&grant.granted_by)),
+            page.frame.ago(grant.granted_at_ms),
+        ])
+        .action(
+            page.frame
+                .action("revoke", [("operator", &grant.operator), ("role", role(grant.role))]),
+        )
+    };
+    let columns = ["Operator", "Role", "Devices", "Granted by", "Granted"];
+    let table = Table::new("Role grants", columns, grants.iter().map(row));
+    page.list(table, &params)
+}
+
+/// Shows the deny-list.
+pub(super) async fn denials(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+    Query(params): Query<Params>,
+) -> HandlerResult {
+    let denials = portal.denials(&person).await?;
+    let intro = "Identities and certificates that all servers refuse.";
+    let mut page = Page::new(portal.frame(&person)?, "Deny-list", intro);
+    page.buttons(page.frame.action("deny", []));
+    let row = |denial: &v1::Denial| {
+        Row::new([
+            Cell::code(&denial.subject),
+            Cell::text(&denial.reason),
+            Cell::text(person_name(&denial.denied_by)),
+            page.frame.ago(denial.denied_at_ms),
+        ])
+        .action(page.frame.action("allow", [("subject", &denial.subject)]))
+    };
+    let columns = ["Identity or certificate", "Reason", "Denied by", "Denied"];
+    let table =
+        Table::new("Entries", columns, denials.iter().map(row)).or_else("The deny-list is empty.");
+    page.list(table, &params)
+}
+
+fn token_row(token: &v1::EnrolmentToken, frame: &Frame) -> Row {
+    let status = match token {
+        v1::EnrolmentToken { revoked: true, .. } => "Revoked",
+        _ if token.expires_at_ms <= frame.now_ms => "Expired",
+        _ if token.used >= token.count => "Used up",
+        _ => "Active",
+    };
+    let (admits, link) = match token.group.as_str() {
+        "" => (format!("Device {}", token.device_id), format!("/devices/{}", token.device_id)),
+        group => (format!("Group {group}"), Params::from([("group", group)]).url("/devices")),
+    };
+    let mut used = Cell::number(token.used.into());
+    used.text = format!("{} of {}", used.text, grouped(token.count.into()));
+    let revoke = frame.action("token-revoke", [("token_id", &token.token_id)]);
+    Row::new([
+        Cell::text(admits).to(if frame.reads_devices { link } else { String::new() }),
+        Cell::status(status),
+        used,
+        frame.ago(token.expires_at_ms),
+        Cell::text(person_name(&token.issued_by)),
+        frame.ago(token.issued_at_ms),
+        Cell::code(token.token_id.get(..8).unwrap_or_default()),
+    ])
+    .action(revoke.filter(|_| status == "Active"))
+}
+
+/// Shows the enrolment tokens, newest first.
+pub(super) async fn enrolment(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+    Query(params): Query<Params>,
+) -> HandlerResult {
+    let mut tokens = portal.enrolment_tokens(&person).await?;
+    tokens.sort_by_key(|token| Reverse(token.issued_at_ms));
+    let intro = "A device enrols with a set-up file, which holds one of these tokens.";
+    let mut page = Page::new(portal.frame(&person)?, "Enrolment", intro);
+    page.buttons(page.frame.action("token", []));
+    let columns = ["Enrols", "Status", "Used", "Expires", "Created by", "Created", "Token"];
+    let table =
+        Table::new("Tokens", columns, tokens.iter().map(|token| token_row(token, &page.frame)));
+    page.list(table.or_else("No set-up file has been created yet."), &params)
+}
+
+/// Returns true if an exemption has been requested, and still waits for a decision.
+pub(super) fn is_waiting(exemption: &v1::Exemption, now_ms: u64) -> bool {
+    exemption.state() == v1::ExemptionState::Requested && exemption.until_ms > now_ms
+}
+
+fn exemption_row(exemption: &v1::Exemption, frame: &Frame) -> Row {
+    let v1::Exemption { device_id, volume_id, host_name, .. } = exemption;
+    let user = exemption.user.as_ref().map(user_text).unwrap_or_default();
+    let subject = match (user.as_str(), volume_id.get(..8)) {
+        ("", None) => "The whole device".to_owned(),
+        ("", Some(volume)) => format!("Volume {volume}"),
+        (user, _) => user.to_owned(),
+    };
+    let status = match exemption.state() {
+        v1::ExemptionState::Refused => "Ended",
+        _ if exemption.until_ms <= frame.now_ms => "Expired",
+        v1::ExemptionState::Approved => "Approved",
+        _ => "Waiting",
+    };
+    // The decision about a user applies on all devices.
+    let device = if user.is_empty() { device_id.as_str() } else { "" };
+    let values = [("user", user.as_str()), ("device_id", device), ("volume_id", volume_id)];
+    let mut approve = frame.action("exemption-approve", values);
+    let mut deny = frame
+        .action("exemption-deny", values)
+        .filter(|_| ["Approved", "Waiting"].contains(&status));
+    let (yes, no) = if status == "Waiting" { ("Approve", "Deny") } else { ("Renew", "End") };
+    approve.iter_mut().for_each(|link| yes.clone_into(&mut link.label));
+    deny.iter_mut().for_each(|link| no.clone_into(&mut link.label));
+    Row::new([
+        if exemption.device_only {
+            Cell::device(host_name, device_id)
+        } else {
+            Cell::text("All devices")
+        },
+        Cell::text(subject),
+        if status == "Ended" { Cell::badge(status, Tone::Neutral) } else { Cell::status(status) },
+        frame.ago(if status == "Ended" { 0 } else { exemption.until_ms }),
+        Cell::text(&exemption.reason),
+        Cell::text(person_name(&exemption.by)),
+    ])
+    .action(approve)
+    .action(deny)
+}
+
+/// Shows the exemptions, starting with those that wait for a decision.
+pub(super) async fn exemptions(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+    Query(params): Query<Params>,
+) -> HandlerResult {
+    let mut all = portal.exemptions(&person).await?;
+    let intro = "Devices, drives and users that do not have to meet the policy. A request applies while it waits.";
+    let mut page = Page::new(portal.frame(&person)?, "Exemptions", intro);
+    page.buttons(page.frame.action("exempt-user", []));
+    all.sort_by_key(|one| Reverse((is_waiting(one, page.frame.now_ms), one.at_ms)));
+    let columns = ["Computer", "Exempted", "Status", "Ends", "Reason", "By"];
+    let table = Table::new(
+        "List of exemptions",
+        columns,
+        all.iter().map(|one| exemption_row(one, &page.frame)),
+    );
+    page.list(table.or_else("Nothing is exempt."), &params)
+}

@@ -1,0 +1,276 @@
+//! Login with the name and password of an Active Directory account, and the refresh of such
+//! sessions.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use askama::Template;
+use axum::Extension;
+use axum::extract::State;
+use axum::response::{Redirect, Response};
+use holdfast_auth::Caller;
+use holdfast_auth::directory::{AccountQuery, Directory, FoundAccount, PasswordCheck};
+use holdfast_core::domain::Actor;
+use holdfast_core::tls::PeerCertificates;
+use holdfast_service::{ServiceError, SessionKey};
+use http::{HeaderMap, StatusCode};
+use serde::Deserialize;
+use tokio::sync::Semaphore;
+use zeroize::Zeroizing;
+
+use super::shared::{local_path, with_cookies};
+use crate::portal::Portal;
+use crate::portal::person::{Cookie, CsrfToken, Submitted, session_key, wants_json};
+use crate::portal::phrases::translate;
+use crate::portal::response::{Failure, HandlerResult, page};
+use crate::portal::words::words;
+
+/// Maximum number of logins that one port sends to the domain controllers at a time. Further logins
+/// wait.
+const MAX_CONCURRENT_LOGINS: usize = 16;
+/// Age of a session's roles from which a request reads the account again, in milliseconds.
+const REFRESH_INTERVAL_MS: u64 = 60_000;
+
+/// The Active Directory domain that people log in with.
+pub(crate) struct PasswordLogin {
+    directory: Directory,
+    logins: Semaphore,
+}
+
+/// The reason why a login was refused, as far as the person may learn it.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Fault {
+    /// Everything that would otherwise reveal which accounts exist: an unknown name, a wrong
+    /// password, a disabled account, and the limit on attempts.
+    Refused,
+    PasswordExpired,
+    NoRole,
+    Unavailable,
+}
+
+impl Fault {
+    const fn status(self) -> StatusCode {
+        match self {
+            Self::Refused => StatusCode::UNAUTHORIZED,
+            Self::PasswordExpired | Self::NoRole => StatusCode::FORBIDDEN,
+            Self::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        }
+    }
+
+    const fn reason(self) -> &'static str {
+        match self {
+            Self::Refused => "LOGIN_REFUSED",
+            Self::PasswordExpired => "PASSWORD_EXPIRED",
+            Self::NoRole => "DIRECTORY_NO_ROLE",
+            Self::Unavailable => "DIRECTORY_UNAVAILABLE",
+        }
+    }
+
+    const fn message(self) -> &'static str {
+        match self {
+            Self::Refused => {
+                "The name or the password is wrong, or the account is disabled. After several wrong passwords, even the right one is refused for a while: wait, or ask the help desk."
+            }
+            Self::PasswordExpired => {
+                "Your password must be changed first. Change it on another computer, or ask the help desk."
+            }
+            Self::NoRole => {
+                "None of your groups has a role here. Ask the administrator of those groups."
+            }
+            Self::Unavailable => {
+                "No domain controller answers: nothing is wrong with your account. Try again in a minute. Existing sessions continue, and an operator's certificate still works."
+            }
+        }
+    }
+}
+
+/// A refused login: what the person is told, and the reason in the audit log.
+type Refusal = (Fault, &'static str);
+
+/// The fields of the password form.
+#[derive(Deserialize)]
+pub(in crate::portal) struct PasswordForm {
+    name: String,
+    /// `None` when the retry page sends the form again, because that page does not keep it.
+    password: Option<String>,
+    /// The path to return to.
+    #[serde(default)]
+    to: String,
+}
+
+#[derive(Template)]
+#[template(path = "password.html")]
+struct PasswordPage<'a> {
+    language: &'a str,
+    notice: &'a str,
+    help_label: &'a str,
+    help_desk: &'a str,
+    token: &'a str,
+    to: &'a str,
+    /// The name that was typed before.
+    name: &'a str,
+    fault: Option<Fault>,
+}
+
+impl PasswordPage<'_> {
+    fn t<'a>(&self, english: &'a str) -> &'a str {
+        translate(self.language, english)
+    }
+}
+
+/// Renders the password form, with the name that was typed and the fault of the last attempt.
+pub(super) fn form(
+    portal: &Portal,
+    (headers, CsrfToken(token)): (&HeaderMap, &CsrfToken),
+    to: &str,
+    (name, fault): (&str, Option<Fault>),
+) -> Response {
+    let (language, words) = words(headers);
+    let mut response = page(&PasswordPage {
+        language,
+        notice: &portal.notice,
+        help_label: &words.help,
+        help_desk: &portal.help_desk,
+        token,
+        to,
+        name,
+        fault,
+    });
+    if let Some(fault) = fault {
+        *response.status_mut() = fault.status();
+    }
+    response
+}
+
+/// Checks a name and password, and starts a session.
+pub(in crate::portal) async fn submit(
+    State(portal): State<Arc<Portal>>,
+    Extension(peer): Extension<PeerCertificates>,
+    Extension(token): Extension<CsrfToken>,
+    headers: HeaderMap,
+    Submitted(PasswordForm { name, password, to }): Submitted<PasswordForm>,
+) -> HandlerResult {
+    let (password, to) = (password.map(Zeroizing::new), local_path(&to));
+    let Some(login) = &portal.directory else {
+        let message = "This portal does not use Active Directory: open its start page.";
+        return Err(Failure::new(StatusCode::NOT_FOUND, "NOT_FOUND", message));
+    };
+    let Some(password) = password else {
+        return Ok(form(&portal, (&headers, &token), to, (&name, None)));
+    };
+    let failed = |error| Failure::from(portal.bearer.status(&error));
+    match login.log_in(&portal, &name, &password, peer.remote()).await.map_err(failed)? {
+        Ok(caller) => {
+            let key = portal.context.keep_session(&caller, session_key(&headers)).await;
+            let cookie = Cookie::Session.set(&key.map_err(failed)?.expose_text());
+            Ok(with_cookies(Redirect::to(to), [cookie]))
+        }
+        Err(fault) if wants_json(&headers) => {
+            Err(Failure::new(fault.status(), fault.reason(), fault.message()))
+        }
+        Err(fault) => Ok(form(&portal, (&headers, &token), to, (&name, Some(fault)))),
+    }
+}
+
+impl PasswordLogin {
+    pub(crate) fn new(directory: Directory) -> Self {
+        Self { directory, logins: Semaphore::new(MAX_CONCURRENT_LOGINS) }
+    }
+
+    /// Returns the person whose name and password these are. A refusal is audited.
+    async fn log_in(
+        &self,
+        portal: &Portal,
+        name: &str,
+        password: &str,
+        remote: SocketAddr,
+    ) -> Result<Result<Caller, Fault>, ServiceError> {
+        let refuse = |account: Option<&Caller>, (fault, reason): Refusal| {
+            portal.context.count_refused_login(account, remote.ip().to_canonical(), reason);
+            Err(fault)
+        };
+        if password.is_empty() {
+            return Ok(Err(Fault::Refused));
+        }
+        let _permit = self.logins.acquire().await;
+        let mut found =
+            match self.directory.find(AccountQuery::Name(name), portal.context.now()).await {
+                Ok(Some(found)) => found,
+                Ok(None) => return Ok(refuse(None, (Fault::Refused, "UNKNOWN_ACCOUNT"))),
+                // The directory has logged the fault of each controller.
+                Err(_) => {
+                    return Ok(refuse(None, (Fault::Unavailable, Fault::Unavailable.reason())));
+                }
+            };
+        let caller = found.account.caller.clone().with_address(remote);
+        Ok(match authenticate(portal, &mut found, password).await? {
+            Ok(()) => Ok(caller),
+            Err(refusal) => refuse(Some(&caller), refusal),
+        })
+    }
+
+    /// Returns the user of a session with their current roles, or ends the session if the account
+    /// is disabled, deleted or without access. `age_ms` is the age of the session's roles.
+    pub(in crate::portal) async fn refresh(
+        &self,
+        portal: &Portal,
+        key: &SessionKey,
+        (stored, age_ms): (Caller, u64),
+        remote: SocketAddr,
+    ) -> Result<Option<Caller>, Failure> {
+        let (context, stored) = (&portal.context, stored.with_address(remote));
+        let Actor::Oidc(person) = stored.actor() else { return Ok(None) };
+        if age_ms < REFRESH_INTERVAL_MS || self.directory.is_unavailable() {
+            return Ok(Some(stored));
+        }
+        let found = self.directory.find(AccountQuery::Sid(person.subject()), context.now()).await;
+        // The directory has logged the fault, and the session limits how long its roles are used.
+        let Ok(found) = found else { return Ok(Some(stored)) };
+        let account = found.map(|found| found.account);
+        let Some(account) = account.filter(|account| account.is_enabled && account.has_access())
+        else {
+            context.end_session(key).await.map_err(|error| portal.bearer.status(&error))?;
+            return Ok(None);
+        };
+        let caller = account.caller.with_address(remote);
+        // A session without a role is never renewed. Some pages work without a majority, so a
+        // renewal that cannot be stored is repeated by the next request.
+        if !stored.roles().is_empty() && context.check_caught_up().await.is_ok() {
+            match context.renew_session(&caller, key).await {
+                Ok(true) => {}
+                Ok(false) => return Ok(None),
+                Err(error) => {
+                    tracing::debug!(%error, "the refreshed roles of a session were not stored")
+                }
+            }
+        }
+        Ok(Some(caller))
+    }
+}
+
+/// Checks the password of an account, unless that could lock it.
+async fn authenticate(
+    portal: &Portal,
+    found: &mut FoundAccount,
+    password: &str,
+) -> Result<Result<(), Refusal>, ServiceError> {
+    let (context, told) = (&portal.context, |fault: Fault| Err((fault, fault.reason())));
+    if !found.account.is_enabled {
+        return Ok(Err((Fault::Refused, "ACCOUNT_DISABLED")));
+    }
+    if !context.count_login_attempt(&found.account.caller, found.account.lockout).await? {
+        return Ok(Err((Fault::Refused, "TOO_MANY_ATTEMPTS")));
+    }
+    Ok(match found.check_password(password).await {
+        Ok(PasswordCheck::Accepted) => {
+            context.clear_login_attempts(&found.account.caller).await?;
+            if found.account.has_access() { Ok(()) } else { told(Fault::NoRole) }
+        }
+        Ok(PasswordCheck::MustChange) => told(Fault::PasswordExpired),
+        Ok(PasswordCheck::Refused) => Err((Fault::Refused, "WRONG_PASSWORD")),
+        Err(error) => {
+            tracing::warn!(%error, event = "portal.login_failed", "a login at the portal failed");
+            told(Fault::Unavailable)
+        }
+    })
+}

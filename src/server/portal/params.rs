@@ -1,0 +1,96 @@
+//! The names and values in a query string or a submitted form.
+
+use holdfast_client::console::parse_time;
+use holdfast_core::domain::FieldError;
+use serde::Deserialize;
+
+/// The parameters of a request, in their order. A name may occur several times.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(transparent)]
+pub(super) struct Params(Vec<(String, String)>);
+
+impl Params {
+    /// Returns the first value with this name, without surrounding space; empty if there is none.
+    pub(super) fn get(&self, name: &str) -> &str {
+        self.0.iter().find(|(own, _)| own == name).map_or("", |(_, value)| value.trim())
+    }
+
+    /// Returns the first value with this name as an owned string.
+    pub(super) fn text(&self, name: &str) -> String {
+        self.get(name).to_owned()
+    }
+
+    /// Returns all values with this name.
+    pub(super) fn all(&self, name: &str) -> Vec<String> {
+        self.0.iter().filter(|(own, _)| own == name).map(|(_, value)| value.clone()).collect()
+    }
+
+    /// Returns the items of a value that lists them with commas or spaces between them.
+    pub(super) fn list(&self, name: &str) -> Vec<String> {
+        let items = self.get(name).split([',', ' ']).filter(|item| !item.is_empty());
+        items.map(str::to_owned).collect()
+    }
+
+    /// Parses a whole number. An empty value is 0.
+    pub(super) fn number<N>(&self, name: &'static str) -> Result<N, FieldError>
+    where
+        N: std::str::FromStr + Default,
+    {
+        match self.get(name) {
+            "" => Ok(N::default()),
+            text => text.parse().map_err(|_| FieldError::new(name, "must be a whole number")),
+        }
+    }
+
+    /// Parses a date or a timestamp to milliseconds since the Unix epoch. An empty value is 0.
+    pub(super) fn time_ms(&self, name: &'static str) -> Result<u64, FieldError> {
+        if self.get(name).is_empty() {
+            return Ok(0);
+        }
+        let time = parse_time(self.get(name)).map_err(|what| FieldError::new(name, what))?;
+        Ok(u64::try_from(time.as_millisecond()).unwrap_or(0).max(1))
+    }
+
+    /// Returns the number of the API's enum value that is named like `non-compliant`. An empty
+    /// value is 0.
+    pub(super) fn named<E: Into<i32>>(
+        &self,
+        name: &'static str,
+        (prefix, parse): (&str, fn(&str) -> Option<E>),
+    ) -> Result<i32, FieldError> {
+        if self.get(name).is_empty() {
+            return Ok(0);
+        }
+        let value = self.get(name).to_ascii_uppercase().replace('-', "_");
+        let unknown = || FieldError::new(name, "must be one of the named values");
+        parse(&format!("{prefix}_{value}")).map(Into::into).ok_or_else(unknown)
+    }
+
+    /// Returns a copy in which `value` replaces every value with this name.
+    pub(super) fn with(&self, name: &str, value: impl ToString) -> Self {
+        let mut changed = self.without(&[name]);
+        changed.0.push((name.to_owned(), value.to_string()));
+        changed
+    }
+
+    /// Returns a copy without the values with these names.
+    pub(super) fn without(&self, names: &[&str]) -> Self {
+        Self(self.0.iter().filter(|(own, _)| !names.contains(&own.as_str())).cloned().collect())
+    }
+
+    /// Returns the URL of `path` with the values that are not empty. The confirmation of an earlier
+    /// action (`done`) is left out, so that it is shown only once.
+    pub(super) fn url(&self, path: &str) -> String {
+        let set = self.0.iter().filter(|(name, value)| !value.is_empty() && name != "done");
+        match form_urlencoded::Serializer::new(String::new()).extend_pairs(set).finish() {
+            query if query.is_empty() => path.to_owned(),
+            query => format!("{path}?{query}"),
+        }
+    }
+}
+
+impl<const N: usize> From<[(&str, &str); N]> for Params {
+    fn from(pairs: [(&str, &str); N]) -> Self {
+        Self(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).into())
+    }
+}

@@ -1,0 +1,172 @@
+//! Tests of the administration console: its lists, its actions and the auditor's pages.
+
+use holdfast_client::setup_file::SetupFile;
+use holdfast_core::domain::limits;
+
+use super::browser::Page;
+use super::*;
+
+const ADMINISTRATOR: &[&str] = &["administrator"];
+
+impl Browser {
+    /// Opens the form of an action, and submits it with these values.
+    async fn act(&mut self, name: &str, values: &[(&str, &str)]) -> Page {
+        let (token, id) = (self.cookies["__Host-form"].clone(), uuid::Uuid::new_v4().to_string());
+        let own = [("token", token.as_str()), ("request_id", &id)];
+        self.post(&format!("/actions/{name}"), &[&own[..], values].concat()).await
+    }
+}
+
+impl Page {
+    #[track_caller]
+    fn shows(&self, text: &str) -> &Self {
+        assert!(self.body.contains(text), "{text} is not in {} {}", self.status, self.body);
+        self
+    }
+}
+
+#[tokio::test]
+async fn bulk_action_names_its_devices_keeps_the_input_and_reports_what_remains() {
+    let portal = Portal::start().await;
+    let mut root = portal.logged_in("root", ADMINISTRATOR).await;
+    let (known, unknown) = (DEVICE.to_string(), uuid::Uuid::from_u128(7).to_string());
+    root.get("/devices").await.shows("Devices 1–1 of 1").shows("formaction=\"/actions/retire\"");
+    root.get(&format!("/actions/retire?device={known}"))
+        .await
+        .shows("pc-1")
+        .shows("class=\"danger\"");
+    let bad = root.act("group-add", &[("device", &known), ("group", "two words")]).await;
+    assert_eq!((bad.status, bad.field("group")), (400, "two words".to_owned()));
+    bad.shows("aria-invalid");
+    let both = [("device", known.as_str()), ("device", &unknown), ("reason", "scrapped")];
+    let partly = root.act("retire", &both).await;
+    partly.shows("succeeded for 1 of");
+    assert_eq!([partly.field("device"), partly.field("reason")], [unknown, "scrapped".to_owned()]);
+    root.get("/devices?status=retired").await.shows("pc-1");
+    root.get("/devices?status=active").await.shows("Nothing matches");
+    let elsewhere = [("device", known.as_str()), ("group", "lab"), ("back", "//evil.example")];
+    let done = root.act("group-add", &elsewhere).await;
+    assert_eq!(done.location(), format!("/devices/{known}?done=group-add"));
+    root.get(done.location()).await.shows("The group was added").shows("root · scrapped");
+    let many: Vec<_> = (1..=51).map(|n| format!("device={n}")).collect();
+    root.get(&format!("/actions/rotate?{}", many.join("&"))).await.shows("select 1 to 50 devices");
+}
+
+#[tokio::test]
+async fn change_that_waits_is_approved_by_a_second_administrator() {
+    let portal = Portal::start().await;
+    let mut root = portal.logged_in("root", ADMINISTRATOR).await;
+    let device = DEVICE.to_string();
+    let values = [("device", device.as_str()), ("reason", "on a train")];
+    assert_eq!(root.act("lost", &values).await.status, 303);
+    assert_eq!(root.act("found", &values).await.location(), "/changes?done=pending");
+    assert!(!root.get("/changes").await.shows("change-cancel").body.contains("change-approve"));
+    let mut other = portal.logged_in("other", ADMINISTRATOR).await;
+    other.get("/home").await.shows("Pending changes</span> <span class=\"badge warn\">1<");
+    let form = other.get("/actions/change-approve?number=1").await;
+    let done = other.submit(form.shows("root").shows("pc-1 ("), "/actions/change-approve").await;
+    assert_eq!(done.location(), "/changes?done=change-approve");
+    other.get("/actions/change-approve?number=1").await.shows("no longer pending");
+}
+
+#[tokio::test]
+async fn second_editor_of_the_policy_or_the_limits_overwrites_nothing_and_keeps_the_input() {
+    let portal = Portal::start().await;
+    let mut ann = portal.logged_in("ann", ADMINISTRATOR).await;
+    let mut bob = portal.logged_in("bob", ADMINISTRATOR).await;
+    let edit = async |who: &mut Browser, policy: &str| {
+        let token = who.cookies["__Host-form"].clone();
+        who.post("/policies/edit", &[("token", &token), ("replaces", "0"), ("policy", policy)])
+            .await
+    };
+    let invalid = edit(&mut ann, "[all]\r\ngrace_dais = 3").await;
+    assert_eq!(invalid.status, 400);
+    invalid.shows(">[all]\ngrace_dais = 3\n</textarea>");
+    let longest = format!("#{}", "=".repeat(limits::MAX_POLICY_BYTES - 2));
+    assert_eq!(edit(&mut ann, &longest).await.status, 200);
+    assert_eq!(edit(&mut ann, &longest.repeat(2)).await.status, 400);
+    let first = edit(&mut ann, "[all]\ngrace_days = 3").await;
+    let second = edit(&mut bob, "[all]\ngrace_days = 9").await;
+    let applied = ann.submit(first.shows("With this policy"), "/policies/edit").await;
+    assert_eq!(applied.location(), "/policies?done=policy");
+    let conflict = bob.submit(&second, "/policies/edit").await;
+    assert_eq!(conflict.status, 409);
+    conflict.shows("ann set version 1").shows("<td>3</td><td>9</td>").shows("= 9\n</textarea>");
+    bob.get("/policies").await.shows("Version 1 is in force");
+    assert_eq!(bob.submit(&conflict, "/policies/edit").await.status, 303);
+
+    let revision = ann.get("/actions/quotas").await.field("revision");
+    let limits = |per_hour| {
+        let rest =
+            [("requester_per_day", "20"), ("cluster_per_hour", "30"), ("approval_minutes", "5")];
+        [&[("revision", revision.as_str()), ("requester_per_hour", per_hour)][..], &rest].concat()
+    };
+    assert_eq!(ann.act("quotas", &limits("7")).await.status, 303);
+    let conflict = bob.act("quotas", &limits("8")).await;
+    assert_eq!(conflict.shows("<dd>7</dd>").field("requester_per_hour"), "8");
+    assert_ne!(conflict.field("revision"), revision);
+}
+
+#[tokio::test]
+async fn setup_file_is_a_download_whose_token_can_be_revoked() {
+    let portal = Portal::start().await;
+    let mut root = portal.logged_in("root", ADMINISTRATOR).await;
+    let request =
+        v1::CreateAgentCaRequest { request_id: uuid::Uuid::new_v4().to_string(), number: 1 };
+    let mut certificates =
+        v1::certificate_service_client::CertificateServiceClient::new(portal.running.alice().await);
+    certificates.create_agent_ca(request).await.unwrap();
+    let too_long = root.act("token", &[("group", "lab"), ("count", "5"), ("days", "91")]).await;
+    assert_eq!(too_long.shows("Days of validity: ").field("count"), "5");
+    let file = root.act("token", &[("group", "lab"), ("count", "5"), ("days", "1")]).await;
+    assert!(file.headers["content-disposition"].to_str().unwrap().contains(SetupFile::FILE_NAME));
+    let id = file.body.parse::<SetupFile>().unwrap().token.id().to_string();
+    root.get("/enrolment").await.shows("0 of 5").shows(&id);
+    assert_eq!(root.act("token-revoke", &[("token_id", &id)]).await.status, 303);
+    root.get("/enrolment?format=csv").await.shows("\"Group lab\",\"Revoked\"");
+}
+
+#[tokio::test]
+async fn auditor_searches_and_pages_the_log_and_verifies_its_chain() {
+    let portal = Portal::start().await;
+    let mut hugo = portal.logged_in("hugo", DESK).await;
+    let page = hugo.get("/?q=03030303").await;
+    hugo.disclose(&page, &[("user", "CORP\\bob"), ("ticket", "INC-7")]).await;
+    for _ in 0..60 {
+        hugo.get("/keys/00000000-0000-4000-8000-000000000001").await;
+    }
+    let mut ada = portal.logged_in("ada", &["auditor"]).await;
+    ada.get("/audit/log?text=inc-7").await.shows("1 in records 1–").shows("for CORP\\bob");
+    ada.get("/audit/log?text=inc-7&format=csv").await.shows("ticket INC-7");
+    for path in ["/audit/log", "/audit"] {
+        let follow = |page: &Page, name: &str| {
+            let (_, rest) = page.body.split_once(&format!("href=\"{path}?{name}=")).unwrap();
+            format!("{path}?{name}={}", rest.split('"').next().unwrap())
+        };
+        let newest = ada.get(path).await;
+        assert!(!newest.shows("50 in records").body.contains("INC-7"));
+        let older = ada.get(&follow(&newest, "before")).await;
+        let newer = ada.get(&follow(older.shows("INC-7"), "after")).await;
+        assert!(!newer.shows("50 in records").body.contains("INC-7"));
+    }
+    assert_eq!(ada.get("/audit/log?text=kept&since=soon").await.field("text"), "kept");
+    ada.get("/audit/verify").await.shows("The chain verifies.");
+}
+
+#[tokio::test]
+async fn help_desk_pages_are_in_the_language_of_the_browser() {
+    let portal = Portal::start().await;
+    let mut hugo = portal.logged_in("hugo", DESK).await;
+    for (language, button) in [
+        ("de", "Schlüssel anzeigen"),
+        ("fr", "Afficher la clé"),
+        ("es", "Mostrar la clave"),
+        ("ko", "키 표시"),
+    ] {
+        let request = http::Request::get("/?q=03030303").header("accept-language", language);
+        hugo.send(request, String::new())
+            .await
+            .shows(&format!("<html lang=\"{language}\""))
+            .shows(button);
+    }
+}

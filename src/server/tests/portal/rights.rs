@@ -1,0 +1,124 @@
+//! The rights matrix of the portal: which role may use which route.
+
+use std::collections::BTreeSet;
+
+use super::*;
+
+/// Each role with its letter in the matrix. The last user has no role.
+const ROLES: [(char, &[&str]); 7] = [
+    ('h', &["help-desk"]),
+    ('H', &["advanced-help-desk"]),
+    ('r', &["report-reader"]),
+    ('a', &["auditor"]),
+    ('A', &["administrator"]),
+    ('m', &["data-migration"]),
+    ('-', &[]),
+];
+/// The routes, each with the letters of the roles that may use it.
+const MATRIX: [(&str, &str); 28] = [
+    ("GET /", "hH"),
+    ("GET /keys/{id}", "hH"),
+    ("POST /keys/{id}/disclose", "hH"),
+    ("POST /keys/{id}/package", "hH"),
+    ("POST /keys/{id}/approval", "hH"),
+    ("GET /approvals", "hHaA"),
+    ("GET /approvals/{number}", "hHaA"),
+    ("POST /approvals/{number}", "HA"),
+    ("GET /home", "hHraA"),
+    ("GET /cluster", "hHraA"),
+    ("GET /limits", "hHraA"),
+    ("GET /settings", "hHraA"),
+    ("GET /devices", "hHrA"),
+    ("GET /devices/{id}", "hHrA"),
+    ("GET /reports", "hHrA"),
+    ("GET /reports/{name}", "hHrA"),
+    ("GET /exemptions", "hHrA"),
+    ("GET /policies", "hHrA"),
+    ("GET /policies/edit", "A"),
+    ("POST /policies/edit", "A"),
+    ("GET /access", "aA"),
+    ("GET /deny-list", "aA"),
+    ("GET /enrolment", "aA"),
+    ("GET /changes", "aA"),
+    ("GET /audit", "a"),
+    ("GET /audit/log", "a"),
+    ("GET /audit/verify", "a"),
+    // Every action but the request for an exemption, which the help desk may also make.
+    ("BOTH /actions/{name}", "A"),
+];
+
+/// Returns the names of the console's actions, from their source code.
+fn actions() -> Vec<&'static str> {
+    let (_, list) = include_str!("../../portal/catalogue.rs").split_once("\nactions! {").unwrap();
+    let names = list.lines().filter_map(|line| line.strip_prefix("        \""));
+    names.map(|rest| rest.split('"').next().unwrap()).collect()
+}
+
+#[test]
+fn matrix_covers_every_route_that_needs_a_role() {
+    let source = include_str!("../../portal/mod.rs").split("(\"/").skip(1);
+    let mut routes: BTreeSet<_> = source.map(|rest| rest.split('"').next().unwrap()).collect();
+    // These need no role. The tests of the login and of self-service cover them.
+    let open = ["log", "me", "portal.", "healthz", "failover"];
+    routes.retain(|path| !open.iter().any(|open| path.starts_with(open)));
+    routes.insert("policies/edit");
+    assert_eq!(routes, MATRIX.iter().map(|(route, _)| route.split_once(" /").unwrap().1).collect());
+    assert!(actions().len() > 20);
+}
+
+#[tokio::test]
+async fn each_role_may_use_exactly_its_routes() {
+    let portal = Portal::start().await;
+    let mut requests = Vec::new();
+    for (route, roles) in MATRIX {
+        let (method, path) = route.split_once(' ').unwrap();
+        if method != "BOTH" {
+            let id = if path.starts_with("/devices") {
+                DEVICE.to_string()
+            } else {
+                PROTECTOR.to_string()
+            };
+            let path =
+                path.replace("{id}", &id).replace("{number}", "9").replace("{name}", "key-health");
+            requests.push((method, path, roles));
+            continue;
+        }
+        for name in actions() {
+            let roles = if name == "exemption-request" { "hHA" } else { roles };
+            requests.extend(
+                ["GET", "POST"].map(|method| (method, path.replace("{name}", name), roles)),
+            );
+        }
+    }
+    // The device is unknown, so that no action changes what the next role sees.
+    let device = uuid::Uuid::from_u128(7).to_string();
+    for (index, (letter, groups)) in ROLES.into_iter().enumerate() {
+        let mut browser = portal.logged_in(&format!("user-{index}"), groups).await;
+        let token = browser.cookies["__Host-form"].clone();
+        let form = [("token", &*token), ("device", &device), ("decision", "deny")];
+        for (method, path, roles) in &requests {
+            let page = match *method {
+                "GET" => browser.get(&format!("{path}?device={device}&q=03030303")).await,
+                _ => browser.post(path, &form).await,
+            };
+            let is_refused = page.status == 403 && page.body.contains("ROLE_MISSING");
+            assert_eq!(
+                is_refused,
+                !roles.contains(letter),
+                "{groups:?} {method} {path}: {}",
+                page.body
+            );
+            assert!(
+                page.status < 500 && !page.body.contains("no such action"),
+                "{path}: {}",
+                page.body
+            );
+        }
+    }
+    let mut administrator = portal.logged_in("root", &["administrator"]).await;
+    for (_, path, _) in requests.iter().filter(|(method, ..)| *method == "POST") {
+        let forged = administrator.post(path, &[("token", "guessed")]).await;
+        assert!(forged.status == 403 && forged.body.contains("FOREIGN_FORM"), "{path}");
+        assert_eq!(portal.browser().post(path, &[]).await.status, 401, "{path}");
+    }
+}

@@ -1,0 +1,25 @@
+//! Encoding of the sync statuses, and of the source volumes of imported keys.
+
+use bytes::Bytes;
+use holdfast_proto::store::v1 as pb;
+
+use super::CodecError;
+use super::fields::*;
+use crate::records::{SourceVolume, SyncReport, SyncStatus, Syncs};
+
+keyless! {
+    Syncs = Syncs;
+}
+
+message! {
+    SourceVolume = SourceVolume { superseded; id: volume_id, created: created_ms };
+    SyncReport = SyncReport {
+        source, outcome, problem, keys, refused;
+        certificate_not_after: certificate_not_after_ms,
+    };
+    SyncStatus = SyncStatus {
+        service, report;
+        first_reported_at: first_reported_at_ms, succeeded_at: succeeded_at_ms,
+    };
+    Syncs = Syncs { statuses };
+}

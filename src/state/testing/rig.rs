@@ -1,0 +1,186 @@
+//! A test harness around an in-memory state machine.
+
+use super::*;
+
+/// An in-memory state machine with a synthetic log.
+pub struct Rig {
+    pub machine: Machine<MemoryStore>,
+    next_index: u64,
+    next_request: u64,
+    pub now: u64,
+}
+
+impl Rig {
+    /// Creates an empty state machine.
+    pub fn empty() -> Self {
+        let machine = Machine::open(Arc::new(MemoryStore::default())).unwrap();
+        Self { machine, next_index: 1, next_request: 1_000_000, now: 1_700_000_000_000 }
+    }
+
+    /// Creates a state machine with a keyring and one operator for each role except report reader.
+    pub fn ready() -> Self {
+        let mut rig = Self::empty();
+        rig.accept(operator(ROOT), bootstrap());
+        rig.accept(operator(ROOT), grant(HUGO, Role::HelpDesk));
+        rig.accept(operator(ROOT), grant(ADA, Role::AdvancedHelpDesk));
+        rig.accept(operator(ROOT), grant(ODO, Role::Auditor));
+        rig.accept(operator(ROOT), grant(MIA, Role::DataMigration));
+        rig
+    }
+
+    pub fn remembering(mut self, requests: u64) -> Self {
+        self.machine = self.machine.with_max_remembered_requests(requests);
+        self
+    }
+
+    pub fn store(&self) -> &MemoryStore {
+        self.machine.store()
+    }
+
+    /// Applies one entry.
+    pub fn entry(&mut self, entry: Entry) -> Applied {
+        let position = Position { term: 1, index: self.next_index };
+        self.next_index += 1;
+        self.machine.apply([(position, entry)]).unwrap().pop().unwrap()
+    }
+
+    /// Applies a command with a request id of the test's choice.
+    pub fn send(&mut self, actor: Actor, id: u64, body: CommandBody) -> Applied {
+        self.send_with(actor, None, id, body)
+    }
+
+    /// Like [`Rig::send`], for an actor that presents a certificate.
+    pub fn send_with(
+        &mut self,
+        actor: Actor,
+        certificate: Option<PresentedCertificate>,
+        id: u64,
+        body: CommandBody,
+    ) -> Applied {
+        let request_id = request(id);
+        let command = Command {
+            salt: Default::default(),
+            address: None,
+            actor,
+            certificate,
+            claims: Default::default(),
+            request_id,
+            time: at(self.now),
+            body,
+        };
+        self.entry(Entry::Command(codec::encode_command(&command)))
+    }
+
+    /// Applies commands in one batch, each with a new request id.
+    pub fn batch(
+        &mut self,
+        commands: impl IntoIterator<Item = (Actor, CommandBody)>,
+    ) -> Vec<Outcome> {
+        let mut batch = Vec::new();
+        for (actor, body) in commands {
+            let position = Position { term: 1, index: self.next_index };
+            self.next_index += 1;
+            self.next_request += 1;
+            let request_id = request(self.next_request);
+            let command = Command {
+                salt: Default::default(),
+                address: None,
+                actor,
+                certificate: None,
+                claims: Default::default(),
+                request_id,
+                time: at(self.now),
+                body,
+            };
+            batch.push((position, Entry::Command(codec::encode_command(&command))));
+        }
+        let applied = self.machine.apply(batch).unwrap();
+        applied.into_iter().map(|applied| applied.outcome).collect()
+    }
+
+    /// Applies a command with a new request id.
+    pub fn run(&mut self, actor: Actor, body: CommandBody) -> Applied {
+        self.next_request += 1;
+        self.send(actor, self.next_request, body)
+    }
+
+    pub fn accept(&mut self, actor: Actor, body: CommandBody) -> Accepted {
+        self.run(actor, body).outcome.unwrap()
+    }
+
+    /// Applies a command and asserts that it is rejected, that the rejection is audited, and that
+    /// nothing else changes.
+    pub fn refuse(&mut self, actor: Actor, body: CommandBody) -> Rejection {
+        self.next_request += 1;
+        self.refuse_as(actor, self.next_request, body)
+    }
+
+    pub fn refuse_as(&mut self, actor: Actor, id: u64, body: CommandBody) -> Rejection {
+        let before = self.records_without_audit();
+        let head = self.machine.meta().audit.sequence;
+        let applied = self.send(actor.clone(), id, body);
+        let rejection = applied.outcome.unwrap_err();
+        assert_eq!(self.records_without_audit(), before, "{rejection} changed something");
+        let last = self.last_audit();
+        assert_eq!(last.sequence, head + 1);
+        assert_eq!(last.outcome.as_str(), rejection.reason());
+        assert_eq!(last.actor, Some(actor));
+        assert_eq!(applied.audit, last.head());
+        rejection
+    }
+
+    pub fn escrow(&mut self, escrow: Escrow) -> ReceiptBody {
+        let actor = Actor::Agent(escrow.device);
+        match self.accept(actor, CommandBody::Escrow(escrow)) {
+            Accepted::Escrowed(receipt) => receipt,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    pub fn refuse_escrow(&mut self, escrow: Escrow) -> Rejection {
+        self.refuse(Actor::Agent(escrow.device), CommandBody::Escrow(escrow))
+    }
+
+    pub fn disclose(&mut self, p: u8, v: u32) -> KeySummary {
+        match self.accept(operator(ADA), disclose_of(p, v, None)) {
+            Accepted::Disclosed { key, repeated: false } => key,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    pub fn find(&mut self, query: FindQuery) -> (Vec<KeySummary>, bool) {
+        match self.accept(operator(HUGO), CommandBody::FindKeys(query)) {
+            Accepted::Found { keys, truncated, .. } => (keys, truncated),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    pub fn last_audit(&self) -> AuditRecord {
+        let last = self.machine.meta().audit.sequence;
+        query::audit_records(self.store(), last, last, 1).unwrap().pop().unwrap()
+    }
+
+    fn records_without_audit(&self) -> Vec<(Table, Record)> {
+        let mut records = self.store().records();
+        records.retain(|(table, _)| !matches!(table, Table::Audit | Table::Meta));
+        records
+    }
+
+    /// Returns the number of records that an action changes in each table.
+    pub fn changes(&mut self, act: impl FnOnce(&mut Self)) -> Vec<(Table, usize)> {
+        let before = self.store().records();
+        act(self);
+        let after = self.store().records();
+        let changed = |table: Table| {
+            let old: Vec<_> = before.iter().filter(|(t, _)| *t == table).collect();
+            let new: Vec<_> = after.iter().filter(|(t, _)| *t == table).collect();
+            let removed = old
+                .iter()
+                .filter(|(_, (key, _))| !new.iter().any(|(_, (other, _))| other == key))
+                .count();
+            removed + new.iter().filter(|record| !old.contains(record)).count()
+        };
+        let counts = Table::ALL.into_iter().map(|table| (table, changed(table)));
+        counts.filter(|(_, count)| *count > 0).collect()
+    }
+}

@@ -1,0 +1,45 @@
+//! The administration console in a real browser, with the example fleet of `holdfast dev`.
+
+use super::Browser;
+
+/// Follows a number of the home page to its list, takes a bulk action, and checks one page of each
+/// kind. `tests/login/week` visits every page.
+pub(super) async fn administrator_and_auditor_work_in_the_console(
+    axe: &str,
+    url: &str,
+    phone: &Browser,
+) {
+    let desk = Browser::open(axe, 1366).await;
+    desk.log_in(url, "root").await;
+    desk.wait_for_element(".chart").await;
+    desk.check("home").await;
+    desk.click("[href='/devices?status=active']").await;
+    desk.click("#pick-all").await;
+    desk.check("devices").await;
+    let height = "return document.querySelectorAll('tbody tr')[14].getBoundingClientRect().bottom";
+    assert!(
+        desk.run(height).await.as_f64().unwrap() < 700.0,
+        "15 devices fit on a laptop's screen"
+    );
+    desk.click("[formaction='/actions/group-add']").await;
+    desk.click("#f-group").await;
+    desk.check("bulk-action").await;
+    desk.type_keys(&format!("pilot{}", fantoccini::key::Key::Enter)).await;
+    desk.wait_for_element("#done").await;
+    desk.click("tbody a").await;
+    desk.wait_for_element("[href='/devices?group=pilot']").await;
+    desk.check("device").await;
+    for page in ["reports/computer-compliance", "access", "policies", "cluster"] {
+        desk.client.goto(&format!("{url}/{page}")).await.unwrap();
+        desk.check(&page.replace('/', "-")).await;
+    }
+
+    phone.client.delete_all_cookies().await.unwrap();
+    phone.log_in(&format!("{url}/audit/log"), "ada").await;
+    phone.click("[href='/audit/verify']").await;
+    phone.wait_for_element(".notice.good").await;
+    phone.click(".opener").await;
+    phone.click("nav [href='/audit']").await;
+    phone.wait_for_element("#f-end_user").await;
+    phone.check("key-requests").await;
+}
