@@ -1,0 +1,15 @@
+---
+argument_specs:
+  main:
+    short_description: Install the Holdfast agent and enrol the device
+    options:
+      holdfast_agent_setup:
+        description: The contents of the set-up file. It is a secret, so keep it in Ansible Vault.
+        type: str
+        required: true
+        no_log: true
+      holdfast_agent_package_file:
+        description: >-
+          The path of the agent's .deb or .rpm file on the control node. Without it, the package
+          holdfast-agent is installed from the repositories of the device.
+        type: path

@@ -1,0 +1,47 @@
+---
+- name: Install the agent from a repository
+  ansible.builtin.package:
+    name: holdfast-agent
+  when: holdfast_agent_package_file is undefined
+
+- name: Install the agent from a file
+  when: holdfast_agent_package_file is defined
+  vars:
+    holdfast_agent_copy: /var/cache/holdfast-agent{{ holdfast_agent_package_file | splitext | last }}
+  block:
+    - name: Copy the package
+      ansible.builtin.copy:
+        src: "{{ holdfast_agent_package_file }}"
+        dest: "{{ holdfast_agent_copy }}"
+        mode: "0644"
+
+    - name: Install the Debian package
+      ansible.builtin.apt:
+        deb: "{{ holdfast_agent_copy }}"
+      when: holdfast_agent_copy.endswith(".deb") and not ansible_check_mode
+
+    - name: Install the RPM package
+      ansible.builtin.package:
+        name: "{{ holdfast_agent_copy }}"
+      when: holdfast_agent_copy.endswith(".rpm") and not ansible_check_mode
+
+# The token goes through standard input, and no_log keeps it out of the device's journal. That also
+# hides the command's error, which the next task therefore shows.
+- name: Configure the agent, enrol the device and start the service
+  ansible.builtin.command:
+    argv: [holdfast-agent, enrol, --output, json, "-"]
+    stdin: "{{ holdfast_agent_setup }}"
+  register: holdfast_agent_result
+  changed_when: holdfast_agent_result.rc == 0 and (holdfast_agent_result.stdout | from_json).changed
+  failed_when: false
+  no_log: true
+
+- name: Report a failed enrolment
+  ansible.builtin.fail:
+    msg: "{{ holdfast_agent_result.stderr or holdfast_agent_result.msg }}"
+  when: not ansible_check_mode and holdfast_agent_result.rc != 0
+
+- name: Report a pending enrolment
+  ansible.builtin.debug:
+    msg: "The service will enrol the device later: {{ (holdfast_agent_result.stdout | from_json).reason }}"
+  when: not ansible_check_mode and (holdfast_agent_result.stdout | from_json).enrolment == "pending"

@@ -1,0 +1,16 @@
+# The Holdfast part of an Ubuntu autoinstall file (docs/install/agent-fleet.md). Put the package and
+# the set-up file into the directory holdfast of the installation medium, and replace INITIAL in
+# both places.
+autoinstall:
+  version: 1
+  storage:
+    layout:
+      name: lvm
+      password: INITIAL
+  late-commands:
+    - cp -r /cdrom/holdfast /target/root/holdfast
+    - curtin in-target -- apt-get install -y /root/holdfast/holdfast-agent.deb
+    - curtin in-target -- holdfast-agent enrol /root/holdfast/holdfast-setup.toml
+    - rm -r /target/root/holdfast
+    # With this passphrase the agent adds the recovery key at the first boot. It then removes the file.
+    - umask 077 && printf %s 'INITIAL' >/target/var/lib/holdfast-agent/install.key
