@@ -15,7 +15,7 @@ are_described() { [ -e "$servers/dev.json" ] && [ -e "$servers/environment" ]; }
 
 start_servers() {
     rm -f "$servers/dev.json" "$servers/environment"
-    ./holdfast dev --dir "$servers" >/run/servers.log 2>&1 &
+    ./holdfast dev --devices 0 --dir "$servers" >/run/servers.log 2>&1 &
     wait_for 600 are_described
     . "$servers/environment"
     # Pass the server addresses to the unit too. Everything else follows docs/install/agent.md.
@@ -36,7 +36,7 @@ install_agent() {
     as admin
     holdfast agent-ca create
     holdfast enrol token create --group clients --count 1 --out "$secrets/token"
-    holdfast-agent enrol --token "$secrets/token"
+    holdfast-agent enrol "$secrets/token"
     systemctl enable --now holdfast-agent
 }
 
@@ -109,9 +109,8 @@ boot_2() {
     end_writing
     compare
 
-    # The agent also reports automatically, and then learns of the disclosure. Only this command
-    # shows when it has finished.
-    wait_for 300 holdfast-agent report
+    # The disclosed key would wait for a new passphrase, which this machine does not need.
+    wait_for 300 holdfast-agent rotate
     holdfast-agent status
     opens_nothing "$secrets/read-out" || fail "the key that was read out still opens the volume"
     disclosed >"$secrets/read-out"

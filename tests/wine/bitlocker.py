@@ -16,11 +16,13 @@ TEXT, FLAG, NUMBER, TEXTS, BYTES = 8, 11, 19, 0x2008, 0x2011
 # KeyProtectorType
 TPM, EXTERNAL_KEY, PASSWORD, TPM_AND_PIN, PASSPHRASE = 1, 2, 3, 4, 8
 # ConversionStatus
-PLAIN, ENCRYPTED, ENCRYPTING = 0, 1, 2
+PLAIN, ENCRYPTED, ENCRYPTING, PAUSED = 0, 1, 2, 4
 
 CODES = {
     "ERROR_NOT_SUPPORTED": 0x32,
     "E_INVALIDARG": 0x80070057,
+    "ERROR_NO_SUCH_DOMAIN": 0x8007054B,
+    "TBS_E_TPM_NOT_FOUND": 0x8028400F,
     "FVE_E_LOCKED_VOLUME": 0x80310000,
     "FVE_E_SECURE_KEY_REQUIRED": 0x80310007,
     "FVE_E_NOT_ACTIVATED": 0x80310008,
@@ -32,6 +34,11 @@ CODES = {
     "FVE_E_CANNOT_ENCRYPT_NO_KEY": 0x8031002E,
     "FVE_E_PROTECTOR_EXISTS": 0x80310031,
     "FVE_E_INVALID_PASSWORD_FORMAT": 0x80310035,
+    "FVE_E_POLICY_RECOVERY_KEY_NOT_ALLOWED": 0x8031005E,
+    "FVE_E_POLICY_STARTUP_PIN_NOT_ALLOWED": 0x80310060,
+    "FVE_E_POLICY_STARTUP_PIN_REQUIRED": 0x80310061,
+    "FVE_E_POLICY_INVALID_PIN_LENGTH": 0x80310068,
+    "FVE_E_FULL_ENCRYPTION_NOT_ALLOWED_ON_TP_STORAGE": 0x803100A5,
 }
 
 # The parameters of each implemented method.
@@ -81,8 +88,11 @@ class Protector:
 class Drive:
     """An instance of the WMI class. It is a data volume if `system` refers to the OS volume."""
 
-    def __init__(self, letter, system=None):
-        self.letter, self.system = letter, system
+    def __init__(self, letter, policy, system=None, removable=False):
+        # `policy` holds the values of BitLocker's Group Policy that the test has set.
+        self.letter, self.policy, self.system, self.removable = letter, policy, system, removable
+        self.method, self.flags, self.thin = 6, None, False
+        self.has_tpm = True
         self.device = f"\\\\?\\Volume{{{uuid.uuid4()}}}\\"
         self.conversion, self.protectors = PLAIN, []
         self.locked, self.clear_key, self.suspend_count, self.auto_unlock = False, False, 0, None
@@ -133,15 +143,15 @@ class Drive:
     @method(PrecisionFactor=NUMBER)
     def GetConversionStatus(self):
         self._open()
-        return {"ConversionStatus": self.conversion, "EncryptionPercentage": {PLAIN: 0, ENCRYPTING: 50, ENCRYPTED: 100}[self.conversion]}
+        return {"ConversionStatus": self.conversion, "EncryptionPercentage": {PLAIN: 0, ENCRYPTING: 50, PAUSED: 50, ENCRYPTED: 100}[self.conversion]}
 
     @method()
     def GetEncryptionMethod(self):
-        return {"EncryptionMethod": 0xFFFFFFFF if self.locked else 0 if self.conversion == PLAIN else 6}
+        return {"EncryptionMethod": 0xFFFFFFFF if self.locked else 0 if self.conversion == PLAIN else self.method}
 
     @method()
     def GetSuspendCount(self):
-        require(self.clear_key and not self.system, "ERROR_NOT_SUPPORTED")
+        require(self.clear_key and not self.system and self.suspend_count is not None, "ERROR_NOT_SUPPORTED")
         return {"SuspendCount": self.suspend_count}
 
     @method(KeyProtectorType=NUMBER)
@@ -182,11 +192,22 @@ class Drive:
         # This succeeds even if a TPM-and-PIN protector exists, so only the agent prevents adding an
         # unlock method that bypasses the PIN.
         require(not self.system, "FVE_E_FOREIGN_VOLUME")
+        require(self.has_tpm, "TBS_E_TPM_NOT_FOUND")
+        require(self.policy.get("UseTPMPIN") != 1, "FVE_E_POLICY_STARTUP_PIN_REQUIRED")
         require(not self.of_kind(TPM), "FVE_E_PROTECTOR_EXISTS")
         return self._add(Protector(TPM, FriendlyName))
 
+    @method(FriendlyName=TEXT, PlatformValidationProfile=BYTES, PIN=TEXT)
+    def ProtectKeyWithTPMAndPIN(self, FriendlyName, PIN):
+        require(not self.system, "FVE_E_FOREIGN_VOLUME")
+        require(self.policy.get("UseTPMPIN") != 0, "FVE_E_POLICY_STARTUP_PIN_NOT_ALLOWED")
+        require(6 <= len(PIN) <= 20, "FVE_E_POLICY_INVALID_PIN_LENGTH")
+        require(not self.of_kind(TPM_AND_PIN), "FVE_E_PROTECTOR_EXISTS")
+        return self._add(Protector(TPM_AND_PIN, FriendlyName, PIN))
+
     @method(FriendlyName=TEXT, ExternalKey=BYTES)
     def ProtectKeyWithExternalKey(self, FriendlyName):
+        require(self.policy.get("FDVRecoveryKey") != 0, "FVE_E_POLICY_RECOVERY_KEY_NOT_ALLOWED")
         return self._add(Protector(EXTERNAL_KEY, FriendlyName))
 
     @method()
@@ -215,9 +236,23 @@ class Drive:
     def Encrypt(self, EncryptionMethod, EncryptionFlags):
         self._open()
         require(self.protectors, "FVE_E_CANNOT_ENCRYPT_NO_KEY")
+        kind = "FDV" if self.system else "OS"
+        selected = self.policy.get(f"EncryptionMethodWithXts{kind.capitalize()}")
+        require(not selected or EncryptionMethod in (0, selected), "E_INVALIDARG")
+        require(self.policy.get(f"{kind}EncryptionType") in (None, EncryptionFlags + 1), "E_INVALIDARG")
+        # The machine is away from its domain. The code for this is a guess.
+        require(self.policy.get(f"{kind}RequireActiveDirectoryBackup") != 1, "ERROR_NO_SUCH_DOMAIN")
+        require(EncryptionFlags == 1 or not self.thin, "FVE_E_FULL_ENCRYPTION_NOT_ALLOWED_ON_TP_STORAGE")
         if self.conversion == PLAIN:
             # Encryption continues until the test marks it as finished.
             self.conversion, self.clear_key = ENCRYPTING, True
+            self.method, self.flags = EncryptionMethod or selected or 6, EncryptionFlags
+
+    @method()
+    def ResumeConversion(self):
+        self._open()
+        if self.conversion == PAUSED:
+            self.conversion = ENCRYPTING
 
     @method()
     def EnableKeyProtectors(self):
@@ -239,7 +274,7 @@ def written(properties):
 
 
 class BitLocker(socketserver.TCPServer):
-    """The volumes C: and D: of one machine. Handles one request at a time."""
+    """The volumes of one machine, by default C: and D:. Handles one request at a time."""
 
     def __init__(self):
         super().__init__(("127.0.0.1", 0), Question)
@@ -247,8 +282,11 @@ class BitLocker(socketserver.TCPServer):
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
     def reset(self):
-        self.c = Drive("C:")
-        self.d = Drive("D:", system=self.c)
+        self.policy = {}
+        self.c = Drive("C:", self.policy)
+        self.d = Drive("D:", self.policy, system=self.c)
+        self.e = Drive("E:", self.policy, system=self.c, removable=True)
+        self.drives = [self.c, self.d]
         # Changes as (letter, method), and requests that the class does not support.
         self.changes, self.faults = [], []
         # Called with the volume and method after each change, before the agent gets the response.
@@ -257,8 +295,8 @@ class BitLocker(socketserver.TCPServer):
     def query(self, text):
         assert text.split()[-2:] == ["FROM", "Win32_EncryptableVolume"], text
         drives = [
-            {"__Path": drive.path, "DeviceID": drive.device, "DriveLetter": drive.letter, "VolumeType": int(bool(drive.system))}
-            for drive in (self.c, self.d)
+            {"__Path": drive.path, "DeviceID": drive.device, "DriveLetter": drive.letter, "VolumeType": bool(drive.system) + drive.removable}
+            for drive in self.drives
         ]
         return "".join(map(written, drives))
 
@@ -266,7 +304,7 @@ class BitLocker(socketserver.TCPServer):
         return "".join(f"{parameter}\t{kind}\n" for parameter, kind in TAKES[name].items()) + "\n"
 
     def call(self, path, name, **given):
-        [drive] = [drive for drive in (self.c, self.d) if drive.path == path]
+        [drive] = [drive for drive in self.drives if drive.path == path]
         try:
             results = getattr(drive, name)(**given) or {}
         except Refused as refused:

@@ -3,101 +3,25 @@
 import sys
 import time
 import traceback
-import uuid
 from contextlib import ExitStack
 from pathlib import Path
 
+import installer  # noqa: F401 (registers its cases)
+import states  # noqa: F401 (registers its cases)
 from bitlocker import ENCRYPTED, ENCRYPTING, EXTERNAL_KEY, PASSPHRASE, PASSWORD, PLAIN, TPM, TPM_AND_PIN, BitLocker
+from fixture import CASES, Machine, case, kinds
 from machine import Servers, Windows, until
 
 MBAM = r"HKLM\SOFTWARE\Policies\Microsoft\FVE\MDOPBitLockerManagement"
-CASES = []
-
-
-def case(function):
-    CASES.append(function)
-
-
-class Machine:
-    """The fixture of one test case, with common queries."""
-
-    def __init__(self, servers, windows, bitlocker):
-        bitlocker.reset()
-        self.servers, self.windows, self.bitlocker = servers, windows, bitlocker
-        self.c, self.d, self.agent = bitlocker.c, bitlocker.d, windows.agent
-        self.name = f"PC-{uuid.uuid4().hex[:8]}".upper()
-        # Every recovery password that any volume has had.
-        self.passwords = set()
-        # The service is killed once after each of these changes, before it gets the response.
-        self.kill_after = []
-        bitlocker.after_change = self.watch
-
-    def watch(self, drive, method):
-        self.passwords |= {protector.password for protector in drive.of_kind(PASSWORD)}
-        if method == "Encrypt":
-            assert any(map(self.servers.find, drive.of_kind(PASSWORD))), "a drive is encrypted before the servers have its key"
-        if self.kill_after[:1] == [method]:
-            self.windows.kill()
-            del self.kill_after[0]
-
-    def install(self, *volumes):
-        """Installs as in a fleet: the service enrols automatically and manages these volumes."""
-        self.windows.configure(self.servers, device_id=str(uuid.uuid4()), host_name=self.name, volumes=volumes)
-        self.windows.create_service()
-        self.windows.start()
-
-    def volume(self, drive):
-        status = self.windows.status()
-        return next((volume for volume in status.get("volumes", []) if status["running"] and volume["path"] == drive.letter), {})
-
-    def stands(self, drive, standing):
-        return until(f"{drive.letter} is {standing}", lambda: (volume := self.volume(drive)).get("standing") == standing and volume)
-
-    def protected(self, drive, beside=()):
-        """Waits until the agent has finished, then checks the volume's recovery passwords.
-
-        Apart from `beside`, there must be exactly one: the newest escrowed key.
-        """
-        volume = until(f"{drive.letter} is protected", lambda: (volume := self.volume(drive)).get("key_id") and volume["finished"] and volume)
-        own = [protector for protector in drive.of_kind(PASSWORD) if protector not in beside]
-        assert [protector.id for protector in own] == [f"{{{volume['key_id']}}}".upper()], (volume, drive.protectors)
-        assert drive.is_protected and all(protector in drive.protectors for protector in beside), drive.protectors
-        assert [(key["status"], key["rotation_due"]) for key in self.servers.find(own[0])] in ([("verified", False)], [("not-verified", False)]), self.servers.find(own[0])
-        return own[0]
-
-    def read_out(self, protector):
-        assert self.servers.disclose(protector) == protector.password, "the help desk has another password than the drive"
-
-    def is_well(self):
-        """Returns the result of the monitoring check, `status --check`."""
-        try:
-            self.agent("status", "--check")
-        except AssertionError:
-            self.agent("status", "--check", exits=(7,))
-            return False
-        return True
-
-    def check_afterwards(self):
-        assert not self.bitlocker.faults, "BitLocker was asked amiss"
-        kept = b"".join(file.read_bytes() for file in self.windows.state.rglob("*") if file.is_file())
-        assert not any(password.encode() in kept for password in self.passwords), "a recovery password is in the agent's log or files"
-
-    def remove(self):
-        if self.windows.has_service():
-            self.agent("service", "uninstall")
-        until("the service is gone", lambda: not self.windows.processes() and not self.windows.has_service())
-
-
-def kinds(drive):
-    return sorted(protector.kind for protector in drive.protectors)
 
 
 @case
 def enrol(pc):
     pc.windows.configure(pc.servers, volumes=[])
     pc.agent("config", "check")
-    pc.agent("enrol")
-    assert "is enrolled until" in pc.agent("enrol", exits=(6,))
+    assert "The service is running" in pc.agent("enrol", r"C:\setup.toml")
+    assert "enrolled already" in pc.agent("enrol", r"C:\setup.toml")
+    until("it answers", lambda: pc.windows.status()["running"])
     pc.agent("report")
     status = pc.windows.status()
     assert status["certificate"] and status["served_at_ms"] and not status["faults"], status
@@ -107,10 +31,6 @@ def enrol(pc):
 
 @case
 def service(pc):
-    pc.windows.configure(pc.servers)
-    # Wine rejects the delayed start (ERROR_INVALID_LEVEL), and a partial install is rolled back.
-    assert "os error 124" in pc.agent("service", "install", exits=(1,))
-    assert not pc.windows.has_service()
     pc.install()
     until("it has enrolled and is well", lambda: pc.windows.status().get("certificate") and pc.is_well())
     assert "another agent answers" in pc.agent("run", exits=(6,))
@@ -229,7 +149,7 @@ def replace_pin(pc, pin, meanwhile):
     said = meanwhile()
     pc.c.protectors.append(pin)
     assert_needs_pin(pc)
-    assert "no longer has a regular unlock method" in said, said
+    assert "protection is suspended" in said, said
     pc.c.clear_key = False
     pc.agent("report")
 
@@ -294,7 +214,7 @@ def killed_service(pc):
     pc.kill_after = ["ProtectKeyWithNumericalPassword", "ProtectKeyWithTPM", "Encrypt"]
     pc.install("C:")
     start_after_each_kill()
-    until("protection is turned on", lambda: not pc.c.clear_key)
+    pc.stands(pc.c, "encrypting")
     pc.windows.kill()
     pc.c.conversion = ENCRYPTED
     pc.windows.start()
@@ -354,7 +274,7 @@ def main(program, package, directory, *words):
         afterwards.callback(servers.end)
         afterwards.callback(windows.end)
         servers.prepare()
-        windows.prepare(package, bitlocker.server_address[1])
+        windows.prepare(Path(package).resolve(), bitlocker.server_address[1])
         failed = sum(not passes(function, Machine(servers, windows, bitlocker)) for function in cases)
     print(f"WINE FAILED: {failed} of {len(cases)} cases" if failed else f"WINE PASSED: {len(cases)} cases")
     return int(failed > 0)

@@ -8,13 +8,14 @@ import signal
 import subprocess
 import tempfile
 import time
-import zipfile
 from pathlib import Path
 
 # Timeout for all waits, in seconds.
 PATIENCE = 120
 SERVICE = "holdfast-agent"
 PROGRAM = r"C:\Program Files\Holdfast\holdfast-agent.exe"
+DIALOG = rb"holdfast-agentw\.exe\0prompt\0--watch\0"
+POLICY = r"HKEY_LOCAL_MACHINE\SOFTWARE\Policies\Holdfast\Agent"
 
 
 def until(what, look):
@@ -26,15 +27,28 @@ def until(what, look):
     return found
 
 
-def run(command, exits=(0,), env=None):
+def run(command, exits=(0,), env=None, typed=""):
     """Returns a command's output, including standard error if it is expected to fail."""
     # Use files, because Wine's background processes would keep a pipe open.
     with tempfile.TemporaryFile("w+") as out, tempfile.TemporaryFile("w+") as err:
-        ended = subprocess.run(command, stdin=subprocess.DEVNULL, stdout=out, stderr=err, env=env, timeout=PATIENCE).returncode
+        ended = subprocess.run(command, input=typed.encode(), stdout=out, stderr=err, env=env, timeout=PATIENCE).returncode
         out.seek(0), err.seek(0)
         printed, said = out.read(), err.read()
     assert ended in exits, f"{' '.join(map(str, command))} has ended with {ended}:\n{printed}{said}"
     return printed if printed or ended == 0 else said
+
+
+def windows_path(path):
+    """Returns the path under which Wine shows a Linux file."""
+    return "Z:" + str(path).replace("/", "\\")
+
+
+def registry_data(value):
+    """Formats a number, a string or a list of strings for a .reg file."""
+    if isinstance(value, int):
+        return f"dword:{value:08x}"
+    kind, text = (1, value) if isinstance(value, str) else (7, "".join(f"{line}\0" for line in value))
+    return f"hex({kind}):" + f"{text}\0".encode("utf-16-le").hex(",")
 
 
 class Servers:
@@ -43,7 +57,7 @@ class Servers:
     def __init__(self, program, directory):
         self.program, self.directory = program, directory / "servers"
         with open(directory / "servers.log", "w") as log:
-            self.process = subprocess.Popen([program, "dev", "--dir", self.directory], stdout=log, stderr=log)
+            self.process = subprocess.Popen([program, "dev", "--devices=0", "--dir", self.directory], stdout=log, stderr=log)
 
     def prepare(self):
         described = self.directory / "dev.json"
@@ -53,6 +67,12 @@ class Servers:
         self.ask("admin", "agent-ca", "create", exits=(0, 6))
         self.ask("admin", "enrol", "token", "create", "--group", "wine", "--count", "100", "--ttl", "1d", "--out", self.token)
         self.ask("admin", "grant", "add", "admin", "data-migration")
+        self.set_policy()
+
+    def set_policy(self, rules=""):
+        """Sets the compliance policy. Without rules, the agent manages only the volumes it is given."""
+        (self.directory / "policy.toml").write_text(f"[all]\n{rules}\n")
+        self.ask("admin", "policy", "set", self.directory / "policy.toml")
 
     def end(self):
         self.process.terminate()
@@ -73,10 +93,12 @@ class Servers:
 
 
 class Windows:
-    """A separate, headless Wine prefix in which the package is unpacked."""
+    """A separate, headless Wine prefix in which the MSI is installed."""
 
     def __init__(self, directory):
-        self.prefix = directory / "windows"
+        self.directory, self.prefix = directory, directory / "windows"
+        # Wine stores no Event Log, and traces the calls here instead.
+        self.trace = directory / "wine.log"
         self.c = self.prefix / "drive_c"
         self.programs, self.state = self.c / "Program Files/Holdfast", self.c / "ProgramData/holdfast-agent"
         self.env = {name: value for name, value in os.environ.items() if not name.startswith(("HOLDFAST", "WINE", "DISPLAY", "WAYLAND"))}
@@ -92,62 +114,98 @@ class Windows:
             run(["x86_64-w64-mingw32-gcc", "-Wall", "-Werror", "-shared", "-o", self.c / "windows/system32" / library, Path(__file__).with_name(source), *flags])
         wbem_locator = r"HKCR\CLSID\{4590F811-1D3A-11D0-891F-00AA004B2E24}\InprocServer32"
         self.wine("reg", "add", wbem_locator, "/ve", "/d", r"C:\windows\system32\relay.dll", "/f")
-        with zipfile.ZipFile(package) as files:
-            files.extractall(self.programs)
         self.restart()
+        # A build during the run would replace the original with a package of another product code.
+        self.package = shutil.copy(package, self.directory / "holdfast-agent.msi")
+        self.msiexec("/i", self.package)
+        self.stop()
+
+    def msiexec(self, action, package, *properties, exits=(0,)):
+        """Runs the installer silently, and returns the Event Log entries of its actions."""
+        known = len(self.events())
+        self.traced("msiexec", action, windows_path(package), "/qn", *properties, exits=exits)
+        return self.events()[known:]
+
+    def traced(self, *words, exits=(0,)):
+        """Runs a program whose Event Log calls, and those of its descendants, are traced."""
+        with open(self.trace, "a") as trace:
+            env = self.env | {"WINEDEBUG": "-all,fixme+advapi,+eventlog"}
+            ended = subprocess.run(["wine", *words], stdin=subprocess.DEVNULL, stdout=trace, stderr=trace, env=env, timeout=3 * PATIENCE).returncode
+        assert ended in exits, f"{words} has ended with {ended}: see {self.trace}"
+
+    def events(self):
+        """Returns all Event Log entries so far, as (id, beginning of the text)."""
+        calls = re.findall(r'^(\w+):fixme:\w+:ReportEventW \(\w+,\w+,\w+,(\w+),(?s:.*?)^\1:\w+:eventlog:ReportEventW L"(.*)', self.trace.read_text(errors="replace"), re.M)
+        return [(int(number, 16), text) for _, number, text in calls]
 
     def restart(self):
         self.end()
         # Otherwise Wine exits after each command, which stops the service.
         run(["wineserver", "--persistent"], env=self.env)
-        self.wine("wineboot")
+        # This starts the services, and the programs that run at a logon.
+        self.traced("wineboot")
+
+    def log_off(self):
+        """Ends the program that the logon has started."""
+        for process in self.processes(DIALOG):
+            os.kill(process, signal.SIGKILL)
+        until("the dialog's program has ended", lambda: not self.processes(DIALOG))
 
     def end(self):
         # Exits with 1 if no wineserver is running.
         run(["wineserver", "--kill"], (0, 1), self.env)
         run(["wineserver", "--wait"], env=self.env)
 
-    def wine(self, *words, exits=(0,)):
-        return run(["wine", *words], exits, self.env)
+    def wine(self, *words, exits=(0,), typed=""):
+        return run(["wine", *words], exits, self.env, typed)
 
-    def agent(self, *words, exits=(0,)):
-        return self.wine(PROGRAM, *words, exits=exits)
+    def agent(self, *words, exits=(0,), typed=""):
+        return self.wine(PROGRAM, *words, exits=exits, typed=typed)
 
     def status(self):
         return json.loads(self.agent("status", "-o", "json", exits=(0, 4)))
 
-    def configure(self, servers, **keys):
-        """Resets the agent's state, and writes the example configuration with these settings."""
+    def set_policy(self, values):
+        """Replaces the agent's settings in the registry, as a refresh of Group Policy does."""
+        lines = ["Windows Registry Editor Version 5.00", f"[-{POLICY}]", f"[{POLICY}]"]
+        lines += [f'"{name}"={registry_data(value)}' for name, value in values.items()]
+        (self.c / "policy.reg").write_text("\n".join(lines) + "\n", encoding="utf-16", newline="\r\n")
+        self.wine("reg", "import", r"C:\policy.reg")
+        self.policy = values
+
+    def reset(self, **keys):
+        """Removes the agent's state, and writes a configuration file with these settings."""
         if self.state.exists():
             shutil.rmtree(self.state)
         self.state.mkdir()
-        shutil.copy(servers.dev["node_ca"], self.state / "node-ca.pem")
-        shutil.copy(servers.token, self.state / "token")
-        keys = {"servers": servers.dev["endpoints"].split(","), "enrolment_servers": servers.dev["enrolment"].split(","), "report.jitter_s": 0, **keys}
-        example = [line for line in (self.programs / "agent.toml").read_text().splitlines() if line.split(" = ")[0] not in keys]
-        (self.state / "agent.toml").write_text("\n".join(example + [f"{key} = {json.dumps(value)}" for key, value in keys.items()]), newline="\r\n")
+        (self.state / "agent.toml").write_text("".join(f"{key} = {json.dumps(value)}\n" for key, value in keys.items()), newline="\r\n")
+
+    def configure(self, servers, volumes=(), **keys):
+        """Resets the agent. The registry gets all that a fleet shares, and the file gets `keys`."""
+        self.reset(**keys)
+        shutil.copy(servers.token, self.c / "setup.toml")
+        node_ca = Path(servers.dev["node_ca"]).read_text().splitlines()
+        self.set_policy({"servers": servers.dev["endpoints"].split(","), "node_ca": node_ca, "token_file": r"C:\setup.toml", "volumes": volumes, "report.jitter_s": 0})
 
     def has_service(self):
         return SERVICE in self.wine("reg", "query", r"HKLM\System\CurrentControlSet\Services")
 
-    def create_service(self):
-        """Replaces `service install`, which requests a delayed start that Wine lacks."""
-        self.wine("sc", "create", SERVICE, "binpath=", f'"{PROGRAM}" run')
-
     def start(self):
-        self.wine("net", "start", SERVICE)
+        """Starts the service, unless Wine has started it at boot."""
+        if not self.processes():
+            self.wine("net", "start", SERVICE)
 
     def stop(self):
         self.wine("net", "stop", SERVICE)
         until("the service has ended", lambda: not self.processes())
 
-    def processes(self):
-        """Returns the Linux process ids of the service in this Wine prefix."""
+    def processes(self, command=rb"holdfast-agent\.exe\0run\0"):
+        """Returns the Linux process ids of a command in this Wine prefix, by default the service."""
         found = []
         for process in Path("/proc").glob("[0-9]*"):
             try:
-                is_service = re.search(rb"holdfast-agent\.exe\0run\0", (process / "cmdline").read_bytes())
-                if is_service and f"WINEPREFIX={self.prefix}\0".encode() in (process / "environ").read_bytes():
+                is_match = re.search(command, (process / "cmdline").read_bytes())
+                if is_match and f"WINEPREFIX={self.prefix}\0".encode() in (process / "environ").read_bytes():
                     found.append(int(process.name))
             except (FileNotFoundError, ProcessLookupError, PermissionError):
                 # The process has just exited, or belongs to another user.

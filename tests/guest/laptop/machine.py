@@ -1,0 +1,168 @@
+"""An emulated laptop, with a console for its user and a root shell for the test."""
+
+import base64
+import re
+import select
+import shlex
+import socket
+import subprocess
+import threading
+import time
+import uuid
+
+# Emulation on a busy host is slow, so only a real hang reaches this timeout.
+TIMEOUT_S = 900
+KERNEL_OPTIONS = (
+    "rw console=ttyS0 quiet net.ifnames=0 systemd.show_status=0 "
+    # These features are slow to start under emulation, and the agent does not depend on them.
+    "mitigations=off cryptomgr.notests lsm=capability audit=0 nowatchdog ipv6.disable=1 "
+    "initcall_blacklist=tracer_init_tracefs,trace_eval_init,init_kprobe_trace "
+    f"systemd.default_timeout_start_sec={TIMEOUT_S} systemd.default_device_timeout_sec={TIMEOUT_S}"
+)
+SPARE_DISKS = ("vdc", "vdd")
+STARTED = time.monotonic()
+
+
+class Failure(Exception):
+    """A step of the scenario had the wrong outcome."""
+
+
+def log(text):
+    print(f"[{time.monotonic() - STARTED:4.0f} s] {threading.current_thread().name}: {text}", flush=True)
+
+
+def check(what, found, expected):
+    if found != expected:
+        raise Failure(f"{what} should be {expected!r} and is {found!r}")
+    log(f"{what}: {found}")
+
+
+def wait_for(what, condition):
+    """Calls `condition` until it returns a true value, and returns that value."""
+    deadline = time.monotonic() + TIMEOUT_S
+    while not (value := condition()):
+        if time.monotonic() > deadline:
+            raise Failure(f"timed out waiting for {what}")
+        time.sleep(2)
+    return value
+
+
+class SerialPort:
+    """The host's end of a serial line."""
+
+    def __init__(self, path):
+        self.socket = socket.socket(socket.AF_UNIX)
+        wait_for(path, lambda: self.socket.connect_ex(str(path)) == 0)
+        self.unread = ""
+
+    def expect(self, pattern):
+        """Reads until the output matches `pattern`, and returns the match."""
+        deadline = time.monotonic() + TIMEOUT_S
+        while not (match := re.search(pattern, self.unread, re.S)):
+            ready, _, _ = select.select([self.socket], [], [], max(0, deadline - time.monotonic()))
+            if not ready or not (more := self.socket.recv(65536)):
+                raise Failure(f"expected {pattern!r}, but the output ends: {self.unread[-2000:]}")
+            self.unread += more.decode(errors="replace")
+        self.unread = self.unread[match.end():]
+        return match
+
+    def send(self, text):
+        self.socket.sendall(text.encode())
+
+    def send_slowly(self, text):
+        """Types at a person's speed. The BIOS buffers only 15 keys, and GRUB echoes none."""
+        for character in text:
+            self.send(character)
+            time.sleep(0.3)
+
+
+class Laptop:
+    """A virtual machine on a copy of a cached disk. `files` is a tar archive, attached as vdb."""
+
+    def __init__(self, image, work, files):
+        self.image, self.work, self.files = image, work, files
+        self.qemu = self.console = self.shell = None
+        self.is_up = False
+        # The agent derives the device id from the firmware's UUID.
+        self.firmware_uuid = str(uuid.uuid4())
+        work.mkdir()
+        create = ["qemu-img", "create", "-q", "-f", "qcow2"]
+        subprocess.run([*create, "-F", "raw", "-b", image / "disk.raw", work / "vda"], check=True)
+        for disk in (*SPARE_DISKS, "stick"):
+            subprocess.run([*create, work / disk, "320M"], check=True)
+
+    def power_on(self, through_grub=False):
+        """Starts the kernel directly, or the boot loader on the disk."""
+        command = (
+            "qemu-system-x86_64 -no-user-config -nodefaults -display none -no-reboot -accel tcg "
+            "-icount shift=2,sleep=on -cpu Westmere,+sha-ni -machine pc,graphics=off -m 1024 "
+            "-netdev user,id=net -device virtio-net-pci,netdev=net,romfile= -device virtio-rng-pci "
+            "-chardev socket,id=console,path=console,server=on,logfile=console.log,logappend=on "
+            "-chardev socket,id=shell,path=shell,server=on,logfile=shell.log,logappend=on "
+            "-serial chardev:console -serial chardev:shell -drive file=vda,if=virtio,cache=unsafe "
+            "-drive file=stick,if=none,id=stick,cache=unsafe "
+            "-device qemu-xhci -device usb-storage,drive=stick,removable=on"
+        ).split()
+        command += ["-uuid", self.firmware_uuid]
+        command += ["-drive", f"file={self.files},if=virtio,format=raw,readonly=on"]
+        for disk in SPARE_DISKS:
+            command += ["-drive", f"file={disk},if=virtio,cache=unsafe"]
+        if not through_grub:
+            options = f"{(self.image / 'cmdline').read_text().strip()} {KERNEL_OPTIONS}"
+            command += ["-kernel", self.image / "vmlinuz", "-initrd", self.image / "initrd"]
+            command += ["-append", options]
+        with open(self.work / "qemu.log", "a") as errors:
+            self.qemu = subprocess.Popen(command, cwd=self.work, stderr=errors)
+        self.console = SerialPort(self.work / "console")
+        self.shell = SerialPort(self.work / "shell")
+
+    def cut_power(self):
+        if self.qemu:
+            self.qemu.terminate()
+            self.qemu.wait()
+        self.qemu, self.is_up = None, False
+
+    def shut_down(self):
+        self.shell.send("systemctl poweroff --force\n")
+        self.qemu.wait(TIMEOUT_S)
+        self.cut_power()
+
+    def boot(self, secret, refused=()):
+        """Starts the laptop. At the prompt, types each secret in `refused`, and then `secret`."""
+        self.power_on()
+        # systemd repeats its prompt only after a failure. The other text is initramfs-tools'.
+        prompt = r"Please unlock disk [^:]*:|Please enter passphrase for disk [^:]*: \(press TAB"
+        for typed in (*refused, secret):
+            shown = self.console.expect(f"{prompt}|login: ")[0]
+            if shown == "login: ":
+                raise Failure("the disk was unlocked with a secret that it should refuse")
+            log(f"typing at the prompt {shown!r}")
+            self.console.send(typed + "\r")
+        if self.console.expect(f"{prompt}|login: ")[0] != "login: ":
+            raise Failure("the prompt refused a secret that should unlock the disk")
+        self.shell.expect("shell-ready")
+        self.is_up = True
+        # The emulated clock counts instructions, so it has fallen behind the servers' clock.
+        self.run(f"date --set @{time.time():.0f}")
+
+    def attempt(self, script):
+        """Runs a script as root, and returns its exit code and output."""
+        encoded = base64.b64encode(script.encode()).decode()
+        # The output goes through a file, so that programs do not format it for a terminal.
+        self.shell.send(
+            f'bash -ec "$(base64 -d <<<{encoded})" </dev/null &>/run/output; code=$?; '
+            'cat /run/output; echo "exit=$code."\n'
+        )
+        output, code = self.shell.expect(r"^(.*?)exit=(\d+)\.\n").groups()
+        return int(code), output.strip()
+
+    def run(self, script):
+        """Runs a script as root, which must succeed, and returns its output."""
+        code, output = self.attempt(script)
+        if code != 0:
+            raise Failure(f"exit code {code} from: {script}\n{output}")
+        return output
+
+    def write(self, path, text):
+        """Creates a file that only root can read."""
+        self.run(f"umask 077; printf %s {shlex.quote(text)} >{path}")

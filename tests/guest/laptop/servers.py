@@ -1,0 +1,119 @@
+"""Three real servers on the host (`holdfast dev`), and the help desk's browser."""
+
+import csv
+import html
+import json
+import os
+import re
+import signal
+import socket
+import ssl
+import subprocess
+import urllib.parse
+import urllib.request
+
+from machine import Failure, TIMEOUT_S, log, wait_for
+
+
+class Servers:
+    def __init__(self, program, directory):
+        self.program, self.directory = program, directory
+        with open(directory.with_suffix(".log"), "w") as output:
+            self.dev = subprocess.Popen([program, "dev", "--devices=0", "--dir", directory], stdout=output, stderr=output)
+        wait_for("the servers", lambda: self.dev.poll() is not None or (directory / "dev.json").exists())
+        if self.dev.poll() is not None:
+            raise Failure(directory.with_suffix(".log").read_text())
+        self.about = json.loads((directory / "dev.json").read_text())
+
+    def stop(self):
+        self.dev.terminate()
+        self.dev.wait()
+
+    def call(self, who, *arguments):
+        """Runs a `holdfast` command as one of the identities of `holdfast dev`."""
+        environment = {
+            "HOLDFAST_ADDR": self.about["endpoints"],
+            "HOLDFAST_CACERT": self.about["node_ca"],
+            "HOLDFAST_CERT": self.about[who]["cert"],
+            "HOLDFAST_KEY": self.about[who]["key"],
+            "HOLDFAST_TIMEOUT": "120",
+        }
+        done = subprocess.run([self.program, *arguments], env=environment, capture_output=True, text=True)
+        if done.returncode != 0:
+            raise Failure(f"holdfast {arguments}: {done.stderr}")
+        return done.stdout
+
+    def query(self, who, *arguments):
+        return json.loads(self.call(who, *arguments, "--output", "json"))
+
+    def kill_leader(self):
+        """Kills the leader. Without its configuration, `holdfast dev` cannot restart it."""
+        leader = self.query("administrator", "cluster", "status")["leader_id"]
+        (self.directory / f"nodes/{leader}/holdfast.toml").unlink()
+        os.kill(next(node["pid"] for node in self.about["nodes"] if node["node_id"] == leader), signal.SIGKILL)
+        log(f"killed server {leader}, the leader")
+
+    def listening(self):
+        """Returns the number of servers that accept connections."""
+        count = 0
+        for node in self.about["nodes"]:
+            host, port = node["client_address"].split(":")
+            with socket.socket() as connection:
+                count += connection.connect_ex((host, int(port))) == 0
+        return count
+
+    def setup_file(self, name):
+        path = self.directory / f"{name}.toml"
+        self.call("administrator", "enrol", "token", "create", "--group", "laptops", "--count", "1", "--out", path)
+        return path.read_text()
+
+    def set_policy(self, text):
+        (self.directory / "policy.toml").write_text(text)
+        self.call("administrator", "policy", "set", self.directory / "policy.toml")
+
+    def rows(self, report, host_name):
+        """Returns the rows of a report that are about one laptop."""
+        table = self.call("help_desk", "report", report, "--output", "csv").splitlines()
+        return [row for row in csv.DictReader(table) if host_name in row.values()]
+
+    def verdict(self, host_name):
+        rows = self.rows("enterprise-compliance-details", host_name)
+        return rows[0]["Compliance Status"] if rows else None
+
+
+class HelpDesk:
+    """A member of the help desk who follows the portal's links and submits its forms."""
+
+    def __init__(self, portal):
+        # The portal of `holdfast dev` has a test certificate that nothing trusts.
+        tls = ssl.create_default_context()
+        tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
+        handlers = urllib.request.HTTPSHandler(context=tls), urllib.request.HTTPCookieProcessor()
+        self.browser = urllib.request.build_opener(*handlers, urllib.request.ProxyHandler({}))
+        self.url, self.page = portal, ""
+        self.open(portal)
+        self.open(self.find(r'id="hugo" href="([^"]*)"'))
+
+    def open(self, link, form=None):
+        url = urllib.parse.urljoin(self.url, link)
+        origin = "{0.scheme}://{0.netloc}".format(urllib.parse.urlsplit(url))
+        body = form and urllib.parse.urlencode(form).encode()
+        request = urllib.request.Request(url, body, {"Origin": origin} if form else {})
+        with self.browser.open(request, timeout=TIMEOUT_S) as response:
+            self.url, self.page = response.url, response.read().decode()
+
+    def find(self, pattern):
+        if not (match := re.search(pattern, self.page, re.S)):
+            raise Failure(f"{self.url} does not match {pattern}: {self.page}")
+        return html.unescape(match[1])
+
+    def read_key(self, host_name):
+        """Discloses a laptop's key, and returns the text that the page tells the user to type."""
+        self.open(f"/?q={host_name}")
+        if "/disclose" not in self.page:
+            self.open(self.find(r'href="(/keys/[^"]*)"'))
+        form = self.find(r'(action="[^"]*/disclose".*?</form>)')
+        fields = dict(re.findall(r'type="hidden" name="([^"]*)" value="([^"]*)"', form))
+        fields |= {"reason": "LOST_PIN", "user": "alice", "verified": "called back"}
+        self.open(self.find(r'action="([^"]*/disclose)"'), fields)
+        return re.sub(r"<[^>]*>|\s", "", self.find(r'<ol id="groups"[^>]*>(.*?)</ol>'))

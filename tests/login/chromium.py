@@ -1,0 +1,122 @@
+"""Drives Chromium through chromedriver, for tests/login/week."""
+
+import base64
+import json
+import os
+import urllib.error
+import urllib.request
+
+import rig
+
+LAPTOP, PHONE = (1366, 768), (360, 740)
+MAX_PAGE_BYTES = 100_000
+AXE = (rig.TOOLS / "npm/node_modules/axe-core/axe.min.js").read_text()
+
+
+class Chromium:
+    def __init__(self, directory, url, screenshots):
+        self.url, self.screenshots, self.findings = url, screenshots, []
+        port, self.downloads = rig.free_port(), directory / "downloads"
+        rig.spawn(directory / "chromedriver.log", "chromedriver", f"--port={port}")
+        rig.wait_for_port("127.0.0.1", port)
+        self.base = f"http://127.0.0.1:{port}/session"
+        flags = ["--headless", "--hide-scrollbars", "--no-proxy-server", "--disable-background-networking", f"--user-data-dir={directory}/chromium"]
+        options = {"args": flags + ["--no-sandbox"] * (os.geteuid() == 0), "prefs": {"download.default_directory": str(self.downloads)}}
+        wanted = {"acceptInsecureCerts": True, "goog:chromeOptions": options, "timeouts": {"script": 120_000}}
+        self.base += "/" + self.call("", {"capabilities": {"alwaysMatch": wanted}})["sessionId"]
+        self.resize(*LAPTOP)
+
+    def call(self, path, body=None, method=None):
+        request = urllib.request.Request(self.base + path, body if body is None else json.dumps(body).encode(), method=method)
+        try:
+            return json.load(urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request))["value"]
+        except urllib.error.HTTPError as error:
+            raise OSError(f"{path} {str(body)[:200]}: {error.read()[:300]}") from None
+
+    def devtools(self, command, **parameters):
+        return self.call("/goog/cdp/execute", {"cmd": command, "params": parameters})
+
+    def run(self, script, *arguments):
+        return self.call("/execute/sync", {"script": script, "args": arguments})
+
+    def resize(self, width, height):
+        self.devtools("Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=False)
+
+    def prefer(self, language):
+        self.devtools("Emulation.setUserAgentOverride", userAgent=self.run("return navigator.userAgent"), acceptLanguage=language)
+
+    def open(self, path):
+        self.call("/url", {"url": self.url + path})
+        self.wait_for_page()
+
+    def wait_for_page(self):
+        """Waits for a new page. On a busy machine that can be the retry page, which is followed."""
+        script = """const retry = document.querySelector('#retry-by-hand:not([hidden]) :is(a, button)');
+            if (retry && performance.now() > 3000) retry.click();
+            return !window.isOld && document.readyState == 'complete' && !document.querySelector('#retry')"""
+        rig.wait_for("the next page", lambda: self.run(script))
+
+    def find(self, selector):
+        found = self.call("/element", {"using": "xpath" if selector.startswith(("/", "(")) else "css selector", "value": selector})
+        return f"/element/{next(iter(found.values()))}"
+
+    def click(self, selector):
+        self.call(self.find(selector) + "/click", {})
+
+    def leave_by(self, selector):
+        """Clicks an element, and waits for the next page."""
+        self.run("window.isOld = true")
+        self.click(selector)
+        self.wait_for_page()
+
+    def follow(self, text, row=""):
+        """Clicks the link or button that starts with this text, in the row that contains `row`."""
+        within = f"//tr[contains(., '{row}')]" if row else "//main"
+        self.leave_by(f"{within}//*[self::a or self::button][starts-with(normalize-space(), '{text}')]")
+
+    def fill(self, **values):
+        for name, value in values.items():
+            selector = f"main [name={name}]:not([type=hidden])"
+            if self.call(self.find(selector) + "/name") == "select":
+                self.click(f"{selector} [value='{value}']")
+            else:
+                self.call(self.find(selector) + "/clear", {})
+                self.call(self.find(selector) + "/value", {"text": str(value)})
+
+    def submit(self, **values):
+        self.fill(**values)
+        self.leave_by("(//main//form[not(@class='selection')]//button)[last()]")
+
+    def text(self):
+        return self.run("return document.body.innerText")
+
+    def expect(self, *texts):
+        shown = self.text()
+        assert all(text in shown for text in texts), f"{texts} at {self.call('/url')}:\n{shown}"
+
+    def log_in(self, name, password, path="/"):
+        self.devtools("Network.clearBrowserCookies")
+        self.open(path)
+        while not self.run("return !!document.querySelector('[action=\"/logout\"]')"):
+            form = rig.wait_for("the next page of the login", lambda: self.run("return document.forms[0]?.outerHTML"))
+            if 'action="/logout"' in form:
+                continue
+            if 'type="password"' in form:
+                self.call(self.find("[name=login], [name=name]") + "/value", {"text": name})
+                self.call(self.find("[type=password]") + "/value", {"text": password})
+            self.leave_by("form button")
+
+    def inspect(self, name):
+        """Saves screenshots for a laptop and a phone, and collects what is wrong with the page."""
+        size = self.run("return performance.getEntries().reduce((sum, entry) => sum + (entry.encodedBodySize ?? 0), 0)")
+        found = [f"{size} bytes"] * (size >= MAX_PAGE_BYTES)
+        self.run(AXE)
+        for suffix, screen in ("-phone", PHONE), ("", LAPTOP):
+            self.resize(*screen)
+            if self.screenshots:
+                (self.screenshots / f"{name}{suffix}.png").write_bytes(base64.b64decode(self.call("/screenshot")))
+            if self.run("return document.documentElement.scrollWidth > document.documentElement.clientWidth"):
+                found.append(f"wider than {screen[0]} pixels")
+            found += self.run("return axe.run({resultTypes: ['violations']}).then((all) => all.violations.map((one) => one.id + ': ' + one.nodes[0].html))")
+        self.findings += [f"{name}: {one}" for one in found]
+        print("FAILED:" if found else "ok:", name, size, "bytes", *found, flush=True)

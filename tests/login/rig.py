@@ -1,0 +1,210 @@
+"""Starts the real login services and a cluster behind one of them, for tests/login/run."""
+
+import base64
+import json
+import os
+import re
+import shutil
+import socket
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+TOOLS = HERE.parent.parent / "target/tools"
+PEOPLE = json.loads((HERE / "people.json").read_text())
+SECRET = "secret-of-the-portal-at-the-provider-0123456789-0123456789-0123456789"
+DOMAIN_PASSWORD = "Passw0rd-12"
+LOCKOUT_THRESHOLD = 4
+ROLES = """
+help-desk = ["help-desk", "report-reader"]
+berlin-desk = ["help-desk:berlin", "report-reader:berlin"]
+auditors = ["auditor"]
+admins = ["administrator"]
+"""
+children = []
+
+
+def wait_for(what, condition, seconds=240):
+    deadline = time.monotonic() + seconds
+    while True:
+        try:
+            if result := condition():
+                return result
+        except OSError:
+            pass
+        if time.monotonic() > deadline:
+            sys.exit(f"timed out: {what}")
+        time.sleep(0.1)
+
+
+def wait_for_port(host, port):
+    wait_for(f"{host}:{port}", lambda: socket.create_connection((host, port)).close() or True)
+
+
+def spawn(log, *command, **options):
+    output = open(log, "ab")
+    child = subprocess.Popen([*map(str, command)], stdin=subprocess.PIPE, stdout=output, stderr=output, **options)
+    children.append(child)
+    return child
+
+
+def run(*command):
+    done = subprocess.run([*map(str, command)], capture_output=True, text=True)
+    assert done.returncode == 0, (command, done.stdout, done.stderr)
+    return done.stdout
+
+
+def free_port():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return listener.getsockname()[1]
+
+
+class Cluster:
+    """The three servers and the devices of `holdfast dev`, with another way to log in."""
+
+    def __init__(self, program, directory, devices=0):
+        self.program, self.directory = program, directory / "cluster"
+        dev = spawn(directory / "dev.log", program, "dev", f"--devices={devices}", "--dir", self.directory)
+        self.dev = wait_for("holdfast dev", lambda: dev.poll() is not None or json.loads((self.directory / "dev.json").read_text()))
+        assert dev.poll() is None, (directory / "dev.log").read_text()
+        dev.terminate()
+        dev.wait()
+        self.configs = sorted(self.directory.glob("nodes/*/*.toml"))
+        self.ports = [int(re.search(r'portal_listen = ".*:(\d+)"', one.read_text())[1]) for one in self.configs]
+        self.url = f"https://localhost:{self.ports[0]}"
+        self.ca, self.certificate, self.key = (self.directory / "portal" / name for name in ("ca.pem", "portal.pem", "portal.key"))
+
+    def start(self, login):
+        """Starts the servers. `login` continues their [portal] table."""
+        portal = f'\n[portal]\nurl = "{self.url}"\ncert = "{self.certificate}"\nkey = "{self.key}"\n'
+        for config in self.configs:
+            tables = re.split(r"(?m)^(?=\[)", config.read_text())
+            kept = [table for table in tables if not re.match(r"\[(oidc|portal|self_service)", table)]
+            config.write_text("".join(kept) + portal + login)
+        self.servers = [spawn(one.with_name("server.log"), self.program, "server", "--config", one) for one in self.configs]
+
+
+class Provider:
+    """An OIDC provider on loopback."""
+
+    def __init__(self, kind, directory, cluster):
+        port, redirect = free_port(), f"{cluster.url}/login/answer"
+        self.issuer = f"https://localhost:{port}"
+        arguments = port, cluster.certificate, cluster.key, redirect, SECRET
+        log = directory / "provider.log"
+        if kind == "oidc-provider":
+            modules = os.environ.get("HOLDFAST_NODE_MODULES", TOOLS / "npm/node_modules")
+            self.process = spawn(log, "node", HERE / "oidc_provider.mjs", modules, *arguments)
+        elif kind == "django":
+            run("openssl", "genrsa", "-out", directory / "signing.key", 2048)
+            self.issuer += "/o"
+            self.process = spawn(log, sys.executable, HERE / "django_provider.py", directory, *arguments)
+        else:
+            environment = {**os.environ, "LLNG_DEFAULTCONFFILE": self.configure_lemonldap(directory, redirect), "PEOPLE": str(HERE / "people.json")}
+            listen = "--listen", f"127.0.0.1:{port}:ssl", "--ssl-cert", cluster.certificate, "--ssl-key", cluster.key
+            self.process = spawn(log, "starman", *listen, "--disable-keepalive", "--preload-app", HERE / "lemonldap.psgi", env=environment)
+        wait_for_port("127.0.0.1", port)
+        (directory / "secret").write_text(SECRET)
+        self.settings = f"""client_id = "holdfast"
+client_secret_file = "{directory}/secret"
+[self_service.claims]
+CORP = "preferred_username"
+[oidc]
+issuer = "{self.issuer}"
+ca_file = "{cluster.ca}"
+[oidc.roles]{ROLES}"""
+
+    def configure_lemonldap(self, directory, redirect):
+        """Copies Debian's configuration, and adds the issuer, the client and its claims."""
+        state = directory / "lemonldap"
+        for name in "conf", "cache", "notifications", "sessions/lock", "psessions/lock":
+            (state / name).mkdir(parents=True)
+        moved = lambda path: Path(path).read_text().replace("/var/lib/lemonldap-ng", str(state))
+        (state / "lemonldap-ng.ini").write_text(moved("/etc/lemonldap-ng/lemonldap-ng.ini"))
+        config = json.loads(moved("/var/lib/lemonldap-ng/conf/lmConf-1.json"))
+        # The Manager stores its default algorithm with every client, and the portal has none of its own.
+        client = {"ClientID": "holdfast", "ClientSecret": SECRET, "RedirectUris": redirect, "IDTokenSignAlg": "HS512"}
+        config.update(
+            portal=f"{self.issuer}/",
+            domain="localhost",
+            issuerDBOpenIDConnectActivation=1,
+            oidcServiceMetaDataIssuer=self.issuer,
+            oidcRPMetaDataOptions={"holdfast": {f"oidcRPMetaDataOptions{name}": value for name, value in client.items()}},
+            oidcRPMetaDataExportedVars={"holdfast": {"name": "cn", "preferred_username": "uid", "groups": "groups"}},
+        )
+        (state / "conf/lmConf-1.json").write_text(json.dumps(config))
+        return str(state / "lemonldap-ng.ini")
+
+
+class Domain:
+    """Two Samba controllers of the domain CORP. The second starts as a copy of the first and they do
+    not replicate, so each counts wrong passwords separately, as Active Directory's do."""
+
+    def __init__(self, directory, provisioned):
+        self.homes = [directory / "dc1", directory / "dc2"]
+        self.addresses = [f"127.78.{os.getpid() % 250}.{host}" for host in (1, 2)]
+        if provisioned:
+            self.copy(Path(provisioned), self.homes[0])
+        else:
+            run("samba-tool", "domain", "provision", "--realm=CORP.EXAMPLE", "--domain=CORP", "--server-role=dc", "--dns-backend=NONE",
+                "--host-name=dc1", f"--host-ip={self.addresses[0]}", f"--adminpass={DOMAIN_PASSWORD}", "--option=server services=ldap",
+                f"--targetdir={self.homes[0]}")
+        self.fill()
+        self.copy(*self.homes)
+        self.processes = [self.start(*pair) for pair in zip(self.homes, self.addresses)]
+        for address in self.addresses:
+            wait_for_port(address, 636)
+        # Samba's own certificates name no host, so the file lists them instead of their CA.
+        (directory / "controllers.pem").write_text("".join((home / "private/tls/cert.pem").read_text() for home in self.homes))
+        (directory / "password").write_text(f"{DOMAIN_PASSWORD}\n")
+        self.settings = f"""[self_service.claims]
+CORP = "sAMAccountName"
+[directory]
+controllers = {json.dumps([f"ldaps://{address}" for address in self.addresses])}
+ca_file = "{directory}/controllers.pem"
+user = "holdfast@corp.example"
+password_file = "{directory}/password"
+[directory.roles]{ROLES}"""
+
+    @staticmethod
+    def copy(source, target):
+        shutil.copytree(source, target, symlinks=True, ignore=shutil.ignore_patterns("*.pid", "msg.*", "ldapi", "ldap_priv"))
+        config = target / "etc/smb.conf"
+        config.write_text(config.read_text().replace(str(source), str(target)))
+
+    @staticmethod
+    def start(home, address):
+        options = f"interfaces={address}/8", "bind interfaces only=yes", f"log file={home}/log", f"pid directory={home}"
+        return spawn(home / "output", "samba", "--interactive", "--model=single", f"--configfile={home}/etc/smb.conf", *(f"--option={one}" for one in options))
+
+    def fill(self):
+        """Adds the people. Each is in the group with a role only through the group of a team."""
+        base, entries = "CN=Users,DC=corp,DC=example", []
+        password = base64.b64encode(f'"{DOMAIN_PASSWORD}"'.encode("utf-16-le")).decode()
+        for name, person in {**PEOPLE, "holdfast": {"name": "Holdfast"}}.items():
+            entries.append(f"dn: CN=User {name},{base}\nobjectClass: user\nsAMAccountName: {name}\nuserPrincipalName: {name}.x@mail.example\n"
+                           f"displayName: {person['name']}\nunicodePwd:: {password}\nuserAccountControl: 512\n")
+        for group in sorted({group for person in PEOPLE.values() for group in person["groups"]}):
+            members = "".join(f"member: CN=User {name},{base}\n" for name, person in PEOPLE.items() if group in person["groups"])
+            entries.append(f"dn: CN=team-{group},{base}\nobjectClass: group\nsAMAccountName: team-{group}\n{members}")
+            entries.append(f"dn: CN={group},{base}\nobjectClass: group\nsAMAccountName: {group}\nmember: CN=team-{group},{base}\n")
+        self.ldb("ldbadd", 0, "\n".join(entries))
+        self.change("", "lockoutThreshold", LOCKOUT_THRESHOLD, controllers=[0])
+
+    def ldb(self, tool, controller, ldif):
+        path = self.homes[controller] / "change.ldif"
+        path.write_text(ldif)
+        run(tool, "-H", self.homes[controller] / "private/sam.ldb", path)
+
+    def change(self, name, attribute, value, controllers=(0, 1)):
+        """Sets an attribute of a person, or of the domain if `name` is empty."""
+        dn = f"CN=User {name},CN=Users," * bool(name) + "DC=corp,DC=example"
+        for controller in controllers:
+            self.ldb("ldbmodify", controller, f"dn: {dn}\nchangetype: modify\nreplace: {attribute}\n{attribute}: {value}\n")
+
+    def wrong_passwords(self, name):
+        """Returns how many wrong passwords both controllers have counted for a person."""
+        found = (run("ldbsearch", "-H", home / "private/sam.ldb", f"(sAMAccountName={name})", "badPwdCount") for home in self.homes)
+        return sum(int(re.search(r"badPwdCount: (\d+)", one)[1]) for one in found)

@@ -1,0 +1,121 @@
+"""Plays tests/bitlocker-states.toml, with one test case for each state."""
+
+import json
+import tomllib
+from pathlib import Path
+
+from bitlocker import ENCRYPTED, ENCRYPTING, EXTERNAL_KEY, PASSPHRASE, PASSWORD, PAUSED, PLAIN, TPM, TPM_AND_PIN
+from fixture import case
+from machine import until
+
+FVE = r"HKLM\SOFTWARE\Policies\Microsoft\FVE"
+RESTART = r"HKLM\SOFTWARE\Microsoft\Windows\CurrentVersion\WindowsUpdate\Auto Update\RebootRequired"
+RULES = 'encrypt_operating_system = "required"\nencrypt_fixed_data = "required"\n'
+KINDS = {"tpm": TPM, "external-key": EXTERNAL_KEY, "foreign": PASSWORD, "tpm-pin": TPM_AND_PIN, "passphrase": PASSPHRASE}
+CONVERSIONS = {"plain": PLAIN, "encrypting": ENCRYPTING, "paused": PAUSED, "off": ENCRYPTED, "on": ENCRYPTED}
+PIN = "73914682"
+
+
+def drives(pc, table):
+    """Returns the drives that a state or step names, each with its description."""
+    return [(getattr(pc.bitlocker, letter.lower()), table[letter]) for letter in "CDE" if letter in table]
+
+
+def arrange(pc, state):
+    pc.servers.set_policy(RULES + state.get("rules", ""))
+    pc.bitlocker.drives = [drive for drive, _ in drives(pc, state)]
+    for drive, given in drives(pc, state):
+        drive.encrypted_with(*(KINDS[name] for name in given.get("protectors", [])))
+        drive.conversion, drive.clear_key = CONVERSIONS[given["state"]], given["state"] != "on"
+        drive.suspend_count, drive.thin = given.get("suspend_count"), given.get("thin", False)
+    pc.bitlocker.policy.update(state.get("registry", {}))
+    for name, value in pc.bitlocker.policy.items():
+        pc.windows.wine("reg", "add", FVE, "/v", name, "/t", "REG_DWORD", "/d", str(value), "/f")
+    if state.get("restart_pending"):
+        pc.windows.wine("reg", "add", RESTART, "/f")
+
+
+def report(pc):
+    until("it has enrolled", lambda: (status := pc.windows.status()).get("running") and status["certificate"])
+    pc.agent("report", exits=(0, 7))
+
+
+def let_hours_pass(pc, hours):
+    """Moves the beginning of each suspension back, because Wine's clock cannot be set."""
+    pc.windows.stop()
+    for file in pc.windows.state.glob("volumes/*.json"):
+        record = json.loads(file.read_text())
+        if record.get("protection", {}).get("off_since_ms"):
+            record["protection"]["off_since_ms"] -= hours * 3_600_000
+            file.write_text(json.dumps(record))
+    pc.windows.start()
+
+
+def perform(pc, action, is_first):
+    if action == "start" and not is_first:
+        pc.windows.stop()
+        pc.windows.start()
+    elif action == "finish":
+        for drive in pc.bitlocker.drives:
+            drive.conversion = ENCRYPTED if drive.conversion == ENCRYPTING else drive.conversion
+    elif action == "wait":
+        let_hours_pass(pc, 5)
+    elif action == "update":
+        pc.windows.wine("reg", "delete", RESTART, "/f")
+    elif action == "pin":
+        assert "6 to 20 digits" in pc.agent("prompt", typed="12345\n12345\n", exits=(2,))
+        assert "The PIN is set" in pc.agent("prompt", typed=f"{PIN}\n{PIN}\n")
+        assert [protector.password for protector in pc.c.of_kind(TPM_AND_PIN)] == [PIN]
+        assert "0x1" in pc.windows.wine("reg", "query", FVE, "/v", "UseAdvancedStartup")
+        pc.passwords.add(PIN)
+    elif action == "no-pin":
+        assert "needs nothing" in pc.agent("prompt", typed="000000\n000000\n")
+    if action != "start" or not is_first:
+        report(pc)
+
+
+def protector_name(protector):
+    if protector.name.startswith("Holdfast recovery key"):
+        return "own"
+    return next(name for name, kind in KINDS.items() if kind == protector.kind)
+
+
+def check(pc, step):
+    for drive, expected in drives(pc, step):
+        conversions = [name for name, number in CONVERSIONS.items() if number == drive.conversion]
+        state = "on" if drive.is_protected else conversions[0]
+        found = {"state": state, "protectors": sorted(map(protector_name, drive.protectors)), "method": drive.method, "flags": drive.flags}
+        expected = {"protectors": [], **expected}
+        assert {name: found[name] for name in expected} == expected, (step, found)
+    device = pc.servers.ask("admin", "device", "show", pc.name)["device"]
+    assert (device["compliance"], device["reasons"]) == (step["verdict"], step.get("codes", [])), (step, device)
+    failures = [volume["failure"] for volume in device["volumes"] if volume.get("failure")]
+    assert any(step["failure"] in failure for failure in failures) if "failure" in step else not failures, (step, failures)
+
+
+def play(pc, state):
+    try:
+        arrange(pc, state)
+        pc.install()
+        report(pc)
+        for number, step in enumerate(state["steps"]):
+            perform(pc, step["do"], number == 0)
+            check(pc, step)
+        # A restart of the agent must not have replaced the first key.
+        assert [method for _, method in pc.bitlocker.changes].count("ProtectKeyWithNumericalPassword") <= len(pc.bitlocker.drives), pc.bitlocker.changes
+    finally:
+        pc.servers.set_policy()
+        for key in FVE, RESTART:
+            pc.windows.wine("reg", "delete", key, "/f", exits=(0, 1))
+
+
+def register(state):
+    def function(pc):
+        play(pc, state)
+
+    function.__name__ = "state_" + state["name"].replace(" ", "_")
+    case(function)
+
+
+for one in tomllib.loads(Path(__file__).parents[1].joinpath("bitlocker-states.toml").read_text())["states"]:
+    register(one)
