@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::VolumeId;
+use holdfast_core::domain::{DeviceId, VolumeId};
 use holdfast_proto::v1;
 use serde::{Deserialize, Serialize};
 
@@ -29,8 +29,13 @@ impl Exemptions {
     /// Returns the id under which an unencrypted volume is exempt, or `None` if it is not exempt.
     /// `id` is its id as a managed volume. It may have been exempted before it was managed, when
     /// reports derived its id from its mount point.
-    pub(crate) fn exempt_id(&self, volume: &Volume, id: VolumeId) -> Option<VolumeId> {
-        let unmanaged = volume.mount_points.first().map(|at| plain_id(at));
+    pub(crate) fn exempt_id(
+        &self,
+        device: DeviceId,
+        volume: &Volume,
+        id: VolumeId,
+    ) -> Option<VolumeId> {
+        let unmanaged = volume.mount_points.first().map(|at| plain_id(device, at));
         let listed =
             [Some(id), unmanaged].into_iter().flatten().find(|id| self.volumes.contains(id));
         listed.or(self.device.then_some(id))

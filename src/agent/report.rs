@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use holdfast_client::{new_request_id, wire};
-use holdfast_core::domain::{Login, limits};
+use holdfast_core::domain::{DeviceId, Login, limits};
 use holdfast_proto::v1;
 
 use super::machine::DeviceProfile;
@@ -40,7 +40,7 @@ pub fn compliance(
         // A file that has since been unlocked appears as its loop device.
         let is_match =
             |report: &&VolumeReport| volume.id.is_some() && report.volume_id == volume.id;
-        compliance_of(volume, here.or_else(|| reports.iter().find(is_match)))
+        compliance_of(profile.device.id, volume, here.or_else(|| reports.iter().find(is_match)))
     });
     let listed = listed.filter(|volume| ids.insert(volume.volume_id.clone()));
     let mut listed: Vec<_> = listed.collect();
@@ -73,13 +73,17 @@ fn encode_login(login: &Login) -> v1::Login {
     v1::Login { user: Some(wire::user(&login.user)), last_login_ms: login.last_login.as_millis() }
 }
 
-fn compliance_of(volume: &Volume, report: Option<&VolumeReport>) -> Option<v1::VolumeCompliance> {
+fn compliance_of(
+    device: DeviceId,
+    volume: &Volume,
+    report: Option<&VolumeReport>,
+) -> Option<v1::VolumeCompliance> {
     let mount_point = volume.mount_points.first();
     let id = report.and_then(|report| report.volume_id).or(volume.id);
     if report.is_none() && !is_subject_to_policy(volume) {
         return None;
     }
-    let id = id.or_else(|| mount_point.map(|at| plain_id(at)))?;
+    let id = id.or_else(|| mount_point.map(|at| plain_id(device, at)))?;
     let mount_point = mount_point.unwrap_or(&volume.path);
     let bits = volume.key_bits.map(|bits| format!(", {bits} bits")).unwrap_or_default();
     let cipher = volume.cipher.as_ref().map(|cipher| format!("{cipher}{bits}"));
@@ -361,6 +365,17 @@ mod tests {
         let damaged = volume(1, VolumeState::Damaged);
         let sent = report(std::slice::from_ref(&damaged), &[managed(&damaged, 1, false)]);
         assert!(!sent.volumes[0].recovery_keys_complete);
+    }
+
+    #[test]
+    fn unencrypted_volumes_of_two_devices_have_different_ids() {
+        let mount_points = vec![PathBuf::from("/")];
+        let root = Volume { mount_points, ..volume(1, VolumeState::Plain { blocker: None }) };
+        let id_on = |device| {
+            compliance_of(DeviceId::from_bytes([device; 16]), &root, None).unwrap().volume_id
+        };
+        assert_eq!(id_on(1), id_on(1));
+        assert_ne!(id_on(1), id_on(2));
     }
 
     #[test]

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use holdfast_core::crypto::{Secret, system_rng};
 use holdfast_core::domain::{
-    KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, VolumeId, VolumeKind,
+    DeviceId, KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, VolumeId, VolumeKind,
 };
 use sha2::{Digest as _, Sha256};
 
@@ -23,10 +23,12 @@ pub(crate) use secret::without_line_end;
 pub use secret::{MAX_UNLOCK_SECRET_BYTES, UnlockOrigin, UnlockSecret};
 
 /// Derives an id for an unencrypted volume that has none. The id is stable for as long as the mount
-/// point is.
-pub(crate) fn plain_id(mount_point: &Path) -> VolumeId {
+/// point is. It differs between devices, because the servers treat a volume id that two devices
+/// report as a moved disk, whose restrictions the second device inherits.
+pub(crate) fn plain_id(device: DeviceId, mount_point: &Path) -> VolumeId {
     let hash = Sha256::new()
         .chain_update(b"holdfast plain volume v1\0")
+        .chain_update(device.as_bytes())
         .chain_update(mount_point.as_os_str().as_encoded_bytes())
         .finalize();
     let mut bytes = [0; 16];

@@ -61,7 +61,12 @@ where
             rules: rules.unwrap_or_default(),
             grace_ends: self.grace_ends(),
             is_requested: !self.enforcement.unrequested.contains(&volume.path),
-            is_exempt: self.parts.servers.exemptions().exempt_id(volume, id).is_some(),
+            is_exempt: self
+                .parts
+                .servers
+                .exemptions()
+                .exempt_id(self.device.id, volume, id)
+                .is_some(),
             history: self.record(id, None).protection,
             now: self.parts.clock.now(),
         }

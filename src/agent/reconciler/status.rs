@@ -226,7 +226,8 @@ where
         if observed.phase != EncryptionPhase::Plain {
             return None;
         }
-        if let Some(exempt) = self.parts.servers.exemptions().exempt_id(volume, id) {
+        if let Some(exempt) = self.parts.servers.exemptions().exempt_id(self.device.id, volume, id)
+        {
             return Some(self.report(volume, exempt, WaitReason::ExemptionEnd));
         }
         let is_postponed = self.postpones_encryption && *step == Step::BeginEncryption;
