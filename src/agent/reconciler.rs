@@ -344,6 +344,7 @@ where
                 self.exposed.clone_from(exposed);
                 for (volume, newest) in newest {
                     self.check_newest_key(*volume, *newest)?;
+                    self.request_rotation_by_age(*volume)?;
                 }
                 for volume in rotation_due {
                     // Never create a record for a volume just because the servers name it. They

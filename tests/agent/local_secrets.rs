@@ -6,14 +6,15 @@ use std::path::Path;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
-use holdfast_agent::luks2::Luks2;
+use holdfast_agent::luks2::{Luks2, Luks2Options};
 use holdfast_agent::volume::{UnlockSecret, VolumeProvider as _};
 use holdfast_core::fs::private::replace_private;
 
 use crate::fixture::{
-    Fixture, PASSPHRASE, add_key, assert_success, dump, new_key, new_name, opens, options,
-    passphrase, path_str, secret,
+    Fixture, PASSPHRASE, QUICK_CRYPTSETUP, add_key, assert_success, cryptsetup, dump, new_key,
+    new_name, opens, options, passphrase, path_str, secret,
 };
+use crate::layouts::recreate;
 use crate::require;
 use crate::soft_tpm::SoftTpm;
 
@@ -77,6 +78,30 @@ async fn installer_secret_is_removed_unless_it_is_needed_or_the_last_way_to_boot
     write_crypttab(&rig, &second, path_str(&file));
     rig.provider.remove_installer_secret(&[&second], &[]).await.unwrap();
     assert!(file.exists() && opens(&second, None, PASSPHRASE), "the machine boots with it");
+    rig.provider.remove_installer_secret(&[&volume], &[]).await.unwrap();
+    assert!(file.exists(), "a volume that is not managed needs it");
+}
+
+#[tokio::test]
+async fn installer_slot_stays_while_grub_can_open_no_other() {
+    let Some(rig) = Fixture::new() else { return };
+    let boot_inside_luks = "proc/self/mountinfo: 1 0 253:0 / / rw - ext4 /dev/mapper/root rw\n\
+        sys/class/block/dm-0/dev: 253:0\n\
+        sys/class/block/dm-0/dm/uuid: CRYPT-LUKS2-0-root\n\
+        sys/class/block/dm-0/slaves/vda:\n\
+        sys/class/block/vda/size: 34816\n\
+        dev/dm-0:";
+    let kernel = recreate(&rig.path("machine"), boot_inside_luks);
+    let provider =
+        Luks2::new(Luks2Options { kernel, ..options(rig.dir.path(), QUICK_CRYPTSETUP.into()) });
+    let volume = rig.luks2("machine/dev/vda");
+    let args = "luksAddKey -q --force-password --pbkdf argon2id --pbkdf-memory 32 \
+        --pbkdf-force-iterations 4 --new-keyfile -";
+    let args: Vec<_> = args.split(' ').chain([path_str(&volume)]).collect();
+    assert_success(&cryptsetup(&args, &[PASSPHRASE, b"\nwith Argon2"].concat()));
+    assert!(installer_slot_stays(&rig, &provider, &volume).await);
+    add_key(&volume, 2, b"with PBKDF2", 1000, "sha256");
+    assert!(!installer_slot_stays(&rig, &provider, &volume).await);
 }
 
 #[tokio::test]

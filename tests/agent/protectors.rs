@@ -153,13 +153,17 @@ async fn slot_claimed_only_by_a_token_is_not_removed() {
     assert_eq!(volume.protectors[0].own, Some((claimed, KeyStatus::Changed)));
     let refused = rig.provider.remove_protector(&path, claimed.id, &proof, &key).await;
     assert!(matches!(refused, Err(VolumeError::RemovalRefused { .. })), "{refused:?}");
-    rig.provider.reclaim_changed_slot(&path, &passphrase()).await.unwrap();
     rig.provider
         .reclaim_changed_slot(&path, &UnlockSecret::of_recovery_key(&new_key()))
         .await
         .unwrap();
     assert_eq!(rig.provider.recover(&path).await.unwrap(), []);
     assert_eq!(dump(&path), before);
+    // The passphrase proves that the slot holds no recovery key, so only the token is removed.
+    rig.provider.reclaim_changed_slot(&path, &passphrase()).await.unwrap();
+    let after = dump(&path);
+    assert_eq!(after["keyslots"], before["keyslots"]);
+    assert_eq!(after["tokens"].as_object().unwrap().len(), 1);
 }
 
 #[tokio::test]

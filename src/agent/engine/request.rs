@@ -1,8 +1,14 @@
-//! Control requests, which commands send to the running agent.
+//! Control requests, which commands send to the running agent, and their execution.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use holdfast_client::console::{CliError, Exit};
+use holdfast_core::domain::{ExemptionSubject, User, UserDomains, VolumeId};
 use serde::{Deserialize, Serialize};
+
+use super::{Agent, DiscoveredVolumes, RoundOutcome, volume_cli_error};
+use crate::reconciler::UnlockInput;
+use crate::volume::VolumeProvider as _;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "order", rename_all = "kebab-case", deny_unknown_fields)]
@@ -44,5 +50,108 @@ impl ControlRequest {
             Self::Protect { .. } | Self::Rotate { .. } | Self::Prove | Self::Report => true,
             Self::Status | Self::Look | Self::RequestExemption { .. } => false,
         }
+    }
+}
+
+impl Agent {
+    /// Executes a control request. Returns the remaining work if the request ran a round.
+    pub(crate) async fn execute(
+        &mut self,
+        request: ControlRequest,
+        input: UnlockInput,
+    ) -> Result<Option<RoundOutcome>, CliError> {
+        let reports = request.sends_report();
+        match request {
+            ControlRequest::Status | ControlRequest::Look => {}
+            ControlRequest::Protect { path, .. } => self.add_managed_volume(&path, input).await?,
+            ControlRequest::Rotate { path } => self.request_rotation(path.as_deref()).await?,
+            ControlRequest::Prove => self.reconciler.request_verification(),
+            ControlRequest::Report => {}
+            ControlRequest::RequestExemption { user, reason } => {
+                self.request_exemption(user, &reason).await?;
+                return Ok(None);
+            }
+        }
+        let done = self.round(reports).await;
+        done.map(Some).map_err(|error| CliError::failed(error.to_string()))
+    }
+
+    async fn request_exemption(&self, user: Option<String>, reason: &str) -> Result<(), CliError> {
+        let device = &self.profile.device;
+        let requested = user.map(|user| user.parse::<User>()).transpose()?;
+        let mut users = device.users.clone();
+        for login in self.logins.logins() {
+            if !users.iter().any(|user| user.is_same(&login.user)) {
+                users.push(login.user);
+            }
+        }
+        let is_match = |user: &User, requested: &User| {
+            let domains = UserDomains::default();
+            domains.finds(requested, user) || domains.finds(user, requested)
+        };
+        users.retain(|user| requested.as_ref().is_none_or(|requested| is_match(user, requested)));
+        if users.is_empty() {
+            return Err(CliError::usage(
+                "an exemption can only be requested for users that this machine reports: let them log in at the console or list them in the configuration (`users`), and run `holdfast-agent report`",
+            ));
+        }
+        let client = self.link.client()?;
+        let asked = async {
+            for user in users {
+                let subject = ExemptionSubject::User(user);
+                client.request_exemption(&subject, Some(device.id), reason).await?;
+            }
+            Ok(())
+        };
+        let asked: Result<_, CliError> = asked.await;
+        self.link.disconnect();
+        asked
+    }
+
+    async fn add_managed_volume(
+        &mut self,
+        path: &Path,
+        input: UnlockInput,
+    ) -> Result<(), CliError> {
+        let named = self.finder.inspect(path).await.map_err(volume_cli_error)?;
+        let DiscoveredVolumes { volumes, duplicate_volumes, .. } =
+            self.discover(Some(&named)).await;
+        let duplicate = duplicate_volumes.iter().find(|duplicate| duplicate.path == named.path);
+        if let Some(copy) = duplicate.filter(|duplicate| !duplicate.is_same_storage) {
+            return Err(CliError::new(Exit::Conflict, copy.to_string()));
+        }
+        // A secret supplied for a file applies to the loop device through which the file is in use.
+        let volume = duplicate.and_then(|one| volumes.iter().find(|volume| volume.path == one.of));
+        let volume = volume.unwrap_or(&named);
+        if let Some(secret) =
+            input.secret.as_ref().filter(|_| volume.changed_keys().next().is_some())
+        {
+            self.finder
+                .reclaim_changed_slot(&volume.path, secret)
+                .await
+                .map_err(volume_cli_error)?;
+        }
+        self.reconciler.unlocks().supply(volume, input).await.map_err(volume_cli_error)?;
+        self.reconciler.try_again();
+        self.managed.add(&named.path, named.id).map_err(|error| CliError::failed(error.to_string()))
+    }
+
+    pub(super) async fn request_rotation(&mut self, path: Option<&Path>) -> Result<(), CliError> {
+        let volumes: Vec<VolumeId> = match path {
+            Some(path) => {
+                let volume = self.finder.inspect(path).await.map_err(volume_cli_error)?;
+                volume.id.into_iter().collect()
+            }
+            None => self.reconciler.volume_store().records().map(|record| record.volume).collect(),
+        };
+        let mut ordered = false;
+        for volume in volumes {
+            let taken = self.reconciler.request_rotation(volume);
+            ordered |= taken.map_err(|error| CliError::failed(error.to_string()))?;
+        }
+        let none = || {
+            CliError::new(Exit::NotFound, "the agent manages no key there that could be rotated")
+        };
+        if ordered { Ok(()) } else { Err(none()) }
     }
 }

@@ -112,6 +112,15 @@ pub(super) fn random_keys(crypttab: &Path) -> Vec<String> {
         .collect()
 }
 
+/// Returns true if any entry unlocks its volume with this file.
+pub(super) fn names_key_file(crypttab: &Path, file: &Path) -> io::Result<bool> {
+    let file = file.canonicalize()?;
+    let is_it = |entry: &Entry| {
+        entry.key_file().is_some_and(|named| named.canonicalize().is_ok_and(|named| named == file))
+    };
+    Ok(read(crypttab)?.iter().any(is_it))
+}
+
 /// Returns the entries for one volume.
 pub(super) fn entries_of(crypttab: &Path, path: &Path, id: VolumeId) -> io::Result<Vec<Entry>> {
     Ok(read(crypttab)?.into_iter().filter(|entry| entry.is_for(path, Some(id))).collect())

@@ -18,6 +18,8 @@ use crate::VolumeError;
 use crate::volume::{ProtectorType, UnlockOrigin, UnlockSecret};
 
 const CLEVIS: &str = "/usr/bin/clevis";
+/// Exists if initramfs-tools unlocks the root volume, which ignores `tpm2-device=` in crypttab.
+const INITRAMFS_TOOLS_HOOK: &str = "/usr/share/initramfs-tools/hooks/cryptroot";
 /// Timeout for Clevis, whose Tang server may be out of reach.
 const CLEVIS_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -182,15 +184,13 @@ impl Luks2 {
             }
         }
         let file = &self.options.installer_key;
-        let mut is_boot_key = false;
         for path in protected {
-            let volume = self.read_volume(path).await?;
-            let entries = self.crypttab_entries(&volume)?;
-            let mut key_files = entries.iter().filter_map(|it| it.key_file()?.canonicalize().ok());
-            is_boot_key |= key_files.any(|named| file.canonicalize().is_ok_and(|it| it == named));
-            self.remove_installer_slots(&volume, &key).await?;
+            self.remove_installer_slots(&self.read_volume(path).await?, &key).await?;
         }
-        if is_boot_key {
+        // The file may be the only key of a volume that the agent does not manage.
+        let table = &self.options.crypttab;
+        let is_in_use = crypttab::names_key_file(table, file);
+        if is_in_use.map_err(|error| VolumeError::io(table.display().to_string(), error))? {
             return Ok(());
         }
         wipe(file).map_err(|error| VolumeError::io(file.display().to_string(), error))?;
@@ -204,24 +204,17 @@ impl Luks2 {
         key: &UnlockSecret,
     ) -> Result<(), VolumeError> {
         let path = &volume.disk.path;
-        let (mut slots, mut has_other) = (Vec::new(), false);
+        let (mut slots, mut others) = (BTreeSet::new(), BTreeSet::new());
         for slot in self.slots_without_key_files(volume).await? {
             match self.opening_variant(volume, Some(slot), key).await? {
-                Some(_) => slots.push(slot),
-                None => has_other = true,
-            }
+                Some(_) => slots.insert(slot),
+                None => others.insert(slot),
+            };
         }
         if slots.is_empty() {
             return Ok(());
         }
-        // A key file does not count as a way to boot, because it may be inside the volume. An
-        // enrolled TPM2 counts only if the boot is configured to use it.
-        let entries = self.crypttab_entries(volume)?;
-        let uses_tpm2 = entries.iter().any(|entry| entry.option("tpm2-device").is_some());
-        let can_boot = has_other
-            || (uses_tpm2 && self.tpm2_token(volume).await.is_some())
-            || self.clevis_secret(volume).await.is_some();
-        if !can_boot {
+        if !self.boots_without(volume, &slots, &others).await? {
             tracing::warn!(path = %path.display(), ?slots, event = "agent.installer_slot_kept", "the installer's passphrase is the only way to boot, so its key slot stays: have the user change it");
             return Ok(());
         }
@@ -230,6 +223,30 @@ impl Luks2 {
             tracing::info!(path = %path.display(), slot, "removed the installer's key slot");
         }
         Ok(())
+    }
+
+    /// Returns true if the machine still boots without the installer's `slots`, given the slots of
+    /// the `others` passphrases. A key file does not count, because it may be inside the volume.
+    async fn boots_without(
+        &self,
+        volume: &Luks2Volume,
+        slots: &BTreeSet<u8>,
+        others: &BTreeSet<u8>,
+    ) -> Result<bool, VolumeError> {
+        if volume.disk.holds_boot {
+            // GRUB uses no token, and may know no other key derivation than the installer's.
+            let needs_pbkdf2 = volume.pbkdf2_hash(slots).is_some();
+            return Ok(
+                !others.is_empty() && (!needs_pbkdf2 || volume.pbkdf2_hash(others).is_some())
+            );
+        }
+        let entries = self.crypttab_entries(volume)?;
+        let is_root = volume.disk.mounts.iter().any(|mount| mount == Path::new("/"));
+        let is_ignored = is_root && Path::new(INITRAMFS_TOOLS_HOOK).exists();
+        let uses_tpm2 = !is_ignored && entries.iter().any(|it| it.option("tpm2-device").is_some());
+        Ok(!others.is_empty()
+            || (uses_tpm2 && self.tpm2_token(volume).await.is_some())
+            || self.clevis_secret(volume).await.is_some())
     }
 }
 

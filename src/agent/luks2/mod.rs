@@ -3,20 +3,21 @@
 //! - `run` starts a subprocess, and `detached` the one that encrypts. `tool` wraps cryptsetup's
 //!   actions and exit codes. `program` and `tpm` run systemd's programs.
 //! - `metadata` parses a header's JSON, `header` and `ext` read the raw bytes of a volume, and
-//!   `disks` follows mounts down to the block devices.
+//!   `disks` follows mounts down to the block devices, which `discovery` describes as volumes.
 //! - `token` and `own` identify the agent's slots. `keys` adds, verifies and removes keys.
 //!   `encrypt` encrypts in place, `abandon` rolls that back, and `finish` does what cryptsetup 2.6
 //!   cannot.
 //! - `crypttab` and `local_secrets` find a first secret, and `passphrase` replaces a forgotten one.
 //! - `snapd` has snapd change the volumes of Ubuntu's TPM-backed encryption.
 //!
-//! Two invariants hold across any interruption: a slot that is not known to be the agent's is never
-//! removed, and neither is the last slot. `docs/develop/agent-luks2.md` covers every point at which
-//! the agent or cryptsetup can be killed.
+//! Two invariants hold across any interruption: a slot that is not the agent's is removed only if
+//! it is the installer's or a user has confirmed its removal, and the last slot is never removed.
+//! `docs/develop/agent-luks2.md` covers every point at which the agent or cryptsetup can be killed.
 
 mod abandon;
 mod crypttab;
 mod detached;
+mod discovery;
 mod disks;
 mod encrypt;
 mod ext;
@@ -41,6 +42,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
+use self::discovery::{kind, luks1};
 pub use self::disks::KernelPaths;
 pub(super) use self::disks::is_encrypted_at_rest;
 use self::disks::{Disk, Role};
@@ -49,16 +51,13 @@ use self::header::{Content, Header};
 use self::metadata::{Conversion, Metadata};
 use self::own::OwnKey;
 pub(super) use self::program::{Program, TPM_LOCKOUT, TPM2_PCRS};
-use holdfast_core::domain::{
-    KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, VolumeId, VolumeKind,
-};
+use holdfast_core::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, VolumeId};
 
-use self::tool::{Cryptsetup, REDUCE_BYTES};
+use self::tool::Cryptsetup;
 use super::VolumeError;
 use super::volume::{
-    EncryptionBlocker, EncryptionPlan, Fingerprint, KeyName, KeyVerification, NewKey, Progress,
-    RecoveryOutcome, Slots, UnlockOrigin, UnlockSecret, Unsupported, Volume, VolumeProvider,
-    VolumeState,
+    EncryptionPlan, Fingerprint, KeyName, KeyVerification, NewKey, Progress, RecoveryOutcome,
+    UnlockOrigin, UnlockSecret, Unsupported, Volume, VolumeProvider,
 };
 
 /// Options of the LUKS2 provider.
@@ -241,144 +240,11 @@ impl Luks2 {
         let id = id.map_err(|_| VolumeError::Unsupported { path, why: Unsupported::Uuid })?;
         Ok(Luks2Volume { disk, header, metadata, id })
     }
-
-    async fn examine(&self, probed: ProbedDisk) -> Result<Volume, VolumeError> {
-        let disk = &probed.disk;
-        let mut volume = Volume {
-            path: disk.path.clone(),
-            id: None,
-            kind: kind(disk),
-            bytes: disk.bytes,
-            mount_points: disk.mounts.clone(),
-            state: VolumeState::Damaged,
-            cipher: None,
-            key_bits: None,
-            protectors: Vec::new(),
-            slots: Slots::default(),
-        };
-        match &probed.content {
-            Content::Luks1 => volume.state = VolumeState::Unsupported(luks1(disk)),
-            Content::BitLocker => volume.state = VolumeState::Unsupported(Unsupported::BitLocker),
-            Content::Ext(_) | Content::Other if disk.unlocked => {
-                let why = "dm-crypt is built on it, but it has no LUKS header for a recovery key";
-                volume.state = VolumeState::Unknown(why.to_owned());
-            }
-            Content::Ext(_) | Content::Other => {
-                volume.state = VolumeState::Plain { blocker: probed.blocker() };
-            }
-            Content::DamagedLuks2 => {}
-            Content::Luks2(header) => {
-                let metadata = self.tool.metadata(&disk.path).await?;
-                describe(&mut volume, disk, header, &metadata);
-                if snapd::is_managed(&metadata) {
-                    self.mark_snapd_key(&mut volume, &metadata)?;
-                } else if header.label == snapd::DATA_LABEL {
-                    volume.state = VolumeState::Unsupported(Unsupported::OldSnapd);
-                }
-            }
-        }
-        Ok(volume)
-    }
-}
-
-impl ProbedDisk {
-    /// Returns true for snapd's encrypted save volume, which counts as a part of the system volume.
-    fn is_snapd_save_volume(&self) -> bool {
-        matches!(&self.content, Content::Luks2(header) if header.label == snapd::SAVE_LABEL)
-            && kind(&self.disk) == VolumeKind::FixedData
-    }
-
-    /// Returns what prevents an unencrypted volume from being encrypted in place, if anything.
-    fn blocker(&self) -> Option<EncryptionBlocker> {
-        let may = self.disk.bytes.saturating_sub(REDUCE_BYTES);
-        match &self.content {
-            _ if !self.disk.users.is_empty() => {
-                Some(EncryptionBlocker::InUse(self.disk.users.join(", ")))
-            }
-            _ if self.disk.read_only => Some(EncryptionBlocker::ReadOnly),
-            Content::Ext(file_system) if !file_system.clean => Some(EncryptionBlocker::NotClean),
-            Content::Ext(file_system) if file_system.bytes > may => {
-                Some(EncryptionBlocker::NoSpace { has: file_system.bytes, may })
-            }
-            Content::Ext(_) => None,
-            _ => Some(EncryptionBlocker::FileSystem),
-        }
-    }
-}
-
-fn kind(disk: &Disk) -> VolumeKind {
-    if disk.mounts.iter().any(|mount| mount == Path::new("/")) {
-        VolumeKind::OperatingSystem
-    } else if disk.removable && !disk.mounts.iter().any(|mount| mount == Path::new(disks::SWAP)) {
-        VolumeKind::RemovableData
-    } else {
-        VolumeKind::FixedData
-    }
-}
-
-const fn luks1(disk: &Disk) -> Unsupported {
-    if disk.holds_boot { Unsupported::Luks1WithBoot } else { Unsupported::Luks1 }
-}
-
-fn describe(volume: &mut Volume, disk: &Disk, header: &Header, metadata: &Metadata) {
-    volume.id = header.uuid.parse().ok();
-    volume.state = match (metadata.unknown_requirement(), metadata.conversion()) {
-        (Some(unknown), _) => {
-            VolumeState::Unsupported(Unsupported::Requirement(unknown.to_owned()))
-        }
-        (None, Some(Conversion::Encryption)) => {
-            VolumeState::Encrypting(metadata.progress(disk.bytes))
-        }
-        (None, Some(Conversion::Other)) => VolumeState::Unsupported(Unsupported::Conversion),
-        (None, None) if metadata.cipher().is_some_and(|cipher| cipher.contains("cipher_null")) => {
-            VolumeState::Unsupported(Unsupported::NullCipher)
-        }
-        (None, None) if volume.id.is_none() => VolumeState::Unsupported(Unsupported::Uuid),
-        (None, None) if disk.unlocked => VolumeState::Protected,
-        (None, None) => VolumeState::Locked,
-    };
-    volume.cipher = metadata.cipher().map(str::to_owned);
-    volume.key_bits = metadata.key_bytes().and_then(|bytes| bytes.checked_mul(8));
-    volume.protectors = own::protectors(metadata, header);
-    let used = u8::try_from(metadata.keyslots().len()).unwrap_or(metadata::MAX_SLOTS);
-    volume.slots = Slots { used, free: metadata.free_slots().0 };
 }
 
 impl VolumeProvider for Luks2 {
     async fn discover(&self) -> Result<Vec<Volume>, VolumeError> {
-        self.tool.check().await?;
-        let (kernel, table) = (self.options.kernel.clone(), self.options.crypttab.clone());
-        let list = move || disks::list(&kernel, &crypttab::random_keys(&table));
-        let inventory = self.blocking(&self.options.kernel.sys, list).await?;
-        let mut volumes = Vec::new();
-        for disk in inventory.disks.into_iter().filter(|disk| disk.role != Role::Internal) {
-            let (path, kind, mounts) = (disk.path.clone(), kind(&disk), disk.mounts.clone());
-            let bytes = disk.bytes;
-            let examined = match self.probe_disk(disk).await {
-                Ok(probed) if probed.is_snapd_save_volume() => continue,
-                Ok(probed) => self.examine(probed).await,
-                Err(error) => Err(error),
-            };
-            let failed = |error: VolumeError| Volume {
-                bytes,
-                ..unknown(&path, kind, mounts, error.to_string())
-            };
-            volumes.push(examined.unwrap_or_else(failed));
-        }
-        for storage in inventory.unknown {
-            // Such storage has no device, so it is named after its first mount point.
-            let path = storage.mounts.first().cloned().unwrap_or_default();
-            let is_root = path == Path::new("/");
-            let kind = if is_root { VolumeKind::OperatingSystem } else { VolumeKind::FixedData };
-            volumes.push(unknown(&path, kind, storage.mounts, storage.why));
-        }
-        for file in &self.options.files {
-            let failed = |error: VolumeError| {
-                unknown(file, VolumeKind::FixedData, Vec::new(), error.to_string())
-            };
-            volumes.push(self.inspect(file).await.unwrap_or_else(failed));
-        }
-        Ok(volumes)
+        self.list_volumes().await
     }
 
     async fn inspect(&self, path: &Path) -> Result<Volume, VolumeError> {
@@ -545,21 +411,5 @@ impl VolumeProvider for Luks2 {
         progress: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<(), VolumeError> {
         self.resume(path, unlock, progress).await
-    }
-}
-
-/// Returns the description of a volume whose state could not be determined.
-fn unknown(path: &Path, kind: VolumeKind, mount_points: Vec<PathBuf>, why: String) -> Volume {
-    Volume {
-        path: path.to_owned(),
-        id: None,
-        kind,
-        bytes: 0,
-        mount_points,
-        state: VolumeState::Unknown(why),
-        cipher: None,
-        key_bits: None,
-        protectors: Vec::new(),
-        slots: Slots::default(),
     }
 }

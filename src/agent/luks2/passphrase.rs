@@ -13,7 +13,7 @@ use crate::volume::UnlockSecret;
 impl Luks2Volume {
     /// Returns the hash if one of these slots uses PBKDF2. A boot loader may know no other
     /// derivation: GRUB before 2.14 cannot open cryptsetup's default, Argon2.
-    fn pbkdf2_hash(&self, slots: &BTreeSet<u8>) -> Option<&str> {
+    pub(super) fn pbkdf2_hash(&self, slots: &BTreeSet<u8>) -> Option<&str> {
         let slots = slots.iter().filter_map(|slot| self.metadata.keyslots().get(slot));
         let mut derivations = slots.filter_map(|slot| slot.kdf.as_ref());
         derivations.find(|kdf| kdf.kind == "pbkdf2")?.hash.as_deref()

@@ -11,7 +11,7 @@ use crate::VolumeError;
 use crate::planner::{EncryptionPhase, ObservedState};
 use crate::uploader::Servers;
 use crate::volume::{KeyName, KeyStatus, ProtectorType, Volume, VolumeProvider, VolumeState};
-use crate::volume_store::{RotationCause, VolumeRecord};
+use crate::volume_store::VolumeRecord;
 
 impl<P, S, U> Reconciler<P, S, U>
 where
@@ -55,7 +55,6 @@ where
                 phase = EncryptionPhase::Encrypted;
             }
         }
-        self.request_rotation_by_age(&mut record);
         let receipt = record.receipt.map(|id| KeyName { id, version: record.known() });
         let on_volume = recovery_keys(volume);
         self.load_saved_key(volume, id, receipt, &on_volume).await;
@@ -111,17 +110,6 @@ where
             tracing::warn!(path = %volume.path.display(), key = %name.id.prefix(), event = "agent.token_restored", "the LUKS token of a recovery key was removed, but not its key slot: restored the token");
         }
         Ok(named)
-    }
-
-    fn request_rotation_by_age(&self, record: &mut VolumeRecord) {
-        let now = self.parts.clock.now();
-        // A user may depend on a disclosed key, which is replaced soon in any case.
-        let most = self.options.rotate_after.filter(|_| self.deferred_until(record).is_none());
-        if let (Some(most), Some(since)) = (most, record.escrowed_at_ms)
-            && has_elapsed(since, most, now)
-        {
-            record.request_rotation(RotationCause::Age, now);
-        }
     }
 
     /// Loads the key that was saved for the duration of the encryption back into memory.

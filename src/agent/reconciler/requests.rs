@@ -3,6 +3,7 @@
 use holdfast_core::domain::VolumeId;
 use holdfast_proto::v1;
 
+use super::encrypting::has_elapsed;
 use super::{ReconcileError, Reconciler, UnlockProvider};
 use crate::spool::SpoolError;
 use crate::uploader::{DeliveryError, Servers};
@@ -31,6 +32,25 @@ where
     pub fn deferred_until(&self, record: &VolumeRecord) -> Option<u64> {
         let key = record.proof.as_ref().filter(|_| !record.is_rotation_due())?.protector;
         self.parts.servers.deferrals().until_ms(record.volume, key)
+    }
+
+    /// Requests a rotation if the volume's key has reached its maximum age. Only the response to a
+    /// report may cause this: until then, the agent does not know whether a user who has forgotten
+    /// the passphrase depends on that key.
+    pub(super) fn request_rotation_by_age(
+        &mut self,
+        volume: VolumeId,
+    ) -> Result<(), ReconcileError> {
+        let Some(mut record) = self.parts.volume_store.get(volume).cloned() else { return Ok(()) };
+        let now = self.parts.clock.now();
+        if let (Some(max_age), Some(since)) = (self.options.rotate_after, record.escrowed_at_ms)
+            && has_elapsed(since, max_age, now)
+            && self.deferred_until(&record).is_none()
+        {
+            record.request_rotation(RotationCause::Age, now);
+            self.parts.volume_store.put(record)?;
+        }
+        Ok(())
     }
 
     /// Spools a compliance report, replacing any pending one. The next round delivers it.

@@ -286,8 +286,11 @@ async fn key_is_rotated_by_age_or_on_request() {
     let mut reconciler = start_at(&fs, &world, now.clone());
     let id = round(&mut reconciler).await.volume_id.unwrap();
     now.advance(MAX_KEY_AGE - HOUR);
+    reconciler.put_report(report("fd-0007")).unwrap();
     assert_eq!(round(&mut reconciler).await.version, 1);
     now.advance(HOUR);
+    assert_eq!(round(&mut reconciler).await.version, 1, "the key may have been disclosed");
+    reconciler.put_report(report("fd-0007")).unwrap();
     let report = round(&mut reconciler).await;
     assert_protected(&world, &report);
     assert_eq!(report.version, 2);

@@ -1,0 +1,170 @@
+//! Describes the machine's disks as volumes: their kind, state, cipher and key slots.
+
+use std::path::{Path, PathBuf};
+
+use holdfast_core::domain::VolumeKind;
+
+use super::disks::{self, Disk, Role};
+use super::header::{Content, Header};
+use super::metadata::{self, Conversion, Metadata};
+use super::tool::REDUCE_BYTES;
+use super::{Luks2, ProbedDisk, crypttab, own, snapd};
+use crate::VolumeError;
+use crate::volume::{
+    EncryptionBlocker, Slots, Unsupported, Volume, VolumeProvider as _, VolumeState,
+};
+
+impl Luks2 {
+    pub(super) async fn list_volumes(&self) -> Result<Vec<Volume>, VolumeError> {
+        self.tool.check().await?;
+        let (kernel, table) = (self.options.kernel.clone(), self.options.crypttab.clone());
+        let list = move || disks::list(&kernel, &crypttab::random_keys(&table));
+        let inventory = self.blocking(&self.options.kernel.sys, list).await?;
+        let mut volumes = Vec::new();
+        for disk in inventory.disks.into_iter().filter(|disk| disk.role != Role::Internal) {
+            let (path, kind, mounts) = (disk.path.clone(), kind(&disk), disk.mounts.clone());
+            let bytes = disk.bytes;
+            let examined = match self.probe_disk(disk).await {
+                Ok(probed) if probed.is_snapd_save_volume() => continue,
+                Ok(probed) => self.examine(probed).await,
+                Err(error) => Err(error),
+            };
+            let failed = |error: VolumeError| Volume {
+                bytes,
+                ..unknown(&path, kind, mounts, error.to_string())
+            };
+            volumes.push(examined.unwrap_or_else(failed));
+        }
+        for storage in inventory.unknown {
+            // Such storage has no device, so it is named after its first mount point.
+            let path = storage.mounts.first().cloned().unwrap_or_default();
+            let is_root = path == Path::new("/");
+            let kind = if is_root { VolumeKind::OperatingSystem } else { VolumeKind::FixedData };
+            volumes.push(unknown(&path, kind, storage.mounts, storage.why));
+        }
+        for file in &self.options.files {
+            let failed = |error: VolumeError| {
+                unknown(file, VolumeKind::FixedData, Vec::new(), error.to_string())
+            };
+            volumes.push(self.inspect(file).await.unwrap_or_else(failed));
+        }
+        Ok(volumes)
+    }
+
+    pub(super) async fn examine(&self, probed: ProbedDisk) -> Result<Volume, VolumeError> {
+        let disk = &probed.disk;
+        let mut volume = Volume {
+            path: disk.path.clone(),
+            id: None,
+            kind: kind(disk),
+            bytes: disk.bytes,
+            mount_points: disk.mounts.clone(),
+            state: VolumeState::Damaged,
+            cipher: None,
+            key_bits: None,
+            protectors: Vec::new(),
+            slots: Slots::default(),
+        };
+        match &probed.content {
+            Content::Luks1 => volume.state = VolumeState::Unsupported(luks1(disk)),
+            Content::BitLocker => volume.state = VolumeState::Unsupported(Unsupported::BitLocker),
+            Content::Ext(_) | Content::Other if disk.unlocked => {
+                let why = "dm-crypt is built on it, but it has no LUKS header for a recovery key";
+                volume.state = VolumeState::Unknown(why.to_owned());
+            }
+            Content::Ext(_) | Content::Other => {
+                volume.state = VolumeState::Plain { blocker: probed.blocker() };
+            }
+            Content::DamagedLuks2 => {}
+            Content::Luks2(header) => {
+                let metadata = self.tool.metadata(&disk.path).await?;
+                describe(&mut volume, disk, header, &metadata);
+                if snapd::is_managed(&metadata) {
+                    self.mark_snapd_key(&mut volume, &metadata)?;
+                } else if header.label == snapd::DATA_LABEL {
+                    volume.state = VolumeState::Unsupported(Unsupported::OldSnapd);
+                }
+            }
+        }
+        Ok(volume)
+    }
+}
+
+impl ProbedDisk {
+    /// Returns true for snapd's encrypted save volume, which counts as a part of the system volume.
+    fn is_snapd_save_volume(&self) -> bool {
+        matches!(&self.content, Content::Luks2(header) if header.label == snapd::SAVE_LABEL)
+            && kind(&self.disk) == VolumeKind::FixedData
+    }
+
+    /// Returns what prevents an unencrypted volume from being encrypted in place, if anything.
+    pub(super) fn blocker(&self) -> Option<EncryptionBlocker> {
+        let may = self.disk.bytes.saturating_sub(REDUCE_BYTES);
+        match &self.content {
+            _ if !self.disk.users.is_empty() => {
+                Some(EncryptionBlocker::InUse(self.disk.users.join(", ")))
+            }
+            _ if self.disk.read_only => Some(EncryptionBlocker::ReadOnly),
+            Content::Ext(file_system) if !file_system.clean => Some(EncryptionBlocker::NotClean),
+            Content::Ext(file_system) if file_system.bytes > may => {
+                Some(EncryptionBlocker::NoSpace { has: file_system.bytes, may })
+            }
+            Content::Ext(_) => None,
+            _ => Some(EncryptionBlocker::FileSystem),
+        }
+    }
+}
+
+pub(super) fn kind(disk: &Disk) -> VolumeKind {
+    if disk.mounts.iter().any(|mount| mount == Path::new("/")) {
+        VolumeKind::OperatingSystem
+    } else if disk.removable && !disk.mounts.iter().any(|mount| mount == Path::new(disks::SWAP)) {
+        VolumeKind::RemovableData
+    } else {
+        VolumeKind::FixedData
+    }
+}
+
+pub(super) const fn luks1(disk: &Disk) -> Unsupported {
+    if disk.holds_boot { Unsupported::Luks1WithBoot } else { Unsupported::Luks1 }
+}
+
+fn describe(volume: &mut Volume, disk: &Disk, header: &Header, metadata: &Metadata) {
+    volume.id = header.uuid.parse().ok();
+    volume.state = match (metadata.unknown_requirement(), metadata.conversion()) {
+        (Some(unknown), _) => {
+            VolumeState::Unsupported(Unsupported::Requirement(unknown.to_owned()))
+        }
+        (None, Some(Conversion::Encryption)) => {
+            VolumeState::Encrypting(metadata.progress(disk.bytes))
+        }
+        (None, Some(Conversion::Other)) => VolumeState::Unsupported(Unsupported::Conversion),
+        (None, None) if metadata.cipher().is_some_and(|cipher| cipher.contains("cipher_null")) => {
+            VolumeState::Unsupported(Unsupported::NullCipher)
+        }
+        (None, None) if volume.id.is_none() => VolumeState::Unsupported(Unsupported::Uuid),
+        (None, None) if disk.unlocked => VolumeState::Protected,
+        (None, None) => VolumeState::Locked,
+    };
+    volume.cipher = metadata.cipher().map(str::to_owned);
+    volume.key_bits = metadata.key_bytes().and_then(|bytes| bytes.checked_mul(8));
+    volume.protectors = own::protectors(metadata, header);
+    let used = u8::try_from(metadata.keyslots().len()).unwrap_or(metadata::MAX_SLOTS);
+    volume.slots = Slots { used, free: metadata.free_slots().0 };
+}
+
+/// Returns the description of a volume whose state could not be determined.
+fn unknown(path: &Path, kind: VolumeKind, mount_points: Vec<PathBuf>, why: String) -> Volume {
+    Volume {
+        path: path.to_owned(),
+        id: None,
+        kind,
+        bytes: 0,
+        mount_points,
+        state: VolumeState::Unknown(why),
+        cipher: None,
+        key_bits: None,
+        protectors: Vec::new(),
+        slots: Slots::default(),
+    }
+}
