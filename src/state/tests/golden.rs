@@ -50,6 +50,9 @@ const COMPLIANCE: &str = "store-v1-compliance.txt";
 const ERASURE: &str = "store-v1-erasure.txt";
 const RETENTION: &str = "store-v1-retention.txt";
 
+/// The golden file for a rotation that waits for a new passphrase.
+const DEFERRAL: &str = "store-v1-deferral.txt";
+
 /// The golden file for keys imported from other systems.
 const IMPORTS: &str = "store-v1-imports.txt";
 
@@ -451,15 +454,27 @@ fn settings_and_deletions_match_the_golden_file() {
 }
 
 #[test]
+fn deferred_rotation_matches_the_golden_file() {
+    let mut rig = Rig::empty();
+    let bodies = super::rotation::history().into_iter().zip(1..);
+    let history = bodies.map(|((actor, body), id)| command(actor, id, body));
+    assert_matches_golden(&mut rig, &history.collect::<Vec<_>>(), DEFERRAL);
+    let hours = query::disclosed_key_hours(rig.store(), device(1)).unwrap();
+    let found = query::device(rig.store(), device(1)).unwrap().unwrap();
+    let until = found.volume(volume(1)).unwrap().rotation_deferred_until(hours);
+    assert_eq!(until, Some(at(1_700_000_000_006 + 8 * 3_600_000)));
+}
+
+#[test]
 fn imports_match_the_golden_file() {
     let mut rig = Rig::empty();
     let bodies = super::import::history().into_iter().zip(1..);
     let history = bodies.map(|((actor, body), id)| command(actor, id, body));
     assert_matches_golden(&mut rig, &history.collect::<Vec<_>>(), IMPORTS);
-    // The merge was undone, so each device has one key.
-    for id in [device(1), DeviceId::of_name("pc-1")] {
+    // The merge was undone, so the escrowed key and the two imported keys are separate again.
+    for (id, count) in [(device(1), 1), (DeviceId::of_name("pc-1"), 2)] {
         let keys = query::key_history(rig.store(), id, None, None, 9, &DeviceScope::ALL).unwrap();
-        assert_eq!(keys.len(), 1);
+        assert_eq!(keys.len(), count);
     }
 }
 

@@ -28,6 +28,9 @@ pub(super) struct ModelKey {
     newest: bool,
     rotation_due: bool,
     missing: bool,
+    /// The time from which the key's rotation is deferred: `None` if it is not, and zero until the
+    /// device reports after the disclosure.
+    pub(super) deferred_at: Option<u64>,
     pub(super) escrowed_at: u64,
     pub(super) disclosed_at: Option<u64>,
     /// The current ciphertexts of the key and its package; initially those of the escrow.

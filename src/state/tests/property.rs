@@ -237,6 +237,12 @@ fn check_devices(store: &MemoryStore, model: &Model) {
                 .collect();
             chain.reverse();
             assert_eq!(volume.key_status(), chain.first().map(|key| key.status));
+            let mut keys = model.keys.iter().rev();
+            let newest = keys.find(|k| k.escrow.device == found.id && k.escrow.volume == volume.id);
+            assert_eq!(
+                volume.rotation_deferrable.then_some(volume.rotation_deferred_at.as_millis()),
+                newest.and_then(|key| key.deferred_at)
+            );
             assert_eq!(volume.gone, expected.gone.contains(&volume.id));
             let walked =
                 query::key_history(store, found.id, Some(volume.id), None, 100, &DeviceScope::ALL)

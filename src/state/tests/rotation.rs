@@ -40,6 +40,50 @@ fn rotation_order_persists_until_a_new_key_is_escrowed() {
     assert_eq!(due(&rig), [volume(2)]);
 }
 
+/// Returns a history that ends with a deferred rotation, for the golden files.
+pub(super) fn history() -> Vec<(Actor, CommandBody)> {
+    let text = PolicyText::new("[all]\ndisclosed_key_hours = 8\n".to_owned()).unwrap();
+    let protector_kind = ProtectorKind::Luks2RecoveryKey;
+    let report = report_of(1, vec![compliance(1, EncryptionState::Encrypted)]);
+    vec![
+        (operator(ROOT), bootstrap()),
+        (operator(ROOT), grant(HUGO, Role::HelpDesk)),
+        (
+            operator(ROOT),
+            CommandBody::SetCompliancePolicy(SetCompliancePolicy { replaces: 0, text }),
+        ),
+        (agent(1), CommandBody::Escrow(Escrow { protector_kind, ..escrow_of(1, 1, 1, 0, 1) })),
+        (operator(HUGO), disclose_of(1, 1, Some("eve"))),
+        (agent(1), CommandBody::ReportCompliance(report)),
+    ]
+}
+
+#[test]
+fn deferral_starts_with_the_next_report_is_not_extended_and_ends_with_an_order() {
+    let mut rig = Rig::ready();
+    let until = |rig: &Rig| {
+        let device = query::device(rig.store(), device(1)).unwrap().unwrap();
+        device.volume(volume(1)).unwrap().rotation_deferred_until(8)
+    };
+    let mut steps = history().into_iter().skip(3);
+    let [escrow, disclosure, report] = std::array::from_fn(|_| steps.next().unwrap());
+    for (actor, body) in [escrow, disclosure.clone()] {
+        rig.accept(actor, body);
+    }
+    assert_eq!(until(&rig), None);
+    rig.accept(report.0.clone(), report.1.clone());
+    let end = until(&rig);
+    assert!(end.is_some());
+    for (actor, body) in [disclosure.clone(), report.clone()] {
+        rig.accept(actor, body);
+    }
+    assert_eq!(until(&rig), end);
+    for (actor, body) in [(operator(ROOT), order(1, None)), disclosure, report] {
+        rig.accept(actor, body);
+    }
+    assert_eq!((until(&rig), due(&rig)), (None, vec![volume(1)]));
+}
+
 #[test]
 fn only_administrators_order_rotations_and_only_of_existing_keys() {
     let mut rig = rig();

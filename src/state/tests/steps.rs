@@ -317,6 +317,9 @@ pub(super) fn body_of(body_choice: &BodyChoice, model: &Model) -> CommandBody {
             escrow.key.epoch = Epoch::new(*epoch);
             escrow.package = package.then(|| sealed(1, fill + 100));
             escrow.users = users(usize::from(*fill));
+            if *v == 0 {
+                escrow.protector_kind = ProtectorKind::Luks2RecoveryKey;
+            }
             if *fill == 1 {
                 escrow.host_name = Text::default();
             }

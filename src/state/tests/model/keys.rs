@@ -178,6 +178,7 @@ impl Model {
             newest: true,
             rotation_due: false,
             missing: false,
+            deferred_at: None,
             escrowed_at: now,
             disclosed_at: None,
             stored: (e.key.clone(), e.package.clone()),
@@ -268,7 +269,7 @@ impl Model {
                 let listed = report.volumes.iter().any(|one| one.volume == key.escrow.volume);
                 let inherited = key.importer.is_none() && key.installation != Some(sender);
                 if key.escrow.device == report.device && listed && inherited && key.newest {
-                    key.rotation_due = true;
+                    (key.rotation_due, key.deferred_at) = (true, None);
                 }
             }
         }
@@ -425,6 +426,10 @@ impl Model {
         }
         let key = &mut self.keys[n];
         key.disclosed_at = Some(self.time);
+        let is_luks2 = key.escrow.protector_kind == ProtectorKind::Luks2RecoveryKey;
+        if key.newest && !key.rotation_due && is_luks2 && key.importer.is_none() {
+            key.deferred_at = Some(0);
+        }
         key.rotation_due = key.newest;
         self.log(position, command, "disclose", "ok", named, d.user.clone());
         self.remember(command, named, false);

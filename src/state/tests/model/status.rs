@@ -16,6 +16,7 @@ impl Model {
             let place = (report.device, volume.volume);
             let is_newest = |k: &ModelKey| k.newest && (k.escrow.device, k.escrow.volume) == place;
             let Some(key) = self.keys.iter_mut().find(|k| is_newest(k)) else { continue };
+            key.deferred_at = key.deferred_at.map(|at| if at == 0 { self.time } else { at });
             let has_id = match key.escrow.protector_kind {
                 ProtectorKind::BitLockerRecoveryPassword => true,
                 ProtectorKind::Luks2RecoveryKey => key.importer.is_none(),
@@ -32,6 +33,7 @@ impl Model {
         let is_replaced = |k: &ModelKey| (k.escrow.device, k.escrow.volume) == (e.device, e.volume);
         for key in self.keys.iter_mut().filter(|k| is_replaced(k)) {
             (key.newest, key.rotation_due, key.missing) = (false, false, false);
+            key.deferred_at = None;
         }
     }
 
