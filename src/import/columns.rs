@@ -1,5 +1,6 @@
 //! Reader for tables that are laid out with spaces: PowerShell's `Format-Table`, and the text
-//! output of sqlcmd and SQL Server Management Studio. A line of dashes marks the columns.
+//! output of sqlcmd and SQL Server Management Studio. A line of dashes marks the columns, except in
+//! the output of dsquery.
 
 use std::io::BufRead;
 use std::ops::Range;
@@ -19,7 +20,8 @@ struct Word {
     at: Range<usize>,
 }
 
-/// Splits a line at spaces. A date, its time and its zone stay together.
+/// Splits a line at spaces. A date, its time and its zone stay together, and so do the words of a
+/// volume kind.
 fn split(line: &str) -> Vec<Word> {
     let (mut words, mut start) = (Vec::<Word>::new(), 0);
     for text in line.split(' ') {
@@ -27,7 +29,7 @@ fn split(line: &str) -> Vec<Word> {
         start = at.end + 1;
         match words.last_mut() {
             _ if text.is_empty() => {}
-            Some(last) if last.at.end + 1 == at.start && continues_time(&last.text, text) => {
+            Some(last) if last.at.end + 1 == at.start && continues(&last.text, text) => {
                 last.text.extend([" ", text]);
                 last.at.end = at.end;
             }
@@ -37,7 +39,12 @@ fn split(line: &str) -> Vec<Word> {
     words
 }
 
-fn continues_time(before: &str, word: &str) -> bool {
+fn continues(before: &str, word: &str) -> bool {
+    let is_kind =
+        matches!(before.split(' ').next(), Some("OS" | "Operating" | "Fixed" | "Removable"));
+    if is_kind && ["System", "Data", "Volume", "Drive"].contains(&word) {
+        return true;
+    }
     let is_date = before.starts_with(|c: char| c.is_ascii_digit())
         && before.len() < 30
         && before.matches(['/', '-', '.']).count() >= 2;
@@ -55,6 +62,13 @@ pub(super) fn words(line: &str) -> Vec<String> {
 /// Returns true for the line of dashes below a header.
 pub(super) fn is_ruler(line: &str) -> bool {
     line.contains("--") && line.bytes().all(|byte| b"- ".contains(&byte))
+}
+
+/// Returns true for the header of dsquery: the names of attributes, indented by two spaces.
+pub(super) fn is_dsquery_header(line: &str) -> bool {
+    line.starts_with("  ")
+        && line.bytes().all(|byte| byte.is_ascii_alphabetic() || b"- ".contains(&byte))
+        && line.split(' ').any(|name| name.eq_ignore_ascii_case("msFVE-RecoveryPassword"))
 }
 
 /// Returns true if `line`, above `ruler`, is the header of a table of keys or computers.
@@ -131,9 +145,11 @@ pub(super) fn read(
         let line = text::line(text).map_err(|error| input.unreadable(error))?;
         let is_end = line.is_none();
         let line = Zeroizing::new(line.map(|line| text::decode(&line)).unwrap_or_default());
-        if is_ruler(&line) && !previous.trim().is_empty() && !is_record(&previous) {
+        let has_ruler = is_ruler(&line) && !previous.trim().is_empty() && !is_record(&previous);
+        if has_ruler || is_dsquery_header(&previous) {
             tables.end_row(results);
-            (tables.layout, tables.has_ended) = (Layout::of_ruler(&line), false);
+            let ruler = if has_ruler { &line } else { &previous };
+            (tables.layout, tables.has_ended) = (Layout::of_ruler(ruler), false);
             let names = tables.layout.names(&previous);
             let names: Vec<&str> = names.iter().map(|name| name.trim()).collect();
             tables.table.set_header(&names).map_err(|what| input.malformed(number, what))?;

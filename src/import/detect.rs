@@ -4,7 +4,7 @@
 use super::fields::{ColumnOverrides, is_guid, is_record, names_columns};
 use super::key::is_key;
 use super::text::is_blank_or_comment;
-use super::{columns, csv, list, saved};
+use super::{columns, csv, labelled, list, saved};
 
 /// The beginnings of lines that only LDIF has, in lower case. `grep` may have removed the others.
 const LDIF_LINES: [&str; 6] =
@@ -14,6 +14,7 @@ const LDIF_LINES: [&str; 6] =
 pub(super) enum Format {
     Json,
     List,
+    Labelled,
     Ldif,
     Saved,
     Delimited { delimiter: u8, sample: Option<Vec<String>> },
@@ -27,6 +28,9 @@ pub(super) fn find_data(lines: &[&str], overrides: &ColumnOverrides) -> Option<(
     }
     if lines.iter().any(|line| starts_with(line, "dn:")) {
         return Some((0, Format::Ldif));
+    }
+    if labelled::is_labelled(lines) {
+        return Some((0, Format::Labelled));
     }
     (0..lines.len()).find_map(|at| format_at(lines, at, overrides))
 }
@@ -55,6 +59,9 @@ fn format_at(lines: &[&str], at: usize, overrides: &ColumnOverrides) -> Option<(
         let row = lines.get(at + 2).copied().unwrap_or_default();
         let is_wanted = columns::is_header(line, next, overrides) || is_record(row);
         return is_wanted.then_some((at, Format::Columns { sample: None }));
+    }
+    if columns::is_dsquery_header(line) {
+        return Some((at, Format::Columns { sample: None }));
     }
     let delimiter = csv::delimiter(line);
     let cells = csv::cells(line, delimiter);

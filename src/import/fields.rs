@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_core::domain::VolumeKind;
+use holdfast_core::domain::{Timestamp, VolumeKind};
 
 use super::key::{is_cut_off, is_key, is_scientific_notation};
 use super::unread::holds_key;
@@ -10,7 +10,7 @@ use super::{Computer, Row, names};
 
 /// The fields that the table importer reads, each with the column names that hold it in known
 /// exports, in order of preference. The names are in lower case, with only letters and digits.
-pub(super) const FIELDS: [(&str, &[&str]); 17] = [
+pub(super) const FIELDS: [(&str, &[&str]); 19] = [
     (
         "key",
         &[
@@ -84,11 +84,13 @@ pub(super) const FIELDS: [(&str, &[&str]); 17] = [
             "date",
         ],
     ),
+    ("clock", &["time"]),
+    ("zone", &["gmt"]),
     ("kind", &["volumetype", "volumetypename", "typename", "drivetype"]),
     ("disclosed", &["disclosed", "rotationrequired", "forcerekeying"]),
     ("dn", &["distinguishedname", "dn", "canonicalname"]),
     ("parent", &["lastknownparent"]),
-    ("deleted", &["isdeleted", "deleted"]),
+    ("deleted", &["isdeleted", "deleted", "deleteddatetime"]),
     ("volume", &["msfvevolumeguid", "volumeguid", "volumeid", "volumeuuid"]),
     ("drive", &["mountpoint", "driveletter", "drive", "volume"]),
     ("package", &["msfvekeypackage", "recoverykeypackage", "keypackage"]),
@@ -117,7 +119,8 @@ pub(super) fn field_of(name: &str) -> Option<&'static str> {
 pub(super) fn names_columns(names: &[String], overrides: &ColumnOverrides) -> bool {
     names.iter().map(|name| plain(name)).any(|name| {
         overrides.values().any(|chosen| plain(chosen) == name)
-            || field_of(&name).is_some() && !["name", "id", "date"].contains(&name.as_str())
+            || field_of(&name).is_some()
+                && !["name", "id", "date", "time", "gmt"].contains(&name.as_str())
     })
 }
 
@@ -149,7 +152,12 @@ pub(super) fn guess(cells: &[String]) -> Vec<(&'static str, usize)> {
     let computer = find(&is_host);
     let domain = computer.map(|at| at + 1).filter(|at| cells.get(*at).is_some_and(|c| is_host(c)));
     let has_one_guid = cells.iter().filter(|cell| is_guid(cell)).count() == 1;
+    // The last two columns of the manual's MBAM query are numbers that only their place identifies.
+    let is_mbam_query = matches!(cells.as_slice(), [_, _, _, _, _, _, "0" | "1", _])
+        && (find(&is_guid), find(&is_key)) == (Some(3), Some(4));
     let guesses = [
+        ("disclosed", is_mbam_query.then_some(6)),
+        ("volume", is_mbam_query.then_some(7)),
         ("key", find(&is_key)),
         ("id", find(&is_guid).filter(|_| has_one_guid)),
         ("dn", find(&|cell| cell.contains("DC="))),
@@ -184,6 +192,12 @@ pub(super) fn cell<'r>(
 ) -> Option<&'r str> {
     let cell = row.cells.get(*columns.get(field)?)?.as_ref()?.trim();
     Some(cell).filter(|cell| !cell.is_empty() && !cell.eq_ignore_ascii_case("null"))
+}
+
+/// Returns the time of a row, whose date, time of day and zone may be in separate columns.
+pub(super) fn time<'r>(cell: &impl Fn(&str) -> Option<&'r str>) -> Option<Timestamp> {
+    let parts: Vec<&str> = ["time", "clock", "zone"].into_iter().filter_map(cell).collect();
+    (1..=parts.len()).rev().find_map(|count| names::time(&parts.get(..count)?.join(" ")))
 }
 
 /// Splits a cell that holds several keys or ids. PowerShell joins them with spaces, and scripts

@@ -157,6 +157,12 @@ impl ObjectImporter<'_> {
             }
             _ => return Ok(()),
         };
+        // The id and the status of a response in Graph's batch do not form a record.
+        if object.get("status").is_some_and(Value::is_number)
+            && let Some(body @ Value::Object(_)) = object.get_mut("body")
+        {
+            return self.add_value(body.take());
+        }
         for list in WRAPPER_FIELDS {
             if matches!(object.get(list), Some(Value::Object(_) | Value::Array(_))) {
                 self.add_value(object.remove(list).unwrap_or_default())?;
@@ -210,7 +216,14 @@ impl ObjectImporter<'_> {
             self.directory.get_or_insert_with(directory).add_entry(entry, self.results);
             return Ok(());
         }
-        let object = flatten_object(object);
+        self.add_row(&flatten_object(object), location)
+    }
+
+    fn add_row(
+        &mut self,
+        object: &Map<String, Value>,
+        location: SourceLocation,
+    ) -> Result<(), &'static str> {
         let names: Vec<&str> = object.keys().map(String::as_str).collect();
         if let Err(what) = self.table.set_header(&names) {
             self.fault = Some(what);

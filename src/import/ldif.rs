@@ -1,5 +1,5 @@
 //! Reader for LDIF (RFC 2849, with the additions of ldapsearch, ldbsearch, ldifde and ldap3), and
-//! for the listings of AdFind and PowerShell.
+//! for the listings of AdFind, Ldp and PowerShell.
 
 use std::io::{self, BufRead};
 use std::mem;
@@ -99,24 +99,15 @@ impl LdifParser {
             return self.skipped.add(number);
         };
         let (name, value) = line.split_at(colon);
-        // AdFind prefixes attributes with ">" and has its own format for binary values.
-        let is_adfind = name.starts_with(b">");
-        let name = String::from_utf8_lossy(name).trim_matches(['>', ' ']).to_ascii_lowercase();
+        // AdFind prefixes attributes with ">" and Ldp with a tab. Neither writes base64.
+        let is_listing = matches!(name, [b'>' | b'\t', ..]);
+        let value =
+            value.trim_ascii_end().strip_suffix(b";").filter(|_| is_listing).unwrap_or(value);
+        let name =
+            String::from_utf8_lossy(name).trim_matches(['>', ' ', '\t']).to_ascii_lowercase();
         let name = name.split(';').next().unwrap_or_default();
         let (is_file, value) = match value {
-            [b':', b':', value @ ..] => {
-                let decoded = STANDARD.decode(value.trim_ascii());
-                if decoded.is_err() && (name == "dn" || ATTRIBUTES.contains(&name)) {
-                    results.incomplete.push(IncompleteSource {
-                        source: Arc::clone(&self.source),
-                        symptom: format!(
-                            "the value of {name} in line {number} is not valid base64"
-                        ),
-                        remedy: "the file as it was exported".to_owned(),
-                    });
-                }
-                (false, decoded.unwrap_or_default())
-            }
+            [b':', b':', value @ ..] => (false, self.decode(name, value, number, results)),
             [b':', b'<', ..] => (true, Vec::new()),
             [_, value @ ..] => (false, value.trim_ascii().to_vec()),
             [] => (false, Vec::new()),
@@ -132,7 +123,7 @@ impl LdifParser {
             "result" if self.entry.dn.is_empty() => self.result(&text(), results),
             "pagedresults" => self.has_more = !value.ends_with(b"cookie="),
             "msfve-recoverypassword" if is_file => self.is_password_external = true,
-            "msfve-keypackage" if is_file || is_adfind => {
+            "msfve-keypackage" if is_file || is_listing => {
                 self.skipped_packages = self.skipped_packages.saturating_add(1)
             }
             name if !is_file && ATTRIBUTES.contains(&name) => {
@@ -144,6 +135,19 @@ impl LdifParser {
         if self.entry.location.line == 0 {
             self.entry.location.line = number;
         }
+    }
+
+    /// Decodes the base64 value of an attribute. An invalid value is reported, and counts as empty.
+    fn decode(&self, name: &str, value: &[u8], line: u64, results: &mut ImportResult) -> Vec<u8> {
+        let decoded = STANDARD.decode(value.trim_ascii());
+        if decoded.is_err() && (name == "dn" || ATTRIBUTES.contains(&name)) {
+            results.incomplete.push(IncompleteSource {
+                source: Arc::clone(&self.source),
+                symptom: format!("the value of {name} in line {line} is not valid base64"),
+                remedy: "the file as it was exported".to_owned(),
+            });
+        }
+        decoded.unwrap_or_default()
     }
 
     /// Handles an LDAP referral in an LDIF file by adding a note that another domain must be

@@ -20,6 +20,7 @@ mod fields;
 mod found;
 mod json;
 mod key;
+mod labelled;
 mod ldif;
 mod list;
 pub mod live;
@@ -157,6 +158,7 @@ fn read_section(
     match format {
         Format::Json => json::read(input, text, results),
         Format::List => list::read(input, &mut text, results),
+        Format::Labelled => labelled::read(input, &mut text, results),
         Format::Ldif => ldif::read(input, &mut text, results).map_err(|e| input.unreadable(e)),
         Format::Saved => saved::read(input, &mut text, results).map_err(|e| input.unreadable(e)),
         Format::Columns { sample } => columns::read(input, &mut text, sample, results),

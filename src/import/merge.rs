@@ -23,6 +23,7 @@ pub fn merge(results: &mut ImportResult) {
     // Keep one copy of each key: with its id if any source has one, and with the most complete
     // metadata.
     keys.sort_unstable_by(|one, other| dedup_order(one).cmp(&dedup_order(other)));
+    let records = keys.len();
     keys.dedup_by(|next, kept| {
         let is_same =
             next.key == kept.key && (next.protector == kept.protector || next.protector.is_none());
@@ -40,6 +41,7 @@ pub fn merge(results: &mut ImportResult) {
         is_same
     });
     keys.sort_unstable_by_key(|found| (found.protector, found.location.line));
+    let repeated = records - keys.len();
     refuse_ambiguous(results);
     clear_superseded_disclosures(&mut results.keys);
     let is_alone = |found: &&FoundKey| found.computer.name.is_empty() && found.protector.is_some();
@@ -50,6 +52,7 @@ pub fn merge(results: &mut ImportResult) {
         ));
     }
     note_assumptions(results);
+    note_counts(results, repeated);
     for id in results.refused.iter().filter_map(|refused| refused.protector) {
         results.listed.remove(&id);
     }
@@ -87,6 +90,22 @@ fn are_different(one: &Computer, other: &Computer) -> bool {
         && !is_unnamed(other)
         && (!one.name.eq_ignore_ascii_case(&other.name)
             || has_domains && !one.domain.eq_ignore_ascii_case(&other.domain))
+}
+
+/// Adds notes about the records that repeat a key, and about the computers that have no name.
+fn note_counts(results: &mut ImportResult, repeated: usize) {
+    if repeated > 0 {
+        results.notes.push(format!(
+            "records that repeat a key, for example after a computer was deleted and joined again: {repeated}. Each key is imported once."
+        ));
+    }
+    let keys = results.keys.iter();
+    let unnamed = keys.filter(|found| super::fields::is_guid(&found.computer.name)).count();
+    if unnamed > 0 {
+        results.notes.push(format!(
+            "keys whose computer is known only by its device id: {unnamed}. Either the device was deleted, or the list of devices is not among the sources."
+        ));
+    }
 }
 
 /// Adds notes about the times and the volume kinds that the import had to choose.
@@ -198,6 +217,7 @@ fn resolve_computer_names(results: &mut ImportResult) {
             found.created = found.created.or(listed.created);
         }
         found.computer = rename(mem::take(&mut found.computer));
+        found.deleted |= found.computer.deleted;
     }
     for listed in results.listed.values_mut() {
         listed.computer = rename(mem::take(&mut listed.computer));

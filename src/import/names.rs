@@ -161,6 +161,11 @@ pub(super) fn volume(text: &str) -> Option<VolumeName> {
     if let Some(guid) = id(text).or_else(in_braces) {
         return volume_of_guid(guid);
     }
+    // PowerShell prints the first four bytes of a GUID, which distinguish a computer's volumes.
+    let shown = ["...}", "…}"].iter().find_map(|end| text.strip_suffix(*end));
+    if let Some(first) = shown.and_then(bytes).filter(|first| first.len() >= 4) {
+        return Some(VolumeName::Label(hex::encode(first)));
+    }
     let label = text.trim_end_matches([':', '\\']);
     let is_label = (1..=20).contains(&label.len()) && label.chars().all(char::is_alphanumeric);
     is_label.then(|| VolumeName::Label(label.to_uppercase()))

@@ -50,6 +50,10 @@ impl Headings {
             self.kind = names::volume_kind(kind).or(self.kind);
             return false;
         }
+        if line.starts_with(r"Volume \\?\") {
+            (self.volume, self.kind) = (names::volume(line), None);
+            return true;
+        }
         let Some((label, value)) = line.split_once(':') else { return false };
         if let Some(letter) = label.strip_prefix("Volume ").map(|name| name.trim_matches('"')) {
             self.volume = names::volume(letter);

@@ -36,6 +36,8 @@ pub struct TableImporter<'a> {
     columns: BTreeMap<&'static str, usize>,
     rows: u64,
     with_key: u64,
+    /// Whether a row had a key's id in the name of a recovery object.
+    has_named_id: bool,
     /// For each column with values that cannot be interpreted: their count, and the line of the
     /// first.
     ignored: BTreeMap<String, (u64, u64)>,
@@ -48,7 +50,17 @@ impl<'a> TableImporter<'a> {
     pub fn new(source: Arc<str>, overrides: &'a ColumnOverrides) -> Self {
         let (names, columns) = (Vec::new(), BTreeMap::new());
         let (ignored, unused) = (BTreeMap::new(), BTreeSet::new());
-        Self { source, overrides, names, columns, rows: 0, with_key: 0, ignored, unused }
+        Self {
+            source,
+            overrides,
+            names,
+            columns,
+            rows: 0,
+            with_key: 0,
+            has_named_id: false,
+            ignored,
+            unused,
+        }
     }
 
     /// Returns true if the table's columns have these names.
@@ -140,8 +152,9 @@ impl<'a> TableImporter<'a> {
         let name = row.cells.iter().flatten().find(|cell| names::id_in_name(cell).is_some());
         let name = name.map(|name| name.as_str()).unwrap_or_default();
         let in_name = dn.id.or_else(|| names::id_in_name(name));
+        self.has_named_id |= in_name.is_some();
         let named_at = dn.created.or_else(|| names::time(name));
-        let created = results.key_time(named_at, cell("time").and_then(names::time));
+        let created = results.key_time(named_at, fields::time(&cell));
         let metadata = |protector| KeyMetadata { protector, created, ..self.metadata(row, &dn) };
         let Some(text) = cell("key") else {
             // A volume's other protectors, such as its TPM, have ids but no password.
@@ -183,7 +196,10 @@ impl<'a> TableImporter<'a> {
     fn metadata(&self, row: &Row, dn: &ParsedDn) -> KeyMetadata {
         let cell = |field: &str| cell(&self.columns, row, field);
         let is_set = |field| cell(field).and_then(names::flag).unwrap_or(false);
-        let deleted = dn.computer.deleted || is_set("deleted");
+        // Entra gives the time of the deletion.
+        let deleted = dn.computer.deleted
+            || is_set("deleted")
+            || cell("deleted").and_then(names::time).is_some();
         let parent =
             cell("parent").filter(|_| deleted).map(|parent| ParsedDn::new(parent).computer);
         let mut computer = computer(&cell, parent.as_ref().unwrap_or(&dn.computer));
@@ -227,7 +243,7 @@ impl<'a> TableImporter<'a> {
     fn count_ignored(&mut self, row: &Row) {
         let cell = |field: &str| cell(&self.columns, row, field);
         for (field, is_ignored) in [
-            ("time", cell("time").is_some_and(|text| names::time(text).is_none())),
+            ("time", cell("time").is_some() && fields::time(&cell).is_none()),
             ("kind", cell("kind").is_some_and(|text| names::volume_kind(text).is_none())),
             ("volume", cell("volume").is_some_and(|text| names::volume(text).is_none())),
             ("package", cell("package").is_some_and(|text| names::bytes(text).is_none())),

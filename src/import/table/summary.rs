@@ -58,7 +58,7 @@ impl TableImporter<'_> {
                 self.source
             ));
         }
-        if self.with_key > 0 && !names(&["id", "dn"]) {
+        if self.with_key > 0 && !self.has_named_id && !names(&["id", "dn"]) {
             results.notes.push(format!(
                 "{}: no column has the key ids, by which users request their keys. If there is one, name it with --column id=NAME.",
                 self.source

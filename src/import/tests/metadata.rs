@@ -72,3 +72,28 @@ fn deleted_shared_and_withheld_keys_are_named() {
     let withheld = imported(&[&format!("dn: {}\n", dn("PC1"))]);
     assert_eq!(withheld.listed[&ID.parse().unwrap()].computer.name, "PC1");
 }
+
+#[test]
+fn split_times_shortened_volume_ids_and_unnamed_mbam_columns_are_used() {
+    let split =
+        format!("Host;Date;Time;GMT;KeyId;Key\nPC1;2026-03-29;03:15:00;+02:00;{ID};{KEY}\n");
+    assert_eq!(imported(&[&split]).keys[0].created.unwrap().as_millis(), 1_774_746_900_000);
+    let list = format!("KeyId : {ID}\nKey : {KEY}\nmsFVE-VolumeGuid : {{124, 81, 3, 163...}}\n");
+    assert_eq!(imported(&[&list]).keys[0].volume, Some(VolumeName::Label("7c5103a3".to_owned())));
+    let mbam = imported(&[&format!("PC1,CORP,Fixed,{ID},{KEY},2025-11-02 07:14:09.000,1,77\n")]);
+    assert_eq!(mbam.keys[0].volume, Some(VolumeName::Label("77".to_owned())));
+    assert!(mbam.keys[0].disclosed);
+}
+
+#[test]
+fn deleted_and_unknown_entra_devices_and_repeated_keys_are_reported() {
+    let body = format!(r#"{{"id":"{ID}","deviceId":"{OTHER_ID}","key":"{KEY}"}}"#);
+    let batch = format!(r#"{{"responses":[{{"id":"1","status":200,"body":{body}}}]}}"#);
+    let twice = imported(&[&batch, &body]);
+    let [repeated, unnamed] = twice.notes.as_slice() else { panic!("{twice:?}") };
+    assert!(repeated.contains("repeat a key") && unnamed.contains("only by its device id: 1"));
+    let device = format!(
+        r#"{{"deviceId":"{OTHER_ID}","displayName":"PC1","deletedDateTime":"2026-01-01T00:00:00Z"}}"#
+    );
+    assert!(imported(&[&batch, &device]).keys[0].deleted);
+}

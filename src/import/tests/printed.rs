@@ -136,3 +136,39 @@ fn manage_bde_names_the_computer_and_the_volume() {
     );
     assert_clean(&protectors, &[format!(" {ID} {KEY}")]);
 }
+
+#[test]
+fn labelled_records_keep_each_key_with_its_id_in_any_order() {
+    let records = |record: &dyn Fn(&str, &str, &str) -> String| {
+        record("PC1", ID, KEY) + &record("PC2", OTHER_ID, OTHER)
+    };
+    let viewer = |host: &str, id: &str, key: &str| {
+        format!("Recovery Password:\n{key}\n\nComputer: {host}\nPassword ID: {id}\n\n")
+    };
+    for file in [
+        records(&viewer),
+        records(&|host, id, key| viewer(host, id, &format!("\t{}\n\t{}", &key[..28], &key[28..]))),
+        records(&|host, id, key| format!("Computer: {host}\nKey ID: {id}\nRecovery Key: {key}\n")),
+    ] {
+        assert_clean(&file, &both());
+    }
+    let second_has_id =
+        format!("Computer: PC1\nKey: {KEY}\nComputer: PC2\nID: {OTHER_ID}\nKey: {OTHER}");
+    assert_clean(&second_has_id, &[format!("PC1 - {KEY}"), format!("PC2 {OTHER_ID} {OTHER}")]);
+    let one_computer = format!("Computer: PC1\nID: {ID}\nKey: {KEY}\nID: {OTHER_ID}\nKey: {OTHER}");
+    assert_clean(&one_computer, &[format!("PC1 {OTHER_ID} {OTHER}"), format!("PC1 {ID} {KEY}")]);
+}
+
+#[test]
+fn dsquery_ldp_and_unpadded_sqlcmd_are_read() {
+    let dn = format!("CN=2026-03-29T03:15:00-00:00{{{ID}}},CN=PC1,OU=New York,DC=corp,DC=example");
+    for file in [
+        format!("  {:120}  msFVE-RecoveryPassword  \n  {dn:120}  {KEY}  \n", "distinguishedName"),
+        format!("Getting 1 entries:\nDn: {dn}\n\tmsFVE-RecoveryPassword: {KEY}; \n\n"),
+        format!(
+            "Name VolumeType KeyId Key\n---- ---------- ----- ---\nPC1 Fixed Data Volume {ID} {KEY}"
+        ),
+    ] {
+        assert_clean(&file, &[format!("PC1 {ID} {KEY}")]);
+    }
+}
