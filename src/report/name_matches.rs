@@ -66,7 +66,7 @@ impl Fleet {
 impl SameNameDevices<'_> {
     fn pairs(&self) -> Vec<HostNameMatch> {
         let fits = |one: &Entry<'_>, other: &Entry<'_>| {
-            let (one, other) = (one.domain(), other.domain());
+            let (one, other) = (host_domain(*one), host_domain(*other));
             one.is_empty() || other.is_empty() || is_same_domain(one, other)
         };
         // The domains of one machine are equivalent. Two machines in different domains may both
@@ -97,6 +97,12 @@ fn is_same_domain(one: &str, other: &str) -> bool {
     let short = |domain: &str| domain.split('.').next().unwrap_or_default().to_ascii_lowercase();
     one.eq_ignore_ascii_case(other)
         || (!one.contains('.') || !other.contains('.')) && short(one) == short(other)
+}
+
+/// Returns the domain in the host name, or an empty string. The domain of the device's users is no
+/// substitute: a user may be a local account, or belong to another domain than the computer.
+fn host_domain(row: Entry<'_>) -> &str {
+    row.host_name().split_once('.').map_or("", |(_, domain)| domain)
 }
 
 /// Returns the host name without its domain, in lower case.

@@ -35,6 +35,12 @@ def arrange(pc, state):
         pc.windows.wine("reg", "add", RESTART, "/f")
 
 
+def clear_policies(pc):
+    pc.servers.set_policy()
+    for key in FVE, RESTART:
+        pc.windows.wine("reg", "delete", key, "/f", exits=(0, 1))
+
+
 def report(pc):
     until("it has enrolled", lambda: (status := pc.windows.status()).get("running") and status["certificate"])
     pc.agent("report", exits=(0, 7))
@@ -104,9 +110,7 @@ def play(pc, state):
         # A restart of the agent must not have replaced the first key.
         assert [method for _, method in pc.bitlocker.changes].count("ProtectKeyWithNumericalPassword") <= len(pc.bitlocker.drives), pc.bitlocker.changes
     finally:
-        pc.servers.set_policy()
-        for key in FVE, RESTART:
-            pc.windows.wine("reg", "delete", key, "/f", exits=(0, 1))
+        clear_policies(pc)
 
 
 def register(state):
