@@ -177,6 +177,15 @@ function Test-Service {
         $said = try { Invoke-Agent prove @separate --state-dir $foreign; 'nothing' } catch { $_.Exception.Message }
         Assert-That ("$said" -match 'belongs to S-1-5-32-545') "the agent reports: $said"
     }
+    Test-Line 'it refuses a directory that was open to users and contains a file of theirs' {
+        $planted = (New-Item -ItemType File -Force (Join-Path $work 'open\agent.toml')).FullName
+        icacls.exe $planted /setowner '*S-1-5-32-545'
+        Assert-That ($LASTEXITCODE -eq 0) "icacls exited with code $LASTEXITCODE"
+        foreach ($attempt in 1, 2) {
+            $said = try { Invoke-Agent prove @separate --state-dir (Split-Path $planted); 'nothing' } catch { $_.Exception.Message }
+            Assert-That ("$said" -match 'agent.toml belongs to S-1-5-32-545') "in attempt $attempt, the agent reports: $said"
+        }
+    }
     Test-Line 'the service runs as the system, and starts some time after Windows' {
         $service = Get-AgentService
         Assert-That ($service.StartName -eq 'LocalSystem' -and $service.StartMode -eq 'Auto' -and $service.DelayedAutoStart) "$($service.StartName), $($service.StartMode), delayed: $($service.DelayedAutoStart)"

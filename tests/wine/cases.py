@@ -6,6 +6,7 @@ import traceback
 from contextlib import ExitStack
 from pathlib import Path
 
+import dialog  # noqa: F401 (registers its cases)
 import installer  # noqa: F401 (registers its cases)
 import states  # noqa: F401 (registers its cases)
 from bitlocker import ENCRYPTED, ENCRYPTING, EXTERNAL_KEY, PASSPHRASE, PASSWORD, PLAIN, TPM, TPM_AND_PIN, BitLocker
@@ -194,7 +195,7 @@ def two_recovery_passwords_and_the_imported_one_goes_once_disclosed(pc):
     pc.install("C:")
     first = pc.protected(pc.c, beside=[tpm, imported, unknown])
     pc.agent("report")
-    pc.servers.ask("admin", "device", "join", pc.name, "--yes")
+    pc.servers.ask("admin", "device", "merge", "--imported", "--yes")
     pc.agent("report")
     assert pc.protected(pc.c, beside=[tpm, imported, unknown]) is first, "an import is no reason for a new key"
     pc.read_out(imported)

@@ -1,5 +1,6 @@
 //! Restricts a directory on Windows to SYSTEM and administrators.
 
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io;
 use std::os::windows::fs::OpenOptionsExt as _;
@@ -7,7 +8,10 @@ use std::path::{Component, Path};
 
 use windows_permissions::constants::{SeObjectType, SecurityInformation};
 use windows_permissions::utilities::current_process_sid;
-use windows_permissions::wrappers::{ConvertSidToStringSid, GetSecurityInfo, SetSecurityInfo};
+use windows_permissions::wrappers::{
+    ConvertSecurityDescriptorToStringSecurityDescriptor, ConvertSidToStringSid, GetSecurityInfo,
+    SetSecurityInfo,
+};
 use windows_permissions::{LocalBox, SecurityDescriptor};
 
 /// The security descriptor of a private directory, in SDDL: owned by Administrators, with full
@@ -21,6 +25,8 @@ const MASTERS: [&str; 2] = ["S-1-5-18", "S-1-5-32-544"];
 /// `WRITE_DAC`, `WRITE_OWNER` and `FILE_READ_ATTRIBUTES`, plus `FILE_LIST_DIRECTORY` because the
 /// contents inherit the ACL.
 const LOOK_AND_RESTRICT: u32 = 0x000E_0081;
+/// The access right with which the owner of a file is read (`READ_CONTROL`).
+const READ_OWNER: u32 = 0x0002_0000;
 /// The flags that open a directory itself: `FILE_FLAG_BACKUP_SEMANTICS`, which is required to open
 /// a directory, and `FILE_FLAG_OPEN_REPARSE_POINT`, so that links are not followed.
 const DIRECTORY_ITSELF: u32 = 0x0220_0000;
@@ -31,6 +37,9 @@ const DIRECTORY_ITSELF: u32 = 0x0220_0000;
 /// can always regain access, so a directory owned by another user is rejected. A link is rejected
 /// too, because that user could use it to have another directory locked down. So is a directory
 /// that is probably shared, such as `C:\ProgramData` itself.
+///
+/// While the directory inherits its ACL, users can also add files to it, such as a configuration
+/// that names their own servers. It is rejected if it contains such a file.
 pub(super) fn restrict(directory: &Path) -> io::Result<()> {
     let names = directory.components().filter(|part| matches!(part, Component::Normal(_)));
     if names.count() < 2 {
@@ -47,23 +56,69 @@ pub(super) fn restrict(directory: &Path) -> io::Result<()> {
         return Err(refused("it is a link: name the directory itself"));
     }
     let kind = SeObjectType::SE_FILE_OBJECT;
-    let found = GetSecurityInfo(&opened, kind, SecurityInformation::Owner)?;
-    let owner = found.owner().map(ConvertSidToStringSid).transpose()?.unwrap_or_default();
+    let found = GetSecurityInfo(&opened, kind, SecurityInformation::Dacl)?;
+    let owner = owner_of(&opened)?;
     let mut what = SecurityInformation::Dacl | SecurityInformation::ProtectedDacl;
-    if !MASTERS.iter().any(|master| owner == *master) {
-        let own = current_process_sid()?;
-        if owner != ConvertSidToStringSid(&own)? {
-            let owner = owner.display();
-            return Err(refused(format!(
-                "it belongs to {owner}, who could have put anything there: check it, then remove it"
-            )));
-        }
+    if !is_master(&owner) {
+        refuse_other_user("it", &owner)?;
         // The current administrator has just created the directory. Change its owner, because the
         // service runs as SYSTEM and would reject a directory owned by that user.
         what |= SecurityInformation::Owner;
     }
+    let old =
+        ConvertSecurityDescriptorToStringSecurityDescriptor(&found, SecurityInformation::Dacl)?;
     let access: LocalBox<SecurityDescriptor> = ACCESS.parse()?;
-    SetSecurityInfo(&mut opened, kind, what, access.owner(), None, access.dacl(), None)
+    SetSecurityInfo(&mut opened, kind, what, access.owner(), None, access.dacl(), None)?;
+    if old.to_string_lossy().starts_with("D:P") {
+        return Ok(());
+    }
+    // The contents are checked only now, when no user can add to them.
+    check_contents(directory).or_else(|error| {
+        // With the old ACL, the next attempt checks them again.
+        let what = SecurityInformation::Dacl | SecurityInformation::UnprotectedDacl;
+        SetSecurityInfo(&mut opened, kind, what, None, None, found.dacl(), None)?;
+        Err(error)
+    })
+}
+
+/// Fails if an entry of the directory belongs to another user.
+fn check_contents(directory: &Path) -> io::Result<()> {
+    let mut options = File::options();
+    options.access_mode(READ_OWNER).custom_flags(DIRECTORY_ITSELF);
+    for entry in directory.read_dir()? {
+        let path = entry?.path();
+        let owner = match options.open(&path) {
+            // Another agent process has just renamed a temporary file.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            opened => owner_of(&opened?)?,
+        };
+        if !is_master(&owner) {
+            refuse_other_user(&path.to_string_lossy(), &owner)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the SID of the file's owner, as text.
+fn owner_of(file: &File) -> io::Result<OsString> {
+    let found = GetSecurityInfo(file, SeObjectType::SE_FILE_OBJECT, SecurityInformation::Owner)?;
+    Ok(found.owner().map(ConvertSidToStringSid).transpose()?.unwrap_or_default())
+}
+
+fn is_master(owner: &OsStr) -> bool {
+    MASTERS.iter().any(|master| owner == *master)
+}
+
+/// Fails unless the owner is the user of this process.
+fn refuse_other_user(name: &str, owner: &OsStr) -> io::Result<()> {
+    let own = current_process_sid()?;
+    if ConvertSidToStringSid(&own)? == owner {
+        return Ok(());
+    }
+    let owner = owner.display();
+    Err(refused(format!(
+        "{name} belongs to {owner}, who could have put anything there: check it, then remove it"
+    )))
 }
 
 fn refused(why: impl Into<String>) -> io::Error {
