@@ -78,6 +78,7 @@ pub async fn run(context: &Context, args: DevArgs) -> CommandResult {
     let mut stop = ShutdownSignal::new()?;
     let mut options = LocalOptions::of_this_program(&args.dir)?;
     options.extra.insert("log".to_owned(), log_table(&args.server_log));
+    options.extra.insert("raft".to_owned(), raft_table());
     let portal = DevPortal::new(&options.dir)?;
     options.extra.extend(portal.tables());
     let mut cluster = LocalCluster::prepare(options)?;
@@ -177,6 +178,14 @@ fn log_table(level: &str) -> toml::Value {
     let mut table = toml::Table::new();
     table.insert("level".to_owned(), level.into());
     table.into()
+}
+
+/// Returns Raft timeouts for three servers that share a busy computer and its disk. With the
+/// defaults, an election can time out again and again before the votes are on disk.
+fn raft_table() -> toml::Value {
+    let timeouts = [("heartbeat_ms", 150), ("election_min_ms", 1000), ("election_max_ms", 1600)];
+    let entries = timeouts.into_iter().map(|(key, ms)| (key.to_owned(), toml::Value::Integer(ms)));
+    toml::Value::Table(entries.collect())
 }
 
 /// The endpoints for users and devices that have no certificate.

@@ -15,7 +15,9 @@ use holdfast_core::domain::{
     Text, Timestamp,
 };
 use holdfast_replication::raft::{ClusterView, Member, RaftError};
-use holdfast_state::{Accepted, Bootstrap, CommandBody, Position, Signer, Wrapped, query};
+use holdfast_state::{
+    Accepted, Bootstrap, CommandBody, Position, Rejection, Signer, Wrapped, query,
+};
 use tokio::time::Instant;
 
 use super::keyring_parts::{epoch_record, keyring_parts};
@@ -124,7 +126,15 @@ impl ClusterService {
             let members = self.probe_nodes(init.nodes).await?;
             self.context.consensus().initialize(members).await?;
         }
-        self.propose_bootstrap(permit, request_id, body).await?;
+        match self.propose_bootstrap(permit, request_id, body).await {
+            // An earlier attempt, possibly this caller's own, has committed in the meantime.
+            Err(ServiceError::Rejected(Rejection::AlreadyBootstrapped)) => {
+                // Until its keyring is known, the caller must not discard its root key.
+                self.context.read(false).await.map_err(|_| RaftError::OutcomeUnknown)?;
+                return self.repeated_init(init.split.as_ref());
+            }
+            proposed => proposed?,
+        }
         if let Some(split) = &init.split {
             self.install_root_key(split).map_err(ServiceError::after_commit)?;
         }
@@ -245,9 +255,12 @@ impl ClusterService {
         let joined =
             |known: &Member| known.id == member.id && known.incarnation == member.incarnation;
         if hello.last_log.is_some() && !known.iter().any(joined) {
-            return Err(fault(
-                "has been in a cluster before; start it with an empty data_dir".into(),
-            ));
+            let mut why =
+                "has been in a cluster before; start it with an empty data_dir".to_owned();
+            if known.is_empty() {
+                why.push_str(", or, if an init there did not finish, repeat it at that node");
+            }
+            return Err(fault(why));
         }
         Ok(member)
     }

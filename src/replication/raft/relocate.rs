@@ -29,6 +29,11 @@ impl LeaderLink {
         let (known, at, term) = {
             let metrics = self.raft.current_metrics();
             let committed = &metrics.committed_membership_config;
+            // A new leader may not know yet that the entry which added the member is committed.
+            let is_added = metrics.membership_config.get_node(&id.get()).is_some();
+            if is_added && committed.get_node(&id.get()).is_none() {
+                return Err(RaftError::NoLeader);
+            }
             (committed.get_node(&id.get()).cloned(), *committed.log_id(), metrics.current_term)
         };
         let known = known.filter(|known| known.incarnation == member.incarnation);

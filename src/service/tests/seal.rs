@@ -123,6 +123,25 @@ async fn init_retry_succeeds_only_with_the_clusters_root_key() {
 }
 
 #[tokio::test]
+async fn init_retry_succeeds_if_the_first_attempt_commits_during_it() {
+    let root = Arc::new(RootKey::generate(&mut system_rng()));
+    let text = &texts(&root, CLUSTER)[0];
+    let mut first_attempt = None;
+    // The first cluster only supplies the command of the attempt whose response was lost.
+    for _ in 0..2 {
+        let bench = Bench::empty(false).await;
+        bench.staged().concurrent_writes.lock().extend(first_attempt.take());
+        let permit = bench.permit_stale(&alice(), Operation::InitCluster).unwrap();
+        let epoch = bench.cluster.init(&permit, request(1), init(&bench, &root, text)).await;
+        assert_eq!(epoch.unwrap(), Epoch::new(1));
+        let proposed = std::mem::take(&mut *bench.staged().proposed.lock());
+        first_attempt =
+            proposed.into_iter().find(|command| matches!(command.body, CommandBody::Bootstrap(_)));
+        assert!(first_attempt.is_some());
+    }
+}
+
+#[tokio::test]
 async fn a_node_with_a_root_key_file_takes_no_other_root_key() {
     let bench = Bench::empty(true).await;
     let root = Arc::new(RootKey::generate(&mut system_rng()));
