@@ -1,6 +1,7 @@
 """Drives Chromium through chromedriver, for tests/login/week."""
 
 import base64
+import contextlib
 import json
 import os
 import urllib.error
@@ -49,6 +50,16 @@ class Chromium:
         self.call("/url", {"url": self.url + path})
         self.wait_for_page()
 
+    @contextlib.contextmanager
+    def other_tab(self, path):
+        """Opens a page in a second tab, and returns to the first tab afterwards."""
+        first = self.call("/window")
+        self.call("/window", {"handle": self.call("/window/new", {})["handle"]})
+        self.open(path)
+        yield
+        self.call("/window", method="DELETE")
+        self.call("/window", {"handle": first})
+
     def wait_for_page(self):
         """Waits for a new page. On a busy machine that can be the retry page, which is followed."""
         script = """const retry = document.querySelector('#retry-by-hand:not([hidden]) :is(a, button)');
@@ -87,6 +98,9 @@ class Chromium:
         self.fill(**values)
         self.leave_by("(//main//form[not(@class='selection')]//button)[last()]")
 
+    def value(self, name):
+        return self.call(self.find(f"main [name={name}]:not([type=hidden])") + "/property/value")
+
     def text(self):
         return self.run("return document.body.innerText")
 
@@ -97,6 +111,9 @@ class Chromium:
     def log_in(self, name, password, path="/"):
         self.devtools("Network.clearBrowserCookies")
         self.open(path)
+        self.complete_login(name, password)
+
+    def complete_login(self, name, password):
         while not self.run("return !!document.querySelector('[action=\"/logout\"]')"):
             form = rig.wait_for("the next page of the login", lambda: self.run("return document.forms[0]?.outerHTML"))
             if 'action="/logout"' in form:

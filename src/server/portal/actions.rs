@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use super::Portal;
 use super::catalogue::{Action, DEVICES};
-use super::cell::{Cell, Link, Tone, full_name};
+use super::cell::{Cell, Link, Tone};
 use super::controls::{limit_facts, mass_recovery_facts};
 use super::form::{Field, Form, Input};
 use super::layout::{Page, download};
@@ -163,26 +163,24 @@ impl<'a> Request<'a> {
                 match changes.into_iter().find(|change| change.change_id.to_string() == number) {
                     Some(change) => page.facts([
                         ("Change", Cell::text(change.summary)),
-                        (
-                            "Proposed by",
-                            Cell::text(full_name(&change.proposer_name, &change.proposed_by)),
-                        ),
+                        ("Proposed by", Cell::person(&change.proposer_name, &change.proposed_by)),
                         ("Proposed", page.frame.ago(change.proposed_at_ms)),
                     ]),
                     None => return Err(gone("This change is no longer pending.")),
                 }
             }
             Operation::ConfirmMassRecovery | Operation::EndMassRecovery => {
-                let recovery = portal.disclosure_status(person).await?.mass_recovery;
-                match recovery.filter(|recovery| recovery.number.to_string() == number) {
-                    Some(recovery) => page.facts(mass_recovery_facts(&recovery, page.frame.now_ms)),
+                let status = portal.named_disclosure_status(person, &mut page.frame).await?;
+                match status.mass_recovery.filter(|recovery| recovery.number.to_string() == number)
+                {
+                    Some(recovery) => page.facts(mass_recovery_facts(&recovery, &page.frame)),
                     None => return Err(gone("This is not the current mass recovery.")),
                 }
             }
             Operation::SetDisclosurePolicy => {
-                let status = portal.disclosure_status(person).await?;
+                let status = portal.named_disclosure_status(person, &mut page.frame).await?;
                 page.heading("In force now", None);
-                page.facts(limit_facts(&status, page.frame.now_ms));
+                page.facts(limit_facts(&status, &page.frame));
             }
             Operation::SetSetting => {
                 let mut settings = portal.list_settings(person).await?.into_iter();

@@ -98,9 +98,12 @@ pub(super) async fn one(
     };
     let found = found.ok_or_else(unknown)?;
     let own = found.requester == person.caller.actor().to_string();
-    let approval = ApprovalView::new(found, portal.context.now().as_millis());
+    let mut frame = portal.frame(&person)?;
+    portal.add_names(&mut frame, [(&found.decided_by, found.decided_at_ms)])?;
+    let approval = ApprovalView::new(found, frame.now_ms);
+    portal.add_names(&mut frame, approval.device_lost.iter().map(|mark| (&mark.by, mark.at_ms)))?;
     let asked = DiscloseForm::from_approval(&approval);
-    Ok(show(&person, &ApprovalPage { frame: portal.frame(&person)?, approval, own, asked }))
+    Ok(show(&person, &ApprovalPage { frame, approval, own, asked }))
 }
 
 /// The form with which a second user approves or denies a request to disclose a key.

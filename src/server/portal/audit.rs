@@ -18,7 +18,7 @@ use http::StatusCode;
 use tokio::time::Instant;
 
 use super::Portal;
-use super::cell::{Cell, Link, Tone, full_name, grouped, person_name, reason_title, sentence};
+use super::cell::{Cell, Link, Tone, grouped, reason_title, sentence};
 use super::form::{Control, Field, Form};
 use super::frame::Frame;
 use super::layout::{Page, csv_download};
@@ -29,9 +29,9 @@ use super::response::{Failure, HandlerResult};
 use super::table::{PAGE_ROWS, Row, Table, csv_rows};
 
 /// Maximum number of audit records that a page without a filter examines.
-const MAX_BROWSED_RECORDS: u64 = 20_000;
+pub(crate) const MAX_BROWSED_RECORDS: u64 = 20_000;
 /// Maximum number of audit records that one page of a search examines. The log has no index.
-const MAX_SEARCHED_RECORDS: u64 = 500_000;
+pub(crate) const MAX_SEARCHED_RECORDS: u64 = 500_000;
 /// How long the portal verifies the hash chain, which is less than the time limit of a request.
 const VERIFICATION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of characters of a record's details on a page. The CSV file has all of them.
@@ -229,14 +229,17 @@ fn request_row(columns: &[String], line: &v1::ReportLine, frame: &Frame) -> (u64
         (true, true) => "Disclosure",
         (true, false) => "Self-service",
     };
+    let requester = text("Helpdesk User");
+    let named = requester.strip_suffix(']').and_then(|both| both.rsplit_once(" ["));
+    let (name, subject) = named.unwrap_or(("", requester.as_str()));
     let cells = [
         Cell::at(number("Request Date and Time")),
-        Cell::text(person_name(&text("Helpdesk User"))),
+        Cell::person(name, subject),
         Cell::text(kind),
         Cell::status(&text("Request Status")),
         computer(frame, &text("Computer"), &text("Device ID")),
         Cell::text(text("End User")),
-        Cell::text(shortened(&joined([reason_title(code), remarks]))),
+        Cell::prose(shortened(&joined([reason_title(code), remarks]))),
         Cell::text(text("Ticket")),
     ];
     (number("Audit Record"), Row::new(cells))
@@ -348,13 +351,12 @@ fn record_row(record: &v1::AuditRecord, frame: &Frame, shorten: fn(&str) -> Stri
         &labelled("key", record.protector_id.get(..8).unwrap_or_default()),
         &labelled("from", &record.address),
     ]);
-    let caller = full_name(&record.actor_name, &record.actor);
     let who = match record.caller_kind.as_str() {
-        _ if is_erased(&record.caller) => "(erased)",
+        _ if is_erased(&record.caller) => Cell::text("(erased)"),
         "agent" if record.actor.ends_with(&record.device_id) && !record.device_id.is_empty() => {
-            "The device"
+            Cell::text("The device")
         }
-        _ => &caller,
+        _ => Cell::person(&record.actor_name, &record.actor),
     };
     let result = match record.outcome.as_str() {
         "ok" => Cell::badge("OK", Tone::Good),
@@ -366,11 +368,11 @@ fn record_row(record: &v1::AuditRecord, frame: &Frame, shorten: fn(&str) -> Stri
     };
     Row::new([
         Cell::at(record.time_ms),
-        Cell::text(who),
+        who,
         Cell::text(sentence(&record.action)),
         result,
         computer(frame, &record.host_name, &record.device_id),
-        Cell::text(shorten(&details)),
+        Cell::prose(shorten(&details)),
         Cell::text(record.sequence.to_string()),
     ])
 }

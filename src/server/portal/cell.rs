@@ -42,6 +42,8 @@ impl Tone {
 #[template(path = "cell.html")]
 pub(super) struct Cell {
     pub(super) text: String,
+    /// A second line in smaller type; may be empty.
+    note: String,
     /// The page that the text links to; empty for plain text.
     link: String,
     /// Set if the text is a status.
@@ -62,6 +64,21 @@ impl Cell {
     /// Creates a cell for an id or other text that is compared character by character.
     pub(super) fn code(text: impl Into<String>) -> Self {
         Self { class: "id", ..Self::text(text) }
+    }
+
+    /// Creates a cell for sentences, which wrap even in a table whose other cells do not.
+    pub(super) fn prose(text: impl Into<String>) -> Self {
+        Self { class: "prose", ..Self::text(text) }
+    }
+
+    /// Creates a person's display name. People may be able to choose it, so the identity that the
+    /// servers recorded is shown below it.
+    pub(super) fn person(display_name: &str, actor: &str) -> Self {
+        match (display_name, person_name(actor)) {
+            (name, account) if name.is_empty() || name == account => Self::text(account),
+            (name, account) if name.ends_with(&format!("({account})")) => Self::text(name),
+            (name, account) => Self { note: account.to_owned(), ..Self::text(name) },
+        }
     }
 
     pub(super) fn number(number: u64) -> Self {
@@ -104,8 +121,12 @@ impl Cell {
     }
 
     /// Returns the value for a CSV file, where a time is exact.
-    pub(super) fn exact(&self) -> &str {
-        if self.time.is_empty() { &self.text } else { &self.time }
+    pub(super) fn exact(&self) -> String {
+        match (self.time.as_str(), self.note.as_str()) {
+            ("", "") => self.text.clone(),
+            ("", note) => format!("{} · {note}", self.text),
+            (time, _) => time.to_owned(),
+        }
     }
 }
 
@@ -146,15 +167,6 @@ pub(super) fn person_name(actor: &str) -> &str {
     }
 }
 
-/// Returns a person's display name. People may be able to choose it, so the account follows it.
-pub(super) fn full_name(display_name: &str, actor: &str) -> String {
-    match (display_name, person_name(actor)) {
-        (name, account) if name.is_empty() || name == account => account.to_owned(),
-        (name, account) if name.ends_with(&format!("({account})")) => name.to_owned(),
-        (name, account) => format!("{name} · {account}"),
-    }
-}
-
 /// Returns the title of a disclosure reason, or the code itself if it is unknown.
 pub(super) fn reason_title(code: &str) -> &str {
     REASONS.iter().find(|reason| reason.code == code).map_or(code, |reason| reason.title)
@@ -186,6 +198,8 @@ mod tests {
             ["Non-compliant", "Not on volume"]
         );
         assert_eq!(["operator/al", "oidc/https://x#b#c"].map(person_name), ["al", "b#c"]);
+        assert_eq!(Cell::person("Al (al)", "oidc/https://x#al").exact(), "Al (al)");
+        assert_eq!(Cell::person("Al (al)", "oidc/https://x#7f").exact(), "Al (al) · 7f");
         let now = 1_000_000_000_000;
         let ago = |minutes: u64| relative(now - minutes * 60_000, now);
         let expected = ["just now", "1 minute ago", "3 hours ago", "45 days ago"];

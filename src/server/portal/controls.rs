@@ -10,17 +10,35 @@ use holdfast_client::views::StatusView;
 use holdfast_proto::v1;
 
 use super::Portal;
-use super::cell::{Cell, Tone, full_name, person_name, sentence};
+use super::cell::{Cell, Tone, sentence};
+use super::frame::Frame;
 use super::layout::Page;
 use super::params::Params;
 use super::person::PortalUser;
-use super::response::HandlerResult;
+use super::response::{Failure, HandlerResult};
 use super::table::{Row, Table};
+
+impl Portal {
+    /// Returns the disclosure limits and the mass recovery, and looks up the people whom they name.
+    pub(super) async fn named_disclosure_status(
+        &self,
+        person: &PortalUser,
+        frame: &mut Frame,
+    ) -> Result<v1::GetDisclosureStatusResponse, Failure> {
+        let status = self.disclosure_status(person).await?;
+        self.add_names(frame, [(&status.set_by, status.set_at_ms)])?;
+        if let Some(one) = &status.mass_recovery {
+            let proposer = (&one.proposed_by, one.proposed_at_ms);
+            self.add_names(frame, [proposer, (&one.confirmed_by, one.confirmed_at_ms)])?;
+        }
+        Ok(status)
+    }
+}
 
 /// Describes the disclosure limits that are in force.
 pub(super) fn limit_facts(
     status: &v1::GetDisclosureStatusResponse,
-    now_ms: u64,
+    frame: &Frame,
 ) -> Vec<(&'static str, Cell)> {
     let policy = status.policy.clone().unwrap_or_default();
     let groups = Some(policy.dual_control_groups.join(", ")).filter(|groups| !groups.is_empty());
@@ -32,8 +50,8 @@ pub(super) fn limit_facts(
         ("Groups under dual control", Cell::text(groups.unwrap_or_else(|| "None".to_owned()))),
     ];
     if !status.set_by.is_empty() {
-        facts.push(("Set by", Cell::text(person_name(&status.set_by))));
-        facts.push(("Set", Cell::ago(status.set_at_ms, now_ms)));
+        facts.push(("Set by", Cell::text(frame.name(&status.set_by))));
+        facts.push(("Set", frame.ago(status.set_at_ms)));
     }
     facts
 }
@@ -48,30 +66,32 @@ pub(super) fn awaits_confirmation(recovery: &v1::MassRecovery, now_ms: u64) -> b
 /// Describes a mass recovery that is proposed or active.
 pub(super) fn mass_recovery_facts(
     recovery: &v1::MassRecovery,
-    now_ms: u64,
+    frame: &Frame,
 ) -> Vec<(&'static str, Cell)> {
+    // The second administrator decides by this name, which its owner may be able to choose.
+    let proposer = Cell::person(&frame.name(&recovery.proposed_by), &recovery.proposed_by);
     let mut facts = vec![
         ("Reason", Cell::text(&recovery.reason)),
         ("Duration", Cell::text(format!("{} minutes", recovery.duration_ms / 60_000))),
-        ("Proposed by", Cell::text(person_name(&recovery.proposed_by))),
+        ("Proposed by", proposer),
     ];
     if recovery.confirmed_by.is_empty() {
-        facts.push(("The proposal expires", Cell::ago(recovery.proposal_expires_at_ms, now_ms)));
+        facts.push(("The proposal expires", frame.ago(recovery.proposal_expires_at_ms)));
     } else {
-        facts.push(("Confirmed by", Cell::text(person_name(&recovery.confirmed_by))));
-        facts.push(("Ends", Cell::ago(recovery.until_ms, now_ms)));
+        facts.push(("Confirmed by", Cell::text(frame.name(&recovery.confirmed_by))));
+        facts.push(("Ends", frame.ago(recovery.until_ms)));
     }
     facts
 }
 
 /// Shows the quotas, dual control and the mass recovery.
 pub(super) async fn limits(State(portal): State<Arc<Portal>>, person: PortalUser) -> HandlerResult {
-    let status = portal.disclosure_status(&person).await?;
     let intro = "How many keys can be disclosed, and when a second person has to approve.";
     let mut page = Page::new(portal.frame(&person)?, "Disclosure limits", intro);
+    let status = portal.named_disclosure_status(&person, &mut page.frame).await?;
     let (frame, now_ms) = (page.frame.clone(), status.time_ms);
     page.heading("Quotas and dual control", frame.action("quotas", []));
-    page.facts(limit_facts(&status, now_ms));
+    page.facts(limit_facts(&status, &frame));
     let is_current =
         |one: &v1::MassRecovery| awaits_confirmation(one, now_ms) || now_ms < one.until_ms;
     let Some(recovery) = status.mass_recovery.filter(is_current) else {
@@ -90,7 +110,7 @@ pub(super) async fn limits(State(portal): State<Arc<Portal>>, person: PortalUser
     let status =
         if is_waiting { "Waiting for a second administrator" } else { "The quotas are lifted" };
     let status = [("Status", Cell::badge(status, Tone::Warning))];
-    page.facts(status.into_iter().chain(mass_recovery_facts(&recovery, now_ms)));
+    page.facts(status.into_iter().chain(mass_recovery_facts(&recovery, &frame)));
     Ok(page.into_response())
 }
 
@@ -109,7 +129,7 @@ pub(super) async fn changes(
         let approve = page.frame.action("change-approve", [("number", &number)]);
         Row::new([
             Cell::text(sentence(&change.summary)),
-            Cell::text(full_name(&change.proposer_name, &change.proposed_by)),
+            Cell::person(&change.proposer_name, &change.proposed_by),
             page.frame.ago(change.proposed_at_ms),
             Cell::text(if change.needs_approval { "Expires" } else { "Takes effect" }),
             page.frame.ago(change.effective_at_ms),

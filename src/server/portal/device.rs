@@ -10,7 +10,7 @@ use holdfast_proto::v1;
 use serde::Serialize;
 
 use super::Portal;
-use super::cell::{Link, Tone, full_name, person_name};
+use super::cell::{Cell, Link, Tone};
 use super::frame::Frame;
 use super::person::PortalUser;
 use super::response::{Failure, HandlerResult, show};
@@ -102,7 +102,8 @@ impl DevicePage {
         };
         let Some(record) = self.disclosed.iter().find(is_it) else { return String::new() };
         let user = record.user.as_ref().map(user_text).unwrap_or_default();
-        let parts = [full_name(&record.actor_name, &record.actor), user, record.ticket.clone()];
+        let requester = Cell::person(&record.actor_name, &record.actor).exact();
+        let parts = [requester, user, record.ticket.clone()];
         parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(" · ")
     }
 
@@ -125,7 +126,7 @@ impl DevicePage {
         ];
         for (mark, tone, text) in marks {
             let Some(mark) = mark else { continue };
-            let detail = format!("{} · {}", person_name(&mark.by), mark.reason);
+            let detail = format!("{} · {}", frame.name(&mark.by), mark.reason);
             events.push(Event { detail, ..event(mark.at_ms, tone, text) });
         }
         for key in &self.keys {
@@ -191,6 +192,9 @@ pub(super) async fn page(
         disclosed: Vec::new(),
     };
     if !person.json {
+        let marks = [&page.device.lost, &page.device.hold, &page.device.retired];
+        let people = marks.into_iter().flatten().map(|mark| (&mark.by, mark.at_ms));
+        portal.add_names(&mut page.frame, people)?;
         page.users = portal.installation(&person, &device_id).await?.unwrap_or_default().users;
         page.users.retain(|user| !user.removed);
         if page.frame.reads_audit {

@@ -61,6 +61,7 @@ pub(super) async fn offer_retry(
         language: words(&parts.headers),
         links_reports: !for_users,
     };
+    let is_own_page = parts.headers.get("sec-fetch-site").is_some_and(|site| site == "same-origin");
     // These pages work without a majority, so the watchdog must not abort them.
     let needs_majority =
         !path.starts_with("/reports") && !["/cluster", "/home", "/devices"].contains(&path);
@@ -78,6 +79,13 @@ pub(super) async fn offer_retry(
             failure.next = NextAction::Retry(Box::new(retry));
         } else if failure.reason == "NOT_LOGGED_IN" && retry.fields.is_some() {
             failure.next = NextAction::LogInAndResend(Box::new(retry));
+        } else if failure.reason == "FOREIGN_FORM" && is_own_page {
+            // The page is older than the browser's cookies, as after a restart of the browser.
+            let mut fields: Vec<(String, String)> = retry.fields.unwrap_or_default();
+            fields.retain(|(name, value)| {
+                !value.is_empty() && name != "token" && name != "request_id"
+            });
+            failure.next = NextAction::Reenter(fields);
         }
     }
     Ok(response)

@@ -184,7 +184,8 @@ impl Portal {
                 self.recovery().list_keys(person.api_request(request)).await?.into_inner().keys;
             newest = KeyView::newest(keys);
         }
-        let frame = self.frame(person)?;
+        let mut frame = self.frame(person)?;
+        self.add_names(&mut frame, key.device_lost.iter().map(|mark| (&mark.by, mark.at_ms)))?;
         Ok(show(person, &KeyPage { frame, key, newest, asked, reasons: &REASONS, fault }))
     }
 

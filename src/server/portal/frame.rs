@@ -1,13 +1,14 @@
 //! The page layout for the logged-in user.
 
 use std::borrow::Borrow;
+use std::collections::BTreeMap;
 
 use holdfast_auth::Operation;
-use holdfast_core::domain::{Actor, Right, Role};
+use holdfast_core::domain::{Actor, Right, Role, Timestamp};
 
 use super::Portal;
 use super::catalogue::{ACTIONS, Action};
-use super::cell::{Cell, Link};
+use super::cell::{Cell, Link, person_name};
 use super::params::Params;
 use super::person::PortalUser;
 use super::phrases::translate;
@@ -84,6 +85,8 @@ pub(super) struct Frame {
     pub(super) now_ms: u64,
     /// The confirmation of the action that led to this page; empty if there was none.
     pub(super) done: &'static str,
+    /// The display names of the people whom the page mentions, by their recorded identity.
+    names: BTreeMap<String, String>,
 }
 
 impl Frame {
@@ -140,6 +143,15 @@ impl Frame {
     /// Translates a text, and replaces its `{}` with a value.
     pub(super) fn fill(&self, english: &str, value: impl std::fmt::Display) -> String {
         self.t(english).replace("{}", &value.to_string())
+    }
+
+    /// Returns the display name that [`Portal::add_names`] found for a person, or else the short
+    /// form of their identity.
+    pub(super) fn name(&self, actor: impl AsRef<str>) -> String {
+        match self.names.get(actor.as_ref()) {
+            Some(name) if !name.is_empty() => name.clone(),
+            _ => person_name(actor.as_ref()).to_owned(),
+        }
     }
 
     /// Returns a time relative to the present.
@@ -201,6 +213,27 @@ impl Portal {
             language: Some(person.language),
             now_ms: self.context.now().as_millis(),
             done: confirmation(person.uri.query().unwrap_or_default()),
+            names: BTreeMap::new(),
         })
+    }
+
+    /// Looks up the display names of people, each given with a time at which they acted. Records
+    /// identify a person by a subject or a SID, which tells a reader nothing.
+    pub(super) fn add_names<'a>(
+        &self,
+        frame: &mut Frame,
+        people: impl IntoIterator<Item = (&'a String, u64)>,
+    ) -> Result<(), Failure> {
+        for (identity, at_ms) in people {
+            // The identity is empty if nobody has acted yet.
+            if !frame.names.contains_key(identity)
+                && let Ok(actor) = identity.parse::<Actor>()
+            {
+                let name = self.context.display_name(&actor, Timestamp::from_millis(at_ms));
+                let name = name.map_err(|error| self.bearer.status(&error))?;
+                frame.names.insert(identity.clone(), name);
+            }
+        }
+        Ok(())
     }
 }

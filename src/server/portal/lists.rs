@@ -10,7 +10,7 @@ use holdfast_client::views::{DenialsView, GrantsView, role, user_text};
 use holdfast_proto::v1;
 
 use super::Portal;
-use super::cell::{Cell, Tone, grouped, person_name, sentence};
+use super::cell::{Cell, Tone, grouped, sentence};
 use super::frame::Frame;
 use super::layout::Page;
 use super::params::Params;
@@ -35,6 +35,8 @@ pub(super) async fn access(
     let intro = "The roles of operators with a certificate. People who log in get their roles from their groups in the directory.";
     let mut page = Page::new(portal.frame(&person)?, "Roles", intro);
     page.buttons(page.frame.action("grant", []));
+    let people = grants.iter().map(|one| (&one.granted_by, one.granted_at_ms));
+    portal.add_names(&mut page.frame, people)?;
     let row = |grant: &v1::Grant| {
         let groups =
             if grant.groups.is_empty() { "All".to_owned() } else { grant.groups.join(", ") };
@@ -42,7 +44,7 @@ pub(super) async fn access(
             Cell::text(&grant.operator),
             Cell::text(sentence(role(grant.role))),
             Cell::text(groups),
-            Cell::text(person_name(&grant.granted_by)),
+            Cell::text(page.frame.name(&grant.granted_by)),
             page.frame.ago(grant.granted_at_ms),
         ])
         .action(
@@ -65,11 +67,13 @@ pub(super) async fn denials(
     let intro = "Identities and certificates that all servers refuse.";
     let mut page = Page::new(portal.frame(&person)?, "Deny-list", intro);
     page.buttons(page.frame.action("deny", []));
+    let people = denials.iter().map(|one| (&one.denied_by, one.denied_at_ms));
+    portal.add_names(&mut page.frame, people)?;
     let row = |denial: &v1::Denial| {
         Row::new([
             Cell::code(&denial.subject),
             Cell::text(&denial.reason),
-            Cell::text(person_name(&denial.denied_by)),
+            Cell::text(page.frame.name(&denial.denied_by)),
             page.frame.ago(denial.denied_at_ms),
         ])
         .action(page.frame.action("allow", [("subject", &denial.subject)]))
@@ -99,7 +103,7 @@ fn token_row(token: &v1::EnrolmentToken, frame: &Frame) -> Row {
         Cell::status(status),
         used,
         frame.ago(token.expires_at_ms),
-        Cell::text(person_name(&token.issued_by)),
+        Cell::text(frame.name(&token.issued_by)),
         frame.ago(token.issued_at_ms),
         Cell::code(token.token_id.get(..8).unwrap_or_default()),
     ])
@@ -117,6 +121,8 @@ pub(super) async fn enrolment(
     let intro = "A device enrols with a set-up file, which holds one of these tokens.";
     let mut page = Page::new(portal.frame(&person)?, "Enrolment", intro);
     page.buttons(page.frame.action("token", []));
+    let people = tokens.iter().map(|one| (&one.issued_by, one.issued_at_ms));
+    portal.add_names(&mut page.frame, people)?;
     let columns = ["Enrols", "Status", "Used", "Expires", "Created by", "Created", "Token"];
     let table =
         Table::new("Tokens", columns, tokens.iter().map(|token| token_row(token, &page.frame)));
@@ -162,7 +168,7 @@ fn exemption_row(exemption: &v1::Exemption, frame: &Frame) -> Row {
         if status == "Ended" { Cell::badge(status, Tone::Neutral) } else { Cell::status(status) },
         frame.ago(if status == "Ended" { 0 } else { exemption.until_ms }),
         Cell::text(&exemption.reason),
-        Cell::text(person_name(&exemption.by)),
+        Cell::text(frame.name(&exemption.by)),
     ])
     .action(approve)
     .action(deny)
@@ -179,6 +185,7 @@ pub(super) async fn exemptions(
     let mut page = Page::new(portal.frame(&person)?, "Exemptions", intro);
     page.buttons(page.frame.action("exempt-user", []));
     all.sort_by_key(|one| Reverse((is_waiting(one, page.frame.now_ms), one.at_ms)));
+    portal.add_names(&mut page.frame, all.iter().map(|one| (&one.by, one.at_ms)))?;
     let columns = ["Computer", "Exempted", "Status", "Ends", "Reason", "By"];
     let table = Table::new(
         "List of exemptions",

@@ -8,7 +8,7 @@
 mod actions;
 mod api;
 mod approvals;
-mod audit;
+pub(crate) mod audit;
 mod branding;
 mod catalogue;
 mod cell;
@@ -34,7 +34,7 @@ mod phrases;
 mod policy;
 mod reports;
 mod response;
-mod table;
+pub(crate) mod table;
 mod words;
 
 use std::net::IpAddr;
@@ -62,10 +62,10 @@ pub use login::CALLBACK_PATH;
 pub(crate) use login::PasswordLogin;
 
 /// Maximum size of the body of a portal request, in bytes.
-const MAX_FORM_BYTES: usize = 16 * 1024;
+pub(crate) const MAX_FORM_BYTES: usize = 16 * 1024;
 /// Maximum size of the body of a request to the policy editor, in bytes. URL encoding can triple
 /// the size of the policy.
-const MAX_POLICY_FORM_BYTES: usize = 4 * holdfast_core::domain::limits::MAX_POLICY_BYTES;
+pub(crate) const MAX_POLICY_FORM_BYTES: usize = 4 * holdfast_core::domain::limits::MAX_POLICY_BYTES;
 
 /// The portal's configuration and shared state.
 pub(crate) struct Portal {

@@ -15,7 +15,7 @@ use http::StatusCode;
 
 use super::Portal;
 use super::actions::{is_about_input, redirect};
-use super::cell::{Cell, Link, Tone, person_name, sentence};
+use super::cell::{Cell, Link, Tone, sentence};
 use super::form::{Control, Field, Form, Input};
 use super::layout::Page;
 use super::params::Params;
@@ -30,8 +30,14 @@ const EDITOR: Field = Field::new(Control::Editor, "policy", "Policy").hint(
 );
 /// The version of the policy that the text was based on.
 const REPLACES: Field = Field::hidden("replaces");
-/// The columns of the compliance summary that a dry run compares.
-const COMPARED: [&str; 5] = ["Compliant", "Non-Compliant", "Exempt", "Not Enforced", "Unknown"];
+/// The columns of the compliance summary that a dry run compares, each with its status.
+const COMPARED: [(&str, &str); 5] = [
+    ("Compliant", "compliant"),
+    ("Non-Compliant", "non-compliant"),
+    ("Exempt", "exempt"),
+    ("Not Enforced", "policy-not-enforced"),
+    ("Unknown", "unknown"),
+];
 
 /// Returns the newest version of the policy, or the default policy as version 0.
 fn newest(versions: &[v1::CompliancePolicy]) -> v1::CompliancePolicy {
@@ -112,11 +118,17 @@ pub(super) async fn show(State(portal): State<Arc<Portal>>, person: PortalUser) 
             .or_else("The policy has no rules."),
     );
     if !versions.is_empty() {
+        let people = versions.iter().map(|one| (&one.set_by, one.set_at_ms));
+        portal.add_names(&mut page.frame, people)?;
         let row = |one: &v1::CompliancePolicy| {
             let restore = Link::new("Restore", format!("{EDITOR_PATH}?version={}", one.version));
             let version = Cell::text(format!("Version {}", one.version));
-            Row::new([version, Cell::text(person_name(&one.set_by)), page.frame.ago(one.set_at_ms)])
-                .action(Some(restore).filter(|_| may_edit && one.version != current.version))
+            Row::new([
+                version,
+                Cell::text(page.frame.name(&one.set_by)),
+                page.frame.ago(one.set_at_ms),
+            ])
+            .action(Some(restore).filter(|_| may_edit && one.version != current.version))
         };
         let table = Table::new("Versions", ["Version", "Set by", "Set"], versions.iter().map(row));
         page.heading("History", None);
@@ -168,9 +180,9 @@ impl Portal {
         }
         page.heading("Rules", None);
         page.table(differences(&current.policy, text)?);
-        let rows = COMPARED.map(|status| {
+        let rows = COMPARED.map(|(column, status)| {
             let [now, then] = [&result.now, &result.then]
-                .map(|counts| counts.get(status).copied().unwrap_or_default());
+                .map(|counts| counts.get(column).copied().unwrap_or_default());
             let change = if now == then {
                 String::new()
             } else {
@@ -241,7 +253,8 @@ pub(super) async fn submit(
     let (mut status, mut based_on) = (StatusCode::OK, current.version);
     if current.version != replaces {
         status = StatusCode::CONFLICT;
-        let (version, by) = (current.version, person_name(&current.set_by));
+        portal.add_names(&mut page.frame, [(&current.set_by, current.set_at_ms)])?;
+        let (version, by) = (current.version, page.frame.name(&current.set_by));
         page.notice(Tone::Bad, format!("{by} set version {version} while you were editing, and your text does not include that change. The dry run compares your text with version {version}, which is shown at the end of this page."));
     }
     if error.is_none() {

@@ -167,7 +167,7 @@ pub(super) fn cell(column: &str, cell: &v1::ReportCell, now_ms: u64) -> Cell {
         Some(Value::Text(text))
             if column.ends_with("Details") || ["Problem", "Replacement"].contains(&column) =>
         {
-            Cell::text(sentence(text))
+            Cell::prose(sentence(text))
         }
         _ => Cell::text(cell_text(cell)),
     }

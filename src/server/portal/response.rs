@@ -42,6 +42,8 @@ pub(super) enum NextAction {
     Retry(Box<Retry>),
     /// The error page keeps the submitted form while the user logs in in another tab.
     LogInAndResend(Box<Retry>),
+    /// The error page shows these fields of a rejected form as text, so that they can be copied.
+    Reenter(Vec<(String, String)>),
 }
 
 /// A failed request, in the form in which the retry page sends it again.
@@ -122,6 +124,11 @@ impl Failure {
         Self { next, ..Self::new(StatusCode::UNAUTHORIZED, "NOT_LOGGED_IN", message) }
     }
 
+    /// Returns the fields of a rejected form that the page shows for copying.
+    fn entered(&self) -> &[(String, String)] {
+        if let NextAction::Reenter(fields) = &self.next { fields } else { &[] }
+    }
+
     fn title(&self) -> &'static str {
         match self.next {
             NextAction::RefreshLogin(_) => "One moment",
@@ -161,10 +168,12 @@ impl Failure {
         let (next, link) = match &self.next {
             NextAction::LogInAndResend(retry) => return page(&ResendPage { failure: self, retry }),
             NextAction::Retry(retry) => return page(&RetryPage { frame, failure: self, retry }),
-            NextAction::Home if frame.who.is_empty() || frame.finds_keys => {
+            NextAction::Home | NextAction::Reenter(_)
+                if frame.who.is_empty() || frame.finds_keys =>
+            {
                 ("Search for a key", "/".to_owned())
             }
-            NextAction::Home => ("Start page", frame.home().to_owned()),
+            NextAction::Home | NextAction::Reenter(_) => ("Start page", frame.home().to_owned()),
             NextAction::LogIn(path)
             | NextAction::RedirectToLogin(path)
             | NextAction::RefreshLogin(path) => ("Log in", login_url(path)),

@@ -9,7 +9,7 @@ use super::cell::{Cell, Link, grouped};
 use super::params::Params;
 
 /// Number of rows on one page of a list.
-pub(super) const PAGE_ROWS: u32 = 50;
+pub(crate) const PAGE_ROWS: u32 = 50;
 
 /// A column heading.
 #[derive(Debug, Clone, Default)]
@@ -175,7 +175,7 @@ impl Table {
 pub(super) fn csv_rows(rows: &[Row]) -> Vec<u8> {
     let mut csv = Csv::default();
     for row in rows {
-        row.cells.iter().for_each(|cell| csv.text(cell.exact()));
+        row.cells.iter().for_each(|cell| csv.text(&cell.exact()));
         csv.end();
     }
     csv.into_bytes()

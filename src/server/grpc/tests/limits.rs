@@ -7,6 +7,9 @@ use holdfast_core::domain::DisclosurePolicy;
 use holdfast_core::domain::limits::*;
 
 use crate::grpc::cluster::{MAX_CERTIFICATE_BYTES, MAX_CHAIN_CERTIFICATES};
+use crate::portal::audit::{MAX_BROWSED_RECORDS, MAX_SEARCHED_RECORDS};
+use crate::portal::table::PAGE_ROWS;
+use crate::portal::{MAX_FORM_BYTES, MAX_POLICY_FORM_BYTES};
 use holdfast_service::MAX_INITIAL_NODES;
 
 const KIB: usize = 1024;
@@ -78,6 +81,10 @@ fn of_keys() -> Vec<(&'static str, String)> {
         (
             "Volumes in a report, and present volumes of a device that have keys",
             MAX_DEVICE_VOLUMES.to_string(),
+        ),
+        (
+            "Key versions that one escrow may skip after a restore",
+            MAX_SKIPPED_KEY_VERSIONS.to_string(),
         ),
         ("Reported but missing keys in a search result", MAX_MISSING_KEYS.to_string()),
         ("Users of a device", MAX_DEVICE_USERS.to_string()),
@@ -165,6 +172,23 @@ fn of_identities() -> Vec<(&'static str, String)> {
         ),
         ("Access token", format!("{}, {token_age} old", size(MAX_ACCESS_TOKEN_BYTES))),
         ("Subject of an access token", size(MAX_OIDC_SUBJECT_BYTES)),
+        (
+            "Form of the portal",
+            format!(
+                "{}; {} in the policy editor",
+                size(MAX_FORM_BYTES),
+                size(MAX_POLICY_FORM_BYTES)
+            ),
+        ),
+        ("Rows on a page of the portal, and devices in one bulk action", PAGE_ROWS.to_string()),
+        (
+            "Audit records that one page of the portal examines",
+            format!(
+                "{}; {} with a filter",
+                count(MAX_BROWSED_RECORDS),
+                count(MAX_SEARCHED_RECORDS)
+            ),
+        ),
         ("Lifetime of a portal session", time(MAX_SESSION_MS)),
     ]
 }

@@ -69,8 +69,14 @@ fn errors() -> Vec<ServiceError> {
         RaftError::RemovedId(NodeId::new(2)),
         RaftError::Stopped("no".into()),
     ];
-    let denied =
-        ["NOT_AN_AGENT", "NOT_AN_OPERATOR", "NOT_A_PERSON", "FOREIGN_DEVICE", "ROLE_MISSING"];
+    let denied = [
+        "NOT_AN_AGENT",
+        "NOT_AN_OPERATOR",
+        "NOT_A_PERSON",
+        "FOREIGN_DEVICE",
+        "ROLE_MISSING",
+        "SECOND_FACTOR_REQUIRED",
+    ];
     let identity = [
         IdentityError::Certificate(CertificateError::Missing),
         IdentityError::Name(SpiffeError::ForeignCluster(ClusterId::from_bytes([1; 16]))),

@@ -108,6 +108,32 @@ async fn second_editor_of_the_policy_or_the_limits_overwrites_nothing_and_keeps_
 }
 
 #[tokio::test]
+async fn pages_name_a_person_instead_of_the_providers_subject() {
+    let portal = Portal::start().await;
+    let mut ann = portal.browser();
+    let claims = serde_json::json!({ "name": "Ann Lee", "preferred_username": "ann" });
+    let answer = portal.begin_login_with(&mut ann, "luGmzX", ADMINISTRATOR, claims).await;
+    ann.get(&answer).await;
+    ann.get("/home").await;
+    let denied = ann.act("deny", &[("subject", "operator/ivan"), ("reason", "Left")]).await;
+    assert_eq!(denied.status, 303, "{}", denied.body);
+    ann.get("/deny-list").await.shows(">Ann Lee (ann)</td>");
+}
+
+#[tokio::test]
+async fn form_with_an_old_token_is_shown_for_copying_unless_another_site_sent_it() {
+    let portal = Portal::start().await;
+    let mut ann = portal.logged_in("ann", ADMINISTRATOR).await;
+    for (site, is_shown) in [("same-origin", true), ("cross-site", false)] {
+        let request = http::Request::post("/actions/deny")
+            .header(CONTENT_TYPE, "application/x-www-form-urlencoded")
+            .header("sec-fetch-site", site);
+        let page = ann.send(request, "token=old&subject=operator/ivan".to_owned()).await;
+        assert_eq!((page.status, page.body.contains("<dd>operator/ivan</dd>")), (403, is_shown));
+    }
+}
+
+#[tokio::test]
 async fn setup_file_is_a_download_whose_token_can_be_revoked() {
     let portal = Portal::start().await;
     let mut root = portal.logged_in("root", ADMINISTRATOR).await;
