@@ -56,7 +56,7 @@ pub struct Directory {
     tls: Arc<ClientConfig>,
     /// Index of the controller that answered last, which is asked first.
     preferred: AtomicUsize,
-    /// When all controllers failed; `None` if one has answered since.
+    /// When all controllers failed to find a SID; `None` if one has answered since.
     failed_at: Mutex<Option<Instant>>,
 }
 
@@ -78,8 +78,8 @@ impl Directory {
         Ok(Self { rules, tls, preferred: AtomicUsize::new(0), failed_at: Mutex::default() })
     }
 
-    /// Returns true if all controllers have failed within the last 30 seconds. Requests that can
-    /// do without the directory should then not wait for it.
+    /// Returns true if a lookup by SID has failed at all controllers within the last 30 seconds.
+    /// Requests that can do without the directory should then not wait for it.
     pub fn is_unavailable(&self) -> bool {
         self.failed_at.lock().is_some_and(|at| at.elapsed() < OUTAGE_BACKOFF)
     }
@@ -110,7 +110,11 @@ impl Directory {
                 }
             }
         }
-        *self.failed_at.lock() = Some(Instant::now());
+        // Anybody can send a name, such as that of an account that may not be read. That must not
+        // suspend the refresh that ends the sessions of disabled accounts.
+        if matches!(query, AccountQuery::Sid(_)) {
+            *self.failed_at.lock() = Some(Instant::now());
+        }
         Err(DirectoryError(faults.join("; ")))
     }
 
@@ -155,4 +159,32 @@ impl FoundAccount {
 async fn within_timeout<T>(work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     let timed_out = |_| Err(format!("no answer within {CONTROLLER_TIMEOUT:?}"));
     tokio::time::timeout(CONTROLLER_TIMEOUT, work).await.unwrap_or_else(timed_out)
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_core::domain::Fingerprint;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn failed_login_does_not_suspend_the_refresh_of_sessions() {
+        let rules = DirectoryRules {
+            controllers: vec!["ldaps://127.0.0.1:1".to_owned()],
+            user: String::new(),
+            password: Zeroizing::default(),
+            roles: BTreeMap::new(),
+            account_domains: Vec::new(),
+        };
+        let trust = directory::Trust::Pinned(Fingerprint::from_slice(&[0; 32]).unwrap());
+        let tls = directory::config(&trust).unwrap();
+        let domain =
+            Directory { rules, tls, preferred: AtomicUsize::new(0), failed_at: Mutex::default() };
+        for (query, suspends) in
+            [(AccountQuery::Name("hugo"), false), (AccountQuery::Sid("S-1-5-21-1"), true)]
+        {
+            assert!(domain.find(query, Timestamp::default()).await.is_err());
+            assert_eq!(domain.is_unavailable(), suspends, "{query:?}");
+        }
+    }
 }

@@ -38,6 +38,12 @@ macro_rules! layer {
                 }
             }
 
+            /// Returns true if no key is set in this layer or its nested tables.
+            #[allow(dead_code, reason = "only optional tables need it")]
+            pub fn is_empty(&self) -> bool {
+                [$(self.$field.is_none(),)* $($(self.$nested.is_empty(),)*)?].into_iter().all(|it| it)
+            }
+
             /// Describes this layer, as the table `name`, and its nested tables for the manual.
             #[cfg(test)]
             pub fn tables(name: &'static str) -> Vec<$crate::testing::reference::SettingsTable> {

@@ -11,10 +11,11 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
+use tokio::sync::oneshot::error::RecvError;
 use tokio_rustls::server::TlsStream;
 use tonic::transport::server::Connected;
 
-use super::unauthenticated::{Eviction, Lease};
+use super::unauthenticated::Lease;
 use crate::slots::Slot;
 
 /// A cached value, with the version of the inputs that it was computed from.
@@ -107,7 +108,12 @@ impl Conn {
     }
 
     /// Makes the connection fail once it is evicted, or at `max_age` regardless of its activity.
-    pub(super) fn limit(&mut self, lease: Lease, eviction: Eviction, max_age: Option<Duration>) {
+    pub(super) fn limit(
+        &mut self,
+        lease: Lease,
+        eviction: impl Future<Output = Result<(), RecvError>> + Send + Sync + 'static,
+        max_age: Option<Duration>,
+    ) {
         let lease = Arc::new(lease);
         self.peer.anonymous = Arc::downgrade(&lease);
         let expiry = tokio::time::sleep(max_age.unwrap_or(Duration::MAX));

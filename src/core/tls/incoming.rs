@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures::Stream;
+use futures::{Stream, TryFutureExt as _};
 use rustls::ServerConfig;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -47,6 +47,7 @@ pub struct ConnectionCounters {
     handshake_timed_out: AtomicU64,
     refused: AtomicU64,
     refused_per_address: AtomicU64,
+    evicted: AtomicU64,
     accept_failed: AtomicU64,
     proxy_header_invalid: AtomicU64,
 }
@@ -65,6 +66,8 @@ pub struct ConnectionCounts {
     pub refused: u64,
     /// Number of connections, among `refused`, that hit the per-address limit.
     pub refused_per_address: u64,
+    /// Number of anonymous connections that were closed after their handshake to admit a new one.
+    pub evicted: u64,
     /// Number of failures to accept a TCP connection, or to bind the port again after a pause.
     pub accept_failed: u64,
     /// Number of connections from a listed proxy that did not begin with a valid PROXY header.
@@ -80,6 +83,7 @@ impl ConnectionCounters {
             handshake_timed_out: self.handshake_timed_out.load(Ordering::Relaxed),
             refused: self.refused.load(Ordering::Relaxed),
             refused_per_address: self.refused_per_address.load(Ordering::Relaxed),
+            evicted: self.evicted.load(Ordering::Relaxed),
             accept_failed: self.accept_failed.load(Ordering::Relaxed),
             proxy_header_invalid: self.proxy_header_invalid.load(Ordering::Relaxed),
         }
@@ -354,7 +358,11 @@ impl Handshake {
         let mut conn = Conn::new(stream, PeerCertificates::new(chain, remote), slot);
         if is_anonymous {
             match self.anonymous.take(origin(remote), false) {
-                Ok((lease, eviction)) => conn.limit(lease, eviction, self.anonymous_max_age),
+                Ok((lease, eviction)) => {
+                    let counters = Arc::clone(&self.counters);
+                    let evicted = eviction.inspect_ok(move |()| count(&counters.evicted));
+                    conn.limit(lease, evicted, self.anonymous_max_age);
+                }
                 Err(full) => return self.counters.refuse(full),
             }
         }

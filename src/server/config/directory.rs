@@ -62,11 +62,10 @@ pub(super) fn directory(
     portal: Option<&PortalConfig>,
     oidc: Option<&OidcConfig>,
 ) -> Result<Option<DirectoryConfig>, ConfigError> {
-    let DirectoryLayer { controllers, ca_file, user, password_file, roles } = layer;
-    let has_files = ca_file.is_some() || password_file.is_some();
-    if controllers.is_none() && user.is_none() && roles.is_none() && !has_files {
+    if layer.is_empty() {
         return Ok(None);
     }
+    let DirectoryLayer { controllers, ca_file, user, password_file, roles } = layer;
     let key = "directory.controllers";
     let controllers = required(key, controllers)?;
     let is_url = |url: &String| {

@@ -93,20 +93,7 @@ impl OidcConfig {
 
 /// Validates the `[oidc]` settings. Returns `None` if none of them is set.
 pub(super) fn oidc(layer: OidcLayer) -> Result<Option<OidcConfig>, ConfigError> {
-    let untouched = layer.issuer.is_none()
-        && layer.audience.is_none()
-        && layer.algorithms.is_none()
-        && layer.ca_file.is_none()
-        && layer.subject_claim.is_none()
-        && layer.group_claim.is_none()
-        && layer.second_factor_acr.is_none()
-        && layer.second_factor_amr.is_none()
-        && layer.roles.is_none()
-        && layer.max_age_s.is_none()
-        && layer.leeway_s.is_none()
-        && layer.keys_refresh_s.is_none()
-        && layer.keys_max_age_s.is_none();
-    if untouched {
+    if layer.is_empty() {
         return Ok(None);
     }
     let issuer = required("oidc.issuer", layer.issuer)?;

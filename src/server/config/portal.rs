@@ -112,8 +112,8 @@ pub(super) fn portal(
 ) -> Result<Option<PortalConfig>, ConfigError> {
     let [listen, self_service_listen] = listen;
     if listen.is_none() {
-        return match (layer.url, self_service_listen) {
-            (None, None) => Ok(None),
+        return match (layer.is_empty(), self_service_listen) {
+            (true, None) => Ok(None),
             _ => Err(invalid_setting(
                 "portal_listen",
                 "is missing, but other portal settings are set",

@@ -49,6 +49,14 @@ fn key_at_fault(result: Result<Config, ConfigError>) -> &'static str {
 }
 
 #[test]
+fn portal_settings_without_a_listen_address_are_refused() {
+    let (dir, text) = valid();
+    for flags in [["--portal-client-id", "portal"], ["--portal-notice", "Closed on Sundays"]] {
+        assert_eq!(key_at_fault(load(&dir, &text, &flags)), "portal_listen", "{flags:?}");
+    }
+}
+
+#[test]
 fn optional_port_needs_an_address_of_its_own() {
     let (dir, text) = valid();
     for taken in ["127.0.0.1:7401", "127.0.0.1:7402", "127.0.0.1:7403", "224.0.0.1:7404"] {

@@ -5,8 +5,8 @@
 //!
 //! The token is removed from the request here, so no inner layer sees it. It is never logged.
 
-use std::net::SocketAddr;
-use std::pin::Pin;
+use std::net::{IpAddr, SocketAddr};
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context as Task, Poll};
 
@@ -14,6 +14,7 @@ use holdfast_auth::oidc::{TokenRejection, TokenVerifier};
 use holdfast_auth::{Authorities, Caller, IdentityError, TokenError, identify_cached};
 use holdfast_core::crypto::CertificateError;
 use holdfast_core::domain::Actor;
+use holdfast_core::slots::{Slots, origin};
 use holdfast_core::tls::PeerCertificates;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, Request, Response};
@@ -33,6 +34,11 @@ const SCHEME: &str = "bearer ";
 /// The operation name in the audit record when the certificate presented with a token is on the
 /// deny-list.
 const TOKEN_CALL: &str = "AccessToken";
+/// Maximum number of calls without a certificate that may wait for the check of their token. A
+/// forged token can cause such a wait, and the call occupies one of `limits.max_requests` meanwhile.
+const MAX_WAITING_CHECKS: usize = 128;
+/// Maximum number of those calls from one address.
+const MAX_WAITING_CHECKS_PER_ADDRESS: usize = 32;
 
 /// Request extension with a caller that has already been authenticated, by a token or by the
 /// portal.
@@ -68,6 +74,8 @@ pub struct BearerAuthLayer {
     /// The verifier of OIDC access tokens; `None` if token authentication is disabled.
     tokens: Option<Arc<TokenVerifier>>,
     metrics: TokenMetrics,
+    /// The calls without a certificate that wait for the check of their token, by address.
+    waiting: Slots<IpAddr>,
 }
 
 /// Creates a public API request on behalf of a caller that this server has already authenticated.
@@ -99,7 +107,8 @@ impl BearerAuthLayer {
         tokens: Option<Arc<TokenVerifier>>,
         metrics: TokenMetrics,
     ) -> Self {
-        Self { context, authorities, tokens, metrics }
+        let waiting = Slots::new(MAX_WAITING_CHECKS, MAX_WAITING_CHECKS_PER_ADDRESS);
+        Self { context, authorities, tokens, metrics, waiting }
     }
 
     /// Removes the bearer token from `headers` and authenticates it. Returns `None` if there is no
@@ -221,6 +230,21 @@ fn take_token(headers: &mut HeaderMap) -> Option<Result<Zeroizing<String>, Token
     Some(token.ok_or(TokenError::Malformed("authorization has to be `Bearer` and a token")))
 }
 
+/// Runs the check of a token. It needs a slot only if it has to wait, so that a flood of forged
+/// tokens does not affect the tokens that this server can check at once.
+async fn limit_waiting<T>(
+    waiting: &Slots<IpAddr>,
+    address: IpAddr,
+    check: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
+    let mut check = pin!(check);
+    if let Some(checked) = futures::future::poll_immediate(&mut check).await {
+        return checked;
+    }
+    let _slot = waiting.take(address).map_err(|_| status::overloaded())?;
+    check.await
+}
+
 impl<S> Layer<S> for BearerAuthLayer {
     type Service = BearerAuth<S>;
 
@@ -269,7 +293,12 @@ where
         let mut inner = std::mem::replace(&mut self.inner, next);
         let bearer = self.bearer.clone();
         Box::pin(async move {
-            match bearer.authenticate(token, peer.as_ref()).await {
+            let check = bearer.authenticate(token, peer.as_ref());
+            let checked = match peer.as_ref().filter(|peer| peer.chain().is_empty()) {
+                Some(peer) => limit_waiting(&bearer.waiting, origin(peer.remote()), check).await,
+                None => check.await,
+            };
+            match checked {
                 Ok(caller) => {
                     if let Some(peer) = &peer {
                         peer.mark_authenticated();
@@ -288,6 +317,21 @@ mod tests {
     use http::HeaderValue;
 
     use super::*;
+
+    #[tokio::test]
+    async fn only_token_checks_that_wait_are_limited() {
+        use futures::future::{pending, poll_immediate, ready};
+
+        let (waiting, address) = (Slots::new(9, 1), IpAddr::from([192, 0, 2, 1]));
+        let wait = || Box::pin(limit_waiting::<()>(&waiting, address, pending()));
+        let mut first = wait();
+        assert!(poll_immediate(&mut first).await.is_none());
+        let refused = poll_immediate(wait()).await.unwrap().unwrap_err();
+        assert_eq!(refused.code(), tonic::Code::ResourceExhausted);
+        limit_waiting(&waiting, address, ready(Ok(()))).await.unwrap();
+        drop(first);
+        assert!(poll_immediate(wait()).await.is_none());
+    }
 
     fn taken(values: &[&str]) -> Option<Result<String, TokenError>> {
         let mut headers = HeaderMap::new();

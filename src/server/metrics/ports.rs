@@ -39,6 +39,11 @@ impl Sources {
             "Connections from an address in client_proxies that had no valid PROXY header",
             self.client_port.counts().proxy_header_invalid,
         )?;
+        out.counter(
+            "client_connections_evicted",
+            "Anonymous connections closed to admit a new one at a connection limit",
+            self.client_port.counts().evicted,
+        )?;
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         for (port, counters) in [("portal", portal), ("self_service", self_service)] {
             out.counter(

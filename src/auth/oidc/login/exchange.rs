@@ -105,7 +105,24 @@ impl Login<'_> {
                 Err(error) => userinfo_error = Some(plain(&with_causes(&error))),
             }
         }
+        self.check_one_identity(&claims, tokens.access_token().secret())?;
         Ok(ProviderLogin { claims, auth_time_s, id_token: text, algorithm, userinfo_error })
+    }
+
+    /// Refuses a login whose access token the API would attribute to another identity. The person
+    /// could otherwise approve their own requests, and evade a denial.
+    fn check_one_identity(&self, claims: &Claims, access_token: &str) -> Result<(), LoginError> {
+        let (Some(audience), Some(token)) = (&self.rules.audience, payload(access_token)) else {
+            return Ok(());
+        };
+        let is_for_api = token.texts("aud").is_some_and(|all| all.contains(&audience.as_str()));
+        let name = &self.rules.subject_claim;
+        match (claims.text(name), token.text(name)) {
+            (Some(own), Some(other)) if is_for_api && own != other => Err(unusable(&format!(
+                "the ID token and the access token differ in the claim {name:?}, so one person would have two identities: set oidc.subject_claim to a claim that is the same in both"
+            ))),
+            _ => Ok(()),
+        }
     }
 
     /// Calls the token endpoint. The metadata lists how clients may authenticate, but not which

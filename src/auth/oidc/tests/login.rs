@@ -182,3 +182,23 @@ async fn only_the_id_token_can_prove_a_second_factor() {
         assert_eq!(caller.claims().lacks_second_factor, lacks, "{changed}");
     }
 }
+
+#[tokio::test]
+async fn login_is_refused_if_its_access_token_gives_the_person_a_second_identity() {
+    let bench = LoginBench::start(TestKey::ed("k1")).await;
+    // With all these claims, the userinfo endpoint is not asked.
+    let complete = json!({ "groups": ["help-desk"], "name": "H", "email": "h", "account": "h" });
+    let id_token =
+        bench.key.sign(&json!({ "alg": "EdDSA", "kid": "k1" }), &bench.id_claims(complete));
+    for (audience, subject, is_accepted) in
+        [(AUDIENCE, "s-1", true), (AUDIENCE, "hugo@corp", false), ("other", "hugo@corp", true)]
+    {
+        let access_token = bench.key.token(&json!({ "aud": audience, "sub": subject }));
+        let tokens =
+            json!({ "access_token": access_token, "token_type": "Bearer", "id_token": id_token });
+        let code = URL_SAFE_NO_PAD.encode(tokens.to_string());
+        let error = bench.login().redeem(&bench.fetcher, &code, now()).await.err();
+        assert_eq!(error.is_none(), is_accepted, "{audience} {subject}: {error:?}");
+        assert!(error.is_none_or(|error| error.to_string().contains("two identities")));
+    }
+}

@@ -103,8 +103,9 @@ async fn silent_connections_that_fill_the_port_are_evicted() {
 async fn anonymous_connection_is_evicted_unless_its_client_has_authenticated() {
     let cas = Cas::new();
     let anonymous = AnonymousLimits { max_connections: 2, ..Default::default() };
-    let mut port =
-        port(cas.client_port(), IncomingOptions { anonymous, ..Default::default() }).await;
+    let options = IncomingOptions { anonymous, ..Default::default() };
+    let counters = std::sync::Arc::clone(&options.counters);
+    let mut port = port(cas.client_port(), options).await;
     let mut open = Vec::new();
     for host in [2, 2, 2, 1] {
         let dialled = dial((&cas, &port), [127, 0, 0, host], b"", 1).await.unwrap();
@@ -119,4 +120,5 @@ async fn anonymous_connection_is_evicted_unless_its_client_has_authenticated() {
         usable.push(conn.write_all(b"x").await.is_ok());
     }
     assert_eq!(usable, [true, false, true, true]);
+    assert_eq!(counters.counts().evicted, 1);
 }
