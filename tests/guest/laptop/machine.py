@@ -6,7 +6,6 @@ import select
 import shlex
 import socket
 import subprocess
-import threading
 import time
 import uuid
 
@@ -28,7 +27,7 @@ class Failure(Exception):
 
 
 def log(text):
-    print(f"[{time.monotonic() - STARTED:4.0f} s] {threading.current_thread().name}: {text}", flush=True)
+    print(f"[{time.monotonic() - STARTED:4.0f} s] {text}", flush=True)
 
 
 def check(what, found, expected):
@@ -95,7 +94,7 @@ class Laptop:
         """Starts the kernel directly, or the boot loader on the disk."""
         command = (
             "qemu-system-x86_64 -no-user-config -nodefaults -display none -no-reboot -accel tcg "
-            "-icount shift=2,sleep=on -cpu Westmere,+sha-ni -machine pc,graphics=off -m 1024 "
+            "-cpu Westmere,+sha-ni -machine pc,graphics=off -m 1024 "
             "-netdev user,id=net -device virtio-net-pci,netdev=net,romfile= -device virtio-rng-pci "
             "-chardev socket,id=console,path=console,server=on,logfile=console.log,logappend=on "
             "-chardev socket,id=shell,path=shell,server=on,logfile=shell.log,logappend=on "
@@ -110,7 +109,9 @@ class Laptop:
         if not through_grub:
             options = f"{(self.image / 'cmdline').read_text().strip()} {KERNEL_OPTIONS}"
             command += ["-kernel", self.image / "vmlinuz", "-initrd", self.image / "initrd"]
-            command += ["-append", options]
+            # The clock counts instructions, so that a busy host triggers no timeouts. GRUB needs the
+            # real clock: the BIOS polls the serial line on its timer, and would lose keys.
+            command += ["-append", options, "-icount", "shift=2,sleep=on"]
         with open(self.work / "qemu.log", "a") as errors:
             self.qemu = subprocess.Popen(command, cwd=self.work, stderr=errors)
         self.console = SerialPort(self.work / "console")
@@ -130,15 +131,17 @@ class Laptop:
     def boot(self, secret, refused=()):
         """Starts the laptop. At the prompt, types each secret in `refused`, and then `secret`."""
         self.power_on()
-        # systemd repeats its prompt only after a failure. The other text is initramfs-tools'.
-        prompt = r"Please unlock disk [^:]*:|Please enter passphrase for disk [^:]*: \(press TAB"
+        # The prompts of initramfs-tools and systemd. Once the volume has a recovery key, systemd asks
+        # for a "passphrase or recovery key".
+        prompt = r"Please unlock disk [^:]*:|Please enter [a-z ]* for disk [^:]*: \(press TAB"
+        outcomes = f"{prompt}|login: |Entering emergency mode"
         for typed in (*refused, secret):
-            shown = self.console.expect(f"{prompt}|login: ")[0]
-            if shown == "login: ":
-                raise Failure("the disk was unlocked with a secret that it should refuse")
+            shown = self.console.expect(outcomes)[0]
+            if not re.match(prompt, shown):
+                raise Failure(f"expected the disk's prompt, but the console shows {shown!r}")
             log(f"typing at the prompt {shown!r}")
             self.console.send(typed + "\r")
-        if self.console.expect(f"{prompt}|login: ")[0] != "login: ":
+        if self.console.expect(outcomes)[0] != "login: ":
             raise Failure("the prompt refused a secret that should unlock the disk")
         self.shell.expect("shell-ready")
         self.is_up = True

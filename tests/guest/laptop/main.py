@@ -1,14 +1,13 @@
-"""Plays a scenario on both laptops at the same time. tests/guest/run calls this program.
+"""Plays a scenario on each laptop in turn. tests/guest/run calls this program.
 
 Usage: main.py laptop | layouts  IMAGE-DIRECTORY  WORK-DIRECTORY
 """
 
 import os
+import re
 import shlex
 import sys
 import tarfile
-import threading
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import layouts
@@ -75,9 +74,15 @@ def set_passphrase(laptop, key):
         (NEW_PASSPHRASE, r"\[y/N\] "),
         ("y", r"exit=\d"),
     ]:
+        is_secret = typed in (key, NEW_PASSPHRASE)
+        if is_secret:
+            # The echo is turned off just after the prompt, sooner than a person could type.
+            wait_for("the echo to be off", lambda: "-echo" in laptop.run("stty -a -F /dev/ttyS0").split())
         console.send(typed + "\r")
         shown = console.expect(rf"^.*?({awaited}|exit=\d)")
-        log("console: " + " ".join(shown[0].split()))
+        log("console: " + " ".join(re.sub(r"\x1b\[[\d;?]*\w", "", shown[0]).split())[-300:])
+        if is_secret and typed in shown[0]:
+            raise Failure("the console shows a secret")
         if shown[1].startswith("exit="):
             break
     check("set-passphrase", (typed, shown[1]), ("y", "exit=0"))
@@ -99,14 +104,20 @@ def play_day(laptop, servers, name, has_boot_inside):
     # The report tells the agent of the disclosure, after which the key must stay valid.
     laptop.run("holdfast-agent report")
     check("the disclosed key unlocks the disk after a report", opens(laptop, key), True)
+    replacements = [row["Replacement"] for row in servers.rows("disclosed-not-rotated", name)]
+    check("the reported replacement", replacements, ["after-new-passphrase"])
     set_passphrase(laptop, key)
     wait_for("the rotation", lambda: not servers.rows("disclosed-not-rotated", name))
     wait_for("the removal of the disclosed key", lambda: not opens(laptop, key))
     wait_until_healthy(laptop)
-    laptop.shut_down()
+    journal = laptop.run("journalctl --no-pager --boot --unit holdfast-agent")
+    check("secrets in the agent's log", [secret for secret in (key, NEW_PASSPHRASE) if secret in journal], [])
 
-    log("the next morning: the old key, the old passphrase, and then the new passphrase")
-    laptop.boot(NEW_PASSPHRASE, refused=[key, OLD_PASSPHRASE])
+    # The prompt of systemd 257 asks only twice, so each old secret gets its own boot.
+    for what, secret in [("key", key), ("passphrase", OLD_PASSPHRASE)]:
+        laptop.shut_down()
+        log(f"the next morning: the old {what}, and then the new passphrase")
+        laptop.boot(NEW_PASSPHRASE, refused=[secret])
     check("the servers' verdict", servers.verdict(name), "Compliant")
     next_key = HelpDesk(servers.about["portal"]).read_key(name)
     check("the help desk's next key unlocks the disk", opens(laptop, next_key), True)
@@ -115,7 +126,8 @@ def play_day(laptop, servers, name, has_boot_inside):
 
 def play(scenario, image, work, servers, layout):
     """Returns True if the scenario passes on one laptop."""
-    name = threading.current_thread().name = f"laptop-{layout}"
+    name = f"laptop-{layout}"
+    log(f"== {name}")
     laptop = Laptop(image / layout, work / layout, work / "files.tar")
     try:
         install(laptop, servers, name)
@@ -134,7 +146,6 @@ def play(scenario, image, work, servers, layout):
 
 
 def main(scenario, image, work):
-    threading.current_thread().name = "servers"
     with tarfile.open(work / "files.tar", "w") as archive:
         for package in work.glob("*.deb"):
             archive.add(package, package.name)
@@ -144,10 +155,8 @@ def main(scenario, image, work):
         if scenario == "layouts":
             servers.set_policy(layouts.POLICY)
         servers.kill_leader()
-        with ThreadPoolExecutor() as threads:
-            chosen = os.environ.get("GUEST_LAYOUTS", "lvm btrfs").split()
-            runs = [threads.submit(play, scenario, image, work, servers, layout) for layout in chosen]
-        passed = all(run.result() for run in runs)
+        chosen = os.environ.get("GUEST_LAYOUTS", "lvm btrfs").split()
+        passed = all(play(scenario, image, work, servers, layout) for layout in chosen)
     finally:
         servers.stop()
     print("GUEST PASSED" if passed else "GUEST FAILED")

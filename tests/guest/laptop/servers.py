@@ -111,9 +111,9 @@ class HelpDesk:
         """Discloses a laptop's key, and returns the text that the page tells the user to type."""
         self.open(f"/?q={host_name}")
         if "/disclose" not in self.page:
-            self.open(self.find(r'href="(/keys/[^"]*)"'))
+            self.open(self.find(r'href="([^"]*)">Use the current key of'))
         form = self.find(r'(action="[^"]*/disclose".*?</form>)')
         fields = dict(re.findall(r'type="hidden" name="([^"]*)" value="([^"]*)"', form))
-        fields |= {"reason": "LOST_PIN", "user": "alice", "verified": "called back"}
+        fields |= {"reason": "LOST_PIN", "user": f"alice@{host_name}", "verified": "called back"}
         self.open(self.find(r'action="([^"]*/disclose)"'), fields)
         return re.sub(r"<[^>]*>|\s", "", self.find(r'<ol id="groups"[^>]*>(.*?)</ol>'))
