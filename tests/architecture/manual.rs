@@ -161,9 +161,11 @@ fn quoted_messages_occur_in_the_source() {
     });
 }
 
-/// Returns the settings that the `layer!` structs in a file define, as `key` or `section.key`.
+/// Returns the settings that the `layer!` structs in a module and its submodules define, as `key`
+/// or `section.key`.
 fn settings(path: &str) -> BTreeSet<String> {
-    let text = read(path);
+    let files = sources().into_iter().filter(|file| file.path.starts_with(path));
+    let text: String = files.map(|file| file.text).collect();
     let fields = |layer: &str| -> Vec<(&str, &str)> {
         between(&text, &format!("\n    {layer} {{\n"), "\n}")
             .into_iter()
@@ -182,7 +184,7 @@ fn settings(path: &str) -> BTreeSet<String> {
 }
 
 fn server_and_agent_settings() -> [BTreeSet<String>; 2] {
-    ["src/server/config/layer.rs", "src/agent/config/layer.rs"].map(settings)
+    ["src/server/config/layer", "src/agent/config/layer"].map(settings)
 }
 
 #[test]
@@ -230,8 +232,9 @@ fn keys(toml: &str) -> Vec<String> {
 fn settings_in_toml_blocks_exist() {
     let programs = server_and_agent_settings();
     let mut pages = pages();
-    // This page shows a compliance policy, which is not a configuration file.
-    pages.retain(|page| page.path != "docs/operate/policy.md");
+    // These pages show a compliance policy, which is not a configuration file.
+    let policies = ["docs/operate/policy.md", "docs/operate/agent-recovery.md"];
+    pages.retain(|page| !policies.contains(&page.path.as_str()));
     assert_no_findings(&pages, "neither the server nor the agent accepts these blocks", |page| {
         between(&page.text, "```toml", "```")
             .into_iter()

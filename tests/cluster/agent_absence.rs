@@ -57,6 +57,16 @@ async fn laptop_renews_after_an_absence_and_rotates_its_disclosed_key() {
     assert!(!machine.is_listed_as_expired().await);
     let agent = machine.start().await;
     machine.wait_for_expired_renewals(1).await;
+    wait_for("the disclosed key waits for a new passphrase", WAIT_TIMEOUT, || async {
+        let disk = machine.disk().await.to_string();
+        if disk.contains("stays until a new passphrase is set") { Ok(()) } else { Err(disk) }
+    })
+    .await
+    .unwrap();
+    // The policy's 72 hours count from the laptop's return. Nobody sets a passphrase in that time.
+    stop(agent).await;
+    machine.set_days(95, 95);
+    let agent = machine.start().await;
     wait_for("the disclosed key is replaced", WAIT_TIMEOUT * 3, || async {
         let disk = machine.disk().await;
         let is_replaced = disk["finished"] == true && disk["key_id"] != key.as_str();
@@ -67,7 +77,7 @@ async fn laptop_renews_after_an_absence_and_rotates_its_disclosed_key() {
     stop(agent).await;
 
     // After the next absence, the laptop's clock resumes where it had stopped.
-    machine.set_days(200, 92);
+    machine.set_days(200, 96);
     let agent = machine.start().await;
     machine.wait_for_expired_renewals(2).await;
     machine.run(&["report"], "").await.assert_code(0);

@@ -60,9 +60,10 @@ async fn assert_figures(laptop: &Laptop, expected: [&str; 3]) {
 /// Ivan logs in as `ivan`. Nobody configures or assigns him.
 async fn first_user(laptop: &mut Laptop) -> String {
     // The agent also reports the unencrypted disks of the machine that runs the test, so the policy
-    // has no rule about encryption. A key that is not on its volume still violates it.
+    // has no rule about encryption. A key that is not on its volume still violates it. Nobody
+    // types a passphrase in this test, so a disclosed key does not wait for a new one.
     let policy = laptop.file("policy.toml");
-    write_file(policy.as_ref(), b"[all]\ncipher = 'xts-aes-128'\n");
+    write_file(policy.as_ref(), b"[all]\ncipher = 'xts-aes-128'\ndisclosed_key_hours = 0\n");
     laptop.admin(&format!("policy set {policy}")).await.assert_code(0);
     laptop.install_mainboard("PF3ABC12");
     laptop.install_system("nb-0042.corp.example", "ivan");

@@ -79,9 +79,14 @@ async fn init_for_another_administrator_warns_the_caller() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn servers_export_every_metric_that_the_alerts_and_dashboard_use() {
-    // Metrics of features that this cluster does not use: an OIDC provider, a syslog server and a
-    // checkpoint file.
-    let unused = ["holdfast_oidc_", "holdfast_audit_syslog_", "holdfast_audit_checkpoint_"];
+    // Metrics of features that this cluster does not use: an OIDC provider, a syslog server, a
+    // checkpoint file and a continuous import.
+    let unused = [
+        "holdfast_sync_",
+        "holdfast_oidc_",
+        "holdfast_audit_syslog_",
+        "holdfast_audit_checkpoint_",
+    ];
     let rules = [
         include_str!("../../deploy/prometheus/holdfast.rules.yml"),
         include_str!("../../deploy/grafana/holdfast.json"),

@@ -6,7 +6,7 @@ use std::process::{Command, Output};
 
 use tempfile::TempDir;
 
-use crate::require;
+use crate::{require, write};
 
 const FILES: [&str; 4] =
     ["holdfast-agent.exe", "holdfast-agentw.exe", "LICENSE.txt", "THIRD-PARTY-NOTICES.txt"];
@@ -15,7 +15,7 @@ const FILES: [&str; 4] =
 fn build(version: &str) -> (TempDir, Output) {
     let dir = tempfile::tempdir().unwrap();
     for name in FILES {
-        std::fs::write(dir.path().join(name), name).unwrap();
+        write(&dir.path().join(name), name);
     }
     let mut script = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/windows/msi"));
     script.arg(dir.path()).arg(version).arg(dir.path().join("agent.msi"));
