@@ -31,7 +31,7 @@ const CALLBACK_LINGER_WINDOW: Duration = Duration::from_secs(3);
 /// Arguments of `holdfast login`.
 #[derive(Debug, clap::Args)]
 pub struct LoginArgs {
-    /// URL of the portal, such as https://keys.example.org
+    /// URL of the portal, such as `https://keys.example.org`
     #[arg(long, env = "HOLDFAST_LOGIN_PORTAL", value_name = "URL")]
     portal: String,
     /// Local port for the browser redirect (default: any free port)

@@ -37,10 +37,7 @@ pub use holdfast_replication::raft::staged::{Log, ResultTamperer};
 use holdfast_replication::raft::{
     Dial, Member, Node, NodeOptions, PeerTls, RaftError, RaftTimeouts, StorageSizes,
 };
-use holdfast_state::{
-    CommandBody, Disclose, Escrow, ImportedKey, Record, ReportCompliance, StateVersion, Store,
-    Table,
-};
+use holdfast_state::{CommandBody, Disclose, Escrow, ImportedKey, ReportCompliance, StateVersion};
 use tokio::sync::watch;
 use tonic::transport::{Channel, Endpoint};
 
@@ -391,11 +388,6 @@ impl Bench {
     pub fn last_proposal(&self) -> CommandBody {
         self.staged().proposed.lock().last().unwrap().body.clone()
     }
-}
-
-/// Returns every record of every table in a state.
-pub fn records(view: &impl Store) -> Vec<Vec<Record>> {
-    Table::ALL.map(|table| view.scan(table, b"", b"", usize::MAX).unwrap()).into()
 }
 
 /// Returns the device that a request names, which for an agent is its own.

@@ -6,6 +6,7 @@ use std::fmt::{self, Write as _};
 
 use bytes::Bytes;
 use holdfast_core::domain::{AuditAction, DeviceId, Role};
+use holdfast_state::CommandBody;
 use prost::Message;
 use tonic::Status;
 use tonic::codec::Streaming;
@@ -13,7 +14,6 @@ use tonic_prost::ProstCodec;
 
 use super::*;
 use crate::grpc::{method_names, public_descriptors};
-use holdfast_service::testing::records;
 
 /// A device other than the caller's.
 const OTHER: DeviceId = DeviceId::from_bytes([0xd2; 16]);
@@ -276,18 +276,28 @@ async fn token_users_have_the_permissions_of_certificate_users_by_role() {
 
 /// Builds the actual permission matrix by calling every RPC as every caller.
 async fn found(running: &TestServer, callers: &[(char, Channel, Option<String>)]) -> String {
+    // Refusals are audited together once a minute, which can happen during any call. So those
+    // proposals are counted separately.
+    let proposals = |of_refusals: bool| {
+        let proposed = running.bench.staged().proposed.lock();
+        let is_refusals = |body: &CommandBody| matches!(body, CommandBody::Refusals(_));
+        proposed.iter().filter(|command| is_refusals(&command.body) == of_refusals).count()
+    };
+    let start = std::time::Instant::now();
     let mut found = String::new();
     for rpc in offered() {
         write!(found, "{rpc:<37}").unwrap();
         for (mark, channel, token) in callers {
-            let bench = &running.bench;
-            let now = || (bench.staged().proposed.lock().len(), records(bench.node.state_store()));
-            let before = now();
+            let before = proposals(false);
             let answer = call_with(channel.clone(), token.as_deref(), &rpc, request_of(&rpc)).await;
             let mark = match answer {
                 Err(status) if status.code() == Code::PermissionDenied => {
                     assert!(REFUSALS.contains(&reason(&status).as_str()), "{rpc} {mark}: {status}");
-                    assert!(before == now(), "{rpc} {mark}: what is refused proposes nothing");
+                    assert_eq!(
+                        before,
+                        proposals(false),
+                        "{rpc} {mark}: a refused call proposes nothing"
+                    );
                     '.'
                 }
                 Err(status) if status.code() == Code::Unimplemented => '-',
@@ -299,6 +309,7 @@ async fn found(running: &TestServer, callers: &[(char, Channel, Option<String>)]
         }
         found.push('\n');
     }
+    assert!(start.elapsed().as_secs() >= 30 || proposals(true) == 0, "refusals are not batched");
     found
 }
 

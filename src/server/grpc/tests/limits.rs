@@ -82,10 +82,6 @@ fn of_keys() -> Vec<(&'static str, String)> {
             "Volumes in a report, and present volumes of a device that have keys",
             MAX_DEVICE_VOLUMES.to_string(),
         ),
-        (
-            "Key versions that one escrow may skip after a restore",
-            MAX_SKIPPED_KEY_VERSIONS.to_string(),
-        ),
         ("Reported but missing keys in a search result", MAX_MISSING_KEYS.to_string()),
         ("Users of a device", MAX_DEVICE_USERS.to_string()),
         ("Assigned and removed users of an installation", MAX_DEVICE_USERS.to_string()),
@@ -294,6 +290,10 @@ fn of_the_cluster() -> Vec<(&'static str, String)> {
         ("Label of such a host name", size(MAX_HOST_LABEL_BYTES)),
         ("Attempts to deliver a deferred notification", count(MAX_NOTIFICATION_ATTEMPTS)),
         ("Disclosures whose notifications are queued", MAX_PENDING_NOTIFICATIONS.to_string()),
+        (
+            "Key versions that one escrow may skip after a restore",
+            MAX_SKIPPED_KEY_VERSIONS.to_string(),
+        ),
     ]
 }
 

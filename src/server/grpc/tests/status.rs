@@ -54,6 +54,15 @@ fn tokens() -> [TokenError; 20] {
     ]
 }
 
+const DENIED_REASONS: [&str; 6] = [
+    "NOT_AN_AGENT",
+    "NOT_AN_OPERATOR",
+    "NOT_A_PERSON",
+    "FOREIGN_DEVICE",
+    "ROLE_MISSING",
+    "SECOND_FACTOR_REQUIRED",
+];
+
 fn errors() -> Vec<ServiceError> {
     let raft = [
         RaftError::NoLeader,
@@ -68,14 +77,6 @@ fn errors() -> Vec<ServiceError> {
         RaftError::Membership("no".into()),
         RaftError::RemovedId(NodeId::new(2)),
         RaftError::Stopped("no".into()),
-    ];
-    let denied = [
-        "NOT_AN_AGENT",
-        "NOT_AN_OPERATOR",
-        "NOT_A_PERSON",
-        "FOREIGN_DEVICE",
-        "ROLE_MISSING",
-        "SECOND_FACTOR_REQUIRED",
     ];
     let identity = [
         IdentityError::Certificate(CertificateError::Missing),
@@ -119,8 +120,8 @@ fn errors() -> Vec<ServiceError> {
         CsrError::Extension,
     ];
     let shares = ShareErrorKind::ALL.map(|unfit| ShareError { kind: unfit, what: "no".to_owned() });
-    let denied =
-        denied.map(|reason| ServiceError::Denied(Denied { reason, message: "no".to_owned() }));
+    let denied = DENIED_REASONS
+        .map(|reason| ServiceError::Denied(Denied { reason, message: "no".to_owned() }));
     own.into_iter()
         .chain(denied)
         .chain(csr.map(ServiceError::Csr))
