@@ -275,7 +275,7 @@ impl FailoverFixture {
             for _ in 0..3 {
                 browser.client.goto(&format!("{url}/reports/computer-compliance")).await.unwrap();
                 browser.click("a[href*='stale=yes']").await;
-                browser.wait_for_element(".report").await;
+                browser.wait_for_element(".table[aria-label=Report]").await;
             }
         }
     }
