@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use zeroize::Zeroizing;
 
-use super::fields::{ColumnOverrides, is_record, names_columns};
+use super::fields::{ColumnOverrides, group_heading, is_record, names_columns};
 use super::key::is_key;
-use super::table::TableImporter;
+use super::table::{TableImporter, row_count};
 use super::text::{self, Input, MAX_RECORD_BYTES};
-use super::{ImportResult, ReadError, Row};
+use super::{Computer, ImportResult, ReadError, Row};
 
 /// A word of a line, and the character positions that it covers.
 struct Word {
@@ -21,15 +21,19 @@ struct Word {
 }
 
 /// Splits a line at spaces. A date, its time and its zone stay together, and so do the words of a
-/// volume kind.
-fn split(line: &str) -> Vec<Word> {
+/// volume kind, unless one of `columns` begins between them.
+fn split(line: &str, columns: &[Range<usize>]) -> Vec<Word> {
     let (mut words, mut start) = (Vec::<Word>::new(), 0);
     for text in line.split(' ') {
         let at = start..start + text.chars().count();
         start = at.end + 1;
         match words.last_mut() {
             _ if text.is_empty() => {}
-            Some(last) if last.at.end + 1 == at.start && continues(&last.text, text) => {
+            Some(last)
+                if last.at.end + 1 == at.start
+                    && continues(&last.text, text)
+                    && !columns.iter().any(|column| column.start == at.start) =>
+            {
                 last.text.extend([" ", text]);
                 last.at.end = at.end;
             }
@@ -56,7 +60,7 @@ fn continues(before: &str, word: &str) -> bool {
 
 /// Returns the words of a line, with each date and its time as one word.
 pub(super) fn words(line: &str) -> Vec<String> {
-    split(line).iter().map(|word| word.text.to_string()).collect()
+    split(line, &[]).iter().map(|word| word.text.to_string()).collect()
 }
 
 /// Returns true for the line of dashes below a header.
@@ -81,7 +85,7 @@ struct Layout(Vec<Range<usize>>);
 
 impl Layout {
     fn of_ruler(ruler: &str) -> Self {
-        Self(split(ruler).into_iter().map(|word| word.at).collect())
+        Self(split(ruler, &[]).into_iter().map(|word| word.at).collect())
     }
 
     fn names(&self, header: &str) -> Vec<String> {
@@ -93,7 +97,7 @@ impl Layout {
     /// right-aligned value starts before its column's dashes, so a word belongs where it ends.
     fn aligned(&self, line: &str) -> Option<Vec<Zeroizing<String>>> {
         let mut cells = vec![Zeroizing::<String>::default(); self.0.len()];
-        for word in split(line) {
+        for word in split(line, &self.0) {
             let column = self.0.iter().rposition(|column| column.start < word.at.end)?;
             let before = column.checked_sub(1).and_then(|before| self.0.get(before));
             let is_spanning = before.is_some_and(|before| word.at.start <= before.end);
@@ -108,7 +112,7 @@ impl Layout {
     /// the values are not aligned, and only their order identifies them.
     fn cells(&self, line: &str) -> Option<Vec<Zeroizing<String>>> {
         self.aligned(line).or_else(|| {
-            let words: Vec<_> = split(line).into_iter().map(|word| word.text).collect();
+            let words: Vec<_> = split(line, &[]).into_iter().map(|word| word.text).collect();
             (words.len() == self.0.len()).then_some(words)
         })
     }
@@ -122,6 +126,10 @@ struct Tables<'a> {
     row: Option<(u64, Vec<Zeroizing<String>>)>,
     /// Whether an empty line or a message has ended the table, after which text is no computer.
     has_ended: bool,
+    /// Whether the first table has a heading. Otherwise such a line may belong to the table above it.
+    is_grouped: bool,
+    /// The computer in the heading of the next table.
+    heading: Option<Computer>,
 }
 
 /// Reads all tables of a section into the import result. `sample` is a row of a table that has no
@@ -133,8 +141,15 @@ pub(super) fn read(
     results: &mut ImportResult,
 ) -> Result<(), ReadError> {
     let table = TableImporter::new(Arc::clone(&input.source), input.overrides);
-    let mut tables =
-        Tables { input, table, layout: Layout(Vec::new()), row: None, has_ended: true };
+    let mut tables = Tables {
+        input,
+        table,
+        layout: Layout(Vec::new()),
+        row: None,
+        has_ended: true,
+        is_grouped: false,
+        heading: None,
+    };
     if let Some(sample) = sample {
         tables.table.guess_columns(&sample, results).map_err(|what| input.malformed(1, what))?;
         tables.layout = Layout(vec![0..0; sample.len()]);
@@ -148,6 +163,7 @@ pub(super) fn read(
         let has_ruler = is_ruler(&line) && !previous.trim().is_empty() && !is_record(&previous);
         if has_ruler || is_dsquery_header(&previous) {
             tables.end_row(results);
+            tables.table.set_group(tables.heading.take());
             let ruler = if has_ruler { &line } else { &previous };
             (tables.layout, tables.has_ended) = (Layout::of_ruler(ruler), false);
             let names = tables.layout.names(&previous);
@@ -168,6 +184,12 @@ pub(super) fn read(
 
 impl Tables<'_> {
     fn add_line(&mut self, number: u64, line: &str, results: &mut ImportResult) {
+        if let Some(computer) = group_heading(line).filter(|_| number == 1 || self.is_grouped) {
+            self.end_row(results);
+            (self.heading, self.is_grouped, self.has_ended) = (Some(computer), true, true);
+            // Rows without a header of their own may have been printed late, below another heading.
+            return self.table.set_group(None);
+        }
         if let (Some((_, row)), Some(more)) = (&mut self.row, self.layout.aligned(line))
             && is_continuation(row, &more)
         {
@@ -184,6 +206,9 @@ impl Tables<'_> {
         self.has_ended = self.row.is_none();
         if self.has_ended && !line.trim().is_empty() {
             self.input.skip(number);
+            if let Some(count) = row_count(line) {
+                self.table.expect_rows(count);
+            }
         }
     }
 

@@ -211,8 +211,8 @@ impl<R: BufRead> Read for Sections<R> {
     }
 }
 
-/// Removes colours, a password prompt, the byte order mark of an appended file, and the zero byte
-/// that bcp writes for an empty string.
+/// Removes colours, a password prompt, ldifde's progress, the byte order mark of an appended file,
+/// and the zero byte that bcp writes for an empty string.
 fn clean(line: &mut Vec<u8>) {
     while let Some(start) = line.windows(2).position(|pair| pair == b"\x1b[") {
         let length = line.iter().skip(start).position(u8::is_ascii_alphabetic);
@@ -227,6 +227,12 @@ fn clean(line: &mut Vec<u8>) {
     {
         let spaces = line.iter().skip(colon + 1).take_while(|byte| **byte == b' ').count();
         line.drain(..=colon + spaces);
+    }
+    let progress = line.strip_prefix(b"Writing out entries").unwrap_or(line.as_slice());
+    let dots = progress.iter().take_while(|byte| **byte == b'.').count();
+    if let Some(entry) = progress.get(dots..).filter(|entry| entry.starts_with(b"dn:")) {
+        let start = line.len() - entry.len();
+        line.drain(..start);
     }
     line.retain(|byte| *byte != 0);
     line.iter_mut().filter(|byte| **byte == b'\r').for_each(|byte| *byte = b'\n');

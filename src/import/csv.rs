@@ -7,7 +7,7 @@ use csv::{ByteRecord, ReaderBuilder};
 use zeroize::Zeroizing;
 
 use super::fields::{field_of, is_record, plain};
-use super::table::TableImporter;
+use super::table::{TableImporter, row_count};
 use super::text::{Input, RecordLimiter, RecordSize, decode, is_blank_or_comment};
 use super::{ImportResult, ReadError, Row};
 
@@ -48,6 +48,9 @@ pub(super) fn read(
             width = Some(texts.len());
         } else if !has_record && is_message(&texts, width != Some(texts.len())) {
             input.skip(line);
+            if let Some(count) = row_count(first) {
+                table.expect_rows(count);
+            }
         } else {
             let cells = cells.into_iter().map(Some).collect();
             table.add_row(&Row { location: input.location(line), cells }, results);

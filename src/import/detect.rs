@@ -1,18 +1,21 @@
 //! Finds where the data of a section begins, and in which format. The search goes by structure, so
 //! that the text before the data can be in any language.
 
-use super::fields::{ColumnOverrides, is_guid, is_record, names_columns};
+use super::fields::{ColumnOverrides, group_heading, is_guid, is_record, names_columns};
 use super::key::is_key;
 use super::text::is_blank_or_comment;
-use super::{columns, csv, labelled, list, saved};
+use super::{columns, csv, labelled, list, saved, wrapped};
 
 /// The beginnings of lines that only LDIF has, in lower case. `grep` may have removed the others.
 const LDIF_LINES: [&str; 6] =
     ["dn:", "msfve-recoverypassword:", "msfve-recoveryguid:", "search: ", "result: ", "ref: ldap"];
+/// The name that SQL Server gives to the only column of a query with `FOR JSON`.
+const FOR_JSON_COLUMN: &str = "JSON_F52E2B61-18A1-11d1-B105-00805F49916B";
 
 /// The format of a section. A table without a header line holds the cells of its fullest row.
 pub(super) enum Format {
-    Json,
+    Json { is_in_rows: bool },
+    Wrapped(wrapped::Layout),
     List,
     Labelled,
     Ldif,
@@ -32,7 +35,11 @@ pub(super) fn find_data(lines: &[&str], overrides: &ColumnOverrides) -> Option<(
     if labelled::is_labelled(lines) {
         return Some((0, Format::Labelled));
     }
-    (0..lines.len()).find_map(|at| format_at(lines, at, overrides))
+    let (at, format) = (0..lines.len()).find_map(|at| format_at(lines, at, overrides))?;
+    let above = lines.iter().enumerate().take(at).rfind(|(_, line)| !line.trim().is_empty());
+    let can_group = matches!(format, Format::List | Format::Columns { sample: None });
+    let heading = above.filter(|(_, line)| can_group && group_heading(line).is_some());
+    Some((heading.map_or(at, |(at, _)| at), format))
 }
 
 fn starts_with(line: &str, start: &str) -> bool {
@@ -43,7 +50,11 @@ fn format_at(lines: &[&str], at: usize, overrides: &ColumnOverrides) -> Option<(
     let line = *lines.get(at).filter(|line| !is_blank_or_comment(line))?;
     let next = lines.get(at + 1).copied().unwrap_or_default();
     if is_json(line) {
-        return Some((at, Format::Json));
+        let is_in_rows = lines.iter().take(at).any(|line| line.trim() == FOR_JSON_COLUMN);
+        return Some((at, Format::Json { is_in_rows }));
+    }
+    if let Some(layout) = wrapped::Layout::detect(lines.get(at..)?, overrides) {
+        return Some((at, Format::Wrapped(layout)));
     }
     if LDIF_LINES.iter().any(|start| starts_with(line, start)) {
         return Some((0, Format::Ldif));
@@ -57,7 +68,8 @@ fn format_at(lines: &[&str], at: usize, overrides: &ColumnOverrides) -> Option<(
     }
     if columns::is_ruler(next) {
         let row = lines.get(at + 2).copied().unwrap_or_default();
-        let is_wanted = columns::is_header(line, next, overrides) || is_record(row);
+        let is_wanted =
+            columns::is_header(line, next, overrides) || is_record(row) && !is_json(row);
         return is_wanted.then_some((at, Format::Columns { sample: None }));
     }
     if columns::is_dsquery_header(line) {
@@ -134,7 +146,7 @@ pub(super) fn fallback(lines: &[&str]) -> Result<(usize, Format), &'static str> 
         return Err("this is XML or HTML: export a table as CSV instead (PowerShell: Export-Csv)");
     }
     if line.trim_start().starts_with(['{', '[']) {
-        return Ok((at, Format::Json));
+        return Ok((at, Format::Json { is_in_rows: false }));
     }
     let (name, _) = line.split_once(':').unwrap_or_default();
     let is_attribute = |byte: u8| byte.is_ascii_alphanumeric() || b"-;. ".contains(&byte);

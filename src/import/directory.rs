@@ -103,7 +103,8 @@ impl DirectoryImporter {
         let text = |name: &str| entry.text(name);
         let in_name = named.id.or(in_name);
         let guid = entry.value(GUID).filter(|guid| !guid.is_empty()).map(names::id_of_attribute);
-        let id = if [PASSWORD, GUID].iter().any(|name| values(entry, name).nth(1).is_some()) {
+        let single = [PASSWORD, GUID, "distinguishedname", "name", "cn"];
+        let id = if single.iter().any(|name| values(entry, name).nth(1).is_some()) {
             Err(MULTIPLE_KEYS_REASON)
         } else if guid == Some(None) && in_name.is_none() {
             Err(names::INCOMPLETE_ID_REASON)

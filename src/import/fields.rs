@@ -238,6 +238,18 @@ pub(super) fn computer<'r>(cell: &impl Fn(&str) -> Option<&'r str>, dn: &Compute
     computer_named(name, cell("domain").filter(|domain| !is_cut_off(domain)).unwrap_or_default())
 }
 
+/// Returns the computer that a heading such as `ComputerName: PC1` names for the keys below it, as
+/// PowerShell's `-GroupBy` and scripts print it. Returns `None` for other lines.
+pub(super) fn group_heading(line: &str) -> Option<Computer> {
+    let (label, name) = line.trim().split_once(':')?;
+    let is_label = label.chars().all(|c| c.is_alphabetic() || c == ' ') && !label.ends_with(' ');
+    let (label, name) = (plain(label), name.trim());
+    let is_name = name.chars().all(|c| c.is_alphanumeric() || "-_.$\\".contains(c));
+    (is_label && label != "name" && field_of(&label) == Some("computer")).then(|| {
+        if is_name { computer_named(name, "") } else { names::ParsedDn::new(name).computer }
+    })
+}
+
 /// Returns the computer with a name such as `PC`, `CORP\PC$` or `PC.corp.example`. A `domain` that
 /// is not empty takes precedence over the one in the name.
 pub(super) fn computer_named(name: &str, domain: &str) -> Computer {

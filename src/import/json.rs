@@ -2,6 +2,7 @@
 //! any table written as JSON.
 
 mod filter;
+mod nested;
 
 use std::fmt;
 use std::io::Read;
@@ -23,14 +24,18 @@ use super::{Entry, ImportResult, IncompleteSource, ReadError, Row, SourceLocatio
 use filter::JsonFilter;
 
 /// Names of the JSON fields in which a wrapper object holds the actual records to import.
-const WRAPPER_FIELDS: [&str; 9] =
-    ["value", "entries", "hosts", "host", "result", "results", "data", "responses", "body"];
+const WRAPPER_FIELDS: [&str; 10] =
+    ["value", "entries", "hosts", "host", "result", "results", "data", "responses", "body", "root"];
+
+const CUT_ROWS: &str = "the rows of FOR JSON are cut off: export them whole (sqlcmd -y 0)";
 
 /// Reads all objects of a JSON file into the import result. The file holds one or more documents,
-/// each either a list of objects or an object that contains such a list.
+/// each either a list of objects or an object that contains such a list. `is_in_rows` is true if
+/// the text is known to be the result of SQL Server's `FOR JSON`.
 pub(super) fn read(
     section: &Input<'_>,
     text: impl Read,
+    is_in_rows: bool,
     results: &mut ImportResult,
 ) -> Result<(), ReadError> {
     let (source, overrides) = (&section.source, section.overrides);
@@ -49,7 +54,7 @@ pub(super) fn read(
     // The filter also removes the line that Cauliflower Vest puts first, so that a browser cannot
     // run the response as a script.
     let text = RecordLimiter(text, meter);
-    let text = JsonFilter::new(text, section.offset + 1, section.skipped.clone());
+    let text = JsonFilter::new(text, section.offset + 1, section.skipped.clone(), is_in_rows);
     let mut input = serde_json::Deserializer::from_reader(text);
     while input.end().is_err() {
         let read = DocumentVisitor { objects: &mut objects, is_top: true }.deserialize(&mut input);
@@ -61,6 +66,7 @@ pub(super) fn read(
             // Do not show the parser's message: it may contain part of a key.
             let what = match error.classify() {
                 Category::Io => "an object is longer than 1 MiB, or the file can't be read",
+                Category::Eof | Category::Syntax if is_in_rows => CUT_ROWS,
                 Category::Eof => "the file ends in the middle of an object",
                 Category::Syntax | Category::Data => "this is not valid JSON",
             };
@@ -216,7 +222,13 @@ impl ObjectImporter<'_> {
             self.directory.get_or_insert_with(directory).add_entry(entry, self.results);
             return Ok(());
         }
-        self.add_row(&flatten_object(object), location)
+        let object = flatten_object(object);
+        let children = nested::children(&object);
+        if children.is_empty() {
+            return self.add_row(&object, location);
+        }
+        self.number -= 1;
+        children.into_iter().try_for_each(|child| self.add_value(child.into()))
     }
 
     fn add_row(

@@ -1,6 +1,7 @@
 //! Reader for LDIF (RFC 2849, with the additions of ldapsearch, ldbsearch, ldifde and ldap3), and
-//! for the listings of AdFind, Ldp and PowerShell.
+//! for the listings of AdFind, dsquery, Ldp and PowerShell.
 
+use std::collections::BTreeSet;
 use std::io::{self, BufRead};
 use std::mem;
 use std::sync::Arc;
@@ -51,6 +52,9 @@ struct LdifParser {
     skipped: SkippedLines,
     directory: DirectoryImporter,
     entry: Entry,
+    /// The entries before `entry` in a listing that has neither `dn:` nor empty lines, such as that
+    /// of `dsquery * -l`. Only its end shows whether it was split in the right places.
+    unseparated: Vec<Entry>,
     /// Size of the LDIF entry being parsed so far, in bytes.
     bytes: usize,
     /// True if the current LDIF entry's recovery password is stored in a separate file.
@@ -72,6 +76,7 @@ impl LdifParser {
             source: Arc::clone(source),
             directory: DirectoryImporter::new(Arc::clone(source)),
             entry: entry(source),
+            unseparated: Vec::new(),
             bytes: 0,
             is_password_external: false,
             skipped_packages: 0,
@@ -127,6 +132,7 @@ impl LdifParser {
                 self.skipped_packages = self.skipped_packages.saturating_add(1)
             }
             name if !is_file && ATTRIBUTES.contains(&name) => {
+                self.split_before(name);
                 self.bytes = self.bytes.saturating_add(value.len()).saturating_add(name.len());
                 self.entry.attributes.push((name.to_owned(), value));
             }
@@ -181,10 +187,30 @@ impl LdifParser {
         }
     }
 
+    /// Starts a new entry if the current one has no `dn:` and `name` repeats its first attribute.
+    fn split_before(&mut self, name: &str) {
+        if let [(first, _), .., (last, _)] = self.entry.attributes.as_slice()
+            && self.entry.dn.is_empty()
+            && first == name
+            && last != name
+        {
+            self.unseparated.push(mem::replace(&mut self.entry, entry(&self.source)));
+            self.bytes = 0;
+        }
+    }
+
     /// Imports the LDIF entry that was just parsed, and starts a new one.
     fn end_entry(&mut self, results: &mut ImportResult) {
-        let entry = mem::replace(&mut self.entry, entry(&self.source));
+        let mut entry = mem::replace(&mut self.entry, entry(&self.source));
         self.bytes = 0;
+        let earlier = mem::take(&mut self.unseparated);
+        if is_split_certain(&earlier, &entry) {
+            earlier.into_iter().for_each(|entry| self.directory.add_entry(entry, results));
+        } else if let Some(first) = earlier.first() {
+            // An entry with several keys or ids is refused.
+            entry.location = first.location.clone();
+            entry.attributes.splice(..0, earlier.into_iter().flat_map(|entry| entry.attributes));
+        }
         if mem::take(&mut self.is_password_external) {
             let ParsedDn { id, computer, .. } = ParsedDn::new(&entry.dn);
             let why = "has its password in a separate file: export it without -t and -tt";
@@ -222,6 +248,17 @@ impl LdifParser {
         }
         self.directory.finish(self.is_complete, results);
     }
+}
+
+/// Returns true if no entry of a listing without separators can hold a line of its neighbour. An
+/// attribute that really begins the entries, but is missing from the first, would have been added
+/// to the entry before its own, and the last entry would lack it.
+fn is_split_certain(earlier: &[Entry], last: &Entry) -> bool {
+    earlier.iter().chain([last]).all(|entry| {
+        let mut seen = BTreeSet::new();
+        let mut names = entry.attributes.iter().map(|(name, _)| name);
+        names.all(|name| last.value(name).is_some() && (seen.insert(name) || name == "objectclass"))
+    })
 }
 
 fn entry(source: &Arc<str>) -> Entry {

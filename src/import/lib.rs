@@ -32,6 +32,7 @@ mod snapd;
 mod table;
 mod text;
 mod unread;
+mod wrapped;
 
 pub use directory::{ATTRIBUTES, DirectoryImporter};
 pub use fields::ColumnOverrides;
@@ -156,7 +157,8 @@ fn read_section(
     let start = raw.iter().take(before).map(|line| line.len()).sum();
     let mut text = BufReader::new(head.get(start..).unwrap_or_default().chain(sections));
     match format {
-        Format::Json => json::read(input, text, results),
+        Format::Json { is_in_rows } => json::read(input, text, is_in_rows, results),
+        Format::Wrapped(layout) => wrapped::read(input, &mut text, &layout, results),
         Format::List => list::read(input, &mut text, results),
         Format::Labelled => labelled::read(input, &mut text, results),
         Format::Ldif => ldif::read(input, &mut text, results).map_err(|e| input.unreadable(e)),

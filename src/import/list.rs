@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use zeroize::Zeroizing;
 
+use super::fields::group_heading;
 use super::table::TableImporter;
 use super::text::{self, Input};
 use super::{ImportResult, ReadError, Row};
@@ -30,7 +31,7 @@ pub(super) fn read(
 ) -> Result<(), ReadError> {
     let mut table = TableImporter::new(Arc::clone(&input.source), input.overrides);
     let (mut names, mut cells): (Vec<String>, Vec<Zeroizing<String>>) = Default::default();
-    let mut first = 0;
+    let (mut first, mut is_grouped) = (0, false);
     for number in 1.. {
         let bytes = text::line(text).map_err(|error| input.unreadable(error))?;
         let line =
@@ -49,6 +50,11 @@ pub(super) fn read(
                 table.add_row(&Row { location: input.location(first), cells }, results);
                 names.clear();
             }
+        } else if let Some(computer) =
+            group_heading(&line).filter(|_| names.is_empty() && (number == 1 || is_grouped))
+        {
+            is_grouped = true;
+            table.set_group(Some(computer));
         } else if let Some(last) = cells.last_mut().filter(|_| line.starts_with(' ')) {
             // A value that is wider than the console window continues on the next line.
             last.push_str(line.trim());

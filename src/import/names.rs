@@ -132,11 +132,15 @@ pub(super) fn id_of_attribute(value: &[u8]) -> Option<ProtectorId> {
 }
 
 /// Parses a key id: a GUID with or without braces, or 16 bytes in Microsoft's byte order written as
-/// base64, as csvde's `X'23632d...'`, or as decimal numbers (`35 99 45 ...`).
+/// base64, as csvde's `X'23632d...'`, as dsquery's `0x23 0x63 ...`, or as decimal numbers
+/// (`35 99 45 ...`).
 pub(super) fn id(text: &str) -> Option<ProtectorId> {
     let text = text.trim_matches(|c: char| c.is_whitespace() || "{}\"".contains(c));
     if let Some(hex) = text.strip_prefix("X'").and_then(|text| text.strip_suffix('\'')) {
         return id_from_bytes(&hex::decode(hex).ok()?);
+    }
+    if text.starts_with("0x") && text.contains(' ') {
+        return id_from_bytes(&bytes(text)?);
     }
     if let Ok(id) = text.parse() {
         return Some(id);
@@ -175,7 +179,7 @@ pub(super) fn volume(text: &str) -> Option<VolumeName> {
 /// or base64. Returns `None` for other text, and for a list that PowerShell has cut off.
 pub(super) fn bytes(text: &str) -> Option<Vec<u8>> {
     if let Some(hex) = text.strip_prefix("X'").or_else(|| text.strip_prefix("0x")) {
-        return hex::decode(hex.trim_end_matches('\'')).ok();
+        return hex::decode(hex.trim_end_matches('\'').replace(" 0x", "")).ok();
     }
     let numbers = text.split([' ', ',', '{', '}']).filter(|number| !number.is_empty());
     let numbers: Result<Vec<u8>, _> = numbers.map(str::parse).collect();

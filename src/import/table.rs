@@ -15,7 +15,9 @@ use super::fields::{
 };
 use super::key::{self, KeyMetadata, is_cut_off, is_key, is_snapd};
 use super::names::{self, ParsedDn};
-use super::{ImportResult, IncompleteSource, Row, VolumeName};
+use super::{Computer, ImportResult, IncompleteSource, Row, VolumeName};
+
+pub(super) use summary::row_count;
 
 /// Maximum number of columns that the note about unused columns names.
 const MAX_UNUSED_COLUMNS: usize = 40;
@@ -43,6 +45,10 @@ pub struct TableImporter<'a> {
     ignored: BTreeMap<String, (u64, u64)>,
     /// The names of the columns that have a value in a key's row, but hold no field.
     unused: BTreeSet<String>,
+    /// The computer that a heading names for the current rows.
+    group: Option<Computer>,
+    /// The number of rows that were read before a database client printed its count, and that count.
+    counted: Option<(u64, u64)>,
 }
 
 impl<'a> TableImporter<'a> {
@@ -60,7 +66,14 @@ impl<'a> TableImporter<'a> {
             has_named_id: false,
             ignored,
             unused,
+            group: None,
+            counted: None,
         }
+    }
+
+    /// Sets the computer of the following rows. It applies only if no column names computers.
+    pub(super) fn set_group(&mut self, computer: Option<Computer>) {
+        self.group = computer;
     }
 
     /// Returns true if the table's columns have these names.
@@ -203,6 +216,12 @@ impl<'a> TableImporter<'a> {
         let parent =
             cell("parent").filter(|_| deleted).map(|parent| ParsedDn::new(parent).computer);
         let mut computer = computer(&cell, parent.as_ref().unwrap_or(&dn.computer));
+        let has_column = self.columns.contains_key("computer")
+            && cell("computer").and_then(names::id_in_name).is_none();
+        if let Some(group) = self.group.as_ref().filter(|_| computer.name.is_empty() && !has_column)
+        {
+            computer.clone_from(group);
+        }
         computer.deleted |= deleted && dn.id.is_none();
         let kind = cell("kind").and_then(names::volume_kind);
         let kind = kind.or_else(|| cell("drive").and_then(fields::kind_of_drive));

@@ -4,6 +4,11 @@ use std::io::{self, Cursor, Read};
 
 use crate::console::SkippedLines;
 
+/// SQL Server returns the result of `FOR JSON` in rows of this many characters, which may end
+/// anywhere. Shorter rows are never joined: a client has cut them off, so that a key could get the
+/// id of another object.
+const ROW_LENGTH: usize = 2033;
+
 /// A reader that removes the text between JSON documents, such as the HTTP headers that curl
 /// prints, and puts quotes around numbers of 40 or more digits. Python writes a key without dashes
 /// as a number, of which a JSON parser would keep only 17 digits.
@@ -16,6 +21,14 @@ pub(super) struct JsonFilter<R> {
     /// The number of open objects and lists.
     depth: u64,
     state: State,
+    /// Whether every line of a document except its last must be a whole row of `FOR JSON`.
+    is_in_rows: bool,
+    /// The number of characters of the current line, without `padding`.
+    column: usize,
+    /// The number of spaces after a whole row, which are dropped if the line ends with them.
+    padding: usize,
+    /// The number of line breaks that were removed from the current document.
+    joined: usize,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -32,9 +45,49 @@ enum State {
 
 impl<R> JsonFilter<R> {
     /// Creates a filter for text that begins in line `line` of its file.
-    pub(super) fn new(input: R, line: u64, skipped: SkippedLines) -> Self {
+    pub(super) fn new(input: R, line: u64, skipped: SkippedLines, is_in_rows: bool) -> Self {
         let (output, number, state) = (Cursor::default(), Vec::new(), State::Structure);
-        Self { input, output, skipped, line, number, depth: 0, state }
+        Self {
+            input,
+            output,
+            skipped,
+            line,
+            number,
+            depth: 0,
+            state,
+            is_in_rows,
+            column: 0,
+            padding: 0,
+            joined: 0,
+        }
+    }
+
+    /// Passes a byte on, unless it only separates two rows of `FOR JSON`.
+    fn join_rows(&mut self, byte: u8, output: &mut Vec<u8>) {
+        let is_after_row = self.depth > 0 && self.column == ROW_LENGTH;
+        match byte {
+            b' ' if is_after_row => self.padding += 1,
+            b'\n' if is_after_row => {
+                (self.column, self.padding) = (0, 0);
+                self.line += 1;
+                self.joined += 1;
+            }
+            // The parser rejects a zero byte wherever it is.
+            b'\n' if self.is_in_rows && self.depth > 0 => output.push(0),
+            _ => {
+                for _ in 0..std::mem::take(&mut self.padding) {
+                    self.push(b' ', output);
+                    self.column += 1;
+                }
+                self.push(byte, output);
+                let is_character = byte & 0xc0 != 0x80;
+                self.column =
+                    if byte == b'\n' { 0 } else { self.column + usize::from(is_character) };
+            }
+        }
+        if self.depth == 0 {
+            output.extend(std::iter::repeat_n(b'\n', std::mem::take(&mut self.joined)));
+        }
     }
 
     fn end_number(&mut self, output: &mut Vec<u8>) {
@@ -93,7 +146,7 @@ impl<R: Read> Read for JsonFilter<R> {
                 return Ok(0);
             }
             let mut output = Vec::with_capacity(bytes.len());
-            bytes.into_iter().take(count).for_each(|byte| self.push(byte, &mut output));
+            bytes.into_iter().take(count).for_each(|byte| self.join_rows(byte, &mut output));
             self.output = Cursor::new(output);
         }
     }

@@ -9,7 +9,20 @@ use crate::{ImportResult, IncompleteSource};
 /// Row counts at which scripts and servers truncate a table.
 const TRUNCATION_LIMITS: [u64; 2] = [1000, 10_000];
 
+/// Returns the number in a line such as `(3 rows affected)`, in any language.
+pub(crate) fn row_count(line: &str) -> Option<u64> {
+    line.trim_end().strip_prefix('(')?.strip_suffix(')')?.split_once(' ')?.0.parse().ok()
+}
+
 impl TableImporter<'_> {
+    /// Records the number of rows that a database client printed below the table. Later counts are
+    /// ignored, because they may belong to other statements.
+    pub(crate) fn expect_rows(&mut self, count: u64) {
+        if self.with_key > 0 {
+            self.counted.get_or_insert((self.rows, count));
+        }
+    }
+
     /// Records notes and signs of missing keys in the import result, after the table's last row.
     pub fn finish(self, results: &mut ImportResult) {
         self.report_incomplete(results);
@@ -32,6 +45,12 @@ impl TableImporter<'_> {
                 if self.columns.contains_key("dn") { REQUIRED_RIGHTS } else { MASTER_KEY_REMEDY };
             short(format!("all {} rows lack the key", self.rows), right);
         }
+        if let Some((rows, count)) = self.counted.filter(|(rows, count)| rows < count) {
+            short(
+                format!("the query returned {count} rows, but the file has only {rows}"),
+                "the whole output of the query",
+            );
+        }
         if TRUNCATION_LIMITS.contains(&self.rows) {
             let what = format!(
                 "it has exactly {} rows, a limit at which scripts and servers truncate a table",
@@ -52,7 +71,7 @@ impl TableImporter<'_> {
             ));
         }
         let names = |fields: &[&str]| fields.iter().any(|field| self.columns.contains_key(field));
-        if self.with_key > 0 && !names(&["computer", "dn", "device"]) {
+        if self.with_key > 0 && self.group.is_none() && !names(&["computer", "dn", "device"]) {
             results.notes.push(format!(
                 "{}: no computer column was recognised. If there is one, name it with --column computer=NAME.",
                 self.source

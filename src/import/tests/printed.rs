@@ -172,3 +172,140 @@ fn dsquery_ldp_and_unpadded_sqlcmd_are_read() {
         assert_clean(&file, &[format!("PC1 {ID} {KEY}")]);
     }
 }
+
+fn error_of(file: &str) -> String {
+    let mut imported = ImportResult::default();
+    let error = read("f", file.as_bytes(), &ColumnOverrides::new(), &mut imported).unwrap_err();
+    merge(&mut imported);
+    assert!(keys(&imported).iter().all(|key| both().contains(key)), "{imported:?}");
+    error.to_string()
+}
+
+fn wrap(line: &str, width: usize, between: &str) -> String {
+    let pieces: Vec<_> = line.as_bytes().chunks(width).map(String::from_utf8_lossy).collect();
+    pieces.join(between) + "\n"
+}
+
+#[test]
+fn wrapped_sqlcmd_tables_are_read_at_any_width() {
+    let table = |width, separator: &str, between: &str| -> String {
+        let line = |[host, id, key]: [&str; 3]| {
+            wrap(&format!("{host:64}{separator}{id:36}{separator}{key:100}"), width, between)
+        };
+        let dashes = [64, 36, 100].map(|count| "-".repeat(count));
+        let ruler = [dashes[0].as_str(), &dashes[1], &dashes[2]];
+        let rows = [["Name", "KeyId", "Key"], ruler, ["PC1", ID, KEY], ["PC2", OTHER_ID, OTHER]];
+        rows.map(line).concat() + "\n(2 rows affected)\n"
+    };
+    for width in [40, 80, 120, 200] {
+        for separator in [" ", ","] {
+            assert_clean(&table(width, separator, "\n"), &both());
+        }
+    }
+    let trimmed: String =
+        table(80, " ", "\n").lines().map(|line| line.trim_end().to_owned() + "\n").collect();
+    assert_clean(&trimmed, &both());
+    assert!(error_of(&trimmed.replace("PC2", "\nPC2")).contains("does not fit"));
+    let tabs = table(80, " ", "\n")
+        .lines()
+        .enumerate()
+        .map(|(at, line)| {
+            let (first, tab) = if at % 3 == 0 { (" ", "") } else { ("", "\t") };
+            if at < 12 { format!("{first}{tab}{line}\n") } else { String::new() }
+        })
+        .collect::<String>();
+    assert_clean(&tabs.replace(" PC", "\n PC"), &both());
+}
+
+#[test]
+fn rows_of_for_json_are_joined_unless_they_are_cut_off() {
+    let header = "JSON_F52E2B61-18A1-11d1-B105-00805F49916B\n--------\n";
+    let json = |filler: usize| {
+        let filler = "x".repeat(filler);
+        format!(
+            r#"[{{"Name":"PC1","KeyId":"{ID}","Key":"{KEY}","Note":"{filler}"}},{{"Name":"PC2","Disclosed":false,"KeyId":"{OTHER_ID}","Key":"{OTHER}"}}]"#
+        )
+    };
+    // A row ends at every position of the second object.
+    for filler in 1750..1920 {
+        assert_clean(&wrap(&json(filler), 2033, "\n"), &both());
+        assert_clean(&format!("{header}{}", wrap(&json(filler), 2033, "    \n")), &both());
+    }
+    let cut = format!("{header}[{{\"Name\":\"PC1\",\"KeyId\":\"{ID}\",\n\"Key\":\"{OTHER}\"}}]\n");
+    assert!(error_of(&cut).contains("sqlcmd -y 0"));
+}
+
+#[test]
+fn nested_keys_inherit_their_computer_but_no_id() {
+    let file = format!(
+        r#"{{"root":[{{"Name":"PC1","v":[{{"VolumeId":7,"k":[{{"KeyId":"{ID}","Key":"{KEY}"}}]}}]}},
+        {{"Name":"PC2","Keys":[{{"Name":"2026-03-29T03:15:00-00:00{{{OTHER_ID}}}","Key":"{OTHER}"}}]}}]}}"#
+    );
+    let nested = assert_clean(&file, &both());
+    assert!(nested.keys.iter().any(|key| key.volume == Some(VolumeName::Label("7".to_owned()))));
+    let file = format!(r#"{{"Name":"PC1","Id":"{ID}","Keys":{{"Key":"{KEY}"}}}}"#);
+    assert_clean(&file, &[format!("PC1 - {KEY}")]);
+}
+
+#[test]
+fn headings_name_the_computer_of_the_keys_below_them() {
+    let table = |id, key| format!("{:36} Key\n{:36} ---\n{id} {key}\n\n", "KeyId", "-----");
+    let list = |id, key| format!("KeyId : {id}\nKey   : {key}\n\n");
+    for [one, two] in
+        [[table(ID, KEY), table(OTHER_ID, OTHER)], [list(ID, KEY), list(OTHER_ID, OTHER)]]
+    {
+        assert_clean(
+            &format!("\n   ComputerName: PC1\n\n{one}   ComputerName: PC2\n\n{two}"),
+            &both(),
+        );
+        let below = format!("{one}Computer: PC1\n\n{two}Computer: PC2\n");
+        assert_clean(&below, &[format!(" {OTHER_ID} {OTHER}"), format!(" {ID} {KEY}")]);
+    }
+    let named = format!("Computer: DC1\n\nName  : PC1\n{}", list(ID, KEY));
+    assert_clean(&named, &[format!("PC1 {ID} {KEY}")]);
+}
+
+#[test]
+fn listings_without_separators_are_split_only_if_that_is_certain() {
+    let dn =
+        |host, id| format!("CN=2026-03-29T03:15:00-00:00{{{id}}},CN={host},DC=corp,DC=example");
+    let (one, two) = (dn("PC1", ID), dn("PC2", OTHER_ID));
+    let (name, key) = ("distinguishedName:", "msFVE-RecoveryPassword:");
+    let volume = format!("msFVE-VolumeGuid:{}", " 0xab".repeat(16));
+    for file in [
+        format!("{name} {one}\n{key} {KEY}\n{volume}\n{name} {two}\n{key} {OTHER}\n{volume}\n"),
+        format!("{key} {KEY}\n{volume}\n{name} {one}\n{key} {OTHER}\n{volume}\n{name} {two}\n"),
+        format!(
+            "Writing out entries.dn: {one}\n{key} {KEY}\n{volume}\n\n.dn: {two}\n{key} {OTHER}\n{volume}\n"
+        ),
+    ] {
+        assert!(assert_clean(&file, &both()).keys.iter().all(|key| key.volume.is_some()));
+    }
+    // The key may belong to either name.
+    let unclear = imported(&[&format!("{name} {one}\n{key} {OTHER}\n{name} {two}\n")]);
+    assert!(unclear.keys.is_empty() && unclear.refused.len() == 1, "{unclear:?}");
+}
+
+#[test]
+fn date_and_time_may_be_neighbouring_columns() {
+    let row = |cells: [&str; 5]| {
+        let [host, date, time, id, key] = cells;
+        format!("{host:4} {date:10} {time:8} {id:36} {key}\n")
+    };
+    let file = row(["Name", "Date", "Time", "KeyId", "Key"])
+        + &row(["----", "----", "----", "-----", "---"])
+        + &row(["PC1", "2024-03-04", "10:00:00", ID, KEY]);
+    assert!(assert_clean(&file, &[format!("PC1 {ID} {KEY}")]).keys[0].created.is_some());
+}
+
+#[test]
+fn fewer_rows_than_the_query_returned_are_reported() {
+    for table in ["Name,KeyId,Key\nPC1,", "Name KeyId Key\n---- ----- ---\nPC1 "] {
+        let between = &table[table.len() - 1..];
+        let short = imported(&[&format!("{table}{ID}{between}{KEY}\n\n(5 rows affected)\n")]);
+        assert_eq!(
+            short.incomplete[0].symptom,
+            "the query returned 5 rows, but the file has only 1"
+        );
+    }
+}
