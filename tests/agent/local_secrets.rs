@@ -177,7 +177,20 @@ async fn clevis_binding_is_the_first_secret() {
     if !(require::root() && ["clevis-luks-pass", "socat", TANGD].into_iter().all(require::tool)) {
         return;
     }
-    let (volume, keys) = (rig.luks2("volume"), rig.path("tang"));
+    let root_inside_luks = "proc/self/mountinfo: 1 0 253:0 / / rw - ext4 /dev/mapper/root rw\n\
+        proc/self/mountinfo: 2 1 254:16 / /boot rw - ext4 /dev/vdb rw\n\
+        sys/class/block/dm-0/dev: 253:0\n\
+        sys/class/block/dm-0/dm/uuid: CRYPT-LUKS2-0-root\n\
+        sys/class/block/dm-0/slaves/vda:\n\
+        sys/class/block/vda/size: 34816\n\
+        sys/class/block/vdb/dev: 254:16\n\
+        sys/class/block/vdb/size: 34816\n\
+        dev/dm-0:\n\
+        dev/vdb:";
+    let kernel = recreate(&rig.path("machine"), root_inside_luks);
+    let as_root_volume =
+        Luks2::new(Luks2Options { kernel, ..options(rig.dir.path(), QUICK_CRYPTSETUP.into()) });
+    let (volume, keys) = (rig.luks2("machine/dev/vda"), rig.path("tang"));
     std::fs::create_dir(&keys).unwrap();
     let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let listen = format!("TCP-LISTEN:{},bind=127.0.0.1,fork,reuseaddr", address.port());
@@ -190,6 +203,13 @@ async fn clevis_binding_is_the_first_secret() {
     bind.args(["luks", "bind", "-y", "-k", path_str(&key_file), "-d", path_str(&volume), "tang"]);
     assert_success(&bind.arg(format!(r#"{{"url":"http://{address}"}}"#)).output().unwrap());
     assert_found(&rig.provider, &volume).await;
+    if !["/usr/share/initramfs-tools/hooks/clevis", "/usr/lib/dracut/modules.d/60clevis"]
+        .iter()
+        .any(|hook| Path::new(hook).exists())
+    {
+        let stays = installer_slot_stays(&rig, &as_root_volume, &volume).await;
+        assert!(stays, "the initramfs cannot use the binding");
+    }
     drop(tang);
     assert!(rig.provider.find_local_secret(&volume).await.unwrap().is_none());
     assert!(installer_slot_stays(&rig, &rig.provider, &volume).await, "the binding does not work");

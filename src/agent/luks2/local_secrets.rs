@@ -20,6 +20,10 @@ use crate::volume::{ProtectorType, UnlockOrigin, UnlockSecret};
 const CLEVIS: &str = "/usr/bin/clevis";
 /// Exists if initramfs-tools unlocks the root volume, which ignores `tpm2-device=` in crypttab.
 const INITRAMFS_TOOLS_HOOK: &str = "/usr/share/initramfs-tools/hooks/cryptroot";
+/// The directories in which Clevis's packages for initramfs-tools and for dracut install the hook
+/// that adds Clevis to the initramfs.
+const INITRAMFS_HOOK_DIRS: [&str; 2] =
+    ["/usr/share/initramfs-tools/hooks", "/usr/lib/dracut/modules.d"];
 /// Timeout for Clevis, whose Tang server may be out of reach.
 const CLEVIS_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -244,10 +248,20 @@ impl Luks2 {
         let is_root = volume.disk.mounts.iter().any(|mount| mount == Path::new("/"));
         let is_ignored = is_root && Path::new(INITRAMFS_TOOLS_HOOK).exists();
         let uses_tpm2 = !is_ignored && entries.iter().any(|it| it.option("tpm2-device").is_some());
+        let uses_clevis = !is_root || has_clevis_initramfs_hook();
         Ok(!others.is_empty()
             || (uses_tpm2 && self.tpm2_token(volume).await.is_some())
-            || self.clevis_secret(volume).await.is_some())
+            || (uses_clevis && self.clevis_secret(volume).await.is_some()))
     }
+}
+
+/// Returns true if Clevis's initramfs hook is installed. It is a separate package, without which a
+/// binding works in the running system but not at boot. An unreadable directory counts as no hook,
+/// which keeps the installer's key slot.
+fn has_clevis_initramfs_hook() -> bool {
+    let hooks = INITRAMFS_HOOK_DIRS.into_iter().flat_map(std::fs::read_dir).flatten();
+    // The name of a dracut module starts with a number that determines its order.
+    hooks.flatten().any(|hook| hook.file_name().to_string_lossy().ends_with("clevis"))
 }
 
 fn log_unusable(volume: &Luks2Volume, source: &str, why: &str) {
