@@ -3,6 +3,7 @@
 
 mod environment;
 mod fleet;
+mod history;
 mod portal;
 mod provider;
 
@@ -65,6 +66,7 @@ impl From<LocalError> for CliError {
             LocalError::Timeout { .. } => Self::new(Exit::Unavailable, error.to_string()),
             LocalError::Io { .. }
             | LocalError::Description { .. }
+            | LocalError::InProcess(_)
             | LocalError::NoPorts
             | LocalError::NoNode(_)
             | LocalError::Exited { .. }
@@ -81,18 +83,13 @@ pub async fn run(context: &Context, args: DevArgs) -> CommandResult {
     options.extra.insert("raft".to_owned(), raft_table());
     let portal = DevPortal::new(&options.dir)?;
     options.extra.extend(portal.tables());
-    let mut cluster = LocalCluster::prepare(options)?;
+    let mut cluster = LocalCluster::prepare_backdated(options, history::DURATION_MS)?;
     portal.ensure_certificate()?;
     let public = PublicEndpoints { portal: portal.url() };
     let mut pages = JoinSet::new();
     let portals = cluster.open_ports("portal_listen")?;
     portal.serve(&cluster, portals, &mut pages).await?;
     let again = cluster.initialised();
-    printer.progress(format!(
-        "starting three servers in {}{}",
-        cluster.dir().display(),
-        if again { ", with the data of an earlier start" } else { "" }
-    ));
     let example = Example::new(again);
     let devices = if again { 0 } else { args.devices };
     let outcome = tokio::select! {
@@ -118,6 +115,17 @@ async fn serve(
     example: &Example,
     new_devices: u16,
 ) -> Result<(), CliError> {
+    let has_data = cluster.initialised();
+    if new_devices > 0 {
+        printer
+            .progress(format!("creating {new_devices} example devices and six weeks of history"));
+        history::create(cluster, new_devices).await?;
+    }
+    printer.progress(format!(
+        "starting three servers in {}{}",
+        cluster.dir().display(),
+        if has_data { ", with the data of an earlier start" } else { "" }
+    ));
     cluster.start().await?;
     let identities = Identities::create(cluster).await?;
     escrow_sample(cluster).await?;
@@ -127,16 +135,7 @@ async fn serve(
         write_json(&cluster.dir().join("dev.json"), &view)?;
         Ok::<_, LocalError>(view)
     };
-    // People can start while the fleet is created. Programs wait for the files.
-    printer.print(&DevView::new(cluster, &identities, public, example))?;
-    if new_devices > 0 {
-        printer.progress(format!(
-            "adding {new_devices} example devices; the portal can be used meanwhile"
-        ));
-        fleet::create(cluster, &cluster.client(&identities.help_desk)?, new_devices).await?;
-        printer.progress("the example devices are complete");
-    }
-    describe(cluster)?;
+    printer.print(&describe(cluster)?)?;
     let mut ended: BTreeMap<u64, Instant> = BTreeMap::new();
     loop {
         match cluster.check_running() {

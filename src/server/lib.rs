@@ -35,5 +35,5 @@ pub use checkpoints::CheckpointFileError;
 pub use credentials::Credentials;
 pub use error::ServeError;
 pub use portal::CALLBACK_PATH;
-pub use process::{ServerArgs, run};
+pub use process::{ServerArgs, run, serve_node};
 pub use serve::{HttpLimits, Listeners, Outcome, Server, serve_pages};

@@ -95,7 +95,8 @@ pub fn run(args: ServerArgs, max_state_version: StateVersion) -> ExitCode {
     let consensus = threads.consensus().clone();
     let ended = threads.run(async {
         let stop = stop_signal(args.exit_with_stdin)?.shared();
-        let ended = serve((config, credentials), consensus, max_state_version, stop.clone()).await;
+        let (files, clock) = ((config, credentials), Arc::new(SystemClock));
+        let ended = serve_node(files, consensus, max_state_version, clock, stop.clone()).await;
         // A thread may still be using the corrupt state store, or be stuck in a loop on it. Only
         // replacing the process image stops that thread.
         if StateStore::needs_rebuild() {
@@ -158,13 +159,18 @@ fn reexec(ended: &Result<Outcome, Box<dyn Error + Send + Sync>>) {
     tracing::error!(error = %failed, event = "server.restart_failed", "restarting the server failed");
 }
 
-async fn serve(
+/// Opens a node's data directory and serves its ports until `stop` completes or the node fails.
+/// Raft runs on the runtime `consensus`. Unlike [`run`], this changes nothing about the process.
+///
+/// # Errors
+/// Fails if a port cannot be bound, or the node cannot start.
+pub async fn serve_node(
     (config, credentials): (Config, Credentials),
     consensus: Handle,
     max_state_version: StateVersion,
+    clock: SharedClock,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> Result<Outcome, Box<dyn Error + Send + Sync>> {
-    let clock: SharedClock = Arc::new(SystemClock);
     let listeners = Listeners::bind(&config).await?;
     let node = Node::start(StdFs, config.node_options(max_state_version), Arc::clone(&clock));
     let node = consensus.spawn(node).await??;

@@ -3,24 +3,27 @@
 
 use std::path::Path;
 
-use futures::{StreamExt as _, TryStreamExt as _};
-use holdfast_cli::pki::Subject;
+use holdfast_cli::pki::{IssuedPaths, Pki, Subject};
 use holdfast_client::console::CliError;
 use holdfast_client::{ApprovalRequest, Client, DisclosureRequest, NewEscrow, wire};
-use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::system_rng;
 use holdfast_core::domain::{
     DeviceId, ExemptionSubject, KeyVersion, ProtectorId, ProtectorKind, Reason, RecoveryKey, Text,
-    User, VolumeId, VolumeKind,
+    Timestamp, User, VolumeId, VolumeKind,
 };
 use holdfast_proto::v1;
 use uuid::Uuid;
 
 use crate::local_cluster::{LocalCluster, LocalError};
 
-/// Number of devices that are set up at the same time.
-const CONCURRENT_DEVICES: usize = 8;
-const POLICY: &str = "\
+/// The times at which devices report, in hours before now, oldest first. A step is an index into
+/// this list.
+pub(super) const STEP_AGES_H: [u64; 9] =
+    [42 * 24, 35 * 24, 28 * 24, 21 * 24, 14 * 24, 7 * 24, 72, 19, 0];
+const LAST_STEP: usize = STEP_AGES_H.len() - 1;
+/// Validity of the devices' certificates, in days.
+const CERTIFICATE_DAYS: u32 = 365;
+pub(super) const POLICY: &str = "\
 [all]
 encrypt_operating_system = \"required\"
 encrypt_fixed_data = \"required\"
@@ -59,12 +62,13 @@ enum Story {
     Exempt,
     AsksForExemption,
     Retired,
+    Silent,
 }
 
 /// The stories, each with the interval at which it recurs. Every story occurs among the first
 /// devices, so that a small fleet has them all. No device is lost, because grants would then wait
 /// for a second administrator.
-const STORIES: [(Story, usize); 9] = [
+const STORIES: [(Story, usize); 10] = [
     (Story::NotEncrypted, 31),
     (Story::Suspended, 67),
     (Story::NoKey, 83),
@@ -74,14 +78,16 @@ const STORIES: [(Story, usize); 9] = [
     (Story::Exempt, 101),
     (Story::AsksForExemption, 157),
     (Story::Retired, 47),
+    (Story::Silent, 43),
 ];
 /// The number of devices after which no more keys are disclosed, to stay within the quotas.
 const MAX_HELP_DESK_DEVICES: usize = 500;
 
 /// One device of the example fleet.
-struct Device {
+pub(super) struct Device {
     number: usize,
     story: Story,
+    identity: IssuedPaths,
     escrow: NewEscrow,
 }
 
@@ -90,7 +96,13 @@ fn pick<T: Copy + Default>(choices: &[T], number: usize) -> T {
 }
 
 impl Device {
-    fn new(number: usize) -> Result<Self, CliError> {
+    /// Creates a device, with a certificate in `directory` that is valid from `now`.
+    pub(super) fn new(
+        number: usize,
+        pki: &Pki,
+        directory: &Path,
+        now: Timestamp,
+    ) -> Result<Self, CliError> {
         let mut stories = STORIES.iter().enumerate();
         let story = stories.find(|(offset, (_, interval))| number % interval == *offset);
         let story = story.map_or(Story::Healthy, |(_, (story, _))| *story);
@@ -106,7 +118,24 @@ impl Device {
             host_name: Text::name("host_name", name)?,
             users: vec![User::new("CORP", account)?],
         };
-        Ok(Self { number, story, escrow })
+        let identity = pki.issue(&Subject::Agent(escrow.device), CERTIFICATE_DAYS, directory, now);
+        Ok(Self { number, story, identity: identity.map_err(LocalError::from)?, escrow })
+    }
+
+    /// Returns the steps of the device's first report, of its encryption and of its last report.
+    /// Devices join over four weeks, and some are encrypted only weeks later, as in a rollout.
+    fn steps(&self) -> [usize; 3] {
+        let first = pick(&[0, 0, 0, 1, 0, 2, 1, 0, 3, 0, 4], self.number);
+        match self.story {
+            Story::Silent => [0, 0, self.number % 2],
+            Story::Healthy => {
+                let delay = pick(&[0, 1, 0, 0, 2, 0, 0, 3, 0, 1, 0, 0, 5], self.number);
+                let encrypted = LAST_STEP.min(first + delay);
+                let last = LAST_STEP - pick(&[0, 0, 1, 0, 0, 2, 0, 1], self.number);
+                [first, encrypted, last.max(encrypted)]
+            }
+            _ => [first, first, LAST_STEP],
+        }
     }
 
     const fn is_linux(&self) -> bool {
@@ -117,11 +146,13 @@ impl Device {
         self.number % 10 == 5
     }
 
-    const fn is_encrypted(&self) -> bool {
-        !matches!(self.story, Story::NotEncrypted | Story::Exempt | Story::AsksForExemption)
+    fn is_encrypted(&self, step: usize) -> bool {
+        let [_, encrypted, _] = self.steps();
+        step >= encrypted
+            && !matches!(self.story, Story::NotEncrypted | Story::Exempt | Story::AsksForExemption)
     }
 
-    fn volume(&self) -> v1::VolumeCompliance {
+    fn volume(&self, step: usize, now: Timestamp) -> v1::VolumeCompliance {
         let plain = v1::VolumeCompliance {
             volume_id: self.escrow.volume.to_string(),
             volume_kind: v1::VolumeKind::OperatingSystem.into(),
@@ -129,7 +160,7 @@ impl Device {
             encryption_state: v1::EncryptionState::NotEncrypted.into(),
             ..Default::default()
         };
-        if !self.is_encrypted() {
+        if !self.is_encrypted(step) {
             return plain;
         }
         let method = match self.is_linux() {
@@ -141,7 +172,7 @@ impl Device {
         let has_key = !matches!(self.story, Story::NoKey | Story::DeadKey);
         let key_id =
             if has_key { self.escrow.protector.to_string() } else { Uuid::new_v4().to_string() };
-        let proven_at_ms = SystemClock.now().as_millis();
+        let proven_at_ms = now.as_millis();
         v1::VolumeCompliance {
             encryption_state: v1::EncryptionState::Encrypted.into(),
             protection_on: self.story != Story::Suspended,
@@ -159,7 +190,7 @@ impl Device {
         }
     }
 
-    fn report(&self) -> v1::ReportComplianceRequest {
+    fn report(&self, step: usize, now: Timestamp) -> v1::ReportComplianceRequest {
         let (manufacturer, model) = pick(&MODELS, self.number);
         let systems = if self.is_linux() {
             ["Ubuntu 24.04 LTS", "Fedora Linux 42"]
@@ -174,22 +205,28 @@ impl Device {
             model: model.to_owned(),
             serial_number: format!("PF{:06X}", (self.number * 104_729 + 0x3A_0000) % 0x100_0000),
             users: self.escrow.users.iter().map(wire::user).collect(),
-            volumes: vec![self.volume()],
+            volumes: vec![self.volume(step, now)],
             has_tpm: Some(true),
             is_portable: Some(true),
             ..Default::default()
         }
     }
 
-    /// Does what the device's agent would do: escrows its key and reports.
-    async fn run_agent(&self, cluster: &LocalCluster, scratch: &Path) -> Result<(), CliError> {
-        let subject = Subject::Agent(self.escrow.device);
-        let identity = cluster
-            .pki()
-            .issue(&subject, 1, scratch, SystemClock.now())
-            .map_err(LocalError::from)?;
-        let agent = cluster.client(&identity)?;
-        if self.is_encrypted() && self.story != Story::NoKey {
+    /// Does what the device's agent would do at `step`: escrows its key and reports. The
+    /// administrator puts a new device into its groups.
+    pub(super) async fn run_agent(
+        &self,
+        cluster: &LocalCluster,
+        administrator: &Client,
+        step: usize,
+        now: Timestamp,
+    ) -> Result<(), CliError> {
+        let steps @ [first, encrypted, _] = self.steps();
+        if !steps.contains(&step) {
+            return Ok(());
+        }
+        let agent = cluster.client(&self.identity)?;
+        if step == encrypted && self.is_encrypted(step) && self.story != Story::NoKey {
             let kind = match self.is_linux() {
                 true => ProtectorKind::Luks2RecoveryKey,
                 false => ProtectorKind::BitLockerRecoveryPassword,
@@ -197,17 +234,23 @@ impl Device {
             let key = RecoveryKey::generate(kind, &mut system_rng());
             agent.escrow(&self.escrow, &key, None).await?;
         }
-        agent.report_compliance(self.report()).await?;
+        agent.report_compliance(self.report(step, now)).await?;
+        if step == first {
+            let office = pick(&OFFICES, self.number).0;
+            for group in [office].into_iter().chain(self.is_in_finance().then_some("finance")) {
+                administrator.add_to_group(self.escrow.device, &group.parse()?).await?;
+            }
+        }
         Ok(())
     }
 
-    /// Does what the administrator and the help desk have done with the device.
-    async fn act_out(&self, administrator: &Client, help_desk: &Client) -> Result<(), CliError> {
+    /// Does what the administrator and the help desk have done with the device today.
+    pub(super) async fn act_out(
+        &self,
+        administrator: &Client,
+        help_desk: &Client,
+    ) -> Result<(), CliError> {
         let (id, whole) = (self.escrow.device, &ExemptionSubject::Device);
-        administrator.add_to_group(id, &pick(&OFFICES, self.number).0.parse()?).await?;
-        if self.is_in_finance() {
-            administrator.add_to_group(id, &"finance".parse()?).await?;
-        }
         let (protector, version) = (self.escrow.protector, KeyVersion::NONE);
         let code = pick(&["LOST_PIN", "BIOS_CHANGED", "TPM_RESET"], self.number);
         let (reason, user) = (Reason::new(code, "")?, self.escrow.users.first().cloned());
@@ -245,29 +288,4 @@ impl Device {
         }
         Ok(())
     }
-}
-
-/// Sets a policy, and adds `count` devices to the cluster.
-pub(super) async fn create(
-    cluster: &LocalCluster,
-    help_desk: &Client,
-    count: u16,
-) -> Result<(), CliError> {
-    let administrator = cluster.administrator()?;
-    // Without this CA, no device could enrol with a set-up file from the console.
-    if administrator.agent_cas().await?.is_empty() {
-        administrator.create_agent_ca(1).await?;
-    }
-    administrator.set_compliance_policy(0, POLICY).await?;
-    // The devices never call again, so their certificates are not kept.
-    let scratch = tempfile::tempdir_in(cluster.dir())
-        .map_err(|error| CliError::failed(format!("creating a temporary directory: {error}")))?;
-    let (administrator, directory) = (&administrator, scratch.path());
-    let devices = futures::stream::iter(0..usize::from(count)).map(Device::new);
-    devices
-        .try_for_each_concurrent(CONCURRENT_DEVICES, |device| async move {
-            device.run_agent(cluster, directory).await?;
-            device.act_out(administrator, help_desk).await
-        })
-        .await
 }

@@ -169,6 +169,11 @@ async fn forward(listener: TcpListener, servers: Vec<String>) {
         open.spawn(async move {
             for server in servers.iter() {
                 if let Ok(mut server) = TcpStream::connect(server).await {
+                    // With Nagle's algorithm, the end of a page can wait 40 ms for an
+                    // acknowledgement. A connection that cannot be configured has been closed.
+                    if browser.set_nodelay(true).and(server.set_nodelay(true)).is_err() {
+                        return;
+                    }
                     drop(copy_bidirectional(&mut browser, &mut server).await);
                     return;
                 }

@@ -65,12 +65,21 @@ impl LocalCluster {
     ) -> Result<v1::GetStatusResponse, LocalError> {
         let running: Vec<_> =
             self.nodes.iter().filter(|node| node.pid().is_some()).map(LocalNode::id).collect();
+        self.wait_for_members(&running, limit).await
+    }
+
+    /// Like [`LocalCluster::wait_healthy`], for the members with the ids in `running`.
+    pub(super) async fn wait_for_members(
+        &mut self,
+        running: &[u64],
+        limit: Duration,
+    ) -> Result<v1::GetStatusResponse, LocalError> {
         let client = self.administrator()?;
         let deadline = Instant::now().checked_add(limit);
         loop {
             self.check_running()?;
             let last = match client.status(true).await {
-                Ok(status) => match unhealthy(&status, &running) {
+                Ok(status) => match unhealthy(&status, running) {
                     None => return Ok(status),
                     Some(why) => why,
                 },

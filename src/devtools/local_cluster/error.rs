@@ -9,6 +9,9 @@ use holdfast_client::ClientError;
 /// An error in creating, starting or stopping a local cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum LocalError {
+    /// A server that runs inside this process could not start, or failed.
+    #[error("a server failed: {0}")]
+    InProcess(String),
     /// A file or directory can't be read or written.
     #[error("{}: {source}", path.display())]
     Io {

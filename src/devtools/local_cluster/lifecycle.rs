@@ -1,11 +1,10 @@
 //! Starting, stopping and killing the servers of a local cluster.
 
-use holdfast_core::clock::{Clock as _, SystemClock};
 use tokio::time::Instant;
 
 use super::conditions::{http_get, timeout, wait_for};
 use super::error::LocalError;
-use super::{LocalCluster, LocalNode, POLL_INTERVAL, START_TIMEOUT, administrator, ports};
+use super::{LocalCluster, LocalNode, POLL_INTERVAL, START_TIMEOUT, administrator, ago, ports};
 
 /// The error code for a cluster that is already initialised.
 const ALREADY_INITIALISED: &str = "CLUSTER_ALREADY_INITIALISED";
@@ -95,7 +94,7 @@ impl LocalCluster {
         if self.description.initialised {
             return Ok(());
         }
-        let signer = self.pki.signer(SystemClock.now())?;
+        let signer = self.pki.signer(ago(self.backdate_ms))?;
         let nodes = self.nodes.iter().map(|node| self.spec(node.id()));
         let nodes = nodes.collect::<Result<Vec<_>, _>>()?;
         let (client, admin) = (self.administrator()?, administrator()?);

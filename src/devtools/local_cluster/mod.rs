@@ -8,6 +8,7 @@
 mod conditions;
 mod error;
 mod files;
+mod in_process;
 mod lifecycle;
 mod listeners;
 mod node;
@@ -30,7 +31,7 @@ pub use ports::{Claim, choose_one};
 use holdfast_cli::pki::{CaKind, IssuedPaths, Pki, Subject, write_root_key};
 use holdfast_client::{Client, ClientOptions, wire};
 use holdfast_core::clock::{Clock as _, SystemClock};
-use holdfast_core::domain::{ClusterId, DeviceId, NodeId, OperatorName, Role};
+use holdfast_core::domain::{ClusterId, DeviceId, NodeId, OperatorName, Role, Timestamp};
 
 use files::{Description, check_own, io, lock};
 
@@ -73,6 +74,8 @@ pub struct LocalCluster {
     pki: Pki,
     nodes: Vec<LocalNode>,
     claims: Vec<ports::Claim>,
+    /// How long before their creation new certificates become valid, in milliseconds.
+    backdate_ms: u64,
     /// While this file is open, no other process can start servers in the directory.
     _lock: File,
 }
@@ -83,7 +86,16 @@ impl LocalCluster {
     ///
     /// # Errors
     /// Fails if a file cannot be created or read, or another process uses the directory.
-    pub fn prepare(mut options: LocalOptions) -> Result<Self, LocalError> {
+    pub fn prepare(options: LocalOptions) -> Result<Self, LocalError> {
+        Self::prepare_backdated(options, 0)
+    }
+
+    /// Like [`LocalCluster::prepare`], for servers whose clock is up to `backdate_ms` milliseconds
+    /// behind: all certificates are already valid at that time.
+    pub(crate) fn prepare_backdated(
+        mut options: LocalOptions,
+        backdate_ms: u64,
+    ) -> Result<Self, LocalError> {
         std::fs::create_dir_all(&options.dir).map_err(io(&options.dir))?;
         options.dir = options.dir.canonicalize().map_err(io(&options.dir))?;
         let dir = &options.dir;
@@ -93,7 +105,7 @@ impl LocalCluster {
         let pki = if pki_dir.join("cluster.json").exists() {
             Pki::open(&pki_dir)?
         } else {
-            Pki::init(&pki_dir, ClusterId::new(Uuid::new_v4()), SystemClock.now())?
+            Pki::init(&pki_dir, ClusterId::new(Uuid::new_v4()), ago(backdate_ms))?
         };
         let root_key = dir.join("root.key");
         if !root_key.exists() {
@@ -117,7 +129,8 @@ impl LocalCluster {
             }
         };
         let nodes = Vec::new();
-        let mut cluster = Self { options, description, pki, nodes, claims, _lock: lock };
+        let mut cluster =
+            Self { options, description, pki, nodes, claims, backdate_ms, _lock: lock };
         for ports in cluster.description.nodes.clone() {
             cluster.add_files(ports)?;
         }
@@ -146,7 +159,7 @@ impl LocalCluster {
         if paths.certificate.exists() && paths.private_key.exists() {
             return Ok(paths);
         }
-        Ok(self.pki.issue(subject, CERTIFICATE_DAYS, dir, SystemClock.now())?)
+        Ok(self.pki.issue(subject, CERTIFICATE_DAYS, dir, ago(self.backdate_ms))?)
     }
 
     /// Returns the root directory of the cluster's files.
@@ -310,6 +323,11 @@ impl LocalCluster {
         }
         Ok(())
     }
+}
+
+/// Returns the time `ms` milliseconds before now.
+pub(crate) fn ago(ms: u64) -> Timestamp {
+    Timestamp::from_millis(SystemClock.now().as_millis().saturating_sub(ms))
 }
 
 fn administrator() -> Result<OperatorName, LocalError> {

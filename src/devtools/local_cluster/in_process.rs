@@ -1,0 +1,76 @@
+//! Runs the servers of a local cluster inside this process, so that the caller can supply their
+//! clock. `holdfast server` has no such option, because it could be used to backdate records.
+
+use std::error::Error;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use futures::future::try_join_all;
+use holdfast_core::causes::with_causes;
+use holdfast_core::clock::SharedClock;
+use holdfast_server::config::ConfigSources;
+use holdfast_server::{Credentials, Outcome, serve_node};
+use holdfast_state::StateVersion;
+use tokio::runtime::{Handle, Runtime};
+use tokio::sync::watch;
+
+use super::error::LocalError;
+use super::{LocalCluster, LocalNode, START_TIMEOUT, ports};
+
+type ServerError = Box<dyn Error + Send + Sync>;
+
+impl LocalCluster {
+    /// Runs all servers in this process with `clock`, initialises the cluster if it is new, calls
+    /// `work` once all servers are healthy, and stops them. Their log is discarded.
+    ///
+    /// # Errors
+    /// Fails if a server fails or does not become healthy in time, or with the error of `work`.
+    pub(crate) async fn run_in_process<E: From<LocalError>>(
+        &mut self,
+        clock: SharedClock,
+        work: impl AsyncFnOnce(&Self) -> Result<(), E>,
+    ) -> Result<(), E> {
+        self.nodes.iter().try_for_each(|node| ports::check(node.ports()))?;
+        let ids: Vec<u64> = self.nodes.iter().map(LocalNode::id).collect();
+        let configs: Vec<PathBuf> = self.nodes.iter().map(LocalNode::config_path).collect();
+        // Dropping the sender stops the servers, also if this future is cancelled.
+        let (running, stop) = watch::channel(());
+        // Dropping the servers' own runtime ends all their tasks, which releases their ports and
+        // data directories for the processes that start next.
+        let servers = tokio::task::spawn_blocking(move || {
+            let servers = configs.into_iter().map(|config| serve(config, &clock, stop.clone()));
+            Runtime::new()?.block_on(try_join_all(servers))
+        });
+        let servers = async {
+            let ended = servers.await.unwrap_or_else(|error| Err(error.into()));
+            ended.map_err(|error| LocalError::InProcess(with_causes(error.as_ref())))
+        };
+        let client = async {
+            let worked = async {
+                self.ensure_initialised().await?;
+                self.wait_for_members(&ids, START_TIMEOUT).await?;
+                work(self).await
+            };
+            let worked = worked.await;
+            drop(running);
+            Ok(worked)
+        };
+        tokio::try_join!(servers, client)?.1
+    }
+}
+
+/// Runs one server until the sender of `stop` is dropped.
+async fn serve(
+    config: PathBuf,
+    clock: &SharedClock,
+    mut stop: watch::Receiver<()>,
+) -> Result<(), ServerError> {
+    let config = ConfigSources { config: Some(config), ..Default::default() }.load()?;
+    let credentials = Credentials::load(&config)?;
+    let stop = async move { while stop.changed().await.is_ok() {} };
+    let (consensus, clock) = (Handle::current(), Arc::clone(clock));
+    match serve_node((config, credentials), consensus, StateVersion::NEWEST, clock, stop).await? {
+        Outcome::Stopped => Ok(()),
+        Outcome::Failed(why) => Err(why.into()),
+    }
+}
