@@ -12,7 +12,7 @@ use serde::Serialize;
 use zeroize::Zeroizing;
 
 use super::roles::{self, name};
-use super::{ConfigError, DirectoryLayer, OidcConfig, PortalConfig};
+use super::{ConfigError, DirectoryLayer, PortalConfig};
 
 /// Maximum number of domain controllers. If all of them hang, the portal must still answer within
 /// its request timeout.
@@ -60,7 +60,7 @@ impl DirectoryConfig {
 pub(super) fn directory(
     layer: DirectoryLayer,
     portal: Option<&PortalConfig>,
-    oidc: Option<&OidcConfig>,
+    has_oidc: bool,
 ) -> Result<Option<DirectoryConfig>, ConfigError> {
     if layer.is_empty() {
         return Ok(None);
@@ -81,8 +81,9 @@ pub(super) fn directory(
             "requires the portal, without portal.client_id: the portal has one way to log in";
         return Err(invalid_setting(key, what));
     }
-    if oidc.is_some_and(|oidc| oidc.second_factor_acr.len() + oidc.second_factor_amr.len() > 0) {
-        let what = "checks only a password, but [oidc] requires a second factor for disclosures";
+    if has_oidc {
+        let what = "cannot be combined with [oidc], because a person with both logins could \
+                    approve their own requests: remove one of the two sections";
         return Err(invalid_setting(key, what));
     }
     let config = DirectoryConfig {

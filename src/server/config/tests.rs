@@ -295,6 +295,8 @@ fn oidc_is_off_by_default_and_has_the_documented_defaults() {
 #[test]
 fn directory_settings_round_trip_and_invalid_ones_are_reported_with_their_key() {
     let (dir, text) = with_oidc("");
+    let (text, oidc) = text.split_at(text.find("[oidc]").unwrap());
+    let both = format!("{oidc}[portal]");
     let file = dir.path().join("provider.pem");
     let text = format!(
         "portal_listen = '127.0.0.1:7443'\n{text}[portal]\nurl = 'https://keys.example'\ncert = {file:?}\nkey = {file:?}\n\
@@ -309,7 +311,7 @@ fn directory_settings_round_trip_and_invalid_ones_are_reported_with_their_key() 
         ("ldaps://dc1", "ldap://dc1", "directory.controllers"),
         ("'ldaps://dc1'", five.as_str(), "directory.controllers"),
         ("[portal]", "[portal]\nclient_id = 'portal'", "directory.controllers"),
-        ("[oidc]", "[oidc]\nsecond_factor_amr = ['mfa']", "directory.controllers"),
+        ("[portal]", both.as_str(), "directory.controllers"),
         ("[portal]", "[portal]\nmax_login_age_s = 299", "portal.max_login_age_s"),
         ("user = 'svc@corp'", "", "directory.user"),
         ("help-desk:berlin", "auditor:berlin", "directory.roles"),

@@ -149,7 +149,7 @@ impl Config {
         let backup = backup(layer.backup, &data_dir)?;
         let oidc = oidc(layer.oidc)?;
         let portal = portal([portal_listen, self_service_listen], layer.portal, oidc.as_ref())?;
-        let directory = directory(layer.directory, portal.as_ref(), oidc.as_ref())?;
+        let directory = directory(layer.directory, portal.as_ref(), oidc.is_some())?;
         let self_service = self_service(layer.self_service, oidc.is_some(), directory.is_some())?;
         Ok(Self {
             node_id: NodeId::new(node_id),
