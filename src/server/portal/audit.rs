@@ -18,7 +18,7 @@ use http::StatusCode;
 use tokio::time::Instant;
 
 use super::Portal;
-use super::cell::{Cell, Link, Tone, grouped, reason_title, sentence};
+use super::cell::{Cell, Link, Tone, grouped, person_name, reason_title, sentence};
 use super::form::{Control, Field, Form};
 use super::frame::Frame;
 use super::layout::{Page, csv_download};
@@ -130,7 +130,7 @@ impl Window {
         let (first, last, newest) =
             (grouped(self.first), grouped(self.last), grouped(self.stored.1));
         table.position = format!("{} in records {first}–{last} of {newest}", table.rows.len());
-        table.class = "wide";
+        table.class = "wide stacked";
         let params = params.without(&["before", "after"]);
         if self.last < self.stored.1 {
             table.links.push(Link::new("Newer", params.with("after", self.last).url(path)));
@@ -232,14 +232,17 @@ fn request_row(columns: &[String], line: &v1::ReportLine, frame: &Frame) -> (u64
     let requester = text("Helpdesk User");
     let named = requester.strip_suffix(']').and_then(|both| both.rsplit_once(" ["));
     let (name, subject) = named.unwrap_or(("", requester.as_str()));
+    let status = text("Request Status");
+    let failure = status.strip_suffix(')').and_then(|both| both.split_once(" ("));
+    let (result, error_code) = failure.unwrap_or((&status, ""));
     let cells = [
         Cell::at(number("Request Date and Time")),
         Cell::person(name, subject),
         Cell::text(kind),
-        Cell::status(&text("Request Status")),
+        Cell::status(result),
         computer(frame, &text("Computer"), &text("Device ID")),
         Cell::text(text("End User")),
-        Cell::prose(shortened(&joined([reason_title(code), remarks]))),
+        Cell::prose(shortened(&joined([error_code, reason_title(code), remarks]))),
         Cell::text(text("Ticket")),
     ];
     (number("Audit Record"), Row::new(cells))
@@ -326,10 +329,12 @@ fn joined<const N: usize>(texts: [&str; N]) -> String {
     texts.into_iter().filter(|text| !text.is_empty()).collect::<Vec<_>>().join(" · ")
 }
 
+/// Returns details as a page shows them: identities without their provider, and of limited length.
 fn shortened(text: &str) -> String {
+    let text = text.split(' ').map(person_name).collect::<Vec<_>>().join(" ");
     match text.char_indices().nth(MAX_DETAIL_CHARS).and_then(|(end, _)| text.get(..end)) {
         Some(beginning) => format!("{beginning}…"),
-        None => text.to_owned(),
+        None => text,
     }
 }
 
@@ -341,7 +346,17 @@ fn record_row(record: &v1::AuditRecord, frame: &Frame, shorten: fn(&str) -> Stri
     let reason = record.reason.clone().unwrap_or_default();
     let is_erased =
         |part: &Option<v1::Commitment>| part.as_ref().is_some_and(|part| part.erased_by != 0);
+    // Error codes are long, so they are among the details, where lines wrap.
+    let (result, error_code) = match record.outcome.as_str() {
+        "ok" => (Cell::badge("OK", Tone::Good), ""),
+        "repeated" => (Cell::badge("Repeated", Tone::Neutral), ""),
+        code if record.count > 1 => {
+            (Cell::badge(format!("Refused × {}", record.count), Tone::Bad), code)
+        }
+        code => (Cell::badge("Refused", Tone::Bad), code),
+    };
     let details = joined([
+        error_code,
         if is_erased(&record.subject) { "(erased)" } else { "" },
         &labelled("for", &record.user.as_ref().map(user_text).unwrap_or_default()),
         reason_title(&reason.code),
@@ -357,14 +372,6 @@ fn record_row(record: &v1::AuditRecord, frame: &Frame, shorten: fn(&str) -> Stri
             Cell::text("The device")
         }
         _ => Cell::person(&record.actor_name, &record.actor),
-    };
-    let result = match record.outcome.as_str() {
-        "ok" => Cell::badge("OK", Tone::Good),
-        "repeated" => Cell::badge("Repeated", Tone::Neutral),
-        refusal if record.count > 1 => {
-            Cell::badge(format!("{refusal} × {}", record.count), Tone::Bad)
-        }
-        refusal => Cell::badge(refusal, Tone::Bad),
     };
     Row::new([
         Cell::at(record.time_ms),

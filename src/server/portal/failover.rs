@@ -21,12 +21,16 @@ use tokio::time::Instant;
 use holdfast_service::ServiceError;
 
 use super::Portal;
+use super::catalogue::Action;
+use super::cell::sentence;
 use super::client_address::ViaProxy;
 use super::login::EmptyForm;
 use super::person::Submitted;
 use super::response::{Failure, NextAction, Retry};
 use super::words::words;
 
+/// The hidden form fields whose values mean nothing to the user.
+const INTERNAL_FIELDS: [&str; 5] = ["token", "request_id", "back", "replaces", "apply"];
 /// URL path of the portal's health check.
 pub(super) const HEALTH_PATH: &str = "/healthz";
 /// How long an unhealthy server's portal port refuses connections, so that a browser tries another
@@ -81,14 +85,25 @@ pub(super) async fn offer_retry(
             failure.next = NextAction::LogInAndResend(Box::new(retry));
         } else if failure.reason == "FOREIGN_FORM" && is_own_page {
             // The page is older than the browser's cookies, as after a restart of the browser.
-            let mut fields: Vec<(String, String)> = retry.fields.unwrap_or_default();
-            fields.retain(|(name, value)| {
-                !value.is_empty() && name != "token" && name != "request_id"
-            });
+            let fields = labelled(&retry.target, retry.fields.unwrap_or_default());
             failure.next = NextAction::Reenter(fields);
         }
     }
     Ok(response)
+}
+
+/// Returns the values that the user has entered in a form for `target`, each with the label that
+/// the form showed.
+fn labelled(target: &str, fields: Vec<(String, String)>) -> Vec<(String, String)> {
+    let action = target.strip_prefix("/actions/").and_then(Action::named);
+    let label = |name: &str| {
+        let field = action.and_then(|action| action.fields.iter().find(|one| one.name == name));
+        field.map_or_else(|| sentence(&name.replace('_', " ")), |field| field.label.to_owned())
+    };
+    let entered = fields.into_iter().filter(|(name, _)| !INTERNAL_FIELDS.contains(&name.as_str()));
+    let entered = entered.map(|(name, value)| (label(&name), value));
+    // A hidden field has no label.
+    entered.filter(|(label, value)| !label.is_empty() && !value.is_empty()).collect()
 }
 
 /// Waits until this server is cut off from the cluster or has stopped applying log entries, and

@@ -25,7 +25,7 @@ pub(super) enum Control {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Field {
     pub(super) name: &'static str,
-    label: &'static str,
+    pub(super) label: &'static str,
     control: Control,
     hint: &'static str,
     required: bool,

@@ -95,6 +95,11 @@ impl Table {
         self.rows.iter().any(|row| !row.actions.is_empty())
     }
 
+    /// Returns true if a narrow screen shows each cell on its own line, with the column's label.
+    fn is_stacked(&self) -> bool {
+        self.has_actions() || self.class.contains("stacked")
+    }
+
     /// Lets the user sort by the column with this label. `key` is its value of the parameter `sort`.
     pub(super) fn sortable(&mut self, label: &str, key: &str, path: &str, params: &Params) {
         let Some(column) = self.columns.iter_mut().find(|column| column.label == label) else {
