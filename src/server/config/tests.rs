@@ -310,7 +310,7 @@ fn directory_settings_round_trip_and_invalid_ones_are_reported_with_their_key() 
     for (from, to, key) in [
         ("ldaps://dc1", "ldap://dc1", "directory.controllers"),
         ("'ldaps://dc1'", five.as_str(), "directory.controllers"),
-        ("[portal]", "[portal]\nclient_id = 'portal'", "directory.controllers"),
+        ("[portal]", "[portal]\nclient_id = 'portal'", "portal.client_id"),
         ("[portal]", both.as_str(), "directory.controllers"),
         ("[portal]", "[portal]\nmax_login_age_s = 299", "portal.max_login_age_s"),
         ("user = 'svc@corp'", "", "directory.user"),
