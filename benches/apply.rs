@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use holdfast_core::domain::{
-    Actor, ClusterId, DeviceId, DisclosurePolicy, Epoch, KeyVersion, ProtectorId, ProtectorKind,
-    RequestId, Sealed, Text, Timestamp, User, VolumeId, VolumeKind,
+    Actor, CipherSuite, ClusterId, DeviceId, DisclosurePolicy, Epoch, KemPublicKey, KeyVersion,
+    ProtectorId, ProtectorKind, RequestId, Sealed, Text, Timestamp, User, VolumeId, VolumeKind,
 };
 use holdfast_state::{
     Bootstrap, Command, CommandBody, Entry, EpochRecord, Escrow, Machine, MemoryStore, Position,
@@ -46,7 +46,7 @@ fn bootstrap() -> Result<(Position, Entry), holdfast_core::domain::FieldError> {
         signer: Signer { chain: vec![], private_key: Wrapped(Bytes::new()) },
         epoch: EpochRecord {
             epoch: Epoch::new(1),
-            public_key: [0; 32],
+            public_key: KemPublicKey::filled(CipherSuite::X25519, 0),
             private_key: Wrapped(Bytes::new()),
             signature: Bytes::new(),
         },
@@ -69,7 +69,7 @@ fn escrow(index: u64) -> Result<(Position, Entry), holdfast_core::domain::FieldE
         expected_version: KeyVersion::NONE,
         key: Sealed {
             epoch: Epoch::new(1),
-            encapsulated_key: [7; 32],
+            encapsulated_key: vec![7; 32].into(),
             ciphertext: Bytes::from_static(&[9; 71]),
         },
         package: None,

@@ -14,7 +14,8 @@ use holdfast_core::crypto::{
     system_rng,
 };
 use holdfast_core::domain::{
-    ClusterId, DeviceId, Epoch, KeyVersion, NodeId, ProtectorId, ProtectorKind, Timestamp, VolumeId,
+    CipherSuite, ClusterId, DeviceId, Epoch, KeyVersion, NodeId, ProtectorId, ProtectorKind,
+    Timestamp, VolumeId,
 };
 use holdfast_core::tls::Identity;
 
@@ -22,7 +23,13 @@ const CLUSTER: ClusterId = ClusterId::from_bytes([1; 16]);
 const PASSWORD: &[u8] = b"471207-278498-422125-177177-561902-537405-468006-693451";
 
 fn sealing(criterion: &mut Criterion) {
-    let private_key = PrivateKey::generate(&mut system_rng());
+    for suite in CipherSuite::ALL {
+        sealing_with(criterion, suite);
+    }
+}
+
+fn sealing_with(criterion: &mut Criterion, suite: CipherSuite) {
+    let private_key = PrivateKey::generate(suite, &mut system_rng());
     let key = private_key.public_key();
     let public_key = EscrowPublicKey { cluster: CLUSTER, epoch: Epoch::new(1), key };
     let binding = Binding {
@@ -34,11 +41,11 @@ fn sealing(criterion: &mut Criterion) {
         version: KeyVersion::new(1),
     };
     let mut rng = system_rng();
-    criterion.bench_function("seal a recovery key", |bencher| {
+    criterion.bench_function(&format!("seal a recovery key with {suite}"), |bencher| {
         bencher.iter(|| seal(&public_key, &binding, Part::Key, black_box(PASSWORD), &mut rng));
     });
     let sealed = seal(&public_key, &binding, Part::Key, PASSWORD, &mut rng).unwrap();
-    criterion.bench_function("open a recovery key", |bencher| {
+    criterion.bench_function(&format!("open a recovery key with {suite}"), |bencher| {
         bencher.iter(|| open(&private_key, &binding, Part::Key, black_box(&sealed)));
     });
 }

@@ -12,7 +12,7 @@ use std::io;
 use std::path::Path;
 
 use holdfast_client::EscrowEpoch;
-use holdfast_core::domain::{ClusterId, Epoch, Rules, Timestamp};
+use holdfast_core::domain::{CipherSuite, ClusterId, Epoch, Rules, Timestamp};
 use holdfast_core::fs::StdFs;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -44,6 +44,7 @@ impl State for ServerState {
 struct SavedEpoch {
     cluster: ClusterId,
     epoch: u32,
+    suite: CipherSuite,
 }
 
 /// The newest escrow key epoch and the policy that the servers have sent.
@@ -80,9 +81,15 @@ impl ServerCache {
     /// Saves the epoch that the servers now present, which has been checked against the previous
     /// one. A write failure must not leave a volume without a key, so it is only logged, and the
     /// write is retried with the next key or report.
-    pub(super) fn save_epoch(&self, newest: EscrowEpoch) {
+    pub(super) fn save_epoch(&self, newest: EscrowEpoch, suite: CipherSuite) {
         let mut state = self.state.lock();
-        state.escrow_key = Some(SavedEpoch { cluster: newest.cluster, epoch: newest.epoch.get() });
+        let (cluster, epoch) = (newest.cluster, newest.epoch.get());
+        let seen = state.escrow_key.replace(SavedEpoch { cluster, epoch, suite });
+        // The epoch is signed and newer, so refusing it would only leave a volume without a key. But
+        // a restore of an older backup reverts the suite without anyone having chosen that.
+        if seen.is_some_and(|seen| seen.cluster == cluster && suite.is_downgrade_from(seen.suite)) {
+            tracing::warn!(epoch, %suite, event = "agent.escrow_suite_downgraded", "the escrow key no longer has a post-quantum cipher suite: new recovery keys are encrypted without one. If that is not intended, run `holdfast operator rotate --suite x-wing`");
+        }
         if let Err(error) = self.update_file(state.escrow_key, |_| {}) {
             tracing::warn!(path = %self.file.path().display(), %error, event = "agent.escrow_epoch_save_failed", "the epoch of the newest escrow key can't be saved");
         }
@@ -191,7 +198,7 @@ mod tests {
         let first = ServerCache::open(dir.path());
         assert_eq!(first.newest_epoch(CLUSTER), epoch(0));
         for number in [1, 2] {
-            first.save_epoch(epoch(number));
+            first.save_epoch(epoch(number), CipherSuite::X25519);
             for newest in [&first, &ServerCache::open(dir.path())] {
                 assert_eq!(newest.newest_epoch(CLUSTER), epoch(number));
             }
@@ -204,13 +211,13 @@ mod tests {
     fn damaged_or_newer_format_file_is_ignored_and_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let newest = ServerCache::open(dir.path());
-        newest.save_epoch(epoch(3));
+        newest.save_epoch(epoch(3), CipherSuite::X25519);
         let good = std::fs::read_to_string(newest.file.path()).unwrap();
         for bad in ["", "{", &good.replace("v1", "v2"), &good.replace("3", "-3")] {
             crate::config::tests::write(newest.file.path(), bad);
             let again = ServerCache::open(dir.path());
             assert_eq!(again.newest_epoch(CLUSTER), epoch(0), "{bad}");
-            again.save_epoch(epoch(1));
+            again.save_epoch(epoch(1), CipherSuite::X25519);
             assert_eq!(ServerCache::open(dir.path()).newest_epoch(CLUSTER), epoch(1));
         }
     }
@@ -235,12 +242,12 @@ mod tests {
             (cache.newest_epoch(CLUSTER), cache.rules().report_minutes)
         };
         let cache = ServerCache::open(dir.path());
-        cache.save_epoch(epoch(1));
+        cache.save_epoch(epoch(1), CipherSuite::X25519);
         cache.save_policy("report_minutes = 30\n");
         assert_eq!(saved(), (epoch(1), Some(30)));
         // A hostile server must not be able to reset or freeze the epoch with an oversized policy.
         cache.save_policy(&"#".repeat(2 * 1024 * 1024));
-        cache.save_epoch(epoch(2));
+        cache.save_epoch(epoch(2), CipherSuite::X25519);
         assert_eq!(saved(), (epoch(2), Some(30)));
     }
 }

@@ -209,7 +209,7 @@ impl Servers for ServerLink {
         let client = self.client()?;
         // Escrows are rare and agents run for months, so fetch the newest escrow key each time.
         let newest = self.record_outcome(client.refresh_escrow_key().await)?;
-        self.0.cache.save_epoch(newest.identity());
+        self.0.cache.save_epoch(newest.identity(), newest.suite());
         let package = package.filter(|_| self.rules().escrow_key_packages != Some(false));
         SealedEscrow::seal(&newest, escrow, key, package.map(Secret::expose_secret))
     }

@@ -77,7 +77,7 @@ pub(crate) fn receipt(escrow: &SealedEscrow) -> Receipt {
     let part = Sealed::new(
         "sealed_key",
         Epoch::new(key.epoch),
-        &key.encapsulated_key,
+        key.encapsulated_key.clone(),
         key.ciphertext.clone(),
         1024,
     );

@@ -5,13 +5,12 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use holdfast_core::crypto::{
     Binding, CryptoError, EscrowPublicKey, Part, StatementVerifier, seal, system_rng,
 };
 use holdfast_core::domain::{
-    ClusterId, DeviceId, Epoch, FieldError, KeyVersion, ProtectorId, ProtectorKind, RecoveryKey,
-    RequestId, Sealed, Text, User, VolumeId, VolumeKind, sealed_digest,
+    CipherSuite, ClusterId, DeviceId, Epoch, FieldError, KemPublicKey, KeyVersion, ProtectorId,
+    ProtectorKind, RecoveryKey, RequestId, Sealed, Text, User, VolumeId, VolumeKind, sealed_digest,
 };
 use holdfast_proto::v1;
 use holdfast_proto::v1::escrow_service_client::EscrowServiceClient;
@@ -22,7 +21,7 @@ use super::wire;
 use super::{Client, new_request_id, with_causes};
 
 /// Error reason of a server that does not know the escrow key epoch to which a key was encrypted.
-pub(super) const UNKNOWN_EPOCH: &str = "UNKNOWN_EPOCH";
+const UNKNOWN_EPOCH: &str = "UNKNOWN_EPOCH";
 
 /// The cluster's public escrow key, to which recovery keys are encrypted. Its signature and chain
 /// were verified against the pinned CA.
@@ -59,9 +58,9 @@ impl EscrowKey {
         self.public.epoch
     }
 
-    /// Returns the escrow key's raw X25519 public key.
-    pub const fn public_key(&self) -> &[u8; 32] {
-        &self.public.key
+    /// Returns the escrow key's cipher suite.
+    pub const fn suite(&self) -> CipherSuite {
+        self.public.key.suite()
     }
 }
 
@@ -211,7 +210,7 @@ fn message(
 pub(super) fn sealed_message(sealed: &Sealed) -> v1::SealedKey {
     v1::SealedKey {
         epoch: sealed.epoch.get(),
-        encapsulated_key: Bytes::copy_from_slice(&sealed.encapsulated_key),
+        encapsulated_key: sealed.encapsulated_key.clone(),
         ciphertext: sealed.ciphertext.clone(),
     }
 }
@@ -221,10 +220,14 @@ pub(super) fn sealed_message(sealed: &Sealed) -> v1::SealedKey {
 pub(super) fn parse_escrow_key(
     answer: &v1::GetEscrowKeyResponse,
 ) -> Result<EscrowPublicKey, ClientError> {
+    let suite = wire::known_cipher_suite(answer.suite).ok_or_else(|| {
+        let suite = answer.suite;
+        ClientError::EscrowKey(format!("its cipher suite {suite} is unknown: upgrade this program"))
+    })?;
     Ok(EscrowPublicKey {
         cluster: wire::well_formed(answer.cluster_id.parse())?,
         epoch: Epoch::new(answer.epoch),
-        key: wire::bytes32(&answer.public_key, "public_key")?,
+        key: wire::well_formed(KemPublicKey::new("public_key", suite, &answer.public_key))?,
     })
 }
 

@@ -12,7 +12,7 @@ use holdfast_proto::v1::escrow_service_client::EscrowServiceClient;
 use prost::Message as _;
 use zeroize::Zeroizing;
 
-use super::escrow::{UNKNOWN_EPOCH, encryption_error, sealed_message};
+use super::escrow::{encryption_error, sealed_message};
 use super::{Client, ClientError, EscrowKey, new_request_id, wire};
 pub use v1::ImportOutcome;
 
@@ -88,13 +88,29 @@ impl Client {
         keys: Arc<Vec<NewImport>>,
         dry_run: bool,
     ) -> Result<Vec<ImportOutcome>, ClientError> {
-        match self.try_import(Arc::clone(&keys), dry_run).await {
-            Err(error) if error.reason() == UNKNOWN_EPOCH => {
-                self.refresh_escrow_key().await?;
-                self.try_import(keys, dry_run).await
+        // A sync service runs for months, and must not keep encrypting to an epoch or a cipher suite
+        // that has been replaced.
+        let to = self.refresh_escrow_key().await?;
+        let sealed = tokio::task::spawn_blocking(move || {
+            keys.iter().map(|key| key.encrypt(&to)).collect::<Result<Vec<_>, _>>()
+        });
+        let sealed =
+            sealed.await.map_err(|error| ClientError::BadResponse(error.to_string()))??;
+        let mut outcomes = Vec::with_capacity(sealed.len());
+        for keys in into_batches(sealed) {
+            let message = v1::ImportKeysRequest { keys, dry_run };
+            let answer = self.call(&message, |channel, request| async move {
+                EscrowServiceClient::new(channel).import_keys(request).await
+            });
+            let answer = answer.await?;
+            if answer.outcomes.len() != message.keys.len() {
+                return Err(ClientError::BadResponse(
+                    "the number of import outcomes differs from the number of keys".to_owned(),
+                ));
             }
-            other => other,
+            outcomes.extend(answer.outcomes());
         }
+        Ok(outcomes)
     }
 
     /// Returns those of `ids` that were neither imported nor deleted.
@@ -145,34 +161,6 @@ impl Client {
             ClusterServiceClient::new(channel).forget_sync(request).await
         });
         answer.await.map(drop)
-    }
-
-    async fn try_import(
-        &self,
-        keys: Arc<Vec<NewImport>>,
-        dry_run: bool,
-    ) -> Result<Vec<ImportOutcome>, ClientError> {
-        let to = self.escrow_key().await?;
-        let sealed = tokio::task::spawn_blocking(move || {
-            keys.iter().map(|key| key.encrypt(&to)).collect::<Result<Vec<_>, _>>()
-        });
-        let sealed =
-            sealed.await.map_err(|error| ClientError::BadResponse(error.to_string()))??;
-        let mut outcomes = Vec::with_capacity(sealed.len());
-        for keys in into_batches(sealed) {
-            let message = v1::ImportKeysRequest { keys, dry_run };
-            let answer = self.call(&message, |channel, request| async move {
-                EscrowServiceClient::new(channel).import_keys(request).await
-            });
-            let answer = answer.await?;
-            if answer.outcomes.len() != message.keys.len() {
-                return Err(ClientError::BadResponse(
-                    "the number of import outcomes differs from the number of keys".to_owned(),
-                ));
-            }
-            outcomes.extend(answer.outcomes());
-        }
-        Ok(outcomes)
     }
 }
 

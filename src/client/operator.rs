@@ -4,7 +4,7 @@ use bytes::Bytes;
 use holdfast_core::crypto::{
     Authority, CertificateError, Leaf, Purpose, RootKey, Share, chain_not_before,
 };
-use holdfast_core::domain::{Epoch, ShareSet};
+use holdfast_core::domain::{Epoch, ShareSet, SuiteChoice};
 use holdfast_proto::v1;
 use holdfast_proto::v1::operator_service_client::OperatorServiceClient;
 
@@ -50,15 +50,21 @@ impl Client {
     /// greater than `above`. Returns the newest epoch and whether this call created it.
     ///
     /// # Errors
-    /// Fails if the caller is not an administrator, `current` is not the newest epoch, or no
-    /// unsealed server responds.
+    /// Fails if the caller is not an administrator, `current` is not the newest epoch, `choice` is
+    /// a downgrade that it does not allow, or no unsealed server responds.
     pub async fn rotate_escrow_key(
         &self,
         current: Epoch,
         above: Epoch,
+        choice: SuiteChoice,
     ) -> Result<v1::RotateEscrowKeyResponse, ClientError> {
         let (current_epoch, above_epoch) = (current.get(), above.get());
-        let message = v1::RotateEscrowKeyRequest { current_epoch, above_epoch };
+        let message = v1::RotateEscrowKeyRequest {
+            current_epoch,
+            above_epoch,
+            suite: choice.suite.map_or(0, |suite| super::wire::cipher_suite(suite).into()),
+            allow_downgrade: choice.allow_downgrade,
+        };
         self.call(&message, |channel, request| async move {
             OperatorServiceClient::new(channel).rotate_escrow_key(request).await
         })

@@ -68,7 +68,7 @@ impl ExpectedReceipt {
 
 fn sealed(field: &'static str, message: &v1::SealedKey, most: usize) -> Result<Sealed, FieldError> {
     let (epoch, ciphertext) = (Epoch::new(message.epoch), message.ciphertext.clone());
-    Sealed::new(field, epoch, &message.encapsulated_key, ciphertext, most)
+    Sealed::new(field, epoch, message.encapsulated_key.clone(), ciphertext, most)
 }
 
 /// A verified escrow receipt: evidence, signed by a node of the cluster, that a quorum has stored

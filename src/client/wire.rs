@@ -1,8 +1,8 @@
 //! Converts between the types of `domain` and the messages on the wire.
 
 use holdfast_core::domain::{
-    DisclosurePolicy, FieldError, PolicyParts, ProtectorKind, Reason, Role, ShareSet, User,
-    VolumeKind,
+    CipherSuite, DisclosurePolicy, FieldError, PolicyParts, ProtectorKind, Reason, Role, ShareSet,
+    User, VolumeKind,
 };
 use holdfast_proto::v1;
 
@@ -14,6 +14,19 @@ pub const fn protector_kind(kind: ProtectorKind) -> v1::ProtectorKind {
         ProtectorKind::Luks2RecoveryKey => v1::ProtectorKind::Luks2RecoveryKey,
         ProtectorKind::SnapdRecoveryKey => v1::ProtectorKind::SnapdRecoveryKey,
     }
+}
+
+/// Converts a cipher suite to its protobuf enum.
+pub const fn cipher_suite(suite: CipherSuite) -> v1::CipherSuite {
+    match suite {
+        CipherSuite::X25519 => v1::CipherSuite::X25519,
+        CipherSuite::XWing => v1::CipherSuite::XWing,
+    }
+}
+
+/// Returns the cipher suite that a response names; `None` if it names none that this version knows.
+pub fn known_cipher_suite(value: i32) -> Option<CipherSuite> {
+    CipherSuite::ALL.into_iter().find(|suite| i32::from(cipher_suite(*suite)) == value)
 }
 
 pub const fn volume_kind(kind: VolumeKind) -> v1::VolumeKind {
@@ -86,9 +99,4 @@ pub(super) fn present<T>(part: Option<T>, name: &'static str) -> Result<T, Clien
 /// Converts a field's parse error into an error that reports a malformed server response.
 pub(super) fn well_formed<T>(field: Result<T, FieldError>) -> Result<T, ClientError> {
     field.map_err(|error| ClientError::BadResponse(error.to_string()))
-}
-
-/// Parses a 32-byte digest or hash in a response.
-pub(super) fn bytes32(bytes: &[u8], name: &'static str) -> Result<[u8; 32], ClientError> {
-    bytes.try_into().map_err(|_| ClientError::BadResponse(format!("{name} is not 32 bytes long")))
 }

@@ -52,7 +52,7 @@ injected_bugs! {
     SnapshotLacksTable, "snapshot-lacks-table", "snapshots omit the table of grants";
     DiscloseBeforeAudit, "disclose-before-audit", "a key is disclosed before the record of it is committed";
     RepeatsForgotten, "repeats-forgotten", "a retried request is treated as a new one";
-    VersionUnbound, "version-unbound", "the associated data of a sealed key lacks its version";
+    VersionUnbound, "version-unbound", "the binding of a sealed key lacks its version";
     RolesUnchecked, "roles-unchecked", "an operator needs no role";
     TimeoutDrawnOnce, "timeout-drawn-once", "the election timeout is drawn once instead of for each election";
     PurgeBeforeSnapshot, "purge-before-snapshot", "the log is purged although the snapshot may not be on disk";

@@ -234,7 +234,7 @@ fn first_commands(
         let keyring = query::keyring(restoring.state_store());
         let keyring = keyring.map_err(|error| CliError::failed(error.to_string()))?;
         let keyring = keyring.ok_or_else(|| CliError::failed("the backup has no keyring"))?;
-        let made = next_epoch(&keyring, lost_epochs(), root, config.cluster_id);
+        let made = next_epoch(&keyring, lost_epochs(), None, root, config.cluster_id);
         let made = made.map_err(|error| {
             CliError::failed(format!(
                 "auto_unseal_key_file does not open the backup: {}. Use the root key that was current when the backup was created",

@@ -75,7 +75,7 @@ impl EscrowService {
             key: EscrowPublicKey {
                 cluster: keyring.cluster,
                 epoch: epoch.epoch,
-                key: epoch.public_key,
+                key: epoch.public_key.clone(),
             },
             signature: epoch.signature.clone(),
             signer_chain: keyring.signer.chain,

@@ -17,7 +17,7 @@ pub(super) fn keyring_parts(keyring: &Keyring) -> KeyringParts {
             .iter()
             .map(|epoch| EpochParts {
                 epoch: epoch.epoch,
-                public_key: epoch.public_key,
+                public_key: epoch.public_key.clone(),
                 private_key: epoch.private_key.0.clone(),
                 signature: epoch.signature.clone(),
             })

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use holdfast_auth::{Authorities, Permit};
 use holdfast_core::crypto::{CryptoError, RootKey, Share, UnlockedKeyring, system_rng};
-use holdfast_core::domain::{Epoch, NodeId, RequestId, ShareSet, Text};
+use holdfast_core::domain::{CipherSuite, Epoch, NodeId, RequestId, ShareSet, Text};
 use holdfast_state::{CommandBody, Keyring, Seal, Unseal, UnsealedBy, query};
 
 use super::context::ReadPoint;
@@ -34,6 +34,8 @@ pub struct SealStatus {
     pub reads_key_file: bool,
     /// The newest epoch of the escrow key, or `None` before initialisation.
     pub epoch: Option<Epoch>,
+    /// The cipher suite of the newest epoch, or `None` before initialisation.
+    pub suite: Option<CipherSuite>,
     /// The escrow signer's certificate chain in DER, leaf first. Empty before initialisation.
     pub signer_chain: Vec<Bytes>,
     /// The freshness of the state that this seal status was read from.
@@ -78,6 +80,7 @@ impl OperatorService {
         let view = self.context.consensus().state_store();
         let keyring = query::keyring(view)?;
         let shares = keyring.as_ref().and_then(|keyring| keyring.shares);
+        let newest = keyring.as_ref().and_then(|keyring| keyring.epochs.last());
         Ok(SealStatus {
             node: self.context.node(),
             sealed_because: self.sealing.sealed_because(),
@@ -86,7 +89,8 @@ impl OperatorService {
             shares,
             given: shares.map_or(0, |set| self.sealing.shares_given(set)),
             reads_key_file: self.sealing.reads_key_file(),
-            epoch: keyring.as_ref().and_then(|keyring| Some(keyring.epochs.last()?.epoch)),
+            epoch: newest.map(|newest| newest.epoch),
+            suite: newest.map(|newest| newest.public_key.suite()),
             signer_chain: keyring.map(|keyring| keyring.signer.chain).unwrap_or_default(),
             read,
         })

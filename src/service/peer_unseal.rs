@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use holdfast_auth::{Caller, Denied};
 use holdfast_core::crypto::{PrivateKey, RootKeyTransfer, UnlockedKeyring, system_rng};
-use holdfast_core::domain::{AuditAction, AuditOutcome, NodeId};
+use holdfast_core::domain::{AuditAction, AuditOutcome, KemPublicKey, NodeId};
 use holdfast_replication::raft::GivenRootKey;
 use holdfast_replication::raft::peer::{Call, PeerHandle, Sender};
 use holdfast_state::{CommandBody, Keyring, Rejection, Unseal, UnsealedBy, query};
@@ -62,7 +62,7 @@ impl PeerUnsealing {
         &self,
         sender: &Sender,
         caller: &Caller,
-        public_key: &[u8; 32],
+        public_key: &KemPublicKey,
     ) -> Result<GivenRootKey, ServiceError> {
         let given = self.try_send_root_key(sender, caller, public_key).await;
         match &given {
@@ -94,7 +94,7 @@ impl PeerUnsealing {
         &self,
         sender: &Sender,
         caller: &Caller,
-        public_key: &[u8; 32],
+        public_key: &KemPublicKey,
     ) -> Result<GivenRootKey, ServiceError> {
         self.context.refuse_denied(caller, GET_ROOT_KEY_OPERATION)?;
         if !self.gives {
@@ -186,7 +186,7 @@ impl PeerUnsealing {
     }
 
     async fn request_from_peer(&self, giver: NodeId) -> Result<(), ServiceError> {
-        let key = PrivateKey::generate(&mut system_rng());
+        let key = PrivateKey::generate(RootKeyTransfer::SUITE, &mut system_rng());
         let given = self.context.consensus().request_root_key(giver, key.public_key()).await;
         self.install_received(giver, &key, given.map_err(ServiceError::Sealed)?).await
     }

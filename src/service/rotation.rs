@@ -4,7 +4,9 @@ use holdfast_auth::Permit;
 use holdfast_core::crypto::{
     Binding, CryptoError, EscrowPublicKey, Part, RootKey, UnlockedKeyring, system_rng,
 };
-use holdfast_core::domain::{ClusterId, Epoch, FieldError, Sealed, limits, sealed_digest};
+use holdfast_core::domain::{
+    CipherSuite, ClusterId, Epoch, FieldError, Sealed, SuiteChoice, limits, sealed_digest,
+};
 use holdfast_state::{
     Accepted, CommandBody, KeyRef, Keyring, Rejection, Reseal, ResealedKey, Rotate, SealedKey,
     query,
@@ -17,13 +19,15 @@ use super::{KeyDecryptor, OperatorService, ServiceError};
 
 /// Maximum number of stored keys that one re-encryption step scans.
 const MAX_SCANNED_KEYS: usize = 1000;
-/// Approximate maximum number of ciphertext bytes in one log entry of re-encrypted keys.
+/// Approximate maximum number of encrypted bytes in one log entry of re-encrypted keys.
 const MAX_ENTRY_BYTES: usize = 256 * 1024;
 
 /// The result of rotating the escrow key: the newest epoch, and whether this call created it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rotated {
     pub epoch: Epoch,
+    /// The cipher suite of the newest epoch.
+    pub suite: CipherSuite,
     /// True if this call created the escrow key epoch; false if an earlier attempt already had.
     pub changed: bool,
 }
@@ -61,18 +65,20 @@ impl OperatorService {
     ///
     /// # Errors
     /// Returns [`ServiceError::Sealed`] if this node has no root key, or
-    /// [`Rejection::KeyringChanged`] if the newest epoch is neither `current` nor its successor.
+    /// [`Rejection::KeyringChanged`] if the newest epoch is neither `current` nor its successor
+    /// with the chosen suite. Returns [`Rejection::SuiteDowngrade`] unless `choice` allows it.
     pub async fn rotate(
         &self,
         permit: &Permit,
         current: Epoch,
         above: Epoch,
+        choice: SuiteChoice,
     ) -> Result<Rotated, ServiceError> {
         let keyring = self.newest_keyring(permit).await?;
-        let newest = newest_epoch(&keyring)?;
+        let (newest, suite) = newest_epoch(&keyring)?;
         let next = current.max(above).get().checked_add(1).map(Epoch::new);
-        if Some(newest) == next {
-            return Ok(Rotated { epoch: newest, changed: false });
+        if Some(newest) == next && choice.suite.is_none_or(|chosen| chosen == suite) {
+            return Ok(Rotated { epoch: newest, suite, changed: false });
         }
         if newest != current {
             return Err(Rejection::KeyringChanged.into());
@@ -82,11 +88,13 @@ impl OperatorService {
             return Err(FieldError::new("above_epoch", format!("must be {most} or less")).into());
         }
         self.context.refuse_sealed()?;
-        let body = CommandBody::Rotate(self.create_epoch(&keyring, above)?);
+        let rotate = self.create_epoch(&keyring, above, choice.suite)?;
+        let body =
+            CommandBody::Rotate(Rotate { allow_downgrade: choice.allow_downgrade, ..rotate });
         self.change(permit, new_request_id(), body).await?;
         refresh_sealing(&self.context, &self.sealing).await?;
-        let created = newest_epoch(&self.keyring()?)?;
-        Ok(Rotated { epoch: created, changed: true })
+        let (epoch, suite) = newest_epoch(&self.keyring()?)?;
+        Ok(Rotated { epoch, suite, changed: true })
     }
 
     pub(super) async fn newest_keyring(&self, permit: &Permit) -> Result<Keyring, ServiceError> {
@@ -96,9 +104,14 @@ impl OperatorService {
 
     /// Creates the next epoch and tests it in its stored form: it is unwrapped, and a value is
     /// encrypted to it and decrypted again. An epoch that this node cannot use is never proposed.
-    fn create_epoch(&self, keyring: &Keyring, above: Epoch) -> Result<Rotate, ServiceError> {
+    fn create_epoch(
+        &self,
+        keyring: &Keyring,
+        above: Epoch,
+        suite: Option<CipherSuite>,
+    ) -> Result<Rotate, ServiceError> {
         let root = self.sealing.root_key()?;
-        next_epoch(keyring, above, &root, self.context.cluster()).map_err(|error| match error {
+        next_epoch(keyring, above, suite, &root, self.context.cluster()).map_err(|error| match error {
             // The root key was replaced and this node has not received the new one yet. Another
             // node may have it.
             CryptoError::WrongRootKey => ServiceError::Sealed(
@@ -130,17 +143,17 @@ impl OperatorService {
             return Err(ServiceError::Sealed(why));
         }
         let cluster = self.context.cluster();
-        let to = EscrowPublicKey { cluster, epoch: last.epoch, key: last.public_key };
+        let to = EscrowPublicKey { cluster, epoch: last.epoch, key: last.public_key.clone() };
         let batch = self.context.scan(move |view| {
             let found = query::sealed_keys(view, after, MAX_SCANNED_KEYS)?;
             let at_end = found.len() < MAX_SCANNED_KEYS;
             Ok(fill_batch(found, at_end, decryptor.as_ref(), &to))
         });
         let ResealBatch { mut step, keys, .. } = batch.await?;
-        step.epoch = Some(to.epoch);
+        step.epoch = Some(last.epoch);
         if !keys.is_empty() {
             let sent = u32::try_from(keys.len()).unwrap_or(u32::MAX);
-            let body = CommandBody::Reseal(Reseal { epoch: to.epoch, keys });
+            let body = CommandBody::Reseal(Reseal { epoch: last.epoch, keys });
             let answer = self.context.propose(permit, new_request_id(), body).await?;
             let Accepted::Resealed { count } = answer.accepted else {
                 return Err(ServiceError::Unexpected("wrong result type for a reseal command"));
@@ -154,25 +167,31 @@ impl OperatorService {
 }
 
 /// Creates the next epoch of `keyring`, with a number that is also greater than `above`, and tests
-/// it in its stored form.
+/// it in its stored form. Without `suite`, it has the cipher suite of the newest epoch.
 ///
 /// # Errors
 /// Fails if the root key is wrong or the keyring is corrupt.
 pub fn next_epoch(
     keyring: &Keyring,
     above: Epoch,
+    suite: Option<CipherSuite>,
     root: &RootKey,
     cluster: ClusterId,
 ) -> Result<Rotate, CryptoError> {
     let mut parts = keyring_parts(keyring);
-    let created = parts.next_epoch(above, root, cluster, &mut system_rng())?;
+    let created = parts.next_epoch(above, suite, root, cluster, &mut system_rng())?;
     parts.epochs.push(created.clone());
     drop(UnlockedKeyring::unlock(root, cluster, &parts, &mut system_rng())?);
-    Ok(Rotate { root_check: keyring.root_check, epoch: epoch_record(created) })
+    Ok(Rotate {
+        root_check: keyring.root_check,
+        epoch: epoch_record(created),
+        allow_downgrade: false,
+    })
 }
 
-fn newest_epoch(keyring: &Keyring) -> Result<Epoch, ServiceError> {
-    keyring.epochs.last().map(|epoch| epoch.epoch).ok_or(ServiceError::NotInitialised)
+fn newest_epoch(keyring: &Keyring) -> Result<(Epoch, CipherSuite), ServiceError> {
+    let newest = keyring.epochs.last().ok_or(ServiceError::NotInitialised)?;
+    Ok((newest.epoch, newest.public_key.suite()))
 }
 
 /// Re-encrypts keys until the batch fills one log entry.
@@ -192,8 +211,8 @@ fn fill_batch(
         }
         match reseal(&key, decryptor, to) {
             Ok(new) => {
-                let package = new.package.as_ref().map_or(0, |package| package.ciphertext.len());
-                batch.bytes = batch.bytes.saturating_add(new.sealed.ciphertext.len() + package);
+                let package = new.package.as_ref().map_or(0, Sealed::size);
+                batch.bytes = batch.bytes.saturating_add(new.sealed.size() + package);
                 batch.keys.push(new);
             }
             Err(error) => {

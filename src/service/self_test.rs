@@ -41,8 +41,11 @@ impl Context {
             let keyring = query::keyring(view)?;
             let epoch =
                 keyring.iter().flat_map(|keyring| &keyring.epochs).find(|e| e.epoch == newest);
-            let public =
-                epoch.map(|e| EscrowPublicKey { cluster, epoch: e.epoch, key: e.public_key });
+            let public = epoch.map(|e| EscrowPublicKey {
+                cluster,
+                epoch: e.epoch,
+                key: e.public_key.clone(),
+            });
             let mut sample = Sample::from_previous_failures(view, &before)?;
             sample.draw(view, from, &before)?;
             let undecryptable = |keys: Vec<SealedKey>| -> Vec<KeyRef> {

@@ -34,10 +34,10 @@ pub use erasure::{EraseUser, Person};
 pub use holdfast_core::domain::AuditPosition;
 use holdfast_core::domain::{
     Actor, CertificateKey, ClusterId, DenialSubject, DeviceId, DeviceScope, DisclosurePolicy,
-    Epoch, Fingerprint, GroupName, KeyIdPrefix, KeyVersion, LoginClaims, NodeId, OperatorName,
-    PresentedCertificate, ProtectorId, ProtectorKind, RequestId, Role, Salt, Sealed, SearchTerm,
-    SettingValue, ShareSet, Text, Timestamp, TokenBinding, TokenId, User, VolumeCompliance,
-    VolumeId, VolumeKind,
+    Epoch, Fingerprint, GroupName, KemPublicKey, KeyIdPrefix, KeyVersion, LoginClaims, NodeId,
+    OperatorName, PresentedCertificate, ProtectorId, ProtectorKind, RequestId, Role, Salt, Sealed,
+    SearchTerm, SettingValue, ShareSet, Text, Timestamp, TokenBinding, TokenId, User,
+    VolumeCompliance, VolumeId, VolumeKind,
 };
 pub use import::ImportedKey;
 pub use keyring::{Rekey, RenewSigner, Reseal, ResealedKey, Rotate, Unseal, UnsealedBy};
@@ -373,11 +373,11 @@ pub struct Signer {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EpochRecord {
     pub epoch: Epoch,
-    /// The epoch's X25519 public key, to which devices encrypt recovery keys.
-    pub public_key: [u8; 32],
-    /// The epoch's X25519 private key, wrapped with the root key.
+    /// The epoch's cipher suite and public key, to which devices encrypt recovery keys.
+    pub public_key: KemPublicKey,
+    /// The epoch's private key, wrapped with the root key.
     pub private_key: Wrapped,
-    /// The signer's signature over {cluster, epoch, public key}.
+    /// The signer's signature over {cluster, epoch, cipher suite, public key}.
     pub signature: Bytes,
 }
 

@@ -3,8 +3,8 @@
 use std::fmt;
 
 use holdfast_core::domain::{
-    Actor, ApprovalId, AuditAction, DeviceId, Epoch, KeyVersion, QuotaScope, Timestamp,
-    ca_withdrawn_message, denied_message,
+    Actor, ApprovalId, AuditAction, CipherSuite, DeviceId, Epoch, KeyVersion, QuotaScope,
+    Timestamp, ca_withdrawn_message, denied_message,
 };
 
 /// The category of a rejection. The transport layer maps it to status codes and error details.
@@ -124,6 +124,13 @@ rejections! {
     /// A key in the command is encrypted to an epoch of the escrow key that does not exist.
     #[error("the escrow key has no epoch {0}")]
     UnknownEpoch(epoch: Epoch) => "UNKNOWN_EPOCH", Precondition("sealed_key.epoch");
+    /// A key in the command has an encapsulated key of another cipher suite than its epoch's, and
+    /// so could never be decrypted.
+    #[error("the key must be encrypted with {0}, the cipher suite of its epoch")]
+    SuiteMismatch(suite: CipherSuite) => "SUITE_MISMATCH", Field("sealed_key.encapsulated_key");
+    /// A new epoch would replace a post-quantum cipher suite, and the command does not allow that.
+    #[error("the newest epoch resists a quantum computer, and the new one would not: pass --suite x-wing, or confirm the change with --allow-downgrade")]
+    SuiteDowngrade => "SUITE_DOWNGRADE", Precondition("suite");
     /// The command names a device that is not stored.
     #[error("no such device")]
     UnknownDevice => "UNKNOWN_DEVICE", NotFound;
@@ -537,6 +544,7 @@ mod samples {
         Actor = Self::Node(NodeId::new(1));
         ApprovalId = Self::after(16);
         AuditAction = Self::Disclose;
+        CipherSuite = Self::XWing;
         DeviceId = Self::from_bytes([7; 16]);
         Epoch = Self::new(9);
         KeyVersion = Self::new(1);

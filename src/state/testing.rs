@@ -104,7 +104,7 @@ pub fn users(count: usize) -> Vec<User> {
 pub fn sealed(epoch: u32, fill: u8) -> Sealed {
     Sealed {
         epoch: Epoch::new(epoch),
-        encapsulated_key: [fill; 32],
+        encapsulated_key: vec![fill; 32].into(),
         ciphertext: Bytes::from(vec![fill; 64]),
     }
 }
@@ -120,7 +120,7 @@ pub fn bootstrap() -> CommandBody {
         },
         epoch: EpochRecord {
             epoch: Epoch::new(1),
-            public_key: [2; 32],
+            public_key: KemPublicKey::filled(CipherSuite::X25519, 2),
             private_key: Wrapped(Bytes::from_static(b"wrapped epoch")),
             signature: Bytes::from_static(b"signature"),
         },

@@ -33,6 +33,7 @@ mod local_secrets;
 mod prompts;
 mod protectors;
 #[path = "../cluster/require.rs"]
+#[expect(dead_code, reason = "these tests do not need Python")]
 mod require;
 #[cfg(feature = "server")]
 mod snapd;

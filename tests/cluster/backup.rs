@@ -16,7 +16,7 @@ use crate::harness::{
     CommandOutput, Harness, WAIT_TIMEOUT, binary, disclosure, new_escrow, new_key, temporary_dir,
     write_file,
 };
-use crate::oidc::python_with;
+use crate::require::python_with;
 
 pub(crate) fn text(path: &Path) -> &str {
     path.to_str().unwrap()

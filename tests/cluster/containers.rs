@@ -8,7 +8,6 @@ use std::time::Duration;
 use tokio::process::Command;
 
 use crate::harness::binary;
-use crate::oidc::python_with;
 use crate::require;
 
 /// Timeout for the whole check script, with allowance for a busy machine.
@@ -18,7 +17,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(180);
 async fn containerised_cluster_survives_a_kill_a_partition_and_an_upgrade() {
     let tools = ["podman", "runc", "busybox"];
     if !(require::root() && tools.into_iter().all(require::tool))
-        || python_with("podman_compose, kubernetes_validate").is_none()
+        || require::python_with("podman_compose, kubernetes_validate").is_none()
     {
         return;
     }

@@ -13,7 +13,6 @@ use tempfile::TempDir;
 use tokio::process::Command;
 
 use crate::harness::{binary, temporary_dir, write_file};
-use crate::oidc::python_with;
 use crate::require;
 
 /// Timeout for every command in these tests.
@@ -228,7 +227,7 @@ async fn back_up_with_file_tools(hosts: &Hosts) {
         hosts.ok(1, &format!("{with} {}", example("restic"))).await;
         copies.push(hosts.ok(1, &format!("{with} restic ls latest")).await);
     }
-    if let Some(python) = python_with("borgmatic").filter(|_| require::tool("borg")) {
+    if let Some(python) = require::python_with("borgmatic").filter(|_| require::tool("borg")) {
         let with = "env BORG_PASSPHRASE=none";
         hosts.ok(1, &format!("{with} borg init -e repokey /srv/borg")).await;
         let borgmatic = python.with_file_name("borgmatic").display().to_string();

@@ -12,7 +12,7 @@ use uuid::Uuid;
 use crate::harness::{
     Harness, WAIT_TIMEOUT, disclosure, new_escrow, new_key, temporary_dir, write_file,
 };
-use crate::oidc::python_with;
+use crate::require::python_with;
 
 /// Discloses the key of a new device with these users.
 async fn disclose(harness: &Harness, users: &[String]) {

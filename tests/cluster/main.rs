@@ -94,6 +94,7 @@ mod slow_link;
 #[path = "../agent/soft_tpm.rs"]
 mod soft_tpm;
 mod status;
+mod suites;
 mod systemd;
 mod upgrade;
 mod users;

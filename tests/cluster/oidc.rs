@@ -31,23 +31,6 @@ pub(crate) struct Provider {
     dir: tempfile::TempDir,
 }
 
-/// Returns a Python interpreter that has `package`: the one that `.ci/run` installs, or the one
-/// that `HOLDFAST_PYTHON` specifies.
-pub(crate) fn python_with(package: &str) -> Option<PathBuf> {
-    let own = || Path::new(env!("CARGO_MANIFEST_DIR")).join("target/tools/python/bin/python3");
-    let python = std::env::var_os("HOLDFAST_PYTHON").map_or_else(own, PathBuf::from);
-    let import = format!("import {package}");
-    let found = std::process::Command::new(&python).args(["-c", &import]).output();
-    if found.is_ok_and(|found| found.status.success()) {
-        return Some(python);
-    }
-    require::lacks(&format!(
-        "it needs the Python package {package}: python3 -m venv target/tools/python && target/tools/python/bin/pip install -r .ci/python-packages ({} has none)",
-        python.display()
-    ));
-    None
-}
-
 /// Generates a CA and a certificate for `name`, as a third party would. Returns the paths of the
 /// CA, the certificate and its key.
 pub(crate) fn certificates(dir: &Path, name: &str) -> (PathBuf, PathBuf, PathBuf) {
@@ -189,7 +172,7 @@ async fn obtain_token(provider: &Provider, subject: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn holder_of_a_jwt_works_without_a_certificate_despite_a_leader_kill() {
-    let Some(python) = python_with("oidc_provider_mock") else { return };
+    let Some(python) = require::python_with("oidc_provider_mock") else { return };
     // Alice has the maximum number of groups that Entra ID puts into a token.
     let people = ["alice=desk,and:199", "bob=others", "ada=audit", "root=admins"];
     let mut provider = Provider::start(python, &people).await;

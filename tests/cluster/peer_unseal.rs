@@ -128,8 +128,8 @@ async fn request_root_key(
 ) -> Result<(PrivateKey, pb::GetRootKeyResponse), Status> {
     let address = harness.cluster.node(claims.to).unwrap().ports().peer_address();
     let channel = connect(harness, &address, who).await.unwrap();
-    let key = PrivateKey::generate(&mut system_rng());
-    let public_key = key.public_key().to_vec().into();
+    let key = PrivateKey::generate(RootKeyTransfer::SUITE, &mut system_rng());
+    let public_key = key.public_key().bytes().clone();
     let request = claims.call(pb::GetRootKeyRequest { public_key });
     let answer = UnsealServiceClient::new(channel).get_root_key(request).await?;
     Ok((key, answer.into_inner()))
@@ -168,10 +168,8 @@ async fn root_key_goes_only_to_undenied_members_and_only_if_configured() {
         to: NodeId::new(2),
         seals: given.seals,
     };
-    let sealed = SealedRootKey {
-        encapsulated_key: given.encapsulated_key.as_ref().try_into().unwrap(),
-        ciphertext: given.ciphertext,
-    };
+    let sealed =
+        SealedRootKey { encapsulated_key: given.encapsulated_key, ciphertext: given.ciphertext };
     let root = handover.open(&key, &sealed).unwrap();
     let file = RootKey::load_without_data_dir(&harness.cluster.dir().join("root.key")).unwrap();
     assert_eq!(root.expose_secret(), file.expose_secret());

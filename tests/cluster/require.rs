@@ -2,6 +2,7 @@
 //! that it is skipped and passes, unless `HOLDFAST_REQUIRE=all` is set.
 
 use std::io::Write as _;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// Returns true if the test runs as root, and reports a skip otherwise.
@@ -15,6 +16,23 @@ pub(crate) fn tool(name: &str) -> bool {
     let mut command = Command::new("sh");
     command.args(["-c", "command -v \"$0\"", name]).stdout(Stdio::null());
     command.status().unwrap().success() || lacks(&format!("it needs the program {name}"))
+}
+
+/// Returns a Python interpreter that has `package`: the one that `.ci/run` installs, or the one
+/// that `HOLDFAST_PYTHON` specifies.
+pub(crate) fn python_with(package: &str) -> Option<PathBuf> {
+    let own = || Path::new(env!("CARGO_MANIFEST_DIR")).join("target/tools/python/bin/python3");
+    let python = std::env::var_os("HOLDFAST_PYTHON").map_or_else(own, PathBuf::from);
+    let import = format!("import {package}");
+    let found = Command::new(&python).args(["-c", &import]).output();
+    if found.is_ok_and(|found| found.status.success()) {
+        return Some(python);
+    }
+    lacks(&format!(
+        "it needs the Python package {package}: python3 -m venv target/tools/python && target/tools/python/bin/pip install -r .ci/python-packages ({} has none)",
+        python.display()
+    ));
+    None
 }
 
 /// Prints why the test is skipped and returns false. Panics instead if `HOLDFAST_REQUIRE=all` is

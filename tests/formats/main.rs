@@ -60,6 +60,17 @@ fn write(path: &Path, text: &str) {
 }
 
 #[test]
+fn public_hpke_interface_of_another_library_opens_the_vectors_of_both_suites() {
+    let Some(python) = require::python_with("cryptography.hazmat.primitives.hpke") else { return };
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let mut command = Command::new(python);
+    command.arg(root.join("tests/formats/open.py"));
+    let ran = command.arg(root.join("docs/reference/formats-sealing.md")).output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&ran.stderr), "");
+    assert_eq!(String::from_utf8_lossy(&ran.stdout), "opened: 6 x25519, 1 x-wing\n");
+}
+
+#[test]
 fn independent_client_encrypts_and_signs_the_same_bytes() {
     if !python() {
         return;
@@ -77,7 +88,7 @@ fn independent_client_encrypts_and_signs_the_same_bytes() {
     assert!(ran.status.success(), "{text}");
     assert_eq!(String::from_utf8_lossy(&ran.stdout).trim(), "all vectors hold");
     // As a control, change one digit of a test vector: the script reports which vector differs.
-    let ran = run(&page.replacen("940bc9f3", "940bc9f4", 1));
+    let ran = run(&page.replacen("c3f9ac33", "c3f9ac30", 1));
     let text = String::from_utf8_lossy(&ran.stderr);
     assert!(!ran.status.success() && text.starts_with("ciphertext: "), "{text}");
 }

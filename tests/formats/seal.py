@@ -1,5 +1,6 @@
 """Reproduces every test vector of docs/reference/formats-sealing.md from that page alone, without
-any Holdfast code. Signatures are randomised, so they are verified instead.
+any Holdfast code. Signatures are randomised, so they are verified instead. The X-Wing ciphertext
+needs a recent library, and is left to open.py.
 
 HPKE, HKDF and the layouts are implemented here. X25519, ECDSA and AES-GCM come from the
 `cryptography` package.
@@ -61,7 +62,7 @@ def derive_key_pair(ikm):
     return X25519PrivateKey.from_private_bytes(labeled_expand(KEM, prk, b"sk", b"", 32))
 
 
-def seal(public_key, info, associated, plaintext, seed):
+def seal(public_key, info, plaintext, seed):
     ephemeral = derive_key_pair(seed)
     encapsulated = raw(ephemeral)
     shared = ephemeral.exchange(X25519PublicKey.from_public_bytes(public_key))
@@ -75,7 +76,7 @@ def seal(public_key, info, associated, plaintext, seed):
     secret = labeled_extract(SUITE, shared, b"secret", b"")
     key = labeled_expand(SUITE, secret, b"key", context, 32)
     nonce = labeled_expand(SUITE, secret, b"base_nonce", context, 12)
-    return encapsulated, AESGCM(key).encrypt(nonce, plaintext, associated)
+    return encapsulated, AESGCM(key).encrypt(nonce, plaintext, b"")
 
 
 # Parse the test vectors. The first 18 columns hold the name.
@@ -111,13 +112,14 @@ for block in map(dict, BLOCKS):
         plaintext = text.encode().ljust(128, b"\0")
     else:
         kind, part, plaintext = 1, 2, bytes.fromhex(block["plaintext (hex)"])
-    associated = IDS + bytes([kind]) + number(7, 4) + number(1, 4) + bytes([part])
-    equal("associated data", associated, block["associated data"])
+    info = b"holdfast seal v1" + IDS + bytes([kind]) + number(7, 4) + number(1, 4) + bytes([part])
+    equal("info", info, block["info"])
     seed = bytes.fromhex(block["ephemeral seed"])
-    encapsulated, ciphertext = seal(PUBLIC, b"holdfast seal v1", associated, plaintext, seed)
+    encapsulated, ciphertext = seal(PUBLIC, info, plaintext, seed)
     equal("encapsulated key", encapsulated, block["encapsulated key"])
     equal("ciphertext", ciphertext, block["ciphertext"])
-    sealed.append(b"\1" + number(1, 4) + encapsulated + number(len(ciphertext), 4) + ciphertext)
+    parts = (number(len(part), 4) + part for part in (encapsulated, ciphertext))
+    sealed.append(b"\1" + number(1, 4) + b"".join(parts))
 if len(sealed) != 6:
     sys.exit(f"{len(sealed)} sealed vectors, not 6")
 
@@ -144,9 +146,15 @@ def verify(what, signature, statement):
         sys.exit(f"the signature of the {what} does not hold")
 
 
-escrow = b"holdfast escrow key v1\0" + ID["cluster"] + number(1, 4) + b"\x77" * 32
+escrow = b"holdfast escrow key v1\0" + ID["cluster"] + number(1, 4) + number(0x20, 2) + b"\x77" * 32
 equal("escrow statement", escrow, signed[2][1])
 verify("escrow statement", signed[3][1], escrow)
+hybrid = dict(block_with("private seed"))
+escrow = b"holdfast escrow key v1\0" + ID["cluster"] + number(2, 4) + number(0x647A, 2)
+verify("X-Wing key", hybrid["key's signature"], escrow + bytes.fromhex(hybrid["public key"]))
+parts = [bytes.fromhex(hybrid[name]) for name in ("encapsulated key", "ciphertext")]
+blob = b"\1" + number(2, 4) + b"".join(number(len(part), 4) + part for part in parts)
+equal("digest of the X-Wing vector", digest(blob, b"\0"), hybrid["digest"])
 receipt = (
     b"holdfast receipt v1\0" + IDS + number(7, 4) + b"\xd1" * 32 + number(3, 8) + number(258, 8)
     + number(40, 8) + b"\xa1" * 32 + number(1795392000123, 8) + number(2, 8)
@@ -164,7 +172,7 @@ check = expand(root_key, b"holdfast root check v1\0" + ID["cluster"], 32)
 equal("check value", check, root["check value"])
 wrapping = expand(root_key, b"holdfast root wrapping key v1\0" + ID["cluster"], 32)
 wrapped = bytes.fromhex(root["wrapped"])
-associated = b"holdfast wrap v1\0" + bytes([2]) + ID["cluster"] + number(1, 4)
+associated = b"holdfast wrap v1\0" + bytes([2]) + ID["cluster"] + number(1, 4) + number(0x20, 2)
 equal("version of what is wrapped", wrapped[:1], "01")
 equal("secret", AESGCM(wrapping).decrypt(wrapped[1:13], wrapped[13:], associated), root["secret"])
 

@@ -11,7 +11,8 @@ use bytes::Bytes;
 use holdfast_client::ChainVerifier;
 use holdfast_core::crypto::{Binding, EscrowPublicKey, Part, seal};
 use holdfast_core::domain::{
-    Epoch, KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, RequestId, Sealed, VolumeId,
+    CipherSuite, Epoch, KemPublicKey, KeyVersion, ProtectorId, ProtectorKind, RecoveryKey,
+    RequestId, Sealed, VolumeId,
 };
 use holdfast_proto::v1;
 use holdfast_proto::v1::audit_service_client::AuditServiceClient;
@@ -160,7 +161,7 @@ impl Caller {
         Some(EscrowPublicKey {
             cluster: CLUSTER,
             epoch: Epoch::new(key.epoch),
-            key: key.public_key.as_ref().try_into().unwrap(),
+            key: KemPublicKey::new("public_key", CipherSuite::X25519, &key.public_key).unwrap(),
         })
     }
 }

@@ -252,7 +252,7 @@ fn digest(message: &v1::EscrowRecoveryKeyRequest) -> Result<[u8; 32], ClientErro
     let sealed = Sealed::new(
         "sealed_key",
         holdfast_core::domain::Epoch::new(sealed.epoch),
-        &sealed.encapsulated_key,
+        sealed.encapsulated_key.clone(),
         sealed.ciphertext.clone(),
         limits::MAX_SEALED_KEY_BYTES,
     )?;

@@ -136,6 +136,8 @@ struct SealStatusView {
     threshold: u32,
     /// Newest epoch of the escrow key.
     epoch: u32,
+    /// Cipher suite of the newest epoch.
+    suite: &'static str,
     nodes: Vec<SealedNodeView>,
 }
 
@@ -192,6 +194,7 @@ impl SealStatusView {
             shares: set.shares,
             threshold: set.threshold,
             epoch: newest.epoch,
+            suite: rotate::suite_name(newest.suite),
             nodes: nodes.collect(),
         }
     }
@@ -233,6 +236,7 @@ impl Show for SealStatusView {
                 ("sealed by an operator", sealed),
                 ("root key split", split),
                 ("escrow key epoch", epoch),
+                ("cipher suite", self.suite.to_owned()),
             ])
             .line("")
             .table(["node", "address", "state", "why"], rows)

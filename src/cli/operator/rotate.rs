@@ -3,7 +3,9 @@
 
 use holdfast_client::console::{CliError, CommandResult};
 use holdfast_client::console::{Exit, Show, TextOutput};
-use holdfast_core::domain::Epoch;
+use holdfast_client::wire;
+use holdfast_core::domain::{CipherSuite, Epoch, SuiteChoice};
+use holdfast_proto::v1;
 use serde::Serialize;
 
 use crate::Context;
@@ -19,31 +21,58 @@ pub struct RotateArgs {
     /// copy are lost, and their numbers must not be reused.
     #[arg(long, value_name = "EPOCH", default_value_t = 0, hide_default_value = true)]
     above: u32,
+    /// Cipher suite of the new epoch: x25519 or x-wing (default: that of the current epoch)
+    ///
+    /// x-wing (ML-KEM-768 with X25519) also resists a quantum computer. An encrypted recovery key
+    /// then has 1,264 bytes instead of 176.
+    #[arg(long, value_name = "SUITE")]
+    suite: Option<CipherSuite>,
+    /// Allow a change from x-wing to x25519, which does not resist a quantum computer
+    #[arg(long, requires = "suite")]
+    allow_downgrade: bool,
 }
 
 pub(super) async fn rotate(context: &Context, args: &RotateArgs) -> CommandResult {
     let client = context.connection.client()?;
-    let current = Epoch::new(client.seal_status(true).await?.epoch);
-    let rotated = client.rotate_escrow_key(current, Epoch::new(args.above)).await?;
-    context.printer.print(&RotatedView { epoch: rotated.epoch, changed: rotated.changed })?;
+    let before = client.seal_status(true).await?;
+    let current = Epoch::new(before.epoch);
+    let choice = SuiteChoice { suite: args.suite, allow_downgrade: args.allow_downgrade };
+    let rotated = client.rotate_escrow_key(current, Epoch::new(args.above), choice).await?;
+    let suite = suite_name(rotated.suite);
+    context.printer.print(&RotatedView {
+        epoch: rotated.epoch,
+        suite,
+        changed: rotated.changed,
+    })?;
     if rotated.changed {
         context.printer.progress(
             "note: stored keys are still encrypted to older epochs; `holdfast operator reseal` re-encrypts them to this epoch",
         );
     }
+    if rotated.suite != before.suite && rotated.suite() == v1::CipherSuite::XWing {
+        context.printer.progress(
+            "note: existing backups and copies of the disks are not protected by x-wing; only new recovery keys on the devices make them worthless (docs/operate/escrow-key.md)",
+        );
+    }
     Ok(Exit::Ok)
+}
+
+/// Returns the name of the cipher suite in a response.
+pub(super) fn suite_name(suite: i32) -> &'static str {
+    wire::known_cipher_suite(suite).map_or("unknown", CipherSuite::as_str)
 }
 
 #[derive(Debug, Serialize)]
 struct RotatedView {
     epoch: u32,
+    suite: &'static str,
     changed: bool,
 }
 
 impl Show for RotatedView {
     fn text_output(&self) -> TextOutput {
         let note = if self.changed { "" } else { " (created by an earlier call; nothing changed)" };
-        TextOutput::new().line(format!("epoch {} is the newest{note}", self.epoch))
+        TextOutput::new().line(format!("epoch {} ({}) is the newest{note}", self.epoch, self.suite))
     }
 }
 

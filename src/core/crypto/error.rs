@@ -20,7 +20,7 @@ pub enum CryptoError {
     /// A recovery key to be encrypted ends in a zero byte, which is indistinguishable from padding.
     #[error("a recovery key can't end in a zero byte")]
     TrailingZeroByte,
-    /// The escrow public key is not a usable X25519 key (a point of small order).
+    /// The escrow public key is not a usable key of its suite, such as a point of small order.
     #[error("the escrow public key is not usable")]
     BadPublicKey,
     /// Decryption failed. The ciphertext was modified, or was created for another key, device,

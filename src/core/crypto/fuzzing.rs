@@ -7,8 +7,8 @@ use super::{
     RootKey, Share, WrapPurpose, known_pkcs8, open, read_csr,
 };
 use crate::domain::{
-    Actor, CertificateKey, DeviceId, Epoch, KeyVersion, ProtectorId, ProtectorKind, RecoveryKey,
-    Sealed, VolumeId, limits,
+    Actor, CertificateKey, CipherSuite, DeviceId, Epoch, KeyVersion, ProtectorId, ProtectorKind,
+    RecoveryKey, Sealed, VolumeId, limits,
 };
 use crate::fuzzing::CLUSTER;
 
@@ -34,15 +34,20 @@ const fn binding() -> Binding {
 /// Decrypts the input as an encapsulated key followed by a ciphertext. A plaintext is then parsed
 /// as a recovery key, as in a disclosure. Decryption with a changed binding must fail.
 pub fn sealed_key(bytes: &[u8]) -> bool {
-    let (encapsulated, ciphertext) = bytes.split_at_checked(32).unwrap_or((bytes, &[]));
+    CipherSuite::ALL.into_iter().any(|suite| sealed_key_of(suite, bytes))
+}
+
+fn sealed_key_of(suite: CipherSuite, bytes: &[u8]) -> bool {
+    let parts = bytes.split_at_checked(suite.encapsulated_key_bytes());
+    let (encapsulated, ciphertext) = parts.unwrap_or((bytes, &[]));
     let sealed = Sealed::new(
         "sealed_key",
         Epoch::new(1),
-        encapsulated,
+        Bytes::copy_from_slice(encapsulated),
         Bytes::copy_from_slice(ciphertext),
         limits::MAX_SEALED_PACKAGE_BYTES,
     );
-    let (Ok(sealed), Ok(key)) = (sealed, PrivateKey::from_slice(&PRIVATE_KEY)) else {
+    let (Ok(sealed), Ok(key)) = (sealed, PrivateKey::from_slice(suite, &PRIVATE_KEY)) else {
         return false;
     };
     let opened = [Part::Key, Part::Package].map(|part| open(&key, &binding(), part, &sealed));
@@ -61,12 +66,13 @@ pub fn sealed_key(bytes: &[u8]) -> bool {
 /// Unwraps a private key with the root key, for each purpose.
 pub(crate) fn wrapped_key(bytes: &[u8]) -> bool {
     let root = RootKey::from_bytes([0x24; 32]);
-    let purposes = [WrapPurpose::Signer, WrapPurpose::Epoch(Epoch::new(1))];
+    let purposes = [WrapPurpose::Signer, WrapPurpose::Epoch(Epoch::new(1), CipherSuite::X25519)];
     let unwrapped = purposes.map(|purpose| root.unwrap(purpose, CLUSTER, bytes));
     assert!(unwrapped.iter().all(Result::is_ok), "the library refuses");
     let opened = unwrapped.into_iter().flatten().flatten();
-    let keys: Vec<_> =
-        opened.map(|secret| PrivateKey::from_slice(secret.expose_secret())).collect();
+    let keys: Vec<_> = opened
+        .map(|secret| PrivateKey::from_slice(CipherSuite::X25519, secret.expose_secret()))
+        .collect();
     assert!(keys.len() <= 1, "one purpose's key opens for the other");
     !keys.is_empty()
 }
@@ -180,23 +186,25 @@ pub fn seeds() -> Vec<crate::fuzzing::Seed> {
 
     const TEXT: &str = "471207-278498-422125-177177-561902-537405-468006-693451";
     const LUKS2: &str = "hbrclucn-fjvbnnkt-ihrlfjed-kvjdinel-dgbfcjer-lgkbfnev-kntkhrhl-ddjvjhrg";
-    let key = PrivateKey::from_slice(&PRIVATE_KEY).unwrap();
-    let public = EscrowPublicKey { cluster: CLUSTER, epoch: Epoch::new(1), key: key.public_key() };
     let mut seeds = Vec::new();
     let secrets = [
-        ("key", Part::Key, TEXT.as_bytes()),
-        ("no-key", Part::Key, b"no recovery key"),
-        ("package", Part::Package, &[7; 200]),
+        ("key", CipherSuite::X25519, Part::Key, TEXT.as_bytes()),
+        ("no-key", CipherSuite::X25519, Part::Key, b"no recovery key"),
+        ("package", CipherSuite::X25519, Part::Package, &[7; 200]),
+        ("x-wing", CipherSuite::XWing, Part::Key, TEXT.as_bytes()),
     ];
-    for (name, part, secret) in secrets {
+    for (name, suite, part, secret) in secrets {
+        let key = PrivateKey::from_slice(suite, &PRIVATE_KEY).unwrap().public_key();
+        let public = EscrowPublicKey { cluster: CLUSTER, epoch: Epoch::new(1), key };
         let sealed = seal(&public, &binding(), part, secret, &mut rng()).unwrap();
         let bytes = [&sealed.encapsulated_key[..], &sealed.ciphertext].concat();
         seeds.push(("sealed_key", name.to_owned(), bytes));
     }
     let root = RootKey::from_bytes([0x24; 32]);
-    for (name, purpose) in
-        [("signer", WrapPurpose::Signer), ("epoch", WrapPurpose::Epoch(Epoch::new(1)))]
-    {
+    for (name, purpose) in [
+        ("signer", WrapPurpose::Signer),
+        ("epoch", WrapPurpose::Epoch(Epoch::new(1), CipherSuite::X25519)),
+    ] {
         let wrapped = root.wrap(purpose, CLUSTER, &PRIVATE_KEY, &mut rng()).unwrap();
         seeds.push(("wrapped_key", name.to_owned(), wrapped.to_vec()));
     }

@@ -11,13 +11,15 @@ use bytes::Bytes;
 use rand::CryptoRng;
 
 use crate::domain::{
-    ClusterId, DeviceId, Epoch, KeyVersion, ProtectorId, ProtectorKind, Sealed, Timestamp, VolumeId,
+    CipherSuite, ClusterId, DeviceId, Epoch, KemPublicKey, KeyVersion, ProtectorId, ProtectorKind,
+    Sealed, Timestamp, VolumeId,
 };
 
 use super::agent_ca::{AgentCaParts, AgentCaSigner};
 use super::certificate::{Authority, Purpose, escrow_signer_uri};
+use super::kem::PrivateKey;
 use super::root::{RootKey, WrapPurpose};
-use super::seal::{self, Binding, EscrowPublicKey, Part, PrivateKey};
+use super::seal::{self, Binding, EscrowPublicKey, Part};
 use super::signing::Signer;
 use super::statement::escrow_key_statement;
 use super::{CryptoError, Secret};
@@ -52,9 +54,9 @@ pub struct SignerParts {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EpochParts {
     pub epoch: Epoch,
-    /// The epoch's X25519 public key, to which recovery keys are encrypted.
-    pub public_key: [u8; 32],
-    /// The epoch's X25519 private key, wrapped by the root key.
+    /// The epoch's cipher suite and public key, to which recovery keys are encrypted.
+    pub public_key: KemPublicKey,
+    /// The epoch's private key, wrapped by the root key.
     pub private_key: Bytes,
     /// The signer's signature over the escrow key statement.
     pub signature: Bytes,
@@ -74,7 +76,8 @@ pub struct KeyringParts {
 }
 
 impl KeyringParts {
-    /// Creates the keyring of a new cluster, with its first epoch.
+    /// Creates the keyring of a new cluster, with its first epoch. That epoch uses X25519, because
+    /// the specification of X-Wing is still a draft.
     ///
     /// # Errors
     /// Fails if the signer's certificate does not chain to the node CA, is not valid at `now`, does
@@ -95,31 +98,34 @@ impl KeyringParts {
             chain: signer.chain.clone(),
             private_key: root.wrap(WrapPurpose::Signer, cluster, key, rng)?,
         };
-        let first = generate_epoch(root, cluster, &pair, Epoch::new(1), rng)?;
+        let first = generate_epoch(root, cluster, &pair, Epoch::new(1), CipherSuite::X25519, rng)?;
         let root_check = root.check_value(cluster)?;
         Ok(Self { root_check, signer: parts, epochs: vec![first], agent_cas: Vec::new() })
     }
 
     /// Generates the next epoch, numbered above both the last epoch and `above`. It takes effect
-    /// once the cluster has stored it.
+    /// once the cluster has stored it. Without `suite`, it has the cipher suite of the last epoch.
     ///
     /// # Errors
     /// Fails if the root key is wrong or the keyring is corrupt.
     pub fn next_epoch(
         &self,
         above: Epoch,
+        suite: Option<CipherSuite>,
         root: &RootKey,
         cluster: ClusterId,
         rng: &mut (impl CryptoRng + ?Sized),
     ) -> Result<EpochParts, CryptoError> {
         root.check(cluster, &self.root_check)?;
-        let last = self.epochs.last().ok_or(CryptoError::BadEpochs)?.epoch.max(above);
+        let last = self.epochs.last().ok_or(CryptoError::BadEpochs)?;
+        let suite = suite.unwrap_or(last.public_key.suite());
+        let last = last.epoch.max(above);
         let next = last.get().checked_add(1).map(Epoch::new);
         let next = next.ok_or(CryptoError::EpochsExhausted(last))?;
         let key = root.unwrap(WrapPurpose::Signer, cluster, &self.signer.private_key)?;
         let key = key.ok_or(CryptoError::DamagedKeyring("the signer's private key"))?;
         let signer = Signer::new(&self.signer.chain, key.expose_secret())?;
-        generate_epoch(root, cluster, &signer, next, rng)
+        generate_epoch(root, cluster, &signer, next, suite, rng)
     }
 
     /// Returns the same keyring, rewrapped with the root key `new`.
@@ -144,7 +150,7 @@ impl KeyringParts {
         rewrapped.signer.private_key =
             rewrap_key(WrapPurpose::Signer, &self.signer.private_key, "the signer's private key")?;
         for part in &mut rewrapped.epochs {
-            let purpose = WrapPurpose::Epoch(part.epoch);
+            let purpose = WrapPurpose::Epoch(part.epoch, part.public_key.suite());
             part.private_key = rewrap_key(purpose, &part.private_key, "an epoch's private key")?;
         }
         for ca in &mut rewrapped.agent_cas {
@@ -158,7 +164,7 @@ impl KeyringParts {
     /// Returns the public key of the newest epoch, to which new keys are encrypted.
     pub fn current(&self, cluster: ClusterId) -> Option<EscrowPublicKey> {
         let last = self.epochs.last()?;
-        Some(EscrowPublicKey { cluster, epoch: last.epoch, key: last.public_key })
+        Some(EscrowPublicKey { cluster, epoch: last.epoch, key: last.public_key.clone() })
     }
 }
 
@@ -167,13 +173,15 @@ fn generate_epoch(
     cluster: ClusterId,
     signer: &Signer,
     epoch: Epoch,
+    suite: CipherSuite,
     rng: &mut (impl CryptoRng + ?Sized),
 ) -> Result<EpochParts, CryptoError> {
-    let key = PrivateKey::generate(rng);
+    let key = PrivateKey::generate(suite, rng);
     let public_key = key.public_key();
     let wrapped =
-        root.wrap(WrapPurpose::Epoch(epoch), cluster, key.expose_secret().as_ref(), rng)?;
-    let statement = escrow_key_statement(&EscrowPublicKey { cluster, epoch, key: public_key });
+        root.wrap(WrapPurpose::Epoch(epoch, suite), cluster, key.expose_secret().as_ref(), rng)?;
+    let statement =
+        escrow_key_statement(&EscrowPublicKey { cluster, epoch, key: public_key.clone() });
     Ok(EpochParts { epoch, public_key, private_key: wrapped, signature: signer.sign(&statement)? })
 }
 
@@ -206,12 +214,16 @@ impl UnlockedKeyring {
             return Err(CryptoError::BadEpochs);
         }
         for part in &parts.epochs {
-            let wrapped =
-                root.unwrap(WrapPurpose::Epoch(part.epoch), cluster, &part.private_key)?;
+            let wrapped = root.unwrap(
+                WrapPurpose::Epoch(part.epoch, part.public_key.suite()),
+                cluster,
+                &part.private_key,
+            )?;
             let key = wrapped.ok_or(CryptoError::DamagedKeyring("an epoch's private key"))?;
-            let key = PrivateKey::from_slice(key.expose_secret())
+            let key = PrivateKey::from_slice(part.public_key.suite(), key.expose_secret())
                 .map_err(|_| CryptoError::DamagedKeyring("an epoch's private key"))?;
-            let public = EscrowPublicKey { cluster, epoch: part.epoch, key: part.public_key };
+            let public =
+                EscrowPublicKey { cluster, epoch: part.epoch, key: part.public_key.clone() };
             self_test(&public, &key, rng)?;
             epochs.insert(part.epoch, key);
         }

@@ -15,10 +15,12 @@ mod device_key;
 mod error;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
+mod kem;
 mod key_pair;
 mod keyring;
 pub mod pem;
 mod possession;
+mod rng_adapter;
 mod root;
 mod root_key_transfer;
 mod seal;
@@ -40,6 +42,7 @@ pub use certificate::{Authority, Leaf, Purpose, chain_not_before, escrow_signer_
 pub use csr::{CsrError, read_csr};
 pub use device_key::{DeviceKey, certificate_pem};
 pub use error::{CertificateError, CryptoError, RootKeyFault};
+pub use kem::PrivateKey;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use key_pair::known_pkcs8;
 pub use key_pair::{IssuerKey, public_key_info};
@@ -48,9 +51,7 @@ pub use pem::PemFault;
 pub use possession::verify_renewal;
 pub use root::{ROOT_KEY_BYTES, ROOT_KEY_PREFIX, RootKey, WrapPurpose};
 pub use root_key_transfer::{RootKeyTransfer, SealedRootKey};
-pub use seal::{
-    Binding, EscrowPublicKey, KEY_PLAINTEXT_BYTES, Part, PrivateKey, open, seal, seal_imported,
-};
+pub use seal::{Binding, EscrowPublicKey, KEY_PLAINTEXT_BYTES, Part, open, seal, seal_imported};
 pub use secret::Secret;
 pub use shares::{SHARE_PREFIX, Share, ShareFault, ShareLabel};
 pub use signing::{NodeSigner, StatementVerifier, check_pair};

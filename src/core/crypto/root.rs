@@ -16,7 +16,7 @@ use rand::CryptoRng;
 use subtle::ConstantTimeEq as _;
 use zeroize::Zeroizing;
 
-use crate::domain::{ClusterId, Epoch};
+use crate::domain::{CipherSuite, ClusterId, Epoch};
 
 use super::{CryptoError, Secret};
 
@@ -37,8 +37,9 @@ const TAG_BYTES: usize = 16;
 pub enum WrapPurpose {
     /// The wrapped key is the escrow signer's private key.
     Signer,
-    /// The wrapped key is the escrow private key of this epoch.
-    Epoch(Epoch),
+    /// The wrapped key is the escrow private key of this epoch. The suite is bound too, because the
+    /// private keys of all suites have the same length.
+    Epoch(Epoch, CipherSuite),
     /// The wrapped key is the private key of the agent CA with this number.
     AgentCa(u32),
 }
@@ -189,14 +190,17 @@ impl fmt::Debug for RootKey {
 fn wrap_associated_data(purpose: WrapPurpose, cluster: ClusterId) -> Vec<u8> {
     let (tag, number) = match purpose {
         WrapPurpose::Signer => (1, 0),
-        WrapPurpose::Epoch(epoch) => (2, epoch.get()),
+        WrapPurpose::Epoch(epoch, _) => (2, epoch.get()),
         WrapPurpose::AgentCa(number) => (3, number),
     };
-    let mut bytes = Vec::with_capacity(WRAP_LABEL.len().saturating_add(21));
+    let mut bytes = Vec::with_capacity(WRAP_LABEL.len().saturating_add(23));
     bytes.extend_from_slice(WRAP_LABEL);
     bytes.push(tag);
     bytes.extend_from_slice(cluster.as_bytes());
     bytes.extend_from_slice(&number.to_be_bytes());
+    if let WrapPurpose::Epoch(_, suite) = purpose {
+        bytes.extend_from_slice(&suite.kem_id().to_be_bytes());
+    }
     bytes
 }
 

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use rand::CryptoRng;
 use zeroize::Zeroizing;
 
-use crate::domain::{ClusterId, NodeId};
+use crate::domain::{CipherSuite, ClusterId, KemPublicKey, NodeId};
 
-use super::seal::{TAG_BYTES, decrypt, encrypt};
+use super::kem::{TAG_BYTES, decrypt, encrypt};
 use super::{CryptoError, PrivateKey, ROOT_KEY_BYTES, RootKey};
 
 /// HPKE's `info` parameter for root key transfers. It names the product and the format version.
@@ -31,20 +31,24 @@ pub struct RootKeyTransfer {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SealedRootKey {
     /// HPKE's encapsulated key.
-    pub encapsulated_key: [u8; 32],
+    pub encapsulated_key: Bytes,
     /// The encrypted root key, followed by its authentication tag.
     pub ciphertext: Bytes,
 }
 
 impl RootKeyTransfer {
-    /// Encrypts the root key to the X25519 public key of the requesting node.
+    /// The cipher suite of the requesting node's key. The root key opens every epoch, so it is
+    /// always the strongest suite. Nothing is stored, so a change to the draft would lose no data.
+    pub const SUITE: CipherSuite = CipherSuite::XWing;
+
+    /// Encrypts the root key to the public key of the requesting node.
     ///
     /// # Errors
     /// Fails if the public key is invalid.
     pub fn seal(
         &self,
         root: &RootKey,
-        public_key: &[u8; 32],
+        public_key: &KemPublicKey,
         rng: &mut (impl CryptoRng + ?Sized),
     ) -> Result<SealedRootKey, CryptoError> {
         let capacity = ROOT_KEY_BYTES.saturating_add(TAG_BYTES);
@@ -89,7 +93,7 @@ mod tests {
     #[test]
     fn root_key_decrypts_only_for_its_recipient_and_context() {
         let root = RootKey::generate(&mut rng());
-        let requester = PrivateKey::generate(&mut rng());
+        let requester = PrivateKey::generate(RootKeyTransfer::SUITE, &mut rng());
         let sealed = TRANSFER.seal(&root, &requester.public_key(), &mut rng()).unwrap();
         let opened = TRANSFER.open(&requester, &sealed).unwrap();
         assert_eq!(opened.expose_secret(), root.expose_secret());
@@ -97,7 +101,10 @@ mod tests {
         assert!(!shown.contains(&format!("{:?}", Bytes::copy_from_slice(root.expose_secret()))));
 
         let mut seed = rng();
-        let other = [PrivateKey::generate(&mut seed), PrivateKey::generate(&mut seed)];
+        let other = [
+            PrivateKey::generate(RootKeyTransfer::SUITE, &mut seed),
+            PrivateKey::generate(RootKeyTransfer::SUITE, &mut seed),
+        ];
         assert!(matches!(TRANSFER.open(&other[1], &sealed), Err(CryptoError::DecryptionFailed)));
         for wrong in [
             RootKeyTransfer { cluster: ClusterId::from_bytes([7; 16]), ..TRANSFER },
@@ -111,7 +118,7 @@ mod tests {
         for at in 0..sealed.ciphertext.len() {
             let mut changed = sealed.ciphertext.to_vec();
             changed[at] ^= 1;
-            let changed = SealedRootKey { ciphertext: changed.into(), ..sealed };
+            let changed = SealedRootKey { ciphertext: changed.into(), ..sealed.clone() };
             assert!(TRANSFER.open(&requester, &changed).is_err());
         }
     }
@@ -119,7 +126,8 @@ mod tests {
     #[test]
     fn encryption_to_a_small_order_key_is_rejected() {
         let root = RootKey::generate(&mut rng());
-        let refused = TRANSFER.seal(&root, &[0; 32], &mut rng());
+        let small_order = KemPublicKey::filled(CipherSuite::X25519, 0);
+        let refused = TRANSFER.seal(&root, &small_order, &mut rng());
         assert!(matches!(refused, Err(CryptoError::BadPublicKey)));
     }
 }

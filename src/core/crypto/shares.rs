@@ -14,6 +14,7 @@ use zeroize::Zeroizing;
 
 use crate::domain::{ClusterId, ShareSet, ShareSetId};
 
+use super::rng_adapter::RngAdapter;
 use super::root::ROOT_KEY_BYTES;
 use super::{CryptoError, RootKey};
 
@@ -235,28 +236,6 @@ fn checksum_of(content: &[u8]) -> [u8; CHECKSUM_BYTES] {
 pub(super) fn with_checksum(content: &[u8]) -> String {
     format!("{SHARE_PREFIX}{}{}", hex::encode(content), hex::encode(checksum_of(content)))
 }
-
-/// An adapter that passes our RNG to a library that uses another version of the `rand` traits.
-struct RngAdapter<'a, R: ?Sized>(&'a mut R);
-
-impl<R: CryptoRng + ?Sized> rand_core::TryRng for RngAdapter<'_, R> {
-    type Error = std::convert::Infallible;
-
-    fn try_next_u32(&mut self) -> Result<u32, Self::Error> {
-        Ok(self.0.next_u32())
-    }
-
-    fn try_next_u64(&mut self) -> Result<u64, Self::Error> {
-        Ok(self.0.next_u64())
-    }
-
-    fn try_fill_bytes(&mut self, out: &mut [u8]) -> Result<(), Self::Error> {
-        self.0.fill_bytes(out);
-        Ok(())
-    }
-}
-
-impl<R: CryptoRng + ?Sized> rand_core::TryCryptoRng for RngAdapter<'_, R> {}
 
 #[cfg(test)]
 mod tests;

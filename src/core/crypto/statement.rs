@@ -1,8 +1,8 @@
 //! The byte layouts of signed statements. `docs/reference/formats-sealing.md` and
 //! `docs/reference/formats-evidence.md` document them.
 //!
-//! Each statement begins with its own zero-terminated label, and every field has a fixed length, so
-//! no statement can be mistaken for another.
+//! Each statement begins with its own zero-terminated label, and the length of every field is fixed
+//! or follows from an earlier field, so no statement can be mistaken for another.
 
 use crate::domain::{
     AuditPosition, ClusterId, DeviceId, KeyVersion, NodeId, ProtectorId, Timestamp, VolumeId,
@@ -76,13 +76,15 @@ pub struct EvidenceFields {
     pub time: Timestamp,
 }
 
-/// Returns the statement by which the escrow signer attests the public key of a cluster's epoch.
+/// Returns the statement by which the escrow signer attests the cipher suite and the public key of
+/// a cluster's epoch.
 pub fn escrow_key_statement(key: &EscrowPublicKey) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(ESCROW_KEY.len().saturating_add(52));
+    let mut bytes = Vec::new();
     bytes.extend_from_slice(ESCROW_KEY);
     bytes.extend_from_slice(key.cluster.as_bytes());
     bytes.extend_from_slice(&key.epoch.get().to_be_bytes());
-    bytes.extend_from_slice(&key.key);
+    bytes.extend_from_slice(&key.key.suite().kem_id().to_be_bytes());
+    bytes.extend_from_slice(key.key.bytes());
     bytes
 }
 

@@ -6,12 +6,12 @@ use std::fmt::Write as _;
 use rand::{CryptoRng, RngCore};
 use sha2::{Digest as _, Sha256};
 
-use super::seal::associated_data;
+use super::seal::hpke_info;
 use super::testing::KnownKey;
 use super::*;
 use crate::domain::{
-    AuditPosition, ClusterId, DeviceId, Epoch, KeyVersion, NodeId, ProtectorId, ProtectorKind,
-    RecoveryKey, Sealed, Timestamp, VolumeId, sealed_digest,
+    AuditPosition, CipherSuite, ClusterId, DeviceId, Epoch, KemPublicKey, KeyVersion, NodeId,
+    ProtectorId, ProtectorKind, RecoveryKey, Sealed, Timestamp, VolumeId, sealed_digest,
 };
 
 const DOCUMENT: &str = include_str!("../../../docs/reference/formats-sealing.md");
@@ -43,6 +43,29 @@ impl RngCore for FixedRng {
 
 impl CryptoRng for FixedRng {}
 
+/// An RNG that returns the bytes 0, 1, 2 and so on, so that the two halves of X-Wing's randomness
+/// differ.
+struct CountingBytes(u8);
+
+impl RngCore for CountingBytes {
+    fn next_u32(&mut self) -> u32 {
+        rand::rand_core::impls::next_u32_via_fill(self)
+    }
+
+    fn next_u64(&mut self) -> u64 {
+        rand::rand_core::impls::next_u64_via_fill(self)
+    }
+
+    fn fill_bytes(&mut self, out: &mut [u8]) {
+        for byte in out {
+            *byte = self.0;
+            self.0 = self.0.wrapping_add(1);
+        }
+    }
+}
+
+impl CryptoRng for CountingBytes {}
+
 fn check(block: &str) {
     assert!(DOCUMENT.contains(block), "not in docs/reference/formats-sealing.md:\n{block}");
 }
@@ -53,7 +76,7 @@ fn seal_vector(kind: ProtectorKind, part: Part, plaintext: &[u8], seed: u8) -> S
 
 /// Returns an encrypted test vector and its text in the document.
 fn sealed_vector(kind: ProtectorKind, part: Part, plaintext: &[u8], seed: u8) -> (Sealed, String) {
-    let private_key = PrivateKey::from_slice(&[0x42; 32]).unwrap();
+    let private_key = PrivateKey::from_slice(CipherSuite::X25519, &[0x42; 32]).unwrap();
     let epoch = Epoch::new(1);
     let public_key = EscrowPublicKey { cluster: CLUSTER, epoch, key: private_key.public_key() };
     let binding = Binding {
@@ -74,18 +97,18 @@ fn sealed_vector(kind: ProtectorKind, part: Part, plaintext: &[u8], seed: u8) ->
         Part::Package => line("plaintext (hex)", &hex::encode(plaintext)),
     }
     line("ephemeral seed", &hex::encode([seed; 32]));
-    line("associated data", &hex::encode(associated_data(&binding, epoch, part)));
-    line("encapsulated key", &hex::encode(sealed.encapsulated_key));
+    line("info", &hex::encode(hpke_info(&binding, epoch, part)));
+    line("encapsulated key", &hex::encode(&sealed.encapsulated_key));
     line("ciphertext", &hex::encode(&sealed.ciphertext));
     (sealed, block)
 }
 
 #[test]
 fn documented_keys_of_the_encryption_vectors_match_the_code() {
-    let private_key = PrivateKey::from_slice(&[0x42; 32]).unwrap();
+    let private_key = PrivateKey::from_slice(CipherSuite::X25519, &[0x42; 32]).unwrap();
     let mut block = String::new();
     writeln!(block, "private key       {}", hex::encode(private_key.expose_secret())).unwrap();
-    writeln!(block, "public key        {}", hex::encode(private_key.public_key())).unwrap();
+    writeln!(block, "public key        {}", hex::encode(private_key.public_key().bytes())).unwrap();
     writeln!(block, "cluster           {CLUSTER}").unwrap();
     writeln!(block, "device            {DEVICE}").unwrap();
     writeln!(block, "volume            {VOLUME}").unwrap();
@@ -114,6 +137,36 @@ fn documented_encryption_vectors_match_the_code() {
 }
 
 #[test]
+fn documented_x_wing_vectors_match_the_code() {
+    let private_key = PrivateKey::from_slice(CipherSuite::XWing, &[0x42; 32]).unwrap();
+    let epoch = Epoch::new(2);
+    let key = EscrowPublicKey { cluster: CLUSTER, epoch, key: private_key.public_key() };
+    let binding = Binding {
+        cluster: CLUSTER,
+        device: DEVICE,
+        volume: VOLUME,
+        protector: PROTECTOR,
+        protector_kind: ProtectorKind::BitLockerRecoveryPassword,
+        version: KeyVersion::new(7),
+    };
+    let text = "471207-278498-422125-177177-561902-537405-468006-693451";
+    let sealed = seal(&key, &binding, Part::Key, text.as_bytes(), &mut CountingBytes(0)).unwrap();
+    let signature = KnownKey::new(0x51).sign_statement(&escrow_key_statement(&key));
+    let mut block = String::new();
+    let mut line = |name: &str, value: &str| writeln!(block, "{name:<17} {value}").unwrap();
+    line("private seed", &hex::encode(private_key.expose_secret()));
+    line("public key", &hex::encode(key.key.bytes()));
+    line("key's signature", &hex::encode(signature));
+    line("plaintext", text);
+    line("randomness", &hex::encode((0..64).collect::<Vec<u8>>()));
+    line("info", &hex::encode(hpke_info(&binding, epoch, Part::Key)));
+    line("encapsulated key", &hex::encode(&sealed.encapsulated_key));
+    line("ciphertext", &hex::encode(&sealed.ciphertext));
+    line("digest", &hex::encode(sealed_digest(&sealed, None)));
+    check(&block);
+}
+
+#[test]
 fn documented_digests_match_the_code() {
     let kind = ProtectorKind::BitLockerRecoveryPassword;
     let text = b"471207-278498-422125-177177-561902-537405-468006-693451";
@@ -129,7 +182,11 @@ fn documented_digests_match_the_code() {
 #[test]
 fn documented_statements_match_the_code() {
     let pair = KnownKey::new(0x51);
-    let key = EscrowPublicKey { cluster: CLUSTER, epoch: Epoch::new(1), key: [0x77; 32] };
+    let key = EscrowPublicKey {
+        cluster: CLUSTER,
+        epoch: Epoch::new(1),
+        key: KemPublicKey::filled(CipherSuite::X25519, 0x77),
+    };
     let fields = ReceiptFields {
         device: DEVICE,
         volume: VOLUME,
@@ -215,7 +272,7 @@ fn documented_shares_match_the_code_and_reconstruct_the_root_key() {
 #[test]
 fn documented_root_key_vectors_match_the_code() {
     let root = RootKey::from_bytes([0x4b; 32]);
-    let purpose = WrapPurpose::Epoch(Epoch::new(1));
+    let purpose = WrapPurpose::Epoch(Epoch::new(1), CipherSuite::X25519);
     let wrapped = root.wrap(purpose, CLUSTER, &[0x42; 32], &mut FixedRng(9)).unwrap();
     let mut block = String::new();
     writeln!(block, "root key          {}", hex::encode([0x4b; 32])).unwrap();

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 
-use super::{Epoch, FieldError, Timestamp};
+use super::{CipherSuite, Epoch, FieldError, Timestamp};
 
 /// The kind of secret that a key protector holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -70,8 +70,8 @@ impl KeyStatus {
 pub struct Sealed {
     /// Epoch of the escrow key to which the data is encrypted.
     pub epoch: Epoch,
-    /// HPKE encapsulated key.
-    pub encapsulated_key: [u8; 32],
+    /// HPKE encapsulated key, whose length depends on the epoch's cipher suite.
+    pub encapsulated_key: Bytes,
     /// HPKE ciphertext with its 16-byte tag.
     pub ciphertext: Bytes,
 }
@@ -84,13 +84,15 @@ impl Sealed {
     pub fn new(
         field: &'static str,
         epoch: Epoch,
-        encapsulated_key: &[u8],
+        encapsulated_key: Bytes,
         ciphertext: Bytes,
         max_bytes: usize,
     ) -> Result<Self, FieldError> {
-        let encapsulated_key = encapsulated_key.try_into().map_err(|_| {
-            FieldError::new(format!("{field}.encapsulated_key"), "must have 32 bytes")
-        })?;
+        let lengths = CipherSuite::ALL.map(CipherSuite::encapsulated_key_bytes);
+        if !lengths.contains(&encapsulated_key.len()) {
+            let what = "must have 32 bytes for x25519, or 1120 for x-wing";
+            return Err(FieldError::new(format!("{field}.encapsulated_key"), what));
+        }
         if epoch.get() == 0 {
             return Err(FieldError::new(format!("{field}.epoch"), "must be 1 or more"));
         }
@@ -99,6 +101,11 @@ impl Sealed {
             return Err(FieldError::new(format!("{field}.ciphertext"), what));
         }
         Ok(Self { epoch, encapsulated_key, ciphertext })
+    }
+
+    /// Returns the size of the encapsulated key and the ciphertext together, in bytes.
+    pub const fn size(&self) -> usize {
+        self.encapsulated_key.len().saturating_add(self.ciphertext.len())
     }
 }
 
@@ -112,8 +119,8 @@ impl std::fmt::Debug for Sealed {
 /// preserved across re-encryption.
 ///
 /// It is SHA-256 over the ASCII text `holdfast sealed v1` and a zero byte, then the key, then the
-/// package or a zero byte. Each blob is hashed as the byte 1, the epoch (4 bytes, big-endian), the
-/// encapsulated key, the ciphertext's length (4 bytes, big-endian) and the ciphertext.
+/// package or a zero byte. Each blob is hashed as the byte 1, the epoch, and the encapsulated key
+/// and the ciphertext, each preceded by its length. Numbers have 4 bytes and are big-endian.
 pub fn sealed_digest(key: &Sealed, package: Option<&Sealed>) -> [u8; 32] {
     let mut hash = Sha256::new();
     hash.update(b"holdfast sealed v1\0");
@@ -124,9 +131,10 @@ pub fn sealed_digest(key: &Sealed, package: Option<&Sealed>) -> [u8; 32] {
         };
         hash.update([1]);
         hash.update(sealed.epoch.get().to_be_bytes());
-        hash.update(sealed.encapsulated_key);
-        hash.update(u32::try_from(sealed.ciphertext.len()).unwrap_or(u32::MAX).to_be_bytes());
-        hash.update(&sealed.ciphertext);
+        for bytes in [&sealed.encapsulated_key, &sealed.ciphertext] {
+            hash.update(u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_be_bytes());
+            hash.update(bytes);
+        }
     }
     hash.finalize().into()
 }
@@ -140,7 +148,13 @@ mod tests {
     fn encrypted_key_is_limited_to_1024_bytes() {
         let make = |length| {
             let ciphertext = Bytes::from(vec![0; length]);
-            Sealed::new("sealed_key", Epoch::new(1), &[0; 32], ciphertext, MAX_SEALED_KEY_BYTES)
+            Sealed::new(
+                "sealed_key",
+                Epoch::new(1),
+                vec![0; 32].into(),
+                ciphertext,
+                MAX_SEALED_KEY_BYTES,
+            )
         };
         assert!(make(1024).is_ok());
         assert_eq!(make(1025).unwrap_err().field, "sealed_key.ciphertext");

@@ -28,6 +28,7 @@ mod search;
 mod serial_number;
 mod settings;
 mod shares;
+mod suite;
 mod user_domains;
 mod verdict;
 
@@ -65,6 +66,7 @@ pub use search::{MatchKind, SearchTerm, host_name_matches};
 pub use serial_number::is_firmware_placeholder;
 pub use settings::{SettingKey, SettingValue, Settings};
 pub use shares::{ShareSet, ShareSetId};
+pub use suite::{CipherSuite, KemPublicKey, SuiteChoice};
 pub use user_domains::{SelfServiceUsers, UserDomains};
 pub use verdict::{
     ComplianceStatus, DevicePosture, Exemption, UnlockMethodSet, Verdict, ViolationCodes,

@@ -297,7 +297,7 @@ impl Inviter {
             };
             let sealed = handover.seal(&root, &candidate.seal_to, &mut system_rng());
             let sealed = sealed.map_err(failed)?;
-            answer.encapsulated_key = Bytes::copy_from_slice(&sealed.encapsulated_key);
+            answer.encapsulated_key = sealed.encapsulated_key;
             answer.root_key = sealed.ciphertext;
         }
         let fingerprint = Fingerprint::of(&certificate);

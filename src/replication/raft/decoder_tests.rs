@@ -162,10 +162,10 @@ pub(super) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
         ("membership", change.encode_to_vec()),
         ("stored-membership", encode_stored_membership(&stored).to_vec()),
         ("forward", forward.encode_to_vec()),
-        ("root-key", pb::GetRootKeyRequest { public_key: vec![7; 32].into() }.encode_to_vec()),
+        ("root-key", pb::GetRootKeyRequest { public_key: vec![7; 1216].into() }.encode_to_vec()),
     ];
     let root_key = pb::GetRootKeyResponse {
-        encapsulated_key: vec![7; 32].into(),
+        encapsulated_key: vec![7; 1120].into(),
         ciphertext: vec![8; 48].into(),
         seals: 2,
         log_id,

@@ -3,9 +3,8 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use holdfast_core::crypto::SealedRootKey;
-use holdfast_core::domain::NodeId;
+use holdfast_core::crypto::{RootKeyTransfer, SealedRootKey};
+use holdfast_core::domain::{KemPublicKey, NodeId};
 use holdfast_proto::peer::v1 as pb;
 use holdfast_state::Position;
 
@@ -29,19 +28,19 @@ pub struct GivenRootKey {
     pub position: Position,
 }
 
-/// Returns the X25519 public key in a root key request.
+/// Returns the public key in a root key request.
 ///
 /// # Errors
-/// Fails if the key is not 32 bytes long.
-pub fn decode_request(request: &pb::GetRootKeyRequest) -> Result<[u8; 32], String> {
-    let bytes = request.public_key.as_ref();
-    bytes.try_into().map_err(|_| "public_key: must have 32 bytes".to_owned())
+/// Fails if the key does not have the length of [`RootKeyTransfer::SUITE`].
+pub fn decode_request(request: &pb::GetRootKeyRequest) -> Result<KemPublicKey, String> {
+    KemPublicKey::new("public_key", RootKeyTransfer::SUITE, &request.public_key)
+        .map_err(|error| error.to_string())
 }
 
 /// Encodes the response to a root key request.
 pub fn encode_response(given: &GivenRootKey) -> pb::GetRootKeyResponse {
     pb::GetRootKeyResponse {
-        encapsulated_key: Bytes::copy_from_slice(&given.sealed.encapsulated_key),
+        encapsulated_key: given.sealed.encapsulated_key.clone(),
         ciphertext: given.sealed.ciphertext.clone(),
         seals: given.seals,
         log_id: Some(pb::LogId { term: given.position.term, index: given.position.index }),
@@ -49,8 +48,10 @@ pub fn encode_response(given: &GivenRootKey) -> pb::GetRootKeyResponse {
 }
 
 pub(super) fn decode_response(answer: pb::GetRootKeyResponse) -> Result<GivenRootKey, WireError> {
-    let key = answer.encapsulated_key.as_ref().try_into();
-    let encapsulated_key = key.map_err(|_| WireError("encapsulated_key must have 32 bytes"))?;
+    let encapsulated_key = answer.encapsulated_key;
+    if encapsulated_key.len() != RootKeyTransfer::SUITE.encapsulated_key_bytes() {
+        return Err(WireError("encapsulated_key has the wrong length"));
+    }
     let log_id = answer.log_id.ok_or(WireError("log_id is missing"))?;
     Ok(GivenRootKey {
         sealed: SealedRootKey { encapsulated_key, ciphertext: answer.ciphertext },
@@ -60,14 +61,14 @@ pub(super) fn decode_response(answer: pb::GetRootKeyResponse) -> Result<GivenRoo
 }
 
 impl Node {
-    /// Requests the root key from a member, encrypted to the given X25519 public key.
+    /// Requests the root key from a member, encrypted to the given public key.
     ///
     /// # Errors
     /// Returns a human-readable reason if the key was not obtained.
     pub async fn request_root_key(
         &self,
         of: NodeId,
-        public_key: [u8; 32],
+        public_key: KemPublicKey,
     ) -> Result<GivenRootKey, String> {
         let member: Option<Member> = {
             let metrics = self.0.link.raft.current_metrics();
@@ -76,7 +77,7 @@ impl Node {
         let member = member.ok_or_else(|| format!("node {of} is not a member"))?;
         let client = self.0.link.peers.unseal_client(&member);
         let mut client = client.map_err(|error: RaftError| error.to_string())?;
-        let public_key = Bytes::copy_from_slice(&public_key);
+        let public_key = public_key.bytes().clone();
         let call = client.get_root_key(pb::GetRootKeyRequest { public_key });
         let answer = tokio::time::timeout(RESPONSE_TIMEOUT, call).await;
         let answer =

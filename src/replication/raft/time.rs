@@ -126,9 +126,9 @@ mod tests {
 
     use holdfast_core::clock::Clock;
     use holdfast_core::domain::{
-        Actor, ClusterId, DeviceId, DeviceScope, DisclosurePolicy, Epoch, KeyVersion, NodeId,
-        ProtectorId, ProtectorKind, Reason, RequestId, Role, Sealed, Text, User, VolumeId,
-        VolumeKind,
+        Actor, CipherSuite, ClusterId, DeviceId, DeviceScope, DisclosurePolicy, Epoch,
+        KemPublicKey, KeyVersion, NodeId, ProtectorId, ProtectorKind, Reason, RequestId, Role,
+        Sealed, Text, User, VolumeId, VolumeKind,
     };
     use holdfast_state::{
         Bootstrap, Command, CommandBody, Disclose, Entry, EpochRecord, Escrow, Machine,
@@ -207,7 +207,7 @@ mod tests {
             signer: Signer { chain: Vec::new(), private_key: wrapped() },
             epoch: EpochRecord {
                 epoch: Epoch::new(1),
-                public_key: [2; 32],
+                public_key: KemPublicKey::filled(CipherSuite::X25519, 2),
                 private_key: wrapped(),
                 signature: Bytes::new(),
             },
@@ -217,7 +217,7 @@ mod tests {
         };
         let key = Sealed {
             epoch: Epoch::new(1),
-            encapsulated_key: [4; 32],
+            encapsulated_key: vec![4; 32].into(),
             ciphertext: Bytes::from_static(&[5; 64]),
         };
         let escrow = Escrow {

@@ -167,7 +167,7 @@ pub(super) fn sealed(
     max: usize,
 ) -> Result<Sealed, FieldError> {
     let ciphertext: Bytes = sealed.ciphertext;
-    Sealed::new(field, Epoch::new(sealed.epoch), &sealed.encapsulated_key, ciphertext, max)
+    Sealed::new(field, Epoch::new(sealed.epoch), sealed.encapsulated_key, ciphertext, max)
 }
 
 /// Decodes a device's compliance report for one volume. Field names in errors start with `path`.

@@ -2,8 +2,8 @@
 //! generated from one list.
 
 use holdfast_core::domain::{
-    CipherStrength, ComplianceStatus, EncryptionState, FieldError, MatchKind, ProtectorKind, Role,
-    UnlockMethod, VolumeKind,
+    CipherStrength, CipherSuite, ComplianceStatus, EncryptionState, FieldError, MatchKind,
+    ProtectorKind, Role, UnlockMethod, VolumeKind,
 };
 use holdfast_proto::v1;
 use holdfast_state::{DeviceState, ExemptionState};
@@ -53,6 +53,8 @@ words! {
     protector_kind: ProtectorKind {
         BitlockerRecoveryPassword(BitLockerRecoveryPassword), Luks2RecoveryKey, SnapdRecoveryKey,
     }
+    /// Converts an epoch's cipher suite between its domain and protobuf enums.
+    cipher_suite: CipherSuite { X25519, XWing }
     /// Converts a volume kind between its domain and protobuf enums.
     volume_kind: VolumeKind { OperatingSystem, FixedData, RemovableData }
     /// Converts the attribute that a search matched between its domain and protobuf enums.

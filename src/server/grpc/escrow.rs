@@ -30,7 +30,8 @@ impl Api {
         Ok(v1::GetEscrowKeyResponse {
             cluster_id: signed.key.cluster.to_string(),
             epoch: signed.key.epoch.get(),
-            public_key: Bytes::copy_from_slice(&signed.key.key),
+            public_key: signed.key.key.bytes().clone(),
+            suite: encode::cipher_suite(signed.key.key.suite()).into(),
             signature: signed.signature,
             signer_chain: signed.signer_chain,
         })

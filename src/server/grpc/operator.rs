@@ -5,7 +5,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use holdfast_auth::Permit;
 use holdfast_core::crypto::{RootKey, Secret, Share};
-use holdfast_core::domain::{Epoch, FieldError, RequestId, ShareSet, ShareSetId, Text};
+use holdfast_core::domain::{
+    Epoch, FieldError, RequestId, ShareSet, ShareSetId, SuiteChoice, Text,
+};
 use holdfast_proto::v1;
 use holdfast_state::KeyRef;
 
@@ -72,10 +74,14 @@ impl Api {
     async fn rotate(
         &self,
         permit: Permit,
-        (current, above): (Epoch, Epoch),
+        (current, above, choice): (Epoch, Epoch, SuiteChoice),
     ) -> Result<v1::RotateEscrowKeyResponse, ServiceError> {
-        let done = self.operator.rotate(&permit, current, above).await?;
-        Ok(v1::RotateEscrowKeyResponse { epoch: done.epoch.get(), changed: done.changed })
+        let done = self.operator.rotate(&permit, current, above, choice).await?;
+        Ok(v1::RotateEscrowKeyResponse {
+            epoch: done.epoch.get(),
+            suite: encode::cipher_suite(done.suite).into(),
+            changed: done.changed,
+        })
     }
 
     async fn reseal(
@@ -142,12 +148,15 @@ ask!(v1::UnsealClusterRequest, RequestId, |request| {
     Ok(decode::request_id(&request.request_id)?)
 });
 
-// Decodes to the current epoch and the number that the next epoch must exceed.
-ask!(v1::RotateEscrowKeyRequest, (Epoch, Epoch), |request| {
+// Decodes to the current epoch, the number that the next epoch must exceed, and its suite.
+ask!(v1::RotateEscrowKeyRequest, (Epoch, Epoch, SuiteChoice), |request| {
+    let suite = (request.suite != 0).then(|| decode::cipher_suite("suite", request.suite));
+    let choice =
+        SuiteChoice { suite: suite.transpose()?, allow_downgrade: request.allow_downgrade };
     match (request.current_epoch, request.above_epoch) {
         (0, _) => Err(FieldError::new("current_epoch", "must be 1 or more").into()),
         (_, u32::MAX) => Err(FieldError::new("above_epoch", "no number is above it").into()),
-        (current, above) => Ok((Epoch::new(current), Epoch::new(above))),
+        (current, above) => Ok((Epoch::new(current), Epoch::new(above), choice)),
     }
 });
 
@@ -217,6 +226,7 @@ fn encode_status(status: SealStatus) -> v1::GetSealStatusResponse {
         shares_given: status.given.into(),
         reads_key_file: status.reads_key_file,
         epoch: status.epoch.map_or(0, |epoch| epoch.get()),
+        suite: status.suite.map_or(0, |suite| encode::cipher_suite(suite).into()),
         signer_chain: status.signer_chain,
         applied_index: status.read.applied_index,
         age_ms: encode::age_ms(status.read.age),

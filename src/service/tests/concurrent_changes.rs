@@ -10,7 +10,7 @@ use holdfast_core::crypto::{
     Binding, EscrowPublicKey, Part, RootKey, UnlockedKeyring, seal, system_rng,
 };
 use holdfast_core::domain::{
-    Actor, Epoch, KeyVersion, ProtectorId, ProtectorKind, VolumeId, sealed_digest,
+    Actor, Epoch, KeyVersion, ProtectorId, ProtectorKind, SuiteChoice, VolumeId, sealed_digest,
 };
 use holdfast_state::{
     Command, CommandBody, Escrow, Keyring, Rejection, Reseal, ResealedKey, Rotate, SealedKey, query,
@@ -70,7 +70,8 @@ impl Scenario {
         let keyring = self.keyring();
         let epoch = if old_epoch { keyring.epochs.first() } else { keyring.epochs.last() };
         let epoch = epoch.unwrap();
-        let to = EscrowPublicKey { cluster: CLUSTER, epoch: epoch.epoch, key: epoch.public_key };
+        let to =
+            EscrowPublicKey { cluster: CLUSTER, epoch: epoch.epoch, key: epoch.public_key.clone() };
         let version = self.versions.entry(volume).or_default();
         *version += 1;
         let version = *version;
@@ -139,10 +140,15 @@ impl Scenario {
             commands.push(self.command(alice.clone(), body));
         }
         if meanwhile.rotates {
-            let created =
-                parts.next_epoch(Epoch::new(0), &self.root, CLUSTER, &mut system_rng()).unwrap();
+            let created = parts
+                .next_epoch(Epoch::new(0), None, &self.root, CLUSTER, &mut system_rng())
+                .unwrap();
             let epoch = epoch_record(created);
-            let body = CommandBody::Rotate(Rotate { root_check: keyring.root_check, epoch });
+            let body = CommandBody::Rotate(Rotate {
+                root_check: keyring.root_check,
+                epoch,
+                allow_downgrade: false,
+            });
             commands.push(self.command(alice, body));
         }
         commands
@@ -157,7 +163,7 @@ impl Scenario {
             KeyringOperation::Rotate => {
                 let permit = self.bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
                 let newest = self.keyring().epochs.last().map_or(Epoch::new(1), |last| last.epoch);
-                operator.rotate(&permit, newest, newest).await.map(drop)
+                operator.rotate(&permit, newest, newest, SuiteChoice::default()).await.map(drop)
             }
             KeyringOperation::Reseal => {
                 let permit = self.bench.permit(&alice(), Operation::ResealKeys).unwrap();

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use holdfast_auth::Operation;
 use holdfast_core::crypto::testing::{CLUSTER, CertificateSpec, TestCa, days_from_now, now};
 use holdfast_core::crypto::{Leaf, StatementVerifier, public_key_info};
-use holdfast_core::domain::{Actor, Epoch, Fingerprint, NodeId, Text, Timestamp};
+use holdfast_core::domain::{Actor, Epoch, Fingerprint, NodeId, SuiteChoice, Text, Timestamp};
 use holdfast_state::{Command, CommandBody, Rejection, RenewSigner, query};
 
 use crate::testing::*;
@@ -85,7 +85,9 @@ async fn sealed_cluster_renews_its_signer_and_later_rotates_with_it() {
     bench.restart().await;
     let rotate = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
     let [one, none] = [1, 0].map(Epoch::new);
-    assert!(bench.operator.rotate(&rotate, one, none).await.unwrap().changed);
+    assert!(
+        bench.operator.rotate(&rotate, one, none, SuiteChoice::default()).await.unwrap().changed
+    );
     assert!(is_accepted(&escrow_key(&bench), &bench.ca));
 }
 

@@ -58,7 +58,7 @@ async fn asker(bench: &Bench) -> (PeerUnsealing, Arc<Sealing>) {
 }
 
 async fn refused(bench: &Bench, gives: bool) -> ServiceError {
-    let key = PrivateKey::generate(&mut system_rng()).public_key();
+    let key = PrivateKey::generate(RootKeyTransfer::SUITE, &mut system_rng()).public_key();
     let asked = giver(bench, gives).send_root_key(&sender(bench), &node_two(), &key).await;
     let before = bench.context.counters().root_keys_given();
     assert_eq!(before, 0);
@@ -90,7 +90,7 @@ async fn restarted_member_gets_the_root_key_after_auditing_and_decrypts_keys() {
         PeerUnsealOutcome::NoUnsealedPeer,
         "all are cold"
     );
-    let private = PrivateKey::generate(&mut system_rng());
+    let private = PrivateKey::generate(RootKeyTransfer::SUITE, &mut system_rng());
     let to = private.public_key();
     let given = giver(&bench, true).send_root_key(&sender(&bench), &node_two(), &to).await.unwrap();
     asker.install_received(NodeId::new(1), &private, given).await.unwrap();
@@ -136,7 +136,7 @@ async fn sender_that_does_not_match_the_membership_is_refused_and_audited() {
             "OTHER_INCARNATION",
         ),
     ] {
-        let key = PrivateKey::generate(&mut system_rng()).public_key();
+        let key = PrivateKey::generate(RootKeyTransfer::SUITE, &mut system_rng()).public_key();
         let error = giver(bench, true).send_root_key(&sender, &node_two(), &key).await.unwrap_err();
         assert!(matches!(&error, ServiceError::Denied(denied) if denied.reason == reason));
         let expected = (AuditAction::Refuse, Some(Actor::Node(TWO)), outcome(reason));
@@ -225,7 +225,7 @@ async fn transfer_proposed_twice_is_audited_once_and_succeeds() {
         .boxed()
     });
     *bench.staged().tamper.lock() = Some(lie);
-    let key = PrivateKey::generate(&mut system_rng()).public_key();
+    let key = PrivateKey::generate(RootKeyTransfer::SUITE, &mut system_rng()).public_key();
     giver(&bench, true).send_root_key(&sender(&bench), &node_two(), &key).await.unwrap();
 }
 
@@ -243,7 +243,7 @@ async fn sealed_node_sends_nothing_and_audits_nothing() {
 async fn wrong_root_key_from_a_peer_does_not_unseal() {
     let bench = bench().await;
     let (asker, sealing) = asker(&bench).await;
-    let private = PrivateKey::generate(&mut system_rng());
+    let private = PrivateKey::generate(RootKeyTransfer::SUITE, &mut system_rng());
     let other = RootKey::generate(&mut system_rng());
     let handover = RootKeyTransfer { cluster: CLUSTER, from: NodeId::new(1), to: TWO, seals: 0 };
     let sealed = handover.seal(&other, &private.public_key(), &mut system_rng()).unwrap();

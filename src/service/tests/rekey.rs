@@ -6,7 +6,7 @@ use std::sync::Arc;
 use holdfast_auth::Operation;
 use holdfast_core::crypto::testing::CLUSTER;
 use holdfast_core::crypto::{Binding, EscrowPublicKey, Part, RootKey, Share, seal, system_rng};
-use holdfast_core::domain::{Actor, Epoch, KeyVersion};
+use holdfast_core::domain::{Actor, Epoch, KeyVersion, SuiteChoice};
 use holdfast_state::{
     Command, CommandBody, Escrow, Keyring, Rejection, Rekey, Rotate, Wrapped, query,
 };
@@ -88,7 +88,11 @@ async fn new_root_key_unlocks_the_keyring_and_the_old_one_does_not() {
     }
     discloses(&bench, 23, &key).await;
     let permit = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
-    let rotated = bench.operator.rotate(&permit, Epoch::new(1), Epoch::new(0)).await.unwrap();
+    let rotated = bench
+        .operator
+        .rotate(&permit, Epoch::new(1), Epoch::new(0), SuiteChoice::default())
+        .await
+        .unwrap();
     assert!(rotated.changed, "the new root key makes epochs");
 }
 
@@ -111,7 +115,11 @@ async fn rekey_already_in_flight_elsewhere_succeeds_and_installs_the_key() {
         if is_same {
             assert!(!done.unwrap(), "the first request did it");
             let permit = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
-            bench.operator.rotate(&permit, Epoch::new(1), Epoch::new(0)).await.unwrap();
+            bench
+                .operator
+                .rotate(&permit, Epoch::new(1), Epoch::new(0), SuiteChoice::default())
+                .await
+                .unwrap();
         } else {
             let refused = matches!(done, Err(ServiceError::Rejected(Rejection::KeyringChanged)));
             assert!(refused, "{done:?}");
@@ -126,7 +134,11 @@ async fn rekey_done_elsewhere_installs_the_key_but_does_not_unseal() {
     commit_elsewhere(&bench, 30, rewrapped(&bench, &new)).await;
     assert!(!rekey(&bench, &new, true).await.unwrap());
     let permit = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
-    bench.operator.rotate(&permit, Epoch::new(1), Epoch::new(0)).await.unwrap();
+    bench
+        .operator
+        .rotate(&permit, Epoch::new(1), Epoch::new(0), SuiteChoice::default())
+        .await
+        .unwrap();
     bench.restart().await;
     assert!(!rekey(&bench, &new, true).await.unwrap());
     assert!(bench.sealing.sealed_because().is_some(), "that takes shares, which leave a record");
@@ -183,11 +195,17 @@ async fn missing_epoch_causes_no_audit_record_and_no_self_test_failure() {
     assert_eq!(bench.sealing.lacks_keys_because(), None, "it opens all that there is");
     let keyring = keyring(&bench);
     let none = Epoch::new(0);
-    let created = keyring_parts(&keyring).next_epoch(none, &new.root, CLUSTER, &mut system_rng());
+    let created =
+        keyring_parts(&keyring).next_epoch(none, None, &new.root, CLUSTER, &mut system_rng());
     let created = created.unwrap();
-    let to = EscrowPublicKey { cluster: CLUSTER, epoch: created.epoch, key: created.public_key };
+    let to =
+        EscrowPublicKey { cluster: CLUSTER, epoch: created.epoch, key: created.public_key.clone() };
     let epoch = epoch_record(created);
-    let rotate = CommandBody::Rotate(Rotate { root_check: keyring.root_check, epoch });
+    let rotate = CommandBody::Rotate(Rotate {
+        root_check: keyring.root_check,
+        epoch,
+        allow_downgrade: false,
+    });
     commit_elsewhere(&bench, 31, (alice().actor().clone(), rotate)).await;
     let why = bench.sealing.lacks_keys_because().unwrap();
     assert!(why.contains("epoch 2") && why.contains("2 of its 3 shares"), "{why}");
@@ -227,7 +245,8 @@ async fn node_with_the_old_root_key_keeps_working_and_accepts_new_shares() {
     assert!(bench.sealing.unlock_problem().unwrap().contains("2 of its 3 shares"));
     discloses(&bench, 20, &key).await;
     let permit = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
-    let refused = bench.operator.rotate(&permit, Epoch::new(1), Epoch::new(0)).await;
+    let refused =
+        bench.operator.rotate(&permit, Epoch::new(1), Epoch::new(0), SuiteChoice::default()).await;
     assert!(matches!(refused, Err(ServiceError::Sealed(_))), "another server may do it");
     let give = bench.permit(&alice(), Operation::GiveShare).unwrap();
     let mut shares = new.shares.into_iter();
@@ -235,7 +254,14 @@ async fn node_with_the_old_root_key_keeps_working_and_accepts_new_shares() {
         bench.operator.give_share(&give, request(n), shares.next().unwrap()).await.unwrap();
     }
     assert_eq!(bench.sealing.unlock_problem(), None);
-    assert!(bench.operator.rotate(&permit, Epoch::new(1), Epoch::new(0)).await.unwrap().changed);
+    assert!(
+        bench
+            .operator
+            .rotate(&permit, Epoch::new(1), Epoch::new(0), SuiteChoice::default())
+            .await
+            .unwrap()
+            .changed
+    );
 }
 
 #[tokio::test]
@@ -292,7 +318,14 @@ async fn newer_key_file_replaces_the_root_key_in_memory() {
     put_into_file(&bench, &next);
     commit_elsewhere(&bench, 30, (actor, body)).await;
     let permit = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
-    assert!(bench.operator.rotate(&permit, Epoch::new(1), Epoch::new(0)).await.unwrap().changed);
+    assert!(
+        bench
+            .operator
+            .rotate(&permit, Epoch::new(1), Epoch::new(0), SuiteChoice::default())
+            .await
+            .unwrap()
+            .changed
+    );
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 
 use holdfast_auth::Operation;
 use holdfast_core::crypto::Part;
-use holdfast_core::domain::{Epoch, KeyVersion, ProtectorId, VolumeId};
+use holdfast_core::domain::{CipherSuite, Epoch, KeyVersion, ProtectorId, SuiteChoice, VolumeId};
 use holdfast_state::{CommandBody, Escrow, Rejection, query};
 
 use crate::testing::*;
@@ -13,7 +13,7 @@ const TWO: Epoch = Epoch::new(2);
 
 async fn rotate(bench: &Bench, current: Epoch) -> Result<Rotated, ServiceError> {
     let permit = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
-    bench.operator.rotate(&permit, current, Epoch::new(0)).await
+    bench.operator.rotate(&permit, current, Epoch::new(0), SuiteChoice::default()).await
 }
 
 async fn reseal(bench: &Bench) -> ResealStep {
@@ -66,7 +66,10 @@ async fn new_epoch_is_published_and_older_keys_still_decrypt() {
     let bench = Bench::ready().await;
     let key = luks2_key();
     bench.escrow(key.as_bytes()).await;
-    assert_eq!(rotate(&bench, ONE).await.unwrap(), Rotated { epoch: TWO, changed: true });
+    assert_eq!(
+        rotate(&bench, ONE).await.unwrap(),
+        Rotated { epoch: TWO, suite: CipherSuite::X25519, changed: true }
+    );
     assert_eq!(published_epoch(&bench), TWO);
     let (recovery, _) = bench.recovery();
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
@@ -78,8 +81,10 @@ async fn new_epoch_is_published_and_older_keys_still_decrypt() {
 async fn rotation_above_an_epoch_skips_the_numbers_lost_in_a_restore() {
     let bench = Bench::ready().await;
     let permit = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
-    let above = async |epoch| bench.operator.rotate(&permit, ONE, Epoch::new(epoch)).await;
-    let created = Rotated { epoch: Epoch::new(5), changed: true };
+    let above = async |epoch| {
+        bench.operator.rotate(&permit, ONE, Epoch::new(epoch), SuiteChoice::default()).await
+    };
+    let created = Rotated { epoch: Epoch::new(5), suite: CipherSuite::X25519, changed: true };
     assert_eq!(above(4).await.unwrap(), created);
     assert_eq!(above(4).await.unwrap(), Rotated { changed: false, ..created });
     assert_eq!(published_epoch(&bench), created.epoch);
@@ -96,9 +101,23 @@ async fn repeated_rotation_creates_no_further_epoch() {
     let bench = Bench::ready().await;
     rotate(&bench, ONE).await.unwrap();
     let again = rotate(&bench, ONE).await.unwrap();
-    assert_eq!(again, Rotated { epoch: TWO, changed: false });
+    assert_eq!(again, Rotated { epoch: TWO, suite: CipherSuite::X25519, changed: false });
     let refused = rotate(&bench, Epoch::new(5)).await;
     assert!(matches!(refused, Err(ServiceError::Rejected(Rejection::KeyringChanged))));
+}
+
+#[tokio::test]
+async fn rotation_to_another_suite_is_not_mistaken_for_a_repetition() {
+    let bench = Bench::ready().await;
+    rotate(&bench, ONE).await.unwrap();
+    let permit = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
+    let choice = SuiteChoice { suite: Some(CipherSuite::XWing), allow_downgrade: false };
+    let to_x_wing = |current| bench.operator.rotate(&permit, current, Epoch::new(0), choice);
+    let refused = to_x_wing(ONE).await;
+    assert!(matches!(refused, Err(ServiceError::Rejected(Rejection::KeyringChanged))));
+    let created = Rotated { epoch: Epoch::new(3), suite: CipherSuite::XWing, changed: true };
+    assert_eq!(to_x_wing(TWO).await.unwrap(), created);
+    assert_eq!(to_x_wing(TWO).await.unwrap(), Rotated { changed: false, ..created });
 }
 
 #[tokio::test]
@@ -119,7 +138,8 @@ async fn unsealed_node_does_not_publish_an_epoch_it_cannot_unlock() {
     let keyring = query::keyring(bench.node.state_store()).unwrap().unwrap();
     let mut epoch = keyring.epochs[0].clone();
     epoch.epoch = TWO;
-    let rotate = holdfast_state::Rotate { root_check: keyring.root_check, epoch };
+    let rotate =
+        holdfast_state::Rotate { root_check: keyring.root_check, epoch, allow_downgrade: false };
     let command = holdfast_state::Command {
         salt: Default::default(),
         address: None,
@@ -238,7 +258,8 @@ async fn stored_keys_are_tested_while_unsealed_and_not_while_sealed() {
 async fn a_rotation_that_would_use_up_the_numbers_of_epochs_is_refused() {
     let bench = Bench::ready().await;
     let permit = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
-    let above = |above| bench.operator.rotate(&permit, ONE, Epoch::new(above));
+    let above =
+        |above| bench.operator.rotate(&permit, ONE, Epoch::new(above), SuiteChoice::default());
     let Err(ServiceError::Field(error)) = above(100_002).await else { panic!("it is too far") };
     assert_eq!(
         (error.field.as_ref(), error.what.as_ref()),

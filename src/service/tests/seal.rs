@@ -5,7 +5,7 @@ use std::sync::Arc;
 use holdfast_auth::Operation;
 use holdfast_core::crypto::testing::CLUSTER;
 use holdfast_core::crypto::{RootKey, Share, system_rng};
-use holdfast_core::domain::{AuditAction, ClusterId, Epoch, Role, Text};
+use holdfast_core::domain::{AuditAction, ClusterId, Epoch, Role, SuiteChoice, Text};
 use holdfast_replication::raft::RaftError;
 use holdfast_state::{CommandBody, Rejection, query};
 
@@ -316,7 +316,8 @@ async fn seal_survives_restarts_with_a_key_file_until_an_operator_unseals() {
     // The key file is not read for any other operation either.
     let before = bench.staged().proposed.lock().len();
     let permit = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
-    let refused = bench.operator.rotate(&permit, Epoch::new(1), Epoch::new(0)).await;
+    let refused =
+        bench.operator.rotate(&permit, Epoch::new(1), Epoch::new(0), SuiteChoice::default()).await;
     assert!(matches!(refused, Err(ServiceError::Rejected(Rejection::Sealed))));
     let permit = bench.permit(&alice(), Operation::ResealKeys).unwrap();
     let refused = bench.operator.reseal(&permit, None).await;

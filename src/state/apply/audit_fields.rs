@@ -33,7 +33,11 @@ fn keyring_detail(body: &CommandBody) -> Text {
     match body {
         CommandBody::Seal { reason } => reason.clone(),
         CommandBody::Unseal(unseal) => detail_text(unsealed_by(&unseal.by)),
-        CommandBody::Rotate(rotate) => detail_text(format!("epoch {}", rotate.epoch.epoch)),
+        CommandBody::Rotate(rotate) => {
+            let (epoch, suite) = (rotate.epoch.epoch, rotate.epoch.public_key.suite());
+            let downgrade = if rotate.allow_downgrade { ", downgrade allowed" } else { "" };
+            detail_text(format!("epoch {epoch}, {suite}{downgrade}"))
+        }
         CommandBody::Reseal(reseal) => {
             detail_text(format!("{} keys to epoch {}", reseal.keys.len(), reseal.epoch))
         }

@@ -51,9 +51,7 @@ impl<S: Store> Batch<'_, S> {
             return Err(RuleError::Fault(StoreError::Corrupt { table, what }));
         }
         for sealed in [Some(&escrow.key), escrow.package.as_ref()].into_iter().flatten() {
-            if !self.has_epoch(sealed.epoch)? {
-                return Err(Rejection::UnknownEpoch(sealed.epoch).into());
-            }
+            self.check_epoch(sealed)?;
         }
         let sender =
             imported_by.is_none().then(|| self.sender(context, escrow.device)).transpose()?;

@@ -36,9 +36,7 @@ impl<S: Store> Batch<'_, S> {
         }
         for key in imported {
             for sealed in [Some(&key.key), key.package.as_ref()].into_iter().flatten() {
-                if !self.has_epoch(sealed.epoch)? {
-                    return Err(Rejection::UnknownEpoch(sealed.epoch).into());
-                }
+                self.check_epoch(sealed)?;
             }
         }
         let by = match &context.command.actor {

@@ -1,7 +1,7 @@
 //! Bootstrap and keyring changes: epochs, the root key and the escrow signer.
 
 use holdfast_core::domain::{
-    AuditAction, AuditOutcome, ClusterId, DeviceScope, Epoch, Fingerprint, Right, Role,
+    AuditAction, AuditOutcome, ClusterId, DeviceScope, Fingerprint, Right, Role, Sealed,
 };
 
 use super::access::put_grant;
@@ -86,13 +86,14 @@ impl<S: Store> Batch<'_, S> {
             return Err(Rejection::Sealed.into());
         }
         let next = rotate.epoch.epoch;
-        let keyring = keyring_from(&self.txn)?.filter(|keyring| {
-            // An epoch key wrapped with a different root key could never be decrypted.
-            keyring.root_check == rotate.root_check
-                && keyring.epochs.last().is_some_and(|last| last.epoch < next)
-        });
-        if keyring.is_none() {
-            return Err(Rejection::KeyringChanged.into());
+        // An epoch key wrapped with a different root key could never be decrypted.
+        let keyring = keyring_from(&self.txn)?.filter(|ring| ring.root_check == rotate.root_check);
+        let last = keyring.and_then(|mut keyring| keyring.epochs.pop());
+        let last = last.filter(|last| last.epoch < next).ok_or(Rejection::KeyringChanged)?;
+        // The proposer cannot decide this, because a concurrent rotation may have changed the suite.
+        let suite = rotate.epoch.public_key.suite();
+        if suite.is_downgrade_from(last.public_key.suite()) && !rotate.allow_downgrade {
+            return Err(Rejection::SuiteDowngrade.into());
         }
         let epoch = codec::encode(&rotate.epoch);
         self.txn.put(Table::Keyring, &keys::epoch(next), epoch)?;
@@ -173,9 +174,15 @@ impl<S: Store> Batch<'_, S> {
         Ok(root.map(|(_, check)| check))
     }
 
-    /// Returns true if the keyring has this epoch of the escrow key. Old epochs are still accepted,
-    /// so that a retry is never rejected because of its age.
-    pub(super) fn has_epoch(&mut self, epoch: Epoch) -> Result<bool, StoreError> {
-        Ok(self.txn.get(Table::Keyring, &keys::epoch(epoch))?.is_some())
+    /// Checks that the keyring has the epoch of `sealed`, and that `sealed` has that epoch's cipher
+    /// suite. Old epochs are still accepted, so that a retry is never rejected because of its age.
+    pub(super) fn check_epoch(&mut self, sealed: &Sealed) -> RuleResult<()> {
+        let epoch: Option<EpochRecord> =
+            self.txn.record(Table::Keyring, &keys::epoch(sealed.epoch))?;
+        let suite = epoch.ok_or(Rejection::UnknownEpoch(sealed.epoch))?.public_key.suite();
+        if sealed.encapsulated_key.len() != suite.encapsulated_key_bytes() {
+            return Err(Rejection::SuiteMismatch(suite).into());
+        }
+        Ok(())
     }
 }

@@ -30,11 +30,11 @@ impl<S: Store> Batch<'_, S> {
             return Ok(Accepted::Resealed { count });
         }
         for key in &reseal.keys {
-            let packages = key.package.iter().map(|package| package.epoch);
-            for epoch in [key.sealed.epoch].into_iter().chain(packages) {
-                if epoch != reseal.epoch || !self.has_epoch(epoch)? {
-                    return Err(Rejection::UnknownEpoch(epoch).into());
+            for sealed in [Some(&key.sealed), key.package.as_ref()].into_iter().flatten() {
+                if sealed.epoch != reseal.epoch {
+                    return Err(Rejection::UnknownEpoch(sealed.epoch).into());
                 }
+                self.check_epoch(sealed)?;
             }
         }
         let mut count = 0;

@@ -195,7 +195,10 @@ message! {
     };
     StoredBackup = StoredBackup { name; taken_at: taken_at_ms };
     Signer = Signer { chain; private_key: wrapped_private_key };
-    EpochRecord = EpochRecord { epoch, public_key, signature; private_key: wrapped_private_key };
+    EpochRecord = EpochRecord {
+        epoch, signature;
+        public_key: (suite, public_key), private_key: wrapped_private_key,
+    };
     Escrow = Escrow {
         protector_kind, volume_kind, expected_version, key, package, host_name, users;
         device: device_id, volume: volume_id, protector: protector_id,
@@ -226,7 +229,7 @@ message! {
     RefusalCount = RefusalCount { actor, actor_name, action, reason, count, address; device: device_id };
 
     Unseal = Unseal { seals; by: (node, shares, given_by) };
-    Rotate = Rotate { root_check, epoch };
+    Rotate = Rotate { root_check, epoch, allow_downgrade };
     Rekey = Rekey {
         replaces, root_check;
         signer: wrapped_signer, epochs: wrapped_epochs, shares: share_set,

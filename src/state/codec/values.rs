@@ -5,13 +5,13 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use holdfast_core::domain::{
-    Actor, ApprovalId, AuditAction, AuditOutcome, CallerKind, CipherStrength, ClusterId,
-    DenialSubject, DeviceId, DeviceScope, DisclosurePolicy, EncryptionState, Epoch,
-    ExemptionSubject, FieldError, Fingerprint, GroupName, Issuer, KeyStatus, KeyVersion, Login,
-    LoginClaims, MatchKind, NodeId, OidcSubject, OperatorName, PolicyParts, PolicyText,
-    ProtectorId, ProtectorKind, QuotaScope, Reason, RequestId, Role, Sealed, SearchTerm, ShareSet,
-    ShareSetId, Text, Timestamp, TokenId, UnlockMethod, User, VerifiedKey, VolumeCompliance,
-    VolumeFailure, VolumeId, VolumeKind, address_bytes, limits,
+    Actor, ApprovalId, AuditAction, AuditOutcome, CallerKind, CipherStrength, CipherSuite,
+    ClusterId, DenialSubject, DeviceId, DeviceScope, DisclosurePolicy, EncryptionState, Epoch,
+    ExemptionSubject, FieldError, Fingerprint, GroupName, Issuer, KemPublicKey, KeyStatus,
+    KeyVersion, Login, LoginClaims, MatchKind, NodeId, OidcSubject, OperatorName, PolicyParts,
+    PolicyText, ProtectorId, ProtectorKind, QuotaScope, Reason, RequestId, Role, Sealed,
+    SearchTerm, ShareSet, ShareSetId, Text, Timestamp, TokenId, UnlockMethod, User, VerifiedKey,
+    VolumeCompliance, VolumeFailure, VolumeId, VolumeKind, address_bytes, limits,
 };
 use holdfast_proto::store::v1 as pb;
 
@@ -43,6 +43,7 @@ macro_rules! enums {
 
 enums! {
     ProtectorKind { BitLockerRecoveryPassword, Luks2RecoveryKey, SnapdRecoveryKey }
+    CipherSuite { X25519, XWing }
     MatchKind { HostName, SerialNumber, VolumeId, FormerHostName }
     VolumeKind { OperatingSystem, FixedData, RemovableData }
     CipherStrength { Aes128, Aes256, XtsAes128, XtsAes256, Other }
@@ -205,6 +206,12 @@ by_hand! {
             Ok(four.or_else(|_| sixteen()).map_err(fault)?)
         },
     }
+    KemPublicKey = (i32, Bytes) {
+        to |key| (key.suite().to_stored(), key.bytes().clone()),
+        from |(suite, bytes), _| {
+            Ok(Self::new("public_key", CipherSuite::from_stored(suite, "suite")?, &bytes)?)
+        },
+    }
     Wrapped = Bytes { to |wrapped| wrapped.0.clone(), from |bytes, _| Ok(Self(bytes)), }
     Digest = Bytes {
         to |digest| digest.to_bytes().to_stored(),
@@ -293,7 +300,7 @@ by_hand! {
     Sealed = pb::Sealed {
         to |sealed| pb::Sealed {
             epoch: sealed.epoch.get(),
-            encapsulated_key: sealed.encapsulated_key.to_stored(),
+            encapsulated_key: sealed.encapsulated_key.clone(),
             ciphertext: sealed.ciphertext.clone(),
         },
         from |sealed, field| {
@@ -302,7 +309,7 @@ by_hand! {
                 _ => limits::MAX_SEALED_KEY_BYTES,
             };
             let epoch = Epoch::new(sealed.epoch);
-            Ok(Self::new(field, epoch, &sealed.encapsulated_key, sealed.ciphertext, most)?)
+            Ok(Self::new(field, epoch, sealed.encapsulated_key, sealed.ciphertext, most)?)
         },
     }
     DisclosurePolicy = pb::DisclosurePolicy {

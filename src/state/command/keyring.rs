@@ -43,6 +43,8 @@ pub struct Rotate {
     pub root_check: [u8; 32],
     /// The new epoch, which must be newer than all existing epochs.
     pub epoch: EpochRecord,
+    /// Whether the new epoch may have a weaker cipher suite than the newest existing one.
+    pub allow_downgrade: bool,
 }
 
 /// A command that stores re-encrypted keys.

@@ -32,7 +32,7 @@ pub fn rotate(epoch: u32) -> CommandBody {
 pub fn rotate_by(root: u8, epoch: u32) -> CommandBody {
     let CommandBody::Bootstrap(made) = bootstrap() else { unreachable!() };
     let epoch = EpochRecord { epoch: Epoch::new(epoch), ..made.epoch };
-    CommandBody::Rotate(Rotate { root_check: [root; 32], epoch })
+    CommandBody::Rotate(Rotate { root_check: [root; 32], epoch, allow_downgrade: false })
 }
 
 /// Returns a command that changes from root key `from` to root key `to`, for this number of epochs.

@@ -49,6 +49,7 @@ mod self_service;
 mod session;
 mod signer;
 mod steps;
+mod suites;
 mod users;
 mod version;
 mod withdrawal;

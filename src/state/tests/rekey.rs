@@ -21,7 +21,7 @@ fn rekey_rewraps_all_private_keys_and_changes_nothing_else() {
     assert_eq!(after.signer.chain, before.signer.chain);
     for (old, new) in before.epochs.iter().zip(&after.epochs) {
         assert_eq!(new.private_key.0, vec![7; 8]);
-        assert_eq!((new.epoch, new.public_key), (old.epoch, old.public_key));
+        assert_eq!((new.epoch, &new.public_key), (old.epoch, &old.public_key));
         assert_eq!(new.signature, old.signature);
     }
     let record = rig.last_audit();

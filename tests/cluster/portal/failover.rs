@@ -14,7 +14,8 @@ use super::proxies::{self, HAPROXY, NGINX, address_of};
 use super::*;
 use crate::disk::Mount;
 use crate::harness::{Harness, new_escrow, new_key, temporary_dir};
-use crate::oidc::{Provider, certificates, python_with};
+use crate::oidc::{Provider, certificates};
+use crate::require::python_with;
 
 const NAME: &str = "keys.example.org";
 /// Minimum time that a node must have been the leader before it transfers leadership because of a

@@ -79,7 +79,8 @@ pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
     let escrow_key = v1::GetEscrowKeyResponse {
         cluster_id: CLUSTER.to_string(),
         epoch: 1,
-        public_key: public.key.to_vec().into(),
+        public_key: public.key.bytes().clone(),
+        suite: v1::CipherSuite::X25519.into(),
         signature: sign(&escrow_key_statement(&public)),
         signer_chain: keyring.signer.chain.clone(),
     };

@@ -289,7 +289,7 @@ fn receipt_is_verified_against_the_agents_stored_request() {
     };
     let sealed = holdfast_core::domain::Sealed {
         epoch: holdfast_core::domain::Epoch::new(1),
-        encapsulated_key: [8; 32],
+        encapsulated_key: vec![8; 32].into(),
         ciphertext: vec![7; 144].into(),
     };
     let sealed_digest = holdfast_core::domain::sealed_digest(&sealed, None);

@@ -34,7 +34,9 @@ fn every_epoch_decrypts_and_clients_accept_its_public_key() {
         let signature = &parts.epochs.last().unwrap().signature;
         verifier.escrow_key(&key, &parts.signer.chain, signature, now()).unwrap();
         sealed.push(seal(&key, &binding(), Part::Key, b"secret", &mut rng()).unwrap());
-        parts.epochs.push(parts.next_epoch(Epoch::new(0), &root(), CLUSTER, &mut rng()).unwrap());
+        parts
+            .epochs
+            .push(parts.next_epoch(Epoch::new(0), None, &root(), CLUSTER, &mut rng()).unwrap());
     }
     let unlocked = UnlockedKeyring::unlock(&root(), CLUSTER, &parts, &mut rng()).unwrap();
     assert_eq!(unlocked.newest_epoch(), Some(Epoch::new(4)));
@@ -46,6 +48,38 @@ fn every_epoch_decrypts_and_clients_accept_its_public_key() {
     let unknown = Sealed { epoch: Epoch::new(5), ..sealed[0].clone() };
     let error = unlocked.open(&binding(), Part::Key, &unknown).unwrap_err();
     assert!(matches!(error, CryptoError::UnknownEpoch(epoch) if epoch.get() == 5));
+}
+
+#[test]
+fn suite_is_signed_and_survives_rotation_and_a_new_root_key() {
+    let ca = TestCa::new("node");
+    let mut parts = parts(&ca);
+    let first = parts.current(CLUSTER).unwrap();
+    for suite in [Some(CipherSuite::XWing), None] {
+        let next = parts.next_epoch(Epoch::new(0), suite, &root(), CLUSTER, &mut rng());
+        parts.epochs.push(next.unwrap());
+    }
+    let suites: Vec<_> = parts.epochs.iter().map(|epoch| epoch.public_key.suite()).collect();
+    assert_eq!(suites, [CipherSuite::X25519, CipherSuite::XWing, CipherSuite::XWing]);
+
+    let verifier = StatementVerifier::new(CLUSTER, ca.authority());
+    let verify = |key: &EscrowPublicKey| {
+        verifier.escrow_key(key, &parts.signer.chain, &parts.epochs[2].signature, now())
+    };
+    let newest = parts.current(CLUSTER).unwrap();
+    verify(&newest).unwrap();
+    // A server must not be able to present the X25519 half of the key as the whole.
+    let half = KemPublicKey::new("key", CipherSuite::X25519, &newest.key.bytes()[1184..]).unwrap();
+    let stripped = verify(&EscrowPublicKey { key: half, ..newest });
+    assert!(matches!(stripped, Err(CryptoError::BadSignature)));
+
+    let new_root = RootKey::from_bytes([0x4c; 32]);
+    let rewrapped = parts.rewrap(&root(), &new_root, CLUSTER, &mut rng()).unwrap();
+    let unlocked = UnlockedKeyring::unlock(&new_root, CLUSTER, &rewrapped, &mut rng()).unwrap();
+    let old = seal(&first, &binding(), Part::Key, b"secret", &mut rng()).unwrap();
+    let new = unlocked.reseal(&newest, &binding(), Part::Key, &old, &mut rng()).unwrap();
+    assert_eq!((old.size(), new.size()), (176, 1264));
+    assert_eq!(unlocked.open(&binding(), Part::Key, &new).unwrap().expose_secret(), b"secret");
 }
 
 #[test]
@@ -73,15 +107,16 @@ fn wrong_root_key_is_reported_as_wrong_root_key() {
     let wrong = RootKey::from_bytes([0x4c; 32]);
     let error = UnlockedKeyring::unlock(&wrong, CLUSTER, &parts, &mut rng()).unwrap_err();
     assert!(matches!(error, CryptoError::WrongRootKey));
-    let error = parts.next_epoch(Epoch::new(0), &wrong, CLUSTER, &mut rng()).unwrap_err();
+    let error = parts.next_epoch(Epoch::new(0), None, &wrong, CLUSTER, &mut rng()).unwrap_err();
     assert!(matches!(error, CryptoError::WrongRootKey));
 }
 
 #[test]
 fn a_public_key_that_does_not_belong_to_its_private_key_fails_the_self_test() {
     let mut parts = parts(&TestCa::new("node"));
-    parts.epochs[0].public_key = PrivateKey::generate(&mut rng()).public_key();
-    parts.epochs[0].public_key[3] ^= 1;
+    let mut other = parts.epochs[0].public_key.bytes().to_vec();
+    other[3] ^= 1;
+    parts.epochs[0].public_key = KemPublicKey::new("key", CipherSuite::X25519, &other).unwrap();
     let error = UnlockedKeyring::unlock(&root(), CLUSTER, &parts, &mut rng()).unwrap_err();
     assert!(matches!(error, CryptoError::SelfTest(epoch) if epoch.get() == 1), "{error}");
 }

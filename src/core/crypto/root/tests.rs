@@ -151,14 +151,15 @@ fn another_root_key_and_another_cluster_have_another_check_value() {
 
 #[test]
 fn wrapped_key_unwraps_only_for_its_purpose_and_cluster() {
-    let purpose = WrapPurpose::Epoch(Epoch::new(1));
+    let purpose = WrapPurpose::Epoch(Epoch::new(1), CipherSuite::X25519);
     let mut rng = rng();
     let wrapped = key().wrap(purpose, CLUSTER, b"secret", &mut rng).unwrap();
     assert_ne!(wrapped, key().wrap(purpose, CLUSTER, b"secret", &mut rng).unwrap(), "the nonce");
     let opened = key().unwrap(purpose, CLUSTER, &wrapped).unwrap().unwrap();
     assert_eq!(opened.expose_secret(), b"secret");
     for (purpose, cluster) in [
-        (WrapPurpose::Epoch(Epoch::new(2)), CLUSTER),
+        (WrapPurpose::Epoch(Epoch::new(2), CipherSuite::X25519), CLUSTER),
+        (WrapPurpose::Epoch(Epoch::new(1), CipherSuite::XWing), CLUSTER),
         (WrapPurpose::Signer, CLUSTER),
         (purpose, OTHER),
     ] {

@@ -15,7 +15,7 @@ fn binding() -> Binding {
 }
 
 fn pair() -> (PrivateKey, EscrowPublicKey) {
-    let private_key = PrivateKey::generate(&mut rng());
+    let private_key = PrivateKey::generate(CipherSuite::X25519, &mut rng());
     let key = private_key.public_key();
     (private_key, EscrowPublicKey { cluster: CLUSTER, epoch: Epoch::new(5), key })
 }
@@ -34,7 +34,7 @@ fn imported_key_decrypts_like_any_other() {
     let opened = open(&private_key, &binding(), Part::Key, &imported).unwrap();
     assert_eq!(opened.expose_secret(), PASSWORD);
     assert!(open(&private_key, &binding(), Part::Package, &imported).is_err());
-    let none = EscrowPublicKey { key: [0; 32], ..public_key };
+    let none = EscrowPublicKey { key: KemPublicKey::filled(CipherSuite::X25519, 0), ..public_key };
     assert!(seal_imported(&none, &binding(), Part::Key, PASSWORD).is_err());
 }
 
@@ -44,9 +44,9 @@ fn published_hpke_test_vector_decrypts() {
     // RFC's published vectors as AWS-LC carries them (crypto/hpke/hpke_test_vectors.txt).
     let hex = |text| hex::decode(text).unwrap();
     let key = hex("497b4502664cfea5d5af0b39934dac72242a74f8480451e1aee7d6a53320333d");
-    let private_key = PrivateKey::from_slice(&key).unwrap();
+    let private_key = PrivateKey::from_slice(CipherSuite::X25519, &key).unwrap();
     assert_eq!(
-        hex::encode(private_key.public_key()),
+        hex::encode(private_key.public_key().bytes()),
         "430f4b9859665145a6b1ba274024487bd66f03a2dd577d7753c68d7d7d00c00c"
     );
     let encapsulated = hex("6c93e09869df3402d7bf231bf540fadd35cd56be14f97178f0954db94b7fc256");
@@ -54,14 +54,9 @@ fn published_hpke_test_vector_decrypts() {
         "e5d84cd531cfb583096e7cfa9641bd3079cf3a91cda813c52deb5f51",
         "2be9931980a41de125a925cdad859d5b7a"
     ));
-    let opened = decrypt(
-        &private_key,
-        &encapsulated.try_into().unwrap(),
-        b"Ode on a Grecian Urn",
-        b"Count-0",
-        &ciphertext,
-    )
-    .unwrap();
+    let opened =
+        decrypt(&private_key, &encapsulated, b"Ode on a Grecian Urn", b"Count-0", &ciphertext)
+            .unwrap();
     assert_eq!(opened.as_slice(), b"Beauty is truth, truth beauty");
 }
 
@@ -117,12 +112,13 @@ fn decryption_fails_for_tampered_bytes_or_the_wrong_private_key() {
         let cut = Sealed { ciphertext: sealed.ciphertext.slice(..length), ..sealed.clone() };
         assert!(open(&private_key, &binding(), Part::Key, &cut).is_err(), "{length} bytes");
     }
-    let mut encapsulated = sealed.clone();
-    encapsulated.encapsulated_key[0] ^= 1;
+    let mut bytes = sealed.encapsulated_key.to_vec();
+    bytes[0] ^= 1;
+    let encapsulated = Sealed { encapsulated_key: bytes.into(), ..sealed.clone() };
     assert!(open(&private_key, &binding(), Part::Key, &encapsulated).is_err());
-    let zero = Sealed { encapsulated_key: [0; 32], ..sealed.clone() };
+    let zero = Sealed { encapsulated_key: vec![0; 32].into(), ..sealed.clone() };
     assert!(open(&private_key, &binding(), Part::Key, &zero).is_err());
-    let other = PrivateKey::from_slice(&[7; 32]).unwrap();
+    let other = PrivateKey::from_slice(CipherSuite::X25519, &[7; 32]).unwrap();
     assert!(open(&other, &binding(), Part::Key, &sealed).is_err());
 }
 
@@ -168,7 +164,8 @@ fn foreign_binding_and_small_order_public_key_are_rejected() {
     let foreign = Binding { cluster: ClusterId::from_bytes([9; 16]), ..binding() };
     let error = seal(&public_key, &foreign, Part::Key, PASSWORD, &mut rng()).unwrap_err();
     assert!(matches!(error, CryptoError::ForeignCluster));
-    let small_order = EscrowPublicKey { key: [0; 32], ..public_key };
+    let small_order =
+        EscrowPublicKey { key: KemPublicKey::filled(CipherSuite::X25519, 0), ..public_key };
     let error = seal(&small_order, &binding(), Part::Key, PASSWORD, &mut rng()).unwrap_err();
     assert!(matches!(error, CryptoError::BadPublicKey));
 }

@@ -4,7 +4,9 @@ use crate::crypto::testing::{
     receipt_fields as facts,
 };
 use crate::crypto::{CertificateError, statement};
-use crate::domain::{AuditPosition, Epoch, KeyVersion, ProtectorId, VolumeId};
+use crate::domain::{
+    AuditPosition, CipherSuite, Epoch, KemPublicKey, KeyVersion, ProtectorId, VolumeId,
+};
 
 #[test]
 fn a_receipt_of_a_node_is_accepted_and_a_changed_one_is_not() {
@@ -106,20 +108,24 @@ fn only_a_node_of_the_pinned_ca_signs_receipts() {
 fn an_escrow_key_is_accepted_from_the_escrow_signer_only() {
     let ca = TestCa::new("node");
     let verifier = StatementVerifier::new(CLUSTER, ca.authority());
-    let key = EscrowPublicKey { cluster: CLUSTER, epoch: Epoch::new(1), key: [7; 32] };
+    let key = EscrowPublicKey {
+        cluster: CLUSTER,
+        epoch: Epoch::new(1),
+        key: KemPublicKey::filled(CipherSuite::X25519, 7),
+    };
     let sign = |issued: &TestCertificate| issued.sign(&escrow_key_statement(&key));
     let issued = ca.issue(&CertificateSpec::escrow_signer());
     verifier.escrow_key(&key, &issued.chain(), &sign(&issued), now()).unwrap();
-    let substituted = EscrowPublicKey { key: [8; 32], ..key };
+    let substituted = EscrowPublicKey { key: KemPublicKey::filled(CipherSuite::X25519, 8), ..key };
     let error = verifier.escrow_key(&substituted, &issued.chain(), &sign(&issued), now());
     assert!(matches!(error, Err(CryptoError::BadSignature)));
-    let epoch = EscrowPublicKey { epoch: Epoch::new(2), ..key };
+    let epoch = EscrowPublicKey { epoch: Epoch::new(2), ..key.clone() };
     assert!(verifier.escrow_key(&epoch, &issued.chain(), &sign(&issued), now()).is_err());
     // A compromised node cannot substitute its own key for the cluster's.
     let node = ca.issue(&CertificateSpec::node(1));
     let error = verifier.escrow_key(&key, &node.chain(), &sign(&node), now()).unwrap_err();
     assert!(matches!(error, CryptoError::Signer(CertificateError::WrongPurpose)), "{error}");
-    let foreign = EscrowPublicKey { cluster: ClusterId::from_bytes([1; 16]), ..key };
+    let foreign = EscrowPublicKey { cluster: ClusterId::from_bytes([1; 16]), ..key.clone() };
     let error = verifier.escrow_key(&foreign, &issued.chain(), &sign(&issued), now());
     assert!(matches!(error, Err(CryptoError::ForeignCluster)));
 }
@@ -137,7 +143,11 @@ fn cached_chain_is_still_checked_for_expiry_and_purpose() {
     assert_eq!(verifier.chains.lock().len(), 1);
     let error = at(days_from_now(31)).unwrap_err();
     assert!(matches!(error, CryptoError::Signer(CertificateError::Expired)));
-    let key = EscrowPublicKey { cluster: CLUSTER, epoch: Epoch::new(1), key: [7; 32] };
+    let key = EscrowPublicKey {
+        cluster: CLUSTER,
+        epoch: Epoch::new(1),
+        key: KemPublicKey::filled(CipherSuite::X25519, 7),
+    };
     let error = verifier.escrow_key(&key, signer.chain(), &signature, now()).unwrap_err();
     assert!(matches!(error, CryptoError::Signer(CertificateError::WrongPurpose)));
 }
@@ -169,14 +179,18 @@ fn node_signer_rejects_another_nodes_certificate_or_key() {
 
 #[test]
 fn no_statement_can_be_read_as_another() {
-    let key = EscrowPublicKey { cluster: CLUSTER, epoch: Epoch::new(1), key: [7; 32] };
+    let key = EscrowPublicKey {
+        cluster: CLUSTER,
+        epoch: Epoch::new(1),
+        key: KemPublicKey::filled(CipherSuite::X25519, 7),
+    };
     let escrow = statement::escrow_key_statement(&key);
     let receipt = statement::receipt_statement(CLUSTER, &facts(), NodeId::new(1));
     let head = AuditPosition { sequence: 8, hash: [9; 32] };
     let facts = CheckpointFields { head, term: 6, index: 7, time: Timestamp::from_millis(10) };
     let checkpoint = statement::checkpoint_statement(CLUSTER, &facts, NodeId::new(1));
     let statements = [escrow, receipt, checkpoint, receipt_batch_statement(&[[1; 32], [2; 32]])];
-    assert_eq!(statements.each_ref().map(Vec::len), [75, 192, 117, 90]);
+    assert_eq!(statements.each_ref().map(Vec::len), [77, 192, 117, 90]);
     let label = |statement: &[u8]| statement.iter().position(|byte| *byte == 0).unwrap();
     for (n, one) in statements.iter().enumerate() {
         for other in &statements[n + 1..] {

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use holdfast_client::console::{CliError, Printer};
 use holdfast_core::crypto::{
     Authority, DeviceKey, PrivateKey, RootKey, RootKeyTransfer, SealedRootKey, system_rng,
@@ -50,11 +49,12 @@ pub(in crate::setup) async fn request_admission(
     let mut inviter = JoinServiceClient::new(channel.map_err(failed)?);
     let refused = |status: Status| CliError::failed(format!("{address}: {}", status.message()));
 
-    let (seal_to, nonce) = (PrivateKey::generate(&mut system_rng()), random_bytes());
+    let (seal_to, nonce) =
+        (PrivateKey::generate(RootKeyTransfer::SUITE, &mut system_rng()), random_bytes());
     let introduction = pb::IntroduceRequest {
         token,
         csr: key.csr(None).map_err(failed)?.into(),
-        seal_to: Bytes::copy_from_slice(&seal_to.public_key()),
+        seal_to: seal_to.public_key().bytes().clone(),
         commitment: commitment(&nonce),
     };
     let answer = inviter.introduce(introduction.clone()).await.map_err(refused)?.into_inner();
@@ -83,9 +83,6 @@ fn open(answer: pb::JoinResponse, seal_to: &PrivateKey) -> Result<Admission, Cli
     let root = if root_key.is_empty() {
         None
     } else {
-        let encapsulated_key = encapsulated_key.as_ref().try_into();
-        let encapsulated_key =
-            encapsulated_key.map_err(|_| CliError::failed("the root key is malformed"))?;
         let sealed = SealedRootKey { encapsulated_key, ciphertext: root_key };
         let handover =
             RootKeyTransfer { cluster, from: NodeId::new(admitted_by), to: node, seals: 0 };

@@ -4,8 +4,8 @@
 use std::net::IpAddr;
 
 use bytes::Bytes;
-use holdfast_core::crypto::read_csr;
-use holdfast_core::domain::CertificateKey;
+use holdfast_core::crypto::{RootKeyTransfer, read_csr};
+use holdfast_core::domain::{CertificateKey, KemPublicKey};
 use holdfast_core::tls::PeerCertificates;
 use holdfast_proto::setup::v1 as pb;
 use holdfast_proto::setup::v1::join_service_server::JoinService;
@@ -27,8 +27,8 @@ pub(super) struct Candidate {
     pub(super) address: Option<IpAddr>,
     /// The public key for the joining machine's node certificate.
     pub(super) key: CertificateKey,
-    /// The X25519 public key that the root key is encrypted to.
-    pub(super) seal_to: [u8; 32],
+    /// The public key that the root key is encrypted to.
+    pub(super) seal_to: KemPublicKey,
     /// Channel on which the inviter sends the response to the joining machine's `Join` call.
     pub(super) reply: oneshot::Sender<Result<pb::JoinResponse, Status>>,
 }
@@ -38,7 +38,7 @@ pub(super) struct Candidate {
 struct Introduced {
     request: pb::IntroduceRequest,
     key: CertificateKey,
-    seal_to: [u8; 32],
+    seal_to: KemPublicKey,
     inviter_nonce: Bytes,
     candidate: oneshot::Sender<Candidate>,
 }
@@ -78,9 +78,8 @@ impl JoinService for JoinListener {
         }
         let key = read_csr(&request.csr, &self.uri)
             .map_err(|error| Status::invalid_argument(format!("csr: {error}")))?;
-        let seal_to = request.seal_to.as_ref().try_into();
-        let seal_to =
-            seal_to.map_err(|_| Status::invalid_argument("seal_to: must have 32 bytes"))?;
+        let seal_to = KemPublicKey::new("seal_to", RootKeyTransfer::SUITE, &request.seal_to)
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let candidate = self.unused.lock().take().ok_or_else(|| Status::permission_denied(USED))?;
         let nonce = random_bytes();
         let introduced =
@@ -113,6 +112,7 @@ impl JoinService for JoinListener {
 
 #[cfg(test)]
 mod tests {
+    use holdfast_core::crypto::{PrivateKey, system_rng};
     use std::collections::BTreeSet;
 
     use holdfast_core::crypto::DeviceKey;
@@ -129,7 +129,10 @@ mod tests {
         pb::IntroduceRequest {
             token: invitation().0.token,
             csr: DeviceKey::generate().unwrap().csr(None).unwrap().into(),
-            seal_to: random_bytes(),
+            seal_to: PrivateKey::generate(RootKeyTransfer::SUITE, &mut system_rng())
+                .public_key()
+                .bytes()
+                .clone(),
             commitment: commitment(nonce),
         }
     }

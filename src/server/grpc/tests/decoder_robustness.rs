@@ -343,7 +343,8 @@ fn operator_seeds() -> [RawSeed; 7] {
     let id = || valid::ID.to_owned();
     let seal = v1::SealClusterRequest { request_id: id(), reason: "theft".into() };
     let unseal = v1::UnsealClusterRequest { request_id: id() };
-    let rotate = v1::RotateEscrowKeyRequest { current_epoch: 3, above_epoch: 0 };
+    let rotate =
+        v1::RotateEscrowKeyRequest { current_epoch: 3, above_epoch: 0, ..Default::default() };
     let set = v1::ShareSet { id: "0f".repeat(8), shares: 5, threshold: 3 };
     let rekey = v1::RekeyRootKeyRequest {
         root_key: vec![0x4b; 32].into(),
