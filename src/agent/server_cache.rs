@@ -85,8 +85,8 @@ impl ServerCache {
         let mut state = self.state.lock();
         let (cluster, epoch) = (newest.cluster, newest.epoch.get());
         let seen = state.escrow_key.replace(SavedEpoch { cluster, epoch, suite });
-        // The epoch is signed and newer, so refusing it would only leave a volume without a key. But
-        // a restore of an older backup reverts the suite without anyone having chosen that.
+        // The epoch is signed and newer, so refusing it would only leave a volume without a key.
+        // But a restore of an older backup reverts the suite without anyone having chosen that.
         if seen.is_some_and(|seen| seen.cluster == cluster && suite.is_downgrade_from(seen.suite)) {
             tracing::warn!(epoch, %suite, event = "agent.escrow_suite_downgraded", "the escrow key no longer has a post-quantum cipher suite: new recovery keys are encrypted without one. If that is not intended, run `holdfast operator rotate --suite x-wing`");
         }

@@ -88,8 +88,8 @@ impl Client {
         keys: Arc<Vec<NewImport>>,
         dry_run: bool,
     ) -> Result<Vec<ImportOutcome>, ClientError> {
-        // A sync service runs for months, and must not keep encrypting to an epoch or a cipher suite
-        // that has been replaced.
+        // A sync service runs for months, and must not keep encrypting to an epoch or a cipher
+        // suite that has been replaced.
         let to = self.refresh_escrow_key().await?;
         let sealed = tokio::task::spawn_blocking(move || {
             keys.iter().map(|key| key.encrypt(&to)).collect::<Result<Vec<_>, _>>()

@@ -35,8 +35,9 @@ def check(kem, private_key, block):
 
 head = next(block for block in BLOCKS if "private key" in block)
 classic = [block for block in BLOCKS if "ephemeral seed" in block]
+x25519 = X25519PrivateKey.from_private_bytes(bytes.fromhex(head["private key"]))
 for block in classic:
-    check(KEM.X25519, X25519PrivateKey.from_private_bytes(bytes.fromhex(head["private key"])), block)
+    check(KEM.X25519, x25519, block)
 
 hybrid = [block for block in BLOCKS if "private seed" in block]
 for block in hybrid:

@@ -1,9 +1,9 @@
 //! Encryption of recovery keys and key packages: HPKE (RFC 9180) in base mode, with the cipher
 //! suite of the escrow key's epoch.
 //!
-//! The identity of the key is part of HPKE's `info`, so a ciphertext that is moved to another record
-//! fails to decrypt. It is not associated data, which the single-shot interfaces of several HPKE
-//! libraries lack.
+//! The identity of the key is part of HPKE's `info`, so a ciphertext that is moved to another
+//! record fails to decrypt. It is not associated data, which the single-shot interfaces of several
+//! HPKE libraries lack.
 
 use bytes::Bytes;
 use rand::CryptoRng;
@@ -18,8 +18,8 @@ use crate::domain::{
 use super::kem::{PrivateKey, TAG_BYTES, decrypt, encrypt};
 use super::{CryptoError, Secret, system_rng};
 
-/// The start of HPKE's `info` parameter for recovery keys and key packages. It names the product and
-/// the format version.
+/// The start of HPKE's `info` parameter for recovery keys and key packages. It names the product
+/// and the format version.
 const INFO_LABEL: &[u8] = b"holdfast seal v1";
 /// Length to which a recovery key is padded before encryption, so that the ciphertext length does
 /// not reveal its kind.

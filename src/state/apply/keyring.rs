@@ -90,7 +90,8 @@ impl<S: Store> Batch<'_, S> {
         let keyring = keyring_from(&self.txn)?.filter(|ring| ring.root_check == rotate.root_check);
         let last = keyring.and_then(|mut keyring| keyring.epochs.pop());
         let last = last.filter(|last| last.epoch < next).ok_or(Rejection::KeyringChanged)?;
-        // The proposer cannot decide this, because a concurrent rotation may have changed the suite.
+        // The proposer cannot decide this, because a concurrent rotation may have changed the
+        // suite.
         let suite = rotate.epoch.public_key.suite();
         if suite.is_downgrade_from(last.public_key.suite()) && !rotate.allow_downgrade {
             return Err(Rejection::SuiteDowngrade.into());

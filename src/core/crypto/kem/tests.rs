@@ -26,8 +26,8 @@ impl RngCore for ScriptedRng<'_> {
 
 impl CryptoRng for ScriptedRng<'_> {}
 
-/// Every implementation decrypts a ciphertext whose X25519 key was derived from ML-KEM's message, so
-/// neither a round trip nor a test against another library can replace this test.
+/// Every implementation decrypts a ciphertext whose X25519 key was derived from ML-KEM's message,
+/// so neither a round trip nor a test against another library can replace this test.
 #[test]
 fn x_wing_draws_independent_randomness_for_its_two_halves() {
     let key = PrivateKey::generate(CipherSuite::XWing, &mut rng()).public_key();
