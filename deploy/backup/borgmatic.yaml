@@ -11,6 +11,7 @@ exclude_patterns:
     - /etc/holdfast/pki
     - /var/lib/holdfast/data/view
     - /var/lib/holdfast/data/LOCK
+    - /var/lib/holdfast/data/BACKUP_KEY
     - '*.tmp'
 keep_daily: 7
 keep_weekly: 4

@@ -146,6 +146,14 @@ groups:
         annotations:
           summary: "The scheduled backup of the cluster is three hours overdue."
           runbook: "troubleshoot/alerts.html#holdfastbackupoverdue"
+      - alert: HoldfastRehearsalOverdue
+        # The metric is 0 before the first rehearsal, for which a new cluster gets a week.
+        expr: time() - max by (job) (holdfast_backup_rehearsal_seconds) > 93 * 86400
+        for: 7d
+        labels: { severity: ticket }
+        annotations:
+          summary: "No restore has been rehearsed for 100 days, or ever."
+          runbook: "troubleshoot/alerts.html#holdfastrehearsaloverdue"
       - alert: HoldfastAuditNotExported
         expr: holdfast_audit_syslog_failing == 1 or holdfast_audit_checkpoint_failing == 1 or increase(holdfast_audit_syslog_lost_total[1d]) > 0
         for: 15m

@@ -211,6 +211,21 @@ tests:
               runbook: "troubleshoot/alerts.html#holdfastbackupoverdue"
       - { eval_time: 5h, alertname: HoldfastBackupOverdue }
 
+  - name: the second rehearsal is late
+    interval: 1m
+    input_series:
+      - { series: 'holdfast_backup_rehearsal_seconds{job="holdfast", instance="a"}', values: "-8035200x10200 612000x20" }
+    alert_rule_test:
+      - { eval_time: 167h, alertname: HoldfastRehearsalOverdue }
+      - eval_time: 169h
+        alertname: HoldfastRehearsalOverdue
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: holdfast }
+            exp_annotations:
+              summary: "No restore has been rehearsed for 100 days, or ever."
+              runbook: "troubleshoot/alerts.html#holdfastrehearsaloverdue"
+      - { eval_time: 170h10m, alertname: HoldfastRehearsalOverdue }
+
   - name: one of two sync services is denied, and then sees half of the keys
     interval: 1m
     input_series:

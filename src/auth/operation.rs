@@ -87,6 +87,7 @@ operations! {
     SetSetting: Has(ChangeSettings);
 
     CreateBackup: Has(ChangeCluster);
+    RecordRehearsal: Has(ChangeCluster);
 
     ListRecords: Has(ReadAudit);
     RunRecoveryAudit: Has(ReadAudit);

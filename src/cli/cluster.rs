@@ -70,8 +70,8 @@ pub enum ClusterCommand {
     },
     /// Confirm a restore, so that the servers can be unsealed
     ///
-    /// This confirms that you have repeated all deny-list entries, role revocations and seals made
-    /// since the backup. Until then, no server can be unsealed.
+    /// This confirms that you have repeated the changes made since the backup, which `holdfast
+    /// backup verify --audit-file` lists. Until then, no server can be unsealed.
     ConfirmRestore,
     /// Transfer leadership to another server
     Transfer {

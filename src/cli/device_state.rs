@@ -94,6 +94,8 @@ pub enum StateFilter {
     Lost,
     /// Devices under a legal hold
     Hold,
+    /// Devices that enrolled after the backup of a restored cluster, and wait for a group
+    Unplaced,
 }
 
 impl From<StateFilter> for v1::DeviceState {
@@ -105,6 +107,7 @@ impl From<StateFilter> for v1::DeviceState {
             StateFilter::Merged => Self::Merged,
             StateFilter::Lost => Self::Lost,
             StateFilter::Hold => Self::Hold,
+            StateFilter::Unplaced => Self::Unplaced,
         }
     }
 }

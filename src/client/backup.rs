@@ -8,10 +8,10 @@ use super::call::stream_error;
 use super::error::ClientError;
 use super::{Client, new_request_id, wire};
 
-/// A backup download in progress: its manifest and the stream of snapshot chunks.
+/// A backup download in progress: its manifest and the stream of the file's bytes.
 pub struct IncomingBackup {
     client: Client,
-    /// The signed description of the backup's contents.
+    /// The description of the backup.
     pub manifest: v1::BackupManifest,
     chunks: Streaming<v1::CreateBackupResponse>,
 }
@@ -34,6 +34,18 @@ impl Client {
         Ok(IncomingBackup { client: self.clone(), manifest, chunks: pieces })
     }
 
+    /// Records that the restore of the backup with this file name was rehearsed successfully.
+    ///
+    /// # Errors
+    /// Fails if the caller is not an administrator or no server responds.
+    pub async fn record_rehearsal(&self, backup: String) -> Result<(), ClientError> {
+        let message = v1::RecordRehearsalRequest { request_id: new_request_id(), backup };
+        let send = |channel, request| async move {
+            BackupServiceClient::new(channel).record_rehearsal(request).await
+        };
+        self.call(&message, send).await.map(drop)
+    }
+
     /// Converts the status of a broken read-only stream into an error.
     pub(super) fn read_stream_error(&self, status: &tonic::Status) -> ClientError {
         match self.pool().preferred() {
@@ -44,13 +56,15 @@ impl Client {
 }
 
 impl IncomingBackup {
-    /// Returns the next chunk of the backup's snapshot, or `None` at the end.
+    /// Returns the next bytes of the backup file, or `None` at the end.
     ///
     /// # Errors
     /// Fails if the server stopped or the connection broke.
     pub async fn next(&mut self) -> Result<Option<bytes::Bytes>, ClientError> {
         let piece =
             self.chunks.message().await.map_err(|status| self.client.read_stream_error(&status))?;
-        Ok(piece.map(|piece| piece.data))
+        let cut_off = "the server ended before the backup was complete";
+        let piece = piece.ok_or_else(|| ClientError::BadResponse(cut_off.to_owned()))?;
+        Ok((!piece.complete).then_some(piece.data))
     }
 }

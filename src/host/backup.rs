@@ -6,25 +6,16 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::Stream;
 use holdfast_cli::Context;
-use holdfast_cli::operator::read_share;
 use holdfast_cli::out_file::refuse_existing;
 use holdfast_cli::receipt::pinned_ca;
+use holdfast_client::IncomingBackup;
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Show, TextOutput, time};
-use holdfast_client::{IncomingBackup, with_causes};
-use holdfast_core::crypto::{Authority, BackupFields, RootKey, Share, StatementVerifier};
-use holdfast_core::domain::{ClusterId, NodeId, Timestamp};
-use holdfast_core::fs::StdFs;
-use holdfast_proto::v1::BackupManifest;
-use holdfast_replication::raft::{PendingRestore, RestoreError, RestoreTarget};
-use holdfast_replication::storage::backup::BackupReader;
-use holdfast_server::backups::{
-    BackupLocation, BackupName, ListedBackup, OpenedBackup, open_backup,
-};
-use holdfast_service::{check_chain, check_keys};
+use holdfast_server::backups::{BackupLocation, BackupName, ListedBackup};
 use holdfast_state::{StateMeta, query};
 use serde::Serialize;
 
+use crate::backup_file::{BackupFile, RootKeyArgs};
 use crate::missing::{EvidenceArgs, Missing};
 
 /// Interval between progress messages during a backup.
@@ -35,12 +26,12 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) enum BackupCommand {
     /// Back up the cluster state to a new file
     ///
-    /// The servers stay available during the backup. The recovery keys in a backup cannot be
-    /// decrypted without the root key.
+    /// The servers stay available during the backup. The backup is encrypted and signed, and cannot
+    /// be read without the root key.
     ///
     /// Example: `holdfast backup create --to /var/backups/holdfast`
     Create(CreateArgs),
-    /// List the backups in a directory or bucket, and whether they were verified
+    /// List the backups in a directory or bucket, and the root key that each needs
     List {
         /// Directory, or s3://BUCKET/PREFIX
         #[arg(value_name = "DIR|s3://...")]
@@ -48,8 +39,8 @@ pub(crate) enum BackupCommand {
     },
     /// Verify a backup offline
     ///
-    /// Restores the backup into a temporary directory (TMPDIR), and checks every record, the audit
-    /// log's hash chain and the signature.
+    /// Checks the signature, decrypts the backup into a temporary directory (TMPDIR), checks every
+    /// record and the audit log's hash chain, and decrypts a sample of the keys. No key is shown.
     ///
     /// Example: `holdfast backup verify nightly.backup --key-file root.key`
     Verify(VerifyArgs),
@@ -70,14 +61,8 @@ pub(crate) struct CreateArgs {
 pub(crate) struct VerifyArgs {
     /// Backup to verify: a file, or s3://BUCKET/PREFIX/NAME
     file: String,
-    /// Root key file, used to test that recovery keys can be decrypted
-    ///
-    /// A sample of the keys is decrypted. No key is shown.
-    #[arg(long, value_name = "FILE")]
-    key_file: Option<PathBuf>,
-    /// File with a key share, instead of --key-file (repeat for each share)
-    #[arg(long = "share-file", value_name = "FILE", conflicts_with = "key_file")]
-    share_files: Vec<PathBuf>,
+    #[command(flatten)]
+    root_key: RootKeyArgs,
     #[command(flatten)]
     evidence: EvidenceArgs,
 }
@@ -100,7 +85,7 @@ async fn create(context: &Context, to: &Path) -> CommandResult {
             .ok_or_else(|| CliError::failed("the backup's manifest is malformed"))?
             .to_string(),
     };
-    place.put(&name, &manifest, received(context, backup)).await?;
+    place.put(&name, received(context, backup)).await?;
     if matches!(place, BackupLocation::Stdout) {
         return Ok(Exit::Ok);
     }
@@ -110,6 +95,7 @@ async fn create(context: &Context, to: &Path) -> CommandResult {
         node_id: manifest.node_id,
         created_at_ms: manifest.created_at_ms,
         size_bytes: manifest.size_bytes,
+        root_key_id: manifest.root_key_id,
     })?;
     Ok(Exit::Ok)
 }
@@ -150,11 +136,12 @@ fn received(
     })
 }
 
+/// Formats the progress of a download. The size of the snapshot, `all`, is only an estimate of the
+/// file's size, because the file is compressed.
 fn progress(received: u64, all: u64, taken: Duration) -> String {
     const MB: u64 = 1_000_000;
-    let rate = (received / u64::try_from(taken.as_millis()).unwrap_or(1).max(1)).max(1);
-    let left = all.saturating_sub(received) / rate / 1000;
-    format!("{} of {} MB, {} MB/s, {left} s left", received / MB, all / MB, rate * 1000 / MB)
+    let rate = received / u64::try_from(taken.as_millis()).unwrap_or(1).max(1);
+    format!("{} of at most {} MB, {} MB/s", received / MB, all.div_ceil(MB), rate * 1000 / MB)
 }
 
 async fn list(context: &Context, place: &str) -> CommandResult {
@@ -165,123 +152,32 @@ async fn list(context: &Context, place: &str) -> CommandResult {
         node_id: kept.name.node.get(),
         taken_at_ms: kept.name.taken_at.as_millis(),
         size_bytes: kept.bytes,
+        root_key_id: kept.name.root_key.to_string(),
         verified: kept.verified,
     };
     context.printer.print(&ListView { backups: kept.iter().map(row).collect() })?;
     Ok(Exit::Ok)
 }
 
-fn cluster_of(manifest: &BackupManifest) -> Result<ClusterId, CliError> {
-    let cluster = manifest.cluster_id.parse();
-    cluster.map_err(|error| CliError::failed(format!("the backup's manifest: {error}")))
-}
-
-/// Verifies the signature of a backup's manifest and returns the signing node, or `None` if no
-/// server signed the backup.
-pub(crate) fn signer_of(
-    manifest: &BackupManifest,
-    node_ca: Authority,
-) -> Result<Option<NodeId>, CliError> {
-    let failed = |what: String| CliError::failed(format!("the backup's manifest: {what}"));
-    let cluster = cluster_of(manifest)?;
-    if manifest.node_id == 0 {
-        return Ok(None);
-    }
-    let sha256 = <[u8; 32]>::try_from(&*manifest.sha256);
-    let sha256 = sha256.map_err(|_| failed("its SHA-256 is malformed".to_owned()))?;
-    let facts = BackupFields { sha256, created_at: Timestamp::from_millis(manifest.created_at_ms) };
-    let node = NodeId::new(manifest.node_id);
-    let verifier = StatementVerifier::new(cluster, node_ca);
-    let verified = verifier.backup(&facts, node, &manifest.signer_chain, &manifest.signature);
-    verified.map_err(|error| {
-        failed(format!("it was not signed by node {node}: {}", with_causes(&error)))
-    })?;
-    Ok(Some(node))
-}
-
-/// Loads a backup into a data directory and checks its SHA-256 against the signed manifest.
-pub(crate) fn load_backup(
-    mut backup: BackupReader<std::fs::File>,
-    founder: RestoreTarget,
-    file: &str,
-) -> Result<PendingRestore, CliError> {
-    let failed = |error: RestoreError| CliError::failed(format!("{file}: {}", with_causes(&error)));
-    let manifest = backup.manifest().clone();
-    let restoring = PendingRestore::begin(StdFs, founder, (manifest.size_bytes, &mut backup));
-    let restoring = restoring.map_err(failed)?;
-    let sha256 = restoring.received().sha256().map_err(|error| failed(error.into()))?;
-    if sha256[..] != manifest.sha256[..] {
-        return Err(CliError::failed("the backup is not the one that its manifest describes"));
-    }
-    Ok(restoring)
-}
-
-/// A backup that has been restored into a temporary directory.
-struct TrialRestore {
-    found: OpenedBackup,
-    manifest: BackupManifest,
-    restoring: PendingRestore,
-    _work: tempfile::TempDir,
-}
-
-/// Restores a backup into a temporary directory, under a node id that no real server has.
-async fn trial_restore(file: &str) -> Result<TrialRestore, CliError> {
-    let failed = |error: std::io::Error| CliError::failed(format!("{file}: {error}"));
-    let found = open_backup(file).await?;
-    let backup = found.file.try_clone().and_then(BackupReader::open).map_err(failed)?;
-    let manifest = backup.manifest().clone();
-    let work = tempfile::tempdir().map_err(failed)?;
-    let founder = RestoreTarget {
-        cluster: cluster_of(&manifest)?,
-        id: NodeId::new(u64::MAX),
-        data_dir: work.path().join("data"),
-        peer_address: String::new(),
-        client_address: String::new(),
-    };
-    let restoring = load_backup(backup, founder, file)?;
-    Ok(TrialRestore { found, manifest, restoring, _work: work })
-}
-
-/// Returns a backup's cluster id and the node id of the server on which it can be restored.
-pub(crate) async fn next_server(file: &str) -> Result<(ClusterId, NodeId), CliError> {
-    let named = |error| CliError::failed(format!("{file}: {error}"));
-    let backup = BackupReader::open(open_backup(file).await?.file).map_err(named)?;
-    let manifest = backup.manifest();
-    Ok((cluster_of(manifest)?, NodeId::new(manifest.free_node_id)))
-}
-
 async fn verify(context: &Context, args: &VerifyArgs) -> CommandResult {
-    let ca = pinned_ca(context)?;
-    let failed = |what: String| CliError::failed(format!("{}: {what}", args.file));
-    let TrialRestore { found, manifest, restoring, _work } = trial_restore(&args.file).await?;
-    let signer = signer_of(&manifest, ca.clone())?;
-    let (cluster, view) = (cluster_of(&manifest)?, restoring.state_store());
-    let broken = |error: holdfast_service::BackupCheckError| failed(with_causes(&error));
-    check_chain(view).map_err(broken)?;
-    let opened = match root_key(args)? {
-        None => None,
-        Some(root) => {
-            let (opened, failed_keys) = check_keys(view, &root).map_err(broken)?;
-            if !failed_keys.is_empty() {
-                return Err(failed(format!(
-                    "keys that can't be decrypted: {}",
-                    failed_keys.join(", ")
-                )));
-            }
-            Some(opened)
-        }
-    };
-    let unread = |error: holdfast_state::StoreError| failed(error.to_string());
+    let file = BackupFile::open(&args.file).await?;
+    let root = args.root_key.load(context, file.header.root_key())?;
+    let trial = file.trial_restore(&root)?;
+    let (manifest, view) = (file.header.manifest(), trial.restoring.state_store());
+    let unread = |error| CliError::failed(format!("{}: {error}", args.file));
     let heads = StateMeta::load(view).map_err(unread)?;
     let keyring = query::keyring(view).map_err(unread)?;
     let newest = keyring.and_then(|keyring| keyring.epochs.last().map(|last| last.epoch.get()));
-    if let Err(error) = found.mark_verified().await {
+    let missing =
+        args.evidence.check_against(view, file.header.cluster(), || pinned_ca(context))?;
+    if let Err(error) = file.found.mark_verified().await {
         context.printer.progress(format!("`backup list` won't show it as verified: {error}"));
     }
     context.printer.print(&VerifiedView {
-        cluster_id: manifest.cluster_id,
+        cluster_id: manifest.cluster_id.clone(),
         created_at_ms: manifest.created_at_ms,
-        signed_by: signer.map(NodeId::get),
+        signed_by: Some(manifest.node_id).filter(|node| *node != 0),
+        root_key_id: manifest.root_key_id.clone(),
         log_index: heads.position.map_or(0, |at| at.index),
         newest_command_ms: heads.time.as_millis(),
         records: heads.records,
@@ -289,25 +185,10 @@ async fn verify(context: &Context, args: &VerifyArgs) -> CommandResult {
         archived_sequence: heads.audit_start().sequence,
         audit_hash: hex::encode(heads.audit.hash),
         newest_epoch: newest.unwrap_or_default(),
-        keys_opened: opened,
-        missing: args.evidence.check_against(view, cluster, &ca)?,
+        keys_opened: trial.keys_opened,
+        missing,
     })?;
     Ok(Exit::Ok)
-}
-
-/// Loads the root key from `--key-file`, or combines it from the given key shares.
-fn root_key(args: &VerifyArgs) -> Result<Option<RootKey>, CliError> {
-    let wrong = |error: &dyn std::error::Error| CliError::usage(with_causes(error));
-    if let Some(path) = &args.key_file {
-        return RootKey::load_without_data_dir(path).map(Some).map_err(|error| wrong(&error));
-    }
-    let shares = args.share_files.iter().map(|path| read_share(Some(path)));
-    let shares = shares.collect::<Result<Vec<_>, _>>()?;
-    if shares.is_empty() {
-        return Ok(None);
-    }
-    let root = Share::combine(&shares.iter().collect::<Vec<_>>());
-    root.map(Some).map_err(|error| wrong(&error))
 }
 
 #[derive(Serialize)]
@@ -316,15 +197,17 @@ struct CreatedView {
     node_id: u64,
     created_at_ms: u64,
     size_bytes: u64,
+    root_key_id: String,
 }
 
 impl Show for CreatedView {
     fn text_output(&self) -> TextOutput {
         TextOutput::new().line(format!(
-            "{}: the state at {}, from node {}. Check it with `holdfast backup verify`",
+            "{}: the state at {}, from node {}, for root key {}. Check it with `holdfast backup verify`",
             self.file,
             time(self.created_at_ms),
-            self.node_id
+            self.node_id,
+            self.root_key_id
         ))
     }
 }
@@ -341,6 +224,7 @@ struct KeptView {
     node_id: u64,
     taken_at_ms: u64,
     size_bytes: u64,
+    root_key_id: String,
     verified: bool,
 }
 
@@ -349,9 +233,15 @@ impl Show for ListView {
         let rows = self.backups.iter().map(|kept| {
             let verified = if kept.verified { "yes" } else { "never" };
             let megabytes = kept.size_bytes.div_ceil(1_000_000).to_string();
-            [kept.name.clone(), time(kept.taken_at_ms), megabytes, verified.to_owned()]
+            [
+                kept.name.clone(),
+                time(kept.taken_at_ms),
+                megabytes,
+                kept.root_key_id.clone(),
+                verified.to_owned(),
+            ]
         });
-        TextOutput::new().table(["name", "taken", "MB", "verified"], rows)
+        TextOutput::new().table(["name", "taken", "MB", "root key", "verified"], rows)
     }
 }
 
@@ -359,7 +249,9 @@ impl Show for ListView {
 struct VerifiedView {
     cluster_id: String,
     created_at_ms: u64,
+    /// The node that signed; `None` if `backup from-data-dir` did, with the root key.
     signed_by: Option<u64>,
+    root_key_id: String,
     log_index: u64,
     newest_command_ms: u64,
     records: u64,
@@ -368,24 +260,22 @@ struct VerifiedView {
     archived_sequence: u64,
     audit_hash: String,
     newest_epoch: u32,
-    keys_opened: Option<u64>,
+    keys_opened: u64,
     missing: Missing,
 }
 
 impl Show for VerifiedView {
     fn text_output(&self) -> TextOutput {
         let signer = self.signed_by.map_or_else(
-            || "unsigned: created by `holdfast backup from-data-dir`".to_owned(),
+            || "the holder of the root key, with `holdfast backup from-data-dir`".to_owned(),
             |node| format!("node {node}"),
         );
-        let opened = self.keys_opened.map_or_else(
-            || "not tried: give --key-file or --share-file".to_owned(),
-            |opened| format!("{opened} of {opened} tried"),
-        );
-        let sheet = TextOutput::new().line("the backup is intact").key_values([
+        let opened = format!("{0} of {0} tried", self.keys_opened);
+        let sheet = TextOutput::new().line("the backup is authentic and intact").key_values([
             ("cluster", self.cluster_id.clone()),
             ("created", time(self.created_at_ms)),
             ("signed by", signer),
+            ("root key", self.root_key_id.clone()),
             ("log index", self.log_index.to_string()),
             ("newest entry", time(self.newest_command_ms)),
             ("records", self.records.to_string()),

@@ -4,10 +4,13 @@
 #![forbid(unsafe_code)]
 
 mod backup;
+mod backup_file;
 mod backup_writer;
 mod config;
 mod help;
+mod lost_changes;
 mod missing;
+mod rehearse;
 mod restore;
 mod server;
 mod setup;
@@ -183,6 +186,13 @@ enum Command {
 enum BackupCommand {
     #[command(flatten)]
     Routine(backup::BackupCommand),
+    /// Test that the newest backup can be restored, and record the success
+    ///
+    /// The backup is restored into a temporary directory (TMPDIR). No server is started, and nothing
+    /// is written to the backup location. The cluster only records the time of the success.
+    ///
+    /// Example: `holdfast backup rehearse /mnt/backup/holdfast --key-file root.key`
+    Rehearse(rehearse::RehearseArgs),
     /// Restore a cluster from a backup after losing two or all three servers
     ///
     /// Run this on the first server, before you start it.
@@ -192,7 +202,8 @@ enum BackupCommand {
     Restore(Box<restore::RestoreArgs>),
     /// Create a backup from a surviving server's data directory after quorum is lost
     ///
-    /// Example: `holdfast backup from-data-dir /var/lib/holdfast/data --to one-disk.backup`
+    /// Example: `holdfast backup from-data-dir /var/lib/holdfast/data --to one-disk.backup
+    /// --key-file root.key`
     FromDataDir(restore::FromDataDirArgs),
 }
 
@@ -268,6 +279,7 @@ async fn dispatch(context: Context, command: Command) -> CommandResult {
         Command::Sync(args) => holdfast_cli::sync::run(&context, args).await,
         Command::Import(args) => import::run(&context, args).await,
         Command::Backup(BackupCommand::Routine(command)) => backup::run(&context, command).await,
+        Command::Backup(BackupCommand::Rehearse(args)) => rehearse::run(&context, &args).await,
         Command::Backup(BackupCommand::Restore(args)) => restore::restore(&context, *args).await,
         Command::BackupWriter(command) => backup_writer::run(&context, command).await,
         Command::Cluster(ClusterCommand::Api(command)) => cluster::run(&context, command).await,

@@ -1,4 +1,5 @@
-//! Determines what a backup lacks, as far as externally stored receipts and checkpoints prove it.
+//! Determines what a backup lacks, as far as externally stored receipts, checkpoints and audit
+//! records show it.
 
 use std::io::BufReader;
 use std::path::PathBuf;
@@ -12,7 +13,9 @@ use holdfast_core::domain::ClusterId;
 use holdfast_state::{StateMeta, Store, query};
 use serde::Serialize;
 
-/// Checkpoints and receipts that were stored outside the cluster.
+use crate::lost_changes::LostChanges;
+
+/// Checkpoints, receipts and audit records that were stored outside the cluster.
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct EvidenceArgs {
     /// Saved audit checkpoints; reports how many records the backup lacks
@@ -21,6 +24,9 @@ pub(crate) struct EvidenceArgs {
     /// Saved receipt; reports whether the backup lacks its key (repeatable)
     #[arg(long = "receipt", value_name = "FILE")]
     receipts: Vec<PathBuf>,
+    /// Audit export or feed file; lists the changes that a restore undoes (repeatable)
+    #[arg(long = "audit-file", value_name = "FILE")]
+    audit_files: Vec<PathBuf>,
 }
 
 /// The audit records and keys that a backup lacks, as far as saved checkpoints and receipts prove
@@ -36,16 +42,23 @@ pub(crate) struct Missing {
     /// Keys that have a receipt but are not in the backup, formatted as `KEY_ID version N`.
     keys: Vec<String>,
     receipts: usize,
+    /// The changes that the audit files have and the backup lacks; `None` if none was given.
+    pub(crate) changes: Option<LostChanges>,
 }
 
 impl EvidenceArgs {
-    /// Verifies the given checkpoints and receipts, and returns the audit records and keys that the
-    /// restored state lacks.
+    /// Returns arguments that name only audit exports or feed files.
+    pub(crate) fn of_audit_files(audit_files: Vec<PathBuf>) -> Self {
+        Self { audit_files, ..Self::default() }
+    }
+
+    /// Verifies the given checkpoints and receipts, and returns the audit records, keys and changes
+    /// that the restored state lacks. `node_ca` is called only for checkpoints and receipts.
     pub(crate) fn check_against(
         &self,
         state: &impl Store,
         cluster: ClusterId,
-        node_ca: &Authority,
+        node_ca: impl Fn() -> Result<Authority, CliError>,
     ) -> Result<Missing, CliError> {
         let unread = |error: holdfast_state::StoreError| CliError::failed(error.to_string());
         let now = SystemClock.now();
@@ -54,9 +67,10 @@ impl EvidenceArgs {
             checkpoint_ms: 0,
             keys: Vec::new(),
             receipts: self.receipts.len(),
+            changes: LostChanges::find(state, cluster, &self.audit_files)?,
         };
         if let Some(path) = &self.checkpoints {
-            let all = Checkpoint::read_all(BufReader::new(open(path)?), node_ca, now);
+            let all = Checkpoint::read_all(BufReader::new(open(path)?), &node_ca()?, now);
             let all = all.map_err(|error| failed(path, "a checkpoint doesn't verify", &error))?;
             let own = all.iter().filter(|checkpoint| checkpoint.cluster == cluster);
             let newest = own.max_by_key(|checkpoint| checkpoint.fields.head.sequence);
@@ -76,7 +90,7 @@ impl EvidenceArgs {
             sealed_digest: None,
         };
         for path in &self.receipts {
-            let facts = read_receipt(path, node_ca.clone(), &expected, now)?.receipt.fields;
+            let facts = read_receipt(path, node_ca()?, &expected, now)?.receipt.fields;
             if query::key(state, facts.protector, facts.version).map_err(unread)?.is_none() {
                 missing.keys.push(format!("{} version {}", facts.protector, facts.version));
             }
@@ -101,6 +115,7 @@ impl Missing {
             (all, 0) => sheet.line(format!("It has the keys of all {all} receipts.")),
             (all, missing) => sheet.line(format!("It lacks {missing} keys of {all} receipts:")),
         };
-        self.keys.iter().fold(sheet, |sheet, key| sheet.line(format!("  {key}")))
+        let sheet = sheet.lines(self.keys.iter().map(|key| format!("  {key}")));
+        self.changes.iter().fold(sheet, |sheet, changes| changes.add_to(sheet))
     }
 }

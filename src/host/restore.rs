@@ -1,10 +1,10 @@
 //! `holdfast backup restore` and `holdfast backup from-data-dir`: disaster recovery after the
 //! permanent loss of a majority of the servers.
 
+use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
-use bytes::Bytes;
 use holdfast_auth::{Caller, identify};
 use holdfast_cli::Context;
 use holdfast_cli::out_file::OutFile;
@@ -12,38 +12,30 @@ use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Show, TextOutput, time};
 use holdfast_client::with_causes;
 use holdfast_core::clock::{Clock as _, SystemClock};
-use holdfast_core::crypto::RootKey;
-use holdfast_core::domain::{Actor, Epoch, RequestId, Text};
+use holdfast_core::crypto::{BackupKey, RootKey, RootKeyId, system_rng};
+use holdfast_core::domain::{Actor, Epoch, NodeId, PresentedCertificate, RequestId, Text};
 use holdfast_core::fs::StdFs;
 use holdfast_core::tls::{Identity, PeerCertificates};
-use holdfast_proto::v1::BackupManifest;
-use holdfast_replication::raft::{PendingRestore, RestoreTarget, salvage};
-use holdfast_replication::storage::backup::{BackupReader, BackupWriter};
+use holdfast_replication::raft::{PendingRestore, RestoreTarget, Salvaged, salvage};
+use holdfast_replication::storage::backup::BackupStream;
 use holdfast_server::Credentials;
-use holdfast_server::backups::{BackupName, OpenedBackup, open_backup};
 use holdfast_server::config::{Config, ConfigSources};
 use holdfast_service::{count_keys, next_epoch};
-use holdfast_state::{Command, CommandBody, StateMeta, StateVersion, Unseal, UnsealedBy, query};
+use holdfast_state::{Command, CommandBody, StateMeta, StateVersion, query};
 use serde::Serialize;
 use uuid::Uuid;
 
-use crate::backup::{load_backup, signer_of};
+use crate::backup_file::{BackupFile, RootKeyArgs, work_directory};
 use crate::missing::{EvidenceArgs, Missing};
 use crate::server::check_user;
-
-/// Number of bytes copied at a time from a salvaged snapshot into the backup file.
-const COPY_CHUNK_BYTES: usize = 1024 * 1024;
 
 /// The backup to restore, and the configuration of the target server.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RestoreArgs {
     /// Backup to restore: a file, or s3://BUCKET/PREFIX/NAME
     file: String,
-    /// Accept an unsigned backup, as created by `holdfast backup from-data-dir`
-    ///
-    /// Writes that other servers acknowledged after the end of this backup are lost.
-    #[arg(long)]
-    unsigned: bool,
+    #[command(flatten)]
+    root_key: RootKeyArgs,
     #[command(flatten)]
     evidence: EvidenceArgs,
     #[command(flatten)]
@@ -58,17 +50,28 @@ pub(crate) struct FromDataDirArgs {
     data_dir: PathBuf,
     /// Output file for the backup (must not exist)
     ///
-    /// Its directory needs additional free space for a copy of the data.
+    /// The temporary directory (TMPDIR) needs free space for a copy of the data.
     #[arg(long, value_name = "FILE")]
     to: PathBuf,
+    #[command(flatten)]
+    root_key: RootKeyArgs,
 }
 
 impl RestoreArgs {
     /// Returns the restore arguments for a newly set up server with the configuration file
     /// `config`.
-    pub(crate) fn for_new_host(file: &str, unsigned: bool, config: PathBuf) -> Self {
-        let sources = ConfigSources { config: Some(config), ..ConfigSources::default() };
-        Self { file: file.to_owned(), unsigned, evidence: EvidenceArgs::default(), sources }
+    pub(crate) fn for_new_host(
+        file: &str,
+        share_files: Vec<PathBuf>,
+        audit_files: Vec<PathBuf>,
+        config: PathBuf,
+    ) -> Self {
+        Self {
+            file: file.to_owned(),
+            root_key: RootKeyArgs { key_file: None, share_files },
+            evidence: EvidenceArgs::of_audit_files(audit_files),
+            sources: ConfigSources { config: Some(config), ..ConfigSources::default() },
+        }
     }
 }
 
@@ -86,22 +89,15 @@ pub(crate) async fn restore_here(
     let credentials = Credentials::load(&config);
     let credentials = credentials.map_err(|error| CliError::usage(with_causes(&error)))?;
     let administrator = administrator(context, &config, &credentials)?;
-    let named = |error| CliError::failed(format!("{}: {error}", args.file));
-    let found = open_backup(&args.file).await?;
-    let backup = found.file.try_clone().and_then(BackupReader::open).map_err(named)?;
-    let manifest = backup.manifest().clone();
-    let signer = signer_of(&manifest, credentials.authorities.node())?;
-    if signer.is_none() && !args.unsigned {
-        return Err(CliError::usage(
-            "no server has signed this backup: it was created from one server's disk. If you continue, later acknowledged writes are lost, including keys, denials and role revocations. If there is no other backup that is newer, repeat the command with --unsigned",
-        ));
-    }
+    let file = BackupFile::open(&args.file).await?;
     if config.data_dir.exists() {
         check_user(&config)?;
     }
-    let root = config.auto_unseal_key_file.as_deref();
-    let root = root.map(|path| RootKey::load(path, &config.data_dir)).transpose();
-    let root = root.map_err(|error| CliError::usage(with_causes(&error)))?;
+    let root = match config.auto_unseal_key_file.as_deref() {
+        Some(path) if !args.root_key.is_given() => RootKey::load(path, &config.data_dir)
+            .map_err(|error| CliError::usage(with_causes(&error)))?,
+        Some(_) | None => args.root_key.load(context, file.header.root_key())?,
+    };
     let founder = RestoreTarget {
         cluster: config.cluster_id,
         id: config.node_id,
@@ -109,41 +105,85 @@ pub(crate) async fn restore_here(
         peer_address: config.peer_address.clone(),
         client_address: config.client_address.clone(),
     };
-    let restoring = load_backup(backup, founder, &args.file)?;
-    let meta = restoring.received().meta().clone();
-    let source = signer.map_or_else(|| "one disk".to_owned(), |node| format!("node {node}"));
-    let index = meta.last.map_or(0, |last| last.index);
-    let detail = format!(
-        "restored on node {} from a backup of {} made {}, log index {index}",
-        config.node_id,
-        source,
-        time(manifest.created_at_ms)
-    );
-    let missing = args.evidence.check_against(
-        restoring.state_store(),
-        config.cluster_id,
-        &credentials.authorities.node(),
-    )?;
-    let newer_backups = newer_backups(context, &found, &manifest, &restoring).await?;
-    let (devices, keys) = count_keys(restoring.state_store())
-        .map_err(|error| CliError::failed(with_causes(&error)))?;
-    let restore = CommandBody::Restore { detail: text(detail)?, state_time: meta.time, devices };
-    let commands = first_commands(&restoring, &config, &administrator, root.as_ref(), restore)?;
-    let finished = restoring.finish(&commands);
-    finished.map_err(|error| {
-        CliError::failed(format!("nothing is restored; run it again: {}", with_causes(&error)))
-    })?;
+    let restoring = file.load(&root, founder)?;
+    let node_ca = || Ok(credentials.authorities.node());
+    let missing =
+        args.evidence.check_against(restoring.state_store(), config.cluster_id, node_ca)?;
+    let newer_backups = newer_backups(context, &file, &restoring).await?;
+    let by = (administrator.actor().clone(), administrator.certificate());
     Ok(RestoredView {
         runs: false,
         node_id: config.node_id.get(),
-        log_index: index,
-        newest_command_ms: meta.time.as_millis(),
-        epoch_made: root.is_some(),
-        devices,
-        keys,
+        state: complete(restoring, &file, &root, config.node_id, by)?,
         missing,
         newer_backups,
     })
+}
+
+/// Completes a restore on `node` in the name of an administrator, whom the restored state must
+/// know. Afterwards a server can start on the data directory.
+pub(crate) fn complete(
+    restoring: PendingRestore,
+    file: &BackupFile,
+    root: &RootKey,
+    node: NodeId,
+    (administrator, certificate): (Actor, Option<PresentedCertificate>),
+) -> Result<RestoredState, CliError> {
+    let meta = StateMeta::load(restoring.state_store()).map_err(failed)?;
+    let keyring = query::keyring(restoring.state_store()).map_err(failed)?;
+    let keyring = keyring.ok_or_else(|| CliError::failed("the backup has no keyring"))?;
+    let (devices, keys) = count_keys(restoring.state_store()).map_err(failed)?;
+    let log_index = meta.position.map_or(0, |last| last.index);
+    let detail = format!(
+        "restored on node {node} from a backup of {} made {}, log index {log_index}",
+        file.origin(),
+        time(file.header.manifest().created_at_ms)
+    );
+    // The state version can be raised at once, because there is no other member that would have to
+    // support it.
+    let versions = (meta.version.get()..StateVersion::NEWEST.get()).map(StateVersion::new);
+    let raises = versions.map(|version| CommandBody::RaiseVersion(version.next()));
+    let epoch = next_epoch(&keyring, lost_epochs(), None, root, keyring.cluster).map_err(failed)?;
+    let suite = epoch.epoch.public_key.suite().as_str();
+    let bodies = raises.chain([
+        CommandBody::Restore { detail: text(detail)?, state_time: meta.time, devices },
+        CommandBody::Rotate(epoch),
+        CommandBody::Seal { reason: text("restored from a backup".to_owned())? },
+    ]);
+    let now = SystemClock.now();
+    let command = |body: CommandBody| Command {
+        salt: holdfast_core::runtime::random_salt(),
+        address: None,
+        actor: match body {
+            CommandBody::RaiseVersion(_) => Actor::Node(node),
+            _ => administrator.clone(),
+        },
+        certificate,
+        claims: Default::default(),
+        request_id: RequestId::new(Uuid::new_v4()),
+        time: now,
+        body,
+    };
+    let backup_key = BackupKey::issue(root, keyring.cluster, node, &mut system_rng());
+    let finished =
+        restoring.finish(&bodies.map(command).collect::<Vec<_>>(), &backup_key.map_err(failed)?);
+    finished.map_err(|error| {
+        CliError::failed(format!("nothing is restored; run it again: {}", with_causes(&error)))
+    })?;
+    Ok(RestoredState {
+        log_index,
+        newest_command_ms: meta.time.as_millis(),
+        unconfirmed_since_ms: meta.unconfirmed_restore().map(|last| last.state_time.as_millis()),
+        signed_by: Some(file.header.manifest().node_id).filter(|node| *node != 0),
+        suite,
+        root_key_split: keyring.shares.is_some(),
+        devices,
+        keys,
+    })
+}
+
+fn failed(error: impl std::error::Error) -> CliError {
+    CliError::failed(with_causes(&error))
 }
 
 /// Returns the file names of the cluster's backups, in the same location as the chosen one, that
@@ -151,13 +191,11 @@ pub(crate) async fn restore_here(
 /// not stop the restore.
 async fn newer_backups(
     context: &Context,
-    found: &OpenedBackup,
-    manifest: &BackupManifest,
+    backup: &BackupFile,
     restoring: &PendingRestore,
 ) -> Result<Vec<String>, CliError> {
-    let chosen = BackupName::from_manifest(manifest);
-    let chosen = chosen.ok_or_else(|| CliError::failed("the backup's manifest is malformed"))?;
-    let mut neighbours = found.siblings().await.unwrap_or_else(|error| {
+    let chosen = backup.name()?;
+    let mut neighbours = backup.found.siblings().await.unwrap_or_else(|error| {
         context.printer.progress(format!(
             "WARNING: could not check for newer backups beside this one: {}",
             with_causes(&error)
@@ -179,6 +217,16 @@ async fn newer_backups(
     Ok(newer)
 }
 
+/// Loads the certificate and the key of `--cert` and `--key`.
+pub(crate) fn own_identity(context: &Context) -> Result<Identity, CliError> {
+    let (Some(cert), Some(key)) = (&context.connection.cert, &context.connection.key) else {
+        return Err(CliError::usage(
+            "give --cert and --key: the certificate of an administrator, whom the audit log will name",
+        ));
+    };
+    Identity::load(cert, key).map_err(|error| CliError::usage(with_causes(&error)))
+}
+
 /// Identifies the caller from `--cert` and `--key`. The restored state decides whether the caller
 /// is an administrator.
 fn administrator(
@@ -186,79 +234,11 @@ fn administrator(
     config: &Config,
     credentials: &Credentials,
 ) -> Result<Caller, CliError> {
-    let (Some(cert), Some(key)) = (&context.connection.cert, &context.connection.key) else {
-        return Err(CliError::usage(
-            "give --cert and --key: the certificate of an administrator, whom the audit log will name",
-        ));
-    };
-    let identity = Identity::load(cert, key);
-    let identity = identity.map_err(|error| CliError::usage(with_causes(&error)))?;
-    let chain = identity.chain().iter().map(|der| der.to_vec()).collect();
+    let chain = own_identity(context)?.chain().iter().map(|der| der.to_vec()).collect();
     let nowhere = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let (peer, now) = (PeerCertificates::new(chain, nowhere), SystemClock.now());
     let caller = identify(&peer, &credentials.authorities, config.cluster_id, now);
-    caller.map_err(|error| CliError::usage(format!("{}: {}", cert.display(), with_causes(&error))))
-}
-
-/// Returns the commands to apply to the restored state before it becomes reachable: the audit
-/// record of the restore, a new epoch, and the seal.
-fn first_commands(
-    restoring: &PendingRestore,
-    config: &Config,
-    administrator: &Caller,
-    root: Option<&RootKey>,
-    restore: CommandBody,
-) -> Result<Vec<Command>, CliError> {
-    let heads = StateMeta::load(restoring.state_store());
-    let heads = heads.map_err(|error| CliError::failed(error.to_string()))?;
-    let mut bodies = Vec::new();
-    // The state version can be raised at once, because there is no other member that would have to
-    // support it.
-    let mut version = heads.version;
-    while version < StateVersion::NEWEST {
-        version = version.next();
-        bodies.push(CommandBody::RaiseVersion(version));
-    }
-    let mut reason = "restored from a backup".to_owned();
-    if heads.sealed {
-        // A sealed cluster rejects a new epoch. Unsealing is safe, because the cluster is sealed
-        // again before it is reachable.
-        let seal = query::seal(restoring.state_store());
-        let seal = seal.map_err(|error| CliError::failed(error.to_string()))?;
-        reason = seal.map_or(reason, |seal| seal.reason.to_string());
-        let (seals, by) = (heads.seals, UnsealedBy::Order);
-        bodies.push(CommandBody::Unseal(Unseal { seals, by }));
-    }
-    bodies.push(restore);
-    if let Some(root) = root {
-        let keyring = query::keyring(restoring.state_store());
-        let keyring = keyring.map_err(|error| CliError::failed(error.to_string()))?;
-        let keyring = keyring.ok_or_else(|| CliError::failed("the backup has no keyring"))?;
-        let made = next_epoch(&keyring, lost_epochs(), None, root, config.cluster_id);
-        let made = made.map_err(|error| {
-            CliError::failed(format!(
-                "auto_unseal_key_file does not open the backup: {}. Use the root key that was current when the backup was created",
-                with_causes(&error)
-            ))
-        })?;
-        bodies.push(CommandBody::Rotate(made));
-    }
-    bodies.push(CommandBody::Seal { reason: text(reason)? });
-    let now = SystemClock.now();
-    let command = |body: CommandBody| Command {
-        salt: holdfast_core::runtime::random_salt(),
-        address: None,
-        actor: match body {
-            CommandBody::RaiseVersion(_) => Actor::Node(config.node_id),
-            _ => administrator.actor().clone(),
-        },
-        certificate: administrator.certificate(),
-        claims: Default::default(),
-        request_id: RequestId::new(Uuid::new_v4()),
-        time: now,
-        body,
-    };
-    Ok(bodies.into_iter().map(command).collect())
+    caller.map_err(|error| CliError::usage(format!("--cert: {}", with_causes(&error))))
 }
 
 /// Returns a number above every epoch that may have been created after the backup, including after
@@ -275,39 +255,30 @@ fn text(text: String) -> Result<Text, CliError> {
 }
 
 pub(crate) fn from_data_dir(context: &Context, args: &FromDataDirArgs) -> CommandResult {
-    let failed = |error: std::io::Error| CliError::failed(error.to_string());
-    let mut out = OutFile::create(&args.to)?;
-    let beside = args.to.parent().filter(|parent| !parent.as_os_str().is_empty());
-    let beside = beside.unwrap_or(std::path::Path::new("."));
-    let work = tempfile::TempDir::with_prefix_in("holdfast-recover-", beside).map_err(failed)?;
-    let (file, heads, damage) = salvage(StdFs, &args.data_dir, work.path())
-        .map_err(|error| CliError::failed(with_causes(&error)))?;
-    let (meta, now) = (file.meta().clone(), SystemClock.now());
-    let manifest = BackupManifest {
-        cluster_id: meta.cluster.map(|cluster| cluster.to_string()).unwrap_or_default(),
-        size_bytes: file.bytes(),
-        sha256: Bytes::copy_from_slice(&file.sha256().map_err(failed)?),
-        created_at_ms: now.as_millis(),
-        free_node_id: heads.free_node_id().get(),
-        audit_sequence: heads.audit.sequence,
-        audit_hash: Bytes::copy_from_slice(&heads.audit.hash),
-        ..Default::default()
-    };
-    let mut writer = BackupWriter::begin(out.content(), &manifest).map_err(failed)?;
-    let mut offset = 0;
-    while offset < file.bytes() {
-        let piece = file.read_chunk(offset, COPY_CHUNK_BYTES).map_err(failed)?;
-        writer.write(&piece).map_err(failed)?;
-        offset = offset.saturating_add(piece.len() as u64);
+    let (mut out, work) = (OutFile::create(&args.to)?, work_directory()?);
+    let Salvaged { snapshot, meta, cluster, root_check, damage } =
+        salvage(StdFs, &args.data_dir, work.path()).map_err(failed)?;
+    // The server's own backup key is not used: the disk may lack it, or have that of an earlier root
+    // key. The holder of the root key vouches for the disk instead.
+    let needed = RootKeyId::of(&root_check);
+    let root = args.root_key.load(context, needed)?;
+    if root.check(cluster, &root_check).is_err() {
+        let what =
+            format!("the data directory needs root key {needed}, which is not the given one");
+        return Err(CliError::usage(what));
     }
-    writer.finish().map_err(failed)?;
+    let key =
+        BackupKey::issue(&root, cluster, NodeId::new(0), &mut system_rng()).map_err(failed)?;
+    for piece in BackupStream::new(&key, snapshot, meta.audit, SystemClock.now()).map_err(failed)? {
+        out.content().write_all(&piece.map_err(failed)?).map_err(failed)?;
+    }
     out.finish()?;
     if let Some(damage) = damage {
         context
             .printer
             .progress(format!("the backup contains only the entries before the damage: {damage}"));
     }
-    let last = meta.last.unwrap_or_default();
+    let last = meta.position.unwrap_or_default();
     context.printer.print(&RecoveredView {
         file: args.to.display().to_string(),
         log_term: last.term,
@@ -317,19 +288,31 @@ pub(crate) fn from_data_dir(context: &Context, args: &FromDataDirArgs) -> Comman
     Ok(Exit::Ok)
 }
 
+/// A description of the state in a backup that has been restored.
+#[derive(Serialize)]
+pub(crate) struct RestoredState {
+    log_index: u64,
+    newest_command_ms: u64,
+    /// If the backup is of a restored cluster that was not confirmed, the time of that cluster's
+    /// backup. The changes since then still have to be repeated.
+    unconfirmed_since_ms: Option<u64>,
+    /// The node that signed; `None` if the backup was created from a data directory.
+    signed_by: Option<u64>,
+    /// The cipher suite to which new keys are encrypted.
+    suite: &'static str,
+    root_key_split: bool,
+    pub(crate) devices: u64,
+    pub(crate) keys: u64,
+}
+
 #[derive(Serialize)]
 pub(crate) struct RestoredView {
     /// Whether the server has been started since the restore.
     #[serde(skip)]
     pub(crate) runs: bool,
     node_id: u64,
-    log_index: u64,
-    newest_command_ms: u64,
-    /// Whether the restore created a new escrow key epoch, so that agents can continue immediately.
-    /// Otherwise an operator must create one after unsealing.
-    epoch_made: bool,
-    devices: u64,
-    keys: u64,
+    #[serde(flatten)]
+    state: RestoredState,
     missing: Missing,
     /// Backups in the same location that are newer or from another history, newest first.
     newer_backups: Vec<String>,
@@ -349,30 +332,42 @@ impl Show for RestoredView {
                 "Keep them. To restore one of them instead, see docs/operate/restore.md, \"Choose between several histories\".",
             );
         }
+        let state = &self.state;
+        let origin = state.signed_by.map_or_else(
+            || "The backup is of one server's disk. The other servers may have acknowledged more.".to_owned(),
+            |node| format!("The backup was signed by node {node}. Do not use it if that server's disk was stolen before the root key was replaced."),
+        );
+        let unconfirmed = state.unconfirmed_since_ms.map(|since| {
+            format!(
+                "The backup is of a restored cluster that was not confirmed: repeat the changes since {} too.",
+                time(since)
+            )
+        });
+        let no_list = "To list the changes to repeat, run `holdfast backup verify` with --audit-file and an audit export or feed file.";
         let sheet = sheet
             .line(format!(
                 "node {} has the state as it was at {} (log index {}). What came after that is missing; agents that can unlock their volumes escrow new keys, and the others need their passphrase.",
                 self.node_id,
-                time(self.newest_command_ms),
-                self.log_index
+                time(state.newest_command_ms),
+                state.log_index
             ))
-            .line(format!("It has {} devices and {} recovery keys.", self.devices, self.keys));
-        let sheet = self
-            .missing
+            .line(format!("It has {} devices and {} recovery keys. New keys are encrypted with {}.", state.devices, state.keys, state.suite))
+            .line(origin)
+            .lines(unconfirmed)
+            .line("All enrolment tokens are revoked. The keys of devices that enrolled after the backup need an approval until you add the devices to a group.");
+        self.missing
             .add_to(sheet)
+            .lines(self.missing.changes.is_none().then(|| no_list.to_owned()))
             .line("The cluster is sealed: it stores keys, and discloses none. Next:")
             .line(if self.runs { "  1. This server runs." } else { "  1. Start this server." })
-            .line("  2. Repeat what was done after the backup: denials (holdfast cert deny), revoked roles (holdfast grant remove), and a seal if there was one. Then")
-            .line("     confirm that: holdfast cluster confirm-restore");
-        let sheet = if self.epoch_made {
-            sheet.line("  3. Unseal: holdfast operator unseal --auto")
-        } else {
-            sheet.line(format!(
-                "  3. Unseal with enough shares (holdfast operator unseal), then start a new epoch: holdfast operator rotate --above {}",
-                lost_epochs()
-            ))
-        };
-        sheet.line("  4. Keys can be disclosed now. Add two servers with new ids (docs/operate/restore.md, \"Restore from a backup\").")
+            .line("  2. Repeat what was changed after the backup, above all denials, revoked roles, dual control and lost marks (docs/operate/after-restore.md). Then")
+            .line("     confirm that: holdfast cluster confirm-restore")
+            .line(if state.root_key_split {
+                "  3. Unseal with enough shares: holdfast operator unseal"
+            } else {
+                "  3. Unseal: holdfast operator unseal --auto"
+            })
+            .line("  4. Keys can be disclosed now. Add two servers with new ids (docs/operate/restore.md, \"Restore from a backup\").")
     }
 }
 
@@ -387,7 +382,7 @@ struct RecoveredView {
 impl Show for RecoveredView {
     fn text_output(&self) -> TextOutput {
         TextOutput::new().line(format!(
-            "{}: the state to term {}, log index {}, of {}. The other servers may have acknowledged more. Restore it with --unsigned (see docs/operate/restore.md)",
+            "{}: the state to term {}, log index {}, of {}. The other servers may have acknowledged more. Restore it as docs/operate/restore.md describes",
             self.file,
             self.log_term,
             self.log_index,

@@ -51,7 +51,7 @@ const REFUSAL_FLUSH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Timer that tells a background task when to poll the replicated state. Fires at the start, when
 /// log entries have been applied, and periodically when idle, but at most once per `pause`.
-struct StatePoller {
+pub(crate) struct StatePoller {
     applied: watch::Receiver<Option<u64>>,
     idle_timer: Interval,
     pause: Duration,
@@ -59,7 +59,7 @@ struct StatePoller {
 }
 
 impl StatePoller {
-    fn new(context: &Context, pause: Duration) -> Self {
+    pub(crate) fn new(context: &Context, pause: Duration) -> Self {
         let mut idle_timer = tokio::time::interval(IDLE_POLL_INTERVAL);
         // Ticks may be missed while the task waits for a quorum.
         idle_timer.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -71,7 +71,7 @@ impl StatePoller {
         }
     }
 
-    async fn next(&mut self) {
+    pub(crate) async fn next(&mut self) {
         tokio::select! {
             _ = self.idle_timer.tick() => {}
             Ok(()) = self.applied.changed() => {}

@@ -350,6 +350,20 @@ impl Sources {
     }
 
     fn backups(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
+        // A state store failure stops the node elsewhere, and is logged there.
+        let Ok(meta) = StateMeta::load(self.context.consensus().state_store()) else {
+            return Ok(());
+        };
+        out.gauge(
+            "backup_rehearsal_seconds",
+            "Time of the cluster's last successful rehearsal of a restore, in seconds since the Unix epoch; 0 if there was none",
+            meta.rehearsed_at.as_millis() / 1000,
+        )?;
+        out.gauge(
+            "unplaced_devices",
+            "Devices whose enrolment a restore has lost, and whose keys need an approval until they are added to a group",
+            meta.restored.map_or(0, |restored| restored.unplaced),
+        )?;
         let Some(backups) = &self.backups else { return Ok(()) };
         out.gauge(
             "backup_failing",

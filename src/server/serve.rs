@@ -26,7 +26,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tonic::service::Routes;
 use tonic_health::server::HealthReporter;
 
-use super::backups::BackupScheduler;
+use super::backups::{BackupScheduler, keep_backup_key};
 use super::config::Config;
 use super::credentials::Credentials;
 use super::error::ServeError;
@@ -198,7 +198,7 @@ impl Server {
             renewal: Arc::clone(&renewal),
             retention: self.spawn_retention(&mut background, &checkpoints),
             checkpoints,
-            backups: self.schedule_backups(&mut background, &renewal),
+            backups: self.spawn_backups(&mut background),
             tokens: tokens.clone(),
         };
         let registry = metrics::registry(sources, &rpc, &token_metrics);
@@ -280,14 +280,11 @@ impl Server {
         background.spawn(background_tasks::watch_denials(Arc::clone(context), authorities));
     }
 
-    /// Spawns the backup scheduler, if scheduled backups are configured.
-    fn schedule_backups(
-        &self,
-        background: &mut JoinSet<()>,
-        renewal: &TlsReloader,
-    ) -> Option<Arc<BackupScheduler>> {
-        let config = self.config.backup.clone()?;
-        let service = BackupService::new(Arc::clone(&self.context), renewal.signer());
+    /// Spawns the task that stores the backup key, and the scheduler if backups are configured.
+    fn spawn_backups(&self, background: &mut JoinSet<()>) -> Option<Arc<BackupScheduler>> {
+        let service = || BackupService::new(Arc::clone(&self.context), Arc::clone(&self.sealing));
+        background.spawn(keep_backup_key(Arc::clone(&self.context), service()));
+        let (config, service) = (self.config.backup.clone()?, service());
         let schedule = Arc::new(BackupScheduler::new(Arc::clone(&self.context), service, config));
         background.spawn(Arc::clone(&schedule).run());
         Some(schedule)

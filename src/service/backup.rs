@@ -1,59 +1,63 @@
-//! Backups: the state as a single file signed by the originating server, and offline checks of such
-//! a file.
+//! Backups: the state as a single encrypted and signed file, and offline checks of its content.
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use holdfast_auth::Permit;
-use holdfast_core::crypto::{
-    BackupFields, CryptoError, NodeSigner, RootKey, UnlockedKeyring, system_rng,
-};
-use holdfast_core::domain::{
-    ClusterId, ErasureVerifier, NodeId, RequestId, Text, limits, verify_chain,
-};
+use holdfast_core::crypto::{BackupKey, CryptoError, RootKey, UnlockedKeyring, system_rng};
+use holdfast_core::domain::{ErasureVerifier, RequestId, Text, limits, verify_chain};
 use holdfast_replication::raft::{RaftError, Refusal};
-use holdfast_replication::storage::snapshot::SnapshotFile;
+use holdfast_replication::storage::backup::BackupStream;
 use holdfast_state::{
-    Accepted, AuditPosition, CommandBody, StateMeta, Store, StoredBackup, Table, query,
+    Accepted, AuditPosition, CommandBody, Keyring, Rejection, StateMeta, Store, StoredBackup,
+    Table, query,
 };
-use tokio::sync::watch;
 
 use super::context::new_request_id;
 use super::keyring_parts::keyring_parts;
 use super::self_test::decrypt_sample;
-use super::{Context, ServiceError};
+use super::{Context, Sealing, ServiceError};
 
-/// A backup: a snapshot of the replicated state, signed by the node that created it.
-#[derive(Debug, Clone)]
-pub struct SignedBackup {
-    /// The snapshot file that holds the backup's data. It stays readable after newer snapshots have
-    /// replaced it.
-    pub file: SnapshotFile,
-    pub cluster: ClusterId,
-    /// The fields that the backup's signature covers: the snapshot's SHA-256 and the creation time.
-    pub facts: BackupFields,
-    /// The node that created and signed the backup.
-    pub node: NodeId,
-    pub signature: Bytes,
-    /// The signing node's certificate chain in DER, leaf first.
-    pub signer_chain: Vec<Bytes>,
-    /// A node id that no server has ever used.
-    pub free_node: NodeId,
-    /// The head of the audit log, read after the snapshot: a state that contains this record
-    /// contains every record of the snapshot.
-    pub audit: AuditPosition,
-}
-
-/// The service that audits, creates and signs backups of the replicated state.
+/// The service that audits, encrypts and signs backups of the replicated state.
 pub struct BackupService {
     context: Arc<Context>,
-    signer: watch::Receiver<Arc<NodeSigner>>,
+    sealing: Arc<Sealing>,
 }
 
 impl BackupService {
-    /// Creates the backup service. `signer` provides the node's current key for signing backups.
-    pub fn new(context: Arc<Context>, signer: watch::Receiver<Arc<NodeSigner>>) -> Self {
-        Self { context, signer }
+    /// Creates the backup service.
+    pub const fn new(context: Arc<Context>, sealing: Arc<Sealing>) -> Self {
+        Self { context, sealing }
+    }
+
+    /// Returns the key check value of the current root key if this node has unlocked the keyring
+    /// with it, so that [`BackupService::key`] can certify a key.
+    ///
+    /// # Errors
+    /// Fails if the state store fails.
+    pub fn unlocked_root_check(&self) -> Result<Option<[u8; 32]>, ServiceError> {
+        let keyring = query::keyring(self.context.consensus().state_store())?;
+        let unlocked = keyring.filter(|keyring| self.sealing.has_unlocked(keyring));
+        Ok(unlocked.map(|keyring| keyring.root_check))
+    }
+
+    /// Returns this node's backup key for the current root key. If there is none yet, it is
+    /// generated and stored first.
+    ///
+    /// # Errors
+    /// Returns [`ServiceError::Sealed`] if this node has never had the current root key, or cannot
+    /// access the key's file. Another node may be able to write the backup.
+    pub async fn key(&self) -> Result<BackupKey, ServiceError> {
+        let keyring = self.keyring()?;
+        let (context, sealing) = (Arc::clone(&self.context), Arc::clone(&self.sealing));
+        let loaded = holdfast_core::runtime::blocking(move || {
+            let _one_at_a_time = context.backup_key_lock.lock();
+            load_or_issue(&context, &sealing, &keyring)
+        });
+        loaded.await.map_err(|_| ServiceError::Unexpected("a read task was aborted"))?
+    }
+
+    fn keyring(&self) -> Result<Keyring, ServiceError> {
+        query::keyring(self.context.consensus().state_store())?.ok_or(ServiceError::NotInitialised)
     }
 
     /// Audits the release of a backup, and waits until this node has applied every previously
@@ -93,34 +97,50 @@ impl BackupService {
         self.context.propose_as(own, id, CommandBody::FinishBackup(stored)).await.map(drop)
     }
 
-    /// Creates a backup by taking and signing a snapshot of the current state.
+    /// Takes a snapshot of the current state, and returns it as a backup that `key` encrypts and
+    /// signs.
     ///
     /// # Errors
-    /// Fails if the snapshot cannot be taken, read back or signed.
-    pub async fn take(&self) -> Result<SignedBackup, ServiceError> {
+    /// Fails if the snapshot cannot be taken, or if the root key was replaced since `key` was
+    /// loaded.
+    pub async fn take(&self, key: &BackupKey) -> Result<BackupStream, ServiceError> {
         // Any failure other than low disk space stops the server.
         let full = RaftError::Refused(Refusal::DiskLow);
         let file = self.context.consensus().take_snapshot().await.ok_or(full)?;
-        let read_failed = |_| ServiceError::Unexpected("a snapshot can't be read back");
-        let facts = BackupFields {
-            sha256: file.sha256().map_err(read_failed)?,
-            created_at: self.context.now(),
-        };
-        let signer = Arc::clone(&self.signer.borrow());
-        let signature = signer.sign_backup(&facts);
-        let heads = self.context.state_meta()?;
-        Ok(SignedBackup {
-            file,
-            cluster: signer.cluster(),
-            facts,
-            node: signer.node(),
-            signature: signature
-                .map_err(|_| ServiceError::Unexpected("a backup can't be signed"))?,
-            signer_chain: signer.chain().to_vec(),
-            free_node: heads.free_node_id(),
-            audit: heads.audit,
-        })
+        // A backup that one root key opens and whose keyring needs another could not be restored.
+        if self.keyring()?.root_check != *key.authority().root_check() {
+            return Err(Rejection::KeyringChanged.into());
+        }
+        // The head is read after the snapshot, so a state that contains this record contains every
+        // record of the snapshot.
+        let audit = self.context.state_meta()?.audit;
+        BackupStream::new(key, file, audit, self.context.now())
+            .map_err(|_| ServiceError::Unexpected("a backup can't be signed"))
     }
+}
+
+fn load_or_issue(
+    context: &Context,
+    sealing: &Sealing,
+    keyring: &Keyring,
+) -> Result<BackupKey, ServiceError> {
+    let unusable = |error| ServiceError::Sealed(format!("the backup key can't be used: {error}"));
+    let data_dir = context.consensus().data_dir();
+    let stored = data_dir.backup_key().map_err(unusable)?;
+    // A key of an earlier root key is not used, because that root key may be compromised.
+    if let Some(key) = stored.filter(|key| *key.authority().root_check() == keyring.root_check) {
+        return Ok(key);
+    }
+    let root = sealing.root_key_of(keyring).map_err(|error| match error {
+        ServiceError::Sealed(why) => ServiceError::Sealed(format!(
+            "it can write backups only after it has been unsealed once with the current root key: {why}"
+        )),
+        other => other,
+    })?;
+    let key = BackupKey::issue(&root, keyring.cluster, context.node(), &mut system_rng());
+    let key = key.map_err(|_| ServiceError::Unexpected("a backup key can't be generated"))?;
+    data_dir.store_backup_key(&key).map_err(unusable)?;
+    Ok(key)
 }
 
 /// An error from checking the contents of a backup: its state is unreadable or inconsistent, or the

@@ -65,6 +65,8 @@ pub struct Context {
     claim_domains: Vec<Text>,
     /// Semaphore that limits the number of concurrent report data exports on this node.
     pub(super) exports: Arc<Semaphore>,
+    /// Serialises access to the file with this node's backup key.
+    pub(super) backup_key_lock: Mutex<()>,
     /// Newest keys of volumes that failed to decrypt when they were last tried.
     pub(super) undecryptable_keys: Mutex<BTreeSet<KeyRef>>,
     /// The destinations to which this node forwards the audit log while it is the leader.
@@ -107,6 +109,7 @@ impl Context {
             without_self_service: Vec::new(),
             claim_domains: Vec::new(),
             exports: Arc::new(Semaphore::new(limits::MAX_CONCURRENT_EXPORTS)),
+            backup_key_lock: Mutex::default(),
             undecryptable_keys: Mutex::default(),
             feeds: Mutex::default(),
             denials: watch::Sender::new((0, 0)),

@@ -52,9 +52,7 @@ mod tests;
 mod unsealing;
 
 pub use audit::{AuditService, Filter, Head, Listing, SignedCheckpoint, local_checkpoint};
-pub use backup::{
-    BackupCheckError, BackupService, SignedBackup, check_chain, check_keys, count_keys,
-};
+pub use backup::{BackupCheckError, BackupService, check_chain, check_keys, count_keys};
 pub use chain::{ChainMismatch, RecordPresence};
 pub use cluster::{ClusterService, InitCluster, MAX_INITIAL_NODES, NodeSpec, SplitRootKey, Status};
 pub use compliance::{ReportResponse, VisiblePolicy};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use holdfast_auth::{Authorities, Permit};
-use holdfast_core::crypto::{CryptoError, RootKey, Share, UnlockedKeyring, system_rng};
+use holdfast_core::crypto::{CryptoError, RootKey, RootKeyId, Share, UnlockedKeyring, system_rng};
 use holdfast_core::domain::{CipherSuite, Epoch, NodeId, RequestId, ShareSet, Text};
 use holdfast_state::{CommandBody, Keyring, Seal, Unseal, UnsealedBy, query};
 
@@ -32,6 +32,8 @@ pub struct SealStatus {
     pub given: u8,
     /// True if the node is configured to read the root key from a file.
     pub reads_key_file: bool,
+    /// The id of the current root key, or `None` before initialisation.
+    pub root_key: Option<RootKeyId>,
     /// The newest epoch of the escrow key, or `None` before initialisation.
     pub epoch: Option<Epoch>,
     /// The cipher suite of the newest epoch, or `None` before initialisation.
@@ -89,6 +91,7 @@ impl OperatorService {
             shares,
             given: shares.map_or(0, |set| self.sealing.shares_given(set)),
             reads_key_file: self.sealing.reads_key_file(),
+            root_key: keyring.as_ref().map(|keyring| RootKeyId::of(&keyring.root_check)),
             epoch: newest.map(|newest| newest.epoch),
             suite: newest.map(|newest| newest.public_key.suite()),
             signer_chain: keyring.map(|keyring| keyring.signer.chain).unwrap_or_default(),

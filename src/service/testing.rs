@@ -227,7 +227,7 @@ impl Bench {
             clock,
             escrow: EscrowService::new(shared(), Arc::clone(&sealing), signers.subscribe()),
             audit: AuditService::new(shared(), signers.subscribe()),
-            backup: BackupService::new(shared(), signers.subscribe()),
+            backup: BackupService::new(shared(), Arc::clone(&sealing)),
             cluster: ClusterService::new(shared(), Arc::clone(&sealing), ca.authority()),
             operator: OperatorService::new(shared(), Arc::clone(&sealing), authorities.clone()),
             authorities,

@@ -150,6 +150,8 @@ pub enum CommandBody {
     },
     /// Confirms that the changes undone by the restore have been repeated.
     ConfirmRestore,
+    /// Records that an administrator has rehearsed the restore of the backup with this name.
+    RecordRehearsal(Text),
     /// Puts an identity, a certificate or an agent CA on the deny-list.
     Deny {
         subject: DenialSubject,

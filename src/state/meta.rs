@@ -71,6 +71,8 @@ pub struct StateMeta {
     pub changes_proposed: u64,
     /// The last restore from a backup, if there was one.
     pub restored: Option<RestoreStatus>,
+    /// When a restore was last rehearsed successfully; zero if never.
+    pub rehearsed_at: Timestamp,
     /// The version of the newest compliance policy; 0 if none has been set.
     pub compliance_policy: u64,
     /// The number of stored exemptions from the compliance policy.
@@ -103,7 +105,8 @@ pub struct ArchivedAudit {
 pub struct RestoreStatus {
     /// The log index of the restore command.
     pub index: u64,
-    /// The time of the last command in the backup.
+    /// The time of the last command in the backup. If the backup was of a restored cluster that was
+    /// not confirmed yet, this is still the time of that earlier restore's backup.
     pub state_time: Timestamp,
     /// The number of devices in the backup.
     pub devices: u64,
@@ -114,6 +117,9 @@ pub struct RestoreStatus {
     /// Whether an administrator has confirmed that denials, revoked roles and seals since the
     /// backup were repeated.
     pub confirmed: bool,
+    /// The number of devices whose enrolment a restore has lost, and which no administrator has
+    /// added to a group since.
+    pub unplaced: u64,
 }
 
 impl StateMeta {
@@ -143,6 +149,11 @@ impl StateMeta {
     /// the start of the chain.
     pub fn audit_start(&self) -> AuditPosition {
         self.archived.map(|archived| archived.last).unwrap_or_default()
+    }
+
+    /// Returns the last restore if no administrator has confirmed it yet.
+    pub fn unconfirmed_restore(&self) -> Option<RestoreStatus> {
+        self.restored.filter(|restored| !restored.confirmed)
     }
 
     /// Returns a node id that has never been used.

@@ -93,7 +93,7 @@ pub(super) use renewal::expired_renewal_refusal_from;
 pub use restrictions::{
     RestrictionSource, RestrictionSources, Restrictions, lost_mark, restriction_sources,
 };
-pub(super) use restrictions::{device_restrictions, needs_approval, restrictions};
+pub(super) use restrictions::{device_restrictions, is_unplaced, needs_approval, restrictions};
 pub use sealed::{is_needed, sealed_key, sealed_keys};
 pub(super) use search::{MatchedDevice, matching_devices};
 pub(super) use self_service::self_service_account;

@@ -200,8 +200,8 @@ rejections! {
     /// The cluster was restored, and no administrator has yet confirmed that the undone changes
     /// were repeated.
     #[error(
-        "the cluster was restored from a backup: repeat the denials (`holdfast cert deny`), revoked roles (`holdfast grant remove`) and seals since then, \
-         and confirm that by `holdfast cluster confirm-restore`"
+        "the cluster was restored from a backup: repeat the denials (`holdfast cert deny`), revoked roles (`holdfast grant remove`), seals and other changes since then \
+         (docs/operate/after-restore.md), and confirm that by `holdfast cluster confirm-restore`"
     )]
     RestoreUnconfirmed(state_time: Timestamp) => "RESTORE_UNCONFIRMED", Precondition("cluster"), "state_time_ms": state_time;
     /// The keyring was changed concurrently, and is not the one for which the command was prepared.
@@ -218,8 +218,8 @@ rejections! {
     /// The enrolment token has been used for its maximum number of enrolments.
     #[error("the enrolment token is used up")]
     TokenUsed => "TOKEN_USED", Permission;
-    /// An administrator revoked the enrolment token.
-    #[error("the enrolment token was revoked")]
+    /// An administrator revoked the enrolment token, or restored the cluster from a backup.
+    #[error("the enrolment token was revoked, by an administrator or by a restore from a backup")]
     TokenRevoked => "TOKEN_REVOKED", Permission;
     /// The enrolment token is bound to another device.
     #[error("the enrolment token is for another device")]
@@ -311,7 +311,7 @@ rejections! {
     /// The device is under dual control or lost: disclosing its keys requires a second person's
     /// approval.
     #[error(
-        "the device is under dual control or marked as lost: ask for an approval (`holdfast approval request`), then disclose with it"
+        "the device is under dual control, marked as lost or unplaced after a restore: ask for an approval (`holdfast approval request`), then disclose with it"
     )]
     ApprovalRequired => "APPROVAL_REQUIRED", Precondition("approval_id");
     /// The approval request does not exist.

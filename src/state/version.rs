@@ -128,6 +128,7 @@ impl CommandBody {
             | Self::FinishBackup(_)
             | Self::Restore { .. }
             | Self::ConfirmRestore
+            | Self::RecordRehearsal(_)
             | Self::SetCompliancePolicy(_)
             | Self::RequestExemption(_)
             | Self::DecideExemption(_)

@@ -28,6 +28,23 @@ pub(crate) async fn escrow(harness: &Harness) -> (ProtectorId, RecoveryKey) {
     (new.protector, key)
 }
 
+/// Runs a `holdfast backup` subcommand with the cluster's root key and JSON output.
+pub(crate) async fn with_root_key(harness: &Harness, args: &[&str]) -> CommandOutput {
+    let root_key = harness.cluster.dir().join("root.key");
+    let args = [&["backup"], args, &["--key-file", text(&root_key), "-o", "json"]].concat();
+    harness.run(&harness.administrator, &args).await
+}
+
+/// Waits until every server has stored its backup key, with which it writes backups while sealed.
+pub(crate) async fn wait_for_backup_keys(harness: &Harness) {
+    for node in 1..=3 {
+        let file = harness.cluster.node(node).unwrap().data_dir().join("BACKUP_KEY");
+        let read = || async { file.metadata().map_err(|error| error.to_string()) };
+        let stored = wait_for("the backup key", WAIT_TIMEOUT, read).await.unwrap();
+        assert_eq!(holdfast_core::fs::exposed_mode(&stored), None);
+    }
+}
+
 /// Restores a backup on a node that has not been started yet.
 pub(crate) async fn restore(
     harness: &Harness,
@@ -95,11 +112,11 @@ async fn assert_recovers_entries_before_corruption(
     let (damaged, less) = (dir.path().join("disk"), dir.path().join("less.backup"));
     copy_dir(disk, &damaged);
     corrupt_wal_before_end(&damaged.join("wal"));
-    let recover = ["backup", "from-data-dir", text(&damaged), "--to", text(&less)];
-    let recovered = harness.run(&harness.administrator, &recover).await.assert_code(0);
+    let recover = ["from-data-dir", text(&damaged), "--to", text(&less)];
+    let recovered = with_root_key(harness, &recover).await.assert_code(0);
     assert!(recovered.stderr().contains("the log is damaged"), "{}", recovered.stderr());
-    let verify = [&["backup", "verify", text(&less), "-o", "json"], evidence].concat();
-    let verified = harness.run(&harness.auditor, &verify).await.assert_code(0).json();
+    let verify = [&["verify", text(&less)], evidence].concat();
+    let verified = with_root_key(harness, &verify).await.assert_code(0).json();
     assert!(verified["missing"]["audit_records"].as_u64().unwrap() > 0, "{verified}");
 }
 
@@ -113,6 +130,7 @@ async fn lost_cluster_is_restored_from_a_backup_or_from_one_disk() {
     harness.run(&harness.help_desk, &create).await.assert_code(5);
     // A backup of a sealed cluster can be restored too.
     let admin = harness.client(&harness.administrator);
+    wait_for_backup_keys(&harness).await;
     admin.seal_cluster("incident 7").await.unwrap();
     harness.run(&harness.administrator, &create).await.assert_code(0);
     admin.unseal_cluster().await.unwrap();
@@ -130,43 +148,36 @@ async fn lost_cluster_is_restored_from_a_backup_or_from_one_disk() {
     // Checkpoints and receipts kept outside the cluster show what a backup lacks.
     let evidence = ["--checkpoints", text(&checkpoints), "--receipt", text(&receipts)];
     let lacks = async |backup: &Path| {
-        let verify = [&["backup", "verify", text(backup), "-o", "json"][..], &evidence].concat();
-        let missing = harness.run(&harness.auditor, &verify).await.assert_code(0).json();
+        let verify = [&["verify", text(backup)][..], &evidence].concat();
+        let missing = with_root_key(&harness, &verify).await.assert_code(0).json();
         let records = missing["missing"]["audit_records"].as_u64().unwrap();
         (records > 0, missing["missing"]["keys"].as_array().unwrap().len())
     };
     assert_eq!(lacks(&backup).await, (true, 1));
-    let root_key = harness.cluster.dir().join("root.key");
-    let verify = ["backup", "verify", text(&backup), "--key-file", text(&root_key), "-o", "json"];
-    let verified = harness.run(&harness.auditor, &verify).await.assert_code(0).json();
+    let verified = with_root_key(&harness, &["verify", text(&backup)]).await.assert_code(0).json();
     assert_eq!(verified["keys_opened"], 1);
 
     // The disk of a surviving server contains all of the data.
     let disk = harness.cluster.node(2).unwrap().data_dir();
-    let recover = ["backup", "from-data-dir", text(&disk), "--to", text(&one_disk)];
-    harness.run(&harness.administrator, &recover).await.assert_code(0);
+    let recover = ["from-data-dir", text(&disk), "--to", text(&one_disk)];
+    with_root_key(&harness, &recover).await.assert_code(0);
     assert_eq!(lacks(&one_disk).await, (false, 0));
     assert_recovers_entries_before_corruption(&harness, &disk, &evidence).await;
     let administrator = harness.administrator.clone();
     for node in [4, 5] {
         harness.cluster.add_node(node).unwrap();
     }
-    let refusal = restore(&harness, 4, &administrator, &[text(&one_disk)]).await.assert_code(2);
-    assert!(refusal.stderr().contains("--unsigned"), "{}", refusal.stderr());
-    let args = ["--unsigned", text(&one_disk)];
+    let args = [text(&one_disk)];
     restore(&harness, 4, &harness.help_desk.clone(), &args).await.assert_code(1);
-    restore(&harness, 4, &administrator, &args).await.assert_code(0);
+    let printed = restore(&harness, 4, &administrator, &args).await.assert_code(0).stdout();
+    assert!(printed.contains("may have acknowledged more"), "{printed}");
     let epoch = start_restored_node(&mut harness, 4, first.0).await;
     try_disclose_key(&harness, 4, &first).await.unwrap();
     try_disclose_key(&harness, 4, &second).await.unwrap();
 
     // The older backup produces a separate cluster, without the second key. The id of a former
     // server is rejected, and so is a corrupt file.
-    let used = restore(&harness, 1, &administrator, &[text(&backup)]).await.assert_code(1);
-    assert!(used.stderr().contains("a restore never overwrites it"), "{}", used.stderr());
-    std::fs::remove_dir_all(harness.cluster.node(1).unwrap().data_dir()).unwrap();
-    let used = restore(&harness, 1, &administrator, &[text(&backup)]).await.assert_code(1);
-    assert!(used.stderr().contains("node_id = 4"), "{}", used.stderr());
+    assert_rejects_used_node_id(&harness, &backup).await;
     assert_rejects_corrupt_backup(&mut harness, &backup).await;
     // A restore derives its epoch from the time in seconds. Real restores are never less than a
     // second apart.
@@ -184,13 +195,27 @@ async fn lost_cluster_is_restored_from_a_backup_or_from_one_disk() {
     assert_status_counts_newer_keys(&harness).await;
 }
 
+/// Asserts that a former server's data and id are refused, and that each refusal suggests another
+/// id.
+async fn assert_rejects_used_node_id(harness: &Harness, backup: &Path) {
+    let refusal = async || {
+        restore(harness, 1, &harness.administrator, &[text(backup)]).await.assert_code(1).stderr()
+    };
+    let used = refusal().await;
+    assert!(used.contains("a restore never overwrites it"), "{used}");
+    std::fs::remove_dir_all(harness.cluster.node(1).unwrap().data_dir()).unwrap();
+    let ids = [refusal().await, refusal().await]
+        .map(|used| used.split_once("node_id = ").expect(&used).1.trim().parse::<u64>().unwrap());
+    assert!(ids[0] != ids[1] && ids.iter().all(|id| *id > 1000), "{ids:?}");
+}
+
 /// Asserts that a corrupt backup is rejected, and that no server starts from the partly restored
 /// data directory.
 async fn assert_rejects_corrupt_backup(harness: &mut Harness, backup: &Path) {
     let administrator = harness.administrator.clone();
     let mut bytes = std::fs::read(backup).unwrap();
-    let middle = bytes.len() / 2;
-    bytes[middle] ^= 1;
+    let in_content = bytes.len() - 100;
+    bytes[in_content] ^= 1;
     let damaged = backup.with_extension("damaged");
     write_file(&damaged, &bytes);
     restore(harness, 5, &administrator, &[text(&damaged)]).await.assert_code(1);
@@ -240,6 +265,10 @@ async fn one_server_takes_the_scheduled_backup_and_prunes_only_this_cluster() {
     for old in [other.as_str(), "notes.txt"] {
         write_file(&dir.path().join(old), b"old");
     }
+    // An attacker who can add files must not be able to push the real backups out of retention.
+    let year = own.find(&cluster).unwrap() + cluster.len() + 1;
+    let planted = dir.path().join(format!("{}2999{}", &own[..year], &own[year + 4..]));
+    std::fs::copy(dir.path().join(&own), &planted).unwrap();
     harness.cluster.stop().await.unwrap();
     harness.reconfigure(|config| config.extend(backup.parse::<toml::Table>().unwrap()));
     harness.cluster.start_nodes().await.unwrap();
@@ -257,6 +286,10 @@ async fn one_server_takes_the_scheduled_backup_and_prunes_only_this_cluster() {
     })
     .await
     .unwrap();
+    assert!((1..=3).any(|node| harness.log(node).contains("backup.not_authentic")));
+    let renamed = with_root_key(&harness, &["verify", text(&planted)]).await.assert_code(1);
+    assert!(renamed.stderr().contains("another backup than its name"), "{}", renamed.stderr());
+    std::fs::remove_file(planted).unwrap();
     assert_eq!(names(dir.path()).len(), 3, "{:?}", names(dir.path()));
     assert!(dir.path().join(&other).exists());
 
@@ -265,7 +298,7 @@ async fn one_server_takes_the_scheduled_backup_and_prunes_only_this_cluster() {
     let newest = &listed["backups"][1];
     assert_eq!(newest["verified"], false);
     let file = dir.path().join(newest["name"].as_str().unwrap());
-    harness.run(&harness.auditor, &["backup", "verify", text(&file)]).await.assert_code(0);
+    with_root_key(&harness, &["verify", text(&file)]).await.assert_code(0);
     let listed = harness.run(&harness.auditor, &list).await.assert_code(0).json();
     assert_eq!(listed["backups"][1]["verified"], true);
 }
@@ -340,6 +373,8 @@ async fn backup_is_written_to_and_read_from_a_bucket() {
     let root_key = harness.cluster.dir().join("root.key");
     let verify = ["backup", "verify", &file, "--key-file", text(&root_key), "-o", "json"];
     assert_eq!(bucket.run(&harness, &verify).await.assert_code(0).json()["keys_opened"], 1);
+    let rehearse = ["backup", "rehearse", "s3://keys/holdfast/", "--key-file", text(&root_key)];
+    bucket.run(&harness, &rehearse).await.assert_code(0);
     let list = ["backup", "list", "s3://keys/holdfast", "-o", "json"];
     let listed = bucket.run(&harness, &list).await.assert_code(0).json();
     assert_eq!(listed["backups"][0]["verified"], true, "{listed}");

@@ -239,7 +239,7 @@ async fn back_up_with_file_tools(hosts: &Hosts) {
     for files in copies {
         let has = |name: &str| files.lines().any(|line| line.ends_with(name));
         assert!(has("/FROZEN") && has("/server.toml"), "{files}");
-        assert!(!(has("/root.key") || has("/pki")), "{files}");
+        assert!(!(has("/root.key") || has("/pki") || has("/BACKUP_KEY")), "{files}");
     }
     let status = "holdfast backup-writer status --config /etc/holdfast/server.toml -o json";
     assert!(hosts.ok(1, status).await.contains("\"frozen\": false"));
@@ -273,10 +273,7 @@ async fn destroy_and_restore(hosts: &Hosts) {
         "holdfast setup server --host keys2 --restore {kept}/a.backup --pki {kept}/pki --root-key {kept}/root.key"
     );
     let output = hosts.ok(2, &restore).await;
-    assert!(
-        output.contains("node 4 has the state") && output.contains("recovery keys"),
-        "{output}"
-    );
+    assert!(output.contains("001 has the state") && output.contains("recovery keys"), "{output}");
     for next in ["cluster confirm-restore", "operator unseal --auto"] {
         hosts.ok(2, &format!("holdfast {next} --addr keys2:7401 {who}")).await;
     }

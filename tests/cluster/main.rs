@@ -25,6 +25,7 @@ mod agent_setup;
 mod agent_walkthrough;
 mod backup;
 mod backup_histories;
+mod backup_security;
 mod bench;
 mod bitlocker_states;
 mod changes;

@@ -107,10 +107,11 @@ async fn check_readers_of_the_log(harness: &Harness) {
     let [export, backup] = ["export", "backup"].map(|name| dir.path().join(name));
     let [export, backup] = [&export, &backup].map(|path| path.to_str().unwrap());
     harness.run(admin, &["backup", "create", "--to", backup]).await.assert_code(0);
+    let root_key = harness.cluster.dir().join("root.key");
     for command in [
         ["audit", "export", "--out", export].as_slice(),
         &["report", "recovery-audit"],
-        &["backup", "verify", backup],
+        &["backup", "verify", backup, "--key-file", root_key.to_str().unwrap()],
     ] {
         let output = harness.run(auditor, command).await.assert_code(0);
         let text = output.stdout() + &output.stderr();

@@ -128,7 +128,17 @@ impl World {
         Ok(id)
     }
 
-    /// Restores the cluster from an unsigned backup on a host with an empty disk and a new node ID.
+    /// Runs a `holdfast backup` subcommand that needs the root key, and returns its JSON output.
+    ///
+    /// # Errors
+    /// Fails if the command fails.
+    pub async fn backup_command(&self, args: &[&str]) -> anyhow::Result<serde_json::Value> {
+        let root_key = self.credentials.root_key().display().to_string();
+        let args = [&["backup"], args, &["--key-file", &root_key, "-o", "json"]].concat();
+        Ok(serde_json::from_str(&self.holdfast(&args).await?)?)
+    }
+
+    /// Restores the cluster from a backup on a host with an empty disk and a new node ID.
     ///
     /// # Errors
     /// Fails if any step fails.
@@ -137,7 +147,7 @@ impl World {
         let id = self.wipe(server).await?;
         let [backup, config] =
             [backup.to_owned(), server.config_path()].map(|path| path.display().to_string());
-        self.holdfast(&["backup", "restore", "--unsigned", &backup, "--config", &config]).await?;
+        self.holdfast(&["backup", "restore", &backup, "--config", &config]).await?;
         self.start(server).await?;
         let began = Instant::now();
         self.holdfast(&["cluster", "confirm-restore"]).await?;

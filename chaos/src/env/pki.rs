@@ -64,7 +64,7 @@ impl TestPki {
         self.pki().join("node-ca.pem")
     }
 
-    fn root_key(&self) -> PathBuf {
+    pub(super) fn root_key(&self) -> PathBuf {
         self.dir.join("root.key")
     }
 

@@ -119,8 +119,8 @@ impl Backup {
             ["checkpoint", "backup"].map(|name| dir.join(name).display().to_string());
         world.holdfast_as(AUDITOR, &["audit", "checkpoint", "--out", &checkpoint]).await?;
         world.holdfast(&["backup", "create", "--to", &backup]).await?;
-        let verify = ["backup", "verify", &backup, "--checkpoints", &checkpoint, "-o", "json"];
-        let verified: serde_json::Value = serde_json::from_str(&world.holdfast(&verify).await?)?;
+        let verified =
+            world.backup_command(&["verify", &backup, "--checkpoints", &checkpoint]).await?;
         let missing =
             verified.pointer("/missing/audit_records").and_then(serde_json::Value::as_u64);
         anyhow::ensure!(missing == Some(0), "{missing:?} records are missing that were signed");
@@ -131,9 +131,8 @@ impl Backup {
     /// last log entry.
     async fn recover(world: &World, server: &Server, to: &Path) -> anyhow::Result<(u64, u64)> {
         let [data, to] = [server.data_dir(), to.to_owned()].map(|path| path.display().to_string());
-        let recover = ["backup", "from-data-dir", &data, "--to", &to, "-o", "json"];
-        let recovered: serde_json::Value = serde_json::from_str(&world.holdfast(&recover).await?)?;
-        world.holdfast(&["backup", "verify", &to]).await?;
+        let recovered = world.backup_command(&["from-data-dir", &data, "--to", &to]).await?;
+        world.backup_command(&["verify", &to]).await?;
         let number = |name| recovered.get(name).and_then(serde_json::Value::as_u64);
         number("log_term").zip(number("log_index")).context("a recovery without a position")
     }

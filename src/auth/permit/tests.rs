@@ -21,12 +21,13 @@ fn allowed(caller: &Caller, roles: &[Role]) -> Vec<&'static str> {
 }
 
 /// The operations that an administrator may perform.
-const ADMINISTRATOR: [&str; 66] = [
+const ADMINISTRATOR: [&str; 67] = [
     "ListNamesakes",
     "MergeDevice",
     "UnmergeDevice",
     "EndInheritance",
     "CreateBackup",
+    "RecordRehearsal",
     "GrantRole",
     "RevokeRole",
     "ListGrants",

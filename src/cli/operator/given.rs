@@ -76,6 +76,25 @@ fn prompt_shares(context: &Context, set: &v1::ShareSet) -> Result<Vec<Share>, Cl
     Ok(shares)
 }
 
+/// Prompts for shares until they give a root key. The first share determines the share set.
+pub fn prompt_root_key(context: &Context) -> Result<RootKey, CliError> {
+    let mut shares: Vec<Share> = Vec::new();
+    let set_of = |shares: &[Share]| shares.first().map(|first| first.label().set);
+    while set_of(&shares).is_none_or(|set| shares.len() < set.threshold().into()) {
+        let typed = prompt_share(&format!("share {} of the root key: ", shares.len() + 1))?;
+        let checked = typed.and_then(|share| {
+            let set = set_of(&shares).unwrap_or(share.label().set);
+            check_share(share, &set.id().to_string(), &shares)
+        });
+        match checked {
+            Ok(share) => shares.push(share),
+            Err(why) => context.printer.progress(format!("{why}; try again")),
+        }
+    }
+    Share::combine(&shares.iter().collect::<Vec<_>>())
+        .map_err(|error| CliError::usage(holdfast_client::with_causes(&error)))
+}
+
 fn read_all(files: &[PathBuf], set: &v1::ShareSet) -> Result<Vec<Share>, CliError> {
     let mut shares = Vec::new();
     for path in files {

@@ -19,7 +19,7 @@ use serde::Serialize;
 use crate::Context;
 use nodes::MemberSealStatus;
 
-pub use given::read_share;
+pub use given::{prompt_root_key, read_share};
 
 /// A server that has had no confirmation from a quorum for this many milliseconds counts as
 /// partitioned.
@@ -130,6 +130,8 @@ struct SealStatusView {
     /// Whether a quorum confirmed the share set and the newest epoch. Otherwise they are the last
     /// values known to the responding servers.
     confirmed: bool,
+    /// Id of the current root key, as `holdfast backup list` shows it.
+    root_key_id: String,
     /// Id of the current share set; empty if the root key is not split.
     share_set: String,
     shares: u32,
@@ -190,6 +192,7 @@ impl SealStatusView {
             sealed_at_ms: sealed.sealed_at_ms,
             reason: sealed.reason,
             confirmed: is_confirmed,
+            root_key_id: newest.root_key_id,
             share_set: set.id,
             shares: set.shares,
             threshold: set.threshold,
@@ -234,6 +237,7 @@ impl Show for SealStatusView {
         TextOutput::new()
             .key_values([
                 ("sealed by an operator", sealed),
+                ("root key id", dash(&self.root_key_id)),
                 ("root key split", split),
                 ("escrow key epoch", epoch),
                 ("cipher suite", self.suite.to_owned()),

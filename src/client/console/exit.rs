@@ -187,11 +187,11 @@ pub const fn exit_of(kind: ErrorKind) -> Exit {
 /// includes it.
 fn advice(error: &ClientError) -> Option<&'static str> {
     match error {
-        ClientError::Unreachable { outcome_unknown: false, .. } => {
-            Some("check --addr (HOLDFAST_ADDR) and that a majority of the servers is running")
-        }
+        ClientError::Unreachable { outcome_unknown: false, .. } => Some(
+            "check --addr (HOLDFAST_ADDR) and that a majority of the servers is running; if a majority is permanently lost, see docs/operate/restore.md",
+        ),
         ClientError::Unreachable { outcome_unknown: true, .. } => Some(
-            "find out whether it took effect before you repeat it; check --addr (HOLDFAST_ADDR) and that a majority of the servers is running",
+            "find out whether it took effect before you repeat it; check --addr (HOLDFAST_ADDR) and that a majority of the servers is running; if a majority is permanently lost, see docs/operate/restore.md",
         ),
         ClientError::IdentityRefused { .. } => Some(
             "use a certificate that `holdfast pki issue` issued for this cluster and that has not expired",

@@ -29,6 +29,11 @@ impl Line {
         if self.complete { Ok(&self.text) } else { Err(EvidenceError::TruncatedLine) }
     }
 
+    /// Returns the line's bytes without the line ending, even if the line has no newline.
+    pub(super) fn text(&self) -> &[u8] {
+        &self.text
+    }
+
     /// Returns whether the line ends with a newline.
     pub(super) const fn is_complete(&self) -> bool {
         self.complete

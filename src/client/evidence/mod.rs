@@ -11,6 +11,7 @@ mod error;
 mod export;
 mod lines;
 mod receipt;
+mod records;
 #[cfg(test)]
 mod tests;
 mod verify;
@@ -25,6 +26,7 @@ pub use error::EvidenceError;
 pub use error::format_time;
 pub use export::{ExportHead, ExportWriter, event};
 pub use receipt::{ReceiptExpectations, SavedReceipt, VerifiedReceipt};
+pub use records::{RecordReader, SavedLine};
 #[cfg(test)]
 pub(crate) use tests::seeds;
 pub use verify::{Anchor, ResumableExport, VerifiedExport, resumable, verify_export};

@@ -29,7 +29,10 @@ fn device_state(state: v1::DeviceState) -> &'static str {
         v1::DeviceState::Retired => "retired",
         v1::DeviceState::Unmanaged => "unmanaged",
         v1::DeviceState::Merged => "merged",
-        v1::DeviceState::Lost | v1::DeviceState::Hold | v1::DeviceState::Unspecified => "unknown",
+        v1::DeviceState::Lost
+        | v1::DeviceState::Hold
+        | v1::DeviceState::Unplaced
+        | v1::DeviceState::Unspecified => "unknown",
     }
 }
 

@@ -42,6 +42,8 @@ struct RestoredView {
     /// Whether an administrator has confirmed that the changes that the restore undid have been
     /// repeated.
     confirmed: bool,
+    /// Number of devices whose enrolment the restore has lost, and which wait for a group.
+    unplaced: u64,
 }
 
 /// The output form of one cluster member's status. For an unreachable member, only its
@@ -142,6 +144,7 @@ impl From<v1::GetStatusResponse> for StatusView {
                 called: last.called,
                 newer: last.newer,
                 confirmed: last.confirmed,
+                unplaced: last.unplaced,
             }),
         }
     }
@@ -157,6 +160,7 @@ impl StatusView {
             Exit::Unavailable
         } else if self.members.iter().any(MemberView::needs_attention)
             || self.syncs.iter().any(|sync| sync.fault().is_some())
+            || self.unplaced_devices().is_some()
         {
             Exit::Partial
         } else {
@@ -182,7 +186,18 @@ impl StatusView {
         }
         let missing = self.members.iter().filter(|member| !member.reachable);
         let names: Vec<_> = missing.map(MemberView::unreachable).collect();
-        format!("there is no leader: no majority of the voters answers: {}", names.join("; "))
+        format!(
+            "there is no leader: no majority of the voters answers: {}; if these servers are permanently lost, see docs/operate/restore.md",
+            names.join("; ")
+        )
+    }
+
+    /// Describes the devices that wait for a group after a restore; `None` if there are none.
+    fn unplaced_devices(&self) -> Option<String> {
+        let count = self.restored.as_ref().map(|last| last.unplaced).filter(|count| *count > 0)?;
+        Some(format!(
+            "the restore has lost the groups of {count} devices, whose keys need an approval: add each of `holdfast device list --state unplaced` to a group"
+        ))
     }
 
     /// Describes each cluster member that is unreachable, sealed, low on disk space or started from
@@ -211,6 +226,7 @@ impl StatusView {
                 ));
             }
         }
+        problems.extend(self.unplaced_devices());
         problems.extend(self.syncs.iter().filter_map(SyncView::fault));
         problems.join("; ")
     }

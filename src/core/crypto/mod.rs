@@ -9,6 +9,7 @@
 //! signatures use the library's own randomness.
 
 mod agent_ca;
+mod backup;
 mod certificate;
 mod csr;
 mod device_key;
@@ -36,6 +37,7 @@ mod vectors;
 mod webhook;
 
 pub use agent_ca::{AgentCaParts, AgentCaSigner, SignedDeviceCertificate};
+pub use backup::{BackupAuthority, BackupEnvelope, BackupKey, ChunkCipher, RootKeyId};
 pub use certificate::read_pem_certificates;
 pub use certificate::read_pem_chain;
 pub use certificate::{Authority, Leaf, Purpose, chain_not_before, escrow_signer_uri, not_after};
@@ -56,9 +58,8 @@ pub use secret::Secret;
 pub use shares::{SHARE_PREFIX, Share, ShareFault, ShareLabel};
 pub use signing::{NodeSigner, StatementVerifier, check_pair};
 pub use statement::{
-    BackupFields, CheckpointFields, EvidenceFields, ReceiptFields, backup_statement,
-    checkpoint_statement, escrow_key_statement, evidence_statement, receipt_batch_statement,
-    receipt_statement,
+    CheckpointFields, EvidenceFields, ReceiptFields, checkpoint_statement, escrow_key_statement,
+    evidence_statement, receipt_batch_statement, receipt_statement,
 };
 pub use token::{EnrolmentToken, TOKEN_PREFIX};
 pub use webhook::WebhookKey;

@@ -171,7 +171,11 @@ impl RootKey {
 
     /// Derives a key with HKDF-Expand (RFC 5869). The root key is uniformly random, so the extract
     /// step is not needed.
-    fn derive(&self, label: &[u8], cluster: ClusterId) -> Result<Zeroizing<[u8; 32]>, CryptoError> {
+    pub(super) fn derive(
+        &self,
+        label: &[u8],
+        cluster: ClusterId,
+    ) -> Result<Zeroizing<[u8; 32]>, CryptoError> {
         let mut out = Zeroizing::new([0; 32]);
         Prk::new_less_safe(HKDF_SHA256, self.0.as_ref())
             .expand(&[label, cluster.as_bytes()], HKDF_SHA256)

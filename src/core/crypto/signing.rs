@@ -20,9 +20,8 @@ use crate::domain::{Actor, ClusterId, NodeId, Timestamp};
 
 use super::certificate::{Authority, Leaf, Purpose, escrow_signer_uri};
 use super::statement::{
-    BackupFields, CheckpointFields, EvidenceFields, ReceiptFields, backup_statement,
-    checkpoint_statement, escrow_key_statement, evidence_statement, receipt_batch_statement,
-    receipt_statement,
+    CheckpointFields, EvidenceFields, ReceiptFields, checkpoint_statement, escrow_key_statement,
+    evidence_statement, receipt_batch_statement, receipt_statement,
 };
 use super::{CryptoError, EscrowPublicKey};
 
@@ -79,7 +78,7 @@ pub fn check_pair(leaf: &Leaf, private_key: &[u8]) -> Result<(), CryptoError> {
     pair_of(leaf, private_key).map(drop)
 }
 
-/// A signer of receipts, checkpoints and backups that uses a node's own key.
+/// A signer of receipts, checkpoints and evidence that uses a node's own key.
 pub struct NodeSigner {
     cluster: ClusterId,
     node: NodeId,
@@ -161,14 +160,6 @@ impl NodeSigner {
     /// Fails only on an unexpected library error.
     pub fn sign_evidence(&self, fields: &EvidenceFields) -> Result<Bytes, CryptoError> {
         self.signer.sign(&evidence_statement(self.cluster, fields, self.node))
-    }
-
-    /// Signs a backup. The signature has 64 bytes.
-    ///
-    /// # Errors
-    /// Fails only on an unexpected library error.
-    pub fn sign_backup(&self, fields: &BackupFields) -> Result<Bytes, CryptoError> {
-        self.signer.sign(&backup_statement(self.cluster, fields, self.node))
     }
 
     pub const fn cluster(&self) -> ClusterId {
@@ -279,23 +270,6 @@ impl StatementVerifier {
         let leaf = self.leaf(chain, Purpose::Server, fields.time)?;
         expect_uri(&leaf, &Actor::Node(node).spiffe_uri(self.cluster))?;
         verify(&leaf, &evidence_statement(self.cluster, fields, node), signature)
-    }
-
-    /// Verifies that `node` of this cluster signed this backup, with a certificate that was valid
-    /// when the backup was created.
-    ///
-    /// # Errors
-    /// Returns the reason why verification failed. The backup is then unauthenticated.
-    pub fn backup(
-        &self,
-        fields: &BackupFields,
-        node: NodeId,
-        chain: &[impl AsRef<[u8]>],
-        signature: &[u8],
-    ) -> Result<(), CryptoError> {
-        let leaf = self.leaf(chain, Purpose::Server, fields.created_at)?;
-        expect_uri(&leaf, &Actor::Node(node).spiffe_uri(self.cluster))?;
-        verify(&leaf, &backup_statement(self.cluster, fields, node), signature)
     }
 
     fn leaf(

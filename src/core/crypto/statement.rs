@@ -14,7 +14,6 @@ const ESCROW_KEY: &[u8] = b"holdfast escrow key v1\0";
 const RECEIPT: &[u8] = b"holdfast receipt v1\0";
 const RECEIPT_BATCH: &[u8] = b"holdfast receipt batch v1\0";
 const CHECKPOINT: &[u8] = b"holdfast audit checkpoint v1\0";
-const BACKUP: &[u8] = b"holdfast backup v1\0";
 const DEVICE_EVIDENCE: &[u8] = b"holdfast device evidence v1\0";
 
 /// The signed fields of a receipt, by which a node attests that the cluster stores an escrowed key.
@@ -52,15 +51,6 @@ pub struct CheckpointFields {
     pub index: u64,
     /// Time at which the checkpoint was signed, by the signing node's clock.
     pub time: Timestamp,
-}
-
-/// The signed fields of a backup.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BackupFields {
-    /// SHA-256 of the backup's snapshot, as stored at the end of the snapshot file.
-    pub sha256: [u8; 32],
-    /// Time at which the backup was created, by the signing node's clock.
-    pub created_at: Timestamp,
 }
 
 /// The signed fields of the evidence about a device.
@@ -143,17 +133,6 @@ pub fn evidence_statement(cluster: ClusterId, fields: &EvidenceFields, node: Nod
     bytes.extend_from_slice(&fields.head.sequence.to_be_bytes());
     bytes.extend_from_slice(&fields.head.hash);
     bytes.extend_from_slice(&fields.time.as_millis().to_be_bytes());
-    bytes.extend_from_slice(&node.get().to_be_bytes());
-    bytes
-}
-
-/// Returns the statement by which a node attests that a snapshot was the cluster's state.
-pub fn backup_statement(cluster: ClusterId, fields: &BackupFields, node: NodeId) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(BACKUP.len().saturating_add(64));
-    bytes.extend_from_slice(BACKUP);
-    bytes.extend_from_slice(cluster.as_bytes());
-    bytes.extend_from_slice(&fields.sha256);
-    bytes.extend_from_slice(&fields.created_at.as_millis().to_be_bytes());
     bytes.extend_from_slice(&node.get().to_be_bytes());
     bytes
 }

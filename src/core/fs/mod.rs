@@ -34,6 +34,8 @@ pub enum OpenMode {
     /// Creates a file that must not exist yet, for reading and writing. Its directory entry is
     /// durable only after [`FileSystem::sync_dir`].
     CreateNew,
+    /// Like [`OpenMode::CreateNew`], but on Unix only the owner can access the file.
+    CreatePrivate,
 }
 
 /// A shared handle to a file system. Clones refer to the same file system.
@@ -98,13 +100,18 @@ pub trait FileSystem: std::fmt::Debug + Send + Sync + 'static {
     /// file, fsync, rename, directory fsync. After a failure, either the old file remains, or the
     /// new one is in place but may not be durable.
     fn write_atomically(&self, path: &Path, contents: &[u8]) -> io::Result<()> {
+        self.write_atomically_as(path, contents, OpenMode::CreateNew)
+    }
+
+    /// Like [`FileSystem::write_atomically`], and creates the file with `mode`.
+    fn write_atomically_as(&self, path: &Path, contents: &[u8], mode: OpenMode) -> io::Result<()> {
         let mut temporary = path.as_os_str().to_owned();
         temporary.push(".tmp");
         let temporary = PathBuf::from(temporary);
         if self.exists(&temporary)? {
             self.remove_file(&temporary)?;
         }
-        let file = self.open(&temporary, OpenMode::CreateNew)?;
+        let file = self.open(&temporary, mode)?;
         file.write_at(contents, 0)?;
         file.sync_all()?;
         drop(file);

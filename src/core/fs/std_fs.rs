@@ -38,6 +38,11 @@ impl FileSystem for StdFs {
             OpenMode::CreateNew => {
                 options.write(true).create_new(true);
             }
+            OpenMode::CreatePrivate => {
+                options.write(true).create_new(true);
+                #[cfg(unix)]
+                std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+            }
         }
         let file = options.open(path).map_err(|e| with_path(path, "open", e))?;
         Ok(Box::new(StdFile { file, path: path.to_owned() }))

@@ -38,7 +38,8 @@ struct BarrierFile {
 
 impl FileSystem for BarrierFs {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<File> {
-        let _pass = (mode == OpenMode::CreateNew).then(|| self.barrier.0.read());
+        let creates = matches!(mode, OpenMode::CreateNew | OpenMode::CreatePrivate);
+        let _pass = creates.then(|| self.barrier.0.read());
         let inner = self.inner.open(path, mode)?;
         Ok(Box::new(BarrierFile { inner, barrier: self.barrier.clone() }))
     }

@@ -35,12 +35,20 @@ pub(super) async fn run_disaster(story: &mut Narrator, dir: PathBuf) -> Result<(
     }
     stage.cluster.kill_node(3).await?;
     let disk = stage.cluster.node(3)?.data_dir();
-    let recover = ["backup", "from-data-dir", text(&disk), "--to", text(&one_disk)];
+    let recover = [
+        "backup",
+        "from-data-dir",
+        text(&disk),
+        "--to",
+        text(&one_disk),
+        "--key-file",
+        text(&root_key),
+    ];
     holdfast(story, &stage, &recover).await?;
     story.pass()?;
 
     story.begin("A new server is restored from the surviving disk")?;
-    restore(story, &mut stage, REPLACEMENT_NODES[0], &["--unsigned", text(&one_disk)]).await?;
+    restore(story, &mut stage, REPLACEMENT_NODES[0], text(&one_disk)).await?;
     story
         .note(format!("all keys are back {:.1} s after the loss", burnt.elapsed().as_secs_f64()))?;
     story.pass()?;
@@ -48,7 +56,7 @@ pub(super) async fn run_disaster(story: &mut Narrator, dir: PathBuf) -> Result<(
     story.begin("Now all servers are lost. Only the nightly backup is left")?;
     destroy_node(&mut stage, 3).await?;
     destroy_node(&mut stage, REPLACEMENT_NODES[0]).await?;
-    restore(story, &mut stage, REPLACEMENT_NODES[1], &[text(&backup)]).await?;
+    restore(story, &mut stage, REPLACEMENT_NODES[1], text(&backup)).await?;
     stage.cluster.stop_node(REPLACEMENT_NODES[1]).await?;
     story.pass()
 }
@@ -65,10 +73,10 @@ async fn restore(
     story: &Narrator,
     stage: &mut DemoState,
     node: u64,
-    backup: &[&str],
+    backup: &str,
 ) -> Result<(), CliError> {
     let config = stage.cluster.add_node(node)?.config_path().to_owned();
-    let restore = [&["backup", "restore", "--config", text(&config)], backup].concat();
+    let restore = ["backup", "restore", "--config", text(&config), backup];
     holdfast(story, stage, &restore).await?;
     stage.cluster.start_node(node).await?;
     let address = stage.cluster.node(node)?.ports().client_address();

@@ -11,12 +11,12 @@ use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::{DeviceKey, RootKey, system_rng};
 use holdfast_core::domain::{ClusterId, NodeId, OperatorName, Role};
 use holdfast_proto::v1;
+use holdfast_replication::raft::restored_node_id;
 use serde::Serialize;
 
 use super::host;
 use super::invite::{Admission, Invitation, request_admission};
 use super::steps::Steps;
-use crate::backup::next_server;
 use crate::restore::{RestoreArgs, RestoredView, restore_here};
 
 /// Arguments of `holdfast setup server`.
@@ -46,7 +46,7 @@ pub(crate) struct SetupArgs {
 struct RestoredArgs {
     /// Restore the cluster from this backup (a file or s3://BUCKET/PREFIX/NAME)
     ///
-    /// Requires --pki, and also --root-key unless the root key is split into shares.
+    /// Requires --pki, and the root key or its shares.
     #[arg(long, value_name = "BACKUP", requires = "pki", conflicts_with_all = ["join", "admin"])]
     restore: Option<String>,
     /// PKI directory with the cluster's CAs
@@ -55,11 +55,19 @@ struct RestoredArgs {
     /// File with the root key that was current when the backup was created
     #[arg(long, value_name = "FILE", requires = "restore")]
     root_key: Option<PathBuf>,
-    /// Accept an unsigned backup that `holdfast backup from-data-dir` created from one disk
+    /// File with a share of that root key, instead of --root-key (repeat for each share)
     ///
-    /// Writes that the other servers acknowledged after the end of this backup are lost.
-    #[arg(long, requires = "restore")]
-    unsigned: bool,
+    /// Without a root key, the shares are prompted for without echo.
+    #[arg(
+        long = "share-file",
+        value_name = "FILE",
+        requires = "restore",
+        conflicts_with = "root_key"
+    )]
+    share_files: Vec<PathBuf>,
+    /// Audit export or feed file; lists the changes that the restore undoes (repeatable)
+    #[arg(long = "audit-file", value_name = "FILE", requires = "restore")]
+    audit_files: Vec<PathBuf>,
 }
 
 const ALREADY_A_SERVER: &str = "this host is a server already. If that server is decommissioned and its data is not needed: `systemctl disable --now holdfast`, and move /etc/holdfast and \
@@ -112,11 +120,11 @@ async fn restored(
     args: &SetupArgs,
     (backup, pki): (&str, &Path),
 ) -> Result<RestoredView, CliError> {
-    steps.announce("checking the backup");
+    steps.announce("certificates");
     let (pki, administrator) = (Pki::open(pki)?, host::certificate_in(pki)?);
     let root = args.restored.root_key.as_deref().map(RootKey::load_without_data_dir).transpose();
     let root = root.map_err(|error| CliError::usage(with_causes(&error)))?;
-    let (cluster, node) = next_server(backup).await?;
+    let (cluster, node) = (pki.cluster(), restored_node_id());
     let subject = Subject::Node { id: node, hosts: vec![args.host.clone()] };
     let issued = pki.issue_in_memory(&subject, subject.default_days(), SystemClock.now())?;
     let admission = Admission {
@@ -135,7 +143,9 @@ async fn restored(
     connection.cert = Some(administrator);
     let own = Context { connection, printer: context.printer };
     let config = host::etc("server.toml");
-    let restore = RestoreArgs::for_new_host(backup, args.restored.unsigned, config);
+    let RestoredArgs { share_files, audit_files, .. } = &args.restored;
+    let restore =
+        RestoreArgs::for_new_host(backup, share_files.clone(), audit_files.clone(), config);
     let mut view = restore_here(&own, restore).await?;
     host::own_data()?;
     host::service(steps).await?;

@@ -54,6 +54,8 @@ pub use api::{
 pub use dial::Dial;
 pub use freeze::{FreezeError, MAX_FREEZE_DURATION, request_local_freeze};
 pub use node::Node;
-pub use restore::{PendingRestore, RestoreError, RestoreTarget, salvage};
+pub use restore::{
+    PendingRestore, RestoreError, RestoreTarget, Salvaged, restored_node_id, salvage,
+};
 pub use root_key::GivenRootKey;
 pub use start::StartError;

@@ -58,6 +58,11 @@ impl Node {
         self.0.identity
     }
 
+    /// Returns the node's data directory.
+    pub fn data_dir(&self) -> &DataDir {
+        &self.0.data_dir
+    }
+
     /// Returns the runtime on which the node was started. Peer calls are cheapest there, because no
     /// other thread has to be woken.
     pub fn runtime(&self) -> &tokio::runtime::Handle {

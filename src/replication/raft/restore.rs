@@ -11,10 +11,11 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 
+use holdfast_core::crypto::BackupKey;
 use holdfast_core::domain::{ClusterId, NodeId};
 use holdfast_core::fs::{Fs, OpenMode};
 use holdfast_state::{
-    Command, Entry, Machine, Position, Rejection, StateMeta, StateVersion, StoreError, codec,
+    Command, Entry, Machine, Position, Rejection, StateMeta, StateVersion, StoreError, codec, query,
 };
 
 use super::adapter::machine::from_log;
@@ -65,7 +66,7 @@ pub enum RestoreError {
     Unreadable(#[source] io::Error),
     /// There is not enough free disk space to restore the backup.
     #[error(
-        "{needed} bytes are needed where it is restored (TMPDIR, if it is only verified), and {free} are free"
+        "{needed} bytes are needed where it is restored (TMPDIR, if it is only verified or rehearsed), and {free} are free"
     )]
     InsufficientSpace {
         /// Bytes needed for the snapshot and the state store.
@@ -114,6 +115,16 @@ pub struct RestoreTarget {
     pub client_address: String,
 }
 
+/// Returns a random node id for the first server of a restored cluster.
+///
+/// The id cannot be derived from the backup: another restore of that backup, and servers that joined
+/// after it was taken, would get the same ids. The id ends in 001, so that 998 servers can follow it
+/// before their ids reach those of another restore.
+pub fn restored_node_id() -> NodeId {
+    let block = holdfast_core::runtime::random_uuid().as_u64_pair().1 % 999_999 + 1;
+    NodeId::new(block * 1000 + 1)
+}
+
 /// A restore in progress. No server starts on the data directory until `finish` has succeeded.
 pub struct PendingRestore {
     fs: Fs,
@@ -154,7 +165,7 @@ impl PendingRestore {
         let state_meta = StateMeta::load(&*state_store)?;
         let mut known = state_meta.members.iter().chain(&state_meta.removed);
         if known.any(|id| *id == target.id) {
-            return Err(RestoreError::UsedId { id: target.id, free: state_meta.free_node_id() });
+            return Err(RestoreError::UsedId { id: target.id, free: restored_node_id() });
         }
         Ok(Self { fs, target, data_dir, snapshots, received, state_store })
     }
@@ -170,11 +181,16 @@ impl PendingRestore {
     }
 
     /// Makes this server the only member, applies `commands`, and marks the data directory as ready
-    /// for the server to start.
+    /// for the server to start. With `backup_key`, the server can write backups before it is
+    /// unsealed for the first time.
     ///
     /// # Errors
     /// Fails if a command is rejected or the disk fails. The directory then remains unusable.
-    pub fn finish(self, commands: &[Command]) -> Result<StateMeta, RestoreError> {
+    pub fn finish(
+        self,
+        commands: &[Command],
+        backup_key: &BackupKey,
+    ) -> Result<StateMeta, RestoreError> {
         let mut machine = Machine::open(Arc::clone(&self.state_store))?;
         let last = machine.meta().position.ok_or(RestoreError::Empty)?;
         let first = Position { term: last.term, index: last.index.saturating_add(1) };
@@ -189,6 +205,7 @@ impl PendingRestore {
         self.snapshots.discard(&self.received);
         self.begin_log(state_meta.position.unwrap_or(last))?;
         self.state_store.close_clean()?;
+        self.data_dir.store_backup_key(backup_key)?;
         self.data_dir.end_restore()?;
         Ok(state_meta)
     }
@@ -252,21 +269,31 @@ fn receive(
     Ok(receiver.finish()?)
 }
 
+/// The state that was read from a server's data directory.
+#[derive(Debug)]
+pub struct Salvaged {
+    /// The snapshot of the state.
+    pub snapshot: SnapshotFile,
+    /// The metadata of the state.
+    pub meta: StateMeta,
+    /// The cluster that the state belongs to.
+    pub cluster: ClusterId,
+    /// The key check value of the root key that wraps the state's keyring.
+    pub root_check: [u8; 32],
+    /// A description of the corruption at which the log was cut off, if any.
+    pub damage: Option<String>,
+}
+
 /// Builds a snapshot from a server's data directory by applying its entire log, whether or not the
 /// last entries reached a majority.
 ///
 /// The directory is only read; the required files are copied to `work`. If the log is corrupt, the
-/// entries before the corruption are used. Returns the snapshot, its state metadata and a
-/// description of the corruption, if any.
+/// entries before the corruption are used.
 ///
 /// # Errors
 /// Fails if a server is using the directory, or if the log and snapshots do not yield a complete
 /// state.
-pub fn salvage(
-    fs: impl Into<Fs>,
-    from: &Path,
-    work: &Path,
-) -> Result<(SnapshotFile, StateMeta, Option<String>), RestoreError> {
+pub fn salvage(fs: impl Into<Fs>, from: &Path, work: &Path) -> Result<Salvaged, RestoreError> {
     let fs = fs.into();
     if DataDir::is_in_use(&fs, from)? {
         return Err(LayoutError::InUse { path: from.to_owned() }.into());
@@ -298,8 +325,14 @@ pub fn salvage(
         }
         machine.apply(entries.into_iter().map(from_log).collect::<io::Result<Vec<_>>>()?)?;
     }
-    machine.meta().cluster.ok_or(RestoreError::Empty)?;
-    Ok((snapshots.build(&state_store)?, machine.meta().clone(), damage))
+    let keyring = query::keyring(&*state_store)?.ok_or(RestoreError::Empty)?;
+    Ok(Salvaged {
+        snapshot: snapshots.build(&state_store)?,
+        meta: machine.meta().clone(),
+        cluster: keyring.cluster,
+        root_check: keyring.root_check,
+        damage,
+    })
 }
 
 fn copy(fs: &Fs, from: &Path, to: &Path) -> io::Result<()> {

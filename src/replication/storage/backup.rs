@@ -1,128 +1,349 @@
-//! The backup file format: a manifest that identifies who vouches for the backup, followed by a
-//! compressed snapshot.
+//! The backup file format (`docs/reference/formats-backup.md`): a signed header, followed by a
+//! compressed and encrypted snapshot.
 //!
 //! ```text
-//! magic "HFBACK01"
+//! magic "HFBACK02"
 //! length of the manifest, u32 (little-endian)
 //! manifest (holdfast.v1.BackupManifest)
-//! snapshot file (one zstd frame with its checksum)
+//! envelope: the signer's certified key, the encrypted file key and the signature
+//! snapshot file as one zstd frame, encrypted in chunks; only the last chunk is not full
 //! ```
 //!
-//! This module does not verify the snapshot. That happens when it is received
+//! This module does not verify the snapshot's records. That happens when it is received
 //! ([`super::snapshot`]).
 
-use std::io::{self, BufReader, Read, Write};
+use std::io::{self, BufReader, Cursor, Read, Write as _};
 
+use bytes::Bytes;
+use holdfast_core::crypto::{
+    BackupAuthority, BackupEnvelope, BackupKey, ChunkCipher, RootKey, RootKeyId, system_rng,
+};
+use holdfast_core::domain::{AuditPosition, ClusterId, NodeId, Timestamp};
 use holdfast_proto::v1::BackupManifest;
 use prost::Message as _;
 
-const MAGIC: &[u8; 8] = b"HFBACK01";
+use super::snapshot::SnapshotFile;
+
+const MAGIC: &[u8; 8] = b"HFBACK02";
 /// Maximum accepted size of a backup's manifest, in bytes.
-const MAX_MANIFEST_BYTES: u32 = 64 * 1024;
+const MAX_MANIFEST_BYTES: usize = 1024;
+/// Maximum size of a backup's header, in bytes.
+pub const MAX_HEADER_BYTES: usize = MAGIC.len() + 4 + MAX_MANIFEST_BYTES + BackupEnvelope::BYTES;
+/// Size of the plaintext of a full chunk, in bytes.
+const CHUNK_BYTES: usize = 64 * 1024;
+/// Number of snapshot bytes that are read for one piece of a [`BackupStream`].
+const READ_BYTES: usize = 256 * 1024;
 /// A fast zstd level. A snapshot consists almost entirely of encrypted keys and hashes, which
 /// compress poorly at any level.
 const COMPRESSION_LEVEL: i32 = 1;
 
-/// A sequential writer of a backup file.
-pub struct BackupWriter<W: Write>(zstd::Encoder<'static, W>);
+/// The reason why a backup cannot be opened.
+#[derive(Debug, thiserror::Error)]
+pub enum BackupError {
+    /// The file cannot be read.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// The file does not begin with a well-formed header.
+    #[error("it is not a Holdfast backup, or its header is damaged")]
+    Malformed,
+    /// The backup names another root key than the given one.
+    #[error(
+        "it needs root key {needed}, and the given one is {given}: use the root key that was current when the backup was created"
+    )]
+    OtherRootKey {
+        /// The root key that the manifest names.
+        needed: RootKeyId,
+        /// The root key that the caller gave.
+        given: RootKeyId,
+    },
+    /// The header is not signed with a key that the root key has certified.
+    #[error(
+        "it is forged or damaged: it was not signed with a key that the root key has certified. Use another backup"
+    )]
+    NotAuthentic,
+}
 
-impl<W: Write> BackupWriter<W> {
-    /// Starts a backup by writing the manifest.
-    ///
-    /// # Errors
-    /// Fails if the write fails.
-    pub fn begin(mut out: W, manifest: &BackupManifest) -> io::Result<Self> {
+/// A writer that compresses and encrypts a snapshot into memory.
+struct BackupWriter {
+    compressor: zstd::Encoder<'static, Vec<u8>>,
+    cipher: ChunkCipher,
+    /// The bytes of the backup file that have not been returned yet.
+    output: Vec<u8>,
+}
+
+impl BackupWriter {
+    fn begin(key: &BackupKey, manifest: &BackupManifest) -> io::Result<Self> {
         let manifest = manifest.encode_to_vec();
         let length = u32::try_from(manifest.len()).map_err(io::Error::other)?;
-        out.write_all(MAGIC)?;
-        out.write_all(&length.to_le_bytes())?;
-        out.write_all(&manifest)?;
-        let mut content = zstd::Encoder::new(out, COMPRESSION_LEVEL)?;
-        content.include_checksum(true)?;
-        Ok(Self(content))
+        let begun = key.begin_backup(&manifest, &mut system_rng());
+        let (envelope, cipher) = begun.map_err(io::Error::other)?;
+        let header: [&[u8]; 4] = [MAGIC, &length.to_le_bytes(), &manifest, &envelope.to_bytes()];
+        let compressor = zstd::Encoder::new(Vec::new(), COMPRESSION_LEVEL)?;
+        Ok(Self { compressor, cipher, output: header.concat() })
     }
 
-    /// Compresses the next bytes of the snapshot and appends them to the backup.
-    ///
-    /// # Errors
-    /// Fails if the write fails.
-    pub fn write(&mut self, data: &[u8]) -> io::Result<()> {
-        self.0.write_all(data)
+    /// Appends bytes of the snapshot, and returns the bytes of the backup file that are ready.
+    fn write(&mut self, data: &[u8]) -> io::Result<Vec<u8>> {
+        self.compressor.write_all(data)?;
+        self.encrypt_full_chunks()?;
+        Ok(std::mem::take(&mut self.output))
     }
 
-    /// Completes the backup file and returns the underlying writer. Without this call the backup is
-    /// truncated and will be rejected.
-    ///
-    /// # Errors
-    /// Fails if the write fails.
-    pub fn finish(self) -> io::Result<W> {
-        self.0.finish()
+    /// Returns the remaining bytes of the backup file.
+    fn finish(mut self) -> io::Result<Vec<u8>> {
+        self.compressor.do_finish()?;
+        self.encrypt_full_chunks()?;
+        let last = std::mem::take(self.compressor.get_mut());
+        self.encrypt(last, true)?;
+        Ok(self.output)
     }
-}
 
-impl BackupWriter<Vec<u8>> {
-    /// Removes and returns the bytes of the backup file that were buffered since the previous call.
-    pub fn take_written(&mut self) -> Vec<u8> {
-        std::mem::take(self.0.get_mut())
-    }
-}
-
-/// A reader of a backup file, which yields the bytes of the snapshot.
-pub struct BackupReader<R: Read> {
-    manifest: BackupManifest,
-    content: io::Take<zstd::Decoder<'static, BufReader<R>>>,
-}
-
-impl<R: Read> BackupReader<R> {
-    /// Opens a backup and reads its manifest.
-    ///
-    /// # Errors
-    /// Returns [`io::ErrorKind::InvalidData`] if the input is not a backup.
-    pub fn open(mut from: R) -> io::Result<Self> {
-        let invalid = |what: &'static str| io::Error::new(io::ErrorKind::InvalidData, what);
-        let (mut magic, mut length) = ([0; MAGIC.len()], [0; 4]);
-        let begun = from.read_exact(&mut magic).and_then(|()| from.read_exact(&mut length));
-        let length = u32::from_le_bytes(length);
-        if begun.is_err() || magic != *MAGIC || length > MAX_MANIFEST_BYTES {
-            return Err(invalid("it is not a Holdfast backup, or its header is damaged"));
+    fn encrypt_full_chunks(&mut self) -> io::Result<()> {
+        while self.compressor.get_ref().len() >= CHUNK_BYTES {
+            let rest = self.compressor.get_mut().split_off(CHUNK_BYTES);
+            let chunk = std::mem::replace(self.compressor.get_mut(), rest);
+            self.encrypt(chunk, false)?;
         }
-        let mut manifest = Vec::new();
-        from.by_ref().take(length.into()).read_to_end(&mut manifest)?;
-        let manifest = BackupManifest::decode(manifest.as_slice());
-        let manifest = manifest.map_err(|_| invalid("its manifest is truncated or damaged"))?;
-        // Never decompress more than the size that the manifest declares, plus one byte to reveal
-        // excess data.
-        let max_bytes = manifest.size_bytes.saturating_add(1);
-        Ok(Self { manifest, content: zstd::Decoder::new(from)?.take(max_bytes) })
+        Ok(())
     }
 
-    /// Returns the backup's manifest as read from the file, without verifying it.
+    fn encrypt(&mut self, mut chunk: Vec<u8>, is_last: bool) -> io::Result<()> {
+        self.cipher.encrypt(&mut chunk, is_last).map_err(io::Error::other)?;
+        self.output.extend_from_slice(&chunk);
+        Ok(())
+    }
+}
+
+/// The bytes of a new backup file, in pieces of less than 512 KiB. Each step reads from the disk.
+pub struct BackupStream {
+    manifest: BackupManifest,
+    snapshot: SnapshotFile,
+    offset: u64,
+    /// `None` after the last piece and after an error.
+    writer: Option<BackupWriter>,
+}
+
+impl BackupStream {
+    /// Begins the backup of a snapshot, whose keyring must be wrapped with the root key that
+    /// certified `key`. `audit` is an audit record that is not older than the snapshot.
+    ///
+    /// # Errors
+    /// Fails only on an unexpected library error.
+    pub fn new(
+        key: &BackupKey,
+        snapshot: SnapshotFile,
+        audit: AuditPosition,
+        now: Timestamp,
+    ) -> io::Result<Self> {
+        let manifest = BackupManifest {
+            cluster_id: key.authority().cluster().to_string(),
+            size_bytes: snapshot.bytes(),
+            created_at_ms: now.as_millis(),
+            node_id: key.node().get(),
+            audit_sequence: audit.sequence,
+            audit_hash: Bytes::copy_from_slice(&audit.hash),
+            root_key_id: RootKeyId::of(key.authority().root_check()).to_string(),
+        };
+        let writer = Some(BackupWriter::begin(key, &manifest)?);
+        Ok(Self { manifest, snapshot, offset: 0, writer })
+    }
+
+    /// Returns the manifest with which the backup file begins.
     pub const fn manifest(&self) -> &BackupManifest {
         &self.manifest
     }
+
+    fn next_piece(&mut self, mut writer: BackupWriter) -> io::Result<Vec<u8>> {
+        if self.offset >= self.snapshot.bytes() {
+            return writer.finish();
+        }
+        let data = self.snapshot.read_chunk(self.offset, READ_BYTES)?;
+        self.offset = self.offset.saturating_add(data.len() as u64);
+        let piece = writer.write(&data)?;
+        self.writer = Some(writer);
+        Ok(piece)
+    }
 }
+
+impl Iterator for BackupStream {
+    type Item = io::Result<Vec<u8>>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.writer.take().map(|writer| self.next_piece(writer))
+    }
+}
+
+/// The header of a backup file. Nothing in it can be trusted before it is verified.
+#[derive(Debug, Clone)]
+pub struct BackupHeader {
+    manifest: BackupManifest,
+    /// The manifest as it was signed.
+    encoded: Vec<u8>,
+    envelope: BackupEnvelope,
+    cluster: ClusterId,
+    root_key: RootKeyId,
+}
+
+impl BackupHeader {
+    /// Reads the header from the start of a backup file.
+    ///
+    /// # Errors
+    /// Fails if the input cannot be read or is not a backup.
+    pub fn read(from: &mut impl Read) -> Result<Self, BackupError> {
+        let mut read = |length: usize| {
+            let bytes = read_up_to(from, length)?;
+            if bytes.len() == length { Ok(bytes) } else { Err(BackupError::Malformed) }
+        };
+        let start = read(MAGIC.len() + 4)?;
+        let length = start.strip_prefix(MAGIC).and_then(|length| length.try_into().ok());
+        let length = length.and_then(|length| usize::try_from(u32::from_le_bytes(length)).ok());
+        let length = length.filter(|length| *length <= MAX_MANIFEST_BYTES);
+        let encoded = read(length.ok_or(BackupError::Malformed)?)?;
+        let envelope = read(BackupEnvelope::BYTES)?;
+        Self::parse(encoded, &envelope).ok_or(BackupError::Malformed)
+    }
+
+    fn parse(encoded: Vec<u8>, envelope: &[u8]) -> Option<Self> {
+        let manifest = BackupManifest::decode(encoded.as_slice()).ok()?;
+        Some(Self {
+            envelope: BackupEnvelope::from_bytes(envelope)?,
+            cluster: manifest.cluster_id.parse().ok()?,
+            root_key: manifest.root_key_id.parse().ok()?,
+            manifest,
+            encoded,
+        })
+    }
+
+    /// Returns the backup's manifest.
+    pub const fn manifest(&self) -> &BackupManifest {
+        &self.manifest
+    }
+
+    /// Returns the cluster that the manifest names.
+    pub const fn cluster(&self) -> ClusterId {
+        self.cluster
+    }
+
+    /// Returns the root key that the manifest names.
+    pub const fn root_key(&self) -> RootKeyId {
+        self.root_key
+    }
+
+    /// Verifies the header's signature, without access to the content.
+    ///
+    /// # Errors
+    /// Returns [`BackupError::NotAuthentic`] if the authority did not certify the signer.
+    pub fn verify(&self, authority: &BackupAuthority) -> Result<(), BackupError> {
+        let node = NodeId::new(self.manifest.node_id);
+        authority.verify(node, &self.encoded, &self.envelope).map_err(|_| BackupError::NotAuthentic)
+    }
+
+    /// Verifies the header's signature, and returns a reader of the snapshot. `rest` is the file
+    /// after the header. The reader yields only authentic bytes, and fails at any other.
+    ///
+    /// # Errors
+    /// Fails if the backup needs another root key or is not authentic.
+    pub fn open<R: Read>(&self, root: &RootKey, rest: R) -> Result<BackupReader<R>, BackupError> {
+        let given = RootKeyId::of(&root.check_value(self.cluster).map_err(io::Error::other)?);
+        if given != self.root_key {
+            return Err(BackupError::OtherRootKey { needed: self.root_key, given });
+        }
+        let signer = (self.cluster, NodeId::new(self.manifest.node_id));
+        let cipher = self.envelope.open(root, signer, &self.encoded);
+        let cipher = cipher.map_err(|_| BackupError::NotAuthentic)?;
+        let chunks = ChunkReader { from: rest, cipher, chunk: Cursor::default(), ended: false };
+        // Never decompress more than the size that the manifest declares, plus one byte to reveal
+        // excess data.
+        let max_bytes = self.manifest.size_bytes.saturating_add(1);
+        Ok(BackupReader(zstd::Decoder::new(chunks)?.take(max_bytes)))
+    }
+}
+
+/// A reader of an authentic backup, which yields the bytes of the snapshot.
+pub struct BackupReader<R: Read>(io::Take<zstd::Decoder<'static, BufReader<ChunkReader<R>>>>);
 
 impl<R: Read> Read for BackupReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.content.read(buffer)
+        self.0.read(buffer)
     }
+}
+
+/// A reader that decrypts the chunks of a backup.
+struct ChunkReader<R> {
+    from: R,
+    cipher: ChunkCipher,
+    chunk: Cursor<Vec<u8>>,
+    /// Whether `chunk` is the last one.
+    ended: bool,
+}
+
+impl<R: Read> Read for ChunkReader<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if !self.ended && self.chunk.position() == self.chunk.get_ref().len() as u64 {
+            let full = CHUNK_BYTES + ChunkCipher::OVERHEAD_BYTES;
+            let mut chunk = read_up_to(&mut self.from, full)?;
+            let is_last = chunk.len() < full;
+            self.cipher.decrypt(&mut chunk, is_last).map_err(|_| {
+                io::Error::new(io::ErrorKind::InvalidData, "its content is not what was signed")
+            })?;
+            (self.chunk, self.ended) = (Cursor::new(chunk), is_last);
+        }
+        self.chunk.read(buffer)
+    }
+}
+
+/// Reads `length` bytes, or fewer at the end of the input.
+fn read_up_to(from: &mut impl Read, length: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::with_capacity(length);
+    from.take(length as u64).read_to_end(&mut bytes)?;
+    Ok(bytes)
 }
 
 #[cfg(test)]
 mod tests {
+    use holdfast_core::crypto::testing::{CLUSTER, rng};
+    use rand::RngCore as _;
+
     use super::*;
 
-    fn packed(size_bytes: u64, content: &[u8]) -> Vec<u8> {
-        let manifest = BackupManifest { size_bytes, ..Default::default() };
-        let mut writer = BackupWriter::begin(Vec::new(), &manifest).unwrap();
-        writer.write(content).unwrap();
-        writer.finish().unwrap()
+    fn root() -> RootKey {
+        RootKey::from_bytes([1; 32])
     }
 
-    fn unpacked(bytes: &[u8]) -> io::Result<Vec<u8>> {
+    fn key() -> BackupKey {
+        BackupKey::issue(&root(), CLUSTER, NodeId::new(2), &mut rng()).unwrap()
+    }
+
+    fn packed(size_bytes: u64, content: &[u8]) -> Vec<u8> {
+        let key = key();
+        let manifest = BackupManifest {
+            cluster_id: CLUSTER.to_string(),
+            size_bytes,
+            node_id: 2,
+            root_key_id: RootKeyId::of(key.authority().root_check()).to_string(),
+            ..Default::default()
+        };
+        let mut writer = BackupWriter::begin(&key, &manifest).unwrap();
+        [writer.write(content).unwrap(), writer.finish().unwrap()].concat()
+    }
+
+    fn unpacked(mut bytes: &[u8]) -> Result<Vec<u8>, BackupError> {
         let mut content = Vec::new();
-        BackupReader::open(bytes)?.read_to_end(&mut content)?;
+        BackupHeader::read(&mut bytes)?.open(&root(), bytes)?.read_to_end(&mut content)?;
         Ok(content)
+    }
+
+    fn header_bytes(whole: &[u8]) -> usize {
+        let mut rest = whole;
+        BackupHeader::read(&mut rest).unwrap();
+        whole.len() - rest.len()
+    }
+
+    /// Returns content that cannot be compressed, so that it would be visible if not encrypted.
+    fn random(length: usize) -> Vec<u8> {
+        let mut content = vec![0; length];
+        rng().fill_bytes(&mut content);
+        content
     }
 
     #[test]
@@ -131,13 +352,74 @@ mod tests {
         let whole = packed(content.len() as u64, &content);
         assert!(whole.len() < content.len());
         assert_eq!(unpacked(&whole).unwrap(), content);
-        for cut in [0, 7, 11, 13, whole.len() / 2, whole.len() - 1] {
+        let (header, full) = (header_bytes(&whole), CHUNK_BYTES + ChunkCipher::OVERHEAD_BYTES);
+        for cut in [0, 7, 11, 13, header, header + full, whole.len() / 2, whole.len() - 1] {
             assert!(unpacked(&whole[..cut]).is_err(), "cut off after {cut}");
         }
         for offset in [0, whole.len() / 2, whole.len() - 1] {
             let mut changed = whole.clone();
             changed[offset] ^= 1;
             assert!(unpacked(&changed).is_err(), "byte {offset} is changed");
+        }
+        assert!(unpacked(&[whole.as_slice(), &[0]].concat()).is_err(), "a byte is appended");
+    }
+
+    #[test]
+    fn content_is_encrypted_and_its_chunks_are_bound_to_their_backup_and_position() {
+        let content = random(3 * CHUNK_BYTES);
+        let [whole, other] = [(); 2].map(|()| packed(content.len() as u64, &content));
+        assert!(!whole.windows(16).any(|window| window == &content[1000..1016]));
+        let (header, full) = (header_bytes(&whole), CHUNK_BYTES + ChunkCipher::OVERHEAD_BYTES);
+        let mut swapped = whole.clone();
+        swapped[header + full..header + 3 * full].rotate_left(full);
+        let spliced = [&whole[..header], &other[header..]].concat();
+        for forged in [swapped, spliced] {
+            let refused = unpacked(&forged).unwrap_err().to_string();
+            assert!(refused.contains("not what was signed"), "{refused}");
+        }
+        let refused = BackupHeader::read(&mut whole.as_slice())
+            .and_then(|header| header.open(&RootKey::from_bytes([2; 32]), io::empty()).map(drop));
+        assert!(matches!(refused, Err(BackupError::OtherRootKey { .. })), "{refused:?}");
+    }
+
+    #[test]
+    fn content_that_fills_its_last_chunk_is_followed_by_an_empty_one() {
+        let overhead = |length| {
+            let whole = packed(length as u64, &random(length));
+            whole.len() - header_bytes(&whole) - ChunkCipher::OVERHEAD_BYTES - length
+        };
+        let content = random(CHUNK_BYTES - overhead(CHUNK_BYTES - 100));
+        let whole = packed(content.len() as u64, &content);
+        let chunks = whole.len() - header_bytes(&whole);
+        assert_eq!(chunks, CHUNK_BYTES + 2 * ChunkCipher::OVERHEAD_BYTES);
+        assert_eq!(unpacked(&whole).unwrap(), content);
+        assert!(unpacked(&whole[..whole.len() - ChunkCipher::OVERHEAD_BYTES]).is_err());
+    }
+
+    #[test]
+    fn every_byte_of_the_header_is_signed() {
+        let (whole, key) = (packed(1, b"x"), key());
+        let verify = |mut bytes: &[u8]| BackupHeader::read(&mut bytes)?.verify(key.authority());
+        verify(&whole).unwrap();
+        for offset in 0..header_bytes(&whole) {
+            let mut changed = whole.clone();
+            changed[offset] ^= 1;
+            assert!(verify(&changed).is_err(), "byte {offset} is changed");
+        }
+    }
+
+    #[test]
+    fn manifest_of_more_than_1024_bytes_is_rejected() {
+        let whole = packed(1, b"x");
+        let end = header_bytes(&whole) - BackupEnvelope::BYTES;
+        for (length, is_read) in [(1024_u32, true), (1025, false)] {
+            let mut manifest = BackupManifest::decode(&whole[12..end]).unwrap();
+            while manifest.encoded_len() < length as usize {
+                manifest.audit_hash = vec![0; manifest.audit_hash.len() + 1].into();
+            }
+            let parts: [&[u8]; 4] =
+                [MAGIC, &length.to_le_bytes(), &manifest.encode_to_vec(), &whole[end..]];
+            assert_eq!(BackupHeader::read(&mut parts.concat().as_slice()).is_ok(), is_read);
         }
     }
 

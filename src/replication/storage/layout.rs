@@ -7,6 +7,7 @@
 //! JOINED       exists once the node has been a member, so its log cannot be empty (I7);
 //!              named JOINED.ready until then
 //! ADDRESSES    the members' addresses ([`super::addresses`])
+//! BACKUP_KEY   the node's key for writing backups ([`super::backup_key`])
 //! RESTORING    exists during a restore from a backup; prevents a server from starting
 //! FROZEN       exists while the server is frozen for a copy, and in that copy ([`super::frozen`])
 //! OUTDATED     exists if the directory was found to be an older copy that lacks entries

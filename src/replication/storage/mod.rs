@@ -6,6 +6,7 @@
 
 pub mod addresses;
 pub mod backup;
+mod backup_key;
 mod engine_panic;
 mod frozen;
 #[cfg(any(test, feature = "testing"))]

@@ -9,12 +9,11 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use holdfast_core::domain::ClusterId;
 use holdfast_core::tls::TlsError;
-use holdfast_proto::v1::BackupManifest;
-use holdfast_replication::storage::backup::{BackupReader, BackupWriter};
+use holdfast_replication::storage::backup::{BackupHeader, MAX_HEADER_BYTES};
 use object_store::path::Path as Key;
 use object_store::{ObjectStore, ObjectStoreExt as _, WriteMultipart};
 use tempfile::NamedTempFile;
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{BackupName, bucket};
 
@@ -47,9 +46,6 @@ pub enum BackupLocationError {
     /// The CA certificates for verifying the object store cannot be loaded.
     #[error("failed to load the object store's CA certificates (AWS_CA_BUNDLE, or the system's)")]
     Trust(#[from] TlsError),
-    /// The backup data received from the server does not have the size that its manifest specifies.
-    #[error("the server ended before the backup was complete")]
-    Truncated,
 }
 
 impl From<BackupLocationError> for holdfast_client::console::CliError {
@@ -111,11 +107,10 @@ impl BackupLocation {
     pub async fn put<E: From<BackupLocationError>>(
         &self,
         name: &str,
-        manifest: &BackupManifest,
         chunks: impl Stream<Item = Result<Bytes, E>>,
     ) -> Result<(), E> {
         let mut sink = BackupSink::begin(self, name).await?;
-        match sink.fill(manifest, chunks).await {
+        match sink.fill(chunks).await {
             Ok(()) => Ok(sink.finish().await?),
             Err(error) => {
                 sink.abort().await;
@@ -161,6 +156,31 @@ impl BackupLocation {
                 Err(object_store::Error::NotFound { .. }) => Ok(None),
                 found => Ok(Some(found?.bytes().await?)),
             },
+        }
+    }
+
+    /// Reads the start of a listed backup, which contains its header.
+    ///
+    /// # Errors
+    /// Fails if the backup cannot be read.
+    pub(super) async fn read_start(
+        &self,
+        listed: &ListedBackup,
+    ) -> Result<Bytes, BackupLocationError> {
+        let (name, length) = (listed.name.to_string(), listed.bytes.min(MAX_HEADER_BYTES as u64));
+        match self {
+            // Opening a named pipe would block.
+            Self::Directory(directory) if directory.join(&name).is_file() => {
+                let (path, mut start) = (directory.join(name), Vec::new());
+                let failed = BackupLocationError::io(&path);
+                let file = tokio::fs::File::open(&path).await.map_err(&failed)?;
+                file.take(length).read_to_end(&mut start).await.map_err(&failed)?;
+                Ok(start.into())
+            }
+            Self::Bucket(store, prefix) if length > 0 => {
+                Ok(store.get_range(&prefix.clone().join(name.as_str()), 0..length).await?)
+            }
+            Self::Directory(_) | Self::Bucket(..) | Self::Stdout => Ok(Bytes::new()),
         }
     }
 
@@ -270,6 +290,11 @@ pub struct OpenedBackup {
 }
 
 impl OpenedBackup {
+    /// Returns the backup's file name.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
     /// Writes the verification marker beside this backup.
     ///
     /// # Errors
@@ -291,7 +316,7 @@ impl OpenedBackup {
         let by_manifest = |path: PathBuf| {
             // Opening a named pipe would block.
             let file = path.is_file().then(|| File::open(path))?;
-            BackupName::from_manifest(file.and_then(BackupReader::open).ok()?.manifest())
+            BackupName::from_manifest(BackupHeader::read(&mut file.ok()?).ok()?.manifest())
         };
         let (failed, mut found) = (BackupLocationError::io(directory), Vec::new());
         for entry in std::fs::read_dir(directory).map_err(&failed)? {
@@ -373,23 +398,13 @@ impl BackupSink {
 
     async fn fill<E: From<BackupLocationError>>(
         &mut self,
-        manifest: &BackupManifest,
         chunks: impl Stream<Item = Result<Bytes, E>>,
     ) -> Result<(), E> {
-        // The writer writes to memory, which cannot fail.
-        let unpacked = |source| BackupLocationError::Io { path: PathBuf::new(), source };
-        let mut writer = BackupWriter::begin(Vec::new(), manifest).map_err(unpacked)?;
-        let (mut chunks, mut received) = (std::pin::pin!(chunks), 0_u64);
+        let mut chunks = std::pin::pin!(chunks);
         while let Some(chunk) = chunks.next().await {
-            let chunk = chunk?;
-            received = received.saturating_add(chunk.len() as u64);
-            writer.write(&chunk).map_err(unpacked)?;
-            self.write(writer.take_written()).await?;
+            self.write(chunk?.into()).await?;
         }
-        if received != manifest.size_bytes {
-            return Err(BackupLocationError::Truncated.into());
-        }
-        Ok(self.write(writer.finish().map_err(unpacked)?).await?)
+        Ok(())
     }
 
     async fn write(&mut self, bytes: Vec<u8>) -> Result<(), BackupLocationError> {

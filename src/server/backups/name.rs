@@ -3,13 +3,14 @@
 use std::fmt;
 use std::str::FromStr;
 
+use holdfast_core::crypto::RootKeyId;
 use holdfast_core::domain::{AuditRecord, ClusterId, NodeId, Timestamp};
 use holdfast_proto::v1::BackupManifest;
 use holdfast_state::{StateMeta, Store, StoreError, query};
 
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 
-/// A backup's file name: `holdfast-CLUSTER-TIME-NODE-SEQUENCE-HASH.backup`. Sorting by name puts a
+/// A backup's file name: `holdfast-CLUSTER-TIME-NODE-SEQUENCE-HASH-ROOTKEY.backup`. Sorting by name puts a
 /// cluster's backups in chronological order.
 ///
 /// A restored cluster keeps its cluster id, so the id does not tell two histories apart. `SEQUENCE`
@@ -25,6 +26,8 @@ pub struct BackupName {
     audit_hash: [u8; 8],
     /// The node that created the backup.
     pub node: NodeId,
+    /// The root key that opens the backup.
+    pub root_key: RootKeyId,
 }
 
 impl BackupName {
@@ -36,6 +39,7 @@ impl BackupName {
             audit_sequence: manifest.audit_sequence,
             audit_hash: *manifest.audit_hash.first_chunk()?,
             node: NodeId::new(manifest.node_id),
+            root_key: manifest.root_key_id.parse().ok()?,
         })
     }
 
@@ -59,17 +63,17 @@ impl BackupName {
 
 impl fmt::Display for BackupName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { cluster, taken_at, audit_sequence, audit_hash, node } = self;
+        let Self { cluster, taken_at, audit_sequence, audit_hash, node, root_key } = self;
         let ms = i64::try_from(taken_at.as_millis()).map_err(|_| fmt::Error)?;
         let time = jiff::Timestamp::from_millisecond(ms).map_err(|_| fmt::Error)?;
         let (time, hash) = (time.strftime(TIME_FORMAT), hex::encode(audit_hash));
-        write!(f, "holdfast-{cluster}-{time}-{node}-{audit_sequence}-{hash}.backup")
+        write!(f, "holdfast-{cluster}-{time}-{node}-{audit_sequence}-{hash}-{root_key}.backup")
     }
 }
 
 /// Error for a string that is not a generated backup name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("it is not named holdfast-CLUSTER-TIME-NODE-SEQUENCE-HASH.backup")]
+#[error("it is not named holdfast-CLUSTER-TIME-NODE-SEQUENCE-HASH-ROOTKEY.backup")]
 pub struct ParseBackupNameError;
 
 impl FromStr for BackupName {
@@ -78,7 +82,8 @@ impl FromStr for BackupName {
     fn from_str(text: &str) -> Result<Self, ParseBackupNameError> {
         let parse = || {
             let text = text.strip_prefix("holdfast-")?.strip_suffix(".backup")?;
-            let (rest, hash) = text.rsplit_once('-')?;
+            let (rest, root_key) = text.rsplit_once('-')?;
+            let (rest, hash) = rest.rsplit_once('-')?;
             let (rest, sequence) = rest.rsplit_once('-')?;
             let (rest, node) = rest.rsplit_once('-')?;
             let (cluster, time) = rest.rsplit_once('-')?;
@@ -90,9 +95,11 @@ impl FromStr for BackupName {
                 audit_sequence: sequence.parse().ok()?,
                 audit_hash: hex::decode(hash).ok()?.try_into().ok()?,
                 node: NodeId::new(node.parse().ok()?),
+                root_key: root_key.parse().ok()?,
             })
         };
-        parse().ok_or(ParseBackupNameError)
+        // Another spelling would be listed as a second copy, and retention would remove the first.
+        parse().filter(|name: &Self| name.to_string() == text).ok_or(ParseBackupNameError)
     }
 }
 
@@ -108,10 +115,11 @@ mod tests {
             node_id: 2,
             audit_sequence: 417,
             audit_hash: vec![0xab; 32].into(),
+            root_key_id: "0123cdef".to_owned(),
             ..BackupManifest::default()
         };
         let name = BackupName::from_manifest(&manifest).unwrap();
-        let text = "holdfast-11111111-1111-1111-1111-111111111111-20261226T160000Z-2-417-abababababababab.backup";
+        let text = "holdfast-11111111-1111-1111-1111-111111111111-20261226T160000Z-2-417-abababababababab-0123cdef.backup";
         assert_eq!(name.to_string(), text);
         assert_eq!(text.parse(), Ok(name));
         for other in [
@@ -121,7 +129,10 @@ mod tests {
             &text.replace(".backup", ".backup.verified"),
             &text.replace("1226", "1326"),
             &text.replace("-2-", "-x-"),
-            &text.replace("ab.", "."),
+            &text.replace("-2-", "-02-"),
+            &text.replace("cdef", "CDEF"),
+            &text.replace("ab-", "-"),
+            &text.replace("ef.", "."),
         ] {
             assert_eq!(other.parse::<BackupName>(), Err(ParseBackupNameError), "{other}");
         }

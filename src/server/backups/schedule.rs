@@ -5,18 +5,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures::{Stream, StreamExt as _, TryStreamExt as _};
+use futures::TryStreamExt as _;
 use holdfast_core::causes::with_causes;
+use holdfast_core::crypto::{BackupAuthority, BackupKey, RootKeyId};
 use holdfast_core::domain::{NodeId, Text, Timestamp, limits};
-use holdfast_replication::storage::snapshot::SnapshotFile;
+use holdfast_replication::storage::backup::BackupHeader;
 use holdfast_state::{BackupRecord, StateMeta, StoredBackup, query};
 use tokio::time::Instant;
 
 use super::retention::RetentionPolicy;
-use super::{BackupLocation, BackupLocationError, BackupName};
+use super::{BackupLocation, BackupLocationError, BackupName, ListedBackup, pieces};
 use crate::config::BackupConfig;
-use crate::grpc::manifest;
 use holdfast_service::{BackupService, Context, ServiceError};
 
 /// Interval at which the scheduler checks whether a backup is due.
@@ -26,8 +25,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const TURN_DELAY_MS: u64 = 60_000;
 /// Delay before a server retries a scheduled backup that failed.
 const RETRY_DELAY: Duration = Duration::from_secs(10 * 60);
-/// Number of bytes that are read from the snapshot at a time.
-const CHUNK_BYTES: usize = 1024 * 1024;
 
 /// Error from a scheduled backup.
 #[derive(Debug, thiserror::Error)]
@@ -79,7 +76,7 @@ impl BackupScheduler {
     pub(crate) async fn run(self: Arc<Self>) {
         let mut tick = tokio::time::interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut not_before = Instant::now();
+        let (mut not_before, mut lacked_key) = (Instant::now(), false);
         if let Err(error) = BackupLocation::open(&self.config.to) {
             let error = with_causes(&error);
             tracing::error!(
@@ -96,7 +93,17 @@ impl BackupScheduler {
                 continue;
             }
             let result = match self.is_turn() {
-                Ok(true) => self.create_backup().await,
+                Ok(true) => match self.service.key().await {
+                    Ok(key) => self.create_backup(&key).await,
+                    // The backup is left to the other servers until this one has been unsealed.
+                    Err(error @ (ServiceError::Sealed(_) | ServiceError::Raft(_))) => {
+                        if !std::mem::replace(&mut lacked_key, true) {
+                            tracing::warn!(%error, event = "backup.key_missing", "a backup is due, but this server has no backup key");
+                        }
+                        continue;
+                    }
+                    Err(error) => Err(error.into()),
+                },
                 Ok(false) => continue,
                 Err(error) => Err(error.into()),
             };
@@ -104,6 +111,7 @@ impl BackupScheduler {
                 self.context.report_fault(fault);
                 return;
             }
+            lacked_key = false;
             self.failing.store(result.is_err(), Ordering::Relaxed);
             if let Err(error) = result {
                 let error = with_causes(&error);
@@ -135,40 +143,61 @@ impl BackupScheduler {
             && start_time.is_some_and(|start_time| now >= start_time))
     }
 
-    async fn create_backup(&self) -> Result<(), ScheduledBackupError> {
+    async fn create_backup(&self, key: &BackupKey) -> Result<(), ScheduledBackupError> {
         if !self.service.begin_scheduled().await? {
             return Ok(());
         }
         let started = Instant::now();
         let place = BackupLocation::open(&self.config.to)?;
-        let taken = self.service.take().await?;
-        let (taken_at, chunks) = (taken.facts.created_at, chunks(taken.file.clone()));
-        let manifest = manifest(taken);
-        let name = BackupName::from_manifest(&manifest);
+        let taken = self.service.take(key).await?;
+        let taken_at = Timestamp::from_millis(taken.manifest().created_at_ms);
+        let name = BackupName::from_manifest(taken.manifest());
         let name = name.ok_or(ServiceError::Unexpected("a manifest is malformed"))?.to_string();
-        place.put::<ScheduledBackupError>(&name, &manifest, chunks).await?;
+        place.put(&name, pieces(taken).map_err(ScheduledBackupError::from)).await?;
         let stored = Text::name("name", name.clone()).map_err(ServiceError::from)?;
         self.service.finish_scheduled(StoredBackup { taken_at, name: stored }).await?;
         let seconds = started.elapsed().as_secs_f32();
         tracing::info!(name, to = self.config.to, seconds, "a scheduled backup is stored");
-        self.apply_retention(&place).await
+        self.apply_retention(&place, key.authority()).await
     }
 
     /// Removes the backups that the retention policy no longer covers. Backups of another history
     /// of this cluster, such as those from before a restore, are never removed.
-    async fn apply_retention(&self, place: &BackupLocation) -> Result<(), ScheduledBackupError> {
+    ///
+    /// A file that an attacker has added must not take the place of a backup. Files that name the
+    /// current root key therefore count only if they are authentic. Those that name another root
+    /// key cannot be checked, and never cause the removal of a backup with the current one.
+    async fn apply_retention(
+        &self,
+        place: &BackupLocation,
+        authority: &BackupAuthority,
+    ) -> Result<(), ScheduledBackupError> {
         let BackupConfig { keep_days, keep_weeks, keep_months, .. } = self.config;
         let keep = RetentionPolicy { days: keep_days, weeks: keep_weeks, months: keep_months };
+        let root_key = RootKeyId::of(authority.root_check());
+        let is_current = |listed: &ListedBackup| listed.name.root_key == root_key;
         let (mut own, mut others) = (Vec::new(), 0_u64);
         for kept in place.list(Some(self.context.cluster())).await? {
-            if self.is_own(&kept.name)? {
-                own.push(kept);
-            } else {
+            if !self.is_own(&kept.name)? {
                 others += 1;
+            } else if is_current(&kept)
+                && let Err(why) = authenticate(place, &kept, authority).await
+            {
+                tracing::warn!(name = %kept.name, why, event = "backup.not_authentic", "a file is named like a backup but can't be authenticated; retention ignores it");
+            } else {
+                own.push(kept);
             }
         }
-        let times: Vec<_> = own.iter().map(|kept| kept.name.taken_at).collect();
-        for (old, _) in own.iter().zip(keep.retained(&times)).filter(|(_, kept)| !kept) {
+        let expired = |all: Vec<ListedBackup>| {
+            let times: Vec<_> = all.iter().map(|kept| kept.name.taken_at).collect();
+            let all = all.into_iter().zip(keep.retained(&times));
+            all.filter_map(|(backup, is_kept)| (!is_kept).then_some(backup)).collect::<Vec<_>>()
+        };
+        let current = expired(own.iter().copied().filter(is_current).collect());
+        let mut all = expired(own);
+        all.retain(|old| !is_current(old));
+        all.extend(current);
+        for old in &all {
             place.remove(old).await?;
             tracing::info!(name = %old.name, "an old backup was removed");
         }
@@ -226,24 +255,18 @@ fn start_time(
     })
 }
 
-fn chunks(file: SnapshotFile) -> impl Stream<Item = Result<Bytes, ScheduledBackupError>> {
-    let read = futures::stream::try_unfold(0, move |offset| {
-        let file = file.clone();
-        async move {
-            if offset >= file.bytes() {
-                return Ok(None);
-            }
-            let chunk =
-                holdfast_core::runtime::blocking(move || file.read_chunk(offset, CHUNK_BYTES));
-            let chunk = Bytes::from(chunk.await.map_err(std::io::Error::other).flatten()?);
-            let next = offset + chunk.len() as u64;
-            Ok(Some((chunk, next)))
-        }
-    });
-    read.map_err(|_: std::io::Error| {
-        ServiceError::Unexpected("a snapshot can't be read back").into()
-    })
-    .boxed()
+/// Checks that a listed file is the authentic backup that its name describes. The error is the
+/// reason why that is not established.
+async fn authenticate(
+    place: &BackupLocation,
+    listed: &ListedBackup,
+    authority: &BackupAuthority,
+) -> Result<(), String> {
+    let start = place.read_start(listed).await.map_err(|error| with_causes(&error))?;
+    let header = BackupHeader::read(&mut start.as_ref()).map_err(|error| error.to_string())?;
+    header.verify(authority).map_err(|error| error.to_string())?;
+    let is_named = BackupName::from_manifest(header.manifest()) == Some(listed.name);
+    is_named.then_some(()).ok_or_else(|| "it is another backup than its name states".to_owned())
 }
 
 #[cfg(test)]

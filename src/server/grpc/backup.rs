@@ -3,21 +3,18 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use futures::Stream;
+use futures::{Stream, StreamExt as _};
 use holdfast_auth::{Operation, Permit};
-use holdfast_core::domain::RequestId;
+use holdfast_core::domain::{FieldError, RequestId, Text};
 use holdfast_proto::v1;
 use holdfast_proto::v1::backup_service_server::BackupService;
+use holdfast_state::CommandBody;
 use tonic::{Request, Response, Status};
 
 use super::api::Api;
-use super::authorizer::ask;
-use super::decode;
-use holdfast_service::{ServiceError, SignedBackup};
-
-/// Maximum number of snapshot bytes in one message of a backup stream.
-const CHUNK_BYTES: usize = 256 * 1024;
+use super::authorizer::{ChangeRequest, ask};
+use super::{decode, encode};
+use crate::backups::{BackupName, pieces};
 
 type ChunkStream = Pin<Box<dyn Stream<Item = Result<v1::CreateBackupResponse, Status>> + Send>>;
 
@@ -29,25 +26,36 @@ impl BackupService for Api {
         &self,
         request: Request<v1::CreateBackupRequest>,
     ) -> Result<Response<ChunkStream>, Status> {
-        let record = |permit: Permit, id| async move { self.backup.record(&permit, id).await };
-        self.gate.call(request, Operation::CreateBackup, record).await?;
+        let record = |permit: Permit, id| async move {
+            // The read makes a preceding rekey visible. A server without a key refuses before the
+            // stream begins, so that the client tries another one.
+            self.context.read_linearizable(&permit, |_| Ok(())).await?;
+            let key = self.backup.key().await?;
+            self.backup.record(&permit, id).await.map(|()| key)
+        };
+        let key = self.gate.call(request, Operation::CreateBackup, record).await?.into_inner();
         let (gate, backup) = (Arc::clone(&self.gate), Arc::clone(&self.backup));
         let chunks = async_stream::try_stream! {
-            let taken = backup.take().await.map_err(|error| gate.status(error))?;
-            let file = taken.file.clone();
-            yield v1::CreateBackupResponse { manifest: Some(manifest(taken)), data: Bytes::new() };
-            let mut offset = 0;
-            while offset < file.bytes() {
-                let from = file.clone();
-                let chunk = holdfast_core::runtime::blocking(move || from.read_chunk(offset, CHUNK_BYTES));
-                let chunk = chunk.await.map_err(std::io::Error::other).flatten();
-                let unread = |_| ServiceError::Unexpected("a snapshot can't be read back");
-                let data = Bytes::from(chunk.map_err(unread).map_err(|error| gate.status(error))?);
-                offset += data.len() as u64;
-                yield v1::CreateBackupResponse { manifest: None, data };
+            let taken = backup.take(&key).await.map_err(|error| gate.status(error))?;
+            let manifest = Some(taken.manifest().clone());
+            yield v1::CreateBackupResponse { manifest, ..Default::default() };
+            let mut pieces = pieces(taken);
+            while let Some(piece) = pieces.next().await {
+                let data = piece.map_err(|error| gate.status(error))?;
+                yield v1::CreateBackupResponse { data, ..Default::default() };
             }
+            yield v1::CreateBackupResponse { complete: true, ..Default::default() };
         };
         Ok(Response::new(Box::pin(chunks)))
+    }
+
+    async fn record_rehearsal(
+        &self,
+        request: Request<v1::RecordRehearsalRequest>,
+    ) -> Result<Response<v1::RecordRehearsalResponse>, Status> {
+        let done = self.gate.change(request, Operation::RecordRehearsal).await?;
+        let position = Some(encode::position(done.position));
+        Ok(Response::new(v1::RecordRehearsalResponse { changed: done.changed, position }))
     }
 }
 
@@ -55,20 +63,9 @@ ask!(v1::CreateBackupRequest, RequestId, |request| {
     Ok(decode::request_id(&request.request_id)?)
 });
 
-/// Builds the manifest with which a backup begins.
-pub fn manifest(taken: SignedBackup) -> v1::BackupManifest {
-    let SignedBackup { file, cluster, facts, node, signature, signer_chain, free_node, audit } =
-        taken;
-    v1::BackupManifest {
-        cluster_id: cluster.to_string(),
-        size_bytes: file.bytes(),
-        sha256: Bytes::copy_from_slice(&facts.sha256),
-        created_at_ms: facts.created_at.as_millis(),
-        node_id: node.get(),
-        signature,
-        signer_chain,
-        free_node_id: free_node.get(),
-        audit_sequence: audit.sequence,
-        audit_hash: Bytes::copy_from_slice(&audit.hash),
-    }
-}
+ask!(v1::RecordRehearsalRequest, ChangeRequest, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let name = request.backup.parse::<BackupName>();
+    name.map_err(|error| FieldError::new("backup", error.to_string()))?;
+    Ok((id, CommandBody::RecordRehearsal(Text::name("backup", request.backup)?)))
+});

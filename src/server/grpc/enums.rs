@@ -75,7 +75,7 @@ words! {
         Fido2, Network, Other,
     }
     /// Converts a device's state between its domain and protobuf enums.
-    device_state: DeviceState { Active, Retired, Unmanaged, Merged, Lost, Hold }
+    device_state: DeviceState { Active, Retired, Unmanaged, Merged, Lost, Hold, Unplaced }
     /// Converts an exemption's state between its domain and protobuf enums.
     exemption_state: ExemptionState { Requested, Approved, Refused }
 }

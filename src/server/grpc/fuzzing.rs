@@ -25,10 +25,11 @@ pub(crate) fn compliance(bytes: &[u8]) -> bool {
         | is_valid::<holdfast_proto::v1::RunReportRequest>(bytes)
 }
 
-/// Fuzzes the requests of the streaming RPCs `ListRecords`, `RunRecoveryAudit` and `CreateBackup`.
+/// Fuzzes the requests of `ListRecords`, `RunRecoveryAudit` and `BackupService`.
 pub(crate) fn audit(bytes: &[u8]) -> bool {
     is_valid::<holdfast_proto::v1::ListRecordsRequest>(bytes)
         | is_valid::<holdfast_proto::v1::CreateBackupRequest>(bytes)
+        | is_valid::<holdfast_proto::v1::RecordRehearsalRequest>(bytes)
         | is_valid::<holdfast_proto::v1::RunRecoveryAuditRequest>(bytes)
 }
 

@@ -45,7 +45,6 @@ mod tests;
 mod unseal;
 mod users;
 
-pub use backup::manifest;
 pub use bearer::{BearerAuth, BearerAuthLayer, TokenMetrics, on_behalf_of};
 pub use caller_limits::CallerLimits;
 pub use cluster::encode_member;

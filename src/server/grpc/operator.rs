@@ -224,6 +224,7 @@ fn encode_status(status: SealStatus) -> v1::GetSealStatusResponse {
         reason: seal.map(|seal| seal.reason.to_string()).unwrap_or_default(),
         share_set: status.shares.as_ref().map(encode_share_set),
         shares_given: status.given.into(),
+        root_key_id: status.root_key.map(|id| id.to_string()).unwrap_or_default(),
         reads_key_file: status.reads_key_file,
         epoch: status.epoch.map_or(0, |epoch| epoch.get()),
         suite: status.suite.map_or(0, |suite| encode::cipher_suite(suite).into()),

@@ -43,7 +43,7 @@ pub struct Services {
     pub context: Arc<Context>,
     /// This node's seal state, including its unlocked keyring.
     pub sealing: Arc<Sealing>,
-    /// A watch on this node's current key for signing receipts, checkpoints and backups.
+    /// A watch on this node's current key for signing receipts and checkpoints.
     pub signer: watch::Receiver<Arc<NodeSigner>>,
     /// The trusted CAs for each kind of caller.
     pub authorities: Arc<Authorities>,
@@ -65,8 +65,8 @@ pub fn routes(services: Services) -> Routes {
         context: shared(),
         escrow: EscrowService::new(shared(), keys(), signer.clone()),
         recovery: RecoveryService::new(shared(), keys()),
-        audit: AuditService::new(shared(), signer.clone()),
-        backup: Arc::new(BackupService::new(shared(), signer)),
+        audit: AuditService::new(shared(), signer),
+        backup: Arc::new(BackupService::new(shared(), keys())),
         enrolment: EnrolmentService::new(shared(), keys()),
         operator: OperatorService::new(shared(), keys(), trusted),
         cluster: ClusterService::new(shared(), keys(), node_ca),

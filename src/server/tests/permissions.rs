@@ -46,6 +46,7 @@ AdminService/RevokeRole               . . . . X . . . .
 AuditService/GetHead                  . . . U . . . . .
 AuditService/ListRecords              . . . U . . . . .
 BackupService/CreateBackup            . . . . X . . . .
+BackupService/RecordRehearsal         . . . . X . . . .
 CertificateService/CreateAgentCa      . . . . X . . . .
 CertificateService/IssueToken         . . . . X . . . .
 CertificateService/ListAgentCas       . . . U X . . . .

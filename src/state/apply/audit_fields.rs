@@ -83,6 +83,9 @@ fn cluster_detail(body: &CommandBody) -> Text {
         CommandBody::FinishBackup(stored) => {
             detail_text(format!("a scheduled backup was stored as {}", stored.name))
         }
+        CommandBody::RecordRehearsal(backup) => {
+            detail_text(format!("the restore of {backup} was rehearsed"))
+        }
         CommandBody::ConfirmRestore => {
             detail_text("what the restore had undone was repeated".to_owned())
         }
@@ -147,6 +150,7 @@ impl AuditFields {
             CommandBody::RaiseVersion(_)
             | CommandBody::BeginBackup
             | CommandBody::FinishBackup(_)
+            | CommandBody::RecordRehearsal(_)
             | CommandBody::ConfirmRestore => of_detail(cluster_detail(body)),
             CommandBody::Seal { .. }
             | CommandBody::Unseal(_)
@@ -425,6 +429,7 @@ pub(super) const fn action_of(body: &CommandBody) -> AuditAction {
         | CommandBody::BeginBackup
         | CommandBody::FinishBackup(_)
         | CommandBody::Restore { .. }
+        | CommandBody::RecordRehearsal(_)
         | CommandBody::ConfirmRestore => AuditAction::ClusterChange,
         CommandBody::AdmitNode { .. } => AuditAction::NodeAdmit,
         CommandBody::Deny { .. } => AuditAction::Deny,

@@ -59,15 +59,30 @@ impl<S: Store> Batch<'_, S> {
         let index = context.position.index;
         let accepted = self.audit_external_action(context, Right::ChangeCluster)?;
         self.void_all_changes(context)?;
-        self.meta.restored = Some(RestoreStatus {
-            index,
-            state_time,
-            devices,
-            called: 0,
-            newer: 0,
-            confirmed: false,
+        self.revoke_all_tokens(context)?;
+        self.meta.restored = Some(match self.meta.unconfirmed_restore() {
+            // The changes that the earlier restore undid still have to be repeated.
+            Some(earlier) => RestoreStatus { index, newer: 0, ..earlier },
+            None => RestoreStatus {
+                index,
+                state_time,
+                devices,
+                called: 0,
+                newer: 0,
+                confirmed: false,
+                unplaced: self.meta.restored.map_or(0, |earlier| earlier.unplaced),
+            },
         });
         Ok(accepted)
+    }
+
+    /// Records the time of a successful rehearsal.
+    pub(super) fn record_rehearsal(&mut self, context: &Context<'_>) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeCluster)? {
+            return Ok(accepted);
+        }
+        self.meta.rehearsed_at = self.meta.time;
+        self.finish_change(context, true)
     }
 
     /// Records an administrator's confirmation that the changes undone by the restore were

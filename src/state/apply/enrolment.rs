@@ -114,6 +114,27 @@ impl<S: Store> Batch<'_, S> {
         self.finish_change(context, changed)
     }
 
+    /// Revokes all enrolment tokens after a restore. Each may have been revoked or used up since the
+    /// backup.
+    pub(super) fn revoke_all_tokens(&mut self, context: &Context<'_>) -> Result<(), StoreError> {
+        let (mut after, mut count) = (None, 0_u64);
+        loop {
+            let tokens = tokens_from(&self.txn, after, SCAN_RECORDS)?;
+            let Some(last) = tokens.last() else { break };
+            after = Some(last.id);
+            for token in tokens.into_iter().filter(|token| !token.revoked) {
+                self.put_token(&Token { revoked: true, ..token })?;
+                count += 1;
+            }
+        }
+        if count > 0 {
+            let detail = format!("all tokens ({count}): the cluster was restored from a backup");
+            let fields = AuditFields { detail: detail_text(detail), ..AuditFields::default() };
+            self.record(context, AuditAction::TokenRevoke, AuditOutcome::Ok, fields);
+        }
+        Ok(())
+    }
+
     /// Enrols a device with a token. The token is the device's only credential, so the actor is the
     /// node that received the request.
     pub(super) fn enrol(&mut self, context: &Context<'_>, enrol: &Enrol) -> RuleResult<Accepted> {

@@ -79,6 +79,7 @@ impl<S: Store> Batch<'_, S> {
         }
         let may_skip = sender.is_some() && self.meta.restored.is_some();
         let at = next_key(&device, volume.as_deref(), escrow, may_skip)?;
+        self.mark_if_unknown(context, escrow.device)?;
         let device = if sender.is_some() { self.end_retirement(context, device) } else { device };
         self.store_key(context, escrow, device, KeyToStore { at, digest, imported_by, sender })
     }

@@ -11,12 +11,13 @@ use holdfast_core::domain::{DeviceId, GroupName, Right, limits};
 
 use super::access::Authorization;
 use super::{Batch, Context, RuleError, RuleResult};
-use crate::query::{assigned_groups_from, enrolment_from, groups_from, is_in_scope};
+use crate::query::{assigned_groups_from, enrolment_from, groups_from, is_in_scope, is_unplaced};
 use crate::records::{KeyRecord, keys};
 use crate::{Accepted, Rejection, Store, StoreError, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
-    /// Adds a device to a group. The device need not have a record yet.
+    /// Adds a device to a group, which also places an unplaced device. The device need not have a
+    /// record yet.
     pub(super) fn add_to_group(
         &mut self,
         context: &Context<'_>,
@@ -26,7 +27,8 @@ impl<S: Store> Batch<'_, S> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGroups)? {
             return Ok(accepted);
         }
-        let changed = !assigned_groups_from(&self.txn, device)?.contains(group);
+        let changed = !assigned_groups_from(&self.txn, device)?.contains(group)
+            || is_unplaced(&self.txn, device)?;
         if changed {
             check_group_limit(&groups_from(&self.txn, device)?, group)?;
             if let Some(held) = self.hold_if_loosening(context)? {
@@ -34,6 +36,7 @@ impl<S: Store> Batch<'_, S> {
             }
             self.assign_group(device, group)?;
         }
+        self.place(device)?;
         self.finish_change(context, changed)
     }
 

@@ -82,7 +82,9 @@ impl<S: Store> Batch<'_, S> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeKeyring)? {
             return Ok(accepted);
         }
-        if self.meta.sealed {
+        // A restore adds its epoch to a state that may be sealed, and that cannot be unsealed before
+        // the restore is confirmed.
+        if self.meta.sealed && self.meta.unconfirmed_restore().is_none() {
             return Err(Rejection::Sealed.into());
         }
         let next = rotate.epoch.epoch;

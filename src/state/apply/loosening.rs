@@ -13,7 +13,7 @@ use holdfast_core::domain::{
 use super::users::assignment_summary;
 use super::{Batch, RuleResult};
 use crate::query::{
-    Source as _, assigned_groups_from, device_restrictions, granted_from, groups_from,
+    Source as _, assigned_groups_from, device_restrictions, granted_from, groups_from, is_unplaced,
 };
 use crate::records::{MarkKind, moves_imports};
 use crate::{CommandBody, Person, StateChange, Store, StoreError, Table, Transition, UserChange};
@@ -143,6 +143,12 @@ impl<S: Store> Batch<'_, S> {
             CommandBody::RemoveFromGroup { device, group } => (policy.requires_dual_control(group)
                 && groups_from(&self.txn, *device)?.contains(group))
             .then(|| format!("remove device {device} from dual-control group {group}")),
+            // The device may have been under dual control before the restore.
+            CommandBody::AddToGroup { device, group }
+                if !policy.requires_dual_control(group) && is_unplaced(&self.txn, *device)? =>
+            {
+                Some(format!("place device {device} in group {group}, without dual control"))
+            }
             // Grants that are limited to the new group could then request and approve its keys.
             // Assigning a marked group that a token gave only extends it to the earlier keys.
             CommandBody::AddToGroup { device, group } => {

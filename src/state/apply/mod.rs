@@ -33,6 +33,7 @@ mod loosening;
 mod mass_recovery;
 mod merge;
 mod pending;
+mod placement;
 mod quota;
 mod removal;
 mod report;
@@ -279,6 +280,7 @@ impl<'a, S: Store> Batch<'a, S> {
                 self.restore(context, *state_time, *devices)
             }
             CommandBody::ConfirmRestore => self.confirm_restore(context),
+            CommandBody::RecordRehearsal(_) => self.record_rehearsal(context),
             CommandBody::Deny { subject, reason } => self.deny(context, subject, reason),
             CommandBody::Allow { subject } => self.allow(context, subject),
             CommandBody::Seal { reason } => self.seal(context, reason),

@@ -61,6 +61,7 @@ impl<S: Store> Batch<'_, S> {
         device.last_contact = self.meta.time;
         let report_response = self.report_response(&device, sender.installation, report)?;
         let device = self.put_device(device);
+        self.mark_if_unknown(context, report.device)?;
         self.end_retirement(context, device);
         self.remember(context, RememberedResponse::Body)?;
         Ok(report_response)

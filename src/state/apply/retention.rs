@@ -19,7 +19,7 @@ impl<S: Store> Batch<'_, S> {
     ) -> RuleResult<Accepted> {
         require_node(context)?;
         // A restore undoes the holds and the changes of settings since its backup.
-        if let Some(restored) = self.meta.restored.filter(|restored| !restored.confirmed) {
+        if let Some(restored) = self.meta.unconfirmed_restore() {
             return Err(Rejection::RestoreUnconfirmed(restored.state_time).into());
         }
         let changed = match step {

@@ -49,7 +49,7 @@ impl<S: Store> Batch<'_, S> {
         if unseal.seals != self.meta.seals {
             return Err(Rejection::SealedAgain.into());
         }
-        if let Some(restored) = self.meta.restored.filter(|restored| !restored.confirmed) {
+        if let Some(restored) = self.meta.unconfirmed_restore() {
             return Err(Rejection::RestoreUnconfirmed(restored.state_time).into());
         }
         let changed = self.meta.sealed;

@@ -116,6 +116,7 @@ choice! { CommandBody = command_body::Body in CommandBody.body {
     FinishBackup(stored) = FinishBackup,
     Restore { detail: detail, state_time: state_time_ms, devices: devices } as Restore = Restore,
     ConfirmRestore = ConfirmRestore,
+    RecordRehearsal(backup) = RecordRehearsal,
     Deny { subject: subject, reason: reason } as Deny = Deny,
     Allow[subject] = Allow,
     Seal { reason: reason } as Seal = Seal,

@@ -104,11 +104,14 @@ message! {
         position, membership, audit, sum, records, members, removed, denials, denial_changes, seals,
         sealed, tokens, enrolled, enrolled_again, id_conflicts, approvals, approvals_kept, mass_recoveries,
         version, restored, compliance_policy, exemptions, changes_proposed;
-        waiting_day_began: waiting_day_began_ms,
+        waiting_day_began: waiting_day_began_ms, rehearsed_at: rehearsed_at_ms,
         time: time_ms, requests: (requests_start, requests_end), cluster: cluster_id,
         mass_recovery_until: mass_recovery_until_ms,
     } check check_counter_bounds;
-    RestoreStatus = Restored { index, devices, called, newer, confirmed; state_time: state_time_ms };
+    RestoreStatus = Restored {
+        index, devices, called, newer, confirmed, unplaced;
+        state_time: state_time_ms,
+    };
     Volume = Volume {
         kind, key, rotation_due, rotation_deferrable, gone, key_imported, key_missing;
         rotation_deferred_at: rotation_deferred_at_ms,

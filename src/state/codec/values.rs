@@ -69,6 +69,7 @@ enums! {
         ExemptionDeny, Login, Logout, Import, DeviceMerge, DeviceUnmerge,
         InheritanceBegin, InheritanceEnd, UserErase, Erasure, Unreadable,
         DeviceRetire, DeviceReturn, DeviceLost, DeviceFound, HoldPlace, HoldLift, DeviceEvidence,
+        DeviceUnplaced,
     }
 }
 

@@ -6,7 +6,8 @@ use holdfast_core::domain::{DeviceId, GroupName, SearchTerm};
 
 use super::search::Candidates;
 use super::{
-    SCAN_RECORDS, Source, decode_records, enrolment_from, key_successor, keys, read_record,
+    SCAN_RECORDS, Source, decode_records, enrolment_from, is_unplaced, key_successor, keys,
+    read_record,
 };
 use crate::records::{Device, DeviceState, Enrolment};
 use crate::{Store, StoreError, Table};
@@ -79,7 +80,11 @@ pub fn devices_in(
                 // A merged device is listed as the device into which it was merged.
                 None => state.is_some() || !device.is_replaced_by_merge(),
             };
-            let is_in_state = state.is_none_or(|state| device.is_in(state));
+            let is_in_state = if state == Some(DeviceState::Unplaced) {
+                is_unplaced(store, device.id)?
+            } else {
+                state.is_none_or(|state| device.is_in(state))
+            };
             if !is_listed || !is_in_state || device.id == DeviceId::SETUP_CHECK {
                 continue;
             }

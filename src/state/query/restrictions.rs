@@ -11,7 +11,7 @@ use holdfast_core::domain::{Actor, DeviceId, GroupName, Text, limits};
 
 use super::links::{Link, Related, malformed_key};
 use super::ownership::{possible_holders, restricting_groups};
-use super::{Source, device_from, groups_from, policy_from, referenced_key};
+use super::{Source, device_from, groups_from, keys, policy_from, referenced_key};
 use crate::records::{Device, KeyRecord, KeyRef, Mark, MarkKind};
 use crate::{Store, StoreError, Table};
 
@@ -34,6 +34,8 @@ pub struct Restrictions {
     pub lost: Option<Mark>,
     /// The legal hold of the nearest device that is under one.
     pub hold: Option<Mark>,
+    /// Whether a restore has lost the groups of one of the devices, so that any may apply.
+    pub unplaced: bool,
     /// Whether too many devices are linked to examine them all. The other fields then contain every
     /// restriction that is in use in the cluster.
     pub truncated: bool,
@@ -69,14 +71,22 @@ pub(crate) fn restrictions(
 }
 
 /// Returns true if disclosing a key with these restrictions needs a second person's approval,
-/// because the key is under dual control or a device is lost.
+/// because the key is under dual control, or a device is lost or unplaced.
 pub(crate) fn needs_approval(
     source: &impl Source,
     restrictions: &Restrictions,
 ) -> Result<bool, StoreError> {
     let policy = policy_from(source)?.map(|record| record.policy).unwrap_or_default();
     let is_marked = |group| policy.requires_dual_control(group);
-    Ok(restrictions.lost.is_some() || restrictions.groups.iter().any(is_marked))
+    Ok(restrictions.lost.is_some()
+        || restrictions.unplaced
+        || restrictions.groups.iter().any(is_marked))
+}
+
+/// Returns true if a restore has lost the device's enrolment, and no administrator has added the
+/// device to a group since.
+pub(crate) fn is_unplaced(source: &impl Source, device: DeviceId) -> Result<bool, StoreError> {
+    Ok(source.value(Table::MarkedDevices, &keys::unplaced_device(device))?.is_some())
 }
 
 /// Returns the lost mark that applies to the stored key version `at`, if any.
@@ -109,6 +119,7 @@ fn combine(
     let mut merged = BTreeSet::<DeviceId>::new();
     for device in related.devices {
         all.groups.extend(groups_of(device.id)?);
+        all.unplaced |= is_unplaced(source, device.id)?;
         let Some(record) = device.record else { continue };
         let (mut lost, hold) = (record.lost, record.hold);
         if device.link.is_none() || merged.contains(&device.id) {
@@ -122,6 +133,8 @@ fn combine(
         if let Some(record) = policy_from(source)? {
             all.groups.extend(record.policy.parts().dual_control.iter().cloned());
         }
+        all.unplaced |=
+            !source.range(Table::MarkedDevices, keys::UNPLACED_PREFIX, &[], 1)?.is_empty();
         all.lost = all.lost.or(assumed_mark(source, MarkKind::Lost)?);
         all.hold = all.hold.or(assumed_mark(source, MarkKind::Hold)?);
     }

@@ -115,6 +115,20 @@ pub(crate) fn marked_device(kind: MarkKind, device: DeviceId) -> Bytes {
     [&[kind as u8], device.as_bytes().as_slice()].concat().into()
 }
 
+/// The prefix of the unplaced devices in `Table::MarkedDevices`, which no [`MarkKind`] has.
+pub(crate) const UNPLACED_PREFIX: &[u8] = b"u";
+
+/// Returns the record key that marks a device whose enrolment a restore has lost.
+pub(crate) fn unplaced_device(device: DeviceId) -> Bytes {
+    [UNPLACED_PREFIX, device.as_bytes()].concat().into()
+}
+
+/// Returns the record key in `Table::MarkedDevices` which shows that an administrator has chosen a
+/// group for a device whose enrolment a restore has lost.
+pub(crate) fn placed_device(device: DeviceId) -> Bytes {
+    [b"p".as_slice(), device.as_bytes()].concat().into()
+}
+
 pub(crate) fn sequence(sequence: u64) -> Bytes {
     Bytes::copy_from_slice(&sequence.to_be_bytes())
 }

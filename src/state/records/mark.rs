@@ -16,7 +16,7 @@ pub struct Mark {
 }
 
 /// A state by which devices are counted and listed. A device is in exactly one of the first four,
-/// and can be lost or under a legal hold in addition.
+/// and can be lost, under a legal hold or unplaced in addition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DeviceState {
     /// The device has an agent and is in use. Only such devices count in the compliance figures.
@@ -31,6 +31,8 @@ pub enum DeviceState {
     Lost,
     /// The device is under a legal hold.
     Hold,
+    /// A restore has lost the device's enrolment, and it has not been added to a group since.
+    Unplaced,
 }
 
 impl DeviceState {
@@ -40,7 +42,7 @@ impl DeviceState {
             Self::Retired => Some("Retired"),
             Self::Unmanaged => Some("Unmanaged"),
             Self::Merged => Some("Merged"),
-            Self::Active | Self::Lost | Self::Hold => None,
+            Self::Active | Self::Lost | Self::Hold | Self::Unplaced => None,
         }
     }
 }
@@ -59,7 +61,8 @@ impl Device {
         }
     }
 
-    /// Returns true if the device is in this state.
+    /// Returns true if the device is in this state. The record does not show
+    /// [`DeviceState::Unplaced`].
     pub fn is_in(&self, state: DeviceState) -> bool {
         self.state() == state
             || state == DeviceState::Lost && self.lost.is_some()

@@ -1,6 +1,6 @@
-//! Tests of scheduled backups: which node may create one, and the age of the newest.
+//! Tests of scheduled backups, of restores and of rehearsals.
 
-use holdfast_core::domain::limits;
+use holdfast_core::domain::{AuditAction, Fingerprint, PresentedCertificate, Role, limits};
 
 use crate::testing::*;
 use crate::*;
@@ -87,6 +87,132 @@ fn restore_needs_confirmation_before_unseal_and_counts_new_keys() {
     assert_eq!(changed(&mut rig), Accepted::Done { changed: true });
     assert_eq!(changed(&mut rig), Accepted::Done { changed: false });
     assert_eq!(rig.accept(operator(ROOT), unseal(seals)), Accepted::Done { changed: true });
+}
+
+fn restore(rig: &mut Rig) {
+    let state_time = rig.machine.meta().time;
+    rig.now += 1000;
+    let restore = CommandBody::Restore { detail: name("from a backup"), state_time, devices: 0 };
+    rig.accept(operator(ROOT), restore);
+}
+
+/// Sends a command of device `d` with a certificate of this agent CA; 0 is the configured CA.
+fn check_in(rig: &mut Rig, d: u8, agent_ca: u32, body: CommandBody) {
+    let shown =
+        PresentedCertificate { fingerprint: Fingerprint::of(&[d]), agent_ca: Some(agent_ca) };
+    let id = rig.machine.meta().position.unwrap().index;
+    rig.send_with(agent(d), Some(shown), id, body).outcome.unwrap();
+}
+
+fn escrow_with(rig: &mut Rig, d: u8, agent_ca: u32) {
+    check_in(rig, d, agent_ca, CommandBody::Escrow(escrow_of(d, d, d, 0, d)));
+}
+
+fn needs_approval(rig: &mut Rig, key: u8) -> bool {
+    match rig.run(operator(ADA), disclose_of(key, 0, None)).outcome {
+        Ok(_) => false,
+        Err(Rejection::ApprovalRequired) => true,
+        Err(other) => panic!("{other}"),
+    }
+}
+
+fn unplaced(rig: &Rig) -> Vec<holdfast_core::domain::DeviceId> {
+    let filter = (None, Some(DeviceState::Unplaced));
+    let (listed, _) = query::devices_in(rig.store(), None, (9, 9), filter, |_| true).unwrap();
+    assert_eq!(rig.machine.meta().restored.unwrap().unplaced, listed.len() as u64);
+    listed.into_iter().map(|(device, _)| device.id).collect()
+}
+
+/// Returns a state in which device 1 has enrolled with token 1.
+fn with_enrolled_device() -> Rig {
+    let mut rig = Rig::ready();
+    rig.accept(operator(ROOT), agent_ca(1, 1));
+    rig.accept(operator(ROOT), issue_for(1, group("berlin", 5)));
+    rig.accept(node(1), enrol_of(1, 1, 1, 1));
+    rig
+}
+
+#[test]
+fn restore_revokes_every_token() {
+    let mut rig = with_enrolled_device();
+    for n in 2..=u8::MAX {
+        rig.accept(operator(ROOT), issue_for(n, group("berlin", 5)));
+    }
+    restore(&mut rig);
+    assert!(rig.last_audit().detail.as_str().starts_with("all tokens (255)"));
+    for token in [1, u8::MAX] {
+        assert_eq!(rig.refuse(node(1), enrol_of(token, 2, 2, 2)), Rejection::TokenRevoked);
+    }
+}
+
+#[test]
+fn device_whose_enrolment_is_lost_needs_approvals_until_it_is_placed() {
+    let mut rig = with_enrolled_device();
+    rig.accept(operator(ROOT), add_to_group(2, "munich"));
+    restore(&mut rig);
+    rig.accept(operator(ROOT), add_to_group(5, "berlin"));
+    rig.accept(operator(ROOT), CommandBody::ConfirmRestore);
+    rig.accept(operator(ROOT), add_to_group(3, "berlin"));
+    // Device 1 is known, 4 never had an enrolment, and 5 was placed before the confirmation.
+    for (d, agent_ca) in [(1, 1), (2, 1), (4, 0), (5, 1)] {
+        escrow_with(&mut rig, d, agent_ca);
+    }
+    check_in(&mut rig, 3, 1, CommandBody::ReportCompliance(report_of(3, Vec::new())));
+    assert_eq!(rig.last_audit().action, AuditAction::DeviceUnplaced);
+    assert_eq!(unplaced(&rig), [device(2), device(3)]);
+    assert_eq!([1, 2, 4, 5].map(|key| needs_approval(&mut rig, key)), [false, true, false, false]);
+
+    // Neither a token nor another restore places a device.
+    rig.accept(operator(ROOT), issue_for(2, group("berlin", 5)));
+    rig.accept(node(1), enrol_of(2, 2, 2, 2));
+    restore(&mut rig);
+    assert!(needs_approval(&mut rig, 2));
+    rig.accept(operator(ROOT), CommandBody::ConfirmRestore);
+    for (d, group) in [(2, "munich"), (3, "berlin")] {
+        rig.accept(operator(ROOT), add_to_group(d, group));
+    }
+    escrow_with(&mut rig, 3, 1);
+    assert_eq!([2, 3].map(|key| needs_approval(&mut rig, key)), [false; 2]);
+    assert_eq!(unplaced(&rig), []);
+}
+
+#[test]
+fn placing_a_device_outside_dual_control_waits_for_a_second_administrator() {
+    let mut rig = with_enrolled_device();
+    rig.accept(operator(ROOT), grant(RUTH, Role::Administrator));
+    let vip = set_policy(0, |policy| policy.dual_control.extend([group_name("vip")]));
+    rig.accept(operator(ROOT), vip);
+    restore(&mut rig);
+    escrow_with(&mut rig, 2, 1);
+    escrow_with(&mut rig, 3, 1);
+    let placed = rig.accept(operator(ROOT), add_to_group(2, "vip"));
+    assert_eq!(placed, Accepted::Done { changed: true });
+    let placed = rig.accept(operator(ROOT), add_to_group(3, "berlin"));
+    let Accepted::Held(held) = placed else { panic!("{placed:?}") };
+    assert!(needs_approval(&mut rig, 3));
+    rig.accept(operator(RUTH), CommandBody::ApproveChange(held.id));
+    assert_eq!([2, 3].map(|key| needs_approval(&mut rig, key)), [true, false]);
+}
+
+#[test]
+fn second_restore_keeps_the_time_of_an_unconfirmed_one() {
+    let mut rig = Rig::ready();
+    let first = rig.machine.meta().time;
+    restore(&mut rig);
+    restore(&mut rig);
+    assert_eq!(rig.machine.meta().unconfirmed_restore().unwrap().state_time, first);
+    rig.accept(operator(ROOT), CommandBody::ConfirmRestore);
+    restore(&mut rig);
+    assert!(rig.machine.meta().unconfirmed_restore().unwrap().state_time > first);
+}
+
+#[test]
+fn only_an_administrator_records_a_rehearsal() {
+    let (mut rig, record) = (Rig::ready(), CommandBody::RecordRehearsal(name("a.backup")));
+    assert!(matches!(rig.refuse(operator(ODO), record.clone()), Rejection::NotGranted { .. }));
+    assert_eq!(rig.machine.meta().rehearsed_at, at(0));
+    rig.accept(operator(ROOT), record);
+    assert_eq!(rig.machine.meta().rehearsed_at, at(rig.now));
 }
 
 #[test]

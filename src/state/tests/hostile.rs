@@ -167,6 +167,7 @@ fn permitted_actor(body: &CommandBody) -> Actor {
         | CommandBody::ClusterChange { .. }
         | CommandBody::AdmitNode { .. }
         | CommandBody::Restore { .. }
+        | CommandBody::RecordRehearsal(_)
         | CommandBody::ConfirmRestore
         | CommandBody::EraseUser(_)
         | CommandBody::Deny { .. }

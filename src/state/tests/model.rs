@@ -189,6 +189,7 @@ impl Model {
                 CommandBody::BeginBackup
                 | CommandBody::FinishBackup(_)
                 | CommandBody::Restore { .. }
+                | CommandBody::RecordRehearsal(_)
                 | CommandBody::ConfirmRestore => {
                     unreachable!("see tests/backups")
                 }

@@ -132,6 +132,8 @@ pub enum AuditAction {
     DeviceFound,
     /// A device was placed under a legal hold.
     HoldPlace,
+    /// A device whose enrolment a restore has lost checked in, and waits for a group.
+    DeviceUnplaced,
     /// The legal hold of a device was lifted.
     HoldLift,
     /// A signed statement about a device was produced.
@@ -157,7 +159,7 @@ pub enum AuditAction {
 }
 
 impl AuditAction {
-    pub const ALL: [Self; 71] = [
+    pub const ALL: [Self; 72] = [
         Self::Bootstrap,
         Self::Escrow,
         Self::Find,
@@ -217,6 +219,7 @@ impl AuditAction {
         Self::DeviceReturn,
         Self::DeviceLost,
         Self::DeviceFound,
+        Self::DeviceUnplaced,
         Self::HoldPlace,
         Self::HoldLift,
         Self::DeviceEvidence,
@@ -294,6 +297,7 @@ impl AuditAction {
             Self::DeviceReturn => "device-return",
             Self::DeviceLost => "device-lost",
             Self::DeviceFound => "device-found",
+            Self::DeviceUnplaced => "device-unplaced",
             Self::HoldPlace => "hold-place",
             Self::HoldLift => "hold-lift",
             Self::DeviceEvidence => "device-evidence",

@@ -211,9 +211,11 @@ impl Disk {
     pub(super) fn open(&mut self, path: &Path, mode: OpenMode) -> io::Result<(u64, u64)> {
         self.alive()?;
         let node = match (self.find(path), mode) {
-            (Some(_), OpenMode::CreateNew) => return Err(errno(Errno::EXIST)),
+            (Some(_), OpenMode::CreateNew | OpenMode::CreatePrivate) => {
+                return Err(errno(Errno::EXIST));
+            }
             (Some(node), _) => node,
-            (None, OpenMode::CreateNew) => {
+            (None, OpenMode::CreateNew | OpenMode::CreatePrivate) => {
                 self.mutate()?;
                 self.add(path, Node::File(FileNode::default()))?
             }

@@ -90,17 +90,6 @@ impl SnapshotFile {
         self.0.meta.bytes
     }
 
-    /// Returns the SHA-256 stored in the trailer, which covers all preceding bytes. It is known to
-    /// be correct only if the file has been verified.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be read.
-    pub fn sha256(&self) -> io::Result<[u8; 32]> {
-        let mut sha256 = [0; 32];
-        let at = self.bytes().saturating_sub(UNHASHED_TAIL_BYTES as u64);
-        self.0.file.read_at(&mut sha256, at).map(|()| sha256)
-    }
-
     pub fn path(&self) -> &Path {
         &self.0.path
     }

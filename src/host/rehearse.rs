@@ -1,0 +1,97 @@
+//! `holdfast backup rehearse`: restores the newest backup on trial, and records the success.
+//!
+//! The restored state has the identity of the production cluster. No server is started on it, so it
+//! cannot answer an agent, write a backup, apply retention, send mail or forward audit records.
+
+use std::time::Instant;
+
+use holdfast_cli::Context;
+use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput, time};
+use holdfast_client::with_causes;
+use holdfast_core::domain::{Actor, ClusterId, Fingerprint, PresentedCertificate};
+use holdfast_server::backups::BackupLocation;
+use serde::Serialize;
+
+use crate::backup_file::{BackupFile, RootKeyArgs, TrialRestore};
+use crate::restore::{complete, own_identity};
+
+/// Arguments of `holdfast backup rehearse`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct RehearseArgs {
+    /// Directory, or s3://BUCKET/PREFIX, with the cluster's backups
+    #[arg(value_name = "DIR|s3://...")]
+    location: String,
+    #[command(flatten)]
+    root_key: RootKeyArgs,
+}
+
+pub(crate) async fn run(context: &Context, args: &RehearseArgs) -> CommandResult {
+    let (cluster, actor, certificate) = administrator(context)?;
+    let client = context.connection.client()?;
+    let newest = BackupLocation::open(&args.location)?.list(Some(cluster)).await?.pop();
+    let name = newest.map(|newest| newest.name).ok_or_else(|| {
+        CliError::new(
+            Exit::NotFound,
+            format!("{} has no backup of cluster {cluster}", args.location),
+        )
+    })?;
+    let root = args.root_key.load(context, name.root_key)?;
+    let started = Instant::now();
+    let file = BackupFile::open(&format!("{}/{name}", args.location.trim_end_matches('/'))).await?;
+    let TrialRestore { restoring, keys_opened, work } = file.trial_restore(&root)?;
+    let restored = complete(restoring, &file, &root, BackupFile::TRIAL_NODE, (actor, certificate))?;
+    let directory = work.path().display().to_string();
+    work.close().map_err(|error| {
+        CliError::failed(format!("remove the decrypted state in {directory}: {error}"))
+    })?;
+    let seconds = started.elapsed().as_secs_f64();
+    client.record_rehearsal(name.to_string()).await.map_err(|error| {
+        CliError::from(error).about("the backup was restored, but the success is not recorded")
+    })?;
+    context.printer.print(&RehearsedView {
+        backup: name.to_string(),
+        created_at_ms: file.header.manifest().created_at_ms,
+        devices: restored.devices,
+        keys: restored.keys,
+        keys_opened,
+        seconds,
+    })?;
+    Ok(Exit::Ok)
+}
+
+/// Returns the cluster and the identity that `--cert` names. The certificate is not verified here:
+/// the restored state is discarded, and the cluster verifies it before it records the success.
+fn administrator(
+    context: &Context,
+) -> Result<(ClusterId, Actor, Option<PresentedCertificate>), CliError> {
+    let identity = own_identity(context)?;
+    let named = Actor::parse_spiffe_uri(&identity.leaf().uri);
+    let (cluster, actor) =
+        named.map_err(|error| CliError::usage(format!("--cert: {}", with_causes(&error))))?;
+    Ok((cluster, actor, identity.chain().first().map(|der| Fingerprint::of(der).into())))
+}
+
+#[derive(Serialize)]
+struct RehearsedView {
+    backup: String,
+    created_at_ms: u64,
+    devices: u64,
+    keys: u64,
+    keys_opened: u64,
+    /// Time from opening the backup until the data directory was complete.
+    seconds: f64,
+}
+
+impl Show for RehearsedView {
+    fn text_output(&self) -> TextOutput {
+        TextOutput::new()
+            .line("the rehearsal succeeded, and the cluster has recorded it")
+            .key_values([
+                ("backup", self.backup.clone()),
+                ("created", time(self.created_at_ms)),
+                ("restored", format!("{} devices and {} recovery keys", self.devices, self.keys)),
+                ("decrypted", format!("{0} of {0} tried", self.keys_opened)),
+                ("duration", format!("{:.1} s", self.seconds)),
+            ])
+    }
+}

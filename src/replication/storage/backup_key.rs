@@ -1,0 +1,46 @@
+//! The `BACKUP_KEY` file, with which a node writes backups even while it is sealed.
+//!
+//! The file is not part of the replicated state, so no backup contains it. A node that has the root
+//! key replaces a missing or damaged file.
+
+use std::io;
+
+use holdfast_core::crypto::{BackupKey, Secret};
+use holdfast_core::fs::OpenMode;
+
+use super::layout::DataDir;
+
+const FILE: &str = "BACKUP_KEY";
+
+impl DataDir {
+    /// Reads the node's backup key. Returns `None` if there is none, or if it is damaged, which is
+    /// logged.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read.
+    pub fn backup_key(&self) -> io::Result<Option<BackupKey>> {
+        let (file, identity) = (self.path().join(FILE), self.identity());
+        if !self.fs().exists(&file)? {
+            return Ok(None);
+        }
+        let stored = Secret::new(self.fs().read_file(&file)?);
+        let key = BackupKey::from_secret(&stored, identity.cluster, identity.node);
+        if key.is_none() {
+            tracing::warn!(
+                file = %file.display(),
+                event = "backup.key_damaged",
+                "the backup key is damaged; it is replaced as soon as this server is unsealed"
+            );
+        }
+        Ok(key)
+    }
+
+    /// Stores the node's backup key durably, in place of any earlier one.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be written.
+    pub fn store_backup_key(&self, key: &BackupKey) -> io::Result<()> {
+        let (file, stored) = (self.path().join(FILE), key.to_secret());
+        self.fs().write_atomically_as(&file, stored.expose_secret(), OpenMode::CreatePrivate)
+    }
+}

@@ -1,0 +1,19 @@
+//! A new backup as an asynchronous stream.
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use futures::stream::BoxStream;
+use holdfast_replication::storage::backup::BackupStream;
+use holdfast_service::ServiceError;
+
+/// Returns the bytes of a backup file. They are read, compressed and encrypted on a blocking thread.
+pub(crate) fn pieces(backup: BackupStream) -> BoxStream<'static, Result<Bytes, ServiceError>> {
+    let next = |mut backup: BackupStream| async move {
+        let read = holdfast_core::runtime::blocking(move || {
+            Ok(backup.next().transpose()?.map(|piece| (Bytes::from(piece), backup)))
+        });
+        let read = read.await.map_err(std::io::Error::other).flatten();
+        read.map_err(|_| ServiceError::Unexpected("a snapshot can't be read back"))
+    };
+    futures::stream::try_unfold(backup, next).boxed()
+}
