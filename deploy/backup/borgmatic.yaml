@@ -8,6 +8,7 @@ source_directories:
     - /var/lib/holdfast/data
 exclude_patterns:
     - /etc/holdfast/root.key
+    - /etc/holdfast/pkcs11.pin
     - /etc/holdfast/pki
     - /var/lib/holdfast/data/view
     - /var/lib/holdfast/data/LOCK

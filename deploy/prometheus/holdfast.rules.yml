@@ -39,6 +39,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot decrypt keys (holdfast operator status gives the reason)."
           runbook: "troubleshoot/alerts.html#holdfastserversealed"
+      - alert: HoldfastRootKeySourceFailing
+        expr: holdfast_root_key_source_failing == 1
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.instance }} would be sealed after a restart (holdfast operator status gives the reason)."
+          runbook: "troubleshoot/alerts.html#holdfastrootkeysourcefailing"
       - alert: HoldfastDiskLow
         expr: holdfast_disk_low == 1
         for: 1m

@@ -40,7 +40,7 @@ impl RootKeyArgs {
     pub(crate) fn load(&self, context: &Context, needed: RootKeyId) -> Result<RootKey, CliError> {
         let wrong = |error| CliError::usage(with_causes(&error));
         if let Some(path) = &self.key_file {
-            return RootKey::load_without_data_dir(path).map_err(wrong);
+            return crate::custody::offline_copy::read(path);
         }
         if !self.share_files.is_empty() {
             let shares = self.share_files.iter().map(|path| read_share(Some(path)));

@@ -167,7 +167,9 @@ impl IdentifyView {
                 leave_out: vec![data("view"), data("LOCK"), data("*.tmp")],
             },
         ];
-        components.extend(config.auto_unseal_key_file.as_deref().map(|path| Component {
+        let encrypted = config.inaccessible_credential().map(crate::custody::credential::path);
+        let root_key = encrypted.as_deref().or(config.auto_unseal_key_file.as_deref());
+        components.extend(root_key.map(|path| Component {
             name: "root-key",
             what: "decrypts the keys: store it separately from the other components",
             paths: vec![text(path)],

@@ -86,6 +86,12 @@ pub(crate) fn run(command: ConfigCommand, printer: Printer) -> CommandResult {
                     "note: to listen on {address}, the server needs CAP_NET_BIND_SERVICE, which the shipped unit does not grant (docs/install/portal.md, \"Configure the servers\")"
                 ));
             }
+            if let Some(name) = config.inaccessible_credential() {
+                printer.progress(format!(
+                    "note: the root key was not checked, because systemd passes the credential {} only to the service",
+                    name.display()
+                ));
+            }
             let known_at = differing_recorded_address(&config)?;
             let recovery_url = recovery_url(&config);
             let (node_id, peer_address) = (config.node_id.get(), config.peer_address);

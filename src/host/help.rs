@@ -26,7 +26,7 @@ pub(crate) const GROUPS: [(&str, &[&str]); 6] = [
         ],
     ),
     ("Auditors", &["audit", "report", "receipt"]),
-    ("Server hosts", &["setup", "server", "config", "backup-writer"]),
+    ("Server hosts", &["setup", "server", "config", "root-key", "backup-writer"]),
     ("Devices", &["device", "enrol", "agent-ca"]),
     ("Evaluation", &["demo", "dev", "bench"]),
 ];

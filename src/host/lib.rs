@@ -7,11 +7,13 @@ mod backup;
 mod backup_file;
 mod backup_writer;
 mod config;
+mod custody;
 mod help;
 mod lost_changes;
 mod missing;
 mod rehearse;
 mod restore;
+mod root_key;
 mod server;
 mod setup;
 
@@ -147,6 +149,9 @@ enum Command {
     /// Create the certificate authorities, certificates and the root key
     #[command(subcommand)]
     Pki(pki::PkiCommand),
+    /// Protect the root key on this host with a TPM or a PKCS #11 token
+    #[command(subcommand)]
+    RootKey(root_key::RootKeyCommand),
     /// Validate or show a server's configuration
     #[command(subcommand)]
     Config(config::ConfigCommand),
@@ -285,6 +290,7 @@ async fn dispatch(context: Context, command: Command) -> CommandResult {
         Command::Cluster(ClusterCommand::Api(command)) => cluster::run(&context, command).await,
         Command::Cluster(ClusterCommand::Invite(args)) => setup::invite(&context, args).await,
         Command::Setup(command) => setup::run(&context, command).await,
+        Command::RootKey(command) => root_key::run(command, context.printer).await,
         Command::Device(command) => device::run(&context, command).await,
         Command::Report(command) => report::run(&context, command).await,
         Command::Policy(command) => policy::run(&context, command).await,

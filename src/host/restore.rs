@@ -26,6 +26,7 @@ use serde::Serialize;
 use uuid::Uuid;
 
 use crate::backup_file::{BackupFile, RootKeyArgs, work_directory};
+use crate::custody::configured_root_key;
 use crate::missing::{EvidenceArgs, Missing};
 use crate::server::check_user;
 
@@ -93,10 +94,11 @@ pub(crate) async fn restore_here(
     if config.data_dir.exists() {
         check_user(&config)?;
     }
-    let root = match config.auto_unseal_key_file.as_deref() {
-        Some(path) if !args.root_key.is_given() => RootKey::load(path, &config.data_dir)
-            .map_err(|error| CliError::usage(with_causes(&error)))?,
-        Some(_) | None => args.root_key.load(context, file.header.root_key())?,
+    let configured =
+        if args.root_key.is_given() { None } else { configured_root_key(&config).await? };
+    let root = match configured {
+        Some(root) => root,
+        None => args.root_key.load(context, file.header.root_key())?,
     };
     let founder = RestoreTarget {
         cluster: config.cluster_id,

@@ -14,8 +14,8 @@ use tokio::time::{Instant, Interval, MissedTickBehavior};
 use super::config::Config;
 use super::tls_reload::TlsReloader;
 use holdfast_service::{
-    Context, PeerUnsealOutcome, PeerUnsealing, ReportService, SealChange, Sealing, ServiceError,
-    apply_seal, check_key_file, refresh_sealing,
+    CommandOutcome, Context, PeerUnsealOutcome, PeerUnsealing, ReportService, SealChange, Sealing,
+    ServiceError, apply_seal, check_key_file, refresh_sealing, run_unseal_command,
 };
 
 /// Interval at which background tasks poll the replicated state while no log entries are applied.
@@ -29,6 +29,10 @@ const KEYRING_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// for the audit log.
 const ROOT_KEY_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_ROOT_KEY_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// Delay before `auto_unseal_command` is run again after it has failed. The delay backs off up to
+/// `MAX_COMMAND_RETRY_DELAY`.
+const FIRST_COMMAND_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_COMMAND_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Minimum interval between polls of the deny-list. Open calls of a denied caller must end within a
 /// second.
 const DENY_LIST_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -156,6 +160,41 @@ pub(super) async fn request_root_key(context: Arc<Context>, service: Arc<PeerUns
                 if let ServiceError::Store(fault) = &error {
                     context.report_fault(fault);
                 }
+                return;
+            }
+        }
+    }
+}
+
+/// Runs `auto_unseal_command` whenever this server lacks the root key, and once per self-test
+/// interval to detect a fault, such as an expired token, before the next start.
+pub(super) async fn unseal_by_command(context: Arc<Context>, sealing: Arc<Sealing>) {
+    let mut poller = StatePoller::new(&context, KEYRING_POLL_INTERVAL);
+    let mut backoff = Backoff::new(FIRST_COMMAND_RETRY_DELAY, MAX_COMMAND_RETRY_DELAY);
+    let (mut provided_at, mut reported) = (None::<Instant>, None);
+    loop {
+        poller.next().await;
+        let recheck = provided_at.is_some_and(|at| at.elapsed() >= SELF_TEST_INTERVAL);
+        match run_unseal_command(&context, &sealing, recheck).await {
+            Ok(CommandOutcome::NotNeeded) => {}
+            Ok(CommandOutcome::Provided) => {
+                tracing::info!("auto_unseal_command has provided the root key");
+                (provided_at, reported) = (Some(Instant::now()), None);
+                backoff.reset();
+            }
+            Ok(CommandOutcome::Failed(why)) => {
+                if reported.as_ref() != Some(&why) {
+                    tracing::warn!(
+                        why,
+                        event = "unseal.command_failed",
+                        "auto_unseal_command did not provide the root key: this server is sealed, or will be after a restart; retrying"
+                    );
+                }
+                reported = Some(why);
+                tokio::time::sleep(backoff.next_delay()).await;
+            }
+            Err(error) => {
+                log_change(&context, Err(error));
                 return;
             }
         }

@@ -4,6 +4,7 @@
 mod changes;
 mod ports;
 mod retention;
+mod root_key;
 mod sync;
 
 use std::fmt;
@@ -86,12 +87,12 @@ impl MetricWriter<'_> {
     }
 
     /// Encodes a gauge with one series for each value of `label`.
-    fn gauges(
+    fn gauges<'v>(
         &mut self,
         name: &str,
         help: &str,
         label: &'static str,
-        values: impl Iterator<Item = (&'static str, u64)>,
+        values: impl Iterator<Item = (&'v str, u64)>,
     ) -> fmt::Result {
         let mut family = self.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
         for (value_of_label, value) in values {
@@ -488,6 +489,7 @@ impl Collector for Sources {
         self.raft(&mut out)?;
         self.storage(&mut out)?;
         self.service(&mut out)?;
+        self.root_key(&mut out)?;
         self.certificates(&mut out)?;
         self.audit(&mut out)?;
         self.backups(&mut out)?;

@@ -55,7 +55,7 @@ pub struct ServerArgs {
 pub fn run(args: ServerArgs, max_state_version: StateVersion) -> ExitCode {
     // The data directory contains host and user names. Group read access is left for log shippers.
     hardening::restrict_umask(0o027);
-    let config = match args.sources.load() {
+    let config = match args.sources.load().and_then(Config::require_credential) {
         Ok(config) => config,
         Err(error) => return report_error(&error, EXIT_USAGE),
     };

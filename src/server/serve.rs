@@ -36,7 +36,7 @@ use super::tls_reload::TlsReloader;
 use super::{background_tasks, expiry, health, http, metrics, tls_reload};
 use crate::grpc::{RpcMetrics, TokenMetrics, method_names, public_descriptors};
 use crate::portal::PortCounters;
-use holdfast_service::{BackupService, Context, Deadlines, ReportService, Sealing};
+use holdfast_service::{BackupService, Context, Deadlines, ReportService, Sealing, UnsealCommand};
 
 pub(super) use checkpoints::AuditExports;
 pub use portal::{HttpLimits, serve_pages};
@@ -150,6 +150,7 @@ impl Server {
         let context = Arc::new(context);
         let key_file = config.auto_unseal_key_file.clone();
         let sealing = Sealing::new(cluster, key_file, config.data_dir.clone());
+        let sealing = sealing.with_command(UnsealCommand::new(&config.auto_unseal_command));
         let sealing = Arc::new(sealing.asking_peers(config.peer_unseal));
         let reports = Arc::new(ReportService::new(Arc::clone(&context)));
         Self { config, node, context, sealing, reports, credentials, clock }
@@ -269,6 +270,7 @@ impl Server {
     fn spawn_background_tasks(&self, background: &mut JoinSet<()>) {
         let (context, sealing) = (&self.context, &self.sealing);
         background.spawn(background_tasks::keep_unsealed(Arc::clone(context), Arc::clone(sealing)));
+        self.spawn_unseal_command(background);
         background.spawn(background_tasks::watch_seals(Arc::clone(context), Arc::clone(sealing)));
         background
             .spawn(background_tasks::run_self_tests(Arc::clone(context), Arc::clone(sealing)));

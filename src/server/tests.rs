@@ -102,6 +102,8 @@ fn config(bench: &Bench, max_requests: usize) -> Config {
         client_address: "localhost:1".into(),
         peer_address: "localhost:1".into(),
         auto_unseal_key_file: Some(bench.dir.path().join("root.key")),
+        auto_unseal_command: Vec::new(),
+        root_key_copy_check: None,
         peer_unseal: false,
         lock_memory: false,
         tls: TlsPaths {

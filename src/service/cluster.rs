@@ -114,14 +114,18 @@ impl ClusterService {
         if self.context.state_meta()?.cluster.is_some() {
             return self.repeated_init(init.split.as_ref());
         }
-        if init.split.is_some() && self.sealing.reads_key_file() {
-            let what = "this server reads another root key from a file: take auto_unseal_key_file out of the \
-                        configuration of all servers, and restart them";
+        if init.split.is_some() && self.sealing.unseals_automatically() {
+            let what = "this server reads another root key from a file or a command: take auto_unseal_key_file \
+                        and auto_unseal_command out of the configuration of all servers, and restart them";
             return Err(FieldError::new("root_key", what).into());
         }
         self.check_nodes(&init.nodes)?;
+        let kept_root = match &init.split {
+            Some(split) => Some(Arc::clone(&split.root)),
+            None => self.sealing.initial_root_key().await?,
+        };
         // Validate everything before the first irreversible step.
-        let (epoch, body) = self.bootstrap(cluster, &init)?;
+        let (epoch, body) = self.bootstrap(cluster, &init, kept_root.clone())?;
         if !self.context.consensus().initialized() {
             let members = self.probe_nodes(init.nodes).await?;
             self.context.consensus().initialize(members).await?;
@@ -135,25 +139,25 @@ impl ClusterService {
             }
             proposed => proposed?,
         }
-        if let Some(split) = &init.split {
-            self.install_root_key(split).map_err(ServiceError::after_commit)?;
+        if let Some(root) = kept_root {
+            self.install_root_key(root).map_err(ServiceError::after_commit)?;
         }
         let refreshed = refresh_sealing(&self.context, &self.sealing).await;
         refreshed.map_err(ServiceError::after_commit)?;
         Ok(epoch)
     }
 
-    /// Installs the root key that the cluster was initialised with, because this node has no other
-    /// source for it.
-    fn install_root_key(&self, split: &SplitRootKey) -> Result<(), ServiceError> {
+    /// Installs the root key that the cluster was initialised with, because this node has no file
+    /// to read it from.
+    fn install_root_key(&self, root: Arc<RootKey>) -> Result<(), ServiceError> {
         let view = self.context.consensus().state_store();
         let keyring = query::keyring(view)?.ok_or(ServiceError::NotInitialised)?;
         let (cluster, parts) = (self.context.cluster(), keyring_parts(&keyring));
-        let unlocked = UnlockedKeyring::unlock(&split.root, cluster, &parts, &mut system_rng());
+        let unlocked = UnlockedKeyring::unlock(&root, cluster, &parts, &mut system_rng());
         let unlocked = unlocked
             .map_err(|error| ServiceError::Integrity(format!("the new keyring: {error}")))?;
         let seals = self.context.state_meta()?.seals;
-        self.sealing.install(unlocked, parts, Some(Arc::clone(&split.root)), seals);
+        self.sealing.install(unlocked, parts, Some(root), seals);
         Ok(())
     }
 
@@ -189,11 +193,9 @@ impl ClusterService {
         &self,
         cluster: ClusterId,
         init: &InitCluster,
+        root: Option<Arc<RootKey>>,
     ) -> Result<(Epoch, CommandBody), ServiceError> {
-        let root = match &init.split {
-            Some(split) => Arc::clone(&split.root),
-            None => self.sealing.root_key()?,
-        };
+        let root = root.map_or_else(|| self.sealing.root_key(), Ok)?;
         let now = self.context.now();
         let created = KeyringParts::create(
             &root,

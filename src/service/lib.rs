@@ -49,6 +49,7 @@ mod sessions;
 pub mod testing;
 #[cfg(test)]
 mod tests;
+mod unseal_command;
 mod unsealing;
 
 pub use audit::{AuditService, Filter, Head, Listing, SignedCheckpoint, local_checkpoint};
@@ -82,8 +83,10 @@ pub use report::{ReportHeader, ReportService, ReportStream};
 pub use retention::ScheduledDeletion;
 pub use rotation::{ResealStep, Rotated, next_epoch};
 pub use sealing::{
-    KeyDecryptor, SealChange, SealMark, Sealing, apply_seal, check_key_file, refresh_sealing,
+    CommandOutcome, KeyDecryptor, SealChange, SealMark, Sealing, apply_seal, check_key_file,
+    refresh_sealing, run_unseal_command,
 };
 pub use self_test::SELF_TEST_SAMPLE_SIZE;
 pub use sessions::{LoggedIn, SessionKey};
+pub use unseal_command::{UnsealCommand, UnsealCommandError, parse_root_key};
 pub use unsealing::KEY_SHARE_TTL;

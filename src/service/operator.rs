@@ -241,6 +241,6 @@ impl OperatorService {
 fn not_split() -> ShareError {
     ShareError::new(
         ShareErrorKind::NotSplit,
-        "this cluster's root key is not split into shares: its servers read it from a file (auto_unseal_key_file)",
+        "this cluster's root key is not split into shares: its servers read it from a file (auto_unseal_key_file) or a command (auto_unseal_command)",
     )
 }

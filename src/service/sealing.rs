@@ -1,9 +1,10 @@
 //! The node's seal state: holds the unlocked keyring, and unlocks it when possible.
 //!
 //! A root key that is read from a file is discarded after use. A root key that was combined from
-//! key shares is kept with the keyring that it unlocked, because the node could not otherwise
-//! unlock the next epoch. Both are discarded when the cluster is sealed.
+//! key shares or printed by a command is kept with the keyring that it unlocked, because the node
+//! needs it to unlock the next epoch. Both are discarded when the cluster is sealed.
 
+mod command;
 mod decryptor;
 mod reason;
 mod refresh;
@@ -18,17 +19,20 @@ use holdfast_replication::raft::RaftError;
 use holdfast_state::{Keyring, StateMeta};
 use parking_lot::{Mutex, RwLock};
 
+use self::command::CommandSource;
+pub use self::command::{CommandOutcome, run_unseal_command};
 pub use self::decryptor::KeyDecryptor;
 use self::reason::SealedReason;
 pub use self::refresh::{apply_seal, check_key_file, refresh_sealing};
-use super::ServiceError;
 use super::keyring_parts::keyring_parts;
 use super::unsealing::CollectedShares;
+use super::{ServiceError, UnsealCommand};
 
 /// The seal state of this node, including the unlocked keyring.
 pub struct Sealing {
     cluster: ClusterId,
     key_file: Option<PathBuf>,
+    command: Option<CommandSource>,
     data_dir: PathBuf,
     /// True if the node requests the root key from other members.
     asks_peers: bool,
@@ -91,7 +95,14 @@ impl Sealing {
     pub fn new(cluster: ClusterId, key_file: Option<PathBuf>, data_dir: PathBuf) -> Self {
         let state = RwLock::new(SealState::Sealed(SealedReason::NotInitialised));
         let progress = Mutex::new(None);
-        Self { cluster, key_file, data_dir, asks_peers: false, state, progress }
+        Self { cluster, key_file, command: None, data_dir, asks_peers: false, state, progress }
+    }
+
+    /// Sets the command that provides the root key. [`run_unseal_command`] runs it.
+    #[must_use]
+    pub fn with_command(self, command: Option<UnsealCommand>) -> Self {
+        let command = command.map(|command| CommandSource { command, last_run: Mutex::new(None) });
+        Self { command, ..self }
     }
 
     /// Sets whether the node requests the root key from other members. If so, the reported reason
@@ -112,9 +123,7 @@ impl Sealing {
             key_file_problem: None,
             missing_epoch: None,
         });
-        let (state, progress) = (RwLock::new(state), Mutex::new(None));
-        let data_dir = PathBuf::new();
-        Self { cluster, key_file: None, data_dir, asks_peers: false, state, progress }
+        Self { state: RwLock::new(state), ..Self::new(cluster, None, PathBuf::new()) }
     }
 
     /// Returns why the node cannot decrypt keys, or `None` if it can.
@@ -156,16 +165,31 @@ impl Sealing {
         self.key_file.is_some()
     }
 
+    /// Returns true if the node is configured to obtain the root key from a file or a command.
+    pub(super) const fn unseals_automatically(&self) -> bool {
+        self.key_file.is_some() || self.command.is_some()
+    }
+
+    /// Returns why the configured file or command would not provide the root key at the next start
+    /// of this unsealed node, or `None` if no such problem is known.
+    pub fn root_key_source_problem(&self) -> Option<String> {
+        match &*self.state.read() {
+            SealState::Sealed(_) => None,
+            SealState::Unsealed(unsealed) => {
+                unsealed.key_file_problem.clone().or_else(|| self.command.as_ref()?.problem())
+            }
+        }
+    }
+
     /// Returns why the node cannot unlock what was created since it was unsealed: a newer epoch or,
     /// because the root key was replaced, the whole keyring after its next restart. Returns `None`
     /// if there is no such problem.
     pub fn unlock_problem(&self) -> Option<String> {
-        match &*self.state.read() {
+        let newer_keyring = match &*self.state.read() {
             SealState::Sealed(_) => None,
-            SealState::Unsealed(unsealed) => {
-                unsealed.unlock_problem.clone().or_else(|| unsealed.key_file_problem.clone())
-            }
-        }
+            SealState::Unsealed(unsealed) => unsealed.unlock_problem.clone(),
+        };
+        newer_keyring.or_else(|| self.root_key_source_problem())
     }
 
     /// Returns the decryptor for stored keys.
@@ -201,7 +225,7 @@ impl Sealing {
     fn root_key_for(&self, parts: &KeyringParts) -> Result<Arc<RootKey>, ServiceError> {
         let kept = self.root_key()?;
         match kept.check(self.cluster, &parts.root_check) {
-            Err(_) if self.key_file.is_some() => self.read_root_key().map(Arc::new),
+            Err(_) if self.unseals_automatically() => self.read_root_key().map(Arc::new),
             Ok(()) | Err(_) => Ok(kept),
         }
     }
@@ -218,6 +242,10 @@ impl Sealing {
     }
 
     fn read_root_key(&self) -> Result<RootKey, ServiceError> {
+        if let Some(source) = &self.command {
+            let reason = source.problem().unwrap_or_else(|| SealedReason::Command.to_string());
+            return Err(ServiceError::Sealed(reason));
+        }
         let Some(path) = self.key_file.as_deref() else {
             return Err(ServiceError::Sealed("no auto_unseal_key_file is configured".to_owned()));
         };
@@ -238,11 +266,11 @@ impl Sealing {
         SealChange::None
     }
 
-    /// Returns true if `keyring` is not unlocked yet and there is a root key or a key file to try.
+    /// Returns true if `keyring` is not unlocked yet and there is a root key or a source to try.
     fn may_unlock(&self, keyring: &Keyring) -> bool {
         let keeps_root =
             matches!(&*self.state.read(), SealState::Unsealed(unsealed) if unsealed.root.is_some());
-        (self.key_file.is_some() || keeps_root) && !self.has_unlocked(keyring)
+        (self.unseals_automatically() || keeps_root) && !self.has_unlocked(keyring)
     }
 
     /// Sets the reason for being sealed to show that the node is waiting for a quorum. This is not
@@ -287,7 +315,21 @@ impl Sealing {
                 self.install(unlocked, parts, None, mark.seals);
                 SealChange::Unsealed
             }
+            Err(_) if self.await_command(keyring) => SealChange::None,
             Err(error) => self.stay_sealed(keyring, error),
+        }
+    }
+
+    /// Returns true if this sealed node waits for a command that has not failed, and sets that as
+    /// the reason for being sealed. This is not logged, because it happens at every start.
+    fn await_command(&self, keyring: &Keyring) -> bool {
+        let pending = self.command.as_ref().is_some_and(|source| source.problem().is_none());
+        match &mut *self.state.write() {
+            SealState::Sealed(reason) if pending && keyring.shares.is_none() => {
+                *reason = SealedReason::Command;
+                true
+            }
+            SealState::Sealed(_) | SealState::Unsealed(_) => false,
         }
     }
 
@@ -432,6 +474,11 @@ impl Sealing {
         let mut state = self.state.write();
         let text = reason.to_string();
         if let SealState::Unsealed(unsealed) = &mut *state {
+            // Another task may have unlocked this keyring since the caller's attempt. Nothing would
+            // clear a problem that was recorded now.
+            if keyring.is_some_and(|keyring| unsealed.parts == Some(keyring_parts(keyring))) {
+                return SealChange::None;
+            }
             let newest = keyring.and_then(|keyring| keyring.epochs.last()).map(|last| last.epoch);
             unsealed.missing_epoch = newest.filter(|newest| !unsealed.decryptor.has_epoch(*newest));
         }

@@ -252,6 +252,9 @@ fn root_key_credential_path_requires_the_credentials_directory() {
     let found =
         show_config(&path, &[], &[("CREDENTIALS_DIRECTORY", &host.0.path().display().to_string())]);
     assert_eq!(found["auto_unseal_key_file"], host.path("root.key"));
-    let (_, stderr) = run_expecting(&["config", "check", "--config", &path], 2);
+    let (_, stderr) = run_expecting(&["server", "--config", &path], 2);
     assert!(stderr.contains("auto_unseal_key_file: $CREDENTIALS_DIRECTORY is not set"), "{stderr}");
+    // Commands that run beside the service never have the variable.
+    let (_, stderr) = run_expecting(&["config", "check", "--config", &path], 0);
+    assert!(stderr.contains("the root key was not checked"), "{stderr}");
 }

@@ -23,6 +23,9 @@ up)
         [ -e "$root$3" ] || install -D /dev/null "$root$3"
         mount --bind "$3" "$root$3"
         mkdir -p "$root/etc/qemu/fsfreeze-hook.d" "$root/run/test"
+        # A second overlay stands in for a removable medium.
+        mkdir -p "$host/medium/lower" "$host/medium/upper" "$host/medium/work" "$root/media/safe"
+        mount -t overlay overlay -o "lowerdir=$host/medium/lower,upperdir=$host/medium/upper,workdir=$host/medium/work" "$root/media/safe"
         printf '127.0.0.1 localhost\n10.231.77.1 keys1\n10.231.77.2 keys2\n10.231.77.3 keys3\n' > "$root/etc/hosts"
         cat > "$root/usr/local/bin/systemctl" <<'EOF'
 #!/bin/sh
@@ -31,6 +34,12 @@ while grep -qxF "systemctl $*" /run/test/hangs 2>/dev/null; do touch /run/test/h
 case "$*" in
 "enable --now holdfast")
     install -d -o holdfast -g holdfast -m 0700 /var/lib/holdfast
+    if [ -e /etc/credstore.encrypted/holdfast.root-key ]; then
+        export CREDENTIALS_DIRECTORY=/tmp/credentials
+        install -d -o holdfast $CREDENTIALS_DIRECTORY
+        systemd-creds decrypt /etc/credstore.encrypted/holdfast.root-key - |
+            install -o holdfast -m 0400 /dev/stdin $CREDENTIALS_DIRECTORY/holdfast.root-key
+    fi
     setsid setpriv --reuid holdfast --regid holdfast --clear-groups \
         /usr/bin/holdfast server --config /etc/holdfast/server.toml > /run/test/log 2>&1 < /dev/null &
     echo $! > /run/test/pid
@@ -47,7 +56,13 @@ EOF
 grep -qx "useradd" /run/test/fails 2>/dev/null && { echo "it is to fail" >&2; exit 1; }
 exec /usr/sbin/useradd "$@"
 EOF
-        chmod +x "$root/usr/local/bin/systemctl" "$root/usr/local/bin/useradd"
+        cat > "$root/usr/local/bin/systemd-creds" <<'EOF'
+#!/bin/sh
+# The kernel's resource manager would release the session that the previous process has left.
+tpm2_flushcontext --tcti "$SYSTEMD_TPM2_DEVICE" --loaded-session </dev/null 2>/dev/null
+exec /usr/bin/systemd-creds "$@"
+EOF
+        chmod +x "$root/usr/local/bin/systemctl" "$root/usr/local/bin/useradd" "$root/usr/local/bin/systemd-creds"
         ip netns add "$name$n"
         ip link add "$name$n" type veth peer name eth0 netns "$name$n"
         ip link set "$name$n" master "$name" up
@@ -62,7 +77,7 @@ down)
         root=$dir/$n/root
         [ ! -s "$root/run/test/pid" ] || kill -9 "$(cat "$root/run/test/pid")" 2>/dev/null || :
         ip netns del "$name$n" 2>/dev/null || :
-        umount -l "$root/tmp" "$root/proc" "$root/dev" "$root" 2>/dev/null || :
+        umount -l "$root/media/safe" "$root/tmp" "$root/proc" "$root/dev" "$root" 2>/dev/null || :
     done
     ip link del "$name" 2>/dev/null || :
     umount -l "$dir" 2>/dev/null || :

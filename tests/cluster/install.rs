@@ -1,6 +1,7 @@
 //! Tests of the installation, from three empty hosts to the first disclosed key. See
 //! docs/install/servers.md.
 
+mod custody;
 mod invite;
 
 use std::os::unix::fs::MetadataExt as _;
@@ -17,6 +18,9 @@ use crate::require;
 
 /// Timeout for every command in these tests.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// The socket of a host's software TPM, if it has one.
+const TPM_SOCKET: &str = "/run/test/tpm";
 
 /// Three hosts with separate file systems and networks (`hosts.sh`). They are removed on drop.
 struct Hosts {
@@ -58,12 +62,14 @@ impl Hosts {
         let program = words.next().filter(|word| *word != "holdfast").map(PathBuf::from);
         // Two umasks of hardened hosts, and the most permissive umask.
         let umask = ["027", "077", "000"][usize::from(host) - 1];
+        let tpm = format!("SYSTEMD_TPM2_DEVICE=swtpm:path={TPM_SOCKET}");
         let mut command = Command::new("sh");
         command
             .args(["-c", &format!("umask {umask} && exec ip \"$@\""), "sh"])
             .args(["netns", "exec", &format!("{}{host}", self.network), "chroot"])
             .arg(self.path(host, ""))
             .args(["env", "-i", "PATH=/usr/local/bin:/usr/bin:/usr/sbin:/bin:/sbin", "HOME=/root"])
+            .args(self.path(host, TPM_SOCKET).exists().then_some(tpm))
             .arg(program.unwrap_or_else(binary))
             .args(words)
             .stdin(Stdio::null())

@@ -74,6 +74,7 @@ mod oidc;
 mod passwords;
 mod peer_unseal;
 mod peers;
+mod pkcs11;
 mod policy;
 mod portal;
 mod ports;

@@ -23,6 +23,14 @@ fn agent_in_its_sandbox_records_short_console_sessions_of_logind() {
     }
 }
 
+#[test]
+fn root_key_moves_to_a_tpm_and_to_a_pkcs11_token_under_the_shipped_unit() {
+    let tools = ["systemd", "ip", "curl", "swtpm", "softhsm2-util", "pkcs11-tool"];
+    if require::root() && tools.into_iter().all(require::tool) {
+        run_scenario(binary().as_ref(), "custody");
+    }
+}
+
 fn run_scenario(program: &Path, scenario: &str) {
     let dir = temporary_dir();
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/systemd.sh");

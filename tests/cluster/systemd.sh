@@ -1,9 +1,13 @@
 #!/bin/bash
 # Runs a scenario on a host with a real systemd and the shipped units. The host is a container over
 # a copy of this machine's files, with its own processes and network.
-#   systemd.sh PROGRAM EMPTY_DIRECTORY portal|logins|rollout
+#   systemd.sh PROGRAM EMPTY_DIRECTORY portal|logins|rollout|custody
 # The scenario `rollout` is in rollout.sh, and takes the agent from the directory of PROGRAM.
+# The scenario `custody` is in custody.sh.
 set -euo pipefail
+
+# The software TPM that the scenario `custody` starts.
+TPM=swtpm:host=127.0.0.1,port=2321
 
 # The first block of this language in the manual's section.
 from_manual() {
@@ -82,6 +86,7 @@ logins() {
 }
 
 rollout() { . /test/rollout.sh; }
+custody() { . /test/custody.sh; }
 
 boot() {
     cd "$1/root"
@@ -93,7 +98,8 @@ boot() {
     for device in null zero full random urandom tty; do cp -a "/dev/$device" dev/; done
     mkdir dev/pts dev/shm && mount -t devpts -o newinstance devpts dev/pts && ln -s pts/ptmx dev/ptmx
     mkdir old && pivot_root . old
-    exec chroot . sh -c 'umount -l /old && exec env -i container=other /lib/systemd/systemd --unit=test.service'
+    # systemd mounts the credentials of a service in a namespace, from which they must propagate.
+    exec chroot . sh -c "umount -l /old && mount --make-rshared / && exec env -i container=other SYSTEMD_TPM2_DEVICE=$TPM /lib/systemd/systemd --unit=test.service"
 }
 
 contain() {
@@ -109,6 +115,7 @@ contain() {
     local limit=180
     case $scenario in
     logins) installed+=-agent ;;
+    custody) cp "$(dirname "$0")"/{custody.sh,../../docs/operate/root-key-pkcs11.md} "$root/test/" ;;
     rollout)
         limit=1200
         cp -r "$(dirname "$0")"/{rollout.sh,../../deploy} "$program-agent" "$root/test/"
@@ -137,6 +144,6 @@ END
 }
 
 case $1 in
-portal | logins | rollout | boot | contain) "$@" ;;
+portal | logins | rollout | custody | boot | contain) "$@" ;;
 *) exec unshare --mount --propagation private "$0" contain "$@" ;;
 esac

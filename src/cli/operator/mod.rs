@@ -213,7 +213,7 @@ impl Show for SealStatusView {
         let split = if !self.confirmed {
             "NOT KNOWN".to_owned()
         } else if self.share_set.is_empty() {
-            "no: servers read it from a file".to_owned()
+            "no: servers read it from a file or a command".to_owned()
         } else {
             format!("{} of {} shares open it, set {}", self.threshold, self.shares, self.share_set)
         };

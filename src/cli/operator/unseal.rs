@@ -26,7 +26,7 @@ pub struct UnsealArgs {
     /// files, no share is needed and the command behaves as with --auto.
     #[arg(long, value_name = "FILE", conflicts_with = "auto")]
     share_file: Option<PathBuf>,
-    /// Let the servers load the root key from their files again
+    /// Let the servers load the root key from their files or commands again
     ///
     /// Use this instead of a share after `holdfast operator seal`. Requires an administrator.
     #[arg(long, conflicts_with = "node")]
@@ -65,7 +65,7 @@ pub(super) async fn run(context: &Context, args: UnsealArgs) -> CommandResult {
 async fn from_files(context: &Context) -> CommandResult {
     let changed = context.connection.client()?.unseal_cluster().await?;
     let what =
-        "servers read the root key from their files again, and can disclose keys a moment later"
+        "servers read the root key from their files or commands again, and can disclose keys a moment later"
             .to_owned();
     context.printer.print(&ChangedView { what, changed })?;
     Ok(Exit::Ok)

@@ -19,7 +19,8 @@ const ETC: &str = "/etc/holdfast";
 const DATA: &str = "/var/lib/holdfast";
 const PROGRAM: &str = "/usr/bin/holdfast";
 const USER: &str = "holdfast";
-const HEALTH: &str = "127.0.0.1:7403";
+/// The address of the monitoring port, unless the configuration names another one.
+pub(super) const HEALTH: &str = "127.0.0.1:7403";
 /// The ports that a server listens on: clients, peers, monitoring.
 const PORTS: [u16; 3] = [7401, 7402, 7403];
 /// Maximum time to wait for the server's systemd service to answer `/livez` after it is started.
@@ -132,22 +133,28 @@ pub(super) async fn service(steps: &mut Steps) -> Result<(), CliError> {
         }
     });
     run("systemctl", &["enable", "--now", USER])?;
-    wait_for_health(
-        "/livez",
-        START_TIMEOUT,
-        "the server does not start: see journalctl -u holdfast",
-    )
-    .await
+    wait_until_live(HEALTH).await
+}
+
+/// Waits until the server answers on its monitoring port at `address`.
+pub(super) async fn wait_until_live(address: &str) -> Result<(), CliError> {
+    let why = "the server does not start: see journalctl -u holdfast";
+    wait_for_health(address, "/livez", START_TIMEOUT, why).await
 }
 
 /// Waits until the server has the state and accepts requests.
 pub(super) async fn wait_until_joined() -> Result<(), CliError> {
-    wait_for_health("/readyz", JOIN_TIMEOUT, "the server is in no cluster").await
+    wait_for_health(HEALTH, "/readyz", JOIN_TIMEOUT, "the server is in no cluster").await
 }
 
-async fn wait_for_health(page: &str, within: Duration, why: &str) -> Result<(), CliError> {
+async fn wait_for_health(
+    address: &str,
+    page: &str,
+    within: Duration,
+    why: &str,
+) -> Result<(), CliError> {
     let answer = wait_for(page, within, || async {
-        match http_get(HEALTH, page).await {
+        match http_get(address, page).await {
             Ok((200, _)) => Ok(()),
             Ok((_, text)) => Err(text),
             Err(error) => Err(error.to_string()),

@@ -20,7 +20,7 @@ use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Printer, TextOutput};
 use holdfast_client::{Client, with_causes};
 use holdfast_core::clock::{Clock as _, SystemClock};
-use holdfast_core::crypto::{RootKey, RootKeyTransfer, certificate_pem, system_rng};
+use holdfast_core::crypto::{RootKeyTransfer, certificate_pem, system_rng};
 use holdfast_core::domain::{Actor, DenialSubject, Fingerprint, NodeId};
 use holdfast_core::fs::text;
 use holdfast_core::tls::{Identity, IncomingOptions, anonymous_port_config, incoming};
@@ -36,6 +36,7 @@ use tonic::Status;
 use tonic::transport::Server;
 
 use super::host;
+use crate::custody::configured_root_key;
 
 pub(super) use joiner::{Admission, request_admission};
 use listener::{Candidate, JoinListener};
@@ -51,10 +52,11 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Time before failed attempts to add the new server are reported.
 const FAILURE_REPORT_DELAY: Duration = Duration::from_secs(10);
 /// The configuration keys that all servers of a cluster share, which a new server copies unchanged.
-const SHARED_CONFIG_KEYS: [&str; 10] = [
+const SHARED_CONFIG_KEYS: [&str; 11] = [
     "cluster_id",
     "public_addresses",
     "client_proxies",
+    "root_key_copy_check",
     "peer_unseal",
     "lock_memory",
     "log",
@@ -287,8 +289,10 @@ impl Inviter {
             configuration: shared_config()?,
             ..Default::default()
         };
-        if let Some(path) = &config.auto_unseal_key_file {
-            let root = RootKey::load(path, &config.data_dir).map_err(failed)?;
+        // A root key that a module protects here must not end up on the new host's disk.
+        if config.auto_unseal_command.is_empty()
+            && let Some(root) = configured_root_key(config).await?
+        {
             let handover = RootKeyTransfer {
                 cluster: config.cluster_id,
                 from: config.node_id,

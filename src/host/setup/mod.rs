@@ -2,8 +2,10 @@
 //! fails. See docs/install/servers.md.
 
 mod check;
+mod custody;
 mod host;
 mod invite;
+mod protect;
 mod server;
 mod steps;
 
@@ -11,6 +13,7 @@ use holdfast_cli::Context;
 use holdfast_client::console::CommandResult;
 
 pub(crate) use invite::{InviteArgs, invite};
+pub(crate) use protect::{ProtectArgs, protect};
 
 /// Subcommands of `holdfast setup`.
 #[derive(Debug, clap::Subcommand)]

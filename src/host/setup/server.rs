@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use holdfast_cli::Context;
 use holdfast_cli::pki::{CaKind, Pki, Subject};
+use holdfast_client::Client;
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Printer, Show, TextOutput};
-use holdfast_client::{Client, with_causes};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::{DeviceKey, RootKey, system_rng};
 use holdfast_core::domain::{ClusterId, NodeId, OperatorName, Role};
@@ -14,9 +14,11 @@ use holdfast_proto::v1;
 use holdfast_replication::raft::restored_node_id;
 use serde::Serialize;
 
+use super::custody::{CustodyArgs, restored_copy};
 use super::host;
 use super::invite::{Admission, Invitation, request_admission};
 use super::steps::Steps;
+use crate::custody::offline_copy;
 use crate::restore::{RestoreArgs, RestoredView, restore_here};
 
 /// Arguments of `holdfast setup server`.
@@ -38,6 +40,8 @@ pub(crate) struct SetupArgs {
     #[arg(long, value_name = "NAME", default_value = "admin", conflicts_with = "join")]
     admin: OperatorName,
     #[command(flatten)]
+    custody: CustodyArgs,
+    #[command(flatten)]
     restored: RestoredArgs,
 }
 
@@ -53,6 +57,9 @@ struct RestoredArgs {
     #[arg(long, value_name = "DIR", requires = "restore")]
     pki: Option<PathBuf>,
     /// File with the root key that was current when the backup was created
+    ///
+    /// If it is on a removable medium, it counts as the verified offline copy, and the root key is
+    /// encrypted with this host's TPM.
     #[arg(long, value_name = "FILE", requires = "restore")]
     root_key: Option<PathBuf>,
     /// File with a share of that root key, instead of --root-key (repeat for each share)
@@ -86,6 +93,7 @@ pub(super) async fn run(context: &Context, args: SetupArgs) -> CommandResult {
         return Ok(Exit::Ok);
     }
     host::check()?;
+    args.custody.check()?;
     let invitation =
         args.join.as_deref().map(|file| Invitation::read(context, file)).transpose()?;
     if let Some(invitation) = &invitation {
@@ -105,7 +113,7 @@ pub(super) async fn run(context: &Context, args: SetupArgs) -> CommandResult {
         (None, _) => first(&mut steps, context, &args).await.and_then(|view| printer.print(&view)),
     };
     match done {
-        Ok(()) => steps.complete().map(|()| Exit::Ok),
+        Ok(()) => steps.complete().and_then(|()| args.custody.report(printer)).map(|()| Exit::Ok),
         Err(error) => {
             context.printer.progress(format!("failed: {error}"));
             steps.undo_all();
@@ -122,16 +130,16 @@ async fn restored(
 ) -> Result<RestoredView, CliError> {
     steps.announce("certificates");
     let (pki, administrator) = (Pki::open(pki)?, host::certificate_in(pki)?);
-    let root = args.restored.root_key.as_deref().map(RootKey::load_without_data_dir).transpose();
-    let root = root.map_err(|error| CliError::usage(with_causes(&error)))?;
+    let root = args.restored.root_key.as_deref().map(offline_copy::read).transpose()?;
     let (cluster, node) = (pki.cluster(), restored_node_id());
+    let copy = restored_copy(args.restored.root_key.as_deref(), root.as_ref(), cluster)?;
     let subject = Subject::Node { id: node, hosts: vec![args.host.clone()] };
     let issued = pki.issue_in_memory(&subject, subject.default_days(), SystemClock.now())?;
     let admission = Admission {
         node,
         certificate: issued.certificate_pem.clone(),
         cas: pki.ca_texts()?,
-        configuration: format!("cluster_id = \"{cluster}\"\n"),
+        configuration: format!("cluster_id = \"{cluster}\"\n{copy}"),
         root,
     };
     host::user(steps)?;
@@ -169,11 +177,12 @@ async fn first(
     let administrator = Subject::Operator(args.admin.clone());
     pki.issue(&administrator, administrator.default_days(), &dir.join("administrator"), now)?;
     let root = RootKey::generate(&mut system_rng());
+    let copy = args.custody.write_copy(steps, &root, pki.cluster())?;
     let admission = Admission {
         node: NodeId::new(1),
         certificate: issued.certificate_pem.clone(),
         cas: pki.ca_texts()?,
-        configuration: format!("cluster_id = \"{}\"\n", pki.cluster()),
+        configuration: format!("cluster_id = \"{}\"\n{copy}", pki.cluster()),
         root: Some(root),
     };
     server_files(steps, args, &admission, issued.private_key_pem().as_bytes())?;
@@ -232,16 +241,19 @@ fn server_files(
     }
     host::public(steps, "node.pem", admission.certificate.as_bytes())?;
     host::secret(steps, "node.key", private_key, 0o600)?;
-    if let Some(root) = &admission.root {
-        host::secret(steps, "root.key", root.expose_file_text().as_bytes(), 0o400)?;
-    }
-    let text = configuration(&args.host, admission)?;
+    let store = |root| args.custody.store(steps, root, &admission.configuration);
+    let key_file = admission.root.as_ref().map(store).transpose()?;
+    let text = configuration(&args.host, admission, key_file)?;
     host::public(steps, "server.toml", text.as_bytes())
 }
 
 /// Returns this server's configuration: the shared settings of the admitting server, with its own
 /// id, addresses and paths.
-fn configuration(host: &str, admission: &Admission) -> Result<String, CliError> {
+fn configuration(
+    host: &str,
+    admission: &Admission,
+    key_file: Option<&str>,
+) -> Result<String, CliError> {
     let mut table: toml::Table = admission.configuration.parse().map_err(|error| {
         CliError::failed(format!("the configuration that came with the admission: {error}"))
     })?;
@@ -258,8 +270,8 @@ fn configuration(host: &str, admission: &Admission) -> Result<String, CliError> 
             set(&format!("{name}_address"), text(&format!("{host}:{port}")));
         }
     }
-    if admission.root.is_some() {
-        set("auto_unseal_key_file", text("/etc/holdfast/root.key"));
+    if let Some(key_file) = key_file {
+        set("auto_unseal_key_file", text(key_file));
     }
     let server_files = [
         ("node_ca", "node-ca.pem"),
@@ -297,7 +309,7 @@ impl Show for SetupView {
             .line("Next:")
             .line("  1. For each of the other two hosts: `holdfast cluster invite --host NAME` here, then run the printed command on that host.")
             .line("  2. `holdfast setup check`: escrows a test key and discloses it.")
-            .line("  3. Copy /etc/holdfast/root.key into a safe: without it no key can ever be opened again.")
+            .line("  3. Keep a copy of the root key in a safe: without it no key can ever be opened again.")
             .line("  4. Move /etc/holdfast/pki to a machine that is not a server: its keys can be used to impersonate any user or device.")
             .line("  5. `holdfast enrol token create --group NAME --count N --out FILE`: creates the set-up file for your devices.")
     }

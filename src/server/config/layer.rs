@@ -64,6 +64,16 @@ layer! {
         /// $CREDENTIALS_DIRECTORY/NAME for a systemd credential. Default: none.
         #[arg(long, env = "HOLDFAST_AUTO_UNSEAL_KEY_FILE")]
         auto_unseal_key_file: PathBuf,
+        /// Program (an absolute path) and arguments of a command that prints the root key, as an
+        /// alternative to auto_unseal_key_file. No shell is involved. The flag and the variable
+        /// separate the words with commas. Default: none.
+        #[arg(long, env = "HOLDFAST_AUTO_UNSEAL_COMMAND", value_delimiter = ',')]
+        auto_unseal_command: Vec<String>,
+        /// Check value of the root key whose offline copy has been verified. `holdfast setup
+        /// server` and `holdfast root-key protect` write it, and encrypt only that key with a TPM.
+        /// It is not secret. Default: none.
+        #[arg(long, env = "HOLDFAST_ROOT_KEY_COPY_CHECK")]
+        root_key_copy_check: String,
         /// Whether this server requests the root key from an unsealed server, and sends it to other
         /// servers on request: true or false. Default: false.
         #[arg(long, env = "HOLDFAST_PEER_UNSEAL")]

@@ -11,6 +11,7 @@ mod mail;
 mod oidc;
 mod portal;
 mod roles;
+mod root_key;
 mod self_service;
 mod syslog;
 #[cfg(test)]
@@ -92,9 +93,16 @@ pub struct Config {
     /// The `host:port` that is advertised to other nodes.
     pub peer_address: String,
     /// File from which the server loads the root key to unseal automatically after a restart;
-    /// `None` if there is no such file.
+    /// `None` if there is no such file. Outside the service, the path of a systemd credential is
+    /// not expanded: see [`Config::inaccessible_credential`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub auto_unseal_key_file: Option<PathBuf>,
+    /// Program and arguments of the command that prints the root key; empty if there is none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub auto_unseal_command: Vec<String>,
+    /// Check value, in hexadecimal, of the root key whose offline copy has been verified.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub root_key_copy_check: Option<String>,
     /// Whether this node requests the root key from unsealed nodes after a restart, and sends it to
     /// restarted nodes.
     pub peer_unseal: bool,

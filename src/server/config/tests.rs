@@ -120,7 +120,7 @@ fn every_flag_has_the_environment_variable_of_its_name() {
         assert_eq!(arg.get_env().unwrap().to_str().unwrap(), expected);
         seen += 1;
     }
-    assert_eq!(seen, 89);
+    assert_eq!(seen, 91);
 }
 
 #[test]
@@ -176,6 +176,20 @@ fn values_out_of_range_are_refused_with_their_key() {
     ] {
         assert_eq!(key_at_fault(load(&dir, &text, flags)), key, "{flags:?}");
     }
+}
+
+#[test]
+fn unseal_command_is_absolute_exclusive_and_outside_the_data_directory() {
+    let (dir, text) = valid();
+    let with = |lines: &str| load(&dir, &format!("{lines}\n{text}"), &[]);
+    let config = with("auto_unseal_command = ['/not/installed', 'a,b']").unwrap();
+    assert_eq!(config.auto_unseal_command, ["/not/installed", "a,b"]);
+    assert_eq!(load(&dir, &config.to_toml().unwrap(), &[]).unwrap(), config);
+    for bad in ["[]", "['vault']", "['/p', '/d/wrapped']", "['/p']\nauto_unseal_key_file = '/k'"] {
+        let loaded = with(&format!("auto_unseal_command = {bad}"));
+        assert_eq!(key_at_fault(loaded), "auto_unseal_command", "{bad}");
+    }
+    assert_eq!(key_at_fault(with("root_key_copy_check = 'yes'")), "root_key_copy_check");
 }
 
 #[test]

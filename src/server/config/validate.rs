@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use holdfast_auth::fetch::Fetcher;
-use holdfast_core::crypto::{Authority, RootKey};
+use holdfast_core::crypto::Authority;
 use holdfast_core::domain::limits::DEFAULT_RECORDS_PER_DEVICE;
 use holdfast_core::domain::{ClusterId, NodeId};
 use holdfast_core::settings::{between, invalid_setting, is_host_and_port, readable, required};
@@ -16,6 +16,7 @@ use super::directory::directory;
 use super::mail::mail;
 use super::oidc::oidc;
 use super::portal::portal;
+use super::root_key;
 use super::self_service::self_service;
 use super::{
     AuditConfig, AuditLayer, Config, ConfigError, Layer, LimitsConfig, LimitsLayer, LogConfig,
@@ -24,8 +25,6 @@ use super::{
 };
 
 const MIB: u64 = 1024 * 1024;
-/// Environment variable in which systemd passes a service's credentials directory.
-const CREDENTIALS_ENV: &str = "CREDENTIALS_DIRECTORY";
 
 fn listen(
     key: &'static str,
@@ -69,30 +68,6 @@ fn public_addresses(addresses: Vec<String>) -> Result<Vec<String>, ConfigError> 
             format!("{bad:?} must be host:port, such as keys.example.org:443"),
         )),
         None => Ok(addresses),
-    }
-}
-
-/// Expands a leading `$CREDENTIALS_DIRECTORY` in the path of the root key file, which may be a
-/// systemd credential.
-fn expand_credential_path(path: PathBuf) -> Result<PathBuf, ConfigError> {
-    let Ok(name) = path.strip_prefix(format!("${CREDENTIALS_ENV}")) else { return Ok(path) };
-    match std::env::var_os(CREDENTIALS_ENV).filter(|dir| !dir.is_empty()) {
-        Some(dir) => Ok(Path::new(&dir).join(name)),
-        None => {
-            let what = format!(
-                "${CREDENTIALS_ENV} is not set: systemd sets it for a service with LoadCredential= or LoadCredentialEncrypted="
-            );
-            Err(invalid_setting("auto_unseal_key_file", what))
-        }
-    }
-}
-
-/// Checks the root key file's mode, location and format, so that an unusable key is rejected now
-/// rather than on first use.
-fn check_root_key(path: &Path, data_dir: &Path) -> Result<(), ConfigError> {
-    match RootKey::load(path, data_dir) {
-        Ok(_) => Ok(()),
-        Err(error) => Err(invalid_setting("auto_unseal_key_file", error.to_string())),
     }
 }
 
@@ -140,11 +115,8 @@ impl Config {
         let client_address = advertised("client_address", layer.client_address, client_listen)?;
         let proxies = layer.client_proxies.into_iter().flatten();
         let peer_address = advertised("peer_address", layer.peer_address, peer_listen)?;
-        let auto_unseal_key_file =
-            layer.auto_unseal_key_file.map(expand_credential_path).transpose()?;
-        if let Some(path) = &auto_unseal_key_file {
-            check_root_key(path, &data_dir)?;
-        }
+        let (auto_unseal_key_file, auto_unseal_command) =
+            root_key::source(layer.auto_unseal_key_file, layer.auto_unseal_command, &data_dir)?;
         let audit = audit(layer.audit, &data_dir)?;
         let backup = backup(layer.backup, &data_dir)?;
         let oidc = oidc(layer.oidc)?;
@@ -165,6 +137,8 @@ impl Config {
             client_proxies: proxies.map(|proxy| proxy.to_canonical()).collect(),
             peer_address,
             auto_unseal_key_file,
+            auto_unseal_command,
+            root_key_copy_check: root_key::copy_check(layer.root_key_copy_check)?,
             peer_unseal: layer.peer_unseal.unwrap_or_default(),
             lock_memory: layer.lock_memory.unwrap_or_default(),
             tls: tls(layer.tls)?,

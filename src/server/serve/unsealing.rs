@@ -1,4 +1,4 @@
-//! Peer unsealing: transfer of the root key between servers.
+//! Tasks that obtain the root key from another server or from a command.
 
 use std::sync::Arc;
 
@@ -12,6 +12,14 @@ use holdfast_service::PeerUnsealing;
 use super::Server;
 
 impl Server {
+    /// Spawns the task that runs `auto_unseal_command`, if one is configured.
+    pub(super) fn spawn_unseal_command(&self, background: &mut JoinSet<()>) {
+        if !self.config.auto_unseal_command.is_empty() {
+            let (context, sealing) = (Arc::clone(&self.context), Arc::clone(&self.sealing));
+            background.spawn(background_tasks::unseal_by_command(context, sealing));
+        }
+    }
+
     /// Returns the services of the peer port, including the one that sends the root key. If peer
     /// unsealing is enabled, also spawns the task that requests the key from other servers.
     pub(super) fn peer_routes(&self, background: &mut JoinSet<()>) -> Routes {

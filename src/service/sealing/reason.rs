@@ -3,7 +3,7 @@
 use std::fmt;
 
 /// The reason shown for a node that is sealed because an operator sealed the cluster.
-const BY_OPERATOR: &str = "an operator sealed the cluster; unseal it with `holdfast operator unseal`, with --auto where the root key is in a file";
+const BY_OPERATOR: &str = "an operator sealed the cluster; unseal it with `holdfast operator unseal`, with --auto unless the root key is split";
 
 /// The reason shown for a sealed node while it asks the other servers whether the cluster was
 /// sealed.
@@ -25,6 +25,8 @@ pub(super) enum SealedReason {
     /// The node stays sealed because no quorum responds, so it may be the only one that missed a
     /// seal. This ends automatically. Holds the message for the operator.
     Unconfirmed(String),
+    /// The node is waiting for `auto_unseal_command`, which has not failed.
+    Command,
     /// The node is sealed for a reason that an operator must resolve, such as missing key shares or
     /// an unusable key file. Holds the message for the operator.
     Other(String),
@@ -36,6 +38,7 @@ impl fmt::Display for SealedReason {
             Self::NotInitialised => "the cluster is not initialised",
             Self::Operator => BY_OPERATOR,
             Self::Confirming => CONFIRMING,
+            Self::Command => "auto_unseal_command has not provided the root key yet",
             Self::Unconfirmed(why) | Self::Other(why) => why,
         })
     }

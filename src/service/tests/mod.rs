@@ -18,4 +18,5 @@ mod rekey;
 mod report;
 mod rotation;
 mod seal;
+mod unseal_command;
 mod version;

@@ -1,0 +1,97 @@
+//! The durable record of logins to a token, which prevents a refused PIN from being tried again.
+//!
+//! Tokens lock or erase themselves after a few wrong PINs, and both the server and systemd retry
+//! without limit. A file is therefore created before each login. It is removed if the token accepts
+//! the PIN, and renamed if the token refuses it, which needs no free space. The record contains
+//! nothing that is derived from the PIN.
+
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use holdfast_client::console::CliError;
+use holdfast_core::fs::parent;
+
+/// The record that belongs to one wrapped root key. It holds a lock on its directory, so that two
+/// processes cannot try the same PIN at once.
+pub(super) struct PinRecord {
+    dir: File,
+    unanswered: PathBuf,
+    refused: PathBuf,
+}
+
+impl PinRecord {
+    /// Locks the record next to the file `wrapped`. Fails if the token has refused a PIN.
+    pub(super) fn open(wrapped: &Path) -> Result<Self, CliError> {
+        let path = parent(wrapped);
+        let dir =
+            File::open(path).and_then(|dir| dir.lock().map(|()| dir)).map_err(failed(path))?;
+        let unanswered = wrapped.with_added_extension("login-unanswered");
+        let record = Self { dir, unanswered, refused: wrapped.with_added_extension("pin-refused") };
+        if record.refused.try_exists().map_err(failed(&record.refused))? {
+            return Err(record.refusal());
+        }
+        Ok(record)
+    }
+
+    /// Records that a login begins. Fails if an earlier login got no answer and the token has
+    /// counted a failure, because the token may then have refused that PIN.
+    pub(super) fn begin(&self, token_counts_failures: bool) -> Result<(), CliError> {
+        match File::create_new(&self.unanswered) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists && token_counts_failures => {
+                Err(self.refuse())
+            }
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
+                Err(failed(&self.unanswered)(error))
+            }
+            Ok(_) | Err(_) => self.dir.sync_all().map_err(failed(&self.unanswered)),
+        }
+    }
+
+    /// Records that the token has accepted the PIN.
+    pub(super) fn accept(&self) -> Result<(), CliError> {
+        let removed = std::fs::remove_file(&self.unanswered).and_then(|()| self.dir.sync_all());
+        removed.map_err(failed(&self.unanswered))
+    }
+
+    /// Records that the token has refused the PIN, and returns the error to report.
+    pub(super) fn refuse(&self) -> CliError {
+        let renamed = std::fs::rename(&self.unanswered, &self.refused);
+        match renamed.and_then(|()| self.dir.sync_all()) {
+            Ok(()) => self.refusal(),
+            Err(error) => failed(&self.refused)(error).about("the token has refused the PIN"),
+        }
+    }
+
+    fn refusal(&self) -> CliError {
+        CliError::failed(format!(
+            "the token has refused the PIN. To keep the token from locking, no login is attempted until you correct the PIN file and remove {}",
+            self.refused.display()
+        ))
+    }
+}
+
+fn failed(path: &Path) -> impl Fn(io::Error) -> CliError {
+    move |error| {
+        CliError::failed(format!("the login can't be recorded in {}: {error}", path.display()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unanswered_login_is_repeated_only_if_the_token_has_counted_no_failure() {
+        let dir = tempfile::tempdir().unwrap();
+        let wrapped = dir.path().join("root-key.wrapped");
+        let begin = |counts_failures| PinRecord::open(&wrapped)?.begin(counts_failures);
+        // Failures of other programs do not prevent a login after an accepted one.
+        begin(true).unwrap();
+        PinRecord::open(&wrapped).unwrap().accept().unwrap();
+        begin(true).unwrap();
+        begin(false).unwrap();
+        assert!(begin(true).unwrap_err().to_string().contains("root-key.wrapped.pin-refused"));
+        assert!(begin(false).is_err());
+    }
+}

@@ -1,0 +1,318 @@
+//! `holdfast root-key wrap` and `unwrap`: the root key, encrypted to a key in a PKCS #11 token.
+//!
+//! The server runs `unwrap` as its `auto_unseal_command`, so the vendor's library is never loaded
+//! into the server's process. RSA-OAEP without a label is the only mechanism that all tested tokens
+//! have (docs/decisions/2026-12-28-root-key-custody.md).
+
+use std::fs::File;
+use std::io::IsTerminal as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use aws_lc_rs::rsa::{
+    OAEP_SHA1_MGF1SHA1, OAEP_SHA256_MGF1SHA256, OaepAlgorithm, OaepPublicEncryptingKey,
+    PublicKeyComponents,
+};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use cryptoki::context::{CInitializeArgs, CInitializeFlags, Pkcs11};
+use cryptoki::error::{Error, RvError};
+use cryptoki::mechanism::rsa::{PkcsMgfType, PkcsOaepParams, PkcsOaepSource};
+use cryptoki::mechanism::{Mechanism, MechanismType};
+use cryptoki::object::{Attribute, AttributeType, KeyType, ObjectClass, ObjectHandle};
+use cryptoki::session::{Session, UserType};
+use cryptoki::slot::{Slot, TokenInfo};
+use cryptoki::types::AuthPin;
+use holdfast_client::console::{CliError, CommandResult, Exit, Printer, Show, TextOutput};
+use holdfast_core::crypto::RootKey;
+use holdfast_core::fs::private::replace_private;
+use holdfast_core::fs::text;
+use holdfast_service::parse_root_key;
+use serde::Serialize;
+use zeroize::Zeroizing;
+
+use super::offline_copy;
+use super::pin_record::PinRecord;
+
+/// Prefix of a wrapped root key. The name of the hash, a colon and the base64 ciphertext follow.
+const PREFIX: &str = "holdfast-wrapped-root-key-v1:rsa-oaep-";
+/// Maximum size of the wrapped root key and of the PIN file, in bytes.
+const MAX_FILE_BYTES: u64 = 4096;
+
+/// The key pair in a token, and the file that is encrypted to it.
+#[derive(Debug, clap::Args)]
+pub(crate) struct TokenArgs {
+    /// PKCS #11 library of the token
+    #[arg(long, value_name = "FILE")]
+    module: PathBuf,
+    /// Label of the token, which must be unique
+    #[arg(long, value_name = "LABEL")]
+    token_label: String,
+    /// Label of this server's RSA key pair, which must be unique in the token
+    #[arg(long, value_name = "LABEL")]
+    key_label: String,
+    /// File with the user PIN, which other users must not be able to read
+    #[arg(long, value_name = "FILE", default_value = "/etc/holdfast/pkcs11.pin")]
+    pin_file: PathBuf,
+    /// File with the wrapped root key
+    ///
+    /// Its directory must be writable, because logins are recorded there. Keep it out of backups.
+    #[arg(long, value_name = "FILE", default_value = "/var/lib/holdfast/root-key.wrapped")]
+    wrapped: PathBuf,
+}
+
+/// A hash function for both OAEP and MGF1. Some tokens cannot use different ones.
+struct OaepHash {
+    name: &'static str,
+    software: &'static OaepAlgorithm,
+    token: (MechanismType, PkcsMgfType),
+}
+
+/// The hash functions in order of preference. OAEP does not depend on collision resistance, and
+/// some tokens have only SHA-1.
+static HASHES: [OaepHash; 2] = [
+    OaepHash {
+        name: "sha256",
+        software: &OAEP_SHA256_MGF1SHA256,
+        token: (MechanismType::SHA256, PkcsMgfType::MGF1_SHA256),
+    },
+    OaepHash {
+        name: "sha1",
+        software: &OAEP_SHA1_MGF1SHA1,
+        token: (MechanismType::SHA1, PkcsMgfType::MGF1_SHA1),
+    },
+];
+
+#[derive(Serialize)]
+struct WrappedView {
+    file: String,
+    hash: &'static str,
+}
+
+impl Show for WrappedView {
+    fn text_output(&self) -> TextOutput {
+        TextOutput::new().line(format!(
+            "{} holds the root key, and the token has decrypted it once (RSA-OAEP with {})",
+            self.file, self.hash
+        ))
+    }
+}
+
+/// Encrypts the root key on standard input, and stores it once the token has decrypted it again.
+pub(crate) fn wrap(args: &TokenArgs, printer: Printer) -> CommandResult {
+    let root = offline_copy::read_stdin()?;
+    let (hash, ciphertext) = with_token(args, |token| token.encrypt(&root))?;
+    let line = format!("{PREFIX}{}:{}\n", hash.name, STANDARD.encode(ciphertext));
+    let written = replace_private(&args.wrapped, line.as_bytes());
+    written.map_err(|error| CliError::failed(error.to_string()))?;
+    printer.print(&WrappedView { file: args.wrapped.display().to_string(), hash: hash.name })?;
+    Ok(Exit::Ok)
+}
+
+/// Decrypts the wrapped root key, and writes it to standard output.
+pub(crate) fn unwrap(args: &TokenArgs, printer: Printer) -> CommandResult {
+    if std::io::stdout().is_terminal() {
+        return Err(CliError::usage(
+            "this command prints the root key, so its output must not be a terminal. To test the token, add >/dev/null",
+        ));
+    }
+    let (hash, ciphertext) = read_wrapped(&args.wrapped)?;
+    let root = with_token(args, |token| {
+        token.decrypt(hash, &ciphertext).map_err(|error| {
+            error.about(&format!("{} was not decrypted by this key", args.wrapped.display()))
+        })
+    })?;
+    printer.raw(root.expose_file_text().as_bytes())?;
+    Ok(Exit::Ok)
+}
+
+fn read_wrapped(path: &Path) -> Result<(&'static OaepHash, Vec<u8>), CliError> {
+    let unusable = |why: String| CliError::usage(format!("{}: {why}", path.display()));
+    let line = text::read(path, MAX_FILE_BYTES).map_err(|error| unusable(error.to_string()))?;
+    let parse = || {
+        let (name, ciphertext) = line.trim().strip_prefix(PREFIX)?.split_once(':')?;
+        Some((HASHES.iter().find(|hash| hash.name == name)?, STANDARD.decode(ciphertext).ok()?))
+    };
+    parse().ok_or_else(|| unusable("is not a file from `holdfast root-key wrap`".to_owned()))
+}
+
+/// Reads the PIN. A group may read the file, because the ACL of a systemd credential appears as
+/// group permissions.
+fn read_pin(path: &Path) -> Result<AuthPin, CliError> {
+    let unusable = |why: String| CliError::usage(format!("{}: {why}", path.display()));
+    let file = File::open(path).map_err(|error| unusable(error.to_string()))?;
+    if file.metadata().map_err(|error| unusable(error.to_string()))?.mode() & 0o007 != 0 {
+        return Err(unusable("other users may access the PIN: run chmod o=".to_owned()));
+    }
+    let line =
+        text::read_from(file, MAX_FILE_BYTES).map_err(|error| unusable(error.to_string()))?;
+    match line.trim_end_matches(['\r', '\n']) {
+        "" => Err(unusable("contains no PIN".to_owned())),
+        pin => Ok(pin.into()),
+    }
+}
+
+/// Converts an error of the library. Its own text for a return value is a paragraph of the
+/// specification, so only the name is reported.
+fn failed(error: Error) -> CliError {
+    CliError::failed(match error {
+        Error::Pkcs11(value, function) => format!("PKCS #11: {function:?} returned {value:?}"),
+        other => format!("PKCS #11: {other}"),
+    })
+}
+
+/// Returns true if the error shows that the connection to the token has failed.
+const fn is_unreachable(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::Pkcs11(
+            RvError::DeviceError
+                | RvError::DeviceRemoved
+                | RvError::TokenNotPresent
+                | RvError::SessionClosed
+                | RvError::SessionHandleInvalid,
+            _
+        )
+    )
+}
+
+/// Returns the only element of `found`. With several matches, the order of the library would decide
+/// which token receives the PIN, or which key protects the root key.
+fn only<T>(found: Vec<T>, what: &str, label: &str) -> Result<T, CliError> {
+    match <[T; 1]>::try_from(found) {
+        Ok([one]) => Ok(one),
+        Err(found) if found.is_empty() => {
+            Err(CliError::failed(format!("no {what} with the label {label:?} is available")))
+        }
+        Err(found) => Err(CliError::failed(format!(
+            "more than one {what} has the label {label:?} ({} were found): give each a label of its own",
+            found.len()
+        ))),
+    }
+}
+
+/// Loads the library, logs in, and calls `work`.
+fn with_token<T>(
+    args: &TokenArgs,
+    work: impl FnOnce(&Token<'_>) -> Result<T, CliError>,
+) -> Result<T, CliError> {
+    let record = PinRecord::open(&args.wrapped)?;
+    let pin = read_pin(&args.pin_file)?;
+    let library = Pkcs11::new(&args.module).map_err(failed)?;
+    library.initialize(CInitializeArgs::new(CInitializeFlags::OS_LOCKING_OK)).map_err(failed)?;
+    let done = Token::log_in(&library, args, &pin, &record).and_then(|token| work(&token));
+    // Some libraries release the resources of the device only here.
+    let finalized = library.finalize().map_err(failed);
+    done.and_then(|done| finalized.map(|()| done))
+}
+
+/// A token to which this process is logged in.
+struct Token<'a> {
+    library: &'a Pkcs11,
+    slot: Slot,
+    /// The session of the login, which ends when the last session is closed.
+    session: Session,
+    key_label: &'a str,
+}
+
+impl<'a> Token<'a> {
+    fn log_in(
+        library: &'a Pkcs11,
+        args: &'a TokenArgs,
+        pin: &AuthPin,
+        record: &PinRecord,
+    ) -> Result<Self, CliError> {
+        let (slot, info) = find_token(library, &args.token_label)?;
+        let locked = || CliError::failed("the token is locked after too many failed logins");
+        if info.user_pin_locked() {
+            return Err(locked());
+        }
+        let session = library.open_ro_session(slot).map_err(failed)?;
+        record.begin(info.user_pin_count_low() || info.user_pin_final_try())?;
+        match session.login(UserType::User, Some(pin)) {
+            Ok(()) => record.accept()?,
+            // A locked token does not check the PIN. The lockout of a TPM also follows power cuts
+            // and ends with time, so the login may be repeated.
+            Err(Error::Pkcs11(RvError::PinLocked, _)) => return Err(locked()),
+            Err(error) if is_unreachable(&error) => return Err(failed(error)),
+            // Not every library reports a wrong PIN as such.
+            Err(error) => return Err(record.refuse().about(&failed(error).to_string())),
+        }
+        Ok(Self { library, slot, session, key_label: &args.key_label })
+    }
+
+    fn find_key(&self, class: ObjectClass, what: &str) -> Result<ObjectHandle, CliError> {
+        let label = Attribute::Label(self.key_label.into());
+        let template = [Attribute::Class(class), Attribute::KeyType(KeyType::RSA), label];
+        only(self.session.find_objects(&template).map_err(failed)?, what, self.key_label)
+    }
+
+    fn private_key(&self) -> Result<ObjectHandle, CliError> {
+        self.find_key(ObjectClass::PRIVATE_KEY, "private RSA key")
+    }
+
+    fn public_key(&self) -> Result<OaepPublicEncryptingKey, CliError> {
+        let key = self.find_key(ObjectClass::PUBLIC_KEY, "public RSA key")?;
+        let parts = [AttributeType::Modulus, AttributeType::PublicExponent];
+        let parts = self.session.get_attributes(key, &parts).map_err(failed)?;
+        let [Attribute::Modulus(n), Attribute::PublicExponent(e)] = parts.as_slice() else {
+            return Err(CliError::failed("the token does not reveal the public key"));
+        };
+        // Tokens may pad the numbers with zeros, which the library rejects.
+        let [n, e] = [n, e]
+            .map(|number| number.iter().copied().skip_while(|byte| *byte == 0).collect::<Vec<_>>());
+        let key = PublicKeyComponents { n, e }.try_into().and_then(OaepPublicEncryptingKey::new);
+        key.map_err(|_| CliError::failed("the RSA key must be valid and have 2048 to 8192 bits"))
+    }
+
+    /// Encrypts the root key in software, with the first hash function that the token can decrypt.
+    /// Tokens do not list their hash functions, so each one is tried.
+    fn encrypt(&self, root: &RootKey) -> Result<(&'static OaepHash, Vec<u8>), CliError> {
+        self.private_key()?;
+        let (key, plain) = (self.public_key()?, root.expose_file_text());
+        let mut failures = Vec::new();
+        for hash in &HASHES {
+            let mut buffer = vec![0; key.ciphertext_size()];
+            let ciphertext = key.encrypt(hash.software, plain.as_bytes(), &mut buffer, None);
+            let ciphertext = ciphertext.map_err(|_| CliError::failed("RSA-OAEP has failed"))?;
+            match self.decrypt(hash, ciphertext) {
+                Ok(opened) if opened.expose_secret() == root.expose_secret() => {
+                    return Ok((hash, ciphertext.to_vec()));
+                }
+                Ok(_) => failures.push(format!("{}: another key was returned", hash.name)),
+                Err(error) => failures.push(format!("{}: {error}", hash.name)),
+            }
+        }
+        Err(CliError::failed(format!(
+            "the token does not decrypt RSA-OAEP with this key ({}): the key must permit decryption",
+            failures.join("; ")
+        )))
+    }
+
+    fn decrypt(&self, hash: &OaepHash, ciphertext: &[u8]) -> Result<RootKey, CliError> {
+        let (digest, mask) = hash.token;
+        let oaep =
+            Mechanism::RsaPkcsOaep(PkcsOaepParams::new(digest, mask, PkcsOaepSource::empty()));
+        // A failed decryption leaves a session of tpm2-pkcs11 unusable, so each has its own.
+        let session = self.library.open_ro_session(self.slot).map_err(failed)?;
+        let plain = session.decrypt(&oaep, self.private_key()?, ciphertext).map_err(failed)?;
+        let plain = Zeroizing::new(plain);
+        let root = parse_root_key(str::from_utf8(&plain).unwrap_or_default());
+        root.map_err(|_| CliError::failed("the plaintext is not a root key"))
+    }
+}
+
+fn find_token(library: &Pkcs11, label: &str) -> Result<(Slot, TokenInfo), CliError> {
+    let mut found = Vec::new();
+    for slot in library.get_slots_with_token().map_err(failed)? {
+        match library.get_token_info(slot) {
+            Ok(info) if info.token_initialized() && info.label() == label => {
+                found.push((slot, info))
+            }
+            Ok(_)
+            | Err(Error::Pkcs11(RvError::TokenNotPresent | RvError::TokenNotRecognized, _)) => {}
+            Err(error) => return Err(failed(error)),
+        }
+    }
+    only(found, "token", label)
+}

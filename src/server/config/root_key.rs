@@ -1,0 +1,95 @@
+//! Validates the settings that name the source of the root key.
+
+use std::path::{Path, PathBuf};
+
+use holdfast_core::crypto::RootKey;
+use holdfast_core::settings::invalid_setting;
+
+use super::{Config, ConfigError};
+
+/// Environment variable in which systemd passes a service's credentials directory.
+const CREDENTIALS_ENV: &str = "CREDENTIALS_DIRECTORY";
+const FILE_KEY: &str = "auto_unseal_key_file";
+const COMMAND_KEY: &str = "auto_unseal_command";
+
+/// Returns the validated root key file and command, of which at most one is set.
+pub(super) fn source(
+    file: Option<PathBuf>,
+    command: Option<Vec<String>>,
+    data_dir: &Path,
+) -> Result<(Option<PathBuf>, Vec<String>), ConfigError> {
+    match (file, command) {
+        (None, None) => Ok((None, Vec::new())),
+        (Some(file), None) => Ok((Some(key_file(file, data_dir)?), Vec::new())),
+        (None, Some(command)) => check_command(&command, data_dir).map(|()| (None, command)),
+        (Some(_), Some(_)) => Err(invalid_setting(
+            COMMAND_KEY,
+            format!("can't be combined with {FILE_KEY}: remove one of them"),
+        )),
+    }
+}
+
+/// Expands a leading `$CREDENTIALS_DIRECTORY`, and checks the file's mode, location and format, so
+/// that an unusable key is rejected now rather than on first use.
+fn key_file(mut path: PathBuf, data_dir: &Path) -> Result<PathBuf, ConfigError> {
+    if let Some(name) = credential_name(&path) {
+        // The variable is set only for the service. Other commands need the remaining settings.
+        let dir = std::env::var_os(CREDENTIALS_ENV).filter(|dir| !dir.is_empty());
+        let Some(dir) = dir else { return Ok(path) };
+        path = Path::new(&dir).join(name);
+    }
+    let loaded = RootKey::load(&path, data_dir);
+    loaded.map(|_| path).map_err(|error| invalid_setting(FILE_KEY, error.to_string()))
+}
+
+fn credential_name(path: &Path) -> Option<&Path> {
+    path.strip_prefix(format!("${CREDENTIALS_ENV}")).ok()
+}
+
+/// Checks the form of the command. The program need not exist, because a server must start and
+/// accept escrows without the root key.
+fn check_command(words: &[String], data_dir: &Path) -> Result<(), ConfigError> {
+    if !words.first().is_some_and(|program| Path::new(program).is_absolute()) {
+        return Err(invalid_setting(COMMAND_KEY, "must begin with the absolute path of a program"));
+    }
+    match words.iter().find(|word| Path::new(word).starts_with(data_dir)) {
+        Some(path) => Err(invalid_setting(
+            COMMAND_KEY,
+            format!(
+                "{path} lies inside the data directory, and so in every copy of the data: keep it elsewhere"
+            ),
+        )),
+        None => Ok(()),
+    }
+}
+
+pub(super) fn copy_check(value: Option<String>) -> Result<Option<String>, ConfigError> {
+    match value {
+        Some(digits) if hex::decode_to_slice(&digits, &mut [0; 32]).is_err() => {
+            Err(invalid_setting(
+                "root_key_copy_check",
+                "must be 64 hexadecimal digits: remove it, and run `holdfast root-key protect`",
+            ))
+        }
+        value => Ok(value),
+    }
+}
+
+impl Config {
+    /// Returns the name of the systemd credential that holds the root key, if this process runs
+    /// outside the service and therefore cannot read it as a file.
+    pub fn inaccessible_credential(&self) -> Option<&Path> {
+        credential_name(self.auto_unseal_key_file.as_deref()?)
+    }
+
+    /// Fails if the root key is a systemd credential that was not passed to this process.
+    pub(crate) fn require_credential(self) -> Result<Self, ConfigError> {
+        if self.inaccessible_credential().is_none() {
+            return Ok(self);
+        }
+        let what = format!(
+            "${CREDENTIALS_ENV} is not set: systemd sets it for a service with LoadCredential= or LoadCredentialEncrypted="
+        );
+        Err(invalid_setting(FILE_KEY, what))
+    }
+}

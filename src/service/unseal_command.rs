@@ -1,0 +1,199 @@
+//! Runs `auto_unseal_command`, an external program that prints the root key.
+//!
+//! Each run is a new process, so a client library that hangs, crashes or keeps a broken session
+//! cannot affect the server. Errors never contain the program's arguments or its standard output.
+
+use std::io;
+use std::process::{ExitStatus, Stdio};
+use std::time::Duration;
+
+use holdfast_core::crypto::{ROOT_KEY_BYTES, ROOT_KEY_PREFIX, RootKey, RootKeyFault};
+use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::io::{AsyncRead, AsyncReadExt as _};
+use tokio::process::{Child, Command};
+use zeroize::Zeroizing;
+
+/// Maximum duration of one run.
+const RUN_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum size of the standard output and of the standard error that is read, in bytes.
+const MAX_OUTPUT_BYTES: usize = 16 * 1024;
+/// Maximum number of characters of the standard error that are quoted in an error.
+const MAX_QUOTED_CHARS: usize = 600;
+/// Minimum length of a run of base64 or hexadecimal characters that is redacted. The shortest such
+/// encoding of a root key has 43 characters.
+const MIN_REDACTED_CHARS: usize = 40;
+
+/// A program, with its arguments, that prints the content of a root key file.
+#[derive(Clone)]
+pub struct UnsealCommand {
+    program: String,
+    args: Vec<String>,
+    timeout: Duration,
+}
+
+/// The reason why `auto_unseal_command` did not provide a root key.
+#[derive(Debug, thiserror::Error)]
+#[error("auto_unseal_command ({program}) {fault}")]
+pub struct UnsealCommandError {
+    program: String,
+    fault: Fault,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Fault {
+    #[error("can't be run: {0}")]
+    Io(#[from] io::Error),
+    #[error("did not finish within {} seconds, and was killed", .0.as_secs())]
+    Timeout(Duration),
+    #[error("failed with {status}: {stderr}")]
+    Failed { status: ExitStatus, stderr: String },
+    #[error("printed no root key: its output {0}")]
+    Output(RootKeyFault),
+}
+
+impl UnsealCommand {
+    /// Creates a command from a program and its arguments. Returns `None` if `words` is empty.
+    pub fn new(words: &[String]) -> Option<Self> {
+        let (program, args) = words.split_first()?;
+        Some(Self { program: program.clone(), args: args.to_vec(), timeout: RUN_TIMEOUT })
+    }
+
+    /// Runs the command once, and returns the root key that it has printed. If the timeout expires
+    /// or the future is dropped, the command is killed together with its child processes.
+    ///
+    /// # Errors
+    /// Fails if the command cannot be started, fails, takes more than 30 seconds, or prints
+    /// anything else than a root key.
+    pub async fn run(&self) -> Result<RootKey, UnsealCommandError> {
+        let ended = tokio::time::timeout(self.timeout, self.run_to_end()).await;
+        let ended = ended.unwrap_or(Err(Fault::Timeout(self.timeout)));
+        ended.map_err(|fault| UnsealCommandError { program: self.program.clone(), fault })
+    }
+
+    async fn run_to_end(&self) -> Result<RootKey, Fault> {
+        let mut command = Command::new(&self.program);
+        command.args(&self.args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut group = ProcessGroup(command.process_group(0).spawn()?);
+        let (stdout, stderr) = (group.0.stdout.take(), group.0.stderr.take());
+        let (stdout, stderr) = tokio::try_join!(read_bounded(stdout), read_bounded(stderr))?;
+        let status = group.0.wait().await?;
+        if !status.success() {
+            // A part of the output might end in the middle of a secret, which is then too short to
+            // be redacted.
+            let too_long = || format!("its error output exceeds {MAX_OUTPUT_BYTES} bytes");
+            let stderr = stderr.map_or_else(too_long, |stderr| quote(&stderr));
+            return Err(Fault::Failed { status, stderr });
+        }
+        let text = stdout.as_deref().and_then(|stdout| str::from_utf8(stdout).ok());
+        parse_root_key(text.unwrap_or_default()).map_err(Fault::Output)
+    }
+}
+
+/// Parses the content of a root key file.
+///
+/// # Errors
+/// Fails if `text` is anything else.
+pub fn parse_root_key(text: &str) -> Result<RootKey, RootKeyFault> {
+    let digits = text.trim().strip_prefix(ROOT_KEY_PREFIX).ok_or(RootKeyFault::Content)?;
+    let mut bytes = Zeroizing::new([0; ROOT_KEY_BYTES]);
+    hex::decode_to_slice(digits, bytes.as_mut()).map_err(|_| RootKeyFault::Content)?;
+    RootKey::from_slice(bytes.as_ref()).ok_or(RootKeyFault::Content)
+}
+
+/// A child that leads a process group. The group is killed on drop, unless the child has been
+/// reaped, after which its id may belong to another process.
+struct ProcessGroup(Child);
+
+impl Drop for ProcessGroup {
+    fn drop(&mut self) {
+        let leader = self.0.id().and_then(|id| Pid::from_raw(id.cast_signed()));
+        if let Some(Err(error)) = leader.map(|leader| kill_process_group(leader, Signal::KILL)) {
+            tracing::debug!(%error, "the processes of auto_unseal_command were not killed");
+        }
+    }
+}
+
+/// Reads a pipe to its end. Returns `None` if it delivers more than [`MAX_OUTPUT_BYTES`].
+async fn read_bounded(
+    pipe: Option<impl AsyncRead + Unpin>,
+) -> io::Result<Option<Zeroizing<Vec<u8>>>> {
+    let mut pipe = pipe.ok_or_else(|| io::Error::other("the pipe is missing"))?;
+    // The buffer never grows, because a reallocation would leave a copy of the key in memory.
+    let mut bytes = Zeroizing::new(Vec::with_capacity(2 * MAX_OUTPUT_BYTES));
+    (&mut pipe).take(MAX_OUTPUT_BYTES as u64).read_to_end(&mut bytes).await?;
+    let excess = tokio::io::copy(&mut pipe, &mut tokio::io::sink()).await?;
+    Ok((excess == 0).then_some(bytes))
+}
+
+/// Returns the end of a program's error output on one line, without anything that looks like a key
+/// or a ciphertext. A shell script that is traced with `set -x` prints both.
+fn quote(stderr: &[u8]) -> String {
+    let is_encoded = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/=".contains(byte);
+    let mut redacted = Vec::new();
+    for run in stderr.chunk_by(|left, right| is_encoded(left) && is_encoded(right)) {
+        redacted.extend(if run.len() < MIN_REDACTED_CHARS { run } else { b"[redacted]" });
+    }
+    let text = String::from_utf8_lossy(&redacted);
+    let words = text.split(|c: char| c.is_whitespace() || c.is_control());
+    let line = words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ");
+    if line.is_empty() {
+        return "it printed no reason".to_owned();
+    }
+    line.chars().skip(line.chars().count().saturating_sub(MAX_QUOTED_CHARS)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DIGITS: &str = "4242424242424242424242424242424242424242424242424242424242424242";
+
+    fn shell(script: &str) -> UnsealCommand {
+        UnsealCommand::new(&["/bin/sh", "-c", script].map(str::to_owned)).unwrap()
+    }
+
+    #[tokio::test]
+    async fn key_is_read_with_or_without_a_line_end_and_despite_warnings() {
+        for print in ["echo", "printf", "head -c 99999 /dev/zero >&2; echo"] {
+            let root = shell(&format!("{print} {ROOT_KEY_PREFIX}{DIGITS}")).run().await.unwrap();
+            assert_eq!(root.expose_secret(), [0x42; 32]);
+        }
+    }
+
+    #[tokio::test]
+    async fn errors_name_the_cause_and_never_contain_the_key() {
+        let key = format!("{ROOT_KEY_PREFIX}{DIGITS}");
+        for (script, cause) in [
+            (format!("echo {key}; exit 3"), "exit status: 3: it printed no reason"),
+            (format!("set -x; echo {key}; false"), "echo holdfast-root-key-v1:[redacted] + false"),
+            (format!("echo {key} | base64 >&2; false"), "1: [redacted] [redacted]"),
+            (format!("echo {key} {key}"), "printed no root key"),
+            (format!("echo {key}; yes '' | head -n 16384"), "printed no root key"),
+            (format!("yes {key} | head -c 16385 >&2; false"), "exceeds 16384 bytes"),
+            ("seq 1000 >&2; printf 'a\\033b' >&2; false".to_owned(), "999 1000 a b"),
+        ] {
+            let error = shell(&script).run().await.unwrap_err().to_string();
+            assert!(error.contains(cause) && !error.contains("4242"), "{script}: {error}");
+            assert!(error.len() < MAX_QUOTED_CHARS + 100, "{error}");
+        }
+        let missing = UnsealCommand::new(&["/nowhere".to_owned()]).unwrap().run().await;
+        assert!(missing.unwrap_err().to_string().contains("(/nowhere) can't be run"));
+    }
+
+    #[tokio::test]
+    async fn timeout_kills_the_command_and_its_children() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("pid");
+        let mut command = shell(&format!("sleep 600 & echo $! > {}; wait", file.display()));
+        command.timeout = Duration::from_secs(2);
+        let error = command.run().await.unwrap_err().to_string();
+        assert!(error.contains("did not finish within 2 seconds"), "{error}");
+        let stat = format!("/proc/{}/stat", std::fs::read_to_string(file).unwrap().trim());
+        let killed = async {
+            while std::fs::read_to_string(&stat).is_ok_and(|stat| !stat.contains(") Z ")) {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(20), killed).await.unwrap();
+    }
+}

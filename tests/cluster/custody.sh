@@ -1,0 +1,103 @@
+# The scenario `custody` of systemd.sh: under the shipped unit, the root key moves from a file to a
+# software TPM, and then to SoftHSM.
+trap 'echo "failed in line $LINENO"; journalctl --unit holdfast --lines 20' ERR
+cd /test
+export SYSTEMD_TPM2_DEVICE=$TPM
+credential=/etc/credstore.encrypted/holdfast.root-key
+
+# The kernel's resource manager would release the session that each decryption leaves in the TPM.
+cat >/usr/local/bin/systemd-creds <<'END'
+#!/bin/sh
+flush() { tpm2_flushcontext --tcti "$SYSTEMD_TPM2_DEVICE" --loaded-session </dev/null; }
+flush && /usr/bin/systemd-creds "$@" && flush
+END
+chmod +x /usr/local/bin/systemd-creds
+new_tpm() {
+    systemd-run --quiet --unit=tpm --service-type=forking swtpm socket --daemon --tpm2 --tpmstate "dir=$(mktemp -d)" \
+        --flags not-need-init,startup-clear --server type=tcp,port=2321 --ctrl type=tcp,port=2322
+}
+# expect CODE TEXT COMMAND...
+expect() {
+    local output code=0
+    output=$("${@:3}" 2>&1) || code=$?
+    [ "$code" = "$1" ] && [[ $output == *"$2"* ]] || { echo "$code: $output" && return 1; }
+}
+is_unsealed() { [[ $(curl --silent http://127.0.0.1:7403/metrics) == *$'\nholdfast_unsealed 1'* ]]; }
+discloses() { wait_for is_unsealed && holdfast setup check >/dev/null 2>&1; }
+is_sealed_because() { [[ $(curl --silent http://127.0.0.1:7403/readyz) == *"$1"* ]]; }
+# The block of this language in the manual of PKCS #11 that contains the text.
+block() { awk -v fence="\`\`\`$1" -v text="$2" '$1 == fence { open = 1; lines = ""; next }
+    open && $1 == "```" { open = 0; if (index(lines, text)) printf "%s", lines } open { lines = lines $0 "\n" }' root-key-pkcs11.md; }
+
+# An overlay stands in for a removable medium.
+mkdir -p /run/medium/{lower,upper,work} /media/safe
+mount -t overlay overlay -o lowerdir=/run/medium/lower,upperdir=/run/medium/upper,workdir=/run/medium/work /media/safe
+new_tpm
+
+# Without a verified copy, the TPM is not used.
+expect 0 'unencrypted in /etc/holdfast/root.key' holdfast setup server --host localhost
+expect 2 'not an offline copy' holdfast root-key protect --copy /etc/holdfast/root.key
+holdfast pki root-key --out /media/safe/other.key >/dev/null
+expect 1 "not this cluster's current root key" holdfast root-key protect --copy /media/safe/other.key
+[ ! -e $credential ]
+cp /etc/holdfast/root.key /media/safe/
+
+# A server that does not start with the credential gets its file back.
+mkdir /etc/systemd/system/holdfast.service.d
+printf '[Service]\nExecStartPre=+/usr/bin/test ! -e %s\n' $credential >/etc/systemd/system/holdfast.service.d/test.conf
+systemctl daemon-reload
+expect 1 'runs as before' holdfast root-key protect --copy /media/safe/root.key
+[ ! -e $credential ]
+cmp /etc/holdfast/root.key /media/safe/root.key
+# This test restarts the server more often than systemd permits.
+printf '[Unit]\nStartLimitIntervalSec=0\n[Service]\nRestartSec=1\n' >/etc/systemd/system/holdfast.service.d/test.conf
+systemctl daemon-reload
+
+expect 0 "encrypted with this host's TPM" holdfast root-key protect --copy /media/safe/root.key
+discloses
+expect 1 '' grep -rF "$(cut -d: -f2 /media/safe/root.key)" /etc/holdfast /etc/credstore.encrypted /var/lib/holdfast
+expect 0 'is valid' runuser -u holdfast -- holdfast config check --config /etc/holdfast/server.toml
+expect 0 $credential holdfast backup-writer identify --config /etc/holdfast/server.toml
+
+# A firmware update clears the TPM.
+systemctl stop holdfast tpm
+new_tpm
+expect 1 '' systemctl start holdfast
+wait_for has_logged 243/CREDENTIALS >/dev/null
+expect 1 'not the one that was last verified' holdfast root-key protect --copy /media/safe/other.key
+expect 0 "encrypted with this host's TPM" holdfast root-key protect --copy - </media/safe/root.key
+discloses
+
+# After a rekey, the replicated check value decides which copy is the right one.
+admin=/etc/holdfast/pki/administrator/operator-admin
+holdfast operator rekey --current-key-file /media/safe/root.key --key-file /media/safe/other.key \
+    --addr localhost:7401 --cacert /etc/holdfast/node-ca.pem --cert $admin.pem --key $admin.key >/dev/null 2>&1
+expect 1 "not this cluster's current root key" holdfast root-key protect --copy /media/safe/root.key
+mv /media/safe/{other,root}.key
+expect 0 "encrypted with this host's TPM" holdfast root-key protect --copy /media/safe/root.key
+discloses
+
+# Follows docs/operate/root-key-pkcs11.md.
+usermod --append --groups softhsm holdfast
+runuser -u holdfast -- softhsm2-util --init-token --free --label holdfast --pin 12345678 --so-pin 87654321 >/dev/null
+echo 12345678 | bash -euc "$(block sh /dev/stdin)"
+bash -euc "$(block sh --keypairgen | sed 's/--login/& --pin 12345678/')" >/dev/null
+bash -euc "$(block sh 'root-key wrap')"
+{ block toml auto_unseal_command && grep -v ^auto_unseal_key_file /etc/holdfast/server.toml; } >server.toml
+cat server.toml >/etc/holdfast/server.toml
+rm $credential
+systemctl restart holdfast
+discloses
+
+# A refused PIN is not tried again after a restart by systemd: not even the right PIN is.
+echo wrong-pin >/etc/holdfast/pkcs11.pin
+systemctl restart holdfast
+wait_for has_logged 'unseal.command_failed.*pin-refused\|pin-refused.*unseal.command_failed' >/dev/null
+echo 12345678 >/etc/holdfast/pkcs11.pin
+systemctl kill --signal=KILL holdfast
+has_restarted() { [ "$(property NRestarts)" = 1 ]; }
+wait_for has_restarted
+wait_for is_sealed_because pin-refused
+rm /var/lib/holdfast/root-key.wrapped.pin-refused
+discloses
+echo PASSED
