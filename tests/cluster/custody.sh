@@ -37,9 +37,14 @@ new_tpm
 # Without a verified copy, the TPM is not used.
 expect 0 'unencrypted in /etc/holdfast/root.key' holdfast setup server --host localhost
 expect 2 'not an offline copy' holdfast root-key protect --copy /etc/holdfast/root.key
+expect 2 'not an offline copy' holdfast root-key protect --copy - </etc/holdfast/root.key
+echo 'disk /media/safe ext4 defaults' >/etc/fstab
+expect 2 'not an offline copy' holdfast root-key protect --copy /media/safe/root.key
+echo 'stick /media/safe ext4 user,noauto' >/etc/fstab
 holdfast pki root-key --out /media/safe/other.key >/dev/null
 expect 1 "not this cluster's current root key" holdfast root-key protect --copy /media/safe/other.key
 [ ! -e $credential ]
+rm /etc/fstab
 cp /etc/holdfast/root.key /media/safe/
 
 # A server that does not start with the credential gets its file back.

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::IsTerminal as _;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use holdfast_client::console::CliError;
 use holdfast_core::crypto::RootKey;
@@ -29,6 +29,8 @@ const HOST_DIRECTORIES: [&str; 12] = [
     "/var/lib/holdfast",
     "/var/tmp",
 ];
+/// Maximum size of `/etc/fstab`, in bytes.
+const MAX_FSTAB_BYTES: u64 = 1024 * 1024;
 /// The type of tmpfs in statfs(2).
 const TMPFS_MAGIC: FsWord = 0x0102_1994;
 
@@ -37,14 +39,35 @@ fn unusable(path: &Path, why: impl std::fmt::Display) -> CliError {
 }
 
 /// Returns true if the file at `path`, which need not exist, is in memory or on one of the host's
-/// own file systems.
+/// own file systems. This is a heuristic: it misses a disk that is mounted without `/etc/fstab`.
 pub(crate) fn is_on_this_host(path: &Path) -> Result<bool, CliError> {
     let real = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let dir = parent(&real);
+    let dir = &parent(&real).canonicalize().map_err(|error| unusable(parent(&real), error))?;
     let device = dir.metadata().map_err(|error| unusable(dir, error))?.dev();
     let kind = rustix::fs::statfs(dir).map_err(|error| unusable(dir, error))?.f_type;
-    let shares_device = |own: &&str| Path::new(own).metadata().is_ok_and(|own| own.dev() == device);
-    Ok(kind == TMPFS_MAGIC || HOST_DIRECTORIES.iter().any(shares_device))
+    let mut own = mounted_at_boot()?;
+    // Other mounts are not examined, because one of them may hang.
+    own.retain(|mount| dir.starts_with(mount));
+    own.extend(HOST_DIRECTORIES.map(PathBuf::from));
+    let shares_device = |own: &PathBuf| own.metadata().is_ok_and(|own| own.dev() == device);
+    Ok(kind == TMPFS_MAGIC || own.iter().any(shares_device))
+}
+
+/// Returns the mount points that `/etc/fstab` lists without the option `noauto`.
+fn mounted_at_boot() -> Result<Vec<PathBuf>, CliError> {
+    let path = Path::new("/etc/fstab");
+    let table = match text::read(path, MAX_FSTAB_BYTES) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+        read => read.map_err(|error| unusable(path, error))?,
+    };
+    let entries = table.lines().filter(|line| !line.trim_start().starts_with('#'));
+    let mounts = entries.filter_map(|line| {
+        let mut fields = line.split_whitespace();
+        let (mount, options) = (fields.nth(1)?, fields.nth(1).unwrap_or_default());
+        let at_boot = options.split(',').all(|option| option != "noauto");
+        at_boot.then(|| mount.replace("\\040", " ").into())
+    });
+    Ok(mounts.collect())
 }
 
 /// Fails if a copy at `path` would be lost together with this host.
@@ -54,7 +77,7 @@ pub(crate) fn check_location(path: &Path) -> Result<(), CliError> {
     }
     Err(unusable(
         path,
-        "is on this host's own disk or in its memory, so it is not an offline copy: use a removable medium",
+        "is in this host's memory or on a file system that it always mounts, so it is not an offline copy: use a removable medium",
     ))
 }
 

@@ -12,24 +12,36 @@ use std::path::{Path, PathBuf};
 use holdfast_client::console::CliError;
 use holdfast_core::fs::parent;
 
+/// The reason why no further login is attempted.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum LoginFailure {
+    /// The token has reported that the PIN is wrong.
+    PinRefused,
+    /// The login has failed for a reason that may be a wrong PIN.
+    Unexplained,
+}
+
 /// The record that belongs to one wrapped root key. It holds a lock on its directory, so that two
 /// processes cannot try the same PIN at once.
 pub(super) struct PinRecord {
     dir: File,
+    wrapped: PathBuf,
     unanswered: PathBuf,
-    refused: PathBuf,
 }
 
 impl PinRecord {
-    /// Locks the record next to the file `wrapped`. Fails if the token has refused a PIN.
+    /// Locks the record next to the file `wrapped`. Fails if a [`LoginFailure`] is recorded.
     pub(super) fn open(wrapped: &Path) -> Result<Self, CliError> {
         let path = parent(wrapped);
         let dir =
             File::open(path).and_then(|dir| dir.lock().map(|()| dir)).map_err(failed(path))?;
         let unanswered = wrapped.with_added_extension("login-unanswered");
-        let record = Self { dir, unanswered, refused: wrapped.with_added_extension("pin-refused") };
-        if record.refused.try_exists().map_err(failed(&record.refused))? {
-            return Err(record.refusal());
+        let record = Self { dir, wrapped: wrapped.to_owned(), unanswered };
+        for failure in [LoginFailure::PinRefused, LoginFailure::Unexplained] {
+            let path = record.path_of(failure);
+            if path.try_exists().map_err(failed(&path))? {
+                return Err(record.error_of(failure));
+            }
         }
         Ok(record)
     }
@@ -39,7 +51,7 @@ impl PinRecord {
     pub(super) fn begin(&self, token_counts_failures: bool) -> Result<(), CliError> {
         match File::create_new(&self.unanswered) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists && token_counts_failures => {
-                Err(self.refuse())
+                Err(self.block(LoginFailure::Unexplained))
             }
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
                 Err(failed(&self.unanswered)(error))
@@ -54,19 +66,33 @@ impl PinRecord {
         removed.map_err(failed(&self.unanswered))
     }
 
-    /// Records that the token has refused the PIN, and returns the error to report.
-    pub(super) fn refuse(&self) -> CliError {
-        let renamed = std::fs::rename(&self.unanswered, &self.refused);
-        match renamed.and_then(|()| self.dir.sync_all()) {
-            Ok(()) => self.refusal(),
-            Err(error) => failed(&self.refused)(error).about("the token has refused the PIN"),
+    /// Records that the login has failed, and returns the error to report.
+    pub(super) fn block(&self, failure: LoginFailure) -> CliError {
+        let path = self.path_of(failure);
+        match std::fs::rename(&self.unanswered, &path).and_then(|()| self.dir.sync_all()) {
+            Ok(()) => self.error_of(failure),
+            Err(error) => failed(&path)(error),
         }
     }
 
-    fn refusal(&self) -> CliError {
+    fn path_of(&self, failure: LoginFailure) -> PathBuf {
+        self.wrapped.with_added_extension(match failure {
+            LoginFailure::PinRefused => "pin-refused",
+            LoginFailure::Unexplained => "login-failed",
+        })
+    }
+
+    fn error_of(&self, failure: LoginFailure) -> CliError {
+        let (what, remedy) = match failure {
+            LoginFailure::PinRefused => ("the token has refused the PIN", "correct the PIN file"),
+            LoginFailure::Unexplained => (
+                "a login has failed, and the PIN may be right or wrong",
+                "check the token and the PIN file",
+            ),
+        };
         CliError::failed(format!(
-            "the token has refused the PIN. To keep the token from locking, no login is attempted until you correct the PIN file and remove {}",
-            self.refused.display()
+            "{what}. To keep the token from locking, no login is attempted until you {remedy} and remove {}",
+            self.path_of(failure).display()
         ))
     }
 }
@@ -91,7 +117,7 @@ mod tests {
         PinRecord::open(&wrapped).unwrap().accept().unwrap();
         begin(true).unwrap();
         begin(false).unwrap();
-        assert!(begin(true).unwrap_err().to_string().contains("root-key.wrapped.pin-refused"));
+        assert!(begin(true).unwrap_err().to_string().contains("root-key.wrapped.login-failed"));
         assert!(begin(false).is_err());
     }
 }

@@ -32,7 +32,7 @@ use serde::Serialize;
 use zeroize::Zeroizing;
 
 use super::offline_copy;
-use super::pin_record::PinRecord;
+use super::pin_record::{LoginFailure, PinRecord};
 
 /// Prefix of a wrapped root key. The name of the hash, a colon and the base64 ciphertext follow.
 const PREFIX: &str = "holdfast-wrapped-root-key-v1:rsa-oaep-";
@@ -176,6 +176,20 @@ const fn is_unreachable(error: &Error) -> bool {
     )
 }
 
+/// Classifies the error of a login. Not every library reports a wrong PIN as such.
+const fn failure_of(error: &Error) -> LoginFailure {
+    match error {
+        Error::Pkcs11(
+            RvError::PinIncorrect
+            | RvError::PinInvalid
+            | RvError::PinLenRange
+            | RvError::PinExpired,
+            _,
+        ) => LoginFailure::PinRefused,
+        _ => LoginFailure::Unexplained,
+    }
+}
+
 /// Returns the only element of `found`. With several matches, the order of the library would decide
 /// which token receives the PIN, or which key protects the root key.
 fn only<T>(found: Vec<T>, what: &str, label: &str) -> Result<T, CliError> {
@@ -235,8 +249,9 @@ impl<'a> Token<'a> {
             // and ends with time, so the login may be repeated.
             Err(Error::Pkcs11(RvError::PinLocked, _)) => return Err(locked()),
             Err(error) if is_unreachable(&error) => return Err(failed(error)),
-            // Not every library reports a wrong PIN as such.
-            Err(error) => return Err(record.refuse().about(&failed(error).to_string())),
+            Err(error) => {
+                return Err(record.block(failure_of(&error)).about(&failed(error).to_string()));
+            }
         }
         Ok(Self { library, slot, session, key_label: &args.key_label })
     }

@@ -73,6 +73,11 @@ pub(crate) async fn protect(args: &ProtectArgs, printer: Printer) -> CommandResu
 
 fn read_copy(copy: &Path) -> Result<RootKey, CliError> {
     if copy == Path::new("-") {
+        // A redirection from a file gets the same check as its path.
+        let stdin = Path::new("/dev/stdin");
+        if stdin.is_file() {
+            offline_copy::check_location(stdin)?;
+        }
         return offline_copy::read_stdin();
     }
     offline_copy::check_location(copy).map_err(|mut error| {
