@@ -52,6 +52,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             ".holdfast.setup.v1.Invitation",
             ".holdfast.setup.v1.IntroduceRequest",
             ".holdfast.setup.v1.JoinRequest",
+            ".holdfast.setup.v1.JoinResponse",
         ])
         .compile_fds(descriptors)?;
     Ok(())

@@ -362,7 +362,7 @@ pub struct NodeStatus {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
     pub at: Micros,
-    /// The check that it belongs to: "plaintext", "panic", "leak", "converge", "damage" or
+    /// The check that it belongs to: "plaintext", "panic", "renewal", "leak", "converge", "damage" or
     /// "backup".
     pub checker: String,
     /// True for an anomaly. False for an expected result, such as a scan that found nothing.

@@ -224,9 +224,11 @@ fn interrupted_run_heals_and_cleans_up_at_any_point() {
 
 /// Returns true for faults that only long runs include.
 fn takes_long(kind: &Kind) -> bool {
-    // Only one fault with membership changes is included here. A server reaches its memory limit
-    // only after a lot of data.
-    (kind.group == "change" && kind.name != "change-under-kill") || kind.name == "memory-limit"
+    // Only one fault with membership changes and one with renewals are included here. A server
+    // reaches its memory limit only after a lot of data.
+    (["change", "renew"].contains(&kind.group) && !kind.name.ends_with("-under-kill"))
+        || kind.name == "replace-under-kill"
+        || kind.name == "memory-limit"
 }
 
 /// Checkers of timing or throughput, which are meaningless for debug builds on a busy machine.

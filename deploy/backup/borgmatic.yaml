@@ -1,6 +1,6 @@
 # Backs up one server's files with borgmatic 2, as root. The server is frozen during the backup.
 # Never back up two servers at the same time. The root key and the CAs are excluded: store them
-# separately.
+# separately. The server's private key is excluded too: issue a new certificate after a restore.
 repositories:
     - path: ssh://backup@backup.example.org/./keys1.borg
 source_directories:
@@ -9,6 +9,7 @@ source_directories:
 exclude_patterns:
     - /etc/holdfast/root.key
     - /etc/holdfast/pkcs11.pin
+    - /etc/holdfast/node.key
     - /etc/holdfast/pki
     - /var/lib/holdfast/data/view
     - /var/lib/holdfast/data/LOCK

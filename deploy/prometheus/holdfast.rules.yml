@@ -186,11 +186,31 @@ groups:
   - name: holdfast-trust
     rules:
       - alert: HoldfastCertificateExpires
-        expr: holdfast_certificate_not_after_seconds - time() < 21 * 86400
+        expr: holdfast_certificate_not_after_seconds - time() < 30 * 86400
         labels: { severity: ticket }
         annotations:
-          summary: "The certificate of {{ $labels.instance }} expires in less than three weeks."
+          summary: "The certificate of {{ $labels.instance }} expires in less than 30 days, and was not renewed automatically."
           runbook: "troubleshoot/alerts.html#holdfastcertificateexpires"
+      - alert: HoldfastCertificateRenewalFailing
+        expr: holdfast_certificate_renewal_failing == 1
+        for: 1d
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.instance }} has failed to renew its certificate for a day."
+          runbook: "troubleshoot/alerts.html#holdfastcertificaterenewalfailing"
+      - alert: HoldfastPortalCertificateExpires
+        expr: holdfast_portal_certificate_due == 1
+        labels: { severity: ticket }
+        annotations:
+          summary: "The portal's certificate on {{ $labels.instance }} expires in less than 30 days."
+          runbook: "troubleshoot/alerts.html#holdfastportalcertificateexpires"
+      - alert: HoldfastUserCertificateExpires
+        expr: max by (job) (holdfast_operator_certificates_due) > 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "A user's certificate expires in less than 30 days, or has expired. holdfast cluster status names the user."
+          runbook: "troubleshoot/alerts.html#holdfastusercertificateexpires"
       - alert: HoldfastEscrowSignerExpires
         expr: holdfast_escrow_signer_not_after_seconds - time() < 180 * 86400
         labels: { severity: ticket }

@@ -61,6 +61,12 @@ pub mod setup {
             }
         }
 
+        impl std::fmt::Debug for JoinResponse {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                write!(f, "JoinResponse(node {}, [redacted])", self.node_id)
+            }
+        }
+
         impl std::fmt::Debug for IntroduceRequest {
             fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
                 f.write_str("IntroduceRequest([redacted])")

@@ -168,6 +168,8 @@ pub struct Caller {
     not_after: Timestamp,
     serial: String,
     certificate: Option<PresentedCertificate>,
+    /// The certificate's own fingerprint, if it is a renewal.
+    renewal: Option<Fingerprint>,
     address: Option<IpAddr>,
     claims: LoginClaims,
     accounts: Vec<User>,
@@ -196,8 +198,18 @@ impl Caller {
         let not_before = Timestamp::default();
         let (certificate, address, claims) = (None, None, LoginClaims::default());
         let serial = serial.into();
-        let accounts = Vec::new();
-        Self { actor, not_before, not_after, serial, certificate, address, claims, accounts }
+        let (accounts, renewal) = (Vec::new(), None);
+        Self {
+            actor,
+            not_before,
+            not_after,
+            serial,
+            certificate,
+            renewal,
+            address,
+            claims,
+            accounts,
+        }
     }
 
     /// Creates a caller from a verified token or login: its expiry, what it asserts, and the
@@ -260,9 +272,17 @@ impl Caller {
         &self.serial
     }
 
-    /// Returns the certificate that authenticated the caller or accompanied its token, if any.
+    /// Returns the certificate that authenticated the caller or accompanied its token, if any. A
+    /// renewed certificate of a server or a user is represented by the first one, so that a renewal
+    /// does not escape a denial.
     pub const fn certificate(&self) -> Option<PresentedCertificate> {
         self.certificate
+    }
+
+    /// Returns the fingerprint of the presented certificate if it is a renewal, and therefore
+    /// differs from that in [`Caller::certificate`].
+    pub const fn renewal(&self) -> Option<Fingerprint> {
+        self.renewal
     }
 
     /// Returns the IP address from which the caller connected, if known.
@@ -322,13 +342,18 @@ pub fn identify(
     let (leaf, anchor_index) = authority.verify_with_anchor(peer.chain(), Purpose::Client, now)?;
     let agent_ca =
         matches!(claimed, Actor::Agent(_)).then(|| authorities.agent_ca_number(anchor_index));
-    let fingerprint = Fingerprint::of(first);
+    let own = Fingerprint::of(first);
+    // A device's fingerprint proves which keys are its own. The holder of a stolen agent CA must
+    // not be able to claim the fingerprint of another certificate.
+    let renews = leaf.renews.filter(|_| agent_ca.is_none());
+    let fingerprint = renews.unwrap_or(own);
     let caller = Caller {
         actor: claimed,
         not_before: leaf.not_before,
         not_after: leaf.not_after,
         serial: leaf.serial,
         certificate: Some(PresentedCertificate { fingerprint, agent_ca }),
+        renewal: renews.map(|_| own),
         address: None,
         claims: LoginClaims::default(),
         accounts: Vec::new(),

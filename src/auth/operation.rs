@@ -17,6 +17,8 @@ pub(super) enum Rule {
     OwnAgentOr(Right),
     /// Any user, with or without a grant, may call the operation.
     AnyOperator,
+    /// Any user with at least one role may call the operation.
+    AnyRole,
     /// Any user with an access token, regardless of its roles, may call the operation.
     Person,
     /// Only a user with this permission may call the operation.
@@ -55,6 +57,7 @@ operations! {
     ReportSync: Has(ImportKeys);
     ReportCompliance: OwnAgent;
     RenewCertificate: AnyAgent;
+    GetRenewalKey: AnyRole;
 
     SetCompliancePolicy: Has(ChangeCompliance);
     ListCompliancePolicies: Has(ReadDevices);
@@ -155,7 +158,9 @@ impl Operation {
     pub const fn right(self) -> Option<Right> {
         match self.rule() {
             Rule::Has(right) | Rule::AnyAgentOr(right) | Rule::OwnAgentOr(right) => Some(right),
-            Rule::AnyAgent | Rule::OwnAgent | Rule::AnyOperator | Rule::Person => None,
+            Rule::AnyAgent | Rule::OwnAgent | Rule::AnyOperator | Rule::AnyRole | Rule::Person => {
+                None
+            }
         }
     }
 }

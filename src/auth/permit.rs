@@ -119,6 +119,7 @@ fn describe_operation(operation: Operation) -> String {
             right.description().to_owned()
         }
         Rule::Person => "use self-service recovery".to_owned(),
+        Rule::AnyRole => "renew a user's certificate".to_owned(),
         Rule::AnyAgent | Rule::OwnAgent | Rule::AnyOperator => format!("call {}", operation.name()),
     }
 }
@@ -167,7 +168,14 @@ fn decide(
         | (Rule::AnyAgentOr(_) | Rule::OwnAgentOr(_), Actor::Node(_)) => {
             Err(denied("NOT_AN_AGENT", &"only agents may do this"))
         }
-        (Rule::AnyOperator | Rule::Has(_), Actor::Node(_) | Actor::Agent(_)) => {
+        (Rule::AnyRole, Actor::Operator(_) | Actor::Oidc(_)) => {
+            if roles.is_empty() {
+                missing(&"this requires a role")
+            } else {
+                Ok(())
+            }
+        }
+        (Rule::AnyOperator | Rule::AnyRole | Rule::Has(_), Actor::Node(_) | Actor::Agent(_)) => {
             Err(denied("NOT_AN_OPERATOR", &"only users may do this"))
         }
     }

@@ -1,4 +1,6 @@
-//! `holdfast cert`: the deny-list of identities and certificates.
+//! `holdfast cert`: the deny-list of identities and certificates, and the renewal of one's own.
+
+mod renew;
 
 use std::path::PathBuf;
 
@@ -6,8 +8,8 @@ use holdfast_client::Client;
 use holdfast_client::console::Exit;
 use holdfast_client::console::{CliError, CommandResult};
 use holdfast_client::views::{ChangedView, DenialsView};
-use holdfast_core::crypto::read_pem_chain;
-use holdfast_core::domain::{DenialSubject, Fingerprint};
+use holdfast_core::crypto::{first_fingerprint, read_pem_chain};
+use holdfast_core::domain::DenialSubject;
 
 use crate::named::{self, NamedSubject};
 use crate::{Context, known};
@@ -36,6 +38,13 @@ pub enum CertCommand {
     },
     /// List the denied identities and certificates
     List,
+    /// Renew your own certificate for about a year
+    ///
+    /// Replaces the file that --cert names, and the PKCS #12 file beside it. The key stays the same.
+    /// The certificate must not have expired.
+    ///
+    /// Example: `holdfast cert renew`
+    Renew,
 }
 
 /// The subject of a deny-list entry.
@@ -49,7 +58,7 @@ pub struct SubjectArgs {
     /// selects all access tokens of that user. sha256:FINGERPRINT selects one certificate.
     #[arg(value_parser = named::subject)]
     subject: Option<NamedSubject>,
-    /// Select the certificate in this PEM file (the first one of a chain)
+    /// Select the certificate in this PEM file (the first one of a chain) and all its renewals
     #[arg(long)]
     file: Option<PathBuf>,
 }
@@ -64,7 +73,10 @@ impl SubjectArgs {
                 let first = chain
                     .first()
                     .ok_or_else(|| CliError::usage("--file contains no certificate"))?;
-                Ok(DenialSubject::Certificate(Fingerprint::of(first)))
+                let first = first_fingerprint(first);
+                first
+                    .map(DenialSubject::Certificate)
+                    .map_err(|error| CliError::usage(error.to_string()))
             }
             (None, None) => Err(CliError::usage("name an identity, a fingerprint or a file")),
         }
@@ -88,6 +100,7 @@ pub async fn run(context: &Context, command: CertCommand) -> CommandResult {
             let what = format!("{subject} is removed from the deny-list");
             context.printer.print(&ChangedView { what, changed })?;
         }
+        CertCommand::Renew => renew::run(context).await?,
         CertCommand::List => {
             let denials = context.connection.client()?.denials().await?;
             context.printer.print(&DenialsView::from(denials))?;

@@ -3,8 +3,11 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use holdfast_client::console::CliError;
+use holdfast_client::console::{CliError, Exit, time};
 use holdfast_client::{Client, ClientOptions};
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::crypto::{Leaf, read_pem_chain};
+use holdfast_core::domain::Expiry;
 use holdfast_core::tls::Identity;
 
 use crate::token_file;
@@ -81,9 +84,10 @@ impl ConnectionArgs {
     /// Returns the client options, including the caller's credentials.
     ///
     /// # Errors
-    /// Fails if a flag is missing or malformed.
+    /// Fails if a flag is missing or malformed, or the user's certificate has expired.
     pub fn options(&self) -> Result<ClientOptions, CliError> {
         let options = self.anonymous_options()?;
+        self.refuse_expired()?;
         let options = match &self.access_token_file {
             Some(file) => options.with_access_token(file),
             None => options,
@@ -98,6 +102,37 @@ impl ConnectionArgs {
                 None => Err(missing("--cert and --key", "HOLDFAST_CERT and HOLDFAST_KEY")),
             },
         }
+    }
+
+    /// Returns the expiry of the client certificate, if it is a user's. A file that cannot be read
+    /// is reported when the client is created.
+    fn expiry(&self) -> Option<Expiry> {
+        let leaf = Leaf::read(read_pem_chain(self.cert.as_deref()?).ok()?.first()?).ok()?;
+        leaf.uri.contains("/operator/").then(|| Expiry::of_leaf(leaf.not_before, leaf.not_after))
+    }
+
+    /// Fails if the user's certificate has expired. A server's TLS alert would not distinguish that
+    /// from a wrong clock on the server.
+    fn refuse_expired(&self) -> Result<(), CliError> {
+        let now = SystemClock.now();
+        let Some(expiry) = self.expiry().filter(|expiry| expiry.not_after < now) else {
+            return Ok(());
+        };
+        let what = format!(
+            "your certificate expired at {}, and this machine's clock shows {}. An expired certificate can't be renewed: obtain a new one from `holdfast pki issue operator`",
+            time(expiry.not_after.as_millis()),
+            time(now.as_millis())
+        );
+        Err(CliError::new(Exit::Denied, what))
+    }
+
+    /// Returns a warning if the user's certificate is still valid but has to be renewed.
+    pub fn expiry_warning(&self) -> Option<String> {
+        let now = SystemClock.now();
+        let expiry =
+            self.expiry().filter(|expiry| expiry.is_due(now) && now <= expiry.not_after)?;
+        let until = time(expiry.not_after.as_millis());
+        Some(format!("WARNING: your certificate expires at {until}: run `holdfast cert renew`"))
     }
 
     /// Returns the client options without any credentials.

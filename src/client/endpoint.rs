@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_core::clock::{Clock as _, SystemClock};
-use holdfast_core::domain::FieldError;
+use holdfast_core::domain::{FieldError, Timestamp};
 use holdfast_core::proxy::ProxySettings;
 use hyper_util::rt::TokioIo;
 use rustls::CertificateError;
@@ -167,9 +167,14 @@ fn describe_certificate_error(why: &CertificateError) -> String {
         )
     };
     match why {
-        CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-            by_clock("has expired")
+        CertificateError::ExpiredContext { time, not_after } => {
+            let [now, end] = [time, not_after].map(|time| time.as_secs().saturating_mul(1000));
+            let [now, end] = [now, end].map(|ms| format_time(Timestamp::from_millis(ms)));
+            format!(
+                "its certificate has expired: it was valid until {end}, and this machine's clock shows {now}. If that time is right, the server's certificate has to be renewed"
+            )
         }
+        CertificateError::Expired => by_clock("has expired"),
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
             by_clock("is not valid yet")
         }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use holdfast_core::crypto::{DeviceKey, EnrolmentToken, Leaf};
+use holdfast_core::crypto::{DeviceKey, EnrolmentToken, Leaf, RenewalKey};
 use holdfast_core::domain::{
     Actor, DeviceId, Fingerprint, RequestId, TokenBinding, TokenId, limits,
 };
@@ -55,6 +55,21 @@ pub struct IssuedToken {
 }
 
 impl Client {
+    /// Obtains the key that decrypts the calling user's certificate for the current period.
+    ///
+    /// # Errors
+    /// Fails if the caller has no certificate or no role, or no server responds.
+    pub async fn renewal_key(&self) -> Result<RenewalKey, ClientError> {
+        let message = v1::GetRenewalKeyRequest { request_id: new_request_id() };
+        let answer = self
+            .call(&message, |channel, request| async move {
+                CertificateServiceClient::new(channel).get_renewal_key(request).await
+            })
+            .await?;
+        RenewalKey::from_parts(answer.period, &answer.key)
+            .ok_or_else(|| ClientError::BadResponse("key must have 32 bytes".to_owned()))
+    }
+
     /// Enrols a device that has no certificate. The call is idempotent: the same token and key yield
     /// the same certificate. `shared_id` is the id for which this machine was refused with
     /// [`DEVICE_ID_SHARED`], if any.

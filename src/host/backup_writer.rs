@@ -148,7 +148,7 @@ impl IdentifyView {
     fn of(config: &Config, file: Option<&Path>) -> Self {
         let text = |path: &Path| path.display().to_string();
         let tls = &config.tls;
-        let files = [&tls.node_ca, &tls.agent_ca, &tls.operator_ca, &tls.cert, &tls.key];
+        let files = [&tls.node_ca, &tls.agent_ca, &tls.operator_ca, &tls.cert];
         let files = file.into_iter().chain(files.map(std::path::PathBuf::as_path));
         let data = |name: &str| text(&config.data_dir.join(name));
         let mut components = vec![
@@ -156,7 +156,8 @@ impl IdentifyView {
                 name: "configuration",
                 what: "the configuration and certificates of this server",
                 paths: files.map(text).collect(),
-                leave_out: Vec::new(),
+                // The key files of two servers together decrypt all renewals of both.
+                leave_out: vec![text(&tls.key)],
             },
             Component {
                 name: "state",

@@ -123,7 +123,7 @@ enum Command {
     /// Grant, revoke and list the roles of operators
     #[command(subcommand)]
     Grant(grant::GrantCommand),
-    /// Manage the deny-list of lost or stolen certificates
+    /// Renew your certificate, or deny lost and stolen ones
     #[command(subcommand)]
     Cert(cert::CertCommand),
     /// Seal and unseal servers, and manage the root key and its shares
@@ -266,6 +266,11 @@ fn run_command(context: Context, command: Command) -> CommandResult {
 }
 
 fn run_async(context: Context, command: Command) -> CommandResult {
+    if !matches!(command, Command::Cert(cert::CertCommand::Renew))
+        && let Some(warning) = context.connection.expiry_warning()
+    {
+        context.printer.progress(warning);
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()

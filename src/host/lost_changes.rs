@@ -245,7 +245,7 @@ fn remedy(record: &AuditRecord) -> Option<&'static str> {
         // These change no control, are void after a restore, or have a record of their effect.
         Find | AuditRead | DeviceEvidence | Login | Logout | ClusterChange | NodeAdmit | Unseal
         | TokenRevoke | ApprovalRequest | ApprovalGrant | MassRecoveryPropose | ChangePropose
-        | ChangeApprove | ChangeCancel | ChangeDue | DeletionCancel => return None,
+        | ChangeApprove | ChangeCancel | ChangeDue | DeletionCancel | OperatorRenew => return None,
         Grant => "grant add",
         Revoke => "grant remove",
         Deny => "cert deny",

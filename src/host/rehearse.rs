@@ -8,7 +8,7 @@ use std::time::Instant;
 use holdfast_cli::Context;
 use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput, time};
 use holdfast_client::with_causes;
-use holdfast_core::domain::{Actor, ClusterId, Fingerprint, PresentedCertificate};
+use holdfast_core::domain::{Actor, ClusterId, PresentedCertificate};
 use holdfast_server::backups::BackupLocation;
 use serde::Serialize;
 
@@ -68,7 +68,7 @@ fn administrator(
     let named = Actor::parse_spiffe_uri(&identity.leaf().uri);
     let (cluster, actor) =
         named.map_err(|error| CliError::usage(format!("--cert: {}", with_causes(&error))))?;
-    Ok((cluster, actor, identity.chain().first().map(|der| Fingerprint::of(der).into())))
+    Ok((cluster, actor, Some(identity.first_fingerprint().into())))
 }
 
 #[derive(Serialize)]

@@ -41,7 +41,8 @@ impl Credentials {
             authority("tls.operator_ca", "operator", &tls.operator_ca)?,
         )
         .map_err(ServeError::Authorities)?;
-        let identity = Identity::load(&tls.cert, &tls.key).map_err(ServeError::Identity)?;
+        let identity = Identity::load(&tls.current_cert(&config.data_dir), &tls.key);
+        let identity = identity.map_err(ServeError::Identity)?;
         identity
             .expect(config.cluster_id, &Actor::Node(config.node_id))
             .map_err(ServeError::Identity)?;

@@ -1,14 +1,13 @@
-//! Warns before a certificate or CA expires. The warning is logged daily once a third of the
-//! lifetime is left, but no earlier than half a year before expiry, and hourly in the last three
-//! days.
+//! Warns before a certificate or CA expires. The warning is logged daily once a person has to act,
+//! and hourly in the last three days.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_core::domain::Timestamp;
+use holdfast_core::domain::{Expiry, Timestamp};
 
 use super::tls_reload::TlsReloader;
-use super::validity::{ExpiryStage, LongLivedCertificates, ValidityPeriod};
+use super::validity::{ExpiryStage, LongLivedCertificates};
 use holdfast_service::Context;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(60 * 60);
@@ -31,20 +30,30 @@ pub(super) async fn watch(context: Arc<Context>, renewal: Arc<TlsReloader>) {
     for check in 0.. {
         tick.tick().await;
         let now = context.now();
-        log_expiry("this server's certificate", ValidityPeriod::from(&renewal.leaf()), now, check);
+        let own = renewal.leaf();
+        let own = Expiry::of_leaf(own.not_before, own.not_after);
+        log_expiry("this server's certificate", own, now, check);
+        if let Some(portal) = renewal.portal_expiry() {
+            log_expiry("the portal's certificate", portal, now, check);
+        }
         // A state store failure stops the node elsewhere, and is logged there.
         let Ok(lasting) = LongLivedCertificates::load(&context, renewal.authorities()) else {
             continue;
         };
         match lasting.signer {
-            Some(Ok(validity)) => log_expiry(SIGNER_DESCRIPTION, validity, now, check),
+            Some(Ok(validity)) => log_expiry(SIGNER_DESCRIPTION, validity.long_lived(), now, check),
             Some(Err(error)) => {
                 tracing::error!(%error, event = "certificate.escrow_signer_rejected", "devices refuse the escrow signer's certificate, and can't escrow: run holdfast operator renew-signer");
             }
             None => {}
         }
         for (name, validity) in lasting.cas {
-            log_expiry(&format!("the {name} CA, or one of several,"), validity, now, check);
+            log_expiry(
+                &format!("the {name} CA, or one of several,"),
+                validity.long_lived(),
+                now,
+                check,
+            );
         }
     }
 }
@@ -52,15 +61,16 @@ pub(super) async fn watch(context: Arc<Context>, renewal: Arc<TlsReloader>) {
 /// Description of the escrow signer's certificate in log messages, with the command that renews it.
 const SIGNER_DESCRIPTION: &str = "the escrow signer's certificate (holdfast operator renew-signer)";
 
-fn log_expiry(what: &str, validity: ValidityPeriod, now: Timestamp, check: u64) {
-    let left = validity.stage(now);
+fn log_expiry(what: &str, expiry: Expiry, now: Timestamp, check: u64) {
+    let left = ExpiryStage::of(expiry, now);
     if !is_due(left, check) {
         return;
     }
-    let until = validity.end;
+    let until = expiry.not_after;
     let hours = until.as_millis().saturating_sub(now.as_millis()) / 3_600_000;
     if left == ExpiryStage::Imminent {
-        tracing::error!(hours, %until, event = "certificate.expiry_imminent", "{what} expires soon: renew it now");
+        let state = if until < now { "has expired" } else { "expires soon" };
+        tracing::error!(hours, %until, event = "certificate.expiry_imminent", "{what} {state}: renew it now");
     } else {
         tracing::warn!(hours, %until, event = "certificate.renewal_due", "{what} has to be renewed");
     }

@@ -3,6 +3,7 @@
 
 mod changes;
 mod ports;
+mod renewal;
 mod retention;
 mod root_key;
 mod sync;
@@ -25,6 +26,7 @@ use prometheus_client::registry::Registry;
 
 use super::backups::BackupScheduler;
 use super::checkpoints::CheckpointSink as _;
+use super::renewal::Renewer;
 use super::retention::Retention;
 use super::serve::AuditExports;
 use super::tls_reload::TlsReloader;
@@ -42,6 +44,7 @@ pub(super) struct Sources {
     /// Counters of the portal's internal port and of its self-service port, in that order.
     pub(super) portal_ports: [Arc<PortCounters>; 2],
     pub(super) renewal: Arc<TlsReloader>,
+    pub(super) renewer: Arc<Renewer>,
     pub(super) checkpoints: AuditExports,
     pub(super) backups: Option<Arc<BackupScheduler>>,
     pub(super) retention: Arc<Retention>,
@@ -491,6 +494,7 @@ impl Collector for Sources {
         self.service(&mut out)?;
         self.root_key(&mut out)?;
         self.certificates(&mut out)?;
+        self.renewals(&mut out)?;
         self.audit(&mut out)?;
         self.backups(&mut out)?;
         self.disclosure(&mut out)?;

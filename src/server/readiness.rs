@@ -3,6 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_client::console::time;
+use holdfast_core::crypto::Leaf;
+use holdfast_core::domain::Expiry;
 use tokio::sync::watch;
 
 use holdfast_service::{Context, QUORUM_FRESHNESS_WINDOW, Sealing};
@@ -14,17 +17,27 @@ pub(super) struct Readiness {
     pub(super) sealing: Arc<Sealing>,
     /// Set once shutdown has been requested.
     pub(super) stopping: watch::Receiver<bool>,
+    /// The node's current certificate.
+    pub(super) certificate: watch::Receiver<Leaf>,
 }
 
 impl Readiness {
-    /// Checks that the node can accept writes: it is not shutting down, is in a cluster, knows a
-    /// leader and has recently confirmed contact with a quorum.
+    /// Checks that the node can accept writes: it is not shutting down, its certificate has not
+    /// expired, and it is in a cluster, knows a leader and has recently confirmed contact with a quorum.
     ///
     /// # Errors
     /// Returns a human-readable reason if the node is not ready.
     pub(super) fn check(&self) -> Result<(), String> {
         if self.stopping() {
             return Err("stopping: finishing open requests, accepting no new ones".to_owned());
+        }
+        let (end, now) = (self.expiry().not_after, self.context.now());
+        if end < now {
+            return Err(format!(
+                "this server's certificate expired at {}, and its clock shows {}: its log has the reason if a renewal failed",
+                time(end.as_millis()),
+                time(now.as_millis())
+            ));
         }
         let node = self.context.consensus();
         if !node.initialized() {
@@ -47,13 +60,19 @@ impl Readiness {
         Ok(())
     }
 
+    fn expiry(&self) -> Expiry {
+        let certificate = self.certificate.borrow();
+        Expiry::of_leaf(certificate.not_before, certificate.not_after)
+    }
+
     /// Returns whether shutdown has been requested.
     pub(super) fn stopping(&self) -> bool {
         *self.stopping.borrow()
     }
 
     /// Returns warnings for `/readyz` about conditions that do not affect readiness: a sealed
-    /// server, low disk space, or a conflict between the audit log and a checkpoint.
+    /// server, low disk space, a conflict between the audit log and a checkpoint, or a certificate
+    /// that expires soon.
     pub(super) fn notes(&self) -> Vec<String> {
         let sealed = self.sealing.lacks_keys_because().map(|why| format!("sealed: {why}"));
         let disk = self.context.consensus().metrics().disk_low;
@@ -61,6 +80,9 @@ impl Readiness {
         let chain = self.context.chain_conflict();
         let chain =
             chain.map(|why| format!("the audit log conflicts with a signed checkpoint: {why}"));
-        sealed.into_iter().chain(disk).chain(chain).collect()
+        let expiry = Some(self.expiry()).filter(|expiry| expiry.is_due(self.context.now()));
+        let expiry = expiry.map(|expiry| time(expiry.not_after.as_millis()));
+        let expiry = expiry.map(|at| format!("this server's certificate expires at {at}"));
+        sealed.into_iter().chain(disk).chain(chain).chain(expiry).collect()
     }
 }

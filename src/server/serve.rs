@@ -31,9 +31,10 @@ use super::config::Config;
 use super::credentials::Credentials;
 use super::error::ServeError;
 use super::readiness::Readiness;
+use super::renewal::Renewer;
 use super::retention::Retention;
 use super::tls_reload::TlsReloader;
-use super::{background_tasks, expiry, health, http, metrics, tls_reload};
+use super::{background_tasks, expiry, health, http, metrics, operator_expiry, tls_reload};
 use crate::grpc::{RpcMetrics, TokenMetrics, method_names, public_descriptors};
 use crate::portal::PortCounters;
 use holdfast_service::{BackupService, Context, Deadlines, ReportService, Sealing, UnsealCommand};
@@ -173,13 +174,14 @@ impl Server {
         let (reporter, rpc) = (HealthReporter::new(), RpcMetrics::new(method_names(&descriptors)));
         let [client_port, peer_port] = <[Arc<ConnectionCounters>; 2]>::default();
         let [portal_port, self_service_port] = <[Arc<PortCounters>; 2]>::default();
+        let mut background = JoinSet::new();
+        let (renewal, renewer) = self.spawn_certificate_watchers(&mut background)?;
         let readiness = Readiness {
             context: Arc::clone(&self.context),
             sealing: Arc::clone(&self.sealing),
             stopping: stopped,
+            certificate: renewal.watch_leaf(),
         };
-
-        let mut background = JoinSet::new();
         background.spawn(health::report_health(
             reporter.clone(),
             readiness.clone(),
@@ -187,7 +189,6 @@ impl Server {
             drain.clone(),
         ));
         self.spawn_background_tasks(&mut background);
-        let renewal = self.spawn_certificate_watchers(&mut background)?;
         let checkpoints = self.spawn_audit_exports(&mut background, &renewal)?;
         let (tokens, token_metrics) = self.spawn_oidc_key_refresh(&mut background)?;
         let sources = metrics::Sources {
@@ -197,6 +198,7 @@ impl Server {
             peer_port: Arc::clone(&peer_port),
             portal_ports: [Arc::clone(&portal_port), Arc::clone(&self_service_port)],
             renewal: Arc::clone(&renewal),
+            renewer,
             retention: self.spawn_retention(&mut background, &checkpoints),
             checkpoints,
             backups: self.spawn_backups(&mut background),
@@ -205,7 +207,7 @@ impl Server {
         let registry = metrics::registry(sources, &rpc, &token_metrics);
         background
             .spawn(http::serve(listeners.http, http::MonitoringEndpoints { registry, readiness }));
-        let peer = self.peer_routes(&mut background);
+        let peer = self.peer_routes(&mut background, &renewal);
         let peer = self.peer_server((listeners.peer, peer), peer_port, &renewal);
         background.spawn_on(peer, self.node.runtime());
         let api = self.api(reporter, descriptors, &renewal)?;
@@ -235,16 +237,21 @@ impl Server {
         Ok(Outcome::Stopped)
     }
 
-    /// Starts the tasks that reload certificates and monitor their expiry.
+    /// Starts the tasks that reload and renew certificates, and monitor their expiry.
     fn spawn_certificate_watchers(
         &self,
         background: &mut JoinSet<()>,
-    ) -> Result<Arc<TlsReloader>, ServeError> {
+    ) -> Result<(Arc<TlsReloader>, Arc<Renewer>), ServeError> {
         let renewal = Arc::new(TlsReloader::new(&self.config, &self.credentials)?);
         background.spawn(self.watch_tls_files(&renewal));
         background.spawn(self.watch_agent_cas(&renewal));
-        background.spawn(expiry::watch(Arc::clone(&self.context), Arc::clone(&renewal)));
-        Ok(renewal)
+        let (context, tls) = (|| Arc::clone(&self.context), || Arc::clone(&renewal));
+        let renewer = Arc::new(Renewer::new(context(), tls(), self.config.clone()));
+        background.spawn(Arc::clone(&renewer).run());
+        background.spawn(expiry::watch(context(), tls()));
+        background.spawn(operator_expiry::publish(context(), tls()));
+        background.spawn(operator_expiry::keep(context(), self.config.data_dir.clone()));
+        Ok((renewal, renewer))
     }
 
     /// Starts serving the client port and the portal's ports.

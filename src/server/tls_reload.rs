@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use holdfast_auth::Authorities;
-use holdfast_core::crypto::{Leaf, NodeSigner};
+use holdfast_core::crypto::{Leaf, NodeSigner, Renewals, read_pem_chain, validity_period};
+use holdfast_core::domain::Expiry;
 use holdfast_core::tls::{Identity, browser_port_config, client_port_config, peer_port_config};
 use holdfast_replication::raft::Node;
 use parking_lot::Mutex;
@@ -39,6 +40,9 @@ pub(super) struct TlsReloader {
     portal: Option<watch::Sender<Arc<ServerConfig>>>,
     signer: watch::Sender<Arc<NodeSigner>>,
     leaf: watch::Sender<Leaf>,
+    renewals: watch::Sender<Arc<Renewals>>,
+    /// The expiry of the portal's certificate; `None` unless the portal has one of its own.
+    portal_expiry: Mutex<Option<Expiry>>,
     failed: AtomicBool,
 }
 
@@ -49,6 +53,7 @@ struct TlsMaterial {
     peer_port: Arc<ServerConfig>,
     signer: Arc<NodeSigner>,
     leaf: Leaf,
+    renewals: Arc<Renewals>,
 }
 
 impl TlsMaterial {
@@ -66,6 +71,7 @@ impl TlsMaterial {
                 .map_err(ServeError::Identity)?,
             signer: Arc::new(signer.map_err(ServeError::Identity)?),
             leaf: identity.leaf().clone(),
+            renewals: Arc::clone(identity.renewals()),
         })
     }
 }
@@ -77,9 +83,21 @@ fn portal_port(
     authorities: &Authorities,
 ) -> Result<Option<Arc<ServerConfig>>, ServeError> {
     let operator = authorities.operator();
-    let built =
-        config.portal.as_ref().map(|own| browser_port_config(&operator, (&own.cert, &own.key)));
+    let built = config.portal.as_ref().map(|own| {
+        // A portal that presents the server's certificate follows its renewals.
+        let is_shared = own.cert == config.tls.cert;
+        let renewed = is_shared.then(|| config.tls.current_cert(&config.data_dir));
+        browser_port_config(&operator, (renewed.as_ref().unwrap_or(&own.cert), &own.key))
+    });
     built.transpose().map_err(ServeError::Portal)
+}
+
+/// Returns the expiry of the portal's own certificate. A file that cannot be read is reported by
+/// [`portal_port`].
+fn portal_expiry(config: &Config) -> Option<Expiry> {
+    let portal = config.portal.as_ref().filter(|own| own.cert != config.tls.cert)?;
+    let (begin, end) = validity_period(read_pem_chain(&portal.cert).ok()?.first()?).ok()?;
+    Some(Expiry::of_leaf(begin, end))
 }
 
 impl TlsReloader {
@@ -98,6 +116,8 @@ impl TlsReloader {
             peer_port: watch::Sender::new(first.peer_port),
             signer: watch::Sender::new(first.signer),
             leaf: watch::Sender::new(first.leaf),
+            renewals: watch::Sender::new(first.renewals),
+            portal_expiry: Mutex::new(portal_expiry(config)),
             failed: AtomicBool::new(false),
         })
     }
@@ -133,6 +153,21 @@ impl TlsReloader {
         self.leaf.borrow().clone()
     }
 
+    /// Returns a watch on this node's certificate, which is notified by every reload.
+    pub(super) fn watch_leaf(&self) -> watch::Receiver<Leaf> {
+        self.leaf.subscribe()
+    }
+
+    /// Returns a watch on the renewal blocks of this node's key file.
+    pub(super) fn renewals(&self) -> watch::Receiver<Arc<Renewals>> {
+        self.renewals.subscribe()
+    }
+
+    /// Returns the expiry of the portal's certificate; `None` unless the portal has one of its own.
+    pub(super) fn portal_expiry(&self) -> Option<Expiry> {
+        *self.portal_expiry.lock()
+    }
+
     /// Returns whether the last reload failed, so that older certificates are still in use.
     pub(super) fn failed(&self) -> bool {
         self.failed.load(Ordering::Relaxed)
@@ -143,16 +178,40 @@ impl TlsReloader {
         &self,
         config: &Config,
         authorities: &Authorities,
-        read: &Credentials,
+        node: &Node,
+        mut read: Credentials,
     ) -> Result<(), ServeError> {
         let mut identity = self.identity.lock();
+        // A renewal that a full disk kept from being stored is newer than the files.
+        if extends(&identity, &read.identity) {
+            read.identity = identity.clone();
+        }
         TlsMaterial::build(config, &read.identity, &read.authorities)?;
         // Replace the trusted CAs first, so that no connection is accepted whose peer cannot be
         // identified.
         authorities.replace(&read.authorities).map_err(ServeError::Authorities)?;
         self.publish(TlsMaterial::build(config, &read.identity, authorities)?);
-        *identity = read.identity.clone();
+        node.renew(authorities.node(), read.identity.clone());
+        *identity = read.identity;
         Ok(())
+    }
+
+    /// Uses a renewed certificate for new connections and signatures. Returns false, and changes
+    /// nothing, if another certificate has been installed in the meantime.
+    pub(super) fn apply_renewal(
+        &self,
+        config: &Config,
+        node: &Node,
+        renewed: Identity,
+    ) -> Result<bool, ServeError> {
+        let mut identity = self.identity.lock();
+        if !extends(&renewed, &identity) {
+            return Ok(false);
+        }
+        self.publish(TlsMaterial::build(config, &renewed, &self.authorities)?);
+        node.renew(self.authorities.node(), renewed.clone());
+        *identity = renewed;
+        Ok(true)
     }
 
     /// Accepts new agent connections with certificates from `own`, the CAs that the cluster itself
@@ -169,9 +228,11 @@ impl TlsReloader {
         Ok(())
     }
 
-    fn reload_portal(&self, config: &Config, authorities: &Authorities) -> Result<(), ServeError> {
-        if let (Some(port), Some(new)) = (&self.portal, portal_port(config, authorities)?) {
+    /// Reloads the portal's certificate and key from their files.
+    pub(super) fn reload_portal(&self, config: &Config) -> Result<(), ServeError> {
+        if let (Some(port), Some(new)) = (&self.portal, portal_port(config, &self.authorities)?) {
             port.send_replace(new);
+            *self.portal_expiry.lock() = portal_expiry(config);
         }
         Ok(())
     }
@@ -180,8 +241,15 @@ impl TlsReloader {
         self.client_port.send_replace(new.client_port);
         self.peer_port.send_replace(new.peer_port);
         self.signer.send_replace(new.signer);
+        self.renewals.send_replace(new.renewals);
         self.leaf.send_replace(new.leaf);
     }
+}
+
+/// Returns true if `newer` has a later renewal of the certificate of `older`.
+fn extends(newer: &Identity, older: &Identity) -> bool {
+    newer.first_fingerprint() == older.first_fingerprint()
+        && newer.leaf().not_after > older.leaf().not_after
 }
 
 /// Reloads the TLS certificates, keys and CAs whenever their files change or the process receives
@@ -232,10 +300,8 @@ fn reload(
     authorities: &Authorities,
     node: &Node,
 ) -> Result<(), ServeError> {
-    let read = Credentials::load(config)?;
-    renewal.apply(config, authorities, &read)?;
-    node.renew(authorities.node(), read.identity);
-    renewal.reload_portal(config, authorities)
+    renewal.apply(config, authorities, node, Credentials::load(config)?)?;
+    renewal.reload_portal(config)
 }
 
 async fn wait_for_sighup(hangups: &mut Option<Signal>) {

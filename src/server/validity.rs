@@ -1,12 +1,15 @@
 //! The validity periods of the certificates that a server depends on, and when each is due for
 //! renewal.
 
+use bytes::Bytes;
 use holdfast_auth::Authorities;
 use holdfast_core::crypto::{
     Authority, CertificateError, Leaf, Purpose, chain_not_before, escrow_signer_uri, not_after,
 };
-use holdfast_core::domain::{DAY_MS, Timestamp};
+use holdfast_core::domain::{Actor, DAY_MS, Expiry, Fingerprint, Timestamp};
+use holdfast_proto::peer::v1::KnownCertificate;
 use holdfast_proto::v1;
+use holdfast_replication::raft::MemberStatus;
 use holdfast_service::Context;
 use holdfast_state::{Keyring, StoreError, query};
 use rustls_pki_types::CertificateDer;
@@ -18,14 +21,15 @@ pub(super) const IMMINENT_WINDOW_MS: u64 = 3 * DAY_MS;
 /// a CA's lifetime would be years, and a daily warning for that long would be ignored.
 pub(super) const MAX_WARNING_WINDOW_MS: u64 = 180 * DAY_MS;
 
+/// The name of a server's own certificate in its status reports.
+const OWN: &str = "server";
+
 /// How close a certificate is to expiry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ExpiryStage {
-    /// More than a third of the certificate's lifetime, or more than half a year, is left. Nothing
-    /// is logged.
+    /// No person has to act yet. Nothing is logged.
     Distant,
-    /// At most a third of the certificate's lifetime, and at most half a year, is left. A warning
-    /// is logged daily.
+    /// A person has to renew the certificate. A warning is logged daily.
     RenewalDue,
     /// The certificate expires within three days, or has expired. An error is logged hourly.
     Imminent,
@@ -43,12 +47,20 @@ impl ValidityPeriod {
         Ok(Self { begin: chain_not_before(&[der])?, end: not_after(der)? })
     }
 
-    pub(super) fn stage(self, now: Timestamp) -> ExpiryStage {
+    /// Returns the expiry of a CA or of the escrow signer's certificate.
+    pub(super) fn long_lived(self) -> Expiry {
         let validity = self.end.as_millis().saturating_sub(self.begin.as_millis());
-        match self.end.as_millis().saturating_sub(now.as_millis()) {
-            0..=IMMINENT_WINDOW_MS => ExpiryStage::Imminent,
-            rest if rest <= MAX_WARNING_WINDOW_MS.min(validity / 3) => ExpiryStage::RenewalDue,
-            _ => ExpiryStage::Distant,
+        let due_from = self.end.as_millis() - MAX_WARNING_WINDOW_MS.min(validity / 3);
+        Expiry { not_after: self.end, due_from: Timestamp::from_millis(due_from) }
+    }
+}
+
+impl ExpiryStage {
+    pub(super) fn of(expiry: Expiry, now: Timestamp) -> Self {
+        match expiry.not_after.as_millis().saturating_sub(now.as_millis()) {
+            0..=IMMINENT_WINDOW_MS => Self::Imminent,
+            _ if expiry.is_due(now) => Self::RenewalDue,
+            _ => Self::Distant,
         }
     }
 }
@@ -83,17 +95,29 @@ impl LongLivedCertificates {
         Ok(Self::from_keyring(keyring.as_ref(), trusted, context.now()))
     }
 
-    /// Returns these certificates for the cluster status, after this server's own certificate.
-    pub(super) fn status(self, own: Option<&Leaf>, now: Timestamp) -> Vec<v1::CertificateExpiry> {
-        let own = own.map(|leaf| ("this server".to_owned(), Some(ValidityPeriod::from(leaf))));
-        let signer = self.signer.map(|signer| ("escrow signer".to_owned(), signer.ok()));
-        let cas = self.cas.into_iter().map(|(name, period)| (format!("{name} CA"), Some(period)));
-        let encode = |(name, period): (String, Option<ValidityPeriod>)| v1::CertificateExpiry {
-            name,
-            not_after_ms: period.map_or(0, |period| period.end.as_millis()),
-            renewal_due: period.is_none_or(|period| period.stage(now) != ExpiryStage::Distant),
-        };
-        own.into_iter().chain(signer).chain(cas).map(encode).collect()
+    /// Returns the certificates for the cluster status: those of the members, and then these. A
+    /// member's CA is listed separately if it expires at another time than this server's.
+    pub(super) fn status(
+        self,
+        members: &[MemberStatus],
+        now: Timestamp,
+    ) -> Vec<v1::CertificateExpiry> {
+        let cas: Vec<_> = self.cas.into_iter().map(known_ca).collect();
+        let mut listed = Vec::new();
+        for (status, known) in reported(members) {
+            let (id, name) = (status.member.id, known.name.as_str());
+            if name == OWN {
+                listed.push(encode(format!("server {id}"), expiry_of(known), now));
+            } else if name.parse::<Actor>().is_err() && !cas.contains(known) {
+                listed.push(encode(format!("{name} of server {id}"), expiry_of(known), now));
+            }
+        }
+        // A signer that devices reject is listed as expired.
+        let rejected = ValidityPeriod { begin: Timestamp::default(), end: Timestamp::default() };
+        let signer = self.signer.map(|signer| signer.unwrap_or(rejected).long_lived());
+        listed.extend(signer.map(|signer| encode("escrow signer".to_owned(), signer, now)));
+        listed.extend(cas.iter().map(|ca| encode(ca.name.clone(), expiry_of(ca), now)));
+        listed
     }
 
     pub(super) fn from_keyring(
@@ -115,6 +139,64 @@ impl LongLivedCertificates {
             signer: keyring.map(|keyring| accepted_signer(keyring, &trusted.node(), now)),
             cas: cas.chain(own.map(|validity| ("enrolment", validity))).collect(),
         }
+    }
+}
+
+/// Returns the certificates that this server lists in its status reports.
+pub(super) fn own_certificates(
+    context: &Context,
+    own: &Leaf,
+    portal: Option<Expiry>,
+    trusted: &Authorities,
+) -> Vec<KnownCertificate> {
+    let own = known(OWN.to_owned(), Expiry::of_leaf(own.not_before, own.not_after));
+    let portal = portal.map(|expiry| known("portal".to_owned(), expiry));
+    let cas = LongLivedCertificates::from_keyring(None, trusted, context.now()).cas;
+    let users = context.operator_certificates().all().into_iter();
+    let users = users.map(|((name, first), expiry)| KnownCertificate {
+        fingerprint: Bytes::copy_from_slice(first.as_bytes()),
+        ..known(Actor::Operator(name).to_string(), expiry)
+    });
+    [own].into_iter().chain(portal).chain(cas.into_iter().map(known_ca)).chain(users).collect()
+}
+
+/// Records the users' certificates that the members have listed in their status reports.
+pub(super) fn learn_operators(context: &Context, members: &[MemberStatus]) {
+    for (_, known) in reported(members) {
+        if let Ok(Actor::Operator(name)) = known.name.parse::<Actor>()
+            && let Ok(first) = Fingerprint::from_slice(&known.fingerprint)
+        {
+            context.operator_certificates().record(name, first, expiry_of(known));
+        }
+    }
+}
+
+/// Encodes a certificate's expiry for the cluster status.
+pub(super) fn encode(name: String, expiry: Expiry, now: Timestamp) -> v1::CertificateExpiry {
+    let not_after_ms = expiry.not_after.as_millis();
+    v1::CertificateExpiry { name, not_after_ms, renewal_due: expiry.is_due(now) }
+}
+
+fn reported(members: &[MemberStatus]) -> impl Iterator<Item = (&MemberStatus, &KnownCertificate)> {
+    members.iter().flat_map(|status| {
+        let listed = status.report.iter().flat_map(|report| &report.certificates);
+        listed.map(move |known| (status, known))
+    })
+}
+
+fn known(name: String, expiry: Expiry) -> KnownCertificate {
+    let (not_after_ms, due_from_ms) = (expiry.not_after.as_millis(), expiry.due_from.as_millis());
+    KnownCertificate { name, not_after_ms, due_from_ms, fingerprint: Bytes::new() }
+}
+
+fn known_ca((name, validity): (&str, ValidityPeriod)) -> KnownCertificate {
+    known(format!("{name} CA"), validity.long_lived())
+}
+
+const fn expiry_of(known: &KnownCertificate) -> Expiry {
+    Expiry {
+        not_after: Timestamp::from_millis(known.not_after_ms),
+        due_from: Timestamp::from_millis(known.due_from_ms),
     }
 }
 

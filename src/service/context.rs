@@ -19,7 +19,7 @@ use tokio::sync::{Semaphore, watch};
 
 use super::chain::ChainConflict;
 use super::rate_limit::RateLimiter;
-use super::{Counters, Refusals, ServiceError};
+use super::{Counters, OperatorCertificates, Refusals, ServiceError};
 
 /// Maximum time without confirmed quorum contact. Beyond it, a node refuses everything except stale
 /// reads, because its grants may be outdated.
@@ -54,6 +54,7 @@ pub struct Context {
     deadlines: Deadlines,
     pub(super) refusals: Refusals,
     counters: Counters,
+    operator_certificates: OperatorCertificates,
     pub(super) record_limiter: RateLimiter,
     pub(super) report_limiter: RateLimiter,
     fault: watch::Sender<Option<String>>,
@@ -102,6 +103,7 @@ impl Context {
             deadlines,
             refusals,
             counters: Counters::default(),
+            operator_certificates: OperatorCertificates::default(),
             record_limiter: RateLimiter::for_records(limits::DEFAULT_RECORDS_PER_DEVICE),
             report_limiter: RateLimiter::for_reports(limits::DEFAULT_RECORDS_PER_DEVICE),
             fault: watch::Sender::new(None),
@@ -175,6 +177,11 @@ impl Context {
         &self.counters
     }
 
+    /// Returns the expiry of the users' certificates that this node knows.
+    pub const fn operator_certificates(&self) -> &OperatorCertificates {
+        &self.operator_certificates
+    }
+
     /// Authorises `operation` for `caller` against the grants in the local state, which must be
     /// fresh unless `stale` is set. `device` and `key` are those named in the request, where they
     /// affect the decision. The state machine checks writes again when it applies them. A refusal
@@ -200,6 +207,9 @@ impl Context {
             self.check_fresh()?;
         }
         let roles = self.roles_of(caller.actor(), &caller.roles())?;
+        if !roles.is_empty() {
+            self.operator_certificates.observe(caller);
+        }
         let permit = match authorize(caller, (operation, device), &roles) {
             Ok(permit) => permit,
             Err(denied) => {

@@ -38,7 +38,11 @@ impl Context {
             return Ok(());
         }
         let view = self.consensus().state_store();
-        match query::denial_of(view, caller.actor(), caller.certificate())? {
+        let mut entry = query::denial_of(view, caller.actor(), caller.certificate())?;
+        if let (None, Some(renewal)) = (&entry, caller.renewal()) {
+            entry = query::denial_of(view, caller.actor(), Some(renewal.into()))?;
+        }
+        match entry {
             None => Ok(()),
             Some(entry) => Err(ServiceError::Denied(Denied::by_deny_list(caller.actor(), &entry))),
         }

@@ -114,6 +114,11 @@ pub enum CommandBody {
     },
     /// Records refusals that a node issued, coalesced per caller and reason. The actor is the node.
     Refusals(Vec<RefusalCount>),
+    /// Records that the actor, a user with a certificate, receives a renewal key, before it does.
+    RenewOperator {
+        /// The certificate and the period that the key is for, for the audit record.
+        detail: Text,
+    },
     /// Records a membership change that an administrator requested, before it is carried out.
     ClusterChange {
         /// A description of the cluster membership change, for the audit record.

@@ -96,6 +96,7 @@ impl CommandBody {
             | Self::Reseal(_)
             | Self::Rekey(_)
             | Self::RenewSigner(_)
+            | Self::RenewOperator { .. }
             | Self::CreateAgentCa(_)
             | Self::IssueToken(_)
             | Self::RevokeToken(_)

@@ -9,11 +9,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
+use holdfast_cli::pki::{IssuedPaths, Pki, Subject, Term};
+use holdfast_core::tls::Identity;
 use holdfast_devtools::local_cluster::wait_for;
 use tempfile::TempDir;
 use tokio::process::Command;
 
-use crate::harness::{binary, temporary_dir, write_file};
+use crate::automatic_renewal::{days_ago, reissue};
+use crate::harness::{binary, operator, temporary_dir, write_file};
 use crate::require;
 
 /// Timeout for every command in these tests.
@@ -173,6 +176,14 @@ async fn six_commands_install_a_cluster_and_a_failed_setup_leaves_nothing() {
     );
     let output = hosts.healthy(1, &status).await;
     assert_eq!(output.matches("\"voter\": true").count(), 3, "{output}");
+    // The first server and the invited ones can all be renewed, and can renew each other.
+    for host in 1..=3 {
+        let [cert, key] =
+            ["pem", "key"].map(|end| hosts.path(host, &format!("/etc/holdfast/node.{end}")));
+        let identity = Identity::load(&cert, &key).unwrap();
+        let renewals = identity.renewals();
+        assert!(renewals.secrets.is_some() && renewals.ever_extends(identity.leaf().not_after));
+    }
 
     modes_do_not_depend_on_the_umask(&hosts).await;
     back_up_with_file_tools(&hosts).await;
@@ -245,7 +256,7 @@ async fn back_up_with_file_tools(hosts: &Hosts) {
     for files in copies {
         let has = |name: &str| files.lines().any(|line| line.ends_with(name));
         assert!(has("/FROZEN") && has("/server.toml"), "{files}");
-        assert!(!(has("/root.key") || has("/pki") || has("/BACKUP_KEY")), "{files}");
+        assert!(!(has("/root.key") || has("/node.key") || has("/pki") || has("/BACKUP_KEY")), "{files}");
     }
     let status = "holdfast backup-writer status --config /etc/holdfast/server.toml -o json";
     assert!(hosts.ok(1, status).await.contains("\"frozen\": false"));
@@ -268,6 +279,13 @@ async fn destroy_and_restore(hosts: &Hosts) {
     hosts.ok(1, &create).await;
     crate::data_dir::copy_dir(&hosts.path(1, kept), &hosts.path(2, kept));
     shell(2, &format!("chmod -R go= {kept}"));
+    // The administrator's certificate in the safe has expired.
+    let pki = Pki::open(&hosts.path(2, &format!("{kept}/pki"))).unwrap();
+    let [certificate, private_key] =
+        ["pem", "key"].map(|end| hosts.path(2, &format!("{admin}.{end}")));
+    let (alice, files) =
+        (Subject::Operator(operator("alice")), IssuedPaths { certificate, private_key });
+    reissue(&pki, &alice, Term::Default, days_ago(800), &files);
     for host in 1..=3 {
         shell(host, "kill -9 $(cat /run/test/pid)");
     }

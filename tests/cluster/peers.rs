@@ -89,6 +89,16 @@ async fn dial(harness: &Harness, who: &IssuedPaths, to: u64) -> Result<Channel, 
     connected.map_err(|error| Status::unavailable(error.to_string()))
 }
 
+/// Calls every method of the peer service of node `to` as the holder of `who`, who claims to be the
+/// member `from`. Returns the status code of each.
+pub(crate) async fn call_all_as(
+    harness: &Harness,
+    who: &IssuedPaths,
+    (from, to): (u64, u64),
+) -> Vec<(&'static str, Code)> {
+    call_all(&dial(harness, who, to).await.unwrap(), &claim(harness, from, to).await).await
+}
+
 /// Calls every method of the peer service, and returns the status code of each.
 async fn call_all(channel: &Channel, claim: &Claim) -> Vec<(&'static str, Code)> {
     let claim = claim.clone();

@@ -103,6 +103,7 @@ async fn serve(
         context: Arc::clone(&context),
         sealing: Arc::clone(&sealing),
         signer: tokio::sync::watch::Sender::new(credentials.node_signer(id)).subscribe(),
+        renewals: tokio::sync::watch::Sender::new(Arc::default()).subscribe(),
         authorities,
         reports: Arc::new(ReportService::new(Arc::clone(&context))),
         public_addresses: Vec::new(),

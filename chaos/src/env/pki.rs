@@ -4,7 +4,8 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-
+use holdfast_cli::pki::{Pki, Subject, Term};
+use holdfast_core::domain::{NodeId, Timestamp};
 use uuid::Uuid;
 
 use super::command::call_blocking;
@@ -102,14 +103,27 @@ impl TestPki {
         Ok(read.get("cluster_id").and_then(|id| id.as_str()).context("no cluster id")?.to_owned())
     }
 
+    /// Replaces a server's certificate and key with ones that were issued at `time`. The CLI cannot
+    /// backdate a certificate.
+    ///
+    /// # Errors
+    /// Fails if the certificate cannot be issued or a file cannot be written.
+    pub fn reissue_at(&self, server: &Server, time: Timestamp) -> anyhow::Result<()> {
+        let (id, hosts) = (NodeId::new(server.id()), vec![host_of(server).to_owned()]);
+        let pki = Pki::open(&self.pki())?;
+        let issued = pki.issue_in_memory(&Subject::Node { id, hosts }, Term::Default, time)?;
+        let (cert, key) = self.pair(&format!("node-{id}"));
+        files::write(&key, issued.private_key_pem().as_bytes())?;
+        files::write(&cert, issued.certificate_pem.as_bytes())
+    }
+
     /// Issues a certificate for the server's current node ID and writes its configuration.
     ///
     /// # Errors
     /// Fails if the CLI fails or the file cannot be written.
     pub fn provision(&self, server: &Server, settings: &toml::Table) -> anyhow::Result<()> {
         let id = server.id();
-        let host = server.addresses.client.rsplit_once(':').map_or("", |(host, _)| host);
-        self.issue(&["node", "--id", &id.to_string(), "--host", host])?;
+        self.issue(&["node", "--id", &id.to_string(), "--host", host_of(server)])?;
         let (cert, key) = self.pair(&format!("node-{id}"));
         let mut portal = toml::Table::new();
         for (name, value) in [
@@ -150,6 +164,10 @@ impl TestPki {
         config.insert("portal".to_owned(), portal.into());
         files::write(&server.config_path(), config.to_string().as_bytes())
     }
+}
+
+fn host_of(server: &Server) -> &str {
+    server.addresses.client.rsplit_once(':').map_or("", |(host, _)| host)
 }
 
 fn text(path: &Path) -> String {

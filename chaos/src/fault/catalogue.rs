@@ -12,6 +12,7 @@ use super::needs::{Need, missing_reason};
 use super::partition::{Cut, Partition};
 use super::pause::Pause;
 use super::power::PowerLoss;
+use super::renewal::RenewUnderFault;
 use super::resource::{Resource, Starve};
 use super::seal::Seal;
 use super::time::ClockJump;
@@ -246,6 +247,16 @@ kinds! {
             SLOW, ChangeUnderFault::new(DiskFull(TargetSelector::Follower), ChangeScenario::Replace);
         "replace-under-power-loss", "a follower without power is replaced, and comes back under a new id", POWER, (0, 100),
             BOUND, ChangeUnderFault::new(PowerLoss(TargetSelector::Follower), ChangeScenario::Replace);
+    }
+    "renew" {
+        "renew-under-kill", "all servers renew their certificates while the leader is killed", &[], (0, 100), BOUND,
+            RenewUnderFault::new(Kill(TargetSelector::Leader));
+        "renew-under-partition", "the same while a follower is partitioned", CUT, (0, 100), BOUND,
+            RenewUnderFault::new(Partition::new(Cut::Follower));
+        "renew-under-power-loss", "the same while a follower loses power", POWER, (0, 100), BOUND,
+            RenewUnderFault::new(PowerLoss(TargetSelector::Follower));
+        "renew-under-disk-full", "the same while a follower's disk is full", DISK, (0, 100), SLOW,
+            RenewUnderFault::new(DiskFull(TargetSelector::Follower));
     }
     "clock" {
         "clock-ahead", "a follower's clock jumps ahead by an hour", CLOCK, (3000, 8000), BOUND,

@@ -17,6 +17,7 @@ mod needs;
 mod partition;
 mod pause;
 mod power;
+mod renewal;
 mod resource;
 mod seal;
 mod time;

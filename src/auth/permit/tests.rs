@@ -96,7 +96,7 @@ fn each_role_permits_exactly_its_operations() {
     let common = ["ListReasons", "GetStatus", "GetSealStatus", "GiveShare", "GetDisclosureStatus"];
     let expect = |roles: &[Role], own: &[&str]| {
         let mut expected: Vec<&str> = own.iter().chain(&common).copied().collect();
-        expected.extend(["InitCluster", "ListSettings"]);
+        expected.extend(["InitCluster", "ListSettings", "GetRenewalKey"]);
         let mut found = allowed(&alice(), roles);
         expected.sort_unstable();
         found.sort_unstable();
@@ -153,6 +153,7 @@ fn data_migration_role_escrows_for_any_device_and_reads_nothing() {
         "ImportKeys",
         "ListMissingImports",
         "ReportSync",
+        "GetRenewalKey",
         "InitCluster",
     ];
     assert_eq!(allowed(&alice(), &[Role::DataMigration]), expected);

@@ -10,8 +10,8 @@ use serde::Serialize;
 use uuid::Uuid;
 
 use super::{
-    CaKind, CertificateSummary, IssuedPaths, Pki, PkiError, Subject, browser, summaries,
-    write_root_key,
+    CaKind, CertificateSummary, IssuedPaths, Pki, PkiError, Subject, Term, browser, summaries,
+    write_private, write_root_key,
 };
 
 /// Subcommands of `holdfast pki`.
@@ -89,7 +89,10 @@ pub struct IssueArgs {
     /// Output directory for the certificate and its private key
     #[arg(long, default_value = ".", global = true)]
     out: PathBuf,
-    /// Validity in days (default: 365 for nodes and operators, 90 for agents)
+    /// Fixed validity in days, without renewals
+    ///
+    /// By default, the certificate of a node or an operator is valid for 365 days and can be renewed
+    /// until its CA expires. An agent's is valid for 90 days.
     #[arg(long, global = true)]
     days: Option<u32>,
 }
@@ -146,6 +149,8 @@ pub struct CertificateView {
     subject: String,
     issuer: String,
     serial: String,
+    /// The subject for `holdfast cert deny`, which also covers all renewals of the certificate.
+    deny_as: String,
     is_ca: bool,
     uris: Vec<String>,
     hosts: Vec<String>,
@@ -165,6 +170,7 @@ impl CertificateView {
             subject: certificate.subject,
             issuer: certificate.issuer,
             serial: certificate.serial,
+            deny_as: certificate.first_fingerprint.to_string(),
             is_ca: certificate.is_ca,
             uris: certificate.uris,
             hosts: certificate.hosts,
@@ -181,6 +187,7 @@ impl CertificateView {
             .line(format!("subject:    {}", self.subject))
             .line(format!("issuer:     {}", self.issuer))
             .line(format!("serial:     {}", self.serial))
+            .line(format!("deny as:    {}", self.deny_as))
             .line(format!("CA:         {}", if self.is_ca { "yes" } else { "no" }));
         for uri in &self.uris {
             sheet = sheet.line(format!("URI:        {uri}"));
@@ -258,7 +265,7 @@ fn issue(whom: IssueCommand, args: &IssueArgs, now: Timestamp) -> Result<PkiView
         IssueCommand::Agent { device } => Subject::Agent(device),
         IssueCommand::Operator { name } => Subject::Operator(name),
     };
-    let days = args.days.unwrap_or(subject.default_days());
+    let term = args.days.map_or(Term::Default, Term::Days);
     let pki = Pki::open(&args.dir)?;
     let browser_file = match &subject {
         Subject::Operator(_) => Some(args.out.join(format!("{}.p12", subject.stem()))),
@@ -267,9 +274,11 @@ fn issue(whom: IssueCommand, args: &IssueArgs, now: Timestamp) -> Result<PkiView
     if let Some(path) = browser_file.as_ref().filter(|path| path.exists()) {
         return Err(PkiError::Exists(path.clone()));
     }
-    let (paths, issued) = pki.issue_and_keep(&subject, days, &args.out, now)?;
+    let (paths, issued) = pki.issue_and_keep(&subject, term, &args.out, now)?;
     let browser = browser_file.map(|browser_file| {
-        let password = browser::write(&browser_file, &subject.stem(), &issued)?;
+        let (content, password) =
+            browser::encode(&subject.stem(), &issued.certificate, &issued.private_key)?;
+        write_private(&browser_file, &content)?;
         Ok::<_, PkiError>(BrowserView { browser_file, browser_password: password })
     });
     let IssuedPaths { certificate, private_key } = paths;

@@ -4,8 +4,9 @@ use std::path::PathBuf;
 
 use holdfast_client::console::{CliError, Exit};
 use holdfast_client::with_causes;
-use holdfast_core::crypto::CertificateError;
+use holdfast_core::crypto::{CertificateError, CryptoError};
 use holdfast_core::domain::FieldError;
+use holdfast_core::tls::TlsError;
 
 /// An error in creating or reading a certificate, a CA or a root key.
 #[derive(Debug, thiserror::Error)]
@@ -72,6 +73,18 @@ pub enum PkiError {
     /// The CA that should issue the certificate has expired. Holds the CA's kind.
     #[error("the {0} CA has expired")]
     CaExpired(&'static str),
+    /// The renewals of a certificate could not be created.
+    #[error("the renewals of the certificate can't be created")]
+    Renewals(#[from] CryptoError),
+    /// The certificate that is to be renewed, or its key, can't be loaded.
+    #[error(transparent)]
+    Identity(#[from] TlsError),
+    /// The key file has no certificate that the renewal key decrypts.
+    #[error(
+        "{} can't be renewed: it was issued with --days, or its CA has expired or was replaced. Obtain a new certificate from `holdfast pki issue operator`",
+        .0.display()
+    )]
+    NotRenewable(PathBuf),
     /// The PKCS #12 file could not be created.
     #[error("the PKCS#12 file for browsers can't be created")]
     BrowserFile(#[from] p12_keystore::error::Error),
@@ -84,7 +97,9 @@ impl From<PkiError> for CliError {
     fn from(error: PkiError) -> Self {
         let exit = match &error {
             PkiError::Field(_) => Exit::Usage,
-            PkiError::Exists(_) | PkiError::NotEmpty(_) => Exit::Conflict,
+            PkiError::Exists(_) | PkiError::NotEmpty(_) | PkiError::NotRenewable(_) => {
+                Exit::Conflict
+            }
             PkiError::NoPki(_) => Exit::NotFound,
             PkiError::Io { .. }
             | PkiError::ClusterFile { .. }
@@ -94,6 +109,8 @@ impl From<PkiError> for CliError {
             | PkiError::Certificate(_)
             | PkiError::Authorities(_)
             | PkiError::CaExpired(_)
+            | PkiError::Renewals(_)
+            | PkiError::Identity(_)
             | PkiError::BrowserFile(_)
             | PkiError::Generate(_) => Exit::Failed,
         };

@@ -1,4 +1,4 @@
-//! PKI files: created with their final mode, synced, and never overwritten.
+//! PKI files: created with their final mode, synced, and overwritten only by a renewal.
 
 use std::fs::{File, OpenOptions};
 use std::io::Write as _;
@@ -45,6 +45,21 @@ pub(super) fn write_new(path: &Path, bytes: &[u8], mode: u32) -> Result<(), PkiE
     file.write_all(bytes).map_err(io(path, "can't be written"))?;
     file.sync_all().map_err(io(path, "can't be synced"))?;
     sync_directory(&parent(path))
+}
+
+/// Atomically replaces an existing file and keeps its mode. If `path` is a symbolic link, its target
+/// is replaced.
+pub(super) fn replace(path: &Path, bytes: &[u8]) -> Result<(), PkiError> {
+    let target = path.canonicalize().map_err(io(path, "can't be found"))?;
+    let write = || -> std::io::Result<()> {
+        let mut file = tempfile::NamedTempFile::new_in(parent(&target))?;
+        file.write_all(bytes)?;
+        file.as_file().set_permissions(std::fs::metadata(&target)?.permissions())?;
+        file.as_file().sync_all()?;
+        file.persist(&target).map(drop).map_err(|error| error.error)
+    };
+    write().map_err(io(path, "can't be replaced"))?;
+    sync_directory(&parent(&target))
 }
 
 /// Writes a new owner-only file.

@@ -1,21 +1,25 @@
 //! Issuing certificates.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use bytes::Bytes;
-use holdfast_core::crypto::{Secret, SigningMaterial, escrow_signer_uri, public_key_info};
+use holdfast_core::crypto::{
+    FIRST_CERTIFICATE_ATTRIBUTE, IssuerKey, RenewalPeriod, RenewalSecret, Renewals, Secret,
+    ServerSecrets, SigningMaterial, escrow_signer_uri, public_key_info,
+};
 use holdfast_core::domain::{
-    Actor, CertificateKey, DeviceId, FieldError, NodeId, OperatorName, Timestamp,
+    Actor, CertificateKey, DeviceId, FieldError, Fingerprint, NodeId, OperatorName, Timestamp,
 };
 use rcgen::{
-    Certificate, CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose,
-    PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType,
+    Certificate, CertificateParams, DnType, DnValue, ExtendedKeyUsagePurpose, Issuer, KeyPair,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType,
 };
 use rustls_pki_types::{CertificateDer, ServerName};
 use zeroize::Zeroizing;
 
 use super::files::{PRIVATE, PUBLIC, create_private_dir, write_new};
-use super::store::{CaKind, Pki, base_params};
+use super::store::{CaKind, Pki, base_params, random_serial};
 use super::{PkiError, show};
 
 /// id-kp-documentSigning (RFC 9336): the signer's certificate is valid for signing but not for TLS.
@@ -24,6 +28,9 @@ const DOCUMENT_SIGNING: &[u64] = &[1, 3, 6, 1, 5, 5, 7, 3, 36];
 const MAX_COMMON_NAME_LEN: usize = 64;
 /// Maximum validity of a certificate in days (ten years).
 const MAX_VALIDITY_DAYS: u32 = 3653;
+/// Days from the start of a renewal period to the expiry of a server's certificate for that period.
+/// A server therefore has at least 60 days left, and one that is shut out has at most 90.
+const NODE_RENEWAL_DAYS: u32 = 90;
 
 /// The subject of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,6 +45,22 @@ pub enum Subject {
     Agent(DeviceId),
     /// An operator (a person), identified by name.
     Operator(OperatorName),
+}
+
+/// How long a certificate is valid.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Term {
+    /// The subject's default number of days. The certificate of a server or a user can be renewed
+    /// until its CA expires.
+    Default,
+    /// A fixed number of days, without renewals.
+    Days(u32),
+}
+
+impl From<u32> for Term {
+    fn from(days: u32) -> Self {
+        Self::Days(days)
+    }
 }
 
 impl Subject {
@@ -88,7 +111,7 @@ pub struct Issued {
 }
 
 impl Issued {
-    /// Returns the private key in PEM.
+    /// Returns the content of the key file: the private key in PEM, and the blocks for renewal.
     pub fn private_key_pem(&self) -> &str {
         &self.private_key_pem
     }
@@ -112,11 +135,11 @@ impl Pki {
     pub fn issue(
         &self,
         subject: &Subject,
-        days: u32,
+        term: impl Into<Term>,
         out: &Path,
         now: Timestamp,
     ) -> Result<IssuedPaths, PkiError> {
-        self.issue_and_keep(subject, days, out, now).map(|(paths, _)| paths)
+        self.issue_and_keep(subject, term.into(), out, now).map(|(paths, _)| paths)
     }
 
     /// Issues a certificate and writes its files like [`Pki::issue`], but also returns the
@@ -124,7 +147,7 @@ impl Pki {
     pub(super) fn issue_and_keep(
         &self,
         subject: &Subject,
-        days: u32,
+        term: Term,
         out: &Path,
         now: Timestamp,
     ) -> Result<(IssuedPaths, Issued), PkiError> {
@@ -138,7 +161,7 @@ impl Pki {
                 return Err(PkiError::Exists(path.clone()));
             }
         }
-        let issued = self.issue_in_memory(subject, days, now)?;
+        let issued = self.issue_in_memory(subject, term, now)?;
         create_private_dir(out)?;
         write_new(&paths.private_key, issued.private_key_pem.as_bytes(), PRIVATE)?;
         write_new(&paths.certificate, issued.certificate_pem.as_bytes(), PUBLIC)?;
@@ -152,13 +175,22 @@ impl Pki {
     pub fn issue_in_memory(
         &self,
         subject: &Subject,
-        days: u32,
+        term: impl Into<Term>,
         now: Timestamp,
     ) -> Result<Issued, PkiError> {
-        self.sign(self.params(subject, days, now)?, subject.ca(), now)
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
+        let (certificate, renewals) = self.certify_subject(subject, term.into(), &key, now)?;
+        let key_pem = Zeroizing::new(key.serialize_pem());
+        Ok(Issued {
+            certificate_pem: certificate.pem(),
+            certificate: certificate.into(),
+            private_key: Secret::new(key.serialized_der().to_vec()),
+            private_key_pem: Zeroizing::new([key_pem.as_str(), renewals.as_str()].concat()),
+        })
     }
 
-    /// Issues a server certificate for a key that the server generated itself.
+    /// Issues a server certificate for a key that the server generated itself. Also returns the
+    /// secret PEM blocks that the server appends to its key file.
     ///
     /// # Errors
     /// Fails if `host` is not a DNS name or IP address, or the CA cannot be used.
@@ -168,11 +200,44 @@ impl Pki {
         hosts: Vec<String>,
         public_key: &CertificateKey,
         now: Timestamp,
-    ) -> Result<CertificateDer<'static>, PkiError> {
-        let subject = Subject::Node { id, hosts };
-        let params = self.params(&subject, subject.default_days(), now)?;
-        let key = public_key_info(public_key)?;
-        Ok(self.certify(params, &key, CaKind::Node, now)?.into())
+    ) -> Result<(CertificateDer<'static>, Zeroizing<String>), PkiError> {
+        let (subject, key) = (Subject::Node { id, hosts }, public_key_info(public_key)?);
+        let (certificate, renewals) = self.certify_subject(&subject, Term::Default, &key, now)?;
+        Ok((certificate.into(), renewals))
+    }
+
+    /// Returns a subject's first certificate, and the PEM blocks for its key file.
+    fn certify_subject(
+        &self,
+        subject: &Subject,
+        term: Term,
+        key: &impl PublicKeyData,
+        now: Timestamp,
+    ) -> Result<(Certificate, Zeroizing<String>), PkiError> {
+        let days = match term {
+            Term::Default => subject.default_days(),
+            Term::Days(days) => days,
+        };
+        let params = self.params(subject, days, now)?;
+        let ca = self.signing_ca(subject.ca(), now)?;
+        let first = ca.certify(params.clone(), key)?;
+        let mut renewals = Renewals::default();
+        if term == Term::Default
+            && let Some((secret, renewal_days)) = self.renewal_terms(subject)?
+        {
+            let (fingerprint, first_end) = (Fingerprint::of(first.der()), now.plus_days(days));
+            let periods =
+                std::iter::successors(Some(RenewalPeriod::at(now)), |one| Some(one.next()));
+            for period in periods.take_while(|period| period.start() < ca.end) {
+                let end = period.start().plus_days(renewal_days).min(ca.end);
+                if end > first_end {
+                    let next = ca.certify(renewal_params(&params, fingerprint, end)?, key)?;
+                    renewals.add(&secret.key(fingerprint, period), next.der())?;
+                }
+            }
+        }
+        renewals.secrets = self.server_secrets(subject)?;
+        Ok((first, renewals.expose_pem()))
     }
 
     fn params(
@@ -207,10 +272,12 @@ impl Pki {
     /// # Errors
     /// Fails if the CA cannot be used.
     pub fn signer(&self, now: Timestamp) -> Result<SigningMaterial, PkiError> {
-        let issued = self.sign(self.signer_params(now)?, CaKind::Node, now)?;
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
+        let certificate =
+            self.signing_ca(CaKind::Node, now)?.certify(self.signer_params(now)?, &key)?;
         Ok(SigningMaterial {
-            chain: vec![Bytes::copy_from_slice(&issued.certificate)],
-            private_key: issued.private_key,
+            chain: vec![Bytes::copy_from_slice(certificate.der())],
+            private_key: Secret::new(key.serialized_der().to_vec()),
         })
     }
 
@@ -225,7 +292,8 @@ impl Pki {
         now: Timestamp,
     ) -> Result<Vec<Bytes>, PkiError> {
         let key = public_key_info(public_key)?;
-        let certificate = self.certify(self.signer_params(now)?, &key, CaKind::Node, now)?;
+        let certificate =
+            self.signing_ca(CaKind::Node, now)?.certify(self.signer_params(now)?, &key)?;
         Ok(vec![Bytes::copy_from_slice(certificate.der())])
     }
 
@@ -237,40 +305,68 @@ impl Pki {
         Ok(params)
     }
 
-    /// Generates a key pair and issues a certificate for it.
-    fn sign(
-        &self,
-        params: CertificateParams,
-        ca: CaKind,
-        now: Timestamp,
-    ) -> Result<Issued, PkiError> {
-        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-        let certificate = self.certify(params, &key, ca, now)?;
-        Ok(Issued {
-            certificate_pem: certificate.pem(),
-            certificate: certificate.into(),
-            private_key: Secret::new(key.serialized_der().to_vec()),
-            private_key_pem: Zeroizing::new(key.serialize_pem()),
+    /// Returns the secret of a subject's renewal keys, and the number of days from the start of a
+    /// period to the expiry of its certificate. Returns `None` for an agent, which the cluster's own
+    /// CA renews.
+    fn renewal_terms(&self, subject: &Subject) -> Result<Option<(RenewalSecret, u32)>, PkiError> {
+        let secret = || self.renewal_secret(subject.ca());
+        Ok(match subject {
+            Subject::Node { id, .. } => Some((secret()?.of_node(*id), NODE_RENEWAL_DAYS)),
+            Subject::Operator(_) => Some((secret()?, subject.default_days())),
+            Subject::Agent(_) => None,
         })
     }
 
+    fn server_secrets(&self, subject: &Subject) -> Result<Option<ServerSecrets>, PkiError> {
+        let Subject::Node { id, .. } = subject else { return Ok(None) };
+        let operators = self.renewal_secret(CaKind::Operator)?;
+        Ok(Some(ServerSecrets::new(*id, &self.renewal_secret(CaKind::Node)?, operators)))
+    }
+
+    fn signing_ca(&self, kind: CaKind, now: Timestamp) -> Result<SigningCa, PkiError> {
+        let (issuer, certificate) = self.issuer(kind, now)?;
+        Ok(SigningCa { issuer, end: show::not_after(&certificate)? })
+    }
+}
+
+/// A CA with its private key.
+struct SigningCa {
+    issuer: Issuer<'static, IssuerKey>,
+    /// The time at which the CA expires.
+    end: Timestamp,
+}
+
+impl SigningCa {
     fn certify(
         &self,
         mut params: CertificateParams,
         key: &impl PublicKeyData,
-        ca: CaKind,
-        now: Timestamp,
     ) -> Result<Certificate, PkiError> {
-        let (issuer, ca_certificate) = self.issuer(ca, now)?;
-        let ca_end = rcgen::date_time_ymd(1970, 1, 1)
-            + std::time::Duration::from_millis(show::not_after(&ca_certificate)?.as_millis());
+        let end = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_millis(self.end.as_millis());
         // A certificate stops being valid when its CA expires, so its own expiry date must not be
         // later.
-        params.not_after = params.not_after.min(ca_end);
+        params.not_after = params.not_after.min(end);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.use_authority_key_identifier_extension = true;
-        Ok(params.signed_by(key, &issuer)?)
+        Ok(params.signed_by(key, &self.issuer)?)
     }
+}
+
+/// Returns the parameters of a renewal of the certificate `first`. Its validity starts with that of
+/// the first certificate, so that a client whose clock is behind accepts it.
+fn renewal_params(
+    params: &CertificateParams,
+    first: Fingerprint,
+    end: Timestamp,
+) -> Result<CertificateParams, PkiError> {
+    let mut params = params.clone();
+    params.not_after = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_millis(end.as_millis());
+    params.serial_number = Some(random_serial());
+    let attribute = DnType::CustomDnType(FIRST_CERTIFICATE_ATTRIBUTE.to_vec());
+    params
+        .distinguished_name
+        .push(attribute, DnValue::PrintableString(first.to_string().try_into()?));
+    Ok(params)
 }
 
 fn checked_days(days: u32) -> Result<u32, FieldError> {

@@ -1,8 +1,8 @@
 //! `holdfast pki`: a small certificate authority for a cluster, stored in one directory.
 //!
 //! There are three CAs (node, agent, operator), so that a stolen CA key cannot issue another kind
-//! of certificate. All keys are P-256. Private key files are created with mode 0600, and no file is
-//! ever overwritten.
+//! of certificate. All keys are P-256. Private key files are created with mode 0600, and only the
+//! renewal of a user's certificate overwrites a file.
 //!
 //! [`Pki`] is the library, which `dev`, `demo` and the tests also use. [`PkiCommand`] is a thin
 //! layer over it. Neither contacts a cluster or reads the clock: the time is a parameter.
@@ -12,6 +12,7 @@ mod command;
 mod error;
 mod files;
 mod issue;
+mod renewal;
 mod show;
 mod store;
 
@@ -19,7 +20,8 @@ pub use command::{CertificateView, IssueArgs, IssueCommand, PkiCommand, PkiView,
 pub use error::PkiError;
 pub use files::write_root_key;
 pub use files::{create_private_dir, read_private, write_private};
-pub use issue::{Issued, IssuedPaths, Subject};
+pub use issue::{Issued, IssuedPaths, Subject, Term};
+pub use renewal::OperatorFiles;
 pub use show::{CertificateSummary, summaries};
 pub use store::{CaKind, Pki};
 

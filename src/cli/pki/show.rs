@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use holdfast_core::crypto::{CertificateError, read_pem_chain};
-use holdfast_core::domain::Timestamp;
+use holdfast_core::crypto::{CertificateError, first_fingerprint, read_pem_chain};
+use holdfast_core::domain::{Fingerprint, Timestamp};
 use rustls_pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 
@@ -19,6 +19,8 @@ pub struct CertificateSummary {
     pub issuer: String,
     /// The certificate's serial number in hexadecimal.
     pub serial: String,
+    /// The fingerprint of the certificate or, for a renewal, of the first certificate.
+    pub first_fingerprint: Fingerprint,
     /// True for a CA certificate.
     pub is_ca: bool,
     /// The URIs among the subject alternative names.
@@ -65,6 +67,7 @@ fn summary(der: &CertificateDer<'_>) -> Result<CertificateSummary, PkiError> {
         subject: certificate.subject().to_string(),
         issuer: certificate.issuer().to_string(),
         serial: hex::encode(certificate.raw_serial()),
+        first_fingerprint: first_fingerprint(der)?,
         is_ca: certificate.is_ca(),
         uris,
         hosts,

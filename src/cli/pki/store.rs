@@ -4,7 +4,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use holdfast_auth::Authorities;
-use holdfast_core::crypto::{Authority, CertificateError, IssuerKey, certificate_pem};
+use holdfast_core::crypto::{
+    Authority, CertificateError, IssuerKey, RenewalSecret, certificate_pem,
+};
 use holdfast_core::domain::{ClusterId, Timestamp};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyUsagePurpose,
@@ -178,10 +180,17 @@ impl Pki {
         if super::show::not_after(certificate)? < now {
             return Err(PkiError::CaExpired(kind.as_str()));
         }
+        Ok((Issuer::from_ca_cert_der(certificate, self.ca_key(kind)?)?, certificate.clone()))
+    }
+
+    /// Derives the secret from which the renewal keys of a CA's certificates are derived.
+    pub(super) fn renewal_secret(&self, kind: CaKind) -> Result<RenewalSecret, PkiError> {
+        Ok(RenewalSecret::of_ca(&self.ca_key(kind)?)?)
+    }
+
+    fn ca_key(&self, kind: CaKind) -> Result<IssuerKey, PkiError> {
         let path = self.ca_key_path(kind);
-        let pem = read_private(&path)?;
-        let key = IssuerKey::from_pem(&pem).map_err(|_| PkiError::KeyContent(path))?;
-        Ok((Issuer::from_ca_cert_der(certificate, key)?, certificate.clone()))
+        IssuerKey::from_pem(&read_private(&path)?).map_err(|_| PkiError::KeyContent(path))
     }
 }
 
@@ -191,15 +200,19 @@ pub(super) fn base_params(now: Timestamp, days: u32) -> CertificateParams {
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     let now = Duration::from_millis(now.as_millis());
     let lifetime = Duration::from_secs(u64::from(days).saturating_mul(86_400));
-    let mut serial = *uuid::Uuid::new_v4().as_bytes();
-    if let Some(first) = serial.first_mut() {
-        // Make the serial number positive and of full length (RFC 5280, 4.1.2.2).
-        *first = (*first & 0x7f) | 0x40;
-    }
     let mut params = CertificateParams::default();
     params.not_before = epoch + now.saturating_sub(CLOCK_SKEW_WINDOW);
     params.not_after = epoch + now.saturating_add(lifetime);
-    params.serial_number = Some(SerialNumber::from_slice(&serial));
+    params.serial_number = Some(random_serial());
     params.distinguished_name = DistinguishedName::new();
     params
+}
+
+/// Returns a random serial number, positive and of full length (RFC 5280, 4.1.2.2).
+pub(super) fn random_serial() -> SerialNumber {
+    let mut serial = *uuid::Uuid::new_v4().as_bytes();
+    if let Some(first) = serial.first_mut() {
+        *first = (*first & 0x7f) | 0x40;
+    }
+    SerialNumber::from_slice(&serial)
 }

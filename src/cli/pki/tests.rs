@@ -6,9 +6,10 @@ use holdfast_auth::identify;
 use holdfast_client::console::Show as _;
 use holdfast_core::crypto::testing::{CLUSTER, DEVICE, days_from_now, now, operator, rng};
 use holdfast_core::crypto::{
-    KeyringParts, Leaf, Purpose, RootKey, StatementVerifier, escrow_signer_uri,
+    FIRST_CERTIFICATE_ATTRIBUTE, KeyringParts, Leaf, Purpose, RenewalPeriod, RootKey,
+    StatementVerifier, escrow_signer_uri,
 };
-use holdfast_core::domain::{Actor, ClusterId, NodeId, OperatorName, Timestamp};
+use holdfast_core::domain::{Actor, ClusterId, Fingerprint, NodeId, OperatorName, Timestamp};
 use holdfast_core::tls::{Identity, PeerCertificates, peer_port_config};
 
 use super::*;
@@ -67,6 +68,87 @@ fn issued_certificates_identify_their_subject() {
     let server = made.issue(&node(2));
     let server = Identity::load(&server.certificate, &server.private_key).unwrap();
     assert!(peer_port_config(&authorities.node(), &server).is_ok());
+}
+
+fn renewable(made: &TestPki, subject: &Subject) -> Identity {
+    let paths = made.pki.issue(subject, Term::Default, &made.out(), now()).unwrap();
+    Identity::load(&paths.certificate, &paths.private_key).unwrap()
+}
+
+#[test]
+fn another_server_renews_a_certificate_in_every_period_until_the_ca_expires() {
+    let made = TestPki::new();
+    let (helper, authorities) = (renewable(&made, &node(2)), made.pki.authorities().unwrap());
+    let secrets = helper.renewals().secrets.as_ref().unwrap();
+    let ca_end = summaries(&made.pki.ca_path(CaKind::Node)).unwrap()[0].not_after;
+    for (subject, secret, days) in [
+        (node(1), secrets.of_node(NodeId::new(1)).unwrap(), 90),
+        (Subject::Operator(alice()), secrets.of_operators().clone(), 365),
+    ] {
+        let mut identity = renewable(&made, &subject);
+        let (first, first_end) = (Fingerprint::of(&identity.chain()[0]), identity.leaf().not_after);
+        for time in (0..3653).step_by(29).map(days_from_now) {
+            let period = RenewalPeriod::at(time);
+            if identity.renewals().extends(period, identity.leaf().not_after) {
+                identity = identity.renewed(&secret.key(first, period)).unwrap();
+            }
+            let chain = identity.chain().iter().map(|der| der.to_vec()).collect();
+            let peer = PeerCertificates::new(chain, ([127, 0, 0, 1], 1).into());
+            let caller = identify(&peer, &authorities, CLUSTER, time).unwrap();
+            assert_eq!(caller.actor(), &subject.actor());
+            assert_eq!(caller.certificate().unwrap().fingerprint, first);
+            assert!(caller.not_after() >= time.plus_days(days - 30).min(ca_end));
+            assert!(caller.not_after() <= time.plus_days(days).max(first_end));
+        }
+        assert_eq!(identity.leaf().not_after, ca_end);
+    }
+}
+
+#[test]
+fn neither_a_fixed_term_nor_an_agents_certificate_has_renewals() {
+    let made = TestPki::new();
+    let fixed = made.issue(&Subject::Operator(alice()));
+    let files = OperatorFiles::load(&fixed.certificate, &fixed.private_key).unwrap();
+    assert!(matches!(files.is_renewable(now()), Err(PkiError::NotRenewable(_))));
+    let agent = renewable(&made, &Subject::Agent(DEVICE));
+    assert!(!agent.renewals().ever_extends(now()) && agent.renewals().secrets.is_none());
+}
+
+#[test]
+fn the_ca_key_renews_an_expired_certificate_and_its_browser_file() {
+    let made = TestPki::new();
+    let [pki, out] = [made.pki.directory(), &made.out()].map(|path| path.display().to_string());
+    holdfast_pki(&["issue", "operator", "--name=alice", "--dir", &pki, "--out", &out], now())
+        .unwrap();
+    let [cert, key, p12] =
+        ["pem", "key", "p12"].map(|end| made.out().join(format!("operator-alice.{end}")));
+    let (old, later) = (std::fs::read(&p12).unwrap(), days_from_now(2000));
+    let mut files = OperatorFiles::load(&cert, &key).unwrap();
+    let other = TestPki::new();
+    let wrong = files.renew(&other.pki.renewal_key(&files, later).unwrap());
+    assert!(matches!(wrong, Err(PkiError::NotRenewable(_))));
+    let (path, password) =
+        files.renew(&made.pki.renewal_key(&files, later).unwrap()).unwrap().unwrap();
+    let new = std::fs::read(&path).unwrap();
+    assert!(new != old && mode(&p12) == 0o600 && password.len() == 20);
+    assert!(OperatorFiles::load(&cert, &key).unwrap().not_after() >= later.plus_days(335));
+}
+
+#[test]
+fn a_device_certificate_cannot_claim_the_fingerprint_of_another() {
+    let made = TestPki::new();
+    let (issuer, _) = made.pki.issuer(CaKind::Agent, now()).unwrap();
+    let (mut params, genuine) = (store::base_params(now(), 1), Fingerprint::of(b"genuine"));
+    let uri = Actor::Agent(DEVICE).spiffe_uri(CLUSTER);
+    params.subject_alt_names = vec![rcgen::SanType::URI(uri.try_into().unwrap())];
+    params.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ClientAuth];
+    let attribute = rcgen::DnType::CustomDnType(FIRST_CERTIFICATE_ATTRIBUTE.to_vec());
+    params.distinguished_name.push(attribute, genuine.to_string());
+    let forged = params.signed_by(&rcgen::KeyPair::generate().unwrap(), &issuer).unwrap();
+    assert_eq!(Leaf::read(forged.der()).unwrap().renews, Some(genuine));
+    let peer = PeerCertificates::new(vec![forged.der().to_vec()], ([127, 0, 0, 1], 1).into());
+    let caller = identify(&peer, &made.pki.authorities().unwrap(), CLUSTER, now()).unwrap();
+    assert_eq!(caller.certificate().unwrap().fingerprint, Fingerprint::of(forged.der()));
 }
 
 #[test]

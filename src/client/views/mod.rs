@@ -4,6 +4,7 @@ mod approval;
 mod deletion;
 mod device;
 mod dry_run;
+mod expiry;
 mod key_status;
 mod links;
 mod mark;

@@ -3,6 +3,7 @@
 use holdfast_proto::v1;
 use serde::Serialize;
 
+use super::expiry::ExpiryView;
 use super::sync::SyncView;
 use crate::console::{Exit, Show, TextOutput, dash, time};
 
@@ -26,6 +27,8 @@ pub struct StatusView {
     restored: Option<RestoredView>,
     /// The status of each `holdfast sync` service for each of its sources.
     syncs: Vec<SyncView>,
+    /// The certificates that the cluster depends on.
+    certificates: Vec<ExpiryView>,
 }
 
 /// The status of the cluster's last restore from a backup: the backup's time and how many devices
@@ -138,6 +141,7 @@ impl From<v1::GetStatusResponse> for StatusView {
             members,
             mass_recovery_until_ms: status.mass_recovery_until_ms,
             syncs: status.syncs.into_iter().map(SyncView::from).collect(),
+            certificates: status.certificates.into_iter().map(ExpiryView::from).collect(),
             restored: status.restored.map(|last| RestoredView {
                 state_time_ms: last.state_time_ms,
                 devices: last.devices,
@@ -152,7 +156,7 @@ impl From<v1::GetStatusResponse> for StatusView {
 
 impl StatusView {
     /// Returns the exit code for this cluster status: failed on divergence, unavailable without a
-    /// leader or quorum, partial if a member needs attention, otherwise success.
+    /// leader or quorum, partial if a member or a certificate needs attention, otherwise success.
     pub fn exit(&self) -> Exit {
         if self.members.iter().any(|member| !member.divergence.is_empty()) {
             Exit::Failed
@@ -161,6 +165,7 @@ impl StatusView {
         } else if self.members.iter().any(MemberView::needs_attention)
             || self.syncs.iter().any(|sync| sync.fault().is_some())
             || self.unplaced_devices().is_some()
+            || self.certificates.iter().any(|certificate| certificate.fault().is_some())
         {
             Exit::Partial
         } else {
@@ -201,7 +206,7 @@ impl StatusView {
     }
 
     /// Describes each cluster member that is unreachable, sealed, low on disk space or started from
-    /// a disk copy, and each sync source that is denied or overdue.
+    /// a disk copy, each sync source that is denied or overdue, and each certificate that is due.
     pub fn problems(&self) -> String {
         let mut problems = Vec::new();
         for member in &self.members {
@@ -228,6 +233,7 @@ impl StatusView {
         }
         problems.extend(self.unplaced_devices());
         problems.extend(self.syncs.iter().filter_map(SyncView::fault));
+        problems.extend(self.certificates.iter().filter_map(ExpiryView::fault));
         problems.join("; ")
     }
 }
@@ -321,7 +327,8 @@ impl Show for StatusView {
             ("restored", format!("to the state of {state}; {since}"))
         });
         let syncs = self.syncs.iter().map(|sync| ("sync", sync.summary()));
-        let facts = facts.into_iter().chain(restored).chain(syncs);
+        let due = self.certificates.iter().filter_map(|one| Some(("RENEW", one.summary()?)));
+        let facts = facts.into_iter().chain(restored).chain(syncs).chain(due);
         TextOutput::new().key_values(facts).line("").table(header, rows)
     }
 }

@@ -11,9 +11,10 @@ use std::time::Duration;
 
 use rustls_pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use webpki::{EndEntityCert, KeyUsage};
+use x509_parser::oid_registry::Oid;
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 
-use crate::domain::{CertificateKey, ClusterId, Timestamp};
+use crate::domain::{CertificateKey, ClusterId, Fingerprint, Timestamp};
 use crate::fs::private::read_secret;
 
 use super::error::CertificateError;
@@ -29,6 +30,10 @@ const SERVER_AUTH: &[u8] = &[43, 6, 1, 5, 5, 7, 3, 1];
 /// id-kp-documentSigning (RFC 9336), the usage of the escrow signer's certificate. TLS does not
 /// accept it.
 const DOCUMENT_SIGNING: &[u8] = &[43, 6, 1, 5, 5, 7, 3, 36];
+
+/// The subject attribute (dnQualifier) in which a renewed certificate of a server or a user has the
+/// fingerprint of the first certificate.
+pub const FIRST_CERTIFICATE_ATTRIBUTE: [u64; 4] = [2, 5, 4, 46];
 
 /// The extended key usage that a certificate must have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,6 +76,8 @@ pub struct Leaf {
     /// The certificate's serial number in hexadecimal.
     pub serial: String,
     pub public_key: CertificateKey,
+    /// The fingerprint of the first certificate, if this one is a renewal of it.
+    pub renews: Option<Fingerprint>,
 }
 
 impl Leaf {
@@ -103,8 +110,24 @@ impl Leaf {
             not_after,
             serial: hex::encode(certificate.raw_serial()),
             public_key: public_key.ok_or(CertificateError::KeyType)?,
+            renews: renewed_certificate(&certificate),
         })
     }
+}
+
+fn renewed_certificate(certificate: &X509Certificate<'_>) -> Option<Fingerprint> {
+    let oid = Oid::from(&FIRST_CERTIFICATE_ATTRIBUTE).ok()?;
+    let attribute = certificate.subject().iter_by_oid(&oid).next()?;
+    attribute.as_str().ok()?.parse().ok()
+}
+
+/// Returns the fingerprint that identifies a certificate together with its renewals: that of the
+/// first certificate.
+///
+/// # Errors
+/// Fails if the certificate is malformed.
+pub fn first_fingerprint(der: &[u8]) -> Result<Fingerprint, CertificateError> {
+    Ok(renewed_certificate(&parse(der)?).unwrap_or_else(|| Fingerprint::of(der)))
 }
 
 /// Returns the time from which all certificates of a chain are valid. The value is untrusted until
@@ -127,6 +150,14 @@ pub fn chain_not_before(chain: &[impl AsRef<[u8]>]) -> Result<Timestamp, Certifi
 /// Fails if the certificate is malformed.
 pub fn not_after(der: &[u8]) -> Result<Timestamp, CertificateError> {
     Ok(validity(&parse(der)?).1)
+}
+
+/// Returns the start and the end of a certificate's validity period, without verifying it.
+///
+/// # Errors
+/// Fails if the certificate is malformed.
+pub fn validity_period(der: &[u8]) -> Result<(Timestamp, Timestamp), CertificateError> {
+    Ok(validity(&parse(der)?))
 }
 
 /// Returns a CA certificate's expiry time, after checking that it is a CA certificate for
@@ -352,7 +383,7 @@ pub fn read_pem_certificates(
 /// # Errors
 /// See [`read_pem_certificates`].
 pub fn read_pem_chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
-    read_pem(path, &[pem::CERTIFICATE, pem::PRIVATE_KEY])
+    read_pem(path, &pem::KEY_FILE_LABELS)
 }
 
 fn read_pem(

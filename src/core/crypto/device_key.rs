@@ -2,8 +2,6 @@
 
 use std::fmt;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use rcgen::{CertificateParams, DistinguishedName, PublicKeyData as _, SanType, SigningKey as _};
 use zeroize::Zeroizing;
 
@@ -12,9 +10,6 @@ use crate::domain::{CertificateKey, Fingerprint};
 use super::key_pair::{key_pair, new_pkcs8};
 use super::possession::renewal_statement;
 use super::{CryptoError, Secret, pem};
-
-/// Number of base64 characters per PEM line (RFC 7468).
-const PEM_LINE_LEN: usize = 64;
 
 /// A device's private key. Wiped from memory when dropped, never printed.
 pub struct DeviceKey {
@@ -50,8 +45,7 @@ impl DeviceKey {
 
     /// Returns the private key as PEM.
     pub fn expose_pem(&self) -> Zeroizing<String> {
-        let digits = Zeroizing::new(STANDARD.encode(self.pkcs8.expose_secret()));
-        Zeroizing::new(armoured("PRIVATE KEY", &digits))
+        pem::write(pem::PRIVATE_KEY, self.pkcs8.expose_secret())
     }
 
     /// Creates a CSR signed by this key. It requests `uri`, or leaves the name to the cluster if
@@ -89,23 +83,7 @@ impl fmt::Debug for DeviceKey {
 
 /// Encodes a DER certificate as PEM.
 pub fn certificate_pem(der: &[u8]) -> String {
-    armoured("CERTIFICATE", &STANDARD.encode(der))
-}
-
-fn armoured(label: &str, digits: &str) -> String {
-    // Allocate the full capacity up front: a reallocation would leave copies of the secret in
-    // memory.
-    let lines = digits.len().div_ceil(PEM_LINE_LEN);
-    let mut text = String::with_capacity(digits.len() + lines + 2 * label.len() + 64);
-    text.push_str(&format!("-----BEGIN {label}-----\n"));
-    for (n, digit) in digits.chars().enumerate() {
-        if n > 0 && n.is_multiple_of(PEM_LINE_LEN) {
-            text.push('\n');
-        }
-        text.push(digit);
-    }
-    text.push_str(&format!("\n-----END {label}-----\n"));
-    text
+    pem::write(pem::CERTIFICATE, der).as_str().to_owned()
 }
 
 #[cfg(test)]

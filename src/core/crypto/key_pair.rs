@@ -4,6 +4,7 @@
 //! unlike the alternatives: OpenSSL before 3.5 cannot read version 2, which an Ed25519 key with an
 //! embedded public key uses, and BoringSSL does not verify Ed25519 certificates.
 
+use aws_lc_rs::encoding::{AsBigEndian, EcPrivateKeyBin};
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm, SigningKey};
 use rustls_pki_types::PrivatePkcs8KeyDer;
@@ -143,6 +144,15 @@ impl IssuerKey {
     /// Fails if it is not a P-256 key.
     pub(crate) fn from_pkcs8(pkcs8: &Secret) -> Result<Self, CryptoError> {
         key_pair(pkcs8).map(Self)
+    }
+
+    /// Returns the private scalar, which is the same in every encoding of the key.
+    pub(super) fn scalar(&self) -> Result<Secret, CryptoError> {
+        let pkcs8 = self.0.serialized_der();
+        let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, pkcs8);
+        let pair = pair.map_err(|_| CryptoError::BadPrivateKey)?;
+        let scalar = AsBigEndian::<EcPrivateKeyBin<'_>>::as_be_bytes(&pair.private_key());
+        Ok(Secret::new(scalar.map_err(|_| CryptoError::BadPrivateKey)?.as_ref().to_vec()))
     }
 }
 

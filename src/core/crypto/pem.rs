@@ -3,6 +3,8 @@
 //! Common PEM parsers treat an unrecognised BEGIN line, and everything after it, as plain text. A
 //! CA that is silently dropped in this way locks out every holder of its certificates.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use rustls_pki_types::PrivateKeyDer;
 use rustls_pki_types::PrivatePkcs8KeyDer;
 use rustls_pki_types::pem::PemObject;
@@ -15,6 +17,14 @@ use crate::fs::text::{self, NotText};
 pub(crate) const CERTIFICATE: &str = "CERTIFICATE";
 /// Label of a PKCS #8 private key block.
 pub(crate) const PRIVATE_KEY: &str = "PRIVATE KEY";
+/// Label of the block of a key file that holds the encrypted successors of a certificate.
+pub(crate) const RENEWALS: &str = "HOLDFAST RENEWALS";
+/// Label of the block of a server's key file from which the server derives renewal keys.
+pub(crate) const RENEWAL_SECRETS: &str = "HOLDFAST RENEWAL SECRETS";
+/// The labels that are allowed in the key file of a server, a user or a device.
+pub(crate) const KEY_FILE_LABELS: [&str; 4] = [PRIVATE_KEY, CERTIFICATE, RENEWALS, RENEWAL_SECRETS];
+/// Number of base64 characters per line (RFC 7468).
+const LINE_LEN: usize = 64;
 
 /// The reason why a PEM file cannot be used. Contains none of the file's text except a block label.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -56,7 +66,7 @@ pub enum PemFault {
 /// # Errors
 /// Fails unless there is exactly one key, or if a block is incomplete or has an unexpected label.
 pub(crate) fn read_private_key(bytes: &[u8]) -> Result<Secret, PemFault> {
-    let keys = read::<PrivatePkcs8KeyDer<'_>>(bytes, &[PRIVATE_KEY, CERTIFICATE])?;
+    let keys = read::<PrivatePkcs8KeyDer<'_>>(bytes, &KEY_FILE_LABELS)?;
     match keys.as_slice() {
         [key] => Ok(Secret::new(key.secret_pkcs8_der().to_vec())),
         others => Err(PemFault::Keys(others.len())),
@@ -68,7 +78,8 @@ pub(crate) fn read_private_key(bytes: &[u8]) -> Result<Secret, PemFault> {
 /// # Errors
 /// See [`read_private_key`].
 pub(crate) fn read_any_private_key(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, PemFault> {
-    let forms = [PRIVATE_KEY, "EC PRIVATE KEY", "RSA PRIVATE KEY", "EC PARAMETERS", CERTIFICATE];
+    let other_forms = ["EC PRIVATE KEY", "RSA PRIVATE KEY", "EC PARAMETERS"];
+    let forms = [KEY_FILE_LABELS.as_slice(), &other_forms].concat();
     let mut keys = read::<PrivateKeyDer<'_>>(bytes, &forms)?;
     match (keys.pop(), keys.len()) {
         (Some(key), 0) => Ok(key),
@@ -85,16 +96,7 @@ pub(crate) fn read<T: PemObject>(
     bytes: &[u8],
     allowed_labels: &[&str],
 ) -> Result<Vec<T>, PemFault> {
-    let text = match text::decode(bytes) {
-        // Text around blocks may be in a legacy encoding, such as the names that `openssl pkcs12`
-        // writes. The blocks themselves are ASCII.
-        Err(NotText::Encoding(_)) if !bytes.contains(&0) => {
-            let mut text = Zeroizing::new(String::with_capacity(bytes.len().saturating_mul(2)));
-            text.extend(bytes.iter().copied().map(char::from));
-            text
-        }
-        decoded => decoded?,
-    };
+    let text = decode_text(bytes)?;
     let begins = blocks(&text, allowed_labels)?;
     // Parse each block separately, so that an error can name the corrupt one.
     begins
@@ -104,6 +106,56 @@ pub(crate) fn read<T: PemObject>(
             Some(found.next()?.map_err(|_| PemFault::Content(line)))
         })
         .collect()
+}
+
+/// Decodes the block of a key file that has `label`, which is one of Holdfast's own. Returns `None`
+/// if the file has no such block.
+pub(super) fn read_key_file_block<T>(
+    bytes: &[u8],
+    label: &str,
+    decode: impl FnOnce(&[u8]) -> Option<T>,
+) -> Result<Option<T>, PemFault> {
+    let text = decode_text(bytes)?;
+    let begin = format!("-----BEGIN {label}-----");
+    let mut blocks = blocks(&text, &KEY_FILE_LABELS)?.into_iter();
+    let Some((line, block)) = blocks.find(|(_, block)| block.starts_with(&begin)) else {
+        return Ok(None);
+    };
+    let mut digits = Zeroizing::new(String::with_capacity(block.len()));
+    digits.extend(block.lines().filter(|line| !line.starts_with('-')).map(str::trim));
+    let content = STANDARD.decode(digits.as_bytes()).ok().map(Zeroizing::new);
+    content.and_then(|content| decode(&content)).map(Some).ok_or(PemFault::Content(line))
+}
+
+/// Encodes `content` as one block.
+pub(super) fn write(label: &str, content: &[u8]) -> Zeroizing<String> {
+    let digits = Zeroizing::new(STANDARD.encode(content));
+    // Allocate the full capacity up front: a reallocation would leave copies of the secret in
+    // memory.
+    let lines = digits.len().div_ceil(LINE_LEN);
+    let mut text = String::with_capacity(digits.len() + lines + 2 * label.len() + 64);
+    text.push_str(&format!("-----BEGIN {label}-----\n"));
+    for (n, digit) in digits.chars().enumerate() {
+        if n > 0 && n.is_multiple_of(LINE_LEN) {
+            text.push('\n');
+        }
+        text.push(digit);
+    }
+    text.push_str(&format!("\n-----END {label}-----\n"));
+    Zeroizing::new(text)
+}
+
+fn decode_text(bytes: &[u8]) -> Result<Zeroizing<String>, PemFault> {
+    match text::decode(bytes) {
+        // Text around blocks may be in a legacy encoding, such as the names that `openssl pkcs12`
+        // writes. The blocks themselves are ASCII.
+        Err(NotText::Encoding(_)) if !bytes.contains(&0) => {
+            let mut text = Zeroizing::new(String::with_capacity(bytes.len().saturating_mul(2)));
+            text.extend(bytes.iter().copied().map(char::from));
+            Ok(text)
+        }
+        decoded => Ok(decoded?),
+    }
 }
 
 /// Splits PEM text into blocks, and returns each with the number of its first line, starting at 1.

@@ -13,6 +13,7 @@ mod disclosure;
 mod enrolment;
 mod error;
 mod exemption;
+mod expiry;
 mod groups;
 mod host_name;
 mod ids;
@@ -50,6 +51,7 @@ pub use disclosure::{ApprovalId, DisclosurePolicy, PolicyParts, QuotaScope};
 pub use enrolment::{CertificateKey, TokenBinding};
 pub use error::FieldError;
 pub use exemption::ExemptionSubject;
+pub use expiry::Expiry;
 pub use groups::{DeviceScope, Grants, GroupName};
 pub use ids::{
     ClusterId, DAY_MS, DeviceId, Epoch, Incarnation, KeyIdPrefix, KeyVersion, NodeId, ProtectorId,

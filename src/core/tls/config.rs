@@ -7,6 +7,7 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::client::{ClientConfig, Resumption};
 use rustls::crypto::aws_lc_rs::{self, kx_group};
 use rustls::crypto::{CryptoProvider, verify_tls13_signature};
+use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ServerConfig, WebPkiClientVerifier};
 use rustls::{
     CertificateError as TlsCertificateError, DigitallySignedStruct, PeerIncompatible,
@@ -19,6 +20,7 @@ use crate::crypto::read_pem_chain;
 use crate::crypto::{Authority, CertificateError, Purpose};
 use crate::domain::{Actor, ClusterId, NodeId, Timestamp};
 
+use super::expired::{IgnoreExpiry, before_expiry};
 use super::identity::read_key_file;
 use super::{Identity, TlsError};
 
@@ -49,7 +51,7 @@ fn roots(authorities: &[&Authority]) -> Result<RootCertStore, TlsError> {
 /// Whether a port accepts connections without a client certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ClientCertificate {
-    /// A client certificate is required.
+    /// A client certificate is required. It may have expired, which the services check per call.
     Required,
     /// A client certificate is optional; such callers authenticate in each call. A certificate that
     /// is presented must still be valid.
@@ -72,7 +74,8 @@ pub fn client_port_config(
     server_config(&[agent, operator], identity, ClientCertificate::Optional)
 }
 
-/// Returns the configuration of the peer port, which requires a certificate of the node CA.
+/// Returns the configuration of the peer port, which requires a certificate of the node CA. The
+/// handshake accepts an expired one, with which a server can only ask for its renewal key.
 ///
 /// # Errors
 /// Fails if the identity is unusable.
@@ -136,11 +139,10 @@ fn server_config(
     let provider = provider();
     let verifier =
         WebPkiClientVerifier::builder_with_provider(Arc::new(roots(clients)?), provider.clone());
-    let verifier = match client_certificate {
-        ClientCertificate::Required => verifier,
-        ClientCertificate::Optional => verifier.allow_unauthenticated(),
+    let verifier: Arc<dyn ClientCertVerifier> = match client_certificate {
+        ClientCertificate::Required => Arc::new(IgnoreExpiry(verifier.build()?)),
+        ClientCertificate::Optional => verifier.allow_unauthenticated().build()?,
     };
-    let verifier = verifier.build()?;
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(VERSIONS)?
         .with_client_cert_verifier(verifier)
@@ -225,13 +227,27 @@ pub fn peer_client_config(
     cluster: ClusterId,
     expected: NodeId,
 ) -> Result<Arc<ClientConfig>, TlsError> {
-    let provider = provider();
-    let verifier = PeerVerifier {
-        node: node.clone(),
-        uri: Actor::Node(expected).spiffe_uri(cluster),
-        provider: provider.clone(),
-    };
-    let mut config = ClientConfig::builder_with_provider(provider)
+    dial_config(PeerVerifier::new(node, cluster, expected), identity)
+}
+
+/// Returns the configuration for asking another node for a renewal key. Unlike
+/// [`peer_client_config`], it accepts an expired certificate, because all servers may have been
+/// switched off past their expiry. The request is empty, and a wrong key decrypts nothing.
+///
+/// # Errors
+/// Fails if the identity is unusable.
+pub fn renewal_client_config(
+    node: &Authority,
+    identity: &Identity,
+    cluster: ClusterId,
+    expected: NodeId,
+) -> Result<Arc<ClientConfig>, TlsError> {
+    let verifier = PeerVerifier::new(node, cluster, expected);
+    dial_config(PeerVerifier { ignores_expiry: true, ..verifier }, identity)
+}
+
+fn dial_config(verifier: PeerVerifier, identity: &Identity) -> Result<Arc<ClientConfig>, TlsError> {
+    let mut config = ClientConfig::builder_with_provider(verifier.provider.clone())
         .with_protocol_versions(VERSIONS)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier))
@@ -248,6 +264,14 @@ struct PeerVerifier {
     node: Authority,
     uri: String,
     provider: Arc<CryptoProvider>,
+    ignores_expiry: bool,
+}
+
+impl PeerVerifier {
+    fn new(node: &Authority, cluster: ClusterId, expected: NodeId) -> Self {
+        let uri = Actor::Node(expected).spiffe_uri(cluster);
+        Self { node: node.clone(), uri, provider: provider(), ignores_expiry: false }
+    }
 }
 
 impl ServerCertVerifier for PeerVerifier {
@@ -261,6 +285,7 @@ impl ServerCertVerifier for PeerVerifier {
     ) -> Result<ServerCertVerified, rustls::Error> {
         let chain: Vec<&[u8]> =
             std::iter::once(end_entity).chain(intermediates).map(AsRef::as_ref).collect();
+        let now = if self.ignores_expiry { before_expiry(end_entity, now) } else { now };
         let now = Timestamp::from_millis(now.as_secs().saturating_mul(1000));
         let leaf = self.node.verify(&chain, Purpose::Server, now).map_err(tls_error)?;
         if leaf.uri != self.uri {

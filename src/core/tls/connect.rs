@@ -74,6 +74,9 @@ pub fn describe_connect_error(error: &io::Error) -> String {
         Some(rustls::Error::InvalidCertificate(rustls::CertificateError::Other(why))) => {
             format!("the certificate there is refused: {}", why.0)
         }
+        Some(rustls::Error::InvalidCertificate(
+            rustls::CertificateError::Expired | rustls::CertificateError::ExpiredContext { .. },
+        )) => "the certificate there has expired".to_owned(),
         // `BadSignature` means a CA with the same name but another key.
         Some(rustls::Error::InvalidCertificate(
             rustls::CertificateError::UnknownIssuer | rustls::CertificateError::BadSignature,

@@ -10,15 +10,16 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use zeroize::Zeroizing;
 
 use crate::crypto::pem::read_private_key;
-use crate::crypto::{Leaf, NodeSigner, Secret, check_pair, read_pem_chain};
-use crate::domain::{Actor, ClusterId, NodeId};
+use crate::crypto::{Leaf, NodeSigner, RenewalKey, Renewals, Secret, check_pair, read_pem_chain};
+use crate::domain::{Actor, ClusterId, Fingerprint, NodeId};
 use crate::fs::exposed_mode;
 use crate::fs::private::read_secret;
 
 use super::TlsError;
 
-/// Maximum size of a private key file, in bytes. The file may also contain the certificate chain.
-const MAX_KEY_FILE_BYTES: u64 = 256 * 1024;
+/// Maximum size of a private key file, in bytes. The file may also contain the certificate chain,
+/// and about 120 encrypted renewals of the certificate.
+const MAX_KEY_FILE_BYTES: u64 = 1024 * 1024;
 
 /// A certificate chain and the private key of its leaf. The key is never printed.
 #[derive(Clone)]
@@ -26,6 +27,9 @@ pub struct Identity {
     chain: Vec<CertificateDer<'static>>,
     leaf: Leaf,
     private_key: Arc<Secret>,
+    /// The fingerprint of the certificate that was issued with the key.
+    first: Fingerprint,
+    renewals: Arc<Renewals>,
 }
 
 impl Identity {
@@ -37,7 +41,9 @@ impl Identity {
     pub fn new(chain: Vec<CertificateDer<'static>>, private_key: Secret) -> Result<Self, TlsError> {
         let first = chain.first().ok_or(crate::crypto::CertificateError::Missing)?;
         let leaf = Leaf::read(first)?;
-        Ok(Self { chain, leaf, private_key: Arc::new(private_key) })
+        let first = leaf.renews.unwrap_or_else(|| Fingerprint::of(first));
+        let (private_key, renewals) = (Arc::new(private_key), Arc::default());
+        Ok(Self { chain, leaf, private_key, first, renewals })
     }
 
     /// Loads a TLS identity, a certificate chain and its private key, from PEM files. The key file
@@ -48,7 +54,11 @@ impl Identity {
     /// match the certificate.
     pub fn load(certificate: &Path, private_key: &Path) -> Result<Self, TlsError> {
         let chain = read_pem_chain(certificate)?;
-        let identity = Self::new(chain, load_private_key(private_key)?)?;
+        let file = read_key_file(private_key)?;
+        let damaged = |source| TlsError::KeyContent { path: private_key.to_owned(), source };
+        let identity = Self::new(chain, read_private_key(&file).map_err(damaged)?)?;
+        let renewals = Arc::new(Renewals::from_key_file(&file).map_err(damaged)?);
+        let identity = Self { renewals, ..identity };
         check_pair(&identity.leaf, identity.private_key.expose_secret()).map_err(|source| {
             let (certificate, private_key) = (certificate.to_owned(), private_key.to_owned());
             TlsError::Pair { certificate, private_key, source }
@@ -64,6 +74,31 @@ impl Identity {
     /// Returns the identity's certificate chain, leaf first.
     pub fn chain(&self) -> &[CertificateDer<'static>] {
         &self.chain
+    }
+
+    /// Returns the fingerprint of the certificate that was issued with the key, which stays the
+    /// same through all renewals.
+    pub const fn first_fingerprint(&self) -> Fingerprint {
+        self.first
+    }
+
+    /// Returns the encrypted renewals and the renewal secrets from the key file.
+    pub const fn renewals(&self) -> &Arc<Renewals> {
+        &self.renewals
+    }
+
+    /// Returns this identity with the certificate that `key` decrypts, or `None` if the key file
+    /// has no such certificate.
+    pub fn renewed(&self, key: &RenewalKey) -> Option<Self> {
+        let certificate = self.renewals.decrypt(key)?;
+        let leaf = Leaf::read(&certificate).ok()?;
+        let fits = leaf.public_key == self.leaf.public_key && leaf.renews == Some(self.first);
+        fits.then(|| Self { chain: vec![certificate], leaf, ..self.clone() })
+    }
+
+    /// Returns the private key (PKCS #8, DER), for the holder's PKCS #12 file.
+    pub fn private_key(&self) -> &Secret {
+        &self.private_key
     }
 
     /// Checks that the certificate names `actor`.
@@ -97,11 +132,6 @@ impl fmt::Debug for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Identity({}, [redacted])", self.leaf.uri)
     }
-}
-
-fn load_private_key(path: &Path) -> Result<Secret, TlsError> {
-    read_private_key(&read_key_file(path)?)
-        .map_err(|source| TlsError::KeyContent { path: path.to_owned(), source })
 }
 
 /// Reads a key file, which must be owner-only.

@@ -18,6 +18,7 @@ mod conn;
 mod connect;
 pub mod directory;
 mod error;
+mod expired;
 mod identity;
 mod incoming;
 mod proxy_protocol;
@@ -27,7 +28,7 @@ pub use config::{
     anonymous_port_config, browser_port_config, client_port_config, peer_port_config,
     provider_config, syslog_client_config,
 };
-pub use config::{client_config, peer_client_config};
+pub use config::{client_config, peer_client_config, renewal_client_config};
 pub use conn::{Conn, PeerCertificates};
 pub use connect::{Connector, describe_connect_error};
 pub use error::TlsError;

@@ -163,7 +163,10 @@ impl Inviter {
             ca: ca.unwrap_or_default(),
             host: host.clone(),
         });
-        let identity = Identity::load(&self.config.tls.cert, &self.config.tls.key);
+        let identity = Identity::load(
+            &self.config.tls.current_cert(&self.config.data_dir),
+            &self.config.tls.key,
+        );
         let tls = anonymous_port_config(&identity.map_err(failed)?).map_err(failed)?;
         self.printer.print_or_fail(
             &TextOutput::new()
@@ -280,11 +283,13 @@ impl Inviter {
         let Self { config, node, args: InviteArgs { host, .. }, .. } = self;
         let hosts = config.public_hosts().filter(|public| public != host).map(str::to_owned);
         let hosts = std::iter::once(host.clone()).chain(hosts).collect();
-        let certificate = self.pki.certify_node(*node, hosts, &candidate.key, SystemClock.now())?;
+        let (certificate, renewals) =
+            self.pki.certify_node(*node, hosts, &candidate.key, SystemClock.now())?;
         let mut answer = pb::JoinResponse {
             node_id: node.get(),
             admitted_by: config.node_id.get(),
             certificate: certificate_pem(&certificate),
+            renewals: renewals.as_str().to_owned(),
             cas: self.pki.ca_texts()?,
             configuration: shared_config()?,
             ..Default::default()

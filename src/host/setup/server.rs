@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use holdfast_cli::Context;
-use holdfast_cli::pki::{CaKind, Pki, Subject};
+use holdfast_cli::pki::{CaKind, OperatorFiles, Pki, Subject, Term};
 use holdfast_client::Client;
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Printer, Show, TextOutput};
@@ -13,6 +13,7 @@ use holdfast_core::domain::{ClusterId, NodeId, OperatorName, Role};
 use holdfast_proto::v1;
 use holdfast_replication::raft::restored_node_id;
 use serde::Serialize;
+use zeroize::Zeroizing;
 
 use super::custody::{CustodyArgs, restored_copy};
 use super::host;
@@ -130,11 +131,12 @@ async fn restored(
 ) -> Result<RestoredView, CliError> {
     steps.announce("certificates");
     let (pki, administrator) = (Pki::open(pki)?, host::certificate_in(pki)?);
+    renew_if_expired(steps, &pki, &administrator)?;
     let root = args.restored.root_key.as_deref().map(offline_copy::read).transpose()?;
     let (cluster, node) = (pki.cluster(), restored_node_id());
     let copy = restored_copy(args.restored.root_key.as_deref(), root.as_ref(), cluster)?;
     let subject = Subject::Node { id: node, hosts: vec![args.host.clone()] };
-    let issued = pki.issue_in_memory(&subject, subject.default_days(), SystemClock.now())?;
+    let issued = pki.issue_in_memory(&subject, Term::Default, SystemClock.now())?;
     let admission = Admission {
         node,
         certificate: issued.certificate_pem.clone(),
@@ -162,6 +164,20 @@ async fn restored(
     Ok(view)
 }
 
+/// Renews the administrator's certificate in the PKI directory with the CA's key if it has expired.
+/// The restore and the commands that follow it need that certificate, and no server can renew it.
+fn renew_if_expired(steps: &Steps, pki: &Pki, certificate: &Path) -> Result<(), CliError> {
+    let mut files = OperatorFiles::load(certificate, &certificate.with_extension("key"))?;
+    let now = SystemClock.now();
+    if files.not_after() < now {
+        steps.announce(format!("renewing {}, which has expired", certificate.display()));
+        if let Some((file, password)) = files.renew(&pki.renewal_key(&files, now)?)? {
+            steps.announce(format!("the new password of {}: {password}", file.display()));
+        }
+    }
+    Ok(())
+}
+
 async fn first(
     steps: &mut Steps,
     context: &Context,
@@ -173,9 +189,9 @@ async fn first(
     steps.directory(&dir, 0o700)?;
     let pki = Pki::init(&dir, ClusterId::new(uuid::Uuid::new_v4()), now)?;
     let node = Subject::Node { id: NodeId::new(1), hosts: vec![args.host.clone()] };
-    let issued = pki.issue_in_memory(&node, node.default_days(), now)?;
+    let issued = pki.issue_in_memory(&node, Term::Default, now)?;
     let administrator = Subject::Operator(args.admin.clone());
-    pki.issue(&administrator, administrator.default_days(), &dir.join("administrator"), now)?;
+    pki.issue(&administrator, Term::Default, &dir.join("administrator"), now)?;
     let root = RootKey::generate(&mut system_rng());
     let copy = args.custody.write_copy(steps, &root, pki.cluster())?;
     let admission = Admission {
@@ -216,9 +232,10 @@ async fn join_cluster(
 ) -> Result<SetupView, CliError> {
     steps.announce(format!("asking {} for admission", invitation.address()));
     let key = DeviceKey::generate().map_err(|error| CliError::failed(error.to_string()))?;
-    let admission = request_admission(invitation, &key, printer).await?;
+    let (admission, renewals) = request_admission(invitation, &key, printer).await?;
+    let key_file = Zeroizing::new([key.expose_pem().as_str(), renewals.as_str()].concat());
     host::user(steps)?;
-    server_files(steps, args, &admission, key.expose_pem().as_bytes())?;
+    server_files(steps, args, &admission, key_file.as_bytes())?;
     host::service(steps).await?;
     host::backup_writer(steps)?;
     steps.announce("waiting until this server has the state and a vote. `cluster invite` reports if this server is unreachable");

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use holdfast_core::domain::{ClusterId, Incarnation, NodeId};
+use holdfast_proto::peer::v1::KnownCertificate;
 use holdfast_state::{AuditPosition, Position, StateVersion};
 use uuid::Uuid;
 
@@ -154,6 +155,8 @@ pub struct MemberReport {
     pub from_disk_copy: bool,
     /// Whether the member is frozen so that its disk can be copied.
     pub frozen: bool,
+    /// The certificates that the member uses or trusts, and those of the users that it knows.
+    pub certificates: Vec<KnownCertificate>,
 }
 
 /// A member together with its status report, or the reason why there is no report.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
+use holdfast_proto::peer::v1::KnownCertificate;
 use holdfast_state::{Applied, Command, StateVersion, codec};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -37,6 +38,7 @@ pub struct Inner {
     pub(crate) last_quorum_ack_ms: AtomicU64,
     pub(crate) barrier: ReadBarrier,
     pub(crate) unsealed: AtomicBool,
+    pub(crate) certificates: Mutex<Vec<KnownCertificate>>,
     pub(crate) freezer: Freezer,
     /// Whether the node was started from a disk copy and has not yet caught up with a leader; see
     /// `guard/disk_copy.rs`.
@@ -191,6 +193,24 @@ impl Node {
     /// Sets whether status reports to other members show this node as unsealed.
     pub fn set_unsealed(&self, unsealed: bool) {
         self.0.unsealed.store(unsealed, Ordering::Relaxed);
+    }
+
+    /// Sets the certificates that this node lists in its status reports.
+    pub fn set_certificates(&self, certificates: Vec<KnownCertificate>) {
+        *self.0.certificates.lock() = certificates;
+    }
+
+    /// Atomically replaces a small file in the data directory that is not part of the replicated
+    /// state. Waits while the node is frozen for a disk copy.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be written. The previous content then remains.
+    pub async fn write_file(&self, name: &'static str, content: Vec<u8>) -> std::io::Result<()> {
+        let directory = &self.0.data_dir;
+        let (fs, path) = (directory.fs().clone(), directory.path().join(name));
+        let written =
+            holdfast_core::runtime::blocking(move || fs.write_atomically(&path, &content));
+        written.await.map_err(|_| std::io::Error::other("the write was aborted"))?
     }
 
     /// Marks the node as permanently failed. The first reason is kept, and a WAL failure takes

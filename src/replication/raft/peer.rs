@@ -259,9 +259,11 @@ impl PeerHandle {
         )
     }
 
-    /// Returns this node's encoded status report.
-    pub fn status(&self) -> Bytes {
-        super::status::encode(&self.0.report())
+    /// Returns this node's status report.
+    pub fn status(&self) -> pb::StatusResponse {
+        let report = self.0.report();
+        let status = super::status::encode(&report);
+        pb::StatusResponse { status, certificates: report.certificates }
     }
 
     /// Freezes the node for up to `at_most`, or thaws it if `at_most` is zero. Returns whether the

@@ -219,6 +219,7 @@ impl Node {
             last_quorum_ack_ms: AtomicU64::new(0),
             barrier,
             unsealed: AtomicBool::new(false),
+            certificates: Mutex::default(),
             freezer,
             from_disk_copy: AtomicBool::new(copied),
         }));

@@ -23,7 +23,9 @@ pub(crate) async fn query(peers: &Peers, member: &Member) -> Result<MemberReport
     let answer = tokio::time::timeout(STATUS_TIMEOUT, client.status(request)).await;
     let answer = answer.map_err(|_| "no answer within a second".to_owned())?;
     let response = answer.map_err(|status| status.message().to_owned())?;
-    decode(&response.into_inner().status).map_err(|error| error.to_string())
+    let pb::StatusResponse { status, certificates } = response.into_inner();
+    let report = decode(&status).map_err(|error| error.to_string())?;
+    Ok(MemberReport { certificates, ..report })
 }
 
 /// Encodes a report as a holdfast.v1.MemberStatus, without the fields that the requester already
@@ -92,5 +94,6 @@ pub(super) fn decode(bytes: &[u8]) -> Result<MemberReport, super::adapter::wire:
         disk_low: status.disk_low,
         from_disk_copy: status.copied,
         frozen: status.frozen,
+        certificates: Vec::new(),
     })
 }

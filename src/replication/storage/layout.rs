@@ -15,6 +15,9 @@
 //! wal/ view/ snapshots/
 //! ```
 //!
+//! The server also keeps `certificate.pem` and `operators.json` here. It can replace both from
+//! what the other servers know.
+//!
 //! The small files are text with a checksum in the last line. Each is written under a temporary
 //! name, synced and renamed, and then its directory is synced. This module neither reads nor
 //! repairs the contents of the subdirectories.
@@ -161,7 +164,7 @@ impl DataDir {
         self.identity
     }
 
-    pub(super) fn fs(&self) -> &Fs {
+    pub(crate) fn fs(&self) -> &Fs {
         &self.fs
     }
 

@@ -5,6 +5,7 @@
 //! contains no secrets, only the paths of files that hold them.
 
 mod backup;
+mod certificate;
 mod directory;
 mod layer;
 mod mail;
@@ -30,6 +31,7 @@ use holdfast_state::StateVersion;
 use serde::Serialize;
 
 pub use backup::{BackupConfig, TimeOfDay};
+pub use certificate::RENEWED_CERTIFICATE_FILE;
 pub use directory::DirectoryConfig;
 pub use holdfast_core::settings::ConfigError;
 pub use layer::{
@@ -283,7 +285,7 @@ impl Config {
             client_address: self.client_address.clone(),
             tls: PeerTls {
                 node_ca: self.tls.node_ca.clone(),
-                cert: self.tls.cert.clone(),
+                cert: self.tls.current_cert(&self.data_dir),
                 key: self.tls.key.clone(),
             },
             times: RaftTimeouts {

@@ -4,13 +4,15 @@ use holdfast_core::domain::DAY_MS;
 use holdfast_state::query;
 
 use super::*;
+use crate::validity::ValidityPeriod;
 use holdfast_service::testing::{Bench, trusting};
 
 fn warnings_per_day(days: u64) -> Vec<(u64, u64)> {
     let at = |day: u64| Timestamp::from_millis((1000 + day) * DAY_MS);
     let life = ValidityPeriod { begin: at(0), end: at(days) };
     let hour = |check: u64| Timestamp::from_millis(1000 * DAY_MS + check * 3_600_000);
-    let warnings = (0..(days + 1) * 24).filter(|check| is_due(life.stage(hour(*check)), *check));
+    let warnings = (0..(days + 1) * 24)
+        .filter(|check| is_due(ExpiryStage::of(life.long_lived(), hour(*check)), *check));
     let mut by_day = std::collections::BTreeMap::new();
     for check in warnings {
         *by_day.entry(check / 24).or_insert(0) += 1;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use holdfast_auth::Authorities;
-use holdfast_core::crypto::NodeSigner;
+use holdfast_core::crypto::Renewals;
 use tokio::sync::watch;
 
 use super::authorizer::RequestAuthorizer;
@@ -19,8 +19,8 @@ pub(super) struct Api {
     pub(super) context: Arc<Context>,
     /// The trusted CAs, whose expiry the cluster status reports.
     pub(super) authorities: Arc<Authorities>,
-    /// This node's current certificate and signing key.
-    pub(super) signer: watch::Receiver<Arc<NodeSigner>>,
+    /// The secrets from which this node derives the users' renewal keys.
+    pub(super) renewals: watch::Receiver<Arc<Renewals>>,
     pub(super) escrow: EscrowService,
     pub(super) recovery: RecoveryService,
     pub(super) audit: AuditService,

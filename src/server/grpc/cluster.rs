@@ -4,9 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use holdfast_auth::Permit;
-use holdfast_core::crypto::Leaf;
 use holdfast_core::crypto::{RootKey, Secret, SigningMaterial};
-use holdfast_core::domain::{FieldError, Fingerprint, NodeId, RequestId, Text, limits};
+use holdfast_core::domain::{Actor, FieldError, Fingerprint, NodeId, RequestId, Text, limits};
 use holdfast_proto::v1;
 use holdfast_replication::raft::{Member, MemberRole, MemberStatus};
 use holdfast_state::CommandBody;
@@ -15,7 +14,7 @@ use holdfast_state::query;
 use super::api::{Api, serve};
 use super::authorizer::{ApiRequest, ChangeRequest, ask};
 use super::{decode, encode, operator};
-use crate::validity::LongLivedCertificates;
+use crate::validity::{self, LongLivedCertificates};
 use holdfast_service::{
     self as service, InitCluster, MAX_INITIAL_NODES, NodeSpec, ServiceError, SplitRootKey,
 };
@@ -57,11 +56,16 @@ impl Api {
         let status = self.cluster.status(&permit, all).await?;
         let backups = query::backups(self.context.consensus().state_store())?;
         let stored = backups.and_then(|backups| backups.stored);
-        let own = self.signer.borrow().chain().first().and_then(|der| Leaf::read(der).ok());
-        let certificates = LongLivedCertificates::load(&self.context, &self.authorities)?;
+        let (members, now) = (&status.view.members, self.context.now());
+        let long_lived = LongLivedCertificates::load(&self.context, &self.authorities)?;
+        let mut certificates = long_lived.status(members, now);
+        validity::learn_operators(&self.context, members);
+        for (name, expiry) in self.context.due_operators_for(&permit)? {
+            certificates.push(validity::encode(Actor::Operator(name).to_string(), expiry, now));
+        }
         Ok(v1::GetStatusResponse {
             last_backup_ms: encode::millis(stored.map(|stored| stored.taken_at)),
-            certificates: certificates.status(own.as_ref(), self.context.now()),
+            certificates,
             ..encode_status(&status)
         })
     }

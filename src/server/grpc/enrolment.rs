@@ -80,6 +80,7 @@ impl Enrolment for EnrolmentApi {
 
 serve! { certificate_service_server::CertificateService {
     renew_certificate(RenewCertificateRequest) -> RenewCertificateResponse: RenewCertificate => renew;
+    get_renewal_key(GetRenewalKeyRequest) -> GetRenewalKeyResponse: GetRenewalKey => renewal_key;
     create_agent_ca(CreateAgentCaRequest) -> CreateAgentCaResponse: CreateAgentCa => create_agent_ca;
     list_agent_cas(ListAgentCasRequest) -> ListAgentCasResponse: ListAgentCas => agent_cas;
     issue_token(IssueTokenRequest) -> IssueTokenResponse: IssueToken => issue_token;

@@ -34,7 +34,8 @@ use holdfast_service::{Context, ServiceError};
 
 /// Path prefixes of calls that check the deny-list themselves, so that a refusal is audited under
 /// the name of the requested operation.
-const SELF_CHECKING_PATHS: [&str; 2] = ["/holdfast.v1.", "/holdfast.peer.v1.UnsealService/"];
+const SELF_CHECKING_PATHS: [&str; 3] =
+    ["/holdfast.v1.", "/holdfast.peer.v1.UnsealService/", "/holdfast.peer.v1.RenewalService/"];
 /// The operation name in the audit record for a refused call that was already open or is not part
 /// of the public API.
 const OPEN_CALL: &str = "OpenCall";

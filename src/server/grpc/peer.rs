@@ -246,7 +246,7 @@ impl PeerService for PeerApi {
         request: Request<pb::StatusRequest>,
     ) -> Result<Response<pb::StatusResponse>, Status> {
         self.check(&request, Call::MembersOnly)?;
-        Ok(Response::new(pb::StatusResponse { status: self.node.status() }))
+        Ok(Response::new(self.node.status()))
     }
 
     async fn compare(

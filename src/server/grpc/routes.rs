@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use holdfast_auth::Authorities;
-use holdfast_core::crypto::NodeSigner;
+use holdfast_core::crypto::{NodeSigner, Renewals};
 use holdfast_core::domain::limits::MAX_MESSAGE_BYTES;
 use holdfast_proto::v1::admin_service_server::AdminServiceServer;
 use holdfast_proto::v1::audit_service_server::AuditServiceServer;
@@ -45,6 +45,8 @@ pub struct Services {
     pub sealing: Arc<Sealing>,
     /// A watch on this node's current key for signing receipts and checkpoints.
     pub signer: watch::Receiver<Arc<NodeSigner>>,
+    /// A watch on the renewal blocks of this node's key file.
+    pub renewals: watch::Receiver<Arc<Renewals>>,
     /// The trusted CAs for each kind of caller.
     pub authorities: Arc<Authorities>,
     /// The report service, which holds the table of all devices.
@@ -55,12 +57,13 @@ pub struct Services {
 
 /// Builds the tonic routes for the public gRPC API on the client port, with message size limits.
 pub fn routes(services: Services) -> Routes {
-    let Services { context, sealing, signer, authorities, reports, public_addresses } = services;
+    let Services { context, sealing, signer, renewals, authorities, reports, public_addresses } =
+        services;
     let (shared, keys) = (|| Arc::clone(&context), || Arc::clone(&sealing));
     let (node_ca, trusted) = (authorities.node(), Authorities::clone(&authorities));
     let api = Arc::new(Api {
         authorities: Arc::clone(&authorities),
-        signer: signer.clone(),
+        renewals,
         gate: Arc::new(RequestAuthorizer::new(shared(), authorities)),
         context: shared(),
         escrow: EscrowService::new(shared(), keys(), signer.clone()),

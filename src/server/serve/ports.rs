@@ -149,6 +149,7 @@ impl Server {
             context: Arc::clone(&self.context),
             sealing: Arc::clone(&self.sealing),
             signer: renewal.signer(),
+            renewals: renewal.renewals(),
             authorities: Arc::clone(&self.credentials.authorities),
             reports: Arc::clone(&self.reports),
             public_addresses: self.config.public_addresses.clone(),

@@ -6,7 +6,8 @@ use tokio::task::JoinSet;
 use tonic::service::Routes;
 
 use crate::background_tasks;
-use crate::grpc::{PeerApi, UnsealApi};
+use crate::grpc::{PeerApi, RenewalApi, UnsealApi};
+use crate::tls_reload::TlsReloader;
 use holdfast_service::PeerUnsealing;
 
 use super::Server;
@@ -22,7 +23,7 @@ impl Server {
 
     /// Returns the services of the peer port, including the one that sends the root key. If peer
     /// unsealing is enabled, also spawns the task that requests the key from other servers.
-    pub(super) fn peer_routes(&self, background: &mut JoinSet<()>) -> Routes {
+    pub(super) fn peer_routes(&self, background: &mut JoinSet<()>, tls: &TlsReloader) -> Routes {
         let (context, on) = (Arc::clone(&self.context), self.config.peer_unseal);
         let service = PeerUnsealing::new(context, Arc::clone(&self.sealing), on);
         let service = Arc::new(service);
@@ -35,6 +36,7 @@ impl Server {
         let authorities = || Arc::clone(&self.credentials.authorities);
         let peer = PeerApi::new(&self.node, authorities(), Arc::clone(&self.clock));
         let api = UnsealApi::new(Arc::clone(&self.context), authorities(), service);
-        Routes::new(peer.into_server()).add_service(api.into_server())
+        let renewal = RenewalApi::server(Arc::clone(&self.context), authorities(), tls.renewals());
+        Routes::new(peer.into_server()).add_service(api.into_server()).add_service(renewal)
     }
 }

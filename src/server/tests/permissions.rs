@@ -48,6 +48,7 @@ AuditService/ListRecords              . . . U . . . . .
 BackupService/CreateBackup            . . . . X . . . .
 BackupService/RecordRehearsal         . . . . X . . . .
 CertificateService/CreateAgentCa      . . . . X . . . .
+CertificateService/GetRenewalKey      H A R U X M . . .
 CertificateService/IssueToken         . . . . X . . . .
 CertificateService/ListAgentCas       . . . U X . . . .
 CertificateService/ListTokens         . . . U X . . . .

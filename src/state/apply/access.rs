@@ -165,6 +165,24 @@ impl<S: Store> Batch<'_, S> {
         right: Right,
     ) -> RuleResult<Accepted> {
         self.authorize(context, right)?;
+        self.record_external_action(context)
+    }
+
+    /// Audits the renewal of a user's certificate, which any role permits.
+    pub(super) fn renew_operator(&mut self, context: &Context<'_>) -> RuleResult<Accepted> {
+        let actor = &context.command.actor;
+        let has_role = match actor {
+            Actor::Operator(operator) => !granted_from(&self.txn, operator)?.roles().is_empty(),
+            Actor::Oidc(_) | Actor::Agent(_) | Actor::Node(_) => false,
+        };
+        if !has_role {
+            let action = action_of(&context.command.body);
+            return Err(Rejection::NotGranted { actor: actor.clone(), action }.into());
+        }
+        self.record_external_action(context)
+    }
+
+    fn record_external_action(&mut self, context: &Context<'_>) -> RuleResult<Accepted> {
         let repeated = self.earlier_request(context)?.is_some();
         let outcome = if repeated { AuditOutcome::Repeated } else { AuditOutcome::Ok };
         let body = &context.command.body;

@@ -146,6 +146,7 @@ impl AuditFields {
             | CommandBody::Allow { .. } => of_detail(access_detail(body)),
             CommandBody::AuditRead { detail }
             | CommandBody::ClusterChange { detail }
+            | CommandBody::RenewOperator { detail }
             | CommandBody::Restore { detail, .. } => of_detail(detail.clone()),
             CommandBody::RaiseVersion(_)
             | CommandBody::BeginBackup
@@ -440,6 +441,7 @@ pub(super) const fn action_of(body: &CommandBody) -> AuditAction {
         CommandBody::Reseal(_) => AuditAction::Reseal,
         CommandBody::Rekey(_) => AuditAction::Rekey,
         CommandBody::RenewSigner(_) => AuditAction::SignerRenew,
+        CommandBody::RenewOperator { .. } => AuditAction::OperatorRenew,
         CommandBody::CreateAgentCa(_) => AuditAction::AgentCa,
         CommandBody::IssueToken(_) => AuditAction::TokenIssue,
         CommandBody::RevokeToken(_) => AuditAction::TokenRevoke,

@@ -289,6 +289,7 @@ impl<'a, S: Store> Batch<'a, S> {
             CommandBody::Reseal(reseal) => self.reseal(context, reseal),
             CommandBody::Rekey(rekey) => self.rekey(context, rekey),
             CommandBody::RenewSigner(renew) => self.renew_signer(context, renew),
+            CommandBody::RenewOperator { .. } => self.renew_operator(context),
             CommandBody::CreateAgentCa(ca) => self.create_agent_ca(context, ca),
             CommandBody::IssueToken(issue) => self.issue_token(context, issue),
             CommandBody::RevokeToken(token) => self.revoke_token(context, *token),

@@ -124,6 +124,7 @@ choice! { CommandBody = command_body::Body in CommandBody.body {
     Rotate(rotate) = Rotate,
     Reseal(reseal) = Reseal,
     Rekey(rekey) = Rekey,
+    RenewOperator { detail: detail } as Note = RenewOperator,
     RenewSigner(renew) = RenewSigner,
     CreateAgentCa(ca) = CreateAgentCa,
     IssueToken(issue) = IssueToken,

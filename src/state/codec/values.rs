@@ -58,7 +58,7 @@ enums! {
     ErasureStage { Logins, Devices, AuditLog, Finished }
     AuditAction {
         Bootstrap, Escrow, Find, Disclose, Grant, Revoke, AuditRead, Refuse, Report, ClusterChange,
-        NodeAdmit,
+        NodeAdmit, OperatorRenew,
         Deny, Allow, Seal, Unseal, Rotate, Reseal, Rekey, SignerRenew, AgentCa, TokenIssue,
         TokenRevoke, Enrol, EnrolAgain, Renew, RenewExpired, IdConflict, IdConflictEnd, GroupAdd, GroupRemove,
         UserAssign, UserRemove, ApprovalRequest,

@@ -155,7 +155,7 @@ fn permitted_actor(body: &CommandBody) -> Actor {
         | CommandBody::NoteForwarded(_)
         | CommandBody::FinishBackup(_) => node(1),
         CommandBody::AuditRead { .. } | CommandBody::Unseal(_) => operator(ODO),
-        CommandBody::AuditEvidence(_) => operator(ODO),
+        CommandBody::AuditEvidence(_) | CommandBody::RenewOperator { .. } => operator(ODO),
         CommandBody::ImportKeys(_) | CommandBody::ReportSync(_) => operator(MIA),
         CommandBody::MergeDevice { .. }
         | CommandBody::ForgetSync(_)

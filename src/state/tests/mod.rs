@@ -34,6 +34,7 @@ mod installation;
 mod links;
 mod model;
 mod oidc;
+mod operator_renewal;
 mod peer_unseal;
 mod property;
 mod rekey;

@@ -185,6 +185,7 @@ impl Model {
                 CommandBody::Refusals(_) => ("refuse", None, None),
                 CommandBody::ClusterChange { .. } => ("cluster-change", None, None),
                 CommandBody::AdmitNode { .. } => unreachable!("see tests/admission"),
+                CommandBody::RenewOperator { .. } => unreachable!("see tests/operator_renewal"),
                 CommandBody::RaiseVersion(_) => unreachable!("see tests/version"),
                 CommandBody::BeginBackup
                 | CommandBody::FinishBackup(_)

@@ -48,6 +48,8 @@ pub enum AuditAction {
     Rekey,
     /// The escrow signer's certificate was renewed.
     SignerRenew,
+    /// A user obtained the key for the next certificate.
+    OperatorRenew,
     /// An agent CA was created.
     AgentCa,
     /// An enrolment token was issued.
@@ -179,6 +181,7 @@ impl AuditAction {
         Self::Reseal,
         Self::Rekey,
         Self::SignerRenew,
+        Self::OperatorRenew,
         Self::AgentCa,
         Self::TokenIssue,
         Self::TokenRevoke,
@@ -257,6 +260,7 @@ impl AuditAction {
             Self::Reseal => "reseal",
             Self::Rekey => "rekey",
             Self::SignerRenew => "signer-renew",
+            Self::OperatorRenew => "operator-renew",
             Self::AgentCa => "agent-ca",
             Self::TokenIssue => "token-issue",
             Self::TokenRevoke => "token-revoke",

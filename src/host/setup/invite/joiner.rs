@@ -12,6 +12,7 @@ use holdfast_proto::setup::v1 as pb;
 use holdfast_proto::setup::v1::join_service_client::JoinServiceClient;
 use tonic::Status;
 use tonic::transport::Endpoint;
+use zeroize::Zeroizing;
 
 use super::protocol::{Invitation, commitment, confirmation_code, random_bytes};
 use super::{INVITATION_LIFETIME, failed};
@@ -34,12 +35,12 @@ pub(in crate::setup) struct Admission {
 }
 
 /// Asks the inviter for admission, shows the confirmation code, and waits until the administrator
-/// has decided.
+/// has decided. Also returns the PEM blocks that follow the private key in the key file.
 pub(in crate::setup) async fn request_admission(
     invitation: &Invitation,
     key: &DeviceKey,
     printer: Printer,
-) -> Result<Admission, CliError> {
+) -> Result<(Admission, Zeroizing<String>), CliError> {
     let pb::Invitation { address, token, ca, .. } = invitation.0.clone();
     let ca = Authority::from_der("node", vec![ca.to_vec().into()]).map_err(failed)?;
     let tls = client_config(&ca, None).map_err(failed)?;
@@ -64,7 +65,10 @@ pub(in crate::setup) async fn request_admission(
     open(answer.into_inner(), &seal_to)
 }
 
-fn open(answer: pb::JoinResponse, seal_to: &PrivateKey) -> Result<Admission, CliError> {
+fn open(
+    answer: pb::JoinResponse,
+    seal_to: &PrivateKey,
+) -> Result<(Admission, Zeroizing<String>), CliError> {
     let pb::JoinResponse {
         node_id,
         admitted_by,
@@ -73,6 +77,7 @@ fn open(answer: pb::JoinResponse, seal_to: &PrivateKey) -> Result<Admission, Cli
         configuration,
         root_key,
         encapsulated_key,
+        renewals,
     } = answer;
     let common: toml::Table = configuration
         .parse()
@@ -88,5 +93,5 @@ fn open(answer: pb::JoinResponse, seal_to: &PrivateKey) -> Result<Admission, Cli
             RootKeyTransfer { cluster, from: NodeId::new(admitted_by), to: node, seals: 0 };
         Some(handover.open(seal_to, &sealed).map_err(failed)?)
     };
-    Ok(Admission { node, certificate, cas, configuration, root })
+    Ok((Admission { node, certificate, cas, configuration, root }, Zeroizing::new(renewals)))
 }

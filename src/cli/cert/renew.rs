@@ -1,0 +1,74 @@
+//! `holdfast cert renew`: renews the caller's own certificate.
+
+use std::path::PathBuf;
+
+use holdfast_client::Client;
+use holdfast_client::console::{CliError, Show, TextOutput, time};
+use holdfast_core::clock::{Clock as _, SystemClock};
+use serde::Serialize;
+
+use crate::pki::OperatorFiles;
+use crate::{ConnectionArgs, Context};
+
+/// The result of `holdfast cert renew`.
+#[derive(Debug, Serialize)]
+struct RenewedView {
+    /// False if the certificate already was the newest one.
+    changed: bool,
+    not_after_ms: u64,
+    /// The PKCS #12 file beside the certificate, if it was replaced.
+    browser_file: Option<PathBuf>,
+    /// The new password of the PKCS #12 file. It is shown once and not stored.
+    browser_password: Option<String>,
+}
+
+impl Show for RenewedView {
+    fn text_output(&self) -> TextOutput {
+        let state = if self.changed { "is renewed" } else { "is the newest one" };
+        let until = time(self.not_after_ms);
+        let sheet =
+            TextOutput::new().line(format!("the certificate {state}, and valid until {until}"));
+        let Some((file, password)) = self.browser_file.as_ref().zip(self.browser_password.as_ref())
+        else {
+            return sheet;
+        };
+        sheet
+            .line(format!("for browsers: {}", file.display()))
+            .line(format!("its password, shown this once: {password}"))
+    }
+}
+
+pub(super) async fn run(context: &Context) -> Result<(), CliError> {
+    let connection = ConnectionArgs { access_token_file: None, ..context.connection.clone() };
+    let (Some(cert), Some(key)) = (&connection.cert, &connection.key) else {
+        return Err(CliError::usage(
+            "give --cert and --key: the certificate to renew, and its key",
+        ));
+    };
+    let (client, mut files) = (connection.client()?, OperatorFiles::load(cert, key)?);
+    let (before, mut browser) = (files.not_after(), None);
+    if files.is_renewable(SystemClock.now())? {
+        browser = files.renew(&client.renewal_key().await?)?;
+    }
+    let (browser_file, browser_password) = browser.unzip();
+    let (changed, not_after_ms) = (files.not_after() != before, files.not_after().as_millis());
+    context.printer.print(&RenewedView {
+        changed,
+        not_after_ms,
+        browser_file,
+        browser_password,
+    })?;
+    present(&connection.client()?).await
+}
+
+/// Calls a server with the certificate that is now in the file, so that the servers stop warning
+/// about the previous one.
+async fn present(client: &Client) -> Result<(), CliError> {
+    match client.status(false).await {
+        // The data-migration role may not read the status, but the server has seen the certificate.
+        Err(error) if error.reason() != "ROLE_MISSING" => {
+            Err(CliError::from(error).about("no server has seen this certificate yet"))
+        }
+        Ok(_) | Err(_) => Ok(()),
+    }
+}

@@ -1,0 +1,52 @@
+//! Output types for the certificates in the cluster status.
+
+use holdfast_proto::v1;
+use serde::Serialize;
+
+use crate::console::time;
+
+/// The expiry of a certificate that the cluster depends on.
+#[derive(Debug, Serialize)]
+pub(super) struct ExpiryView {
+    /// What the certificate is for, such as "node CA" or "operator/alice".
+    name: String,
+    /// The expiry time, in milliseconds since the Unix epoch; 0 if the certificate is not valid.
+    not_after_ms: u64,
+    /// Whether a person has to renew the certificate now.
+    renewal_due: bool,
+}
+
+impl From<v1::CertificateExpiry> for ExpiryView {
+    fn from(
+        v1::CertificateExpiry { name, not_after_ms, renewal_due }: v1::CertificateExpiry,
+    ) -> Self {
+        Self { name, not_after_ms, renewal_due }
+    }
+}
+
+impl ExpiryView {
+    /// Returns the certificate's name and expiry if a person has to renew it.
+    pub(super) fn summary(&self) -> Option<String> {
+        self.renewal_due.then(|| match self.not_after_ms {
+            0 => format!("{} is not valid", self.name),
+            until => format!("{} is valid until {}", self.name, time(until)),
+        })
+    }
+
+    /// Returns the summary and the remedy if a person has to renew the certificate.
+    pub(super) fn fault(&self) -> Option<String> {
+        let remedy = match self.name.as_str() {
+            "escrow signer" => "run `holdfast operator renew-signer` with a valid node CA",
+            "enrolment CA" => "run `holdfast agent-ca create --replace`",
+            name if name.starts_with("operator/") => {
+                "the user runs `holdfast cert renew` before that time, or needs a new certificate or no role"
+            }
+            name if name.starts_with("server ") => {
+                "it is not renewed automatically (docs/operate/certificates.md)"
+            }
+            name if name.starts_with("portal ") => "replace portal.cert and portal.key",
+            _ => "replace the CA (docs/operate/certificates.md)",
+        };
+        Some(format!("the certificate of {}: {remedy}", self.summary()?))
+    }
+}

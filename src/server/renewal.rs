@@ -1,0 +1,158 @@
+//! Renews the server's certificate with a renewal key from another member.
+//!
+//! This needs neither the root key nor a quorum, and works with expired certificates on both sides.
+//! A new certificate is used before it is stored, so that a full disk does not prevent the renewal.
+//! After a crash at any point, the server asks for the same key again.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use holdfast_client::with_causes;
+use holdfast_core::crypto::{RenewalKey, RenewalPeriod, certificate_pem};
+use holdfast_core::domain::Timestamp;
+use holdfast_core::tls::{Connector, Identity, renewal_client_config};
+use holdfast_proto::peer::v1 as pb;
+use holdfast_proto::peer::v1::renewal_service_client::RenewalServiceClient;
+use holdfast_replication::raft::Member;
+use holdfast_service::Context;
+use tonic::transport::Endpoint;
+
+use super::config::{Config, RENEWED_CERTIFICATE_FILE};
+use super::tls_reload::TlsReloader;
+
+/// Interval between checks whether a renewal is due, and between attempts after a failure.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Timeout for connecting to a member, and again for its response.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// Delay between the start of a period and the first request for its key, in milliseconds, so that
+/// the period has also begun by the other members' clocks.
+const CLOCK_SKEW_MS: u64 = 3_600_000;
+
+/// The task that keeps the server's certificate renewed.
+pub(super) struct Renewer {
+    context: Arc<Context>,
+    tls: Arc<TlsReloader>,
+    config: Config,
+    failing: AtomicBool,
+}
+
+impl Renewer {
+    pub(super) const fn new(context: Arc<Context>, tls: Arc<TlsReloader>, config: Config) -> Self {
+        Self { context, tls, config, failing: AtomicBool::new(false) }
+    }
+
+    /// Returns whether the last attempt to obtain or to store a renewal failed.
+    pub(super) fn failing(&self) -> bool {
+        self.failing.load(Ordering::Relaxed)
+    }
+
+    /// Renews the certificate whenever that is due. A reload of the files triggers a check.
+    pub(super) async fn run(self: Arc<Self>) {
+        let (mut reloads, mut is_stored, mut last_fault) = (self.tls.watch_leaf(), true, None);
+        loop {
+            let renewed = self.renew_if_due().await;
+            is_stored &= renewed != Ok(true);
+            let stored = if is_stored { Ok(()) } else { self.store().await };
+            is_stored = stored.is_ok();
+            let fault = renewed.and(stored).err();
+            self.failing.store(fault.is_some(), Ordering::Relaxed);
+            if fault != last_fault {
+                self.log_change(fault.as_deref());
+                last_fault = fault;
+            }
+            // The timeout is the usual way to continue, and the sender outlives this task.
+            drop(tokio::time::timeout(POLL_INTERVAL, reloads.changed()).await);
+        }
+    }
+
+    fn log_change(&self, fault: Option<&str>) {
+        let until = self.tls.leaf().not_after;
+        match fault {
+            Some(why) => tracing::warn!(
+                why,
+                %until,
+                event = "certificate.renewal_failed",
+                "failed to renew this server's certificate; retrying"
+            ),
+            None => tracing::info!("the renewal of this server's certificate no longer fails"),
+        }
+    }
+
+    /// Returns true if the certificate was renewed, and false if no renewal is due.
+    async fn renew_if_due(&self) -> Result<bool, String> {
+        let (identity, now) = (self.tls.identity(), self.context.now());
+        let earlier = Timestamp::from_millis(now.as_millis().saturating_sub(CLOCK_SKEW_MS));
+        if !identity.renewals().extends(RenewalPeriod::at(earlier), identity.leaf().not_after) {
+            return Ok(false);
+        }
+        let mut faults = Vec::new();
+        for status in self.context.consensus().statuses(false).await.members {
+            let member = status.member;
+            if member.id == self.config.node_id {
+                continue;
+            }
+            match self.ask(&member, &identity).await.and_then(|key| open(&identity, &key, now)) {
+                Ok(renewed) => return self.apply(renewed, &member),
+                Err(why) => faults.push(format!("node {}: {why}", member.id)),
+            }
+        }
+        if faults.is_empty() {
+            return Err("the cluster has no other server: add one, or issue a new certificate with `holdfast pki issue node`".to_owned());
+        }
+        Err(faults.join("; "))
+    }
+
+    async fn ask(&self, member: &Member, identity: &Identity) -> Result<RenewalKey, String> {
+        let (node_ca, cluster) = (self.tls.authorities().node(), self.config.cluster_id);
+        let tls = renewal_client_config(&node_ca, identity, cluster, member.id);
+        let connector = Connector::new(tls.map_err(|error| with_causes(&error))?, REQUEST_TIMEOUT);
+        let endpoint = Endpoint::from_shared(format!("http://{}", member.peer_address));
+        let endpoint = endpoint.map_err(|error| with_causes(&error))?;
+        let mut client = RenewalServiceClient::new(endpoint.connect_with_connector_lazy(connector));
+        let call = client.get_renewal_key(pb::GetRenewalKeyRequest {});
+        let response = tokio::time::timeout(2 * REQUEST_TIMEOUT, call).await;
+        let response = response.map_err(|_| "no response in time".to_owned())?;
+        let response = response.map_err(|status| status.message().to_owned())?.into_inner();
+        let key = RenewalKey::from_parts(response.period, &response.key);
+        key.ok_or_else(|| "its renewal key is malformed".to_owned())
+    }
+
+    fn apply(&self, renewed: Identity, from: &Member) -> Result<bool, String> {
+        let until = renewed.leaf().not_after;
+        let applied = self.tls.apply_renewal(&self.config, self.context.consensus(), renewed);
+        let applied = applied.map_err(|error| with_causes(&error))?;
+        if applied {
+            tracing::info!(%until, from = from.id.get(), "renewed this server's certificate");
+        }
+        Ok(applied)
+    }
+
+    /// Stores the current certificate for the next start, and for the commands on this host.
+    async fn store(&self) -> Result<(), String> {
+        let pem: String =
+            self.tls.identity().chain().iter().map(|der| certificate_pem(der)).collect();
+        let stored =
+            self.context.consensus().write_file(RENEWED_CERTIFICATE_FILE, pem.into()).await;
+        stored
+            .map_err(|error| format!("the new certificate is in use, but not stored: {error}"))?;
+        if self.config.portal.as_ref().is_some_and(|portal| portal.cert == self.config.tls.cert) {
+            self.tls.reload_portal(&self.config).map_err(|error| with_causes(&error))?;
+        }
+        Ok(())
+    }
+}
+
+/// Decrypts the certificate that a member's key is for, and checks that it is the expected one.
+fn open(identity: &Identity, key: &RenewalKey, now: Timestamp) -> Result<Identity, String> {
+    // A certificate from the far future would outlast a denial of this server by years.
+    if key.period > RenewalPeriod::at(now).next() {
+        return Err("its clock is more than a month ahead".to_owned());
+    }
+    if !identity.renewals().extends(key.period, identity.leaf().not_after) {
+        return Err("its clock is behind".to_owned());
+    }
+    identity.renewed(key).ok_or_else(|| {
+        "its renewal key does not fit: its certificate is from another node CA, or this server's key file is damaged".to_owned()
+    })
+}

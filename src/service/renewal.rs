@@ -1,0 +1,153 @@
+//! Renewal keys for servers and users, and the expiry of the users' certificates.
+
+use std::collections::BTreeMap;
+
+use holdfast_auth::{Caller, Denied, Permit};
+use holdfast_core::crypto::{RenewalKey, RenewalPeriod, ServerSecrets};
+use holdfast_core::domain::{
+    Actor, Expiry, FieldError, Fingerprint, OperatorName, RequestId, Right, Text,
+};
+use holdfast_state::{CommandBody, query};
+use parking_lot::Mutex;
+
+use super::{Context, ServiceError};
+
+/// The operation name in the audit record of a server's refused request.
+const NODE_OPERATION: &str = "GetRenewalKey";
+
+/// The expiry of the users' certificates, as far as this node knows. The CA is offline, so the
+/// servers learn of a certificate only when it is used.
+#[derive(Debug, Default)]
+pub struct OperatorCertificates(Mutex<BTreeMap<(OperatorName, Fingerprint), Expiry>>);
+
+impl OperatorCertificates {
+    pub(super) fn observe(&self, caller: &Caller) {
+        if let (Actor::Operator(name), Some(shown)) = (caller.actor(), caller.certificate()) {
+            let expiry = Expiry::of_leaf(caller.not_before(), caller.not_after());
+            self.record(name.clone(), shown.fingerprint, expiry);
+        }
+    }
+
+    /// Records the expiry of a user's certificate `first` or of one of its renewals, unless a later
+    /// renewal is known.
+    pub fn record(&self, name: OperatorName, first: Fingerprint, expiry: Expiry) {
+        let mut known = self.0.lock();
+        let newest = known.entry((name, first)).or_insert(expiry);
+        *newest = expiry.max(*newest);
+    }
+
+    /// Returns the newest known renewal of each certificate, by user and first fingerprint.
+    pub fn all(&self) -> BTreeMap<(OperatorName, Fingerprint), Expiry> {
+        self.0.lock().clone()
+    }
+}
+
+impl Context {
+    /// Returns the renewal key for another server's certificate, which may have expired.
+    ///
+    /// The decision uses the local state, because there is no quorum while the certificates of two
+    /// servers have expired.
+    ///
+    /// # Errors
+    /// Fails if the caller is denied or is not another member, or if this server has no secrets.
+    pub async fn node_renewal_key(
+        &self,
+        caller: &Caller,
+        secrets: Option<&ServerSecrets>,
+    ) -> Result<RenewalKey, ServiceError> {
+        self.refuse_denied(caller, NODE_OPERATION)?;
+        let members = self.consensus().statuses(false).await.members;
+        let mut members = members.iter().map(|status| status.member.id);
+        let member = members.find(|id| *caller.actor() == Actor::Node(*id));
+        let secrets = secrets.ok_or_else(no_secrets)?;
+        let secret = member.and_then(|id| secrets.of_node(id));
+        let (Some(secret), Some(certificate)) = (secret, caller.certificate()) else {
+            let reason = "NOT_A_MEMBER";
+            self.count_denied(caller.origin(), NODE_OPERATION, reason);
+            let message = format!("{} is not another member of the cluster", caller.actor());
+            return Err(Denied { reason, message }.into());
+        };
+        Ok(secret.key(certificate.fingerprint, RenewalPeriod::at(self.now())))
+    }
+
+    /// Returns the renewal key for a user's certificate, once the audit record is committed.
+    ///
+    /// # Errors
+    /// Fails if the caller has no certificate, is denied or has no role, if this server has no
+    /// secrets, or if the outcome is unknown.
+    pub async fn operator_renewal_key(
+        &self,
+        permit: &Permit,
+        request_id: RequestId,
+        secrets: Option<&ServerSecrets>,
+    ) -> Result<RenewalKey, ServiceError> {
+        let (Actor::Operator(_), Some(certificate)) =
+            (permit.actor(), permit.caller().certificate())
+        else {
+            let what = "only a certificate can be renewed: call without an access token";
+            return Err(FieldError::new("authorization", what).into());
+        };
+        let secret = secrets.ok_or_else(no_secrets)?.of_operators();
+        let (first, period) = (certificate.fingerprint, RenewalPeriod::at(self.now()));
+        // The period is left out, so that a retry in the next period is the same command.
+        let detail = Text::free("detail", first.to_string())?;
+        self.propose(permit, request_id, CommandBody::RenewOperator { detail }).await?;
+        Ok(secret.key(first, period))
+    }
+
+    /// Returns the users with a role whose last certificate to expire is due. Denied certificates
+    /// do not count.
+    ///
+    /// # Errors
+    /// Fails if the state store cannot be read.
+    pub fn due_operators(&self) -> Result<Vec<(OperatorName, Expiry)>, ServiceError> {
+        let (store, now) = (self.consensus().state_store(), self.now());
+        let mut latest = BTreeMap::new();
+        for ((name, first), expiry) in self.operator_certificates().all() {
+            let actor = Actor::Operator(name.clone());
+            if query::denial_of(store, &actor, Some(first.into()))?.is_none() {
+                let latest = latest.entry(name).or_insert(expiry);
+                *latest = expiry.max(*latest);
+            }
+        }
+        let mut due = Vec::new();
+        for (name, expiry) in latest {
+            if expiry.is_due(now) && !query::roles_of(store, &name)?.is_empty() {
+                due.push((name, expiry));
+            }
+        }
+        Ok(due)
+    }
+
+    /// Returns [`Context::due_operators`] if the holder of `permit` may list the users, and nothing
+    /// otherwise.
+    ///
+    /// # Errors
+    /// Fails if the state store cannot be read.
+    pub fn due_operators_for(
+        &self,
+        permit: &Permit,
+    ) -> Result<Vec<(OperatorName, Expiry)>, ServiceError> {
+        let roles = self.roles_of(permit.actor(), &permit.caller().roles())?;
+        let may_list = Right::ReadGrants.roles().iter().any(|role| roles.contains(role));
+        if may_list { self.due_operators() } else { Ok(Vec::new()) }
+    }
+
+    /// Discards the certificates of users who have no role any more.
+    ///
+    /// # Errors
+    /// Fails if the state store cannot be read.
+    pub fn forget_former_operators(&self) -> Result<(), ServiceError> {
+        for (name, first) in self.operator_certificates().all().into_keys() {
+            if query::roles_of(self.consensus().state_store(), &name)?.is_empty() {
+                self.operator_certificates().0.lock().remove(&(name, first));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn no_secrets() -> FieldError {
+    let what = "this server's key file has no renewal secrets: issue its certificate with `holdfast pki issue node`";
+    FieldError::new("tls.key", what)
+}
