@@ -256,7 +256,10 @@ async fn back_up_with_file_tools(hosts: &Hosts) {
     for files in copies {
         let has = |name: &str| files.lines().any(|line| line.ends_with(name));
         assert!(has("/FROZEN") && has("/server.toml"), "{files}");
-        assert!(!(has("/root.key") || has("/node.key") || has("/pki") || has("/BACKUP_KEY")), "{files}");
+        assert!(
+            !(has("/root.key") || has("/node.key") || has("/pki") || has("/BACKUP_KEY")),
+            "{files}"
+        );
     }
     let status = "holdfast backup-writer status --config /etc/holdfast/server.toml -o json";
     assert!(hosts.ok(1, status).await.contains("\"frozen\": false"));

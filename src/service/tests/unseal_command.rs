@@ -5,7 +5,7 @@ use std::sync::Arc;
 use holdfast_auth::Operation;
 use holdfast_core::crypto::testing::CLUSTER;
 use holdfast_core::crypto::{RootKey, system_rng};
-use holdfast_core::domain::{Epoch, Text};
+use holdfast_core::domain::{Epoch, SuiteChoice, Text};
 use holdfast_core::fs::private::replace_private;
 
 use crate::testing::*;
@@ -78,7 +78,11 @@ async fn node_reports_each_failure_and_unseals_once_the_command_prints_the_root_
     // A new epoch does not need the command.
     assert!(node.remove("printed") && node.remove("ran"));
     let permit = node.bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
-    node.bench.operator.rotate(&permit, Epoch::new(1), Epoch::new(0)).await.unwrap();
+    node.bench
+        .operator
+        .rotate(&permit, Epoch::new(1), Epoch::new(0), SuiteChoice::default())
+        .await
+        .unwrap();
     assert_eq!(node.refresh().await, SealChange::Unsealed);
     assert_eq!(node.run(false).await, CommandOutcome::NotNeeded);
     assert!(!node.remove("ran"));

@@ -161,7 +161,7 @@ pub enum AuditAction {
 }
 
 impl AuditAction {
-    pub const ALL: [Self; 72] = [
+    pub const ALL: [Self; 73] = [
         Self::Bootstrap,
         Self::Escrow,
         Self::Find,
