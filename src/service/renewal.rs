@@ -4,43 +4,13 @@ use std::collections::BTreeMap;
 
 use holdfast_auth::{Caller, Denied, Permit};
 use holdfast_core::crypto::{RenewalKey, RenewalPeriod, ServerSecrets};
-use holdfast_core::domain::{
-    Actor, Expiry, FieldError, Fingerprint, OperatorName, RequestId, Right, Text,
-};
+use holdfast_core::domain::{Actor, Expiry, FieldError, OperatorName, RequestId, Right, Text};
 use holdfast_state::{CommandBody, query};
-use parking_lot::Mutex;
 
 use super::{Context, ServiceError};
 
 /// The operation name in the audit record of a server's refused request.
 const NODE_OPERATION: &str = "GetRenewalKey";
-
-/// The expiry of the users' certificates, as far as this node knows. The CA is offline, so the
-/// servers learn of a certificate only when it is used.
-#[derive(Debug, Default)]
-pub struct OperatorCertificates(Mutex<BTreeMap<(OperatorName, Fingerprint), Expiry>>);
-
-impl OperatorCertificates {
-    pub(super) fn observe(&self, caller: &Caller) {
-        if let (Actor::Operator(name), Some(shown)) = (caller.actor(), caller.certificate()) {
-            let expiry = Expiry::of_leaf(caller.not_before(), caller.not_after());
-            self.record(name.clone(), shown.fingerprint, expiry);
-        }
-    }
-
-    /// Records the expiry of a user's certificate `first` or of one of its renewals, unless a later
-    /// renewal is known.
-    pub fn record(&self, name: OperatorName, first: Fingerprint, expiry: Expiry) {
-        let mut known = self.0.lock();
-        let newest = known.entry((name, first)).or_insert(expiry);
-        *newest = expiry.max(*newest);
-    }
-
-    /// Returns the newest known renewal of each certificate, by user and first fingerprint.
-    pub fn all(&self) -> BTreeMap<(OperatorName, Fingerprint), Expiry> {
-        self.0.lock().clone()
-    }
-}
 
 impl Context {
     /// Returns the renewal key for another server's certificate, which may have expired.
@@ -140,7 +110,7 @@ impl Context {
     pub fn forget_former_operators(&self) -> Result<(), ServiceError> {
         for (name, first) in self.operator_certificates().all().into_keys() {
             if query::roles_of(self.consensus().state_store(), &name)?.is_empty() {
-                self.operator_certificates().0.lock().remove(&(name, first));
+                self.operator_certificates().remove(name, first);
             }
         }
         Ok(())

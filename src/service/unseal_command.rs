@@ -156,7 +156,7 @@ mod tests {
     async fn key_is_read_with_or_without_a_line_end_and_despite_warnings() {
         for print in ["echo", "printf", "head -c 99999 /dev/zero >&2; echo"] {
             let root = shell(&format!("{print} {ROOT_KEY_PREFIX}{DIGITS}")).run().await.unwrap();
-            assert_eq!(root.expose_secret(), [0x42; 32]);
+            assert_eq!(root.expose_file_text().trim_end(), format!("{ROOT_KEY_PREFIX}{DIGITS}"));
         }
     }
 

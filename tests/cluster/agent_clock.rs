@@ -69,7 +69,7 @@ async fn wrong_clock_does_not_use_up_an_enrolment_token() {
         (format!("-{LARGE_CLOCK_OFFSET}"), Some("is not valid yet by this machine's clock"), 0),
         ("+0".to_owned(), None, 1),
         ("+400d".to_owned(), Some("this machine's clock is ahead"), 1),
-        (format!("+{LARGE_CLOCK_OFFSET}"), Some("has expired by this machine's clock"), 1),
+        (format!("+{LARGE_CLOCK_OFFSET}"), Some("has expired: it was valid until"), 1),
         ("+0".to_owned(), None, 1),
     ] {
         set_clock(&clock, &offset);
