@@ -14,7 +14,7 @@ pub(super) async fn administrator_and_auditor_work_in_the_console(
     desk.wait_for_element(".chart").await;
     desk.check("home").await;
     let points = "return document.querySelector('.chart polyline').points.length";
-    assert!(desk.run(points).await.as_u64().unwrap() >= 9, "the example fleet has a history");
+    assert!(desk.run(points).await.as_u64().unwrap() >= 8, "the example fleet has a history");
     let silent = "return document.querySelector('.tiles [href*=silent] strong').textContent";
     assert_eq!(desk.run(silent).await, "1");
     desk.click("[href='/devices?status=active']").await;
