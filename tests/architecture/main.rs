@@ -187,8 +187,6 @@ fn secrets_are_exposed_only_in_the_listed_modules() {
         "core/domain/recovery_key",
         // Well-known test keys.
         "core/fuzzing/pki",
-        // Writes the node's key for signing backups to a private file.
-        "replication/storage/backup_key",
         "server/grpc/",
         "import",
         "client",

@@ -6,8 +6,9 @@
 //! certificate of a CA and no clock is involved, so a backup is valid for as long as its root key
 //! exists.
 
-use std::fmt;
+use std::path::Path;
 use std::str::FromStr;
+use std::{fmt, io};
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
@@ -16,6 +17,7 @@ use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
 use crate::domain::{CipherSuite, ClusterId, FieldError, KemPublicKey, NodeId};
+use crate::fs::{Fs, OpenMode};
 
 use super::kem::{TAG_BYTES, decrypt, encrypt};
 use super::{CryptoError, PrivateKey, RootKey, Secret};
@@ -162,16 +164,23 @@ impl BackupKey {
         Ok(Self { authority, node, seed, certificate })
     }
 
-    /// Returns the stored form of the key.
-    pub fn to_secret(&self) -> Secret {
+    /// Stores the key atomically and durably, in a file that only its owner can read.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be written.
+    pub fn write(&self, fs: &Fs, file: &Path) -> io::Result<()> {
+        fs.write_atomically_as(file, self.to_secret().expose_secret(), OpenMode::CreatePrivate)
+    }
+
+    fn to_secret(&self) -> Secret {
         let BackupAuthority { root_check, certifying_key, encryption_key, .. } = &self.authority;
         let parts: [&[u8]; 5] =
             [&*self.seed, &self.certificate, root_check, certifying_key, encryption_key.bytes()];
         Secret::new(parts.concat())
     }
 
-    /// Parses the output of [`BackupKey::to_secret`]. Returns `None` if any byte is damaged, or if
-    /// the key belongs to another node or cluster.
+    /// Parses a file from [`BackupKey::write`]. Returns `None` if any byte is damaged, or if the
+    /// key belongs to another node or cluster.
     pub fn from_secret(stored: &Secret, cluster: ClusterId, node: NodeId) -> Option<Self> {
         let (seed, rest) = stored.expose_secret().split_first_chunk()?;
         let (&certificate, rest) = rest.split_first_chunk::<SIGNATURE_BYTES>()?;

@@ -6,7 +6,6 @@
 use std::io;
 
 use holdfast_core::crypto::{BackupKey, Secret};
-use holdfast_core::fs::OpenMode;
 
 use super::layout::DataDir;
 
@@ -40,7 +39,6 @@ impl DataDir {
     /// # Errors
     /// Fails if the file cannot be written.
     pub fn store_backup_key(&self, key: &BackupKey) -> io::Result<()> {
-        let (file, stored) = (self.path().join(FILE), key.to_secret());
-        self.fs().write_atomically_as(&file, stored.expose_secret(), OpenMode::CreatePrivate)
+        key.write(self.fs(), &self.path().join(FILE))
     }
 }
