@@ -91,5 +91,5 @@ pub use sealing::{
 };
 pub use self_test::SELF_TEST_SAMPLE_SIZE;
 pub use sessions::{LoggedIn, SessionKey};
-pub use unseal_command::{UnsealCommand, UnsealCommandError, parse_root_key};
+pub use unseal_command::{UnsealCommand, UnsealCommandError};
 pub use unsealing::KEY_SHARE_TTL;

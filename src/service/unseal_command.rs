@@ -7,7 +7,7 @@ use std::io;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use holdfast_core::crypto::{ROOT_KEY_BYTES, ROOT_KEY_PREFIX, RootKey, RootKeyFault};
+use holdfast_core::crypto::{RootKey, RootKeyFault};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::process::{Child, Command};
@@ -85,19 +85,8 @@ impl UnsealCommand {
             return Err(Fault::Failed { status, stderr });
         }
         let text = stdout.as_deref().and_then(|stdout| str::from_utf8(stdout).ok());
-        parse_root_key(text.unwrap_or_default()).map_err(Fault::Output)
+        RootKey::parse(text.unwrap_or_default()).map_err(Fault::Output)
     }
-}
-
-/// Parses the content of a root key file.
-///
-/// # Errors
-/// Fails if `text` is anything else.
-pub fn parse_root_key(text: &str) -> Result<RootKey, RootKeyFault> {
-    let digits = text.trim().strip_prefix(ROOT_KEY_PREFIX).ok_or(RootKeyFault::Content)?;
-    let mut bytes = Zeroizing::new([0; ROOT_KEY_BYTES]);
-    hex::decode_to_slice(digits, bytes.as_mut()).map_err(|_| RootKeyFault::Content)?;
-    RootKey::from_slice(bytes.as_ref()).ok_or(RootKeyFault::Content)
 }
 
 /// A child that leads a process group. The group is killed on drop, unless the child has been
@@ -144,6 +133,8 @@ fn quote(stderr: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use holdfast_core::crypto::ROOT_KEY_PREFIX;
+
     use super::*;
 
     const DIGITS: &str = "4242424242424242424242424242424242424242424242424242424242424242";

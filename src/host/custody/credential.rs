@@ -9,7 +9,6 @@ use std::process::{Command, Stdio};
 use holdfast_client::console::CliError;
 use holdfast_core::crypto::RootKey;
 use holdfast_core::fs::text;
-use holdfast_service::parse_root_key;
 use zeroize::Zeroizing;
 
 /// The directory in which systemd searches for encrypted credentials.
@@ -60,7 +59,7 @@ pub(super) fn load(name: &Path) -> Result<RootKey, CliError> {
             text::read(&file, MAX_CREDENTIAL_BYTES).map_err(|error| error.to_string())?;
         let args = ["decrypt", &format!("--name={}", name.display())];
         let plain = systemd_creds(&args, encrypted.as_bytes())?;
-        parse_root_key(str::from_utf8(&plain).unwrap_or_default())
+        RootKey::parse(str::from_utf8(&plain).unwrap_or_default())
             .map_err(|fault| fault.to_string())
     };
     load().map_err(|why: String| {

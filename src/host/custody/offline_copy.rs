@@ -9,7 +9,6 @@ use holdfast_client::console::CliError;
 use holdfast_core::crypto::RootKey;
 use holdfast_core::domain::ClusterId;
 use holdfast_core::fs::{parent, text};
-use holdfast_service::parse_root_key;
 use rustix::fs::{Advice, FsWord};
 
 /// Maximum size of a root key file, in bytes.
@@ -92,7 +91,7 @@ pub(crate) fn read(path: &Path) -> Result<RootKey, CliError> {
         text::read_from(file, MAX_FILE_BYTES)
     };
     let text = read().map_err(|error: std::io::Error| unusable(path, error))?;
-    parse_root_key(&text).map_err(|fault| unusable(path, fault))
+    RootKey::parse(&text).map_err(|fault| unusable(path, fault))
 }
 
 /// Reads a copy from standard input. On a terminal, prompts for it without echo.
@@ -104,7 +103,7 @@ pub(crate) fn read_stdin() -> Result<RootKey, CliError> {
         text::read_from(std::io::stdin().lock(), MAX_FILE_BYTES)
     };
     let text = text.map_err(|error| unusable(name, error))?;
-    parse_root_key(&text).map_err(|fault| unusable(name, fault))
+    RootKey::parse(&text).map_err(|fault| unusable(name, fault))
 }
 
 /// Returns the check value of a root key, in the form of `root_key_copy_check`.

@@ -27,7 +27,6 @@ use holdfast_client::console::{CliError, CommandResult, Exit, Printer, Show, Tex
 use holdfast_core::crypto::RootKey;
 use holdfast_core::fs::private::replace_private;
 use holdfast_core::fs::text;
-use holdfast_service::parse_root_key;
 use serde::Serialize;
 use zeroize::Zeroizing;
 
@@ -312,7 +311,7 @@ impl<'a> Token<'a> {
         let session = self.library.open_ro_session(self.slot).map_err(failed)?;
         let plain = session.decrypt(&oaep, self.private_key()?, ciphertext).map_err(failed)?;
         let plain = Zeroizing::new(plain);
-        let root = parse_root_key(str::from_utf8(&plain).unwrap_or_default());
+        let root = RootKey::parse(str::from_utf8(&plain).unwrap_or_default());
         root.map_err(|_| CliError::failed("the plaintext is not a root key"))
     }
 }

@@ -68,7 +68,11 @@ impl RootKey {
         Self::parse(&text::read_from(file, MAX_FILE_BYTES).map_err(RootKeyFault::Io)?)
     }
 
-    fn parse(text: &str) -> Result<Self, RootKeyFault> {
+    /// Parses the content of a root key file.
+    ///
+    /// # Errors
+    /// Returns [`RootKeyFault::Content`] if `text` is anything else.
+    pub fn parse(text: &str) -> Result<Self, RootKeyFault> {
         let digits = text.trim().strip_prefix(ROOT_KEY_PREFIX).ok_or(RootKeyFault::Content)?;
         let mut bytes = Zeroizing::new([0; 32]);
         hex::decode_to_slice(digits, bytes.as_mut()).map_err(|_| RootKeyFault::Content)?;
