@@ -39,6 +39,7 @@ pub(super) async fn publish(context: Arc<Context>, tls: Arc<TlsReloader>) {
 }
 
 /// Loads the stored list, and then periodically merges the other servers' lists and stores it.
+/// Runs until the state store fails.
 pub(super) async fn keep(context: Arc<Context>, data_dir: PathBuf) {
     let mut stored = load(&data_dir.join(FILE)).unwrap_or_else(|error| {
         log_fault(&error);
@@ -54,8 +55,9 @@ pub(super) async fn keep(context: Arc<Context>, data_dir: PathBuf) {
     loop {
         tokio::time::sleep(MERGE_INTERVAL).await;
         learn_operators(&context, &context.consensus().statuses(true).await.members);
-        // A state store failure stops the node elsewhere, and is logged there.
-        let Ok(()) = context.forget_former_operators() else { continue };
+        if let Err(fault) = context.forget_former_operators() {
+            return context.report_fault(&fault);
+        }
         let known = context.operator_certificates().all().into_iter().map(|((name, first), of)| {
             (name.to_string(), first.to_string(), of.not_after.as_millis(), of.due_from.as_millis())
         });

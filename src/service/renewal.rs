@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use holdfast_auth::{Caller, Denied, Permit};
 use holdfast_core::crypto::{RenewalKey, RenewalPeriod, ServerSecrets};
 use holdfast_core::domain::{Actor, Expiry, FieldError, OperatorName, RequestId, Right, Text};
-use holdfast_state::{CommandBody, query};
+use holdfast_state::{CommandBody, StoreError, query};
 
 use super::{Context, ServiceError};
 
@@ -107,7 +107,7 @@ impl Context {
     ///
     /// # Errors
     /// Fails if the state store cannot be read.
-    pub fn forget_former_operators(&self) -> Result<(), ServiceError> {
+    pub fn forget_former_operators(&self) -> Result<(), StoreError> {
         for (name, first) in self.operator_certificates().all().into_keys() {
             if query::roles_of(self.consensus().state_store(), &name)?.is_empty() {
                 self.operator_certificates().remove(name, first);
