@@ -1,21 +1,19 @@
-//! The auditor's pages: the requests for keys, the whole audit log, and the verification of its
-//! hash chain.
+//! The auditor's pages: the requests for keys, and the whole audit log.
+
+pub(super) mod verification;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Query, State};
 use axum::response::IntoResponse as _;
 use futures::{StreamExt as _, TryStreamExt as _};
-use holdfast_client::ChainVerifier;
 use holdfast_client::views::{archived_notice, cell_text, user_text};
-use holdfast_core::domain::{AuditAction, AuditPosition, FieldError};
+use holdfast_core::domain::{AuditAction, FieldError};
 use holdfast_proto::v1;
 use holdfast_proto::v1::report_cell::Value;
 use http::StatusCode;
-use tokio::time::Instant;
 
 use super::Portal;
 use super::cell::{Cell, Link, Tone, grouped, person_name, reason_title, sentence};
@@ -32,8 +30,6 @@ use super::table::{PAGE_ROWS, Row, Table, csv_rows};
 pub(crate) const MAX_BROWSED_RECORDS: u64 = 20_000;
 /// Maximum number of audit records that one page of a search examines. The log has no index.
 pub(crate) const MAX_SEARCHED_RECORDS: u64 = 500_000;
-/// How long the portal verifies the hash chain, which is less than the time limit of a request.
-const VERIFICATION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of characters of a record's details on a page. The CSV file has all of them.
 const MAX_DETAIL_CHARS: usize = 240;
 /// The period that a program receives if it gives no filter, in milliseconds.
@@ -329,32 +325,34 @@ fn joined<const N: usize>(texts: [&str; N]) -> String {
     texts.into_iter().filter(|text| !text.is_empty()).collect::<Vec<_>>().join(" · ")
 }
 
-/// Returns details as a page shows them: identities without their provider, and of limited length.
 fn shortened(text: &str) -> String {
-    let text = text.split(' ').map(person_name).collect::<Vec<_>>().join(" ");
     match text.char_indices().nth(MAX_DETAIL_CHARS).and_then(|(end, _)| text.get(..end)) {
         Some(beginning) => format!("{beginning}…"),
-        None => text,
+        None => text.to_owned(),
     }
 }
 
-/// Converts an audit record to a row. `shorten` limits the length of its details.
-fn record_row(record: &v1::AuditRecord, frame: &Frame, shorten: fn(&str) -> String) -> Row {
+/// Returns the cell of a record's result, and the text of its details. A page has little room, so
+/// it omits the URL of the login provider, and shows an error code among the details, where lines
+/// wrap. The CSV file has every value unchanged and in its own column.
+fn result_and_details(record: &v1::AuditRecord, is_page: bool) -> (Cell, String) {
     let labelled = |label: &str, value: &str| {
         if value.is_empty() { String::new() } else { format!("{label} {value}") }
     };
     let reason = record.reason.clone().unwrap_or_default();
-    let is_erased =
-        |part: &Option<v1::Commitment>| part.as_ref().is_some_and(|part| part.erased_by != 0);
-    // Error codes are long, so they are among the details, where lines wrap.
     let (result, error_code) = match record.outcome.as_str() {
         "ok" => (Cell::badge("OK", Tone::Good), ""),
         "repeated" => (Cell::badge("Repeated", Tone::Neutral), ""),
-        code if record.count > 1 => {
-            (Cell::badge(format!("Refused × {}", record.count), Tone::Bad), code)
+        code => {
+            let (word, error_code) = if is_page { ("Refused", code) } else { (code, "") };
+            let times =
+                if record.count > 1 { format!(" × {}", record.count) } else { String::new() };
+            (Cell::badge(format!("{word}{times}"), Tone::Bad), error_code)
         }
-        code => (Cell::badge("Refused", Tone::Bad), code),
     };
+    let words = record.detail.split(' ');
+    let words = words
+        .map(|word| if is_page && word.starts_with("oidc/") { person_name(word) } else { word });
     let details = joined([
         error_code,
         if is_erased(&record.subject) { "(erased)" } else { "" },
@@ -362,10 +360,20 @@ fn record_row(record: &v1::AuditRecord, frame: &Frame, shorten: fn(&str) -> Stri
         reason_title(&reason.code),
         &reason.text,
         &labelled("ticket", &record.ticket),
-        &record.detail,
+        &words.collect::<Vec<_>>().join(" "),
         &labelled("key", record.protector_id.get(..8).unwrap_or_default()),
         &labelled("from", &record.address),
     ]);
+    (result, if is_page { shortened(&details) } else { details })
+}
+
+fn is_erased(part: &Option<v1::Commitment>) -> bool {
+    part.as_ref().is_some_and(|part| part.erased_by != 0)
+}
+
+/// Converts an audit record to a row of a page, or of the CSV file.
+fn record_row(record: &v1::AuditRecord, frame: &Frame, is_page: bool) -> Row {
+    let (result, details) = result_and_details(record, is_page);
     let who = match record.caller_kind.as_str() {
         _ if is_erased(&record.caller) => Cell::text("(erased)"),
         "agent" if record.actor.ends_with(&record.device_id) && !record.device_id.is_empty() => {
@@ -379,7 +387,7 @@ fn record_row(record: &v1::AuditRecord, frame: &Frame, shorten: fn(&str) -> Stri
         Cell::text(sentence(&record.action)),
         result,
         computer(frame, &record.host_name, &record.device_id),
-        Cell::prose(shorten(&details)),
+        Cell::prose(details),
         Cell::text(record.sequence.to_string()),
     ])
 }
@@ -407,7 +415,7 @@ pub(super) async fn log(
         let request = person.api_request(log_request(&params)?);
         let (parts, frame) = (portal.audit().list_records(request).await?.into_inner(), page.frame);
         let lines = parts.map_err(std::io::Error::other).map_ok(move |part| {
-            let rows = part.records.iter().map(|record| record_row(record, &frame, str::to_owned));
+            let rows = part.records.iter().map(|record| record_row(record, &frame, false));
             csv_rows(&rows.collect::<Vec<_>>())
         });
         let header = futures::stream::iter([Ok(Table::new("", LOG_COLUMNS, []).csv())]);
@@ -426,7 +434,7 @@ pub(super) async fn log(
             (portal.audit().list_records(request).await?.into_inner(), Vec::new());
         while let Some(part) = parts.try_next().await? {
             for record in &part.records {
-                rows.push((record.sequence, record_row(record, &page.frame, shortened)));
+                rows.push((record.sequence, record_row(record, &page.frame, true)));
             }
         }
         Ok::<_, Failure>(window.table(&LOG_COLUMNS, rows, ("/audit/log", &params)))
@@ -440,48 +448,31 @@ pub(super) async fn log(
     finish(page, filter, table)
 }
 
-/// Recomputes the hash chain of the stored audit log, and shows the result.
-pub(super) async fn verify(State(portal): State<Arc<Portal>>, person: PortalUser) -> HandlerResult {
-    let intro = "The hash of each record is computed again and compared with the next record.";
-    let (mut page, head) =
-        portal.audit_page(&person, "Verification of the audit log", intro).await?;
-    let (start, end) = (head.archived.unwrap_or_default(), head.head.unwrap_or_default());
-    // Without an archive the hash is empty, and the chain starts with zeros.
-    let hash = start.hash.as_ref().try_into().unwrap_or_default();
-    let mut chain = ChainVerifier::after(AuditPosition { sequence: start.sequence, hash });
-    let request = v1::ListRecordsRequest { last_sequence: end.sequence, ..Default::default() };
-    let mut parts = portal.audit().list_records(person.api_request(request)).await?.into_inner();
-    let deadline = Instant::now() + VERIFICATION_TIMEOUT;
-    let (tone, verdict) = loop {
-        let part = parts.try_next().await?;
-        let checked = match &part {
-            Some(part) => part.records.iter().try_for_each(|record| chain.verify_next(record)),
-            None => chain.finish(&end).map(drop),
-        };
-        match (checked, part, chain.erasures().awaited()) {
-            (Err(error), ..) => break (Tone::Bad, format!("The chain does NOT verify: {error}. Treat this as a security incident.")),
-            (Ok(()), None, None) => break (Tone::Good, "The chain verifies.".to_owned()),
-            (Ok(()), None, Some(by)) => break (Tone::Warning, format!("A record is marked as erased by record {by}, which did not exist when the verification began. Verify again; if this repeats, treat it as a security incident.")),
-            _ if Instant::now() > deadline => break (Tone::Warning, "The records so far verify, but the log is too long for a page. Verify all of it with: holdfast audit verify".to_owned()),
-            _ => tokio::task::yield_now().await,
-        }
-    };
-    page.notice(tone, verdict);
-    let verified = chain.head();
-    page.facts([
-        ("Verified records", Cell::number(verified.sequence.saturating_sub(start.sequence))),
-        ("Stored records", Cell::number(end.sequence.saturating_sub(start.sequence))),
-        ("Records with erased personal data", Cell::number(chain.erasures().erased())),
-        ("Hash of the last verified record", Cell::code(hex::encode(verified.hash))),
-    ]);
-    page.text("This check runs on a server. For evidence that does not depend on the servers, run holdfast audit verify on your own computer, with a checkpoint that you have kept.");
-    page.buttons([Link::new("Back to the audit log", "/audit/log")]);
-    Ok(page.into_response())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn page_shortens_only_identities_of_a_provider_and_csv_changes_nothing() {
+        let record = v1::AuditRecord {
+            outcome: "APPROVAL_REQUIRED".to_owned(),
+            ticket: "oidc/typed#text".to_owned(),
+            detail: "operator/bob by oidc/https://idp#rita".to_owned(),
+            ..Default::default()
+        };
+        let texts = |is_page| {
+            let (result, details) = result_and_details(&record, is_page);
+            format!("{} | {details}", result.text)
+        };
+        assert_eq!(
+            texts(true),
+            "Refused | APPROVAL_REQUIRED · ticket oidc/typed#text · operator/bob by rita"
+        );
+        assert_eq!(
+            texts(false),
+            "APPROVAL_REQUIRED | ticket oidc/typed#text · operator/bob by oidc/https://idp#rita"
+        );
+    }
 
     #[test]
     fn page_examines_a_bounded_range_next_to_the_given_record() {

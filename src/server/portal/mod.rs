@@ -189,7 +189,7 @@ fn console() -> Router<Arc<Portal>> {
         ("/changes", get(controls::changes)),
         ("/settings", get(controls::settings)),
         ("/audit/log", get(audit::log)),
-        ("/audit/verify", get(audit::verify)),
+        ("/audit/verify", get(audit::verification::verify)),
         ("/actions/{name}", get(actions::form).post(actions::submit)),
     ];
     pages.into_iter().fold(Router::new(), |router, (path, page)| router.route(path, page))
