@@ -76,10 +76,8 @@ pub(super) fn directory(
         let what = format!("must be 1 to {MAX_CONTROLLERS} URLs such as ldaps://dc1.corp.example");
         return Err(invalid_setting(key, what));
     }
-    if portal.is_none_or(|portal| portal.client_id.is_some()) {
-        let what =
-            "requires the portal, without portal.client_id: the portal has one way to log in";
-        return Err(invalid_setting(key, what));
+    if portal.is_none() {
+        return Err(invalid_setting(key, "requires the portal: add a [portal] section"));
     }
     if has_oidc {
         let what = "cannot be combined with [oidc], because a person with both logins could \
