@@ -8,9 +8,10 @@ autoinstall:
       name: lvm
       password: INITIAL
   late-commands:
-    - cp -r /cdrom/holdfast /target/root/holdfast
-    - curtin in-target -- apt-get install -y /root/holdfast/holdfast-agent.deb
-    - curtin in-target -- holdfast-agent enrol /root/holdfast/holdfast-setup.toml
-    - rm -r /target/root/holdfast
+    # The set-up file contains an enrolment token, so only root may read the copy.
+    - umask 077 && cp -r /cdrom/holdfast /target/var/tmp/holdfast
+    - curtin in-target -- apt-get install -y /var/tmp/holdfast/holdfast-agent.deb
+    - curtin in-target -- holdfast-agent enrol /var/tmp/holdfast/holdfast-setup.toml
+    - rm -r /target/var/tmp/holdfast
     # With this passphrase the agent adds the recovery key at the first boot. It then removes the file.
     - umask 077 && printf %s 'INITIAL' >/target/var/lib/holdfast-agent/install.key

@@ -1,6 +1,6 @@
 //! The verdict on disk layouts that were captured from real guests by `tests/guest/run layouts`.
 //! Each capture is recreated in a directory, and passes through discovery, the compliance report
-//! and the servers' policy code.
+//! and the servers' policy code. In the captures, the btrfs subvolume `root` was renamed to `@`.
 
 use std::fs::{File, create_dir_all};
 use std::io::Write as _;
