@@ -224,9 +224,9 @@ fn interrupted_run_heals_and_cleans_up_at_any_point() {
 
 /// Returns true for faults that only long runs include.
 fn takes_long(kind: &Kind) -> bool {
-    // Only one fault with membership changes and one with renewals are included here. A server
-    // reaches its memory limit only after a lot of data.
-    (["change", "renew"].contains(&kind.group) && !kind.name.ends_with("-under-kill"))
+    // Only one fault with membership changes, with renewals and with settings is included here. A
+    // server reaches its memory limit only after a lot of data.
+    (["change", "renew", "settings"].contains(&kind.group) && !kind.name.ends_with("-under-kill"))
         || kind.name == "replace-under-kill"
         || kind.name == "memory-limit"
 }

@@ -161,6 +161,13 @@ groups:
         annotations:
           summary: "No restore has been rehearsed for 100 days, or ever."
           runbook: "troubleshoot/alerts.html#holdfastrehearsaloverdue"
+      - alert: HoldfastSettingsNotApplied
+        expr: holdfast_settings_not_applied == 1
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.instance }} cannot apply the cluster's {{ $labels.group }} settings."
+          runbook: "troubleshoot/alerts.html#holdfastsettingsnotapplied"
       - alert: HoldfastAuditNotExported
         expr: holdfast_audit_syslog_failing == 1 or holdfast_audit_checkpoint_failing == 1 or increase(holdfast_audit_syslog_lost_total[1d]) > 0
         for: 15m

@@ -36,6 +36,12 @@ pub mod v1 {
         }
     }
 
+    impl std::fmt::Debug for SettingChange {
+        fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            write!(f, "SettingChange({}, [redacted])", self.key)
+        }
+    }
+
     impl std::fmt::Debug for SealedKey {
         fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
             write!(f, "SealedKey(epoch {}, {} bytes)", self.epoch, self.ciphertext.len())

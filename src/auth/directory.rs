@@ -8,16 +8,16 @@ mod account;
 mod connection;
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use holdfast_core::crypto::{CertificateError, read_pem_certificates};
+use holdfast_core::crypto::CertificateError;
 use holdfast_core::domain::{Grants, Timestamp};
 use holdfast_core::tls::{TlsError, directory};
 use parking_lot::Mutex;
 use rustls::ClientConfig;
+use rustls_pki_types::CertificateDer;
 use zeroize::Zeroizing;
 
 pub use account::{Account, AccountQuery, Lockout};
@@ -68,12 +68,12 @@ pub struct FoundAccount {
 }
 
 impl Directory {
-    /// Creates a client that trusts the CAs, or the controllers' own certificates, in `ca_file`.
+    /// Creates a client that trusts the CAs, or the controllers' own certificates, in `ca`.
     ///
     /// # Errors
-    /// Fails if the file is unreadable or contains no certificate.
-    pub fn new(rules: DirectoryRules, ca_file: &Path) -> Result<Self, TlsError> {
-        let trust = directory::Trust::Cas(read_pem_certificates(ca_file)?);
+    /// Fails if none of the certificates is usable.
+    pub fn new(rules: DirectoryRules, ca: Vec<CertificateDer<'static>>) -> Result<Self, TlsError> {
+        let trust = directory::Trust::Cas(ca);
         let tls = directory::config(&trust).ok_or(CertificateError::NotACa)?;
         Ok(Self { rules, tls, preferred: AtomicUsize::new(0), failed_at: Mutex::default() })
     }

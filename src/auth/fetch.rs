@@ -6,12 +6,10 @@ mod proxy;
 
 use std::error::Error;
 use std::io;
-use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
 use holdfast_core::causes::with_causes;
-use holdfast_core::crypto::read_pem_certificates;
 use holdfast_core::tls::{TlsError, describe_connect_error, provider_config};
 use http::header::{ACCEPT, HeaderValue};
 use http::{Method, Request, Response, StatusCode, Uri};
@@ -19,6 +17,7 @@ use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
 use hyper::body::Body;
 use rustls::ClientConfig;
+use rustls_pki_types::CertificateDer;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
@@ -77,16 +76,14 @@ impl std::fmt::Debug for Fetcher {
 }
 
 impl Fetcher {
-    /// Creates an HTTPS client that trusts the CAs of a PEM file. `timeout` covers each whole
-    /// request.
+    /// Creates an HTTPS client that trusts the CAs in `roots`. `timeout` covers each whole request.
     ///
     /// # Errors
-    /// Fails if the file is unreadable or contains no CA.
-    pub fn new(ca_file: &Path, timeout: Duration) -> Result<Self, TlsError> {
-        let roots = read_pem_certificates(ca_file)?;
+    /// Fails if none of the certificates is usable.
+    pub fn new(roots: &[CertificateDer<'static>], timeout: Duration) -> Result<Self, TlsError> {
         let options =
             FetchOptions { connect_timeout: timeout, request_timeout: timeout, keep_alive: false };
-        Self::with_tls(&*provider_config(&roots)?, options)
+        Self::with_tls(&*provider_config(roots)?, options)
     }
 
     /// Creates a client with the given TLS configuration, which must not offer HTTP/2.
@@ -245,7 +242,7 @@ mod tests {
     #[tokio::test]
     async fn connection_error_names_the_address_but_not_the_query() {
         let provider = TestProvider::start(&[]).await;
-        let fetcher = Fetcher::new(&provider.ca_file, Duration::from_secs(20)).unwrap();
+        let fetcher = Fetcher::new(&provider.roots(), Duration::from_secs(20)).unwrap();
         let error = fetcher.get("https://127.0.0.1:1/in?token=secret", 1).await.unwrap_err();
         let message = with_causes(&error);
         assert!(message.starts_with("no connection: 127.0.0.1:1: "), "{message}");

@@ -87,7 +87,8 @@ operations! {
     EraseUser: Has(EraseUsers);
     ListErasures: Has(ReadPendingChanges);
     ListSettings: Has(ReadStatus);
-    SetSetting: Has(ChangeSettings);
+    SetSettings: Has(ChangeSettings);
+    ListSettingHistory: Has(ChangeSettings);
 
     CreateBackup: Has(ChangeCluster);
     RecordRehearsal: Has(ChangeCluster);

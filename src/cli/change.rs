@@ -84,6 +84,8 @@ struct ChangeView {
     /// State of the change: `pending`, `applied` or `cancelled`.
     state: &'static str,
     summary: String,
+    /// Each value that a change of settings replaces.
+    details: Vec<String>,
     proposed_by: String,
     proposed_at_ms: u64,
     /// When the change takes effect, in milliseconds since the Unix epoch; `None` unless it is
@@ -99,6 +101,7 @@ impl ChangeView {
             change_id: change.change_id,
             state,
             summary: change.summary,
+            details: change.details,
             proposed_by: change.proposed_by,
             proposed_at_ms: change.proposed_at_ms,
             effective_at_ms: (state == "pending").then_some(change.effective_at_ms),
@@ -125,6 +128,9 @@ impl Show for ChangesView {
                 change.summary.clone(),
             ]
         });
-        TextOutput::new().table(["change", "state", "proposed by", "summary"], rows)
+        let details = self.changes.iter().flat_map(|change| {
+            change.details.iter().map(|line| format!("change {}: {line}", change.change_id))
+        });
+        TextOutput::new().table(["change", "state", "proposed by", "summary"], rows).lines(details)
     }
 }

@@ -1,50 +1,109 @@
 //! `holdfast settings`: the settings that are replicated to every server.
 
-use holdfast_client::console::{CommandResult, Exit, Show, TextOutput, dash};
-use holdfast_core::domain::SettingKey;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput, dash, time};
+use holdfast_core::domain::SettingDefinition;
+use holdfast_core::settings::{assignment, read_assignments};
 use serde::Serialize;
 
 use crate::Context;
+
+/// How long `settings set` waits for the servers to apply a change.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Subcommands of `holdfast settings`.
 #[derive(Debug, clap::Subcommand)]
 pub enum SettingsCommand {
     /// Show all settings with their current and default values
     Show,
-    /// Change one setting on all servers
+    /// Change settings on all servers, without a restart
     ///
-    /// A change that loosens a control waits for a second administrator or for 24 hours. Only a
-    /// second administrator can enable or shorten retired-retention-days.
+    /// The values are validated first, and are changed all or none. A change that loosens a control
+    /// waits for a second administrator or for 24 hours. Only a second administrator can enable or
+    /// shorten retired-retention-days.
     ///
     /// Example: `holdfast settings set retire-after-days 180`
-    Set {
-        /// Name of the setting, as shown by `holdfast settings show`
-        key: SettingKey,
-        /// New value; "off" disables a period
-        value: String,
-    },
+    Set(SettingsArgs),
+    /// Validate a change and show how it differs from the current settings, without making it
+    ///
+    /// Example: `holdfast settings diff --file settings.toml`
+    Diff(SettingsArgs),
+    /// Show who changed which setting, with the old and the new value
+    History,
+}
+
+/// A change of settings.
+#[derive(Debug, clap::Args)]
+#[group(required = true, multiple = true)]
+pub struct SettingsArgs {
+    /// Pairs of a name and a value. For a CA, a secret or the logo, append _file to the name and
+    /// give a path
+    #[arg(value_name = "NAME VALUE")]
+    pairs: Vec<String>,
+    /// TOML file with settings. Settings that it does not mention keep their values
+    #[arg(long, value_name = "FILE")]
+    file: Option<PathBuf>,
+    /// Setting, table entry or section (such as mail) to reset first; may be repeated
+    #[arg(long, value_name = "NAME")]
+    unset: Vec<String>,
+}
+
+impl SettingsArgs {
+    fn changes(&self) -> Result<Vec<(String, String)>, CliError> {
+        let mut all: Vec<_> = self.unset.iter().map(|key| (key.clone(), String::new())).collect();
+        if let Some(path) = &self.file {
+            all.extend(read_assignments(path)?);
+        }
+        for pair in self.pairs.chunks(2) {
+            let [key, value] = pair else {
+                return Err(CliError::usage("give a value after each name"));
+            };
+            all.push(assignment(key, value, Path::new(""))?);
+        }
+        Ok(all)
+    }
 }
 
 pub async fn run(context: &Context, command: SettingsCommand) -> CommandResult {
+    let client = context.connection.client()?;
     match command {
         SettingsCommand::Show => {
-            let settings = context.connection.client()?.settings().await?.into_iter();
-            let settings = settings.map(|setting| SettingView {
+            let settings = client.settings().await?.into_iter().map(|setting| SettingView {
                 key: setting.key,
                 value: setting.value,
                 default_value: setting.default_value,
                 description: setting.description,
             });
-            context.printer.print(&SettingsView { settings: settings.collect() })?;
+            context.printer.print(&SettingsView::new(settings.collect()))?;
         }
-        SettingsCommand::Set { key, value } => {
-            let value = key.parse(&value)?;
-            let changed = context.connection.client()?.set_setting(&value).await?;
-            context.printer.print(&SetView {
-                key: key.name(),
-                value: value.to_string(),
-                changed,
-            })?;
+        SettingsCommand::Set(args) => {
+            let done = client.set_settings(&args.changes()?, false).await?;
+            context.printer.print(&SetView { changed: done.changed, changes: done.differences })?;
+            let problems = client.wait_for_settings(done.revision, APPLY_TIMEOUT).await;
+            // A change of the logins may have ended the caller's own session.
+            let problems = problems
+                .unwrap_or_else(|error| vec![format!("the servers' status is unknown: {error}")]);
+            if !problems.is_empty() {
+                let what = format!("the settings are stored, but {}", problems.join("; "));
+                return Err(CliError::new(Exit::Partial, what));
+            }
+        }
+        SettingsCommand::Diff(args) => {
+            let found = client.set_settings(&args.changes()?, true).await?;
+            context
+                .printer
+                .print(&SetView { changed: found.changed, changes: found.differences })?;
+        }
+        SettingsCommand::History => {
+            let changes = client.setting_history().await?.into_iter().map(|entry| EntryView {
+                audit_sequence: entry.audit_sequence,
+                time_ms: entry.time_ms,
+                actor: entry.actor,
+                change: entry.change,
+            });
+            context.printer.print(&HistoryView { changes: changes.collect() })?;
         }
     }
     Ok(Exit::Ok)
@@ -54,6 +113,9 @@ pub async fn run(context: &Context, command: SettingsCommand) -> CommandResult {
 #[derive(Debug, Serialize)]
 struct SettingsView {
     settings: Vec<SettingView>,
+    /// The URL for the Windows recovery screen; `None` unless self-service is configured.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    recovery_url: Option<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -64,27 +126,83 @@ struct SettingView {
     description: String,
 }
 
-impl Show for SettingsView {
-    fn text_output(&self) -> TextOutput {
-        let rows = self.settings.iter().map(|one| {
-            [one.key.clone(), dash(&one.value), dash(&one.default_value), one.description.clone()]
-        });
-        TextOutput::new().table(["setting", "value", "default", "description"], rows)
+impl SettingsView {
+    fn new(settings: Vec<SettingView>) -> Self {
+        let value = |prefix: &str| {
+            let mut set = settings.iter().filter(|one| !one.value.is_empty());
+            set.find(|one| one.key.starts_with(prefix)).map(|one| one.value.clone())
+        };
+        let own_page = value("portal.url").map(|url| format!("{url}/me"));
+        let url = value("portal.self_service_url").or(own_page);
+        Self { recovery_url: value("self_service.claims").and(url), settings }
     }
 }
 
-/// Output of `holdfast settings set`.
+impl Show for SettingsView {
+    fn text_output(&self) -> TextOutput {
+        // A table has no value of its own, and its entries follow it.
+        let has_entries = |table: &SettingView| {
+            let definition = SettingDefinition::of(&table.key).filter(|own| own.name == table.key);
+            definition
+                .is_some_and(|own| self.settings.iter().any(|one| own.entry(&one.key).is_some()))
+        };
+        let rows = self.settings.iter().filter(|one| !has_entries(one));
+        let rows = rows.map(|one| [one.key.clone(), dash(&one.default_value), dash(&one.value)]);
+        let output = TextOutput::new().table(["setting", "default", "value"], rows);
+        let Some(url) = &self.recovery_url else { return output };
+        output
+            .line("")
+            .line("Windows' recovery screen can name the portal. Paste as \"Custom recovery URL\" into the Group Policy \"Configure pre-boot recovery message and URL\":")
+            .line(format!("  {url}"))
+            .line("or in Intune into ./Device/Vendor/MSFT/BitLocker/SystemDrivesRecoveryMessage:")
+            .line(format!(
+                r#"  <enabled/><data id="PrebootRecoveryInfoDropDown_Name" value="3"/><data id="RecoveryMessage_Input" value=""/><data id="RecoveryUrl_Input" value="{url}"/>"#
+            ))
+    }
+}
+
+/// Output of `holdfast settings set` and `holdfast settings diff`.
 #[derive(Debug, Serialize)]
 struct SetView {
-    key: &'static str,
-    value: String,
-    /// False if the setting had this value already.
+    /// False if the settings had these values already.
     changed: bool,
+    /// One line for each value that differs.
+    changes: Vec<String>,
 }
 
 impl Show for SetView {
     fn text_output(&self) -> TextOutput {
-        let note = if self.changed { "" } else { " (nothing changed)" };
-        TextOutput::new().line(format!("{} is {}{note}", self.key, dash(&self.value)))
+        match self.changes.as_slice() {
+            [] => TextOutput::new().line("the settings have these values"),
+            lines => TextOutput::new().lines(lines.to_vec()),
+        }
+    }
+}
+
+/// Output of `holdfast settings history`.
+#[derive(Debug, Serialize)]
+struct HistoryView {
+    changes: Vec<EntryView>,
+}
+
+#[derive(Debug, Serialize)]
+struct EntryView {
+    audit_sequence: u64,
+    time_ms: u64,
+    actor: String,
+    change: String,
+}
+
+impl Show for HistoryView {
+    fn text_output(&self) -> TextOutput {
+        let rows = self.changes.iter().map(|one| {
+            [
+                one.audit_sequence.to_string(),
+                time(one.time_ms),
+                dash(&one.actor),
+                one.change.clone(),
+            ]
+        });
+        TextOutput::new().table(["record", "time", "by", "change"], rows)
     }
 }

@@ -41,6 +41,7 @@ mod receipt;
 mod recovery;
 mod report;
 mod retention;
+mod settings;
 pub mod setup_file;
 mod tunnel;
 mod users;

@@ -1,43 +1,14 @@
-//! The replicated settings, and the deletion of devices.
+//! The deletion of devices.
 
-use holdfast_core::domain::{DeviceId, SettingValue};
+use holdfast_core::domain::DeviceId;
 use holdfast_proto::v1;
 use holdfast_proto::v1::device_service_client::DeviceServiceClient;
-use holdfast_proto::v1::settings_service_client::SettingsServiceClient;
 
 use super::error::ClientError;
 use super::pages::{self, PAGE_SIZE};
 use super::{Client, new_request_id};
 
 impl Client {
-    /// Returns all replicated settings with their current values.
-    ///
-    /// # Errors
-    /// Fails if the caller has no role that may read the cluster status, or no server responds.
-    pub async fn settings(&self) -> Result<Vec<v1::Setting>, ClientError> {
-        let answer = self.read(&v1::ListSettingsRequest {}, |channel, request| async move {
-            SettingsServiceClient::new(channel).list_settings(request).await
-        });
-        Ok(answer.await?.settings)
-    }
-
-    /// Changes a setting, and returns whether it had another value.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an administrator or no server responds. If the change loosens a
-    /// control, [`ClientError::is_pending`] is true.
-    pub async fn set_setting(&self, value: &SettingValue) -> Result<bool, ClientError> {
-        let message = v1::SetSettingRequest {
-            request_id: new_request_id(),
-            key: value.key().to_string(),
-            value: value.to_string(),
-        };
-        let answer = self.call(&message, |channel, request| async move {
-            SettingsServiceClient::new(channel).set_setting(request).await
-        });
-        Ok(answer.await?.changed)
-    }
-
     /// Proposes to delete a retired device and all its keys.
     ///
     /// # Errors

@@ -1,11 +1,15 @@
 //! Configuration handling shared by the server and the agent. The order of precedence is flags,
 //! environment, TOML file, defaults. Unknown keys are rejected, and every error names its key.
 
+mod assignments;
+
 use std::path::{Path, PathBuf};
 
 use serde::de::DeserializeOwned;
 
 use crate::fs::text;
+
+pub use assignments::{assignment, assignments, is_replicated, read_assignments};
 
 /// Maximum size of a configuration file, in bytes.
 const MAX_FILE_BYTES: u64 = 1024 * 1024;
@@ -71,6 +75,12 @@ pub enum ConfigError {
         /// A human-readable description of what is wrong with the setting.
         what: String,
     },
+    /// A server's configuration file has a key that is a replicated setting.
+    #[error(
+        "{}: {key} is a setting of the whole cluster: move it to a file of its own, and run `holdfast settings set --file FILE`",
+        path.display()
+    )]
+    Replicated { path: PathBuf, key: String },
     /// The configuration file cannot be read.
     #[error("{}: {source}", path.display())]
     Read { path: PathBuf, source: std::io::Error },

@@ -262,6 +262,10 @@ impl Identities {
         let auditor: OperatorName = "auditor".parse()?;
         cluster.grant(&help_desk, &[Role::HelpDesk, Role::ReportReader]).await?;
         cluster.grant(&auditor, &[Role::Auditor]).await?;
+        // Once the example fleet has a lost device, this grant would itself be a pending change.
+        let second: OperatorName = crate::local_cluster::SECOND_ADMINISTRATOR.parse()?;
+        cluster.grant(&second, &[Role::Administrator]).await?;
+        cluster.operator(&second)?;
         Ok(Self {
             administrator: cluster.operator(&administrator)?,
             help_desk: cluster.operator(&help_desk)?,

@@ -5,7 +5,7 @@ mod test_login;
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Format, Printer, Show, TextOutput};
 use holdfast_client::with_causes;
-use holdfast_core::fs::{StdFs, parent};
+use holdfast_core::fs::StdFs;
 use holdfast_replication::storage::addresses::Addresses;
 use holdfast_server::Credentials;
 use holdfast_server::config::{Config, ConfigSources};
@@ -24,13 +24,13 @@ pub(crate) enum ConfigCommand {
     /// Flags override the environment, which overrides the file, which overrides the defaults.
     /// Secrets appear only as file paths.
     Show(Box<ConfigSources>),
-    /// Perform a login with a server configuration, and print the claims and roles
+    /// Perform a login with the settings in a file, and print the claims and roles
     ///
     /// With an OIDC provider, the command prints an address to open in any browser, and asks for
     /// the address at which the login ends. With Active Directory, it checks every controller and
     /// asks for the password of --account. No server has to run, and no session is created.
     ///
-    /// Example: `holdfast config test-login --config /etc/holdfast/server.toml`
+    /// Example: `holdfast config test-login --settings settings.toml`
     TestLogin(Box<test_login::TestLoginArgs>),
 }
 
@@ -46,25 +46,12 @@ struct ValidView {
     known_at: Option<String>,
     #[serde(skip)]
     peer_address: String,
-    /// The self-service URL for the Windows recovery screen; `None` unless the portal and
-    /// self-service are configured.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    recovery_url: Option<String>,
 }
 
 impl Show for ValidView {
     fn text_output(&self) -> TextOutput {
-        let mut sheet =
+        let sheet =
             TextOutput::new().line(format!("the configuration of node {} is valid", self.node_id));
-        if let Some(url) = &self.recovery_url {
-            sheet = sheet
-                .line("Windows' recovery screen can name the portal. Paste as \"Custom recovery URL\" into the Group Policy \"Configure pre-boot recovery message and URL\":")
-                .line(format!("  {url}"))
-                .line("or in Intune into ./Device/Vendor/MSFT/BitLocker/SystemDrivesRecoveryMessage:")
-                .line(format!(
-                    r#"  <enabled/><data id="PrebootRecoveryInfoDropDown_Name" value="3"/><data id="RecoveryMessage_Input" value=""/><data id="RecoveryUrl_Input" value="{url}"/>"#
-                ));
-        }
         let Some(known_at) = &self.known_at else { return sheet };
         sheet.line(format!(
             "the other servers know it at {known_at}, and its peer_address is {}: when it starts there it tells them. If most servers move \
@@ -80,7 +67,6 @@ pub(crate) fn run(command: ConfigCommand, printer: Printer) -> CommandResult {
             let config = load(*sources)?;
             // Load the credentials exactly as the server does at startup.
             Credentials::load(&config).map_err(|error| CliError::usage(with_causes(&error)))?;
-            check_records_file(&config)?;
             for address in config.privileged_addresses() {
                 printer.progress(format!(
                     "note: to listen on {address}, the server needs CAP_NET_BIND_SERVICE, which the shipped unit does not grant (docs/install/portal.md, \"Configure the servers\")"
@@ -93,10 +79,9 @@ pub(crate) fn run(command: ConfigCommand, printer: Printer) -> CommandResult {
                 ));
             }
             let known_at = differing_recorded_address(&config)?;
-            let recovery_url = recovery_url(&config);
             let (node_id, peer_address) = (config.node_id.get(), config.peer_address);
             let valid = true;
-            let view = ValidView { valid, node_id, known_at, peer_address, recovery_url };
+            let view = ValidView { valid, node_id, known_at, peer_address };
             printer.print(&view)?;
         }
         ConfigCommand::TestLogin(args) => return test_login::run(*args, printer),
@@ -123,28 +108,6 @@ fn differing_recorded_address(config: &Config) -> Result<Option<String>, CliErro
     let own = addresses.recorded().find(|(id, _)| *id == config.node_id);
     let own = own.map(|(_, address)| address.to_owned());
     Ok(own.filter(|address| *address != config.peer_address))
-}
-
-/// Returns the self-service URL where users get the key of their own device, or `None` unless the
-/// portal and self-service are configured.
-fn recovery_url(config: &Config) -> Option<String> {
-    let portal = config.portal.as_ref().filter(|_| config.self_service.is_some())?;
-    Some(portal.self_service_url.clone().unwrap_or_else(|| format!("{}/me", portal.url)))
-}
-
-/// Checks that the directory of `audit.records_file` exists. Without it, the server still runs and
-/// reports the problem only in its log.
-fn check_records_file(config: &Config) -> Result<(), CliError> {
-    let path = config.audit.records_file.as_ref();
-    match path.filter(|path| path.is_dir() || !parent(path).is_dir()) {
-        Some(path) => {
-            let path = path.display();
-            Err(CliError::usage(format!(
-                "audit.records_file: {path} is not in a directory that exists"
-            )))
-        }
-        None => Ok(()),
-    }
 }
 
 fn load(sources: ConfigSources) -> Result<Config, CliError> {

@@ -13,7 +13,6 @@ use rustls_pki_types::ServerName;
 
 use super::config::Config;
 use super::error::ServeError;
-use super::webhook::Webhook;
 
 /// The node's TLS identity and its trusted CAs.
 pub struct Credentials {
@@ -60,7 +59,6 @@ impl Credentials {
         let portal =
             portal.map(|own| browser_port_config(&authorities.operator(), (&own.cert, &own.key)));
         portal.transpose().map_err(ServeError::Portal)?;
-        config.audit.webhook.as_ref().map(Webhook::new).transpose()?;
         Ok(Self { identity, authorities: Arc::new(authorities) })
     }
 }

@@ -47,15 +47,9 @@ pub enum ServeError {
     /// The checkpoint file cannot be used.
     #[error("audit.checkpoint_file: it can't be used")]
     Checkpoints(#[source] CheckpointFileError),
-    /// The CA of the OIDC provider can't be used.
-    #[error("oidc.ca_file: it can't be used")]
-    Provider(#[source] TlsError),
     /// The portal's certificate can't be used.
     #[error("portal.cert, portal.key: they can't be used")]
     Portal(#[source] TlsError),
-    /// The syslog spool directory cannot be used.
-    #[error("audit.syslog_spool: it can't be used")]
-    Spool(#[source] CheckpointFileError),
     /// A file named in the configuration cannot be used.
     #[error(transparent)]
     Config(#[from] ConfigError),

@@ -24,6 +24,7 @@ mod process;
 mod readiness;
 mod renewal;
 mod retention;
+mod running;
 mod serve;
 mod syslog;
 #[cfg(test)]

@@ -6,13 +6,13 @@ mod ports;
 mod renewal;
 mod retention;
 mod root_key;
+mod settings;
 mod sync;
 
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use holdfast_auth::oidc::TokenVerifier;
 use holdfast_core::domain::limits;
 use holdfast_core::tls::ConnectionCounters;
 use holdfast_state::{StateMeta, query};
@@ -24,11 +24,10 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 
-use super::backups::BackupScheduler;
-use super::checkpoints::CheckpointSink as _;
+use super::checkpoints::{CheckpointFile, CheckpointSink as _};
 use super::renewal::Renewer;
 use super::retention::Retention;
-use super::serve::AuditExports;
+use super::running::RunningServices;
 use super::tls_reload::TlsReloader;
 use super::validity::{LongLivedCertificates, ValidityPeriod};
 use crate::grpc::{RpcMetrics, TokenMetrics};
@@ -45,21 +44,18 @@ pub(super) struct Sources {
     pub(super) portal_ports: [Arc<PortCounters>; 2],
     pub(super) renewal: Arc<TlsReloader>,
     pub(super) renewer: Arc<Renewer>,
-    pub(super) checkpoints: AuditExports,
-    pub(super) backups: Option<Arc<BackupScheduler>>,
+    pub(super) checkpoint_file: Option<Arc<CheckpointFile>>,
     pub(super) retention: Arc<Retention>,
-    pub(super) tokens: Option<Arc<TokenVerifier>>,
+    pub(super) running: Arc<RunningServices>,
+    pub(super) tokens: TokenMetrics,
 }
 
 /// Creates the registry with all of a server's metrics.
-pub(super) fn registry(sources: Sources, rpc: &RpcMetrics, tokens: &TokenMetrics) -> Registry {
+pub(super) fn registry(sources: Sources, rpc: &RpcMetrics) -> Registry {
     let mut registry = Registry::with_prefix("holdfast");
     let build = Info::new(vec![("version", env!("CARGO_PKG_VERSION"))]);
     registry.register("build", "Version of the Holdfast binary", build);
     rpc.register(&mut registry);
-    if sources.tokens.is_some() {
-        tokens.register(&mut registry);
-    }
     registry.register_collector(Box::new(sources));
     registry
 }
@@ -285,7 +281,7 @@ impl Sources {
             "Whether this server's audit log conflicts with a signed checkpoint, in which case it discloses no keys",
             self.context.chain_conflict().is_some().into(),
         )?;
-        if let Some(file) = &self.checkpoints.file {
+        if let Some(file) = &self.checkpoint_file {
             out.gauge(
                 "audit_checkpoint_failing",
                 "Whether writing to the audit checkpoint file is failing; absent if no file is configured",
@@ -293,7 +289,7 @@ impl Sources {
             )?;
         }
         self.forwarding(out)?;
-        let Some(syslog) = &self.checkpoints.syslog else { return Ok(()) };
+        let Some(syslog) = self.running.syslog.lock().clone() else { return Ok(()) };
         out.gauge(
             "audit_syslog_failing",
             "Whether spooling checkpoints or sending them to the syslog server is failing; absent if syslog is not configured",
@@ -333,7 +329,7 @@ impl Sources {
     }
 
     fn forwarding(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
-        let forwarders = &self.checkpoints.forwarders;
+        let forwarders: Vec<_> = self.running.forwarders.lock().values().cloned().collect();
         if forwarders.is_empty() {
             return Ok(());
         }
@@ -368,14 +364,14 @@ impl Sources {
             "Devices whose enrolment a restore has lost, and whose keys need an approval until they are added to a group",
             meta.restored.map_or(0, |restored| restored.unplaced),
         )?;
-        let Some(backups) = &self.backups else { return Ok(()) };
+        let scheduler = self.running.backups.lock().clone();
         out.gauge(
             "backup_failing",
-            "Whether this server's last scheduled backup attempt failed; absent if scheduled backups are not configured",
-            backups.failing().into(),
+            "Whether this server's last scheduled backup attempt failed",
+            scheduler.is_some_and(|scheduler| scheduler.failing()).into(),
         )?;
         // A state store failure stops the node elsewhere, and is logged there.
-        let Ok((newest, late)) = backups.age() else { return Ok(()) };
+        let Ok((newest, late)) = self.backup_age() else { return Ok(()) };
         out.gauge(
             "backup_newest_seconds",
             "Time of the cluster's newest scheduled backup, in seconds since the Unix epoch; 0 if there is none",
@@ -383,7 +379,7 @@ impl Sources {
         )?;
         out.seconds(
             "backup_overdue_seconds",
-            "Time for which the cluster's scheduled backup has been overdue; 0 if it is up to date",
+            "Time for which the cluster's scheduled backup has been overdue; 0 if it is up to date. Without a schedule, a backup is due a day after the last one",
             late.as_secs_f64(),
         )
     }
@@ -470,7 +466,8 @@ impl Sources {
     }
 
     fn oidc(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
-        let Some(tokens) = &self.tokens else { return Ok(()) };
+        let Some(tokens) = self.running.tokens.borrow().clone() else { return Ok(()) };
+        self.tokens.encode(&mut out.0)?;
         if let Some(age) = tokens.keys_age() {
             out.seconds(
                 "oidc_keys_age_seconds",
@@ -499,6 +496,7 @@ impl Collector for Sources {
         self.backups(&mut out)?;
         self.disclosure(&mut out)?;
         self.changes(&mut out)?;
+        self.settings(&mut out)?;
         self.retention(&mut out)?;
         self.sync(&mut out)?;
         self.enrolment(&mut out)?;

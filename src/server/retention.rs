@@ -3,17 +3,18 @@
 
 mod archive;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_core::causes::with_causes;
 use holdfast_core::domain::{DAY_MS, Settings, Timestamp, limits};
-use holdfast_service::{Context, Destination, ServiceError};
+use holdfast_service::{Context, ServiceError};
 use holdfast_state::query::{self, ArchiveObstacle};
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 
+use crate::config::backup::BackupConfig;
 use archive::ArchiveError;
 
 /// Interval at which the task checks whether a pass is due.
@@ -47,19 +48,16 @@ impl Blocked {
 pub(crate) struct Retention {
     context: Arc<Context>,
     /// The backup location, to which archives are written; `None` if this server has none.
-    location: Option<String>,
-    /// The destinations to which this server forwards audit records while it is the leader.
-    feeds: BTreeSet<Destination>,
+    location: watch::Receiver<Option<BackupConfig>>,
     blocked: Mutex<Option<Blocked>>,
 }
 
 impl Retention {
     pub(crate) fn new(
         context: Arc<Context>,
-        location: Option<String>,
-        feeds: BTreeSet<Destination>,
+        location: watch::Receiver<Option<BackupConfig>>,
     ) -> Self {
-        Self { context, location, feeds, blocked: Mutex::default() }
+        Self { context, location, blocked: Mutex::default() }
     }
 
     /// Returns why the last pass kept old audit records; always `None` on a follower.
@@ -71,9 +69,12 @@ impl Retention {
     pub(crate) async fn run(self: Arc<Self>) {
         let mut tick = tokio::time::interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut last_pass = None;
+        let (mut last_pass, mut location) = (None, self.location.clone());
         loop {
-            tick.tick().await;
+            tokio::select! {
+                _ = tick.tick() => {}
+                Ok(()) = location.changed() => last_pass = None,
+            }
             let Err(error) = self.poll(&mut last_pass).await else { continue };
             if let ServiceError::Store(fault) = &error {
                 tracing::error!(error = %fault, event = "retention.read_failed", "the state can't be read for retention");
@@ -122,7 +123,8 @@ impl Retention {
     /// Archives and drops the audit records whose retention period has ended, and logs and returns
     /// what keeps the rest.
     async fn archive_old_records(&self, now: Timestamp) -> Result<Option<Blocked>, ServiceError> {
-        let Some(location) = &self.location else {
+        let location = self.location.borrow().clone();
+        let Some(location) = &location else {
             tracing::warn!(
                 event = "retention.no_backup_location",
                 "audit-retention-days is set, but this server has no backup location, so no audit record is dropped: set backup.to"
@@ -132,20 +134,25 @@ impl Retention {
         // Records expire at midnight UTC, so that a day gives one archive and not one each hour.
         let midnight = Timestamp::from_millis(now.as_millis() / DAY_MS * DAY_MS);
         loop {
-            let prefix = self.context.droppable_audit_records(self.feeds.clone(), midnight).await?;
-            match archive::store(&self.context, location, &prefix.records, &self.feeds).await {
+            let feeds = query::feeds(self.context.consensus().state_store())?;
+            let prefix = self.context.droppable_audit_records(feeds.clone(), midnight).await?;
+            match archive::store(&self.context, location, &prefix.records, &feeds).await {
                 Ok(None) => {}
                 Ok(Some(archive)) => {
                     let name = archive.name.to_string();
                     self.context.drop_archived_records(archive).await?;
-                    tracing::info!(name, to = location, "audit records were archived and dropped");
+                    tracing::info!(
+                        name,
+                        to = location.to,
+                        "audit records were archived and dropped"
+                    );
                 }
                 Err(ArchiveError::Service(error)) => return Err(error),
                 Err(error) => {
                     let error = with_causes(&error);
                     tracing::error!(
                         error,
-                        to = location,
+                        to = location.to,
                         event = "retention.archive_failed",
                         "old audit records can't be archived, so they are kept; retrying in an hour"
                     );

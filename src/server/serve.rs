@@ -1,9 +1,10 @@
 //! Starts the listeners and background tasks around a running node, and shuts them down gracefully.
 
 mod checkpoints;
-mod oidc;
 mod portal;
 mod ports;
+mod secrets;
+mod settings;
 mod unsealing;
 
 use std::collections::BTreeSet;
@@ -13,9 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use holdfast_auth::oidc::TokenVerifier;
 use holdfast_core::clock::SharedClock;
-use holdfast_core::domain::{Text, limits};
+use holdfast_core::domain::limits;
 use holdfast_core::tls::ConnectionCounters;
 use holdfast_proto::v1::escrow_service_server::SERVICE_NAME as ESCROW_SERVICE;
 use holdfast_replication::raft::Node;
@@ -23,23 +23,24 @@ use prost_types::FileDescriptorSet;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
-use tonic::service::Routes;
 use tonic_health::server::HealthReporter;
 
-use super::backups::{BackupScheduler, keep_backup_key};
+use super::backups::keep_backup_key;
 use super::config::Config;
 use super::credentials::Credentials;
 use super::error::ServeError;
 use super::readiness::Readiness;
 use super::renewal::Renewer;
 use super::retention::Retention;
+use super::running::RunningServices;
 use super::tls_reload::TlsReloader;
 use super::{background_tasks, expiry, health, http, metrics, operator_expiry, tls_reload};
-use crate::grpc::{RpcMetrics, TokenMetrics, method_names, public_descriptors};
+use crate::grpc::{BearerAuthLayer, RpcMetrics, TokenMetrics, method_names, public_descriptors};
 use crate::portal::PortCounters;
 use holdfast_service::{BackupService, Context, Deadlines, ReportService, Sealing, UnsealCommand};
 
-pub(super) use checkpoints::AuditExports;
+use settings::SettingsApplier;
+
 pub use portal::{HttpLimits, serve_pages};
 
 /// Interval between HTTP/2 keepalive pings on an idle connection, and the timeout for the reply.
@@ -139,15 +140,8 @@ impl Server {
         };
         let (cluster, id) = (config.cluster_id, config.node_id);
         let own = Arc::clone(&clock);
-        // The configuration has rejected every domain that is not a valid name.
-        let domains = config.self_service.iter().flat_map(|own| own.claims.keys());
-        let domains = domains.filter_map(|domain| Text::name("domain", domain).ok()).collect();
         let context = Context::new(node.clone(), own, cluster, id, deadlines)
-            .with_records_per_device(config.limits.records_per_device)
-            .with_claim_domains(domains)
-            .with_help_desk_only(
-                config.self_service.as_ref().map(|own| own.without.clone()).unwrap_or_default(),
-            );
+            .with_records_per_device(config.limits.records_per_device);
         let context = Arc::new(context);
         let key_file = config.auto_unseal_key_file.clone();
         let sealing = Sealing::new(cluster, key_file, config.data_dir.clone());
@@ -189,8 +183,7 @@ impl Server {
             drain.clone(),
         ));
         self.spawn_background_tasks(&mut background);
-        let checkpoints = self.spawn_audit_exports(&mut background, &renewal)?;
-        let (tokens, token_metrics) = self.spawn_oidc_key_refresh(&mut background)?;
+        let (running, token_metrics) = (Arc::<RunningServices>::default(), TokenMetrics::default());
         let sources = metrics::Sources {
             context: Arc::clone(&self.context),
             sealing: Arc::clone(&self.sealing),
@@ -199,42 +192,58 @@ impl Server {
             portal_ports: [Arc::clone(&portal_port), Arc::clone(&self_service_port)],
             renewal: Arc::clone(&renewal),
             renewer,
-            retention: self.spawn_retention(&mut background, &checkpoints),
-            checkpoints,
-            backups: self.spawn_backups(&mut background),
-            tokens: tokens.clone(),
+            retention: self.spawn_retention(&mut background, &running),
+            checkpoint_file: self.spawn_checkpoint_file(&mut background, &renewal)?,
+            running: Arc::clone(&running),
+            tokens: token_metrics.clone(),
         };
-        let registry = metrics::registry(sources, &rpc, &token_metrics);
+        let registry = metrics::registry(sources, &rpc);
         background
             .spawn(http::serve(listeners.http, http::MonitoringEndpoints { registry, readiness }));
         let peer = self.peer_routes(&mut background, &renewal);
         let peer = self.peer_server((listeners.peer, peer), peer_port, &renewal);
         background.spawn_on(peer, self.node.runtime());
         let api = self.api(reporter, descriptors, &renewal)?;
-        let callers = (rpc, tokens, token_metrics);
-        let pages = [(listeners.portal, portal_port), (listeners.self_service, self_service_port)];
-        let ports = (listeners.client, pages);
-        let clients =
-            self.spawn_client_ports(ports, (&renewal, client_port), callers, api, drain)?;
+        let bearer = self.bearer(&running, token_metrics);
+        let ports = [(listeners.portal, portal_port), (listeners.self_service, self_service_port)];
+        let shared = (api.clone(), rpc.clone());
+        let (pages, portal) =
+            self.portal_server(ports, &renewal, shared, bearer.clone(), drain.clone());
+        let mut settings = SettingsApplier::new(&self, Arc::clone(&renewal), running, pages);
+        settings.apply().await;
+        let clients = self.client_server(
+            (listeners.client, &renewal),
+            client_port,
+            (rpc, bearer),
+            api,
+            drain,
+        );
+        let clients = tokio::spawn(futures::future::join(clients, portal).map(drop));
         self.announce();
 
-        let mut failed =
-            Box::pin(first_of(self.node.failed(), self.context.wait_for_fault()).fuse());
-        tokio::select! {
-            why = &mut failed => return Ok(Outcome::Failed(why)),
-            () = stop => {}
-        }
         let closing = self.close(stopping, drained, clients);
+        Ok(self.run_until(stop.then(|()| closing), settings, background).await)
+    }
+
+    /// Applies the settings until the graceful shutdown `closed` has finished or the node fails.
+    async fn run_until(
+        &self,
+        closed: impl Future<Output = ()> + Send,
+        mut settings: SettingsApplier<'_>,
+        mut background: JoinSet<()>,
+    ) -> Outcome {
         tokio::select! {
-            why = &mut failed => return Ok(Outcome::Failed(why)),
-            () = closing => {}
+            why = first_of(self.node.failed(), self.context.wait_for_fault()) => return Outcome::Failed(why),
+            () = closed => {}
+            () = settings.run() => {}
         }
         // Stop the tasks that poll the state store before closing it. They would otherwise report
         // the closed store as a fault.
+        settings.shutdown().await;
         background.shutdown().await;
         self.node.shutdown().await;
         tracing::info!("stopped");
-        Ok(Outcome::Stopped)
+        Outcome::Stopped
     }
 
     /// Starts the tasks that reload and renew certificates, and monitor their expiry.
@@ -254,23 +263,11 @@ impl Server {
         Ok((renewal, renewer))
     }
 
-    /// Starts serving the client port and the portal's ports.
-    fn spawn_client_ports(
-        &self,
-        (clients, browsers): (TcpListener, portal::PortalListeners),
-        (renewal, counters): (&TlsReloader, Arc<ConnectionCounters>),
-        (rpc, tokens, token_metrics): (RpcMetrics, Option<Arc<TokenVerifier>>, TokenMetrics),
-        api: Routes,
-        drain: watch::Receiver<bool>,
-    ) -> Result<JoinHandle<()>, ServeError> {
-        let bearer = self.bearer(tokens.clone(), token_metrics);
-        let (shared, known) = ((api.clone(), rpc.clone()), (bearer.clone(), tokens));
-        let portal = self.portal_server(browsers, renewal, shared, known, drain.clone())?;
-        let layers = (rpc, bearer);
-        let clients = self.client_server((clients, renewal), counters, layers, api, drain);
-        Ok(tokio::spawn(async move {
-            tokio::join!(clients, portal);
-        }))
+    /// Returns the middleware that authenticates access tokens with the current provider.
+    fn bearer(&self, running: &RunningServices, metrics: TokenMetrics) -> BearerAuthLayer {
+        let (context, authorities) =
+            (Arc::clone(&self.context), Arc::clone(&self.credentials.authorities));
+        BearerAuthLayer::new(context, authorities, running.tokens.subscribe(), metrics)
     }
 
     /// Spawns the periodic background tasks.
@@ -283,31 +280,23 @@ impl Server {
             .spawn(background_tasks::run_self_tests(Arc::clone(context), Arc::clone(sealing)));
         background.spawn(background_tasks::record_refusals(Arc::clone(context)));
         background.spawn(background_tasks::apply_due_changes(Arc::clone(context)));
+        let backups = BackupService::new(Arc::clone(context), Arc::clone(sealing));
+        background.spawn(keep_backup_key(Arc::clone(context), backups));
+        background.spawn(background_tasks::continue_erasures(Arc::clone(context)));
         let reports = Arc::clone(&self.reports);
         background.spawn(background_tasks::refresh_reports(Arc::clone(context), reports));
         let authorities = Arc::clone(&self.credentials.authorities);
         background.spawn(background_tasks::watch_denials(Arc::clone(context), authorities));
     }
 
-    /// Spawns the task that stores the backup key, and the scheduler if backups are configured.
-    fn spawn_backups(&self, background: &mut JoinSet<()>) -> Option<Arc<BackupScheduler>> {
-        let service = || BackupService::new(Arc::clone(&self.context), Arc::clone(&self.sealing));
-        background.spawn(keep_backup_key(Arc::clone(&self.context), service()));
-        let (config, service) = (self.config.backup.clone()?, service());
-        let schedule = Arc::new(BackupScheduler::new(Arc::clone(&self.context), service, config));
-        background.spawn(Arc::clone(&schedule).run());
-        Some(schedule)
-    }
-
     /// Spawns the task that applies the retention periods.
     fn spawn_retention(
         &self,
         background: &mut JoinSet<()>,
-        exports: &AuditExports,
+        running: &RunningServices,
     ) -> Arc<Retention> {
-        let location = self.config.backup.as_ref().map(|backup| backup.to.clone());
-        let feeds = exports.forwarders.iter().map(|forwarder| forwarder.destination()).collect();
-        let retention = Arc::new(Retention::new(Arc::clone(&self.context), location, feeds));
+        let location = running.backup_location.subscribe();
+        let retention = Arc::new(Retention::new(Arc::clone(&self.context), location));
         background.spawn(Arc::clone(&retention).run());
         retention
     }

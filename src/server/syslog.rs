@@ -35,7 +35,7 @@ use super::tls_reload::TlsReloader;
 use collector::CloseKind;
 pub(super) use collector::{SyslogClient, SyslogClientError};
 pub(super) use format::SyslogOrigin;
-pub(super) use spool::Spool;
+pub(super) use spool::{Lock as SpoolLock, Spool};
 
 /// Maximum number of checkpoints sent to the syslog server over one connection.
 const MAX_BATCH_CHECKPOINTS: usize = 64;
@@ -131,7 +131,6 @@ impl SyslogSender {
 
     /// Sends checkpoints to the syslog server whenever the spool has any, retrying with backoff.
     pub(super) async fn forward(self: Arc<Self>, renewal: Arc<TlsReloader>) {
-        let lock = self.spool.take_lock();
         let mut count = self.spool.count();
         let mut backoff = DELIVERY_BACKOFF;
         // The sender lives as long as the spool.
@@ -146,7 +145,6 @@ impl SyslogSender {
                 }
             }
         }
-        drop(lock);
     }
 
     /// Sends the oldest spooled checkpoints to the syslog server over one connection, and marks

@@ -11,6 +11,7 @@ mod metrics;
 mod oidc;
 mod permissions;
 mod portal;
+mod settings;
 mod shutdown;
 mod syslog;
 mod wire;
@@ -47,6 +48,7 @@ use super::config::{
 };
 use super::{Credentials, Listeners, Outcome, Server};
 use holdfast_service::testing::{Bench, Log};
+use settings::configure;
 
 const SECOND: Duration = Duration::from_secs(1);
 /// The services of the public API.
@@ -140,18 +142,9 @@ fn config(bench: &Bench, max_requests: usize) -> Config {
         audit: AuditConfig {
             checkpoint_file: None,
             checkpoint_records: 1,
-            syslog: None,
-            syslog_ca: None,
-            syslog_spool: None,
-            records_file: None,
-            webhook: None,
+            syslog_spool: bench.dir.path().join("spool"),
         },
-        backup: None,
-        oidc: None,
-        directory: None,
         portal: None,
-        self_service: None,
-        mail: None,
     }
 }
 

@@ -7,20 +7,17 @@ use holdfast_auth::fetch::{FetchError, Fetcher};
 use holdfast_core::causes::with_causes;
 use holdfast_core::crypto::WebhookKey;
 use holdfast_core::domain::Timestamp;
-use holdfast_core::fs::private::read_private;
 use holdfast_core::settings::{ConfigError, invalid_setting};
 use http::header::CONTENT_TYPE;
 use http::{Method, Request, StatusCode};
 
-use crate::config::WebhookConfig;
+use crate::config::feeds::WebhookConfig;
 
 /// Timeout for one request to the webhook receiver.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of the webhook receiver's response body that is read, in bytes. The content is
 /// ignored.
 const MAX_RESPONSE_BYTES: usize = 64 * 1024;
-/// Maximum size of the file with the webhook's signing secret, in bytes.
-const MAX_SECRET_BYTES: u64 = 1024;
 
 /// Error from posting records to the webhook.
 #[derive(Debug, thiserror::Error)]
@@ -45,19 +42,17 @@ pub(crate) struct Webhook {
 }
 
 impl Webhook {
-    /// Creates the webhook client, loading the CA and the signing secret from their files.
+    /// Creates the webhook client.
     ///
     /// # Errors
-    /// The error names the setting whose file cannot be used.
+    /// The error names the setting whose value cannot be used.
     pub(crate) fn new(config: &WebhookConfig) -> Result<Self, ConfigError> {
-        let WebhookConfig { url, ca, secret_file } = config;
+        let WebhookConfig { url, ca, secret } = config;
         let fetcher = Fetcher::new(ca, REQUEST_TIMEOUT);
         let fetcher =
             fetcher.map_err(|error| invalid_setting("audit.webhook_ca", with_causes(&error)))?;
-        let of_secret = |error: String| invalid_setting("audit.webhook_secret_file", error);
-        let key = read_private(secret_file, MAX_SECRET_BYTES)
-            .map_err(|error| of_secret(error.to_string()))?;
-        let key = WebhookKey::parse(&key).map_err(|error| of_secret(error.to_string()))?;
+        let key = WebhookKey::parse(secret.as_bytes())
+            .map_err(|error| invalid_setting("audit.webhook_secret", error.to_string()))?;
         Ok(Self { url: url.clone(), fetcher, key })
     }
 
@@ -97,26 +92,20 @@ impl Webhook {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_core::crypto::certificate_pem;
     use holdfast_core::crypto::testing::TestCa;
-    use holdfast_core::fs::private::replace_private;
 
     #[test]
     fn unusable_ca_or_secret_is_reported_with_its_key() {
-        let dir = tempfile::tempdir().unwrap();
-        let (ca, secret_file) = (dir.path().join("ca.pem"), dir.path().join("secret"));
-        let authority = TestCa::new("receiver").authority();
-        replace_private(&ca, certificate_pem(&authority.certificates()[0]).as_bytes()).unwrap();
-        replace_private(&secret_file, b"whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw").unwrap();
-        let url = "https://siem.example/in".to_owned();
-        let good = WebhookConfig { url, ca: ca.clone(), secret_file: secret_file.clone() };
+        let good = WebhookConfig {
+            url: "https://siem.example/in".to_owned(),
+            ca: TestCa::new("receiver").authority().certificates().to_vec(),
+            secret: "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw".to_owned().into(),
+        };
         Webhook::new(&good).unwrap();
-        let missing = dir.path().join("none");
         for (bad, key) in [
-            (WebhookConfig { ca: missing.clone(), ..good.clone() }, "audit.webhook_ca: "),
-            (WebhookConfig { ca: secret_file, ..good.clone() }, "audit.webhook_ca: "),
-            (WebhookConfig { secret_file: missing, ..good.clone() }, "audit.webhook_secret_file: "),
-            (WebhookConfig { secret_file: ca, ..good }, "audit.webhook_secret_file: "),
+            (WebhookConfig { ca: Vec::new(), ..good.clone() }, "audit.webhook_ca: "),
+            (WebhookConfig { ca: vec![vec![1].into()], ..good.clone() }, "audit.webhook_ca: "),
+            (WebhookConfig { secret: "x".to_owned().into(), ..good }, "audit.webhook_secret: "),
         ] {
             let error = Webhook::new(&bad).err().unwrap().to_string();
             assert!(error.starts_with(key), "{error}");

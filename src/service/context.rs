@@ -8,8 +8,7 @@ use std::time::Duration;
 use holdfast_auth::{Caller, Operation, Permit, authorize};
 use holdfast_core::clock::SharedClock;
 use holdfast_core::domain::{
-    Actor, ClusterId, DeviceId, GroupName, KeyVersion, NodeId, ProtectorId, RequestId, Text,
-    Timestamp, limits,
+    Actor, ClusterId, DeviceId, KeyVersion, NodeId, ProtectorId, RequestId, Timestamp, limits,
 };
 use holdfast_replication::raft::{Node, RaftError};
 use holdfast_replication::storage::state_store::StateStore;
@@ -59,19 +58,12 @@ pub struct Context {
     pub(super) report_limiter: RateLimiter,
     fault: watch::Sender<Option<String>>,
     pub(super) chain: ChainConflict,
-    /// Device groups whose users cannot use self-service and must ask the help desk.
-    without_self_service: Vec<GroupName>,
-    /// The account domains in `self_service.claims`, which decide the domain of a user name without
-    /// one when self-service is granted.
-    claim_domains: Vec<Text>,
     /// Semaphore that limits the number of concurrent report data exports on this node.
     pub(super) exports: Arc<Semaphore>,
     /// Serialises access to the file with this node's backup key.
     pub(super) backup_key_lock: Mutex<()>,
     /// Newest keys of volumes that failed to decrypt when they were last tried.
     pub(super) undecryptable_keys: Mutex<BTreeSet<KeyRef>>,
-    /// The destinations to which this node forwards the audit log while it is the leader.
-    pub(super) feeds: Mutex<BTreeSet<holdfast_state::Destination>>,
     /// How many times the deny-list and the CAs have changed, as of this node's last poll.
     pub(super) denials: watch::Sender<(u64, u64)>,
 }
@@ -108,12 +100,9 @@ impl Context {
             report_limiter: RateLimiter::for_reports(limits::DEFAULT_RECORDS_PER_DEVICE),
             fault: watch::Sender::new(None),
             chain: ChainConflict::default(),
-            without_self_service: Vec::new(),
-            claim_domains: Vec::new(),
             exports: Arc::new(Semaphore::new(limits::MAX_CONCURRENT_EXPORTS)),
             backup_key_lock: Mutex::default(),
             undecryptable_keys: Mutex::default(),
-            feeds: Mutex::default(),
             denials: watch::Sender::new((0, 0)),
         }
     }
@@ -124,27 +113,6 @@ impl Context {
         let (record_limiter, report_limiter) =
             (RateLimiter::for_records(per_day), RateLimiter::for_reports(per_day));
         Self { record_limiter, report_limiter, ..self }
-    }
-
-    /// Disables self-service for the devices in `groups`. Their users must ask the help desk.
-    #[must_use]
-    pub fn with_help_desk_only(self, groups: Vec<GroupName>) -> Self {
-        Self { without_self_service: groups, ..self }
-    }
-
-    /// Sets the account domains whose users can log in for self-service.
-    #[must_use]
-    pub fn with_claim_domains(self, claim_domains: Vec<Text>) -> Self {
-        Self { claim_domains, ..self }
-    }
-
-    /// Returns the account domains whose users can log in for self-service.
-    pub fn claim_domains(&self) -> &[Text] {
-        &self.claim_domains
-    }
-
-    pub(super) fn without_self_service(&self) -> &[GroupName] {
-        &self.without_self_service
     }
 
     pub const fn consensus(&self) -> &Node {

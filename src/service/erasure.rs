@@ -2,7 +2,7 @@
 
 use holdfast_auth::Permit;
 use holdfast_core::domain::RequestId;
-use holdfast_state::{CommandBody, Destination, EraseUser, Erasure, ErasureStage, query};
+use holdfast_state::{CommandBody, EraseUser, Erasure, ErasureStage, query};
 
 use super::context::new_request_id;
 use super::{Changed, Context, ServiceError};
@@ -19,11 +19,6 @@ pub struct ErasureStatus {
 }
 
 impl Context {
-    /// Registers a destination of the audit log. No record is erased before it has arrived there.
-    pub fn add_feed(&self, destination: Destination) {
-        self.feeds.lock().insert(destination);
-    }
-
     /// Requests the erasure of a user's personal data.
     ///
     /// # Errors
@@ -46,9 +41,8 @@ impl Context {
     /// # Errors
     /// Fails if no quorum is reachable or the state store fails.
     pub async fn erasures(&self, permit: &Permit) -> Result<Vec<ErasureStatus>, ServiceError> {
-        let feeds = self.feeds.lock().clone();
-        let read = self.read_linearizable(permit, move |view| {
-            Ok((query::due_erasure(view, &feeds)?, query::erasures(view)?))
+        let read = self.read_linearizable(permit, |view| {
+            Ok((query::due_erasure(view, &query::feeds(view)?)?, query::erasures(view)?))
         });
         let (due, erasures) = read.await?;
         let oldest = erasures.iter().find(|one| one.stage != ErasureStage::Finished);
@@ -67,8 +61,13 @@ impl Context {
     /// # Errors
     /// Fails if the state store fails or no quorum commits the command. The caller should retry.
     pub async fn continue_erasure(&self) -> Result<bool, ServiceError> {
-        let (view, feeds) = (self.consensus().state_store(), self.feeds.lock().clone());
-        if !self.consensus().is_leader() || query::due_erasure(view, &feeds)?.is_none() {
+        if !self.consensus().is_leader() {
+            return Ok(false);
+        }
+        // No record is erased before it has arrived at every destination.
+        let view = self.consensus().state_store();
+        let feeds = query::feeds(view)?;
+        if query::due_erasure(view, &feeds)?.is_none() {
             return Ok(false);
         }
         let body = CommandBody::ContinueErasure { feeds };

@@ -47,6 +47,7 @@ mod scope;
 mod sealing;
 mod self_test;
 mod sessions;
+mod settings;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 #[cfg(test)]
@@ -91,5 +92,6 @@ pub use sealing::{
 };
 pub use self_test::SELF_TEST_SAMPLE_SIZE;
 pub use sessions::{LoggedIn, SessionKey};
+pub use settings::{SettingSecrets, SettingsChange};
 pub use unseal_command::{UnsealCommand, UnsealCommandError};
 pub use unsealing::KEY_SHARE_TTL;

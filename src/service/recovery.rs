@@ -88,9 +88,10 @@ impl RecoveryService {
         request_id: RequestId,
         (protector, reason): (ProtectorId, Reason),
     ) -> Result<Disclosure, ServiceError> {
+        // An exclusion that has been acknowledged must be in the command.
+        self.context.read(false).await?;
         let accounts = permit.caller().accounts().to_vec();
-        let without = self.context.without_self_service().to_vec();
-        let domains = self.context.claim_domains().to_vec();
+        let (without, domains) = self.context.self_service_rules()?;
         let body =
             CommandBody::DiscloseOwn(DiscloseOwn { protector, reason, accounts, without, domains });
         let requested = (protector, KeyVersion::NONE);
@@ -107,8 +108,7 @@ impl RecoveryService {
     pub async fn own_keys(&self, permit: &Permit) -> Result<Vec<KeySummary>, ServiceError> {
         self.context.read_permitted(permit, false).await?;
         let accounts = permit.caller().accounts().to_vec();
-        let without = self.context.without_self_service().to_vec();
-        let domains = self.context.claim_domains().to_vec();
+        let (without, domains) = self.context.self_service_rules()?;
         self.context
             .scan(move |view| query::self_service_keys(view, &accounts, &without, &domains))
             .await

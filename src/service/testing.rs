@@ -55,6 +55,14 @@ impl KeyDecryptor for Spy {
         self.inner.open(binding, part, sealed)
     }
 
+    fn open_setting(
+        &self,
+        name: &str,
+        sealed: &str,
+    ) -> Result<zeroize::Zeroizing<String>, CryptoError> {
+        self.inner.open_setting(name, sealed)
+    }
+
     fn has_epoch(&self, epoch: Epoch) -> bool {
         self.inner.has_epoch(epoch)
     }

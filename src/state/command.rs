@@ -36,7 +36,7 @@ use holdfast_core::domain::{
     Actor, CertificateKey, ClusterId, DenialSubject, DeviceId, DeviceScope, DisclosurePolicy,
     Epoch, Fingerprint, GroupName, KemPublicKey, KeyIdPrefix, KeyVersion, LoginClaims, NodeId,
     OperatorName, PresentedCertificate, ProtectorId, ProtectorKind, RequestId, Role, Salt, Sealed,
-    SearchTerm, SettingValue, ShareSet, Text, Timestamp, TokenBinding, TokenId, User,
+    SearchTerm, SettingEdit, SettingValue, ShareSet, Text, Timestamp, TokenBinding, TokenId, User,
     VolumeCompliance, VolumeId, VolumeKind,
 };
 pub use import::ImportedKey;
@@ -243,6 +243,8 @@ pub enum CommandBody {
     },
     /// Changes one of the replicated settings.
     SetSetting(SettingValue),
+    /// Changes settings of the services, all or none.
+    EditSettings(Vec<SettingEdit>),
     /// Schedules the deletion of a retired device and its keys, once a second administrator has
     /// approved it.
     DeleteDevice {

@@ -14,6 +14,7 @@ mod mark;
 mod pending;
 mod runs;
 mod session;
+mod settings;
 mod sync;
 mod users;
 
@@ -48,6 +49,7 @@ pub use runs::AgentRun;
 pub(super) use runs::record_run;
 pub(crate) use session::LoginAttempts;
 pub use session::Session;
+pub(crate) use settings::{GroupSettings, SettingHistory};
 pub(super) use sync::Syncs;
 pub use sync::{SyncOutcome, SyncReport, SyncStatus};
 pub use users::InstallationUser;

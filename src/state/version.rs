@@ -121,6 +121,7 @@ impl CommandBody {
             | Self::EraseUser(_)
             | Self::ContinueErasure { .. }
             | Self::SetSetting(_)
+            | Self::EditSettings(_)
             | Self::DeleteDevice { .. }
             | Self::CancelDeletion(_)
             | Self::Retention(_)

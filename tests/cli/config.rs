@@ -222,22 +222,16 @@ fn foreign_certificates_and_keys_are_refused_by_check_and_server() {
 fn invalid_syslog_settings_are_named_by_check_and_server() {
     let host = Host::new();
     let spool = host.path("spool");
-    let ca = host.path("node.key");
-    for (lines, key) in [
-        (format!("syslog = \"udp://h:514\"\nsyslog_spool = {spool:?}"), "audit.syslog: "),
-        ("syslog = \"tcp://h:514\"".to_owned(), "audit.syslog_spool: "),
-        (
-            format!("syslog = \"tls://h:6514\"\nsyslog_spool = {spool:?}\nsyslog_ca = {ca:?}"),
-            "audit.syslog_ca: ",
-        ),
+    for (lines, names) in [
+        ("syslog = \"tcp://h:514\"", ["audit.syslog is a setting", "holdfast settings set"]),
+        ("syslog_spool = \"spool\"", ["audit.syslog_spool: ", "absolute"]),
     ] {
         let config = host.config(&format!("[audit]\n{lines}\n"));
-        refused_by_check_and_server(&host, &config, &[key]);
+        refused_by_check_and_server(&host, &config, &names);
     }
-    let lines = format!("syslog = \"tcp://h:514\"\nsyslog_spool = {spool:?}");
-    let config = host.config(&format!("[audit]\n{lines}\n"));
+    let config = host.config(&format!("[audit]\nsyslog_spool = {spool:?}\n"));
     run_expecting(&["config", "check", "--config", &config], 0);
-    assert_eq!(show_config(&config, &[], &[])["audit"]["syslog"], "tcp://h:514");
+    assert_eq!(show_config(&config, &[], &[])["audit"]["syslog_spool"], spool);
 }
 
 #[test]

@@ -58,17 +58,12 @@ fn server_tls(ca_file: &str) -> Arc<ServerConfig> {
 fn requests_use_https_proxy_except_for_no_proxy_and_loopback() {
     let dir = tempfile::tempdir().unwrap();
     let [ca, config] =
-        ["ca.pem", "server.toml"].map(|name| dir.path().join(name).display().to_string());
+        ["ca.pem", "settings.toml"].map(|name| dir.path().join(name).display().to_string());
     let tls = server_tls(&ca);
-    // The command only checks that the files of the server and of the portal are readable.
     let settings = format!(
-        "node_id = 1\ncluster_id = '07070707-0707-0707-0707-070707070707'\ndata_dir = '/d'\n\
-         portal_listen = '127.0.0.1:7443'\n\
-         tls = {{ node_ca = {ca:?}, agent_ca = {ca:?}, operator_ca = {ca:?}, cert = {ca:?}, key = {ca:?} }}\n\
-         portal = {{ url = 'https://keys.example', cert = {ca:?}, key = {ca:?}, client_id = 'portal' }}\n\
-         oidc = {{ ca_file = {ca:?}, roles.desk = ['help-desk'] }}\n"
+        "portal = {{ url = 'https://keys.example', client_id = 'portal' }}\n\
+         [oidc]\nca_file = {ca:?}\nroles.desk = ['help-desk']\n"
     );
-    std::fs::File::create(&config).unwrap().write_all(settings.as_bytes()).unwrap();
     let (sender, tunnels) = mpsc::channel();
     let tunnel_tls = Arc::clone(&tls);
     let proxy_port = listen(move |mut stream| {
@@ -87,8 +82,9 @@ fn requests_use_https_proxy_except_for_no_proxy_and_loopback() {
         (REMOTE, unsupported, "", "HTTPS_PROXY must be a URL"),
         ("localhost", unsupported, "", "its issuer is \"direct\""),
     ] {
-        let issuer = format!("https://{host}:{port}");
-        let args = ["config", "test-login", "--config", &config, "--oidc-issuer", &issuer];
+        let mut file = std::fs::File::create(&config).unwrap();
+        write!(file, "{settings}issuer = 'https://{host}:{port}'").unwrap();
+        let args = ["config", "test-login", "--settings", &config];
         let variables = [("HTTPS_PROXY", https_proxy), ("NO_PROXY", no_proxy), ("no_proxy", "")];
         let error = String::from_utf8(holdfast_with(&args, &variables).stderr).unwrap();
         assert!(error.contains(expected), "{host}, {https_proxy}, {no_proxy}: {error}");

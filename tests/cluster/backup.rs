@@ -74,6 +74,15 @@ pub(crate) async fn start_restored_node(harness: &mut Harness, node: u64, key: P
     harness.run(&harness.administrator, &status).await.json()["epoch"].as_u64().unwrap()
 }
 
+/// Confirms the restore on the only server of a restored cluster, and unseals it.
+pub(crate) async fn confirm_and_unseal(harness: &Harness, node: u64) {
+    let address = harness.cluster.node(node).unwrap().ports().client_address();
+    for command in [["cluster", "confirm-restore"].as_slice(), &["operator", "unseal", "--auto"]] {
+        let args = [command, &["--addr", &address]].concat();
+        harness.run(&harness.administrator, &args).await.assert_code(0);
+    }
+}
+
 pub(crate) async fn try_disclose_key(
     harness: &Harness,
     node: u64,
@@ -255,7 +264,7 @@ async fn one_server_takes_the_scheduled_backup_and_prunes_only_this_cluster() {
         "[backup]\nto = {:?}\nat = [\"00:00\"]\nkeep_days = 1\nkeep_weeks = 0\nkeep_months = 0",
         dir.path()
     );
-    let mut harness = Harness::start().await;
+    let harness = Harness::start().await;
     let create = ["backup", "create", "--to", text(dir.path())];
     harness.run(&harness.administrator, &create).await.assert_code(0);
     let own = names(dir.path()).remove(0);
@@ -269,9 +278,7 @@ async fn one_server_takes_the_scheduled_backup_and_prunes_only_this_cluster() {
     let year = own.find(&cluster).unwrap() + cluster.len() + 1;
     let planted = dir.path().join(format!("{}2999{}", &own[..year], &own[year + 4..]));
     std::fs::copy(dir.path().join(&own), &planted).unwrap();
-    harness.cluster.stop().await.unwrap();
-    harness.reconfigure(|config| config.extend(backup.parse::<toml::Table>().unwrap()));
-    harness.cluster.start_nodes().await.unwrap();
+    harness.set_settings(&backup).await;
     for node in 1..=3 {
         wait_for("every server knows of a backup", WAIT_TIMEOUT, || async {
             let taken = harness.metric(node, "holdfast_backup_newest_seconds").await;

@@ -2,13 +2,15 @@
 //! (docs/operate/restore.md).
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
+use holdfast_core::settings::assignment;
 use holdfast_devtools::local_cluster::wait_for;
 use tokio::process::Command;
 
-use crate::backup::{CREDENTIALS, S3Server, escrow, text};
+use crate::backup::{CREDENTIALS, S3Server, confirm_and_unseal, escrow, text};
 use crate::data_dir::copy_dir;
-use crate::harness::{CommandOutput, Harness, WAIT_TIMEOUT, binary, temporary_dir, write_file};
+use crate::harness::{CommandOutput, Harness, WAIT_TIMEOUT, binary, temporary_dir};
 
 /// A backup directory or bucket, and the environment variables needed to access it.
 struct BackupLocation {
@@ -48,28 +50,28 @@ impl BackupLocation {
         self.run(harness, &["backup", "restore", "--config", text(&config), &file]).await.stdout()
     }
 
-    /// Restarts a node with a retention of one backup, and asserts that the scheduled backup
+    /// Returns the settings for scheduled backups to this location, with a retention of one backup.
+    fn settings(&self) -> Vec<(String, String)> {
+        let mut all = vec![("backup.to".to_owned(), self.to.clone())];
+        all.extend(
+            ["days", "weeks", "months"].map(|of| (format!("backup.keep_{of}"), "0".to_owned())),
+        );
+        all.extend(self.environment.iter().map(|(name, value)| match *name {
+            "AWS_CA_BUNDLE" => assignment("backup.ca_file", value, Path::new("")).unwrap(),
+            "AWS_ENDPOINT_URL" => ("backup.endpoint".to_owned(), value.clone()),
+            other => (other.replace("AWS_", "backup.").to_lowercase(), value.clone()),
+        }));
+        all
+    }
+
+    /// Schedules backups with a retention of one backup, and asserts that the scheduled backup
     /// replaces a manual backup that was just taken, and nothing else. Retention removes the oldest
     /// backup first, so it has finished when the manual backup is gone.
     async fn assert_spares_others(&self, harness: &mut Harness, node: u64) {
         let expected = self.names(harness).await;
         let own = self.create(harness, node).await;
-        harness.cluster.kill_node(node).await.unwrap();
-        let (harness, files) = (&*harness, harness.cluster.node(node).unwrap());
-        let scheduled = files.config_path().with_file_name("scheduled.toml");
-        let config = format!(
-            "{}\n[backup]\nto = {:?}\nkeep_days = 0\nkeep_weeks = 0\nkeep_months = 0\n",
-            std::fs::read_to_string(files.config_path()).unwrap(),
-            self.to
-        );
-        write_file(&scheduled, config.as_bytes());
-        let mut command = self.command();
-        for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("HOLDFAST_")) {
-            command.env_remove(name);
-        }
-        command.stderr(std::fs::File::options().append(true).open(files.log_path()).unwrap());
-        command.args(["server", "--config", text(&scheduled)]).kill_on_drop(true);
-        let mut server = command.spawn().unwrap();
+        let client = harness.client_of_node(node, &harness.administrator);
+        client.set_settings(&self.settings(), false).await.unwrap();
         let left = wait_for("retention has run", WAIT_TIMEOUT, || async {
             let left = self.names(harness).await;
             if left.contains(&own) { Err(format!("{left:?}")) } else { Ok(left) }
@@ -78,13 +80,17 @@ impl BackupLocation {
         let lost: Vec<_> = expected.difference(&left).collect();
         assert!(lost.is_empty(), "node {node} removed {lost:?}");
         assert_eq!(left.len(), expected.len() + 1, "{left:?}");
-        server.kill().await.unwrap();
+        harness.cluster.kill_node(node).await.unwrap();
     }
 
     /// Starts a restored single-node cluster and asserts that its retention keeps the backups of
     /// other histories.
     async fn assert_restored_keeps_others(&self, harness: &mut Harness, node: u64) {
         harness.cluster.start_node(node).await.unwrap();
+        // A sealed server cannot decrypt the new credentials of a bucket.
+        if !self.environment.is_empty() {
+            confirm_and_unseal(harness, node).await;
+        }
         self.assert_spares_others(harness, node).await;
     }
 }

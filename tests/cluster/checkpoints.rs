@@ -134,9 +134,10 @@ async fn every_checkpoint_is_delivered_despite_syslog_and_leader_failures() {
     let port = syslog_server.port;
     let mut harness = with_audit(|node| {
         let spool = sibling_path(node, "syslog").display().to_string();
-        format!("syslog = \"tcp://127.0.0.1:{port}\"\nsyslog_spool = {spool:?}")
+        format!("syslog_spool = {spool:?}")
     })
     .await;
+    harness.set_settings(&format!("audit.syslog = 'tcp://127.0.0.1:{port}'")).await;
     let (agent, auditor) = (harness.client(&harness.agent), harness.client(&harness.auditor));
     let escrow = || async {
         agent.escrow(&new_escrow(harness.device), &new_key(), None).await.unwrap();

@@ -174,6 +174,13 @@ impl Harness {
         }
     }
 
+    /// Changes the replicated settings in a TOML text, and asserts that every running server
+    /// applies them.
+    pub(crate) async fn set_settings(&self, text: &str) {
+        let problems = self.cluster.set_settings(&text.parse().unwrap()).await.unwrap();
+        assert!(problems.is_empty(), "{problems:?}");
+    }
+
     /// Sets a key in a server's configuration. The change takes effect at its next start.
     pub(crate) fn set(&self, node: u64, key: &str, value: &str) {
         let path = self.cluster.node(node).unwrap().config_path();

@@ -92,6 +92,7 @@ mod rotation;
 mod samba;
 mod seal;
 mod search;
+mod settings;
 mod shared_id;
 mod slow_link;
 #[path = "../agent/soft_tpm.rs"]

@@ -69,7 +69,7 @@ impl Provider {
         Self { issuer: format!("https://localhost:{port}"), ca_file, python, process, dir }
     }
 
-    /// Returns the servers' configuration for this provider.
+    /// Returns the settings for this provider.
     pub(crate) fn settings(&self) -> toml::Table {
         let text = format!(
             r#"

@@ -42,7 +42,7 @@ async fn a_device_is_deleted_after_thirty_days_and_old_audit_records_are_archive
     harness.run(&ruth, &["change", "approve", "1"]).await.assert_code(0);
     let shown = harness.run(&harness.auditor, &["settings", "show", "-o", "json"]).await;
     assert_eq!(shown.assert_code(0).json()["settings"][4]["value"], "90");
-    add_backup_location(&mut harness, dir.path()).await;
+    add_backup_location(&harness, dir.path()).await;
 
     let delete = ["device", "delete", &device, "--reason", "disk shredded"];
     assert!(harness.run(&admin, &delete).await.stderr().contains("DELETION_NOT_RETIRED"));
@@ -93,12 +93,10 @@ async fn restart_all(harness: &mut Harness) {
 }
 
 /// Checks that the leader reports the lack of a backup location, and then configures one.
-async fn add_backup_location(harness: &mut Harness, dir: &Path) {
+async fn add_backup_location(harness: &Harness, dir: &Path) {
     let blocked = r#"holdfast_audit_retention_blocked{reason="no-backup-location"}"#;
     harness.wait_for_metric(harness.cluster.leader().await.unwrap(), blocked, 1.0).await;
-    let backup = format!("[backup]\nto = {dir:?}\nat = [\"02:00\"]");
-    harness.reconfigure(|config| config.extend(backup.parse::<toml::Table>().unwrap()));
-    restart_all(harness).await;
+    harness.set_settings(&format!("[backup]\nto = {dir:?}\nat = [\"02:00\"]")).await;
 }
 
 /// Checks that an export, the recovery audit and a backup work, and mention the archived records.

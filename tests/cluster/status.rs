@@ -102,8 +102,8 @@ async fn servers_export_every_metric_that_the_alerts_and_dashboard_use() {
         dir.path(),
         dir.path().join("records.jsonl")
     );
-    harness.reconfigure(|config| config.extend(backup.parse::<toml::Table>().unwrap()));
     harness.begin().await;
+    harness.set_settings(&backup).await;
     let (_, page) = harness.page(1, "/metrics").await;
     for name in names.iter().filter(|name| !unused.iter().any(|of| name.starts_with(of))) {
         let is_there = page

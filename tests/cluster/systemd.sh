@@ -30,8 +30,7 @@ portal() {
     holdfast setup server --host localhost
     openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout portal.key -out portal.pem \
         -subj /CN=keys.example.org -addext subjectAltName=DNS:keys.example.org 2>/dev/null
-    # There is no OIDC provider here.
-    from_manual toml | grep -v '^client_id' >portal.toml
+    from_manual toml >portal.toml
     { grep '^portal_listen' portal.toml && cat /etc/holdfast/server.toml && grep -v '^portal_listen' portal.toml; } >server.toml
     cat server.toml >/etc/holdfast/server.toml
 

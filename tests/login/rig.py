@@ -77,13 +77,24 @@ class Cluster:
         self.ca, self.certificate, self.key = (self.directory / "portal" / name for name in ("ca.pem", "portal.pem", "portal.key"))
 
     def start(self, login):
-        """Starts the servers. `login` continues their [portal] table."""
-        portal = f'\n[portal]\nurl = "{self.url}"\ncert = "{self.certificate}"\nkey = "{self.key}"\n'
-        for config in self.configs:
-            tables = re.split(r"(?m)^(?=\[)", config.read_text())
-            kept = [table for table in tables if not re.match(r"\[(oidc|portal|self_service)", table)]
-            config.write_text("".join(kept) + portal + login)
+        """Starts the servers, and replaces their logins. `login` continues the [portal] table."""
+        self.settings = self.directory.with_name("settings.toml")
+        self.settings.write_text(f'[portal]\nurl = "{self.url}"\n{login}')
         self.servers = [spawn(one.with_name("server.log"), self.program, "server", "--config", one) for one in self.configs]
+        wait_for("the cluster", lambda: self.command("admin", "cluster", "status").returncode == 0)
+        change = "settings", "set", "--unset=oidc", "--unset=portal", "--unset=self_service", "--file", self.settings
+        proposed = self.command("admin", *change)
+        assert proposed.returncode == 8, proposed
+        pending = json.loads(self.command("admin2", "change", "list", "-o", "json").stdout)["changes"]
+        # Repeating the change waits until every server has applied it.
+        for done in self.command("admin2", "change", "approve", pending[-1]["change_id"]), self.command("admin", *change):
+            assert done.returncode == 0, done
+
+    def command(self, operator, *words):
+        """Runs `holdfast` with the certificate of one of the operators of `holdfast dev`."""
+        stem = self.directory / f"identities/operator-{operator}"
+        connection = "--addr", self.dev["endpoints"], "--cacert", self.dev["node_ca"], "--cert", f"{stem}.pem", "--key", f"{stem}.key"
+        return subprocess.run([*map(str, (self.program, *words, *connection))], capture_output=True, text=True)
 
 
 class Provider:

@@ -126,11 +126,7 @@ impl TestPki {
         self.issue(&["node", "--id", &id.to_string(), "--host", host_of(server)])?;
         let (cert, key) = self.pair(&format!("node-{id}"));
         let mut portal = toml::Table::new();
-        for (name, value) in [
-            ("url", format!("https://{}", server.addresses.portal)),
-            ("cert", text(&cert)),
-            ("key", text(&key)),
-        ] {
+        for (name, value) in [("cert", text(&cert)), ("key", text(&key))] {
             portal.insert(name.to_owned(), value.into());
         }
         let mut tls = toml::Table::new();

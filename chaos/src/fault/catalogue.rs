@@ -15,6 +15,7 @@ use super::power::PowerLoss;
 use super::renewal::RenewUnderFault;
 use super::resource::{Resource, Starve};
 use super::seal::Seal;
+use super::settings::SettingsUnderFault;
 use super::time::ClockJump;
 use super::under::{ChangeScenario, ChangeUnderFault};
 use super::{Fault, TargetSelector};
@@ -263,6 +264,16 @@ kinds! {
             ClockJump { selector: TargetSelector::Follower, offset: "+3600" };
         "clock-behind", "a follower's clock jumps back by an hour", CLOCK, (3000, 8000), BOUND,
             ClockJump { selector: TargetSelector::Follower, offset: "-3600" };
+    }
+    "settings" {
+        "settings-under-kill", "a setting changes while the leader is killed", &[], (0, 100), BOUND,
+            SettingsUnderFault::new(Kill(TargetSelector::Leader));
+        "settings-under-partition", "the same while a follower is partitioned", CUT, (0, 100), BOUND,
+            SettingsUnderFault::new(Partition::new(Cut::Follower));
+        "settings-under-power-loss", "the same while a follower loses power", POWER, (0, 100), BOUND,
+            SettingsUnderFault::new(PowerLoss(TargetSelector::Follower));
+        "settings-under-disk-full", "the same while a follower's disk is full", DISK, (0, 100), SLOW,
+            SettingsUnderFault::new(DiskFull(TargetSelector::Follower));
     }
     "starve" {
         "cpu-starved", "a server is limited to 5% of a CPU", GROUPS, (3000, 10_000), BOUND,

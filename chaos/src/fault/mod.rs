@@ -20,6 +20,7 @@ mod power;
 mod renewal;
 mod resource;
 mod seal;
+mod settings;
 mod time;
 mod under;
 

@@ -235,8 +235,13 @@ impl TestProvider {
         self.state.lock().metadata_requests
     }
 
+    /// Returns the CA of the provider's certificate.
+    pub fn roots(&self) -> Vec<rustls_pki_types::CertificateDer<'static>> {
+        holdfast_core::crypto::read_pem_certificates(&self.ca_file).unwrap()
+    }
+
     pub fn fetcher(&self) -> Fetcher {
-        Fetcher::new(&self.ca_file, Duration::from_millis(500)).unwrap()
+        Fetcher::new(&self.roots(), Duration::from_millis(500)).unwrap()
     }
 
     pub fn tokens(&self, times: KeyRefreshTimes) -> Arc<TokenVerifier> {

@@ -21,7 +21,7 @@ fn allowed(caller: &Caller, roles: &[Role]) -> Vec<&'static str> {
 }
 
 /// The operations that an administrator may perform.
-const ADMINISTRATOR: [&str; 67] = [
+const ADMINISTRATOR: [&str; 68] = [
     "ListNamesakes",
     "MergeDevice",
     "UnmergeDevice",
@@ -85,7 +85,8 @@ const ADMINISTRATOR: [&str; 67] = [
     "CancelChange",
     "EraseUser",
     "ListErasures",
-    "SetSetting",
+    "SetSettings",
+    "ListSettingHistory",
     "DeleteDevice",
     "CancelDeletion",
     "ListDeletions",

@@ -75,6 +75,8 @@ pub struct MemberView {
     /// A description of where the member's replicated state differs from another member's; empty if
     /// it does not.
     divergence: String,
+    /// The settings that the member cannot apply, each with the reason; empty if there are none.
+    settings_error: String,
     disk_low: Option<bool>,
     /// Whether the member started from a disk copy and cannot vote yet; `None` if it is
     /// unreachable.
@@ -117,6 +119,7 @@ impl From<v1::MemberStatus> for MemberView {
             version: member.version,
             newest_state_version: reachable.then_some(member.newest_state_version),
             divergence: member.divergence,
+            settings_error: member.settings_error,
             disk_low: reachable.then_some(member.disk_low),
             copied: reachable.then_some(member.copied),
             frozen: reachable.then_some(member.frozen),
@@ -225,6 +228,9 @@ impl StatusView {
                     "node {id} is low on disk space and refuses writes: free some space"
                 ));
             }
+            if !member.settings_error.is_empty() {
+                problems.push(format!("node {id} can't apply {}", member.settings_error));
+            }
             if member.copied == Some(true) {
                 problems.push(format!(
                     "node {id} was started from a disk copy: it cannot vote until a leader has brought it up to date"
@@ -244,6 +250,7 @@ impl MemberView {
             || self.unsealed == Some(false)
             || self.disk_low == Some(true)
             || self.copied == Some(true)
+            || !self.settings_error.is_empty()
     }
 
     /// Returns the member's most important problem for the status table's error column; empty if
@@ -257,6 +264,8 @@ impl MemberView {
             "frozen for a disk copy"
         } else if self.copied == Some(true) && self.error.is_empty() {
             "started from a disk copy"
+        } else if !self.settings_error.is_empty() {
+            "settings not applied"
         } else {
             &self.error
         }

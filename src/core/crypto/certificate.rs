@@ -378,6 +378,20 @@ pub fn read_pem_certificates(
     read_pem(path, &[pem::CERTIFICATE])
 }
 
+/// Parses the certificates in the content of a PEM file.
+///
+/// # Errors
+/// Returns a description of the fault if the content has no certificate, or anything else.
+pub fn parse_pem_certificates(content: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
+    let certificates =
+        pem::read(content, &[pem::CERTIFICATE]).map_err(|fault| fault.to_string())?;
+    if certificates.is_empty() {
+        Err("contains no certificate".to_owned())
+    } else {
+        Ok(certificates)
+    }
+}
+
 /// Reads a certificate chain from a PEM file that may also contain the leaf's private key.
 ///
 /// # Errors

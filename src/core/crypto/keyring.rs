@@ -249,6 +249,18 @@ impl UnlockedKeyring {
         seal::open(key.ok_or(CryptoError::UnknownEpoch(sealed.epoch))?, binding, part, sealed)
     }
 
+    /// Decrypts the value of the secret setting `name`.
+    ///
+    /// # Errors
+    /// Fails if the value is damaged, or was encrypted for another setting or an unknown epoch.
+    pub fn open_setting(
+        &self,
+        name: &str,
+        sealed: &str,
+    ) -> Result<zeroize::Zeroizing<String>, CryptoError> {
+        super::setting_secret::open(|epoch| self.epochs.get(&epoch), self.cluster, name, sealed)
+    }
+
     /// Returns true if the keyring has the private key of `epoch`.
     pub fn has_epoch(&self, epoch: Epoch) -> bool {
         self.epochs.contains_key(&epoch)

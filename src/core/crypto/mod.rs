@@ -27,6 +27,7 @@ mod root;
 mod root_key_transfer;
 mod seal;
 mod secret;
+mod setting_secret;
 mod shares;
 mod signing;
 mod statement;
@@ -39,10 +40,10 @@ mod webhook;
 
 pub use agent_ca::{AgentCaParts, AgentCaSigner, SignedDeviceCertificate};
 pub use backup::{BackupAuthority, BackupEnvelope, BackupKey, ChunkCipher, RootKeyId};
-pub use certificate::read_pem_certificates;
 pub use certificate::read_pem_chain;
 pub use certificate::{Authority, Leaf, Purpose, chain_not_before, escrow_signer_uri, not_after};
 pub use certificate::{FIRST_CERTIFICATE_ATTRIBUTE, first_fingerprint, validity_period};
+pub use certificate::{parse_pem_certificates, read_pem_certificates};
 pub use csr::{CsrError, read_csr};
 pub use device_key::{DeviceKey, certificate_pem};
 pub use error::{CertificateError, CryptoError, RootKeyFault};
@@ -58,6 +59,7 @@ pub use root::{ROOT_KEY_BYTES, ROOT_KEY_PREFIX, RootKey, WrapPurpose};
 pub use root_key_transfer::{RootKeyTransfer, SealedRootKey};
 pub use seal::{Binding, EscrowPublicKey, KEY_PLAINTEXT_BYTES, Part, open, seal, seal_imported};
 pub use secret::Secret;
+pub use setting_secret::{SecretCopyKey, seal_setting};
 pub use shares::{SHARE_PREFIX, Share, ShareFault, ShareLabel};
 pub use signing::{NodeSigner, StatementVerifier, check_pair};
 pub use statement::{

@@ -42,6 +42,8 @@ pub enum WrapPurpose {
     Epoch(Epoch, CipherSuite),
     /// The wrapped key is the private key of the agent CA with this number.
     AgentCa(u32),
+    /// The wrapped value is a server's copy of the settings' secrets, under that server's own key.
+    SettingSecrets,
 }
 
 /// The root key. Wiped from memory when dropped, never printed.
@@ -196,6 +198,7 @@ fn wrap_associated_data(purpose: WrapPurpose, cluster: ClusterId) -> Vec<u8> {
         WrapPurpose::Signer => (1, 0),
         WrapPurpose::Epoch(epoch, _) => (2, epoch.get()),
         WrapPurpose::AgentCa(number) => (3, number),
+        WrapPurpose::SettingSecrets => (4, 0),
     };
     let mut bytes = Vec::with_capacity(WRAP_LABEL.len().saturating_add(23));
     bytes.extend_from_slice(WRAP_LABEL);

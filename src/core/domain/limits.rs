@@ -179,6 +179,16 @@ pub const MASS_RECOVERY_PROPOSAL_TTL_MS: u64 = 3_600_000;
 pub const CHANGE_DELAY_MS: u64 = 24 * 3_600_000;
 /// Maximum number of pending changes. Every change of a role, a group or a denial scans them all.
 pub const MAX_PENDING_CHANGES: usize = 250;
+/// Maximum size of a file among the settings, such as a bundle of CA certificates, in bytes.
+pub const MAX_SETTING_FILE_BYTES: usize = 256 * 1024;
+/// Maximum size of a secret among the settings, in bytes.
+pub const MAX_SETTING_SECRET_BYTES: usize = 4096;
+/// Maximum size of the names and texts of one group of settings, in bytes.
+pub const MAX_SETTING_GROUP_BYTES: usize = 96 * 1024;
+/// Maximum number of values that one request sets or removes.
+pub const MAX_SETTING_EDITS: usize = 2048;
+/// Number of audit records that the history of the settings refers to.
+pub const MAX_SETTING_HISTORY: usize = 500;
 /// Maximum size of the compliance policy, in bytes.
 pub const MAX_POLICY_BYTES: usize = 64 * 1024;
 /// Number of compliance policy versions that are retained.

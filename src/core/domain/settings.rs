@@ -208,6 +208,11 @@ impl FromStr for SettingKey {
 }
 
 impl SettingValue {
+    /// Describes the change from this value to `new`.
+    pub fn describe_change(&self, new: &Self) -> String {
+        format!("{} from \"{self}\" to \"{new}\"", new.key())
+    }
+
     /// Returns the setting to which the value belongs.
     pub const fn key(&self) -> SettingKey {
         match self {

@@ -20,7 +20,12 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::provider::{self, ACCOUNT, AUDIENCE, CLIENT};
-use crate::local_cluster::{Claim, LocalCluster, LocalError, choose_one, write_atomically};
+use crate::local_cluster::{
+    Claim, LocalCluster, LocalError, choose_one, claim, write_atomically, write_json,
+};
+
+/// The file with the ports of the portal and of the identity provider.
+const PORTS_FILE: &str = "ports.json";
 
 /// The development portal and its supporting services.
 pub(crate) struct DevPortal {
@@ -28,16 +33,25 @@ pub(crate) struct DevPortal {
     dir: PathBuf,
     /// The ports of the portal and of the identity provider.
     ports: [u16; 2],
-    _claims: [Claim; 2],
+    _claims: Vec<Claim>,
 }
 
 impl DevPortal {
     pub(crate) fn new(dir: &Path) -> Result<Self, LocalError> {
-        let ((own, claim), (providers, other)) = (choose_one()?, choose_one()?);
         let dir = std::path::absolute(dir)
             .map_err(|source| LocalError::Io { path: dir.to_owned(), source })?;
         let dir = dir.join("portal");
-        Ok(Self { dir, ports: [own, providers], _claims: [claim, other] })
+        // The URLs are among the cluster's settings, so a later start must use the same ports.
+        let path = dir.join(PORTS_FILE);
+        if !path.exists() {
+            let ((own, first), (providers, second)) = (choose_one()?, choose_one()?);
+            return Ok(Self { dir, ports: [own, providers], _claims: vec![first, second] });
+        }
+        let read = std::fs::read(&path).map_err(|error| error.to_string());
+        let ports =
+            read.and_then(|json| serde_json::from_slice(&json).map_err(|error| error.to_string()));
+        let ports: [u16; 2] = ports.map_err(|what| LocalError::Description { path, what })?;
+        Ok(Self { dir, ports, _claims: ports.into_iter().filter_map(claim).collect() })
     }
 
     pub(crate) fn url(&self) -> String {
@@ -124,7 +138,8 @@ impl DevPortal {
         Ok(())
     }
 
-    /// Creates a certificate for localhost and its CA, unless an earlier start already did.
+    /// Creates a certificate for localhost and its CA, and records the ports, unless an earlier
+    /// start already did.
     pub(crate) fn ensure_certificate(&self) -> Result<(), CliError> {
         if self.file("portal.key").exists() {
             return Ok(());
@@ -134,6 +149,7 @@ impl DevPortal {
         std::fs::create_dir_all(&self.dir)
             .map_err(|error| CliError::failed(format!("{}: {error}", self.dir.display())))?;
         let [ca, certificate, key] = made;
+        write_json(&self.file(PORTS_FILE), &self.ports)?;
         write_atomically(&self.file("ca.pem"), ca.as_bytes())?;
         write_atomically(&self.file("portal.pem"), certificate.as_bytes())?;
         let path = self.file("portal.key");

@@ -110,6 +110,10 @@ impl LocalCluster {
             }
         });
         made.await??;
+        if !self.settings.is_empty() {
+            // A server that has not been unsealed yet applies the secrets a moment later.
+            self.set_settings(&self.settings).await?;
+        }
         self.description.initialised = true;
         self.save()
     }

@@ -13,6 +13,7 @@ mod lifecycle;
 mod listeners;
 mod node;
 mod ports;
+mod settings;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -26,7 +27,9 @@ pub use error::LocalError;
 pub use files::NodePorts;
 pub(crate) use files::{write_atomically, write_json};
 pub use node::{LocalNode, wait_keeping_stdin};
+pub(crate) use ports::claim;
 pub use ports::{Claim, choose_one};
+pub use settings::SECOND_ADMINISTRATOR;
 
 use holdfast_cli::pki::{CaKind, IssuedPaths, Pki, Subject, write_root_key};
 use holdfast_client::{Client, ClientOptions, wire};
@@ -52,7 +55,8 @@ pub struct LocalOptions {
     pub binary: PathBuf,
     /// Root directory of the cluster's files; created if missing.
     pub dir: PathBuf,
-    /// Additional tables of the servers' configuration, such as `[log]`.
+    /// Additional tables of the servers' configuration, such as `[log]`. Replicated settings among
+    /// them are set when the cluster is initialised.
     pub extra: toml::Table,
 }
 
@@ -70,6 +74,8 @@ impl LocalOptions {
 /// A cluster on this machine. Dropping it kills its servers.
 pub struct LocalCluster {
     options: LocalOptions,
+    /// The replicated settings with which the cluster is initialised.
+    settings: toml::Table,
     description: Description,
     pki: Pki,
     nodes: Vec<LocalNode>,
@@ -128,9 +134,9 @@ impl LocalCluster {
                 (made, claims)
             }
         };
-        let nodes = Vec::new();
+        let (nodes, settings) = (Vec::new(), settings::split_off(&mut options.extra));
         let mut cluster =
-            Self { options, description, pki, nodes, claims, backdate_ms, _lock: lock };
+            Self { options, settings, description, pki, nodes, claims, backdate_ms, _lock: lock };
         for ports in cluster.description.nodes.clone() {
             cluster.add_files(ports)?;
         }

@@ -23,7 +23,7 @@ const MAX_ATTEMPTS: usize = 2000;
 pub type Claim = UnixListener;
 
 /// Reserves a port. Returns `None` if another local cluster holds it.
-fn claim(port: u16) -> Option<Claim> {
+pub(crate) fn claim(port: u16) -> Option<Claim> {
     let name = SocketAddr::from_abstract_name(format!("holdfast-local-port-{port}")).ok()?;
     UnixListener::bind_addr(&name).ok()
 }

@@ -2,15 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
+use std::path::{Path, PathBuf};
 
 use holdfast_auth::Caller;
 use holdfast_auth::directory::{AccountQuery, Directory, PasswordCheck};
 use holdfast_auth::oidc::{Login, LoginError, LoginKind, LoginSecret, Metadata};
 use holdfast_client::console::{CliError, CommandResult, Exit, Printer, Show, TextOutput};
-use holdfast_client::with_causes;
 use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::domain::{ServiceSettings, SettingDefinition, SettingEdit, SettingKind};
+use holdfast_core::settings::read_assignments;
 use holdfast_server::CALLBACK_PATH;
-use holdfast_server::config::{Config, ConfigSources};
+use holdfast_server::config::{LoginConfig, PortalConfig, SettingsReader};
+use holdfast_service::SettingSecrets;
 use secrecy::{ExposeSecret as _, SecretString};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -21,8 +24,9 @@ pub(crate) struct TestLoginArgs {
     /// Active Directory account to log in as; its password is prompted for, or read from stdin
     #[arg(long, value_name = "NAME")]
     account: Option<String>,
-    #[command(flatten)]
-    sources: ConfigSources,
+    /// TOML file with all settings of the login and portal.url, as for `holdfast settings set`
+    #[arg(long, value_name = "FILE")]
+    settings: PathBuf,
 }
 
 /// Output of `holdfast config test-login`.
@@ -73,34 +77,57 @@ impl Show for LoginView {
 }
 
 pub(super) fn run(args: TestLoginArgs, printer: Printer) -> CommandResult {
-    let config = args.sources.load().map_err(usage)?;
+    let (config, portal) = read(&args.settings)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime =
         runtime.map_err(|error| CliError::failed(format!("starting the runtime: {error}")))?;
     match (&config.directory, args.account) {
         (Some(directory), Some(account)) => {
-            let directory = directory.client(config.account_claims().into_keys().collect());
-            runtime.block_on(with_directory(&directory.map_err(usage)?, &account, printer))
+            runtime.block_on(with_directory(directory, &account, printer))
         }
-        (Some(_), None) => Err(usage("give --account NAME: the configuration has [directory]")),
-        (None, Some(_)) => Err(usage("--account needs a [directory] section in the configuration")),
-        (None, None) => runtime.block_on(with_provider(&config, printer)),
+        (Some(_), None) => Err(usage("give --account NAME: the settings have [directory]")),
+        (None, Some(_)) => Err(usage("--account needs a [directory] section in the settings")),
+        (None, None) => runtime.block_on(with_provider(config, portal.url, printer)),
     }
 }
 
-async fn with_provider(config: &Config, printer: Printer) -> CommandResult {
-    let missing =
-        || usage("the portal has no login: set [oidc] and portal.client_id, or [directory]");
-    let (oidc, portal) = config.oidc.as_ref().zip(config.portal.as_ref()).ok_or_else(missing)?;
-    let client = portal.login_client().map_err(usage)?.ok_or_else(missing)?;
-    let tokens =
-        oidc.tokens(config.account_claims()).map_err(|error| usage(with_causes(&error)))?;
-    let metadata = Metadata::discover(tokens.fetcher(), &oidc.issuer).await.map_err(unavailable)?;
+/// Reads and validates the settings in a file as a server would, without a cluster.
+fn read(path: &Path) -> Result<(LoginConfig, PortalConfig), CliError> {
+    let (mut edits, mut secrets) = (Vec::new(), SettingSecrets::new());
+    for (key, value) in read_assignments(path)? {
+        match SettingDefinition::of(&key) {
+            Some(secret) if secret.kind == SettingKind::Secret && !value.is_empty() => {
+                edits.push(SettingEdit::new(&key, "set")?);
+                secrets.insert(secret.name, value.into());
+            }
+            Some(_) => edits.push(SettingEdit::new(&key, &value)?),
+            // The settings without a section have no effect on a login.
+            None => {}
+        }
+    }
+    let settings = ServiceSettings::default().with(&edits);
+    let reader = SettingsReader { settings: &settings, secrets: &secrets };
+    Ok((LoginConfig::read(reader).map_err(usage)?, PortalConfig::read(reader).map_err(usage)?))
+}
+
+async fn with_provider(
+    config: LoginConfig,
+    url: Option<String>,
+    printer: Printer,
+) -> CommandResult {
+    let missing = || {
+        usage(
+            "the portal has no login: set portal.url, [oidc] and portal.client_id, or [directory]",
+        )
+    };
+    let ((tokens, client), url) = config.tokens.zip(config.client).zip(url).ok_or_else(missing)?;
+    let issuer = &tokens.rules().issuer;
+    let metadata = Metadata::discover(tokens.fetcher(), issuer).await.map_err(unavailable)?;
     let login = Login {
         rules: tokens.rules(),
         client: &client,
         metadata: &metadata,
-        redirect_uri: format!("{}{CALLBACK_PATH}", portal.url),
+        redirect_uri: format!("{url}{CALLBACK_PATH}"),
         secret: LoginSecret::generate_for_test(),
     };
     printer.progress("open this address in a browser, and log in there:");

@@ -153,6 +153,10 @@ pub struct MemberReport {
     /// Whether the member was started from a disk copy and cannot vote until it has caught up with
     /// a leader.
     pub from_disk_copy: bool,
+    /// The revision of the replicated settings that the member has applied, or has tried to.
+    pub settings_revision: u64,
+    /// The settings that the member cannot apply, each with the reason; empty if there are none.
+    pub settings_error: String,
     /// Whether the member is frozen so that its disk can be copied.
     pub frozen: bool,
     /// The certificates that the member uses or trusts, and those of the users that it knows.

@@ -40,7 +40,10 @@ impl Node {
     pub(crate) fn report(&self) -> MemberReport {
         let meta = self.0.applied.meta();
         let metrics = self.0.link.raft.current_metrics();
+        let (settings_revision, settings_error) = self.0.settings.lock().clone();
         MemberReport {
+            settings_revision,
+            settings_error,
             role: self.role(&metrics),
             term: metrics.current_term,
             last_log_index: metrics.last_log_index.unwrap_or(0),

@@ -37,6 +37,8 @@ pub struct Inner {
     /// When a quorum last acknowledged a leader, in milliseconds since `started`. 0 means never.
     pub(crate) last_quorum_ack_ms: AtomicU64,
     pub(crate) barrier: ReadBarrier,
+    /// The revision of the settings that the server has applied, and why some are not in force.
+    pub(crate) settings: Mutex<(u64, String)>,
     pub(crate) unsealed: AtomicBool,
     pub(crate) certificates: Mutex<Vec<KnownCertificate>>,
     pub(crate) freezer: Freezer,
@@ -211,6 +213,11 @@ impl Node {
         let written =
             holdfast_core::runtime::blocking(move || fs.write_atomically(&path, &content));
         written.await.map_err(|_| std::io::Error::other("the write was aborted"))?
+    }
+
+    /// Sets what this node's status reports state about the replicated settings.
+    pub fn set_settings_status(&self, revision: u64, error: String) {
+        *self.0.settings.lock() = (revision, error);
     }
 
     /// Marks the node as permanently failed. The first reason is kept, and a WAL failure takes

@@ -217,6 +217,7 @@ impl Node {
             pending_leader_checks: AtomicU32::new(0),
             started: Instant::now(),
             last_quorum_ack_ms: AtomicU64::new(0),
+            settings: Mutex::default(),
             barrier,
             unsealed: AtomicBool::new(false),
             certificates: Mutex::default(),

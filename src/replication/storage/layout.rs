@@ -16,7 +16,7 @@
 //! ```
 //!
 //! The server also keeps `certificate.pem` and `operators.json` here. It can replace both from
-//! what the other servers know.
+//! what the other servers know, and `setting-secrets` from the state once it is unsealed.
 //!
 //! The small files are text with a checksum in the last line. Each is written under a temporary
 //! name, synced and renamed, and then its directory is synced. This module neither reads nor

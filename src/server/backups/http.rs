@@ -1,10 +1,8 @@
 //! Adapts [`Fetcher`] to the HTTP interface of `object_store`.
 
-use std::path::Path;
 use std::time::Duration;
 
 use holdfast_auth::fetch::{FetchError, FetchOptions, Fetcher};
-use holdfast_core::crypto::read_pem_certificates;
 use holdfast_core::tls::{TlsError, provider_config};
 use http_body_util::BodyExt as _;
 use object_store::ClientOptions;
@@ -12,14 +10,13 @@ use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse,
     HttpResponseBody, HttpService,
 };
+use rustls_pki_types::CertificateDer;
 
 /// Timeout for connecting to the S3 object store.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for one S3 request and its response. Includes the time to upload a whole part of a
 /// backup.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
-/// Standard environment variable that names a file of trusted CA certificates for S3.
-const CA_BUNDLE_ENV: &str = "AWS_CA_BUNDLE";
 
 /// HTTP client for S3 that opens one connection per request. Each request sends megabytes, so
 /// pooling would gain nothing.
@@ -27,13 +24,9 @@ const CA_BUNDLE_ENV: &str = "AWS_CA_BUNDLE";
 pub(super) struct Http(Fetcher);
 
 impl Http {
-    /// Creates a client that trusts the CAs in the file named by `AWS_CA_BUNDLE`, or else the
-    /// system's CAs.
-    pub(super) fn new() -> Result<Self, TlsError> {
-        let roots = match std::env::var_os(CA_BUNDLE_ENV).filter(|path| !path.is_empty()) {
-            Some(path) => read_pem_certificates(Path::new(&path))?,
-            None => rustls_native_certs::load_native_certs().certs,
-        };
+    /// Creates a client that trusts `ca`, or else the system's CAs.
+    pub(super) fn new(ca: Option<Vec<CertificateDer<'static>>>) -> Result<Self, TlsError> {
+        let roots = ca.unwrap_or_else(|| rustls_native_certs::load_native_certs().certs);
         let options = FetchOptions {
             connect_timeout: CONNECT_TIMEOUT,
             request_timeout: REQUEST_TIMEOUT,

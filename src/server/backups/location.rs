@@ -44,7 +44,9 @@ pub enum BackupLocationError {
     #[error("{0} {1}")]
     Setting(&'static str, &'static str),
     /// The CA certificates for verifying the object store cannot be loaded.
-    #[error("failed to load the object store's CA certificates (AWS_CA_BUNDLE, or the system's)")]
+    #[error(
+        "failed to load the object store's CA certificates (AWS_CA_BUNDLE, backup.ca or the system's)"
+    )]
     Trust(#[from] TlsError),
 }
 
@@ -88,6 +90,14 @@ impl BackupLocation {
     /// # Errors
     /// Fails if `text` is neither, or if one of the variables is missing or invalid.
     pub fn open(text: &str) -> Result<Self, BackupLocationError> {
+        Self::open_with(text, None)
+    }
+
+    /// Opens a location like [`BackupLocation::open`], with `access` in place of the environment.
+    pub(crate) fn open_with(
+        text: &str,
+        access: Option<&bucket::BucketAccess>,
+    ) -> Result<Self, BackupLocationError> {
         let Some(rest) = text.strip_prefix(S3_SCHEME) else {
             let path = Path::new(text);
             return if path.is_dir() {
@@ -96,7 +106,7 @@ impl BackupLocation {
                 Err(BackupLocationError::Malformed(text.to_owned()))
             };
         };
-        let (store, prefix) = bucket::open(rest)?;
+        let (store, prefix) = bucket::open(rest, access)?;
         Ok(Self::Bucket(store, prefix))
     }
 

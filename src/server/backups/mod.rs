@@ -1,6 +1,6 @@
 //! Backup locations and scheduled backups.
 
-mod bucket;
+pub(crate) mod bucket;
 mod http;
 mod key;
 mod location;

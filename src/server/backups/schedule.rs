@@ -15,13 +15,13 @@ use tokio::time::Instant;
 
 use super::retention::RetentionPolicy;
 use super::{BackupLocation, BackupLocationError, BackupName, ListedBackup, pieces};
-use crate::config::BackupConfig;
+use crate::config::backup::BackupConfig;
 use holdfast_service::{BackupService, Context, ServiceError};
 
 /// Interval at which the scheduler checks whether a backup is due.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay between consecutive servers' turns to start a due backup, in milliseconds. The previous
-/// server may be down or may not have backups configured.
+/// server may be down or unable to apply the settings.
 const TURN_DELAY_MS: u64 = 60_000;
 /// Delay before a server retries a scheduled backup that failed.
 const RETRY_DELAY: Duration = Duration::from_secs(10 * 60);
@@ -77,7 +77,8 @@ impl BackupScheduler {
         let mut tick = tokio::time::interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let (mut not_before, mut lacked_key) = (Instant::now(), false);
-        if let Err(error) = BackupLocation::open(&self.config.to) {
+        if let Err(error) = BackupLocation::open_with(&self.config.to, self.config.access.as_ref())
+        {
             let error = with_causes(&error);
             tracing::error!(
                 error,
@@ -148,7 +149,7 @@ impl BackupScheduler {
             return Ok(());
         }
         let started = Instant::now();
-        let place = BackupLocation::open(&self.config.to)?;
+        let place = BackupLocation::open_with(&self.config.to, self.config.access.as_ref())?;
         let taken = self.service.take(key).await?;
         let taken_at = Timestamp::from_millis(taken.manifest().created_at_ms);
         let name = BackupName::from_manifest(taken.manifest());

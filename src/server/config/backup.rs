@@ -1,34 +1,80 @@
-//! Validated `[backup]` settings.
+//! Validated `backup.*` settings.
 
-use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
 
-use holdfast_core::domain::{DAY_MS, Timestamp};
-use holdfast_core::settings::{between, invalid_setting};
-use serde::{Serialize, Serializer};
+use holdfast_core::domain::{DAY_MS, SettingGroup, Timestamp};
+use holdfast_core::settings::{ConfigError, invalid_setting, required};
 
-use super::validate::check_outside_data_dir;
-use super::{BackupLayer, ConfigError};
+use super::feeds::check_outside_data_dir;
+use super::reader::SettingsReader;
+use crate::backups::bucket::{self, BucketAccess};
 
 const MINUTE_MS: u64 = 60_000;
+/// The settings that only a bucket has.
+const BUCKET_KEYS: [&str; 5] = [
+    "backup.access_key_id",
+    "backup.secret_access_key",
+    "backup.region",
+    "backup.endpoint",
+    "backup.ca",
+];
 
 /// Settings for scheduled backups.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct BackupConfig {
+#[derive(Clone)]
+pub(crate) struct BackupConfig {
     /// Location where scheduled backups are stored: a directory, or `s3://BUCKET/PREFIX`.
-    pub to: String,
+    pub(crate) to: String,
+    /// The endpoint and the credentials of a bucket; `None` for a directory.
+    pub(crate) access: Option<BucketAccess>,
     /// Times of day, in UTC, at which a backup is due.
-    pub at: Vec<TimeOfDay>,
+    at: Vec<TimeOfDay>,
     /// Number of most recent days whose last backup is kept.
-    pub keep_days: u64,
+    pub(crate) keep_days: u64,
     /// Number of most recent weeks whose last backup is kept.
-    pub keep_weeks: u64,
+    pub(crate) keep_weeks: u64,
     /// Number of most recent months whose last backup is kept.
-    pub keep_months: u64,
+    pub(crate) keep_months: u64,
 }
 
 impl BackupConfig {
+    /// Validates the settings. Returns `None` if none of them is set.
+    pub(crate) fn read(
+        reader: SettingsReader<'_>,
+        data_dir: &Path,
+    ) -> Result<Option<Self>, ConfigError> {
+        if !reader.settings.has_group(SettingGroup::Backup) {
+            return Ok(None);
+        }
+        let to = required("backup.to", reader.text("backup.to"))?;
+        let access = match to.strip_prefix("s3://") {
+            Some(location) if bucket::split(location).is_none() => {
+                return Err(invalid_setting("backup.to", "must name a bucket: s3://BUCKET/PREFIX"));
+            }
+            Some(_) => Some(bucket_access(reader)?),
+            None => {
+                // The directory need not exist: a share may be mounted later, or only elsewhere.
+                check_outside_data_dir("backup.to", Path::new(&to), data_dir)?;
+                if let Some(key) = BUCKET_KEYS.into_iter().find(|key| reader.text(key).is_some()) {
+                    return Err(invalid_setting(key, "is only allowed with an s3:// backup.to"));
+                }
+                None
+            }
+        };
+        let at = reader.settings.list("backup.at").into_iter().map(str::parse);
+        let at = at.collect::<Result<_, ()>>().map_err(|()| {
+            invalid_setting("backup.at", "must be times of the day in UTC, such as 02:00")
+        })?;
+        Ok(Some(Self {
+            to,
+            access,
+            at,
+            keep_days: reader.number("backup.keep_days", 0..=10_000)?,
+            keep_weeks: reader.number("backup.keep_weeks", 0..=1000)?,
+            keep_months: reader.number("backup.keep_months", 0..=1000)?,
+        }))
+    }
+
     /// Returns the latest scheduled backup time that is not after `now`.
     pub(crate) fn due(&self, now: Timestamp) -> Timestamp {
         let now = now.as_millis();
@@ -43,7 +89,7 @@ impl BackupConfig {
 
 /// A time of day in UTC, stored as minutes since midnight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct TimeOfDay(u16);
+struct TimeOfDay(u16);
 
 impl FromStr for TimeOfDay {
     type Err = ();
@@ -56,62 +102,35 @@ impl FromStr for TimeOfDay {
     }
 }
 
-impl fmt::Display for TimeOfDay {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:02}:{:02}", self.0 / 60, self.0 % 60)
-    }
-}
-
-impl Serialize for TimeOfDay {
-    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
-        out.collect_str(self)
-    }
-}
-
-pub(super) fn backup(
-    layer: BackupLayer,
-    data_dir: &Path,
-) -> Result<Option<BackupConfig>, ConfigError> {
-    let Some(to) = layer.to else {
-        let others = layer.at.is_some()
-            || layer.keep_days.is_some()
-            || layer.keep_weeks.is_some()
-            || layer.keep_months.is_some();
-        return if others { Err(invalid_setting("backup.to", "is missing")) } else { Ok(None) };
+fn bucket_access(reader: SettingsReader<'_>) -> Result<BucketAccess, ConfigError> {
+    let [id, secret, region, endpoint, ca] = BUCKET_KEYS;
+    let access = BucketAccess {
+        key_id: required(id, reader.text(id))?,
+        secret: required(secret, reader.secret(secret)?)?,
+        region: reader.text(region),
+        endpoint: reader.text(endpoint),
+        ca: reader.certificates(ca)?,
     };
-    match to.strip_prefix("s3://") {
-        Some(rest) if rest.split('/').next().is_none_or(str::is_empty) => {
-            return Err(invalid_setting("backup.to", "must name a bucket: s3://BUCKET/PREFIX"));
-        }
-        Some(_) => {}
-        // Do not require the directory to exist: the server must start even while a share is not
-        // mounted.
-        None => check_outside_data_dir("backup.to", Path::new(&to), data_dir)?,
-    }
-    let at = layer.at.unwrap_or_else(|| vec!["02:00".to_owned()]);
-    let at: Result<Vec<_>, _> = at.iter().map(|at| at.parse()).collect();
-    let at = at.ok().filter(|at: &Vec<TimeOfDay>| !at.is_empty());
-    let at = at.ok_or_else(|| {
-        invalid_setting("backup.at", "must be times of the day in UTC, such as 02:00")
-    })?;
-    Ok(Some(BackupConfig {
-        to,
-        at,
-        keep_days: between("backup.keep_days", layer.keep_days, 7, 0..=10_000)?,
-        keep_weeks: between("backup.keep_weeks", layer.keep_weeks, 4, 0..=1000)?,
-        keep_months: between("backup.keep_months", layer.keep_months, 12, 0..=1000)?,
-    }))
+    let checked = access.check([id, secret, region, endpoint]);
+    checked.map(|()| access).map_err(|(key, what)| invalid_setting(key, what))
 }
 
 #[cfg(test)]
 mod tests {
+    use holdfast_core::domain::{ServiceSettings, SettingEdit};
+
     use super::*;
 
+    fn read(values: &[(&str, &str)]) -> Result<BackupConfig, String> {
+        let edits = values.iter().map(|(key, value)| SettingEdit::new(key, value).unwrap());
+        let settings = ServiceSettings::default().with(&edits.collect::<Vec<_>>());
+        let reader = SettingsReader { settings: &settings, secrets: &Default::default() };
+        let config = BackupConfig::read(reader, Path::new("/data"));
+        config.map(Option::unwrap).map_err(|error| error.to_string())
+    }
+
     fn config(at: &[&str]) -> Result<BackupConfig, String> {
-        let at = at.iter().map(|at| (*at).to_owned()).collect();
-        let layer = BackupLayer { to: Some("/b".into()), at: Some(at), ..BackupLayer::default() };
-        let config = backup(layer, Path::new("/data")).map_err(|error| error.to_string())?;
-        Ok(config.unwrap())
+        read(&[("backup.to", "/b"), ("backup.at", &at.join(","))])
     }
 
     #[test]
@@ -127,16 +146,15 @@ mod tests {
 
     #[test]
     fn invalid_times_and_locations_are_rejected_with_their_key() {
-        for wrong in [&["24:00"][..], &["2:30"], &["02:60"], &["night"], &[], &["02:00", ""]] {
-            assert!(config(wrong).unwrap_err().starts_with("backup.at: "), "{wrong:?}");
+        for wrong in [&["24:00"][..], &["2:30"], &["02:60"], &["night"], &[" "], &["02:00", ""]] {
+            assert!(config(wrong).err().unwrap().starts_with("backup.at: "), "{wrong:?}");
         }
-        for to in ["s3://", "s3:///x", "backups", "/data/backups"] {
-            let layer = BackupLayer { to: Some(to.into()), ..BackupLayer::default() };
-            let error = backup(layer, Path::new("/data")).unwrap_err().to_string();
+        for to in ["s3://", "s3:///x", "backups", "/data/backups", "/b/../data"] {
+            let error = read(&[("backup.to", to)]).err().unwrap();
             assert!(error.starts_with("backup.to: "), "{to}: {error}");
         }
-        let layer = BackupLayer { keep_days: Some(3), ..BackupLayer::default() };
-        let error = backup(layer, Path::new("/data")).unwrap_err().to_string();
-        assert_eq!(error, "backup.to: is missing");
+        assert_eq!(read(&[("backup.keep_days", "3")]).err().unwrap(), "backup.to: is missing");
+        let error = read(&[("backup.to", "s3://keys")]).err().unwrap();
+        assert_eq!(error, "backup.access_key_id: is missing");
     }
 }

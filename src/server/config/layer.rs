@@ -1,16 +1,11 @@
 //! One layer of configuration: a file, or flags with their environment variables. Every setting is
 //! optional in a layer.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use holdfast_core::settings::layer;
 use holdfast_core::telemetry::LogFormat;
-
-mod login;
-
-pub use login::{DirectoryLayer, OidcLayer};
 
 layer! {
     /// Server settings.
@@ -39,7 +34,7 @@ layer! {
         #[arg(long, env = "HOLDFAST_PORTAL_LISTEN")]
         portal_listen: SocketAddr,
         /// IP address and port on which to serve only the portal's self-service pages. This port
-        /// may be exposed to the internet. Requires portal_listen and portal.self_service_url.
+        /// may be exposed to the internet. Requires portal_listen, and the setting portal.self_service_url.
         /// Default: disabled.
         #[arg(long, env = "HOLDFAST_PORTAL_SELF_SERVICE_LISTEN")]
         portal_self_service_listen: SocketAddr,
@@ -90,12 +85,7 @@ layer! {
         storage: StorageLayer,
         limits: LimitsLayer,
         audit: AuditLayer,
-        backup: BackupLayer,
-        oidc: OidcLayer,
-        directory: DirectoryLayer,
         portal: PortalLayer,
-        self_service: SelfServiceLayer,
-        mail: MailLayer,
     }
 }
 
@@ -215,7 +205,7 @@ layer! {
 }
 
 layer! {
-    /// Checkpoints and forwarding of the audit log.
+    /// This server's files for audit checkpoints. The destinations of the audit log are replicated settings.
     AuditLayer {
         /// File to which signed audit checkpoints are appended. Must be an absolute path outside
         /// the data directory. Default: no checkpoint file is written.
@@ -225,73 +215,18 @@ layer! {
         /// written within a minute of any new record. Default: 1000.
         #[arg(id = "audit-checkpoint-records", long = "audit-checkpoint-records", env = "HOLDFAST_AUDIT_CHECKPOINT_RECORDS")]
         checkpoint_records: u64,
-        /// Syslog server that receives checkpoints and audit records: tls://host:port or
-        /// tcp://host:port. Requires audit.syslog_spool. Default: disabled.
-        #[arg(id = "audit-syslog", long = "audit-syslog", env = "HOLDFAST_AUDIT_SYSLOG")]
-        syslog: String,
-        /// PEM file with the CA certificate that verifies the syslog server. Required for tls://,
-        /// and not allowed otherwise.
-        #[arg(id = "audit-syslog-ca", long = "audit-syslog-ca", env = "HOLDFAST_AUDIT_SYSLOG_CA")]
-        syslog_ca: PathBuf,
         /// Spool directory for checkpoints that have not reached the syslog server yet, created if
-        /// it is missing. Must be an absolute path outside the data directory. Required with
-        /// audit.syslog.
+        /// it is needed. Must be an absolute path outside the data directory. Default: the directory
+        /// syslog next to data_dir.
         #[arg(id = "audit-syslog-spool", long = "audit-syslog-spool", env = "HOLDFAST_AUDIT_SYSLOG_SPOOL")]
         syslog_spool: PathBuf,
-        /// File to which the leader appends audit records as JSON lines. Must be an absolute path
-        /// outside the data directory. Use the same value on all servers. Default: disabled.
-        #[arg(id = "audit-records-file", long = "audit-records-file", env = "HOLDFAST_AUDIT_RECORDS_FILE")]
-        records_file: PathBuf,
-        /// HTTPS URL to which the leader posts audit records as JSON. Use the same value on all
-        /// servers. Default: disabled.
-        #[arg(id = "audit-webhook", long = "audit-webhook", env = "HOLDFAST_AUDIT_WEBHOOK")]
-        webhook: String,
-        /// PEM file with the CA certificates that verify the webhook server, such as
-        /// /etc/ssl/certs/ca-certificates.crt. No other CA is trusted. Required with audit.webhook.
-        #[arg(id = "audit-webhook-ca", long = "audit-webhook-ca", env = "HOLDFAST_AUDIT_WEBHOOK_CA")]
-        webhook_ca: PathBuf,
-        /// File with the secret that signs webhook requests: whsec_ followed by 24 to 64 bytes in
-        /// base64. Required with audit.webhook.
-        #[arg(id = "audit-webhook-secret-file", long = "audit-webhook-secret-file", env = "HOLDFAST_AUDIT_WEBHOOK_SECRET_FILE")]
-        webhook_secret_file: PathBuf,
     }
 }
 
 layer! {
-    /// Scheduled backups. Disabled unless backup.to is set.
-    BackupLayer {
-        /// Location for scheduled backups: s3://BUCKET/PREFIX, or the absolute path of a directory
-        /// outside the data directory, which may be a mounted share. Use the same value on all
-        /// servers. Default: scheduled backups are disabled.
-        #[arg(id = "backup-to", long = "backup-to", env = "HOLDFAST_BACKUP_TO")]
-        to: String,
-        /// Times of day at which to create a backup, as HH:MM in UTC, such as 02:00,14:00. Default:
-        /// 02:00.
-        #[arg(id = "backup-at", long = "backup-at", env = "HOLDFAST_BACKUP_AT", value_delimiter = ',')]
-        at: Vec<String>,
-        /// Number of daily backups to keep: the last backup of each of the most recent days that
-        /// have one. Default: 7.
-        #[arg(id = "backup-keep-days", long = "backup-keep-days", env = "HOLDFAST_BACKUP_KEEP_DAYS")]
-        keep_days: u64,
-        /// Number of weekly backups to keep: the last backup of each of the most recent weeks that
-        /// have one. Default: 4.
-        #[arg(id = "backup-keep-weeks", long = "backup-keep-weeks", env = "HOLDFAST_BACKUP_KEEP_WEEKS")]
-        keep_weeks: u64,
-        /// Number of monthly backups to keep: the last backup of each of the most recent months
-        /// that have one. Default: 12.
-        #[arg(id = "backup-keep-months", long = "backup-keep-months", env = "HOLDFAST_BACKUP_KEEP_MONTHS")]
-        keep_months: u64,
-    }
-}
-
-layer! {
-    /// The web portal, which is served at portal_listen.
+    /// This server's part of the web portal, which is served at portal_listen. The URL, the logins
+    /// and the appearance are replicated settings.
     PortalLayer {
-        /// The portal's single public URL, such as https://keys.example.org. The host name must
-        /// have an address record for each server, or point to a proxy. Required with
-        /// portal_listen.
-        #[arg(id = "portal-url", long = "portal-url", env = "HOLDFAST_PORTAL_URL")]
-        url: String,
         /// PEM file with the portal's certificate and its issuers, which browsers must trust.
         /// Reloaded when it changes. Required with portal_listen.
         #[arg(id = "portal-cert", long = "portal-cert", env = "HOLDFAST_PORTAL_CERT")]
@@ -299,87 +234,9 @@ layer! {
         /// PEM file with the private key of portal.cert. Required with portal_listen.
         #[arg(id = "portal-key", long = "portal-key", env = "HOLDFAST_PORTAL_KEY")]
         key: PathBuf,
-        /// The portal's client id at the OIDC provider. Default: none, so users log in with
-        /// Active Directory or with operator certificates.
-        #[arg(id = "portal-client-id", long = "portal-client-id", env = "HOLDFAST_PORTAL_CLIENT_ID")]
-        client_id: String,
-        /// File with the portal's OIDC client secret, if the provider requires one. Default: none.
-        #[arg(id = "portal-client-secret-file", long = "portal-client-secret-file", env = "HOLDFAST_PORTAL_CLIENT_SECRET_FILE")]
-        client_secret_file: PathBuf,
-        /// OAuth scopes to request from the provider. Default: openid, and those of profile, email
-        /// and groups that the provider lists.
-        #[arg(id = "portal-scope", long = "portal-scope", env = "HOLDFAST_PORTAL_SCOPE")]
-        scope: String,
-        /// Time after which a person must authenticate at the provider again to keep a session, in
-        /// seconds (300 to 28800). Default: 3600.
-        #[arg(id = "portal-max-login-age-s", long = "portal-max-login-age-s", env = "HOLDFAST_PORTAL_MAX_LOGIN_AGE_S")]
-        max_login_age_s: u64,
-        /// Resource indicator (RFC 8707) to request tokens for, if the provider requires one.
-        /// Default: none.
-        #[arg(id = "portal-resource", long = "portal-resource", env = "HOLDFAST_PORTAL_RESOURCE")]
-        resource: String,
-        /// Notice that users see first, such as the help desk's opening hours. Default: none.
-        #[arg(id = "portal-notice", long = "portal-notice", env = "HOLDFAST_PORTAL_NOTICE")]
-        notice: String,
-        /// Telephone number or https:// URL of the help desk. Default: none.
-        #[arg(id = "portal-help-desk", long = "portal-help-desk", env = "HOLDFAST_PORTAL_HELP_DESK")]
-        help_desk: String,
-        /// Colour of links and buttons, as #rrggbb. White text must be legible on it. Default:
-        /// #0b57a4.
-        #[arg(id = "portal-color", long = "portal-color", env = "HOLDFAST_PORTAL_COLOR")]
-        color: String,
-        /// Logo: an SVG or PNG file of at most 32 KiB. Default: the built-in logo.
-        #[arg(id = "portal-logo", long = "portal-logo", env = "HOLDFAST_PORTAL_LOGO")]
-        logo: PathBuf,
         /// IP addresses of trusted reverse proxies in front of the portal. X-Forwarded-For is
         /// honoured only from these addresses. Default: none.
         #[arg(id = "portal-proxies", long = "portal-proxies", env = "HOLDFAST_PORTAL_PROXIES", value_delimiter = ',')]
         proxies: Vec<IpAddr>,
-        /// Public URL of the port at portal_self_service_listen, such as
-        /// https://unlock.example.org. Required with that setting.
-        #[arg(id = "portal-self-service-url", long = "portal-self-service-url", env = "HOLDFAST_PORTAL_SELF_SERVICE_URL")]
-        self_service_url: String,
-    }
-}
-
-layer! {
-    /// Self-service recovery, which lets users retrieve the keys of their own devices without the
-    /// help desk. Disabled unless self_service.claims is set.
-    SelfServiceLayer {
-        /// Table that maps each account domain, as devices report it, to the claim that holds a
-        /// user's account name in that domain; with Active Directory, to sAMAccountName.
-        /// Configuration file only. Default: self-service is disabled.
-        #[arg(skip)]
-        claims: BTreeMap<String, String>,
-        /// Device groups that are excluded from self-service. Their users must contact the help
-        /// desk. Default: none.
-        #[arg(id = "self-service-without", long = "self-service-without", env = "HOLDFAST_SELF_SERVICE_WITHOUT", value_delimiter = ',')]
-        without: Vec<String>,
-    }
-}
-
-layer! {
-    /// Email notifications to a device's users when one of its keys is disclosed. Disabled unless
-    /// mail.server is set.
-    MailLayer {
-        /// URL of the SMTP server, such as smtps://mail.example.org or
-        /// smtp://mail.example.org?tls=required. Use the same value on all servers. Default:
-        /// notifications are disabled.
-        #[arg(id = "mail-server", long = "mail-server", env = "HOLDFAST_MAIL_SERVER")]
-        server: String,
-        /// Sender address, such as Holdfast <holdfast@example.org>. Required with mail.server.
-        #[arg(id = "mail-from", long = "mail-from", env = "HOLDFAST_MAIL_FROM")]
-        from: String,
-        /// User name for SMTP authentication, if the mail server requires it. The mail.server URL
-        /// must then enforce TLS. Default: none.
-        #[arg(id = "mail-user", long = "mail-user", env = "HOLDFAST_MAIL_USER")]
-        user: String,
-        /// File with the password of mail.user. Required with mail.user.
-        #[arg(id = "mail-password-file", long = "mail-password-file", env = "HOLDFAST_MAIL_PASSWORD_FILE")]
-        password_file: PathBuf,
-        /// Table that maps each account domain, as devices report it, to an address template, such
-        /// as {name}@corp.example. Configuration file only. Required with mail.server.
-        #[arg(skip)]
-        addresses: BTreeMap<String, String>,
     }
 }

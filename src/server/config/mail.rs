@@ -1,30 +1,27 @@
-//! Validated `[mail]` settings.
+//! Validated `mail.*` settings.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 
-use holdfast_core::settings::{invalid_setting, required};
-use serde::Serialize;
+use holdfast_core::domain::SettingGroup;
+use holdfast_core::settings::{ConfigError, invalid_setting, required};
+use zeroize::Zeroizing;
 
-use super::{ConfigError, MailLayer};
-use crate::mailer::{Mailer, NAME_PLACEHOLDER};
+use super::reader::SettingsReader;
+
+/// The placeholder for the account name in an address template.
+pub(crate) const NAME_PLACEHOLDER: &str = "{name}";
 
 /// Settings for notifying a device's users of disclosures by email.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct MailConfig {
+pub(crate) struct MailConfig {
     /// URL of the mail server, without a password.
-    pub server: String,
+    pub(crate) server: String,
     /// Sender address of the disclosure notification emails.
-    pub from: String,
-    /// User name for SMTP authentication.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub user: Option<String>,
-    /// File with the password for SMTP authentication; `None` if no user is configured.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub password_file: Option<PathBuf>,
+    pub(crate) from: String,
+    /// User name and password for SMTP authentication.
+    pub(crate) credentials: Option<(String, Zeroizing<String>)>,
     /// For each account domain, the template that turns an account name into an email address, such
     /// as `{name}@corp.example`.
-    pub addresses: BTreeMap<String, String>,
+    pub(crate) addresses: BTreeMap<String, String>,
 }
 
 /// Returns whether this SMTP server URL enforces TLS before anything sensitive is sent.
@@ -41,38 +38,34 @@ fn is_encrypted(server: &str) -> bool {
     }
 }
 
-/// Validates the `[mail]` settings. Returns `None` if no mail server is configured.
-pub(super) fn mail(layer: MailLayer) -> Result<Option<MailConfig>, ConfigError> {
-    let Some(server) = layer.server else {
-        return match (layer.from, layer.user, layer.password_file, layer.addresses) {
-            (None, None, None, None) => Ok(None),
-            _ => {
-                Err(invalid_setting("mail.server", "is missing, but other keys of [mail] are set"))
-            }
-        };
-    };
-    let authority = server.split_once("://").map_or("", |(_, rest)| rest);
-    if authority.split('/').next().unwrap_or_default().contains('@') {
-        return Err(invalid_setting(
-            "mail.server",
-            "must not hold a user: see mail.user, mail.password_file",
-        ));
+impl MailConfig {
+    /// Validates the settings. Returns `None` if none of them is set.
+    pub(crate) fn read(reader: SettingsReader<'_>) -> Result<Option<Self>, ConfigError> {
+        if !reader.settings.has_group(SettingGroup::Mail) {
+            return Ok(None);
+        }
+        let server = required("mail.server", reader.text("mail.server"))?;
+        let authority = server.split_once("://").map_or("", |(_, rest)| rest);
+        if authority.split('/').next().unwrap_or_default().contains('@') {
+            let what = "must not hold a user: see mail.user, mail.password";
+            return Err(invalid_setting("mail.server", what));
+        }
+        let (user, password) = (reader.text("mail.user"), reader.secret("mail.password")?);
+        if user.is_some() != password.is_some() {
+            return Err(invalid_setting("mail.password", "must be set together with mail.user"));
+        }
+        if user.is_some() && !is_encrypted(&server) {
+            let what = "would receive the password of mail.user without TLS: use smtps://HOST or smtp://HOST?tls=required, or remove mail.user if the server needs no password";
+            return Err(invalid_setting("mail.server", what));
+        }
+        let addresses = Some(reader.settings.table("mail.addresses")).filter(|all| !all.is_empty());
+        let addresses = required("mail.addresses", addresses)?;
+        if let Some(rule) = addresses.values().find(|rule| !rule.contains(NAME_PLACEHOLDER)) {
+            let what =
+                format!("{rule:?} has no {NAME_PLACEHOLDER}: all mail would go to one address");
+            return Err(invalid_setting("mail.addresses", what));
+        }
+        let from = required("mail.from", reader.text("mail.from"))?;
+        Ok(Some(Self { server, from, credentials: user.zip(password), addresses }))
     }
-    if layer.user.is_some() != layer.password_file.is_some() {
-        return Err(invalid_setting("mail.password_file", "must be set together with mail.user"));
-    }
-    if layer.user.is_some() && !is_encrypted(&server) {
-        let what = "would receive the password of mail.user without TLS: use smtps://HOST or smtp://HOST?tls=required, or remove mail.user if the server needs no password";
-        return Err(invalid_setting("mail.server", what));
-    }
-    let addresses = required("mail.addresses", layer.addresses)?;
-    if let Some(rule) = addresses.values().find(|rule| !rule.contains(NAME_PLACEHOLDER)) {
-        let what = format!("{rule:?} has no {NAME_PLACEHOLDER}: all mail would go to one address");
-        return Err(invalid_setting("mail.addresses", what));
-    }
-    let from = required("mail.from", layer.from)?;
-    let (user, password_file) = (layer.user, layer.password_file);
-    let config = MailConfig { server, from, user, password_file, addresses };
-    Mailer::new(&config)?;
-    Ok(Some(config))
 }

@@ -3,46 +3,49 @@
 //!
 //! The configuration is read and validated once, at startup, and every error names its key. It
 //! contains no secrets, only the paths of files that hold them.
+//!
+//! Whatever must be equal on all servers is a replicated setting instead. The modules that take a
+//! [`SettingsReader`] validate those settings, before a change is proposed and when it is applied.
 
-mod backup;
+pub(crate) mod backup;
 mod certificate;
 mod directory;
+pub(crate) mod feeds;
 mod layer;
-mod mail;
+mod login;
+pub(crate) mod mail;
 mod oidc;
 mod portal;
+mod reader;
 mod roles;
 mod root_key;
 mod self_service;
-mod syslog;
+mod services;
+pub(crate) mod syslog;
 #[cfg(test)]
 mod tests;
 mod validate;
 
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use holdfast_core::domain::{ClusterId, NodeId};
-use holdfast_core::settings::read_file;
+use holdfast_core::settings::{is_replicated, read_file};
 use holdfast_core::telemetry::LogFormat;
 use holdfast_replication::raft::{NodeOptions, PeerTls, RaftTimeouts, StorageSizes};
 use holdfast_state::StateVersion;
 use serde::Serialize;
 
-pub use backup::{BackupConfig, TimeOfDay};
 pub use certificate::RENEWED_CERTIFICATE_FILE;
-pub use directory::DirectoryConfig;
 pub use holdfast_core::settings::ConfigError;
 pub use layer::{
-    AuditLayer, BackupLayer, DirectoryLayer, Layer, LimitsLayer, LogLayer, MailLayer, OidcLayer,
-    PortalLayer, RaftLayer, SelfServiceLayer, StorageLayer, TlsLayer,
+    AuditLayer, Layer, LimitsLayer, LogLayer, PortalLayer, RaftLayer, StorageLayer, TlsLayer,
 };
-pub use mail::MailConfig;
-pub use oidc::OidcConfig;
+pub use login::LoginConfig;
 pub use portal::PortalConfig;
-pub use self_service::SelfServiceConfig;
-pub use syslog::SyslogTarget;
+pub use reader::SettingsReader;
+pub use services::check_change;
 
 /// The command-line arguments that name a server's configuration file and override its settings.
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -61,9 +64,23 @@ impl ConfigSources {
     /// # Errors
     /// Returns the first error, with its file or key.
     pub fn load(self) -> Result<Config, ConfigError> {
-        let file = self.config.as_deref().map(read_file).transpose()?.unwrap_or_default();
+        let file = self.config.as_deref().map(read_layer).transpose()?.unwrap_or_default();
         Config::from_layer(self.flags.over(file))
     }
+}
+
+/// Reads a configuration file. For a key that is a replicated setting, the error names the command.
+fn read_layer(path: &Path) -> Result<Layer, ConfigError> {
+    read_file(path).map_err(|error| {
+        let Ok(file) = read_file::<toml::Table>(path) else { return error };
+        let sections = file.iter().filter_map(|(name, value)| Some((name, value.as_table()?)));
+        let mut keys =
+            sections.flat_map(|(name, keys)| keys.keys().map(move |key| format!("{name}.{key}")));
+        match keys.find(|key| is_replicated(key)) {
+            Some(key) => ConfigError::Replicated { path: path.to_owned(), key },
+            None => error,
+        }
+    })
 }
 
 /// A validated server configuration.
@@ -116,25 +133,20 @@ pub struct Config {
     pub storage: StorageConfig,
     pub limits: LimitsConfig,
     pub audit: AuditConfig,
-    /// Settings for scheduled backups. `None` disables them.
+    /// This server's part of the web portal. `None` disables the portal.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub backup: Option<BackupConfig>,
-    /// Settings for authenticating users with OIDC access tokens. `None` disables such
-    /// authentication.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub oidc: Option<OidcConfig>,
-    /// Settings for logging in with Active Directory. `None` disables such logins.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub directory: Option<DirectoryConfig>,
-    /// Settings of the web portal. `None` disables the portal.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub portal: Option<PortalConfig>,
-    /// Settings for self-service recovery. `None` disables it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub self_service: Option<SelfServiceConfig>,
-    /// Settings for email notifications of key disclosures. `None` disables them.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub mail: Option<MailConfig>,
+    pub portal: Option<PortalHostConfig>,
+}
+
+/// The certificate and the proxies of this server's portal.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct PortalHostConfig {
+    /// PEM file with the portal's certificate chain, which browsers must trust.
+    pub cert: PathBuf,
+    /// PEM file with the private key of the portal's certificate.
+    pub key: PathBuf,
+    /// Trusted reverse proxies, whose `X-Forwarded-For` header is honoured.
+    pub proxies: Vec<IpAddr>,
 }
 
 /// Paths of the PEM files for TLS.
@@ -211,7 +223,7 @@ pub struct LimitsConfig {
     pub drain_ms: u64,
 }
 
-/// Settings for checkpoints and forwarding of the audit log.
+/// This server's files for audit checkpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct AuditConfig {
     /// File to which signed audit checkpoints are appended; `None` if no such file is written.
@@ -219,32 +231,8 @@ pub struct AuditConfig {
     pub checkpoint_file: Option<PathBuf>,
     /// Number of audit records after which a checkpoint is written.
     pub checkpoint_records: u64,
-    /// Syslog server that receives checkpoints and audit records.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub syslog: Option<SyslogTarget>,
-    /// PEM file with the CA that verifies the syslog server, if TLS is used.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub syslog_ca: Option<PathBuf>,
     /// Spool directory for checkpoints that have not reached the syslog server yet.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub syslog_spool: Option<PathBuf>,
-    /// File to which the leader appends audit records as JSON lines; `None` if no such file is
-    /// written.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub records_file: Option<PathBuf>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub webhook: Option<WebhookConfig>,
-}
-
-/// The webhook that audit records are posted to.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct WebhookConfig {
-    /// The `https://` URL to which audit records are posted.
-    pub url: String,
-    /// PEM file with the CAs that verify the webhook server.
-    pub ca: PathBuf,
-    /// File with the secret that signs the webhook requests.
-    pub secret_file: PathBuf,
+    pub syslog_spool: PathBuf,
 }
 
 /// Returns whether Linux, by default, requires CAP_NET_BIND_SERVICE to listen on this address.
@@ -253,11 +241,6 @@ pub(super) fn is_privileged(address: SocketAddr) -> bool {
 }
 
 impl Config {
-    /// Returns, for each account domain of self-service, the claim that holds the account name.
-    pub fn account_claims(&self) -> std::collections::BTreeMap<String, String> {
-        self.self_service.as_ref().map(|own| own.claims.clone()).unwrap_or_default()
-    }
-
     /// Returns the host of each public address. An IPv6 address has no brackets.
     pub fn public_hosts(&self) -> impl Iterator<Item = &str> {
         let hosts = self.public_addresses.iter().filter_map(|address| address.rsplit_once(':'));

@@ -2,11 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_core::domain::{DeviceScope, FieldError, Grants, GroupName, Role};
-use holdfast_core::settings::invalid_setting;
-use serde::Serializer;
-
-use super::ConfigError;
+use holdfast_core::domain::{DeviceScope, FieldError, Grants, GroupName, Role, ServiceSettings};
+use holdfast_core::settings::{ConfigError, invalid_setting};
 
 /// Maximum length of an audience, claim or group name, in bytes.
 const MAX_NAME_BYTES: usize = 256;
@@ -25,9 +22,9 @@ pub(super) fn name(key: &'static str, text: String) -> Result<String, ConfigErro
 /// Validates the table `key`, whose values are lists of `ROLE` and `ROLE:DEVICE_GROUP`.
 pub(super) fn roles(
     key: &'static str,
-    groups: Option<BTreeMap<String, Vec<String>>>,
+    settings: &ServiceSettings,
 ) -> Result<BTreeMap<String, Grants>, ConfigError> {
-    let groups = groups.unwrap_or_default();
+    let groups = settings.table(key);
     if groups.is_empty() {
         return Err(invalid_setting(key, "must assign a role to at least one group"));
     }
@@ -38,10 +35,8 @@ pub(super) fn roles(
     let mut roles = BTreeMap::new();
     for (group, entries) in groups {
         let of = |what: &str| invalid_setting(key, format!("{group:?}: {what}"));
+        let entries: Vec<_> = entries.split(',').map(|entry| entry.trim().to_owned()).collect();
         let grants = grants(&entries).map_err(|error| of(&error.to_string()))?;
-        if grants.is_empty() {
-            return Err(of("has no role"));
-        }
         if grants.scope_of(Role::DataMigration).is_some() {
             return Err(of("the data-migration role requires a certificate"));
         }
@@ -67,22 +62,6 @@ fn grants(entries: &[String]) -> Result<Grants, FieldError> {
         DeviceScope::of(scope.groups().cloned())?;
     }
     Ok(grants)
-}
-
-/// Serialises a table of roles in the form in which it is configured.
-pub(super) fn serialize<S: Serializer>(
-    roles: &BTreeMap<String, Grants>,
-    out: S,
-) -> Result<S::Ok, S::Error> {
-    let entries = |grants: &Grants| {
-        let mut entries = Vec::new();
-        for (role, scope) in grants.iter() {
-            entries.extend((!scope.is_limited()).then(|| role.to_string()));
-            entries.extend(scope.groups().map(|group| format!("{role}:{group}")));
-        }
-        entries
-    };
-    out.collect_map(roles.iter().map(|(group, grants)| (group, entries(grants))))
 }
 
 #[cfg(test)]

@@ -1,60 +1,40 @@
-//! Validated `[self_service]` settings.
+//! Validated `self_service.*` settings.
 
 use std::collections::BTreeMap;
 
-use holdfast_core::domain::{FieldError, GroupName, Text};
-use holdfast_core::settings::invalid_setting;
-use serde::{Serialize, Serializer};
+use holdfast_core::domain::{GroupName, Text};
+use holdfast_core::settings::{ConfigError, invalid_setting};
 
-use super::{ConfigError, SelfServiceLayer};
+use super::reader::SettingsReader;
 
 /// Maximum number of account domains in `self_service.claims`.
 const MAX_DOMAINS: usize = 100;
 
-/// Settings that decide which users may retrieve a key without the help desk.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct SelfServiceConfig {
-    /// For each account domain, the token claim that holds a user's account name in that domain.
-    pub claims: BTreeMap<String, String>,
-    /// Device groups that are excluded from self-service.
-    #[serde(serialize_with = "names")]
-    pub without: Vec<GroupName>,
-}
-
-fn names<S: Serializer>(groups: &[GroupName], out: S) -> Result<S::Ok, S::Error> {
-    out.collect_seq(groups.iter().map(GroupName::as_str))
-}
-
-/// Validates the `[self_service]` settings. Returns `None` if no claims are configured.
-pub(super) fn self_service(
-    layer: SelfServiceLayer,
-    has_oidc: bool,
-    has_directory: bool,
-) -> Result<Option<SelfServiceConfig>, ConfigError> {
-    let Some(claims) = layer.claims else {
-        return match layer.without {
-            None => Ok(None),
-            Some(_) => Err(invalid_setting("self_service.claims", "are missing")),
-        };
-    };
+/// Validates the settings, and returns for each account domain the claim that holds a user's
+/// account name in that domain. The result is empty if self-service is off.
+pub(super) fn account_claims(
+    reader: SettingsReader<'_>,
+) -> Result<BTreeMap<String, String>, ConfigError> {
+    for group in reader.settings.list("self_service.without") {
+        let parsed = group.parse::<GroupName>();
+        parsed.map_err(|error| invalid_setting("self_service.without", error.what))?;
+    }
     let key = "self_service.claims";
-    if !has_oidc && !has_directory {
-        return Err(invalid_setting(key, "requires an [oidc] or a [directory] section"));
+    let claims = reader.settings.table(key);
+    let has_directory = reader.settings.has_section("directory");
+    if !claims.is_empty() && !reader.settings.has_section("oidc") && !has_directory {
+        let what =
+            "requires oidc.issuer or directory.controllers: set one, or add `--unset self_service`";
+        return Err(invalid_setting(key, what));
     }
     if has_directory && claims.values().any(|claim| claim != "sAMAccountName") {
-        return Err(invalid_setting(key, "with [directory], every value must be sAMAccountName"));
+        return Err(invalid_setting(key, "with a directory, every value must be sAMAccountName"));
     }
-    if claims.is_empty() || claims.len() > MAX_DOMAINS {
-        return Err(invalid_setting(key, format!("must be for 1 to {MAX_DOMAINS} domains")));
+    if claims.len() > MAX_DOMAINS {
+        return Err(invalid_setting(key, format!("must be for at most {MAX_DOMAINS} domains")));
     }
-    for text in claims.iter().flat_map(|(domain, claim)| [domain, claim]) {
-        let named = Text::name(key, text).is_ok_and(|text| !text.is_empty());
-        if !named {
-            return Err(invalid_setting(key, "has a domain or a claim that is empty or too long"));
-        }
+    if claims.keys().chain(claims.values()).any(|text| Text::name(key, text).is_err()) {
+        return Err(invalid_setting(key, "has a domain or a claim that is too long"));
     }
-    let without = layer.without.unwrap_or_default();
-    let without = without.iter().map(|name| name.parse()).collect::<Result<_, FieldError>>();
-    let without = without.map_err(|error| invalid_setting("self_service.without", error.what))?;
-    Ok(Some(SelfServiceConfig { claims, without }))
+    Ok(claims)
 }

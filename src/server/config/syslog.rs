@@ -4,16 +4,15 @@ use std::fmt;
 use std::str::FromStr;
 
 use holdfast_core::settings::is_host_and_port;
-use serde::{Serialize, Serializer};
 
 /// A syslog server: `tls://HOST:PORT` or `tcp://HOST:PORT`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SyslogTarget {
+pub(crate) struct SyslogTarget {
     /// Whether the connection to the syslog server uses TLS rather than plain TCP.
-    pub tls: bool,
+    pub(crate) tls: bool,
     /// Host name or IP address of the syslog server. An IPv6 address is in brackets.
-    pub host: String,
-    pub port: u16,
+    pub(crate) host: String,
+    pub(crate) port: u16,
 }
 
 impl FromStr for SyslogTarget {
@@ -39,11 +38,5 @@ impl fmt::Display for SyslogTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let scheme = if self.tls { "tls" } else { "tcp" };
         write!(f, "{scheme}://{}:{}", self.host, self.port)
-    }
-}
-
-impl Serialize for SyslogTarget {
-    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
-        out.collect_str(self)
     }
 }

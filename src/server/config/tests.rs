@@ -1,5 +1,7 @@
 //! Tests of configuration validation and precedence.
 
+mod services;
+
 use std::path::Path;
 
 use clap::{Args as _, Parser};
@@ -51,7 +53,7 @@ fn key_at_fault(result: Result<Config, ConfigError>) -> &'static str {
 #[test]
 fn portal_settings_without_a_listen_address_are_refused() {
     let (dir, text) = valid();
-    for flags in [["--portal-client-id", "portal"], ["--portal-notice", "Closed on Sundays"]] {
+    for flags in [["--portal-cert", "portal.pem"], ["--portal-proxies", "10.0.0.1"]] {
         assert_eq!(key_at_fault(load(&dir, &text, &flags)), "portal_listen", "{flags:?}");
     }
 }
@@ -120,7 +122,7 @@ fn every_flag_has_the_environment_variable_of_its_name() {
         assert_eq!(arg.get_env().unwrap().to_str().unwrap(), expected);
         seen += 1;
     }
-    assert_eq!(seen, 91);
+    assert_eq!(seen, 46);
 }
 
 #[test]
@@ -215,207 +217,12 @@ fn the_file_for_checkpoints_is_absolute_and_outside_the_data_directory() {
 }
 
 #[test]
-fn audit_forwarding_destinations_are_validated() {
-    let (dir, text) = valid();
-    let audit = |url: &str, records: &str| {
-        format!(
-            "{text}\n[audit]\nwebhook = {url:?}\nwebhook_ca = \"/e/ca\"\nwebhook_secret_file = \"/e/secret\"\nrecords_file = {records:?}\ncheckpoint_file = \"/e/points\"\n"
-        )
-    };
-    let good = "https://siem.example/in";
-    load(&dir, &audit(good, "/e/records"), &[]).unwrap();
-    for (text, key) in [
-        (audit("https://siem.example:99999/in", "/e/records"), "audit.webhook"),
-        (audit("http://siem.example/in", "/e/records"), "audit.webhook"),
-        (audit(good, "/e/points"), "audit.records_file"),
-        (audit(good, "records"), "audit.records_file"),
-    ] {
-        assert_eq!(key_at_fault(load(&dir, &text, &[])), key, "{text}");
-    }
-}
-
-#[test]
-fn mail_settings_without_a_server_are_rejected() {
-    let (dir, text) = valid();
-    let password = dir.path().join("password");
-    write(&password, "secret");
-    for setting in [
-        "from = \"a@example.org\"".to_owned(),
-        "user = \"holdfast\"".to_owned(),
-        format!("password_file = {password:?}"),
-    ] {
-        let error = load(&dir, &format!("{text}\n[mail]\n{setting}\n"), &[]).unwrap_err();
-        let error = error.to_string();
-        assert!(error.contains("mail.server") && error.contains("is missing"), "{error}");
-    }
-}
-
-#[test]
-fn mail_password_requires_tls() {
-    let (dir, text) = valid();
-    let password = dir.path().join("password");
-    write(&password, "secret");
-    let mail = |server: &str, user: bool| {
-        let own = format!("user = \"holdfast\"\npassword_file = {password:?}\n");
-        let user = if user { &own } else { "" };
-        format!(
-            "{text}\n[mail]\nserver = {server:?}\nfrom = \"a@example.org\"\n{user}addresses.CORP = \"{{name}}@example.org\"\n"
-        )
-    };
-    for server in ["smtps://mail.example.org", "smtp://mail.example.org:587?tls=required"] {
-        load(&dir, &mail(server, true), &[]).unwrap();
-    }
-    for server in [
-        "smtp://mail.example.org",
-        "smtp://mail.example.org?tls=opportunistic",
-        "smtp://mail.example.org#?tls=required",
-    ] {
-        load(&dir, &mail(server, false), &[]).unwrap();
-        let error = load(&dir, &mail(server, true), &[]).unwrap_err().to_string();
-        assert!(error.contains("mail.server") && error.contains("without TLS"), "{error}");
-    }
-}
-
-/// Like `valid`, with an `[oidc]` section and a real CA certificate for the provider.
-fn with_oidc(more: &str) -> (tempfile::TempDir, String) {
-    let (dir, text) = valid();
-    let ca = holdfast_core::crypto::testing::TestCa::new("provider").authority();
-    let path = dir.path().join("provider.pem");
-    write(&path, &holdfast_core::crypto::certificate_pem(&ca.certificates()[0]));
-    let oidc = format!(
-        "[oidc]\nissuer = \"https://idp.example/realm\"\naudience = \"holdfast\"\nca_file = {path:?}\n{more}\n[oidc.roles]\ndesk = [\"help-desk\", \"report-reader\"]\n"
-    );
-    (dir, format!("{text}{oidc}"))
-}
-
-#[test]
-fn oidc_is_off_by_default_and_has_the_documented_defaults() {
-    let (dir, text) = valid();
-    assert_eq!(load(&dir, &text, &[]).unwrap().oidc, None);
-    let (dir, text) = with_oidc("");
-    let config = load(&dir, &text, &[]).unwrap();
-    let oidc = config.oidc.clone().unwrap();
-    assert_eq!(oidc.issuer.as_str(), "https://idp.example/realm");
-    assert_eq!((oidc.max_age_s, oidc.leeway_s), (900, 30));
-    assert_eq!((oidc.keys_refresh_s, oidc.keys_max_age_s), (300, 3600));
-    assert_eq!((oidc.subject_claim.as_str(), oidc.group_claim.as_str()), ("sub", "groups"));
-    let algorithms: Vec<_> = oidc.algorithms.iter().map(|one| one.as_str()).collect();
-    assert_eq!(algorithms, ["ES256", "RS256"]);
-    assert_eq!(oidc.roles["desk"].roles().len(), 2);
-    // The output of `config show` loads as the same configuration.
-    assert_eq!(load(&dir, &config.to_toml().unwrap(), &[]).unwrap(), config);
-}
-
-#[test]
-fn directory_settings_round_trip_and_invalid_ones_are_reported_with_their_key() {
-    let (dir, text) = with_oidc("");
-    let (text, oidc) = text.split_at(text.find("[oidc]").unwrap());
-    let both = format!("{oidc}[portal]");
-    let file = dir.path().join("provider.pem");
-    let text = format!(
-        "portal_listen = '127.0.0.1:7443'\n{text}[portal]\nurl = 'https://keys.example'\ncert = {file:?}\nkey = {file:?}\n\
-         [self_service.claims]\nCORP = 'sAMAccountName'\n\
-         [directory]\ncontrollers = ['ldaps://dc1']\nca_file = {file:?}\nuser = 'svc@corp'\npassword_file = {file:?}\n\
-         roles.Desk = ['help-desk:berlin', 'help-desk:potsdam']\n"
-    );
-    let config = load(&dir, &text, &[]).unwrap();
-    assert_eq!(load(&dir, &config.to_toml().unwrap(), &[]).unwrap(), config);
-    let five = ["'ldaps://dc1'"; 5].join(", ");
-    for (from, to, key) in [
-        ("ldaps://dc1", "ldap://dc1", "directory.controllers"),
-        ("'ldaps://dc1'", five.as_str(), "directory.controllers"),
-        ("[portal]", "[portal]\nclient_id = 'portal'", "portal.client_id"),
-        ("[portal]", both.as_str(), "directory.controllers"),
-        ("[portal]", "[portal]\nmax_login_age_s = 299", "portal.max_login_age_s"),
-        ("user = 'svc@corp'", "", "directory.user"),
-        ("help-desk:berlin", "auditor:berlin", "directory.roles"),
-        ("sAMAccountName", "mail", "self_service.claims"),
-    ] {
-        assert_eq!(key_at_fault(load(&dir, &text.replace(from, to), &[])), key, "{to}");
-    }
-}
-
-#[test]
-fn invalid_oidc_setting_is_reported_with_its_key() {
-    for (more, key) in [
-        ("algorithms = [\"HS256\"]", "oidc.algorithms"),
-        ("algorithms = [\"none\"]", "oidc.algorithms"),
-        ("algorithms = []", "oidc.algorithms"),
-        ("max_age_s = 901", "oidc.max_age_s"),
-        ("max_age_s = 59", "oidc.max_age_s"),
-        ("leeway_s = 121", "oidc.leeway_s"),
-        ("keys_refresh_s = 0", "oidc.keys_refresh_s"),
-        ("keys_max_age_s = 299", "oidc.keys_max_age_s"),
-        ("group_claim = \"\"", "oidc.group_claim"),
-        ("subject_claim = \"\"", "oidc.subject_claim"),
-    ] {
-        let (dir, text) = with_oidc(more);
-        assert_eq!(key_at_fault(load(&dir, &text, &[])), key, "{more}");
-    }
-    let (dir, text) = with_oidc("");
-    for (from, to, key) in [
-        ("issuer = \"https", "issuer = \"http", "oidc.issuer"),
-        ("issuer = ", "#", "oidc.issuer"),
-        ("audience = \"holdfast\"", "audience = \"\"", "oidc.audience"),
-        ("ca_file = ", "#", "oidc.ca_file"),
-        ("provider.pem", "cert", "oidc.ca_file"),
-        ("provider.pem", "nothing.pem", "oidc.ca_file"),
-        ("desk = [\"help-desk\"", "desk = [\"helper\"", "oidc.roles"),
-        ("desk = [\"help-desk\", \"report-reader\"]", "desk = []", "oidc.roles"),
-        ("desk = [\"help-desk\"", "desk = [\"data-migration\"", "oidc.roles"),
-        ("desk = ", "#", "oidc.roles"),
-    ] {
-        let changed = text.replacen(from, to, 1);
-        assert_ne!(changed, text, "{from}");
-        assert_eq!(key_at_fault(load(&dir, &changed, &[])), key, "{from} {to}");
-    }
-    let unknown = text.replace("audience =", "client_secret = \"x\"\naudience =");
-    assert!(matches!(load(&dir, &unknown, &[]), Err(ConfigError::Parse { .. })));
-}
-
-#[test]
-fn syslog_requires_an_address_a_spool_and_for_tls_a_ca() {
-    let (dir, text) = valid();
-    let ca = dir.path().join("collector-ca.pem");
-    write(&ca, &holdfast_core::crypto::testing::TestCa::new("collector").pem());
-    let (ca, empty) = (ca.to_str().unwrap(), dir.path().join("node_ca"));
-    let empty = empty.to_str().unwrap();
-    let (to, by, tcp, tls) = ("--audit-syslog", "--audit-syslog-ca", "tcp://h:1", "tls://h:1");
-    let spool = ["--audit-syslog-spool", "/e/spool"];
-    for (flags, key) in [
-        ([to, tcp].as_slice(), "audit.syslog_spool"),
-        (&[to, tcp, "--audit-syslog-spool", "spool"], "audit.syslog_spool"),
-        (&[to, tcp, "--audit-syslog-spool", "/d/spool"], "audit.syslog_spool"),
-        (&spool, "audit.syslog"),
-        (&[to, "h:1", spool[0], spool[1]], "audit.syslog"),
-        (&[to, "udp://h:1", spool[0], spool[1]], "audit.syslog"),
-        (&[to, "tls://h", spool[0], spool[1]], "audit.syslog"),
-        (&[to, "tcp://h:0", spool[0], spool[1]], "audit.syslog"),
-        (&[to, tcp, by, ca, spool[0], spool[1]], "audit.syslog_ca"),
-        (&[by, ca], "audit.syslog_ca"),
-        (&[to, tls, spool[0], spool[1]], "audit.syslog_ca"),
-        (&[to, tls, by, "/nowhere/file", spool[0], spool[1]], "audit.syslog_ca"),
-        (&[to, tls, by, empty, spool[0], spool[1]], "audit.syslog_ca"),
-    ] {
-        assert_eq!(key_at_fault(load(&dir, &text, flags)), key, "{flags:?}");
-    }
-    let udp = load(&dir, &text, &[to, "udp://h:1", spool[0], spool[1]]).unwrap_err();
-    assert!(udp.to_string().contains("UDP may lose messages"), "{udp}");
-    for target in ["tcp://logs.example.org:514", "tls://[::1]:6514"] {
-        let tls = if target.starts_with("tls") { vec![by, ca] } else { Vec::new() };
-        let flags = [&[to, target][..], &spool, &tls].concat();
-        let config = load(&dir, &text, &flags).unwrap();
-        assert_eq!(config.audit.syslog.as_ref().unwrap().to_string(), target);
-        assert_eq!(load(&dir, &config.to_toml().unwrap(), &[]).unwrap(), config);
-    }
-}
-
-#[test]
 fn configuration_reference_is_current() {
     let introduction = "# Server configuration\n\n\
         A flag takes precedence over its environment variable, which takes precedence over the TOML\n\
         file that `--config` names. Unknown keys are rejected. `holdfast config show` prints the effective\n\
-        configuration.\n";
+        configuration. Logins, audit destinations, mail and backups are [replicated\n\
+        settings](settings.md) instead.\n";
     let tables = reference::settings::<Layer>(&Layer::tables(""));
     reference::assert_current("configuration.md", &format!("{introduction}{tables}"));
 }

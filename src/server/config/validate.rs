@@ -2,26 +2,19 @@
 //! setting. Every error names its key.
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use holdfast_auth::fetch::Fetcher;
-use holdfast_core::crypto::Authority;
 use holdfast_core::domain::limits::DEFAULT_RECORDS_PER_DEVICE;
 use holdfast_core::domain::{ClusterId, NodeId};
 use holdfast_core::settings::{between, invalid_setting, is_host_and_port, readable, required};
 use holdfast_core::telemetry;
 
-use super::backup::backup;
-use super::directory::directory;
-use super::mail::mail;
-use super::oidc::oidc;
-use super::portal::portal;
+use super::feeds::check_outside_data_dir;
 use super::root_key;
-use super::self_service::self_service;
 use super::{
     AuditConfig, AuditLayer, Config, ConfigError, Layer, LimitsConfig, LimitsLayer, LogConfig,
-    LogLayer, RaftConfig, RaftLayer, StorageConfig, StorageLayer, SyslogTarget, TlsLayer, TlsPaths,
-    WebhookConfig,
+    LogLayer, PortalHostConfig, PortalLayer, RaftConfig, RaftLayer, StorageConfig, StorageLayer,
+    TlsLayer, TlsPaths,
 };
 
 const MIB: u64 = 1024 * 1024;
@@ -118,11 +111,7 @@ impl Config {
         let (auto_unseal_key_file, auto_unseal_command) =
             root_key::source(layer.auto_unseal_key_file, layer.auto_unseal_command, &data_dir)?;
         let audit = audit(layer.audit, &data_dir)?;
-        let backup = backup(layer.backup, &data_dir)?;
-        let oidc = oidc(layer.oidc)?;
-        let portal = portal([portal_listen, self_service_listen], layer.portal, oidc.as_ref())?;
-        let directory = directory(layer.directory, portal.as_ref(), oidc.is_some())?;
-        let self_service = self_service(layer.self_service, oidc.is_some(), directory.is_some())?;
+        let portal = portal([portal_listen, self_service_listen], layer.portal)?;
         Ok(Self {
             node_id: NodeId::new(node_id),
             cluster_id,
@@ -147,12 +136,7 @@ impl Config {
             storage: storage(layer.storage)?,
             limits: limits(layer.limits)?,
             audit,
-            backup,
-            oidc,
-            directory,
             portal,
-            self_service,
-            mail: mail(layer.mail)?,
         })
     }
 }
@@ -267,28 +251,12 @@ fn audit(layer: AuditLayer, data_dir: &Path) -> Result<AuditConfig, ConfigError>
     if let Some(path) = &layer.checkpoint_file {
         check_outside_data_dir("audit.checkpoint_file", path, data_dir)?;
     }
-    let syslog = layer.syslog.map(|text| text.parse::<SyslogTarget>()).transpose();
-    let syslog = syslog.map_err(|what| invalid_setting("audit.syslog", what))?;
-    check_syslog_ca(syslog.as_ref(), layer.syslog_ca.as_deref())?;
-    match (&syslog, &layer.syslog_spool) {
-        (Some(_), Some(dir)) => check_outside_data_dir("audit.syslog_spool", dir, data_dir)?,
-        (Some(_), None) => return Err(invalid_setting("audit.syslog_spool", "is missing")),
-        (None, Some(_)) => {
-            return Err(invalid_setting(
-                "audit.syslog",
-                "is missing, but audit.syslog_spool is set",
-            ));
-        }
-        (None, None) => {}
-    }
-    if let Some(path) = &layer.records_file {
-        let key = "audit.records_file";
-        check_outside_data_dir(key, path, data_dir)?;
-        if layer.checkpoint_file.as_ref() == Some(path) {
-            return Err(invalid_setting(key, "must not be audit.checkpoint_file"));
-        }
-    }
-    let webhook = webhook(layer.webhook, layer.webhook_ca, layer.webhook_secret_file)?;
+    let key = "audit.syslog_spool";
+    let syslog_spool = match layer.syslog_spool {
+        Some(dir) => check_outside_data_dir(key, &dir, data_dir).map(|()| dir)?,
+        None => std::path::absolute(data_dir.with_file_name("syslog"))
+            .map_err(|error| invalid_setting(key, error.to_string()))?,
+    };
     Ok(AuditConfig {
         checkpoint_file: layer.checkpoint_file,
         checkpoint_records: between(
@@ -297,69 +265,25 @@ fn audit(layer: AuditLayer, data_dir: &Path) -> Result<AuditConfig, ConfigError>
             1000,
             1..=1_000_000,
         )?,
-        syslog,
-        syslog_ca: layer.syslog_ca,
-        syslog_spool: layer.syslog_spool,
-        records_file: layer.records_file,
-        webhook,
+        syslog_spool,
     })
 }
 
-fn webhook(
-    url: Option<String>,
-    ca: Option<PathBuf>,
-    secret_file: Option<PathBuf>,
-) -> Result<Option<WebhookConfig>, ConfigError> {
-    let Some(url) = url else {
-        return match (ca, secret_file) {
-            (None, None) => Ok(None),
-            _ => Err(invalid_setting(
-                "audit.webhook",
-                "is missing, but its CA or secret file is set",
-            )),
-        };
-    };
-    if !Fetcher::accepts_url(&url) {
-        return Err(invalid_setting("audit.webhook", "must be an https:// URL without a user"));
+/// Validates this server's part of the portal. Returns `None` if the portal has no listen address.
+fn portal(
+    [listen, self_service_listen]: [Option<SocketAddr>; 2],
+    layer: PortalLayer,
+) -> Result<Option<PortalHostConfig>, ConfigError> {
+    if listen.is_none() {
+        let what = "is missing, but other portal settings are set";
+        let is_off = layer.is_empty() && self_service_listen.is_none();
+        return if is_off { Ok(None) } else { Err(invalid_setting("portal_listen", what)) };
     }
-    let ca = ca.ok_or_else(|| invalid_setting("audit.webhook_ca", "is missing"))?;
-    let missing = || invalid_setting("audit.webhook_secret_file", "is missing");
-    let secret_file = secret_file.ok_or_else(missing)?;
-    Ok(Some(WebhookConfig { url, ca, secret_file }))
-}
-
-/// Checks that a path for checkpoints, forwarded audit records or backups is absolute and outside
-/// the data directory. Replacing the data directory with an old copy must not roll these files back
-/// too.
-pub(super) fn check_outside_data_dir(
-    key: &'static str,
-    path: &Path,
-    data_dir: &Path,
-) -> Result<(), ConfigError> {
-    if !path.is_absolute() {
-        return Err(invalid_setting(key, "must be an absolute path"));
-    }
-    if path.starts_with(data_dir) {
-        return Err(invalid_setting(key, "must not be in data_dir"));
-    }
-    Ok(())
-}
-
-/// Checks the syslog CA, so that an unusable one is rejected now rather than on first use.
-fn check_syslog_ca(target: Option<&SyslogTarget>, ca: Option<&Path>) -> Result<(), ConfigError> {
-    let key = "audit.syslog_ca";
-    match (target.is_some_and(|target| target.tls), ca) {
-        (true, Some(path)) => Authority::from_pem_file("collector", path)
-            .map(drop)
-            .map_err(|error| invalid_setting(key, error.to_string())),
-        (true, None) => {
-            Err(invalid_setting(key, "is missing: tls:// needs the CA of the syslog server"))
-        }
-        (false, Some(_)) => {
-            Err(invalid_setting(key, "is only allowed with a tls:// syslog server"))
-        }
-        (false, None) => Ok(()),
-    }
+    Ok(Some(PortalHostConfig {
+        cert: readable("portal.cert", layer.cert)?,
+        key: readable("portal.key", layer.key)?,
+        proxies: layer.proxies.unwrap_or_default(),
+    }))
 }
 
 fn limits(layer: LimitsLayer) -> Result<LimitsConfig, ConfigError> {

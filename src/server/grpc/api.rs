@@ -17,6 +17,9 @@ use holdfast_service::{
 pub(super) struct Api {
     pub(super) gate: Arc<RequestAuthorizer>,
     pub(super) context: Arc<Context>,
+    pub(super) sealing: Arc<holdfast_service::Sealing>,
+    /// The data directory, which the paths among the settings must avoid.
+    pub(super) data_dir: std::path::PathBuf,
     /// The trusted CAs, whose expiry the cluster status reports.
     pub(super) authorities: Arc<Authorities>,
     /// The secrets from which this node derives the users' renewal keys.

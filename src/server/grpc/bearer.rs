@@ -18,10 +18,10 @@ use holdfast_core::slots::{Slots, origin};
 use holdfast_core::tls::PeerCertificates;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, Request, Response};
-use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, EncodeMetric as _};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
-use prometheus_client::registry::Registry;
+use tokio::sync::watch;
 use tonic::Status;
 use tonic::body::Body;
 use tower::{Layer, Service};
@@ -55,10 +55,10 @@ struct ResultLabels {
 pub struct TokenMetrics(Family<ResultLabels, Counter>);
 
 impl TokenMetrics {
-    /// Registers the access token counter (`oidc_tokens`) in `registry`.
-    pub fn register(&self, registry: &mut Registry) {
+    /// Encodes the access token counter, `oidc_tokens`.
+    pub(crate) fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> std::fmt::Result {
         let help = "Access tokens presented, by result: OK or the reason for the refusal";
-        registry.register("oidc_tokens", help, self.0.clone());
+        self.0.encode(encoder.encode_descriptor("oidc_tokens", help, None, self.0.metric_type())?)
     }
 
     fn count(&self, result: &'static str) {
@@ -72,7 +72,7 @@ pub struct BearerAuthLayer {
     context: Arc<Context>,
     authorities: Arc<Authorities>,
     /// The verifier of OIDC access tokens; `None` if token authentication is disabled.
-    tokens: Option<Arc<TokenVerifier>>,
+    tokens: watch::Receiver<Option<Arc<TokenVerifier>>>,
     metrics: TokenMetrics,
     /// The calls without a certificate that wait for the check of their token, by address.
     waiting: Slots<IpAddr>,
@@ -104,7 +104,7 @@ impl BearerAuthLayer {
     pub fn new(
         context: Arc<Context>,
         authorities: Arc<Authorities>,
-        tokens: Option<Arc<TokenVerifier>>,
+        tokens: watch::Receiver<Option<Arc<TokenVerifier>>>,
         metrics: TokenMetrics,
     ) -> Self {
         let waiting = Slots::new(MAX_WAITING_CHECKS, MAX_WAITING_CHECKS_PER_ADDRESS);
@@ -178,7 +178,7 @@ impl BearerAuthLayer {
                 session.ok_or(TokenError::Expired)?.caller
             }
             None => {
-                let tokens = self.tokens.as_ref().ok_or(TokenError::Off)?;
+                let tokens = self.tokens.borrow().clone().ok_or(TokenError::Off)?;
                 tokens.caller(&token, certificate, now).await.map_err(AuthFailure::Token)?
             }
         };

@@ -1,7 +1,7 @@
 //! `holdfast.v1.ChangeService`: pending changes.
 
 use holdfast_auth::Permit;
-use holdfast_core::domain::FieldError;
+use holdfast_core::domain::{FieldError, ServiceSettings, SettingGroup};
 use holdfast_proto::v1;
 use holdfast_state::{CommandBody, PendingChange, query};
 
@@ -24,14 +24,16 @@ impl Api {
         page: Page<u64>,
     ) -> Result<v1::ListChangesResponse, ServiceError> {
         let (after, limit) = (page.after.unwrap_or(0), page.limit());
-        let found = self
-            .context
-            .read_linearizable(&permit, move |view| query::pending_changes(view, after, limit))
-            .await?;
+        let read = self.context.read_linearizable(&permit, move |view| {
+            let settings = query::service_settings(view, &SettingGroup::ALL)?;
+            Ok((query::pending_changes(view, after, limit)?, settings))
+        });
+        let (found, settings) = read.await?;
         let mut named = Vec::new();
         for change in &found {
             named.push(encode_change(
                 change,
+                &settings,
                 self.context.display_name(&change.command.actor, change.proposed_at)?,
             ));
         }
@@ -58,8 +60,19 @@ fn change_id(id: u64) -> Result<u64, FieldError> {
     if id == 0 { Err(FieldError::new("change_id", "must be 1 or more")) } else { Ok(id) }
 }
 
-fn encode_change(change: &PendingChange, proposer_name: String) -> v1::PendingChange {
+fn encode_change(
+    change: &PendingChange,
+    settings: &ServiceSettings,
+    proposer_name: String,
+) -> v1::PendingChange {
+    let details = match &change.command.body {
+        CommandBody::EditSettings(edits) => {
+            settings.describe_changes(&settings.clone().with(edits))
+        }
+        _ => Vec::new(),
+    };
     v1::PendingChange {
+        details,
         proposer_name,
         change_id: change.id,
         summary: change.summary.to_string(),

@@ -303,6 +303,8 @@ pub fn encode_member(status: &MemberStatus) -> v1::MemberStatus {
         version: report.version.clone(),
         newest_state_version: report.supported_version.get(),
         divergence: report.divergence.clone(),
+        settings_revision: report.settings_revision,
+        settings_error: report.settings_error.clone(),
         disk_low: report.disk_low,
         copied: report.from_disk_copy,
         frozen: report.frozen,

@@ -51,14 +51,24 @@ pub struct Services {
     pub authorities: Arc<Authorities>,
     /// The report service, which holds the table of all devices.
     pub reports: Arc<ReportService>,
+    /// The data directory, which the paths among the settings must avoid.
+    pub data_dir: std::path::PathBuf,
     /// The addresses for set-up files. If there are none, those of the members are used.
     pub public_addresses: Vec<String>,
 }
 
 /// Builds the tonic routes for the public gRPC API on the client port, with message size limits.
 pub fn routes(services: Services) -> Routes {
-    let Services { context, sealing, signer, renewals, authorities, reports, public_addresses } =
-        services;
+    let Services {
+        context,
+        sealing,
+        signer,
+        renewals,
+        authorities,
+        reports,
+        data_dir,
+        public_addresses,
+    } = services;
     let (shared, keys) = (|| Arc::clone(&context), || Arc::clone(&sealing));
     let (node_ca, trusted) = (authorities.node(), Authorities::clone(&authorities));
     let api = Arc::new(Api {
@@ -66,6 +76,8 @@ pub fn routes(services: Services) -> Routes {
         renewals,
         gate: Arc::new(RequestAuthorizer::new(shared(), authorities)),
         context: shared(),
+        sealing: keys(),
+        data_dir,
         escrow: EscrowService::new(shared(), keys(), signer.clone()),
         recovery: RecoveryService::new(shared(), keys()),
         audit: AuditService::new(shared(), signer),

@@ -1,19 +1,33 @@
 //! `holdfast.v1.SettingsService`: the replicated settings.
 
 use holdfast_auth::Permit;
-use holdfast_core::domain::{SettingKey, Settings};
+use holdfast_core::domain::{
+    FieldError, RequestId, SERVICE_SETTINGS, SettingDefinition, SettingEdit, SettingGroup,
+    SettingKey, SettingKind, SettingValue, Settings, limits,
+};
 use holdfast_proto::v1;
-use holdfast_service::ServiceError;
+use holdfast_service::{ServiceError, SettingsChange};
 use holdfast_state::{CommandBody, query};
+use zeroize::Zeroizing;
 
 use super::api::{Api, serve};
-use super::authorizer::{ChangeRequest, ask};
-use super::decode;
+use super::authorizer::ask;
+use super::{decode, encode};
+use crate::config::check_change;
 
 serve! { settings_service_server::SettingsService {
     list_settings(ListSettingsRequest) -> ListSettingsResponse: ListSettings => settings;
-    set_setting(SetSettingRequest) -> SetSettingResponse: SetSetting;
+    set_settings(SetSettingsRequest) -> SetSettingsResponse: SetSettings => change_settings;
+    list_setting_history(ListSettingHistoryRequest) -> ListSettingHistoryResponse: ListSettingHistory => setting_history;
 } }
+
+/// The changes of a request.
+pub(super) enum RequestedSettings {
+    /// One setting that the state machine applies itself.
+    Rule(SettingValue),
+    /// Settings of the services.
+    Services(SettingsChange),
+}
 
 impl Api {
     async fn settings(
@@ -21,20 +35,117 @@ impl Api {
         permit: Permit,
         (): (),
     ) -> Result<v1::ListSettingsResponse, ServiceError> {
-        let current = self.context.read_linearizable(&permit, query::settings).await?;
-        let settings = SettingKey::ALL.map(|key| v1::Setting {
+        let read = self.context.read_linearizable(&permit, |view| {
+            Ok((query::settings(view)?, query::service_settings(view, &SettingGroup::ALL)?))
+        });
+        let (rules, services) = read.await?;
+        let mut settings = Vec::from(SettingKey::ALL.map(|key| v1::Setting {
             key: key.to_string(),
-            value: current.get(key).to_string(),
+            value: rules.get(key).to_string(),
             default_value: Settings::default().get(key).to_string(),
             description: key.description().to_owned(),
+        }));
+        for definition in SERVICE_SETTINGS {
+            let SettingDefinition { name, default, description, .. } = *definition;
+            let value = services.get(name).map_or(default.to_owned(), |_| services.shown(name));
+            let (default_value, description) = (default.to_owned(), description.to_owned());
+            settings.push(v1::Setting { key: name.to_owned(), value, default_value, description });
+            settings.extend(services.table(name).into_iter().map(|(entry, value)| v1::Setting {
+                key: format!("{name}.{entry}"),
+                value,
+                ..Default::default()
+            }));
+        }
+        Ok(v1::ListSettingsResponse { settings })
+    }
+
+    async fn change_settings(
+        &self,
+        permit: Permit,
+        (id, requested, is_dry_run): (RequestId, RequestedSettings, bool),
+    ) -> Result<v1::SetSettingsResponse, ServiceError> {
+        let (differences, body) = match requested {
+            RequestedSettings::Rule(value) => {
+                let old = self.context.read_linearizable(&permit, query::settings).await?;
+                let old = old.get(value.key());
+                let difference = (old != value).then(|| old.describe_change(&value));
+                (Vec::from_iter(difference), CommandBody::SetSetting(value))
+            }
+            RequestedSettings::Services(change) => {
+                let sealing = (!is_dry_run).then_some(&*self.sealing);
+                let (old, edits) = self.context.prepare_settings(&permit, &change, sealing).await?;
+                let new = old.clone().with(&edits);
+                check_change(&new, &SettingEdit::groups(&edits), change.secrets, &self.data_dir)?;
+                (old.describe_changes(&new), CommandBody::EditSettings(edits))
+            }
+        };
+        if is_dry_run {
+            let changed = !differences.is_empty();
+            return Ok(v1::SetSettingsResponse { changed, differences, ..Default::default() });
+        }
+        let done = self.context.change(&permit, id, body).await?;
+        let revision = self.context.settings_revision().await?;
+        let position = Some(encode::position(done.position));
+        Ok(v1::SetSettingsResponse { changed: done.changed, position, differences, revision })
+    }
+
+    async fn setting_history(
+        &self,
+        permit: Permit,
+        (): (),
+    ) -> Result<v1::ListSettingHistoryResponse, ServiceError> {
+        let records = self.context.read_linearizable(&permit, query::setting_history).await?;
+        let entries = records.into_iter().map(|record| v1::SettingHistoryEntry {
+            audit_sequence: record.sequence,
+            time_ms: record.time.as_millis(),
+            actor: record.actor.as_ref().map(ToString::to_string).unwrap_or_default(),
+            change: record.detail.to_string(),
         });
-        Ok(v1::ListSettingsResponse { settings: settings.into() })
+        Ok(v1::ListSettingHistoryResponse { entries: entries.collect() })
     }
 }
 
 ask!(v1::ListSettingsRequest, (), |_request| Ok(()));
 
-ask!(v1::SetSettingRequest, ChangeRequest, |request| {
+ask!(v1::ListSettingHistoryRequest, (), |_request| Ok(()));
+
+ask!(v1::SetSettingsRequest, (RequestId, RequestedSettings, bool), |request| {
     let id = decode::request_id(&request.request_id)?;
-    Ok((id, CommandBody::SetSetting(request.key.parse::<SettingKey>()?.parse(&request.value)?)))
+    Ok((id, decode_changes(request.changes)?, request.dry_run))
 });
+
+fn decode_changes(changes: Vec<v1::SettingChange>) -> Result<RequestedSettings, FieldError> {
+    if changes.is_empty() {
+        return Err(FieldError::new("changes", "is empty"));
+    }
+    decode::check_max_len("changes", &changes, limits::MAX_SETTING_EDITS)?;
+    let (mut all, is_single) = (SettingsChange::default(), changes.len() == 1);
+    for v1::SettingChange { key, value } in changes {
+        let value = Zeroizing::new(value);
+        if let Ok(rule) = key.parse::<SettingKey>() {
+            if !is_single {
+                return Err(FieldError::new(key, "must be changed with a command of its own"));
+            }
+            let default = || Ok(Settings::default().get(rule));
+            let value = if value.is_empty() { default() } else { rule.parse(&value) };
+            return value.map(RequestedSettings::Rule);
+        }
+        let secret = SettingDefinition::of(&key).filter(|one| one.kind == SettingKind::Secret);
+        if let Some(secret) = secret.filter(|_| !value.is_empty()) {
+            let max = limits::MAX_SETTING_SECRET_BYTES;
+            if value.len() > max {
+                return Err(FieldError::new(secret.name, format!("has more than {max} bytes")));
+            }
+            all.secrets.insert(secret.name, value);
+            continue;
+        }
+        let mut edits = SettingEdit::unset_section(&key);
+        if edits.is_empty() || !value.is_empty() {
+            edits = vec![SettingEdit::new(&key, &value)?];
+        }
+        all.secrets.retain(|name, _| edits.iter().all(|edit| edit.key() != *name));
+        all.edits.extend(edits);
+    }
+    decode::check_max_len("changes", &all.edits, limits::MAX_SETTING_EDITS)?;
+    Ok(RequestedSettings::Services(all))
+}

@@ -11,26 +11,21 @@ use std::time::Duration;
 use holdfast_core::domain::{
     Actor, AuditAction, AuditOutcome, AuditRecord, Text, User, UserDomains,
 };
-use holdfast_core::fs::text;
 use holdfast_core::settings::{ConfigError, invalid_setting};
 use lettre::message::Mailbox;
 use lettre::message::header::ContentType;
 use lettre::transport::smtp::authentication::Credentials;
 use lettre::{AsyncSmtpTransport, AsyncTransport as _, Message, Tokio1Executor};
 
-use super::config::MailConfig;
+use super::config::mail::{MailConfig, NAME_PLACEHOLDER};
 
 pub(super) use delivery::Delivery;
 
-/// Maximum size of the SMTP password, in bytes.
-const MAX_PASSWORD_BYTES: u64 = 4096;
 /// The timeout of one SMTP session. The transport's own timeout covers only the TCP connection.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum length of an account name that is sent mail, in bytes: the limit of an address's local
 /// part (RFC 5321).
 const MAX_ACCOUNT_BYTES: usize = 64;
-/// The placeholder for the account name in an address template.
-pub(super) const NAME_PLACEHOLDER: &str = "{name}";
 
 /// Error from sending a mail.
 #[derive(Debug, thiserror::Error)]
@@ -86,13 +81,8 @@ impl Mailer {
         let mut builder = builder
             .map_err(|error| invalid_setting("mail.server", error.to_string()))?
             .timeout(Some(SESSION_TIMEOUT));
-        if let (Some(user), Some(path)) = (&config.user, &config.password_file) {
-            let password = text::read(path, MAX_PASSWORD_BYTES);
-            let password = password.map_err(|error| {
-                invalid_setting("mail.password_file", format!("{}: {error}", path.display()))
-            })?;
-            let password = password.trim().to_owned();
-            builder = builder.credentials(Credentials::new(user.clone(), password));
+        if let Some((user, password)) = &config.credentials {
+            builder = builder.credentials(Credentials::new(user.clone(), password.to_string()));
         }
         let rules = config.addresses.iter();
         let addresses =
@@ -223,8 +213,7 @@ mod tests {
         let config = MailConfig {
             server: "smtp://localhost".to_owned(),
             from: "holdfast@example.org".to_owned(),
-            user: None,
-            password_file: None,
+            credentials: None,
             addresses: [("CORP".to_owned(), rule.to_owned())].into(),
         };
         let (user, domains) = (User::new(domain, name).unwrap(), "corp.example".parse().unwrap());

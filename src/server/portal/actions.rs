@@ -160,13 +160,17 @@ impl<'a> Request<'a> {
         match self.action.operation {
             Operation::ApproveChange | Operation::CancelChange => {
                 let changes = portal.described_changes(person).await?;
-                match changes.into_iter().find(|change| change.change_id.to_string() == number) {
-                    Some(change) => page.facts([
-                        ("Change", Cell::text(change.summary)),
-                        ("Proposed by", Cell::person(&change.proposer_name, &change.proposed_by)),
-                        ("Proposed", page.frame.ago(change.proposed_at_ms)),
-                    ]),
-                    None => return Err(gone("This change is no longer pending.")),
+                let change =
+                    changes.into_iter().find(|change| change.change_id.to_string() == number);
+                let change = change.ok_or_else(|| gone("This change is no longer pending."))?;
+                page.facts([
+                    ("Change", Cell::text(change.summary)),
+                    ("Proposed by", Cell::person(&change.proposer_name, &change.proposed_by)),
+                    ("Proposed", page.frame.ago(change.proposed_at_ms)),
+                ]);
+                if !change.details.is_empty() {
+                    let rows = change.details.into_iter().map(|line| Row::new([Cell::prose(line)]));
+                    page.table(Table::new("Changed values", ["Changed value"], rows));
                 }
             }
             Operation::ConfirmMassRecovery | Operation::EndMassRecovery => {
@@ -182,7 +186,7 @@ impl<'a> Request<'a> {
                 page.heading("In force now", None);
                 page.facts(limit_facts(&status, &page.frame));
             }
-            Operation::SetSetting => {
+            Operation::SetSettings => {
                 let mut settings = portal.list_settings(person).await?.into_iter();
                 let setting = settings.find(|setting| setting.key == self.values.get("key"));
                 page.facts(setting.into_iter().flat_map(|setting| {

@@ -1,7 +1,5 @@
 //! Portal branding: an organisation's colour and logo.
 
-use std::path::Path;
-
 use axum::body::Bytes;
 use holdfast_core::domain::FieldError;
 use http::HeaderValue;
@@ -9,15 +7,16 @@ use http::HeaderValue;
 const STYLE: &str = include_str!("assets/portal.css");
 const LOGO: &[u8] = include_bytes!("assets/portal.svg");
 /// Maximum logo size, in bytes. Every page shows the logo.
-const MAX_LOGO_BYTES: u64 = 32 * 1024;
+const MAX_LOGO_BYTES: usize = 32 * 1024;
 /// Minimum contrast ratio for text (WCAG 2.2, 1.4.3).
 const MIN_CONTRAST: f64 = 4.5;
+const PNG_SIGNATURE: &[u8] = b"\x89PNG\r\n\x1a\n";
 const SVG: HeaderValue = HeaderValue::from_static("image/svg+xml");
 const PNG: HeaderValue = HeaderValue::from_static("image/png");
 
 /// The portal's stylesheet and logo.
 #[derive(Debug, Clone)]
-pub struct Branding {
+pub(crate) struct Branding {
     pub(super) style: Bytes,
     pub(super) logo: Bytes,
     /// Content type of the logo.
@@ -37,7 +36,7 @@ impl Branding {
     ///
     /// # Errors
     /// Fails if the colour is malformed or white text is not legible on it.
-    pub fn colored(self, color: &str) -> Result<Self, FieldError> {
+    pub(crate) fn colored(self, color: &str) -> Result<Self, FieldError> {
         let color = legible(color).map_err(|what| FieldError::new("portal.color", what))?;
         let own = format!(
             ":root {{ --accent: light-dark({color}, color-mix(in srgb, {color} 45%, #fff)); }}\n"
@@ -45,15 +44,24 @@ impl Branding {
         Ok(Self { style: [STYLE, &own].concat().into(), ..self })
     }
 
-    /// Sets the logo from an SVG or PNG file.
+    /// Sets the logo from the content of an SVG or PNG file.
     ///
     /// # Errors
-    /// Fails if the file is unreadable, too large, or of another type.
-    pub fn with_logo(self, path: &Path) -> Result<Self, FieldError> {
-        let (logo, kind) = read(path).map_err(|what| {
-            FieldError::new("portal.logo", format!("{}: {what}", path.display()))
-        })?;
-        Ok(Self { logo, kind, ..self })
+    /// Fails if the file is too large, or of another type.
+    pub(crate) fn with_logo(self, logo: Vec<u8>) -> Result<Self, FieldError> {
+        let invalid = |what: String| FieldError::new("portal.logo", what);
+        let size = logo.len();
+        if size > MAX_LOGO_BYTES {
+            return Err(invalid(format!("has {size} bytes, and {MAX_LOGO_BYTES} are allowed")));
+        }
+        let kind = if logo.starts_with(PNG_SIGNATURE) {
+            PNG
+        } else if logo.windows(4).any(|bytes| bytes == b"<svg") {
+            SVG
+        } else {
+            return Err(invalid("must be an SVG or PNG file".to_owned()));
+        };
+        Ok(Self { logo: logo.into(), kind, ..self })
     }
 }
 
@@ -77,19 +85,6 @@ fn legible(color: &str) -> Result<&str, String> {
     Ok(color)
 }
 
-fn read(path: &Path) -> Result<(Bytes, HeaderValue), String> {
-    let kind = match path.extension().and_then(|extension| extension.to_str()) {
-        Some("svg") => SVG,
-        Some("png") => PNG,
-        _ => return Err("must be an .svg or .png file".to_owned()),
-    };
-    let size = std::fs::metadata(path).map_err(|error| error.to_string())?.len();
-    if size > MAX_LOGO_BYTES {
-        return Err(format!("has {size} bytes, and {MAX_LOGO_BYTES} are allowed"));
-    }
-    Ok((std::fs::read(path).map_err(|error| error.to_string())?.into(), kind))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -108,18 +103,15 @@ mod tests {
 
     #[test]
     fn logo_must_be_a_small_svg_or_png() {
-        let dir = tempfile::tempdir().unwrap();
-        let file = |name: &str, bytes: u64| {
-            let path = dir.path().join(name);
-            std::fs::File::create(&path).unwrap().set_len(bytes).unwrap();
-            path
+        let with = |start: &[u8], bytes| {
+            let mut logo = start.to_vec();
+            logo.resize(bytes, b' ');
+            Branding::default().with_logo(logo)
         };
-        let look = Branding::default().with_logo(&file("logo.png", MAX_LOGO_BYTES)).unwrap();
-        assert_eq!(look.kind, "image/png");
-        for path in
-            [file("large.png", MAX_LOGO_BYTES + 1), file("logo.bmp", 1), dir.path().join("no.svg")]
-        {
-            let error = Branding::default().with_logo(&path).unwrap_err().to_string();
+        assert_eq!(with(PNG_SIGNATURE, MAX_LOGO_BYTES).unwrap().kind, "image/png");
+        assert_eq!(with(b"<?xml?><svg", 20).unwrap().kind, "image/svg+xml");
+        for refused in [with(PNG_SIGNATURE, MAX_LOGO_BYTES + 1), with(b"BM", 20)] {
+            let error = refused.unwrap_err().to_string();
             assert!(error.starts_with("portal.logo"), "{error}");
         }
     }

@@ -229,7 +229,7 @@ actions! {
             "The change is discarded.";
     }
     "/settings" => {
-        "setting" SetSetting dangerous, "Change" / "Change the setting", [fixed("key", "Setting"), Field::text("value", "Value")],
+        "setting" SetSettings dangerous, "Change" / "Change the setting", [fixed("key", "Setting"), Field::text("value", "Value")],
             "The value applies on all servers. A change that loosens a control waits for a second \
              administrator.",
             "The setting is changed.";

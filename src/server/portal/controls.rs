@@ -7,6 +7,7 @@ use axum::extract::{Query, State};
 use axum::response::IntoResponse as _;
 use holdfast_client::console::Exit;
 use holdfast_client::views::StatusView;
+use holdfast_core::domain::{SettingDefinition, SettingKind};
 use holdfast_proto::v1;
 
 use super::Portal;
@@ -153,13 +154,18 @@ pub(super) async fn settings(
         Page::new(portal.frame(&person)?, "Settings", "These values are the same on all servers.");
     let row = |setting: &v1::Setting| {
         let v1::Setting { key, value, default_value, description } = setting;
+        // Secrets and files are read on the administrator's machine, and a table has only entries.
+        let is_text = SettingDefinition::of(key).is_none_or(|found| {
+            matches!(found.kind, SettingKind::Text | SettingKind::List)
+                || found.entry(key).is_some()
+        });
         Row::new([
             Cell::code(key),
-            Cell::text(value),
+            Cell::prose(value),
             Cell::text(default_value),
-            Cell::text(sentence(description)),
+            Cell::prose(description),
         ])
-        .action(page.frame.action("setting", [("key", key), ("value", value)]))
+        .action(page.frame.action("setting", [("key", key), ("value", value)]).filter(|_| is_text))
     };
     let columns = ["Setting", "Value", "Default", "Meaning"];
     let table = Table::new("List of settings", columns, settings.iter().map(row));
@@ -210,7 +216,10 @@ pub(super) async fn cluster(
     page.table(Table::new("Members", ["Server", "Health", "Role", "Version", "Problem"], rows));
     page.heading("Backup", None);
     match raw.last_backup_ms {
-        0 => page.notice(Tone::Warning, "No scheduled backup has been stored. Set a destination in the section [backup] of the servers' configuration."),
+        0 => page.notice(
+            Tone::Warning,
+            "No scheduled backup has been stored. Choose a location with the setting backup.to.",
+        ),
         at => page.facts([("Last scheduled backup", page.frame.ago(at))]),
     }
     page.heading(&format!("Certificates, as server {} has them", raw.node_id), None);

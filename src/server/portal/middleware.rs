@@ -133,7 +133,7 @@ fn reject_request(portal: &Portal, headers: &HeaderMap) -> Option<Failure> {
     }
     let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     let own = portal.url.strip_prefix("https://").unwrap_or_default();
-    (!host.eq_ignore_ascii_case(own)).then(|| {
+    (!own.is_empty() && !host.eq_ignore_ascii_case(own)).then(|| {
         let message = format!("this portal has one address: {}", portal.url);
         Failure::new(StatusCode::MISDIRECTED_REQUEST, "OTHER_HOST", message)
     })

@@ -69,7 +69,7 @@ pub(crate) const MAX_POLICY_FORM_BYTES: usize = 4 * holdfast_core::domain::limit
 
 /// The portal's configuration and shared state.
 pub(crate) struct Portal {
-    /// The portal's only URL, such as `https://keys.example.org`.
+    /// The portal's only URL, such as `https://keys.example.org`; empty if it answers under any name.
     pub url: String,
     /// A notice that portal users see first, such as the help desk's opening hours; may be empty.
     pub notice: String,
@@ -90,7 +90,7 @@ pub(crate) struct Portal {
     /// The OIDC provider. `None` if people do not log in there.
     pub provider: Option<Provider>,
     /// Active Directory. `None` if people do not log in with it.
-    pub directory: Option<PasswordLogin>,
+    pub directory: Option<Arc<PasswordLogin>>,
     /// Whether this is the Internet-facing port, which serves only the self-service pages.
     pub self_service_only: bool,
     /// This server's seal state and keys, which the portal's health check uses to decide whether
@@ -124,6 +124,7 @@ pub struct PortCounters {
 }
 
 /// The OIDC provider that users log in with.
+#[derive(Clone)]
 pub(crate) struct Provider {
     /// The provider's metadata and token verifier.
     pub tokens: Arc<TokenVerifier>,

@@ -235,11 +235,10 @@ impl Call<'_> {
                 send!(call.admin.allow_certificate(AllowCertificateRequest { subject })).changed
             }
             "setting" => {
-                send!(call.settings.set_setting(SetSettingRequest {
-                    key: form.text("key"),
-                    value: form.text("value")
-                }))
-                .changed
+                let changes =
+                    vec![v1::SettingChange { key: form.text("key"), value: form.text("value") }];
+                send!(call.settings.set_settings(SetSettingsRequest { changes, dry_run: false }))
+                    .changed
             }
             _ => self.change_controls(action).await?,
         })

@@ -9,6 +9,7 @@ use holdfast_service::{Context, Destination, ServiceError};
 use holdfast_state::{AuditArchive, StateMeta};
 
 use crate::backups::{BackupLocation, BackupLocationError};
+use crate::config::backup::BackupConfig;
 
 /// Error from storing an archive of audit records.
 #[derive(Debug, thiserror::Error)]
@@ -29,7 +30,7 @@ pub(super) enum ArchiveError {
 /// records. An archive that an earlier attempt has left is verified instead of being replaced.
 pub(super) async fn store(
     context: &Context,
-    location: &str,
+    location: &BackupConfig,
     records: &[AuditRecord],
     feeds: &BTreeSet<Destination>,
 ) -> Result<Option<AuditArchive>, ArchiveError> {
@@ -51,7 +52,8 @@ pub(super) async fn store(
         first.sequence, end.sequence
     );
     let content = writer.finish()?.0;
-    let stored = BackupLocation::open(location)?.put_and_read_back(&name, content).await?;
+    let location = BackupLocation::open_with(&location.to, location.access.as_ref())?;
+    let stored = location.put_and_read_back(&name, content).await?;
     let source = "the audit log".to_owned();
     let anchor = Anchor { position: end, cluster: Some(cluster), time: None, source };
     let verified = verify_export(stored.as_ref(), &[anchor]);

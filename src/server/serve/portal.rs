@@ -10,7 +10,6 @@ use axum::Router;
 use axum::body::Body;
 use futures::StreamExt as _;
 use futures::future::OptionFuture;
-use holdfast_auth::oidc::TokenVerifier;
 use holdfast_core::domain::limits;
 use holdfast_core::tls::{Conn, Incoming, IncomingOptions, incoming};
 use http::Request;
@@ -27,7 +26,6 @@ use tower::{Layer as _, ServiceExt as _};
 
 use super::{MAX_TOKEN_HEADER_BYTES, Server, TlsReloader};
 use crate::config::PortalConfig;
-use crate::error::ServeError;
 use crate::grpc::{BearerAuthLayer, CallerLimits, ObserveLayer, RpcMetrics};
 use crate::portal::{LocalApi, PasswordLogin, PortCounters, Portal, Provider, router};
 
@@ -64,82 +62,114 @@ impl HttpLimits {
 /// The portal's ports with their counters: the internal port, then the self-service port.
 pub(super) type PortalListeners = [(Option<TcpListener>, Arc<PortCounters>); 2];
 
+/// The ways to log in to the portal other than with a certificate.
+#[derive(Default)]
+pub(super) struct PortalLogins {
+    pub(super) provider: Option<Provider>,
+    pub(super) directory: Option<Arc<PasswordLogin>>,
+}
+
+/// The part of a portal port that outlasts changes of the settings.
+struct PortalPort {
+    self_service_only: bool,
+    counters: Arc<PortCounters>,
+    paused_until: watch::Sender<Instant>,
+    pages: watch::Sender<Router>,
+}
+
+/// The pages of the portal's ports, which are replaced when the settings change.
+pub(super) struct PortalPages {
+    ports: Vec<PortalPort>,
+    bearer: BearerAuthLayer,
+    api: LocalApi,
+}
+
+impl PortalPages {
+    /// Serves all later requests, also those on open connections, with these settings.
+    pub(super) fn publish(&self, server: &Server, config: &PortalConfig, logins: &PortalLogins) {
+        for port in &self.ports {
+            let own_url = config.self_service_url.as_ref().filter(|_| port.self_service_only);
+            let pages = router(Portal {
+                url: own_url.or(config.url.as_ref()).cloned().unwrap_or_default(),
+                notice: config.notice.clone(),
+                help_desk: config.help_desk.clone(),
+                branding: config.branding.clone(),
+                proxies: server.portal_proxies(),
+                context: Arc::clone(&server.context),
+                authorities: Arc::clone(&server.credentials.authorities),
+                bearer: self.bearer.clone(),
+                api: self.api.clone(),
+                provider: logins.provider.clone(),
+                directory: logins.directory.clone(),
+                self_service_only: port.self_service_only,
+                sealing: Arc::clone(&server.sealing),
+                report_table: Arc::clone(&server.reports),
+                watchdog_fired_at: parking_lot::Mutex::default(),
+                paused_until: port.paused_until.clone(),
+                counters: Arc::clone(&port.counters),
+            });
+            drop(port.pages.send_replace(pages));
+        }
+    }
+}
+
 impl Server {
-    /// Serves the portal, if it is configured, until `drained` is set.
+    /// Returns the portal's pages, and the future that serves its ports until `drained` is set.
+    /// Publish the pages before the future is polled.
     pub(super) fn portal_server(
         &self,
         [all, own]: PortalListeners,
         renewal: &TlsReloader,
         (api, rpc): (Routes, RpcMetrics),
-        (bearer, tokens): (BearerAuthLayer, Option<Arc<TokenVerifier>>),
+        bearer: BearerAuthLayer,
         drained: watch::Receiver<bool>,
-    ) -> Result<impl Future<Output = ()> + Send + use<>, ServeError> {
+    ) -> (PortalPages, impl Future<Output = ()> + Send + use<>) {
         let max_requests = self.config.limits.max_requests;
         let api = self.guard().with_caller_limits(CallerLimits::new(max_requests)).layer(api);
         let api = ObserveLayer::new(rpc, max_requests).layer(api);
-        let mut served = Vec::new();
-        if let (Some(config), Some(port)) = (&self.config.portal, renewal.portal_port()) {
-            for ((listener, counters), self_service_only) in [(all, false), (own, true)] {
-                let Some(listener) = listener else { continue };
-                let kind = (self_service_only, Arc::clone(&counters));
-                let portal = self.portal(config, kind, (&bearer, tokens.as_ref()), &api)?;
-                let connections = incoming(listener, port.clone(), self.browser_options(&portal));
-                let limits =
-                    if self_service_only { HttpLimits::SELF_SERVICE } else { HttpLimits::INTERNAL };
-                let pages = router(portal);
-                served.push(serve_pages(connections, pages, limits, counters, drained.clone()));
-            }
+        let (mut ports, mut served) = (Vec::new(), Vec::new());
+        for ((listener, counters), self_service_only) in [(all, false), (own, true)] {
+            let Some((listener, tls)) = listener.zip(renewal.portal_port()) else { continue };
+            let port = PortalPort {
+                self_service_only,
+                counters: Arc::clone(&counters),
+                paused_until: watch::Sender::new(Instant::now()),
+                pages: watch::Sender::default(),
+            };
+            let connections = incoming(listener, tls, self.browser_options(&port));
+            let limits =
+                if self_service_only { HttpLimits::SELF_SERVICE } else { HttpLimits::INTERNAL };
+            let current = port.pages.subscribe();
+            let pages =
+                Router::new().fallback_service(tower::service_fn(move |request: Request<Body>| {
+                    current.borrow().clone().oneshot(request)
+                }));
+            served.push(serve_pages(connections, pages, limits, counters, drained.clone()));
+            ports.push(port);
         }
-        Ok(async move {
+        let served = async move {
             futures::future::join_all(served).await;
-        })
+        };
+        (PortalPages { ports, bearer, api }, served)
     }
 
-    fn browser_options(&self, portal: &Portal) -> IncomingOptions {
+    fn portal_proxies(&self) -> Vec<std::net::IpAddr> {
+        self.config.portal.as_ref().map(|own| own.proxies.clone()).unwrap_or_default()
+    }
+
+    fn browser_options(&self, port: &PortalPort) -> IncomingOptions {
         let limits = &self.config.limits;
         let mut max_per_address = limits.max_connections_per_address;
-        if portal.self_service_only {
+        if port.self_service_only {
             max_per_address = max_per_address.min(MAX_SELF_SERVICE_CONNECTIONS_PER_ADDRESS);
         }
-        let counters = Arc::clone(&portal.counters.connections);
+        let counters = Arc::clone(&port.counters.connections);
         IncomingOptions {
             max_per_address,
-            proxies: portal.proxies.clone(),
-            paused_until: Some(portal.paused_until.subscribe()),
+            proxies: self.portal_proxies(),
+            paused_until: Some(port.paused_until.subscribe()),
             ..self.incoming_options(limits.max_connections, counters)
         }
-    }
-
-    fn portal(
-        &self,
-        config: &PortalConfig,
-        (self_service_only, counters): (bool, Arc<PortCounters>),
-        (bearer, tokens): (&BearerAuthLayer, Option<&Arc<TokenVerifier>>),
-        api: &LocalApi,
-    ) -> Result<Portal, ServeError> {
-        let provider = tokens.cloned().zip(config.login_client()?);
-        let domains = self.config.account_claims().into_keys().collect();
-        let directory = self.config.directory.as_ref().map(|directory| directory.client(domains));
-        let own_url = config.self_service_url.as_ref().filter(|_| self_service_only);
-        Ok(Portal {
-            url: own_url.unwrap_or(&config.url).clone(),
-            notice: config.notice.clone(),
-            help_desk: config.help_desk.clone(),
-            branding: config.theme()?,
-            proxies: config.proxies.clone(),
-            context: Arc::clone(&self.context),
-            authorities: Arc::clone(&self.credentials.authorities),
-            bearer: bearer.clone(),
-            api: api.clone(),
-            provider: provider.map(|(tokens, client)| Provider { tokens, client }),
-            directory: directory.transpose()?.map(PasswordLogin::new),
-            self_service_only,
-            sealing: Arc::clone(&self.sealing),
-            report_table: Arc::clone(&self.reports),
-            watchdog_fired_at: parking_lot::Mutex::default(),
-            paused_until: watch::Sender::new(Instant::now()),
-            counters,
-        })
     }
 }
 

@@ -2,16 +2,15 @@
 //! connection closes.
 
 use std::io;
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use holdfast_core::crypto::{Authority, CertificateError};
+use holdfast_core::crypto::Authority;
 use holdfast_core::tls::{Connector, Identity, TlsError, syslog_client_config};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::config::SyslogTarget;
+use crate::config::syslog::SyslogTarget;
 
 /// Timeout for connecting to the syslog server, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -24,8 +23,6 @@ const EARLY_CLOSE_WINDOW: Duration = Duration::from_secs(1);
 /// Error from delivering messages to the syslog server.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SyslogClientError {
-    #[error("audit.syslog_ca: {0}")]
-    Ca(#[from] CertificateError),
     #[error("{0}")]
     Tls(#[from] TlsError),
     #[error("{0}")]
@@ -34,11 +31,9 @@ pub(crate) enum SyslogClientError {
     Timeout,
     #[error(
         "the connection ended without TLS close_notify, which this syslog server has sent before: an intermediary may have cut it off \
-         (if the syslog server was changed, restart this server)"
+         (if the syslog server was replaced, restart this server)"
     )]
     MissingCloseNotify,
-    #[error("the server is stopping")]
-    ShuttingDown(#[from] holdfast_core::runtime::TaskInterrupted),
 }
 
 /// How the syslog server closed a connection that was not reset.
@@ -54,15 +49,15 @@ pub(crate) enum CloseKind {
 #[derive(Debug)]
 pub(crate) struct SyslogClient {
     target: SyslogTarget,
-    /// PEM file with the CA that verifies the syslog server; `None` for plain TCP.
-    ca: Option<PathBuf>,
+    /// The CA that verifies the syslog server; `None` for plain TCP.
+    ca: Option<Authority>,
     /// Whether the syslog server has closed a connection cleanly since startup. If so, a missing
     /// TLS close_notify counts as a failed delivery.
     closes_cleanly: AtomicBool,
 }
 
 impl SyslogClient {
-    pub(crate) fn new(target: SyslogTarget, ca: Option<PathBuf>) -> Self {
+    pub(crate) fn new(target: SyslogTarget, ca: Option<Authority>) -> Self {
         Self { target, ca, closes_cleanly: AtomicBool::new(false) }
     }
 
@@ -95,17 +90,14 @@ impl SyslogClient {
         frames: &[u8],
     ) -> Result<CloseKind, SyslogClientError> {
         let SyslogTarget { host, port, .. } = &self.target;
-        let Some(ca) = self.ca.clone() else {
+        let Some(ca) = &self.ca else {
             let host = host.trim_start_matches('[').trim_end_matches(']');
             let dialled =
                 tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect((host, *port))).await;
             let stream = dialled.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
             return write_with_timeout(stream, frames).await;
         };
-        // Read the file for each connection, so that the CA can be replaced without a restart.
-        let reading =
-            holdfast_core::runtime::blocking(move || Authority::from_pem_file("collector", &ca));
-        let config = syslog_client_config(&reading.await??, identity)?;
+        let config = syslog_client_config(ca, identity)?;
         let stream = Connector::new(config, CONNECT_TIMEOUT).connect(host, *port).await?;
         write_with_timeout(stream, frames).await
     }

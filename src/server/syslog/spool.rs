@@ -52,7 +52,9 @@ struct Queue {
 
 /// Exclusive lock on the spool directory, held until it is dropped.
 #[derive(Debug)]
-pub(super) struct Lock(#[expect(dead_code, reason = "held only to release the lock on drop")] File);
+pub(in super::super) struct Lock(
+    #[expect(dead_code, reason = "held only to release the lock on drop")] File,
+);
 
 /// On-disk queue of checkpoints for the syslog server: the spool directory and its in-memory index.
 #[derive(Debug)]
@@ -225,7 +227,7 @@ impl Spool {
 
     /// Moves the directory lock to the task that drains the spool. A stopped server then no longer
     /// blocks the next one, even if its metrics are still referenced.
-    pub(super) fn take_lock(&self) -> Option<Lock> {
+    pub(in super::super) fn take_lock(&self) -> Option<Lock> {
         self.lock.lock().take()
     }
 

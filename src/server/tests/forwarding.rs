@@ -21,7 +21,6 @@ use tokio::net::TcpListener;
 
 use super::checkpoints::metric;
 use super::*;
-use crate::config::WebhookConfig;
 
 const SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
 
@@ -37,7 +36,8 @@ struct Received {
 /// A webhook receiver that verifies the signature of each request.
 struct Receiver {
     received: Arc<Mutex<Received>>,
-    config: WebhookConfig,
+    /// The settings for this receiver, in TOML.
+    settings: String,
     _task: JoinHandle<()>,
 }
 
@@ -88,8 +88,10 @@ impl Receiver {
             }
         });
         let [ca, secret_file] = files;
-        let config = WebhookConfig { url, ca, secret_file };
-        Self { received, config, _task: task }
+        let settings = format!(
+            "[audit]\nwebhook = {url:?}\nwebhook_ca_file = {ca:?}\nwebhook_secret_file = {secret_file:?}"
+        );
+        Self { received, settings, _task: task }
     }
 
     /// Waits until the receiver has the newest record.
@@ -112,9 +114,8 @@ async fn records_reach_file_and_webhook_in_order_despite_failures_and_restarts()
     let bench = Bench::ready().await;
     let receiver = Receiver::start(bench.dir.path()).await;
     let path = bench.dir.path().join("records.jsonl");
-    let mut config = config(&bench, 8);
-    config.audit.records_file = Some(path.clone());
-    config.audit.webhook = Some(receiver.config.clone());
+    configure(&bench, &format!("{}\nrecords_file = {path:?}", receiver.settings)).await;
+    let config = config(&bench, 8);
     let running = TestServer::start_with(bench, config.clone()).await;
     let first = receiver.wait_until_current(&running).await;
     assert_eq!(first, (1..=first.len() as u64).collect::<Vec<_>>());

@@ -7,7 +7,6 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 
 use super::*;
-use crate::config::MailConfig;
 use holdfast_service::testing::{PROTECTOR, request};
 
 /// The mails that the test server has accepted, as recipient and text.
@@ -77,14 +76,9 @@ async fn new_disclosures_are_mailed_and_a_bad_address_blocks_no_other_mail() {
     bench.grant(60, "alice", Role::HelpDesk).await;
     bench.escrow(b"secret").await;
     disclose(&bench, 70).await;
-    let mut config = config(&bench, 8);
-    config.mail = Some(MailConfig {
-        server,
-        from: "Holdfast <holdfast@example.org>".to_owned(),
-        user: None,
-        password_file: None,
-        addresses: [("corp".to_owned(), "{name}@corp.example".to_owned())].into(),
-    });
+    let mail = "from = 'Holdfast <holdfast@example.org>'\naddresses.corp = '{name}@corp.example'";
+    configure(&bench, &format!("[mail]\nserver = {server:?}\n{mail}")).await;
+    let config = config(&bench, 8);
     let running = TestServer::start_with(bench, config).await;
     let deadline = Instant::now() + WAIT_TIMEOUT;
     let noted = || query::forwarded(running.bench.context.consensus().state_store()).unwrap().mail;

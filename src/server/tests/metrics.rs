@@ -7,12 +7,11 @@ use holdfast_core::testing::reference::{assert_current, header, row};
 
 use super::permissions::{Raw as _, call_with};
 use super::*;
-use crate::config::BackupConfig;
 
 const INTRODUCTION: &str = "# Metrics
 
 Each server serves these metrics at `/metrics` on its monitoring port, in the OpenMetrics text
-format. The metrics of an optional feature, such as OIDC, syslog or scheduled backups, are absent
+format. The metrics of an optional feature, such as OIDC, syslog or the checkpoint file, are absent
 unless the feature is configured. A counter or histogram with labels is absent until its first event.
 See [Monitoring](../operate/monitoring.md) for what to alert on.
 
@@ -27,18 +26,14 @@ async fn all_metrics() -> String {
     let backups = tempfile::tempdir().unwrap();
     let syslog = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
     let mut config = config(&bench, 8);
-    config.oidc = Some(oidc::settings(&provider));
     config.audit.checkpoint_file = Some(dir.join("checkpoints.jsonl"));
-    config.audit.records_file = Some(dir.join("records.jsonl"));
-    config.audit.syslog = Some(format!("tcp://{}", syslog.local_addr().unwrap()).parse().unwrap());
-    config.audit.syslog_spool = Some(dir.join("spool"));
-    config.backup = Some(BackupConfig {
-        to: backups.path().display().to_string(),
-        at: vec!["03:00".parse().unwrap()],
-        keep_days: 1,
-        keep_weeks: 0,
-        keep_months: 0,
-    });
+    let (records, syslog) = (dir.join("records.jsonl"), syslog.local_addr().unwrap());
+    let more = format!(
+        "backup.to = {:?}\n[audit]\nrecords_file = {records:?}\nsyslog = 'tcp://{syslog}'",
+        backups.path()
+    );
+    configure(&bench, &oidc::settings(&provider)).await;
+    configure(&bench, &more).await;
     bench.node.take_snapshot().await.unwrap();
     let running = TestServer::start_with(bench, config).await;
     // A call with a token creates the first series of the RPC and OIDC metrics.

@@ -1,6 +1,5 @@
 //! Tests of access tokens on the client port, with and without a client certificate.
 
-use holdfast_auth::oidc::SigningAlgorithm;
 use holdfast_auth::oidc::testing::profiles::{self, ProviderProfile};
 use holdfast_auth::oidc::testing::{AUDIENCE, Behaviour, TestKey, TestProvider};
 use holdfast_core::domain::{DeviceId, Fingerprint, Role};
@@ -11,7 +10,6 @@ use tonic_health::pb::HealthCheckResponse;
 
 use super::permissions::{Raw as _, call_with};
 use super::*;
-use crate::config::OidcConfig;
 
 /// A test OIDC provider and its signing key.
 pub(super) struct Provider {
@@ -30,31 +28,26 @@ impl Provider {
 pub(super) async fn running() -> (TestServer, Provider) {
     let key = TestKey::ed("k1");
     let shown = TestProvider::start(&[&key]).await;
-    (start(settings(&shown)).await, Provider { shown, key })
+    (start(&[&settings(&shown)]).await, Provider { shown, key })
 }
 
-pub(super) fn settings(shown: &TestProvider) -> OidcConfig {
-    OidcConfig {
-        issuer: shown.issuer.parse().unwrap(),
-        audience: Some(AUDIENCE.to_owned()),
-        algorithms: [SigningAlgorithm::EdDsa].into(),
-        ca_file: shown.ca_file.clone(),
-        subject_claim: "sub".to_owned(),
-        group_claim: "groups".to_owned(),
-        max_age_s: 900,
-        leeway_s: 30,
-        keys_refresh_s: 300,
-        keys_max_age_s: 3600,
-        roles: Role::ALL.map(|role| (role.as_str().to_owned(), role.into())).into(),
-        second_factor_acr: Vec::new(),
-        second_factor_amr: Vec::new(),
-    }
+/// Returns the settings for a provider, in TOML.
+pub(super) fn settings(shown: &TestProvider) -> String {
+    let roles = Role::ALL.into_iter().filter(|role| *role != Role::DataMigration);
+    let roles: Vec<_> = roles.map(|role| format!("roles.{role} = '{role}'")).collect();
+    let TestProvider { issuer, ca_file, .. } = shown;
+    format!(
+        "[oidc]\nissuer = {issuer:?}\naudience = '{AUDIENCE}'\nalgorithms = 'EdDSA'\nca_file = {ca_file:?}\n{}",
+        roles.join("\n")
+    )
 }
 
-async fn start(oidc: OidcConfig) -> TestServer {
+async fn start(settings: &[&str]) -> TestServer {
     let bench = Bench::ready().await;
+    for text in settings {
+        configure(&bench, text).await;
+    }
     let mut config = config(&bench, 100);
-    config.oidc = Some(oidc);
     config.limits.max_connections = 40;
     TestServer::start_with(bench, config).await
 }
@@ -101,12 +94,11 @@ async fn search_as(shape: impl Fn(&str) -> ProviderProfile) -> (Status, Option<S
     let shown = TestProvider::start(&[]).await;
     let shape = shape(&shown.issuer);
     shown.imitate(&shape);
-    let mut settings = settings(&shown);
-    settings.algorithms = [SigningAlgorithm::Rs256].into();
-    settings.audience = Some(shape.audience);
-    settings.subject_claim = shape.subject_claim.to_owned();
-    settings.roles = [(shape.group, Role::HelpDesk.into())].into();
-    let running = start(settings).await;
+    let ProviderProfile { audience, subject_claim, group, .. } = &shape;
+    let own = format!(
+        "[oidc]\nalgorithms = 'RS256'\naudience = {audience:?}\nsubject_claim = {subject_claim:?}\nroles.{group:?} = 'help-desk'"
+    );
+    let running = start(&[&settings(&shown), &own]).await;
     let channel = running.connect_anonymously(running.port).await.unwrap();
     let query = Some(v1::find_keys_request::Query::DeviceId(DEVICE.to_string()));
     let request = v1::FindKeysRequest { request_id: uuid::Uuid::new_v4().to_string(), query };

@@ -120,8 +120,9 @@ RecoveryService/ListReasons           H A R U X . . . .
 ReportService/ExportReports           H A R . X . . . .
 ReportService/RunRecoveryAudit        . . . U . . . . .
 ReportService/RunReport               H A R . X . . . .
+SettingsService/ListSettingHistory    . . . . X . . . .
 SettingsService/ListSettings          H A R U X . . . .
-SettingsService/SetSetting            . . . . X . . . .
+SettingsService/SetSettings           . . . . X . . . .
 ";
 
 pub(super) trait Raw {

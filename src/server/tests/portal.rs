@@ -25,7 +25,7 @@ use serde_json::Value;
 
 use super::oidc::{Provider, settings};
 use super::*;
-use crate::config::{PortalConfig, SelfServiceConfig};
+use crate::config::PortalHostConfig;
 use browser::Browser;
 use holdfast_service::testing::{PROTECTOR, luks2_key, may_import, sealed_import};
 
@@ -62,39 +62,29 @@ fn certificate(dir: &std::path::Path) -> (CertificateDer<'static>, [std::path::P
 
 impl Portal {
     async fn start() -> Self {
-        Self::start_with(|_| ()).await
+        Self::start_with("", |_| ()).await
     }
 
-    async fn start_with(change: impl FnOnce(&mut Config)) -> Self {
+    /// Starts a portal with `more` settings in TOML, and a changed configuration.
+    async fn start_with(more: &str, change: impl FnOnce(&mut Config)) -> Self {
         let key = TestKey::ed("k1");
         let shown = TestProvider::start(&[&key]).await;
         let bench = Bench::ready().await;
+        let own = format!(
+            "self_service.claims.CORP = 'account'\n[portal]\nurl = {URL:?}\nclient_id = 'portal'\n\
+             help_desk = '+49 30 1234'\ncolor = '#7a1fa2'"
+        );
+        for text in
+            [settings(&shown).as_str(), &own, more].into_iter().filter(|text| !text.is_empty())
+        {
+            configure(&bench, text).await;
+        }
         let secret = luks2_key();
         bench.escrow(secret.as_bytes()).await;
         let (ca, [cert, private]) = certificate(bench.dir.path());
         let mut config = config(&bench, 100);
-        config.oidc = Some(settings(&shown));
         config.portal_listen = Some("127.0.0.1:0".parse().unwrap());
-        config.portal = Some(PortalConfig {
-            url: URL.to_owned(),
-            cert,
-            key: private,
-            client_id: Some("portal".to_owned()),
-            client_secret_file: None,
-            scope: None,
-            max_login_age_s: 3600,
-            resource: None,
-            notice: String::new(),
-            help_desk: "+49 30 1234".to_owned(),
-            color: Some("#7a1fa2".to_owned()),
-            logo: None,
-            proxies: Vec::new(),
-            self_service_url: None,
-        });
-        config.self_service = Some(SelfServiceConfig {
-            claims: [("CORP".to_owned(), "account".to_owned())].into(),
-            without: Vec::new(),
-        });
+        config.portal = Some(PortalHostConfig { cert, key: private, proxies: Vec::new() });
         change(&mut config);
         let running = TestServer::start_with(bench, config).await;
         let port = running.portal;

@@ -158,19 +158,16 @@ fn frames(mut bytes: &[u8]) -> Vec<String> {
     found
 }
 
-/// Returns a configuration that sends to a syslog server on `port`.
-fn sending(bench: &Bench, port: u16, ca: Option<&TestCa>) -> Config {
-    let mut config = config(bench, 8);
-    let scheme = if ca.is_some() { "tls" } else { "tcp" };
-    config.audit.syslog = Some(format!("{scheme}://localhost:{port}").parse().unwrap());
-    config.audit.syslog_spool = Some(spool(bench));
-    config.audit.syslog_ca = ca.map(|ca| {
-        let path = bench.dir.path().join("collector-ca.pem");
-        let file = std::fs::File::create(&path);
+/// Sets a syslog server on `port`, and returns the server's configuration.
+async fn sending(bench: &Bench, port: u16, ca: Option<&TestCa>) -> Config {
+    let mut text = format!("[audit]\nsyslog = 'tcp://localhost:{port}'");
+    if let Some(ca) = ca {
+        let file = std::fs::File::create(bench.dir.path().join("collector-ca.pem"));
         std::io::Write::write_all(&mut file.unwrap(), ca.pem().as_bytes()).unwrap();
-        path
-    });
-    config
+        text = text.replace("tcp://", "tls://") + "\nsyslog_ca_file = 'collector-ca.pem'";
+    }
+    configure(bench, &text).await;
+    config(bench, 8)
 }
 
 fn spool(bench: &Bench) -> PathBuf {
@@ -205,7 +202,7 @@ async fn wait_for_spooled(bench: &Bench, count: usize) -> Vec<u64> {
 async fn no_checkpoint_is_lost_across_a_syslog_outage_and_a_restart() {
     let collector = TestSyslogServer::start(Behaviour::Plain, 0).await;
     let bench = Bench::ready().await;
-    let config = sending(&bench, collector.address.port(), None);
+    let config = sending(&bench, collector.address.port(), None).await;
     let running = TestServer::start_with(bench, config.clone()).await;
     collector.wait_until_current(&running).await;
     metric(&running, "audit_syslog_failing", 0).await;
@@ -243,7 +240,7 @@ async fn checkpoints_unread_by_a_crashed_syslog_server_are_resent() {
     for behaviour in [Behaviour::Crashes, Behaviour::ClosesEarly] {
         let collector = TestSyslogServer::start(behaviour, 0).await;
         let bench = Bench::ready().await;
-        let config = sending(&bench, collector.address.port(), None);
+        let config = sending(&bench, collector.address.port(), None).await;
         let running = TestServer::start_with(bench, config).await;
         metric(&running, "audit_syslog_failing", 1).await;
         let missed = wait_for_spooled(&running.bench, 1).await;
@@ -261,7 +258,7 @@ async fn checkpoints_unread_by_a_crashed_syslog_server_are_resent() {
 async fn hung_syslog_server_blocks_neither_requests_nor_shutdown() {
     let collector = TestSyslogServer::start(Behaviour::Hangs, 0).await;
     let bench = Bench::ready().await;
-    let config = sending(&bench, collector.address.port(), None);
+    let config = sending(&bench, collector.address.port(), None).await;
     let running = TestServer::start_with(bench, config).await;
     for (n, name) in [(60, "bob"), (61, "carol")] {
         let before = waiting(&running.bench).len();
@@ -285,7 +282,7 @@ async fn syslog_over_tls_authenticates_both_sides() {
     let acceptor = peer_port_config(&bench.ca.authority(), &own).unwrap();
     let behaviour = Behaviour::Tls(TlsAcceptor::from(acceptor));
     let collector = TestSyslogServer::start(behaviour.clone(), 0).await;
-    let config = sending(&bench, collector.address.port(), Some(&collectors));
+    let config = sending(&bench, collector.address.port(), Some(&collectors)).await;
     let running = TestServer::start_with(bench, config).await;
     collector.wait_until_current(&running).await;
     metric(&running, "audit_syslog_failing", 0).await;
@@ -316,7 +313,7 @@ async fn missing_close_notify_causes_a_resend_once_one_has_been_seen() {
     let own = identity(collectors.issue(&CertificateSpec::uris(&["https://logs.example.org"])));
     let acceptor = TlsAcceptor::from(anonymous_port_config(&own).unwrap());
     let collector = TestSyslogServer::start(Behaviour::NoCloseNotify(acceptor.clone()), 0).await;
-    let config = sending(&bench, collector.address.port(), Some(&collectors));
+    let config = sending(&bench, collector.address.port(), Some(&collectors)).await;
     let running = TestServer::start_with(bench, config).await;
     // Some syslog servers never send close_notify.
     let unconfirmed = async || {

@@ -4,6 +4,7 @@ use holdfast_core::crypto::{
     AgentCaSigner, Binding, CryptoError, EscrowPublicKey, Part, Secret, UnlockedKeyring, system_rng,
 };
 use holdfast_core::domain::{Epoch, Sealed};
+use zeroize::Zeroizing;
 
 /// Decrypts data that was encrypted to the cluster's escrow key.
 pub trait KeyDecryptor: Send + Sync + 'static {
@@ -12,6 +13,12 @@ pub trait KeyDecryptor: Send + Sync + 'static {
     /// # Errors
     /// Fails if it was encrypted to another key, has a different binding, or was modified.
     fn open(&self, binding: &Binding, part: Part, sealed: &Sealed) -> Result<Secret, CryptoError>;
+
+    /// Decrypts the value of the secret setting `name`.
+    ///
+    /// # Errors
+    /// Fails if it was encrypted for another setting or to another key, or was modified.
+    fn open_setting(&self, name: &str, sealed: &str) -> Result<Zeroizing<String>, CryptoError>;
 
     /// Returns true if the private escrow key of `epoch` is unlocked.
     fn has_epoch(&self, epoch: Epoch) -> bool;
@@ -43,6 +50,10 @@ pub trait KeyDecryptor: Send + Sync + 'static {
 impl KeyDecryptor for UnlockedKeyring {
     fn open(&self, binding: &Binding, part: Part, sealed: &Sealed) -> Result<Secret, CryptoError> {
         Self::open(self, binding, part, sealed)
+    }
+
+    fn open_setting(&self, name: &str, sealed: &str) -> Result<Zeroizing<String>, CryptoError> {
+        Self::open_setting(self, name, sealed)
     }
 
     fn has_epoch(&self, epoch: Epoch) -> bool {

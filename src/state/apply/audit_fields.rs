@@ -195,6 +195,7 @@ impl AuditFields {
             | CommandBody::DecideExemption(_)
             | CommandBody::NoteTotal(_) => Self::of_compliance(body),
             CommandBody::SetSetting(_)
+            | CommandBody::EditSettings(_)
             | CommandBody::DeleteDevice { .. }
             | CommandBody::CancelDeletion(_)
             | CommandBody::Retention(_) => Self::of_retention(body),
@@ -467,7 +468,7 @@ pub(super) const fn action_of(body: &CommandBody) -> AuditAction {
         CommandBody::ApplyDueChanges => AuditAction::ChangeDue,
         CommandBody::EraseUser(_) => AuditAction::UserErase,
         CommandBody::ContinueErasure { .. } => AuditAction::Erasure,
-        CommandBody::SetSetting(_) => AuditAction::SettingChange,
+        CommandBody::SetSetting(_) | CommandBody::EditSettings(_) => AuditAction::SettingChange,
         CommandBody::DeleteDevice { .. } => AuditAction::DeletionSchedule,
         CommandBody::CancelDeletion(_) => AuditAction::DeletionCancel,
         CommandBody::Retention(step) => step.action(),

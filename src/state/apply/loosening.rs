@@ -7,7 +7,8 @@
 use std::collections::BTreeSet;
 
 use holdfast_core::domain::{
-    Actor, DenialSubject, DeviceId, GroupName, OperatorName, Right, Role, SettingKey, VolumeId,
+    Actor, DenialSubject, DeviceId, GroupName, OperatorName, Right, Role, SettingEdit, SettingKey,
+    VolumeId,
 };
 
 use super::users::assignment_summary;
@@ -38,6 +39,7 @@ pub(crate) enum Setting<'a> {
     DisclosurePolicy,
     Erasure(&'a Person),
     Cluster(SettingKey),
+    Services(&'a [SettingEdit]),
     Deletion(DeviceId),
 }
 
@@ -66,6 +68,7 @@ impl CommandBody {
             Self::SetDisclosurePolicy(_) => Some(Setting::DisclosurePolicy),
             Self::EraseUser(erase) => Some(Setting::Erasure(&erase.person)),
             Self::SetSetting(value) => Some(Setting::Cluster(value.key())),
+            Self::EditSettings(edits) => Some(Setting::Services(edits.as_slice())),
             Self::DeleteDevice { device, .. } => Some(Setting::Deletion(*device)),
             _ => None,
         }
@@ -115,6 +118,7 @@ impl<S: Store> Batch<'_, S> {
             }
             CommandBody::AssignUser(change) => Some(assignment_summary(change)),
             CommandBody::SetSetting(value) => self.setting_loosening(value)?,
+            CommandBody::EditSettings(edits) => self.edits_loosening(edits)?,
             CommandBody::EraseUser(erase) => Some(format!("erase the personal data of {erase}")),
             CommandBody::DeleteDevice { device, .. } => Some(self.deletion_summary(*device)?),
             _ => None,

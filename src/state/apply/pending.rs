@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 
-use holdfast_core::domain::{AuditAction, AuditOutcome, Right, Salt, limits};
+use holdfast_core::domain::{AuditAction, AuditOutcome, Right, Salt, SettingEdit, limits};
 
 use super::audit_fields::{AuditFields, detail_text};
 use super::{Batch, Context, RuleError, RuleResult, require_node};
@@ -209,7 +209,14 @@ const fn released_context<'a>(context: &Context<'a>, change: &'a PendingChange) 
 }
 
 fn supersedes(body: &CommandBody, change: &PendingChange) -> bool {
-    body.setting() == change.command.body.setting()
+    match (body, &change.command.body) {
+        // A pending change must meet the settings that were validated with it and shown to its
+        // approver.
+        (CommandBody::EditSettings(new), CommandBody::EditSettings(old)) => {
+            !SettingEdit::groups(new).is_disjoint(&SettingEdit::groups(old))
+        }
+        (new, old) => new.setting() == old.setting(),
+    }
 }
 
 /// Returns the audit fields of a pending change. They name its device and its user, so that a

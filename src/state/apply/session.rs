@@ -113,12 +113,20 @@ impl<S: Store> Batch<'_, S> {
 
     /// Ends all sessions of a denied user, who must log in again if the denial is lifted.
     pub(super) fn end_sessions_of(&mut self, person: &Actor) -> Result<(), StoreError> {
+        self.end_sessions(|session| session.person == *person)
+    }
+
+    /// Ends the sessions that `is_affected` selects.
+    pub(super) fn end_sessions(
+        &mut self,
+        is_affected: impl Fn(&Session) -> bool,
+    ) -> Result<(), StoreError> {
         let mut from = Vec::new();
         loop {
             let records = self.txn.range(Table::Sessions, &[], &from, SCAN_RECORDS)?;
             for (key, _) in &records {
                 let session: Option<Session> = self.txn.record(Table::Sessions, key)?;
-                if session.is_some_and(|session| session.person == *person) {
+                if session.as_ref().is_some_and(&is_affected) {
                     self.txn.remove(Table::Sessions, key)?;
                 }
             }

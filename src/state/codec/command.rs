@@ -151,6 +151,7 @@ choice! { CommandBody = command_body::Body in CommandBody.body {
     EraseUser(erase) = EraseUser,
     ContinueErasure { feeds: feeds } as ContinueErasure = ContinueErasure,
     SetSetting(value) = SetSetting,
+    EditSettings(edits) = EditSettings,
     DeleteDevice { device: device_id, reason: reason } as DeleteDevice = DeleteDevice,
     CancelDeletion(device) = CancelDeletion,
     Retention(step) = Retention,

@@ -2,17 +2,21 @@
 
 use bytes::Bytes;
 use holdfast_core::domain::{
-    DeviceId, FieldError, ProtectorId, SettingKey, SettingValue, Settings,
+    DeviceId, FieldError, ProtectorId, SettingEdit, SettingKey, SettingValue, Settings, limits,
 };
 use holdfast_proto::store::v1 as pb;
 
 use super::CodecError;
 use super::fields::*;
-use crate::records::{CancelledDeletion, DeletedKey, Deletion, keys};
+use crate::records::{
+    CancelledDeletion, DeletedKey, Deletion, GroupSettings, SettingHistory, keys,
+};
 use crate::{ArchivedAudit, AuditArchive, Destination, RetentionStep};
 
 keyless! {
     Settings = Settings;
+    GroupSettings = Settings;
+    SettingHistory = SettingHistory;
     CancelledDeletion = CancelledDeletion;
 }
 
@@ -29,6 +33,8 @@ keyed! {
 
 message! {
     CancelledDeletion = CancelledDeletion { ; at: at_ms };
+    GroupSettings = Settings { values };
+    SettingHistory = SettingHistory { sequences };
     ArchivedAudit = ArchivedAudit { last; time: time_ms };
     AuditArchive = AuditArchive { first, last, name, feeds };
 }
@@ -55,6 +61,18 @@ by_hand! {
     SettingValue = pb::Setting {
         to |value| pb::Setting { key: value.key().to_string(), value: value.to_string() },
         from |stored, _| Ok(stored.key.parse::<SettingKey>()?.parse(&stored.value)?),
+    }
+    SettingEdit = pb::Setting {
+        to |edit| pb::Setting { key: edit.key().to_owned(), value: edit.value().to_owned() },
+        from |stored, _| Ok(Self::new(&stored.key, &stored.value)?),
+    }
+    Vec<SettingEdit> = pb::Settings {
+        to |edits| pb::Settings { values: edits.iter().map(Codec::to_stored).collect() },
+        from |stored, field| {
+            let count = stored.values.len();
+            ensure((1..=limits::MAX_SETTING_EDITS).contains(&count), field, "are none or too many")?;
+            stored.values.into_iter().map(|edit| Codec::from_stored(edit, field)).collect()
+        },
     }
     Settings = pb::Settings {
         to |settings| {

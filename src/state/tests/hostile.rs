@@ -82,6 +82,7 @@ fn commands() -> Vec<Command> {
         change_state(1, Transition::PlaceHold),
         CommandBody::AuditEvidence(device(1)),
         CommandBody::SetSetting(SettingValue::RetireAfterDays(Some(90))),
+        super::settings::edit("mail.server=a oidc.roles.desk=auditor"),
         CommandBody::DeleteDevice { device: device(1), reason: name("scrapped") },
         CommandBody::CancelDeletion(device(1)),
         CommandBody::Retention(RetentionStep::AdvanceDeletion(device(1))),
@@ -190,6 +191,7 @@ fn permitted_actor(body: &CommandBody) -> Actor {
         | CommandBody::ApproveChange(_)
         | CommandBody::CancelChange(_)
         | CommandBody::SetSetting(_)
+        | CommandBody::EditSettings(_)
         | CommandBody::DeleteDevice { .. }
         | CommandBody::CancelDeletion(_)
         | CommandBody::EndMassRecovery(_)

@@ -48,6 +48,7 @@ mod seal;
 mod search;
 mod self_service;
 mod session;
+mod settings;
 mod signer;
 mod steps;
 mod suites;

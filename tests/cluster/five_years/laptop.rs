@@ -56,8 +56,9 @@ impl Laptop {
             provider.issuer, provider.ca_file
         );
         let harness = Harness::not_started_with_clocks();
-        harness.reconfigure(|config| config.extend(settings.parse::<toml::Table>().unwrap()));
-        let machine = machine_of(Fleet::begin(harness).await, "").await;
+        let fleet = Fleet::begin(harness).await;
+        fleet.harness.set_settings(&settings).await;
+        let machine = machine_of(fleet, "").await;
         let cluster = &machine.fleet.harness.cluster;
         let second_administrator = cluster.operator(&operator("ruth")).unwrap();
         cluster.grant(&operator("ruth"), &[Role::Administrator]).await.unwrap();

@@ -298,9 +298,8 @@ async fn browser_gets_the_key_whichever_way_one_server_fails() {
     std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600)).unwrap();
     let url = format!("https://{NAME}:{port}");
     let source = proxies::SOURCE;
-    let portal = format!(
-        "[portal]\nurl = {url:?}\ncert = {cert:?}\nkey = {key:?}\nclient_id = 'portal'\nproxies = [{source:?}]"
-    );
+    let portal = format!("[portal]\nurl = {url:?}\nclient_id = 'portal'");
+    let host = format!("[portal]\ncert = {cert:?}\nkey = {key:?}\nproxies = [{source:?}]");
     let mut settings = provider.settings();
     let roles = settings["oidc"]["roles"].as_table_mut().unwrap();
     roles.insert("reports".to_owned(), vec!["report-reader"].into());
@@ -310,11 +309,12 @@ async fn browser_gets_the_key_whichever_way_one_server_fails() {
         crate::harness::binary().display()
     ));
     harness.mounts = Mount::ext4_each(&harness.cluster, 96);
-    harness.reconfigure(|config| config.extend(settings.clone()));
+    harness.reconfigure(|config| config.extend(host.parse::<toml::Table>().unwrap()));
     for node in 1..=3 {
         harness.set(node, "portal_listen", &format!("{}:{port}", address_of(node)));
     }
     harness.begin().await;
+    harness.set_settings(&settings.to_string()).await;
     let (escrow, recovery_key) = (new_escrow(harness.device), new_key());
     harness.client(&harness.agent).escrow(&escrow, &recovery_key, None).await.unwrap();
     let _proxies = proxies::start(dir.path(), [&ca, &cert, &key], port).await;

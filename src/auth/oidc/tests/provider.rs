@@ -113,7 +113,7 @@ async fn hung_provider_delays_only_unknown_keys_and_only_briefly() {
     let key = TestKey::ed("k1");
     let provider = TestProvider::start(&[&key]).await;
     // The call's own timeout ends the wait; a request to the provider may take far longer.
-    let fetcher = Fetcher::new(&provider.ca_file, TEST_TIMEOUT).unwrap();
+    let fetcher = Fetcher::new(&provider.roots(), TEST_TIMEOUT).unwrap();
     let times =
         KeyRefreshTimes { min_interval: millis(1), wait_timeout: millis(100), ..long_times() };
     let tokens = std::sync::Arc::new(TokenVerifier::new(rules(&provider.issuer), fetcher, times));

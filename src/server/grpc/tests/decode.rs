@@ -258,8 +258,21 @@ fn disclosure_control_requests_are_accepted_only_within_their_limits() {
 #[test]
 fn a_bad_setting_or_deletion_is_refused_with_the_field() {
     let set = |key: &str, value: &str| {
-        read(v1::SetSettingRequest { request_id: ID.into(), key: key.into(), value: value.into() })
+        let changes = vec![v1::SettingChange { key: key.into(), value: value.into() }];
+        read(v1::SetSettingsRequest { request_id: ID.into(), changes, dry_run: false }).map(drop)
     };
+    assert!(set("mail.password", &"x".repeat(4096)).is_ok() && set("mail", "").is_ok());
+    assert_eq!(field(set("mail.password", &"x".repeat(4097))), "mail.password");
+    assert_eq!(field(set("mail", "off")), "key");
+    let repeat = |key: &str, count| {
+        let changes = vec![v1::SettingChange { key: key.into(), value: "90".into() }; count];
+        read(v1::SetSettingsRequest { request_id: ID.into(), changes, dry_run: false }).map(drop)
+    };
+    assert!(repeat("portal.notice", limits::MAX_SETTING_EDITS).is_ok());
+    for count in [0, limits::MAX_SETTING_EDITS + 1] {
+        assert_eq!(field(repeat("portal.notice", count)), "changes");
+    }
+    assert_eq!(field(repeat("retire-after-days", 2)), "retire-after-days");
     assert!(set("audit-retention-days", "90").is_ok());
     assert_eq!(field(set("audit-retention-days", "89")), "value");
     assert_eq!(field(set("self-service-users", "all")), "value");

@@ -185,7 +185,7 @@ async fn operator_certificate_in_the_browser_logs_the_user_in() {
 #[tokio::test]
 async fn logins_are_rate_limited_per_user_and_renewals_are_exempt() {
     const LIMIT: u64 = 3;
-    let portal = Portal::start_with(|config| config.limits.records_per_device = LIMIT).await;
+    let portal = Portal::start_with("", |config| config.limits.records_per_device = LIMIT).await;
     let bench = &portal.running.bench;
     let logins = || {
         let records = query::audit_records(bench.node.state_store(), 1, u64::MAX, 1000).unwrap();

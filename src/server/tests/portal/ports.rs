@@ -14,13 +14,11 @@ const PROXY: [u8; 4] = [127, 0, 0, 2];
 
 /// Starts a server with a self-service port, and returns a browser for that port.
 async fn with_self_service() -> (Portal, Browser) {
-    let portal = Portal::start_with(|config| {
+    let portal = Portal::start_with(&format!("portal.self_service_url = {URL:?}"), |config| {
         config.portal_self_service_listen = Some("127.0.0.1:0".parse().unwrap());
         config.limits.max_connections = 4096;
         config.limits.max_connections_per_address = 1024;
-        let pages = config.portal.as_mut().unwrap();
-        pages.self_service_url = Some(URL.to_owned());
-        pages.proxies = vec![PROXY.into()];
+        config.portal.as_mut().unwrap().proxies = vec![PROXY.into()];
     })
     .await;
     let browser = Browser { port: portal.running.self_service, ..portal.browser() };

@@ -78,10 +78,7 @@ async fn form_is_kept_while_the_login_is_renewed() {
 
 #[tokio::test]
 async fn disclosure_needs_the_second_factor_and_is_audited_with_the_display_name() {
-    let portal = Portal::start_with(|config| {
-        config.oidc.as_mut().unwrap().second_factor_amr = vec!["otp".to_owned()];
-    })
-    .await;
+    let portal = Portal::start_with("oidc.second_factor_amr = ['otp']", |_| ()).await;
     for (amr, is_shown) in [("pwd", false), ("otp", true)] {
         let mut hugo = portal.browser();
         let more = json!({ "amr": [amr], "name": "Hugo Müller", "preferred_username": "hm" });
@@ -109,11 +106,10 @@ async fn disclosure_needs_the_second_factor_and_is_audited_with_the_display_name
 
 #[tokio::test]
 async fn role_of_a_login_can_be_limited_to_device_groups() {
-    let portal = Portal::start_with(|config| {
-        let scope = holdfast_core::domain::DeviceScope::of(["berlin".parse().unwrap()]).unwrap();
-        let grants = [(Role::HelpDesk, scope)].into_iter().collect();
-        config.oidc.as_mut().unwrap().roles.insert("berlin-desk".to_owned(), grants);
-    })
+    let portal = Portal::start_with(
+        "oidc.roles = { berlin-desk = 'help-desk:berlin', help-desk = 'help-desk' }",
+        |_| (),
+    )
     .await;
     let mut bea = portal.logged_in("bea", &["berlin-desk"]).await;
     assert!(!bea.get(SEARCH).await.body.contains("pc-1"));

@@ -1,0 +1,98 @@
+//! Changes of the replicated settings during another fault.
+//!
+//! The healthy servers must apply a change while the fault lasts, and the faulty one once it is
+//! healed. The change replaces the portal's pages, which the workload uses meanwhile.
+
+use std::time::Duration;
+
+use holdfast_proto::v1;
+use rand::Rng as _;
+use rand::rngs::StdRng;
+
+use super::{Fault, Injection, Step, poll_until};
+use crate::env::{Server, World};
+use crate::history::Effect;
+
+const SETTING: &str = "portal.notice";
+/// Time allowed for a change to be acknowledged, and for a server to apply it.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Changes a setting as a base fault begins, and again while it lasts.
+pub(crate) struct SettingsUnderFault {
+    base: Box<dyn Fault>,
+    /// The last acknowledged value, and its revision.
+    acknowledged: Option<(String, u64)>,
+}
+
+impl SettingsUnderFault {
+    pub(crate) fn new(base: impl Fault + 'static) -> Self {
+        Self { base: Box::new(base), acknowledged: None }
+    }
+}
+
+/// Sets the setting, and returns the revision; `None` if no attempt was acknowledged.
+async fn set(world: &World, value: &str) -> Option<u64> {
+    let changes = [(SETTING.to_owned(), value.to_owned())];
+    poll_until(TIMEOUT, || async {
+        Some(world.administrator().ok()?.set_settings(&changes, false).await.ok()?.revision)
+    })
+    .await
+}
+
+/// Waits until a server reports that it has applied the revision. Records a finding otherwise.
+async fn expect_applied(world: &World, server: &Server, revision: u64) {
+    let is_current = |member: &v1::MemberStatus| {
+        member.node.as_ref().is_some_and(|node| node.node_id == server.id())
+            && member.settings_revision >= revision
+            && member.settings_error.is_empty()
+    };
+    let applied = poll_until(TIMEOUT, || async {
+        let status = world.administrator_of(server).ok()?.status(false).await.ok()?;
+        status.members.iter().any(is_current).then_some(())
+    });
+    if applied.await.is_none() {
+        let what =
+            format!("node {} did not apply revision {revision} of the settings", server.id());
+        world.finding("converge", true, what);
+    }
+}
+
+impl Fault for SettingsUnderFault {
+    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
+        Box::pin(async move {
+            let [first, second] = [(); 2].map(|()| format!("notice {}", rng.random::<u32>()));
+            let (raced, hit) = tokio::join!(set(world, &first), self.base.install(world, rng));
+            let mut hit = hit?;
+            let Effect::Installed { seen } = &hit.effect else { return Ok(hit) };
+            let Some(revision) = raced.and(set(world, &second).await) else {
+                world.finding(
+                    "converge",
+                    true,
+                    "no change of a setting was acknowledged".to_owned(),
+                );
+                return Ok(hit);
+            };
+            self.acknowledged = Some((second, revision));
+            for server in world.servers().iter().filter(|one| !hit.nodes.contains(&one.id())) {
+                expect_applied(world, server, revision).await;
+            }
+            hit.effect = Effect::Installed { seen: format!("{seen}; meanwhile a setting changed") };
+            Ok(hit)
+        })
+    }
+
+    fn heal<'a>(&'a mut self, world: &'a World) -> Step<'a, String> {
+        Box::pin(async move {
+            let healed = self.base.heal(world).await?;
+            let Some((value, revision)) = self.acknowledged.take() else { return Ok(healed) };
+            for server in world.servers() {
+                expect_applied(world, server, revision).await;
+            }
+            let settings = world.administrator()?.settings().await?;
+            if !settings.iter().any(|one| one.key == SETTING && one.value == value) {
+                world.finding("converge", true, format!("the acknowledged {SETTING} is lost"));
+            }
+            Ok(healed)
+        })
+    }
+}

@@ -1,0 +1,90 @@
+//! The replicated settings.
+
+use std::time::Duration;
+
+use holdfast_proto::v1;
+use holdfast_proto::v1::settings_service_client::SettingsServiceClient;
+use tokio::time::Instant;
+
+use super::error::ClientError;
+use super::{Client, new_request_id};
+
+/// Interval between checks whether the servers have applied a change.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+impl Client {
+    /// Returns all replicated settings with their current values.
+    ///
+    /// # Errors
+    /// Fails if the caller has no role that may read the cluster status, or no server responds.
+    pub async fn settings(&self) -> Result<Vec<v1::Setting>, ClientError> {
+        let answer = self.read(&v1::ListSettingsRequest {}, |channel, request| async move {
+            SettingsServiceClient::new(channel).list_settings(request).await
+        });
+        Ok(answer.await?.settings)
+    }
+
+    /// Changes settings, all or none, or with `dry_run` only validates and describes the change.
+    /// Each change is a name and a value; an empty value removes a setting.
+    ///
+    /// # Errors
+    /// Fails if the caller is not an administrator, a value is invalid, or no server responds. If
+    /// the change loosens a control, [`ClientError::is_pending`] is true.
+    pub async fn set_settings(
+        &self,
+        changes: &[(String, String)],
+        dry_run: bool,
+    ) -> Result<v1::SetSettingsResponse, ClientError> {
+        let changes = changes.iter().cloned().map(|(key, value)| v1::SettingChange { key, value });
+        let message = v1::SetSettingsRequest {
+            request_id: new_request_id(),
+            changes: changes.collect(),
+            dry_run,
+        };
+        self.call(&message, |channel, request| async move {
+            SettingsServiceClient::new(channel).set_settings(request).await
+        })
+        .await
+    }
+
+    /// Waits for at most `timeout` until every reachable server has applied this revision of the
+    /// settings. Returns one line for each that has not, or that cannot apply a setting.
+    ///
+    /// # Errors
+    /// Fails if no server responds.
+    pub async fn wait_for_settings(
+        &self,
+        revision: u64,
+        timeout: Duration,
+    ) -> Result<Vec<String>, ClientError> {
+        let started = Instant::now();
+        loop {
+            let mut members = self.status(true).await?.members;
+            members.retain(|member| member.reachable);
+            let is_behind = |member: &v1::MemberStatus| member.settings_revision < revision;
+            if !members.iter().any(is_behind) || started.elapsed() >= timeout {
+                let describe = |member: &v1::MemberStatus| {
+                    let id = member.node.as_ref().map_or(0, |node| node.node_id);
+                    match member.settings_error.as_str() {
+                        _ if is_behind(member) => Some(format!("node {id} has not applied it yet")),
+                        "" => None,
+                        error => Some(format!("node {id} can't apply {error}")),
+                    }
+                };
+                return Ok(members.iter().filter_map(describe).collect());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns the most recent changes of settings, oldest first.
+    ///
+    /// # Errors
+    /// Fails if the caller is not an administrator, or no server responds.
+    pub async fn setting_history(&self) -> Result<Vec<v1::SettingHistoryEntry>, ClientError> {
+        let answer = self.read(&v1::ListSettingHistoryRequest {}, |channel, request| async move {
+            SettingsServiceClient::new(channel).list_setting_history(request).await
+        });
+        Ok(answer.await?.entries)
+    }
+}

@@ -1,0 +1,226 @@
+//! The replicated settings of the services that each server runs: audit destinations, mail,
+//! scheduled backups, logins and the portal.
+//!
+//! They are stored as texts under dotted names. This module checks only names and sizes, so that
+//! the state machine never depends on a library's idea of a valid URL or certificate. The server
+//! checks what the texts mean before it proposes a change, and again when it applies one.
+
+mod catalogue;
+mod loosening;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use sha2::{Digest as _, Sha256};
+
+use super::{FieldError, limits};
+
+pub use catalogue::{SERVICE_SETTINGS, SettingDefinition, SettingGroup, SettingKind};
+
+/// Maximum size of an encrypted secret in Base64, with the largest encapsulated key.
+const MAX_ENCRYPTED_SECRET_BYTES: usize = 2 * limits::MAX_SETTING_SECRET_BYTES;
+/// What each entry adds to the size of its group besides its name and its value, in bytes.
+const ENTRY_OVERHEAD_BYTES: usize = 16;
+
+/// One step of a change: a value for a setting or a table entry, or the removal of a setting, an
+/// entry or a whole table.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SettingEdit {
+    definition: &'static SettingDefinition,
+    key: String,
+    value: String,
+}
+
+impl SettingEdit {
+    /// Creates an edit. An empty value removes `key`. A secret must be encrypted already.
+    ///
+    /// # Errors
+    /// Fails if the key is unknown, or the value is too long or has invisible characters.
+    pub fn new(key: &str, value: &str) -> Result<Self, FieldError> {
+        let unknown = "is not the name of a setting: see `holdfast settings show`";
+        let definition = SettingDefinition::of(key).ok_or(FieldError::new("key", unknown))?;
+        let invalid = |what: String| FieldError::new(definition.name, what);
+        let entry = definition.entry(key);
+        if entry.is_some_and(|entry| entry.len() > limits::MAX_NAME_BYTES) {
+            let max = limits::MAX_NAME_BYTES;
+            return Err(invalid(format!("the name of an entry has more than {max} bytes")));
+        }
+        if key.chars().chain(value.chars()).any(is_invisible) {
+            return Err(invalid("must not contain control or invisible characters".to_owned()));
+        }
+        let (size, max) = match definition.kind {
+            SettingKind::Table if entry.is_none() && !value.is_empty() => {
+                return Err(invalid(format!("is a table: set an entry, as {key}.NAME")));
+            }
+            SettingKind::File => {
+                let content =
+                    STANDARD.decode(value).map_err(|_| invalid("is not Base64".into()))?;
+                (content.len(), limits::MAX_SETTING_FILE_BYTES)
+            }
+            SettingKind::Secret => (value.len(), MAX_ENCRYPTED_SECRET_BYTES),
+            SettingKind::Text | SettingKind::List | SettingKind::Table => {
+                (value.len(), limits::MAX_TEXT_BYTES)
+            }
+        };
+        if size > max {
+            return Err(invalid(format!("has {size} bytes, at most {max} are allowed")));
+        }
+        Ok(Self { definition, key: key.to_owned(), value: value.to_owned() })
+    }
+
+    /// Returns the edits that switch off a section such as `oidc`; none if there is no such section.
+    /// The second factor and the exclusions from self-service are removed only by their own names.
+    pub fn unset_section(section: &str) -> Vec<Self> {
+        let all = SERVICE_SETTINGS.iter().filter(|one| one.section() == section);
+        all.filter(|one| !loosening::RESTRICTIONS.contains(&one.name))
+            .map(|definition| Self {
+                definition,
+                key: definition.name.into(),
+                value: String::new(),
+            })
+            .collect()
+    }
+
+    /// Returns the definition of the setting or table that is edited.
+    pub const fn definition(&self) -> &'static SettingDefinition {
+        self.definition
+    }
+
+    /// Returns the name of the setting or the table entry.
+    pub fn key(&self) -> &str {
+        &self.key
+    }
+
+    /// Returns the new value, which is empty for a removal.
+    pub fn value(&self) -> &str {
+        &self.value
+    }
+
+    /// Returns the groups that `edits` concern.
+    pub fn groups(edits: &[Self]) -> BTreeSet<SettingGroup> {
+        edits.iter().map(|edit| edit.definition.group).collect()
+    }
+}
+
+/// Returns whether a character could hide or reorder a part of a change from its approver.
+fn is_invisible(c: char) -> bool {
+    c.is_control()
+        || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}')
+        || matches!(c, '\u{ad}' | '\u{61c}' | '\u{feff}')
+}
+
+/// The service settings that are set. Secrets are encrypted.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ServiceSettings(BTreeMap<String, SettingEdit>);
+
+impl ServiceSettings {
+    /// Returns the settings after the edits, which are applied in order.
+    #[must_use]
+    pub fn with(mut self, edits: &[SettingEdit]) -> Self {
+        for edit in edits {
+            if !edit.value.is_empty() {
+                self.0.insert(edit.key.clone(), edit.clone());
+            } else if edit.key == edit.definition.name {
+                self.0.retain(|_, set| set.definition.name != edit.key);
+            } else {
+                self.0.remove(&edit.key);
+            }
+        }
+        self
+    }
+
+    /// Returns each setting and table entry that is set, ordered by name.
+    pub fn entries(&self) -> impl Iterator<Item = &SettingEdit> {
+        self.0.values()
+    }
+
+    /// Returns the settings and table entries of one group.
+    pub fn group(&self, group: SettingGroup) -> Vec<SettingEdit> {
+        self.entries().filter(|set| set.definition.group == group).cloned().collect()
+    }
+
+    /// Returns whether any setting of the group is set.
+    pub fn has_group(&self, group: SettingGroup) -> bool {
+        self.entries().any(|set| set.definition.group == group)
+    }
+
+    /// Returns whether a section such as `oidc` has a setting other than a restriction that stays
+    /// when the section is switched off.
+    pub fn has_section(&self, section: &str) -> bool {
+        self.entries()
+            .map(SettingEdit::definition)
+            .any(|one| one.section() == section && !loosening::RESTRICTIONS.contains(&one.name))
+    }
+
+    /// Returns the value of a setting or a table entry, or `None` if it is not set.
+    pub fn get(&self, key: &str) -> Option<&str> {
+        self.0.get(key).map(SettingEdit::value)
+    }
+
+    /// Returns the value of a setting, or else its default, which may be empty.
+    pub fn get_or_default(&self, key: &str) -> &str {
+        self.get(key).or_else(|| Some(SettingDefinition::of(key)?.default)).unwrap_or_default()
+    }
+
+    /// Returns the items of a list, or of its default.
+    pub fn list(&self, key: &str) -> Vec<&str> {
+        let value = self.get_or_default(key);
+        value.split(',').map(str::trim).filter(|_| !value.is_empty()).collect()
+    }
+
+    /// Returns the entries of a table, by their names within the table.
+    pub fn table(&self, name: &str) -> BTreeMap<String, String> {
+        let own = self.entries().filter(|set| set.definition.name == name);
+        own.filter_map(|set| Some((set.definition.entry(&set.key)?.to_owned(), set.value.clone())))
+            .collect()
+    }
+
+    /// Returns the content of a file, or `None` if it is not set.
+    pub fn file(&self, key: &str) -> Option<Vec<u8>> {
+        STANDARD.decode(self.get(key)?).ok()
+    }
+
+    /// Returns a value as it is shown to people, or an empty string if it is not set.
+    pub fn shown(&self, key: &str) -> String {
+        let Some(set) = self.0.get(key) else { return String::new() };
+        match set.definition.kind {
+            SettingKind::Secret => "(secret)".to_owned(),
+            SettingKind::File => {
+                let digest = Sha256::digest(self.file(key).unwrap_or_default());
+                format!("(file with SHA-256 {})", hex::encode(digest))
+            }
+            SettingKind::Text | SettingKind::List | SettingKind::Table => set.value.clone(),
+        }
+    }
+
+    /// Returns the names of the settings and table entries whose value differs in `new`.
+    pub fn changed_keys<'a>(&'a self, new: &'a Self) -> impl Iterator<Item = &'a str> {
+        let keys: BTreeSet<_> = self.0.keys().chain(new.0.keys()).map(String::as_str).collect();
+        keys.into_iter().filter(|key| self.get(key) != new.get(key))
+    }
+
+    /// Describes every difference to `new`, with one line for each setting or table entry.
+    pub fn describe_changes(&self, new: &Self) -> Vec<String> {
+        let line = |key| format!("{key} from \"{}\" to \"{}\"", self.shown(key), new.shown(key));
+        self.changed_keys(new).map(line).collect()
+    }
+
+    /// Checks that a group is small enough for the complete list of its changes to fit a response.
+    ///
+    /// # Errors
+    /// Fails if its texts exceed [`limits::MAX_SETTING_GROUP_BYTES`].
+    pub fn check_size(&self, group: SettingGroup) -> Result<(), FieldError> {
+        let size = |set: &SettingEdit| set.key.len() + self.shown(&set.key).len();
+        let own = self.entries().filter(|set| set.definition.group == group);
+        let total: usize = own.map(|set| size(set) + ENTRY_OVERHEAD_BYTES).sum();
+        let (name, max) = (group.as_str(), limits::MAX_SETTING_GROUP_BYTES);
+        if total > max {
+            let what = format!("the {name} settings would have {total} bytes, at most {max} fit");
+            return Err(FieldError::new("changes", what));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,102 @@
+//! Tests of the names, the limits and the loosening rule of the service settings.
+
+use super::*;
+
+/// Applies `KEY=VALUE` words. A section's name without `=` switches the section off.
+fn edited(settings: &ServiceSettings, words: &str) -> ServiceSettings {
+    let edit = |word: &str| match word.split_once('=') {
+        Some((key, value)) => vec![SettingEdit::new(key, value).unwrap()],
+        None => SettingEdit::unset_section(word),
+    };
+    settings.clone().with(&words.split_whitespace().flat_map(edit).collect::<Vec<_>>())
+}
+
+fn of(words: &str) -> ServiceSettings {
+    edited(&ServiceSettings::default(), words)
+}
+
+#[test]
+fn names_and_sizes_are_checked() {
+    let field = |key: &str, value: &str| SettingEdit::new(key, value).err().map(|e| e.field);
+    let file = |bytes| STANDARD.encode(vec![0; bytes]);
+    let entry = |bytes| format!("oidc.roles.{}", "g".repeat(bytes));
+    for (key, value, at_fault) in [
+        ("portal.notice", "x".repeat(1024), None),
+        ("portal.notice", "x".repeat(1025), Some("portal.notice")),
+        ("portal.notice", "a\nb".into(), Some("portal.notice")),
+        ("portal.notice.x", "a".into(), Some("key")),
+        ("portal.cert", "a".into(), Some("key")),
+        ("oidc.roles", "auditor".into(), Some("oidc.roles")),
+        ("oidc.roles.desk\u{202e}", "auditor".into(), Some("oidc.roles")),
+        (&entry(256), "auditor".into(), None),
+        (&entry(257), "auditor".into(), Some("oidc.roles")),
+        ("oidc.ca", file(limits::MAX_SETTING_FILE_BYTES), None),
+        ("oidc.ca", file(limits::MAX_SETTING_FILE_BYTES + 1), Some("oidc.ca")),
+        ("oidc.ca", "/etc/ca.pem".into(), Some("oidc.ca")),
+    ] {
+        assert_eq!(field(key, &value).as_deref(), at_fault, "{key}");
+    }
+    let groups = |count| {
+        let words = (0..count).map(|n| format!("oidc.roles.{n:0>94}=auditor "));
+        of(&words.collect::<String>()).check_size(SettingGroup::Login)
+    };
+    let fitting = limits::MAX_SETTING_GROUP_BYTES / 128;
+    assert!(groups(fitting).is_ok() && groups(fitting + 1).is_err());
+}
+
+#[test]
+fn entries_and_tables_are_removed_separately() {
+    let all = of("oidc.roles.a=auditor oidc.roles.a.b=help-desk oidc.issuer=x");
+    assert_eq!(Vec::from_iter(edited(&all, "oidc.roles.a=").table("oidc.roles").keys()), ["a.b"]);
+    assert_eq!(edited(&all, "oidc.roles="), of("oidc.issuer=x"));
+}
+
+#[test]
+fn description_has_every_change_and_no_secret() {
+    let old = of("mail.password=one oidc.roles.a=auditor portal.notice=same");
+    let new = edited(&old, "mail.password=two oidc.roles= oidc.roles.b=administrator oidc.ca=YWJj");
+    let digest = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
+    let expected = [
+        r#"mail.password from "(secret)" to "(secret)""#,
+        &format!(r#"oidc.ca from "" to "(file with SHA-256 {digest})""#),
+        r#"oidc.roles.a from "auditor" to """#,
+        r#"oidc.roles.b from "" to "administrator""#,
+    ];
+    assert_eq!(old.describe_changes(&new), expected);
+}
+
+#[test]
+fn only_changes_that_are_known_to_be_harmless_apply_at_once() {
+    let all = of("oidc.issuer=a oidc.audience=a oidc.roles.desk=help-desk,auditor portal.url=a \
+         oidc.second_factor_amr=otp,hwk self_service.claims.A=a self_service.claims.B=b \
+         self_service.without=vip mail.server=a audit.syslog=a audit.webhook=a backup.to=a");
+    let harmless = "oidc oidc.audience= oidc.roles.desk=auditor oidc.roles.desk= self_service \
+        oidc.second_factor_amr=hwk self_service.without=vip,lab portal.client_secret=b \
+        portal.notice=b backup.at=03:00 backup.keep_days=8 audit.records_file=a mail.server=a";
+    let loosening = "oidc.issuer=b oidc.ca=YWJj oidc.subject_claim=b oidc.group_claim=b \
+        oidc.audience=b oidc.roles.desk=administrator oidc.roles.new=auditor portal.client_id=b \
+        oidc.second_factor_amr= oidc.second_factor_amr=pwd oidc.second_factor_acr=0 \
+        self_service.without= self_service.claims.A=b self_service.claims.B= portal.url=b \
+        directory.controllers=b mail mail.server=b mail.password=b mail.addresses.A=b audit \
+        audit.syslog=b audit.syslog_ca=YWJj audit.webhook= backup backup.endpoint=b \
+        backup.keep_days=6";
+    for (words, expected) in [(harmless, false), (loosening, true)] {
+        for word in words.split_whitespace() {
+            assert_eq!(all.is_loosened_by(&edited(&all, word), |_| true), expected, "{word}");
+        }
+    }
+    for (word, expected) in [("audit", false), ("backup.to=b", false), ("mail.server=b", true)] {
+        assert_eq!(all.is_loosened_by(&edited(&all, word), |_| false), expected, "unused {word}");
+    }
+}
+
+#[test]
+fn restrictions_survive_switching_the_provider_off() {
+    let on = of("oidc.issuer=a oidc.second_factor_amr=otp self_service.without=vip");
+    let off = edited(&on, "oidc self_service");
+    assert_eq!(off, of("oidc.second_factor_amr=otp self_service.without=vip"));
+    assert!(!on.is_loosened_by(&off, |_| true) && !off.has_section("oidc"));
+    for word in ["oidc.issuer=a", "oidc.second_factor_amr=", "self_service.without="] {
+        assert!(off.is_loosened_by(&edited(&off, word), |_| true), "{word}");
+    }
+}

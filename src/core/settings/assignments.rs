@@ -1,0 +1,147 @@
+//! Reads changes of the replicated settings from a command line or a TOML file, in the form that
+//! the API takes: pairs of a name and a text, in which an empty text removes the setting.
+
+use std::fs::File;
+use std::path::Path;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use toml::{Table, Value};
+
+use crate::domain::{FieldError, SettingDefinition, SettingKind, limits};
+use crate::fs::private::read_secret;
+use crate::fs::text;
+
+/// The suffix of a key whose value is the path of a file with the setting's value.
+const FILE_SUFFIX: &str = "_file";
+
+/// Returns the secret or file setting whose value `key` reads from a file.
+fn read_from_file(key: &str) -> Option<&'static SettingDefinition> {
+    SettingDefinition::of(key.strip_suffix(FILE_SUFFIX)?).filter(|found| needs_file(found))
+}
+
+const fn needs_file(definition: &SettingDefinition) -> bool {
+    matches!(definition.kind, SettingKind::File | SettingKind::Secret)
+}
+
+/// Returns whether `key` names a replicated service setting, with or without `_file`.
+pub fn is_replicated(key: &str) -> bool {
+    SettingDefinition::of(key).or_else(|| read_from_file(key)).is_some()
+}
+
+/// Returns the assignment of `value` to `key`. For a key that ends in `_file`, the value is read
+/// from that path, relative to `dir`.
+///
+/// # Errors
+/// Fails if the file cannot be used, or if a secret or a file's content is given directly.
+pub fn assignment(key: &str, value: &str, dir: &Path) -> Result<(String, String), FieldError> {
+    let invalid = |what: String| FieldError::new(key.to_owned(), what);
+    let Some(definition) = read_from_file(key) else {
+        if SettingDefinition::of(key).is_some_and(needs_file) && !value.is_empty() {
+            return Err(invalid(format!(
+                "is read from a file: give its path as {key}{FILE_SUFFIX}"
+            )));
+        }
+        return Ok((key.to_owned(), value.to_owned()));
+    };
+    let path = dir.join(value);
+    let content = if definition.kind == SettingKind::Secret {
+        let secret = text::read(&path, limits::MAX_SETTING_SECRET_BYTES as u64);
+        secret.map(|secret| secret.trim_end_matches(['\r', '\n']).to_owned())
+    } else {
+        let max = limits::MAX_SETTING_FILE_BYTES as u64;
+        File::open(&path).and_then(|file| read_secret(file, max)).map(|all| STANDARD.encode(&*all))
+    };
+    match content {
+        Ok(content) if content.is_empty() => Err(invalid(format!("{} is empty", path.display()))),
+        Ok(content) => Ok((definition.name.to_owned(), content)),
+        Err(error) => Err(invalid(format!("{}: {error}", path.display()))),
+    }
+}
+
+/// Returns the assignments in a TOML table, whose paths are relative to `dir`. A table such as
+/// `[oidc.roles]` replaces all earlier entries, so that a deleted line removes its entry.
+///
+/// # Errors
+/// Fails if a key is unknown, a value has an unusable type, or a file cannot be used.
+pub fn assignments(table: &Table, dir: &Path) -> Result<Vec<(String, String)>, FieldError> {
+    let mut all = Vec::new();
+    for (name, value) in table {
+        let Value::Table(section) = value else {
+            all.push((name.clone(), text_of(name, value)?));
+            continue;
+        };
+        for (key, value) in section {
+            let key = format!("{name}.{key}");
+            if !is_replicated(&key) {
+                let what = "is not the name of a setting: see `holdfast settings show`";
+                return Err(FieldError::new(key, what));
+            }
+            let Value::Table(entries) = value else {
+                all.push(assignment(&key, &text_of(&key, value)?, dir)?);
+                continue;
+            };
+            all.push((key.clone(), String::new()));
+            for (entry, value) in entries {
+                all.push((format!("{key}.{entry}"), text_of(&key, value)?));
+            }
+        }
+    }
+    Ok(all)
+}
+
+/// Returns the assignments in a TOML file, whose paths are relative to its directory.
+///
+/// # Errors
+/// Fails like [`assignments`], or if the file cannot be read or parsed.
+pub fn read_assignments(path: &Path) -> Result<Vec<(String, String)>, FieldError> {
+    let table = super::read_file(path).map_err(|error| FieldError::new("file", error.to_string()));
+    assignments(&table?, crate::fs::parent(path))
+}
+
+fn text_of(key: &str, value: &Value) -> Result<String, FieldError> {
+    let item = |item: &Value| item.as_str().filter(|text| !text.contains(',')).map(str::to_owned);
+    let text = match value {
+        Value::String(text) => Some(text.clone()),
+        Value::Integer(number) => Some(number.to_string()),
+        Value::Array(items) => {
+            items.iter().map(item).collect::<Option<Vec<_>>>().map(|all| all.join(","))
+        }
+        Value::Float(_) | Value::Boolean(_) | Value::Datetime(_) | Value::Table(_) => None,
+    };
+    let what = "must be a text, a whole number, or a list of texts without commas";
+    text.ok_or_else(|| FieldError::new(key.to_owned(), what))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fs::private::replace_private;
+
+    #[test]
+    fn file_gives_flat_assignments_and_errors_name_their_key() {
+        let dir = tempfile::tempdir().unwrap();
+        replace_private(&dir.path().join("abc"), b"abc\r\n").unwrap();
+        replace_private(&dir.path().join("empty"), b"\n").unwrap();
+        let read = |text: &str| assignments(&text.parse().unwrap(), dir.path());
+        let found = read(
+            "[directory]\nca_file = 'abc'\npassword_file = 'abc'\nroles.'a.b' = ['x', 'y']\n\
+             [oidc]\nleeway_s = 5",
+        );
+        let found: Vec<_> = found.unwrap().iter().map(|(key, v)| format!("{key}={v}")).collect();
+        let expected = "directory.ca=YWJjDQo= directory.password=abc directory.roles= \
+                        directory.roles.a.b=x,y oidc.leeway_s=5";
+        assert_eq!(found.join(" "), expected);
+        for (key, value) in [
+            ("mail.password", "'hunter2'"),
+            ("mail.password_file", "'empty'"),
+            ("oidc.ca_file", "'missing'"),
+            ("oidc.algorithms", "['a,b']"),
+            ("oidc.issuer", "true"),
+            ("portal.cert", "'abc'"),
+        ] {
+            let error = read(&format!("{key} = {value}")).unwrap_err();
+            assert!(error.field == key && !error.what.contains("hunter2"), "{error}");
+        }
+    }
+}

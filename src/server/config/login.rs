@@ -1,0 +1,58 @@
+//! Validated settings of the logins: an OIDC provider or Active Directory, and self-service.
+
+use holdfast_auth::directory::Directory;
+use holdfast_auth::oidc::{LoginClient, TokenVerifier};
+use holdfast_core::settings::{ConfigError, invalid_setting};
+
+use super::directory::directory;
+use super::oidc::oidc;
+use super::reader::SettingsReader;
+use super::self_service::account_claims;
+
+/// The clients with which a server verifies logins other than those with a certificate.
+#[derive(Default)]
+pub struct LoginConfig {
+    /// The verifier of the OIDC provider's tokens; `None` without a provider.
+    pub tokens: Option<TokenVerifier>,
+    /// The portal's registration at the provider; `None` if people do not log in there.
+    pub client: Option<LoginClient>,
+    /// The client of Active Directory; `None` if people do not log in with it.
+    pub directory: Option<Directory>,
+}
+
+impl LoginConfig {
+    /// Validates the settings, and creates the clients without connecting to anything.
+    ///
+    /// # Errors
+    /// Returns the first invalid setting.
+    pub fn read(reader: SettingsReader<'_>) -> Result<Self, ConfigError> {
+        let claims = account_claims(reader)?;
+        let directory = directory(reader, claims.keys().cloned().collect())?;
+        let tokens = oidc(reader, claims)?;
+        let secret = reader.secret("portal.client_secret")?;
+        let max_login_age_s = reader.number("portal.max_login_age_s", 300..=28_800)?;
+        let client = reader.text("portal.client_id").map(|client_id| LoginClient {
+            client_id,
+            secret,
+            scope: reader.text("portal.scope"),
+            resource: reader.text("portal.resource"),
+            max_login_age_s,
+        });
+        if client.is_some() && tokens.is_none() {
+            let what = "requires oidc.issuer: set that, or add `--unset portal.client_id`";
+            return Err(invalid_setting("portal.client_id", what));
+        }
+        Ok(Self { tokens, client, directory })
+    }
+
+    /// Checks that the portal has its URL if people log in there. Their cookies belong to one name.
+    pub(super) fn check_url(reader: SettingsReader<'_>) -> Result<(), ConfigError> {
+        let is_set = |key| reader.settings.get(key).is_some();
+        if (is_set("portal.client_id") || is_set("directory.controllers")) && !is_set("portal.url")
+        {
+            let what = "is missing: portal.client_id and directory.controllers require it";
+            return Err(invalid_setting("portal.url", what));
+        }
+        Ok(())
+    }
+}

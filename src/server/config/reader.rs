@@ -1,0 +1,60 @@
+//! Typed access to the replicated service settings. Every error names its setting.
+
+use std::ops::RangeInclusive;
+
+use holdfast_core::crypto::parse_pem_certificates;
+use holdfast_core::domain::ServiceSettings;
+use holdfast_core::settings::{ConfigError, between, invalid_setting};
+use holdfast_service::SettingSecrets;
+use rustls_pki_types::CertificateDer;
+use zeroize::Zeroizing;
+
+/// The service settings together with the secrets that could be decrypted.
+#[derive(Clone, Copy)]
+pub struct SettingsReader<'a> {
+    pub settings: &'a ServiceSettings,
+    pub secrets: &'a SettingSecrets,
+}
+
+impl SettingsReader<'_> {
+    /// Returns a text, or `None` if it is not set.
+    pub(super) fn text(&self, key: &str) -> Option<String> {
+        self.settings.get(key).map(str::to_owned)
+    }
+
+    /// Returns the items of a list, or of its default.
+    pub(super) fn list(&self, key: &str) -> Vec<String> {
+        self.settings.list(key).into_iter().map(str::to_owned).collect()
+    }
+
+    /// Returns a number or its default, which must be within `range`.
+    pub(super) fn number(
+        &self,
+        key: &'static str,
+        range: RangeInclusive<u64>,
+    ) -> Result<u64, ConfigError> {
+        let (least, most) = (*range.start(), *range.end());
+        let invalid = |_| invalid_setting(key, format!("must be a number from {least} to {most}"));
+        let number = self.settings.get_or_default(key).parse().map_err(invalid)?;
+        between(key, None, number, range)
+    }
+
+    /// Returns the certificates in a PEM file, or `None` if it is not set.
+    pub(super) fn certificates(
+        &self,
+        key: &'static str,
+    ) -> Result<Option<Vec<CertificateDer<'static>>>, ConfigError> {
+        let parsed = self.settings.file(key).map(|text| parse_pem_certificates(&text));
+        parsed.transpose().map_err(|what| invalid_setting(key, what))
+    }
+
+    /// Returns a secret, or `None` if it is not set.
+    pub(super) fn secret(
+        &self,
+        key: &'static str,
+    ) -> Result<Option<Zeroizing<String>>, ConfigError> {
+        let what = "is not decrypted: unseal this server, or else set the secret again";
+        let opened = |_| self.secrets.get(key).cloned().ok_or_else(|| invalid_setting(key, what));
+        self.settings.get(key).map(opened).transpose()
+    }
+}

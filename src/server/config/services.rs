@@ -1,0 +1,74 @@
+//! Validation of a change of the replicated service settings, before it is proposed.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use holdfast_core::domain::{FieldError, ServiceSettings, SettingGroup, SettingKind};
+use holdfast_core::settings::ConfigError;
+use holdfast_service::SettingSecrets;
+use zeroize::Zeroizing;
+
+use super::backup::BackupConfig;
+use super::feeds::{SyslogConfig, WebhookConfig, records_file};
+use super::login::LoginConfig;
+use super::mail::MailConfig;
+use super::portal::PortalConfig;
+use super::reader::SettingsReader;
+use crate::mailer::Mailer;
+use crate::webhook::Webhook;
+
+/// A value that is valid for every secret. It replaces the secrets that a change leaves alone, which
+/// were validated when they were set, so that a sealed server can validate a change too.
+const PLACEHOLDER_SECRET: &str = "whsec_AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
+
+/// Checks that a server could apply the `groups` of `new`, in which `secrets` are new. The other
+/// groups are not checked, so that a mistake in one never prevents the repair of another.
+///
+/// # Errors
+/// Returns the first invalid setting.
+pub fn check_change(
+    new: &ServiceSettings,
+    groups: &BTreeSet<SettingGroup>,
+    mut secrets: SettingSecrets,
+    data_dir: &Path,
+) -> Result<(), FieldError> {
+    for set in new.entries().filter(|set| set.definition().kind == SettingKind::Secret) {
+        let placeholder = || Zeroizing::new(PLACEHOLDER_SECRET.to_owned());
+        secrets.entry(set.definition().name).or_insert_with(placeholder);
+    }
+    let reader = SettingsReader { settings: new, secrets: &secrets };
+    for group in groups {
+        new.check_size(*group)?;
+        check_group(reader, *group, data_dir).map_err(|error| match error {
+            ConfigError::Key { key, what } => FieldError::new(key, what),
+            other => FieldError::new("changes", other.to_string()),
+        })?;
+    }
+    Ok(())
+}
+
+fn check_group(
+    reader: SettingsReader<'_>,
+    group: SettingGroup,
+    data_dir: &Path,
+) -> Result<(), ConfigError> {
+    match group {
+        SettingGroup::RecordsFile => records_file(reader, data_dir).map(drop),
+        SettingGroup::Syslog => SyslogConfig::read(reader).map(drop),
+        SettingGroup::Webhook => {
+            WebhookConfig::read(reader)?.as_ref().map(Webhook::new).transpose().map(drop)
+        }
+        SettingGroup::Mail => {
+            MailConfig::read(reader)?.as_ref().map(Mailer::new).transpose().map(drop)
+        }
+        SettingGroup::Backup => BackupConfig::read(reader, data_dir).map(drop),
+        SettingGroup::Login => {
+            LoginConfig::check_url(reader)?;
+            LoginConfig::read(reader).map(drop)
+        }
+        SettingGroup::Portal => {
+            LoginConfig::check_url(reader)?;
+            PortalConfig::read(reader).map(drop)
+        }
+    }
+}

@@ -1,0 +1,30 @@
+//! The services that a server currently runs because of the replicated settings.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use holdfast_auth::oidc::TokenVerifier;
+use holdfast_core::domain::SettingGroup;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use crate::backups::BackupScheduler;
+use crate::config::backup::BackupConfig;
+use crate::forwarder::Forwarder;
+use crate::syslog::SyslogSender;
+
+/// What the task that applies the settings shares with the API, the metrics and retention.
+#[derive(Default)]
+pub(crate) struct RunningServices {
+    /// The forwarder of each destination of audit records.
+    pub(crate) forwarders: Mutex<BTreeMap<SettingGroup, Arc<Forwarder>>>,
+    /// The sender of checkpoints to the syslog server.
+    pub(crate) syslog: Mutex<Option<Arc<SyslogSender>>>,
+    pub(crate) backups: Mutex<Option<Arc<BackupScheduler>>>,
+    /// The backup location, to which audit archives are written too.
+    pub(crate) backup_location: watch::Sender<Option<BackupConfig>>,
+    /// The verifier of the OIDC provider's tokens.
+    pub(crate) tokens: watch::Sender<Option<Arc<TokenVerifier>>>,
+    /// The reason for each group that this server cannot apply.
+    pub(crate) problems: Mutex<BTreeMap<SettingGroup, String>>,
+}

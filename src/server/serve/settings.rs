@@ -1,0 +1,374 @@
+//! Applies the replicated service settings: starts the tasks of each group, and restarts them when
+//! the group changes.
+//!
+//! A group that cannot be applied is switched off on this server, reported and retried. It never
+//! affects another group, the API for certificates, or the start of the server.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_core::causes::with_causes;
+use holdfast_core::domain::{ServiceSettings, SettingEdit, SettingGroup};
+use holdfast_core::settings::{ConfigError, invalid_setting};
+use holdfast_service::{BackupService, SettingSecrets};
+use holdfast_state::{StoreError, query};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::Server;
+use super::portal::{PortalLogins, PortalPages};
+use super::secrets::SecretStore;
+use crate::background_tasks::StatePoller;
+use crate::backups::{BackupLocation, BackupScheduler};
+use crate::checkpoints::open_or_create;
+use crate::config::backup::BackupConfig;
+use crate::config::feeds::{SyslogConfig, WebhookConfig, records_file};
+use crate::config::mail::MailConfig;
+use crate::config::{LoginConfig, PortalConfig, SettingsReader};
+use crate::forwarder::{ForwardTransport, Forwarder};
+use crate::mailer::Mailer;
+use crate::portal::{PasswordLogin, Provider};
+use crate::running::RunningServices;
+use crate::syslog::{Spool, SpoolLock, SyslogClient, SyslogOrigin, SyslogSender};
+use crate::tls_reload::TlsReloader;
+use crate::webhook::Webhook;
+
+/// Minimum interval between polls of the settings' revision.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval between attempts to apply a group that has a problem.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a check of a file or a directory may delay the other groups.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Something on this host that a started group needs, and that may become available later.
+#[derive(Clone)]
+enum Prerequisite {
+    WritableFile(PathBuf),
+    BackupLocation(Box<BackupConfig>),
+    Spool(Arc<SyslogClient>),
+    /// A problem that only a restart with another configuration file solves.
+    Missing(&'static str),
+}
+
+/// One group's tasks, and the values with which they were started.
+#[derive(Default)]
+struct Unit {
+    input: (Vec<SettingEdit>, SettingSecrets),
+    tasks: JoinSet<()>,
+    /// The prerequisite that has not been met yet.
+    unmet: Option<Prerequisite>,
+    problem: Option<String>,
+}
+
+/// The task that keeps this server's services in line with the replicated settings.
+pub(super) struct SettingsApplier<'a> {
+    server: &'a Server,
+    renewal: Arc<TlsReloader>,
+    running: Arc<RunningServices>,
+    pages: PortalPages,
+    logins: PortalLogins,
+    portal: PortalConfig,
+    secrets: SecretStore,
+    settings: ServiceSettings,
+    /// The revision of `settings`; `None` before they were first read.
+    revision: Option<u64>,
+    units: BTreeMap<SettingGroup, Unit>,
+    /// The spool and the task that fills it. Once opened, they outlast changes of the syslog server,
+    /// so that no change can skip the comparison of the audit log with the spool's checkpoint.
+    spool: Option<(Arc<Spool>, Option<SpoolLock>, JoinSet<()>)>,
+    retry_at: Instant,
+}
+
+impl<'a> SettingsApplier<'a> {
+    pub(super) fn new(
+        server: &'a Server,
+        renewal: Arc<TlsReloader>,
+        running: Arc<RunningServices>,
+        pages: PortalPages,
+    ) -> Self {
+        let secrets =
+            SecretStore::load(&server.context, &server.config.data_dir, renewal.identity());
+        Self {
+            server,
+            renewal,
+            running,
+            pages,
+            logins: PortalLogins::default(),
+            portal: PortalConfig::default(),
+            secrets,
+            settings: ServiceSettings::default(),
+            revision: None,
+            units: BTreeMap::new(),
+            spool: None,
+            retry_at: Instant::now(),
+        }
+    }
+
+    /// Applies each change of the settings. Never returns.
+    pub(super) async fn run(&mut self) {
+        let context = &self.server.context;
+        let mut poller = StatePoller::new(context, POLL_INTERVAL);
+        loop {
+            poller.next().await;
+            self.apply().await;
+            self.secrets.store(context, self.renewal.identity()).await;
+        }
+    }
+
+    /// Applies the settings in the local state. A fault of the state store stops the server.
+    pub(super) async fn apply(&mut self) {
+        let is_first = self.revision.is_none();
+        if let Err(fault) = self.read_settings() {
+            return self.server.context.report_fault(&fault);
+        }
+        self.secrets.refresh(&self.settings, &self.server.sealing);
+        let is_retry = Instant::now() >= self.retry_at;
+        let mut are_pages_outdated = is_first;
+        for group in SettingGroup::ALL {
+            let mut unit = self.units.remove(&group).unwrap_or_default();
+            let input = (self.settings.group(group), self.secrets.of_group(&self.settings, group));
+            let is_changed = input != unit.input;
+            if is_changed {
+                unit.tasks.shutdown().await;
+                unit.input = input;
+                let started = self.start(group, &mut unit);
+                unit.unmet = started.as_ref().ok().cloned().flatten();
+                unit.problem = started.err().map(|error| error.to_string());
+                are_pages_outdated |= matches!(group, SettingGroup::Login | SettingGroup::Portal);
+            }
+            if let Some(unmet) = unit.unmet.clone().filter(|_| is_changed || is_retry) {
+                unit.problem = self.meet(unmet, &mut unit.tasks).await.err();
+                unit.unmet = unit.unmet.filter(|_| unit.problem.is_some());
+            }
+            self.report(group, unit.problem.as_ref());
+            self.units.insert(group, unit);
+        }
+        if are_pages_outdated {
+            self.pages.publish(self.server, &self.portal, &self.logins);
+        }
+        if is_retry {
+            self.retry_at = Instant::now() + RETRY_INTERVAL;
+        }
+        let problems: Vec<_> = self.running.problems.lock().values().cloned().collect();
+        let revision = self.revision.unwrap_or_default();
+        self.server.node.set_settings_status(revision, problems.join("; "));
+    }
+
+    /// Stops all tasks, so that none reads the state store after it is closed.
+    pub(super) async fn shutdown(mut self) {
+        let spool = self.spool.iter_mut().map(|(_, _, tasks)| tasks);
+        let all: Vec<_> =
+            self.units.values_mut().map(|unit| &mut unit.tasks).chain(spool).collect();
+        for tasks in all {
+            tasks.shutdown().await;
+        }
+    }
+
+    fn read_settings(&mut self) -> Result<(), StoreError> {
+        let view = self.server.node.state_store();
+        // The revision is read first, so the settings are at least as new.
+        let revision = Some(query::settings_revision(view)?);
+        if revision != self.revision {
+            self.settings = query::service_settings(view, &SettingGroup::ALL)?;
+            self.revision = revision;
+        }
+        Ok(())
+    }
+
+    /// Logs a group's problem and its end, and records it for the status and the metrics.
+    fn report(&self, group: SettingGroup, problem: Option<&String>) {
+        let mut problems = self.running.problems.lock();
+        match problem {
+            Some(error) if problems.get(&group) != Some(error) => {
+                tracing::error!(
+                    group = group.as_str(),
+                    error,
+                    event = "settings.not_applied",
+                    "this server can't apply a group of the cluster's settings; retrying"
+                );
+                problems.insert(group, error.clone());
+            }
+            None if problems.remove(&group).is_some() => {
+                tracing::info!(group = group.as_str(), "a group of settings is applied again");
+            }
+            Some(_) | None => {}
+        }
+    }
+
+    /// Switches a group off, and starts it with its new values unless they are invalid or empty.
+    fn start(
+        &mut self,
+        group: SettingGroup,
+        unit: &mut Unit,
+    ) -> Result<Option<Prerequisite>, ConfigError> {
+        let (settings, tasks) = (ServiceSettings::default().with(&unit.input.0), &mut unit.tasks);
+        let reader = SettingsReader { settings: &settings, secrets: &unit.input.1 };
+        self.running.forwarders.lock().remove(&group);
+        let (transport, prerequisite) = match group {
+            SettingGroup::RecordsFile => {
+                let path = self.records_file(reader)?;
+                (path.clone().map(ForwardTransport::File), path.map(Prerequisite::WritableFile))
+            }
+            SettingGroup::Syslog => {
+                *self.running.syslog.lock() = None;
+                let config = SyslogConfig::read(reader)?;
+                let client = config.map(|own| Arc::new(SyslogClient::new(own.target, own.ca)));
+                let transport = |client| ForwardTransport::Syslog(client, self.syslog_origin());
+                (client.clone().map(transport), client.map(Prerequisite::Spool))
+            }
+            SettingGroup::Webhook => {
+                let webhook =
+                    WebhookConfig::read(reader)?.as_ref().map(Webhook::new).transpose()?;
+                (webhook.map(|webhook| ForwardTransport::Webhook(Box::new(webhook))), None)
+            }
+            SettingGroup::Mail => {
+                let mailer = MailConfig::read(reader)?.as_ref().map(Mailer::new).transpose()?;
+                (mailer.map(|mailer| ForwardTransport::Mail(Arc::new(mailer))), None)
+            }
+            SettingGroup::Backup => return self.start_backups(reader, tasks),
+            SettingGroup::Login => return self.start_logins(reader, tasks).map(|()| None),
+            SettingGroup::Portal => return self.start_portal(reader),
+        };
+        if let Some(transport) = transport {
+            let forwarder = Arc::new(Forwarder::new(Arc::clone(&self.server.context), transport));
+            tasks.spawn(Arc::clone(&forwarder).run(Arc::clone(&self.renewal)));
+            self.running.forwarders.lock().insert(group, forwarder);
+        }
+        Ok(prerequisite)
+    }
+
+    fn records_file(&self, reader: SettingsReader<'_>) -> Result<Option<PathBuf>, ConfigError> {
+        let config = &self.server.config;
+        let path = records_file(reader, &config.data_dir)?;
+        if path.is_some() && path == config.audit.checkpoint_file {
+            return Err(invalid_setting("audit.records_file", "must not be audit.checkpoint_file"));
+        }
+        Ok(path)
+    }
+
+    fn syslog_origin(&self) -> SyslogOrigin {
+        let address = &self.server.config.client_address;
+        let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
+        SyslogOrigin { host: host.to_owned(), process: std::process::id() }
+    }
+
+    fn start_backups(
+        &self,
+        reader: SettingsReader<'_>,
+        tasks: &mut JoinSet<()>,
+    ) -> Result<Option<Prerequisite>, ConfigError> {
+        let Server { context, sealing, config, .. } = self.server;
+        let config = BackupConfig::read(reader, &config.data_dir);
+        *self.running.backups.lock() = None;
+        self.running.backup_location.send_replace(config.as_ref().ok().cloned().flatten());
+        let Some(config) = config? else { return Ok(None) };
+        let service = BackupService::new(Arc::clone(context), Arc::clone(sealing));
+        let scheduler =
+            Arc::new(BackupScheduler::new(Arc::clone(context), service, config.clone()));
+        tasks.spawn(Arc::clone(&scheduler).run());
+        *self.running.backups.lock() = Some(scheduler);
+        Ok(Some(Prerequisite::BackupLocation(Box::new(config))))
+    }
+
+    /// Replaces the logins. If the new ones are invalid, only certificates are accepted.
+    fn start_logins(
+        &mut self,
+        reader: SettingsReader<'_>,
+        tasks: &mut JoinSet<()>,
+    ) -> Result<(), ConfigError> {
+        let (config, result) = match LoginConfig::read(reader) {
+            Ok(config) => (config, Ok(())),
+            Err(error) => (LoginConfig::default(), Err(error)),
+        };
+        let tokens = config.tokens.map(Arc::new);
+        if let Some(tokens) = &tokens {
+            tasks.spawn(Arc::clone(tokens).refresh_loop());
+        }
+        self.running.tokens.send_replace(tokens.clone());
+        self.logins = PortalLogins {
+            provider: tokens.zip(config.client).map(|(tokens, client)| Provider { tokens, client }),
+            directory: config.directory.map(|directory| Arc::new(PasswordLogin::new(directory))),
+        };
+        result
+    }
+
+    fn start_portal(
+        &mut self,
+        reader: SettingsReader<'_>,
+    ) -> Result<Option<Prerequisite>, ConfigError> {
+        self.portal = PortalConfig::default();
+        self.portal = PortalConfig::read(reader)?;
+        let host = &self.server.config;
+        let missing = if self.portal.url.is_some() && host.portal_listen.is_none() {
+            "portal.url: this server's configuration file has no portal_listen"
+        } else if self.portal.self_service_url.is_some()
+            && host.portal_self_service_listen.is_none()
+        {
+            "portal.self_service_url: this server's configuration file has no portal_self_service_listen"
+        } else {
+            return Ok(None);
+        };
+        Ok(Some(Prerequisite::Missing(missing)))
+    }
+
+    /// Checks or provides a prerequisite. The error is the problem, with the name of its setting.
+    async fn meet(&mut self, unmet: Prerequisite, tasks: &mut JoinSet<()>) -> Result<(), String> {
+        match unmet {
+            Prerequisite::Missing(what) => Err(what.to_owned()),
+            Prerequisite::Spool(client) => self.send_checkpoints(client, tasks),
+            Prerequisite::WritableFile(path) => {
+                probe(move || {
+                    let failed = |error| format!("audit.records_file: {}: {error}", path.display());
+                    open_or_create(&path).map(drop).map_err(failed)
+                })
+                .await
+            }
+            Prerequisite::BackupLocation(config) => {
+                probe(move || {
+                    let opened = BackupLocation::open_with(&config.to, config.access.as_ref());
+                    opened.map(drop).map_err(|error| format!("backup.to: {}", with_causes(&error)))
+                })
+                .await
+            }
+        }
+    }
+
+    /// Opens the spool unless it is open, and starts sending its checkpoints.
+    fn send_checkpoints(
+        &mut self,
+        client: Arc<SyslogClient>,
+        tasks: &mut JoinSet<()>,
+    ) -> Result<(), String> {
+        let Server { config, clock, .. } = self.server;
+        let (spool, ..) = match &mut self.spool {
+            Some(open) => open,
+            closed => {
+                let opened = Spool::open(&config.audit.syslog_spool, config.cluster_id);
+                let (spool, newest) =
+                    opened.map_err(|error| format!("audit.syslog: audit.syslog_spool: {error}"))?;
+                let (spool, mut writer) = (Arc::new(spool), JoinSet::new());
+                let sink = Arc::clone(&spool);
+                writer.spawn(self.server.checkpoint_writer(&self.renewal, sink, newest).run());
+                let lock = spool.take_lock();
+                closed.insert((spool, lock, writer))
+            }
+        };
+        let spool = Arc::clone(spool);
+        let sender = SyslogSender::new(spool, client, self.syslog_origin(), Arc::clone(clock));
+        let sender = Arc::new(sender);
+        tasks.spawn(Arc::clone(&sender).forward(Arc::clone(&self.renewal)));
+        *self.running.syslog.lock() = Some(sender);
+        Ok(())
+    }
+}
+
+/// Runs a check of a path that may be on a share that hangs. A check that hangs counts as passed, so
+/// that it is not repeated on further threads; the metrics of the group's own task show the outage.
+async fn probe(check: impl FnOnce() -> Result<(), String> + Send + 'static) -> Result<(), String> {
+    match tokio::time::timeout(PROBE_TIMEOUT, holdfast_core::runtime::blocking(check)).await {
+        Ok(Ok(checked)) => checked,
+        Ok(Err(_)) | Err(_) => Ok(()),
+    }
+}

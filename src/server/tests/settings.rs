@@ -1,0 +1,60 @@
+//! Tests of a running server whose replicated settings change.
+
+use holdfast_auth::Operation;
+use holdfast_core::domain::{RequestId, SettingDefinition, SettingEdit, SettingKind};
+use holdfast_core::settings::assignments;
+use holdfast_proto::v1::settings_service_client::SettingsServiceClient;
+use holdfast_service::SettingsChange;
+use holdfast_service::testing::alice;
+use holdfast_state::CommandBody;
+
+use super::checkpoints::metric;
+use super::*;
+
+/// Commits the settings in a TOML text without validating them. They must need no approval.
+pub(super) async fn configure(bench: &Bench, text: &str) {
+    let mut change = SettingsChange::default();
+    for (key, value) in assignments(&text.parse().unwrap(), bench.dir.path()).unwrap() {
+        match SettingDefinition::of(&key).unwrap() {
+            secret if secret.kind == SettingKind::Secret => {
+                change.secrets.insert(secret.name, value.into());
+            }
+            _ => change.edits.push(SettingEdit::new(&key, &value).unwrap()),
+        }
+    }
+    let permit = bench.permit(&alice(), Operation::SetSettings).unwrap();
+    let (_, edits) = bench.context.prepare_settings(&permit, &change, None).await.unwrap();
+    let (id, body) = (RequestId::new(uuid::Uuid::new_v4()), CommandBody::EditSettings(edits));
+    bench.context.change(&permit, id, body).await.unwrap();
+}
+
+#[tokio::test]
+async fn invalid_settings_are_reported_stop_nothing_and_can_be_undone_with_a_certificate() {
+    let bench = Bench::ready().await;
+    configure(&bench, "oidc.issuer = 'x'\nmail.server = 'x'\nbackup.to = '/nowhere'").await;
+    let config = config(&bench, 8);
+    let running = TestServer::start_with(bench, config).await;
+    let failing = |group| format!("settings_not_applied{{group=\"{group}\"}}");
+    for group in ["login", "mail", "backup"] {
+        metric(&running, &failing(group), 1).await;
+    }
+    let mut client = SettingsServiceClient::new(running.alice().await);
+    for (section, group) in [("oidc", "login"), ("mail", "mail"), ("backup", "backup")] {
+        let changes = vec![v1::SettingChange { key: section.to_owned(), value: String::new() }];
+        let request_id = uuid::Uuid::new_v4().to_string();
+        let request = v1::SetSettingsRequest { request_id, changes, dry_run: false };
+        assert!(client.set_settings(request).await.unwrap().into_inner().changed);
+        metric(&running, &failing(group), 0).await;
+    }
+}
+
+#[tokio::test]
+async fn backup_becomes_overdue_although_none_is_configured() {
+    let running = TestServer::start(8).await;
+    metric(&running, "backup_overdue_seconds", 0).await;
+    running.bench.clock.forward(Duration::from_secs(28 * 3600));
+    let (_, page) = running.get("/metrics").await;
+    let late = page.lines().find_map(|line| line.strip_prefix("holdfast_backup_overdue_seconds "));
+    let late: f64 = late.unwrap().parse().unwrap();
+    assert!((4.0..4.1).contains(&(late / 3600.0)), "{late}");
+}

@@ -1,0 +1,93 @@
+//! Changes of the replicated service settings, and the settings that use cases read themselves.
+
+use std::collections::BTreeMap;
+
+use holdfast_auth::Permit;
+use holdfast_core::crypto::{EscrowPublicKey, seal_setting, system_rng};
+use holdfast_core::domain::{GroupName, ServiceSettings, SettingEdit, SettingGroup, Text};
+use holdfast_state::{CommandBody, query};
+use zeroize::Zeroizing;
+
+use super::{Context, Sealing, ServiceError};
+
+/// Decrypted secrets, by the name of their setting.
+pub type SettingSecrets = BTreeMap<&'static str, Zeroizing<String>>;
+
+/// A requested change of the service settings.
+#[derive(Default)]
+pub struct SettingsChange {
+    /// The edits other than new secrets, in the order in which they are applied.
+    pub edits: Vec<SettingEdit>,
+    /// The new secrets, which are applied last.
+    pub secrets: SettingSecrets,
+}
+
+impl Context {
+    /// Returns the current service settings, and the edits of `change` with its secrets encrypted.
+    ///
+    /// With `sealing`, a secret that is already stored or pending keeps its ciphertext, so that a
+    /// retry is recognised and a repeated command changes nothing. A dry run leaves no audit record,
+    /// and must pass `None`: it could otherwise be used to guess a password.
+    ///
+    /// # Errors
+    /// Fails if no quorum is reachable or the state store fails.
+    pub async fn prepare_settings(
+        &self,
+        permit: &Permit,
+        change: &SettingsChange,
+        sealing: Option<&Sealing>,
+    ) -> Result<(ServiceSettings, Vec<SettingEdit>), ServiceError> {
+        let read = self.read_linearizable(permit, |view| {
+            let settings = query::service_settings(view, &SettingGroup::ALL)?;
+            Ok((settings, query::pending_changes(view, 0, usize::MAX)?, query::keyring(view)?))
+        });
+        let (settings, pending, keyring) = read.await?;
+        let epoch = keyring.and_then(|mut keyring| keyring.epochs.pop());
+        let epoch = epoch.ok_or(ServiceError::NotInitialised)?;
+        let to =
+            EscrowPublicKey { cluster: self.cluster(), epoch: epoch.epoch, key: epoch.public_key };
+        let mut known: Vec<_> = settings.entries().collect();
+        for change in &pending {
+            if let CommandBody::EditSettings(edits) = &change.command.body {
+                known.extend(edits);
+            }
+        }
+        let decryptor = sealing.and_then(|sealing| sealing.decryptor().ok());
+        let mut edits = change.edits.clone();
+        for (name, secret) in &change.secrets {
+            let open = |one: &SettingEdit| decryptor.as_ref()?.open_setting(name, one.value()).ok();
+            let same =
+                known.iter().find(|one| one.key() == *name && open(one).as_ref() == Some(secret));
+            let sealed = match same {
+                Some(same) => same.value().to_owned(),
+                None => seal_setting(&to, name, secret, &mut system_rng())
+                    .map_err(|_| ServiceError::Unexpected("a secret can't be encrypted"))?,
+            };
+            edits.push(SettingEdit::new(name, &sealed)?);
+        }
+        Ok((settings, edits))
+    }
+
+    /// Returns the revision of the settings after a change has been committed.
+    ///
+    /// # Errors
+    /// Fails if no quorum is reachable or the state store fails.
+    pub async fn settings_revision(&self) -> Result<u64, ServiceError> {
+        self.read(false).await.map_err(ServiceError::after_commit)?;
+        Ok(query::settings_revision(self.consensus().state_store())?)
+    }
+
+    /// Returns, from the local state, the device groups that are excluded from self-service, and the
+    /// account domains whose users can log in for it.
+    ///
+    /// # Errors
+    /// Fails if the state store fails, or if a name is invalid: an exclusion is never skipped.
+    pub fn self_service_rules(&self) -> Result<(Vec<GroupName>, Vec<Text>), ServiceError> {
+        let view = self.consensus().state_store();
+        let settings = query::service_settings(view, &[SettingGroup::Login])?;
+        let without = settings.list("self_service.without").into_iter().map(str::parse);
+        let domains = settings.table("self_service.claims").into_keys();
+        let domains = domains.map(|domain| Text::name("self_service.claims", domain));
+        Ok((without.collect::<Result<_, _>>()?, domains.collect::<Result<_, _>>()?))
+    }
+}

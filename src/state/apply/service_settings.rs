@@ -1,0 +1,115 @@
+//! The replicated settings of the services: audit destinations, mail, backups, logins and the portal.
+
+use holdfast_core::domain::{
+    AuditAction, AuditOutcome, Right, ServiceSettings, SettingEdit, SettingGroup, limits,
+};
+
+use super::audit_fields::{AuditFields, detail_text};
+use super::{Batch, Context, RuleResult};
+use crate::query::{backups_from, forwarded_from, service_settings_from};
+use crate::records::{GroupSettings, RememberedResponse, keys};
+use crate::{Accepted, Destination, Store, StoreError, Table, codec};
+
+/// The beginning of an audit record's detail that continues the previous record.
+const CONTINUED: &str = "... ";
+
+impl<S: Store> Batch<'_, S> {
+    /// Changes service settings. Each changed value has an audit record with the old value and the
+    /// new one, and so has each value that a pending change proposes.
+    pub(super) fn edit_settings(
+        &mut self,
+        context: &Context<'_>,
+        edits: &[SettingEdit],
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeSettings)? {
+            return Ok(accepted);
+        }
+        let old = service_settings_from(&self.txn, &SettingGroup::ALL)?;
+        let new = old.clone().with(edits);
+        let (lines, proposed) = (old.describe_changes(&new), self.meta.changes_proposed);
+        if let Some(held) = self.hold_if_loosening(context)? {
+            let id = self.meta.changes_proposed;
+            for line in lines.iter().filter(|_| id != proposed) {
+                let line = format!("change {id}: {line}");
+                self.record_in_parts(context, AuditAction::ChangePropose, &line);
+            }
+            return Ok(held);
+        }
+        if lines.is_empty() {
+            return self.finish_change(context, false);
+        }
+        for group in SettingEdit::groups(edits) {
+            let (key, values) = (keys::service_settings(group), new.group(group));
+            if values.is_empty() {
+                self.txn.remove(Table::Controls, &key)?;
+            } else {
+                self.txn.put(Table::Controls, &key, codec::encode(&GroupSettings { values }))?;
+            }
+        }
+        if changes_who_logs_in(&old, &new) {
+            self.end_sessions(|_| true)?;
+        }
+        let first = self.meta.audit.sequence + 1;
+        for line in &lines {
+            self.record_in_parts(context, AuditAction::SettingChange, line);
+        }
+        self.extend_setting_history(first)?;
+        if !context.is_released {
+            self.remember(context, RememberedResponse::GrantedChanged(true))?;
+            self.void_outdated_changes(context)?;
+        }
+        Ok(Accepted::Done { changed: true })
+    }
+
+    /// Returns a summary of the edits if they loosen a control. The summary names no value, because
+    /// a part of a change must not be mistaken for all of it.
+    pub(super) fn edits_loosening(
+        &self,
+        edits: &[SettingEdit],
+    ) -> Result<Option<String>, StoreError> {
+        if self.is_before_first_key()? {
+            return Ok(None);
+        }
+        let old = service_settings_from(&self.txn, &SettingGroup::ALL)?;
+        let new = old.clone().with(edits);
+        let forwarded = forwarded_from(&self.txn)?;
+        let has_backup = backups_from(&self.txn)?.is_some_and(|last| last.stored.is_some());
+        let has_received = |group| match group {
+            SettingGroup::RecordsFile => forwarded.last(Destination::File) > 0,
+            SettingGroup::Syslog => forwarded.last(Destination::Syslog) > 0,
+            SettingGroup::Webhook => forwarded.last(Destination::Webhook) > 0,
+            SettingGroup::Backup => has_backup,
+            SettingGroup::Mail | SettingGroup::Login | SettingGroup::Portal => true,
+        };
+        let count = old.changed_keys(&new).count();
+        let summary = || format!("change {count} of the {}", describe_groups(edits));
+        Ok(old.is_loosened_by(&new, has_received).then(summary))
+    }
+
+    /// Records a text in as many audit records as it needs.
+    fn record_in_parts(&mut self, context: &Context<'_>, action: AuditAction, text: &str) {
+        let (mut rest, mut prefix) = (text, "");
+        while !rest.is_empty() {
+            let end = rest.floor_char_boundary(limits::MAX_TEXT_BYTES - prefix.len());
+            let (part, later) = rest.split_at(end);
+            let detail = detail_text(format!("{prefix}{part}"));
+            let fields = AuditFields { detail, ..AuditFields::default() };
+            self.record(context, action, AuditOutcome::Ok, fields);
+            (rest, prefix) = (later, CONTINUED);
+        }
+    }
+}
+
+/// Names the groups that the edits concern, such as `mail, login settings`.
+pub(super) fn describe_groups(edits: &[SettingEdit]) -> String {
+    let names: Vec<_> = SettingEdit::groups(edits).into_iter().map(SettingGroup::as_str).collect();
+    format!("{} settings", names.join(", "))
+}
+
+/// Returns whether the identities, roles or accounts that sessions have stored may be outdated.
+fn changes_who_logs_in(old: &ServiceSettings, new: &ServiceSettings) -> bool {
+    let prefixes = ["oidc.", "directory.", "self_service.claims", "portal.client_id"];
+    old.changed_keys(new).any(|key| {
+        key != "directory.password" && prefixes.iter().any(|prefix| key.starts_with(prefix))
+    })
+}

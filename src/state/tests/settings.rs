@@ -1,0 +1,111 @@
+//! Tests of the service settings: the loosening rule, the audit records and the history.
+
+use holdfast_core::domain::{AuditAction, Role, SettingEdit, SettingGroup, limits};
+
+use super::oidc::{person, send_with_roles};
+use crate::CommandBody::{ApplyDueChanges, ApproveChange};
+use crate::testing::*;
+use crate::{Accepted, CommandBody, Destination, Forwarded, KeepSession, Rejection, query};
+
+/// Returns the command for words of the form `KEY=VALUE`.
+pub(super) fn edit(words: &str) -> CommandBody {
+    let pairs = words.split_whitespace().map(|word| word.split_once('=').unwrap());
+    CommandBody::EditSettings(
+        pairs.map(|(key, value)| SettingEdit::new(key, value).unwrap()).collect(),
+    )
+}
+
+/// Returns a cluster with two administrators and a key, whose settings were made before the key.
+fn rig_with(words: &str) -> Rig {
+    let mut rig = Rig::ready();
+    rig.accept(operator(ROOT), grant(RUTH, Role::Administrator));
+    assert_eq!(rig.accept(operator(ROOT), edit(words)), Accepted::Done { changed: true });
+    rig.escrow(escrow_of(1, 1, 1, 0, 1));
+    rig
+}
+
+fn held(rig: &mut Rig, words: &str) -> u64 {
+    match rig.accept(operator(ROOT), edit(words)) {
+        Accepted::Held(held) => held.id,
+        other => panic!("{words} was not held: {other:?}"),
+    }
+}
+
+fn value(rig: &Rig, key: &str) -> String {
+    query::service_settings(rig.store(), &SettingGroup::ALL).unwrap().shown(key)
+}
+
+#[test]
+fn role_change_waits_for_a_second_administrator_and_is_audited_completely() {
+    let mut rig = rig_with("oidc.issuer=a");
+    let refused = rig.refuse(operator(ADA), edit("portal.notice=x"));
+    assert!(matches!(refused, Rejection::NotGranted { .. }));
+    let long = "é".repeat(limits::MAX_TEXT_BYTES / 2);
+    let words = format!("oidc.group_claim={long} oidc.roles.mine=administrator");
+    let id = held(&mut rig, &words);
+    assert_eq!(held(&mut rig, &words), id);
+    let records = query::audit_records(rig.store(), 1, u64::MAX, 100).unwrap();
+    let proposed = records.iter().filter(|record| record.action == AuditAction::ChangePropose);
+    let details: Vec<_> = proposed.map(|record| record.detail.as_str()).collect();
+    let summary = "change 1: change 2 of the login settings";
+    let expected = format!(
+        "{summary}|change 1: oidc.group_claim from \"\" to \"{long}\"|\
+         change 1: oidc.roles.mine from \"\" to \"administrator\"|{summary}"
+    );
+    assert_eq!(details.join("|").replace("|... ", ""), expected);
+    assert_eq!(rig.refuse(operator(ROOT), ApproveChange(id)), Rejection::SecondPersonRequired);
+    assert_eq!(value(&rig, "oidc.roles.mine"), "");
+    rig.accept(operator(RUTH), ApproveChange(id));
+    assert_eq!(value(&rig, "oidc.roles.mine"), "administrator");
+    let last = query::setting_history(rig.store()).unwrap().pop().unwrap();
+    assert_eq!(last.detail.as_str(), r#"oidc.roles.mine from "" to "administrator""#);
+    assert_eq!(query::settings_revision(rig.store()).unwrap(), last.sequence);
+}
+
+#[test]
+fn pending_change_is_void_once_its_group_changes_and_outlasts_other_groups() {
+    let mut rig = rig_with("oidc.issuer=a oidc.roles.desk=auditor mail.server=a");
+    let login = held(&mut rig, "oidc.issuer=b");
+    held(&mut rig, "mail.server=b");
+    rig.accept(operator(ROOT), edit("oidc.roles.desk= portal.notice=x"));
+    assert_eq!(rig.refuse(operator(RUTH), ApproveChange(login)), Rejection::UnknownChange(login));
+    rig.now += limits::CHANGE_DELAY_MS + 1000;
+    rig.accept(node(1), ApplyDueChanges);
+    assert_eq!([value(&rig, "oidc.issuer"), value(&rig, "mail.server")], ["a", "b"]);
+}
+
+#[test]
+fn destination_can_be_corrected_at_once_until_it_has_received_a_record() {
+    let mut rig = rig_with("audit.syslog=typo");
+    rig.accept(operator(ROOT), edit("audit.syslog=siem"));
+    assert_eq!(value(&rig, "audit.syslog"), "siem");
+    rig.accept(node(1), CommandBody::NoteForwarded(Forwarded { syslog: 1, ..Default::default() }));
+    let id = held(&mut rig, "audit.syslog=");
+    assert_eq!(query::feeds(rig.store()).unwrap(), [Destination::Syslog].into());
+    rig.accept(operator(RUTH), ApproveChange(id));
+    assert_eq!(query::feeds(rig.store()).unwrap(), [].into());
+}
+
+#[test]
+fn change_of_the_roles_ends_all_sessions() {
+    let mut rig = rig_with("oidc.issuer=a oidc.roles.desk=help-desk");
+    let keep = KeepSession { number: 0, digest: [1; 32], accounts: Vec::new() };
+    send_with_roles(&mut rig, person("1"), &[Role::HelpDesk], 1, CommandBody::KeepSession(keep))
+        .unwrap();
+    let number = rig.last_audit().log_index;
+    for (words, lasts) in [("portal.notice=x", true), ("oidc.roles.desk=", false)] {
+        rig.accept(operator(ROOT), edit(words));
+        assert_eq!(query::session(rig.store(), number).unwrap().is_some(), lasts, "{words}");
+    }
+}
+
+#[test]
+fn history_is_bounded() {
+    let words: String =
+        (0..limits::MAX_SETTING_HISTORY).map(|n| format!("oidc.roles.{n:03}=x ")).collect();
+    let mut rig = rig_with(&words);
+    rig.accept(operator(ROOT), edit("portal.notice=x"));
+    let history = query::setting_history(rig.store()).unwrap();
+    assert_eq!(history.len(), limits::MAX_SETTING_HISTORY);
+    assert!(history[0].detail.as_str().starts_with("oidc.roles.001 "));
+}
