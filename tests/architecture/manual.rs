@@ -183,8 +183,24 @@ fn settings(path: &str) -> BTreeSet<String> {
     settings
 }
 
-fn server_and_agent_settings() -> [BTreeSet<String>; 2] {
-    ["src/server/config/layer", "src/agent/config/layer"].map(settings)
+/// Returns the replicated settings, and the `_file` keys with which files and secrets are given.
+fn replicated_settings() -> BTreeSet<String> {
+    let mut settings = BTreeSet::new();
+    for line in read("src/core/domain/service_settings/catalogue.rs").lines() {
+        let definition = line.trim().strip_prefix('"').and_then(|rest| rest.split_once("\": "));
+        let Some((name, kind)) = definition else { continue };
+        settings.insert(name.to_owned());
+        if kind.starts_with("File ") || kind.starts_with("Secret ") {
+            settings.insert(format!("{name}_file"));
+        }
+    }
+    assert!(settings.contains("oidc.ca_file"), "found no replicated settings");
+    settings
+}
+
+/// Returns the settings of a server's file, of an agent's file and of the cluster.
+fn all_settings() -> [BTreeSet<String>; 3] {
+    [settings("src/server/config/layer"), settings("src/agent/config/layer"), replicated_settings()]
 }
 
 #[test]
@@ -192,7 +208,7 @@ fn settings_in_code_spans_exist() {
     // A file name such as `audit.jsonl` looks like a setting, and so does an event.
     const EXTENSIONS: [&str; 7] = ["csv", "json", "jsonl", "pem", "pending", "rs", "toml"];
     let events = documented_events();
-    let settings: BTreeSet<_> = server_and_agent_settings().into_iter().flatten().collect();
+    let settings: BTreeSet<_> = all_settings().into_iter().flatten().collect();
     let sections: BTreeSet<_> =
         settings.iter().filter_map(|setting| Some(setting.split_once('.')?.0)).collect();
     assert_no_findings(&pages(), "these settings do not exist", |page| {
@@ -230,12 +246,12 @@ fn keys(toml: &str) -> Vec<String> {
 
 #[test]
 fn settings_in_toml_blocks_exist() {
-    let programs = server_and_agent_settings();
+    let programs = all_settings();
     let mut pages = pages();
     // These pages show a compliance policy, which is not a configuration file.
     let policies = ["docs/operate/policy.md", "docs/operate/agent-recovery.md"];
     pages.retain(|page| !policies.contains(&page.path.as_str()));
-    assert_no_findings(&pages, "neither the server nor the agent accepts these blocks", |page| {
+    assert_no_findings(&pages, "no server, agent or cluster accepts these blocks", |page| {
         between(&page.text, "```toml", "```")
             .into_iter()
             .map(keys)

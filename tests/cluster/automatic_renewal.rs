@@ -259,7 +259,7 @@ async fn a_portal_follows_the_servers_renewal_or_is_reported_and_users_are_remem
         harness.set(*node, "portal_listen", &format!("127.0.0.1:{port}"));
         let path = harness.cluster.node(*node).unwrap().config_path();
         let config = format!(
-            "{}\n[portal]\nurl = 'https://localhost:{port}'\ncert = {:?}\nkey = {:?}\n",
+            "{}\n[portal]\ncert = {:?}\nkey = {:?}\n",
             std::fs::read_to_string(&path).unwrap(),
             files.certificate,
             files.private_key

@@ -122,7 +122,7 @@ fn invalid_directory_setting_is_reported_with_its_key() {
     for (from, to, key) in [
         ("ldaps://dc1", "ldap://dc1", "directory.controllers"),
         ("'ldaps://dc1'", five.as_str(), "directory.controllers"),
-        ("[portal]", "[portal]\nclient_id = 'portal'", "directory.controllers"),
+        ("[portal]", "[portal]\nclient_id = 'portal'", "portal.client_id"),
         ("[portal]", both.as_str(), "directory.controllers"),
         ("[portal]", "[portal]\nmax_login_age_s = 299", "portal.max_login_age_s"),
         ("url = ", "#", "portal.url"),

@@ -247,6 +247,17 @@ fn of_retention() -> Vec<(&'static str, String)> {
     ]
 }
 
+fn of_settings() -> Vec<(&'static str, String)> {
+    vec![
+        ("File among the settings", size(MAX_SETTING_FILE_BYTES)),
+        ("Secret among the settings", size(MAX_SETTING_SECRET_BYTES)),
+        ("Any other value of a setting", size(MAX_TEXT_BYTES)),
+        ("Names and texts of one group of settings", size(MAX_SETTING_GROUP_BYTES)),
+        ("Values in one change of the settings", MAX_SETTING_EDITS.to_string()),
+        ("Entries in the history of the settings", MAX_SETTING_HISTORY.to_string()),
+    ]
+}
+
 fn of_compliance() -> Vec<(&'static str, String)> {
     vec![
         ("Compliance policy", size(MAX_POLICY_BYTES)),
@@ -304,6 +315,7 @@ fn the_documented_limits_are_those_of_the_program() {
         of_identities(),
         of_disclosures(),
         of_retention(),
+        of_settings(),
         of_compliance(),
         of_the_cluster(),
     ]
