@@ -226,6 +226,22 @@ tests:
               runbook: "troubleshoot/alerts.html#holdfastrehearsaloverdue"
       - { eval_time: 170h10m, alertname: HoldfastRehearsalOverdue }
 
+  - name: a server cannot apply the mail settings for a minute, and the logins for longer
+    interval: 1m
+    input_series:
+      - { series: 'holdfast_settings_not_applied{job="holdfast", instance="a", group="mail"}', values: "0 1 0x18" }
+      - { series: 'holdfast_settings_not_applied{job="holdfast", instance="a", group="login"}', values: "0 1x9 0x9" }
+    alert_rule_test:
+      - { eval_time: 5m, alertname: HoldfastSettingsNotApplied }
+      - eval_time: 6m
+        alertname: HoldfastSettingsNotApplied
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: holdfast, instance: a, group: login }
+            exp_annotations:
+              summary: "a cannot apply the cluster's login settings."
+              runbook: "troubleshoot/alerts.html#holdfastsettingsnotapplied"
+      - { eval_time: 11m, alertname: HoldfastSettingsNotApplied }
+
   - name: one of two sync services is denied, and then sees half of the keys
     interval: 1m
     input_series:

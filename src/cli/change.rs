@@ -84,7 +84,7 @@ struct ChangeView {
     /// State of the change: `pending`, `applied` or `cancelled`.
     state: &'static str,
     summary: String,
-    /// Each value that a change of settings replaces.
+    /// Each value that a change of settings replaces or puts into effect.
     details: Vec<String>,
     proposed_by: String,
     proposed_at_ms: u64,

@@ -19,6 +19,7 @@ use rustix::io::Errno;
 use tokio::time::MissedTickBehavior;
 
 use super::checkpoints::open_or_create;
+use super::config::feeds::RecordsFile;
 use super::mailer::{Delivery, MailError, Mailer};
 use super::syslog::{DELIVERY_BACKOFF, SyslogClient, SyslogClientError, SyslogOrigin};
 use super::tls_reload::TlsReloader;
@@ -53,7 +54,7 @@ enum ForwardError {
 /// The means by which audit records are forwarded to one destination.
 pub(super) enum ForwardTransport {
     /// Appends audit records to this file as JSON lines.
-    File(PathBuf),
+    File(RecordsFile),
     /// Sends audit records to the syslog server.
     Syslog(Arc<SyslogClient>, SyslogOrigin),
     /// Posts audit records to the webhook as a JSON array.
@@ -233,11 +234,11 @@ impl Forwarder {
 
     async fn send(&self, renewal: &TlsReloader, batch: &Batch) -> Result<(), ForwardError> {
         match &self.transport {
-            ForwardTransport::File(path) => {
-                let (path, lines) = (path.clone(), batch.bytes.clone());
+            ForwardTransport::File(file) => {
+                let (file, lines) = (file.clone(), batch.bytes.clone());
                 let (path, written) = holdfast_core::runtime::blocking(move || {
-                    let written = append(&path, &lines);
-                    (path, written)
+                    let written = file.prepare().and_then(|()| append(&file.path, &lines));
+                    (file.path, written)
                 })
                 .await?;
                 written.map_err(|error| ForwardError::File(path, error))

@@ -27,7 +27,8 @@ impl Context {
     ///
     /// With `sealing`, a secret that is already stored or pending keeps its ciphertext, so that a
     /// retry is recognised and a repeated command changes nothing. A dry run leaves no audit record,
-    /// and must pass `None`: it could otherwise be used to guess a password.
+    /// and must pass `None`: it could otherwise be used to guess a password. A stored secret whose
+    /// recipient changes is encrypted again, which shows the state machine that the caller knows it.
     ///
     /// # Errors
     /// Fails if no quorum is reachable or the state store fails.
@@ -46,7 +47,9 @@ impl Context {
         let epoch = epoch.ok_or(ServiceError::NotInitialised)?;
         let to =
             EscrowPublicKey { cluster: self.cluster(), epoch: epoch.epoch, key: epoch.public_key };
+        let new = settings.clone().with(&change.edits);
         let mut known: Vec<_> = settings.entries().collect();
+        known.retain(|set| !settings.changes_recipient(&new, set.key()));
         for change in &pending {
             if let CommandBody::EditSettings(edits) = &change.command.body {
                 known.extend(edits);

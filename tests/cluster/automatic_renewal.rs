@@ -37,7 +37,7 @@ pub(crate) fn reissue(pki: &Pki, subject: &Subject, term: Term, time: Timestamp,
 }
 
 /// Gives a server a renewable certificate of 365 days that is `days` days old.
-fn age(harness: &Harness, node: u64, days: u64) {
+pub(crate) fn age(harness: &Harness, node: u64, days: u64) {
     let (pki, files) = (harness.cluster.pki(), harness.node_identity(node));
     reissue(pki, &server(node), Term::Default, days_ago(days), &files);
 }

@@ -2,9 +2,12 @@
 
 use std::path::Path;
 
+use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::domain::Role;
 use holdfast_devtools::local_cluster::wait_for;
+use rustix::process::Signal;
 
+use crate::automatic_renewal::{age, wait_renewed};
 use crate::backup::{confirm_and_unseal, escrow, text};
 use crate::harness::{Harness, WAIT_TIMEOUT, operator, temporary_dir, write_file};
 
@@ -41,7 +44,6 @@ async fn settings_apply_at_once_and_redirecting_a_secret_needs_a_second_administ
     let (admin, ruth) =
         (&harness.administrator, harness.cluster.operator(&operator("ruth")).unwrap());
     harness.cluster.grant(&operator("ruth"), &[Role::Administrator]).await.unwrap();
-    escrow(&harness).await;
     let file = dir.path().join("settings.toml");
     write_file(&file, MAIL.as_bytes());
     write_file(&dir.path().join("password"), PASSWORD.as_bytes());
@@ -62,13 +64,25 @@ async fn settings_apply_at_once_and_redirecting_a_secret_needs_a_second_administ
         "the settings have these values\n"
     );
 
+    // Only an administrator who supplies the password can move it at once, until a key is stored.
+    harness
+        .run(admin, &[&set[..], &["mail.server", "smtps://other"]].concat())
+        .await
+        .assert_code(0);
+    harness.run(admin, &set).await.assert_code(0);
+    harness.run(admin, &["settings", "set", "mail.server", "smtps://other"]).await.assert_code(8);
+    escrow(&harness).await;
+    harness
+        .run(admin, &[&set[..], &["mail.server", "smtps://other"]].concat())
+        .await
+        .assert_code(8);
     harness
         .run(admin, &["settings", "set", "mail.server", "smtps://evil.example"])
         .await
         .assert_code(8);
     let change = r#"mail.server from "smtps://localhost:1" to "smtps://evil.example""#;
     assert!(harness.run(&ruth, &["change", "list"]).await.stdout().contains(change));
-    harness.run(&ruth, &["change", "approve", "1"]).await.assert_code(0);
+    harness.run(&ruth, &["change", "approve", "3"]).await.assert_code(0);
     let history = harness.run(admin, &["settings", "history"]).await.assert_code(0).stdout();
     let shown = harness.run(admin, &["settings", "show"]).await.assert_code(0).stdout();
     assert!(history.contains(change) && shown.contains("mail.addresses.CORP"), "{history}{shown}");
@@ -96,9 +110,20 @@ async fn secrets_reach_sealed_joined_and_restored_servers_and_no_file_has_them()
 
     // A server that restarts without the root key has its own copy.
     let copy = harness.cluster.node(2).unwrap().data_dir().join("setting-secrets");
-    let stored = || async { copy.exists().then_some(()).ok_or_else(String::new) };
-    wait_for("the copy is stored", WAIT_TIMEOUT, stored).await.unwrap();
+    let first = std::fs::read(&copy).unwrap();
     harness.reconfigure(|config| drop(config.remove("auto_unseal_key_file")));
+    harness.cluster.kill_node(2).await.unwrap();
+    harness.cluster.start_node(2).await.unwrap();
+    wait_for_mailer(&harness, 2).await;
+    assert_eq!(harness.metric(2, "holdfast_unsealed").await, 0.0);
+
+    // The copy follows a new private key, and outlasts the automatic renewal of its certificate.
+    age(&harness, 2, 350);
+    harness.signal(2, Signal::HUP);
+    wait_renewed(&harness, 2, SystemClock.now()).await;
+    let is_new =
+        || async { (std::fs::read(&copy).unwrap() != first).then_some(()).ok_or_else(String::new) };
+    wait_for("the copy is encrypted again", WAIT_TIMEOUT, is_new).await.unwrap();
     harness.cluster.kill_node(2).await.unwrap();
     harness.cluster.start_node(2).await.unwrap();
     wait_for_mailer(&harness, 2).await;

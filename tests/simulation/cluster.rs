@@ -106,7 +106,7 @@ async fn serve(
         renewals: tokio::sync::watch::Sender::new(Arc::default()).subscribe(),
         authorities,
         reports: Arc::new(ReportService::new(Arc::clone(&context))),
-        data_dir: Default::default(),
+        reserved_paths: Default::default(),
         public_addresses: Vec::new(),
     };
     let connections = (

@@ -95,9 +95,9 @@ impl SecretCopyKey {
     ///
     /// # Errors
     /// Fails if the copy is damaged or was encrypted under another private key.
-    pub fn open(&self, sealed: &[u8]) -> Result<Secret, CryptoError> {
+    pub fn open(&self, sealed: &[u8]) -> Result<Zeroizing<Vec<u8>>, CryptoError> {
         let opened = self.key.unwrap(WrapPurpose::SettingSecrets, self.cluster, sealed)?;
-        opened.ok_or(CryptoError::DecryptionFailed)
+        Ok(opened.ok_or(CryptoError::DecryptionFailed)?.expose_secret().to_vec().into())
     }
 }
 
@@ -129,7 +129,7 @@ mod tests {
     fn copy_opens_only_with_the_same_private_key() {
         let key = |byte| SecretCopyKey::derive(CLUSTER, &Secret::new(vec![byte; 32]));
         let sealed = key(1).seal(b"copy", &mut rng()).unwrap();
-        assert_eq!(key(1).open(&sealed).unwrap().expose_secret(), b"copy");
+        assert_eq!(*key(1).open(&sealed).unwrap(), b"copy");
         assert!(key(2).open(&sealed).is_err());
     }
 }

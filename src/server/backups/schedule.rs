@@ -77,8 +77,7 @@ impl BackupScheduler {
         let mut tick = tokio::time::interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let (mut not_before, mut lacked_key) = (Instant::now(), false);
-        if let Err(error) = BackupLocation::open_with(&self.config.to, self.config.access.as_ref())
-        {
+        if let Err(error) = self.config.open() {
             let error = with_causes(&error);
             tracing::error!(
                 error,
@@ -149,7 +148,7 @@ impl BackupScheduler {
             return Ok(());
         }
         let started = Instant::now();
-        let place = BackupLocation::open_with(&self.config.to, self.config.access.as_ref())?;
+        let place = self.config.open()?;
         let taken = self.service.take(key).await?;
         let taken_at = Timestamp::from_millis(taken.manifest().created_at_ms);
         let name = BackupName::from_manifest(taken.manifest());

@@ -6,9 +6,10 @@ use std::str::FromStr;
 use holdfast_core::domain::{DAY_MS, SettingGroup, Timestamp};
 use holdfast_core::settings::{ConfigError, invalid_setting, required};
 
-use super::feeds::check_outside_data_dir;
 use super::reader::SettingsReader;
+use super::reserved::ReservedPaths;
 use crate::backups::bucket::{self, BucketAccess};
+use crate::backups::{BackupLocation, BackupLocationError};
 
 const MINUTE_MS: u64 = 60_000;
 /// The settings that only a bucket has.
@@ -26,7 +27,8 @@ pub(crate) struct BackupConfig {
     /// Location where scheduled backups are stored: a directory, or `s3://BUCKET/PREFIX`.
     pub(crate) to: String,
     /// The endpoint and the credentials of a bucket; `None` for a directory.
-    pub(crate) access: Option<BucketAccess>,
+    access: Option<BucketAccess>,
+    reserved: ReservedPaths,
     /// Times of day, in UTC, at which a backup is due.
     at: Vec<TimeOfDay>,
     /// Number of most recent days whose last backup is kept.
@@ -41,7 +43,7 @@ impl BackupConfig {
     /// Validates the settings. Returns `None` if none of them is set.
     pub(crate) fn read(
         reader: SettingsReader<'_>,
-        data_dir: &Path,
+        reserved: &ReservedPaths,
     ) -> Result<Option<Self>, ConfigError> {
         if !reader.settings.has_group(SettingGroup::Backup) {
             return Ok(None);
@@ -54,7 +56,7 @@ impl BackupConfig {
             Some(_) => Some(bucket_access(reader)?),
             None => {
                 // The directory need not exist: a share may be mounted later, or only elsewhere.
-                check_outside_data_dir("backup.to", Path::new(&to), data_dir)?;
+                reserved.check_name("backup.to", Path::new(&to))?;
                 if let Some(key) = BUCKET_KEYS.into_iter().find(|key| reader.text(key).is_some()) {
                     return Err(invalid_setting(key, "is only allowed with an s3:// backup.to"));
                 }
@@ -68,11 +70,22 @@ impl BackupConfig {
         Ok(Some(Self {
             to,
             access,
+            reserved: reserved.clone(),
             at,
             keep_days: reader.number("backup.keep_days", 0..=10_000)?,
             keep_weeks: reader.number("backup.keep_weeks", 0..=1000)?,
             keep_months: reader.number("backup.keep_months", 0..=1000)?,
         }))
+    }
+
+    /// Opens the location, unless a link leads it into the server's own files.
+    pub(crate) fn open(&self) -> Result<BackupLocation, BackupLocationError> {
+        if self.access.is_none() {
+            let path = Path::new(&self.to);
+            let refused = |source| BackupLocationError::Io { path: path.to_owned(), source };
+            self.reserved.check_target(path).map_err(refused)?;
+        }
+        BackupLocation::open_with(&self.to, self.access.as_ref())
     }
 
     /// Returns the latest scheduled backup time that is not after `now`.
@@ -111,6 +124,12 @@ fn bucket_access(reader: SettingsReader<'_>) -> Result<BucketAccess, ConfigError
         endpoint: reader.text(endpoint),
         ca: reader.certificates(ca)?,
     };
+    if access.endpoint.as_ref().is_some_and(|url| url.contains('@')) {
+        return Err(invalid_setting(
+            endpoint,
+            "must not hold a user, because every role can read it",
+        ));
+    }
     let checked = access.check([id, secret, region, endpoint]);
     checked.map(|()| access).map_err(|(key, what)| invalid_setting(key, what))
 }
@@ -125,7 +144,7 @@ mod tests {
         let edits = values.iter().map(|(key, value)| SettingEdit::new(key, value).unwrap());
         let settings = ServiceSettings::default().with(&edits.collect::<Vec<_>>());
         let reader = SettingsReader { settings: &settings, secrets: &Default::default() };
-        let config = BackupConfig::read(reader, Path::new("/data"));
+        let config = BackupConfig::read(reader, &ReservedPaths::data_dir(Path::new("/data")));
         config.map(Option::unwrap).map_err(|error| error.to_string())
     }
 

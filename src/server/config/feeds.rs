@@ -1,6 +1,7 @@
 //! Validated destinations of the audit log: a file, a syslog server and a webhook.
 
-use std::path::{Component, Path, PathBuf};
+use std::io::{self, Read as _};
+use std::path::PathBuf;
 
 use holdfast_auth::fetch::Fetcher;
 use holdfast_core::crypto::Authority;
@@ -10,38 +11,48 @@ use rustls_pki_types::CertificateDer;
 use zeroize::Zeroizing;
 
 use super::reader::SettingsReader;
+use super::reserved::ReservedPaths;
 use super::syslog::SyslogTarget;
+use crate::checkpoints::open_or_create;
 
-/// Checks that a path for checkpoints, forwarded audit records or backups is absolute and outside
-/// the data directory. Replacing the data directory with an old copy must not roll these files back
-/// too.
-pub(super) fn check_outside_data_dir(
-    key: &'static str,
-    path: &Path,
-    data_dir: &Path,
-) -> Result<(), ConfigError> {
-    if !path.is_absolute() || path.components().any(|part| part == Component::ParentDir) {
-        return Err(invalid_setting(key, "must be an absolute path without `..`"));
-    }
-    if path.starts_with(data_dir) {
-        return Err(invalid_setting(key, "must not be in data_dir"));
-    }
-    Ok(())
+/// The beginning of every line of the records file.
+const RECORD_START: &[u8] = b"{\"time\":\"";
+
+/// The file to which the leader appends audit records.
+#[derive(Clone)]
+pub(crate) struct RecordsFile {
+    pub(crate) path: PathBuf,
+    reserved: ReservedPaths,
 }
 
-/// Returns the file to which the leader appends audit records, or `None` if there is none.
-pub(crate) fn records_file(
-    reader: SettingsReader<'_>,
-    data_dir: &Path,
-) -> Result<Option<PathBuf>, ConfigError> {
-    let key = "audit.records_file";
-    let Some(path) = reader.text(key).map(PathBuf::from) else { return Ok(None) };
-    check_outside_data_dir(key, &path, data_dir)?;
-    // An administrator of the cluster must not be able to append to a host's keys or configuration.
-    if path.extension().is_none_or(|extension| extension != "jsonl") {
-        return Err(invalid_setting(key, "must end in .jsonl"));
+impl RecordsFile {
+    /// Validates the setting. Returns `None` if it is not set.
+    pub(crate) fn read(
+        reader: SettingsReader<'_>,
+        reserved: &ReservedPaths,
+    ) -> Result<Option<Self>, ConfigError> {
+        let key = "audit.records_file";
+        let Some(path) = reader.text(key).map(PathBuf::from) else { return Ok(None) };
+        reserved.check_name(key, &path)?;
+        // An administrator of the cluster must not be able to append to a host's keys or configuration.
+        if path.extension().is_none_or(|extension| extension != "jsonl") {
+            return Err(invalid_setting(key, "must end in .jsonl"));
+        }
+        Ok(Some(Self { path, reserved: reserved.clone() }))
     }
-    Ok(Some(path))
+
+    /// Creates the file if it is missing, and checks that records may be appended to it: it is not
+    /// one of the server's own files, and has no other JSON lines, as an audit archive does.
+    pub(crate) fn prepare(&self) -> io::Result<()> {
+        self.reserved.check_target(&self.path)?;
+        let mut start = Vec::new();
+        open_or_create(&self.path)?.0.take(RECORD_START.len() as u64).read_to_end(&mut start)?;
+        // A crash may have left a partial line or zeros.
+        if start.starts_with(b"{") && !RECORD_START.starts_with(&start) {
+            return Err(io::Error::other("it contains something other than forwarded records"));
+        }
+        Ok(())
+    }
 }
 
 /// The syslog server that receives checkpoints and audit records.

@@ -17,6 +17,7 @@ pub(crate) mod mail;
 mod oidc;
 mod portal;
 mod reader;
+mod reserved;
 mod roles;
 mod root_key;
 mod self_service;
@@ -45,6 +46,7 @@ pub use layer::{
 pub use login::LoginConfig;
 pub use portal::PortalConfig;
 pub use reader::SettingsReader;
+pub use reserved::ReservedPaths;
 pub use services::check_change;
 
 /// The command-line arguments that name a server's configuration file and override its settings.

@@ -1,7 +1,6 @@
 //! Validation of a change of the replicated service settings, before it is proposed.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 
 use holdfast_core::domain::{FieldError, ServiceSettings, SettingGroup, SettingKind};
 use holdfast_core::settings::ConfigError;
@@ -9,11 +8,12 @@ use holdfast_service::SettingSecrets;
 use zeroize::Zeroizing;
 
 use super::backup::BackupConfig;
-use super::feeds::{SyslogConfig, WebhookConfig, records_file};
+use super::feeds::{RecordsFile, SyslogConfig, WebhookConfig};
 use super::login::LoginConfig;
 use super::mail::MailConfig;
 use super::portal::PortalConfig;
 use super::reader::SettingsReader;
+use super::reserved::ReservedPaths;
 use crate::mailer::Mailer;
 use crate::webhook::Webhook;
 
@@ -30,7 +30,7 @@ pub fn check_change(
     new: &ServiceSettings,
     groups: &BTreeSet<SettingGroup>,
     mut secrets: SettingSecrets,
-    data_dir: &Path,
+    reserved: &ReservedPaths,
 ) -> Result<(), FieldError> {
     for set in new.entries().filter(|set| set.definition().kind == SettingKind::Secret) {
         let placeholder = || Zeroizing::new(PLACEHOLDER_SECRET.to_owned());
@@ -39,7 +39,7 @@ pub fn check_change(
     let reader = SettingsReader { settings: new, secrets: &secrets };
     for group in groups {
         new.check_size(*group)?;
-        check_group(reader, *group, data_dir).map_err(|error| match error {
+        check_group(reader, *group, reserved).map_err(|error| match error {
             ConfigError::Key { key, what } => FieldError::new(key, what),
             other => FieldError::new("changes", other.to_string()),
         })?;
@@ -50,10 +50,10 @@ pub fn check_change(
 fn check_group(
     reader: SettingsReader<'_>,
     group: SettingGroup,
-    data_dir: &Path,
+    reserved: &ReservedPaths,
 ) -> Result<(), ConfigError> {
     match group {
-        SettingGroup::RecordsFile => records_file(reader, data_dir).map(drop),
+        SettingGroup::RecordsFile => RecordsFile::read(reader, reserved).map(drop),
         SettingGroup::Syslog => SyslogConfig::read(reader).map(drop),
         SettingGroup::Webhook => {
             WebhookConfig::read(reader)?.as_ref().map(Webhook::new).transpose().map(drop)
@@ -61,7 +61,7 @@ fn check_group(
         SettingGroup::Mail => {
             MailConfig::read(reader)?.as_ref().map(Mailer::new).transpose().map(drop)
         }
-        SettingGroup::Backup => BackupConfig::read(reader, data_dir).map(drop),
+        SettingGroup::Backup => BackupConfig::read(reader, reserved).map(drop),
         SettingGroup::Login => {
             LoginConfig::check_url(reader)?;
             LoginConfig::read(reader).map(drop)

@@ -9,7 +9,7 @@ use holdfast_core::domain::{ClusterId, NodeId};
 use holdfast_core::settings::{between, invalid_setting, is_host_and_port, readable, required};
 use holdfast_core::telemetry;
 
-use super::feeds::check_outside_data_dir;
+use super::reserved::ReservedPaths;
 use super::root_key;
 use super::{
     AuditConfig, AuditLayer, Config, ConfigError, Layer, LimitsConfig, LimitsLayer, LogConfig,
@@ -248,12 +248,13 @@ fn storage(layer: StorageLayer) -> Result<StorageConfig, ConfigError> {
 }
 
 fn audit(layer: AuditLayer, data_dir: &Path) -> Result<AuditConfig, ConfigError> {
+    let reserved = ReservedPaths::data_dir(data_dir);
     if let Some(path) = &layer.checkpoint_file {
-        check_outside_data_dir("audit.checkpoint_file", path, data_dir)?;
+        reserved.check_name("audit.checkpoint_file", path)?;
     }
     let key = "audit.syslog_spool";
     let syslog_spool = match layer.syslog_spool {
-        Some(dir) => check_outside_data_dir(key, &dir, data_dir).map(|()| dir)?,
+        Some(dir) => reserved.check_name(key, &dir).map(|()| dir)?,
         None => std::path::absolute(data_dir.with_file_name("syslog"))
             .map_err(|error| invalid_setting(key, error.to_string()))?,
     };

@@ -18,8 +18,8 @@ pub(super) struct Api {
     pub(super) gate: Arc<RequestAuthorizer>,
     pub(super) context: Arc<Context>,
     pub(super) sealing: Arc<holdfast_service::Sealing>,
-    /// The data directory, which the paths among the settings must avoid.
-    pub(super) data_dir: std::path::PathBuf,
+    /// The server's own files, which the paths among the settings must avoid.
+    pub(super) reserved_paths: crate::config::ReservedPaths,
     /// The trusted CAs, whose expiry the cluster status reports.
     pub(super) authorities: Arc<Authorities>,
     /// The secrets from which this node derives the users' renewal keys.

@@ -67,7 +67,7 @@ fn encode_change(
 ) -> v1::PendingChange {
     let details = match &change.command.body {
         CommandBody::EditSettings(edits) => {
-            settings.describe_changes(&settings.clone().with(edits))
+            settings.describe_proposal(&settings.clone().with(edits))
         }
         _ => Vec::new(),
     };

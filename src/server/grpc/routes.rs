@@ -29,6 +29,7 @@ use tonic::service::Routes;
 
 use super::api::Api;
 use super::authorizer::RequestAuthorizer;
+use crate::config::ReservedPaths;
 use holdfast_service::{
     AuditService, BackupService, ClusterService, Context, EnrolmentService, EscrowService,
     OperatorService, RecoveryService, ReportService, Sealing,
@@ -51,8 +52,8 @@ pub struct Services {
     pub authorities: Arc<Authorities>,
     /// The report service, which holds the table of all devices.
     pub reports: Arc<ReportService>,
-    /// The data directory, which the paths among the settings must avoid.
-    pub data_dir: std::path::PathBuf,
+    /// The server's own files, which the paths among the settings must avoid.
+    pub reserved_paths: ReservedPaths,
     /// The addresses for set-up files. If there are none, those of the members are used.
     pub public_addresses: Vec<String>,
 }
@@ -66,7 +67,7 @@ pub fn routes(services: Services) -> Routes {
         renewals,
         authorities,
         reports,
-        data_dir,
+        reserved_paths,
         public_addresses,
     } = services;
     let (shared, keys) = (|| Arc::clone(&context), || Arc::clone(&sealing));
@@ -77,7 +78,7 @@ pub fn routes(services: Services) -> Routes {
         gate: Arc::new(RequestAuthorizer::new(shared(), authorities)),
         context: shared(),
         sealing: keys(),
-        data_dir,
+        reserved_paths,
         escrow: EscrowService::new(shared(), keys(), signer.clone()),
         recovery: RecoveryService::new(shared(), keys()),
         audit: AuditService::new(shared(), signer),

@@ -75,7 +75,12 @@ impl Api {
                 let sealing = (!is_dry_run).then_some(&*self.sealing);
                 let (old, edits) = self.context.prepare_settings(&permit, &change, sealing).await?;
                 let new = old.clone().with(&edits);
-                check_change(&new, &SettingEdit::groups(&edits), change.secrets, &self.data_dir)?;
+                check_change(
+                    &new,
+                    &SettingEdit::groups(&edits),
+                    change.secrets,
+                    &self.reserved_paths,
+                )?;
                 (old.describe_changes(&new), CommandBody::EditSettings(edits))
             }
         };

@@ -170,7 +170,7 @@ impl<'a> Request<'a> {
                 ]);
                 if !change.details.is_empty() {
                     let rows = change.details.into_iter().map(|line| Row::new([Cell::prose(line)]));
-                    page.table(Table::new("Changed values", ["Changed value"], rows));
+                    page.table(Table::new("Settings", ["Setting and value"], rows));
                 }
             }
             Operation::ConfirmMassRecovery | Operation::EndMassRecovery => {

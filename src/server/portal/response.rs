@@ -267,7 +267,9 @@ pub(super) async fn script() -> Response {
 }
 
 pub(super) async fn logo(State(portal): State<Arc<Portal>>) -> Response {
-    asset(portal.branding.kind.clone(), portal.branding.logo.clone())
+    // One administrator can set an SVG file, which must not open as a page under the portal's name.
+    let download = [(http::header::CONTENT_DISPOSITION, HeaderValue::from_static("attachment"))];
+    (download, asset(portal.branding.kind.clone(), portal.branding.logo.clone())).into_response()
 }
 
 fn asset(kind: HeaderValue, bytes: Bytes) -> Response {

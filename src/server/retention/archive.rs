@@ -8,7 +8,7 @@ use holdfast_core::domain::{AuditRecord, Text};
 use holdfast_service::{Context, Destination, ServiceError};
 use holdfast_state::{AuditArchive, StateMeta};
 
-use crate::backups::{BackupLocation, BackupLocationError};
+use crate::backups::BackupLocationError;
 use crate::config::backup::BackupConfig;
 
 /// Error from storing an archive of audit records.
@@ -52,8 +52,7 @@ pub(super) async fn store(
         first.sequence, end.sequence
     );
     let content = writer.finish()?.0;
-    let location = BackupLocation::open_with(&location.to, location.access.as_ref())?;
-    let stored = location.put_and_read_back(&name, content).await?;
+    let stored = location.open()?.put_and_read_back(&name, content).await?;
     let source = "the audit log".to_owned();
     let anchor = Anchor { position: end, cluster: Some(cluster), time: None, source };
     let verified = verify_export(stored.as_ref(), &[anchor]);

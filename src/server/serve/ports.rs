@@ -152,7 +152,7 @@ impl Server {
             renewals: renewal.renewals(),
             authorities: Arc::clone(&self.credentials.authorities),
             reports: Arc::clone(&self.reports),
-            data_dir: self.config.data_dir.clone(),
+            reserved_paths: crate::config::ReservedPaths::of(&self.config),
             public_addresses: self.config.public_addresses.clone(),
         };
         let describe =

@@ -43,7 +43,7 @@ impl SecretStore {
             };
             let copy = key.open(&sealed).map_err(|error| with_causes(&error))?;
             // The parser's message could quote a secret.
-            serde_json::from_slice(copy.expose_secret()).map_err(|_| "it is malformed".to_owned())
+            serde_json::from_slice(&copy).map_err(|_| "it is malformed".to_owned())
         };
         match read() {
             Ok(all) => {

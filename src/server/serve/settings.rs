@@ -5,13 +5,12 @@
 //! affects another group, the API for certificates, or the start of the server.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_core::causes::with_causes;
 use holdfast_core::domain::{ServiceSettings, SettingEdit, SettingGroup};
-use holdfast_core::settings::{ConfigError, invalid_setting};
+use holdfast_core::settings::ConfigError;
 use holdfast_service::{BackupService, SettingSecrets};
 use holdfast_state::{StoreError, query};
 use tokio::task::JoinSet;
@@ -21,12 +20,11 @@ use super::Server;
 use super::portal::{PortalLogins, PortalPages};
 use super::secrets::SecretStore;
 use crate::background_tasks::StatePoller;
-use crate::backups::{BackupLocation, BackupScheduler};
-use crate::checkpoints::open_or_create;
+use crate::backups::BackupScheduler;
 use crate::config::backup::BackupConfig;
-use crate::config::feeds::{SyslogConfig, WebhookConfig, records_file};
+use crate::config::feeds::{RecordsFile, SyslogConfig, WebhookConfig};
 use crate::config::mail::MailConfig;
-use crate::config::{LoginConfig, PortalConfig, SettingsReader};
+use crate::config::{LoginConfig, PortalConfig, ReservedPaths, SettingsReader};
 use crate::forwarder::{ForwardTransport, Forwarder};
 use crate::mailer::Mailer;
 use crate::portal::{PasswordLogin, Provider};
@@ -45,7 +43,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Something on this host that a started group needs, and that may become available later.
 #[derive(Clone)]
 enum Prerequisite {
-    WritableFile(PathBuf),
+    WritableFile(RecordsFile),
     BackupLocation(Box<BackupConfig>),
     Spool(Arc<SyslogClient>),
     /// A problem that only a restart with another configuration file solves.
@@ -108,12 +106,10 @@ impl<'a> SettingsApplier<'a> {
 
     /// Applies each change of the settings. Never returns.
     pub(super) async fn run(&mut self) {
-        let context = &self.server.context;
-        let mut poller = StatePoller::new(context, POLL_INTERVAL);
+        let mut poller = StatePoller::new(&self.server.context, POLL_INTERVAL);
         loop {
             poller.next().await;
             self.apply().await;
-            self.secrets.store(context, self.renewal.identity()).await;
         }
     }
 
@@ -151,6 +147,8 @@ impl<'a> SettingsApplier<'a> {
         if is_retry {
             self.retry_at = Instant::now() + RETRY_INTERVAL;
         }
+        // A revision is reported only once its secrets would outlast a restart.
+        self.secrets.store(&self.server.context, self.renewal.identity()).await;
         let problems: Vec<_> = self.running.problems.lock().values().cloned().collect();
         let revision = self.revision.unwrap_or_default();
         self.server.node.set_settings_status(revision, problems.join("; "));
@@ -208,8 +206,8 @@ impl<'a> SettingsApplier<'a> {
         self.running.forwarders.lock().remove(&group);
         let (transport, prerequisite) = match group {
             SettingGroup::RecordsFile => {
-                let path = self.records_file(reader)?;
-                (path.clone().map(ForwardTransport::File), path.map(Prerequisite::WritableFile))
+                let file = RecordsFile::read(reader, &ReservedPaths::of(&self.server.config))?;
+                (file.clone().map(ForwardTransport::File), file.map(Prerequisite::WritableFile))
             }
             SettingGroup::Syslog => {
                 *self.running.syslog.lock() = None;
@@ -239,15 +237,6 @@ impl<'a> SettingsApplier<'a> {
         Ok(prerequisite)
     }
 
-    fn records_file(&self, reader: SettingsReader<'_>) -> Result<Option<PathBuf>, ConfigError> {
-        let config = &self.server.config;
-        let path = records_file(reader, &config.data_dir)?;
-        if path.is_some() && path == config.audit.checkpoint_file {
-            return Err(invalid_setting("audit.records_file", "must not be audit.checkpoint_file"));
-        }
-        Ok(path)
-    }
-
     fn syslog_origin(&self) -> SyslogOrigin {
         let address = &self.server.config.client_address;
         let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
@@ -260,7 +249,7 @@ impl<'a> SettingsApplier<'a> {
         tasks: &mut JoinSet<()>,
     ) -> Result<Option<Prerequisite>, ConfigError> {
         let Server { context, sealing, config, .. } = self.server;
-        let config = BackupConfig::read(reader, &config.data_dir);
+        let config = BackupConfig::read(reader, &ReservedPaths::of(config));
         *self.running.backups.lock() = None;
         self.running.backup_location.send_replace(config.as_ref().ok().cloned().flatten());
         let Some(config) = config? else { return Ok(None) };
@@ -318,17 +307,18 @@ impl<'a> SettingsApplier<'a> {
         match unmet {
             Prerequisite::Missing(what) => Err(what.to_owned()),
             Prerequisite::Spool(client) => self.send_checkpoints(client, tasks),
-            Prerequisite::WritableFile(path) => {
+            Prerequisite::WritableFile(file) => {
                 probe(move || {
-                    let failed = |error| format!("audit.records_file: {}: {error}", path.display());
-                    open_or_create(&path).map(drop).map_err(failed)
+                    let path = file.path.display();
+                    let failed = |error| format!("audit.records_file: {path}: {error}");
+                    file.prepare().map_err(failed)
                 })
                 .await
             }
             Prerequisite::BackupLocation(config) => {
                 probe(move || {
-                    let opened = BackupLocation::open_with(&config.to, config.access.as_ref());
-                    opened.map(drop).map_err(|error| format!("backup.to: {}", with_causes(&error)))
+                    let opened = config.open().map(drop);
+                    opened.map_err(|error| format!("backup.to: {}", with_causes(&error)))
                 })
                 .await
             }

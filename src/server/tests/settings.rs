@@ -58,3 +58,43 @@ async fn backup_becomes_overdue_although_none_is_configured() {
     let late: f64 = late.unwrap().parse().unwrap();
     assert!((4.0..4.1).contains(&(late / 3600.0)), "{late}");
 }
+
+#[tokio::test]
+async fn paths_among_the_settings_reach_no_file_of_the_server_and_no_archive() {
+    let bench = Bench::ready().await;
+    let host = tempfile::tempdir().unwrap();
+    let [checkpoints, archive, spool] =
+        ["points.jsonl", "archive.jsonl", "spool"].map(|name| host.path().join(name));
+    let header = br#"{"line":"header"}"#;
+    holdfast_core::fs::private::replace_private(&archive, header).unwrap();
+    std::fs::create_dir(&spool).unwrap();
+    let mut config = config(&bench, 8);
+    config.audit.checkpoint_file = Some(checkpoints.clone());
+    config.audit.syslog_spool = spool.clone();
+    let running = TestServer::start_with(bench, config).await;
+    let mut client = v1::cluster_service_client::ClusterServiceClient::new(running.alice().await);
+    let root = "/proc/self/root";
+    for (key, start, path, expected) in [
+        ("audit.records_file", root, &checkpoints, "leads into audit.checkpoint_file"),
+        ("audit.records_file", root, &spool.join("a.jsonl"), "leads into audit.syslog_spool"),
+        ("audit.records_file", "", &archive, "something other than forwarded records"),
+        ("backup.to", root, &spool, "spool: it leads into audit.syslog_spool"),
+    ] {
+        configure(&running.bench, &format!("{key} = '{start}{}'", path.display())).await;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
+        loop {
+            let status = client.get_status(v1::GetStatusRequest::default()).await.unwrap();
+            let error = status.into_inner().members.remove(0).settings_error;
+            if error.contains(expected) {
+                break;
+            }
+            assert!(Instant::now() < deadline, "{expected} is not in {error:?}");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        // The forwarder runs regardless, and must refuse the file itself.
+        metric(&running, "audit_forward_failing{to=\"file\"}", 1).await;
+    }
+    metric(&running, "backup_failing", 1).await;
+    assert_eq!(std::fs::read(&archive).unwrap(), header);
+    assert_eq!(std::fs::read_dir(&spool).unwrap().count(), 0);
+}

@@ -210,10 +210,8 @@ const fn released_context<'a>(context: &Context<'a>, change: &'a PendingChange) 
 
 fn supersedes(body: &CommandBody, change: &PendingChange) -> bool {
     match (body, &change.command.body) {
-        // A pending change must meet the settings that were validated with it and shown to its
-        // approver.
         (CommandBody::EditSettings(new), CommandBody::EditSettings(old)) => {
-            !SettingEdit::groups(new).is_disjoint(&SettingEdit::groups(old))
+            SettingEdit::overlap(new, old)
         }
         (new, old) => new.setting() == old.setting(),
     }

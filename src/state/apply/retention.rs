@@ -1,6 +1,6 @@
 //! The steps of retention that the leader proposes, and the dropping of archived audit records.
 
-use holdfast_core::domain::{AuditAction, AuditOutcome};
+use holdfast_core::domain::{AuditAction, AuditOutcome, SettingEdit};
 
 use super::audit_fields::{AuditFields, detail_text};
 use super::service_settings::describe_groups;
@@ -64,7 +64,9 @@ impl AuditFields {
         let of_detail = |detail| Self { detail: detail_text(detail), ..Self::default() };
         match body {
             CommandBody::SetSetting(value) => of_detail(format!("{} to \"{value}\"", value.key())),
-            CommandBody::EditSettings(edits) => of_detail(describe_groups(edits)),
+            CommandBody::EditSettings(edits) => {
+                of_detail(describe_groups(SettingEdit::groups(edits)))
+            }
             CommandBody::DeleteDevice { device, reason } => {
                 Self { device: Some(*device), detail: reason.clone(), ..Self::default() }
             }

@@ -1,7 +1,10 @@
 //! The replicated settings of the services: audit destinations, mail, backups, logins and the portal.
 
+use std::collections::BTreeSet;
+
 use holdfast_core::domain::{
-    AuditAction, AuditOutcome, Right, ServiceSettings, SettingEdit, SettingGroup, limits,
+    AuditAction, AuditOutcome, Right, ServiceSettings, SettingDefinition, SettingEdit,
+    SettingGroup, limits,
 };
 
 use super::audit_fields::{AuditFields, detail_text};
@@ -26,15 +29,16 @@ impl<S: Store> Batch<'_, S> {
         }
         let old = service_settings_from(&self.txn, &SettingGroup::ALL)?;
         let new = old.clone().with(edits);
-        let (lines, proposed) = (old.describe_changes(&new), self.meta.changes_proposed);
+        let proposed = self.meta.changes_proposed;
         if let Some(held) = self.hold_if_loosening(context)? {
             let id = self.meta.changes_proposed;
-            for line in lines.iter().filter(|_| id != proposed) {
+            for line in old.describe_proposal(&new).iter().filter(|_| id != proposed) {
                 let line = format!("change {id}: {line}");
                 self.record_in_parts(context, AuditAction::ChangePropose, &line);
             }
             return Ok(held);
         }
+        let lines = old.describe_changes(&new);
         if lines.is_empty() {
             return self.finish_change(context, false);
         }
@@ -67,11 +71,22 @@ impl<S: Store> Batch<'_, S> {
         &self,
         edits: &[SettingEdit],
     ) -> Result<Option<String>, StoreError> {
+        let old = service_settings_from(&self.txn, &SettingGroup::ALL)?;
+        let new = old.clone().with(edits);
+        let summary = || {
+            let changed = old.changed_keys(&new).filter_map(SettingDefinition::of);
+            let groups: Vec<_> = changed.map(|definition| definition.group).collect();
+            let values = if groups.len() == 1 { "value" } else { "values" };
+            let names = describe_groups(groups.iter().copied().collect());
+            format!("change {} {values} of the {names}", groups.len())
+        };
+        // A password of another system needs protection even while there is no key.
+        if let Some(secret) = old.redirected_secret(&new) {
+            return Ok(Some(format!("{}, and use {secret} with another host", summary())));
+        }
         if self.is_before_first_key()? {
             return Ok(None);
         }
-        let old = service_settings_from(&self.txn, &SettingGroup::ALL)?;
-        let new = old.clone().with(edits);
         let forwarded = forwarded_from(&self.txn)?;
         let has_backup = backups_from(&self.txn)?.is_some_and(|last| last.stored.is_some());
         let has_received = |group| match group {
@@ -81,8 +96,6 @@ impl<S: Store> Batch<'_, S> {
             SettingGroup::Backup => has_backup,
             SettingGroup::Mail | SettingGroup::Login | SettingGroup::Portal => true,
         };
-        let count = old.changed_keys(&new).count();
-        let summary = || format!("change {count} of the {}", describe_groups(edits));
         Ok(old.is_loosened_by(&new, has_received).then(summary))
     }
 
@@ -100,9 +113,9 @@ impl<S: Store> Batch<'_, S> {
     }
 }
 
-/// Names the groups that the edits concern, such as `mail, login settings`.
-pub(super) fn describe_groups(edits: &[SettingEdit]) -> String {
-    let names: Vec<_> = SettingEdit::groups(edits).into_iter().map(SettingGroup::as_str).collect();
+/// Names groups, such as `mail, login settings`.
+pub(super) fn describe_groups(groups: BTreeSet<SettingGroup>) -> String {
+    let names: Vec<_> = groups.into_iter().map(SettingGroup::as_str).collect();
     format!("{} settings", names.join(", "))
 }
 

@@ -1,6 +1,6 @@
 //! Tests of the service settings: the loosening rule, the audit records and the history.
 
-use holdfast_core::domain::{AuditAction, Role, SettingEdit, SettingGroup, limits};
+use holdfast_core::domain::{Actor, AuditAction, Role, SettingEdit, SettingGroup, limits};
 
 use super::oidc::{person, send_with_roles};
 use crate::CommandBody::{ApplyDueChanges, ApproveChange};
@@ -13,6 +13,19 @@ pub(super) fn edit(words: &str) -> CommandBody {
     CommandBody::EditSettings(
         pairs.map(|(key, value)| SettingEdit::new(key, value).unwrap()).collect(),
     )
+}
+
+/// Returns the commands of the golden file: a change, an approved one, and one that stays pending.
+pub(super) fn history() -> Vec<(Actor, CommandBody)> {
+    vec![
+        (operator(ROOT), bootstrap()),
+        (operator(ROOT), grant(RUTH, Role::Administrator)),
+        (operator(ROOT), edit("mail.server=a mail.password=1.a.b portal.url=u portal.logo=YWJj")),
+        (agent(1), CommandBody::Escrow(escrow_of(1, 1, 1, 0, 0x11))),
+        (operator(ROOT), edit("portal.logo= oidc.issuer=a oidc.roles.desk=help-desk,auditor")),
+        (operator(RUTH), ApproveChange(1)),
+        (operator(ROOT), edit("mail.server=b")),
+    ]
 }
 
 /// Returns a cluster with two administrators and a key, whose settings were made before the key.
@@ -47,7 +60,7 @@ fn role_change_waits_for_a_second_administrator_and_is_audited_completely() {
     let records = query::audit_records(rig.store(), 1, u64::MAX, 100).unwrap();
     let proposed = records.iter().filter(|record| record.action == AuditAction::ChangePropose);
     let details: Vec<_> = proposed.map(|record| record.detail.as_str()).collect();
-    let summary = "change 1: change 2 of the login settings";
+    let summary = "change 1: change 2 values of the login settings";
     let expected = format!(
         "{summary}|change 1: oidc.group_claim from \"\" to \"{long}\"|\
          change 1: oidc.roles.mine from \"\" to \"administrator\"|{summary}"
@@ -72,6 +85,31 @@ fn pending_change_is_void_once_its_group_changes_and_outlasts_other_groups() {
     rig.now += limits::CHANGE_DELAY_MS + 1000;
     rig.accept(node(1), ApplyDueChanges);
     assert_eq!([value(&rig, "oidc.issuer"), value(&rig, "mail.server")], ["a", "b"]);
+}
+
+#[test]
+fn url_cannot_be_changed_behind_the_approver_of_a_login() {
+    let mut rig = rig_with("portal.url=good");
+    let login = held(&mut rig, "oidc.issuer=a");
+    rig.accept(operator(ROOT), edit("portal.url=evil"));
+    assert_eq!(rig.refuse(operator(RUTH), ApproveChange(login)), Rejection::UnknownChange(login));
+    let login = held(&mut rig, "oidc.issuer=a");
+    assert_eq!(rig.last_audit().detail.as_str(), r#"change 2: portal.url stays "evil""#);
+    rig.accept(operator(ROOT), edit("portal.notice=x"));
+    rig.accept(operator(RUTH), ApproveChange(login));
+}
+
+#[test]
+fn stored_secret_is_not_redirected_at_once_even_before_the_first_key_and_backup() {
+    let mut rig = Rig::ready();
+    rig.accept(operator(ROOT), edit("backup.endpoint=good backup.secret_access_key=stored"));
+    held(&mut rig, "backup.endpoint=evil portal.notice=");
+    let summary = query::pending_changes(rig.store(), 0, 1).unwrap().remove(0).summary;
+    let expected = "change 1 value of the backup settings, and use backup.secret_access_key with \
+                    another host";
+    assert_eq!(summary.as_str(), expected);
+    rig.accept(operator(ROOT), edit("backup.endpoint=other backup.secret_access_key=again"));
+    assert_eq!(value(&rig, "backup.endpoint"), "other");
 }
 
 #[test]

@@ -83,7 +83,7 @@ catalogue! {
     RecordsFile {
         "audit.records_file": Text = "",
             "File on each server to which the leader appends audit records: an absolute path \
-             that ends in .jsonl, outside the data directory";
+             that ends in .jsonl, outside the data directory and the syslog spool";
     }
     Syslog {
         "audit.syslog": Text = "",
@@ -109,7 +109,7 @@ catalogue! {
     Backup {
         "backup.to": Text = "",
             "Location of scheduled backups: s3://BUCKET/PREFIX, or the absolute path of a \
-             directory on each server, outside the data directory";
+             directory on each server, outside the data directory and the syslog spool";
         "backup.at": List = "02:00", "Times of day of the backups, as HH:MM in UTC";
         "backup.keep_days": Text = "7", "Number of recent days whose last backup is kept";
         "backup.keep_weeks": Text = "4", "Number of recent weeks whose last backup is kept";

@@ -100,3 +100,38 @@ fn restrictions_survive_switching_the_provider_off() {
         assert!(off.is_loosened_by(&edited(&off, word), |_| true), "{word}");
     }
 }
+
+#[test]
+fn every_secret_has_its_recipients() {
+    let secrets = SERVICE_SETTINGS.iter().filter(|one| one.kind == SettingKind::Secret);
+    let listed = loosening::RECIPIENTS.map(|(secret, _)| secret);
+    assert_eq!(secrets.map(|one| one.name).collect::<Vec<_>>(), listed);
+    for (secret, recipients) in loosening::RECIPIENTS {
+        let old = of(&format!("{secret}=stored"));
+        for key in recipients {
+            let moved = edited(&old, &format!("{key}=YWJj"));
+            assert_eq!(old.redirected_secret(&moved), Some(secret), "{key}");
+            assert_eq!(moved.redirected_secret(&old), None, "{key} is removed");
+            for value in ["", "another"] {
+                let replaced = edited(&moved, &format!("{secret}={value}"));
+                assert_eq!(old.redirected_secret(&replaced), None, "{key}");
+            }
+        }
+    }
+}
+
+#[test]
+fn proposal_shows_the_values_that_were_prepared_for_it() {
+    let kept = |old: &ServiceSettings, words| {
+        let mut lines = old.describe_proposal(&edited(old, words));
+        lines.retain(|line| line.contains(" stays "));
+        lines.join(", ").replace(" stays ", "=").replace('"', "")
+    };
+    let off = of("portal.url=evil portal.self_service_url=b portal.notice=n portal.scope=s \
+         oidc.second_factor_amr=pwd mail.server=m mail.from=f");
+    let portal = "portal.scope=s, portal.self_service_url=b, portal.url=evil";
+    assert_eq!(kept(&off, "oidc.issuer=a"), format!("oidc.second_factor_amr=pwd, {portal}"));
+    assert_eq!(kept(&off, "directory.controllers=a"), portal);
+    assert_eq!(kept(&off, "mail.password=p"), "mail.server=m");
+    assert_eq!(kept(&edited(&off, "oidc.issuer=a"), "oidc.audience=a"), "");
+}

@@ -25,7 +25,9 @@ fn check(text: &str) -> Result<ServiceSettings, FieldError> {
         secrets.extend(secret.map(|secret| (secret.name, value.into())));
     }
     let settings = ServiceSettings::default().with(&edits);
-    check_change(&settings, &SettingGroup::ALL.into(), secrets, Path::new("/d"))?;
+    let (host, text) = valid();
+    let config = load(&host, &text, &["--audit-checkpoint-file", "/e/points.jsonl"]).unwrap();
+    check_change(&settings, &SettingGroup::ALL.into(), secrets, &ReservedPaths::of(&config))?;
     Ok(settings)
 }
 
@@ -55,10 +57,20 @@ fn audit_forwarding_destinations_are_validated() {
         ("webhook_ca_file", "#", "audit.webhook_ca"),
         ("/e/", "", "audit.records_file"),
         ("/e/", "/d/", "audit.records_file"),
+        ("/e/", "/syslog/", "audit.records_file"),
+        ("records.jsonl", "points.jsonl", "audit.records_file"),
         ("records.jsonl", "root.key", "audit.records_file"),
     ] {
         assert_invalid(&good.replace(from, to), key);
     }
+}
+
+#[test]
+fn bucket_endpoint_holds_no_password() {
+    let good = "[backup]\nto = 's3://keys'\naccess_key_id = 'a'\nsecret_access_key_file = 'secret'\n\
+                endpoint = 'https://s3.example'";
+    check(good).unwrap();
+    assert_invalid(&good.replace("//s3.", "//a:secret@s3."), "backup.endpoint");
 }
 
 #[test]

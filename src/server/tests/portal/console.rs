@@ -70,6 +70,25 @@ async fn change_that_waits_is_approved_by_a_second_administrator() {
 }
 
 #[tokio::test]
+async fn approver_of_a_setting_sees_every_value_and_no_page_shows_a_secret() {
+    let portal = Portal::start().await;
+    let mut root = portal.logged_in("root", ADMINISTRATOR).await;
+    let secret = [("key", "portal.client_secret"), ("value", "canary")];
+    assert_eq!(root.act("setting", &secret).await.location(), "/settings?done=setting");
+    let issuer = [("key", "oidc.issuer"), ("value", "https://evil.example")];
+    assert_eq!(root.act("setting", &issuer).await.location(), "/changes?done=pending");
+    let mut other = portal.logged_in("other", ADMINISTRATOR).await;
+    let form = other.get("/actions/change-approve?number=1").await;
+    form.shows("use portal.client_secret with another host")
+        .shows("oidc.issuer from")
+        .shows(&portal.provider.shown.issuer)
+        .shows("https://evil.example");
+    let page = other.get("/settings").await;
+    assert!(!page.shows("(secret)").body.contains("canary") && !form.body.contains("canary"));
+    assert_eq!(other.get("/logo").await.headers["content-disposition"], "attachment");
+}
+
+#[tokio::test]
 async fn second_editor_of_the_policy_or_the_limits_overwrites_nothing_and_keeps_the_input() {
     let portal = Portal::start().await;
     let mut ann = portal.logged_in("ann", ADMINISTRATOR).await;
