@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput, dash, time};
-use holdfast_core::domain::SettingDefinition;
+use holdfast_core::domain::{SettingDefinition, SettingEdit, SettingKey};
 use holdfast_core::settings::{assignment, read_assignments};
 use serde::Serialize;
 
@@ -62,8 +62,21 @@ impl SettingsArgs {
             };
             all.push(assignment(key, value, Path::new(""))?);
         }
-        Ok(all)
+        // A server does not repeat an unknown name in its error, so the name is checked here too.
+        match all.iter().find(|(key, _)| !is_known(key)) {
+            Some((key, _)) => Err(CliError::usage(format!(
+                "{key} is not the name of a setting: see `holdfast settings show`"
+            ))),
+            None => Ok(all),
+        }
     }
+}
+
+/// Returns whether `key` names a setting, a table, an entry or a section.
+fn is_known(key: &str) -> bool {
+    key.parse::<SettingKey>().is_ok()
+        || SettingDefinition::of(key).is_some()
+        || !SettingEdit::unset_section(key).is_empty()
 }
 
 pub async fn run(context: &Context, command: SettingsCommand) -> CommandResult {

@@ -52,6 +52,8 @@ async fn settings_apply_at_once_and_redirecting_a_secret_needs_a_second_administ
 
     let invalid = harness.run(admin, &[&set[..], &["mail.server", "smtp://h"]].concat()).await;
     assert!(invalid.assert_code(2).stderr().contains("without TLS"));
+    let typo = harness.run(admin, &[&set[..], &["mail.sever", "x"]].concat()).await;
+    assert!(typo.assert_code(2).stderr().contains("mail.sever is not the name"));
     let described = harness.run(admin, &diff).await.assert_code(0).stdout();
     assert!(described.contains(r#"mail.password from "" to "(secret)""#), "{described}");
     harness.run(&harness.auditor, &set).await.assert_code(5);
