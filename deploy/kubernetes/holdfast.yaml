@@ -52,6 +52,7 @@ spec:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: HOLDFAST_CLIENT_ADDRESS, value: "$(POD).keys:7401"}
             - {name: HOLDFAST_PEER_ADDRESS, value: "$(POD).keys:7402"}
+            - {name: HOLDFAST_PORTAL_LISTEN, value: "0.0.0.0:7404"}
           resources: {requests: {cpu: 500m, memory: 512Mi}}
           securityContext: *confined
           volumeMounts:
@@ -95,14 +96,14 @@ spec:
   selector: {app: holdfast}
   ports: [{port: 7402}]
 ---
-# Endpoint for agents and users.
+# Endpoint for agents, users and browsers.
 apiVersion: v1
 kind: Service
 metadata: {name: holdfast}
 spec:
   type: LoadBalancer
   selector: {app: holdfast}
-  ports: [{port: 7401}]
+  ports: [{name: client, port: 7401}, {name: portal, port: 443, targetPort: 7404}]
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

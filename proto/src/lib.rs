@@ -57,7 +57,7 @@ pub mod setup {
 
         impl std::fmt::Debug for Invitation {
             fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                write!(f, "Invitation({}, [redacted])", self.address)
+                write!(f, "Invitation({}, [redacted])", self.host)
             }
         }
 

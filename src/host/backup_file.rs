@@ -2,18 +2,18 @@
 
 use std::io::IsTerminal as _;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use holdfast_cli::Context;
 use holdfast_cli::operator::{prompt_root_key, read_share};
-use holdfast_client::console::CliError;
+use holdfast_client::console::{CliError, Exit};
 use holdfast_client::with_causes;
 use holdfast_core::crypto::{RootKey, RootKeyId, Share};
-use holdfast_core::domain::NodeId;
+use holdfast_core::domain::{ClusterId, NodeId};
 use holdfast_core::fs::StdFs;
 use holdfast_replication::raft::{PendingRestore, RestoreTarget};
 use holdfast_replication::storage::backup::BackupHeader;
-use holdfast_server::backups::{BackupName, OpenedBackup, open_backup};
+use holdfast_server::backups::{BackupLocation, BackupName, OpenedBackup, open_backup};
 use holdfast_service::{check_chain, check_keys};
 use tempfile::TempDir;
 
@@ -146,6 +146,29 @@ impl BackupFile {
     fn failed(&self, error: &dyn std::error::Error) -> CliError {
         CliError::failed(format!("{}: {}", self.source, with_causes(error)))
     }
+}
+
+/// Returns the cluster's newest backup in a directory or under an S3 prefix, with its path or URL.
+pub(crate) async fn newest_backup(
+    location: &str,
+    cluster: ClusterId,
+) -> Result<(BackupName, String), CliError> {
+    let location = Some(location.trim_end_matches('/')).filter(|rest| !rest.is_empty());
+    let location = location.unwrap_or("/");
+    let Some(newest) = BackupLocation::open(location)?.list(Some(cluster)).await?.pop() else {
+        let what = format!("{location} has no backup of cluster {cluster}");
+        return Err(CliError::new(Exit::NotFound, what));
+    };
+    let source = format!("{location}/{}", newest.name);
+    Ok((newest.name, source))
+}
+
+/// Returns `source` if it names one backup, and the cluster's newest one if it names a location.
+pub(crate) async fn choose_backup(source: &str, cluster: ClusterId) -> Result<String, CliError> {
+    if source.ends_with('/') || Path::new(source).is_dir() {
+        return Ok(newest_backup(source, cluster).await?.1);
+    }
+    Ok(source.to_owned())
 }
 
 /// Creates a temporary directory for decrypted state, which no other user can read.

@@ -216,12 +216,13 @@ enum BackupCommand {
 enum ClusterCommand {
     #[command(flatten)]
     Api(cluster::ClusterCommand),
-    /// Admit one new host as a server
+    /// Admit new hosts as servers, or rebuild a lost cluster on them
     ///
-    /// Prints the invitation for `holdfast setup server --join`, asks you to confirm a code that
-    /// both hosts show, and waits until the new host is a server.
+    /// Run this on the machine that has the CAs. For each host, the command prints the invitation
+    /// for `holdfast setup server --join`, asks you to confirm a code that both machines show, and
+    /// waits until the host is a server.
     ///
-    /// Example: `holdfast cluster invite --host keys2.example.org`
+    /// Example: `holdfast cluster invite --host keys2.example.org --host keys3.example.org`
     Invite(setup::InviteArgs),
 }
 
@@ -265,7 +266,20 @@ fn run_command(context: Context, command: Command) -> CommandResult {
     }
 }
 
-fn run_async(context: Context, command: Command) -> CommandResult {
+fn run_async(mut context: Context, command: Command) -> CommandResult {
+    // These commands choose their own cluster, and a benchmark must never default to a real one.
+    let has_own_cluster = matches!(
+        command,
+        Command::Bench(_)
+            | Command::Demo(_)
+            | Command::Dev(_)
+            | Command::Login(_)
+            | Command::Setup(_)
+            | Command::Cluster(ClusterCommand::Invite(_))
+    );
+    if !has_own_cluster && let Some(local) = setup::local_administrator(&context.connection) {
+        context.connection = local;
+    }
     if !matches!(command, Command::Cert(cert::CertCommand::Renew))
         && let Some(warning) = context.connection.expiry_warning()
     {

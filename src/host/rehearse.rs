@@ -9,10 +9,9 @@ use holdfast_cli::Context;
 use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput, time};
 use holdfast_client::with_causes;
 use holdfast_core::domain::{Actor, ClusterId, PresentedCertificate};
-use holdfast_server::backups::BackupLocation;
 use serde::Serialize;
 
-use crate::backup_file::{BackupFile, RootKeyArgs, TrialRestore};
+use crate::backup_file::{BackupFile, RootKeyArgs, TrialRestore, newest_backup};
 use crate::restore::{complete, own_identity};
 
 /// Arguments of `holdfast backup rehearse`.
@@ -28,16 +27,10 @@ pub(crate) struct RehearseArgs {
 pub(crate) async fn run(context: &Context, args: &RehearseArgs) -> CommandResult {
     let (cluster, actor, certificate) = administrator(context)?;
     let client = context.connection.client()?;
-    let newest = BackupLocation::open(&args.location)?.list(Some(cluster)).await?.pop();
-    let name = newest.map(|newest| newest.name).ok_or_else(|| {
-        CliError::new(
-            Exit::NotFound,
-            format!("{} has no backup of cluster {cluster}", args.location),
-        )
-    })?;
+    let (name, source) = newest_backup(&args.location, cluster).await?;
     let root = args.root_key.load(context, name.root_key)?;
     let started = Instant::now();
-    let file = BackupFile::open(&format!("{}/{name}", args.location.trim_end_matches('/'))).await?;
+    let file = BackupFile::open(&source).await?;
     let TrialRestore { restoring, keys_opened, work } = file.trial_restore(&root)?;
     let restored = complete(restoring, &file, &root, BackupFile::TRIAL_NODE, (actor, certificate))?;
     let directory = work.path().display().to_string();

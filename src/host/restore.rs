@@ -16,8 +16,11 @@ use holdfast_core::crypto::{BackupKey, RootKey, RootKeyId, system_rng};
 use holdfast_core::domain::{Actor, Epoch, NodeId, PresentedCertificate, RequestId, Text};
 use holdfast_core::fs::StdFs;
 use holdfast_core::tls::{Identity, PeerCertificates};
-use holdfast_replication::raft::{PendingRestore, RestoreTarget, Salvaged, salvage};
+use holdfast_replication::raft::{
+    PendingRestore, RestoreTarget, Salvaged, restored_node_id, salvage,
+};
 use holdfast_replication::storage::backup::BackupStream;
+use holdfast_replication::storage::layout::{DataDir, ExpectedIdentity, LayoutError};
 use holdfast_server::Credentials;
 use holdfast_server::config::{Config, ConfigSources};
 use holdfast_service::{count_keys, next_epoch};
@@ -35,6 +38,12 @@ use crate::server::check_user;
 pub(crate) struct RestoreArgs {
     /// Backup to restore: a file, or s3://BUCKET/PREFIX/NAME
     file: String,
+    /// Use the configured node id instead of a random one
+    ///
+    /// You vouch that no server has ever had this id. The backup does not know the servers that
+    /// joined later, or those of another restore.
+    #[arg(long)]
+    keep_node_id: bool,
     #[command(flatten)]
     root_key: RootKeyArgs,
     #[command(flatten)]
@@ -69,6 +78,8 @@ impl RestoreArgs {
     ) -> Self {
         Self {
             file: file.to_owned(),
+            // The inviter has chosen a random id.
+            keep_node_id: true,
             root_key: RootKeyArgs { key_file: None, share_files },
             evidence: EvidenceArgs::of_audit_files(audit_files),
             sources: ConfigSources { config: Some(config), ..ConfigSources::default() },
@@ -77,19 +88,22 @@ impl RestoreArgs {
 }
 
 pub(crate) async fn restore(context: &Context, args: RestoreArgs) -> CommandResult {
-    context.printer.print(&restore_here(context, args).await?)?;
+    let chain = own_identity(context)?.chain().iter().map(|der| der.to_vec()).collect();
+    context.printer.print(&restore_here(context, args, chain).await?)?;
     Ok(Exit::Ok)
 }
 
-/// Restores a backup into the data directory of this host's server, which must be stopped.
+/// Restores a backup into the data directory of this host's server, which must be stopped. The
+/// audit log names the holder of the certificate `chain` (DER, leaf first).
 pub(crate) async fn restore_here(
     context: &Context,
     args: RestoreArgs,
+    chain: Vec<Vec<u8>>,
 ) -> Result<RestoredView, CliError> {
     let config = args.sources.load().map_err(|error| CliError::usage(error.to_string()))?;
     let credentials = Credentials::load(&config);
     let credentials = credentials.map_err(|error| CliError::usage(with_causes(&error)))?;
-    let administrator = administrator(context, &config, &credentials)?;
+    let administrator = administrator(chain, &config, &credentials)?;
     let file = BackupFile::open(&args.file).await?;
     if config.data_dir.exists() {
         check_user(&config)?;
@@ -100,9 +114,10 @@ pub(crate) async fn restore_here(
         Some(root) => root,
         None => args.root_key.load(context, file.header.root_key())?,
     };
+    let node = if args.keep_node_id { config.node_id } else { new_node_id(&config)? };
     let founder = RestoreTarget {
         cluster: config.cluster_id,
-        id: config.node_id,
+        id: node,
         data_dir: config.data_dir.clone(),
         peer_address: config.peer_address.clone(),
         client_address: config.client_address.clone(),
@@ -115,11 +130,27 @@ pub(crate) async fn restore_here(
     let by = (administrator.actor().clone(), administrator.certificate());
     Ok(RestoredView {
         runs: false,
-        node_id: config.node_id.get(),
-        state: complete(restoring, &file, &root, config.node_id, by)?,
+        needs_certificate: node != config.node_id,
+        node_id: node.get(),
+        state: complete(restoring, &file, &root, node, by)?,
         missing,
         newer_backups,
     })
+}
+
+/// Returns a random node id, or the id of an interrupted restore into the same data directory, on
+/// which no server has run.
+fn new_node_id(config: &Config) -> Result<NodeId, CliError> {
+    let (node, path) = (restored_node_id(), &config.data_dir);
+    if !DataDir::is_half_restored(&StdFs.into(), path).map_err(failed)? {
+        return Ok(node);
+    }
+    let expected = ExpectedIdentity { cluster: config.cluster_id, node };
+    match DataDir::begin_restore(StdFs, path, expected) {
+        Ok(_) => Ok(node),
+        Err(LayoutError::AnotherNode { found, .. }) if found != config.node_id => Ok(found),
+        Err(error) => Err(failed(error)),
+    }
 }
 
 /// Completes a restore on `node` in the name of an administrator, whom the restored state must
@@ -229,14 +260,13 @@ pub(crate) fn own_identity(context: &Context) -> Result<Identity, CliError> {
     Identity::load(cert, key).map_err(|error| CliError::usage(with_causes(&error)))
 }
 
-/// Identifies the caller from `--cert` and `--key`. The restored state decides whether the caller
-/// is an administrator.
+/// Identifies the holder of a certificate. The restored state decides whether that is an
+/// administrator.
 fn administrator(
-    context: &Context,
+    chain: Vec<Vec<u8>>,
     config: &Config,
     credentials: &Credentials,
 ) -> Result<Caller, CliError> {
-    let chain = own_identity(context)?.chain().iter().map(|der| der.to_vec()).collect();
     let nowhere = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let (peer, now) = (PeerCertificates::new(chain, nowhere), SystemClock.now());
     let caller = identify(&peer, &credentials.authorities, config.cluster_id, now);
@@ -312,6 +342,8 @@ pub(crate) struct RestoredView {
     /// Whether the server has been started since the restore.
     #[serde(skip)]
     pub(crate) runs: bool,
+    /// Whether the server's certificate and configuration still name another node id.
+    needs_certificate: bool,
     node_id: u64,
     #[serde(flatten)]
     state: RestoredState,
@@ -357,11 +389,24 @@ impl Show for RestoredView {
             .line(origin)
             .lines(unconfirmed)
             .line("All enrolment tokens are revoked. The keys of devices that enrolled after the backup need an approval until you add the devices to a group.");
-        self.missing
+        let sheet = self
+            .missing
             .add_to(sheet)
-            .lines(self.missing.changes.is_none().then(|| no_list.to_owned()))
+            .lines(self.missing.changes.is_none().then(|| no_list.to_owned()));
+        if self.runs {
+            return sheet.line("This server runs. It is sealed: it stores keys, and discloses none. `holdfast cluster invite` shows the next step.");
+        }
+        let start = if self.needs_certificate {
+            format!(
+                "  1. Install a certificate from `holdfast pki issue node --id {0}`, set node_id = {0}, and start this server.",
+                self.node_id
+            )
+        } else {
+            "  1. Start this server.".to_owned()
+        };
+        sheet
             .line("The cluster is sealed: it stores keys, and discloses none. Next:")
-            .line(if self.runs { "  1. This server runs." } else { "  1. Start this server." })
+            .line(start)
             .line("  2. Repeat what was changed after the backup, above all denials, revoked roles, dual control and lost marks (docs/operate/after-restore.md). Then")
             .line("     confirm that: holdfast cluster confirm-restore")
             .line(if state.root_key_split {
@@ -369,7 +414,7 @@ impl Show for RestoredView {
             } else {
                 "  3. Unseal: holdfast operator unseal --auto"
             })
-            .line("  4. Keys can be disclosed now. Add two servers with new ids (docs/operate/restore.md, \"Restore from a backup\").")
+            .line("  4. Keys can be disclosed now. Add two servers with the next two ids (docs/operate/restore.md).")
     }
 }
 

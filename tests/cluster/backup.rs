@@ -53,7 +53,12 @@ pub(crate) async fn restore(
     args: &[&str],
 ) -> CommandOutput {
     let config = harness.cluster.node(node).unwrap().config_path().to_owned();
-    harness.run(who, &[&["backup", "restore", "--config", text(&config)], args].concat()).await
+    harness
+        .run(
+            who,
+            &[&["backup", "restore", "--keep-node-id", "--config", text(&config)], args].concat(),
+        )
+        .await
 }
 
 /// Starts the only server of a restored cluster, confirms the restore and unseals the server.
@@ -187,6 +192,7 @@ async fn lost_cluster_is_restored_from_a_backup_or_from_one_disk() {
     // The older backup produces a separate cluster, without the second key. The id of a former
     // server is rejected, and so is a corrupt file.
     assert_rejects_used_node_id(&harness, &backup).await;
+    assert_each_restore_draws_a_node_id(&harness, &backup).await;
     assert_rejects_corrupt_backup(&mut harness, &backup).await;
     // A restore derives its epoch from the time in seconds. Real restores are never less than a
     // second apart.
@@ -215,6 +221,23 @@ async fn assert_rejects_used_node_id(harness: &Harness, backup: &Path) {
     std::fs::remove_dir_all(harness.cluster.node(1).unwrap().data_dir()).unwrap();
     let ids = [refusal().await, refusal().await]
         .map(|used| used.split_once("node_id = ").expect(&used).1.trim().parse::<u64>().unwrap());
+    assert!(ids[0] != ids[1] && ids.iter().all(|id| *id > 1000), "{ids:?}");
+}
+
+/// Asserts that two restores with one configuration get different node ids, and that a failed
+/// restore can be repeated.
+async fn assert_each_restore_draws_a_node_id(harness: &Harness, backup: &Path) {
+    let (dir, mut ids) = (temporary_dir(), Vec::new());
+    let config = harness.cluster.node(5).unwrap().config_path();
+    for name in ["first", "second"] {
+        let data = dir.path().join(name);
+        let args = ["backup", "restore", text(backup), "--config", text(&config), "-ojson"];
+        let args = [&args[..], &["--data-dir", text(&data)]].concat();
+        harness.run(&harness.help_desk, &args).await.assert_code(1);
+        let restored = harness.run(&harness.administrator, &args).await.assert_code(0).json();
+        assert_eq!(restored["needs_certificate"], true);
+        ids.push(restored["node_id"].as_u64().unwrap());
+    }
     assert!(ids[0] != ids[1] && ids.iter().all(|id| *id > 1000), "{ids:?}");
 }
 

@@ -47,7 +47,12 @@ impl BackupLocation {
     async fn restore(&self, harness: &mut Harness, node: u64, name: &str) -> String {
         let config = harness.cluster.add_node(node).unwrap().config_path();
         let file = format!("{}/{name}", self.to);
-        self.run(harness, &["backup", "restore", "--config", text(&config), &file]).await.stdout()
+        self.run(
+            harness,
+            &["backup", "restore", "--keep-node-id", "--config", text(&config), &file],
+        )
+        .await
+        .stdout()
     }
 
     /// Returns the settings for scheduled backups to this location, with a retention of one backup.

@@ -11,11 +11,11 @@ use crate::harness::binary;
 use crate::require;
 
 /// Timeout for the whole check script, with allowance for a busy machine.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(180);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn containerised_cluster_survives_a_kill_a_partition_and_an_upgrade() {
-    let tools = ["podman", "runc", "busybox"];
+    let tools = ["podman", "runc", "busybox", "curl"];
     if !(require::root() && tools.into_iter().all(require::tool))
         || require::python_with("podman_compose, kubernetes_validate").is_none()
     {

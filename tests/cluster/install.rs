@@ -266,7 +266,7 @@ async fn back_up_with_file_tools(hosts: &Hosts) {
 }
 
 /// Destroys all three servers and restores the cluster from what was kept on a separate machine:
-/// the CAs, the root key and a backup.
+/// the CAs, the root key, a configuration and a backup. The first host becomes that machine.
 async fn destroy_and_restore(hosts: &Hosts) {
     let kept = "/srv/kept";
     let admin = format!("{kept}/pki/administrator/operator-alice");
@@ -277,15 +277,19 @@ async fn destroy_and_restore(hosts: &Hosts) {
             line.arg(hosts.path(host, "")).args(["sh", "-c", script]).status().unwrap().success()
         );
     };
-    shell(1, "mkdir -p /srv/kept && cp -a /etc/holdfast/pki /etc/holdfast/root.key /srv/kept");
+    shell(
+        1,
+        "mkdir -p /srv/kept && cp -a /etc/holdfast/pki /etc/holdfast/root.key /etc/holdfast/server.toml /srv/kept",
+    );
     let create = format!("holdfast backup create --to {kept}/a.backup --addr keys2:7401 {who}");
     hosts.ok(1, &create).await;
-    crate::data_dir::copy_dir(&hosts.path(1, kept), &hosts.path(2, kept));
-    shell(2, &format!("chmod -R go= {kept}"));
+    shell(2, &format!("mkdir -p {kept}"));
+    let [from, to] = [1, 2].map(|host| hosts.path(host, &format!("{kept}/a.backup")));
+    std::fs::copy(from, to).unwrap();
     // The administrator's certificate in the safe has expired.
-    let pki = Pki::open(&hosts.path(2, &format!("{kept}/pki"))).unwrap();
+    let pki = Pki::open(&hosts.path(1, &format!("{kept}/pki"))).unwrap();
     let [certificate, private_key] =
-        ["pem", "key"].map(|end| hosts.path(2, &format!("{admin}.{end}")));
+        ["pem", "key"].map(|end| hosts.path(1, &format!("{admin}.{end}")));
     let (alice, files) =
         (Subject::Operator(operator("alice")), IssuedPaths { certificate, private_key });
     reissue(&pki, &alice, Term::Default, days_ago(800), &files);
@@ -296,18 +300,29 @@ async fn destroy_and_restore(hosts: &Hosts) {
         // A killed process holds its ports for a moment. `disable` waits for it to exit.
         shell(host, "systemctl disable --now holdfast; rm -rf /etc/holdfast /var/lib/holdfast");
     }
-    let restore = format!(
-        "holdfast setup server --host keys2 --restore {kept}/a.backup --pki {kept}/pki --root-key {kept}/root.key"
-    );
-    let output = hosts.ok(2, &restore).await;
-    assert!(output.contains("001 has the state") && output.contains("recovery keys"), "{output}");
-    for next in ["cluster confirm-restore", "operator unseal --auto"] {
-        hosts.ok(2, &format!("holdfast {next} --addr keys2:7401 {who}")).await;
+    let invite = format!("holdfast cluster invite --pki {kept}/pki --config {kept}/server.toml");
+    let (code, output) = hosts.run(1, &format!("{invite} --restore --host keys2")).await;
+    assert!(code == 2 && output.contains("--root-key: is missing"), "{output}");
+    let invite = format!("{invite} --root-key {kept}/root.key");
+    let output = hosts.restore(1, &invite, &format!("{kept}/a.backup"), &[2, 3]).await;
+    assert!(output.contains("001 has the state"), "{output}");
+    hosts.healthy(1, &format!("holdfast cluster status --addr keys3:7401 {who}")).await;
+}
+
+/// Extracts the commands from the manual's pages, counts them, and runs them on hosts with systemd.
+#[test]
+fn the_manual_installs_in_12_commands_and_restores_in_8() {
+    let tools = "systemd ip nsenter pgrep apt scp cryptsetup chromedriver pk12util openssl python3";
+    if !(require::root() && tools.split(' ').all(require::tool)) {
+        return;
     }
-    let status = format!("holdfast cluster status --addr keys2:7401 {who}");
-    hosts.healthy(2, &status).await;
-    let invite = format!(
-        "holdfast cluster invite --host keys3 --skip-confirmation --pki {kept}/pki --addr keys2:7401 {who}"
-    );
-    hosts.invite(2, &invite, 3).await;
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/install/manual.py");
+    let dir = temporary_dir();
+    let mut command = std::process::Command::new("unshare");
+    command.args(["--mount", "--net", "python3", "-B"]).arg(script);
+    let output = command.arg(binary()).arg(crate::machine::agent_binary()).arg(dir.path()).output();
+    let Output { status, stdout, stderr } = output.unwrap();
+    let transcript = String::from_utf8_lossy(&[stdout, stderr].concat()).into_owned();
+    assert!(status.success(), "{transcript}");
+    println!("{transcript}");
 }

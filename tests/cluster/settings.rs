@@ -149,7 +149,7 @@ async fn secrets_reach_sealed_joined_and_restored_servers_and_no_file_has_them()
     harness.run(&admin, &create).await.assert_code(0);
     harness.cluster.stop().await.unwrap();
     let config = harness.cluster.add_node(5).unwrap().config_path();
-    let restore = ["backup", "restore", "--config", text(&config), text(&backup)];
+    let restore = ["backup", "restore", "--keep-node-id", "--config", text(&config), text(&backup)];
     harness.run(&admin, &restore).await.assert_code(0);
     harness.cluster.start_node(5).await.unwrap();
     harness.wait_for_metric(5, MAIL_FAILING, 1.0).await;

@@ -1,9 +1,10 @@
 #!/bin/bash
 # Runs a scenario on a host with a real systemd and the shipped units. The host is a container over
 # a copy of this machine's files, with its own processes and network.
-#   systemd.sh PROGRAM EMPTY_DIRECTORY portal|logins|rollout|custody
+#   systemd.sh PROGRAM EMPTY_DIRECTORY portal|logins|rollout|custody|idle
 # The scenario `rollout` is in rollout.sh, and takes the agent from the directory of PROGRAM.
-# The scenario `custody` is in custody.sh.
+# The scenario `custody` is in custody.sh. The scenario `idle` is an empty host for install/manual.py,
+# which shares /media/safe, /mnt/backup and /mnt/packages with it.
 set -euo pipefail
 
 # The software TPM that the scenario `custody` starts.
@@ -31,7 +32,7 @@ portal() {
     openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout portal.key -out portal.pem \
         -subj /CN=keys.example.org -addext subjectAltName=DNS:keys.example.org 2>/dev/null
     from_manual toml >portal.toml
-    { grep '^portal_listen' portal.toml && cat /etc/holdfast/server.toml && grep -v '^portal_listen' portal.toml; } >server.toml
+    { grep '^portal_listen' portal.toml && grep -v '^portal_listen' /etc/holdfast/server.toml && grep -v '^portal_listen' portal.toml; } >server.toml
     cat server.toml >/etc/holdfast/server.toml
 
     bash -euc "$(from_manual sh)" 2>&1 | grep 'note: .*CAP_NET_BIND_SERVICE'
@@ -86,6 +87,7 @@ logins() {
 
 rollout() { . /test/rollout.sh; }
 custody() { . /test/custody.sh; }
+idle() { touch /run/idle && sleep infinity; }
 
 boot() {
     cd "$1/root"
@@ -115,6 +117,12 @@ contain() {
     case $scenario in
     logins) installed+=-agent ;;
     custody) cp "$(dirname "$0")"/{custody.sh,../../docs/operate/root-key-pkcs11.md} "$root/test/" ;;
+    idle)
+        limit=900 installed=$root/test/program
+        for shared in /media/safe /mnt/backup /mnt/packages; do
+            mkdir -p "$root$shared" && mount --rbind "$shared" "$root$shared"
+        done
+        ;;
     rollout)
         limit=1200
         cp -r "$(dirname "$0")"/{rollout.sh,../../deploy} "$program-agent" "$root/test/"
@@ -143,6 +151,6 @@ END
 }
 
 case $1 in
-portal | logins | rollout | custody | boot | contain) "$@" ;;
+portal | logins | rollout | custody | idle | boot | contain) "$@" ;;
 *) exec unshare --mount --propagation private "$0" contain "$@" ;;
 esac

@@ -326,8 +326,12 @@ impl Decade {
         let added = harness.cluster.add_node(node).unwrap();
         let (config, address) = (added.config_path(), added.ports().client_address());
         self.harness().set_clock(node, &self.offset());
-        self.admin(&format!("backup restore {} --config {}", text(&backup.file), text(&config)))
-            .await;
+        self.admin(&format!(
+            "backup restore {} --keep-node-id --config {}",
+            text(&backup.file),
+            text(&config)
+        ))
+        .await;
         self.machine.fleet.harness.cluster.start_node(node).await.unwrap();
         let there = format!(" --addr {address}");
         let renew_signer = format!("operator renew-signer --pki {}", text(self.safe.directory()));

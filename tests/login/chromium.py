@@ -1,4 +1,4 @@
-"""Drives Chromium through chromedriver, for tests/login/week."""
+"""Drives Chromium through chromedriver, for tests/login/week and tests/cluster/install/manual.py."""
 
 import base64
 import contextlib
@@ -11,11 +11,12 @@ import rig
 
 LAPTOP, PHONE = (1366, 768), (360, 740)
 MAX_PAGE_BYTES = 100_000
-AXE = (rig.TOOLS / "npm/node_modules/axe-core/axe.min.js").read_text()
+AXE = rig.TOOLS / "npm/node_modules/axe-core/axe.min.js"
 
 
 class Chromium:
-    def __init__(self, directory, url, screenshots):
+    def __init__(self, directory, url, screenshots, certificates=False):
+        """With `certificates`, the browser verifies servers and presents the user's certificate."""
         self.url, self.screenshots, self.findings = url, screenshots, []
         port, self.downloads = rig.free_port(), directory / "downloads"
         rig.spawn(directory / "chromedriver.log", "chromedriver", f"--port={port}")
@@ -23,7 +24,9 @@ class Chromium:
         self.base = f"http://127.0.0.1:{port}/session"
         flags = ["--headless", "--hide-scrollbars", "--no-proxy-server", "--disable-background-networking", f"--user-data-dir={directory}/chromium"]
         options = {"args": flags + ["--no-sandbox"] * (os.geteuid() == 0), "prefs": {"download.default_directory": str(self.downloads)}}
-        wanted = {"acceptInsecureCerts": True, "goog:chromeOptions": options, "timeouts": {"script": 120_000}}
+        if certificates:
+            options["prefs"]["profile.content_settings.exceptions.auto_select_certificate"] = {"*,*": {"setting": {"filters": [{}]}}}
+        wanted = {"acceptInsecureCerts": not certificates, "goog:chromeOptions": options, "timeouts": {"script": 120_000}}
         self.base += "/" + self.call("", {"capabilities": {"alwaysMatch": wanted}})["sessionId"]
         self.resize(*LAPTOP)
 
@@ -127,7 +130,7 @@ class Chromium:
         """Saves screenshots for a laptop and a phone, and collects what is wrong with the page."""
         size = self.run("return performance.getEntries().reduce((sum, entry) => sum + (entry.encodedBodySize ?? 0), 0)")
         found = [f"{size} bytes"] * (size >= MAX_PAGE_BYTES)
-        self.run(AXE)
+        self.run(AXE.read_text())
         for suffix, screen in ("-phone", PHONE), ("", LAPTOP):
             self.resize(*screen)
             if self.screenshots:

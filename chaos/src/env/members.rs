@@ -147,7 +147,8 @@ impl World {
         let id = self.wipe(server).await?;
         let [backup, config] =
             [backup.to_owned(), server.config_path()].map(|path| path.display().to_string());
-        self.holdfast(&["backup", "restore", &backup, "--config", &config]).await?;
+        self.holdfast(&["backup", "restore", &backup, "--keep-node-id", "--config", &config])
+            .await?;
         self.start(server).await?;
         let began = Instant::now();
         self.holdfast(&["cluster", "confirm-restore"]).await?;

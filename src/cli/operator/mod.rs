@@ -104,14 +104,24 @@ pub async fn run(context: &Context, command: OperatorCommand) -> CommandResult {
 async fn status(context: &Context) -> CommandResult {
     let (rows, confirmed) =
         futures::join!(nodes::query_seal_status(context, None), nodes::confirmed(context));
-    let rows = rows?;
+    let (mut rows, mut reported) = (rows?, Vec::new());
+    if let Ok(answer) = &confirmed {
+        reported = nodes::ask_through_peers(context, &mut rows, answer).await?;
+    }
     if let Err(error) = &confirmed {
         let what = format!(
             "note: failed to read the root key's share configuration from a quorum: {error}"
         );
         context.printer.progress(what);
     }
-    let view = SealStatusView::new(&rows, confirmed.ok());
+    let mut view = SealStatusView::new(&rows, confirmed.ok());
+    for node in view.nodes.iter_mut().filter(|node| reported.contains(&node.node_id)) {
+        (node.shares_given, node.reads_key_file) = (None, None);
+        context.printer.progress(format!(
+            "note: {} is not reachable from here, so another server reports the state of node {}",
+            node.client_address, node.node_id
+        ));
+    }
     context.printer.print(&view)?;
     // A server that lacks a newer root key would be sealed after its next restart.
     let is_well = |node: &SealedNodeView| node.unsealed == Some(true) && node.why.is_empty();
@@ -222,7 +232,7 @@ impl Show for SealStatusView {
         let rows = self.nodes.iter().map(|node| {
             let state = match node.unsealed {
                 Some(true) => "unsealed".to_owned(),
-                Some(false) if self.threshold > 0 => {
+                Some(false) if self.threshold > 0 && node.shares_given.is_some() => {
                     format!(
                         "sealed, {} of {} shares",
                         node.shares_given.unwrap_or(0),

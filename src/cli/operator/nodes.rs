@@ -1,8 +1,7 @@
 //! Queries the servers individually, because each has its own seal status.
 
-use holdfast_client::ClientError;
-use holdfast_client::console::CliError;
-use holdfast_client::console::exit_of;
+use holdfast_client::console::{CliError, Exit, exit_of};
+use holdfast_client::{Address, ClientError};
 use holdfast_core::domain::NodeId;
 use holdfast_proto::v1;
 
@@ -34,6 +33,48 @@ pub(super) async fn query_seal_status(
         (member, status)
     });
     Ok(futures::future::join_all(asked).await)
+}
+
+/// Fills in the seal status of the members whose client addresses are internal, such as the pods of
+/// a Kubernetes service. `answer` is the status of the server that this machine does reach, which
+/// asks the others at their peer ports. Returns the members whose status is such a peer's report.
+///
+/// An address that the user has named is expected to work, so its failure stands.
+pub(super) async fn ask_through_peers(
+    context: &Context,
+    rows: &mut [MemberSealStatus],
+    answer: &v1::GetSealStatusResponse,
+) -> Result<Vec<u64>, CliError> {
+    let named = context.connection.anonymous_options()?.endpoints;
+    let is_named = |text: &str| text.parse::<Address>().is_ok_and(|own| named.contains(&own));
+    let internal = rows.iter_mut().filter(|(member, status)| {
+        !is_named(&member.address)
+            && status.as_ref().is_err_and(|error| error.exit() == Exit::Unavailable)
+    });
+    let (internal, mut reported): (Vec<_>, _) = (internal.collect(), Vec::new());
+    if internal.is_empty() {
+        return Ok(reported);
+    }
+    let peers = context.connection.client()?.status(true).await?.members;
+    for (member, status) in internal {
+        let is_member = |node: &v1::NodeSpec| node.node_id == member.id;
+        let peer = peers.iter().find(|peer| peer.node.as_ref().is_some_and(is_member));
+        if member.id == answer.node_id {
+            *status = Ok(answer.clone());
+        } else if let Some(peer) = peer.filter(|peer| peer.reachable) {
+            let is_explained = peer.unsealed || !peer.root_key_trouble.is_empty();
+            let why = if is_explained { "" } else { "see that server's log or /readyz" };
+            *status = Ok(v1::GetSealStatusResponse {
+                node_id: member.id,
+                unsealed: peer.unsealed,
+                sealed_because: why.to_owned(),
+                trouble: peer.root_key_trouble.clone(),
+                ..Default::default()
+            });
+            reported.push(member.id);
+        }
+    }
+    Ok(reported)
 }
 
 /// Returns the seal status as confirmed by a quorum. The timeout is short, so that the caller soon

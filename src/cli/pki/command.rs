@@ -1,6 +1,6 @@
 //! The subcommands of `holdfast pki` and their output.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use holdfast_client::console::{Show, TextOutput};
@@ -138,9 +138,10 @@ pub enum PkiView {
 /// The path and password of an operator's PKCS #12 file, in the output of `holdfast pki issue`.
 #[derive(Debug, Serialize)]
 pub struct BrowserView {
-    browser_file: PathBuf,
+    /// Path of the PKCS #12 file.
+    pub browser_file: PathBuf,
     /// The password of the PKCS #12 file. It is shown once and not stored.
-    browser_password: String,
+    pub browser_password: String,
 }
 
 /// One certificate as printed by `holdfast pki show`.
@@ -266,23 +267,39 @@ fn issue(whom: IssueCommand, args: &IssueArgs, now: Timestamp) -> Result<PkiView
         IssueCommand::Operator { name } => Subject::Operator(name),
     };
     let term = args.days.map_or(Term::Default, Term::Days);
-    let pki = Pki::open(&args.dir)?;
-    let browser_file = match &subject {
-        Subject::Operator(_) => Some(args.out.join(format!("{}.p12", subject.stem()))),
-        Subject::Node { .. } | Subject::Agent(_) => None,
-    };
-    if let Some(path) = browser_file.as_ref().filter(|path| path.exists()) {
-        return Err(PkiError::Exists(path.clone()));
+    let (IssuedPaths { certificate, private_key }, browser) =
+        Pki::open(&args.dir)?.issue_with_browser_file(&subject, term, &args.out, now)?;
+    Ok(PkiView::Issued { certificate, private_key, browser })
+}
+
+impl Pki {
+    /// Issues a certificate like [`Pki::issue`]. For an operator, also writes a PKCS #12 file.
+    ///
+    /// # Errors
+    /// Fails if one of the files exists or the certificate cannot be generated.
+    pub fn issue_with_browser_file(
+        &self,
+        subject: &Subject,
+        term: Term,
+        out: &Path,
+        now: Timestamp,
+    ) -> Result<(IssuedPaths, Option<BrowserView>), PkiError> {
+        let browser_file = match subject {
+            Subject::Operator(_) => Some(out.join(format!("{}.p12", subject.stem()))),
+            Subject::Node { .. } | Subject::Agent(_) => None,
+        };
+        if let Some(path) = browser_file.as_ref().filter(|path| path.exists()) {
+            return Err(PkiError::Exists(path.clone()));
+        }
+        let (paths, issued) = self.issue_and_keep(subject, term, out, now)?;
+        let browser = browser_file.map(|browser_file| {
+            let (content, password) =
+                browser::encode(&subject.stem(), &issued.certificate, &issued.private_key)?;
+            write_private(&browser_file, &content)?;
+            Ok::<_, PkiError>(BrowserView { browser_file, browser_password: password })
+        });
+        Ok((paths, browser.transpose()?))
     }
-    let (paths, issued) = pki.issue_and_keep(&subject, term, &args.out, now)?;
-    let browser = browser_file.map(|browser_file| {
-        let (content, password) =
-            browser::encode(&subject.stem(), &issued.certificate, &issued.private_key)?;
-        write_private(&browser_file, &content)?;
-        Ok::<_, PkiError>(BrowserView { browser_file, browser_password: password })
-    });
-    let IssuedPaths { certificate, private_key } = paths;
-    Ok(PkiView::Issued { certificate, private_key, browser: browser.transpose()? })
 }
 
 fn moment(time: Timestamp) -> String {

@@ -11,6 +11,7 @@ use holdfast_core::crypto::{
 use holdfast_core::domain::{
     Actor, CertificateKey, DeviceId, FieldError, Fingerprint, NodeId, OperatorName, Timestamp,
 };
+use holdfast_core::tls::Identity;
 use rcgen::{
     Certificate, CertificateParams, DnType, DnValue, ExtendedKeyUsagePurpose, Issuer, KeyPair,
     KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType,
@@ -19,7 +20,7 @@ use rustls_pki_types::{CertificateDer, ServerName};
 use zeroize::Zeroizing;
 
 use super::files::{PRIVATE, PUBLIC, create_private_dir, write_new};
-use super::store::{CaKind, Pki, base_params, random_serial};
+use super::store::{CaKind, Pki, base_params, ca_params, random_serial};
 use super::{PkiError, show};
 
 /// id-kp-documentSigning (RFC 9336): the signer's certificate is valid for signing but not for TLS.
@@ -327,6 +328,27 @@ impl Pki {
         let (issuer, certificate) = self.issuer(kind, now)?;
         Ok(SigningCa { issuer, end: show::not_after(&certificate)? })
     }
+}
+
+/// Returns the certificate of a new CA, and a TLS server identity for `name` from that CA. The CA's
+/// key is discarded, and no client of a cluster trusts either certificate.
+///
+/// # Errors
+/// Fails if `name` is not a DNS name, or a key cannot be generated.
+pub fn one_time_identity(
+    name: &str,
+    now: Timestamp,
+) -> Result<(CertificateDer<'static>, Identity), PkiError> {
+    let (ca_key, ca) = (IssuerKey::generate()?, ca_params("one-time CA".to_owned(), now, 1));
+    let certificate = ca.self_signed(&ca_key)?;
+    let ca = SigningCa { issuer: Issuer::new(ca, ca_key), end: now.plus_days(1) };
+    let mut params = base_params(now, 1);
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.subject_alt_names = vec![uri(&format!("spiffe://{name}"))?, host_name(name)?];
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
+    let chain = vec![ca.certify(params, &key)?.into()];
+    Ok((certificate.into(), Identity::new(chain, Secret::new(key.serialized_der().to_vec()))?))
 }
 
 /// A CA with its private key.

@@ -16,11 +16,13 @@ mod renewal;
 mod show;
 mod store;
 
-pub use command::{CertificateView, IssueArgs, IssueCommand, PkiCommand, PkiView, run};
+pub use command::{
+    BrowserView, CertificateView, IssueArgs, IssueCommand, PkiCommand, PkiView, run,
+};
 pub use error::PkiError;
 pub use files::write_root_key;
 pub use files::{create_private_dir, read_private, write_private};
-pub use issue::{Issued, IssuedPaths, Subject, Term};
+pub use issue::{Issued, IssuedPaths, Subject, Term, one_time_identity};
 pub use renewal::OperatorFiles;
 pub use show::{CertificateSummary, summaries};
 pub use store::{CaKind, Pki};

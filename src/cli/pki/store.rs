@@ -158,12 +158,8 @@ impl Pki {
 
     fn create_ca(&self, kind: CaKind, now: Timestamp) -> Result<(), PkiError> {
         let key = IssuerKey::generate()?;
-        let mut params = base_params(now, CA_DAYS);
         let name = format!("Holdfast {} CA {}", kind.as_str(), self.cluster);
-        params.distinguished_name.push(DnType::CommonName, name);
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let certificate = params.self_signed(&key)?;
+        let certificate = ca_params(name, now, CA_DAYS).self_signed(&key)?;
         write_new(&self.ca_key_path(kind), key.expose_pem().as_bytes(), PRIVATE)?;
         write_new(&self.ca_path(kind), certificate.pem().as_bytes(), PUBLIC)
     }
@@ -205,6 +201,15 @@ pub(super) fn base_params(now: Timestamp, days: u32) -> CertificateParams {
     params.not_after = epoch + now.saturating_add(lifetime);
     params.serial_number = Some(random_serial());
     params.distinguished_name = DistinguishedName::new();
+    params
+}
+
+/// Returns the parameters of a CA that issues no further CAs.
+pub(super) fn ca_params(name: String, now: Timestamp, days: u32) -> CertificateParams {
+    let mut params = base_params(now, days);
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params
 }
 

@@ -76,7 +76,7 @@ async fn restore(
     backup: &str,
 ) -> Result<(), CliError> {
     let config = stage.cluster.add_node(node)?.config_path().to_owned();
-    let restore = ["backup", "restore", "--config", text(&config), backup];
+    let restore = ["backup", "restore", "--keep-node-id", "--config", text(&config), backup];
     holdfast(story, stage, &restore).await?;
     stage.cluster.start_node(node).await?;
     let address = stage.cluster.node(node)?.ports().client_address();

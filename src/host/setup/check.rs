@@ -35,7 +35,7 @@ pub(crate) struct CheckArgs {
 }
 
 pub(super) async fn run(context: &Context, args: &CheckArgs) -> CommandResult {
-    let connection = host::administrator(context)?;
+    let connection = host::administrator(&context.connection, &args.pki, host::address());
     let pki = Pki::open(&args.pki)?;
     let dir = tempfile::tempdir().map_err(|error| CliError::failed(error.to_string()))?;
     let device = DeviceId::SETUP_CHECK;

@@ -132,21 +132,6 @@ impl CustodyArgs {
     }
 }
 
-/// Returns the line of configuration that records the root key of a restore as an offline copy, or
-/// an empty text if its file is on this host.
-pub(super) fn restored_copy(
-    file: Option<&Path>,
-    root: Option<&RootKey>,
-    cluster: ClusterId,
-) -> Result<String, CliError> {
-    match file.zip(root) {
-        Some((file, root)) if !offline_copy::is_on_this_host(file)? => {
-            verification_line(root, cluster)
-        }
-        Some(_) | None => Ok(String::new()),
-    }
-}
-
 /// Returns the cluster id of a configuration that has not been validated.
 pub(super) fn cluster_of(layer: &Layer) -> Result<ClusterId, CliError> {
     let id = layer.cluster_id.as_deref().and_then(|id| id.parse().ok());

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use holdfast_cli::ConnectionArgs;
-use holdfast_cli::Context;
 use holdfast_client::console::CliError;
 use holdfast_core::fs::text;
 use holdfast_devtools::local_cluster::{http_get, wait_for};
@@ -21,14 +20,23 @@ const PROGRAM: &str = "/usr/bin/holdfast";
 const USER: &str = "holdfast";
 /// The address of the monitoring port, unless the configuration names another one.
 pub(super) const HEALTH: &str = "127.0.0.1:7403";
-/// The ports that a server listens on: clients, peers, monitoring.
-const PORTS: [u16; 3] = [7401, 7402, 7403];
+/// The ports that a server listens on: clients, peers, monitoring, the portal.
+const PORTS: [u16; 4] = [CLIENT_PORT, 7402, 7403, PORTAL_PORT];
+/// The client port, at which a new host also waits for `holdfast cluster invite`.
+pub(super) const CLIENT_PORT: u16 = 7401;
+/// The portal's port, unless the configuration that a server receives names another one.
+pub(super) const PORTAL_PORT: u16 = 7404;
 /// Maximum time to wait for the server's systemd service to answer `/livez` after it is started.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum time to wait for a newly set up server to receive the cluster state and become ready.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(3600);
 
 const UNIT: &str = include_str!("../../../deploy/systemd/holdfast.service");
+/// The addition to the unit that permits ports below 1024, as in docs/install/portal.md.
+const PRIVILEGED_PORTS: &str = "[Service]
+CapabilityBoundingSet=CAP_NET_BIND_SERVICE
+AmbientCapabilities=CAP_NET_BIND_SERVICE
+";
 const HOOK: &str = include_str!("../../../deploy/backup/holdfast-freeze");
 /// The directories in which systemd searches for units.
 const UNITS: [&str; 3] = ["/etc/systemd/system", "/lib/systemd/system", "/usr/lib/systemd/system"];
@@ -121,6 +129,12 @@ pub(super) async fn service(steps: &mut Steps) -> Result<(), CliError> {
         let [own, ..] = UNITS;
         steps.file(&Path::new(own).join("holdfast.service"), UNIT.as_bytes(), 0o644)?;
     }
+    let additions = Path::new("/etc/systemd/system/holdfast.service.d");
+    let addition = additions.join("port-443.conf");
+    if !config()?.privileged_addresses().is_empty() && !addition.exists() {
+        steps.directory(additions, 0o755)?;
+        steps.file(&addition, PRIVILEGED_PORTS.as_bytes(), 0o644)?;
+    }
     run("systemctl", &["daemon-reload"])?;
     // An existing directory may be a mount point, so an undo removes only the data inside it.
     let data = if Path::new(DATA).exists() { "/var/lib/holdfast/data" } else { DATA };
@@ -210,30 +224,45 @@ pub(super) fn own_data() -> Result<(), CliError> {
     run("chown", &["-R", "holdfast:holdfast", DATA])
 }
 
-/// Returns the given connection options or, without `--addr`, those of the administrator that
-/// `setup server` created on this host.
-pub(super) fn administrator(context: &Context) -> Result<ConnectionArgs, CliError> {
-    let given = context.connection.clone();
-    if given.addr.is_some() {
-        return Ok(given);
+/// Completes the given connection options: with the node CA and the first administrator's
+/// certificate in the directory `pki`, and with the server at `address`.
+pub(super) fn administrator(
+    given: &ConnectionArgs,
+    pki: &Path,
+    address: Option<String>,
+) -> ConnectionArgs {
+    let mut all = given.clone();
+    all.addr = all.addr.or(address);
+    all.cacert.get_or_insert_with(|| pki.join("node-ca.pem"));
+    if all.cert.is_none() && all.key.is_none() && all.access_token_file.is_none() {
+        // Without that certificate, the client reports which options are missing.
+        all.cert = certificate_in(pki);
+        all.key = all.cert.as_ref().map(|cert| cert.with_extension("key"));
     }
-    let (config, cert) = (config()?, certificate_in(&etc("pki"))?);
-    Ok(ConnectionArgs {
-        addr: Some(config.client_address),
-        cacert: Some(config.tls.node_ca),
-        key: Some(cert.with_extension("key")),
-        cert: Some(cert),
-        timeout: given.timeout,
-        access_token_file: None,
-    })
+    all
+}
+
+/// Returns the connection of the first administrator to this host's server, if no connection option
+/// is given and the caller can read the CAs that `setup server` has created here.
+pub(crate) fn local_administrator(given: &ConnectionArgs) -> Option<ConnectionArgs> {
+    let files = [&given.cacert, &given.cert, &given.key, &given.access_token_file];
+    if given.addr.is_some() || files.iter().any(|file| file.is_some()) {
+        return None;
+    }
+    let pki = etc("pki");
+    certificate_in(&pki)?;
+    Some(administrator(given, &pki, Some(address()?)))
+}
+
+/// Returns the client address of this host's server, or `None` without a usable configuration.
+pub(super) fn address() -> Option<String> {
+    config().ok().map(|config| config.client_address)
 }
 
 /// Returns the path of the administrator certificate that `setup server` issued. Its key is in the
 /// same directory.
-pub(super) fn certificate_in(pki: &Path) -> Result<PathBuf, CliError> {
-    let dir = pki.join("administrator");
-    let files = std::fs::read_dir(&dir).map_err(failed(&dir))?;
+fn certificate_in(pki: &Path) -> Option<PathBuf> {
+    let files = std::fs::read_dir(pki.join("administrator")).ok()?;
     let mut names = files.filter_map(|file| file.ok().map(|file| file.path()));
-    let cert = names.find(|path| path.extension().is_some_and(|end| end == "pem"));
-    cert.ok_or_else(|| CliError::usage(format!("{}: no certificate", dir.display())))
+    names.find(|path| path.extension().is_some_and(|end| end == "pem"))
 }

@@ -1,4 +1,4 @@
-//! `holdfast cluster invite`: admits one new server while an administrator waits for it.
+//! `holdfast cluster invite`: admits new servers, one at a time, while an administrator waits.
 //!
 //! The order is: the administrator confirms the code; the cluster commits the audit record and
 //! denies the new certificate; the new server receives the certificate and the root key; it becomes
@@ -7,40 +7,42 @@
 mod joiner;
 mod listener;
 mod protocol;
+mod rebuild;
+mod template;
+mod transport;
 
-use std::net::SocketAddr;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures::FutureExt as _;
 use holdfast_cli::Context;
-use holdfast_cli::pki::{CaKind, Pki};
+use holdfast_cli::pki::Pki;
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Printer, TextOutput};
 use holdfast_client::{Client, with_causes};
 use holdfast_core::clock::{Clock as _, SystemClock};
-use holdfast_core::crypto::{RootKeyTransfer, certificate_pem, system_rng};
-use holdfast_core::domain::{Actor, DenialSubject, Fingerprint, NodeId};
-use holdfast_core::fs::text;
-use holdfast_core::tls::{Identity, IncomingOptions, anonymous_port_config, incoming};
+use holdfast_core::crypto::{RootKey, RootKeyId, RootKeyTransfer, certificate_pem, system_rng};
+use holdfast_core::domain::{Actor, ClusterId, DenialSubject, Fingerprint, NodeId};
 use holdfast_proto::setup::v1 as pb;
-use holdfast_proto::setup::v1::join_service_server::JoinServiceServer;
 use holdfast_proto::v1;
-use holdfast_server::config::Config;
+use holdfast_replication::raft::restored_node_id;
 use holdfast_state::Rejection;
 use rustls_pki_types::ServerName;
-use tokio::net::TcpListener;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
+use tokio::time::timeout_at;
 use tonic::Status;
-use tonic::transport::Server;
 
+use super::custody::cluster_of;
 use super::host;
-use crate::custody::configured_root_key;
+use crate::custody::{configured_root_key, offline_copy};
 
 pub(super) use joiner::{Admission, request_admission};
 use listener::{Candidate, JoinListener};
 pub(super) use protocol::Invitation;
+pub(super) use template::PortalFiles;
+use template::Template;
+use transport::Dialer;
 
 /// Time from printing an invitation until its code must be confirmed.
 const INVITATION_LIFETIME: Duration = Duration::from_secs(3600);
@@ -48,32 +50,26 @@ const INVITATION_LIFETIME: Duration = Duration::from_secs(3600);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time to wait for an admitted server to start, so that it can be added as a learner.
 const START_TIMEOUT: Duration = Duration::from_secs(600);
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time before failed attempts to add the new server are reported.
 const FAILURE_REPORT_DELAY: Duration = Duration::from_secs(10);
-/// The configuration keys that all servers of a cluster share, which a new server copies unchanged.
-const SHARED_CONFIG_KEYS: [&str; 11] = [
-    "cluster_id",
-    "public_addresses",
-    "client_proxies",
-    "root_key_copy_check",
-    "peer_unseal",
-    "lock_memory",
-    "log",
-    "raft",
-    "storage",
-    "limits",
-    "backup",
-];
+/// The sender in a transfer of the root key to a new server. No server has this id.
+const INVITER: NodeId = NodeId::new(0);
 
 /// Arguments of `holdfast cluster invite`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct InviteArgs {
-    /// DNS name or IP address of the new host
+    /// DNS name or IP address of a new host (repeat for each host)
     ///
-    /// Agents, operators and the other servers use it to reach the host.
-    #[arg(long, value_name = "HOST", value_parser = host_name)]
-    host: String,
+    /// This machine, agents, operators and the other servers use it to reach the host.
+    #[arg(long = "host", value_name = "HOST", value_parser = host_name, required = true)]
+    hosts: Vec<String>,
+    /// Rebuild a lost cluster: the first host restores a backup, and the others join it
+    ///
+    /// In between, the command waits for `holdfast cluster confirm-restore`, and then unseals the
+    /// cluster. The servers get random node ids.
+    #[arg(long, conflicts_with = "id")]
+    restore: bool,
     /// Do not ask to confirm the code (for automation)
     ///
     /// The first machine that presents the invitation gets the root key, so keep the invitation
@@ -81,12 +77,22 @@ pub(crate) struct InviteArgs {
     #[arg(long)]
     skip_confirmation: bool,
     /// PKI directory from `holdfast setup server` or `holdfast pki init`
+    ///
+    /// Unless you give --cert, the command uses the first administrator's certificate in it.
     #[arg(long, value_name = "DIR", default_value = "/etc/holdfast/pki")]
     pki: PathBuf,
-    /// IP address and port to listen on for the new server
-    #[arg(long, default_value = "0.0.0.0:7405")]
-    listen: SocketAddr,
-    /// Node id of the new server (default: the next id)
+    /// A server's configuration file, or a copy, as the model for the new servers
+    ///
+    /// Unless you give --addr, the command calls that server. If the portal has its own certificate,
+    /// put portal.pem and portal.key beside the copy.
+    #[arg(long, value_name = "FILE", default_value = "/etc/holdfast/server.toml")]
+    config: PathBuf,
+    /// File with the root key for the new servers, such as the offline copy
+    ///
+    /// Not needed on a server, or if the servers get the root key from shares or a command.
+    #[arg(long, value_name = "FILE")]
+    root_key: Option<PathBuf>,
+    /// Node id of the first new server (default: the next id)
     ///
     /// Never reuse the id of a removed server.
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
@@ -98,37 +104,131 @@ fn host_name(text: &str) -> Result<String, &'static str> {
     valid.then(|| text.to_owned()).ok_or("must be a DNS name or an IP address, without a port")
 }
 
+fn expired() -> CliError {
+    CliError::failed("no join was confirmed within an hour: the invitation is void")
+}
+
 fn failed(error: impl std::error::Error) -> CliError {
     CliError::failed(with_causes(&error))
 }
 
-/// The state of `holdfast cluster invite` while it admits one new server.
-struct Inviter {
-    printer: Printer,
-    client: Client,
-    config: Config,
+/// What `holdfast cluster invite` hands to every new server.
+struct Handover {
     pki: Pki,
+    template: Template,
+    root: Option<RootKey>,
+}
+
+/// The state of `holdfast cluster invite` while it admits one new server.
+struct Inviter<'a> {
+    printer: Printer,
+    client: &'a Client,
+    handover: &'a Handover,
+    host: &'a str,
     /// Node id assigned to the invited server.
     node: NodeId,
-    args: InviteArgs,
+    /// If the host restores the cluster, the certificate chain of the administrator who orders it.
+    restorer: Option<Vec<Bytes>>,
+    skip_confirmation: bool,
 }
 
 pub(crate) async fn invite(context: &Context, args: InviteArgs) -> CommandResult {
-    let client = host::administrator(context)?.client()?;
-    let (config, pki) = (host::config()?, Pki::open(&args.pki)?);
-    if pki.cluster() != config.cluster_id {
-        let what = format!(
-            "--pki: these are the CAs of cluster {}, and this is {}",
-            pki.cluster(),
-            config.cluster_id
-        );
-        return Err(CliError::usage(what));
+    let handover = Handover::load(&args).await?;
+    let mut given = context.connection.clone();
+    if args.restore {
+        given.addr = args.hosts.first().map(|host| format!("{host}:{}", host::CLIENT_PORT));
     }
-    refuse_sealed(&client).await?;
-    let members = client.status(true).await?.members;
-    let ids = members.iter().filter_map(|member| member.node.as_ref()).map(|node| node.node_id);
-    let node = NodeId::new(args.id.unwrap_or_else(|| ids.max().unwrap_or(0).saturating_add(1)));
-    Inviter { printer: context.printer, client, config, pki, node, args }.run().await
+    let address = handover.template.layer.client_address.clone();
+    let connection = host::administrator(&given, &args.pki, address);
+    let context = &Context { connection, printer: context.printer };
+    let mut restorer =
+        args.restore.then(|| rebuild::administrator(context, &handover.pki)).transpose()?;
+    let client = &context.connection.client()?;
+    let mut node = if args.restore {
+        restored_node_id()
+    } else {
+        handover.check_root_key(client).await?;
+        let members = client.status(true).await?.members;
+        let ids = members.iter().filter_map(|member| member.node.as_ref()).map(|node| node.node_id);
+        NodeId::new(args.id.unwrap_or_else(|| ids.max().unwrap_or(0).saturating_add(1)))
+    };
+    for host in &args.hosts {
+        let inviter = Inviter {
+            printer: context.printer,
+            client,
+            handover: &handover,
+            host,
+            node,
+            restorer: restorer.take(),
+            skip_confirmation: args.skip_confirmation,
+        };
+        if inviter.restorer.is_some() {
+            inviter.run().await?;
+            rebuild::await_confirmation(context, client, node).await?;
+        } else {
+            refuse_sealed(client).await?;
+            inviter.run().await?;
+        }
+        node = NodeId::new(node.get().saturating_add(1));
+    }
+    if args.restore { rebuild::report(context, client).await } else { Ok(Exit::Ok) }
+}
+
+impl Handover {
+    async fn load(args: &InviteArgs) -> Result<Self, CliError> {
+        let (pki, mut template) = (Pki::open(&args.pki)?, Template::load(&args.config)?);
+        let cluster = cluster_of(&template.layer)?;
+        if pki.cluster() != cluster {
+            return Err(CliError::usage(format!(
+                "--pki: these are the CAs of cluster {}, and --config is of cluster {cluster}",
+                pki.cluster()
+            )));
+        }
+        let root = match &args.root_key {
+            Some(file) => {
+                let root = offline_copy::read(file)?;
+                if !offline_copy::is_on_this_host(file)? {
+                    let check = offline_copy::check_value(&root, cluster)?;
+                    template.shared.insert("root_key_copy_check".to_owned(), check.into());
+                }
+                Some(root)
+            }
+            None if template.layer.auto_unseal_key_file.is_some() => {
+                Some(local_root_key(cluster).await?)
+            }
+            None => None,
+        };
+        Ok(Self { pki, template, root })
+    }
+
+    /// Fails if the root key is not the one that the running cluster uses.
+    async fn check_root_key(&self, client: &Client) -> Result<(), CliError> {
+        let Some(root) = &self.root else { return Ok(()) };
+        let given = RootKeyId::of(&root.check_value(self.pki.cluster()).map_err(failed)?);
+        let current = client.seal_status(true).await?.root_key_id;
+        if given.to_string() == current {
+            return Ok(());
+        }
+        Err(CliError::usage(format!(
+            "--root-key: the cluster's root key is {current}, and this one is {given}"
+        )))
+    }
+}
+
+/// Returns the root key of this host's server, for an invitation without `--root-key`.
+async fn local_root_key(cluster: ClusterId) -> Result<RootKey, CliError> {
+    let own = if host::is_set_up() { Some(host::config()?) } else { None };
+    // A root key that a module protects here must not end up on the new host's disk.
+    let own = own.filter(|own| own.cluster_id == cluster && own.auto_unseal_command.is_empty());
+    let root = match own {
+        Some(own) => configured_root_key(&own).await?,
+        None => None,
+    };
+    root.ok_or_else(|| {
+        CliError::usage(
+            "--root-key: is missing. The servers keep the root key, so give its offline copy",
+        )
+    })
 }
 
 /// Fails if a quorum read shows that the cluster is sealed.
@@ -147,64 +247,54 @@ async fn refuse_sealed(client: &Client) -> Result<(), CliError> {
     .with_reason(Rejection::Sealed.reason()))
 }
 
-impl Inviter {
+impl Inviter<'_> {
     /// Prints the invitation, and serves it until the join has ended.
-    async fn run(&self) -> CommandResult {
-        let socket = TcpListener::bind(self.args.listen).await;
-        let socket = socket.map_err(|error| CliError::usage(format!("--listen: {error}")))?;
-        let port = socket.local_addr().map_err(failed)?.port();
-        let own_host = self.config.client_address.rsplit_once(':').map_or("", |(host, _)| host);
-        let ca = self.pki.authority(CaKind::Node)?;
-        let ca = ca.certificates().first().map(|der| Bytes::copy_from_slice(der));
-        let (node, host) = (self.node, &self.args.host);
+    async fn run(&self) -> Result<(), CliError> {
+        let (node, host, dialer) = (self.node, self.host, Dialer::new()?);
         let invitation = Invitation(pb::Invitation {
-            address: format!("{own_host}:{port}"),
+            restore: self.restorer.is_some(),
             token: protocol::random_bytes(),
-            ca: ca.unwrap_or_default(),
-            host: host.clone(),
+            ca: dialer.ca.clone(),
+            host: host.to_owned(),
         });
-        let identity = Identity::load(
-            &self.config.tls.current_cert(&self.config.data_dir),
-            &self.config.tls.key,
-        );
-        let tls = anonymous_port_config(&identity.map_err(failed)?).map_err(failed)?;
+        let restore = if self.restorer.is_some() { " --restore BACKUP" } else { "" };
         self.printer.print_or_fail(
             &TextOutput::new()
                 .line(format!("On {host}, which is to be server {node}, run"))
                 .line("")
-                .line(format!("  holdfast setup server --host {host} --join"))
+                .line(format!("  holdfast setup server --host {host} --join{restore}"))
                 .line("")
                 .line("and paste this. It is valid for one use within an hour:")
                 .line("")
                 .line(invitation.text()),
         )?;
-
-        let uri = Actor::Node(node).spiffe_uri(self.config.cluster_id);
-        let (listener, candidate) = JoinListener::new(invitation, uri);
-        let (_keep, tls) = watch::channel(tls);
-        let connections = incoming(socket, tls, IncomingOptions::default());
-        let (stop, stopped) = oneshot::channel::<()>();
-        let server = Server::builder().add_service(JoinServiceServer::new(listener));
-        let serving =
-            tokio::spawn(server.serve_with_incoming_shutdown(connections, stopped.map(drop)));
         self.printer.progress("waiting for it; Ctrl-C cancels the invitation");
-        let joined = self.join(candidate).await;
-        drop(stop);
+        let deadline = tokio::time::Instant::now() + INVITATION_LIFETIME;
+        let dialled = timeout_at(deadline, dialer.dial(host, self.printer)).await;
+        let (connection, address) = dialled.map_err(|_| expired())?;
+        let uri = Actor::Node(node).spiffe_uri(self.handover.pki.cluster());
+        let (listener, candidate) = JoinListener::new(invitation, uri);
+        let serving = tokio::spawn(transport::serve(connection, listener));
+        let joined = self.join(candidate, address, deadline).await;
         // The outcome is decided. A caller that keeps its connection open must not delay the exit.
         drop(tokio::time::timeout(SHUTDOWN_TIMEOUT, serving).await);
         joined
     }
 
-    async fn join(&self, candidate: oneshot::Receiver<Candidate>) -> CommandResult {
-        let deadline = tokio::time::Instant::now() + INVITATION_LIFETIME;
-        let expired =
-            || CliError::failed("no join was confirmed within an hour: the invitation is void");
-        let Ok(Ok(candidate)) = tokio::time::timeout_at(deadline, candidate).await else {
-            return Err(expired());
-        };
+    async fn join(
+        &self,
+        candidate: oneshot::Receiver<Candidate>,
+        address: IpAddr,
+        deadline: tokio::time::Instant,
+    ) -> Result<(), CliError> {
+        let (node, host) = (self.node, self.host);
+        let closed = || CliError::failed(format!("{host} has closed the connection"));
+        let candidate = timeout_at(deadline, candidate).await.map_err(|_| expired())?;
+        let candidate = candidate.map_err(|_| closed())?;
         let admitted = async {
-            let confirmed = tokio::time::timeout_at(deadline, self.confirm(&candidate)).await;
-            confirmed.map_err(|_| expired())??;
+            timeout_at(deadline, self.confirm(&candidate, address))
+                .await
+                .map_err(|_| expired())??;
             self.admit(&candidate).await
         };
         let (answer, certificate) = match admitted.await {
@@ -217,14 +307,17 @@ impl Inviter {
                 return Err(error);
             }
         };
-        let (node, host) = (self.node, &self.args.host);
+        let sent = candidate.reply.send(Ok(answer)).map_err(|_| closed());
+        if self.restorer.is_some() {
+            return sent;
+        }
         let then = |mut error: CliError, next: String| {
             error.add_advice(next);
             error
         };
-        let added = match candidate.reply.send(Ok(answer)) {
+        let added = match sent {
             Ok(()) => self.add_learner().await,
-            Err(_) => Err(CliError::failed(format!("{host} has closed the connection"))),
+            Err(error) => Err(error),
         };
         added
             .map_err(|error| then(error, format!("its certificate {certificate} stays denied")))?;
@@ -242,21 +335,19 @@ impl Inviter {
         self.printer.print(&holdfast_client::views::ChangedView {
             what: format!("server {node} ({host}) is a member and has a vote"),
             changed: true,
-        })?;
-        Ok(Exit::Ok)
+        })
     }
 
     /// Shows the confirmation code, and fails unless the administrator answers "yes".
-    async fn confirm(&self, candidate: &Candidate) -> Result<(), CliError> {
-        let from = candidate.address.map(|address| format!(" at {address}")).unwrap_or_default();
-        self.printer.progress(format!("a machine{from} has presented the invitation"));
+    async fn confirm(&self, candidate: &Candidate, address: IpAddr) -> Result<(), CliError> {
+        self.printer.progress(format!("a machine at {address} has presented the invitation"));
         self.printer.progress(format!("confirmation code: {}", candidate.code));
-        if self.args.skip_confirmation {
+        if self.skip_confirmation {
             return Ok(());
         }
         self.printer.progress(format!(
             "Does {} show the same code? Type yes to make that machine a server, with access to all keys:",
-            self.args.host
+            self.host
         ));
         // The runtime waits for its own blocking tasks when it ends, and this read may never
         // return.
@@ -274,50 +365,50 @@ impl Inviter {
     }
 
     /// Issues the candidate's certificate and builds the join response, which includes the
-    /// encrypted root key if the servers read it from a file. Returns the response and the
-    /// certificate's fingerprint only after the admission's audit record is committed.
+    /// encrypted root key if there is one to hand over. Returns the response and the certificate's
+    /// fingerprint only after the admission's audit record is committed. A host that restores the
+    /// cluster writes the first record itself.
     async fn admit(
         &self,
         candidate: &Candidate,
     ) -> Result<(pb::JoinResponse, Fingerprint), CliError> {
-        let Self { config, node, args: InviteArgs { host, .. }, .. } = self;
-        let hosts = config.public_hosts().filter(|public| public != host).map(str::to_owned);
-        let hosts = std::iter::once(host.clone()).chain(hosts).collect();
+        let (Handover { pki, template, root }, node, host) = (self.handover, self.node, self.host);
+        let hosts = template.public_hosts.iter().filter(|public| *public != host).cloned();
+        let hosts = std::iter::once(host.to_owned()).chain(hosts).collect();
         let (certificate, renewals) =
-            self.pki.certify_node(*node, hosts, &candidate.key, SystemClock.now())?;
+            pki.certify_node(node, hosts, &candidate.key, SystemClock.now())?;
         let mut answer = pb::JoinResponse {
             node_id: node.get(),
-            admitted_by: config.node_id.get(),
+            administrator: self.restorer.clone().unwrap_or_default(),
             certificate: certificate_pem(&certificate),
             renewals: renewals.as_str().to_owned(),
-            cas: self.pki.ca_texts()?,
-            configuration: shared_config()?,
+            cas: pki.ca_texts()?,
+            configuration: toml::to_string(&template.shared).map_err(failed)?,
             ..Default::default()
         };
-        // A root key that a module protects here must not end up on the new host's disk.
-        if config.auto_unseal_command.is_empty()
-            && let Some(root) = configured_root_key(config).await?
-        {
-            let handover = RootKeyTransfer {
-                cluster: config.cluster_id,
-                from: config.node_id,
-                to: *node,
-                seals: 0,
-            };
-            let sealed = handover.seal(&root, &candidate.seal_to, &mut system_rng());
+        if let Some(PortalFiles { certificate, key }) = &template.portal {
+            answer.portal_certificate.clone_from(certificate);
+            answer.portal_key.clone_from(key);
+        }
+        if let Some(root) = root {
+            let transfer =
+                RootKeyTransfer { cluster: pki.cluster(), from: INVITER, to: node, seals: 0 };
+            let sealed = transfer.seal(root, &candidate.seal_to, &mut system_rng());
             let sealed = sealed.map_err(failed)?;
             answer.encapsulated_key = sealed.encapsulated_key;
             answer.root_key = sealed.ciphertext;
         }
         let fingerprint = Fingerprint::of(&certificate);
-        self.client.admit_node(*node, host, fingerprint).await?;
+        if self.restorer.is_none() {
+            self.client.admit_node(node, host, fingerprint).await?;
+        }
         Ok((answer, fingerprint))
     }
 
     /// Adds the invited server as a learner as soon as it runs. Fails if the cluster is sealed
     /// first, or the server does not start in time.
     async fn add_learner(&self) -> Result<(), CliError> {
-        let (node, host) = (self.node, &self.args.host);
+        let (node, host) = (self.node, self.host);
         self.printer.progress(format!("{host} has its certificate; waiting until it runs"));
         let spec = v1::NodeSpec {
             node_id: node.get(),
@@ -327,7 +418,7 @@ impl Inviter {
         let (begun, mut reported) = (Instant::now(), String::new());
         loop {
             let attempt = async {
-                refuse_sealed(&self.client).await?;
+                refuse_sealed(self.client).await?;
                 Ok::<_, CliError>(self.client.add_learner(spec.clone()).await?)
             };
             let why = match attempt.await {
@@ -346,14 +437,4 @@ impl Inviter {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
-}
-
-/// Returns the shared part of this server's configuration, as TOML, for the new server.
-fn shared_config() -> Result<String, CliError> {
-    let path = host::etc("server.toml");
-    let text = text::read(&path, 1024 * 1024).map_err(super::steps::failed(&path))?;
-    let mut table: toml::Table =
-        text.parse().map_err(|error| CliError::usage(format!("{}: {error}", path.display())))?;
-    table.retain(|key, _| SHARED_CONFIG_KEYS.contains(&key));
-    toml::to_string(&table).map_err(|error| CliError::failed(error.to_string()))
 }

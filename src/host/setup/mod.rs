@@ -12,6 +12,7 @@ mod steps;
 use holdfast_cli::Context;
 use holdfast_client::console::CommandResult;
 
+pub(crate) use host::local_administrator;
 pub(crate) use invite::{InviteArgs, invite};
 pub(crate) use protect::{ProtectArgs, protect};
 

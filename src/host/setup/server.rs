@@ -2,24 +2,23 @@
 
 use std::path::{Path, PathBuf};
 
-use holdfast_cli::Context;
-use holdfast_cli::pki::{CaKind, OperatorFiles, Pki, Subject, Term};
+use holdfast_cli::pki::{BrowserView, CaKind, Pki, Subject, Term};
+use holdfast_cli::{ConnectionArgs, Context};
 use holdfast_client::Client;
 use holdfast_client::console::CommandResult;
-use holdfast_client::console::{CliError, Exit, Printer, Show, TextOutput};
+use holdfast_client::console::{CliError, Exit, Show, TextOutput};
 use holdfast_core::clock::{Clock as _, SystemClock};
-use holdfast_core::crypto::{DeviceKey, RootKey, system_rng};
+use holdfast_core::crypto::{RootKey, system_rng};
 use holdfast_core::domain::{ClusterId, NodeId, OperatorName, Role};
 use holdfast_proto::v1;
-use holdfast_replication::raft::restored_node_id;
 use serde::Serialize;
 use zeroize::Zeroizing;
 
-use super::custody::{CustodyArgs, restored_copy};
+use super::custody::CustodyArgs;
 use super::host;
-use super::invite::{Admission, Invitation, request_admission};
+use super::invite::{Admission, Invitation, PortalFiles, request_admission};
 use super::steps::Steps;
-use crate::custody::offline_copy;
+use crate::backup_file::choose_backup;
 use crate::restore::{RestoreArgs, RestoredView, restore_here};
 
 /// Arguments of `holdfast setup server`.
@@ -49,35 +48,25 @@ pub(crate) struct SetupArgs {
 /// Options for the first server of a cluster that has lost all its other servers.
 #[derive(Debug, clap::Args)]
 struct RestoredArgs {
-    /// Restore the cluster from this backup (a file or s3://BUCKET/PREFIX/NAME)
+    /// Restore the cluster from this backup, or from the newest one in this directory
     ///
-    /// Requires --pki, and the root key or its shares.
-    #[arg(long, value_name = "BACKUP", requires = "pki", conflicts_with_all = ["join", "admin"])]
+    /// S3 is supported too: s3://BUCKET/PREFIX/NAME, or s3://BUCKET/PREFIX/ for the newest. The
+    /// invitation must be from `holdfast cluster invite --restore`.
+    #[arg(long, value_name = "BACKUP", requires = "join")]
     restore: Option<String>,
-    /// PKI directory with the cluster's CAs
-    #[arg(long, value_name = "DIR", requires = "restore")]
-    pki: Option<PathBuf>,
-    /// File with the root key that was current when the backup was created
+    /// File with a share of the backup's root key (repeat for each share)
     ///
-    /// If it is on a removable medium, it counts as the verified offline copy, and the root key is
-    /// encrypted with this host's TPM.
-    #[arg(long, value_name = "FILE", requires = "restore")]
-    root_key: Option<PathBuf>,
-    /// File with a share of that root key, instead of --root-key (repeat for each share)
-    ///
-    /// Without a root key, the shares are prompted for without echo.
-    #[arg(
-        long = "share-file",
-        value_name = "FILE",
-        requires = "restore",
-        conflicts_with = "root_key"
-    )]
+    /// If the invitation brings no root key and no file is given, the shares are prompted for
+    /// without echo.
+    #[arg(long = "share-file", value_name = "FILE", requires = "restore")]
     share_files: Vec<PathBuf>,
     /// Audit export or feed file; lists the changes that the restore undoes (repeatable)
     #[arg(long = "audit-file", value_name = "FILE", requires = "restore")]
     audit_files: Vec<PathBuf>,
 }
 
+/// Timeout in seconds of each call to the server that has just been started.
+const CALL_TIMEOUT_SECS: u64 = 30;
 const ALREADY_A_SERVER: &str = "this host is a server already. If that server is decommissioned and its data is not needed: `systemctl disable --now holdfast`, and move /etc/holdfast and \
                      /var/lib/holdfast away";
 
@@ -87,7 +76,7 @@ pub(super) async fn run(context: &Context, args: SetupArgs) -> CommandResult {
     }
     Steps::check()?;
     if host::is_set_up() {
-        if args.join.is_some() || args.restored.restore.is_some() {
+        if args.join.is_some() {
             return Err(CliError::new(Exit::Conflict, ALREADY_A_SERVER));
         }
         context.printer.progress("this host is a server already; nothing was changed");
@@ -95,23 +84,25 @@ pub(super) async fn run(context: &Context, args: SetupArgs) -> CommandResult {
     }
     host::check()?;
     args.custody.check()?;
-    let invitation =
-        args.join.as_deref().map(|file| Invitation::read(context, file)).transpose()?;
-    if let Some(invitation) = &invitation {
-        invitation.check_host(&args.host)?;
-    }
-    let mut steps = Steps::begin(context.printer)?;
     let printer = context.printer;
-    let done = match (invitation, &args.restored) {
-        (Some(invitation), _) => join_cluster(&mut steps, printer, &args, &invitation)
+    // Nothing is changed while the host waits, so Ctrl-C leaves nothing to undo.
+    let admitted = match &args.join {
+        Some(file) => {
+            let invitation = Invitation::read(context, file)?;
+            invitation.check(&args.host, args.restored.restore.is_some())?;
+            Some(request_admission(&invitation, printer).await?)
+        }
+        None => None,
+    };
+    let mut steps = Steps::begin(printer)?;
+    let done = match (admitted, &args.restored.restore) {
+        (Some(admission), None) => {
+            join_cluster(&mut steps, &args, &admission).await.and_then(|view| printer.print(&view))
+        }
+        (Some(admission), Some(backup)) => restored(&mut steps, context, &args, admission, backup)
             .await
             .and_then(|view| printer.print(&view)),
-        (None, RestoredArgs { restore: Some(backup), pki: Some(pki), .. }) => {
-            restored(&mut steps, context, &args, (backup, pki))
-                .await
-                .and_then(|view| printer.print(&view))
-        }
-        (None, _) => first(&mut steps, context, &args).await.and_then(|view| printer.print(&view)),
+        (None, _) => first(&mut steps, &args).await.and_then(|view| printer.print(&view)),
     };
     match done {
         Ok(()) => steps.complete().and_then(|()| args.custody.report(printer)).map(|()| Exit::Ok),
@@ -127,36 +118,19 @@ async fn restored(
     steps: &mut Steps,
     context: &Context,
     args: &SetupArgs,
-    (backup, pki): (&str, &Path),
+    admission: Admission,
+    backup: &str,
 ) -> Result<RestoredView, CliError> {
-    steps.announce("certificates");
-    let (pki, administrator) = (Pki::open(pki)?, host::certificate_in(pki)?);
-    renew_if_expired(steps, &pki, &administrator)?;
-    let root = args.restored.root_key.as_deref().map(offline_copy::read).transpose()?;
-    let (cluster, node) = (pki.cluster(), restored_node_id());
-    let copy = restored_copy(args.restored.root_key.as_deref(), root.as_ref(), cluster)?;
-    let subject = Subject::Node { id: node, hosts: vec![args.host.clone()] };
-    let issued = pki.issue_in_memory(&subject, Term::Default, SystemClock.now())?;
-    let admission = Admission {
-        node,
-        certificate: issued.certificate_pem.clone(),
-        cas: pki.ca_texts()?,
-        configuration: format!("cluster_id = \"{cluster}\"\n{copy}"),
-        root,
-    };
     host::user(steps)?;
-    server_files(steps, args, &admission, issued.private_key_pem().as_bytes())?;
-    steps.announce("restoring the state");
+    server_files(steps, args, &admission)?;
+    let backup = choose_backup(backup, host::config()?.cluster_id).await?;
+    steps.announce(format!("restoring the state from {backup}"));
     host::data(steps)?;
-    let mut connection = context.connection.clone();
-    connection.key = Some(administrator.with_extension("key"));
-    connection.cert = Some(administrator);
-    let own = Context { connection, printer: context.printer };
     let config = host::etc("server.toml");
     let RestoredArgs { share_files, audit_files, .. } = &args.restored;
     let restore =
-        RestoreArgs::for_new_host(backup, share_files.clone(), audit_files.clone(), config);
-    let mut view = restore_here(&own, restore).await?;
+        RestoreArgs::for_new_host(&backup, share_files.clone(), audit_files.clone(), config);
+    let mut view = restore_here(context, restore, admission.administrator).await?;
     host::own_data()?;
     host::service(steps).await?;
     host::backup_writer(steps)?;
@@ -164,25 +138,7 @@ async fn restored(
     Ok(view)
 }
 
-/// Renews the administrator's certificate in the PKI directory with the CA's key if it has expired.
-/// The restore and the commands that follow it need that certificate, and no server can renew it.
-fn renew_if_expired(steps: &Steps, pki: &Pki, certificate: &Path) -> Result<(), CliError> {
-    let mut files = OperatorFiles::load(certificate, &certificate.with_extension("key"))?;
-    let now = SystemClock.now();
-    if files.not_after() < now {
-        steps.announce(format!("renewing {}, which has expired", certificate.display()));
-        if let Some((file, password)) = files.renew(&pki.renewal_key(&files, now)?)? {
-            steps.announce(format!("the new password of {}: {password}", file.display()));
-        }
-    }
-    Ok(())
-}
-
-async fn first(
-    steps: &mut Steps,
-    context: &Context,
-    args: &SetupArgs,
-) -> Result<SetupView, CliError> {
+async fn first(steps: &mut Steps, args: &SetupArgs) -> Result<SetupView, CliError> {
     host::user(steps)?;
     steps.announce("certificates and the root key");
     let (dir, now) = (host::etc("pki"), SystemClock.now());
@@ -191,21 +147,31 @@ async fn first(
     let node = Subject::Node { id: NodeId::new(1), hosts: vec![args.host.clone()] };
     let issued = pki.issue_in_memory(&node, Term::Default, now)?;
     let administrator = Subject::Operator(args.admin.clone());
-    pki.issue(&administrator, Term::Default, &dir.join("administrator"), now)?;
+    let (_, browser) = pki.issue_with_browser_file(
+        &administrator,
+        Term::Default,
+        &dir.join("administrator"),
+        now,
+    )?;
     let root = RootKey::generate(&mut system_rng());
     let copy = args.custody.write_copy(steps, &root, pki.cluster())?;
     let admission = Admission {
         node: NodeId::new(1),
         certificate: issued.certificate_pem.clone(),
+        key_file: Zeroizing::new(issued.private_key_pem().to_owned()),
         cas: pki.ca_texts()?,
         configuration: format!("cluster_id = \"{}\"\n{copy}", pki.cluster()),
         root: Some(root),
+        portal: None,
+        administrator: Vec::new(),
     };
-    server_files(steps, args, &admission, issued.private_key_pem().as_bytes())?;
+    server_files(steps, args, &admission)?;
     host::service(steps).await?;
     host::backup_writer(steps)?;
     steps.announce("cluster");
-    let client = host::administrator(context)?.client()?;
+    // The environment may name another cluster.
+    let local = ConnectionArgs { timeout: CALL_TIMEOUT_SECS, ..ConnectionArgs::default() };
+    let client = host::administrator(&local, &dir, host::address()).client()?;
     let spec = v1::NodeSpec {
         node_id: 1,
         client_address: format!("{}:7401", args.host),
@@ -215,7 +181,9 @@ async fn first(
     host::wait_until_joined().await?;
     grant(&client, &args.admin).await?;
     client.create_agent_ca(1).await?;
-    Ok(SetupView { node_id: 1, cluster_id: pki.cluster().to_string(), first: true })
+    let portal = format!("https://{}:{}", args.host, host::PORTAL_PORT);
+    let first = browser.map(|browser| FirstServerView { portal, browser });
+    Ok(SetupView { node_id: 1, cluster_id: pki.cluster().to_string(), first })
 }
 
 /// Grants the help desk role to the first administrator, so that the first key can be disclosed
@@ -226,22 +194,17 @@ async fn grant(client: &Client, admin: &OperatorName) -> Result<(), CliError> {
 
 async fn join_cluster(
     steps: &mut Steps,
-    printer: Printer,
     args: &SetupArgs,
-    invitation: &Invitation,
+    admission: &Admission,
 ) -> Result<SetupView, CliError> {
-    steps.announce(format!("asking {} for admission", invitation.address()));
-    let key = DeviceKey::generate().map_err(|error| CliError::failed(error.to_string()))?;
-    let (admission, renewals) = request_admission(invitation, &key, printer).await?;
-    let key_file = Zeroizing::new([key.expose_pem().as_str(), renewals.as_str()].concat());
     host::user(steps)?;
-    server_files(steps, args, &admission, key_file.as_bytes())?;
+    server_files(steps, args, admission)?;
     host::service(steps).await?;
     host::backup_writer(steps)?;
     steps.announce("waiting until this server has the state and a vote. `cluster invite` reports if this server is unreachable");
     host::wait_until_joined().await?;
     let cluster_id = host::config()?.cluster_id.to_string();
-    Ok(SetupView { node_id: admission.node.get(), cluster_id, first: false })
+    Ok(SetupView { node_id: admission.node.get(), cluster_id, first: None })
 }
 
 /// Writes a server's certificates, keys and configuration, regardless of which host issued the
@@ -250,14 +213,17 @@ fn server_files(
     steps: &mut Steps,
     args: &SetupArgs,
     admission: &Admission,
-    private_key: &[u8],
 ) -> Result<(), CliError> {
     steps.announce("files in /etc/holdfast");
     for (kind, ca) in CaKind::ALL.iter().zip(&admission.cas) {
         host::public(steps, &format!("{}-ca.pem", kind.as_str()), ca.as_bytes())?;
     }
     host::public(steps, "node.pem", admission.certificate.as_bytes())?;
-    host::secret(steps, "node.key", private_key, 0o600)?;
+    host::secret(steps, "node.key", admission.key_file.as_bytes(), 0o600)?;
+    if let Some(PortalFiles { certificate, key }) = &admission.portal {
+        host::public(steps, PortalFiles::CERTIFICATE, certificate.as_bytes())?;
+        host::secret(steps, PortalFiles::KEY, key.as_bytes(), 0o600)?;
+    }
     let store = |root| args.custody.store(steps, root, &admission.configuration);
     let key_file = admission.root.as_ref().map(store).transpose()?;
     let text = configuration(&args.host, admission, key_file)?;
@@ -274,6 +240,7 @@ fn configuration(
     let mut table: toml::Table = admission.configuration.parse().map_err(|error| {
         CliError::failed(format!("the configuration that came with the admission: {error}"))
     })?;
+    table.entry("portal_listen").or_insert(format!("0.0.0.0:{}", host::PORTAL_PORT).into());
     let data = Path::new("/var/lib/holdfast/data");
     let mut set = |key: &str, value: toml::Value| drop(table.insert(key.to_owned(), value));
     let text = |value: &str| toml::Value::String(value.to_owned());
@@ -311,23 +278,31 @@ fn configuration(
 struct SetupView {
     node_id: u64,
     cluster_id: String,
-    #[serde(skip)]
-    first: bool,
+    #[serde(flatten)]
+    first: Option<FirstServerView>,
+}
+
+/// What the first administrator needs to open the portal.
+#[derive(Serialize)]
+struct FirstServerView {
+    portal: String,
+    #[serde(flatten)]
+    browser: BrowserView,
 }
 
 impl Show for SetupView {
     fn text_output(&self) -> TextOutput {
         let sheet = TextOutput::new()
             .line(format!("this host is server {} of cluster {}", self.node_id, self.cluster_id));
-        if !self.first {
-            return sheet;
-        }
+        let Some(FirstServerView { portal, browser }) = &self.first else { return sheet };
         sheet
+            .line(format!("portal: {portal}"))
+            .line(format!("your certificate for browsers: {}", browser.browser_file.display()))
+            .line(format!("its password, shown this once: {}", browser.browser_password))
             .line("Next:")
-            .line("  1. For each of the other two hosts: `holdfast cluster invite --host NAME` here, then run the printed command on that host.")
-            .line("  2. `holdfast setup check`: escrows a test key and discloses it.")
+            .line("  1. `holdfast cluster invite --host NAME --host NAME`: admits the other two hosts.")
+            .line("  2. `holdfast enrol token create --group NAME --count N`: creates the set-up file for your devices.")
             .line("  3. Keep a copy of the root key in a safe: without it no key can ever be opened again.")
-            .line("  4. Move /etc/holdfast/pki to a machine that is not a server: its keys can be used to impersonate any user or device.")
-            .line("  5. `holdfast enrol token create --group NAME --count N --out FILE`: creates the set-up file for your devices.")
+            .line("  4. Move /etc/holdfast/pki to a machine that is not a server, with a copy of server.toml: its keys can be used to impersonate any user or device.")
     }
 }

@@ -133,6 +133,8 @@ pub struct MemberReport {
     pub snapshot_index: u64,
     /// Whether the member is unsealed, that is, has the root key in memory.
     pub unsealed: bool,
+    /// Why the member, although unsealed, lacks the current root key; empty if it does not.
+    pub root_key_trouble: String,
     /// Digest of the state at `applied_index`.
     pub state_digest: [u8; 32],
     /// Number of records in the state.

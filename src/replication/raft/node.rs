@@ -40,6 +40,7 @@ pub struct Inner {
     /// The revision of the settings that the server has applied, and why some are not in force.
     pub(crate) settings: Mutex<(u64, String)>,
     pub(crate) unsealed: AtomicBool,
+    pub(crate) root_key_trouble: Mutex<String>,
     pub(crate) certificates: Mutex<Vec<KnownCertificate>>,
     pub(crate) freezer: Freezer,
     /// Whether the node was started from a disk copy and has not yet caught up with a leader; see
@@ -192,8 +193,10 @@ impl Node {
         self.0.applied.denials()
     }
 
-    /// Sets whether status reports to other members show this node as unsealed.
-    pub fn set_unsealed(&self, unsealed: bool) {
+    /// Sets whether status reports to other members show this node as unsealed, and why it lacks
+    /// the current root key nevertheless.
+    pub fn set_unsealed(&self, unsealed: bool, root_key_trouble: Option<String>) {
+        *self.0.root_key_trouble.lock() = root_key_trouble.unwrap_or_default();
         self.0.unsealed.store(unsealed, Ordering::Relaxed);
     }
 

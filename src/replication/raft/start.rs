@@ -220,6 +220,7 @@ impl Node {
             settings: Mutex::default(),
             barrier,
             unsealed: AtomicBool::new(false),
+            root_key_trouble: Default::default(),
             certificates: Mutex::default(),
             freezer,
             from_disk_copy: AtomicBool::new(copied),

@@ -45,6 +45,7 @@ pub(crate) fn encode(report: &MemberReport) -> Bytes {
         applied_index: report.applied_index,
         snapshot_index: report.snapshot_index,
         unsealed: report.unsealed,
+        root_key_trouble: report.root_key_trouble.clone(),
         state_digest: Bytes::copy_from_slice(&report.state_digest),
         record_count: report.record_count,
         audit_head: Some(api::AuditHead {
@@ -86,6 +87,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<MemberReport, super::adapter::wire:
         applied_index: status.applied_index,
         snapshot_index: status.snapshot_index,
         unsealed: status.unsealed,
+        root_key_trouble: status.root_key_trouble,
         state_digest: hash(&status.state_digest)?,
         record_count: status.record_count,
         audit: AuditPosition { sequence: audit.sequence, hash: hash(&audit.hash)? },

@@ -228,10 +228,10 @@ layer! {
     /// and the appearance are replicated settings.
     PortalLayer {
         /// PEM file with the portal's certificate and its issuers, which browsers must trust.
-        /// Reloaded when it changes. Required with portal_listen.
+        /// Reloaded when it changes. Default: the server's own certificate, with its renewals.
         #[arg(id = "portal-cert", long = "portal-cert", env = "HOLDFAST_PORTAL_CERT")]
         cert: PathBuf,
-        /// PEM file with the private key of portal.cert. Required with portal_listen.
+        /// PEM file with the private key of portal.cert. Required with portal.cert.
         #[arg(id = "portal-key", long = "portal-key", env = "HOLDFAST_PORTAL_KEY")]
         key: PathBuf,
         /// IP addresses of trusted reverse proxies in front of the portal. X-Forwarded-For is

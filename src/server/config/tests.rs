@@ -59,6 +59,17 @@ fn portal_settings_without_a_listen_address_are_refused() {
 }
 
 #[test]
+fn portal_presents_the_servers_certificate_unless_it_has_its_own() {
+    let (dir, text) = valid();
+    let listen = ["--portal-listen", "127.0.0.1:7404"];
+    let config = load(&dir, &text, &listen).unwrap();
+    let portal = config.portal.unwrap();
+    assert_eq!((&portal.cert, &portal.key), (&config.tls.cert, &config.tls.key));
+    let without_key = [&listen[..], &["--portal-cert", portal.cert.to_str().unwrap()]].concat();
+    assert_eq!(key_at_fault(load(&dir, &text, &without_key)), "portal.key");
+}
+
+#[test]
 fn optional_port_needs_an_address_of_its_own() {
     let (dir, text) = valid();
     for taken in ["127.0.0.1:7401", "127.0.0.1:7402", "127.0.0.1:7403", "224.0.0.1:7404"] {

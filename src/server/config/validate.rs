@@ -111,7 +111,8 @@ impl Config {
         let (auto_unseal_key_file, auto_unseal_command) =
             root_key::source(layer.auto_unseal_key_file, layer.auto_unseal_command, &data_dir)?;
         let audit = audit(layer.audit, &data_dir)?;
-        let portal = portal([portal_listen, self_service_listen], layer.portal)?;
+        let tls = tls(layer.tls)?;
+        let portal = portal([portal_listen, self_service_listen], layer.portal, &tls)?;
         Ok(Self {
             node_id: NodeId::new(node_id),
             cluster_id,
@@ -130,7 +131,7 @@ impl Config {
             root_key_copy_check: root_key::copy_check(layer.root_key_copy_check)?,
             peer_unseal: layer.peer_unseal.unwrap_or_default(),
             lock_memory: layer.lock_memory.unwrap_or_default(),
-            tls: tls(layer.tls)?,
+            tls,
             log: log(layer.log)?,
             raft: raft(layer.raft)?,
             storage: storage(layer.storage)?,
@@ -274,17 +275,18 @@ fn audit(layer: AuditLayer, data_dir: &Path) -> Result<AuditConfig, ConfigError>
 fn portal(
     [listen, self_service_listen]: [Option<SocketAddr>; 2],
     layer: PortalLayer,
+    tls: &TlsPaths,
 ) -> Result<Option<PortalHostConfig>, ConfigError> {
     if listen.is_none() {
         let what = "is missing, but other portal settings are set";
         let is_off = layer.is_empty() && self_service_listen.is_none();
         return if is_off { Ok(None) } else { Err(invalid_setting("portal_listen", what)) };
     }
-    Ok(Some(PortalHostConfig {
-        cert: readable("portal.cert", layer.cert)?,
-        key: readable("portal.key", layer.key)?,
-        proxies: layer.proxies.unwrap_or_default(),
-    }))
+    let (cert, key) = match (layer.cert, layer.key) {
+        (None, None) => (tls.cert.clone(), tls.key.clone()),
+        (cert, key) => (readable("portal.cert", cert)?, readable("portal.key", key)?),
+    };
+    Ok(Some(PortalHostConfig { cert, key, proxies: layer.proxies.unwrap_or_default() }))
 }
 
 fn limits(layer: LimitsLayer) -> Result<LimitsConfig, ConfigError> {

@@ -296,6 +296,7 @@ pub fn encode_member(status: &MemberStatus) -> v1::MemberStatus {
         applied_index: report.applied_index,
         snapshot_index: report.snapshot_index,
         unsealed: report.unsealed,
+        root_key_trouble: report.root_key_trouble.clone(),
         state_digest: Bytes::copy_from_slice(&report.state_digest),
         record_count: report.record_count,
         audit_head: Some(encode::audit_head(&report.audit)),

@@ -13,7 +13,9 @@ use crate::{Context, ServiceError};
 /// Fails if the state store fails.
 pub fn apply_seal(context: &Context, sealing: &Sealing) -> Result<SealChange, ServiceError> {
     let change = sealing.apply_seal_mark(SealMark::from(&context.state_meta()?));
-    context.consensus().set_unsealed(sealing.lacks_keys_because().is_none());
+    context
+        .consensus()
+        .set_unsealed(sealing.lacks_keys_because().is_none(), sealing.unlock_problem());
     Ok(change)
 }
 
@@ -74,6 +76,8 @@ fn unlock_confirmed(context: &Context, sealing: &Sealing) -> Result<SealChange, 
         (SealChange::None, Some(keyring)) => sealing.unlock(&keyring, mark),
         (seal_change, _) => seal_change,
     };
-    context.consensus().set_unsealed(sealing.lacks_keys_because().is_none());
+    context
+        .consensus()
+        .set_unsealed(sealing.lacks_keys_because().is_none(), sealing.unlock_problem());
     Ok(change)
 }

@@ -60,6 +60,10 @@ impl<S: Store> Batch<'_, S> {
         let accepted = self.audit_external_action(context, Right::ChangeCluster)?;
         self.void_all_changes(context)?;
         self.revoke_all_tokens(context)?;
+        // A scheduled backup records itself as running, on a node that no longer exists.
+        if let Some(last) = backups_from(&self.txn)?.filter(|last| last.running) {
+            self.put_backups(&BackupRecord { running: false, ..last })?;
+        }
         self.meta.restored = Some(match self.meta.unconfirmed_restore() {
             // The changes that the earlier restore undid still have to be repeated.
             Some(earlier) => RestoreStatus { index, newer: 0, ..earlier },

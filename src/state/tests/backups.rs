@@ -41,6 +41,16 @@ fn only_one_backup_runs_until_it_is_stored_or_times_out() {
 }
 
 #[test]
+fn restored_cluster_does_not_wait_for_the_backup_that_it_came_from() {
+    let mut rig = Rig::ready();
+    assert!(begin(&mut rig, 2));
+    let state_time = rig.machine.meta().time;
+    let restore = CommandBody::Restore { detail: name("from a backup"), state_time, devices: 0 };
+    rig.accept(operator(ROOT), restore);
+    assert!(begin(&mut rig, 3));
+}
+
+#[test]
 fn only_nodes_may_begin_or_finish_a_backup() {
     let mut rig = Rig::ready();
     for body in [CommandBody::BeginBackup, CommandBody::FinishBackup(stored(5))] {

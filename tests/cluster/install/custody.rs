@@ -81,13 +81,13 @@ async fn hosts_with_a_tpm_store_no_plaintext_once_an_offline_copy_is_verified() 
     ] {
         hosts.ok(host, line).await;
     }
-    let restore = format!(
-        "holdfast setup server --host keys1 --restore /srv/a.backup --pki /srv/etc/pki --root-key {COPY}"
-    );
-    let (code, output) = hosts.run(1, &restore).await;
+    let restore = "holdfast setup server --host keys1 --join --restore /srv/a.backup";
+    let (code, output) = hosts.run(1, restore).await;
     assert!(code == 2 && output.contains("root key of an earlier server"), "{output}");
     hosts.ok(1, &format!("rm {CREDENTIAL}")).await;
-    hosts.ok(1, &restore).await;
+    hosts.ok(1, "sed -i /^root_key_copy_check/d /srv/etc/server.toml").await;
+    let invite = "holdfast cluster invite --pki /srv/etc/pki --config /srv/etc/server.toml";
+    hosts.restore(1, &format!("{invite} --root-key {COPY}"), "/srv/a.backup", &[1]).await;
     assert_eq!(hosts.custody(1), [true, false]);
     hosts.ok(1, "systemctl disable --now holdfast").await;
     second.kill().await.unwrap();

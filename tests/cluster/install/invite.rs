@@ -92,6 +92,32 @@ impl Hosts {
         joiner.assert_exit(0, "").await;
     }
 
+    /// Rebuilds a cluster on `hosts` with the command `invite` on host `by`, which does not confirm
+    /// the restore. Returns what the first host has printed.
+    pub(super) async fn restore(&self, by: u8, invite: &str, backup: &str, hosts: &[u8]) -> String {
+        let names: String = hosts.iter().map(|host| format!(" --host keys{host}")).collect();
+        let line = format!("{invite} --restore --skip-confirmation{names}");
+        let (mut inviter, invitation) = Terminal::invite(self, by, &line).await;
+        let name = format!("keys{}", hosts[0]);
+        let plain = Terminal::join(self, hosts[0], &name, &invitation).await;
+        plain.assert_exit(2, "add --restore").await;
+        let name = format!("{name} --restore {backup}");
+        let mut first = Terminal::join(self, hosts[0], &name, &invitation).await;
+        let restored = line_with(&mut first.stdout, "node ").await;
+        first.assert_exit(0, "").await;
+        let confirm = line_with(&mut inviter.stderr, "  holdfast cluster confirm-restore").await;
+        let unseal = confirm.trim().replace("cluster confirm-restore", "operator unseal --auto");
+        assert_eq!(self.run(by, &unseal).await.0, 6);
+        self.ok(by, confirm.trim()).await;
+        for host in &hosts[1..] {
+            let invitation = line_with(&mut inviter.stdout, "holdfast-invitation:").await;
+            let joiner = Terminal::join(self, *host, &format!("keys{host}"), &invitation).await;
+            joiner.assert_exit(0, "").await;
+        }
+        inviter.assert_exit(0, "").await;
+        restored
+    }
+
     /// Runs a `holdfast` command as the administrator, and returns its standard output.
     pub(super) async fn admin(&self, line: &str) -> String {
         let output = self.command(1, &format!("holdfast {line} {ADMIN}")).output().await.unwrap();
@@ -103,7 +129,13 @@ impl Hosts {
 /// Attempts joins that must fail, on a cluster whose only server is the first host.
 pub(super) async fn failed_joins(hosts: &Hosts) {
     hosts.admin("grant add alice auditor").await;
+    hosts.ok(1, "holdfast pki root-key --out /srv/other.key").await;
+    let (code, output) = hosts.run(1, &format!("{INVITE} --root-key /srv/other.key")).await;
+    assert!(code == 2 && output.contains("the cluster's root key is"), "{output}");
+    // The thief also controls the name of the invited host.
+    hosts.ok(1, "sed -i s/77.2/77.3/ /etc/hosts").await;
     assert_stolen_invitation_is_useless(hosts).await;
+    hosts.ok(1, "sed -i /keys2/s/77.3/77.2/ /etc/hosts").await;
     assert_sealed_cluster_admits_no_host(hosts).await;
     an_unfinished_join_leaves_its_certificate_denied(hosts).await;
 }
@@ -112,18 +144,23 @@ async fn assert_stolen_invitation_is_useless(hosts: &Hosts) {
     let (mut inviter, invitation) = Terminal::invite(hosts, 1, INVITE).await;
     let other = Terminal::join(hosts, 3, "keys3", &invitation).await;
     other.assert_exit(2, "the invitation is for keys2").await;
+    let restoring = Terminal::join(hosts, 3, "keys2 --restore /srv", &invitation).await;
+    restoring.assert_exit(2, "joining a running cluster").await;
     let mut thief = Terminal::join(hosts, 3, "keys2", &invitation).await;
     line_with(&mut inviter.stderr, "a machine at 10.231.77.3 ").await;
     assert_eq!(inviter.code().await, thief.code().await);
-    // The invited host shows no code, so the administrator has nothing to confirm.
-    let invited = Terminal::join(hosts, 2, "keys2", &invitation).await;
-    invited.assert_exit(1, "the invitation has leaked").await;
     inviter.enter("no").await;
     inviter.assert_exit(1, "nothing was handed over").await;
     thief.assert_exit(1, "this host was not admitted").await;
 
+    // A host accepts only the inviter whose invitation it was given.
+    let (mut inviter, second) = Terminal::invite(hosts, 1, INVITE).await;
+    let mut outdated = Terminal::join(hosts, 3, "keys2", &invitation).await;
+    line_with(&mut inviter.stderr, "keys2:7401: received fatal alert").await;
+    outdated.child.kill().await.unwrap();
+
     // A script that does not pass the flag confirms nothing.
-    let (mut inviter, invitation) = Terminal::invite(hosts, 1, INVITE).await;
+    let invitation = second;
     drop(inviter.child.stdin.take());
     let thief = Terminal::join(hosts, 3, "keys2", &invitation).await;
     inviter.assert_exit(2, "--skip-confirmation").await;

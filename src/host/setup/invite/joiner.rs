@@ -1,30 +1,26 @@
 //! The new server's side of a join.
 
-use std::time::Duration;
-
 use holdfast_client::console::{CliError, Printer};
 use holdfast_core::crypto::{
-    Authority, DeviceKey, PrivateKey, RootKey, RootKeyTransfer, SealedRootKey, system_rng,
+    DeviceKey, PrivateKey, RootKey, RootKeyTransfer, SealedRootKey, system_rng,
 };
 use holdfast_core::domain::{ClusterId, NodeId};
-use holdfast_core::tls::{Connector, client_config};
 use holdfast_proto::setup::v1 as pb;
 use holdfast_proto::setup::v1::join_service_client::JoinServiceClient;
 use tonic::Status;
-use tonic::transport::Endpoint;
 use zeroize::Zeroizing;
 
 use super::protocol::{Invitation, commitment, confirmation_code, random_bytes};
-use super::{INVITATION_LIFETIME, failed};
-
-/// Timeout for a joining server's connection to the host that runs `holdfast cluster invite`.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+use super::template::PortalFiles;
+use super::{INVITER, failed, transport};
 
 /// The credentials and configuration that a new server receives.
 pub(in crate::setup) struct Admission {
     pub(in crate::setup) node: NodeId,
     /// The new server's certificate in PEM.
     pub(in crate::setup) certificate: String,
+    /// The content of the new server's key file: its private key, and the blocks for renewal.
+    pub(in crate::setup) key_file: Zeroizing<String>,
     /// The node, agent and operator CA certificates in PEM, in the order of
     /// [`holdfast_cli::pki::CaKind::ALL`].
     pub(in crate::setup) cas: Vec<String>,
@@ -32,23 +28,22 @@ pub(in crate::setup) struct Admission {
     pub(in crate::setup) configuration: String,
     /// The cluster's root key; `None` unless the servers read it from a file.
     pub(in crate::setup) root: Option<RootKey>,
+    /// The portal's own certificate; `None` if the portal presents the server's.
+    pub(in crate::setup) portal: Option<PortalFiles>,
+    /// For a restore, the certificate chain (DER) of the administrator who has ordered it.
+    pub(in crate::setup) administrator: Vec<Vec<u8>>,
 }
 
 /// Asks the inviter for admission, shows the confirmation code, and waits until the administrator
-/// has decided. Also returns the PEM blocks that follow the private key in the key file.
+/// has decided.
 pub(in crate::setup) async fn request_admission(
     invitation: &Invitation,
-    key: &DeviceKey,
     printer: Printer,
-) -> Result<(Admission, Zeroizing<String>), CliError> {
-    let pb::Invitation { address, token, ca, .. } = invitation.0.clone();
-    let ca = Authority::from_der("node", vec![ca.to_vec().into()]).map_err(failed)?;
-    let tls = client_config(&ca, None).map_err(failed)?;
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(failed)?;
-    let endpoint = endpoint.timeout(INVITATION_LIFETIME);
-    let channel = endpoint.connect_with_connector(Connector::new(tls, CONNECT_TIMEOUT)).await;
-    let mut inviter = JoinServiceClient::new(channel.map_err(failed)?);
-    let refused = |status: Status| CliError::failed(format!("{address}: {}", status.message()));
+) -> Result<Admission, CliError> {
+    let key = DeviceKey::generate().map_err(failed)?;
+    let pb::Invitation { token, ca, .. } = invitation.0.clone();
+    let mut inviter = JoinServiceClient::new(transport::accept_inviter(&ca, printer).await?);
+    let refused = |status: Status| CliError::failed(status.message());
 
     let (seal_to, nonce) =
         (PrivateKey::generate(RootKeyTransfer::SUITE, &mut system_rng()), random_bytes());
@@ -62,16 +57,19 @@ pub(in crate::setup) async fn request_admission(
     let code = confirmation_code(invitation, &introduction, &answer.nonce, &nonce);
     printer.progress(format!("confirmation code: {code}"));
     let answer = inviter.join(pb::JoinRequest { nonce }).await.map_err(refused)?;
-    open(answer.into_inner(), &seal_to)
+    open(answer.into_inner(), &key, &seal_to)
 }
 
 fn open(
     answer: pb::JoinResponse,
+    key: &DeviceKey,
     seal_to: &PrivateKey,
-) -> Result<(Admission, Zeroizing<String>), CliError> {
+) -> Result<Admission, CliError> {
     let pb::JoinResponse {
         node_id,
-        admitted_by,
+        administrator,
+        portal_certificate,
+        portal_key,
         certificate,
         cas,
         configuration,
@@ -89,9 +87,13 @@ fn open(
         None
     } else {
         let sealed = SealedRootKey { encapsulated_key, ciphertext: root_key };
-        let handover =
-            RootKeyTransfer { cluster, from: NodeId::new(admitted_by), to: node, seals: 0 };
+        let handover = RootKeyTransfer { cluster, from: INVITER, to: node, seals: 0 };
         Some(handover.open(seal_to, &sealed).map_err(failed)?)
     };
-    Ok((Admission { node, certificate, cas, configuration, root }, Zeroizing::new(renewals)))
+    let portal = PortalFiles { certificate: portal_certificate, key: Zeroizing::new(portal_key) };
+    let portal = Some(portal).filter(|portal| !portal.certificate.is_empty());
+    let administrator = administrator.iter().map(|der| der.to_vec()).collect();
+    let renewals = Zeroizing::new(renewals);
+    let key_file = Zeroizing::new([key.expose_pem().as_str(), renewals.as_str()].concat());
+    Ok(Admission { node, certificate, key_file, cas, configuration, root, portal, administrator })
 }

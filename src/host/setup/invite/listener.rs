@@ -1,12 +1,9 @@
 //! The service that a new server calls. It holds neither the root key nor a CA: it only passes
 //! one candidate to the task that asks the administrator.
 
-use std::net::IpAddr;
-
 use bytes::Bytes;
 use holdfast_core::crypto::{RootKeyTransfer, read_csr};
 use holdfast_core::domain::{CertificateKey, KemPublicKey};
-use holdfast_core::tls::PeerCertificates;
 use holdfast_proto::setup::v1 as pb;
 use holdfast_proto::setup::v1::join_service_server::JoinService;
 use parking_lot::Mutex;
@@ -23,8 +20,6 @@ const USED: &str = "the invitation was used already. If that was not you, the in
 pub(super) struct Candidate {
     /// The confirmation code that the joining machine shows, for the administrator to compare.
     pub(super) code: String,
-    /// The IP address from which the joining machine connected; `None` if unknown.
-    pub(super) address: Option<IpAddr>,
     /// The public key for the joining machine's node certificate.
     pub(super) key: CertificateKey,
     /// The public key that the root key is encrypted to.
@@ -92,8 +87,6 @@ impl JoinService for JoinListener {
         &self,
         request: Request<pb::JoinRequest>,
     ) -> Result<Response<pb::JoinResponse>, Status> {
-        let peer = request.extensions().get::<PeerCertificates>();
-        let address = peer.map(|peer| peer.remote().ip().to_canonical());
         let nonce = request.into_inner().nonce;
         let revealed = commitment(&nonce);
         let introduced =
@@ -105,7 +98,7 @@ impl JoinService for JoinListener {
         let code = confirmation_code(&self.invitation, &request, &inviter_nonce, &nonce);
         let (reply, answer) = oneshot::channel();
         let ended = || Status::aborted("`holdfast cluster invite` has ended");
-        candidate.send(Candidate { code, address, key, seal_to, reply }).map_err(|_| ended())?;
+        candidate.send(Candidate { code, key, seal_to, reply }).map_err(|_| ended())?;
         answer.await.map_err(|_| ended())?.map(Response::new)
     }
 }

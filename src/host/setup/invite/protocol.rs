@@ -42,19 +42,24 @@ impl Invitation {
         })
     }
 
-    pub(in crate::setup) fn address(&self) -> &str {
-        &self.0.address
-    }
-
-    /// Rejects a `--host` other than the invited one, for which the certificate would not be valid.
-    pub(in crate::setup) fn check_host(&self, host: &str) -> Result<(), CliError> {
+    /// Rejects a `--host` other than the invited one, for which the certificate would not be valid,
+    /// and a restore that only one side expects.
+    pub(in crate::setup) fn check(&self, host: &str, restores: bool) -> Result<(), CliError> {
         let invited = &self.0.host;
-        if invited.eq_ignore_ascii_case(host) {
-            return Ok(());
+        if !invited.eq_ignore_ascii_case(host) {
+            return Err(CliError::usage(format!(
+                "--host: the invitation is for {invited}, not for {host}. Correct the name, or run `holdfast cluster invite --host {host}`"
+            )));
         }
-        Err(CliError::usage(format!(
-            "--host: the invitation is for {invited}, not for {host}. Correct the name, or run `holdfast cluster invite --host {host}`"
-        )))
+        match (self.0.restore, restores) {
+            (true, false) => Err(CliError::usage(
+                "the invitation is for the first server of a restored cluster: add --restore BACKUP",
+            )),
+            (false, true) => Err(CliError::usage(
+                "--restore: the invitation is for joining a running cluster. Only the first host of `holdfast cluster invite --restore` restores a backup",
+            )),
+            (true, true) | (false, false) => Ok(()),
+        }
     }
 
     pub(super) fn text(&self) -> String {

@@ -1,0 +1,122 @@
+//! The steps that `holdfast cluster invite --restore` adds to the admission of the servers.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use holdfast_cli::cluster::{self, ClusterCommand};
+use holdfast_cli::pki::{OperatorFiles, Pki};
+use holdfast_cli::{ConnectionArgs, Context};
+use holdfast_client::console::{CliError, CommandResult};
+use holdfast_client::{Client, ErrorKind};
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::domain::NodeId;
+
+use super::POLL_INTERVAL;
+use crate::restore::own_identity;
+
+/// Maximum time for the first host to restore the backup and start its server.
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Maximum time for the last server to load the root key and apply the settings, before the status
+/// is shown anyway.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Returns the administrator's certificate chain. An expired certificate is renewed in place with
+/// the CA's key first, because no server is left that could renew it.
+pub(super) fn administrator(context: &Context, pki: &Pki) -> Result<Vec<Bytes>, CliError> {
+    let now = SystemClock.now();
+    if own_identity(context)?.leaf().not_after < now
+        && let ConnectionArgs { cert: Some(cert), key: Some(key), .. } = &context.connection
+    {
+        context.printer.progress(format!("renewing {}, which has expired", cert.display()));
+        let mut files = OperatorFiles::load(cert, key)?;
+        if let Some((file, password)) = files.renew(&pki.renewal_key(&files, now)?)? {
+            context.printer.progress(format!("the new password of {}: {password}", file.display()));
+        }
+    }
+    Ok(own_identity(context)?.chain().iter().map(|der| Bytes::copy_from_slice(der)).collect())
+}
+
+/// Waits until the restored server `node` runs and an administrator has confirmed the restore, and
+/// then until the cluster is unsealed. This command never confirms a restore itself.
+pub(super) async fn await_confirmation(
+    context: &Context,
+    client: &Client,
+    node: NodeId,
+) -> Result<(), CliError> {
+    let printer = context.printer;
+    printer.progress(
+        "waiting until the backup is restored. If that fails, press Ctrl-C and start again",
+    );
+    let begun = Instant::now();
+    while is_confirmed(client, node).await?.is_none() {
+        if begun.elapsed() > RESTORE_TIMEOUT {
+            return Err(CliError::failed(format!("server {node} did not start within an hour")));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    printer.progress(format!(
+        "server {node} has the restored state, and is sealed. In another terminal, repeat the changes since the backup (docs/operate/after-restore.md), and then run:"
+    ));
+    printer.progress(format!("  holdfast cluster confirm-restore{}", flags(&context.connection)));
+    printer.progress(
+        "waiting for that; this command then unseals the cluster and invites the other hosts",
+    );
+    while is_confirmed(client, node).await? != Some(true) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    if client.seal_status(true).await?.share_set.is_none() {
+        client.unseal_cluster().await?;
+    } else {
+        printer.progress(
+            "waiting until the holders of the shares have run `holdfast operator unseal`",
+        );
+        while client.seal_status(true).await?.cluster_sealed {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+    printer.progress("the restore is confirmed, and the cluster is unsealed");
+    Ok(())
+}
+
+/// Returns whether the restore on `node` is confirmed, or `None` if no server responds.
+async fn is_confirmed(client: &Client, node: NodeId) -> Result<Option<bool>, CliError> {
+    match client.status(false).await {
+        Ok(status) if status.node_id == node.get() => {
+            Ok(status.restored.map(|restored| restored.confirmed))
+        }
+        Ok(status) => Err(CliError::failed(format!(
+            "server {} answers instead of the restored server {node}: stop all old servers",
+            status.node_id
+        ))),
+        Err(error) if error.kind() == ErrorKind::Unavailable => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Returns the flags with which another command reaches the cluster in the same way.
+fn flags(connection: &ConnectionArgs) -> String {
+    let ConnectionArgs { addr, cacert, cert, key, .. } = connection;
+    let mut flags = format!(" --addr {}", addr.as_deref().unwrap_or_default());
+    for (flag, path) in [("cacert", cacert), ("cert", cert), ("key", key)] {
+        flags.extend(path.as_ref().map(|path| format!(" --{flag} {}", path.display())));
+    }
+    flags
+}
+
+/// Prints the status of the rebuilt cluster, with the exit code of `holdfast cluster status`.
+pub(super) async fn report(context: &Context, client: &Client) -> CommandResult {
+    let begun = Instant::now();
+    while begun.elapsed() < SETTLE_TIMEOUT {
+        let members = client.status(true).await?.members;
+        let revision = members.iter().map(|member| member.settings_revision).max();
+        if members.iter().all(|member| {
+            member.unsealed
+                && member.settings_error.is_empty()
+                && Some(member.settings_revision) == revision
+        }) {
+            break;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    cluster::run(context, ClusterCommand::Status).await
+}

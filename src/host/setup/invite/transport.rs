@@ -1,0 +1,124 @@
+//! The connection between `holdfast cluster invite` and a new host.
+//!
+//! The inviter opens the TCP connection to the host's client port, which an administrator's machine
+//! must reach anyway. In TLS and gRPC the roles are reversed: the new host is the client, and
+//! verifies the inviter against the CA in the invitation.
+
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
+use holdfast_cli::pki::one_time_identity;
+use holdfast_client::console::{CliError, Printer};
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::crypto::Authority;
+use holdfast_core::tls::{anonymous_port_config, client_config};
+use holdfast_proto::setup::v1::join_service_server::JoinServiceServer;
+use hyper_util::rt::TokioIo;
+use rustls_pki_types::ServerName;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::timeout;
+use tokio_rustls::server::TlsStream;
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+use tonic::transport::{Channel, Endpoint, Server};
+
+use super::listener::JoinListener;
+use super::{INVITATION_LIFETIME, failed};
+use crate::setup::host::CLIENT_PORT;
+
+/// The name in the inviter's certificate.
+const INVITER_NAME: &str = "inviter.invalid";
+/// Timeout of one attempt to connect, including the TLS handshake.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval between the inviter's attempts to connect.
+const DIAL_INTERVAL: Duration = Duration::from_millis(300);
+/// Maximum number of concurrent handshakes on the new host. If it has the name of a lost server,
+/// agents and proxies connect to it too.
+const MAX_HANDSHAKES: usize = 256;
+/// Size of the buffer between the TLS connection and the gRPC server, in bytes.
+const BUFFER_BYTES: usize = 64 * 1024;
+
+/// The inviter's side of the connection, with a certificate that exists only for one invitation.
+pub(super) struct Dialer {
+    /// The CA of that certificate, DER.
+    pub(super) ca: Bytes,
+    tls: TlsAcceptor,
+}
+
+impl Dialer {
+    pub(super) fn new() -> Result<Self, CliError> {
+        let (ca, identity) = one_time_identity(INVITER_NAME, SystemClock.now())?;
+        let tls = anonymous_port_config(&identity).map_err(failed)?.into();
+        Ok(Self { ca: Bytes::copy_from_slice(&ca), tls })
+    }
+
+    /// Connects to `host` as soon as it waits with the invitation, and returns its address too.
+    pub(super) async fn dial(
+        &self,
+        host: &str,
+        printer: Printer,
+    ) -> (TlsStream<TcpStream>, IpAddr) {
+        let mut reported = String::new();
+        loop {
+            let attempt = timeout(CONNECT_TIMEOUT, async {
+                let tcp = TcpStream::connect((host, CLIENT_PORT)).await?;
+                let address = tcp.peer_addr()?.ip().to_canonical();
+                Ok::<_, io::Error>((self.tls.accept(tcp).await?, address))
+            });
+            let why = match attempt.await {
+                Ok(Ok(connected)) => return connected,
+                // The port is closed until the invitation is pasted.
+                Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => String::new(),
+                Ok(Err(error)) => error.to_string(),
+                Err(_) => "no answer".to_owned(),
+            };
+            if !why.is_empty() && why != reported {
+                printer.progress(format!(
+                    "{host}:{CLIENT_PORT}: {why}. Check the name, the firewall and the clock, that no server runs there, and that it has this invitation; retrying"
+                ));
+                reported = why;
+            }
+            tokio::time::sleep(DIAL_INTERVAL).await;
+        }
+    }
+}
+
+/// Serves the join service on one connection until that ends. The outcome of the join shows a
+/// failure of the connection.
+pub(super) async fn serve(mut connection: TlsStream<TcpStream>, listener: JoinListener) {
+    // tonic accepts an in-memory stream, but no TLS stream that it has not created itself.
+    let (mut near, far) = tokio::io::duplex(BUFFER_BYTES);
+    let incoming = stream::iter([Ok::<_, io::Error>(far)]).chain(stream::pending());
+    let server = Server::builder().add_service(JoinServiceServer::new(listener));
+    tokio::select! {
+        _ = server.serve_with_incoming(incoming) => {}
+        _ = tokio::io::copy_bidirectional(&mut connection, &mut near) => {}
+    }
+}
+
+/// Waits at the client port for a machine that has a certificate from the invitation's `ca`.
+pub(super) async fn accept_inviter(ca: &[u8], printer: Printer) -> Result<Channel, CliError> {
+    let ca = Authority::from_der("invitation", vec![ca.to_vec().into()]).map_err(failed)?;
+    let tls = TlsConnector::from(client_config(&ca, None).map_err(failed)?);
+    let name = ServerName::try_from(INVITER_NAME).map_err(failed)?;
+    let socket = TcpListener::bind((Ipv4Addr::UNSPECIFIED, CLIENT_PORT)).await.map_err(failed)?;
+    printer.progress(format!(
+        "waiting until `holdfast cluster invite` connects to port {CLIENT_PORT}"
+    ));
+    let handshakes = stream::repeat(()).then(|()| socket.accept()).map(|accepted| async {
+        let handshake = tls.connect(name.clone(), accepted.ok()?.0);
+        timeout(CONNECT_TIMEOUT, handshake).await.ok()?.ok()
+    });
+    let verified = handshakes.buffer_unordered(MAX_HANDSHAKES).filter_map(std::future::ready);
+    let Ok(Some(connection)) = timeout(INVITATION_LIFETIME, Box::pin(verified).next()).await else {
+        return Err(CliError::failed("`holdfast cluster invite` has not connected within an hour"));
+    };
+    let mut connection = Some(TokioIo::new(connection));
+    let once = tower::service_fn(move |_| {
+        std::future::ready(connection.take().ok_or(io::Error::from(ErrorKind::NotConnected)))
+    });
+    let endpoint = Endpoint::from_static("http://inviter.invalid").timeout(INVITATION_LIFETIME);
+    endpoint.connect_with_connector(once).await.map_err(failed)
+}
