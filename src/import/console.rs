@@ -2,13 +2,13 @@
 //! and colours. A prompt ends a section, because the next command may print another format.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
 use std::io::{self, BufRead, Read};
 use std::rc::Rc;
 use std::sync::Arc;
 
 use zeroize::Zeroizing;
 
+use super::spill::{SpillError, SpillList};
 use super::text::HEAD_BYTES;
 use super::{ImportResult, IncompleteSource};
 
@@ -61,52 +61,68 @@ const MESSAGES: [&str; 12] = [
 #[derive(Clone, Default)]
 pub(super) struct SkippedLines(Rc<RefCell<Skipped>>);
 
-#[derive(Default)]
 struct Skipped {
-    text: BTreeSet<u64>,
-    errors: BTreeSet<u64>,
+    text: SpillList<u64>,
+    errors: SpillList<u64>,
+}
+
+impl Default for Skipped {
+    fn default() -> Self {
+        Self { text: SpillList::of_numbers(), errors: SpillList::of_numbers() }
+    }
 }
 
 impl SkippedLines {
     pub(super) fn add(&self, line: u64) {
-        self.0.borrow_mut().text.insert(line);
+        self.0.borrow_mut().text.push(line);
     }
 
     /// Reports the skipped lines by number only, because they may contain a part of a key.
-    pub(super) fn report(&self, source: &Arc<str>, results: &mut ImportResult) {
+    pub(super) fn report(
+        &self,
+        source: &Arc<str>,
+        results: &mut ImportResult,
+    ) -> Result<(), SpillError> {
         let Skipped { text, errors } = &*self.0.borrow();
         if !text.is_empty() {
+            let (count, lines) = ranges(text)?;
             results.notes.push(format!(
-                "{source}: lines that were skipped because they are not data, such as a tool's messages: {} (line {}).",
-                text.len(),
-                ranges(text)
+                "{source}: lines that were skipped because they are not data, such as a tool's messages: {count} (line {lines})."
             ));
         }
         if !errors.is_empty() {
+            let (_, lines) = ranges(errors)?;
             results.incomplete.push(IncompleteSource {
                 source: Arc::clone(source),
-                symptom: format!("the exporting tool reported an error (line {})", ranges(errors)),
+                symptom: format!("the exporting tool reported an error (line {lines})"),
                 remedy: "an export that ends without an error".to_owned(),
             });
         }
+        Ok(())
     }
 }
 
-/// Formats line numbers like `1-18, 40`.
-fn ranges(lines: &BTreeSet<u64>) -> String {
-    let mut ranges: Vec<(u64, u64)> = Vec::new();
-    for &line in lines {
+/// Counts the distinct line numbers, and formats them like `1-18, 40`.
+fn ranges(lines: &SpillList<u64>) -> Result<(u64, String), SpillError> {
+    let (mut ranges, mut count, mut previous) = (Vec::<(u64, u64)>::new(), 0, None);
+    for line in lines.iter() {
+        let line = line?;
+        if previous.replace(line) == Some(line) {
+            continue;
+        }
+        count += 1;
         match ranges.last_mut() {
             Some((_, last)) if *last + 1 == line => *last = line,
             _ => ranges.push((line, line)),
         }
+        ranges.truncate(MAX_LISTED_RANGES + 1);
     }
     let range = |(first, last): &(u64, u64)| match first == last {
         true => first.to_string(),
         false => format!("{first}-{last}"),
     };
     let listed: Vec<_> = ranges.iter().take(MAX_LISTED_RANGES).map(range).collect();
-    listed.join(", ") + if ranges.len() > MAX_LISTED_RANGES { ", ..." } else { "" }
+    Ok((count, listed.join(", ") + if ranges.len() > MAX_LISTED_RANGES { ", ..." } else { "" }))
 }
 
 /// A reader of one section of a file at a time. Every line ends with a line feed alone, and a
@@ -186,7 +202,7 @@ impl<R: BufRead> Sections<R> {
         let is_rule = line.trim_end() == TRANSCRIPT_RULE;
         self.is_in_banner = (self.is_in_banner ^ is_rule) && !line.is_empty();
         if is_error(&line) {
-            self.skipped.0.borrow_mut().errors.insert(self.lines);
+            self.skipped.0.borrow_mut().errors.push(self.lines);
         } else if is_rule || is_prompt(&line) {
             self.skipped.add(self.lines);
             self.position = Position::SectionEnd;

@@ -14,7 +14,7 @@ use super::{Computer, Entry, ImportResult, IncompleteSource};
 pub(super) const REQUIRED_RIGHTS: &str = "the rights \"read all properties\" and \"control access\" on msFVE-RecoveryInformation objects, which only domain \
     administrators have by default; and a domain controller on port 389 or 636, since a global catalogue (3268, 3269) has no passwords";
 
-const PASSWORD: &str = "msfve-recoverypassword";
+pub(super) const PASSWORD: &str = "msfve-recoverypassword";
 const GUID: &str = "msfve-recoveryguid";
 const MULTIPLE_KEYS_REASON: &str = "is in an entry with several recovery passwords or ids, and none of them is imported: export whole entries, each with its dn";
 
@@ -87,7 +87,7 @@ impl DirectoryImporter {
         // The directory truncates a computer's name to 15 characters, so prefer the DNS host name.
         if !host.is_empty() && !host.eq_ignore_ascii_case(&named.computer.name) {
             let known = Computer { name: host.to_owned(), ..named.computer.clone() };
-            results.aliases.insert(named.computer.clone(), known);
+            results.aliases.push((named.computer.clone(), known));
         }
         results.add_computer(&named.computer);
     }

@@ -1,46 +1,79 @@
 //! The result of reading import sources.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
 use holdfast_core::domain::{DeviceId, ProtectorId, RecoveryKey, Timestamp, VolumeId, VolumeKind};
+use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
+use super::codec::{self, VolumeKindCodec};
+use super::spill::{SortKey, SpillList};
 use super::unread::HandledKeys;
 
-/// Everything that was read from the import sources: keys, computers, refused records and warnings.
-#[derive(Debug, Default)]
+/// Everything that was read from the import sources, before [`super::merge`] combines it.
+#[derive(Debug)]
 pub struct ImportResult {
-    pub keys: Vec<FoundKey>,
-    /// Every computer found in the import sources, with or without a key.
-    pub computers: BTreeSet<Computer>,
+    /// The keys, sorted by host name.
+    pub(super) keys: SpillList<FoundKey>,
+    /// Every computer found in the import sources, sorted by host name. It may be repeated.
+    pub(super) computers: SpillList<Computer>,
     /// Source records that should hold a recovery key but cannot be imported.
-    pub refused: Vec<RefusedKey>,
+    pub(super) refused: SpillList<RefusedKey>,
     /// Signs that an import source holds more keys than it returned.
-    pub incomplete: Vec<IncompleteSource>,
+    pub incomplete: SpillList<IncompleteSource>,
     /// Informational notes about the import for the administrator.
-    pub notes: Vec<String>,
-    /// Keys that an import source lists without their secret, by key id. [`super::merge`] keeps
-    /// those that no source provides, and reports an [`IncompleteSource`] for them.
-    pub listed: BTreeMap<ProtectorId, ListedKey>,
-    /// Keys that the sources have below several computers, as found by [`super::merge`].
-    pub shared: Vec<SharedKey>,
+    pub notes: SpillList<String>,
+    /// The topics for which [`Self::note_once`] has added a note.
+    noted: BTreeSet<String>,
+    /// Keys that an import source lists without their secret, sorted by id.
+    pub listed: SpillList<ListedKey>,
     /// The number of recovery objects that were created more than a day from their key's time.
     pub(super) redated: u64,
-    /// Maps a source's alias for a computer, such as an Entra device id, to the computer's name.
-    /// [`super::merge`] applies the mapping.
-    pub aliases: BTreeMap<Computer, Computer>,
+    /// Pairs of a source's alias for a computer, such as an Entra device id, and the computer's
+    /// name, sorted by alias.
+    pub(super) aliases: SpillList<(Computer, Computer)>,
     /// The keys of the current import file that were accepted or refused, used to detect keys that
     /// its reader missed.
     pub(super) handled: HandledKeys,
 }
 
+impl Default for ImportResult {
+    fn default() -> Self {
+        Self {
+            keys: SpillList::<FoundKey>::sorted(|found, key| found.computer.by_name(key)),
+            computers: SpillList::sorted(Computer::by_name),
+            refused: SpillList::default(),
+            incomplete: SpillList::default(),
+            notes: SpillList::default(),
+            noted: BTreeSet::new(),
+            listed: SpillList::<ListedKey>::sorted(|listed, key| {
+                _ = key.id(Some(listed.protector))
+            }),
+            redated: 0,
+            aliases: SpillList::<(Computer, Computer)>::sorted(|(alias, _), key| alias.order(key)),
+            handled: HandledKeys::default(),
+        }
+    }
+}
+
+impl ImportResult {
+    /// Adds a note unless there is already one about the topic.
+    pub(super) fn note_once(&mut self, topic: &str, note: &str) {
+        if self.noted.insert(topic.to_owned()) {
+            self.notes.push(note.to_owned());
+        }
+    }
+}
+
 /// A recovery key whose id an import source lists without its secret.
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct ListedKey {
+    pub protector: ProtectorId,
     pub location: SourceLocation,
     pub computer: Computer,
+    #[serde(with = "VolumeKindCodec")]
     pub volume_kind: VolumeKind,
     /// The source's name for the listed key's volume; `None` if it has none.
     pub volume: Option<VolumeName>,
@@ -48,11 +81,11 @@ pub struct ListedKey {
     pub created: Option<Timestamp>,
     /// Advice on what is needed to obtain the listed key's secret, such as a permission or a
     /// further request.
-    pub remedy: &'static str,
+    pub remedy: String,
 }
 
 /// A recovery key that was read from an import source, with its metadata and location.
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct FoundKey {
     pub location: SourceLocation,
     pub computer: Computer,
@@ -60,6 +93,7 @@ pub struct FoundKey {
     pub protector: Option<ProtectorId>,
     /// The kind of volume that the found key unlocks. Defaults to the operating system volume if
     /// the source does not specify a kind.
+    #[serde(with = "VolumeKindCodec")]
     pub volume_kind: VolumeKind,
     /// The source's name for the found key's volume; `None` if it has none.
     pub volume: Option<VolumeName>,
@@ -67,18 +101,20 @@ pub struct FoundKey {
     pub deleted: bool,
     /// When the found key was made, or else stored in the import source; `None` if unknown.
     pub created: Option<Timestamp>,
+    #[serde(with = "codec::key")]
     pub key: RecoveryKey,
     /// Describes the damage to the key's text that the importer repaired; `None` if the key was
     /// intact.
-    pub repaired: Option<&'static str>,
+    pub repaired: Option<String>,
     /// The found key's BitLocker key package; `None` if the source has none.
+    #[serde(with = "codec::package")]
     pub package: Option<Zeroizing<Vec<u8>>>,
     /// True if the source has disclosed the key and the key has not been replaced since.
     pub disclosed: bool,
 }
 
 /// How an import source identifies a volume.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum VolumeName {
     /// A name that is unique only within a computer, such as a row number or a drive letter.
     Label(String),
@@ -88,7 +124,7 @@ pub enum VolumeName {
 
 /// A recovery password that the sources have below two computers, for example after a machine was
 /// joined to the domain again or cloned.
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct SharedKey {
     /// The location of the record that names `other`.
     pub location: SourceLocation,
@@ -99,7 +135,7 @@ pub struct SharedKey {
 }
 
 /// A computer as identified by an import source: its domain, host name and optional firmware UUID.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Computer {
     /// The computer's domain as the import source writes it (`corp.example` or `CORP`); empty if
     /// unknown.
@@ -113,6 +149,17 @@ pub struct Computer {
 }
 
 impl Computer {
+    /// Adds the host name in lower case to a sort key.
+    pub(super) fn by_name(&self, key: &mut SortKey<'_>) {
+        key.text(&self.name.to_lowercase());
+    }
+
+    /// Adds all fields to a sort key, which then agrees with the computer's [`Ord`].
+    pub(super) fn order(&self, key: &mut SortKey<'_>) {
+        let Self { domain, name, device, deleted } = self;
+        key.text(domain).text(name).uuid(device.as_ref().map(DeviceId::as_bytes)).flag(*deleted);
+    }
+
     /// Returns the computer's host name as agents report it, with the domain appended.
     pub fn qualified_name(&self) -> String {
         match self.domain.as_str() {
@@ -124,9 +171,10 @@ impl Computer {
 }
 
 /// The location of a record in an import source: the file or server, and the line or record number.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourceLocation {
     /// The import source's file name or server address.
+    #[serde(with = "codec::source")]
     pub source: Arc<str>,
     /// The 1-based line number in a text file, or the record number if the source has no lines.
     pub line: u64,
@@ -139,7 +187,7 @@ impl fmt::Display for SourceLocation {
 }
 
 /// A source record whose recovery key cannot be imported, with its location and the reason.
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct RefusedKey {
     pub location: SourceLocation,
     /// The name of the computer that the refused key belongs to; empty if unknown.
@@ -152,9 +200,10 @@ pub struct RefusedKey {
 
 /// A sign that an import source holds more keys than it returned. The import then ends with exit
 /// code 7.
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct IncompleteSource {
     /// The file name or server address of the incomplete import source.
+    #[serde(with = "codec::source")]
     pub source: Arc<str>,
     /// The observation that suggests that the import source is incomplete, such as a link to a
     /// further page.

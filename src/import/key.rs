@@ -86,8 +86,10 @@ impl KeyMetadata {
     ) {
         let Self { location, computer, volume_kind, volume, created, .. } = self;
         results.add_computer(&computer);
-        let listed = ListedKey { location, computer, volume_kind, volume, created, remedy };
-        results.listed.insert(id, listed);
+        let (protector, remedy) = (id, remedy.to_owned());
+        let listed =
+            ListedKey { protector, location, computer, volume_kind, volume, created, remedy };
+        results.listed.push(listed);
     }
 
     fn record_found(
@@ -106,7 +108,7 @@ impl KeyMetadata {
             deleted: self.deleted,
             created: self.created,
             key,
-            repaired,
+            repaired: repaired.map(str::to_owned),
             package: self.package,
             disclosed: self.disclosed,
         });
@@ -132,8 +134,8 @@ impl ImportResult {
 
     /// Adds a computer to the import result, unless its name is unknown.
     pub(super) fn add_computer(&mut self, computer: &Computer) {
-        if !computer.name.is_empty() && !self.computers.contains(computer) {
-            self.computers.insert(computer.clone());
+        if !computer.name.is_empty() {
+            self.computers.push(computer);
         }
     }
 }

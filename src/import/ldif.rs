@@ -11,10 +11,11 @@ use base64::engine::general_purpose::STANDARD;
 use zeroize::Zeroizing;
 
 use super::console::SkippedLines;
-use super::directory::{ATTRIBUTES, DirectoryImporter};
+use super::directory::{ATTRIBUTES, DirectoryImporter, PASSWORD};
 use super::names::{ParsedDn, displayable, other_domain};
+use super::spill::{SpillError, SpillList};
 use super::text::{self, Input, MAX_RECORD_BYTES};
-use super::{Entry, ImportResult, IncompleteSource, RefusedKey, SourceLocation};
+use super::{Entry, ImportResult, IncompleteSource, ReadError, RefusedKey, SourceLocation};
 
 const PAGED_SEARCH_REMEDY: &str = "a paged search (ldapsearch -E pr=1000/noprompt)";
 
@@ -23,28 +24,26 @@ pub(super) fn read(
     input: &Input<'_>,
     text: &mut impl BufRead,
     results: &mut ImportResult,
-) -> io::Result<()> {
+) -> Result<(), ReadError> {
     let mut ldif = LdifParser::new(input);
     // The current line joined with its continuation lines, and the number of its first line.
     let (mut whole, mut begin) = (Zeroizing::new(Vec::new()), 0);
     for number in input.offset + 1.. {
-        let Some(line) = text::line(text)? else { break };
+        let Some(line) = text::line(text).map_err(|error| input.unreadable(error))? else { break };
         match line.strip_prefix(b" ") {
             Some(rest) if !whole.is_empty() => whole.extend_from_slice(rest),
             _ => {
-                ldif.line(begin, &whole, results);
+                ldif.line(begin, &whole, results)?;
                 (whole, begin) = (line, number);
             }
         }
         if whole.len().saturating_add(ldif.bytes) >= MAX_RECORD_BYTES {
-            return Err(io::Error::other(format!(
-                "the entry at line {begin} is longer than 1 MiB"
-            )));
+            let what = format!("the entry at line {begin} is longer than 1 MiB");
+            return Err(input.unreadable(io::Error::other(what)));
         }
     }
-    ldif.line(begin, &whole, results);
-    ldif.finish(results);
-    Ok(())
+    ldif.line(begin, &whole, results)?;
+    Ok(ldif.finish(results)?)
 }
 
 struct LdifParser {
@@ -54,7 +53,7 @@ struct LdifParser {
     entry: Entry,
     /// The entries before `entry` in a listing that has neither `dn:` nor empty lines, such as that
     /// of `dsquery * -l`. Only its end shows whether it was split in the right places.
-    unseparated: Vec<Entry>,
+    unseparated: SpillList<Entry>,
     /// Size of the LDIF entry being parsed so far, in bytes.
     bytes: usize,
     /// True if the current LDIF entry's recovery password is stored in a separate file.
@@ -76,7 +75,7 @@ impl LdifParser {
             source: Arc::clone(source),
             directory: DirectoryImporter::new(Arc::clone(source)),
             entry: entry(source),
-            unseparated: Vec::new(),
+            unseparated: SpillList::default(),
             bytes: 0,
             is_password_external: false,
             skipped_packages: 0,
@@ -85,23 +84,30 @@ impl LdifParser {
         }
     }
 
-    fn line(&mut self, number: u64, line: &[u8], results: &mut ImportResult) {
+    fn line(
+        &mut self,
+        number: u64,
+        line: &[u8],
+        results: &mut ImportResult,
+    ) -> Result<(), SpillError> {
         if line.trim_ascii().is_empty() {
             return self.end_entry(results);
         }
         if let Some(url) = line.strip_prefix(b"ref:").or_else(|| line.strip_prefix(b"# ref")) {
-            return self.referral(&String::from_utf8_lossy(url), results);
+            self.referral(&String::from_utf8_lossy(url), results);
+            return Ok(());
         }
         // With -L, ldapsearch writes everything that is not LDIF as comments.
         let line =
             line.strip_prefix(b"# pagedresults").map_or(line, |_| line.get(2..).unwrap_or(line));
         if line.starts_with(b"#") {
-            return;
+            return Ok(());
         }
         let is_name =
             |colon: &usize| !line.get(..*colon).unwrap_or_default().trim_ascii().contains(&b' ');
         let Some(colon) = line.iter().position(|byte| *byte == b':').filter(is_name) else {
-            return self.skipped.add(number);
+            self.skipped.add(number);
+            return Ok(());
         };
         let (name, value) = line.split_at(colon);
         // AdFind prefixes attributes with ">" and Ldp with a tab. Neither writes base64.
@@ -122,7 +128,7 @@ impl LdifParser {
         match name {
             "dn" => {
                 // Lines filtered by grep have no empty lines between entries.
-                self.end_entry(results);
+                self.end_entry(results)?;
                 self.entry.dn = text();
             }
             "result" if self.entry.dn.is_empty() => self.result(&text(), results),
@@ -136,11 +142,12 @@ impl LdifParser {
                 self.bytes = self.bytes.saturating_add(value.len()).saturating_add(name.len());
                 self.entry.attributes.push((name.to_owned(), value));
             }
-            _ => return,
+            _ => return Ok(()),
         }
         if self.entry.location.line == 0 {
             self.entry.location.line = number;
         }
+        Ok(())
     }
 
     /// Decodes the base64 value of an attribute. An invalid value is reported, and counts as empty.
@@ -162,9 +169,7 @@ impl LdifParser {
         let Some(domain) = other_domain(url.trim()) else { return };
         let (source, domain) = (&self.source, displayable(&domain));
         let note = format!("{source} has no keys of {domain}: ask a domain controller there too");
-        if !results.notes.contains(&note) {
-            results.notes.push(note);
-        }
+        results.note_once(&note, &note);
     }
 
     /// Handles the `result:` line that ends an LDAP response in an LDIF file, reporting the source
@@ -200,16 +205,17 @@ impl LdifParser {
     }
 
     /// Imports the LDIF entry that was just parsed, and starts a new one.
-    fn end_entry(&mut self, results: &mut ImportResult) {
+    fn end_entry(&mut self, results: &mut ImportResult) -> Result<(), SpillError> {
         let mut entry = mem::replace(&mut self.entry, entry(&self.source));
         self.bytes = 0;
         let earlier = mem::take(&mut self.unseparated);
-        if is_split_certain(&earlier, &entry) {
-            earlier.into_iter().for_each(|entry| self.directory.add_entry(entry, results));
-        } else if let Some(first) = earlier.first() {
+        if is_split_certain(&earlier, &entry)? {
+            for entry in earlier.iter() {
+                self.directory.add_entry(entry?, results);
+            }
+        } else {
             // An entry with several keys or ids is refused.
-            entry.location = first.location.clone();
-            entry.attributes.splice(..0, earlier.into_iter().flat_map(|entry| entry.attributes));
+            entry = join(&earlier, entry, results)?;
         }
         if mem::take(&mut self.is_password_external) {
             let ParsedDn { id, computer, .. } = ParsedDn::new(&entry.dn);
@@ -229,10 +235,11 @@ impl LdifParser {
         {
             self.directory.add_entry(entry, results);
         }
+        Ok(())
     }
 
-    fn finish(mut self, results: &mut ImportResult) {
-        self.end_entry(results);
+    fn finish(mut self, results: &mut ImportResult) -> Result<(), SpillError> {
+        self.end_entry(results)?;
         if self.has_more {
             results.incomplete.push(IncompleteSource {
                 source: Arc::clone(&self.source),
@@ -247,18 +254,55 @@ impl LdifParser {
             ));
         }
         self.directory.finish(self.is_complete, results);
+        Ok(())
     }
 }
 
 /// Returns true if no entry of a listing without separators can hold a line of its neighbour. An
 /// attribute that really begins the entries, but is missing from the first, would have been added
 /// to the entry before its own, and the last entry would lack it.
-fn is_split_certain(earlier: &[Entry], last: &Entry) -> bool {
-    earlier.iter().chain([last]).all(|entry| {
+fn is_split_certain(earlier: &SpillList<Entry>, last: &Entry) -> Result<bool, SpillError> {
+    let fits = |entry: &Entry| {
         let mut seen = BTreeSet::new();
         let mut names = entry.attributes.iter().map(|(name, _)| name);
         names.all(|name| last.value(name).is_some() && (seen.insert(name) || name == "objectclass"))
-    })
+    };
+    for entry in earlier.iter() {
+        if !fits(&entry?) {
+            return Ok(false);
+        }
+    }
+    Ok(earlier.is_empty() || fits(last))
+}
+
+/// Joins the entries of a listing that cannot be split with certainty. Two values of an attribute
+/// suffice to show that it is ambiguous, so the others are dropped.
+fn join(
+    earlier: &SpillList<Entry>,
+    last: Entry,
+    results: &mut ImportResult,
+) -> Result<Entry, SpillError> {
+    let (mut joined, mut location) = (entry(&last.location.source), None);
+    for part in earlier.iter().chain([Ok(last)]) {
+        let part = part?;
+        location.get_or_insert(part.location);
+        joined.dn = part.dn;
+        for (name, value) in part.attributes {
+            let mut values = joined.attributes.iter().filter(|(other, _)| *other == name);
+            let is_kept = match name.as_str() {
+                "objectclass" => values.all(|(_, other)| *other != value),
+                _ => values.count() < 2,
+            };
+            if is_kept {
+                joined.attributes.push((name, value));
+            } else if name == PASSWORD && joined.value(PASSWORD).is_some_and(|key| !key.is_empty())
+            {
+                // The refusal of the entry covers this key too.
+                results.handled.add(str::from_utf8(&value).unwrap_or_default());
+            }
+        }
+    }
+    Ok(Entry { location: location.unwrap_or(joined.location), ..joined })
 }
 
 fn entry(source: &Arc<str>) -> Entry {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use zeroize::Zeroizing;
 
+mod codec;
 mod columns;
 mod console;
 mod csv;
@@ -29,6 +30,7 @@ mod names;
 mod raw;
 mod saved;
 mod snapd;
+mod spill;
 mod table;
 mod text;
 mod unread;
@@ -40,8 +42,9 @@ pub use found::{
     Computer, FoundKey, ImportResult, IncompleteSource, ListedKey, RefusedKey, SharedKey,
     SourceLocation, VolumeName,
 };
-pub use merge::{computers_without_key, merge};
+pub use merge::{MergedImport, merge};
 pub use raw::{Entry, Row};
+pub use spill::{Records, SortKey, SpillError, SpillList};
 pub use table::TableImporter;
 
 use console::{Sections, SkippedLines};
@@ -65,6 +68,9 @@ pub enum ReadError {
         /// A description of what is wrong with the import file, and how to fix it.
         what: String,
     },
+    /// A temporary file cannot be written or read.
+    #[error(transparent)]
+    Spill(#[from] SpillError),
 }
 
 /// Reads the recovery keys and computers of an import file in any supported format into `results`.
@@ -72,7 +78,7 @@ pub enum ReadError {
 ///
 /// # Errors
 /// Fails if the file cannot be read, has an unsupported format, or contains a record of more than 1
-/// MiB.
+/// MiB, or if a temporary file cannot be used.
 pub fn read(
     name: &str,
     mut reader: impl Read,
@@ -111,9 +117,10 @@ pub fn read(
             remedy: "a table with column names, LDIF or JSON".to_owned(),
         });
     }
-    input.skipped.report(&name, results);
-    results.incomplete.extend(seen.unread(&name, &results.handled));
-    Ok(())
+    input.skipped.report(&name, results)?;
+    let handled = std::mem::take(&mut results.handled);
+    results.incomplete.extend(seen.unread(&name, &handled)?);
+    Ok(results.keys.check()?)
 }
 
 fn check_is_text(head: &[u8]) -> Result<(), &'static str> {
@@ -161,7 +168,7 @@ fn read_section(
         Format::Wrapped(layout) => wrapped::read(input, &mut text, &layout, results),
         Format::List => list::read(input, &mut text, results),
         Format::Labelled => labelled::read(input, &mut text, results),
-        Format::Ldif => ldif::read(input, &mut text, results).map_err(|e| input.unreadable(e)),
+        Format::Ldif => ldif::read(input, &mut text, results),
         Format::Saved => saved::read(input, &mut text, results).map_err(|e| input.unreadable(e)),
         Format::Columns { sample } => columns::read(input, &mut text, sample, results),
         Format::Delimited { delimiter, sample } => {

@@ -1,80 +1,384 @@
 //! Merges the results of all sources.
+//!
+//! Each step reads the keys in an order in which those that it compares are adjacent, and writes
+//! them in the order that the next step needs.
 
-use std::cmp::Reverse;
+mod computers;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::mem;
 use std::sync::Arc;
 
-use holdfast_core::domain::{ProtectorId, Timestamp, VolumeKind};
+use holdfast_core::domain::{ProtectorId, Timestamp, VolumeId, VolumeKind};
 
 use super::directory::REQUIRED_RIGHTS;
+use super::spill::{Records, SortKey, SpillError, SpillList};
 use super::{
-    Computer, FoundKey, ImportResult, IncompleteSource, RefusedKey, SharedKey, SourceLocation,
+    Computer, FoundKey, ImportResult, IncompleteSource, ListedKey, RefusedKey, SharedKey,
     VolumeName,
 };
+use computers::{SameName, apply_aliases, may_be_same_domain};
+
+/// The keys of all sources without duplicates, and the findings about them.
+#[derive(Debug, Default)]
+pub struct MergedImport {
+    /// The keys to import, sorted by id.
+    pub keys: SpillList<FoundKey>,
+    /// The number of computers in the sources, with or without a key.
+    pub computers: usize,
+    /// The computers that are not deleted and have no recovery key.
+    pub without_key: SpillList<Computer>,
+    /// The records that should hold a recovery key but cannot be imported.
+    pub refused: SpillList<RefusedKey>,
+    /// Signs that a source holds more keys than it returned.
+    pub incomplete: SpillList<IncompleteSource>,
+    /// Informational notes for the administrator.
+    pub notes: SpillList<String>,
+    /// The keys that a source lists without their secret and no other provides, sorted by id.
+    pub listed: SpillList<ListedKey>,
+    /// The keys that the sources have below several computers.
+    pub shared: SpillList<SharedKey>,
+}
+
+/// The numbers that the notes about a merge report.
+#[derive(Default)]
+struct Counts {
+    without_computer: u64,
+    redated: u64,
+    several_system_volumes: u64,
+    repeated: u64,
+    only_device_id: u64,
+}
 
 /// Merges the import results after the last source was read: resolves computer names, and removes
 /// duplicate keys within and across sources. An id with two different keys is refused at each of
-/// its locations. Afterwards the keys are sorted by id.
-pub fn merge(results: &mut ImportResult) {
-    resolve_computer_names(results);
-    normalise_domains(results);
-    let (keys, shared) = (&mut results.keys, &mut results.shared);
-    // Keep one copy of each key: with its id if any source has one, and with the most complete
-    // metadata.
-    keys.sort_unstable_by(|one, other| dedup_order(one).cmp(&dedup_order(other)));
-    let records = keys.len();
-    keys.dedup_by(|next, kept| {
-        let is_same =
-            next.key == kept.key && (next.protector == kept.protector || next.protector.is_none());
-        if is_same {
-            if are_different(&kept.computer, &next.computer) {
-                shared.push(SharedKey {
-                    location: next.location.clone(),
-                    protector: kept.protector,
-                    kept: kept.computer.clone(),
-                    other: next.computer.clone(),
-                });
-            }
-            kept.fill_from(next);
+/// its locations.
+///
+/// # Errors
+/// Fails if a temporary file cannot be used, or could not be used while the sources were read.
+pub fn merge(results: ImportResult) -> Result<MergedImport, SpillError> {
+    let ImportResult { keys, computers, refused, incomplete, notes, listed, aliases, .. } = results;
+    let mut counts = Counts { redated: results.redated, ..Counts::default() };
+    let (keys, listed) = resolve_listed(keys, listed, &refused)?;
+    let keys =
+        apply_aliases(keys, &aliases, |key| key.computer.clone(), |key, to| key.computer = to)?;
+    let listed =
+        apply_aliases(listed, &aliases, |key| key.computer.clone(), |key, to| key.computer = to)?;
+    let computers = apply_aliases(computers, &aliases, Computer::clone, |from, to| *from = to)?;
+    let by_name = |key: &RefusedKey| Computer { name: key.computer.clone(), ..Computer::default() };
+    let refused = apply_aliases(refused, &aliases, by_name, |key, to| key.computer = to.name)?;
+    drop(aliases);
+    let mut merged = MergedImport {
+        keys: SpillList::sorted(by_id),
+        without_key: SpillList::sorted(Computer::order),
+        refused,
+        incomplete,
+        notes,
+        listed,
+        ..MergedImport::default()
+    };
+    let keys = normalise_domains(keys, &computers)?;
+    let keys = merged.remove_duplicates(keys, &mut counts)?;
+    let keys = merged.refuse_ambiguous(keys)?;
+    merged.add_by_computer(keys, &computers, &mut counts)?;
+    counts.add_notes(&mut merged.notes);
+    merged.report_incomplete()?;
+    merged.check()?;
+    Ok(merged)
+}
+
+fn by_id(found: &FoundKey, key: &mut SortKey<'_>) {
+    key.id(found.protector).number(found.location.line);
+}
+
+/// Sorts by the secret first, then records with an id before those without, then the most complete
+/// and the newest record.
+fn by_secret(found: &FoundKey, key: &mut SortKey<'_>) {
+    let Computer { name, domain, .. } = &found.computer;
+    key.text(found.key.expose_secret()).flag(found.protector.is_none()).id(found.protector);
+    key.flag(found.deleted).flag(name.is_empty()).flag(is_unnamed(&found.computer));
+    key.flag(domain.is_empty()).flag(found.repaired.is_some());
+    newest_first(found.created, key);
+    key.text(name);
+}
+
+/// Sorts by host name, then by computer and volume, with the newest key of each volume first.
+fn by_volume(found: &FoundKey, key: &mut SortKey<'_>) {
+    found.computer.by_name(key);
+    found.computer.order(key);
+    match &found.volume {
+        None => key.flag(false).uuid(None),
+        Some(VolumeName::Guid(id)) => key.flag(false).uuid(Some(VolumeId::as_bytes(id))),
+        Some(VolumeName::Label(label)) => key.flag(true).text(label),
+    };
+    newest_first(found.created, key);
+}
+
+fn newest_first(created: Option<Timestamp>, key: &mut SortKey<'_>) {
+    key.flag(created.is_none()).number(!created.unwrap_or_default().as_millis());
+}
+
+/// Completes the keys that have no computer from the listings of their ids. Returns the keys, and
+/// the listed keys that no source provides, not even in a refused record.
+fn resolve_listed(
+    keys: SpillList<FoundKey>,
+    listed: SpillList<ListedKey>,
+    refused: &SpillList<RefusedKey>,
+) -> Result<(SpillList<FoundKey>, SpillList<ListedKey>), SpillError> {
+    if listed.is_empty() {
+        return Ok((keys, listed));
+    }
+    let mut refused_ids = SpillList::<ProtectorId>::sorted(|id, key| _ = key.id(Some(*id)));
+    for refused in refused.iter() {
+        refused_ids.extend(refused?.protector);
+    }
+    let (mut completed, mut withheld) = (keys.empty_like(), listed.empty_like());
+    let keys = keys.into_sorted(by_id)?;
+    let (mut keys, mut listed, mut refused_ids) = (keys.iter(), listed.iter(), refused_ids.iter());
+    while let Some(mut last) = listed.next().transpose()? {
+        let id = last.protector;
+        while let Some(later) = listed.next_if(|later| later.protector == id)? {
+            last = later;
         }
-        is_same
-    });
-    keys.sort_unstable_by_key(|found| (found.protector, found.location.line));
-    let repeated = records - keys.len();
-    refuse_ambiguous(results);
-    clear_superseded_disclosures(&mut results.keys);
-    let is_alone = |found: &&FoundKey| found.computer.name.is_empty() && found.protector.is_some();
-    let alone = results.keys.iter().filter(is_alone).count();
-    if alone > 0 {
-        results.notes.push(format!(
-            "keys without a computer, which can be found only by their ids: {alone}."
-        ));
+        while let Some(found) = keys.next_if(|found| found.protector < Some(id))? {
+            completed.push(found);
+        }
+        if keys.peek()?.is_none_or(|found| found.protector != Some(id)) {
+            if !refused_ids.skip_to(&id)? {
+                withheld.push(last);
+            }
+            continue;
+        }
+        while let Some(mut found) = keys.next_if(|found| found.protector == Some(id))? {
+            if found.computer.name.is_empty() {
+                found.computer.clone_from(&last.computer);
+                found.volume_kind = last.volume_kind;
+                found.volume = found.volume.or_else(|| last.volume.clone());
+                found.created = found.created.or(last.created);
+            }
+            completed.push(found);
+        }
     }
-    note_assumptions(results);
-    note_counts(results, repeated);
-    for id in results.refused.iter().filter_map(|refused| refused.protector) {
-        results.listed.remove(&id);
+    for found in keys {
+        completed.push(found?);
     }
-    let mut missing: BTreeMap<(Arc<str>, &str), u64> = BTreeMap::new();
-    for listed in results.listed.values() {
-        let source = Arc::clone(&listed.location.source);
-        let count = missing.entry((source, listed.remedy)).or_default();
-        *count = count.saturating_add(1);
+    Ok((completed, withheld))
+}
+
+/// Normalises the domain of each key's computer. Both lists are sorted by host name, and the result
+/// is sorted by secret.
+fn normalise_domains(
+    keys: SpillList<FoundKey>,
+    computers: &SpillList<Computer>,
+) -> Result<SpillList<FoundKey>, SpillError> {
+    let (mut computers, mut normalised) = (computers.iter(), SpillList::sorted(by_secret));
+    let mut group = SameName::read(&mut computers)?;
+    for found in keys.iter() {
+        let mut found = found?;
+        let name = found.computer.name.to_lowercase();
+        while group.as_ref().is_some_and(|group| group.name < name) {
+            group = SameName::read(&mut computers)?;
+        }
+        if let Some(group) = group.as_ref().filter(|group| group.name == name) {
+            group.normalise(&mut found.computer);
+        }
+        found.deleted |= found.computer.deleted;
+        normalised.push(found);
     }
-    let missing = missing.into_iter().map(|((source, remedy), count)| IncompleteSource {
-        source,
-        symptom: format!("recovery keys that it lists without their secret: {count}"),
-        remedy: remedy.to_owned(),
-    });
-    results.incomplete.extend(missing);
-    if results.keys.is_empty() && results.refused.is_empty() && results.incomplete.is_empty() {
-        let what = "no recovery keys were found".to_owned();
-        results.incomplete.push(IncompleteSource {
-            source: "all sources".into(),
-            symptom: what,
-            remedy: REQUIRED_RIGHTS.to_owned(),
-        });
+    Ok(normalised)
+}
+
+impl MergedImport {
+    /// Keeps one copy of each key: with its id if any source has one, and with the most complete
+    /// metadata. The keys are sorted by secret, and the result is sorted by id.
+    fn remove_duplicates(
+        &mut self,
+        keys: SpillList<FoundKey>,
+        counts: &mut Counts,
+    ) -> Result<SpillList<FoundKey>, SpillError> {
+        let (mut keys, mut distinct) = (keys.iter(), SpillList::sorted(by_id));
+        while let Some(mut kept) = keys.next().transpose()? {
+            while let Some(mut next) = keys.next_if(|next| {
+                next.key == kept.key
+                    && (next.protector == kept.protector || next.protector.is_none())
+            })? {
+                counts.repeated += 1;
+                kept.fill_from(&mut next);
+                if are_different(&kept.computer, &next.computer) {
+                    self.shared.push(SharedKey {
+                        location: next.location,
+                        protector: kept.protector,
+                        kept: kept.computer.clone(),
+                        other: next.computer,
+                    });
+                }
+            }
+            distinct.push(kept);
+        }
+        Ok(distinct)
+    }
+
+    /// Refuses the keys whose id appears with several different secrets. The keys are sorted by id,
+    /// and the remaining ones are returned sorted by volume.
+    fn refuse_ambiguous(
+        &mut self,
+        keys: SpillList<FoundKey>,
+    ) -> Result<SpillList<FoundKey>, SpillError> {
+        let (mut keys, mut remaining) = (keys.iter(), SpillList::sorted(by_volume));
+        while let Some(first) = keys.next().transpose()? {
+            let has_same_id =
+                |key: &FoundKey| key.protector.is_some() && key.protector == first.protector;
+            let Some(second) = keys.peek()?.filter(|key| has_same_id(key)) else {
+                remaining.push(first);
+                continue;
+            };
+            let second = second.location.clone();
+            let mut refuse = |found: &FoundKey| {
+                let other =
+                    if found.location == first.location { &second } else { &first.location };
+                self.refused.push(RefusedKey {
+                    location: found.location.clone(),
+                    computer: found.computer.name.clone(),
+                    protector: found.protector,
+                    reason: format!(
+                        "differs from the key with the same id at {other}: find out which one is right"
+                    ),
+                });
+            };
+            refuse(&first);
+            while let Some(found) = keys.next_if(has_same_id)? {
+                refuse(&found);
+            }
+        }
+        Ok(remaining)
+    }
+
+    /// Adds the keys, which are sorted by volume, counts the computers, and lists those without a
+    /// key.
+    fn add_by_computer(
+        &mut self,
+        keys: SpillList<FoundKey>,
+        computers: &SpillList<Computer>,
+        counts: &mut Counts,
+    ) -> Result<(), SpillError> {
+        let (mut keys, mut computers) = (keys.iter(), computers.iter());
+        while let Some(group) = SameName::read(&mut computers)? {
+            let mut with_key = BTreeSet::new();
+            while let Some(found) = keys.peek()? {
+                let name = found.computer.name.to_lowercase();
+                if name > group.name {
+                    break;
+                }
+                if name == group.name {
+                    with_key.insert(found.computer.domain.to_lowercase());
+                }
+                self.add_next_computer(&mut keys, counts)?;
+            }
+            self.computers += group.computers.len();
+            self.without_key.extend(group.computers.into_iter().filter(|computer| {
+                let domain = computer.domain.to_lowercase();
+                !computer.deleted
+                    && !with_key.iter().any(|other| may_be_same_domain(&domain, other))
+            }));
+        }
+        while keys.peek()?.is_some() {
+            self.add_next_computer(&mut keys, counts)?;
+        }
+        Ok(())
+    }
+
+    /// Adds the keys of one computer, and clears the disclosed flag of those that have since been
+    /// replaced, because they need no rotation. Without a volume id, this is known only for the
+    /// operating system volume: a computer may have several volumes of the other kinds.
+    fn add_next_computer(
+        &mut self,
+        keys: &mut Records<'_, FoundKey>,
+        counts: &mut Counts,
+    ) -> Result<(), SpillError> {
+        let Some(computer) = keys.peek()?.map(|found| found.computer.clone()) else {
+            return Ok(());
+        };
+        let has_name = !computer.name.is_empty();
+        // Keys without a computer may come from different computers, so none replaces another.
+        let has_computer = has_name || computer.device.is_some();
+        let (mut newest, mut system_volume, mut has_several) = (None, None, false);
+        while let Some(mut found) = keys.next_if(|found| found.computer == computer)? {
+            let is_system = found.volume_kind == VolumeKind::OperatingSystem;
+            if has_computer && (found.volume.is_some() || is_system) {
+                newest.take_if(|(volume, _)| *volume != found.volume);
+                let (_, time) = newest.get_or_insert_with(|| (found.volume.clone(), found.created));
+                found.disclosed &= found.created >= *time || found.created.is_none();
+            }
+            if let Some(volume) = found.volume.as_ref().filter(|_| has_name && is_system) {
+                has_several |= system_volume.get_or_insert_with(|| volume.clone()) != volume;
+            }
+            counts.without_computer += u64::from(!has_name && found.protector.is_some());
+            counts.only_device_id += u64::from(super::fields::is_guid(&computer.name));
+            self.keys.push(found);
+        }
+        counts.several_system_volumes += u64::from(has_several);
+        Ok(())
+    }
+
+    /// Reports the sources that withhold keys, and an import that has found nothing at all.
+    fn report_incomplete(&mut self) -> Result<(), SpillError> {
+        let mut missing: BTreeMap<(Arc<str>, String), u64> = BTreeMap::new();
+        for listed in self.listed.iter() {
+            let ListedKey { location, remedy, .. } = listed?;
+            *missing.entry((location.source, remedy)).or_default() += 1;
+        }
+        self.incomplete.extend(missing.into_iter().map(|((source, remedy), count)| {
+            let symptom = format!("recovery keys that it lists without their secret: {count}");
+            IncompleteSource { source, symptom, remedy }
+        }));
+        if self.keys.is_empty() && self.refused.is_empty() && self.incomplete.is_empty() {
+            self.incomplete.push(IncompleteSource {
+                source: "all sources".into(),
+                symptom: "no recovery keys were found".to_owned(),
+                remedy: REQUIRED_RIGHTS.to_owned(),
+            });
+        }
+        Ok(())
+    }
+
+    fn check(&self) -> Result<(), SpillError> {
+        let Self { keys, computers: _, without_key, refused, incomplete, notes, listed, shared } =
+            self;
+        keys.check().and(without_key.check()).and(refused.check()).and(incomplete.check())?;
+        notes.check().and(listed.check()).and(shared.check())
+    }
+}
+
+impl Counts {
+    fn add_notes(&self, notes: &mut SpillList<String>) {
+        let all = [
+            (
+                self.without_computer,
+                "keys without a computer, which can be found only by their ids",
+                "",
+            ),
+            (
+                self.redated,
+                "recovery objects that were created more than a day from the time in their name",
+                " The time in the name is imported, unless it is the later one.",
+            ),
+            (
+                self.several_system_volumes,
+                "computers with keys of several volumes that are all listed as operating system volumes",
+                " Some may be data volumes, because Active Directory does not record the kind.",
+            ),
+            (
+                self.repeated,
+                "records that repeat a key, for example after a computer was deleted and joined again",
+                " Each key is imported once.",
+            ),
+            (
+                self.only_device_id,
+                "keys whose computer is known only by its device id",
+                " Either the device was deleted, or the list of devices is not among the sources.",
+            ),
+        ];
+        let found = all.into_iter().filter(|(count, ..)| *count > 0);
+        notes.extend(found.map(|(count, what, more)| format!("{what}: {count}.{more}")));
     }
 }
 
@@ -92,152 +396,6 @@ fn are_different(one: &Computer, other: &Computer) -> bool {
             || has_domains && !one.domain.eq_ignore_ascii_case(&other.domain))
 }
 
-/// Adds notes about the records that repeat a key, and about the computers that have no name.
-fn note_counts(results: &mut ImportResult, repeated: usize) {
-    if repeated > 0 {
-        results.notes.push(format!(
-            "records that repeat a key, for example after a computer was deleted and joined again: {repeated}. Each key is imported once."
-        ));
-    }
-    let keys = results.keys.iter();
-    let unnamed = keys.filter(|found| super::fields::is_guid(&found.computer.name)).count();
-    if unnamed > 0 {
-        results.notes.push(format!(
-            "keys whose computer is known only by its device id: {unnamed}. Either the device was deleted, or the list of devices is not among the sources."
-        ));
-    }
-}
-
-/// Adds notes about the times and the volume kinds that the import had to choose.
-fn note_assumptions(results: &mut ImportResult) {
-    if results.redated > 0 {
-        results.notes.push(format!(
-            "recovery objects that were created more than a day from the time in their name: {}. The time in the name is imported, unless it is the later one.",
-            results.redated
-        ));
-    }
-    let mut volumes: BTreeMap<&Computer, BTreeSet<&VolumeName>> = BTreeMap::new();
-    for found in results.keys.iter().filter(|found| !found.computer.name.is_empty()) {
-        if let (VolumeKind::OperatingSystem, Some(volume)) = (found.volume_kind, &found.volume) {
-            volumes.entry(&found.computer).or_default().insert(volume);
-        }
-    }
-    let several = volumes.values().filter(|volumes| volumes.len() > 1).count();
-    if several > 0 {
-        results.notes.push(format!(
-            "computers with keys of several volumes that are all listed as operating system volumes: {several}. Some may be data volumes, because Active Directory does not record the kind."
-        ));
-    }
-}
-
-/// Returns the computers of a merged import result that are not deleted and have no recovery key.
-/// The match allows for sources that write a domain as `CORP` or as `corp.example`, or omit it.
-pub fn computers_without_key(results: &ImportResult) -> Vec<&Computer> {
-    let plain =
-        |computer: &Computer| (computer.name.to_lowercase(), computer.domain.to_lowercase());
-    let with_key: BTreeSet<_> = results.keys.iter().map(|found| plain(&found.computer)).collect();
-    let begins = |name: &str, domain: String| {
-        let from = (name.to_owned(), domain);
-        let next = with_key.range(&from..).next();
-        next.is_some_and(|(name, domain)| *name == from.0 && domain.starts_with(&from.1))
-    };
-    let has_key = |computer: &Computer| {
-        let (name, domain) = plain(computer);
-        let is = |domain: &str| with_key.contains(&(name.clone(), domain.to_owned()));
-        is(&domain)
-            || is("")
-            || match domain.split_once('.') {
-                Some((short, _)) => is(short),
-                None if domain.is_empty() => begins(&name, domain),
-                None => begins(&name, format!("{domain}.")),
-            }
-    };
-    results.computers.iter().filter(|computer| !computer.deleted && !has_key(computer)).collect()
-}
-
-/// Normalises the domain of each computer, because sources write the same domain as `CORP` or
-/// `corp.example`, or omit it. Otherwise one computer would become several devices, and the help
-/// desk would have to choose between them.
-fn normalise_domains(results: &mut ImportResult) {
-    let short = |domain: &str| domain.split('.').next().unwrap_or_default().to_lowercase();
-    let long = results.computers.iter().filter(|computer| computer.domain.contains('.'));
-    let names = long.map(|one| ((one.name.to_lowercase(), short(&one.domain)), one.domain.clone()));
-    let names: BTreeMap<_, _> = names.collect();
-    rename_all(results, |computer| {
-        if !computer.domain.contains('.')
-            && let Some(domain) =
-                names.get(&(computer.name.to_lowercase(), short(&computer.domain)))
-        {
-            computer.domain.clone_from(domain);
-        }
-    });
-    let (plain, named): (Vec<_>, Vec<_>) =
-        results.computers.iter().partition(|one| one.domain.is_empty());
-    if plain.is_empty() || named.is_empty() {
-        return;
-    }
-    // `None` marks a name that occurs in several domains.
-    let mut only: BTreeMap<String, Option<Computer>> = BTreeMap::new();
-    for one in named {
-        let known = only.entry(one.name.to_lowercase()).or_insert_with(|| Some(one.clone()));
-        known.take_if(|known| !known.domain.eq_ignore_ascii_case(&one.domain));
-    }
-    rename_all(results, |computer| {
-        if computer.domain.is_empty()
-            && let Some(Some(known)) = only.get(&computer.name.to_lowercase())
-        {
-            computer.name.clone_from(&known.name);
-            computer.domain.clone_from(&known.domain);
-        }
-    });
-}
-
-fn rename_all(results: &mut ImportResult, rename: impl Fn(&mut Computer)) {
-    let computers = mem::take(&mut results.computers).into_iter().map(|mut computer| {
-        rename(&mut computer);
-        computer
-    });
-    results.computers = computers.collect();
-    results.keys.iter_mut().for_each(|found| rename(&mut found.computer));
-}
-
-fn resolve_computer_names(results: &mut ImportResult) {
-    let known_as = mem::take(&mut results.aliases);
-    let rename = |computer: Computer| known_as.get(&computer).cloned().unwrap_or(computer);
-    if !known_as.is_empty() {
-        results.computers = mem::take(&mut results.computers).into_iter().map(rename).collect();
-    }
-    for found in &mut results.keys {
-        if let Some(listed) = found.protector.and_then(|id| results.listed.remove(&id))
-            && found.computer.name.is_empty()
-        {
-            found.computer = listed.computer;
-            found.volume_kind = listed.volume_kind;
-            found.volume = found.volume.take().or(listed.volume);
-            found.created = found.created.or(listed.created);
-        }
-        found.computer = rename(mem::take(&mut found.computer));
-        found.deleted |= found.computer.deleted;
-    }
-    for listed in results.listed.values_mut() {
-        listed.computer = rename(mem::take(&mut listed.computer));
-    }
-    for refused in &mut results.refused {
-        let computer = Computer { name: mem::take(&mut refused.computer), ..Computer::default() };
-        refused.computer = rename(computer).name;
-    }
-}
-
-/// Returns the sort key for deduplication: the secret first, then records with an id before those
-/// without, then the most complete and the newest record.
-fn dedup_order(found: &FoundKey) -> impl Ord {
-    let Computer { name, domain, .. } = &found.computer;
-    let is_nameless = (name.is_empty(), is_unnamed(&found.computer));
-    let lacks = (found.deleted, is_nameless, domain.is_empty(), found.repaired.is_some());
-    let id = (found.protector.is_none(), found.protector);
-    (found.key.expose_secret(), id, lacks, Reverse(found.created), name)
-}
-
 impl FoundKey {
     /// Fills in missing metadata from a duplicate of the same key.
     fn fill_from(&mut self, other: &mut Self) {
@@ -249,56 +407,5 @@ impl FoundKey {
         if self.volume_kind == VolumeKind::OperatingSystem {
             self.volume_kind = other.volume_kind;
         }
-    }
-}
-
-/// Moves found keys to the refused list if their id appears with several different secrets. The
-/// keys must be sorted by id.
-fn refuse_ambiguous(results: &mut ImportResult) {
-    let mut locations: BTreeMap<ProtectorId, [SourceLocation; 2]> = BTreeMap::new();
-    for (one, other) in results.keys.iter().zip(results.keys.iter().skip(1)) {
-        if let Some(id) = one.protector.filter(|_| one.protector == other.protector) {
-            locations.entry(id).or_insert_with(|| [one.location.clone(), other.location.clone()]);
-        }
-    }
-    results.keys.retain(|found| {
-        let Some((id, [first, second])) =
-            found.protector.and_then(|id| Some((id, locations.get(&id)?)))
-        else {
-            return true;
-        };
-        let other = if found.location == *first { second } else { first };
-        results.refused.push(RefusedKey {
-            location: found.location.clone(),
-            computer: found.computer.name.clone(),
-            protector: Some(id),
-            reason: format!(
-                "differs from the key with the same id at {other}: find out which one is right"
-            ),
-        });
-        false
-    });
-}
-
-/// Clears the disclosed flag of keys that have since been replaced, because they need no rotation.
-/// Without a volume id, this is known only for the operating system volume: a computer may have
-/// several volumes of the other kinds.
-fn clear_superseded_disclosures(keys: &mut [FoundKey]) {
-    // Keys without a computer may come from different computers, so none replaces another.
-    let volume_of = |found: &FoundKey| {
-        let has_computer = !found.computer.name.is_empty() || found.computer.device.is_some();
-        let is_known = found.volume.is_some() || found.volume_kind == VolumeKind::OperatingSystem;
-        (has_computer && is_known).then(|| (found.computer.clone(), found.volume.clone()))
-    };
-    let disclosed = keys.iter().filter(|key| key.disclosed).filter_map(volume_of);
-    let mut newest: BTreeMap<_, Option<Timestamp>> = disclosed.map(|at| (at, None)).collect();
-    for found in keys.iter() {
-        if let Some(newest) = volume_of(found).and_then(|at| newest.get_mut(&at)) {
-            *newest = found.created.max(*newest);
-        }
-    }
-    for found in keys.iter_mut().filter(|found| found.disclosed) {
-        let newest = volume_of(found).and_then(|at| *newest.get(&at)?);
-        found.disclosed = found.created >= newest || found.created.is_none();
     }
 }

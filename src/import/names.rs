@@ -209,6 +209,10 @@ pub(super) fn same_id(
 /// Parses a timestamp as written by LDAP, SQL, JSON or PowerShell. A time without an offset is
 /// treated as UTC. Returns `None` if the text is invalid or ambiguous, such as `3/4/2026`.
 pub(super) fn time(text: &str) -> Option<Timestamp> {
+    // Most rows have no object name, and trying every format on it would slow them all down.
+    if text.is_empty() {
+        return None;
+    }
     // .NET on Linux and recent Windows put a narrow space before AM and PM.
     let text = text.split('{').next()?.trim().replace('\u{202f}', " ").replace("\\+", "+");
     let text = text.as_str();

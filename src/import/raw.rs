@@ -1,10 +1,11 @@
 //! Raw records before interpretation. They are the same for network sources and for files.
 
+use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use super::SourceLocation;
+use super::{SourceLocation, codec};
 
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct Entry {
     /// The directory entry's location in its import source. Over LDAP, the line is the entry's
     /// sequence number.
@@ -14,6 +15,7 @@ pub struct Entry {
     /// The directory entry's attributes in source order, with one pair per value. Names are in
     /// lower case and without options such as `;binary`. A GUID is either 16 bytes in Microsoft's
     /// byte order or 36 characters of text.
+    #[serde(with = "codec::attributes")]
     pub attributes: Vec<(String, Zeroizing<Vec<u8>>)>,
 }
 

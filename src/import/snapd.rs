@@ -84,9 +84,8 @@ impl SnapdKeys {
             return metadata(1, Computer::default()).refuse(why, results);
         }
         // Add the note only once: one for each of thousands of files would hide all other notes.
-        if !results.notes.iter().any(|note| note.starts_with(FILE_NAME_NOTE)) {
-            results.notes.push(format!("{FILE_NAME_NOTE}, such as {host} for {source}."));
-        }
+        let note = format!("{FILE_NAME_NOTE}, such as {host} for {source}.");
+        results.note_once(FILE_NAME_NOTE, &note);
         let (name, domain) = host.split_once('.').unwrap_or((host, ""));
         let (name, domain) = (name.to_owned(), domain.to_owned());
         let computer = Computer { domain, name, ..Computer::default() };

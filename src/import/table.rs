@@ -372,7 +372,7 @@ impl<'a> TableImporter<'a> {
         let has = |field: &str| self.columns.contains_key(field);
         let cell = |field: &str| cell(&self.columns, row, field);
         if let Some(device) = cell("device") {
-            results.aliases.insert(placeholder_computer(device), metadata.computer.clone());
+            results.aliases.push((placeholder_computer(device), metadata.computer.clone()));
         }
         // Entra also lists phones, and a directory lists objects of every class.
         let is_other =

@@ -1,11 +1,13 @@
+use std::collections::BTreeMap;
 use std::io::Write as _;
 
-use holdfast_core::domain::{ProtectorKind, RecoveryKey, VolumeKind};
+use holdfast_core::domain::{ProtectorId, ProtectorKind, RecoveryKey, VolumeKind};
 use proptest::prelude::*;
 
 use super::*;
 
 mod malformed;
+mod memory;
 mod metadata;
 mod printed;
 mod snapd;
@@ -24,20 +26,54 @@ macro_rules! sample {
     };
 }
 
-fn imported(files: &[&str]) -> ImportResult {
+/// A [`MergedImport`] in memory.
+#[derive(Debug)]
+struct Imported {
+    keys: Vec<FoundKey>,
+    computers: usize,
+    without_key: Vec<Computer>,
+    refused: Vec<RefusedKey>,
+    incomplete: Vec<IncompleteSource>,
+    notes: Vec<String>,
+    listed: BTreeMap<ProtectorId, ListedKey>,
+    shared: Vec<SharedKey>,
+}
+
+/// Returns all records of a list.
+pub(crate) fn all<T: serde::Serialize + serde::de::DeserializeOwned>(
+    list: &SpillList<T>,
+) -> Vec<T> {
+    list.iter().map(Result::unwrap).collect()
+}
+
+fn merged(results: ImportResult) -> Imported {
+    let merged = merge(results).unwrap();
+    Imported {
+        keys: all(&merged.keys),
+        computers: merged.computers,
+        without_key: all(&merged.without_key),
+        refused: all(&merged.refused),
+        incomplete: all(&merged.incomplete),
+        notes: all(&merged.notes),
+        listed: all(&merged.listed).into_iter().map(|key| (key.protector, key)).collect(),
+        shared: all(&merged.shared),
+    }
+}
+
+fn imported(files: &[&str]) -> Imported {
     let mut imported = ImportResult::default();
     for (number, file) in files.iter().enumerate() {
         let name = format!("file{number}");
         read(&name, file.as_bytes(), &ColumnOverrides::new(), &mut imported).unwrap();
     }
-    merge(&mut imported);
+    let imported = merged(imported);
     let shown = format!("{imported:?}");
     assert!(!shown.contains("052107") && !shown.contains("324522"), "{shown}");
     imported
 }
 
 /// Returns the computer, id and secret of each key, in the format of `expected.txt`.
-fn keys(imported: &ImportResult) -> Vec<String> {
+fn keys(imported: &Imported) -> Vec<String> {
     let line = |found: &FoundKey| {
         let id = found.protector.map_or_else(|| "-".to_owned(), |id| id.to_string());
         format!("{} {id} {}", found.computer.name, found.key.expose_secret())
@@ -51,7 +87,7 @@ fn expected() -> Vec<String> {
     sample!("expected.txt").lines().map(str::to_owned).collect()
 }
 
-fn reasons(imported: &ImportResult) -> Vec<&str> {
+fn reasons(imported: &Imported) -> Vec<&str> {
     imported.refused.iter().map(|refused| refused.reason.as_str()).collect()
 }
 
@@ -68,8 +104,7 @@ fn all_ldif_variants_of_ldapsearch_and_ldbsearch_are_read() {
         let imported = imported(&[file, &file.replace('\n', "\r\n")]);
         assert_eq!(keys(&imported), expected());
         assert!(imported.incomplete.is_empty() && imported.refused.is_empty(), "{imported:?}");
-        let without: Vec<_> =
-            computers_without_key(&imported).into_iter().map(|c| c.name.as_str()).collect();
+        let without: Vec<_> = imported.without_key.iter().map(|c| c.name.as_str()).collect();
         assert_eq!(without, ["PC-0003"]);
         assert!(imported.keys.iter().all(|key| key.repaired.is_none() && key.created.is_some()));
         assert!(imported.keys.iter().all(|key| key.computer.domain == "corp.example"));
@@ -202,7 +237,7 @@ fn text_of_any_encoding_is_read() {
     ] {
         let mut imported = ImportResult::default();
         read("f", &*bytes, &ColumnOverrides::new(), &mut imported).unwrap();
-        assert_eq!(keys(&imported), [format!("{name} {ID} {KEY}")]);
+        assert_eq!(keys(&merged(imported)), [format!("{name} {ID} {KEY}")]);
     }
 }
 
@@ -249,10 +284,7 @@ fn entra_device_names_are_resolved_from_another_file() {
         let imported = imported(&files);
         assert_eq!(keys(&imported), [format!("PC-0042 {ID} {KEY}")]);
         assert_eq!(imported.keys[0].volume_kind, VolumeKind::FixedData);
-        assert!(
-            imported.incomplete.is_empty() && computers_without_key(&imported).is_empty(),
-            "{imported:?}"
-        );
+        assert!(imported.incomplete.is_empty() && imported.without_key.is_empty(), "{imported:?}");
     }
     assert!(imported(&[&page("", "")]).incomplete[0].remedy.contains("$select=key"));
     let next = page(&format!(",\"key\":\"{KEY}\""), "\"@odata.nextLink\":\"https://graph\",");
@@ -299,7 +331,7 @@ fn other_records_in_dumps_are_neither_keys_nor_computers() {
     for file in [&crypt, &fleet] {
         let imported = imported(&[file]);
         assert_eq!(keys(&imported), [format!("PC-0042 - {KEY}")]);
-        assert_eq!((reasons(&imported), imported.computers.len()), (vec![], 1), "{imported:?}");
+        assert_eq!((reasons(&imported), imported.computers), (vec![], 1), "{imported:?}");
         assert!(imported.incomplete.is_empty(), "{imported:?}");
         assert!(
             imported.notes.iter().all(|note| !note.contains("list of computers")),
@@ -343,11 +375,7 @@ fn netbios_and_dns_domain_names_match_the_same_computer() {
             format!("dn: CN=PC1,OU=a,{domain}\nobjectClass: computer\nsAMAccountName: PC1$\n\n")
         };
         let directory = computer("DC=corp,DC=example") + &computer("DC=lab,DC=example");
-        assert_eq!(
-            computers_without_key(&imported(&[&table, &directory])).len(),
-            without,
-            "{domain}"
-        );
+        assert_eq!(imported(&[&table, &directory]).without_key.len(), without, "{domain}");
     }
 }
 
@@ -356,7 +384,7 @@ fn computer_without_domain_is_matched_by_unique_name() {
     let plain = format!("Name,KeyId,Key\npc1,{ID},{KEY}\n");
     let domain = |others: &str| {
         let imported = imported(&[&plain, &format!("Name,Domain\n{others}")]);
-        (imported.keys[0].computer.domain.clone(), imported.computers.len())
+        (imported.keys[0].computer.domain.clone(), imported.computers)
     };
     assert_eq!(domain("PC1,corp.example\n"), ("corp.example".to_owned(), 1));
     assert_eq!(domain("PC1,corp.example\nPC1,CORP\n"), ("corp.example".to_owned(), 1));
@@ -380,7 +408,7 @@ fn disclosed_key_that_was_replaced_needs_no_rotation() {
             "Name,RecoveryKeyId,RecoveryKey,LastUpdateTime,Disclosed\nPC1,{ID},{KEY},2025-01-01,1\nPC1,{OTHER_ID},{OTHER},{second},0\n"
         )
     };
-    let due = |imported: ImportResult| imported.keys.iter().any(|key| key.disclosed);
+    let due = |imported: Imported| imported.keys.iter().any(|key| key.disclosed);
     assert!(!due(imported(&[&table("2025-02-01")])));
     assert!(due(imported(&[&table("2024-02-01")])));
     // Two keys without a computer name may belong to different computers.
@@ -429,8 +457,7 @@ fn survives(text: &str) {
     if let Err(error) = read("f", text.as_bytes(), &ColumnOverrides::new(), &mut imported) {
         assert!(!format!("{error:?}{error}").contains("052107"));
     }
-    merge(&mut imported);
-    computers_without_key(&imported);
+    let imported = merged(imported);
     assert!(!format!("{imported:?}").contains("052107"));
 }
 
@@ -485,7 +512,7 @@ fn a_million_keys_are_read_in_seconds() {
         let (start, mut imported) = (std::time::Instant::now(), ImportResult::default());
         read("f", &*file, &ColumnOverrides::new(), &mut imported).unwrap();
         let read = start.elapsed();
-        merge(&mut imported);
+        let imported = merge(imported).unwrap();
         println!("{} bytes: read in {read:?}, merged after {:?}", file.len(), start.elapsed());
         assert_eq!((imported.keys.len(), imported.refused.len()), (1_000_000, 0));
     }

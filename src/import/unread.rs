@@ -3,8 +3,7 @@
 //! that a reader does not expect.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
+use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hasher as _};
 use std::io::{self, Read};
 use std::rc::Rc;
@@ -14,6 +13,7 @@ use zeroize::Zeroizing;
 
 use super::IncompleteSource;
 use super::key::is_key;
+use super::spill::{SpillError, SpillList};
 
 /// The length of the longest recovery key format, which is systemd's, in bytes.
 const MAX_KEY_BYTES: usize = 71;
@@ -87,28 +87,32 @@ pub(super) fn holds_key(text: &str) -> bool {
 }
 
 /// Hashes of the recovery keys that an import file's reader has accepted or refused.
-#[derive(Default)]
-pub(super) struct HandledKeys(BTreeSet<u64>);
+#[derive(Debug)]
+pub(super) struct HandledKeys(SpillList<u64>);
+
+impl Default for HandledKeys {
+    fn default() -> Self {
+        Self(SpillList::of_numbers())
+    }
+}
 
 impl HandledKeys {
     /// Marks every recovery key in `text` as handled, so that it is not reported as unread.
     pub(super) fn add(&mut self, text: &str) {
-        each_key(text, |key| {
-            self.0.insert(key);
-        });
+        each_key(text, |key| self.0.push(key));
     }
 }
 
-impl fmt::Debug for HandledKeys {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} keys", self.0.len())
+/// Hashes of all words in an import file that look like recovery keys, each with its line.
+#[derive(Clone)]
+pub(super) struct SeenKeys(Rc<RefCell<SpillList<(u64, u64)>>>);
+
+impl Default for SeenKeys {
+    fn default() -> Self {
+        let by_hash = SpillList::<(u64, u64)>::sorted(|(hash, _), key| _ = key.number(*hash));
+        Self(Rc::new(RefCell::new(by_hash)))
     }
 }
-
-/// Hashes of all words in an import file that look like recovery keys, each with the line where it
-/// first appears.
-#[derive(Clone, Default)]
-pub(super) struct SeenKeys(Rc<RefCell<BTreeMap<u64, u64>>>);
 
 impl SeenKeys {
     /// Wraps a reader of UTF-8 text, so that every recovery key in the text is recorded as seen
@@ -123,20 +127,28 @@ impl SeenKeys {
         &self,
         source: &Arc<str>,
         handled: &HandledKeys,
-    ) -> Option<IncompleteSource> {
-        let seen = self.0.borrow();
-        let unread = seen.iter().filter(|(key, _)| !handled.0.contains(key));
-        let count = unread.clone().count();
-        let lines: BTreeSet<u64> = unread.map(|(_, line)| *line).collect();
-        let lines: Vec<String> = lines.iter().take(MAX_LINES).map(u64::to_string).collect();
-        (count > 0).then(|| IncompleteSource {
+    ) -> Result<Option<IncompleteSource>, SpillError> {
+        let (seen, mut handled) = (self.0.borrow(), handled.0.iter());
+        let (mut count, mut lines, mut previous) = (0_u64, BTreeSet::new(), None);
+        for word in seen.iter() {
+            let (hash, line) = word?;
+            if previous.replace(hash) != Some(hash) && !handled.skip_to(&hash)? {
+                count += 1;
+                lines.insert(line);
+                if lines.len() > MAX_LINES {
+                    lines.pop_last();
+                }
+            }
+        }
+        let lines: Vec<String> = lines.iter().map(u64::to_string).collect();
+        Ok((count > 0).then(|| IncompleteSource {
             source: Arc::clone(source),
             symptom: format!(
                 "recovery keys that were not read, because they are in no column of their own or in a second one: {count} (line {})",
                 lines.join(", ")
             ),
             remedy: "a CSV with one row for each key, and the key, its id and the computer in columns with names".to_owned(),
-        })
+        }))
     }
 }
 
@@ -152,9 +164,7 @@ impl<R: Read> Read for ScanningReader<R> {
         let is_end = count == 0 && !buffer.is_empty();
         let bytes: &[u8] = if is_end { b" " } else { buffer.get(..count).unwrap_or_default() };
         let mut seen = self.seen.0.borrow_mut();
-        self.words.push(bytes, |key, line| {
-            seen.entry(key).or_insert(line);
-        });
+        self.words.push(bytes, |key, line| seen.push((key, line)));
         Ok(count)
     }
 }

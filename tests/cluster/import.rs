@@ -143,6 +143,26 @@ async fn after_a_join_an_old_key_names_the_newest_and_is_retired_once_disclosed(
     assert!(found.contains(&newest), "{found}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn large_import_changes_nothing_on_a_full_temporary_disk_and_succeeds_afterwards() {
+    let harness = Harness::start().await;
+    harness.cluster.grant(&operator("mia"), &[Role::DataMigration]).await.unwrap();
+    let mia = harness.cluster.operator(&operator("mia")).unwrap();
+    let row = |n| format!("PC-{n},{},{}\n", uuid::Uuid::new_v4(), new_key().expose_secret());
+    let rows = (0..30).map(row).collect::<String>().repeat(40);
+    // Each record holds the path of its file, so a long path fills the memory with few rows.
+    let file = harness.cluster.dir().join("./".repeat(1900)).join("keys.csv");
+    write_file(&file, format!("Computer,KeyId,Key\n{rows}").as_bytes());
+    let import = ["import", file.to_str().unwrap(), "--yes", "-o", "json"];
+    let error = harness.run_on_full_disk(&mia, &import).await.assert_code(1).stderr();
+    assert!(
+        error.contains("cannot use a temporary file in") && error.contains("TMPDIR"),
+        "{error}"
+    );
+    let report = harness.run(&mia, &import).await.assert_code(0).json();
+    assert_eq!([&report["taken"], &report["known"]], [30, 0], "{report}");
+}
+
 /// Runs a shell command with `input` on its standard input, and returns true if it succeeds.
 fn shell(line: &str, input: &str) -> bool {
     let mut shell = Command::new("sh").args(["-c", line]).stdin(Stdio::piped()).spawn().unwrap();

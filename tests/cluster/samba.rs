@@ -300,8 +300,8 @@ async fn hidden_keys_are_counted(samba: &Samba) {
         assert_eq!(result.listed.len(), hidden, "hidden keys are named");
         let what = format!("{hidden} of {all} recovery keys are hidden from {user}");
         assert_eq!(
-            result.incomplete.iter().map(|short| &short.symptom).collect::<Vec<_>>(),
-            [&what]
+            result.incomplete.iter().map(|short| short.unwrap().symptom).collect::<Vec<_>>(),
+            [what]
         );
     }
 }

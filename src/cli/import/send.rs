@@ -5,7 +5,7 @@ use std::sync::Arc;
 use holdfast_client::console::CliError;
 use holdfast_client::{Client, ImportOutcome, NewImport};
 use holdfast_core::domain::{DeviceId, ProtectorId, Text, VolumeId, limits};
-use holdfast_import::{FoundKey, VolumeName};
+use holdfast_import::{FoundKey, SpillError, SpillList, VolumeName};
 use zeroize::Zeroizing;
 
 /// Number of keys per import request. A server processes imports slowly while agents are writing,
@@ -15,6 +15,11 @@ pub(crate) const BATCH_SIZE: usize = limits::MAX_IMPORTED_KEYS / 4;
 const MAX_PACKAGE_BYTES: usize = 60 * 1024;
 /// Maximum number of derived ids that are tried for one computer's imported keys that have no id.
 const MAX_KEYS_WITHOUT_ID: u32 = 1000;
+
+/// Converts the failure of a temporary file to the error of the command.
+pub(crate) fn spill_error(error: SpillError) -> CliError {
+    CliError::failed(error.to_string())
+}
 
 /// A key that was sent in an import request, and the outcome that the server reported for it.
 pub(crate) struct SentKey {
@@ -35,7 +40,7 @@ pub(crate) struct PendingKey {
 
 impl PendingKey {
     /// Prepares a key, or returns why it is refused. Anything that is left out is added to `notes`.
-    pub(crate) fn new(found: FoundKey, notes: &mut Vec<String>) -> Result<Self, String> {
+    pub(crate) fn new(found: FoundKey, notes: &mut SpillList<String>) -> Result<Self, String> {
         let host_name = found.computer.qualified_name();
         let number = u32::from(found.protector.is_none());
         if number > 0 && host_name.is_empty() {

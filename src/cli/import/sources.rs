@@ -14,9 +14,11 @@ use holdfast_core::tls::provider_config;
 use holdfast_import::live::graph::{self, EntraConfig};
 use holdfast_import::live::ldap::{self, Trust};
 use holdfast_import::live::sql;
-use holdfast_import::{ColumnOverrides, DirectoryImporter, ImportResult, TableImporter};
+use holdfast_import::{ColumnOverrides, DirectoryImporter, ImportResult, ReadError, TableImporter};
 use rustls_pki_types::CertificateDer;
 use zeroize::Zeroizing;
+
+use super::send::spill_error;
 
 /// The field names that `--column` accepts for mapping a column of an import source.
 const COLUMNS: [&str; 8] =
@@ -271,5 +273,8 @@ fn read_file(
     let name = path.display().to_string();
     let file = File::open(path).map_err(|error| CliError::usage(format!("{name}: {error}")))?;
     let read = holdfast_import::read(&name, file, columns, imported);
-    read.map_err(|error| CliError::usage(with_causes(&error)))
+    read.map_err(|error| match error {
+        ReadError::Spill(error) => spill_error(error),
+        ReadError::Io { .. } | ReadError::Format { .. } => CliError::usage(with_causes(&error)),
+    })
 }

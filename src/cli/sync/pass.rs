@@ -106,18 +106,22 @@ impl<'a> Synchroniser<'a> {
 
     async fn import(&mut self, ids: &[ProtectorId]) -> Result<(), Failure> {
         let mut read = self.source.read(ids).await?;
-        for key in read.refused {
+        for key in read.refused.iter() {
+            let key = key?;
             self.refuse(key.protector, &key.computer, &key.reason);
         }
-        for SharedKey { kept, other, .. } in read.shared {
+        for shared in read.shared.iter() {
+            let SharedKey { kept, other, .. } = shared?;
             let (kept, other) = (kept.qualified_name(), other.qualified_name());
             read.notes
                 .push(format!("a key of {other} is also one of {kept}, and is imported there"));
         }
         let mut pending = Vec::new();
-        for found in read.keys {
+        for found in read.keys.iter() {
+            let found = found?;
             let (id, computer) = (found.protector, found.computer.name.clone());
-            read.notes.extend(found.repaired.map(|how| format!("a key of {computer}: {how}")));
+            read.notes
+                .extend(found.repaired.as_ref().map(|how| format!("a key of {computer}: {how}")));
             match PendingKey::new(found, &mut read.notes) {
                 Ok(key) => pending.push(key),
                 Err(reason) => self.refuse(id, &computer, &reason),
@@ -137,7 +141,10 @@ impl<'a> Synchroniser<'a> {
         }
         if imported > 0 {
             tracing::info!(source = self.name, keys = imported, "new keys were imported");
-            read.notes.iter().for_each(|note| tracing::info!(source = self.name, "note: {note}"));
+            for note in read.notes.iter() {
+                let note = note?;
+                tracing::info!(source = self.name, "note: {note}");
+            }
         }
         Ok(())
     }

@@ -6,10 +6,10 @@ use holdfast_client::ClientError;
 use holdfast_client::console::CliError;
 use holdfast_core::causes::with_causes;
 use holdfast_core::domain::ProtectorId;
-use holdfast_import::ImportResult;
 use holdfast_import::live::Listing;
 use holdfast_import::live::graph::{EntraFeed, GraphError};
 use holdfast_import::live::ldap::{DirectoryError, DirectoryFeed};
+use holdfast_import::{MergedImport, SpillError};
 
 /// The pause between two passes over a domain controller.
 const DIRECTORY_INTERVAL: Duration = Duration::from_secs(15);
@@ -50,8 +50,16 @@ impl From<GraphError> for Failure {
     fn from(error: GraphError) -> Self {
         match error {
             GraphError::Login(..) | GraphError::Forbidden(..) => Self::Denied(error.to_string()),
-            GraphError::GraphResponse(..) => Self::Unavailable(error.to_string()),
+            GraphError::GraphResponse(..) | GraphError::Spill(_) => {
+                Self::Unavailable(error.to_string())
+            }
         }
+    }
+}
+
+impl From<SpillError> for Failure {
+    fn from(error: SpillError) -> Self {
+        Self::Unavailable(error.to_string())
     }
 }
 
@@ -88,7 +96,7 @@ impl Source {
         })
     }
 
-    pub(super) async fn read(&mut self, ids: &[ProtectorId]) -> Result<ImportResult, Failure> {
+    pub(super) async fn read(&mut self, ids: &[ProtectorId]) -> Result<MergedImport, Failure> {
         Ok(match self {
             Self::Directory(feed) => feed.read(ids).await?,
             Self::Entra(feed) => feed.read(ids).await?,

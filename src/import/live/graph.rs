@@ -18,7 +18,7 @@ use http::{Method, Request, Response, StatusCode};
 use serde_json::Value;
 use zeroize::Zeroizing;
 
-use crate::{ImportResult, RefusedKey, SourceLocation};
+use crate::{ImportResult, RefusedKey, SourceLocation, SpillError};
 pub use feed::EntraFeed;
 
 /// Maximum number of concurrent requests to Microsoft Graph, which responds to more with HTTP 429.
@@ -64,8 +64,8 @@ pub struct EntraConfig {
     pub fetcher: Fetcher,
 }
 
-/// An error from reading an Entra tenant through Microsoft Graph. The last field of each variant is
-/// the reason.
+/// An error from reading an Entra tenant through Microsoft Graph. The last text of a variant is the
+/// reason.
 #[derive(Debug, thiserror::Error)]
 pub enum GraphError {
     /// A request to Microsoft Graph or the login service got no response, or an unusable one. Holds
@@ -81,6 +81,9 @@ pub enum GraphError {
          needs a role besides, such as Security Reader"
     )]
     Forbidden(String, String),
+    /// A temporary file cannot be written or read.
+    #[error(transparent)]
+    Spill(#[from] SpillError),
 }
 
 /// Reads the devices of a tenant and then its recovery keys, and passes each page to `on_page`.
@@ -110,6 +113,8 @@ pub async fn read(
                 client.add_keys(&mut page, results, &mut line).await?;
             }
             on_page(results, page);
+            // Each key that is read is audited, so do not read keys that cannot be kept.
+            results.keys.check()?;
         }
     }
     Ok(())

@@ -6,7 +6,6 @@
 
 mod feed;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,7 +22,7 @@ use zeroize::Zeroizing;
 use crate::directory::REQUIRED_RIGHTS;
 use crate::key::KeyMetadata;
 use crate::names::{ParsedDn, other_domain};
-use crate::{Entry, ImportResult, IncompleteSource, SourceLocation};
+use crate::{Entry, ImportResult, IncompleteSource, SourceLocation, SpillError, SpillList};
 pub use feed::DirectoryFeed;
 
 /// Number of entries per page of an LDAP search, which is the most that a domain controller
@@ -119,6 +118,9 @@ pub enum DirectoryError {
     /// `defaultNamingContext`.
     #[error("{0} has no defaultNamingContext: it is not a domain controller")]
     NotActiveDirectory(Arc<str>),
+    /// A temporary file cannot be written or read.
+    #[error(transparent)]
+    Spill(#[from] SpillError),
 }
 
 impl DirectoryError {
@@ -140,38 +142,31 @@ pub async fn read(
 ) -> Result<(), DirectoryError> {
     let mut session = Session::open(directory).await?;
     let base = session.base().await?;
-    let mut hidden = BTreeSet::new();
+    let (mut names, mut readable) = (SpillList::of_texts(), SpillList::of_texts());
     let mut other_domains = Vec::new();
     session
         .search(&base, ANY_OBJECT, NO_ATTRIBUTES, results, |_, item| match item {
             SearchItem::Entry(entry) => {
-                hidden.extend(Some(entry.dn).filter(|dn| is_recovery_key(dn)))
+                names.extend(Some(entry.dn).filter(|dn| is_recovery_key(dn)))
             }
             SearchItem::Referral(url) => other_domains.extend(other_domain(&url)),
         })
         .await?;
-    let named = hidden.len();
     session
         .search(&base, SEARCH_FILTER, ATTRIBUTES, results, |results, item| {
             if let SearchItem::Entry(entry) = item {
-                hidden.remove(&entry.dn);
+                if is_recovery_key(&entry.dn) {
+                    readable.push(&entry.dn);
+                }
                 on_entry(results, entry);
             }
         })
         .await?;
-    for (line, dn) in (1..).zip(&hidden) {
-        let ParsedDn { id: Some(id), computer, .. } = ParsedDn::new(dn) else { continue };
-        let location = SourceLocation { source: Arc::clone(&session.server), line };
-        KeyMetadata::new(location, computer, Some(id)).record_listed(id, REQUIRED_RIGHTS, results);
-    }
-    if !hidden.is_empty() {
+    let (named, hidden) = list_hidden(&session.server, &names, &readable, results)?;
+    if hidden > 0 {
         results.incomplete.push(IncompleteSource {
             source: Arc::clone(&session.server),
-            symptom: format!(
-                "{} of {named} recovery keys are hidden from {}",
-                hidden.len(),
-                directory.user
-            ),
+            symptom: format!("{hidden} of {named} recovery keys are hidden from {}", directory.user),
             remedy: "an account that may read msFVE-RecoveryInformation objects (read all properties, and control access); by default \
                      only domain admins may"
                 .to_owned(),
@@ -184,6 +179,31 @@ pub async fn read(
         ));
     }
     Ok(())
+}
+
+/// Records the recovery objects that are among `names` but not `readable` as listed keys. Returns
+/// the numbers of all objects and of the hidden ones.
+fn list_hidden(
+    server: &Arc<str>,
+    names: &SpillList<String>,
+    readable: &SpillList<String>,
+    results: &mut ImportResult,
+) -> Result<(u64, u64), SpillError> {
+    let (mut names, mut readable) = (names.iter(), readable.iter());
+    let (mut named, mut hidden) = (0, 0);
+    while let Some(dn) = names.next().transpose()? {
+        // A paged search may return an object again if it changes in the meantime.
+        while names.next_if(|next| *next == dn)?.is_some() {}
+        named += 1;
+        if readable.skip_to(&dn)? {
+            continue;
+        }
+        hidden += 1;
+        let ParsedDn { id: Some(id), computer, .. } = ParsedDn::new(&dn) else { continue };
+        let location = SourceLocation { source: Arc::clone(server), line: hidden };
+        KeyMetadata::new(location, computer, Some(id)).record_listed(id, REQUIRED_RIGHTS, results);
+    }
+    Ok((named, hidden))
 }
 
 /// Returns true if `dn` names a recovery key: a timestamp followed by the key id in braces. The

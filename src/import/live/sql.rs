@@ -84,7 +84,7 @@ pub async fn read(
                 .map(|cell| cell.map_or_else(String::new, |cell| cell.to_string()));
             let (name, domain) =
                 (cells.next().unwrap_or_default(), cells.next().unwrap_or_default());
-            results.computers.insert(Computer { domain, name, device: None, deleted: false });
+            results.computers.push(Computer { domain, name, device: None, deleted: false });
         })
         .await?;
     database

@@ -125,7 +125,7 @@ fn damaged_or_missing_key_in_windows_output_is_reported() {
     // The last word has 16 bytes.
     let saved = imported(&[&format!("Bezeichner:\n{ID}\nSchlüssel zur Verschlüsselung\n{KEY}\n")]);
     assert_eq!(keys(&saved), [format!(" {ID} {KEY}")]);
-    assert_eq!(computers_without_key(&imported(&[&volume(r#""Tpm""#)])).len(), 1);
+    assert_eq!(imported(&[&volume(r#""Tpm""#)]).without_key.len(), 1);
 }
 
 #[test]

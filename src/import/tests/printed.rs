@@ -4,11 +4,11 @@
 use super::*;
 
 #[track_caller]
-fn assert_clean(file: &str, expected: &[String]) -> ImportResult {
+fn assert_clean(file: &str, expected: &[String]) -> Imported {
     let imported = imported(&[file]);
     assert_eq!(keys(&imported), expected, "{file}\n{imported:?}");
     assert!(imported.incomplete.is_empty() && imported.refused.is_empty(), "{file}\n{imported:?}");
-    assert!(computers_without_key(&imported).is_empty(), "{file}\n{imported:?}");
+    assert!(imported.without_key.is_empty(), "{file}\n{imported:?}");
     imported
 }
 
@@ -29,7 +29,7 @@ fn powershell_tables_lists_and_transcripts_are_read() {
         assert!(imported.keys.iter().all(|key| key.created.is_some()), "{imported:?}");
     }
     let failed = imported(&[include_str!("../samples/pwsh-transcript-csv.txt")]);
-    assert_eq!((keys(&failed), failed.computers.len()), (expected(), 3));
+    assert_eq!((keys(&failed), failed.computers), (expected(), 3));
     assert_eq!(failed.keys.iter().map(|key| key.location.line).min(), Some(22));
     assert_eq!(failed.incomplete[0].symptom, "the exporting tool reported an error (line 29, 34)");
     let cut = imported(&[include_str!("../samples/pwsh-table-cut.txt")]);
@@ -80,7 +80,7 @@ fn table_without_a_header_and_with_two_guids_needs_the_id_column() {
     assert!(error.to_string().contains("--column id=NUMBER"), "{error}");
     let chosen = ColumnOverrides::from([("id".to_owned(), "3".to_owned())]);
     read("f", file.as_bytes(), &chosen, &mut imported).unwrap();
-    assert_eq!(keys(&imported), [format!("PC1 {ID} {KEY}")]);
+    assert_eq!(keys(&merged(imported)), [format!("PC1 {ID} {KEY}")]);
 }
 
 #[test]
@@ -176,7 +176,7 @@ fn dsquery_ldp_and_unpadded_sqlcmd_are_read() {
 fn error_of(file: &str) -> String {
     let mut imported = ImportResult::default();
     let error = read("f", file.as_bytes(), &ColumnOverrides::new(), &mut imported).unwrap_err();
-    merge(&mut imported);
+    let imported = merged(imported);
     assert!(keys(&imported).iter().all(|key| both().contains(key)), "{imported:?}");
     error.to_string()
 }

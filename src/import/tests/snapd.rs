@@ -6,10 +6,10 @@ const TEXT: &str = "61665-00531-54469-09783-47273-19035-40077-28287";
 const BYTES: &[u8] = b"\xe1\xf0\x13\x02\xc5\xd4\x37\x26\xa9\xb8\x5b\x4a\x8d\x9c\x7f\x6e";
 const REINSTALL: &str = "12849-13363-13877-14391-12345-12849-13363-13877";
 
-fn import_file(name: &str, file: impl AsRef<[u8]>) -> ImportResult {
+fn import_file(name: &str, file: impl AsRef<[u8]>) -> Imported {
     let mut imported = ImportResult::default();
     read(name, file.as_ref(), &ColumnOverrides::new(), &mut imported).unwrap();
-    merge(&mut imported);
+    let imported = merged(imported);
     assert!(!format!("{imported:?}").contains("54469"), "{imported:?}");
     imported
 }

@@ -116,7 +116,7 @@ fn invalid_key_is_refused_with_its_cause_and_never_shown() {
     }
     let zeros = "019151563200557084108284218900415437694144239976";
     let lost = imported(&[&format!("Computer,Key\nPC1,{}\n", &zeros[1..])]);
-    assert!(lost.keys[0].repaired.unwrap().contains("zeros"));
+    assert!(lost.keys[0].repaired.as_ref().unwrap().contains("zeros"));
     assert_eq!(lost.keys[0].key.expose_secret().replace('-', ""), zeros);
 }
 
@@ -146,7 +146,7 @@ fn columns_can_be_chosen() {
     let choose = |columns: &[(&str, &str)]| {
         let columns = columns.iter().map(|(a, b)| ((*a).to_owned(), (*b).to_owned())).collect();
         let mut imported = ImportResult::default();
-        read("f", file.as_bytes(), &columns, &mut imported).map(|()| imported)
+        read("f", file.as_bytes(), &columns, &mut imported).map(|()| merged(imported))
     };
     let chosen = choose(&[("id", "c"), ("computer", "A"), ("kind", "d")]).unwrap();
     assert_eq!(keys(&chosen), [format!("PC1 {ID} {KEY}")]);

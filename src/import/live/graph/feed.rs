@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 
 use super::{Client, DEVICES_PATH, EntraConfig, GraphError, KEYS_PATH, response_error};
 use crate::live::Listing;
-use crate::{ColumnOverrides, ImportResult};
+use crate::{ColumnOverrides, ImportResult, MergedImport};
 
 /// The state of a continuous import from an Entra tenant, with an application's secret.
 pub struct EntraFeed {
@@ -55,7 +55,7 @@ impl EntraFeed {
     ///
     /// # Errors
     /// Fails if the tenant cannot be queried.
-    pub async fn read(&mut self, ids: &[ProtectorId]) -> Result<ImportResult, GraphError> {
+    pub async fn read(&mut self, ids: &[ProtectorId]) -> Result<MergedImport, GraphError> {
         let client = Client::of_application(&self.config).await?;
         let device_id = |entry: &Value| Some(entry.get("deviceId")?.as_str()?.to_lowercase());
         if self.devices.is_none() {
@@ -77,11 +77,11 @@ impl EntraFeed {
             )
             .map_err(|error| response_error(KEYS_PATH, &with_causes(&error)))?;
         }
-        crate::merge(&mut results);
-        if let Some(id) = results.listed.keys().next() {
+        let results = crate::merge(results)?;
+        if let Some(listed) = results.listed.iter().next().transpose()? {
             self.withheld = Some(format!(
                 "Graph returned key {} without its secret: grant the application BitlockerKey.Read.All",
-                id.prefix()
+                listed.protector.prefix()
             ));
         }
         Ok(results)

@@ -181,8 +181,10 @@ async fn all_keys_are_read_despite_throttling_and_token_expiry() {
             pages.iter().all(|page| page.get("@odata.nextLink").is_none()),
             "all pages are here"
         );
-        let refused: Vec<_> =
-            results.refused.iter().map(|refused| refused.protector.unwrap().to_string()).collect();
+        let refused: Vec<_> = crate::tests::all(&results.refused)
+            .iter()
+            .map(|refused| refused.protector.unwrap().to_string())
+            .collect();
         assert_eq!(refused, [id(DELETED_KEY)]);
         let tenant = tenant.lock().unwrap();
         assert_eq!(tenant.tokens, 2, "{:?}", tenant.token_requests);
@@ -219,5 +221,5 @@ async fn feed_lists_all_ids_and_reads_only_the_requested_keys() {
     let read = format!("{KEYS_PATH}/{}?$select=key", id(1));
     assert_eq!(tenant.lock().unwrap().seen, BTreeSet::from([read]));
     // The fake tenant's secrets are not valid keys.
-    assert_eq!(results.refused[0].computer, "PC-0042");
+    assert_eq!(crate::tests::all(&results.refused)[0].computer, "PC-0042");
 }

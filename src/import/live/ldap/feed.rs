@@ -17,7 +17,7 @@ use super::{
 };
 use crate::live::Listing;
 use crate::names::{self, ParsedDn};
-use crate::{DirectoryImporter, Entry, ImportResult};
+use crate::{DirectoryImporter, Entry, ImportResult, MergedImport};
 
 /// Matches a recovery object only if the account may read its password, without transferring it.
 const READABLE_KEY: &str = "(&(objectClass=msFVE-RecoveryInformation)(msFVE-RecoveryPassword=*))";
@@ -182,7 +182,7 @@ impl DirectoryFeed {
     ///
     /// # Errors
     /// Fails if the domain controller cannot be queried.
-    pub async fn read(&mut self, ids: &[ProtectorId]) -> Result<ImportResult, DirectoryError> {
+    pub async fn read(&mut self, ids: &[ProtectorId]) -> Result<MergedImport, DirectoryError> {
         let server: Arc<str> = self.config.address.as_str().into();
         let session = self.session.as_mut();
         let session =
@@ -197,9 +197,9 @@ impl DirectoryFeed {
                 None => self.is_in_doubt = true,
             }
         }
-        crate::merge(&mut results);
-        if let Some((id, listed)) = results.listed.first_key_value() {
-            let (user, computer) = (&self.config.user, &listed.computer.name);
+        let results = crate::merge(results)?;
+        if let Some(listed) = results.listed.iter().next().transpose()? {
+            let (user, id, computer) = (&self.config.user, listed.protector, &listed.computer.name);
             let what =
                 format!("{user} may not read the password of key {} of {computer}", id.prefix());
             self.withheld.get_or_insert(format!("{what}: {REMEDY}"));
@@ -243,7 +243,8 @@ impl Session {
             SearchItem::Entry(_) | SearchItem::Referral(_) => {}
         };
         self.search(base, filter, attributes, &mut results, each).await?;
-        match results.incomplete.pop() {
+        let cut = results.incomplete.iter().next().transpose()?;
+        match cut {
             Some(cut) => {
                 let what = format!("{}. Needed: {}", cut.symptom, cut.remedy);
                 Err(DirectoryError::Refused(Arc::clone(&self.server), "search", what))

@@ -97,11 +97,8 @@ async fn truncated_response_is_reported_as_incomplete() {
         read.unwrap();
         assert_eq!(entries.len(), 1);
         let what = format!("the response was truncated after 1 entries (result {code})");
-        assert!(
-            results.incomplete.iter().all(|short| short.symptom == what),
-            "{:?}",
-            results.incomplete
-        );
+        let incomplete = crate::tests::all(&results.incomplete);
+        assert!(incomplete.iter().all(|short| short.symptom == what), "{incomplete:?}");
         assert_eq!(results.incomplete.len(), 2, "of the names and of the entries");
     }
 }
@@ -117,7 +114,8 @@ async fn referrals_report_other_domains_but_not_own_partitions() {
     answer.push(done(0x65, 0, ""));
     let (read, results, _) = import("", answer).await;
     read.unwrap();
-    let [note] = results.notes.as_slice() else { panic!("{:?}", results.notes) };
+    let notes = crate::tests::all(&results.notes);
+    let [note] = notes.as_slice() else { panic!("{notes:?}") };
     assert!(note.contains("has no keys of sales.corp.example:"), "{note}");
 }
 

@@ -1,0 +1,345 @@
+//! The report of an import. Each of its lists can be as long as the input, so none is in memory.
+
+use std::io::{self, BufWriter, Write};
+
+use holdfast_client::ImportOutcome;
+use holdfast_client::console::{CliError, Exit, Format, Printer, TextOutput};
+use holdfast_core::domain::ProtectorId;
+use holdfast_import::{Computer, FoundKey, MergedImport, SourceLocation, SpillError, SpillList};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::send::{PendingKey, SentKey, spill_error};
+
+/// Maximum number of lines per list in the text output of an import. JSON output is complete.
+const MAX_LISTED_LINES: usize = 20;
+
+/// Output of `holdfast import`: the counts and problems for the keys of all sources.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct ImportView {
+    /// True if the import was only simulated, so that nothing was changed.
+    dry_run: bool,
+    /// Number of distinct keys that were read from the import sources.
+    keys: usize,
+    computers: usize,
+    taken: usize,
+    known: usize,
+    repaired: SpillList<RepairedView>,
+    refused: SpillList<RefusedView>,
+    /// Keys that a source lists without their secret.
+    withheld: SpillList<NamedKeyView>,
+    /// Keys that are imported although they or their computers were deleted in the source.
+    deleted: SpillList<NamedKeyView>,
+    /// Keys that the sources have below several computers.
+    shared: SpillList<SharedView>,
+    /// Keys that have no id in their source. They can be found only by their computer.
+    without_id: SpillList<WithoutIdView>,
+    /// Names of the computers for which the import sources contain no key.
+    without_key: SpillList<String>,
+    /// Signs that an import source holds more keys than it returned, each with a remedy.
+    short: SpillList<ShortView>,
+    notes: SpillList<String>,
+    /// Keys that are in the import sources but not on the servers. `None` without `--compare`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    missing: Option<SpillList<MissingView>>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct RepairedView {
+    place: String,
+    computer: String,
+    protector_id: Option<ProtectorId>,
+    what: String,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct RefusedView {
+    place: String,
+    computer: String,
+    protector_id: Option<ProtectorId>,
+    why: String,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct NamedKeyView {
+    place: String,
+    computer: String,
+    protector_id: Option<ProtectorId>,
+}
+
+impl NamedKeyView {
+    fn new(place: &SourceLocation, computer: &Computer, id: Option<ProtectorId>) -> Self {
+        Self { place: place.to_string(), computer: computer.qualified_name(), protector_id: id }
+    }
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct SharedView {
+    place: String,
+    computer: String,
+    protector_id: Option<ProtectorId>,
+    /// The other computer, under which the key is imported.
+    imported_under: String,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct WithoutIdView {
+    place: String,
+    computer: String,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct ShortView {
+    source: String,
+    what: String,
+    wanted: String,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct MissingView {
+    computer: String,
+    protector_id: ProtectorId,
+}
+
+impl ImportView {
+    /// Starts the report with the findings about the sources, and returns it with the keys to send.
+    pub(super) fn new(
+        merged: MergedImport,
+        dry_run: bool,
+        compare: bool,
+    ) -> Result<(Self, SpillList<FoundKey>), SpillError> {
+        let view = Self {
+            dry_run,
+            keys: merged.keys.len(),
+            computers: merged.computers,
+            refused: convert(merged.refused, |key| RefusedView {
+                place: key.location.to_string(),
+                computer: key.computer,
+                protector_id: key.protector,
+                why: key.reason,
+            })?,
+            withheld: convert(merged.listed, |key| {
+                NamedKeyView::new(&key.location, &key.computer, Some(key.protector))
+            })?,
+            shared: convert(merged.shared, |key| SharedView {
+                place: key.location.to_string(),
+                computer: key.other.qualified_name(),
+                protector_id: key.protector,
+                imported_under: key.kept.qualified_name(),
+            })?,
+            without_key: convert(merged.without_key, |computer| computer.qualified_name())?,
+            short: convert(merged.incomplete, |short| ShortView {
+                source: short.source.to_string(),
+                what: short.symptom,
+                wanted: short.remedy,
+            })?,
+            notes: merged.notes,
+            missing: compare.then(SpillList::default),
+            ..Self::default()
+        };
+        Ok((view, merged.keys))
+    }
+
+    /// Records the findings about a key, and prepares it for sending unless it is refused.
+    pub(super) fn prepare(&mut self, mut found: FoundKey) -> Option<PendingKey> {
+        let (location, computer) = (found.location.clone(), found.computer.name.clone());
+        let (place, protector_id) = (|| location.to_string(), found.protector);
+        if let Some(what) = found.repaired.take() {
+            let computer = computer.clone();
+            self.repaired.push(RepairedView { place: place(), computer, protector_id, what });
+        }
+        if found.deleted {
+            self.deleted.push(NamedKeyView::new(&location, &found.computer, protector_id));
+        }
+        match PendingKey::new(found, &mut self.notes) {
+            Ok(key) => {
+                if protector_id.is_none() {
+                    self.without_id.push(WithoutIdView { place: place(), computer });
+                }
+                Some(key)
+            }
+            Err(why) => {
+                self.refused.push(RefusedView { place: place(), computer, protector_id, why });
+                None
+            }
+        }
+    }
+
+    /// Records the outcome of a key that was sent.
+    pub(super) fn count(&mut self, sent: SentKey) {
+        let SentKey { location: place, computer, protector, outcome } = sent;
+        match outcome {
+            ImportOutcome::Taken => {
+                self.taken += 1;
+                if let Some(all) = &mut self.missing {
+                    all.push(MissingView { computer, protector_id: protector });
+                }
+            }
+            ImportOutcome::Known => self.known += 1,
+            ImportOutcome::Different | ImportOutcome::Unspecified => {
+                self.refused.push(RefusedView {
+                    place,
+                    computer,
+                    protector_id: Some(protector),
+                    why: "differs from the key already imported with this id, which is kept. If this one is right, `holdfast key escrow` adds it".to_owned(),
+                });
+            }
+        }
+    }
+
+    /// Fails if a list is incomplete because its temporary file could not be written.
+    pub(super) fn check(&self) -> Result<(), SpillError> {
+        self.repaired.check().and(self.refused.check()).and(self.withheld.check())?;
+        self.deleted.check().and(self.shared.check()).and(self.without_id.check())?;
+        self.without_key.check().and(self.short.check()).and(self.notes.check())?;
+        self.missing.as_ref().map_or(Ok(()), SpillList::check)
+    }
+
+    pub(super) fn exit(&self) -> Exit {
+        match &self.missing {
+            _ if !self.short.is_empty() => Exit::Partial,
+            Some(missing) if !missing.is_empty() => Exit::Conflict,
+            _ if !self.refused.is_empty() => Exit::Partial,
+            _ => Exit::Ok,
+        }
+    }
+
+    /// Prints the report. [`Printer::print`] would hold all of the JSON in memory.
+    pub(super) fn print(&self, printer: Printer) -> Result<(), CliError> {
+        self.check().map_err(spill_error)?;
+        if printer.format() != Format::Json {
+            return printer.raw(self.text().map_err(spill_error)?.as_str().as_bytes());
+        }
+        let mut output = BufWriter::new(Output(printer));
+        let written = serde_json::to_writer_pretty(&mut output, self).map_err(io::Error::from);
+        let written = written.and_then(|()| writeln!(output)).and_then(|()| output.flush());
+        written.map_err(|error| CliError::failed(error.to_string()))
+    }
+
+    fn text(&self) -> Result<TextOutput, SpillError> {
+        let taken = if self.dry_run { "new" } else { "imported" };
+        let mut text = TextOutput::new().key_values([
+            ("keys read", self.keys.to_string()),
+            (taken, self.taken.to_string()),
+            ("already stored", self.known.to_string()),
+            ("repaired", self.repaired.len().to_string()),
+            ("refused", self.refused.len().to_string()),
+            ("withheld", self.withheld.len().to_string()),
+            ("without an id", self.without_id.len().to_string()),
+            ("computers", self.computers.to_string()),
+            ("computers without a key", self.without_key.len().to_string()),
+        ]);
+        text = list(text, &self.refused, |RefusedView { place, computer, why, .. }| {
+            format!("refused: {} {why}", describe(&place, None, &computer))
+        })?;
+        text = list(text, &self.causes()?, |(count, why)| match count {
+            1 => format!("refused once: the key {why}"),
+            count => format!("refused {count} times: the key {why}"),
+        })?;
+        text = list(text, &self.withheld, |key| {
+            let key = describe(&key.place, key.protector_id, &key.computer);
+            format!("withheld: {key} is listed without its password")
+        })?;
+        text = list(text, &self.deleted, |key| {
+            let key = describe(&key.place, key.protector_id, &key.computer);
+            format!("deleted in the source: {key} is imported all the same")
+        })?;
+        text = list(text, &self.shared, |key| {
+            format!(
+                "below two computers: {} is also a key of {}, and is imported only under that name",
+                describe(&key.place, key.protector_id, &key.computer),
+                key.imported_under
+            )
+        })?;
+        text = list(text, &self.repaired, |RepairedView { place, computer, what, .. }| {
+            format!("repaired: {}: {what}", describe(&place, None, &computer))
+        })?;
+        text = list(text, &self.without_id, |WithoutIdView { place, computer }| {
+            let key = describe(&place, None, &computer);
+            format!("without an id: {key} is found by its computer only")
+        })?;
+        if let Some(missing) = &self.missing {
+            text = list(text, missing, |key| {
+                format!("not stored: key {} of {}", key.protector_id, key.computer)
+            })?;
+        }
+        text = list(text, &self.without_key, |name| format!("without a key: {name}"))?;
+        text = list(text, &self.notes, |note| format!("note: {note}"))?;
+        text = list(text, &self.short, |ShortView { source, what, wanted }| {
+            format!("INCOMPLETE: {source}: {what}. Needed: {wanted}")
+        })?;
+        if self.dry_run && self.missing.is_none() {
+            text = text.line("nothing was changed: --yes imports the keys");
+        }
+        Ok(text)
+    }
+
+    /// Returns the number of refused keys for each cause, most frequent first. Empty if every
+    /// refusal is listed individually.
+    fn causes(&self) -> Result<SpillList<(u64, String)>, SpillError> {
+        let mut counts =
+            SpillList::<(u64, String)>::sorted(|(count, _), key| _ = key.number(!*count));
+        if self.refused.len() <= MAX_LISTED_LINES {
+            return Ok(counts);
+        }
+        let mut causes = SpillList::of_texts();
+        for refused in self.refused.iter() {
+            causes.push(refused?.why);
+        }
+        let mut causes = causes.iter();
+        while let Some(why) = causes.next().transpose()? {
+            let mut count = 1;
+            while causes.next_if(|next| *next == why)?.is_some() {
+                count += 1;
+            }
+            counts.push((count, why));
+        }
+        Ok(counts)
+    }
+}
+
+fn convert<T: Serialize + DeserializeOwned, V: Serialize + DeserializeOwned>(
+    records: SpillList<T>,
+    view: impl Fn(T) -> V,
+) -> Result<SpillList<V>, SpillError> {
+    let mut views = SpillList::<V>::default();
+    for record in records.iter() {
+        views.push(view(record?));
+    }
+    Ok(views)
+}
+
+/// Appends a line for each of the first records of a list, and the number of the others.
+fn list<T: Serialize + DeserializeOwned>(
+    mut text: TextOutput,
+    records: &SpillList<T>,
+    line: impl Fn(T) -> String,
+) -> Result<TextOutput, SpillError> {
+    for record in records.iter().take(MAX_LISTED_LINES) {
+        text = text.line(line(record?));
+    }
+    Ok(match records.len().saturating_sub(MAX_LISTED_LINES) {
+        0 => text,
+        more => text.line(format!("  and {more} more (--output json lists all)")),
+    })
+}
+
+fn describe(place: &str, id: Option<ProtectorId>, computer: &str) -> String {
+    let id = id.map(|id| format!(" {id}")).unwrap_or_default();
+    let of = if computer.is_empty() { "" } else { " of " };
+    format!("{place}: the key{id}{of}{computer}")
+}
+
+/// The printer's standard output as a writer.
+struct Output(Printer);
+
+impl Write for Output {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.raw(bytes).map_err(|error| io::Error::other(error.to_string()))?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,127 @@
+//! Resolves the names under which the sources know a computer.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::found::Computer;
+use crate::spill::{Records, SpillError, SpillList};
+
+/// Replaces each record's computer that has an alias. The result has the order of `records`.
+pub(super) fn apply_aliases<T: Serialize + DeserializeOwned>(
+    records: SpillList<T>,
+    aliases: &SpillList<(Computer, Computer)>,
+    computer_of: fn(&T) -> Computer,
+    rename: fn(&mut T, Computer),
+) -> Result<SpillList<T>, SpillError> {
+    if aliases.is_empty() || records.is_empty() {
+        return Ok(records);
+    }
+    let mut wanted = SpillList::<(Computer, u64)>::sorted(|(computer, _), key| computer.order(key));
+    for (position, record) in (0..).zip(records.iter()) {
+        wanted.push((computer_of(&record?), position));
+    }
+    let mut found =
+        SpillList::<(u64, Computer)>::sorted(|(position, _), key| _ = key.number(*position));
+    let (mut aliases, mut last) = (aliases.iter(), None);
+    for wanted in wanted.iter() {
+        let (computer, position) = wanted?;
+        // If an alias is defined several times, the last definition applies.
+        while let Some(alias) = aliases.next_if(|(alias, _)| *alias <= computer)? {
+            last = Some(alias);
+        }
+        if let Some((_, known)) = last.as_ref().filter(|(alias, _)| *alias == computer) {
+            found.push((position, known.clone()));
+        }
+    }
+    drop(wanted);
+    let (mut found, mut renamed) = (found.iter(), records.empty_like());
+    for (position, record) in (0..).zip(records.iter()) {
+        let mut record = record?;
+        if let Some((_, known)) = found.next_if(|(at, _)| *at == position)? {
+            rename(&mut record, known);
+        }
+        renamed.push(record);
+    }
+    Ok(renamed)
+}
+
+/// The computers that have one host name, apart from its case.
+///
+/// Sources write the same domain as `CORP` or `corp.example`, or omit it. Without a normalised
+/// domain, one computer would become several devices, and the help desk would have to choose
+/// between them.
+#[derive(Default)]
+pub(super) struct SameName {
+    /// The host name in lower case.
+    pub(super) name: String,
+    /// The computers with normalised domains.
+    pub(super) computers: BTreeSet<Computer>,
+    /// The DNS domains of the computers, by their first label in lower case.
+    domains: BTreeMap<String, String>,
+    /// A computer that has a domain, unless the name occurs in several domains.
+    only: Option<Computer>,
+}
+
+impl SameName {
+    /// Reads the computers with the next name from a list in the order of [`Computer::by_name`].
+    pub(super) fn read(list: &mut Records<'_, Computer>) -> Result<Option<Self>, SpillError> {
+        let Some(first) = list.next().transpose()? else { return Ok(None) };
+        let mut group = Self { name: first.name.to_lowercase(), ..Self::default() };
+        group.computers.insert(first);
+        while let Some(next) = list.next_if(|next| next.name.to_lowercase() == group.name)? {
+            group.computers.insert(next);
+        }
+        // A single computer has nothing to be matched with.
+        if group.computers.len() > 1 {
+            let long = group.computers.iter().filter(|computer| computer.domain.contains('.'));
+            group.domains =
+                long.map(|one| (first_label(&one.domain), one.domain.clone())).collect();
+            group.normalise_all();
+            let mut named = group.computers.iter().filter(|computer| !computer.domain.is_empty());
+            group.only = named
+                .next()
+                .filter(|first| named.all(|one| one.domain.eq_ignore_ascii_case(&first.domain)))
+                .cloned();
+            group.normalise_all();
+        }
+        Ok(Some(group))
+    }
+
+    fn normalise_all(&mut self) {
+        let computers = std::mem::take(&mut self.computers).into_iter().map(|mut computer| {
+            self.normalise(&mut computer);
+            computer
+        });
+        self.computers = computers.collect();
+    }
+
+    /// Completes the domain of a computer with this name.
+    pub(super) fn normalise(&self, computer: &mut Computer) {
+        if !computer.domain.contains('.')
+            && let Some(domain) = self.domains.get(&first_label(&computer.domain))
+        {
+            computer.domain.clone_from(domain);
+        }
+        if let Some(known) = self.only.as_ref().filter(|_| computer.domain.is_empty()) {
+            computer.name.clone_from(&known.name);
+            computer.domain.clone_from(&known.domain);
+        }
+    }
+}
+
+fn first_label(domain: &str) -> String {
+    domain.split('.').next().unwrap_or_default().to_lowercase()
+}
+
+/// Returns true if two domains in lower case may be the same: one is omitted, or is the short name
+/// of the other.
+pub(super) fn may_be_same_domain(one: &str, other: &str) -> bool {
+    let is_short = |short: &str, long: &str| long.split('.').next() == Some(short);
+    one == other
+        || one.is_empty()
+        || other.is_empty()
+        || is_short(one, other)
+        || is_short(other, one)
+}
