@@ -31,9 +31,15 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     ];
     println!("cargo::rerun-if-changed=holdfast");
     let descriptors = protox::compile(files, ["."])?;
+    // Every server decodes the descriptors at startup for gRPC reflection. Most of their size is
+    // the source position of each token, and only the positions with comments are of any use.
+    let mut reflected = descriptors.clone();
+    for source in reflected.file.iter_mut().filter_map(|file| file.source_code_info.as_mut()) {
+        source.location.retain(|location| location.leading_comments.is_some());
+    }
     let out = std::env::var("OUT_DIR")?;
     #[allow(clippy::disallowed_methods, reason = "a build script's output needs no fsync")]
-    std::fs::write(Path::new(&out).join("holdfast.bin"), descriptors.encode_to_vec())?;
+    std::fs::write(Path::new(&out).join("holdfast.bin"), reflected.encode_to_vec())?;
     tonic_prost_build::configure()
         .btree_map(".")
         .bytes(".")

@@ -10,6 +10,7 @@ mod retry_state;
 use std::future::Future;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::metadata::{Ascii, MetadataValue};
@@ -119,7 +120,7 @@ impl Pool {
     where
         Q: Clone,
         F: Fn(Channel, Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<R>, Status>>,
+        Fut: Future<Output = Result<Response<R>, Status>> + Send,
     {
         let started = Instant::now();
         let end = started.checked_add(timeouts.deadline).unwrap_or(started);
@@ -139,7 +140,10 @@ impl Pool {
             if send_timeout {
                 request.set_timeout(limit);
             }
-            let failure = match attempt_once(endpoint, limit, attempt(channel, request)).await {
+            // The box keeps tonic's large future types out of the futures of all callers, which
+            // shortens their compilation.
+            let response = attempt(channel, request).boxed();
+            let failure = match attempt_once(endpoint, limit, response).await {
                 Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };

@@ -177,7 +177,7 @@ impl Client {
     where
         Q: Clone,
         F: Fn(Channel, Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<R>, Status>>,
+        Fut: Future<Output = Result<Response<R>, Status>> + Send,
     {
         self.call_with(self.timeouts(), message, attempt).await
     }
@@ -188,7 +188,7 @@ impl Client {
     where
         Q: Clone,
         F: Fn(Channel, Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<R>, Status>>,
+        Fut: Future<Output = Result<Response<R>, Status>> + Send,
     {
         self.call(message, attempt).await.map_err(ClientError::for_read_only_call)
     }
@@ -202,7 +202,7 @@ impl Client {
     where
         Q: Clone,
         F: Fn(Channel, Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<R>, Status>>,
+        Fut: Future<Output = Result<Response<R>, Status>> + Send,
     {
         self.pool().call(timeouts, message, true, attempt).await
     }
@@ -217,7 +217,7 @@ impl Client {
     where
         Q: Clone,
         F: Fn(Channel, Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<Streaming<R>>, Status>>,
+        Fut: Future<Output = Result<Response<Streaming<R>>, Status>> + Send,
     {
         let opened = self.pool().call(self.timeouts(), message, false, attempt).await;
         opened.map_err(ClientError::for_read_only_call)

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use holdfast_core::domain::NodeId;
 use holdfast_proto::peer::v1 as pb;
 use holdfast_state::Position;
@@ -95,34 +96,38 @@ pub(crate) fn changed_to_wire(changed: ChangeOutcome) -> pb::MembershipResponse 
 impl LeaderLink {
     /// Performs a membership change or leadership transfer locally if this node is the leader, and
     /// otherwise forwards it to the leader.
-    pub(crate) async fn change(&self, change: Change) -> Result<ChangeOutcome, RaftError> {
-        let leader = self.leader().ok_or(RaftError::NoLeader)?;
-        if leader.id == self.id() {
-            return self.change_here(change).await;
-        }
-        let mut client = self.peers.client(&leader, ConnectionClass::Control)?;
-        let joining = match &change {
-            Change::AddLearner(member) => Some(member.id),
-            _ => None,
-        };
-        let mut request = tonic::Request::new(change_to_wire(&change));
-        request.set_timeout(CHANGE_TIMEOUT);
-        match client.membership(request).await {
-            Ok(response) => {
-                let response = response.into_inner();
-                Ok(ChangeOutcome {
-                    position: response.log_id.map(|id| position(&log_id_from_wire(id))),
-                    leader: Some(response.leader_id).filter(|id| *id != 0).map(NodeId::new),
-                })
+    pub(crate) fn change(&self, change: Change) -> BoxFuture<'_, Result<ChangeOutcome, RaftError>> {
+        Box::pin(async move {
+            let leader = self.leader().ok_or(RaftError::NoLeader)?;
+            if leader.id == self.id() {
+                return self.change_here(change).await;
             }
-            Err(status) if status.code() == tonic::Code::FailedPrecondition => {
-                Err(RaftError::Membership(status.message().to_owned()))
+            let mut client = self.peers.client(&leader, ConnectionClass::Control)?;
+            let joining = match &change {
+                Change::AddLearner(member) => Some(member.id),
+                _ => None,
+            };
+            let mut request = tonic::Request::new(change_to_wire(&change));
+            request.set_timeout(CHANGE_TIMEOUT);
+            match client.membership(request).await {
+                Ok(response) => {
+                    let response = response.into_inner();
+                    Ok(ChangeOutcome {
+                        position: response.log_id.map(|id| position(&log_id_from_wire(id))),
+                        leader: Some(response.leader_id).filter(|id| *id != 0).map(NodeId::new),
+                    })
+                }
+                Err(status) if status.code() == tonic::Code::FailedPrecondition => {
+                    Err(RaftError::Membership(status.message().to_owned()))
+                }
+                Err(status) => {
+                    match joining.filter(|_| status.code() == tonic::Code::AlreadyExists) {
+                        Some(id) => Err(RaftError::RemovedId(id)),
+                        None => Err(RaftError::OutcomeUnknown),
+                    }
+                }
             }
-            Err(status) => match joining.filter(|_| status.code() == tonic::Code::AlreadyExists) {
-                Some(id) => Err(RaftError::RemovedId(id)),
-                None => Err(RaftError::OutcomeUnknown),
-            },
-        }
+        })
     }
 
     /// Performs a membership change or leadership transfer as the leader.

@@ -1,9 +1,14 @@
 //! A running node and its API for the layers above.
+//!
+//! The methods that reach openraft or another server return boxed futures. An `async fn` would be
+//! compiled again in each calling crate, where the compiler would also prove for each of about a
+//! hundred request handlers that the deeply nested future is `Send`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use holdfast_proto::peer::v1::KnownCertificate;
 use holdfast_state::{Applied, Command, StateVersion, codec};
 use parking_lot::Mutex;
@@ -106,14 +111,16 @@ impl Node {
     /// # Errors
     /// Returns [`RaftError::OutcomeUnknown`] if the command may still commit. Any other error means
     /// that nothing was proposed.
-    pub async fn propose(&self, command: Command) -> Result<Applied, RaftError> {
-        self.check_running()?;
-        self.check_disk_space()?;
-        #[cfg(feature = "inject-bugs")]
-        if let Some(applied) = super::premature_ack::answer(&self.0.link, &command).await {
-            return Ok(applied);
-        }
-        self.0.link.propose(codec::encode_command(&command)).await
+    pub fn propose(&self, command: Command) -> BoxFuture<'_, Result<Applied, RaftError>> {
+        Box::pin(async move {
+            self.check_running()?;
+            self.check_disk_space()?;
+            #[cfg(feature = "inject-bugs")]
+            if let Some(applied) = super::premature_ack::answer(&self.0.link, &command).await {
+                return Ok(applied);
+            }
+            self.0.link.propose(codec::encode_command(&command)).await
+        })
     }
 
     pub fn check_running(&self) -> Result<(), RaftError> {
@@ -158,19 +165,21 @@ impl Node {
     ///
     /// # Errors
     /// Fails if no quorum responds.
-    pub async fn read_barrier(&self) -> Result<u64, RaftError> {
-        let read = self.0.barrier.read_index().await?;
-        if self.0.applied.index() < Some(read.index) {
-            self.check_disk_space()?;
-        }
-        let mut disk_stalled = self.0.link.disk_stalled.subscribe();
-        tokio::select! {
-            biased;
-            applied = self.wait_applied(read.index, READ_TIMEOUT) => applied?,
-            // Nothing is applied during a disk stall, so another server will respond sooner.
-            Ok(_) = disk_stalled.wait_for(|stalled| *stalled) => return Err(RaftError::NoLeader),
-        }
-        Ok(self.0.applied.index().unwrap_or(0))
+    pub fn read_barrier(&self) -> BoxFuture<'_, Result<u64, RaftError>> {
+        Box::pin(async move {
+            let read = self.0.barrier.read_index().await?;
+            if self.0.applied.index() < Some(read.index) {
+                self.check_disk_space()?;
+            }
+            let mut disk_stalled = self.0.link.disk_stalled.subscribe();
+            tokio::select! {
+                biased;
+                applied = self.wait_applied(read.index, READ_TIMEOUT) => applied?,
+                // Nothing is applied during a disk stall, so another server will respond sooner.
+                Ok(_) = disk_stalled.wait_for(|stalled| *stalled) => return Err(RaftError::NoLeader),
+            }
+            Ok(self.0.applied.index().unwrap_or(0))
+        })
     }
 
     /// Returns true if this node believes that it is the leader.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 
+use futures::future::BoxFuture;
 use holdfast_core::clock::SharedClock;
 use holdfast_core::domain::NodeId;
 use holdfast_core::fs::Fs;
@@ -130,7 +131,7 @@ impl Node {
         options: NodeOptions,
         clock: SharedClock,
     ) -> Result<Self, StartError> {
-        Self::start_with(fs.into(), options, clock, None).await
+        Self::start_boxed(fs.into(), options, clock, None).await
     }
 
     /// Starts a node in a simulation, in which it reaches other nodes through `dial`. Its WAL is
@@ -149,7 +150,17 @@ impl Node {
         if !(cfg!(any(test, feature = "testing")) || holdfast_core::runtime::simulated()) {
             return Err(StartError::Raft("not running in a simulation".to_owned()));
         }
-        Self::start_with(fs.into(), options, clock, Some(dial)).await
+        Self::start_boxed(fs.into(), options, clock, Some(dial)).await
+    }
+
+    /// Boxes the future, so that openraft's generic code is compiled in this crate only.
+    fn start_boxed(
+        fs: Fs,
+        options: NodeOptions,
+        clock: SharedClock,
+        simulated: Option<Arc<dyn Dial>>,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(Self::start_with(fs, options, clock, simulated))
     }
 
     async fn start_with(
