@@ -204,10 +204,9 @@ impl Node {
         let (machine, applied) =
             StateMachine::open(view, snapshots.clone(), &wal, options.supported_version)?;
         let peers = peers(identity, &options, &clock, simulated)?;
-        let network = Network::new(peers.clone());
         let config = configure(&options.times, &options.sizes).map_err(StartError::Times)?;
         let log = LogStore::new(wal.clone(), data_dir.joined());
-        let raft = Consensus::start(options.id, config, network, log, machine);
+        let raft = Consensus::start(options.id, config, Network::new(peers.clone()), log, machine);
         let raft = raft.await.map_err(StartError::Raft)?;
         raft.set_voting(!copied);
         wire_up_peers(&peers, &raft, &applied, data_dir.addresses()?);
