@@ -41,7 +41,7 @@ async fn hosts_with_a_tpm_store_no_plaintext_once_an_offline_copy_is_verified() 
     let Some(hosts) = Hosts::up() else { return };
     let (_first, mut second) = (hosts.add_tpm(1).await, hosts.add_tpm(2).await);
     let setup = "holdfast setup server --host keys1 --admin alice --root-key-copy";
-    for on_host in ["/root/root.key", "/dev/shm/root.key"] {
+    for on_host in ["/srv/root.key", "/dev/shm/root.key"] {
         let (code, output) = hosts.run(1, &format!("{setup} {on_host}")).await;
         assert!(code == 2 && output.contains("not an offline copy"), "{output}");
     }

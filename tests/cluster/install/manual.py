@@ -42,7 +42,7 @@ def sh(script):
 
 
 class Host:
-    """An empty host with systemd and the package files in root's home directory."""
+    """An empty host with systemd and the package files in the working directory of its commands."""
 
     def __init__(self, name):
         number, directory = ADDRESSES[name], WORK / f"host-{time.monotonic_ns()}"
@@ -54,7 +54,7 @@ class Host:
         sh(f"ip link add {link} type veth peer name eth0 netns {self.pid}; ip link set {link} master bridge0 up")
         # Without package lists, apt is quick.
         self.run(f"""ip address add 10.231.78.{number}/24 dev eth0; ip link set eth0 address 02:00:00:00:00:0{number} up
-            hostname {name.split()[-1]}; cp /mnt/packages/hosts /etc/; cp /mnt/packages/*.deb /root/; rm -rf /var/lib/apt/lists/*""")
+            hostname {name.split()[-1]}; cp /mnt/packages/hosts /etc/; cp /mnt/packages/*.deb .; rm -rf /var/lib/apt/lists/*""")
         (WORK / f"{name}.pid").write_text(str(self.pid))
 
     def find_init(self):
@@ -65,10 +65,10 @@ class Host:
             if not children:
                 return None
             pid = int(children[0])
-        return pid if Path(f"/proc/{pid}/root/run/idle").exists() else None
+        return pid if Path(f"/proc/{pid}/root", "run/idle").exists() else None
 
     def enter(self):
-        return ["nsenter", f"--target={self.pid}", "--all", "--root", "--wd", "env", "-i", "--chdir=/root", f"PATH={PATH}", "HOME=/root", "TERM=dumb"]
+        return ["nsenter", f"--target={self.pid}", "--all", "--root", "--wd", "env", "-i", "--chdir=/srv", f"PATH={PATH}", "HOME=/srv", "TERM=dumb"]
 
     def run(self, script):
         return rig.run(*self.enter(), "bash", "-euc", script)

@@ -45,8 +45,8 @@ def install(laptop, servers, name):
         printf %s '{OLD_PASSPHRASE}' | cryptsetup luksAddKey --key-file - \
             --pbkdf pbkdf2 --pbkdf-force-iterations 1000 {VOLUME} {INSTALLER_KEY}""")
     log(laptop.run("tar -C /tmp -xf /dev/vdb; dpkg --install /tmp/*.deb | tail -n 2"))
-    laptop.write("/root/setup.toml", servers.setup_file(name))
-    log(laptop.run("holdfast-agent enrol /root/setup.toml"))
+    laptop.write("/run/setup.toml", servers.setup_file(name))
+    log(laptop.run("holdfast-agent enrol /run/setup.toml"))
     wait_for("the verdict Compliant", lambda: servers.verdict(name) == "Compliant")
     log("the servers' verdict: Compliant")
     wait_for("the removal of the installer's key", lambda: laptop.attempt(f"test -e {INSTALLER_KEY}")[0])
