@@ -35,5 +35,7 @@ grant() {
     samba-tool dsacl set --action=allow --objectdn=$base "--sddl=(OA;CIIO;$1;;ea715d30-8f53-40d0-bd1e-6109186d782c;$sid)" "${database[@]}" -s "$work/etc/smb.conf" >/dev/null
 }
 expect "no rights" "3 0 0"
-grant RP && expect "read" "3 3 0"
-grant CR && expect "read and control access" "3 3 3"
+grant RP
+expect "read" "3 3 0"
+grant CR
+expect "read and control access" "3 3 3"
