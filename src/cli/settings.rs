@@ -186,7 +186,7 @@ struct SetView {
 impl Show for SetView {
     fn text_output(&self) -> TextOutput {
         match self.changes.as_slice() {
-            [] => TextOutput::new().line("the settings have these values"),
+            [] => TextOutput::new().line("no change: the settings already have these values"),
             lines => TextOutput::new().lines(lines.to_vec()),
         }
     }

@@ -63,7 +63,7 @@ async fn settings_apply_at_once_and_redirecting_a_secret_needs_a_second_administ
     }
     assert_eq!(
         harness.run(admin, &set).await.assert_code(0).stdout(),
-        "the settings have these values\n"
+        "no change: the settings already have these values\n"
     );
 
     // Only an administrator who supplies the password can move it at once, until a key is stored.

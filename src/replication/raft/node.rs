@@ -1,6 +1,6 @@
 //! A running node and its API for the layers above.
 //!
-//! The methods that reach openraft or another server return boxed futures. An `async fn` would be
+//! [`Node::propose`] and [`Node::read_barrier`] return boxed futures. An `async fn` would be
 //! compiled again in each calling crate, where the compiler would also prove for each of about a
 //! hundred request handlers that the deeply nested future is `Send`.
 
