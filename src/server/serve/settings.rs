@@ -359,6 +359,7 @@ impl<'a> SettingsApplier<'a> {
 async fn probe(check: impl FnOnce() -> Result<(), String> + Send + 'static) -> Result<(), String> {
     match tokio::time::timeout(PROBE_TIMEOUT, holdfast_core::runtime::blocking(check)).await {
         Ok(Ok(checked)) => checked,
-        Ok(Err(_)) | Err(_) => Ok(()),
+        Ok(Err(error)) => Err(format!("the check of the path ended unexpectedly: {error}")),
+        Err(_) => Ok(()),
     }
 }
