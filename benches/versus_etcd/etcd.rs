@@ -150,6 +150,26 @@ impl Etcd {
         Ok(channels)
     }
 
+    /// Returns a channel to one of the members, in round-robin order of `number`. The channel opens
+    /// its own connection when it is first used.
+    pub(crate) async fn new_channel(&self, number: usize) -> Result<Channel> {
+        self.channel(self.members.iter().cycle().nth(number % 3).context("no member")?).await
+    }
+
+    /// Returns the user and system CPU time that all members have used, in seconds.
+    pub(crate) fn cpu_seconds(&self) -> Result<f64> {
+        let mut ticks = 0;
+        for process in self.members.iter().filter_map(|member| member.process.as_ref()) {
+            // Fields 14 and 15 of proc_pid_stat(5), where field 2 ends with a parenthesis.
+            let stat = std::fs::read_to_string(format!("/proc/{}/stat", process.id()))?;
+            let (_, fields) = stat.rsplit_once(')').context("no command name")?;
+            for field in fields.split_whitespace().skip(11).take(2) {
+                ticks += field.parse::<u64>()?;
+            }
+        }
+        Ok(ticks as f64 / rustix::param::clock_ticks_per_second() as f64)
+    }
+
     async fn channel(&self, member: &Member) -> Result<Channel> {
         let (port, tls) = (member.client, Arc::clone(&self.tls));
         let connector = tower::service_fn(move |_uri: http::Uri| {

@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 
-use crate::load::{Load, Measurement, Target};
+use crate::load::{CHECK_INS_PER_SECOND, Load, Measurement, Target};
 
 /// The binary being measured.
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_holdfast");
@@ -39,6 +39,9 @@ pub(crate) async fn run(
     load: Load,
     base: &Path,
 ) -> Result<Measurement> {
+    if workload == "check-in" {
+        return check_ins(program, load, base).await;
+    }
     let mut command = Command::new(program);
     // Prepare more keys than will be escrowed: encryption is the agents' work and not part of the
     // comparison.
@@ -72,6 +75,28 @@ pub(crate) async fn run(
         p99: number(&answer, "/latency_ms/p99")?,
         cpu,
         errors: errors.values().filter_map(Value::as_u64).sum(),
+    })
+}
+
+/// Runs `holdfast bench fleet` against three servers of the same binary, and returns the figures of
+/// its last phase, in which the devices check in.
+async fn check_ins(program: &Path, load: Load, base: &Path) -> Result<Measurement> {
+    let (dir, seconds) = (tempfile::tempdir_in(base)?, load.time.as_secs());
+    let devices = CHECK_INS_PER_SECOND * seconds;
+    let mut command = Command::new(program);
+    command.args(["bench", "fleet", "-o", "json", "--local", "--devices", &devices.to_string()]);
+    command.args(["--clients", &load.clients.to_string(), "--seconds", &seconds.to_string()]);
+    let answer = json(command.arg("--dir").arg(dir.path().join("cluster"))).await?;
+    let phases = answer.get("phases").and_then(Value::as_array);
+    let phase = phases.and_then(|phases| phases.last()).context("no phases")?;
+    let servers = phase.pointer("/cpu/servers").and_then(Value::as_array).context("no servers")?;
+    let cpu: f64 = servers.iter().map(|one| number(one, "/cpu_seconds")).sum::<Result<_>>()?;
+    Ok(Measurement {
+        rate: number(phase, "/devices_per_second")?,
+        p50: number(phase, "/latency_ms/p50")?,
+        p99: number(phase, "/latency_ms/p99")?,
+        cpu: Some(cpu * 1e6 / devices as f64),
+        errors: phase.get("repeated").and_then(Value::as_u64).context("no count of retries")?,
     })
 }
 

@@ -19,6 +19,8 @@ const VALUE_BYTES: usize = 600;
 const RECORD_BYTES: usize = 200;
 /// Number of distinct keys that the gets request.
 const KEYS: u64 = 256;
+/// The rate of check-ins, which is about that of a million devices.
+pub(crate) const CHECK_INS_PER_SECOND: u64 = 200;
 /// Timeout for a write while a server is down.
 const FAILOVER_CALL_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -27,6 +29,8 @@ const FAILOVER_CALL_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) enum Operation {
     /// A put of 600 bytes under a new key.
     Put,
+    /// The same put over a new connection, at a fixed rate.
+    CheckIn,
     /// A transaction equivalent to an escrow.
     Txn,
     /// A linearizable get of one key.
@@ -75,7 +79,7 @@ async fn step(
     record: &Bytes,
 ) -> Result<()> {
     match kind {
-        Operation::Put => {
+        Operation::Put | Operation::CheckIn => {
             let key = Bytes::from(format!("/key/{number:032x}"));
             let request = wire::put(key, value.clone());
             let _: PutResponse = unary(channel, "/etcdserverpb.KV/Put", request).await?;
@@ -103,9 +107,12 @@ fn random(length: usize) -> Bytes {
     (0..length).map(|_| rand::random::<u8>()).collect()
 }
 
-/// Runs a closed-loop load and returns its results.
+/// Runs a load and returns its results. All loads except check-ins are closed-loop.
 pub(crate) async fn run(etcd: &Etcd, kind: Operation, load: Load) -> Result<Measurement> {
     let Load { clients, connections, through, time } = load;
+    if kind == Operation::CheckIn {
+        return check_ins(etcd, time).await;
+    }
     let channels = etcd.connect(connections, through).await?;
     let (value, record) = (random(VALUE_BYTES), random(RECORD_BYTES));
     let first = channels.first().ok_or_else(|| anyhow::anyhow!("no connection"))?;
@@ -146,10 +153,40 @@ pub(crate) async fn run(etcd: &Etcd, kind: Operation, load: Load) -> Result<Meas
         all += latency;
         errors += failed;
     }
+    Ok(measurement(&all, begun, errors))
+}
+
+/// Sends [`CHECK_INS_PER_SECOND`] puts a second, each over a new connection. The client resumes TLS
+/// sessions where etcd accepts its tickets.
+async fn check_ins(etcd: &Etcd, time: Duration) -> Result<Measurement> {
+    let value = random(VALUE_BYTES);
+    let count = CHECK_INS_PER_SECOND * time.as_secs();
+    let mut schedule = tokio::time::interval(time / u32::try_from(count)?);
+    let (begun, cpu_before) = (Instant::now(), etcd.cpu_seconds()?);
+    let mut tasks = Vec::new();
+    for number in 0..count {
+        schedule.tick().await;
+        let (channel, value) = (etcd.new_channel(tasks.len()).await?, value.clone());
+        tasks.push(tokio::spawn(async move {
+            let from = Instant::now();
+            step(Operation::Put, &channel, number, &value, &value).await.map(|()| from.elapsed())
+        }));
+    }
+    let mut latency = Histogram::<u64>::new_with_bounds(1, MAX_LATENCY_MICROS, 3)?;
+    for task in tasks {
+        if let Ok(took) = task.await? {
+            latency.saturating_record(micros(took));
+        }
+    }
+    let cpu = (etcd.cpu_seconds()? - cpu_before) * 1e6 / count as f64;
+    Ok(Measurement { cpu: Some(cpu), ..measurement(&latency, begun, count - latency.len()) })
+}
+
+fn measurement(latency: &Histogram<u64>, begun: Instant, errors: u64) -> Measurement {
     let milliseconds =
-        |quantile| Duration::from_micros(all.value_at_quantile(quantile)).as_secs_f64() * 1e3;
-    let rate = all.len() as f64 / begun.elapsed().as_secs_f64();
-    Ok(Measurement { rate, p50: milliseconds(0.5), p99: milliseconds(0.99), cpu: None, errors })
+        |quantile| Duration::from_micros(latency.value_at_quantile(quantile)).as_secs_f64() * 1e3;
+    let rate = latency.len() as f64 / begun.elapsed().as_secs_f64();
+    Measurement { rate, p50: milliseconds(0.5), p99: milliseconds(0.99), cpu: None, errors }
 }
 
 fn micros(time: Duration) -> u64 {

@@ -37,7 +37,7 @@ struct Args {
     /// Numbers of requests in flight
     #[arg(long, value_delimiter = ',', default_value = "1,64,256")]
     in_flight: Vec<usize>,
-    /// Workloads to compare
+    /// Workloads to compare. `check-in` is also available, and needs about 128 requests in flight
     #[arg(long, value_delimiter = ',', default_value = "escrow,find,disclose,read")]
     loads: Vec<String>,
     /// Number of times that each system's leader is killed; 0 skips the failover test
@@ -87,6 +87,7 @@ async fn main() -> Result<()> {
 async fn compare(args: &Args, workload: &str, load: Load) -> Result<()> {
     let kind = match workload {
         "escrow" => Some((Operation::Put, "etcd put")),
+        "check-in" => Some((Operation::CheckIn, "etcd put, new connection")),
         "find" => Some((Operation::Txn, "etcd transaction")),
         "read" => Some((Operation::Get, "etcd get")),
         _ => None,

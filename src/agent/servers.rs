@@ -1,7 +1,8 @@
-//! The daemon's connection to the servers. One client at a time is opened on demand and closed
-//! after the round, so that a fleet does not hold connections open. The newest escrow key epoch
-//! outlives the client.
+//! The daemon's connection to the servers. It is opened on demand and closed after the round, so
+//! that a fleet does not hold connections open. The client is reused, so that the next round resumes
+//! its TLS session. The newest escrow key epoch outlives the client.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -9,9 +10,11 @@ use std::time::Duration;
 use holdfast_client::{Client, ClientError, NewEscrow, Receipt, SealedEscrow};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::Secret;
-use holdfast_core::domain::{ClusterId, RecoveryKey, Rules, Timestamp};
+use holdfast_core::domain::{ClusterId, DAY_MS, RecoveryKey, Rules, Timestamp};
 use holdfast_proto::v1;
 use parking_lot::Mutex;
+use sha2::{Digest as _, Sha256};
+use zeroize::Zeroizing;
 
 use super::config::Config;
 use super::deferrals::Deferrals;
@@ -20,13 +23,24 @@ use super::exemptions::Exemptions;
 use super::server_cache::ServerCache;
 use super::uploader::Servers;
 
+/// Maximum time for which a client is reused, in milliseconds. A resumed TLS session does not check
+/// the server's certificate again, so this is how long an expired one can go unnoticed. A new client
+/// also picks a random server, which evens out the load after an outage.
+const MAX_CLIENT_AGE_MS: u64 = DAY_MS;
+
 /// The connection to the configured servers. Clones share the connection.
 #[derive(Clone)]
 pub struct ServerLink(Arc<Inner>);
 
 struct Inner {
     config: Config,
+    /// The client of the current session.
     client: Mutex<Option<Client>>,
+    /// The client that the next session may reuse; `None` after any failed call.
+    reusable: Mutex<Option<ReusableClient>>,
+    /// The last report that the servers stored, without its request id, and the digest with which a
+    /// check-in refers to it.
+    last_report: Mutex<Option<(v1::ReportComplianceRequest, u64)>>,
     cache: ServerCache,
     /// The reason why calls to the servers are currently deferred; `None` if they are allowed.
     deferral_reason: Mutex<Option<String>>,
@@ -45,6 +59,27 @@ struct Inner {
     certificate_rejected: AtomicBool,
 }
 
+/// A client, with what is needed to decide whether a later session may reuse it.
+struct ReusableClient {
+    client: Client,
+    opened_at: Timestamp,
+    /// SHA-256 of the CA file and of the identity file, read before the client was opened.
+    file_hashes: [[u8; 32]; 2],
+}
+
+impl ReusableClient {
+    /// Returns true if the client is young enough, and was opened with the files that exist now.
+    fn is_current(&self, file_hashes: Option<[[u8; 32]; 2]>, now: Timestamp) -> bool {
+        Some(self.file_hashes) == file_hashes
+            && now.as_millis().abs_diff(self.opened_at.as_millis()) < MAX_CLIENT_AGE_MS
+    }
+}
+
+/// Returns the SHA-256 of a file that may contain a private key, or `None` if it cannot be read.
+fn file_hash(path: &Path) -> Option<[u8; 32]> {
+    Some(Sha256::digest(Zeroizing::new(std::fs::read(path).ok()?)).into())
+}
+
 impl ServerLink {
     /// Creates the agent's link to the configured servers, without connecting yet.
     pub fn new(config: Config) -> Self {
@@ -52,6 +87,8 @@ impl ServerLink {
             cache: ServerCache::open(&config.state_dir),
             config,
             client: Mutex::default(),
+            reusable: Mutex::default(),
+            last_report: Mutex::default(),
             deferral_reason: Mutex::default(),
             foreign_certificate_reason: Mutex::default(),
             unreachable_reason: Mutex::default(),
@@ -97,17 +134,55 @@ impl ServerLink {
             let why = "this device is not enrolled yet (holdfast-agent enrol FILE)".to_owned();
             return Err(ClientError::Deferred(why));
         }
+        // `Client::open` reports a file that cannot be read.
+        let file_hashes = file_hash(&self.0.config.node_ca).zip(file_hash(&path)).map(Into::into);
+        let (mut reusable, now) = (self.0.reusable.lock(), SystemClock.now());
+        if let Some(earlier) = reusable.as_ref().filter(|one| one.is_current(file_hashes, now)) {
+            return Ok(open.insert(earlier.client.clone()).clone());
+        }
         let identity = Some(identity_files(&self.0.config));
         let mut options = self.0.config.client_options(&self.0.config.servers, identity);
         options.escrow_epoch = cluster(&self.0.config).map(|of| self.0.cache.newest_epoch(of));
         let client = Client::open(options)?;
+        *reusable = file_hashes.map(|file_hashes| ReusableClient {
+            client: client.clone(),
+            opened_at: now,
+            file_hashes,
+        });
         *open = Some(client.clone());
         Ok(client)
+    }
+
+    /// Sends a check-in if the report equals the last one, and otherwise the whole report. The
+    /// servers may also answer a check-in by asking for the whole report.
+    async fn send_report(
+        &self,
+        request: &v1::ReportComplianceRequest,
+    ) -> Result<v1::ReportComplianceResponse, ClientError> {
+        let client = self.client()?;
+        let content = v1::ReportComplianceRequest { request_id: String::new(), ..request.clone() };
+        let last = self.0.last_report.lock().take();
+        let checked_in = match last.filter(|(last, digest)| *last == content && *digest != 0) {
+            Some((_, digest)) => {
+                self.record_outcome(client.check_in(&request.device_id, digest).await)?
+            }
+            None => None,
+        };
+        let response = match checked_in {
+            Some(response) => response,
+            None => self.record_outcome(client.report_compliance(request.clone()).await)?,
+        };
+        *self.0.last_report.lock() = Some((content, response.digest));
+        Ok(response)
     }
 
     /// Records the outcome of a call. Once all servers have failed, the rest of the round does not
     /// try them again, because each attempt would take just as long.
     fn record_outcome<T>(&self, outcome: Result<T, ClientError>) -> Result<T, ClientError> {
+        if outcome.is_err() {
+            // Only a full TLS handshake shows whether the servers reject the certificate.
+            *self.0.reusable.lock() = None;
+        }
         let asked = outcome.as_ref().err().and_then(ClientError::retry_after);
         let mut pause = self.0.pause.lock();
         *pause = asked.max(*pause);
@@ -189,7 +264,9 @@ impl ServerLink {
     /// then.
     pub fn disconnect(&self) {
         (*self.0.unreachable_reason.lock(), *self.0.pause.lock()) = (None, None);
-        *self.0.client.lock() = None;
+        if let Some(client) = self.0.client.lock().take() {
+            client.disconnect();
+        }
     }
 }
 
@@ -222,8 +299,7 @@ impl Servers for ServerLink {
         &self,
         request: &v1::ReportComplianceRequest,
     ) -> Result<v1::ReportComplianceResponse, ClientError> {
-        let answer =
-            self.record_outcome(self.client()?.report_compliance(request.clone()).await)?;
+        let answer = self.send_report(request).await?;
         self.0.cache.save_policy(&answer.policy);
         self.0.cache.save_grace(answer.grace_remaining_ms, SystemClock.now());
         self.0.cache.save_exemptions(Exemptions::of(&answer));
@@ -269,6 +345,37 @@ mod tests {
     use crate::config::tests::{config, write};
     use crate::enrolment::{certificate, install_renewed};
     use crate::machine::Machine;
+
+    #[test]
+    fn client_is_reused_for_a_day_unless_a_file_changes_or_a_call_fails() {
+        let (_dir, config) = config();
+        let path = identity_path(&config.state_dir);
+        let ca = TestCa::new("agent");
+        let install =
+            || write(&path, &ca.issue(&CertificateSpec::actor(&Actor::Agent(DEVICE))).pem());
+        install();
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
+        let link = ServerLink::new(config.clone());
+        // Backdates the client by `age_ms`, and returns true if the next session still uses it.
+        let is_reused = |age_ms: u64| {
+            link.disconnect();
+            let opened_at = Timestamp::from_millis(SystemClock.now().as_millis() - age_ms);
+            if let Some(reusable) = link.0.reusable.lock().as_mut() {
+                reusable.opened_at = opened_at;
+            }
+            link.client().unwrap();
+            link.0.reusable.lock().as_ref().unwrap().opened_at == opened_at
+        };
+        link.client().unwrap();
+        assert!(is_reused(DAY_MS - 3_600_000));
+        assert!(!is_reused(DAY_MS));
+        install();
+        assert!(!is_reused(1000));
+        assert!(is_reused(1000));
+        link.record_outcome::<()>(Err(ClientError::BadResponse("truncated".to_owned())))
+            .unwrap_err();
+        assert!(!is_reused(1000));
+    }
 
     #[test]
     fn rejected_new_certificate_falls_back_to_the_previous_one() {

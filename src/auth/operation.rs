@@ -56,6 +56,7 @@ operations! {
     ListMissingImports: Has(ImportKeys);
     ReportSync: Has(ImportKeys);
     ReportCompliance: OwnAgent;
+    CheckIn: OwnAgent;
     RenewCertificate: AnyAgent;
     GetRenewalKey: AnyRole;
 

@@ -79,6 +79,11 @@ impl Pool {
         Some((preferred.index, endpoint, channel))
     }
 
+    /// Drops the pool's connection, which closes as soon as no call uses it.
+    pub(super) fn disconnect(&self) {
+        self.preferred.lock().channel = None;
+    }
+
     /// Prefers the next endpoint, unless another call has already failed over from `failed`. The
     /// old connection closes as soon as no call uses it, so that a fleet that fails over does not
     /// fill the ports of both servers.

@@ -29,6 +29,23 @@ impl Client {
         .await
     }
 
+    /// Confirms that the calling device's last report is still accurate. `digest` is the one in the
+    /// last response. Returns `None` if the servers need a full report.
+    ///
+    /// # Errors
+    /// Fails if the device is not the caller, or no server responds.
+    pub async fn check_in(
+        &self,
+        device_id: &str,
+        digest: u64,
+    ) -> Result<Option<v1::ReportComplianceResponse>, ClientError> {
+        let message = v1::CheckInRequest { device_id: device_id.to_owned(), digest };
+        let checked_in = self.call(&message, |channel, request| async move {
+            ComplianceServiceClient::new(channel).check_in(request).await
+        });
+        Ok(checked_in.await?.response)
+    }
+
     /// Sets the compliance policy, replacing version `replaces` (0 if there is none yet). Returns
     /// whether the policy changed.
     ///

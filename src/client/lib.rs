@@ -164,6 +164,12 @@ impl Client {
         Ok(Self { inner: Arc::new(inner) })
     }
 
+    /// Closes the connection as soon as no call uses it. The next call connects to the same server
+    /// again, and resumes the TLS session if the server still accepts it.
+    pub fn disconnect(&self) {
+        self.pool().disconnect();
+    }
+
     fn pool(&self) -> &Pool {
         &self.inner.pool
     }

@@ -3,7 +3,7 @@
 use holdfast_auth::Permit;
 use holdfast_core::domain::{
     Actor, DeviceId, EncryptionState, Exemption, ExemptionSubject, ProtectorId, RequestId,
-    Timestamp, VolumeId,
+    Timestamp, VolumeCompliance, VolumeId,
 };
 use holdfast_state::{
     Accepted, CommandBody, ExemptionRecord, KeyRef, PolicyVersion, Position, ReportCompliance,
@@ -38,6 +38,8 @@ pub struct ReportResponse {
     pub exempt_volumes: Vec<VolumeId>,
     /// Position of the Raft log entry that stored the compliance report.
     pub position: Position,
+    /// The digest for the device's next check-in; `None` if it has to send a full report.
+    pub digest: Option<u64>,
 }
 
 /// A version of the compliance policy, restricted to what the caller may see.
@@ -116,25 +118,33 @@ impl Context {
         report: ReportCompliance,
     ) -> Result<ReportResponse, ServiceError> {
         let device = report.device;
-        let moves = query::needs_ca_migration(
-            self.consensus().state_store(),
-            permit.caller().certificate(),
-        )?;
-        let may_encrypt = report.volumes.iter().any(|one| match one.encryption {
-            EncryptionState::NotEncrypted => true,
-            EncryptionState::Encrypted => !one.protection_on,
-            _ => false,
-        });
+        let may_encrypt = report.volumes.iter().any(may_start_encryption);
         let body = CommandBody::ReportCompliance(report);
         let answer = self.propose(permit, request_id, body).await?;
-        let Accepted::Reported { rotation_due, newest, shared, exposed } = answer.accepted else {
+        self.report_response(permit, device, may_encrypt, (answer.accepted, answer.position)).await
+    }
+
+    /// Builds the response to a stored report or check-in from the state machine's result and the
+    /// position of its log entry. `may_encrypt` is true if the agent may start an encryption next.
+    pub(super) async fn report_response(
+        &self,
+        permit: &Permit,
+        device: DeviceId,
+        may_encrypt: bool,
+        (accepted, position): (Accepted, Position),
+    ) -> Result<ReportResponse, ServiceError> {
+        let Accepted::Reported { rotation_due, newest, shared, exposed, digest } = accepted else {
             return Err(ServiceError::Unexpected("wrong result type for a compliance report"));
         };
         // An encryption cannot be called back, so the policy and the exemptions must not be stale
         // before one. Neither can a rotation, so the same applies to its deferral.
         if may_encrypt || !rotation_due.is_empty() {
-            self.wait_applied(answer.position).await?;
+            self.wait_applied(position).await?;
         }
+        let moves = query::needs_ca_migration(
+            self.consensus().state_store(),
+            permit.caller().certificate(),
+        )?;
         let exemptions = query::device_exemptions(self.consensus().state_store(), device)?;
         let now = self.now();
         let (policy, grace_remaining_ms) = self.policy_of(device, now)?;
@@ -148,7 +158,8 @@ impl Context {
             exposed,
             renew: moves || shared,
             policy,
-            position: answer.position,
+            position,
+            digest,
         })
     }
 
@@ -183,5 +194,14 @@ impl Context {
             Some(_) => query::device(view, device)?.map(|device| device.first_seen),
         };
         Ok((lines.collect(), rules.grace_remaining_ms(first_seen.unwrap_or(now), now)))
+    }
+}
+
+/// Returns true if an agent may start to encrypt a volume in this state, or turn its protection on.
+pub(super) fn may_start_encryption(volume: &VolumeCompliance) -> bool {
+    match volume.encryption {
+        EncryptionState::NotEncrypted => true,
+        EncryptionState::Encrypted => !volume.protection_on,
+        _ => false,
     }
 }

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
 use super::chain::ChainConflict;
+use super::check_in::WaitingCheckIn;
 use super::rate_limit::RateLimiter;
 use super::{Counters, OperatorCertificates, Refusals, ServiceError};
 
@@ -56,6 +57,8 @@ pub struct Context {
     operator_certificates: OperatorCertificates,
     pub(super) record_limiter: RateLimiter,
     pub(super) report_limiter: RateLimiter,
+    /// The check-ins that wait for the next batch.
+    pub(super) check_ins: Mutex<Vec<WaitingCheckIn>>,
     fault: watch::Sender<Option<String>>,
     pub(super) chain: ChainConflict,
     /// Semaphore that limits the number of concurrent report data exports on this node.
@@ -98,6 +101,7 @@ impl Context {
             operator_certificates: OperatorCertificates::default(),
             record_limiter: RateLimiter::for_records(limits::DEFAULT_RECORDS_PER_DEVICE),
             report_limiter: RateLimiter::for_reports(limits::DEFAULT_RECORDS_PER_DEVICE),
+            check_ins: Mutex::default(),
             fault: watch::Sender::new(None),
             chain: ChainConflict::default(),
             exports: Arc::new(Semaphore::new(limits::MAX_CONCURRENT_EXPORTS)),

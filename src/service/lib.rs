@@ -10,6 +10,7 @@ mod admission;
 mod audit;
 mod backup;
 mod chain;
+mod check_in;
 mod cluster;
 mod compliance;
 mod context;

@@ -400,7 +400,8 @@ impl Bench {
 
 /// Returns the device that a request names, which for an agent is its own.
 fn named_device(caller: &Caller, operation: Operation) -> Option<DeviceId> {
-    let named = [Operation::EscrowRecoveryKey, Operation::ReportCompliance].contains(&operation);
+    let named = [Operation::EscrowRecoveryKey, Operation::ReportCompliance, Operation::CheckIn]
+        .contains(&operation);
     let own = if let Actor::Agent(own) = caller.actor() { *own } else { DEVICE };
     named.then_some(own)
 }

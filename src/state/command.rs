@@ -90,6 +90,9 @@ pub enum CommandBody {
     Escrow(Escrow),
     /// Replaces a device's compliance report.
     ReportCompliance(ReportCompliance),
+    /// Repeats the last reports of at most 128 devices. The actor is the node that collected the
+    /// check-ins.
+    CheckIns(Vec<CheckIn>),
     /// Searches for stored key versions and writes an audit record of the search.
     FindKeys(FindQuery),
     /// Permits the disclosure of one key; audited.
@@ -433,6 +436,19 @@ pub struct ReportCompliance {
     pub has_tpm: Option<bool>,
     /// Whether the device is portable; `None` if unknown.
     pub is_portable: Option<bool>,
+}
+
+/// A device's statement that a new compliance report would equal its last one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CheckIn {
+    /// The device, as authenticated by the node that received the check-in.
+    pub device: DeviceId,
+    /// The [`crate::Device::digest`] that the device received with its last response.
+    pub digest: u64,
+    /// The certificate that authenticated the device.
+    pub certificate: Option<PresentedCertificate>,
+    /// The device's address, which is used only for audit records.
+    pub address: Option<IpAddr>,
 }
 
 /// The criteria of a key search.

@@ -28,14 +28,14 @@ mod version;
 
 pub use codec::CodecError;
 pub use command::{
-    Accepted, AgentCa, Applied, AuditArchive, AuditPosition, Bootstrap, Command, CommandBody,
-    DayTotal, DecideApproval, DecideExemption, Destination, DeviceCertificate, DeviceMatch,
-    Disclose, DiscloseOwn, DisclosureFailed, Enrol, Enrolled, EpochRecord, Escrow, FindQuery,
-    Forwarded, Held, ImportedKey, IssueToken, KeepSession, KeySummary, LoginAttempt, NewAgentCa,
-    Outcome, Position, ProposeMassRecovery, ReceiptBody, RefusalCount, Rekey, Renew, RenewSigner,
-    ReportCompliance, RequestApproval, RequestExemption, Reseal, ResealedKey, RetentionStep,
-    Rotate, SetCompliancePolicy, SetDisclosurePolicy, Signer, StateChange, StoredBackup,
-    Transition, Unseal, UnsealedBy, UserChange, Wrapped,
+    Accepted, AgentCa, Applied, AuditArchive, AuditPosition, Bootstrap, CheckIn, Command,
+    CommandBody, DayTotal, DecideApproval, DecideExemption, Destination, DeviceCertificate,
+    DeviceMatch, Disclose, DiscloseOwn, DisclosureFailed, Enrol, Enrolled, EpochRecord, Escrow,
+    FindQuery, Forwarded, Held, ImportedKey, IssueToken, KeepSession, KeySummary, LoginAttempt,
+    NewAgentCa, Outcome, Position, ProposeMassRecovery, ReceiptBody, RefusalCount, Rekey, Renew,
+    RenewSigner, ReportCompliance, RequestApproval, RequestExemption, Reseal, ResealedKey,
+    RetentionStep, Rotate, SetCompliancePolicy, SetDisclosurePolicy, Signer, StateChange,
+    StoredBackup, Transition, Unseal, UnsealedBy, UserChange, Wrapped,
 };
 pub use command::{EraseUser, Person};
 pub use digest::Digest;

@@ -26,6 +26,7 @@ use holdfast_core::domain::{
     OperatorName, ProtectorId, ProtectorKind, RequestId, Role, Sealed, ShareSet, Text, Timestamp,
     User, VolumeCompliance, VolumeId, VolumeKind,
 };
+use sha2::{Digest as _, Sha256};
 
 use super::{
     Accepted, AgentCa, AuditPosition, EpochRecord, Held, KeySummary, Position, ReceiptBody, Signer,
@@ -188,6 +189,14 @@ impl Device {
     /// and reports omit such a record, but a merge never hides a machine that is still running.
     pub fn is_replaced_by_merge(&self) -> bool {
         self.merged_into.is_some() && self.last_contact <= self.merged_at
+    }
+
+    /// Returns a 63-bit digest of the whole record, which is never zero. A check-in must present
+    /// it, so any change to the record makes the device send a full report. The digest is not a
+    /// secret and grants nothing.
+    pub fn digest(&self) -> u64 {
+        let hash = Sha256::digest(super::codec::encode(self));
+        hash.iter().take(8).fold(0, |digest, byte| digest << 8 | u64::from(*byte)) | 1
     }
 
     /// Returns the users whose device this is: the assigned, the configured or the primary user.

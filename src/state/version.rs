@@ -80,6 +80,7 @@ impl CommandBody {
             Self::Bootstrap(_)
             | Self::Escrow(_)
             | Self::ReportCompliance(_)
+            | Self::CheckIns(_)
             | Self::FindKeys(_)
             | Self::Disclose(_)
             | Self::DisclosureFailed(_)

@@ -188,4 +188,12 @@ impl ComplianceService for Api {
             .report_compliance(request.into_inner())
             .await
     }
+
+    async fn check_in(
+        &self,
+        request: Request<v1::CheckInRequest>,
+    ) -> Result<Response<v1::CheckInResponse>, Status> {
+        self.intercept()?;
+        ComplianceServiceClient::new(self.cluster.clone()).check_in(request.into_inner()).await
+    }
 }

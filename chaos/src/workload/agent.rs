@@ -25,6 +25,8 @@ use crate::history::{Call, Outcome, Position, Reply};
 
 /// Number of earlier escrows kept for repetition.
 const MAX_REMEMBERED_ESCROWS: usize = 16;
+/// Probability that a check-in follows a report.
+const CHECK_IN_PROBABILITY: f64 = 0.5;
 
 /// A client that acts as an agent.
 pub(super) struct AgentClient {
@@ -163,15 +165,25 @@ impl AgentClient {
         let volumes = shared.registry.some_volumes(self.device, 3);
         let message = report(request, self.device, &volumes).encode_to_vec();
         let call = Call::Report { request, device: self.device };
+        let mut digest = 0;
         let answer = async {
             let answer = client.exchange(Method::ReportCompliance, message.into()).await?;
             let answer = v1::ReportComplianceResponse::decode(answer).map_err(unreadable)?;
             answer
                 .position
                 .ok_or_else(|| ClientError::BadResponse("position is missing".to_owned()))?;
+            digest = answer.digest;
             Ok(Reply::Report)
         };
-        is_definite(&shared.caller.call(who, call, answer).await)
+        let is_known = is_definite(&shared.caller.call(who, call, answer).await);
+        if digest != 0 && rng.random_bool(CHECK_IN_PROBABILITY) {
+            // The check-in is not awaited and not part of the history, because its batch delay
+            // would slow the workload. It races with this agent's next calls, and the comparison of
+            // the servers' state digests covers its effect.
+            let (client, device) = (client.clone(), self.device.to_string());
+            tokio::spawn(async move { drop(client.check_in(&device, digest).await) });
+        }
+        is_known
     }
 }
 

@@ -181,6 +181,7 @@ fn an_agent_acts_for_its_own_device_only_whatever_is_granted() {
         "GetEscrowKey",
         "EscrowRecoveryKey",
         "ReportCompliance",
+        "CheckIn",
         "RenewCertificate",
         "RequestExemption",
     ];

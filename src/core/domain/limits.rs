@@ -106,6 +106,8 @@ pub const MAX_SKIPPED_EPOCHS: u32 = 100_000;
 pub const MAX_RESEALED_KEYS: usize = 64;
 /// Maximum number of keys imported by one Raft log entry.
 pub const MAX_IMPORTED_KEYS: usize = 1000;
+/// Maximum number of check-ins in one Raft log entry.
+pub const MAX_CHECK_INS: usize = 128;
 /// Maximum number of a device's imported keys among which a new one finds the keys of its volume.
 pub const MAX_COMPARED_IMPORTS: usize = 64;
 /// Maximum number of sync statuses: one for each source of each `holdfast sync` service.

@@ -43,6 +43,7 @@ const MAX_LINGER_BYTES: usize = 64 * 1024;
 #[derive(Debug, Default)]
 pub struct ConnectionCounters {
     accepted: AtomicU64,
+    resumed: AtomicU64,
     handshake_failed: AtomicU64,
     handshake_timed_out: AtomicU64,
     refused: AtomicU64,
@@ -57,6 +58,8 @@ pub struct ConnectionCounters {
 pub struct ConnectionCounts {
     /// Number of connections that completed the TLS handshake and were admitted.
     pub accepted: u64,
+    /// Number of connections, among `accepted`, that resumed an earlier TLS session.
+    pub resumed: u64,
     /// Number of TLS handshakes that failed: a missing or invalid certificate, another TLS version,
     /// or no TLS.
     pub handshake_failed: u64,
@@ -79,6 +82,7 @@ impl ConnectionCounters {
     pub fn counts(&self) -> ConnectionCounts {
         ConnectionCounts {
             accepted: self.accepted.load(Ordering::Relaxed),
+            resumed: self.resumed.load(Ordering::Relaxed),
             handshake_failed: self.handshake_failed.load(Ordering::Relaxed),
             handshake_timed_out: self.handshake_timed_out.load(Ordering::Relaxed),
             refused: self.refused.load(Ordering::Relaxed),
@@ -354,6 +358,8 @@ impl Handshake {
         let Some(slot) = lease.redeem() else { return self.counters.refuse(SlotLimit::Total) };
         let presented = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let chain: Vec<_> = presented.iter().map(|der| der.to_vec()).collect();
+        let is_resumed =
+            stream.get_ref().1.handshake_kind() == Some(rustls::HandshakeKind::Resumed);
         let is_anonymous = chain.is_empty();
         let mut conn = Conn::new(stream, PeerCertificates::new(chain, remote), slot);
         if is_anonymous {
@@ -367,6 +373,9 @@ impl Handshake {
             }
         }
         count(&self.counters.accepted);
+        if is_resumed {
+            count(&self.counters.resumed);
+        }
         // If the receiver is gone, the server is shutting down, and the connection is closed.
         drop(self.ready.send(conn).await);
     }

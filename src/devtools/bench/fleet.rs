@@ -1,8 +1,9 @@
 //! `holdfast bench fleet`: simulates thousands of devices in one process. Each runs the complete
 //! agent, but has no disk.
 //!
-//! All devices enrol, escrow their volume's key, and then report once each at a random time within
-//! the given window, like real agents with jitter. Each device has its own key pair, certificate,
+//! All devices enrol, escrow their volume's key, report, and then check in. Each report and each
+//! check-in starts at a random time within the given window, like those of real agents with jitter.
+//! Each device has its own key pair, certificate,
 //! spool and connection, disconnects after each call, and backs off after a failure as an agent
 //! does. A report's latency is measured from its scheduled time, so that queueing delay is
 //! included.
@@ -49,6 +50,8 @@ enum WorkloadPhase {
     Enrol(EnrolmentToken),
     Protect,
     Report,
+    /// A second report, which equals the first and is therefore sent as a check-in.
+    CheckIn,
 }
 
 impl WorkloadPhase {
@@ -57,6 +60,7 @@ impl WorkloadPhase {
             Self::Enrol(_) => "enrol",
             Self::Protect => "escrow a key",
             Self::Report => "report",
+            Self::CheckIn => "check in",
         }
     }
 
@@ -64,7 +68,7 @@ impl WorkloadPhase {
         match self {
             Self::Enrol(token) => device.enrol(token).await,
             Self::Protect => device.call(false).await,
-            Self::Report => device.call(true).await,
+            Self::Report | Self::CheckIn => device.call(true).await,
         }
     }
 }
@@ -72,7 +76,7 @@ impl WorkloadPhase {
 /// The measurements of one phase of the fleet benchmark.
 #[derive(Debug, Serialize)]
 struct PhaseResult {
-    errand: &'static str,
+    name: &'static str,
     devices: u64,
     failed: u64,
     /// Total number of retries that the devices made in this phase.
@@ -201,17 +205,18 @@ async fn measure(
         devices.push(device.map_err(|error| CliError::failed(with_causes(&error)))?);
     }
     let mut phases = Vec::new();
-    for (errand, window) in [
+    for (phase, window) in [
         (WorkloadPhase::Enrol(token), Duration::ZERO),
         (WorkloadPhase::Protect, Duration::ZERO),
         (WorkloadPhase::Report, Duration::from_secs(args.seconds)),
+        (WorkloadPhase::CheckIn, Duration::from_secs(args.seconds)),
     ] {
         let count = devices.len();
-        printer.progress(format!("{count} devices {}", errand.name()));
-        let (handle, clients, errand) = (Handle::current(), args.clients, Arc::new(errand));
-        let (usage, name) = (UsageSample::of(pids), errand.name());
+        printer.progress(format!("{count} devices {}", phase.name()));
+        let (handle, clients, phase) = (Handle::current(), args.clients, Arc::new(phase));
+        let (usage, name) = (UsageSample::of(pids), phase.name());
         let calling = tokio::task::spawn_blocking(move || {
-            let called = call_all(&handle, &mut devices, clients, window, &errand);
+            let called = call_all(&handle, &mut devices, clients, window, &phase);
             (devices, called)
         });
         let (back, called) = calling
@@ -233,7 +238,7 @@ fn call_all(
     devices: &mut [FleetDevice],
     clients: u64,
     window: Duration,
-    errand: &WorkloadPhase,
+    phase: &WorkloadPhase,
 ) -> Result<(PhaseCounters, Duration), CliError> {
     let latency =
         histogram().map_err(|error| CliError::failed(format!("creating a histogram: {error}")))?;
@@ -257,7 +262,7 @@ fn call_all(
                     let begun = if window.is_zero() { started.elapsed() } else { at };
                     let (troubles, done) = handle.block_on(async {
                         tokio::time::sleep(at.saturating_sub(started.elapsed())).await;
-                        call(device, errand).await
+                        call(device, phase).await
                     });
                     tally.lock().record(started.elapsed().saturating_sub(begun), troubles, done);
                 }
@@ -270,10 +275,10 @@ fn call_all(
 /// Runs one phase for one simulated device, retrying with the agent's backoff until it succeeds or
 /// attempts run out. Returns the error of each failed attempt, and whether the phase finally
 /// succeeded.
-async fn call(device: &mut FleetDevice, errand: &WorkloadPhase) -> (Vec<String>, bool) {
+async fn call(device: &mut FleetDevice, phase: &WorkloadPhase) -> (Vec<String>, bool) {
     let (mut backoff, mut troubles) = (CALL_BACKOFF, Vec::new());
     loop {
-        match errand.run(device).await {
+        match phase.run(device).await {
             Ok(()) => return (troubles, true),
             Err(error) => troubles.push(with_causes(&error)),
         }
@@ -303,13 +308,13 @@ impl PhaseCounters {
 }
 
 impl PhaseResult {
-    fn new(errand: &'static str, tally: &PhaseCounters, took: Duration, cpu: UsageDelta) -> Self {
+    fn new(name: &'static str, tally: &PhaseCounters, took: Duration, cpu: UsageDelta) -> Self {
         let devices = tally.latency.len();
         #[allow(clippy::cast_precision_loss, reason = "a count of devices is far below 2^52")]
         let count = devices as f64;
         let seconds = took.as_secs_f64().max(0.001);
         Self {
-            errand,
+            name,
             devices,
             failed: tally.failed,
             repeated: tally.repeated,
@@ -326,7 +331,7 @@ impl PhaseResult {
         let ms = |ms: f64| format!("{ms:.1} ms");
         let servers = self.cpu.servers.iter().fold(0.0, |sum, server| sum + server.cpu_seconds);
         [
-            self.errand.to_owned(),
+            self.name.to_owned(),
             self.devices.to_string(),
             self.failed.to_string(),
             self.repeated.to_string(),
@@ -369,7 +374,7 @@ impl Show for Report {
         }
         for phase in &self.phases {
             for (trouble, count) in &phase.troubles {
-                sheet = sheet.line(format!("{}: {count} times {trouble}", phase.errand));
+                sheet = sheet.line(format!("{}: {count} times {trouble}", phase.name));
             }
         }
         sheet

@@ -12,10 +12,11 @@ use holdfast_state::{KeyRef, ReportCompliance};
 use super::api::{Api, serve};
 use super::authorizer::ApiRequest;
 use super::{decode, encode};
-use holdfast_service::ServiceError;
+use holdfast_service::{ReportResponse, ServiceError};
 
 serve! { compliance_service_server::ComplianceService {
     report_compliance(ReportComplianceRequest) -> ReportComplianceResponse: ReportCompliance => report;
+    check_in(CheckInRequest) -> CheckInResponse: CheckIn => store_check_in;
 } }
 
 impl Api {
@@ -24,23 +25,32 @@ impl Api {
         permit: Permit,
         (id, report): (RequestId, ReportCompliance),
     ) -> Result<v1::ReportComplianceResponse, ServiceError> {
-        let reported = self.context.report(&permit, id, report).await?;
-        Ok(v1::ReportComplianceResponse {
-            rotation_due_volume_ids: reported
-                .rotation_due
-                .iter()
-                .map(ToString::to_string)
-                .collect(),
-            deferred_rotations: reported.deferred.iter().map(deferred_rotation).collect(),
-            position: Some(encode::position(reported.position)),
-            newest_keys: reported.newest.iter().map(newest_key).collect(),
-            exposed_key_ids: reported.exposed.iter().map(ToString::to_string).collect(),
-            renew_certificate: reported.renew,
-            policy: reported.policy,
-            grace_remaining_ms: reported.grace_remaining_ms,
-            device_exempt: reported.device_exempt,
-            exempt_volume_ids: reported.exempt_volumes.iter().map(ToString::to_string).collect(),
-        })
+        self.context.report(&permit, id, report).await.map(report_response)
+    }
+
+    async fn store_check_in(
+        &self,
+        permit: Permit,
+        (device, digest): (DeviceId, u64),
+    ) -> Result<v1::CheckInResponse, ServiceError> {
+        let response = self.context.check_in(&permit, device, digest).await?;
+        Ok(v1::CheckInResponse { response: response.map(report_response) })
+    }
+}
+
+fn report_response(reported: ReportResponse) -> v1::ReportComplianceResponse {
+    v1::ReportComplianceResponse {
+        rotation_due_volume_ids: reported.rotation_due.iter().map(ToString::to_string).collect(),
+        deferred_rotations: reported.deferred.iter().map(deferred_rotation).collect(),
+        position: Some(encode::position(reported.position)),
+        newest_keys: reported.newest.iter().map(newest_key).collect(),
+        exposed_key_ids: reported.exposed.iter().map(ToString::to_string).collect(),
+        renew_certificate: reported.renew,
+        policy: reported.policy,
+        grace_remaining_ms: reported.grace_remaining_ms,
+        device_exempt: reported.device_exempt,
+        exempt_volume_ids: reported.exempt_volumes.iter().map(ToString::to_string).collect(),
+        digest: reported.digest.unwrap_or_default(),
     }
 }
 
@@ -78,6 +88,18 @@ impl ApiRequest for v1::ReportComplianceRequest {
             is_portable: self.is_portable,
         };
         Ok((id, report))
+    }
+
+    fn device(&self) -> Result<Option<DeviceId>, FieldError> {
+        decode::id("device_id", &self.device_id).map(Some)
+    }
+}
+
+impl ApiRequest for v1::CheckInRequest {
+    type DecodedRequest = (DeviceId, u64);
+
+    fn read(self) -> Result<Self::DecodedRequest, ServiceError> {
+        Ok((decode::id("device_id", &self.device_id)?, self.digest))
     }
 
     fn device(&self) -> Result<Option<DeviceId>, FieldError> {

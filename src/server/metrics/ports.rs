@@ -19,6 +19,11 @@ impl Sources {
             let name = |what: &str| format!("{port}_{what}");
             out.counter(&name("connections"), "TLS handshakes that succeeded", counts.accepted)?;
             out.counter(
+                &name("connections_resumed"),
+                "TLS handshakes that resumed an earlier session",
+                counts.resumed,
+            )?;
+            out.counter(
                 &name("tls_handshake_failures"),
                 "TLS handshakes that failed or timed out",
                 counts.handshake_failed.saturating_add(counts.handshake_timed_out),

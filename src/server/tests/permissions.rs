@@ -66,6 +66,7 @@ ClusterService/PromoteNode            . . . . X . . . .
 ClusterService/RemoveNode             . . . . X . . . .
 ClusterService/ReportSync             . . . . . M . . .
 ClusterService/TransferLeadership     . . . . X . . . .
+ComplianceService/CheckIn             . . . . . . . a .
 ComplianceService/ReportCompliance    . . . . . . . a .
 DeviceService/AssignUser              . . . . X . . . .
 DeviceService/CancelDeletion          . . . . X . . . .

@@ -4,6 +4,7 @@
 mod access;
 mod backup;
 mod chain;
+mod check_in;
 mod cluster;
 mod concurrent_changes;
 mod disclose;

@@ -213,6 +213,7 @@ impl AuditFields {
             CommandBody::NoteForwarded(_)
             | CommandBody::ContinueErasure { .. }
             | CommandBody::RetireSilentDevices(_)
+            | CommandBody::CheckIns(_)
             | CommandBody::KeepSession(_)
             | CommandBody::CountLoginAttempt(_)
             | CommandBody::ClearLoginAttempts(_)
@@ -417,7 +418,9 @@ pub(super) const fn action_of(body: &CommandBody) -> AuditAction {
     match body {
         CommandBody::Bootstrap(_) => AuditAction::Bootstrap,
         CommandBody::Escrow(_) => AuditAction::Escrow,
-        CommandBody::ReportCompliance(_) | CommandBody::NoteTotal(_) => AuditAction::Report,
+        CommandBody::ReportCompliance(_) | CommandBody::CheckIns(_) | CommandBody::NoteTotal(_) => {
+            AuditAction::Report
+        }
         CommandBody::FindKeys(_) => AuditAction::Find,
         CommandBody::Disclose(_)
         | CommandBody::DiscloseOwn(_)

@@ -11,6 +11,7 @@ mod approval;
 mod audit;
 mod audit_fields;
 mod backup;
+mod check_in;
 mod compliance;
 mod deletion;
 mod denial;
@@ -260,6 +261,7 @@ impl<'a, S: Store> Batch<'a, S> {
             CommandBody::Bootstrap(bootstrap) => self.bootstrap(context, bootstrap),
             CommandBody::Escrow(escrow) => self.escrow(context, escrow),
             CommandBody::ReportCompliance(report) => self.report(context, report),
+            CommandBody::CheckIns(check_ins) => self.check_ins(context, check_ins),
             CommandBody::FindKeys(query) => self.find(context, query),
             CommandBody::Disclose(disclose) => self.disclose(context, disclose),
             CommandBody::DisclosureFailed(failed) => self.disclosure_failed(context, failed),
@@ -428,8 +430,8 @@ impl<'a, S: Store> Batch<'a, S> {
 /// Returns true if the command's rule reads devices only through the batch's cache. All other rules
 /// may read them from the transaction.
 const fn uses_only_device_cache(body: &CommandBody) -> bool {
-    use CommandBody::{Escrow, ReportCompliance};
-    matches!(body, Escrow(_) | ReportCompliance(_))
+    use CommandBody::{CheckIns, Escrow, ReportCompliance};
+    matches!(body, Escrow(_) | ReportCompliance(_) | CheckIns(_))
 }
 
 /// Requires the actor to be a node, for commands that nodes issue automatically. Returns the node's

@@ -7,6 +7,16 @@ use crate::query::key_record;
 use crate::records::{Device, Identity, InstallationId, RememberedResponse, Volume};
 use crate::{Accepted, Rejection, ReportCompliance, Store, StoreError};
 
+/// The origin of a report that is being stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReportSource {
+    /// The device sent the report.
+    Device,
+    /// The report was rebuilt from the device's record for a check-in. It lacks the users and the
+    /// logins, so the installation's record stays as it is.
+    Record,
+}
+
 impl<S: Store> Batch<'_, S> {
     /// Stores a device's compliance report. A volume that the report omits is marked as gone and
     /// keeps its last state; for a volume listed twice, the last entry wins. An accepted
@@ -26,10 +36,11 @@ impl<S: Store> Batch<'_, S> {
                     newest: Vec::new(),
                     shared: false,
                     exposed: Vec::new(),
+                    digest: None,
                 });
             };
             let sender = self.sender(context, device.id)?;
-            return Ok(self.report_response(&device, sender.installation, report)?);
+            return Ok(self.report_response(&device, sender.installation, report, None)?);
         }
         check_users(&report.users)?;
         check_users(&report.logins)?;
@@ -37,17 +48,32 @@ impl<S: Store> Batch<'_, S> {
             return Err(Rejection::TooManyVolumes(report.volumes.len()).into());
         }
         // Work on a copy, because the report may still be rejected.
-        let mut device = match known {
+        let device = match known {
             Some(known) => Device::clone(&known),
             None => self.new_device(report.device)?,
         };
+        let response = self.store_report(context, device, report, ReportSource::Device)?;
+        self.remember(context, RememberedResponse::Body)?;
+        Ok(response)
+    }
+
+    /// Stores a report in `device`, and returns the response to it.
+    pub(super) fn store_report(
+        &mut self,
+        context: &Context<'_>,
+        mut device: Device,
+        report: &ReportCompliance,
+        source: ReportSource,
+    ) -> RuleResult<Accepted> {
         let keys = report.volumes.iter().flat_map(|volume| &volume.recovery_keys).copied();
         let new_keys: Vec<_> = keys.filter(|key| device.volume_with(*key).is_none()).collect();
         self.claim_reported_volumes(context, &device, report)?;
         self.track_reporting_certificate(context, &mut device)?;
         let sender = self.sender(context, device.id)?;
         self.update_volumes(&mut device, sender.installation, &report.volumes)?;
-        self.record_installation(&mut device, sender, report)?;
+        if source == ReportSource::Device {
+            self.record_installation(&mut device, sender, report)?;
+        }
         self.count_check_in_after_restore(&device);
         self.claim_imports(&mut device, &new_keys)?;
         self.track_run(context, &mut device, report.run);
@@ -59,12 +85,11 @@ impl<S: Store> Batch<'_, S> {
         device.model = report.model.clone();
         (device.has_tpm, device.is_portable) = (report.has_tpm, report.is_portable);
         device.last_contact = self.meta.time;
-        let report_response = self.report_response(&device, sender.installation, report)?;
         let device = self.put_device(device);
         self.mark_if_unknown(context, report.device)?;
-        self.end_retirement(context, device);
-        self.remember(context, RememberedResponse::Body)?;
-        Ok(report_response)
+        let device = self.end_retirement(context, device);
+        let digest = self.is_awaited.then(|| device.digest());
+        Ok(self.report_response(&device, sender.installation, report, digest)?)
     }
 
     /// Returns the response to a report: the key status of each volume that the report lists or
@@ -78,6 +103,7 @@ impl<S: Store> Batch<'_, S> {
         device: &Device,
         sender: InstallationId,
         report: &ReportCompliance,
+        digest: Option<u64>,
     ) -> Result<Accepted, StoreError> {
         let mut visible = Vec::new();
         for volume in &device.volumes {
@@ -92,6 +118,7 @@ impl<S: Store> Batch<'_, S> {
             newest: visible.iter().map(|volume| (volume.id, volume.key)).collect(),
             shared: device.identity == Identity::Shared,
             exposed: visible.iter().flat_map(|volume| &volume.exposed).copied().collect(),
+            digest,
         })
     }
 

@@ -61,6 +61,10 @@ by_hand! {
             pb::applied::Outcome::Rejected(rejection) => Err(Codec::from_stored(rejection, field)?),
         }),
     }
+    Vec<Accepted> = pb::CheckedIn {
+        to |results| pb::CheckedIn { results: results.to_stored() },
+        from |checked_in, field| Self::from_stored(checked_in.results, field),
+    }
     // The newest key of a volume.
     (VolumeId, Option<KeyRef>) = pb::NewestKey {
         to |newest| pb::NewestKey { volume_id: newest.0.to_stored(), key: newest.1.to_stored() },
@@ -75,8 +79,10 @@ choice! { Accepted = accepted::Answer in Accepted.answer {
     Bootstrapped = Bootstrapped,
     Escrowed(receipt) = Escrowed,
     Reported {
-        rotation_due: rotation_due_volume_ids, newest: newest, shared: shared, exposed: exposed_ids
+        rotation_due: rotation_due_volume_ids, newest: newest, shared: shared, exposed: exposed_ids,
+        digest: digest
     } as Reported = Reported,
+    CheckedIn(results) = CheckedIn,
     Found { keys: keys, devices: devices, truncated: truncated } as Found = Found,
     Disclosed { key: key, repeated: repeated } as Disclosed = Disclosed,
     Done[changed] = GrantedChanged,

@@ -11,7 +11,7 @@ use sha2::{Digest as _, Sha256};
 use super::CodecError;
 use super::fields::*;
 use crate::{
-    AgentCa, Bootstrap, Command, CommandBody, DayTotal, DecideApproval, DecideExemption,
+    AgentCa, Bootstrap, CheckIn, Command, CommandBody, DayTotal, DecideApproval, DecideExemption,
     DeviceCertificate, Disclose, DiscloseOwn, DisclosureFailed, Enrol, EpochRecord, Escrow,
     FindQuery, Forwarded, ImportedKey, IssueToken, KeepSession, LoginAttempt, NewAgentCa,
     ProposeMassRecovery, RefusalCount, Rekey, Renew, RenewSigner, ReportCompliance,
@@ -21,10 +21,7 @@ use crate::{
 
 /// Encodes a command as a log entry.
 pub fn encode_command(command: &Command) -> Bytes {
-    let (certificate, agent_ca) = match command.certificate {
-        Some(shown) => (shown.fingerprint.to_stored(), shown.agent_ca),
-        None => Default::default(),
-    };
+    let (certificate, agent_ca) = command.certificate.to_stored();
     to_bytes(&pb::Command {
         actor: command.actor.to_stored(),
         request_id: command.request_id.to_stored(),
@@ -72,13 +69,12 @@ pub fn command_version(bytes: &Bytes) -> Option<StateVersion> {
 pub(crate) fn decode_entry(bytes: &Bytes) -> Result<(Command, [u8; 32]), CodecError> {
     let command: pb::Command = from_bytes(bytes)?;
     let digest = Sha256::digest(&command.body).into();
-    let fingerprint: Option<Fingerprint> = Codec::from_stored(command.certificate, "certificate")?;
-    let (agent_ca, state_version) = (command.agent_ca, StateVersion::new(command.state_version));
+    let state_version = StateVersion::new(command.state_version);
     let command = Command {
         actor: Codec::from_stored(command.actor, "actor")?,
         request_id: Codec::from_stored(command.request_id, "request_id")?,
         time: Codec::from_stored(command.time_ms, "time_ms")?,
-        certificate: fingerprint.map(|fingerprint| PresentedCertificate { fingerprint, agent_ca }),
+        certificate: Codec::from_stored((command.certificate, command.agent_ca), "certificate")?,
         address: Codec::from_stored(command.address, "address")?,
         claims: Codec::from_stored(command.claims, "claims")?,
         salt: Codec::from_stored(command.salt, "salt")?,
@@ -102,6 +98,7 @@ choice! { CommandBody = command_body::Body in CommandBody.body {
     Bootstrap(bootstrap) = Bootstrap,
     Escrow(escrow) = Escrow,
     ReportCompliance(report) = ReportCompliance,
+    CheckIns(check_ins) = CheckIns,
     FindKeys(query) = FindKeys,
     Disclose(disclose) = Disclose,
     DisclosureFailed(failed) = DisclosureFailed,
@@ -212,6 +209,7 @@ message! {
         host_name, operating_system, manufacturer, model, users, volumes, has_tpm, is_portable;
         device: device_id, run: run_id,
     };
+    CheckIn = CheckIn { digest, address; device: device_id, certificate: (certificate, agent_ca) };
     SetCompliancePolicy = SetCompliancePolicy { replaces, text };
     RequestExemption = RequestExemption { subject, reason; device: device_id };
     StateChange = StateChange { transition, reason; device: device_id };
@@ -284,6 +282,21 @@ by_hand! {
         from |import, field| checked(Self::from_stored(import.keys, field)?, |keys| {
             ensure(keys.len() <= limits::MAX_IMPORTED_KEYS, "keys", "are more than one entry may hold")
         }),
+    }
+    Vec<CheckIn> = pb::CheckIns {
+        to |check_ins| pb::CheckIns { check_ins: check_ins.to_stored() },
+        from |batch, field| checked(Self::from_stored(batch.check_ins, field)?, |check_ins| {
+            let is_allowed = check_ins.len() <= limits::MAX_CHECK_INS;
+            ensure(is_allowed, "check_ins", "are more than one entry may hold")
+        }),
+    }
+    // Stored as the fingerprint, which is empty if there was no certificate, and the issuer.
+    Option<PresentedCertificate> = (Bytes, Option<u32>) {
+        to |shown| shown.map(|one| (one.fingerprint.to_stored(), one.agent_ca)).unwrap_or_default(),
+        from |(fingerprint, agent_ca), field| {
+            let fingerprint: Option<Fingerprint> = Codec::from_stored(fingerprint, field)?;
+            Ok(fingerprint.map(|fingerprint| PresentedCertificate { fingerprint, agent_ca }))
+        },
     }
     Vec<RefusalCount> = pb::Refusals {
         to |counts| pb::Refusals { counts: counts.to_stored() },

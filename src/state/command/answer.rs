@@ -43,7 +43,13 @@ pub enum Accepted {
         shared: bool,
         /// Disclosed recovery passwords on the device's volumes, which the agent must remove.
         exposed: Vec<ProtectorId>,
+        /// The [`crate::Device::digest`] for the next check-in; `None` for a repeated request,
+        /// because the record may hold a newer report by now.
+        digest: Option<u64>,
     },
+    /// The result of each check-in of a batch, in order: `Reported`, or `Nothing` if the device has
+    /// to send a full report.
+    CheckedIn(Vec<Accepted>),
     /// The results of a key search.
     Found {
         /// The key versions that match the search, at most 200.

@@ -29,6 +29,7 @@ fn commands() -> Vec<Command> {
         bootstrap(),
         CommandBody::Escrow(escrow),
         CommandBody::ReportCompliance(report),
+        super::check_in::check_ins(&[(1, 5), (2, 7)], certificate(7)),
         CommandBody::FindKeys(FindQuery::Prefix(protector(1).prefix())),
         CommandBody::FindKeys(FindQuery::Volume(device(1), volume(1))),
         disclose_of(1, 0, Some("eve")),
@@ -144,6 +145,7 @@ fn permitted_actor(body: &CommandBody) -> Actor {
         }
         CommandBody::Renew(_) => agent(1),
         CommandBody::Refusals(_)
+        | CommandBody::CheckIns(_)
         | CommandBody::Enrol(_)
         | CommandBody::DisclosureFailed(_)
         | CommandBody::RaiseVersion(_)

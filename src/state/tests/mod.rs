@@ -13,6 +13,7 @@ mod access;
 mod admission;
 mod backups;
 mod chain;
+mod check_in;
 mod compliance;
 mod controls;
 mod denial;

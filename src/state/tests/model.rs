@@ -238,6 +238,7 @@ impl Model {
                     unreachable!("see tests/users/model")
                 }
                 CommandBody::NoteForwarded(_) => unreachable!("see tests/forwarded"),
+                CommandBody::CheckIns(_) => unreachable!("see tests/check_in"),
                 CommandBody::KeepSession(_)
                 | CommandBody::EndSession(_)
                 | CommandBody::CountLoginAttempt(_)

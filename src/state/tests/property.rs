@@ -177,6 +177,9 @@ fn without_hashes(outcome: &Outcome) -> Outcome {
     if let Ok(Accepted::Escrowed(receipt)) = &mut outcome {
         receipt.audit.hash = [0; 32];
     }
+    if let Ok(Accepted::Reported { digest, .. }) = &mut outcome {
+        *digest = None;
+    }
     outcome
 }
 

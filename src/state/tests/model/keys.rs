@@ -219,6 +219,7 @@ impl Model {
             newest,
             shared: self.is_shared(device),
             exposed: Vec::new(),
+            digest: None,
         }
     }
 
