@@ -7,24 +7,17 @@ use std::time::Duration;
 use holdfast_auth::Permit;
 use holdfast_core::domain::{DeviceId, limits};
 use holdfast_replication::raft::RaftError;
-use holdfast_state::{Accepted, CheckIn, CommandBody, Position, query};
+use holdfast_state::{Accepted, CheckIn, CommandBody, query};
 use tokio::sync::oneshot;
 
 use super::compliance::may_start_encryption;
-use super::context::new_request_id;
+use super::context::{CheckInResult, WaitingCheckIn, new_request_id};
 use super::proposing::ProposalResult;
 use super::rate_limit::RateLimitKey;
 use super::{Context, ReportResponse, ServiceError};
 
 /// Time for which the first check-in of a batch waits for further ones.
 pub(super) const CHECK_IN_DELAY: Duration = Duration::from_millis(300);
-
-/// The state machine's result for one check-in with the position of its log entry, or `None` if
-/// the check-in was not stored.
-type CheckInResult = Result<Option<(Accepted, Position)>, RaftError>;
-
-/// A check-in that waits for its batch, with the channel for its result.
-pub(super) type WaitingCheckIn = (CheckIn, oneshot::Sender<CheckInResult>);
 
 impl Context {
     /// Stores that the last report of `device` is still accurate, and returns what the agent should

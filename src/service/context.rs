@@ -12,14 +12,22 @@ use holdfast_core::domain::{
 };
 use holdfast_replication::raft::{Node, RaftError};
 use holdfast_replication::storage::state_store::StateStore;
-use holdfast_state::{KeyRef, Position, Rejection, StateMeta, StoreError, query};
+use holdfast_state::{
+    Accepted, CheckIn, KeyRef, Position, Rejection, StateMeta, StoreError, query,
+};
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Semaphore, oneshot, watch};
 
 use super::chain::ChainConflict;
-use super::check_in::WaitingCheckIn;
 use super::rate_limit::RateLimiter;
 use super::{Counters, OperatorCertificates, Refusals, ServiceError};
+
+/// The state machine's result for one check-in with the position of its log entry, or `None` if
+/// the check-in was not stored.
+pub(super) type CheckInResult = Result<Option<(Accepted, Position)>, RaftError>;
+
+/// A check-in that waits for its batch, with the channel for its result.
+pub(super) type WaitingCheckIn = (CheckIn, oneshot::Sender<CheckInResult>);
 
 /// Maximum time without confirmed quorum contact. Beyond it, a node refuses everything except stale
 /// reads, because its grants may be outdated.
