@@ -8,13 +8,15 @@ mod portal;
 mod provider;
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use holdfast_cli::Context;
 use holdfast_cli::pki::{CaKind, IssuedPaths};
 use holdfast_client::console::CommandResult;
-use holdfast_client::console::{CliError, Exit, Printer, Show, ShutdownSignal, TextOutput};
+use holdfast_client::console::{
+    CliError, Exit, Printer, Show, ShutdownSignal, TextOutput, shell_quoted,
+};
 use holdfast_client::{ClientError, ErrorKind, wire};
 use holdfast_core::domain::{DeviceId, OperatorName, ProtectorId, Role, VolumeId};
 use holdfast_proto::v1;
@@ -367,15 +369,12 @@ impl DevView {
     }
 
     fn as_identity(who: &IdentityView) -> String {
-        format!("export HOLDFAST_CERT={} HOLDFAST_KEY={}", quoted(&who.cert), quoted(&who.key))
+        format!(
+            "export HOLDFAST_CERT={} HOLDFAST_KEY={}",
+            shell_quoted(&who.cert),
+            shell_quoted(&who.key)
+        )
     }
-}
-
-/// Quotes a path for a POSIX shell.
-fn quoted(path: &Path) -> String {
-    let text = path.display().to_string();
-    let plain = text.bytes().all(|b| b.is_ascii_alphanumeric() || b"/._-+@".contains(&b));
-    if plain { text } else { format!("'{}'", text.replace('\'', "'\\''")) }
 }
 
 impl Show for DevView {
@@ -402,9 +401,9 @@ alice, whose computer is locked, at /me.")
             .line("")
             .line("In another terminal:")
             .line("")
-            .line(format!("export PATH={}:$PATH", quoted(self.program.parent().unwrap_or(&self.program))))
+            .line(format!("export PATH={}:$PATH", shell_quoted(self.program.parent().unwrap_or(&self.program))))
             .line(format!("export HOLDFAST_ADDR={}", self.endpoints))
-            .line(format!("export HOLDFAST_CACERT={}", quoted(&self.node_ca)))
+            .line(format!("export HOLDFAST_CACERT={}", shell_quoted(&self.node_ca)))
             .line("")
             .line("# as the administrator: show the cluster status and the grants")
             .line(Self::as_identity(&self.administrator))
@@ -429,16 +428,5 @@ alice, whose computer is locked, at /me.")
             .line("# as a client machine whose disk is encrypted: docs/operate/agent-walkthrough.md")
             .line("")
             .line("# kill a server (kill -9 PID): the others stay available, and it is started again after 10 seconds; Ctrl-C stops all")
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn paths_are_quoted_for_the_shell() {
-        assert_eq!(quoted(Path::new("/tmp/a-b_1")), "/tmp/a-b_1");
-        assert_eq!(quoted(Path::new("/tmp/it's here")), "'/tmp/it'\\''s here'");
     }
 }

@@ -50,6 +50,7 @@ case "$*" in
     while kill -0 "$pid" 2>/dev/null; do sleep 0.05; done
     ;;
 esac
+while grep -qxF "systemctl $*" /run/test/hangs-afterwards 2>/dev/null; do sleep 0.05; done
 EOF
         cat > "$root/usr/local/bin/useradd" <<'EOF'
 #!/bin/sh

@@ -155,7 +155,7 @@ async fn six_commands_install_a_cluster_and_a_failed_setup_leaves_nothing() {
     hosts.ok(1, setup).await;
     assert!(hosts.path(1, "/etc/qemu/fsfreeze-hook.d/holdfast").exists());
     // A setup that was interrupted after its server had joined has nothing to undo.
-    write_file(&hosts.path(1, "/etc/holdfast.setup"), b"remove /etc/holdfast\n");
+    write_file(&hosts.path(1, "/etc/holdfast.setup"), b"rm -r /etc/holdfast\n");
     assert!(hosts.ok(1, setup).await.contains("nothing was changed"));
     let (code, output) = hosts.run(1, "holdfast setup server --host keys1 --join").await;
     assert!(code == 6 && output.contains("is a server already"), "{code}: {output}");
@@ -225,12 +225,9 @@ async fn assert_killed_setup_is_recoverable(hosts: &Hosts, setup: &str) {
     let (code, output) = hosts.run(1, setup).await;
     assert_eq!(code, 2, "{output}");
     let list = output.split_once("run it again: ").unwrap().1.lines().next().unwrap();
-    for step in list.split("; ") {
-        match step.strip_prefix("remove ").unwrap() {
-            "the user holdfast" => hosts.ok(1, "userdel holdfast").await,
-            path => hosts.ok(1, &format!("rm -r {path}")).await,
-        };
-    }
+    let pasted = hosts.command(1, "sh -ec").arg(list).output().await.unwrap();
+    assert!(pasted.status.success(), "{list}: {pasted:?}");
+    assert_eq!(hosts.installed_items(1), [""; 0], "{list}");
 }
 
 /// Backs up the first host's server with file-based backup tools, using the examples in

@@ -12,7 +12,7 @@ use std::process::ExitCode;
 pub use exit::{CliError, Exit, exit_of};
 pub use output::parse_time;
 pub use output::{Format, Printer, Show, TextOutput};
-pub use output::{dash, time};
+pub use output::{dash, shell_quoted, time};
 #[cfg(unix)]
 pub use stop::ShutdownSignal;
 

@@ -4,6 +4,7 @@
 //! A command builds one value that supports both forms, and never writes to stdout itself.
 
 use std::io::{IsTerminal as _, Write as _};
+use std::path::Path;
 
 use comfy_table::presets::NOTHING;
 use comfy_table::{ContentArrangement, Table};
@@ -234,6 +235,13 @@ pub fn parse_time(text: &str) -> Result<jiff::Timestamp, String> {
     time.map_err(|_| "write 2026-11-22T08:00:00Z or 2026-11-22".to_owned())
 }
 
+/// Returns a path as one word for a POSIX shell, in quotes if it needs them.
+pub fn shell_quoted(path: &Path) -> String {
+    let text = path.display().to_string();
+    let plain = text.bytes().all(|b| b.is_ascii_alphanumeric() || b"/._-+@".contains(&b));
+    if plain { text } else { format!("'{}'", text.replace('\'', "'\\''")) }
+}
+
 /// Returns the text, or a dash if it is empty.
 pub fn dash(text: &str) -> String {
     if text.is_empty() { "-".to_owned() } else { text.to_owned() }
@@ -265,5 +273,11 @@ mod tests {
     fn times_are_utc_and_zero_is_a_dash() {
         assert_eq!(time(0), "-");
         assert_eq!(time(1_700_000_000_123), "2023-11-14T22:13:20Z");
+    }
+
+    #[test]
+    fn paths_are_quoted_for_the_shell() {
+        assert_eq!(shell_quoted(Path::new("/tmp/a-b_1")), "/tmp/a-b_1");
+        assert_eq!(shell_quoted(Path::new("/tmp/it's here")), "'/tmp/it'\\''s here'");
     }
 }

@@ -337,7 +337,11 @@ impl Show for StatusView {
         });
         let syncs = self.syncs.iter().map(|sync| ("sync", sync.summary()));
         let due = self.certificates.iter().filter_map(|one| Some(("RENEW", one.summary()?)));
-        let facts = facts.into_iter().chain(restored).chain(syncs).chain(due);
+        let voters = self.members.iter().filter(|member| member.voter).count();
+        let redundancy = (1..3).contains(&voters).then(|| {
+            ("redundancy", "NONE: with fewer than three voters, no server may fail".to_owned())
+        });
+        let facts = facts.into_iter().chain(redundancy).chain(restored).chain(syncs).chain(due);
         TextOutput::new().key_values(facts).line("").table(header, rows)
     }
 }
@@ -363,6 +367,17 @@ mod tests {
         assert!(view.text_output().as_str().contains("connection refused"));
         let json = serde_json::to_value(&view).unwrap();
         assert_eq!(json["members"][1]["error"], "connection refused");
+    }
+
+    #[test]
+    fn fewer_than_three_voters_are_shown_as_no_redundancy() {
+        for (voters, warns) in [(1, true), (2, true), (3, false)] {
+            let voter = |id| v1::MemberStatus { voter: id <= voters, ..member(id, true) };
+            let members = (1..=3).map(voter).collect();
+            let status = v1::GetStatusResponse { leader_id: 1, members, ..Default::default() };
+            let text = StatusView::from(status).text_output();
+            assert_eq!(text.as_str().contains("no server may fail"), warns, "{voters}");
+        }
     }
 
     #[test]

@@ -1,13 +1,15 @@
 //! The shell script that `dev` writes next to `dev.json`. Load it with `. DIR/environment`.
 
-use super::{DevView, quoted};
+use holdfast_client::console::shell_quoted;
+
+use super::DevView;
 
 /// Returns a POSIX shell script that sets the server addresses for operators and for an agent,
 /// defines a function to switch identity (`as admin`), and sets each server's process id.
 pub(super) fn environment(view: &DevView) -> String {
-    let program = quoted(view.program.parent().unwrap_or(&view.program));
-    let (servers, ca) = (&view.endpoints, quoted(&view.node_ca));
-    let who = quoted(&view.identities);
+    let program = shell_quoted(view.program.parent().unwrap_or(&view.program));
+    let (servers, ca) = (&view.endpoints, shell_quoted(&view.node_ca));
+    let who = shell_quoted(&view.identities);
     let processes: String =
         view.nodes.iter().map(|node| process(node.node_id, node.pid) + "\n").collect();
     format!(

@@ -28,6 +28,9 @@ pub(super) const CLIENT_PORT: u16 = 7401;
 pub(super) const PORTAL_PORT: u16 = 7404;
 /// Maximum time to wait for the server's systemd service to answer `/livez` after it is started.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum time to wait until a cluster adds an invited server. `holdfast cluster invite` stops trying
+/// after 10 minutes, so there is no reason to wait much longer.
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(660);
 /// Maximum time to wait for a newly set up server to receive the cluster state and become ready.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(3600);
 
@@ -63,6 +66,22 @@ pub(super) fn has_joined() -> bool {
     Path::new(DATA).join("data/JOINED").exists()
 }
 
+/// Stops the server of an unfinished join, unless a cluster has already added it. Returns true if the
+/// server is a member, whose data must be kept because the cluster may count on its vote.
+pub(super) fn stop_unless_joined() -> Result<bool, CliError> {
+    if has_joined() {
+        return Ok(true);
+    }
+    // The unit may not exist yet. If a running server cannot be stopped, the undo reports that.
+    drop(run("systemctl", &["stop", USER]));
+    // The cluster may have added the server just before it stopped.
+    let is_member = has_joined();
+    if is_member {
+        run("systemctl", &["start", USER])?;
+    }
+    Ok(is_member)
+}
+
 /// Checks that this host can run a server, before anything is changed.
 pub(super) fn check() -> Result<(), CliError> {
     if !rustix::process::geteuid().is_root() {
@@ -94,7 +113,7 @@ pub(super) fn user(steps: &mut Steps) -> Result<(), CliError> {
             "useradd",
             &[&["--system", "--home-dir", DATA, "--no-create-home"][..], &shell].concat(),
         )?;
-        steps.on_undo(format!("remove the user {USER}"), || run("userdel", &[USER]));
+        steps.on_undo(format!("userdel {USER}"), || run("userdel", &[USER]));
     }
     steps.directory(Path::new(ETC), 0o750)?;
     run("chown", &["root:holdfast", ETC])
@@ -119,6 +138,8 @@ pub(super) fn public(steps: &mut Steps, name: &str, text: &[u8]) -> Result<(), C
 
 /// Installs the systemd service, starts it, and enables it at boot.
 pub(super) async fn service(steps: &mut Steps) -> Result<(), CliError> {
+    // A Ctrl-C during an earlier step takes effect here, before the server can accept a key.
+    tokio::task::yield_now().await;
     steps.announce("service");
     if !Path::new(PROGRAM).exists() {
         let own = std::env::current_exe().map_err(failed(Path::new(PROGRAM)))?;
@@ -138,7 +159,7 @@ pub(super) async fn service(steps: &mut Steps) -> Result<(), CliError> {
     run("systemctl", &["daemon-reload"])?;
     // An existing directory may be a mount point, so an undo removes only the data inside it.
     let data = if Path::new(DATA).exists() { "/var/lib/holdfast/data" } else { DATA };
-    steps.on_undo(format!("systemctl disable --now {USER}; remove {data}"), move || {
+    steps.on_undo(format!("systemctl disable --now {USER}; rm -rf {data}"), move || {
         run("systemctl", &["disable", "--now", USER])?;
         // The server may have failed before it wrote any data.
         match std::fs::remove_dir_all(data) {
@@ -156,8 +177,13 @@ pub(super) async fn wait_until_live(address: &str) -> Result<(), CliError> {
     wait_for_health(address, "/livez", START_TIMEOUT, why).await
 }
 
-/// Waits until the server has the state and accepts requests.
+/// Waits until the server is a member, has the state and accepts requests.
 pub(super) async fn wait_until_joined() -> Result<(), CliError> {
+    let added = wait_for("a cluster adds this server", ADMISSION_TIMEOUT, || async {
+        let why = "`holdfast cluster invite` has ended, or the other servers can't reach this host";
+        has_joined().then_some(()).ok_or_else(|| why.to_owned())
+    });
+    added.await.map_err(|error| CliError::failed(error.to_string()))?;
     wait_for_health(HEALTH, "/readyz", JOIN_TIMEOUT, "the server is in no cluster").await
 }
 

@@ -6,7 +6,7 @@ use holdfast_cli::pki::{BrowserView, CaKind, Pki, Subject, Term};
 use holdfast_cli::{ConnectionArgs, Context};
 use holdfast_client::Client;
 use holdfast_client::console::CommandResult;
-use holdfast_client::console::{CliError, Exit, Show, TextOutput};
+use holdfast_client::console::{CliError, Exit, Show, ShutdownSignal, TextOutput};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::{RootKey, system_rng};
 use holdfast_core::domain::{ClusterId, NodeId, OperatorName, Role};
@@ -68,7 +68,7 @@ struct RestoredArgs {
 /// Timeout in seconds of each call to the server that has just been started.
 const CALL_TIMEOUT_SECS: u64 = 30;
 const ALREADY_A_SERVER: &str = "this host is a server already. If that server is decommissioned and its data is not needed: `systemctl disable --now holdfast`, and move /etc/holdfast and \
-                     /var/lib/holdfast away";
+                     /var/lib/holdfast away. To continue an interrupted restore, see docs/operate/restore.md";
 
 pub(super) async fn run(context: &Context, args: SetupArgs) -> CommandResult {
     if host::has_joined() {
@@ -94,23 +94,46 @@ pub(super) async fn run(context: &Context, args: SetupArgs) -> CommandResult {
         }
         None => None,
     };
+    let mut signal = ShutdownSignal::new()?;
+    // A separate task responds at once, although some steps block and cannot be cancelled.
+    let interrupted = tokio::spawn(async move {
+        signal.wait().await;
+        printer.progress("interrupted; the setup stops after the current step");
+    });
     let mut steps = Steps::begin(printer)?;
-    let done = match (admitted, &args.restored.restore) {
-        (Some(admission), None) => {
-            join_cluster(&mut steps, &args, &admission).await.and_then(|view| printer.print(&view))
-        }
-        (Some(admission), Some(backup)) => restored(&mut steps, context, &args, admission, backup)
-            .await
-            .and_then(|view| printer.print(&view)),
-        (None, _) => first(&mut steps, &args).await.and_then(|view| printer.print(&view)),
+    let done = tokio::select! {
+        biased;
+        _ = interrupted => Err(CliError::failed("the setup was interrupted")),
+        done = install(&mut steps, context, &args, admitted) => done,
     };
-    match done {
-        Ok(()) => steps.complete().and_then(|()| args.custody.report(printer)).map(|()| Exit::Ok),
-        Err(error) => {
-            context.printer.progress(format!("failed: {error}"));
-            steps.undo_all();
-            Err(error)
+    let Err(mut error) = done else {
+        return steps.complete().and_then(|()| args.custody.report(printer)).map(|()| Exit::Ok);
+    };
+    printer.progress(format!("failed: {error}"));
+    if args.join.is_some() && args.restored.restore.is_none() && host::stop_unless_joined()? {
+        steps.complete()?;
+        let advice = "the cluster has already added this server, so it keeps running: see `holdfast cluster status`";
+        error.add_advice(advice.to_owned());
+    } else {
+        steps.undo_all();
+    }
+    Err(error)
+}
+
+/// Runs the steps that change the host, and prints the result.
+async fn install(
+    steps: &mut Steps,
+    context: &Context,
+    args: &SetupArgs,
+    admitted: Option<Admission>,
+) -> Result<(), CliError> {
+    let printer = context.printer;
+    match (admitted, &args.restored.restore) {
+        (Some(admission), None) => printer.print(&join_cluster(steps, args, &admission).await?),
+        (Some(admission), Some(backup)) => {
+            printer.print(&restored(steps, context, args, admission, backup).await?)
         }
+        (None, _) => printer.print(&first(steps, args).await?),
     }
 }
 
@@ -201,7 +224,7 @@ async fn join_cluster(
     server_files(steps, args, admission)?;
     host::service(steps).await?;
     host::backup_writer(steps)?;
-    steps.announce("waiting until this server has the state and a vote. `cluster invite` reports if this server is unreachable");
+    steps.announce("waiting until this server has the state and a vote. `cluster invite` reports if this server is unreachable; if that command has ended, press Ctrl-C to undo the setup");
     host::wait_until_joined().await?;
     let cluster_id = host::config()?.cluster_id.to_string();
     Ok(SetupView { node_id: admission.node.get(), cluster_id, first: None })

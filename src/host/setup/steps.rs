@@ -6,13 +6,13 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt 
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use holdfast_client::console::{CliError, Printer};
+use holdfast_client::console::{CliError, Printer, shell_quoted};
 use holdfast_core::fs::text;
 
 type Undo = Box<dyn FnOnce() -> Result<(), CliError> + Send>;
 
-/// Path of the setup journal, which lists how to undo the completed steps in case the setup is
-/// interrupted. It is removed when the setup ends.
+/// Path of the setup journal, which lists the shell commands that undo the completed steps, in case
+/// the setup is killed. It is removed when the setup ends.
 const JOURNAL: &str = "/etc/holdfast.setup";
 const MAX_JOURNAL_BYTES: u64 = 64 * 1024;
 
@@ -36,10 +36,9 @@ impl Steps {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
             Err(error) => return Err(failed(Path::new(JOURNAL))(error)),
         };
-        let left: Vec<_> = left.lines().rev().collect();
+        let commands: String = left.lines().rev().flat_map(|line| [line, "; "]).collect();
         Err(CliError::usage(format!(
-            "another `holdfast setup server` runs here, or was interrupted. If none runs, do this first, and then run it again: {}; remove {JOURNAL}",
-            left.join("; ")
+            "another `holdfast setup server` runs here, or was killed. If none runs, undo its steps with these commands, and then run it again: {commands}rm {JOURNAL}"
         )))
     }
 
@@ -58,8 +57,8 @@ impl Steps {
         self.printer.progress(what);
     }
 
-    /// Registers the undo action of a completed setup step, and writes its description to the
-    /// journal.
+    /// Registers the undo action of a completed setup step, and writes the equivalent shell command
+    /// `what` to the journal.
     pub(super) fn on_undo(
         &mut self,
         what: impl Into<String>,
@@ -83,7 +82,7 @@ impl Steps {
             }
             DirBuilder::new().mode(mode).create(path).map_err(failed(path))?;
             let own = path.to_owned();
-            self.on_undo(format!("remove {}", path.display()), move || {
+            self.on_undo(format!("rm -r {}", shell_quoted(path)), move || {
                 std::fs::remove_dir_all(&own).map_err(failed(&own))
             });
         }
@@ -96,7 +95,7 @@ impl Steps {
         let opened = options.write(true).create_new(true).mode(mode).open(path);
         let mut file = opened.map_err(failed(path))?;
         let own = path.to_owned();
-        self.on_undo(format!("remove {}", path.display()), move || {
+        self.on_undo(format!("rm {}", shell_quoted(path)), move || {
             std::fs::remove_file(&own).map_err(failed(&own))
         });
         file.set_permissions(Permissions::from_mode(mode)).map_err(failed(path))?;

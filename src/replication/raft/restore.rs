@@ -62,7 +62,9 @@ pub enum RestoreError {
     #[error("the backup is damaged: it has another size than its manifest says")]
     Size,
     /// The backup cannot be read to its end.
-    #[error("the backup is damaged or cut off: take another one")]
+    #[error(
+        "the backup is damaged or cut off: use another copy of it, or an older backup (`holdfast backup list`)"
+    )]
     Unreadable(#[source] io::Error),
     /// There is not enough free disk space to restore the backup.
     #[error(

@@ -100,6 +100,6 @@ async fn hosts_with_a_tpm_store_no_plaintext_once_an_offline_copy_is_verified() 
     let command = "s|^auto_unseal_key_file.=.\\(.*\\)|auto_unseal_command=['/bin/cat',\\1]|";
     hosts.ok(2, &format!("sed -i {command} /etc/holdfast/server.toml")).await;
     hosts.ok(3, "rm -r /etc/holdfast /var/lib/holdfast").await;
-    hosts.invite(2, "holdfast cluster invite --host keys3", 3).await;
+    hosts.invite_and_interrupt(2, "holdfast cluster invite --host keys3", 3).await;
     assert_eq!(hosts.custody(3), [false, false]);
 }

@@ -4,6 +4,7 @@
 use std::process::Stdio;
 
 use holdfast_devtools::local_cluster::wait_for;
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStderr, ChildStdout};
 
@@ -63,6 +64,12 @@ impl Terminal {
         stdin.write_all(format!("{line}\n").as_bytes()).await.unwrap();
     }
 
+    /// Sends the signal of Ctrl-C.
+    fn interrupt(&self) {
+        let pid = Pid::from_raw(self.child.id().unwrap().try_into().unwrap()).unwrap();
+        kill_process(pid, Signal::INT).unwrap();
+    }
+
     async fn code(&mut self) -> String {
         line_with(&mut self.stderr, CODE).await
     }
@@ -90,6 +97,22 @@ impl Hosts {
         }
         inviter.assert_exit(0, "").await;
         joiner.assert_exit(0, "").await;
+    }
+
+    /// Joins `host` like [`Hosts::invite`], but interrupts its setup after the cluster has added it.
+    /// The server must keep its data, because the cluster counts on its vote.
+    pub(super) async fn invite_and_interrupt(&self, by: u8, invite: &str, host: u8) {
+        let hangs = self.path(host, "/run/test/hangs-afterwards");
+        write_file(&hangs, b"systemctl enable --now holdfast\n");
+        let (mut inviter, invitation) = Terminal::invite(self, by, invite).await;
+        let mut joiner = Terminal::join(self, host, &format!("keys{host}"), &invitation).await;
+        assert_eq!(inviter.code().await, joiner.code().await);
+        inviter.enter("yes").await;
+        inviter.assert_exit(0, "").await;
+        joiner.interrupt();
+        line_with(&mut joiner.stderr, "interrupted").await;
+        std::fs::remove_file(&hangs).unwrap();
+        joiner.assert_exit(1, "so it keeps running").await;
     }
 
     /// Rebuilds a cluster on `hosts` with the command `invite` on host `by`, which does not confirm
@@ -138,6 +161,7 @@ pub(super) async fn failed_joins(hosts: &Hosts) {
     hosts.ok(1, "sed -i /keys2/s/77.3/77.2/ /etc/hosts").await;
     assert_sealed_cluster_admits_no_host(hosts).await;
     an_unfinished_join_leaves_its_certificate_denied(hosts).await;
+    assert_lost_inviter_is_reported(hosts).await;
 }
 
 async fn assert_stolen_invitation_is_useless(hosts: &Hosts) {
@@ -168,6 +192,14 @@ async fn assert_stolen_invitation_is_useless(hosts: &Hosts) {
     assert!(!hosts.admin("audit list").await.contains("node-admit"));
 }
 
+async fn assert_lost_inviter_is_reported(hosts: &Hosts) {
+    let (mut inviter, invitation) = Terminal::invite(hosts, 1, INVITE).await;
+    let joiner = Terminal::join(hosts, 2, "keys2", &invitation).await;
+    inviter.code().await;
+    inviter.child.kill().await.unwrap();
+    joiner.assert_exit(1, "Run that command again").await;
+}
+
 async fn assert_sealed_cluster_admits_no_host(hosts: &Hosts) {
     let (mut inviter, invitation) = Terminal::invite(hosts, 1, INVITE).await;
     let mut joiner = Terminal::join(hosts, 2, "keys2", &invitation).await;
@@ -183,12 +215,11 @@ async fn assert_sealed_cluster_admits_no_host(hosts: &Hosts) {
 }
 
 async fn an_unfinished_join_leaves_its_certificate_denied(hosts: &Hosts) {
-    let [hangs, hung, fails] =
-        ["hangs", "hung", "fails"].map(|name| hosts.path(2, &format!("/run/test/{name}")));
+    let [hangs, hung] = ["hangs", "hung"].map(|name| hosts.path(2, &format!("/run/test/{name}")));
     for is_killed in [true, false] {
         write_file(&hangs, b"systemctl daemon-reload\n");
         let (mut inviter, invitation) = Terminal::invite(hosts, 1, INVITE).await;
-        let joiner = Terminal::join(hosts, 2, "keys2", &invitation).await;
+        let mut joiner = Terminal::join(hosts, 2, "keys2", &invitation).await;
         inviter.code().await;
         inviter.enter("yes").await;
         let installed = wait_for("the new host has its files", COMMAND_TIMEOUT, || async {
@@ -210,10 +241,11 @@ async fn an_unfinished_join_leaves_its_certificate_denied(hosts: &Hosts) {
             let listed = hosts.admin(list).await;
             assert!(listed.contains(&fingerprint), "{listed}");
         }
-        write_file(&fails, b"systemctl enable --now holdfast\n");
         std::fs::remove_file(&hangs).unwrap();
-        joiner.assert_exit(1, "it is to fail").await;
-        std::fs::remove_file(&fails).unwrap();
+        line_with(&mut joiner.stderr, "waiting until this server has the state").await;
+        joiner.interrupt();
+        joiner.assert_exit(1, "the setup was interrupted").await;
+        assert_eq!(hosts.installed_items(2), [""; 0]);
         std::fs::remove_file(&hung).unwrap();
     }
 }

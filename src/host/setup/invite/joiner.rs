@@ -43,7 +43,6 @@ pub(in crate::setup) async fn request_admission(
     let key = DeviceKey::generate().map_err(failed)?;
     let pb::Invitation { token, ca, .. } = invitation.0.clone();
     let mut inviter = JoinServiceClient::new(transport::accept_inviter(&ca, printer).await?);
-    let refused = |status: Status| CliError::failed(status.message());
 
     let (seal_to, nonce) =
         (PrivateKey::generate(RootKeyTransfer::SUITE, &mut system_rng()), random_bytes());
@@ -58,6 +57,18 @@ pub(in crate::setup) async fn request_admission(
     printer.progress(format!("confirmation code: {code}"));
     let answer = inviter.join(pb::JoinRequest { nonce }).await.map_err(refused)?;
     open(answer.into_inner(), &key, &seal_to)
+}
+
+/// Returns the error for a call that the inviter has refused, or whose connection has failed.
+fn refused(status: Status) -> CliError {
+    // Only an error of the transport has a source.
+    if std::error::Error::source(&status).is_none() {
+        return CliError::failed(status.message());
+    }
+    CliError::failed(format!(
+        "the connection to `holdfast cluster invite` was lost ({}), and nothing was changed here. Run that command again for a new invitation",
+        status.message()
+    ))
 }
 
 fn open(
