@@ -57,7 +57,7 @@ pub fn entries(bytes: &[u8]) -> bool {
 /// reject the state as corrupt. Returns true if none did.
 ///
 /// The input's parts alternate between the table tag with the key, and the value. If the tag is
-/// [`COMMAND`], the value is a command.
+/// `COMMAND`, the value is a command.
 pub fn records(bytes: &[u8]) -> bool {
     let store = Arc::new(MemoryStore::default());
     let mut records = WriteSet::default();
