@@ -334,6 +334,9 @@ impl ClusterService {
         request_id: RequestId,
         node: NodeSpec,
     ) -> Result<Position, ServiceError> {
+        // After a lost response, a follower may not know yet that the node has joined. It would
+        // refuse the retry, because the node is no longer empty.
+        self.context.read(false).await?;
         // The leader checks this again. Checking here rejects the request before anything is
         // audited.
         if self.context.state_meta()?.removed.contains(&node.id) {

@@ -42,7 +42,8 @@ pub(crate) async fn operator(world: Arc<World>) -> turmoil::Result {
     Ok(())
 }
 
-fn spec(id: u64) -> v1::NodeSpec {
+/// Returns the id and addresses of a simulated machine.
+pub(crate) fn spec(id: u64) -> v1::NodeSpec {
     v1::NodeSpec {
         node_id: id,
         peer_address: format!("{}:{PEER_PORT}", host(id)),

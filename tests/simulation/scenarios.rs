@@ -7,13 +7,13 @@ use std::time::Duration;
 use holdfast_core::domain::{Actor, NodeId, RequestId, Timestamp};
 use holdfast_proto::v1;
 use holdfast_proto::v1::cluster_service_client::ClusterServiceClient;
-use holdfast_replication::raft::Node;
+use holdfast_replication::raft::{Member, Node, RaftError};
 use holdfast_state::{Command, CommandBody};
 use tokio::time::sleep;
 
 use super::credentials::{AGENTS, agent_host, host};
 use super::nemesis::{FaultProfile, Nemesis};
-use super::operator::init_cluster;
+use super::operator::{init_cluster, spec};
 use super::oracle::Check;
 use super::run::{LATENCY, step, three_nodes};
 use super::workload::{self, Caller};
@@ -23,14 +23,17 @@ use super::world::World;
 /// elected.
 const REPLACEMENT_TIMEOUT_MS: u64 = 2_500;
 
-/// Runs a cluster with its agents until `scenario` completes or an invariant is violated.
+/// Runs a cluster with its agents until `scenario` completes or an invariant is violated. Machine 4
+/// runs an empty server that is not a member.
 fn run_scenario<S>(seed: u64, latency: (u64, u64), scenario: impl Fn(Caller) -> S)
 where
     S: Future<Output = ()> + 'static,
 {
     holdfast_core::runtime::simulate(seed);
     let world = World::new(seed, std::env::var_os("HOLDFAST_SIM_ECHO").is_some());
-    let mut sim = three_nodes(&world, &mut Nemesis::new(seed, FaultProfile::All), latency);
+    let mut nemesis = Nemesis::new(seed, FaultProfile::All);
+    let mut sim = three_nodes(&world, &mut nemesis, latency);
+    nemesis.add_machine(&mut sim, &world);
     for number in 1..=AGENTS {
         sim.client(agent_host(number), workload::agent(Arc::clone(&world), number));
     }
@@ -196,5 +199,42 @@ fn node_proposes_again_within_a_second_after_its_clock_is_corrected() {
         assert!(within(6_000, || node(&ops, id).metrics().clock_ahead).await);
         clock.set_wrong_by(0);
         assert!(within(1_000, || !node(&ops, id).metrics().clock_ahead).await);
+    });
+}
+
+/// Regression test for seed 124412 on 2026-12-26: the new server received data although its
+/// membership entry was never committed, so every retry was refused because it was not empty.
+#[test]
+fn adding_a_learner_can_be_retried_after_its_entry_is_discarded() {
+    run_scenario(1, (5, 5), |mut ops| async move {
+        init_cluster(&mut ops).await;
+        ops.world.stopping.store(true, Ordering::Relaxed);
+        assert!(within(2_000, || ops.world.working.load(Ordering::Relaxed) == 0).await);
+        let id = leader(&mut ops, 1).await;
+        let (old_leader, followers) = (node(&ops, id), [id % 3 + 1, (id + 1) % 3 + 1]);
+        let v1::NodeSpec { peer_address, client_address, .. } = spec(4);
+        let incarnation =
+            old_leader.hello(NodeId::new(4), &peer_address).await.unwrap().incarnation;
+        let member = Member { id: NodeId::new(4), peer_address, client_address, incarnation };
+
+        // The leader confirms its majority, then contacts the new server, then appends the entry.
+        // It loses the majority during the second step.
+        let before = old_leader.metrics();
+        turmoil::hold(host(id), host(4));
+        let adding = old_leader.clone();
+        let first_attempt = tokio::spawn(async move { adding.add_learner(member).await });
+        assert!(!within(100, || old_leader.metrics().last_log_index > before.last_log_index).await);
+        followers.iter().for_each(|follower| turmoil::partition(host(id), host(*follower)));
+        turmoil::release(host(id), host(4));
+        assert!(within(100, || old_leader.metrics().last_log_index > before.last_log_index).await);
+        let leads = |id: &u64| node(&ops, *id).metrics().is_leader;
+        assert!(within(5_000, || followers.iter().any(leads)).await, "no other leader was elected");
+        followers.iter().for_each(|follower| turmoil::repair(host(id), host(*follower)));
+        let first_attempt = first_attempt.await.unwrap();
+
+        let retry = v1::AddLearnerRequest { request_id: ops.request_id(), node: Some(spec(4)) };
+        ClusterServiceClient::new(ops.channel(followers[0])).add_learner(retry).await.unwrap();
+        assert!(within(200, || node(&ops, 4).metrics().last_log_index > 0).await);
+        assert!(matches!(first_attempt, Err(RaftError::OutcomeUnknown)), "{first_attempt:?}");
     });
 }

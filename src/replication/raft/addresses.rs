@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 use super::adapter::consensus::{Metrics, MetricsWatch};
 use super::adapter::types::StoredMembership;
-use super::api::Member;
+use super::api::{Member, RaftError};
 use crate::storage::addresses::Addresses;
 
 /// Resolves the current address of each member.
@@ -42,6 +42,24 @@ impl AddressBook {
         let committed = recorded(&metrics.committed_membership_config, member);
         let last = recorded(&metrics.membership_config, member);
         self.known.lock().addresses.current_address(member.id, committed, last)
+    }
+
+    /// Waits until a node is known to have joined the cluster: it is in the committed membership,
+    /// or it is a voter. Only a committed member can become a voter, and a new leader needs the
+    /// voters before it can learn what is committed.
+    ///
+    /// # Errors
+    /// Fails if Raft has stopped.
+    pub(crate) async fn wait_until_joined(&self, node: NodeId) -> Result<(), RaftError> {
+        let has_joined = |metrics: &Metrics| {
+            metrics.committed_membership_config.get_node(&node.get()).is_some()
+                || metrics.membership_config.voter_ids().any(|voter| voter == node.get())
+        };
+        let mut metrics = self.metrics.clone();
+        while !has_joined(&metrics.current_and_mark_seen()) {
+            metrics.changed().await?;
+        }
+        Ok(())
     }
 
     /// Returns the address that an administrator set for a member to override `recorded`.

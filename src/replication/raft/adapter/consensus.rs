@@ -53,6 +53,7 @@ pub(crate) enum AttemptError {
 }
 
 /// A watch on Raft metrics: gives the current value and waits for changes.
+#[derive(Clone)]
 pub(crate) struct MetricsWatch<T: OptionalSend + OptionalSync>(WatchReceiverOf<TypeConfig, T>);
 
 impl<T: OptionalSend + OptionalSync> MetricsWatch<T> {
@@ -324,6 +325,10 @@ fn membership_log_id(
         Err(OpenraftError::Fatal(fatal)) => Err(stopped(fatal)),
         Err(OpenraftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
             Err(RaftError::NoLeader)
+        }
+        // Another member may have the entry, and may still commit it as the next leader.
+        Err(OpenraftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => {
+            Err(RaftError::OutcomeUnknown)
         }
         Err(OpenraftError::APIError(error)) => Err(RaftError::Membership(error.to_string())),
     }

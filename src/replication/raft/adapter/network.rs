@@ -123,6 +123,21 @@ fn message_error(message: impl Into<String>) -> std::io::Error {
 }
 
 impl Connection {
+    /// Waits until the entry that added the member is committed. No entries and no snapshot may be
+    /// sent to the member before that.
+    ///
+    /// Openraft starts to replicate to a learner when it appends that entry. If the next leader
+    /// discarded the entry, the server would have data without being a member. It could then not be
+    /// added again, because it would look like a server from before a restore (I7).
+    async fn wait_until_joined(&self) -> Result<(), RPCError<TypeConfig>> {
+        // The address book is missing only during startup, before this node can win an election.
+        let Some(book) = self.peers.book() else { return Ok(()) };
+        tokio::time::timeout(APPEND_TIMEOUT, book.wait_until_joined(self.member.id))
+            .await
+            .map_err(|_| unreachable(message_error("its membership is not committed yet")))?
+            .map_err(unreachable)
+    }
+
     fn client(&self) -> Result<PeerClient, RPCError<TypeConfig>> {
         self.peers.client(&self.member, self.class).map_err(unreachable)
     }
@@ -236,6 +251,7 @@ impl Connection {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
+        self.wait_until_joined().await?;
         let (address, mut client) = (self.address()?, self.client()?);
         let mut input = input;
         let Some(first) = input.next().await else { return Ok(futures::stream::empty().boxed()) };
@@ -409,6 +425,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        self.wait_until_joined().await.map_err(StreamingError::from)?;
         let mut client = self.client().map_err(StreamingError::from)?;
         let file = snapshot.snapshot;
         let header = snapshot_header_to_wire(&vote, &snapshot.meta, file.meta());
