@@ -1,6 +1,7 @@
-//! The daemon's connection to the servers. It is opened on demand and closed after the round, so
-//! that a fleet does not hold connections open. The client is reused, so that the next round resumes
-//! its TLS session. The newest escrow key epoch outlives the client.
+//! The daemon's connection to the servers. It is opened on demand and closed once the daemon has
+//! no more calls to make, so that a fleet does not hold connections open. The client is reused, so
+//! that the next connection resumes its TLS session. The newest escrow key epoch outlives the
+//! client.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -34,9 +35,9 @@ pub struct ServerLink(Arc<Inner>);
 
 struct Inner {
     config: Config,
-    /// The client of the current session.
+    /// The client of the current connection.
     client: Mutex<Option<Client>>,
-    /// The client that the next session may reuse; `None` after any failed call.
+    /// The client that the next connection may reuse; `None` after any failed call.
     reusable: Mutex<Option<ReusableClient>>,
     /// The last report that the servers stored, without its request id, and the digest with which a
     /// check-in refers to it.
@@ -46,9 +47,9 @@ struct Inner {
     deferral_reason: Mutex<Option<String>>,
     /// The reason why the certificate on disk must not be used.
     foreign_certificate_reason: Mutex<Option<String>>,
-    /// The reason why no server could be reached in this session.
+    /// The reason why no server could be reached since the last `disconnect`.
     unreachable_reason: Mutex<Option<String>>,
-    /// The longest retry delay that the servers requested in this session.
+    /// The longest retry delay that the servers requested since the last `disconnect`.
     pause: Mutex<Option<Duration>>,
     /// The time of the last response from a server.
     answered_at: Mutex<Option<Timestamp>>,
@@ -59,7 +60,7 @@ struct Inner {
     certificate_rejected: AtomicBool,
 }
 
-/// A client, with what is needed to decide whether a later session may reuse it.
+/// A client, with what is needed to decide whether a later connection may reuse it.
 struct ReusableClient {
     client: Client,
     opened_at: Timestamp,
@@ -176,8 +177,8 @@ impl ServerLink {
         Ok(response)
     }
 
-    /// Records the outcome of a call. Once all servers have failed, the rest of the round does not
-    /// try them again, because each attempt would take just as long.
+    /// Records the outcome of a call. Once all servers have failed, they are not tried again until
+    /// [`Self::disconnect`], because each attempt would take just as long.
     fn record_outcome<T>(&self, outcome: Result<T, ClientError>) -> Result<T, ClientError> {
         if outcome.is_err() {
             // Only a full TLS handshake shows whether the servers reject the certificate.
@@ -197,15 +198,15 @@ impl ServerLink {
                 *self.0.answered_at.lock() = Some(SystemClock.now());
                 self.0.certificate_rejected.store(false, Ordering::Relaxed);
             }
-            // The next session uses the other certificate.
+            // The next connection uses the other certificate.
             Err(ClientError::IdentityRefused { .. }) => {
                 self.0.certificate_rejected.store(true, Ordering::Relaxed);
                 match fall_back(&self.0.config, SystemClock.now()) {
                     Ok(true) => {
                         let what = "the servers refuse the device's newest certificate: using the previous one again";
                         tracing::warn!(event = "agent.certificate_fallback", "{what}");
-                        // End this session: the open client still uses the rejected certificate,
-                        // and a second rejection would swap it back in.
+                        // Make no more calls on this connection: it still uses the rejected
+                        // certificate, and a second rejection would swap that back in.
                         *self.0.unreachable_reason.lock() = Some(what.to_owned());
                     }
                     Ok(false) => {}
@@ -356,7 +357,7 @@ mod tests {
         install();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
         let link = ServerLink::new(config.clone());
-        // Backdates the client by `age_ms`, and returns true if the next session still uses it.
+        // Backdates the client by `age_ms`, and returns true if the next connection reuses it.
         let is_reused = |age_ms: u64| {
             link.disconnect();
             let opened_at = Timestamp::from_millis(SystemClock.now().as_millis() - age_ms);
@@ -415,7 +416,7 @@ mod tests {
             let refused = ClientError::IdentityRefused { endpoint, what, outcome_unknown: false };
             link.record_outcome::<()>(Err(refused)).unwrap_err();
             assert_eq!(known(), *next);
-            // No further call is made in this session: a second rejection would swap the
+            // No further call is made on this connection: a second rejection would swap the
             // certificate back.
             assert!(matches!(link.client(), Err(ClientError::Deferred(_))));
             link.disconnect();
