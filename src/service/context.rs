@@ -84,7 +84,7 @@ pub struct Context {
 pub struct ReadPoint {
     /// A lower bound on the log index that the local state had applied.
     pub applied_index: u64,
-    /// For a stale read, the time since the node last confirmed quorum contact. Zero for a
+    /// For a stale read, the time since the local state was last known to be current. Zero for a
     /// linearizable read.
     pub age: Duration,
 }
@@ -168,7 +168,8 @@ impl Context {
     /// is counted and audited later.
     ///
     /// # Errors
-    /// Returns [`ServiceError::NoQuorumContact`] or [`ServiceError::Denied`].
+    /// Returns [`ServiceError::NoQuorumContact`], [`ServiceError::CatchingUp`] or
+    /// [`ServiceError::Denied`].
     pub fn permit(
         &self,
         caller: &Caller,
@@ -193,6 +194,7 @@ impl Context {
         let permit = match authorize(caller, (operation, device), &roles) {
             Ok(permit) => permit,
             Err(denied) => {
+                self.check_can_deny()?;
                 let device = match key {
                     Some(key) => self.device_of(key)?,
                     None => device,
@@ -226,6 +228,15 @@ impl Context {
         }
     }
 
+    /// Checks that the local grants are recent enough for a denial. Clients treat a denial as
+    /// final, so a node that is still replaying the log must send them to another node instead.
+    pub(super) fn check_can_deny(&self) -> Result<(), ServiceError> {
+        if self.consensus.apply_lag() > QUORUM_FRESHNESS_WINDOW {
+            return Err(ServiceError::CatchingUp);
+        }
+        Ok(())
+    }
+
     /// Waits until the local state has applied a committed entry. If the wait fails, the request
     /// has still taken effect, so the client must retry with the same request id.
     pub(super) async fn wait_applied(&self, position: Position) -> Result<(), ServiceError> {
@@ -240,8 +251,9 @@ impl Context {
     /// `stale` is set.
     pub(super) async fn read(&self, stale: bool) -> Result<ReadPoint, ServiceError> {
         if stale {
-            let fresh = self.consensus.freshness();
-            return Ok(ReadPoint { applied_index: fresh.applied_index, age: fresh.age });
+            let (lag, fresh) = (self.consensus.apply_lag(), self.consensus.freshness());
+            let age = fresh.age.saturating_add(lag);
+            return Ok(ReadPoint { applied_index: fresh.applied_index, age });
         }
         let barrier = self.consensus.read_barrier();
         let applied_index = tokio::time::timeout(self.deadlines.read, barrier)

@@ -69,6 +69,7 @@ impl Context {
         let scope = self.scope(permit)?;
         let view = self.consensus().state_store();
         if scope.is_limited() && !scope.covers(&query::groups_of(view, device)?) {
+            self.check_can_deny()?;
             return Err(self.out_of_scope(permit));
         }
         Ok(())

@@ -202,6 +202,13 @@ fn node_proposes_again_within_a_second_after_its_clock_is_corrected() {
     });
 }
 
+/// Returns machine 4 as a member, after a handshake from the node `from`.
+async fn learner(from: &Node) -> Member {
+    let (id, v1::NodeSpec { peer_address, client_address, .. }) = (NodeId::new(4), spec(4));
+    let incarnation = from.hello(id, &peer_address).await.unwrap().incarnation;
+    Member { id, peer_address, client_address, incarnation }
+}
+
 /// Regression test for seed 124412 on 2026-12-26: the new server received data although its
 /// membership entry was never committed, so every retry was refused because it was not empty.
 #[test]
@@ -212,10 +219,7 @@ fn adding_a_learner_can_be_retried_after_its_entry_is_discarded() {
         assert!(within(2_000, || ops.world.working.load(Ordering::Relaxed) == 0).await);
         let id = leader(&mut ops, 1).await;
         let (old_leader, followers) = (node(&ops, id), [id % 3 + 1, (id + 1) % 3 + 1]);
-        let v1::NodeSpec { peer_address, client_address, .. } = spec(4);
-        let incarnation =
-            old_leader.hello(NodeId::new(4), &peer_address).await.unwrap().incarnation;
-        let member = Member { id: NodeId::new(4), peer_address, client_address, incarnation };
+        let member = learner(&old_leader).await;
 
         // The leader confirms its majority, then contacts the new server, then appends the entry.
         // It loses the majority during the second step.
@@ -236,5 +240,35 @@ fn adding_a_learner_can_be_retried_after_its_entry_is_discarded() {
         ClusterServiceClient::new(ops.channel(followers[0])).add_learner(retry).await.unwrap();
         assert!(within(200, || node(&ops, 4).metrics().last_log_index > 0).await);
         assert!(matches!(first_attempt, Err(RaftError::OutcomeUnknown)), "{first_attempt:?}");
+    });
+}
+
+/// Regression test for holdfast-chaos seed 122911: a server that received heartbeats counted as up
+/// to date, and denied calls because of grants that were minutes old.
+#[test]
+fn heartbeats_without_entries_do_not_make_the_state_recent() {
+    run_scenario(1, (5, 5), |mut ops| async move {
+        init_cluster(&mut ops).await;
+        let first = leader(&mut ops, 1).await;
+        let second = first % 3 + 1;
+        let (first_node, second_node) = (node(&ops, first), node(&ops, second));
+        let lag = |id: u64| node(&ops, id).apply_lag().as_millis();
+
+        // Another leader adds the learner, so the first has no connection for entries to it.
+        first_node.transfer(Some(NodeId::new(second))).await.unwrap();
+        assert!(within(1_000, || second_node.metrics().is_leader).await);
+        // The handshake opens the connection for heartbeats.
+        let member = learner(&first_node).await;
+        second_node.add_learner(member).await.unwrap();
+        assert!(within(5_000, || node(&ops, 4).knows_leader() && lag(4) < 100).await);
+        let closed = Arc::clone(&ops.world.machines.lock()[&first].closed);
+        closed.store(true, Ordering::Relaxed);
+        second_node.transfer(Some(NodeId::new(first))).await.unwrap();
+
+        assert!(within(5_000, || lag(4) > 2_000).await, "the learner's lag is {} ms", lag(4));
+        assert!(node(&ops, 4).knows_leader());
+        assert!((1..=3).all(|voter| lag(voter) < 500));
+        closed.store(false, Ordering::Relaxed);
+        assert!(within(5_000, || lag(4) < 100).await);
     });
 }

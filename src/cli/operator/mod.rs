@@ -21,9 +21,8 @@ use nodes::MemberSealStatus;
 
 pub use given::{prompt_root_key, read_share};
 
-/// A server that has had no confirmation from a quorum for this many milliseconds counts as
-/// partitioned.
-const NO_QUORUM_THRESHOLD_MS: u64 = 2000;
+/// A server whose state is this many milliseconds old may have missed a change.
+const OUTDATED_AFTER_MS: u64 = 2000;
 
 /// Subcommands of `holdfast operator`.
 #[derive(Debug, clap::Subcommand)]
@@ -187,8 +186,8 @@ impl SealStatusView {
                 reads_key_file: known.map(|answer| answer.reads_key_file),
                 why: match answer {
                     // The server may have missed a change of the root key.
-                    Ok(GetSealStatusResponse { age_ms: NO_QUORUM_THRESHOLD_MS.., .. }) => {
-                        "it cannot reach a majority: its status may be out of date".to_owned()
+                    Ok(GetSealStatusResponse { age_ms: OUTDATED_AFTER_MS.., .. }) => {
+                        "it is catching up or cannot reach a majority: its status may be out of date".to_owned()
                     }
                     // At most one of the two is set.
                     Ok(answer) => format!("{}{}", answer.sealed_because, answer.trouble),

@@ -34,9 +34,9 @@ pub fn describe_freshness(head: &v1::RunReportResponse) -> String {
     let age = match (!head.linearizable, head.age_ms) {
         (false, _) => "current".to_owned(),
         (true, u64::MAX) => {
-            "STALE: this server has had no contact with a majority since it started".to_owned()
+            "STALE: this server has not caught up with a majority since it started".to_owned()
         }
-        (true, age) => format!("STALE: {} s without contact with a majority", age / 1000),
+        (true, age) => format!("STALE: last known to be current {} s ago", age / 1000),
     };
     format!("log index {}, {age}", head.applied_index)
 }

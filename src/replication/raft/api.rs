@@ -96,7 +96,7 @@ impl PeerRefusal {
     }
 }
 
-/// A bound on the staleness of the local state.
+/// The local applied index, and the age of the last contact with a quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Freshness {
     /// Index of the last locally applied entry, or 0 before the first.

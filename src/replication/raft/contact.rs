@@ -4,6 +4,9 @@
 //! A leader that has lost its majority does not notice immediately, and its followers know even
 //! less. The leader therefore measures the time since a quorum last responded (the quorum age) and
 //! sends it with every batch. A follower adds the time that has elapsed since then.
+//!
+//! Contact alone does not make a node's state recent: a new server receives heartbeats while it
+//! replays the log for minutes. The age of the state is therefore tracked separately.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -18,13 +21,54 @@ use super::node::Node;
 /// leader.
 const LEADER_VALIDITY_WINDOW: Duration = Duration::from_secs(1);
 
+/// A leader's commit index, with the time at which a quorum had last acknowledged that leader.
+#[derive(Debug, Clone, Copy)]
+struct ConfirmedCommit {
+    index: u64,
+    /// Time since this node started.
+    at: Duration,
+}
+
+/// Tracks the last time at which everything that was committed then is now applied on this node.
+///
+/// Only the oldest unapplied and the newest commit are kept. The result can therefore be too old by
+/// up to the node's lag, but is never too recent.
+#[derive(Debug, Default)]
+pub(crate) struct ApplyProgress {
+    current_at: Option<Duration>,
+    oldest_unapplied: Option<ConfirmedCommit>,
+    newest: Option<ConfirmedCommit>,
+}
+
+impl ApplyProgress {
+    fn record(&mut self, commit: ConfirmedCommit, applied_index: u64) {
+        self.advance(applied_index);
+        self.oldest_unapplied.get_or_insert(commit);
+        self.newest = Some(commit);
+    }
+
+    /// Returns the time as of which a state at `applied_index` is current, or `None` if it has not
+    /// reached any recorded commit.
+    fn advance(&mut self, applied_index: u64) -> Option<Duration> {
+        for slot in [&mut self.oldest_unapplied, &mut self.newest] {
+            let applied = slot.take_if(|commit| commit.index <= applied_index);
+            self.current_at = self.current_at.max(applied.map(|commit| commit.at));
+        }
+        self.current_at
+    }
+}
+
 impl Node {
-    /// Records a message from a leader that a quorum had acknowledged `age` earlier. Does nothing
-    /// if `age` is `None` (never acknowledged).
-    pub(crate) fn record_leader_contact(&self, age: Option<Duration>) {
+    /// Records a message from a leader that a quorum had acknowledged `age` earlier, and whose
+    /// commit index was `committed`. Does nothing if `age` is `None` (never acknowledged).
+    pub(crate) fn record_leader_contact(&self, age: Option<Duration>, committed: Option<u64>) {
         // A leader that no quorum has acknowledged yet is not trusted.
         let Some(age) = age else { return };
         let Some(acked_at) = self.0.started.elapsed().checked_sub(age) else { return };
+        if let Some(index) = committed {
+            let (commit, applied) = (ConfirmedCommit { index, at: acked_at }, self.applied_index());
+            self.0.apply_progress.lock().record(commit, applied);
+        }
         let acked_at = u64::try_from(acked_at.as_millis()).unwrap_or(u64::MAX);
         self.0.last_quorum_ack_ms.fetch_max(acked_at.max(1), Ordering::Relaxed);
     }
@@ -43,9 +87,40 @@ impl Node {
         }
     }
 
-    /// Returns a bound on the staleness of the applied state.
+    fn applied_index(&self) -> u64 {
+        self.0.applied.index().unwrap_or(0)
+    }
+
+    /// Returns how much older the applied state is than the last contact with a quorum. The lag is
+    /// close to [`Duration::MAX`] if the node has contact, but has not caught up since it started.
+    pub fn apply_lag(&self) -> Duration {
+        #[cfg(any(test, feature = "testing"))]
+        if let Some(lag) = *self.0.link.staged.apply_lag.lock() {
+            return lag;
+        }
+        let applied_term = self.0.applied.meta().position.map(|position| position.term);
+        let contact_age = {
+            let metrics = self.0.link.raft.current_metrics();
+            // A leader that has applied an entry of its own term has applied all earlier terms, and
+            // it acknowledges no write before applying it.
+            if metrics.current_leader == Some(metrics.id)
+                && applied_term == Some(metrics.current_term)
+            {
+                return Duration::ZERO;
+            }
+            self.quorum_ack_age(&metrics)
+        };
+        let applied_index = self.applied_index();
+        let current_at = self.0.apply_progress.lock().advance(applied_index);
+        let state_age =
+            current_at.map_or(Duration::MAX, |at| self.0.started.elapsed().saturating_sub(at));
+        state_age.saturating_sub(contact_age)
+    }
+
+    /// Returns the applied index and the time since the last contact with a quorum. The state may
+    /// be older than that contact: see [`Self::apply_lag`].
     pub fn freshness(&self) -> Freshness {
-        let applied_index = self.0.applied.index().unwrap_or(0);
+        let applied_index = self.applied_index();
         let age = self.quorum_ack_age(&self.0.link.raft.current_metrics());
         Freshness { applied_index, age }
     }
@@ -79,5 +154,29 @@ impl Node {
             }
             role => role,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn state_is_current_as_of_the_last_commit_that_it_has_reached() {
+        let seconds = Duration::from_secs;
+        let mut progress = ApplyProgress::default();
+        for (index, at) in [(100, 1), (200, 2), (300, 3)] {
+            progress.record(ConfirmedCommit { index, at: seconds(at) }, 0);
+        }
+        assert_eq!(progress.advance(99), None);
+        assert_eq!(progress.advance(100), Some(seconds(1)));
+        // A node that always trails the leader by one message keeps advancing.
+        for (index, at) in [(400, 4), (500, 5)] {
+            progress.record(ConfirmedCommit { index, at: seconds(at) }, index - 100);
+            assert_eq!(progress.advance(index - 1), Some(seconds(at - 1)));
+        }
+        // An idle leader confirms the same index again.
+        progress.record(ConfirmedCommit { index: 500, at: seconds(9) }, 500);
+        assert_eq!(progress.advance(500), Some(seconds(9)));
     }
 }

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use super::api::{Identity, NodeOptions, RaftError, Refusal};
 use super::applied::AppliedState;
 use super::barrier::ReadBarrier;
+use super::contact::ApplyProgress;
 use super::freezer::Freezer;
 use super::link::{LeaderLink, READ_TIMEOUT};
 use crate::storage::layout::DataDir;
@@ -41,6 +42,8 @@ pub struct Inner {
     pub(crate) started: Instant,
     /// When a quorum last acknowledged a leader, in milliseconds since `started`. 0 means never.
     pub(crate) last_quorum_ack_ms: AtomicU64,
+    /// How far the applied state trails the commits that leaders have announced.
+    pub(crate) apply_progress: Mutex<ApplyProgress>,
     pub(crate) barrier: ReadBarrier,
     /// The revision of the settings that the server has applied, and why some are not in force.
     pub(crate) settings: Mutex<(u64, String)>,

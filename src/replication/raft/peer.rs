@@ -329,7 +329,7 @@ fn accept(node: &Node, sender: NodeId, request: pb::AppendRequest) -> Result<App
     let malformed = |error: WireError| Status::invalid_argument(error.to_string());
     let request = append_from_wire(request, node.0.link.time.now()).map_err(malformed)?;
     check_sender_vote(&request.vote, sender, true).map_err(malformed)?;
-    node.record_leader_contact(age);
+    node.record_leader_contact(age, request.leader_commit.as_ref().map(|id| id.index));
     Ok(request)
 }
 

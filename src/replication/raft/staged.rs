@@ -59,6 +59,8 @@ pub struct TestHooks {
     pub tamper: Mutex<Option<ResultTamperer>>,
     /// Overrides the time since the last quorum acknowledgement.
     pub age: Mutex<Option<Duration>>,
+    /// Overrides how much older the applied state is than that acknowledgement.
+    pub apply_lag: Mutex<Option<Duration>>,
     /// Overrides whether the clock is known to be far ahead, and far behind.
     pub clock_off: Mutex<Option<(bool, bool)>>,
     /// All commands that were proposed since the test hooks were enabled.

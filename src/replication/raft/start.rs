@@ -212,10 +212,10 @@ impl Node {
         wire_up_peers(&peers, &raft, &applied, data_dir.addresses()?);
         let time = TimeGuard::new(clock);
         let link = Arc::new(LeaderLink::new(raft, peers, wal, applied.clone(), time));
-        let barrier = start_read_barrier(link.clone());
         let node = Self(Arc::new(Inner {
             identity,
             options,
+            barrier: start_read_barrier(link.clone()),
             link,
             snapshots,
             applied,
@@ -227,8 +227,8 @@ impl Node {
             pending_leader_checks: AtomicU32::new(0),
             started: Instant::now(),
             last_quorum_ack_ms: AtomicU64::new(0),
+            apply_progress: Mutex::default(),
             settings: Mutex::default(),
-            barrier,
             unsealed: AtomicBool::new(false),
             root_key_trouble: Default::default(),
             certificates: Mutex::default(),

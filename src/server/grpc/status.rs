@@ -143,6 +143,9 @@ fn map_service_error(error: &ServiceError, now: Timestamp) -> StatusBuilder {
         ServiceError::NoQuorumContact { .. } => {
             StatusBuilder::new(Code::Unavailable, "NO_QUORUM_CONTACT", error).retry(SHORT_RETRY_DELAY)
         }
+        ServiceError::CatchingUp => {
+            StatusBuilder::new(Code::Unavailable, "CATCHING_UP", error).retry(SHORT_RETRY_DELAY)
+        }
         // Another node may well be unsealed, and clients fail over to it automatically.
         ServiceError::Sealed(_) => StatusBuilder::new(Code::Unavailable, "SEALED", error).retry(LONG_RETRY_DELAY),
         // The signed and the conflicting local values are only for the log and for operators.

@@ -211,6 +211,8 @@ impl From<Status> for Failure {
         let refusal = Refusal::from_status(&status);
         let code = match refusal.kind {
             _ if status.code() == Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+            // A server that is waiting to be added may already be among the portal's addresses.
+            _ if refusal.reason == "CLUSTER_NOT_INITIALISED" => StatusCode::SERVICE_UNAVAILABLE,
             ErrorKind::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
             ErrorKind::NotFound => StatusCode::NOT_FOUND,
             ErrorKind::Denied => StatusCode::FORBIDDEN,
@@ -274,4 +276,22 @@ pub(super) async fn logo(State(portal): State<Arc<Portal>>) -> Response {
 
 fn asset(kind: HeaderValue, bytes: Bytes) -> Response {
     ([(CONTENT_TYPE, kind), (CACHE_CONTROL, ASSET_CACHE_CONTROL)], bytes).into_response()
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic_types::{ErrorDetails, StatusExt as _};
+
+    use super::*;
+
+    /// Only a 503 makes the retry page and a proxy try another server.
+    #[test]
+    fn server_that_is_waiting_to_be_added_is_unavailable() {
+        let http_status = |reason: &str| {
+            let details = ErrorDetails::with_error_info(reason, crate::grpc::DOMAIN, []);
+            Failure::from(Status::with_error_details(Code::FailedPrecondition, "", details)).status
+        };
+        assert_eq!(http_status("CLUSTER_NOT_INITIALISED"), StatusCode::SERVICE_UNAVAILABLE);
+        assert_eq!(http_status("CLUSTER_SEALED"), StatusCode::CONFLICT);
+    }
 }

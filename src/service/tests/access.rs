@@ -148,6 +148,19 @@ async fn permits_are_refused_without_recent_quorum_contact() {
 }
 
 #[tokio::test]
+async fn node_that_is_catching_up_denies_nothing_and_states_the_age_of_its_state() {
+    let bench = Bench::ready().await;
+    let denied = || bench.permit(&agent(), Operation::GrantRole);
+    *bench.staged().apply_lag.lock() = Some(QUORUM_FRESHNESS_WINDOW);
+    assert!(matches!(denied(), Err(ServiceError::Denied(_))));
+    let lag = QUORUM_FRESHNESS_WINDOW + Duration::from_millis(1);
+    *bench.staged().apply_lag.lock() = Some(lag);
+    assert!(matches!(denied(), Err(ServiceError::CatchingUp)));
+    assert!(bench.permit(&alice(), Operation::GrantRole).is_ok());
+    assert!(bench.context.read(true).await.unwrap().age >= lag);
+}
+
+#[tokio::test]
 async fn lagging_node_rechecks_permits_after_catching_up() {
     let Ok(Actor::Oidc(zoe)) = "oidc/https://idp.example#zoe".parse() else { panic!() };
     let (shown, roles) =

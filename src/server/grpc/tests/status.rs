@@ -88,6 +88,7 @@ fn errors() -> Vec<ServiceError> {
     let own = [
         ServiceError::Field(FieldError::new("users[3].name", "must not be empty")),
         ServiceError::NoQuorumContact { age: Duration::from_secs(2) },
+        ServiceError::CatchingUp,
         ServiceError::Sealed("no root key".into()),
         ServiceError::ChainConflict("it ends at record 7".into()),
         ServiceError::ShutOut("node 1 refuses this node".into()),
