@@ -2,6 +2,7 @@
 
 mod change;
 mod replace;
+mod startup;
 mod status;
 
 use std::path::PathBuf;
@@ -19,11 +20,14 @@ use serde::Serialize;
 use crate::Context;
 use crate::pki::Pki;
 use change::Change;
+pub(crate) use startup::retry_while_servers_start;
 
 /// Subcommands of `holdfast cluster`.
 #[derive(Debug, clap::Subcommand)]
 pub enum ClusterCommand {
     /// Initialise a new cluster from running, empty servers (run once)
+    ///
+    /// The command waits up to a minute for servers that are still starting.
     Init(InitArgs),
     /// Show the status of every server in the cluster
     ///
@@ -147,8 +151,9 @@ pub async fn run(context: &Context, command: ClusterCommand) -> CommandResult {
 
 async fn init(context: &Context, client: &Client, args: InitArgs) -> CommandResult {
     let signer = Pki::open(&args.pki)?.signer(SystemClock.now())?;
-    let nodes = args.nodes.into_iter().map(|NodeArg(node)| node).collect();
-    let created = client.init_cluster(nodes, &args.admin, &signer).await?;
+    let nodes: Vec<_> = args.nodes.into_iter().map(|NodeArg(node)| node).collect();
+    let initialise = || client.init_cluster(nodes.clone(), &args.admin, &signer);
+    let created = retry_while_servers_start(context.printer, initialise).await?;
     context.printer.print(&InitView {
         cluster_id: created.cluster_id,
         epoch: created.epoch,

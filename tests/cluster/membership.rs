@@ -2,10 +2,12 @@
 
 use holdfast_core::domain::NodeId;
 use holdfast_devtools::local_cluster::wait_for;
+use rustix::process::Signal;
 use secrecy::ExposeSecret as _;
 use serde_json::Value;
+use tokio::process::Command;
 
-use crate::harness::{Harness, WAIT_TIMEOUT, disclosure, new_escrow, new_key};
+use crate::harness::{Harness, WAIT_TIMEOUT, binary, disclosure, new_escrow, new_key};
 use crate::load::Load;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -97,6 +99,36 @@ async fn assert_idempotent_change(harness: &Harness, args: &[&str], words: &str)
         assert!(output["what"].as_str().unwrap().contains(words), "{output}");
         assert_eq!(output["changed"], changed, "{output}");
     }
+}
+
+/// A server that is starting accepts TCP connections but completes no handshake, as does a
+/// suspended one.
+#[tokio::test(flavor = "multi_thread")]
+async fn init_waits_for_a_server_that_does_not_respond_yet() {
+    let harness = Harness::not_initialised().await;
+    let pki = harness.cluster.pki().directory().display().to_string();
+    let nodes = node_args(&harness, 1..=3);
+    let mut args = vec!["cluster", "init", "--pki", &pki, "--admin", "admin"];
+    args.extend(nodes.iter().flat_map(|node| ["--node", node.as_str()]));
+    let stderr = tempfile::NamedTempFile::new().unwrap();
+    let mut command = Command::new("sh");
+    command.args(["-c", r#"exec "$0" "$@" 2> "$STDERR""#]).arg(binary());
+    command.env("STDERR", stderr.path());
+    let printed = || std::fs::read_to_string(stderr.path()).unwrap();
+
+    harness.signal(3, Signal::STOP);
+    let resume_after_first_failure = async {
+        let failed = wait_for("the command names the server", WAIT_TIMEOUT, || async {
+            if printed().contains("node 3") { Ok(()) } else { Err(printed()) }
+        });
+        failed.await.unwrap();
+        harness.signal(3, Signal::CONT);
+    };
+    let init = harness.run_as(&mut command, &harness.administrator, &args, "");
+    let (output, ()) = tokio::join!(init, resume_after_first_failure);
+    assert_eq!(output.code(), 0, "{}", printed());
+    assert!(printed().starts_with("waiting up to 60 s for the servers: node 3"), "{}", printed());
+    until_members(&harness, &[(1, true), (2, true), (3, true)]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -147,7 +147,7 @@ for n in 1 2 3; do
 done
 export HOLDFAST_ADDR=keys1.example.org:7401,keys2.example.org:7401,keys3.example.org:7401 HOLDFAST_CACERT=pki/node-ca.pem
 export HOLDFAST_CERT=alice/operator-alice.pem HOLDFAST_KEY=alice/operator-alice.key
-wait_for holdfast cluster init --pki pki --admin alice "${members[@]}"
+holdfast cluster init --pki pki --admin alice "${members[@]}"
 holdfast agent-ca create >/dev/null
 holdfast grant add alice auditor >/dev/null
 token home.toml

@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::shares::{ShareArgs, SharesView};
 use crate::Context;
-use crate::cluster::{InitArgs as ClusterArgs, NodeArg, note_caller};
+use crate::cluster::{InitArgs as ClusterArgs, NodeArg, note_caller, retry_while_servers_start};
 use crate::pki::Pki;
 
 /// Arguments of `holdfast operator init`.
@@ -38,8 +38,10 @@ pub(super) async fn run(context: &Context, args: SplitInitArgs) -> CommandResult
     let client = context.connection.client()?;
     let handed = output.distribute(context, &shares)?;
     drop(shares);
-    let nodes = args.nodes.into_iter().map(|NodeArg(node)| node).collect();
-    let created = client.init_split_cluster(nodes, &args.admin, &signer, (&root, handed.set)).await;
+    let nodes: Vec<_> = args.nodes.into_iter().map(|NodeArg(node)| node).collect();
+    let split = (&root, handed.set);
+    let initialise = || client.init_split_cluster(nodes.clone(), &args.admin, &signer, split);
+    let created = retry_while_servers_start(context.printer, initialise).await;
     drop(root);
     match created {
         Ok(created) => {
