@@ -161,6 +161,19 @@ async fn node_that_is_catching_up_denies_nothing_and_states_the_age_of_its_state
 }
 
 #[tokio::test]
+async fn node_that_is_catching_up_does_not_deny_a_device_outside_the_callers_groups() {
+    let bench = Bench::ready().await;
+    bench.grant_for(70, "mona", Role::DataMigration, DeviceScope::of([berlin()]).unwrap()).await;
+    let mona = caller(operator("mona"));
+    let target = (Some(DEVICE), None);
+    let permit = || bench.context.permit(&mona, Operation::EscrowRecoveryKey, target, false);
+    assert!(matches!(permit(), Err(ServiceError::Denied(_))));
+    // The entries that this node lacks may add the device to the group.
+    *bench.staged().apply_lag.lock() = Some(QUORUM_FRESHNESS_WINDOW + Duration::from_millis(1));
+    assert!(matches!(permit(), Err(ServiceError::CatchingUp)));
+}
+
+#[tokio::test]
 async fn lagging_node_rechecks_permits_after_catching_up() {
     let Ok(Actor::Oidc(zoe)) = "oidc/https://idp.example#zoe".parse() else { panic!() };
     let (shown, roles) =
