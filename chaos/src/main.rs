@@ -78,7 +78,7 @@ struct RunArgs {
     /// Path of the holdfast binary (default: next to this program)
     #[arg(long)]
     server: Option<PathBuf>,
-    /// Maximum number of operations per second
+    /// Maximum number of operations per second (a run that achieves fewer than 100 is invalid)
     #[arg(long, default_value_t = 400)]
     rate: u32,
     /// Number of concurrent clients
@@ -167,6 +167,12 @@ fn start(args: RunArgs) -> anyhow::Result<ExitCode> {
         for (name, lack) in left_out {
             print_line(&format!("left out: {name}: {lack}"))?;
         }
+    }
+    if f64::from(args.rate) < check::MIN_OPS_PER_SECOND {
+        print_line(&format!(
+            "warning: the run will be invalid, because --rate is below {}",
+            check::MIN_OPS_PER_SECOND
+        ))?;
     }
     let command = std::env::args().collect::<Vec<_>>().join(" ");
     let out = args.out.map_or_else(create_out_dir, Ok)?;

@@ -44,6 +44,7 @@ pub(crate) use chain::page_name;
 pub use claims::NOT_DONE;
 pub(crate) use project::prefix;
 pub use stats::{Distribution, KINDS, Latency, RunStats, SecondCounts};
+pub use valid::MIN_OPS_PER_SECOND;
 pub use verdict::{CheckResult, Judgement, Status, Verdict, Violation};
 pub use windows::FaultWindow;
 

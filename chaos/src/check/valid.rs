@@ -8,7 +8,7 @@ use crate::history::{Micros, seconds};
 
 /// Minimum rate of acknowledged operations before the first fault. A lower load does not expose
 /// races.
-pub(crate) const MIN_OPS_PER_SECOND: f64 = 100.0;
+pub const MIN_OPS_PER_SECOND: f64 = 100.0;
 /// Minimum interval over which the load is measured.
 const MIN_LOAD_WINDOW: Micros = 1_000_000;
 
