@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use holdfast_core::clock::Clock as _;
 use holdfast_core::domain::{Actor, NodeId, RequestId, Timestamp};
 use holdfast_proto::v1;
 use holdfast_proto::v1::cluster_service_client::ClusterServiceClient;
-use holdfast_replication::raft::{Member, Node, RaftError};
+use holdfast_replication::raft::{Member, Node, RaftError, Refusal};
 use holdfast_state::{Command, CommandBody};
 use tokio::time::sleep;
 
@@ -22,6 +23,7 @@ use super::world::World;
 /// Time in milliseconds within which stalled replication must be detected and another leader
 /// elected.
 const REPLACEMENT_TIMEOUT_MS: u64 = 2_500;
+const HOUR_MS: i64 = 3_600_000;
 
 /// Runs a cluster with its agents until `scenario` completes or an invariant is violated. Machine 4
 /// runs an empty server that is not a member.
@@ -111,6 +113,20 @@ fn node(ops: &Caller, id: u64) -> Node {
     ops.world.machines.lock()[&id].node.clone().unwrap()
 }
 
+/// Returns a command of node `id` whose only effect is to advance the replicated time to `time`.
+fn empty_command(id: u64, time: Timestamp) -> Command {
+    Command {
+        salt: Default::default(),
+        actor: Actor::Node(NodeId::new(id)),
+        certificate: None,
+        address: None,
+        claims: Default::default(),
+        request_id: RequestId::from_bytes([1; 16]),
+        time,
+        body: CommandBody::Refusals(Vec::new()),
+    }
+}
+
 /// Returns true if the condition becomes true within `millis` milliseconds.
 async fn within(millis: u64, condition: impl Fn() -> bool) -> bool {
     for _ in 0..millis {
@@ -125,10 +141,7 @@ async fn within(millis: u64, condition: impl Fn() -> bool) -> bool {
 #[test]
 fn idle_leader_heartbeats_every_200_ms_and_survives_300_ms_but_not_750() {
     run_scenario(1, (5, 5), |mut ops| async move {
-        init_cluster(&mut ops).await;
-        ops.world.stopping.store(true, Ordering::Relaxed);
-        assert!(within(2_000, || ops.world.working.load(Ordering::Relaxed) == 0).await);
-        let id = leader(&mut ops, 1).await;
+        let id = idle_cluster(&mut ops).await;
         let (leader, followers) = (node(&ops, id), [id % 3 + 1, (id + 1) % 3 + 1]);
         let (age, term) = (|| leader.freshness().age.as_millis(), leader.metrics().term);
         assert!(within(5_000, || age() >= 190).await, "it leaves out no heartbeat");
@@ -160,16 +173,7 @@ fn responses_sent_before_a_read_do_not_confirm_it() {
         let id = leader(&mut ops, 1).await;
         let (leader, followers) = (node(&ops, id), [id % 3 + 1, (id + 1) % 3 + 1]);
         let entry = leader.read_barrier().await.unwrap() + 1;
-        let command = Command {
-            salt: Default::default(),
-            actor: Actor::Node(NodeId::new(id)),
-            certificate: None,
-            address: None,
-            claims: Default::default(),
-            request_id: RequestId::from_bytes([1; 16]),
-            time: Timestamp::default(),
-            body: CommandBody::Refusals(Vec::new()),
-        };
+        let command = empty_command(id, Timestamp::default());
         let (writer, reader) = (leader.clone(), leader.clone());
         let write = tokio::spawn(async move { writer.propose(command).await });
         let has_it = |id: &u64| node(&ops, *id).metrics().last_log_index == entry;
@@ -202,6 +206,57 @@ fn node_proposes_again_within_a_second_after_its_clock_is_corrected() {
     });
 }
 
+/// Makes the clocks of the nodes `jumping` jump by `millis`, and then immediately proposes a command
+/// through node `proposer`, with the time of that node's clock.
+async fn propose_after_clock_jump(
+    ops: &Caller,
+    jumping: &[u64],
+    millis: i64,
+    proposer: u64,
+) -> Result<(), RaftError> {
+    let clock = |id: u64| Arc::clone(&ops.world.machines.lock()[&id].clock);
+    jumping.iter().for_each(|id| clock(*id).set_wrong_by(millis));
+    let command = empty_command(proposer, clock(proposer).now());
+    node(ops, proposer).propose(command).await.map(drop)
+}
+
+/// Initialises the cluster, stops the agents and returns the leader's id.
+async fn idle_cluster(ops: &mut Caller) -> u64 {
+    init_cluster(ops).await;
+    ops.world.stopping.store(true, Ordering::Relaxed);
+    assert!(within(2_000, || ops.world.working.load(Ordering::Relaxed) == 0).await);
+    leader(ops, 1).await
+}
+
+/// Regression test for holdfast-chaos seed 122918 on 2026-12-29: the leader refused all writes as
+/// being far ahead until its next periodic comparison of clocks, up to 5 s later.
+#[test]
+fn leader_whose_clock_jumps_back_accepts_the_next_command() {
+    run_scenario(1, LATENCY, |mut ops| async move {
+        let id = idle_cluster(&mut ops).await;
+        propose_after_clock_jump(&ops, &[id], -HOUR_MS, id % 3 + 1).await.unwrap();
+    });
+}
+
+/// Such a command would advance the replicated time permanently.
+#[test]
+fn leader_whose_clock_jumps_ahead_refuses_its_own_next_command() {
+    run_scenario(1, LATENCY, |mut ops| async move {
+        let id = idle_cluster(&mut ops).await;
+        let result = propose_after_clock_jump(&ops, &[id], HOUR_MS, id).await;
+        assert!(matches!(result, Err(RaftError::Refused(Refusal::ClockAhead))), "{result:?}");
+    });
+}
+
+/// All clocks jump together when the host of three virtual machines resumes from suspension.
+#[test]
+fn leader_accepts_the_next_command_after_all_clocks_jump_together() {
+    run_scenario(1, LATENCY, |mut ops| async move {
+        let id = idle_cluster(&mut ops).await;
+        propose_after_clock_jump(&ops, &[1, 2, 3], HOUR_MS, id).await.unwrap();
+    });
+}
+
 /// Returns machine 4 as a member, after a handshake from the node `from`.
 async fn learner(from: &Node) -> Member {
     let (id, v1::NodeSpec { peer_address, client_address, .. }) = (NodeId::new(4), spec(4));
@@ -214,10 +269,7 @@ async fn learner(from: &Node) -> Member {
 #[test]
 fn adding_a_learner_can_be_retried_after_its_entry_is_discarded() {
     run_scenario(1, (5, 5), |mut ops| async move {
-        init_cluster(&mut ops).await;
-        ops.world.stopping.store(true, Ordering::Relaxed);
-        assert!(within(2_000, || ops.world.working.load(Ordering::Relaxed) == 0).await);
-        let id = leader(&mut ops, 1).await;
+        let id = idle_cluster(&mut ops).await;
         let (old_leader, followers) = (node(&ops, id), [id % 3 + 1, (id + 1) % 3 + 1]);
         let member = learner(&old_leader).await;
 

@@ -144,6 +144,7 @@ impl LeaderLink {
         if command.len() > MAX_ENTRY_BYTES {
             return Err(AttemptError::Final(RaftError::Refused(Refusal::TooLarge)));
         }
+        self.time.wait_for_comparison_after_jump().await;
         self.time
             .check(&command)
             .map_err(|refusal| AttemptError::Final(RaftError::Refused(refusal)))?;

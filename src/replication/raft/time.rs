@@ -4,6 +4,9 @@
 //! The state machine stays pure: the leader checks a command's timestamp against its own clock, and
 //! refuses a command that is far ahead before proposing it. A node whose clock is far ahead of a
 //! majority's proposes nothing at all, so it does no harm as the leader either.
+//!
+//! Clocks are compared only every few seconds (`guard/compare.rs`). A leader whose clock has jumped
+//! since the last comparison therefore waits for a new comparison before it checks a command.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -12,12 +15,38 @@ use bytes::Bytes;
 use holdfast_core::clock::SharedClock;
 use holdfast_core::domain::Timestamp;
 use holdfast_state::codec;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
 use super::api::Refusal;
 
 /// Maximum tolerated skew between two members' clocks, or between a command's timestamp and the
 /// leader's clock.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(600);
+/// Largest difference between the progress of the wall clock and that of the monotonic clock that
+/// does not count as a jump. Gradual corrections by NTP stay far below it.
+const MAX_CLOCK_STEP: Duration = Duration::from_secs(10);
+
+/// Simultaneous readings of the wall clock and the monotonic clock.
+#[derive(Clone, Copy)]
+struct ClockReading {
+    wall: Timestamp,
+    monotonic: Instant,
+}
+
+impl ClockReading {
+    fn take(clock: &SharedClock) -> Self {
+        Self { wall: clock.now(), monotonic: Instant::now() }
+    }
+
+    /// Returns true if the wall clock jumped, in either direction, between `earlier` and this
+    /// reading.
+    fn has_jumped_since(self, earlier: Self) -> bool {
+        let elapsed = self.monotonic.saturating_duration_since(earlier.monotonic);
+        let expected = Duration::from_millis(earlier.wall.as_millis()).saturating_add(elapsed);
+        Duration::from_millis(self.wall.as_millis()).abs_diff(expected) > MAX_CLOCK_STEP
+    }
+}
 
 /// Validates the timestamps of commands, and tracks this node's clock skew.
 pub(crate) struct TimeGuard {
@@ -27,11 +56,21 @@ pub(crate) struct TimeGuard {
     /// How far this node's clock was found to be behind, in milliseconds. 0 if it is within the
     /// tolerance.
     behind_ms: AtomicU64,
+    /// This node's clocks at the last comparison, or at startup.
+    last_compared: watch::Sender<ClockReading>,
+    /// Wakes the task that compares clocks.
+    comparison_requested: Notify,
 }
 
 impl TimeGuard {
     pub(crate) fn new(clock: SharedClock) -> Self {
-        Self { clock, clock_is_ahead: AtomicBool::new(false), behind_ms: AtomicU64::new(0) }
+        Self {
+            last_compared: watch::Sender::new(ClockReading::take(&clock)),
+            clock,
+            clock_is_ahead: AtomicBool::new(false),
+            behind_ms: AtomicU64::new(0),
+            comparison_requested: Notify::new(),
+        }
     }
 
     pub(crate) fn now(&self) -> Timestamp {
@@ -46,6 +85,25 @@ impl TimeGuard {
     /// Returns true if this node's clock was found to be far behind.
     pub(crate) fn clock_is_behind(&self) -> bool {
         self.behind_ms.load(Ordering::Relaxed) > 0
+    }
+
+    /// If the clock has jumped since the last comparison, requests a comparison and waits for it.
+    /// Otherwise returns immediately. The caller's timeout bounds the wait while the node stops.
+    ///
+    /// Without this wait, a leader whose clock jumped ahead would advance the replicated time
+    /// permanently, and one whose clock jumped back would refuse the commands of all other nodes.
+    pub(crate) async fn wait_for_comparison_after_jump(&self) {
+        while ClockReading::take(&self.clock).has_jumped_since(*self.last_compared.borrow()) {
+            let mut compared = self.last_compared.subscribe();
+            self.comparison_requested.notify_one();
+            // The channel cannot close, because `self` owns the sender.
+            drop(compared.changed().await);
+        }
+    }
+
+    /// Waits until [`Self::wait_for_comparison_after_jump`] requests a comparison.
+    pub(crate) async fn comparison_requested(&self) {
+        self.comparison_requested.notified().await;
     }
 
     /// Refuses a command whose timestamp is far ahead. Called on the leader. A command without a
@@ -72,7 +130,8 @@ impl TimeGuard {
     /// valid. It is ignored if another clock agrees with this node's, because a clock that was once
     /// ahead for an hour has advanced it permanently.
     pub(crate) fn compare(&self, others: &[Timestamp], members: usize, recorded: Timestamp) {
-        let now = self.now();
+        let reading = ClockReading::take(&self.clock);
+        let now = reading.wall;
         let later: Vec<_> =
             others.iter().copied().filter(|other| is_far_ahead(*other, now)).collect();
         // The replicated time may itself be ahead by up to the tolerated skew.
@@ -108,6 +167,8 @@ impl TimeGuard {
                 tracing::info!("the clock is no longer ahead");
             }
         }
+        // This wakes the waiting proposals, so it must follow the updates above.
+        self.last_compared.send_replace(reading);
     }
 }
 
@@ -173,6 +234,18 @@ mod tests {
         // A clock that is behind has no effect, because apply uses the later of the two times.
         assert_eq!(guard().check(&command(0)), Ok(()));
         assert_eq!(guard().check(&Bytes::from_static(b"garbage")), Ok(()));
+    }
+
+    #[test]
+    fn a_step_of_more_than_ten_seconds_in_either_direction_is_a_jump() {
+        let earlier = ClockReading { wall: Timestamp::from_millis(NOW), monotonic: Instant::now() };
+        let a_minute_later = |wall: u64| {
+            let monotonic = earlier.monotonic + Duration::from_millis(MINUTE);
+            ClockReading { wall: Timestamp::from_millis(wall), monotonic }.has_jumped_since(earlier)
+        };
+        let expected = NOW + MINUTE;
+        assert!(!a_minute_later(expected + 10_000) && !a_minute_later(expected - 10_000));
+        assert!(a_minute_later(expected + 10_001) && a_minute_later(expected - 10_001));
     }
 
     const HUGO: &str = "hugo";

@@ -83,12 +83,17 @@ pub(crate) async fn query_other_members(
     (answers.into_iter().flatten().collect(), members.len())
 }
 
-/// Periodically compares this node's state digests and clock with those of all other members. Runs
-/// until the node stops.
+/// Periodically compares this node's state digests and clock with those of all other members, and
+/// also when a proposal finds that the clock has jumped. Runs until the node stops.
 pub(crate) async fn watch(node: Node) {
     let mut tick = Ticker::new(node.0.started, COMPARE_INTERVAL);
+    let time = &node.0.link.time;
     while !node.is_stopping() {
-        tick.tick().await;
+        tokio::select! {
+            biased;
+            () = time.comparison_requested() => {}
+            _ = tick.tick() => {}
+        }
         let (answers, members) = query_other_members(&node).await;
         let states = node.0.applied.digests();
         for (id, answer) in &answers {
@@ -98,7 +103,6 @@ pub(crate) async fn watch(node: Node) {
         }
         let clocks: Vec<_> =
             answers.iter().map(|(_, answer)| Timestamp::from_millis(answer.now_ms)).collect();
-        let time = &node.0.link.time;
         time.compare(&clocks, members, node.0.applied.meta().time);
         if time.clock_is_ahead() || time.clock_is_behind() {
             tick.reset_after(CLOCK_RECHECK_INTERVAL);
