@@ -264,6 +264,36 @@ async fn learner(from: &Node) -> Member {
     Member { id, peer_address, client_address, incarnation }
 }
 
+/// Regression test for holdfast-chaos seed 122919 on 2026-12-29: a new learner that did not answer
+/// yet counted towards the majority of clocks, so no skew was detected.
+#[test]
+fn clock_skew_is_detected_while_a_learner_does_not_answer() {
+    run_scenario(1, LATENCY, |mut ops| async move {
+        let id = idle_cluster(&mut ops).await;
+        let leader = node(&ops, id);
+        leader.add_learner(learner(&leader).await).await.unwrap();
+        turmoil::partition(host(id), host(4));
+        let result = propose_after_clock_jump(&ops, &[id], HOUR_MS, id).await;
+        assert!(matches!(result, Err(RaftError::Refused(Refusal::ClockAhead))), "{result:?}");
+    });
+}
+
+#[test]
+fn clock_is_reported_as_ahead_until_another_clock_agrees_with_it() {
+    run_scenario(1, LATENCY, |mut ops| async move {
+        let leader = idle_cluster(&mut ops).await;
+        let (id, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+        let clock = Arc::clone(&ops.world.machines.lock()[&id].clock);
+        let is_ahead = || node(&ops, id).metrics().clock_ahead;
+        clock.set_wrong_by(HOUR_MS);
+        assert!(within(6_000, is_ahead).await);
+        turmoil::partition(host(id), host(other));
+        assert!(!within(4_000, || !is_ahead()).await, "a missing answer ended the alarm");
+        clock.set_wrong_by(0);
+        assert!(within(3_000, || !is_ahead()).await);
+    });
+}
+
 /// Regression test for seed 124412 on 2026-12-26: the new server received data although its
 /// membership entry was never committed, so every retry was refused because it was not empty.
 #[test]

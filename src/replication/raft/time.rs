@@ -122,14 +122,14 @@ impl TimeGuard {
         }
     }
 
-    /// Compares this node's clock with the clocks of other members, and records whether it is far
-    /// ahead or behind. `members` includes this node.
+    /// Compares this node's clock with `others`, the clocks of the other voters that answered, and
+    /// records whether it is far ahead or behind. `voters` is the number of all voters.
     ///
     /// `recorded` is the state's replicated time. It lets a node whose clock is years behind detect
     /// the skew, although it cannot reach any peer because it considers every certificate not yet
     /// valid. It is ignored if another clock agrees with this node's, because a clock that was once
     /// ahead for an hour has advanced it permanently.
-    pub(crate) fn compare(&self, others: &[Timestamp], members: usize, recorded: Timestamp) {
+    pub(crate) fn compare(&self, others: &[Timestamp], voters: usize, recorded: Timestamp) {
         let reading = ClockReading::take(&self.clock);
         let now = reading.wall;
         let later: Vec<_> =
@@ -138,7 +138,7 @@ impl TimeGuard {
         let least = Timestamp::from_millis(recorded.as_millis().saturating_sub(max_skew_ms()));
         let agree =
             others.iter().any(|other| !is_far_ahead(*other, now) && !is_far_ahead(now, *other));
-        let right = if later.len() > members / 2 {
+        let right = if later.len() > voters / 2 {
             later.into_iter().min()
         } else {
             Some(least).filter(|least| !agree && is_far_ahead(*least, now))
@@ -156,7 +156,9 @@ impl TimeGuard {
             }
         }
         let behind = others.iter().filter(|other| is_far_ahead(now, **other)).count();
-        let is_ahead = behind > members / 2;
+        // A missing answer does not show that the clock was corrected. Only another clock does.
+        let is_still_ahead = self.clock_is_ahead() && voters > 1 && behind == others.len();
+        let is_ahead = behind > voters / 2 || is_still_ahead;
         if self.clock_is_ahead.swap(is_ahead, Ordering::Relaxed) != is_ahead {
             if is_ahead {
                 tracing::error!(
@@ -380,6 +382,9 @@ mod tests {
         assert_eq!(guard.check(&command(NOW)), Err(Refusal::ClockAhead));
         guard.compare(&[now, now], 3, now);
         assert_eq!(guard.check(&command(NOW)), Ok(()));
+        guard.compare(&[past, past], 3, now);
+        guard.compare(&[], 1, now);
+        assert_eq!(guard.check(&command(NOW)), Ok(()), "the only voter's clock is the majority's");
     }
 
     #[test]

@@ -65,11 +65,8 @@ async fn query_member(peers: &Peers, member: &Member) -> Option<pb::CompareRespo
     Some(tokio::time::timeout(RESPONSE_TIMEOUT, call).await.ok()?.ok()?.into_inner())
 }
 
-/// Sends a comparison request to every other member. Returns the responses that arrived and the
-/// total number of members, including this node.
-pub(crate) async fn query_other_members(
-    node: &Node,
-) -> (Vec<(NodeId, pb::CompareResponse)>, usize) {
+/// Sends a comparison request to every other member. Returns the responses that arrived.
+pub(crate) async fn query_other_members(node: &Node) -> Vec<(NodeId, pb::CompareResponse)> {
     let members: Vec<Member> = {
         let metrics = node.0.link.raft.current_metrics();
         metrics.membership_config.nodes().map(|(_, member)| member.clone()).collect()
@@ -80,7 +77,7 @@ pub(crate) async fn query_other_members(
         query_member(&node.0.link.peers, member).await.map(|answer| (member.id, answer))
     });
     let answers = futures::future::join_all(asked).await;
-    (answers.into_iter().flatten().collect(), members.len())
+    answers.into_iter().flatten().collect()
 }
 
 /// Periodically compares this node's state digests and clock with those of all other members, and
@@ -94,16 +91,20 @@ pub(crate) async fn watch(node: Node) {
             () = time.comparison_requested() => {}
             _ = tick.tick() => {}
         }
-        let (answers, members) = query_other_members(&node).await;
+        let answers = query_other_members(&node).await;
         let states = node.0.applied.digests();
         for (id, answer) in &answers {
             if let Some(index) = first_difference(&states, &decode_digests(answer)) {
                 report_divergence(&node, *id, index);
             }
         }
+        // Learners do not count, because a new learner answers only once it has caught up.
+        let voters: Vec<u64> =
+            node.0.link.raft.current_metrics().membership_config.voter_ids().collect();
+        let of_voters = answers.iter().filter(|(id, _)| voters.contains(&id.get()));
         let clocks: Vec<_> =
-            answers.iter().map(|(_, answer)| Timestamp::from_millis(answer.now_ms)).collect();
-        time.compare(&clocks, members, node.0.applied.meta().time);
+            of_voters.map(|(_, answer)| Timestamp::from_millis(answer.now_ms)).collect();
+        time.compare(&clocks, voters.len(), node.0.applied.meta().time);
         if time.clock_is_ahead() || time.clock_is_behind() {
             tick.reset_after(CLOCK_RECHECK_INTERVAL);
         }

@@ -16,7 +16,7 @@ use crate::raft::node::Node;
 /// up.
 pub(crate) async fn is_own_turn(node: &Node) -> bool {
     *node.0.link.snapshot_turn.lock() = pb::SnapshotTurn::Wanted;
-    let (answers, _) = compare::query_other_members(node).await;
+    let answers = compare::query_other_members(node).await;
     let leader = node.0.link.raft.current_metrics().current_leader.map(NodeId::new);
     let others = answers.iter().map(|(id, answer)| (*id, answer.snapshot_turn()));
     goes_first(node.0.identity.id, leader, others)
