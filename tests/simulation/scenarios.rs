@@ -278,6 +278,37 @@ fn clock_skew_is_detected_while_a_learner_does_not_answer() {
     });
 }
 
+/// Two voters alone cannot tell whose clock is wrong.
+#[test]
+fn learner_that_answers_counts_towards_the_majority_of_clocks() {
+    run_scenario(1, LATENCY, |mut ops| async move {
+        let id = idle_cluster(&mut ops).await;
+        let leader = node(&ops, id);
+        leader.add_learner(learner(&leader).await).await.unwrap();
+        leader.remove(NodeId::new(id % 3 + 1)).await.unwrap();
+        let has_caught_up = || node(&ops, 4).metrics().last_log_index;
+        assert!(within(2_000, || has_caught_up() == leader.metrics().last_log_index).await);
+        let result = propose_after_clock_jump(&ops, &[id], HOUR_MS, id).await;
+        assert!(matches!(result, Err(RaftError::Refused(Refusal::ClockAhead))), "{result:?}");
+    });
+}
+
+/// The remaining peer considers its own clock behind, so neither node could lead otherwise.
+#[test]
+fn correct_clock_stops_being_ahead_when_one_of_two_wrong_peers_is_gone() {
+    run_scenario(1, LATENCY, |mut ops| async move {
+        let id = idle_cluster(&mut ops).await;
+        let peers = [id % 3 + 1, (id + 1) % 3 + 1];
+        for peer in peers {
+            ops.world.machines.lock()[&peer].clock.set_wrong_by(-HOUR_MS);
+        }
+        let is_ahead = || node(&ops, id).metrics().clock_ahead;
+        assert!(within(6_000, is_ahead).await);
+        turmoil::partition(host(id), host(peers[0]));
+        assert!(within(3_000, || !is_ahead()).await, "the alarm continues");
+    });
+}
+
 #[test]
 fn clock_is_reported_as_ahead_until_another_clock_agrees_with_it() {
     run_scenario(1, LATENCY, |mut ops| async move {

@@ -88,7 +88,8 @@ impl TimeGuard {
     }
 
     /// If the clock has jumped since the last comparison, requests a comparison and waits for it.
-    /// Otherwise returns immediately. The caller's timeout bounds the wait while the node stops.
+    /// Otherwise returns immediately. A node that is stopping compares no more clocks, so the
+    /// wait then lasts until the caller's timeout or the end of the process.
     ///
     /// Without this wait, a leader whose clock jumped ahead would advance the replicated time
     /// permanently, and one whose clock jumped back would refuse the commands of all other nodes.
@@ -122,14 +123,15 @@ impl TimeGuard {
         }
     }
 
-    /// Compares this node's clock with `others`, the clocks of the other voters that answered, and
-    /// records whether it is far ahead or behind. `voters` is the number of all voters.
+    /// Compares this node's clock with `others`, the clocks of the members that answered, and
+    /// records whether it is far ahead or behind. A majority is more than half of `members`, which
+    /// includes this node.
     ///
     /// `recorded` is the state's replicated time. It lets a node whose clock is years behind detect
     /// the skew, although it cannot reach any peer because it considers every certificate not yet
     /// valid. It is ignored if another clock agrees with this node's, because a clock that was once
     /// ahead for an hour has advanced it permanently.
-    pub(crate) fn compare(&self, others: &[Timestamp], voters: usize, recorded: Timestamp) {
+    pub(crate) fn compare(&self, others: &[Timestamp], members: usize, recorded: Timestamp) {
         let reading = ClockReading::take(&self.clock);
         let now = reading.wall;
         let later: Vec<_> =
@@ -138,7 +140,7 @@ impl TimeGuard {
         let least = Timestamp::from_millis(recorded.as_millis().saturating_sub(max_skew_ms()));
         let agree =
             others.iter().any(|other| !is_far_ahead(*other, now) && !is_far_ahead(now, *other));
-        let right = if later.len() > voters / 2 {
+        let right = if later.len() > members / 2 {
             later.into_iter().min()
         } else {
             Some(least).filter(|least| !agree && is_far_ahead(*least, now))
@@ -156,9 +158,13 @@ impl TimeGuard {
             }
         }
         let behind = others.iter().filter(|other| is_far_ahead(now, **other)).count();
-        // A missing answer does not show that the clock was corrected. Only another clock does.
-        let is_still_ahead = self.clock_is_ahead() && voters > 1 && behind == others.len();
-        let is_ahead = behind > voters / 2 || is_still_ahead;
+        // A missing answer does not show that the clock was corrected, so the alarm continues while
+        // all answers disagree. A clock that is far behind the replicated time is not believed: its
+        // node does not lead either, and one of the two must.
+        let disagrees =
+            |other: &Timestamp| is_far_ahead(now, *other) && !is_far_ahead(least, *other);
+        let is_still_ahead = self.clock_is_ahead() && members > 1 && others.iter().all(disagrees);
+        let is_ahead = behind > members / 2 || is_still_ahead;
         if self.clock_is_ahead.swap(is_ahead, Ordering::Relaxed) != is_ahead {
             if is_ahead {
                 tracing::error!(

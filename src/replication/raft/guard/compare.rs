@@ -6,6 +6,7 @@
 //! have an index in common even while writes continue. Every few seconds each node requests the
 //! other nodes' digests. The same exchange compares their clocks (`time.rs`).
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -98,13 +99,15 @@ pub(crate) async fn watch(node: Node) {
                 report_divergence(&node, *id, index);
             }
         }
-        // Learners do not count, because a new learner answers only once it has caught up.
-        let voters: Vec<u64> =
+        // A learner counts only if it answers, because a new learner answers only once it has
+        // caught up.
+        let mut members: BTreeSet<u64> =
             node.0.link.raft.current_metrics().membership_config.voter_ids().collect();
-        let of_voters = answers.iter().filter(|(id, _)| voters.contains(&id.get()));
+        members.extend(answers.iter().map(|(id, _)| id.get()));
+        members.insert(node.0.identity.id.get());
         let clocks: Vec<_> =
-            of_voters.map(|(_, answer)| Timestamp::from_millis(answer.now_ms)).collect();
-        time.compare(&clocks, voters.len(), node.0.applied.meta().time);
+            answers.iter().map(|(_, answer)| Timestamp::from_millis(answer.now_ms)).collect();
+        time.compare(&clocks, members.len(), node.0.applied.meta().time);
         if time.clock_is_ahead() || time.clock_is_behind() {
             tick.reset_after(CLOCK_RECHECK_INTERVAL);
         }
