@@ -41,9 +41,10 @@ pub mod luks2;
 pub mod machine;
 mod managed_volumes;
 pub mod planner;
-#[cfg_attr(target_os = "linux", path = "platform/linux/mod.rs")]
-#[cfg_attr(windows, path = "platform/windows/mod.rs")]
-mod platform;
+#[cfg(target_os = "linux")]
+mod platform_linux;
+#[cfg(windows)]
+mod platform_windows;
 pub mod program;
 mod prompt;
 pub mod reconciler;
@@ -65,3 +66,9 @@ pub mod windows;
 mod testing;
 
 pub use error::VolumeError;
+
+// The two modules have the same interface.
+#[cfg(target_os = "linux")]
+use platform_linux as platform;
+#[cfg(windows)]
+use platform_windows as platform;

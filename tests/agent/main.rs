@@ -32,7 +32,7 @@ mod local_secrets;
 #[cfg(feature = "server")]
 mod prompts;
 mod protectors;
-#[path = "../cluster/require.rs"]
+#[path = "../cluster/support/require.rs"]
 #[expect(dead_code, reason = "these tests do not need Python")]
 mod require;
 #[cfg(feature = "server")]

@@ -82,7 +82,7 @@ fn graph(source: &Path) -> BTreeMap<Module, BTreeSet<Module>> {
             let inside = path.strip_prefix(source).unwrap().with_extension("");
             let mut module: Module =
                 inside.iter().map(|part| part.to_str().unwrap().to_owned()).collect();
-            module.pop_if(|last| last == "mod" || last == "lib");
+            module.pop_if(|last| last == "lib");
             (module, product(&std::fs::read_to_string(path).unwrap()))
         })
         .collect();

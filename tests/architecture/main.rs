@@ -76,7 +76,7 @@ fn hand_written_files_are_read_with_encoding_detection() {
     // These modules read files that Linux or a local test cluster wrote.
     const MACHINE_WRITTEN: [&str; 4] = [
         "agent/luks2/at_rest.rs",
-        "agent/platform/linux",
+        "agent/platform_linux",
         "devtools/bench",
         "devtools/local_cluster",
     ];
@@ -141,7 +141,7 @@ fn injected_bugs_are_all_used_and_only_in_the_listed_files() {
         {
             continue;
         }
-        let may = inside == "core/lib.rs" || inside == "replication/raft/mod.rs";
+        let may = inside == "core/lib.rs" || inside == "replication/raft.rs";
         let may = may || FILES_WITH_INJECTED_BUGS.iter().any(|prefix| inside.starts_with(prefix));
         assert!(may, "{inside} speaks of injected bugs");
         for bug in holdfast_core::bug_injection::InjectedBug::ALL {

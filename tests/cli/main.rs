@@ -13,7 +13,7 @@
 mod config;
 mod deploy;
 mod proxy;
-#[path = "../cluster/require.rs"]
+#[path = "../cluster/support/require.rs"]
 #[expect(dead_code, reason = "these tests do not need root")]
 mod require;
 

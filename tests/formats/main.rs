@@ -11,7 +11,7 @@
 
 mod evidence;
 mod msi;
-#[path = "../cluster/require.rs"]
+#[path = "../cluster/support/require.rs"]
 #[expect(dead_code, reason = "these tests use only some of the helpers")]
 mod require;
 

@@ -1,4 +1,4 @@
-"""Drives Chromium through chromedriver, for tests/login/week and tests/cluster/install/manual.py."""
+"""Drives Chromium through chromedriver, for tests/login/week and tests/cluster/installation/install/manual.py."""
 
 import base64
 import contextlib

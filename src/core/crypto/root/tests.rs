@@ -1,4 +1,4 @@
-#[path = "../../../../tests/cluster/require.rs"]
+#[path = "../../../../tests/cluster/support/require.rs"]
 #[expect(dead_code, reason = "these tests need neither root nor other programs")]
 mod require;
 

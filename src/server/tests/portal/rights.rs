@@ -56,7 +56,7 @@ fn actions() -> Vec<&'static str> {
 
 #[test]
 fn matrix_covers_every_route_that_needs_a_role() {
-    let source = include_str!("../../portal/mod.rs").split("(\"/").skip(1);
+    let source = include_str!("../../portal.rs").split("(\"/").skip(1);
     let mut routes: BTreeSet<_> = source.map(|rest| rest.split('"').next().unwrap()).collect();
     // These need no role. The tests of the login and of self-service cover them.
     let open = ["log", "me", "portal.", "healthz", "failover"];

@@ -1,0 +1,43 @@
+//! Tests of exemptions of a device and of a volume, with a real agent.
+
+use crate::support::machine::{PASSPHRASE, machine, stop};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn exempt_volume_is_not_encrypted_until_its_exemption_ends() {
+    let Some(machine) = machine("[report]\njitter_s = 0\n").await else { return };
+    machine.enrol().await;
+    let agent = machine.start().await;
+    machine.run(&["report"], "").await.assert_code(0);
+    let (device, disk) = (machine.device.to_string(), machine.disk.to_str().unwrap());
+    let decide = async |verb: &str, volume: &[&str], code| {
+        let args = ["exemption", verb, "--device", &device, "--reason", "INC-12"];
+        machine.fleet.admin(&[&args, volume].concat()).await.assert_code(code);
+    };
+
+    // The agent has not reported since the approval when it is told to encrypt.
+    decide("approve", &[], 0).await;
+    machine.run(&["protect", "--wait", disk], PASSPHRASE).await.assert_code(7);
+    let status = machine.disk().await;
+    assert!(status["standing"] == "exempt" && machine.is_unencrypted(), "{status}");
+
+    let volume = ["--volume", status["volume_id"].as_str().unwrap()];
+    decide("approve", &["--volume", "/no/such/mount"], 4).await;
+    decide("approve", &volume, 0).await;
+    decide("deny", &[], 0).await;
+    machine.run(&["report"], "").await.assert_code(0);
+    assert!(machine.disk().await["standing"] == "exempt" && machine.is_unencrypted());
+    let listed = machine.fleet.admin(&["exemption", "list"]).await.assert_code(0).stdout();
+    assert!(listed.contains(volume[1]) && listed.contains("refused"), "{listed}");
+
+    decide("deny", &volume, 0).await;
+    machine.run(&["report"], "").await;
+    machine.wait_for_disk_status("protected").await;
+
+    // The key of an encrypted volume is maintained during an exemption.
+    decide("approve", &volume, 0).await;
+    machine.run(&["report"], "").await.assert_code(0);
+    let version = machine.disk().await["version"].as_u64().unwrap();
+    machine.run(&["rotate", disk], "").await.assert_code(0);
+    assert_eq!(machine.disk().await["version"], version + 1);
+    stop(agent).await;
+}

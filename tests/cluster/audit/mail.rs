@@ -1,0 +1,84 @@
+//! Tests of notification mail with a real SMTP server that is down at first and then defers
+//! recipients.
+
+use std::path::Path;
+use std::time::Duration;
+
+use holdfast_core::domain::{DeviceId, Text, User};
+use holdfast_devtools::local_cluster::{choose_one, wait_for};
+use tokio::process::Command;
+use uuid::Uuid;
+
+use crate::support::harness::{
+    Harness, WAIT_TIMEOUT, disclosure, new_escrow, new_key, temporary_dir, write_file,
+};
+use crate::support::require::python_with;
+
+/// Discloses the key of a new device with these users.
+async fn disclose(harness: &Harness, users: &[String]) {
+    let device = DeviceId::new(Uuid::new_v4());
+    let mut escrow = new_escrow(device);
+    escrow.host_name = Text::name("host_name", "PC_7.evil.example").unwrap();
+    escrow.users = users.iter().map(|name| User::new("CORP", name).unwrap()).collect();
+    let agent = harness.client(&harness.cluster.agent(device).unwrap());
+    agent.escrow(&escrow, &new_key(), None).await.unwrap();
+    harness.client(&harness.help_desk).disclose(&disclosure(escrow.protector)).await.unwrap();
+}
+
+/// Waits until a user has mail, and returns all of it.
+async fn mailbox(dir: &Path, name: &str) -> String {
+    let path = dir.join(format!("{name}@corp.example"));
+    let mail = wait_for(name, WAIT_TIMEOUT, || async {
+        let mail = std::fs::read_to_string(&path).unwrap_or_default();
+        if mail.is_empty() { Err("no mail".to_owned()) } else { Ok(mail) }
+    });
+    mail.await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deferred_recipients_block_no_others_and_get_mail_from_the_next_leader() {
+    let Some(python) = python_with("aiosmtpd") else { return };
+    let (dir, (port, _claim)) = (temporary_dir(), choose_one().unwrap());
+    let config = format!(
+        "[mail]\nserver = \"smtp://127.0.0.1:{port}\"\nfrom = \"holdfast@example.org\"\naddresses.CORP = \"{{name}}@corp.example\""
+    );
+    let mut harness = Harness::start_with(config.parse().unwrap()).await;
+    // Disclosures trigger mail only after the leader has recorded its starting position.
+    wait_for("the leader reports that the mail server is down", WAIT_TIMEOUT, || async {
+        disclose(&harness, &["early".to_owned()]).await;
+        let leader = harness.cluster.leader().await.unwrap();
+        let failing = wait_for("a failure", Duration::from_secs(2), || async {
+            let failing = "holdfast_audit_forward_failing{to=\"mail\"}";
+            if harness.metric(leader, failing).await > 0.0 { Ok(()) } else { Err(String::new()) }
+        });
+        failing.await.map_err(|error| error.to_string())
+    })
+    .await
+    .unwrap();
+    let mut users: Vec<_> = (0..30).map(|number| format!("full{number}")).collect();
+    users.extend(["silent", "alice"].map(str::to_owned));
+    disclose(&harness, &users).await;
+
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/audit/mail_server.py");
+    let mut server = Command::new(python);
+    server.arg(script).arg(port.to_string()).arg(dir.path()).kill_on_drop(true);
+    let _server = server.spawn().unwrap();
+    disclose(&harness, &["bob".to_owned()]).await;
+    mailbox(dir.path(), "alice").await;
+    let mail = mailbox(dir.path(), "bob").await;
+    assert!(mail.contains("computer \"PC_7\"") && !mail.contains("evil"), "{mail}");
+
+    // Each of these mails takes another delivery round of the leader, which records the delivery to
+    // bob.
+    for name in ["carol", "dave"] {
+        disclose(&harness, &[name.to_owned()]).await;
+        mailbox(dir.path(), name).await;
+    }
+    let leader = harness.cluster.leader().await.unwrap();
+    harness.cluster.kill_node(leader).await.unwrap();
+    write_file(&dir.path().join("accept"), b"");
+    for name in &users[..30] {
+        mailbox(dir.path(), name).await;
+    }
+    assert_eq!(mailbox(dir.path(), "bob").await, mail, "finished mail is not sent again");
+}

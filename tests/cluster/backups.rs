@@ -1,0 +1,6 @@
+//! Tests of backups, restores and copies of disks.
+
+pub(crate) mod backup;
+pub(crate) mod backup_histories;
+pub(crate) mod backup_security;
+pub(crate) mod freeze;

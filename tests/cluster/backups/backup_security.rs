@@ -1,0 +1,201 @@
+//! Tests that backups are confidential and authentic, that a restore undoes nothing silently, and
+//! of rehearsals. See docs/operate/after-restore.md.
+
+use std::path::Path;
+
+use holdfast_core::crypto::{BackupKey, RootKey, system_rng};
+use holdfast_core::domain::{NodeId, Timestamp};
+use holdfast_core::fs::StdFs;
+use holdfast_devtools::local_cluster::wait_for;
+use holdfast_replication::raft::salvage;
+use holdfast_replication::storage::backup::{BackupHeader, BackupStream};
+use serde_json::Value;
+
+use crate::backups::backup::{
+    escrow, names, restore, start_restored_node, text, try_disclose_key, with_root_key,
+};
+use crate::certificates::enrolment::{Fleet, new_device, paths};
+use crate::support::harness::{
+    CommandOutput, Harness, WAIT_TIMEOUT, new_escrow, new_key, temporary_dir, write_file,
+};
+use crate::support::require::python_with;
+
+/// Runs a command as the administrator on one server.
+async fn run_on(harness: &Harness, node: u64, args: &[&str]) -> CommandOutput {
+    let address = harness.cluster.node(node).unwrap().ports().client_address();
+    harness.run(&harness.administrator, &[args, &["--addr", &address]].concat()).await
+}
+
+/// Like [`run_on`], for a command that succeeds. Returns its JSON output.
+async fn admin_at(harness: &Harness, node: u64, args: &[&str]) -> Value {
+    run_on(harness, node, &[args, &["-o", "json"]].concat()).await.assert_code(0).json()
+}
+
+/// Returns the output of `operator status`, whose exit code reports servers that lack the root key.
+async fn operator_status(harness: &Harness) -> Value {
+    run_on(harness, 1, &["operator", "status", "-o", "json"]).await.json()
+}
+
+/// Creates a backup in a directory, and returns its path.
+async fn create(harness: &Harness, node: u64, dir: &Path) -> String {
+    let created = admin_at(harness, node, &["backup", "create", "--to", text(dir)]).await;
+    created["file"].as_str().unwrap().to_owned()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restore_revokes_tokens_restricts_unknown_devices_and_lists_the_changes() {
+    let (mut fleet, dir) = (Fleet::start().await, temporary_dir());
+    let (known, device) = (escrow(&fleet.harness).await, new_device());
+    fleet.admin(&["agent-ca", "create"]).await.assert_code(0);
+    let (token, _) = fleet.token("token", &["--group", "vip", "--count", "2"]).await;
+    let backup = create(&fleet.harness, 1, dir.path()).await;
+    fleet.enrol(&token, device, &fleet.dir("laptop")).await.assert_code(0);
+    fleet.admin(&["disclosure", "policy", "--dual-control", "vip"]).await.assert_code(0);
+    let (laptop, export) = (paths(&fleet.dir("laptop"), device), fleet.dir("export"));
+    let harness = &mut fleet.harness;
+    let write_export = ["audit", "export", "--out", text(&export)];
+    harness.run(&harness.auditor, &write_export).await.assert_code(0);
+    harness.cluster.stop().await.unwrap();
+    let status = harness.run(&harness.administrator, &["grant", "list", "--timeout", "1"]).await;
+    assert!(status.stderr().contains("docs/operate/restore.md"), "{}", status.stderr());
+
+    // The first restored server is lost before the restore is confirmed.
+    harness.cluster.add_node(4).unwrap();
+    restore(harness, 4, &harness.administrator, &[&backup]).await.assert_code(0);
+    harness.cluster.start_node(4).await.unwrap();
+    let unconfirmed = create(harness, 4, dir.path()).await;
+    harness.cluster.kill_node(4).await.unwrap();
+    harness.cluster.add_node(5).unwrap();
+    let args = [&unconfirmed, "--audit-file", text(&export)];
+    let printed = restore(harness, 5, &harness.administrator, &args).await.assert_code(0).stdout();
+    let place = format!("device group add vip {device}");
+    for expected in ["was not confirmed", "Changes to repeat: 2", &place, "disclosure policy"] {
+        assert!(
+            printed.contains(expected) && !printed.contains("WARNING"),
+            "{expected}: {printed}"
+        );
+    }
+    start_restored_node(harness, 5, known.0).await;
+    try_disclose_key(harness, 5, &known).await.unwrap();
+    let tokens = admin_at(harness, 5, &["enrol", "token", "list"]).await;
+    assert!(tokens.to_string().contains("revoked"), "{tokens}");
+
+    let (new, key) = (new_escrow(device), new_key());
+    wait_for("the device is served", WAIT_TIMEOUT, || async {
+        let escrowed = harness.client_of_node(5, &laptop).escrow(&new, &key, None).await;
+        escrowed.map_err(|error| error.to_string())
+    })
+    .await
+    .unwrap();
+    let key = (new.protector, key);
+    assert_eq!(try_disclose_key(harness, 5, &key).await.unwrap_err().reason(), "APPROVAL_REQUIRED");
+    let status = run_on(harness, 5, &["cluster", "status"]).await;
+    assert!(
+        status.code() != 0 && status.stderr().contains("--state unplaced"),
+        "{}",
+        status.stderr()
+    );
+    assert_eq!(harness.metric(5, "holdfast_unplaced_devices").await, 1.0);
+    let listed = admin_at(harness, 5, &["device", "list", "--state", "unplaced"]).await;
+    assert_eq!(listed["devices"].as_array().unwrap().len(), 1, "{listed}");
+    admin_at(harness, 5, &place.split(' ').collect::<Vec<_>>()).await;
+    try_disclose_key(harness, 5, &key).await.unwrap();
+    admin_at(harness, 5, &["cluster", "status"]).await;
+}
+
+/// Writes a well-formed backup of a stopped server's state, as an attacker without the root key
+/// can: signed with a key of their own, under the id of the real root key.
+fn forge(harness: &Harness, genuine: &str, to: &Path) {
+    let work = temporary_dir();
+    let state = salvage(StdFs, &harness.cluster.node(1).unwrap().data_dir(), work.path()).unwrap();
+    let own = RootKey::generate(&mut system_rng());
+    let key = BackupKey::issue(&own, state.cluster, NodeId::new(1), &mut system_rng()).unwrap();
+    let stream = BackupStream::new(&key, state.snapshot, state.meta.audit, Timestamp::default());
+    let stream = stream.unwrap();
+    let own_id = stream.manifest().root_key_id.clone();
+    let mut bytes = stream.collect::<Result<Vec<_>, _>>().unwrap().concat();
+    let real = BackupHeader::read(&mut std::fs::File::open(genuine).unwrap()).unwrap();
+    let at = bytes.windows(8).position(|window| window == own_id.as_bytes()).unwrap();
+    bytes[at..at + 8].copy_from_slice(real.manifest().root_key_id.as_bytes());
+    write_file(to, &bytes);
+}
+
+/// Asserts that a program which follows only the format's description opens a backup of server 1.
+async fn assert_matches_the_specification(harness: &Harness, backup: &str) {
+    let Some(python) = python_with("cryptography") else { return };
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats/backup.py");
+    let root = harness.cluster.dir().join("root.key");
+    let cluster = harness.cluster.pki().cluster().to_string();
+    let mut command = tokio::process::Command::new(python);
+    let opened = command.args([script, backup, text(&root), &cluster, "1"]).output().await.unwrap();
+    assert!(opened.status.success(), "{}", String::from_utf8_lossy(&opened.stderr));
+}
+
+/// Replaces the root key with one of two shares, and returns the arguments that give the new key.
+async fn rekey(harness: &Harness) -> Vec<String> {
+    let [dir, root] = ["shares", "root.key"].map(|name| harness.cluster.dir().join(name));
+    let rekey = ["operator", "rekey", "--key-shares", "2", "--key-threshold", "2"];
+    let files = ["--share-dir", text(&dir), "--current-key-file", text(&root)];
+    let rekeyed = admin_at(harness, 1, &[&rekey[..], &files].concat()).await;
+    let shares = rekeyed["share_files"].as_array().unwrap().iter();
+    shares.flat_map(|file| ["--share-file", file.as_str().unwrap()].map(str::to_owned)).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backup_opens_only_with_its_root_key_and_a_rehearsal_changes_only_the_metric() {
+    let (mut harness, dir) = (Harness::start().await, temporary_dir());
+    escrow(&harness).await;
+    let old = create(&harness, 1, dir.path()).await;
+    let old_id = operator_status(&harness).await["root_key_id"].clone();
+    assert_matches_the_specification(&harness, &old).await;
+    let shares = rekey(&harness).await;
+    let shares: Vec<_> = shares.iter().map(String::as_str).collect();
+    // Only server 1 has the new root key. Server 2 must not use its key of the old one.
+    let to = ["backup", "create", "--to", text(dir.path())];
+    let refused = run_on(&harness, 2, &to).await.assert_code(3);
+    assert!(refused.stderr().contains("unsealed once"), "{}", refused.stderr());
+    harness.run(&harness.administrator, &to).await.assert_code(0);
+    let new_id = operator_status(&harness).await["root_key_id"].clone();
+    let listed = admin_at(&harness, 1, &["backup", "list", text(dir.path())]).await;
+    let ids = [0, 1].map(|index| &listed["backups"][index]["root_key_id"]);
+    assert!(old_id != new_id && ids == [&old_id, &new_id], "{listed}");
+
+    let files = names(dir.path());
+    let wrong = with_root_key(&harness, &["rehearse", text(dir.path())]).await.assert_code(1);
+    assert!(wrong.stderr().contains(new_id.as_str().unwrap()), "{}", wrong.stderr());
+    let rehearse = [&["backup", "rehearse", text(dir.path())], shares.as_slice()].concat();
+    harness.run(&harness.auditor, &rehearse).await.assert_code(1);
+    assert_eq!(harness.metric(1, "holdfast_backup_rehearsal_seconds").await, 0.0);
+    assert_eq!(admin_at(&harness, 1, &rehearse).await["keys_opened"], 1);
+    harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
+    assert!(harness.metric(3, "holdfast_backup_rehearsal_seconds").await > 0.0);
+    assert_eq!(names(dir.path()), files);
+    let after = operator_status(&harness).await;
+    assert!(after["epoch"] == 1 && after["cluster_sealed"] == false, "{after}");
+
+    harness.cluster.stop().await.unwrap();
+    let keyless = harness.run(&harness.administrator, &["backup", "verify", &old]).await;
+    assert!(keyless.assert_code(2).stderr().contains(old_id.as_str().unwrap()));
+    with_root_key(&harness, &["verify", &old]).await.assert_code(0);
+    let (forged, disk) = (dir.path().join("forged"), harness.cluster.node(2).unwrap().data_dir());
+    with_root_key(&harness, &["from-data-dir", text(&disk), "--to", text(&forged)])
+        .await
+        .assert_code(2);
+    forge(&harness, &old, &forged);
+    let target = harness.cluster.add_node(4).unwrap().data_dir();
+    for refused in [
+        with_root_key(&harness, &["verify", text(&forged)]).await,
+        restore(&harness, 4, &harness.administrator, &[text(&forged)]).await,
+    ] {
+        assert!(
+            refused.code() == 1 && refused.stderr().contains("forged or"),
+            "{}",
+            refused.stderr()
+        );
+    }
+    assert!(!target.join("RESTORING").exists(), "nothing of a forged backup is loaded");
+    let new = dir.path().join(&files[1]);
+    let args = [&[text(&new)], shares.as_slice()].concat();
+    let printed = restore(&harness, 4, &harness.administrator, &args).await.assert_code(0).stdout();
+    assert!(printed.contains("Unseal with enough shares"), "{printed}");
+}

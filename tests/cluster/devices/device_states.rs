@@ -1,0 +1,85 @@
+//! Command-line tests of the states of a device, and of the signed evidence about it.
+
+use holdfast_core::domain::Role;
+
+use crate::support::harness::{Harness, disclosure, new_escrow, new_key, operator, write_file};
+
+/// Returns the number of active and of retired devices in the compliance summary.
+async fn figures(harness: &Harness) -> [String; 2] {
+    let report = ["report", "enterprise-compliance", "-o", "csv"];
+    let csv = harness.run(&harness.administrator, &report).await.assert_code(0).stdout();
+    let rows: Vec<Vec<_>> = csv.lines().map(|line| line.split(',').collect()).collect();
+    let retired = rows[0].iter().position(|name| name.contains("Retired")).unwrap();
+    [rows[1][0].to_owned(), rows[1][retired].to_owned()]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_device_is_retired_lost_and_found_and_its_evidence_verifies_offline() {
+    let harness = Harness::start().await;
+    let (admin, desk, id) =
+        (&harness.administrator, &harness.help_desk, harness.device.to_string());
+    let ruth = harness.cluster.operator(&operator("ruth")).unwrap();
+    harness.cluster.grant(&operator("ruth"), &[Role::Administrator]).await.unwrap();
+    let (agent, escrow) = (harness.client(&harness.agent), new_escrow(harness.device));
+    agent.escrow(&escrow, &new_key(), None).await.unwrap();
+    let change = |verb| ["device", verb, id.as_str(), "--reason", "left on a train"];
+
+    assert_eq!(figures(&harness).await, ["1", "0"]);
+    harness.run(admin, &change("retire")).await.assert_code(0);
+    let twice = harness.run(admin, &change("retire")).await.assert_code(6).stderr();
+    assert!(twice.contains("retired already"), "{twice}");
+    assert_eq!(figures(&harness).await, ["0", "1"]);
+    for (state, is_listed) in [("retired", true), ("active", false), ("lost", false)] {
+        let list = harness.run(desk, &["device", "list", "--state", state]).await.assert_code(0);
+        assert_eq!(list.stdout().contains(&id), is_listed, "{state}");
+    }
+
+    harness.run(admin, &change("hold")).await.assert_code(0);
+    harness.run(admin, &change("mark-lost")).await.assert_code(0);
+    let refused = agent.escrow(&new_escrow(harness.device), &new_key(), None).await.unwrap_err();
+    assert_eq!(refused.reason(), "CERTIFICATE_DENIED");
+    let refused = harness.client(desk).disclose(&disclosure(escrow.protector)).await.unwrap_err();
+    assert_eq!(refused.reason(), "APPROVAL_REQUIRED");
+    let key = escrow.protector.to_string();
+    let wanted = [key.as_str(), "--reason", "LOST_PIN", "--user", "CORP\\eve"];
+    let refused = harness.run(desk, &[&["key", "disclose"], &wanted[..]].concat()).await.stderr();
+    assert!(refused.contains(&format!("`holdfast key find {key}`")), "{refused}");
+    harness.run(desk, &[&["approval", "request"], &wanted[..]].concat()).await.assert_code(0);
+    for args in [&["approval", "list"][..], &["key", "find", &key], &["device", "show", &id]] {
+        let shown = harness.run(desk, args).await.assert_code(0).stdout();
+        assert!(shown.contains("marked as LOST") && shown.contains("on a train"), "{shown}");
+    }
+    harness.run(admin, &["approval", "approve", "1"]).await.assert_code(0);
+    let disclose = [&["key", "disclose", "--approval", "1"], &wanted[..]].concat();
+    let warning = harness.run(desk, &disclose).await.assert_code(0).stderr();
+    assert!(warning.contains("marked as LOST"), "{warning}");
+
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("evidence.txt");
+    let (path, ca) =
+        (file.display().to_string(), harness.cluster.client_ca().display().to_string());
+    let evidence = ["device", "evidence", &id, "--out", &path];
+    harness.run(desk, &evidence).await.assert_code(5);
+    let by_name = ["device", "evidence", "laptop-0042", "--out", &path];
+    let refused = harness.run(&harness.auditor, &by_name).await.assert_code(5).stderr();
+    assert!(refused.contains("give the device id"), "{refused}");
+    harness.run(&harness.auditor, &evidence).await.assert_code(0);
+    let text = std::fs::read_to_string(&file).unwrap();
+    for part in [&id, &key, "left on a train", "CORP\\eve", "approval 1 by"] {
+        assert!(text.contains(part), "{part}: {text}");
+    }
+    let verify = ["device", "verify-evidence", &path, "--ca", &ca, "--addr", "127.0.0.1:1"];
+    harness.run(desk, &verify).await.assert_code(0);
+    for forged in [text.replace("CORP\\eve", "CORP\\bob"), format!("{text}No disclosure.\n")] {
+        write_file(&file, forged.as_bytes());
+        harness.run(desk, &verify).await.assert_code(1);
+    }
+
+    harness.run(admin, &change("mark-found")).await.assert_code(8);
+    harness.run(admin, &change("lift-hold")).await.assert_code(8);
+    harness.run(&ruth, &["change", "approve", "1", "2"]).await.assert_code(0);
+    agent.escrow(&new_escrow(harness.device), &new_key(), None).await.unwrap();
+    assert_eq!(figures(&harness).await, ["1", "0"]);
+    let shown = harness.run(desk, &["device", "show", &id, "-o", "json"]).await.json();
+    assert!(shown["device"]["lost"].is_null() && shown["device"]["hold"].is_null(), "{shown}");
+}

@@ -1,0 +1,34 @@
+//! Tests of `holdfast policy` against three servers.
+
+use crate::support::harness::{Harness, write_file};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dry_run_warns_of_an_unsatisfiable_policy_and_changes_nothing() {
+    let mut harness = Harness::start().await;
+    let (device, volume) = (harness.device.to_string(), uuid::Uuid::new_v4().to_string());
+    let report = ["device", "report", "--device", &device, "--volume", &volume];
+    harness.run(&harness.agent, &report).await.assert_code(0);
+    let run = async |args: &[&str]| harness.run(&harness.administrator, args).await.assert_code(0);
+    run(&["device", "group", "add", "lab", &device]).await;
+    let file = harness.cluster.dir().join("policy.toml");
+    let warnings = async |policy: &str| {
+        write_file(&file, policy.as_bytes());
+        run(&["policy", "set", file.to_str().unwrap(), "--dry-run"]).await.stdout()
+    };
+    let contradictory =
+        "[all]\npassword = \"required\"\n[groups.lab]\npassword = \"forbidden\"\n[groups.lba]\n";
+    let output = warnings(contradictory).await;
+    for words in [
+        "NO DEVICE MEETS THIS POLICY",
+        "devices that can never meet it: 1.",
+        "[groups.lab] contradicts [all]",
+        "no device is in the group lba",
+    ] {
+        assert!(output.contains(words), "{words}: {output}");
+    }
+    assert!(!output.contains("in the group lab"), "{output}");
+    let output = warnings("").await;
+    assert!(output.contains("it has no rules") && !output.contains("never"), "{output}");
+    assert!(run(&["policy", "show"]).await.stdout().contains("No policy has been set"));
+    harness.cluster.stop().await.unwrap();
+}

@@ -1,0 +1,100 @@
+//! Tests of `holdfast sync` against the domain controller and three servers.
+
+use holdfast_client::KeyQuery;
+use holdfast_core::domain::{DeviceId, Role};
+use holdfast_devtools::local_cluster::wait_for;
+use holdfast_proto::v1::SyncOutcome::{self, Denied, Succeeded};
+
+use super::*;
+use crate::support::harness::{Harness, binary, operator, write_file};
+
+/// The time within which a new key must be found.
+const MINUTE: Duration = Duration::from_secs(60);
+const KEY_CLASS: &str = "ea715d30-8f53-40d0-bd1e-6109186d782c";
+
+/// Starts a sync service that is killed on drop.
+async fn start(harness: &Harness, samba: &Samba, name: &str) -> tokio::process::Child {
+    harness.cluster.grant(&operator(name), &[Role::DataMigration]).await.unwrap();
+    let identity = harness.cluster.operator(&operator(name)).unwrap();
+    let password = harness.cluster.dir().join(format!("{name}.password"));
+    write_file(&password, PASSWORD.as_bytes());
+    tokio::process::Command::new(binary())
+        .args(["sync", &format!("ldaps://{}", samba.address), "--user", "sync@corp.example"])
+        .args(["--pin", &Fingerprint::of(&samba.certificate("cert.pem")).to_string()])
+        .arg("--password-file")
+        .arg(password)
+        .env("HOLDFAST_ADDR", harness.cluster.endpoints())
+        .env("HOLDFAST_CACERT", harness.cluster.client_ca())
+        .env("HOLDFAST_CERT", &identity.certificate)
+        .env("HOLDFAST_KEY", &identity.private_key)
+        .kill_on_drop(true)
+        .spawn()
+        .unwrap()
+}
+
+/// Waits until both services have reported `outcome` and a problem that contains `words`.
+async fn wait_for_outcome(harness: &Harness, outcome: SyncOutcome, words: &str) {
+    let client = harness.client(&harness.administrator);
+    wait_for(&format!("both services report {outcome:?}"), MINUTE, || async {
+        let syncs = client.status(false).await.map_err(|error| error.to_string())?.syncs;
+        let reports = syncs.iter().filter_map(|sync| sync.report.as_ref());
+        let matching =
+            reports.filter(|one| one.outcome() == outcome && one.problem.contains(words));
+        if matching.count() == 2 { Ok(()) } else { Err(format!("{syncs:?}")) }
+    })
+    .await
+    .unwrap();
+}
+
+/// Runs on the empty domain, and restores its database afterwards.
+pub(super) async fn two_services_survive_outages_and_report_lost_rights(samba: &mut Samba) {
+    let (private, empty) = (samba.path("private"), samba.path("empty"));
+    samba.run(Command::new("cp").arg("-a").args([&private, &empty]));
+    let pc = format!("CN=PC-1,CN=Computers,{BASE}");
+    samba.add(&(computer(&format!("CN=Computers,{BASE}"), "PC-1") + &key(&pc, 1)));
+    samba.tool(&["user", "create", "sync", PASSWORD]);
+    let found = samba.ldb("ldbsearch", &["sAMAccountName=sync", "objectSid"]);
+    let sid = found.lines().find_map(|line| line.strip_prefix("objectSid: ")).unwrap();
+    let grant = |samba: &Samba, entry: &str| {
+        let sddl = format!("--sddl=({entry};;{KEY_CLASS};{sid})");
+        samba.tool(&["dsacl", "set", "--action=allow", &format!("--objectdn={pc}"), &sddl]);
+    };
+    grant(samba, "OA;CIIO;RPCR");
+    samba.start();
+    let mut harness = Harness::start().await;
+    let services = [start(&harness, samba, "one").await, start(&harness, samba, "two").await];
+    wait_for_outcome(&harness, Succeeded, "").await;
+
+    samba.kill();
+    harness.cluster.kill_node(1).await.unwrap();
+    samba.add(&key(&pc, 2));
+    samba.start();
+    let help_desk = harness.client(&harness.help_desk);
+    let device = DeviceId::of_name("PC-1.corp.example");
+    wait_for("the new key is found", MINUTE, || async {
+        let found = help_desk.find_keys(KeyQuery::Device(device)).await;
+        let keys = found.map_err(|error| error.to_string())?.keys;
+        if keys.len() == 2 { Ok(()) } else { Err(format!("{keys:?}")) }
+    })
+    .await
+    .unwrap();
+
+    // No key is added, so only the check of a known key can notice this.
+    grant(samba, "OD;CIIO;CR");
+    wait_for_outcome(&harness, Denied, "may not read 2 of 2 recovery keys").await;
+    let status = harness.run(&harness.administrator, &["cluster", "status"]).await.assert_code(7);
+    assert!(status.stdout().contains("by one: last success 20"), "{}", status.stdout());
+    let denied = format!("holdfast_sync_denied{{source=\"{}\",sync=\"two\"}}", samba.address);
+    harness.wait_for_metric(2, &denied, 1.0).await;
+
+    for mut service in services {
+        service.kill().await.unwrap();
+    }
+    for code in [0, 4] {
+        let forget = ["sync", "--forget", &samba.address];
+        harness.run(&harness.administrator, &forget).await.assert_code(code);
+    }
+    samba.kill();
+    std::fs::remove_dir_all(&private).unwrap();
+    std::fs::rename(empty, private).unwrap();
+}

@@ -1,0 +1,9 @@
+//! Tests of installation, settings and the development commands.
+
+pub(crate) mod bench;
+pub(crate) mod containers;
+pub(crate) mod fleet;
+pub(crate) mod install;
+pub(crate) mod local;
+pub(crate) mod settings;
+pub(crate) mod systemd;

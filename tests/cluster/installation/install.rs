@@ -1,0 +1,327 @@
+//! Tests of the installation, from three empty hosts to the first disclosed key. See
+//! docs/install/servers.md.
+
+mod custody;
+mod invite;
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Output, Stdio};
+use std::time::Duration;
+
+use holdfast_cli::pki::{IssuedPaths, Pki, Subject, Term};
+use holdfast_core::tls::Identity;
+use holdfast_devtools::local_cluster::wait_for;
+use tempfile::TempDir;
+use tokio::process::Command;
+
+use crate::certificates::automatic_renewal::{days_ago, reissue};
+use crate::support::harness::{binary, operator, temporary_dir, write_file};
+use crate::support::require;
+
+/// Timeout for every command in these tests.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// The socket of a host's software TPM, if it has one.
+const TPM_SOCKET: &str = "/run/test/tpm";
+
+/// Three hosts with separate file systems and networks (`hosts.sh`). They are removed on drop.
+struct Hosts {
+    dir: TempDir,
+    network: String,
+}
+
+fn hosts(what: &str, dir: &Path) -> Output {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/installation/hosts.sh");
+    std::process::Command::new(script).arg(what).arg(dir).arg(binary()).output().unwrap()
+}
+
+impl Drop for Hosts {
+    fn drop(&mut self) {
+        hosts("down", self.dir.path());
+    }
+}
+
+impl Hosts {
+    fn up() -> Option<Self> {
+        if !(require::root() && require::tool("ip")) {
+            return None;
+        }
+        let dir = temporary_dir();
+        let mut instance = Self { network: String::new(), dir };
+        let up = hosts("up", instance.dir.path());
+        assert!(up.status.success(), "{}", String::from_utf8_lossy(&up.stderr));
+        instance.network = String::from_utf8(up.stdout).unwrap().trim().to_owned();
+        Some(instance)
+    }
+
+    /// Returns the location of a host's `path` on this machine.
+    fn path(&self, host: u8, path: &str) -> PathBuf {
+        self.dir.path().join(format!("{host}/root")).join(path.trim_start_matches('/'))
+    }
+
+    fn command(&self, host: u8, line: &str) -> Command {
+        let mut words = line.split(' ');
+        let program = words.next().filter(|word| *word != "holdfast").map(PathBuf::from);
+        // Two umasks of hardened hosts, and the most permissive umask.
+        let umask = ["027", "077", "000"][usize::from(host) - 1];
+        let tpm = format!("SYSTEMD_TPM2_DEVICE=swtpm:path={TPM_SOCKET}");
+        let mut command = Command::new("sh");
+        command
+            .args(["-c", &format!("umask {umask} && exec ip \"$@\""), "sh"])
+            .args(["netns", "exec", &format!("{}{host}", self.network), "chroot"])
+            .arg(self.path(host, ""))
+            .args(["env", "-i", "PATH=/usr/local/bin:/usr/bin:/usr/sbin:/bin:/sbin", "HOME=/root"])
+            .args(self.path(host, TPM_SOCKET).exists().then_some(tpm))
+            .arg(program.unwrap_or_else(binary))
+            .args(words)
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .kill_on_drop(true);
+        command
+    }
+
+    async fn run(&self, host: u8, line: &str) -> (i32, String) {
+        let ended = tokio::time::timeout(COMMAND_TIMEOUT, self.command(host, line).output()).await;
+        let ended = ended.expect("a command hangs").unwrap();
+        let output = [ended.stdout, ended.stderr].concat();
+        let log = std::fs::read_to_string(self.path(host, "/run/test/log")).unwrap_or_default();
+        let output = format!("{line}: {}\n{log}", String::from_utf8_lossy(&output));
+        (ended.status.code().unwrap_or(-1), output)
+    }
+
+    async fn ok(&self, host: u8, line: &str) -> String {
+        let (code, output) = self.run(host, line).await;
+        assert_eq!(code, 0, "{output}");
+        output
+    }
+
+    /// Waits until `cluster status` succeeds and returns its output. A server can decrypt keys only
+    /// shortly after it has received the state.
+    async fn healthy(&self, host: u8, status: &str) -> String {
+        let healthy_status = wait_for(status, COMMAND_TIMEOUT, || async {
+            let (code, output) = self.run(host, status).await;
+            if code == 0 { Ok(output) } else { Err(output) }
+        });
+        healthy_status.await.unwrap()
+    }
+
+    /// Returns the names of the files and the user that a setup has left on a host.
+    fn installed_items(&self, host: u8) -> Vec<&'static str> {
+        let paths = [
+            "/etc/holdfast",
+            "/var/lib/holdfast",
+            "/usr/bin/holdfast",
+            "/etc/systemd/system/holdfast.service",
+            "/etc/qemu/fsfreeze-hook.d/holdfast",
+        ];
+        let user = std::fs::read_to_string(self.path(host, "/etc/passwd")).unwrap();
+        let mut found: Vec<_> =
+            paths.into_iter().filter(|path| self.path(host, path).exists()).collect();
+        found.extend(user.contains("holdfast").then_some("the user"));
+        found
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn six_commands_install_a_cluster_and_a_failed_setup_leaves_nothing() {
+    let Some(hosts) = Hosts::up() else { return };
+    // The first host has a tool that copies its disk (the QEMU guest agent).
+    let setup = "holdfast setup server --host keys1 --admin alice";
+    let fails = hosts.path(1, "/run/test/fails");
+    for step in ["useradd", "systemctl daemon-reload", "systemctl enable --now holdfast"] {
+        write_file(&fails, format!("{step}\n").as_bytes());
+        let (code, output) = hosts.run(1, setup).await;
+        assert!(code == 1 && output.contains("it is to fail"), "{step}: {output}");
+        assert!(!output.contains("NOT undone"), "{output}");
+        assert_eq!(hosts.installed_items(1), [""; 0], "{step}: {output}");
+    }
+    std::fs::remove_file(&fails).unwrap();
+    // The setup is also rolled back if registering with that tool fails, which happens after the
+    // server has started.
+    let hooks = hosts.path(1, "/etc/qemu/fsfreeze-hook.d");
+    let mount = |args: &[&str]| {
+        let mounted = std::process::Command::new(args[0]).args(&args[1..]).arg(&hooks).status();
+        assert!(mounted.unwrap().success());
+    };
+    mount(&["mount", "-t", "tmpfs", "-o", "ro", "tmpfs"]);
+    let (code, output) = hosts.run(1, setup).await;
+    assert!(code == 1 && output.contains("fsfreeze-hook.d"), "{output}");
+    assert_eq!(hosts.installed_items(1), [""; 0], "{output}");
+    mount(&["umount"]);
+
+    assert_killed_setup_is_recoverable(&hosts, setup).await;
+    hosts.ok(1, setup).await;
+    assert!(hosts.path(1, "/etc/qemu/fsfreeze-hook.d/holdfast").exists());
+    // A setup that was interrupted after its server had joined has nothing to undo.
+    write_file(&hosts.path(1, "/etc/holdfast.setup"), b"rm -r /etc/holdfast\n");
+    assert!(hosts.ok(1, setup).await.contains("nothing was changed"));
+    let (code, output) = hosts.run(1, "holdfast setup server --host keys1 --join").await;
+    assert!(code == 6 && output.contains("is a server already"), "{code}: {output}");
+    invite::failed_joins(&hosts).await;
+    hosts.invite(1, "holdfast cluster invite --host keys2", 2).await;
+    let output = hosts.ok(1, "holdfast setup check").await;
+    assert!(output.contains("it works"), "{output}");
+    // The check can be repeated, and leaves no device behind.
+    hosts.ok(1, "holdfast setup check").await;
+    let output = hosts.admin("device list").await;
+    assert!(!output.contains("holdfast-check"), "{output}");
+    // Under dual control, lifting a denial waits for a second administrator. A join must not.
+    hosts.admin("disclosure policy --dual-control vip").await;
+    hosts.invite(1, "holdfast cluster invite --host keys3", 3).await;
+    let admin = "/etc/holdfast/pki/administrator/operator-alice";
+    let status = format!(
+        "holdfast cluster status --addr keys3:7401 --cacert /etc/holdfast/node-ca.pem --cert {admin}.pem --key {admin}.key -o json"
+    );
+    let output = hosts.healthy(1, &status).await;
+    assert_eq!(output.matches("\"voter\": true").count(), 3, "{output}");
+    // The first server and the invited ones can all be renewed, and can renew each other.
+    for host in 1..=3 {
+        let [cert, key] =
+            ["pem", "key"].map(|end| hosts.path(host, &format!("/etc/holdfast/node.{end}")));
+        let identity = Identity::load(&cert, &key).unwrap();
+        let renewals = identity.renewals();
+        assert!(renewals.secrets.is_some() && renewals.ever_extends(identity.leaf().not_after));
+    }
+
+    modes_do_not_depend_on_the_umask(&hosts).await;
+    back_up_with_file_tools(&hosts).await;
+    destroy_and_restore(&hosts).await;
+}
+
+async fn modes_do_not_depend_on_the_umask(hosts: &Hosts) {
+    for host in 1..=3 {
+        for (path, mode) in [
+            ("/etc/holdfast", 0o750),
+            ("/etc/holdfast/server.toml", 0o644),
+            ("/etc/holdfast/node.pem", 0o644),
+            ("/etc/holdfast/node.key", 0o600),
+            ("/etc/holdfast/root.key", 0o400),
+            ("/etc/systemd/system/holdfast.service", 0o644),
+            ("/etc/qemu/fsfreeze-hook.d/holdfast", 0o755),
+            ("/usr/bin/holdfast", 0o755),
+        ] {
+            let found = std::fs::metadata(hosts.path(host, path)).unwrap().mode() & 0o7777;
+            assert_eq!(found, mode, "{path} on host {host} has mode {found:o}");
+        }
+        let open = hosts.command(host, "find /var/lib/holdfast -perm /027").output().await.unwrap();
+        assert_eq!(String::from_utf8_lossy(&open.stdout), "", "host {host}");
+    }
+}
+
+/// Asserts that a killed setup is not mistaken for an installed server, and that the cleanup steps
+/// printed by the next setup are sufficient.
+async fn assert_killed_setup_is_recoverable(hosts: &Hosts, setup: &str) {
+    let hangs = hosts.path(1, "/run/test/hangs");
+    write_file(&hangs, b"systemctl daemon-reload\n");
+    let mut killed = hosts.command(1, setup).spawn().unwrap();
+    let hung = wait_for("the setup comes to the service", COMMAND_TIMEOUT, || async {
+        hosts.path(1, "/run/test/hung").exists().then_some(()).ok_or_else(String::new)
+    });
+    hung.await.unwrap();
+    killed.kill().await.unwrap();
+    std::fs::remove_file(&hangs).unwrap();
+    let (code, output) = hosts.run(1, setup).await;
+    assert_eq!(code, 2, "{output}");
+    let list = output.split_once("run it again: ").unwrap().1.lines().next().unwrap();
+    let pasted = hosts.command(1, "sh -ec").arg(list).output().await.unwrap();
+    assert!(pasted.status.success(), "{list}: {pasted:?}");
+    assert_eq!(hosts.installed_items(1), [""; 0], "{list}");
+}
+
+/// Backs up the first host's server with file-based backup tools, using the examples in
+/// `deploy/backup`.
+async fn back_up_with_file_tools(hosts: &Hosts) {
+    let example = |name: &str| format!("{}/deploy/backup/{name}", env!("CARGO_MANIFEST_DIR"));
+    let mut copies = Vec::new();
+    if require::tool("restic") {
+        let with = "env RESTIC_REPOSITORY=/srv/restic RESTIC_PASSWORD=none";
+        hosts.ok(1, &format!("{with} restic init")).await;
+        hosts.ok(1, &format!("{with} {}", example("restic"))).await;
+        copies.push(hosts.ok(1, &format!("{with} restic ls latest")).await);
+    }
+    if let Some(python) = require::python_with("borgmatic").filter(|_| require::tool("borg")) {
+        let with = "env BORG_PASSPHRASE=none";
+        hosts.ok(1, &format!("{with} borg init -e repokey /srv/borg")).await;
+        let borgmatic = python.with_file_name("borgmatic").display().to_string();
+        let to = r#"--repositories [{"path":"/srv/borg"}] --archive-name-format it"#;
+        let create = format!("{with} {borgmatic} create -c {} {to}", example("borgmatic.yaml"));
+        hosts.ok(1, &create).await;
+        copies.push(hosts.ok(1, &format!("{with} borg list --short /srv/borg::it")).await);
+    }
+    for files in copies {
+        let has = |name: &str| files.lines().any(|line| line.ends_with(name));
+        assert!(has("/FROZEN") && has("/server.toml"), "{files}");
+        assert!(
+            !(has("/root.key") || has("/node.key") || has("/pki") || has("/BACKUP_KEY")),
+            "{files}"
+        );
+    }
+    let status = "holdfast backup-writer status --config /etc/holdfast/server.toml -o json";
+    assert!(hosts.ok(1, status).await.contains("\"frozen\": false"));
+}
+
+/// Destroys all three servers and restores the cluster from what was kept on a separate machine:
+/// the CAs, the root key, a configuration and a backup. The first host becomes that machine.
+async fn destroy_and_restore(hosts: &Hosts) {
+    let kept = "/srv/kept";
+    let admin = format!("{kept}/pki/administrator/operator-alice");
+    let who = format!("--cacert {kept}/pki/node-ca.pem --cert {admin}.pem --key {admin}.key");
+    let shell = |host: u8, script: &str| {
+        let mut line = std::process::Command::new("chroot");
+        assert!(
+            line.arg(hosts.path(host, "")).args(["sh", "-c", script]).status().unwrap().success()
+        );
+    };
+    shell(
+        1,
+        "mkdir -p /srv/kept && cp -a /etc/holdfast/pki /etc/holdfast/root.key /etc/holdfast/server.toml /srv/kept",
+    );
+    let create = format!("holdfast backup create --to {kept}/a.backup --addr keys2:7401 {who}");
+    hosts.ok(1, &create).await;
+    shell(2, &format!("mkdir -p {kept}"));
+    let [from, to] = [1, 2].map(|host| hosts.path(host, &format!("{kept}/a.backup")));
+    std::fs::copy(from, to).unwrap();
+    // The administrator's certificate in the safe has expired.
+    let pki = Pki::open(&hosts.path(1, &format!("{kept}/pki"))).unwrap();
+    let [certificate, private_key] =
+        ["pem", "key"].map(|end| hosts.path(1, &format!("{admin}.{end}")));
+    let (alice, files) =
+        (Subject::Operator(operator("alice")), IssuedPaths { certificate, private_key });
+    reissue(&pki, &alice, Term::Default, days_ago(800), &files);
+    for host in 1..=3 {
+        shell(host, "kill -9 $(cat /run/test/pid)");
+    }
+    for host in 1..=3 {
+        // A killed process holds its ports for a moment. `disable` waits for it to exit.
+        shell(host, "systemctl disable --now holdfast; rm -rf /etc/holdfast /var/lib/holdfast");
+    }
+    let invite = format!("holdfast cluster invite --pki {kept}/pki --config {kept}/server.toml");
+    let (code, output) = hosts.run(1, &format!("{invite} --restore --host keys2")).await;
+    assert!(code == 2 && output.contains("--root-key: is missing"), "{output}");
+    let invite = format!("{invite} --root-key {kept}/root.key");
+    let output = hosts.restore(1, &invite, &format!("{kept}/a.backup"), &[2, 3]).await;
+    assert!(output.contains("001 has the state"), "{output}");
+    hosts.healthy(1, &format!("holdfast cluster status --addr keys3:7401 {who}")).await;
+}
+
+/// Extracts the commands from the manual's pages, counts them, and runs them on hosts with systemd.
+#[test]
+fn the_manual_installs_in_12_commands_and_restores_in_8() {
+    let tools = "systemd ip nsenter pgrep apt scp cryptsetup chromedriver pk12util openssl python3";
+    if !(require::root() && tools.split(' ').all(require::tool)) {
+        return;
+    }
+    let script =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/installation/install/manual.py");
+    let dir = temporary_dir();
+    let mut command = std::process::Command::new("unshare");
+    command.args(["--mount", "--net", "python3", "-B"]).arg(script);
+    let output =
+        command.arg(binary()).arg(crate::support::machine::agent_binary()).arg(dir.path()).output();
+    let Output { status, stdout, stderr } = output.unwrap();
+    let transcript = String::from_utf8_lossy(&[stdout, stderr].concat()).into_owned();
+    assert!(status.success(), "{transcript}");
+    println!("{transcript}");
+}

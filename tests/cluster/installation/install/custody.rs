@@ -1,0 +1,108 @@
+//! Tests of where `holdfast setup server` stores the root key on hosts with and without a TPM.
+
+use std::process::Stdio;
+
+use holdfast_devtools::local_cluster::wait_for;
+use tokio::process::Child;
+
+use super::{COMMAND_TIMEOUT, Hosts, TPM_SOCKET};
+use crate::support::require;
+
+const CREDENTIAL: &str = "/etc/credstore.encrypted/holdfast.root-key";
+const COPY: &str = "/media/safe/root.key";
+
+impl Hosts {
+    /// Gives a host a software TPM, which lasts as long as the returned process.
+    async fn add_tpm(&self, host: u8) -> Child {
+        let line = format!(
+            "swtpm socket --tpm2 --flags not-need-init,startup-clear --tpmstate dir=/run/test \
+             --server type=unixio,path={TPM_SOCKET} --ctrl type=unixio,path={TPM_SOCKET}.ctrl"
+        );
+        let tpm = self.command(host, &line).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+        let listens = wait_for("swtpm listens", COMMAND_TIMEOUT, || async {
+            let sockets = ["", ".ctrl"].map(|end| self.path(host, &format!("{TPM_SOCKET}{end}")));
+            sockets.iter().all(|socket| socket.exists()).then_some(()).ok_or_else(String::new)
+        });
+        listens.await.unwrap();
+        tpm.unwrap()
+    }
+
+    /// Returns whether a host has the root key as a credential, and whether it has it unencrypted.
+    fn custody(&self, host: u8) -> [bool; 2] {
+        [CREDENTIAL, "/etc/holdfast/root.key"].map(|path| self.path(host, path).exists())
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hosts_with_a_tpm_store_no_plaintext_once_an_offline_copy_is_verified() {
+    if !["swtpm", "systemd-creds"].into_iter().all(require::tool) {
+        return;
+    }
+    let Some(hosts) = Hosts::up() else { return };
+    let (_first, mut second) = (hosts.add_tpm(1).await, hosts.add_tpm(2).await);
+    let setup = "holdfast setup server --host keys1 --admin alice --root-key-copy";
+    for on_host in ["/srv/root.key", "/dev/shm/root.key"] {
+        let (code, output) = hosts.run(1, &format!("{setup} {on_host}")).await;
+        assert!(code == 2 && output.contains("not an offline copy"), "{output}");
+    }
+    crate::support::harness::write_file(
+        &hosts.path(1, "/run/test/fails"),
+        b"systemctl daemon-reload\n",
+    );
+    assert_eq!(hosts.run(1, &format!("{setup} {COPY}")).await.0, 1);
+    assert!(hosts.custody(1) == [false, false] && !hosts.path(1, COPY).exists());
+    std::fs::remove_file(hosts.path(1, "/run/test/fails")).unwrap();
+
+    let output = hosts.ok(1, &format!("{setup} {COPY}")).await;
+    assert!(output.contains("encrypted with this host's TPM"), "{output}");
+    for host in [2, 3] {
+        hosts.invite(1, &format!("holdfast cluster invite --host keys{host}"), host).await;
+    }
+    let stored = [1, 2, 3].map(|host| hosts.custody(host));
+    assert_eq!(stored, [[true, false], [true, false], [false, true]]);
+    let admin = "/etc/holdfast/pki/administrator/operator-alice";
+    let who = format!("--cacert /etc/holdfast/node-ca.pem --cert {admin}.pem --key {admin}.key");
+    hosts.healthy(1, &format!("holdfast cluster status --addr keys1:7401 {who}")).await;
+    let copy = std::fs::read_to_string(hosts.path(1, COPY)).unwrap();
+    assert_eq!(std::fs::read_to_string(hosts.path(3, "/etc/holdfast/root.key")).unwrap(), copy);
+
+    hosts.ok(3, &format!("cp /etc/holdfast/root.key {COPY}")).await;
+    let (code, output) = hosts.run(3, &format!("holdfast root-key protect --copy {COPY}")).await;
+    assert!(code == 7 && output.contains("can read every recovery key"), "{output}");
+
+    // A restore from the offline copy uses the TPM too, and a TPM that does not work is an error.
+    hosts
+        .ok(1, &format!("holdfast backup create --to /srv/a.backup --addr keys1:7401 {who}"))
+        .await;
+    for (host, line) in [
+        (1, "mv /etc/holdfast /srv/etc"),
+        (1, "systemctl disable --now holdfast"),
+        (2, "systemctl disable --now holdfast"),
+        (3, "systemctl disable --now holdfast"),
+        (1, "rm -r /var/lib/holdfast"),
+        (2, &format!("rm -r /etc/holdfast /var/lib/holdfast {CREDENTIAL}")),
+    ] {
+        hosts.ok(host, line).await;
+    }
+    let restore = "holdfast setup server --host keys1 --join --restore /srv/a.backup";
+    let (code, output) = hosts.run(1, restore).await;
+    assert!(code == 2 && output.contains("root key of an earlier server"), "{output}");
+    hosts.ok(1, &format!("rm {CREDENTIAL}")).await;
+    hosts.ok(1, "sed -i /^root_key_copy_check/d /srv/etc/server.toml").await;
+    let invite = "holdfast cluster invite --pki /srv/etc/pki --config /srv/etc/server.toml";
+    hosts.restore(1, &format!("{invite} --root-key {COPY}"), "/srv/a.backup", &[1]).await;
+    assert_eq!(hosts.custody(1), [true, false]);
+    hosts.ok(1, "systemctl disable --now holdfast").await;
+    second.kill().await.unwrap();
+    let (code, output) = hosts.run(2, "holdfast setup server --host keys2").await;
+    assert!(code == 1 && output.contains("the TPM can't be used"), "{output}");
+    let output = hosts.ok(2, "holdfast setup server --host keys2 --no-tpm").await;
+    assert!(output.contains("the root key is unencrypted"), "{output}");
+
+    // A server that gets the root key from a command does not pass it on.
+    let command = "s|^auto_unseal_key_file.=.\\(.*\\)|auto_unseal_command=['/bin/cat',\\1]|";
+    hosts.ok(2, &format!("sed -i {command} /etc/holdfast/server.toml")).await;
+    hosts.ok(3, "rm -r /etc/holdfast /var/lib/holdfast").await;
+    hosts.invite_and_interrupt(2, "holdfast cluster invite --host keys3", 3).await;
+    assert_eq!(hosts.custody(3), [false, false]);
+}

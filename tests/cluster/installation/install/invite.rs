@@ -1,0 +1,251 @@
+//! Tests of `holdfast cluster invite`: which hosts get the root key, and what an unfinished join
+//! leaves behind.
+
+use std::process::Stdio;
+
+use holdfast_devtools::local_cluster::wait_for;
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWriteExt as _, BufReader, Lines};
+use tokio::process::{Child, ChildStderr, ChildStdout};
+
+use super::{COMMAND_TIMEOUT, Hosts};
+use crate::support::harness::write_file;
+
+const INVITE: &str = "holdfast cluster invite --host keys2";
+const CODE: &str = "confirmation code: ";
+const ADMIN: &str = "--addr keys1:7401 --cacert /etc/holdfast/node-ca.pem \
+                     --cert /etc/holdfast/pki/administrator/operator-alice.pem \
+                     --key /etc/holdfast/pki/administrator/operator-alice.key";
+
+/// A running interactive command, whose output the test reads and whose input it types.
+struct Terminal {
+    child: Child,
+    stdout: Lines<BufReader<ChildStdout>>,
+    stderr: Lines<BufReader<ChildStderr>>,
+}
+
+/// Returns the next line that begins with `prefix`.
+async fn line_with(lines: &mut Lines<BufReader<impl AsyncRead + Unpin>>, prefix: &str) -> String {
+    let mut skipped = Vec::new();
+    loop {
+        match tokio::time::timeout(COMMAND_TIMEOUT, lines.next_line()).await {
+            Ok(Ok(Some(line))) if line.starts_with(prefix) => return line,
+            Ok(Ok(Some(line))) => skipped.push(line),
+            end => panic!("no line begins with {prefix:?}: {skipped:?}, then {end:?}"),
+        }
+    }
+}
+
+impl Terminal {
+    fn start(hosts: &Hosts, host: u8, line: &str) -> Self {
+        let mut child = hosts.command(host, line).stdin(Stdio::piped()).spawn().unwrap();
+        let stdout = BufReader::new(child.stdout.take().unwrap()).lines();
+        let stderr = BufReader::new(child.stderr.take().unwrap()).lines();
+        Self { child, stdout, stderr }
+    }
+
+    /// Starts `cluster invite`, and returns it with the invitation that it has printed.
+    async fn invite(hosts: &Hosts, host: u8, line: &str) -> (Self, String) {
+        let mut inviter = Self::start(hosts, host, line);
+        let invitation = line_with(&mut inviter.stdout, "holdfast-invitation:").await;
+        (inviter, invitation)
+    }
+
+    /// Starts `setup server --join` on a host that claims to be `name`, and pastes the invitation.
+    async fn join(hosts: &Hosts, host: u8, name: &str, invitation: &str) -> Self {
+        let line = format!("holdfast setup server --host {name} --join");
+        let mut joiner = Self::start(hosts, host, &line);
+        joiner.enter(invitation).await;
+        joiner
+    }
+
+    async fn enter(&mut self, line: &str) {
+        let stdin = self.child.stdin.as_mut().unwrap();
+        stdin.write_all(format!("{line}\n").as_bytes()).await.unwrap();
+    }
+
+    /// Sends the signal of Ctrl-C.
+    fn interrupt(&self) {
+        let pid = Pid::from_raw(self.child.id().unwrap().try_into().unwrap()).unwrap();
+        kill_process(pid, Signal::INT).unwrap();
+    }
+
+    async fn code(&mut self) -> String {
+        line_with(&mut self.stderr, CODE).await
+    }
+
+    /// Waits for the command to exit, and checks its exit code and its remaining messages.
+    async fn assert_exit(mut self, code: i32, message: &str) {
+        let status =
+            tokio::time::timeout(COMMAND_TIMEOUT, self.child.wait()).await.unwrap().unwrap();
+        let mut rest = String::new();
+        while let Some(line) = self.stderr.next_line().await.unwrap() {
+            rest.push_str(&line);
+        }
+        assert!(status.code() == Some(code) && rest.contains(message), "{status}: {rest}");
+    }
+}
+
+impl Hosts {
+    /// Runs the command `invite` on host `by`, and joins `host` to the cluster with the invitation.
+    pub(super) async fn invite(&self, by: u8, invite: &str, host: u8) {
+        let (mut inviter, invitation) = Terminal::invite(self, by, invite).await;
+        let mut joiner = Terminal::join(self, host, &format!("keys{host}"), &invitation).await;
+        assert_eq!(inviter.code().await, joiner.code().await);
+        if !invite.contains("--skip-confirmation") {
+            inviter.enter("yes").await;
+        }
+        inviter.assert_exit(0, "").await;
+        joiner.assert_exit(0, "").await;
+    }
+
+    /// Joins `host` like [`Hosts::invite`], but interrupts its setup after the cluster has added it.
+    /// The server must keep its data, because the cluster counts on its vote.
+    pub(super) async fn invite_and_interrupt(&self, by: u8, invite: &str, host: u8) {
+        let hangs = self.path(host, "/run/test/hangs-afterwards");
+        write_file(&hangs, b"systemctl enable --now holdfast\n");
+        let (mut inviter, invitation) = Terminal::invite(self, by, invite).await;
+        let mut joiner = Terminal::join(self, host, &format!("keys{host}"), &invitation).await;
+        assert_eq!(inviter.code().await, joiner.code().await);
+        inviter.enter("yes").await;
+        inviter.assert_exit(0, "").await;
+        joiner.interrupt();
+        line_with(&mut joiner.stderr, "interrupted").await;
+        std::fs::remove_file(&hangs).unwrap();
+        joiner.assert_exit(1, "so it keeps running").await;
+    }
+
+    /// Rebuilds a cluster on `hosts` with the command `invite` on host `by`, which does not confirm
+    /// the restore. Returns what the first host has printed.
+    pub(super) async fn restore(&self, by: u8, invite: &str, backup: &str, hosts: &[u8]) -> String {
+        let names: String = hosts.iter().map(|host| format!(" --host keys{host}")).collect();
+        let line = format!("{invite} --restore --skip-confirmation{names}");
+        let (mut inviter, invitation) = Terminal::invite(self, by, &line).await;
+        let name = format!("keys{}", hosts[0]);
+        let plain = Terminal::join(self, hosts[0], &name, &invitation).await;
+        plain.assert_exit(2, "add --restore").await;
+        let name = format!("{name} --restore {backup}");
+        let mut first = Terminal::join(self, hosts[0], &name, &invitation).await;
+        let restored = line_with(&mut first.stdout, "node ").await;
+        first.assert_exit(0, "").await;
+        let confirm = line_with(&mut inviter.stderr, "  holdfast cluster confirm-restore").await;
+        let unseal = confirm.trim().replace("cluster confirm-restore", "operator unseal --auto");
+        assert_eq!(self.run(by, &unseal).await.0, 6);
+        self.ok(by, confirm.trim()).await;
+        for host in &hosts[1..] {
+            let invitation = line_with(&mut inviter.stdout, "holdfast-invitation:").await;
+            let joiner = Terminal::join(self, *host, &format!("keys{host}"), &invitation).await;
+            joiner.assert_exit(0, "").await;
+        }
+        inviter.assert_exit(0, "").await;
+        restored
+    }
+
+    /// Runs a `holdfast` command as the administrator, and returns its standard output.
+    pub(super) async fn admin(&self, line: &str) -> String {
+        let output = self.command(1, &format!("holdfast {line} {ADMIN}")).output().await.unwrap();
+        assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).unwrap()
+    }
+}
+
+/// Attempts joins that must fail, on a cluster whose only server is the first host.
+pub(super) async fn failed_joins(hosts: &Hosts) {
+    hosts.admin("grant add alice auditor").await;
+    hosts.ok(1, "holdfast pki root-key --out /srv/other.key").await;
+    let (code, output) = hosts.run(1, &format!("{INVITE} --root-key /srv/other.key")).await;
+    assert!(code == 2 && output.contains("the cluster's root key is"), "{output}");
+    // The thief also controls the name of the invited host.
+    hosts.ok(1, "sed -i s/77.2/77.3/ /etc/hosts").await;
+    assert_stolen_invitation_is_useless(hosts).await;
+    hosts.ok(1, "sed -i /keys2/s/77.3/77.2/ /etc/hosts").await;
+    assert_sealed_cluster_admits_no_host(hosts).await;
+    an_unfinished_join_leaves_its_certificate_denied(hosts).await;
+    assert_lost_inviter_is_reported(hosts).await;
+}
+
+async fn assert_stolen_invitation_is_useless(hosts: &Hosts) {
+    let (mut inviter, invitation) = Terminal::invite(hosts, 1, INVITE).await;
+    let other = Terminal::join(hosts, 3, "keys3", &invitation).await;
+    other.assert_exit(2, "the invitation is for keys2").await;
+    let restoring = Terminal::join(hosts, 3, "keys2 --restore /srv", &invitation).await;
+    restoring.assert_exit(2, "joining a running cluster").await;
+    let mut thief = Terminal::join(hosts, 3, "keys2", &invitation).await;
+    line_with(&mut inviter.stderr, "a machine at 10.231.77.3 ").await;
+    assert_eq!(inviter.code().await, thief.code().await);
+    inviter.enter("no").await;
+    inviter.assert_exit(1, "nothing was handed over").await;
+    thief.assert_exit(1, "this host was not admitted").await;
+
+    // A host accepts only the inviter whose invitation it was given.
+    let (mut inviter, second) = Terminal::invite(hosts, 1, INVITE).await;
+    let mut outdated = Terminal::join(hosts, 3, "keys2", &invitation).await;
+    line_with(&mut inviter.stderr, "keys2:7401: received fatal alert").await;
+    outdated.child.kill().await.unwrap();
+
+    // A script that does not pass the flag confirms nothing.
+    let invitation = second;
+    drop(inviter.child.stdin.take());
+    let thief = Terminal::join(hosts, 3, "keys2", &invitation).await;
+    inviter.assert_exit(2, "--skip-confirmation").await;
+    thief.assert_exit(1, "this host was not admitted").await;
+    assert!(!hosts.admin("audit list").await.contains("node-admit"));
+}
+
+async fn assert_lost_inviter_is_reported(hosts: &Hosts) {
+    let (mut inviter, invitation) = Terminal::invite(hosts, 1, INVITE).await;
+    let joiner = Terminal::join(hosts, 2, "keys2", &invitation).await;
+    inviter.code().await;
+    inviter.child.kill().await.unwrap();
+    joiner.assert_exit(1, "Run that command again").await;
+}
+
+async fn assert_sealed_cluster_admits_no_host(hosts: &Hosts) {
+    let (mut inviter, invitation) = Terminal::invite(hosts, 1, INVITE).await;
+    let mut joiner = Terminal::join(hosts, 2, "keys2", &invitation).await;
+    assert_eq!(inviter.code().await, joiner.code().await);
+    hosts.admin("operator seal --reason incident").await;
+    inviter.enter("yes").await;
+    inviter.assert_exit(6, "sealed").await;
+    joiner.assert_exit(1, "this host was not admitted").await;
+    assert!(hosts.admin("audit list --action node-admit").await.contains("CLUSTER_SEALED"));
+    let (code, output) = hosts.run(1, INVITE).await;
+    assert!(code == 6 && !output.contains("holdfast-invitation:"), "{output}");
+    hosts.admin("operator unseal --auto").await;
+}
+
+async fn an_unfinished_join_leaves_its_certificate_denied(hosts: &Hosts) {
+    let [hangs, hung] = ["hangs", "hung"].map(|name| hosts.path(2, &format!("/run/test/{name}")));
+    for is_killed in [true, false] {
+        write_file(&hangs, b"systemctl daemon-reload\n");
+        let (mut inviter, invitation) = Terminal::invite(hosts, 1, INVITE).await;
+        let mut joiner = Terminal::join(hosts, 2, "keys2", &invitation).await;
+        inviter.code().await;
+        inviter.enter("yes").await;
+        let installed = wait_for("the new host has its files", COMMAND_TIMEOUT, || async {
+            hung.exists().then_some(()).ok_or_else(String::new)
+        });
+        installed.await.unwrap();
+        if is_killed {
+            inviter.child.kill().await.unwrap();
+        } else {
+            hosts.admin("operator seal --reason incident").await;
+            inviter.assert_exit(6, "stays denied").await;
+            hosts.admin("operator unseal --auto").await;
+        }
+        let pem = std::fs::read(hosts.path(2, "/etc/holdfast/node.pem")).unwrap();
+        let der: rustls_pki_types::CertificateDer<'_> =
+            rustls_pki_types::pem::PemObject::from_pem_slice(&pem).unwrap();
+        let fingerprint = holdfast_core::domain::Fingerprint::of(&der).to_string();
+        for list in ["cert list -o json", "audit list --action node-admit -o json"] {
+            let listed = hosts.admin(list).await;
+            assert!(listed.contains(&fingerprint), "{listed}");
+        }
+        std::fs::remove_file(&hangs).unwrap();
+        line_with(&mut joiner.stderr, "waiting until this server has the state").await;
+        joiner.interrupt();
+        joiner.assert_exit(1, "the setup was interrupted").await;
+        assert_eq!(hosts.installed_items(2), [""; 0]);
+        std::fs::remove_file(&hung).unwrap();
+    }
+}

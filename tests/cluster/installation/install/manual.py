@@ -1,0 +1,294 @@
+"""Types the commands of the manual on hosts with systemd (../systemd.sh), and counts them.
+
+Usage, in a mount and a network namespace of its own: manual.py HOLDFAST HOLDFAST_AGENT DIRECTORY
+
+This process is the administrator's machine. These parts are stand-ins:
+- The packages have the shipped units and scripts, but only link to the programs under test.
+- scp reaches a host through nsenter instead of ssh.
+- certutil and pk12util replace the two import dialogs of the browser.
+- The laptop's disk is a loop device, and the removable medium is an overlay.
+"""
+
+import contextlib
+import json
+import os
+import pty
+import re
+import select
+import signal
+import subprocess
+import sys
+import termios
+import time
+from pathlib import Path
+
+REPOSITORY = Path(__file__).resolve().parents[4]
+sys.path.insert(0, str(REPOSITORY / "tests/login"))
+import rig
+from chromium import Chromium
+
+MAX_INSTALL_COMMANDS, MAX_RESTORE_COMMANDS = 12, 8
+ADMINISTRATOR = "your machine"
+ADDRESSES = {"keys1": 1, "keys2": 2, "keys3": 3, "keys4": 4, "the laptop": 9}
+PASSPHRASE = "correct horse battery staple"
+BACKUPS, FEED = Path("/mnt/backup/holdfast"), "/var/log/holdfast/audit.jsonl"
+PATH = "/usr/local/bin:/usr/bin:/usr/sbin:/bin:/sbin"
+PROGRAM, AGENT, WORK = map(Path, sys.argv[1:])
+hosts = {}
+
+
+def sh(script):
+    return rig.run("bash", "-euc", script)
+
+
+class Host:
+    """An empty host with systemd and the package files in the working directory of its commands."""
+
+    def __init__(self, name):
+        number, directory = ADDRESSES[name], WORK / f"host-{time.monotonic_ns()}"
+        directory.mkdir()
+        script = REPOSITORY / "tests/cluster/installation/systemd.sh"
+        self.script = rig.spawn(WORK / "hosts.log", script, PROGRAM, directory, "idle")
+        self.pid = rig.wait_for(f"{name} boots", self.find_init)
+        hosts[name], link = self, f"host{self.pid}"
+        sh(f"ip link add {link} type veth peer name eth0 netns {self.pid}; ip link set {link} master bridge0 up")
+        # Without package lists, apt is quick.
+        self.run(f"""ip address add 10.231.78.{number}/24 dev eth0; ip link set eth0 address 02:00:00:00:00:0{number} up
+            hostname {name.split()[-1]}; cp /mnt/packages/hosts /etc/; cp /mnt/packages/*.deb .; rm -rf /var/lib/apt/lists/*""")
+        (WORK / f"{name}.pid").write_text(str(self.pid))
+
+    def find_init(self):
+        assert self.script.poll() is None, (WORK / "hosts.log").read_text()
+        pid = self.script.pid
+        while Path(f"/proc/{pid}/comm").read_text() != "systemd\n":
+            children = subprocess.run(["pgrep", "--parent", str(pid)], capture_output=True).stdout.split()
+            if not children:
+                return None
+            pid = int(children[0])
+        return pid if Path(f"/proc/{pid}/root", "run/idle").exists() else None
+
+    def enter(self):
+        return ["nsenter", f"--target={self.pid}", "--all", "--root", "--wd", "env", "-i", "--chdir=/srv", f"PATH={PATH}", "HOME=/srv", "TERM=dumb"]
+
+    def run(self, script):
+        return rig.run(*self.enter(), "bash", "-euc", script)
+
+    def destroy(self):
+        if self.script.poll() is None:
+            os.kill(self.pid, signal.SIGKILL)
+        self.script.wait()
+
+
+class Terminal:
+    """A command that a person has typed at a terminal."""
+
+    def __init__(self, machine, line):
+        self.title, self.shown, self.position = f"[{machine}] $ {line}", "", 0
+        enter = [] if machine == ADMINISTRATOR else hosts[machine].enter()
+        self.pid, self.fd = pty.fork()
+        if self.pid == 0:
+            command = [*enter, "bash", "-c", line]
+            os.execvp(command[0], command)
+
+    def read(self):
+        """Returns false once the command has closed the terminal."""
+        assert select.select([self.fd], [], [], 180)[0], f"{self.title} hangs:\n{self.shown}"
+        try:
+            self.shown += os.read(self.fd, 65536).decode(errors="replace").replace("\r", "")
+        except OSError:
+            return False
+        return True
+
+    def expect(self, pattern):
+        while not (found := re.compile(pattern).search(self.shown, self.position)):
+            assert self.read(), f"{self.title} ended without {pattern}:\n{self.shown}"
+        self.position = found.end()
+        return found[0]
+
+    def type(self, text):
+        os.write(self.fd, text.encode())
+
+    def finish(self):
+        while self.read():
+            pass
+        assert os.waitpid(self.pid, 0)[1] == 0, f"{self.title} has failed:\n{self.shown}"
+        shown = self.shown if "$ holdfast" in self.title else ""
+        print(self.title, re.sub(r"(invitation:|enrol-v1:)\S+", r"\1...", shown), sep="\n", flush=True)
+        return self.shown
+
+
+def commands(page, *headings):
+    """Returns each command in the code blocks of these sections, with the machine that it is for."""
+    sections = re.split(r"^#{2,} (.*)\n", (REPOSITORY / "docs" / page).read_text(), flags=re.M)
+    sections, found = dict(zip(sections[1::2], sections[2::2])), []
+    for block in re.findall(r"```sh\n(.*?)```", "".join(sections[heading] for heading in headings), re.S):
+        machine = None
+        for line in map(str.strip, re.sub(r"\\\n *", "", block).strip().splitlines()):
+            if line.startswith("# On "):
+                machine = line.removeprefix("# On ").removesuffix(":")
+            elif line:
+                line = line.split(" #")[0].strip()
+                assert machine and not re.search(r"[;&|`]|\$\(", line), f"not one command: {line}"
+                found.append((machine, line))
+    return found
+
+
+def follow(steps, disk=""):
+    """Runs the commands, answers their prompts as the manual says, and returns all their output."""
+    inviter, output, previous = None, "", ""
+    for machine, line in steps:
+        if "confirm-restore" in line:
+            inviter.expect(re.escape(line))
+        if line.startswith("holdfast") and inviter and "--join" not in line and "confirm-restore" not in line:
+            output, inviter = output + inviter.finish(), None
+        terminal = Terminal(machine, line.replace("/dev/sda3", disk))
+        if "cluster invite" in line:
+            inviter = terminal
+            continue
+        if "--join" in line:
+            terminal.expect("paste the invitation")
+            terminal.type(inviter.expect(r"holdfast-invitation:\S+\n"))
+            code = r"confirmation code: \S+\n"
+            assert inviter.expect(code) == terminal.expect(code)
+            inviter.expect("Type yes")
+            inviter.type("yes\n")
+        elif line.endswith("enrol -"):
+            terminal.type(previous + "\x04")
+        elif " protect " in line:
+            terminal.expect("(?i)passphrase.*: ")
+            rig.wait_for("the echo is off", lambda: not termios.tcgetattr(terminal.fd)[3] & termios.ECHO)
+            terminal.type(PASSPHRASE + "\n")
+        shown = terminal.finish()
+        output += shown
+        previous = shown if "token create" in line else previous
+    return output + (inviter.finish() if inviter else "")
+
+
+def prepare():
+    """Creates the network, the shared directories, the packages and the administrator's tools."""
+    names = "".join(f"10.231.78.{number} keys{number}.example.org\n" for number in range(1, 5))
+    sh(f"""cd {WORK}; mount -t tmpfs tmpfs /mnt; mount -t tmpfs tmpfs /media
+        mkdir -p /mnt/packages/bin /mnt/medium/{{lower,upper,work}} /media/safe {BACKUPS} bin home; chmod 1777 {BACKUPS}
+        mount -t overlay overlay -o lowerdir=/mnt/medium/lower,upperdir=/mnt/medium/upper,workdir=/mnt/medium/work /media/safe
+        printf '127.0.0.1 localhost\\n{names}10.231.78.4 keys.example.org\\n' >/mnt/packages/hosts; mount --bind /mnt/packages/hosts /etc/hosts
+        ip link set lo up; ip link add bridge0 address 02:00:00:00:00:64 type bridge
+        ip address add 10.231.78.100/24 dev bridge0; ip link set bridge0 up; ln -s {PROGRAM} bin/holdfast""")
+    for name, program, scripts in ("holdfast", PROGRAM, "server"), ("holdfast-agent", AGENT, "agent"):
+        sh(f"""cd {WORK}; umask 022; mkdir -p {name}/{{DEBIAN,usr/bin,usr/lib/systemd/system}}
+            touch /mnt/packages/bin/{name}; mount --bind {program} /mnt/packages/bin/{name}; ln -s /mnt/packages/bin/{name} {name}/usr/bin/
+            cp {REPOSITORY}/deploy/systemd/{name}.service {name}/usr/lib/systemd/system/; install {REPOSITORY}/deploy/package/{scripts}/* {name}/DEBIAN/
+            printf '%s\\n' 'Package: {name}' 'Version: 1' 'Architecture: all' 'Maintainer: test' 'Description: test' >{name}/DEBIAN/control
+            dpkg-deb -Znone --build {name} /mnt/packages/{name}.deb""")
+    scripts = {
+        "scp": f'exec /usr/bin/scp -O -S {WORK}/bin/ssh "$@"',
+        "ssh": f'host=${{@: -2:1}}; exec nsenter --target=$(cat {WORK}/${{host%%.*}}.pid) --all --root --wd sh -c "${{@: -1}}"',
+    }
+    for name, script in scripts.items():
+        (WORK / "bin" / name).write_text(f"#!/bin/bash\n{script}\n")
+        (WORK / "bin" / name).chmod(0o755)
+    for name in [name for name in os.environ if name.startswith("HOLDFAST_") or name.lower().endswith("_proxy")]:
+        del os.environ[name]
+    os.environ.update(PATH=f"{WORK}/bin:{PATH}", HOME=str(WORK / "home"))
+    os.chdir(WORK / "home")
+
+
+def administer(line, server="keys2"):
+    """Runs a command that is not part of the counted procedures."""
+    identity = "pki/administrator/operator-alice"
+    return sh(f"holdfast {line} --addr {server}.example.org:7401 --cacert pki/node-ca.pem --cert {identity}.pem --key {identity}.key")
+
+
+def read_key(browser, server, disk):
+    """Obtains the laptop's key in the portal, and checks that it unlocks the disk."""
+    browser.url = f"https://{server}.example.org:7404"
+    browser.open("/?q=laptop")
+    browser.leave_by("main a[href^='/keys/']")
+    browser.submit(reason="LOST_PASSPHRASE", user="CORP\\bob")
+    key = "".join(browser.run("return document.querySelector('#groups').innerText").split())
+    sh(f"printf %s {key} | cryptsetup open --test-passphrase --key-file - {disk}")
+    print(f"[browser] {browser.url} shows a key of {len(key)} characters, which unlocks {disk}\n")
+
+
+def install(disk):
+    for name in "keys1", "keys2", "keys3", "the laptop":
+        Host(name)
+    hosts["the laptop"].run(f"mknod {disk} b 7 {os.minor(os.stat(disk).st_rdev)}")
+    steps = commands("install/servers.md", "Create the cluster", "Escrow the first key", "Show the key in the portal")
+    print(f"== Installation: {len(steps)} commands")
+    assert len(steps) <= MAX_INSTALL_COMMANDS
+    password = re.search(r"shown this once: (\w+)", follow(steps, disk))[1]
+    sh(f"""mkdir -p .pki/nssdb; certutil -N -d sql:.pki/nssdb --empty-password
+        certutil -A -d sql:.pki/nssdb -n node -t C,, -i pki/node-ca.pem
+        pk12util -d sql:.pki/nssdb -i pki/administrator/operator-alice.p12 -W {password}""")
+    browser = Chromium(WORK, "", None, certificates=True)
+    read_key(browser, "keys3", disk)
+    return browser
+
+
+def restore(browser, disk):
+    administer(f"settings set backup.to {BACKUPS} audit.records_file {FEED}")
+    rig.wait_for("a scheduled backup", lambda: list(BACKUPS.glob("*.backup")))
+    for name in "keys1", "keys2", "keys3":
+        hosts.pop(name).destroy()
+    before = set(BACKUPS.glob("*.backup"))
+    for name in "keys1", "keys2", "keys3":
+        Host(name)
+    steps = commands("operate/restore.md", "Restore from a backup")
+    print(f"== Restore: {len(steps)} commands")
+    assert len(steps) <= MAX_RESTORE_COMMANDS
+    follow(steps)
+
+    status = json.loads(administer("cluster status -o json"))
+    assert [(one["voter"], one["unsealed"]) for one in status["members"]] == [(True, True)] * 3, status
+    assert status["restored"]["confirmed"], status
+    for name in "keys1", "keys2", "keys3":
+        read_key(browser, name, disk)
+        assert not hosts[name].run("find /etc/holdfast /var/lib/holdfast -name '*-ca.key'")
+    feeds = lambda: "".join(hosts[name].run(f"cat {FEED}") for name in ("keys1", "keys2", "keys3"))
+    rig.wait_for("the feed has the admissions since the restore", lambda: f"node {status['members'][2]['node_id']}" in feeds())
+    rig.wait_for("a scheduled backup of the restored cluster", lambda: set(BACKUPS.glob("*.backup")) - before)
+    hosts["the laptop"].run("holdfast-agent report")
+    administer("enrol token create --group laptops --count 1 --out setup.toml")
+    sh("holdfast enrol --addr keys3.example.org:7401 --ca pki/node-ca.pem --token-file setup.toml --out device --device $(cat /proc/sys/kernel/random/uuid)")
+    print("the restored cluster has three unsealed voters, portals, enrolment, a feed and backups\n")
+
+
+def add_server():
+    """Invites a server from the administrator's machine, with the organisation's portal certificate."""
+    sh("""openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout portal.key -out portal.pem \\
+            -subj /CN=keys.example.org -addext subjectAltName=DNS:keys.example.org
+        sed -i s/:7404/:443/ server.toml
+        printf '%s\\n' '[portal]' 'cert = "/etc/holdfast/portal.pem"' 'key = "/etc/holdfast/portal.key"' >>server.toml""")
+    Host("keys4")
+    print("== A further server")
+    follow(commands("install/servers.md", "Add a server later"))
+    sh("curl --silent --retry 20 --retry-delay 1 --fail --cacert portal.pem https://keys.example.org/healthz")
+
+
+def main():
+    prepare()
+    sh(f"truncate -s 20M {WORK}/disk; printf %s '{PASSPHRASE}' | cryptsetup luksFormat -q --pbkdf pbkdf2 --pbkdf-force-iterations 1000 {WORK}/disk -")
+    disk = sh(f"losetup --find --show {WORK}/disk").strip()
+    try:
+        browser = install(disk)
+        restore(browser, disk)
+        add_server()
+    except BaseException:
+        for name, host in hosts.items():
+            print(f"== Log of {name}", host.run("journalctl --lines 15 --unit 'holdfast*' || :"), sep="\n")
+        raise
+    finally:
+        for host in hosts.values():
+            host.destroy()
+        # The driver, the browser and unfinished commands are the only processes left in this network.
+        own = os.readlink("/proc/self/ns/net")
+        for process in Path("/proc").glob("[0-9]*"):
+            with contextlib.suppress(OSError):
+                if int(process.name) != os.getpid() and os.readlink(process / "ns/net") == own:
+                    os.kill(int(process.name), signal.SIGKILL)
+        subprocess.run(["losetup", "--detach", disk], check=True)
+
+
+# The clean-up must not reach the processes of the machine itself.
+assert "UP" not in sh("ip link show lo"), __doc__
+main()

@@ -1,0 +1,41 @@
+//! Tests of the shipped units under a real systemd (`systemd.sh`).
+
+use std::path::Path;
+use std::process::Command;
+
+use crate::support::harness::{binary, temporary_dir};
+use crate::support::machine::agent_binary;
+use crate::support::require;
+
+#[test]
+fn documented_portal_setup_on_port_443_works_with_the_shipped_unit() {
+    if !(require::root() && ["systemd", "ip", "curl", "openssl"].into_iter().all(require::tool)) {
+        return;
+    }
+    run_scenario(binary().as_ref(), "portal");
+}
+
+#[test]
+fn agent_in_its_sandbox_records_short_console_sessions_of_logind() {
+    let tools = ["systemd", "ip", "openssl", "loginctl", "dbus-daemon"];
+    if require::root() && tools.into_iter().all(require::tool) {
+        run_scenario(&agent_binary(), "logins");
+    }
+}
+
+#[test]
+fn root_key_moves_to_a_tpm_and_to_a_pkcs11_token_under_the_shipped_unit() {
+    let tools = ["systemd", "ip", "curl", "swtpm", "softhsm2-util", "pkcs11-tool"];
+    if require::root() && tools.into_iter().all(require::tool) {
+        run_scenario(binary().as_ref(), "custody");
+    }
+}
+
+fn run_scenario(program: &Path, scenario: &str) {
+    let dir = temporary_dir();
+    let script =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/installation/systemd.sh");
+    let output = Command::new(script).arg(program).arg(dir.path()).arg(scenario).output().unwrap();
+    let printed = [output.stdout, output.stderr].concat();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&printed));
+}

@@ -1,0 +1,156 @@
+#!/bin/bash
+# Runs a scenario on a host with a real systemd and the shipped units. The host is a container over
+# a copy of this machine's files, with its own processes and network.
+#   systemd.sh PROGRAM EMPTY_DIRECTORY portal|logins|rollout|custody|idle
+# The scenario `rollout` is in rollout.sh, and takes the agent from the directory of PROGRAM.
+# The scenario `custody` is in custody.sh. The scenario `idle` is an empty host for install/manual.py,
+# which shares /media/safe, /mnt/backup and /mnt/packages with it.
+set -euo pipefail
+
+# The software TPM that the scenario `custody` starts.
+TPM=swtpm:host=127.0.0.1,port=2321
+
+# The first block of this language in the manual's section.
+from_manual() {
+    awk -v fence="\`\`\`$1" '/^## / { inside = $0 == "## 3. Configure the servers" }
+        open && /^```/ { exit } open; inside && $0 == fence { open = 1 }' /test/portal.md
+}
+property() { systemctl show --value --property="$1" holdfast; }
+wait_for() {
+    for _ in $(seq 600); do "$@" && return || sleep 0.1; done
+    echo "timed out: $*" && return 1
+}
+has_ended() { [ "$(property SubState)" != running ]; }
+has_logged() { journalctl --unit holdfast | grep "$1"; }
+
+# Follows step 3 of docs/install/portal.md.
+portal() {
+    trap 'journalctl --unit holdfast --lines 20' ERR
+    umask 027
+    cd /test
+    holdfast setup server --host localhost
+    openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout portal.key -out portal.pem \
+        -subj /CN=keys.example.org -addext subjectAltName=DNS:keys.example.org 2>/dev/null
+    from_manual toml >portal.toml
+    { grep '^portal_listen' portal.toml && grep -v '^portal_listen' /etc/holdfast/server.toml && grep -v '^portal_listen' portal.toml; } >server.toml
+    cat server.toml >/etc/holdfast/server.toml
+
+    bash -euc "$(from_manual sh)" 2>&1 | grep 'note: .*CAP_NET_BIND_SERVICE'
+    wait_for curl --silent --output /dev/null --cacert portal.pem --resolve keys.example.org:443:127.0.0.1 https://keys.example.org/
+    # Bit 10 is CAP_NET_BIND_SERVICE: the server has no other capability.
+    grep -x 'CapBnd:.0000000000000400' "/proc/$(property MainPID)/status"
+    [ "$(property NRestarts)" = 0 ]
+
+    # Without the capability, the server names the remedy and is not restarted.
+    rm -r /etc/systemd/system/holdfast.service.d
+    systemctl daemon-reload
+    systemctl restart holdfast || :
+    wait_for has_ended
+    [ "$(property SubState) $(property ExecMainStatus)" = "failed 2" ]
+    wait_for has_logged 'portal_listen.*CAP_NET_BIND_SERVICE'
+    echo PASSED
+}
+
+# Opens a session for one second through PAM: log_in USER [VARIABLE=VALUE...]
+log_in() {
+    systemd-run --quiet --wait --property=PAMName=test --uid="$1" --property="Environment=${*:2}" sleep 1
+}
+saved_logins() { sed -n 's/.*"\(domain\|name\)": "\(.*\)".*/\2/p' /var/lib/holdfast-agent/logins.json | paste -sd ' '; }
+has_logins() { [ "$(saved_logins)" = "$1" ]; }
+
+# The agent, in the sandbox of its unit, records the console logins that systemd-logind reports.
+logins() {
+    trap 'journalctl --lines 40; saved_logins' ERR
+    mkdir -p /etc/holdfast
+    openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout /dev/null -out /etc/holdfast/ca.pem -subj /CN=ca 2>/dev/null
+    printf '%s\n' 'servers = ["127.0.0.1:1"]' 'node_ca = "/etc/holdfast/ca.pem"' \
+        'device_id = "8c9d0e1f-2a3b-4c5d-6e7f-8091a2b3c4d5"' >/etc/holdfast/agent.toml
+    sed 's,/usr/bin/,/usr/local/bin/,' /test/holdfast-agent.service >/etc/systemd/system/holdfast-agent.service
+    printf '%s\n' 'account required pam_permit.so' 'auth required pam_permit.so' 'session required pam_systemd.so' >/etc/pam.d/test
+    printf '%s:x:%s:100::/:/bin/sh\n' anna 4001 remote 4002 batch 4003 greeter 4004 display 998 ivan@corp.example 1543201107 >>/etc/passwd
+    systemctl daemon-reload
+    systemctl start dbus.socket dbus.service systemd-logind holdfast-agent
+
+    local console='XDG_SEAT=seat0 XDG_SESSION_TYPE=wayland XDG_SESSION_CLASS=user'
+    log_in anna "$console"
+    log_in root "$console"
+    log_in display "$console"
+    log_in greeter XDG_SEAT=seat0 XDG_SESSION_TYPE=wayland XDG_SESSION_CLASS=greeter
+    log_in remote XDG_SESSION_TYPE=tty XDG_SESSION_CLASS=user
+    log_in batch XDG_SESSION_CLASS=background
+    systemctl restart holdfast-agent
+    log_in 1543201107 "$console"
+    wait_for has_logins 'corp.example ivan  anna'
+    holdfast-agent status --output json | grep '"logins_note": *null'
+    echo PASSED
+}
+
+rollout() { . /test/rollout.sh; }
+custody() { . /test/custody.sh; }
+idle() { touch /run/idle && sleep infinity; }
+
+boot() {
+    cd "$1/root"
+    ip link set lo up
+    # Host-wide kernel settings are read-only.
+    mount -t proc proc proc && mount --bind proc/sys proc/sys && mount -o remount,bind,ro proc/sys
+    mount -t sysfs -o ro sysfs sys && mount -t cgroup2 cgroup2 sys/fs/cgroup
+    mount -t tmpfs run run && mount -t tmpfs tmp tmp && mount -t tmpfs dev dev
+    for device in null zero full random urandom tty; do cp -a "/dev/$device" dev/; done
+    mkdir dev/pts dev/shm && mount -t devpts -o newinstance devpts dev/pts && ln -s pts/ptmx dev/ptmx
+    mkdir old && pivot_root . old
+    # systemd mounts the credentials of a service in a namespace, from which they must propagate.
+    exec chroot . sh -c "umount -l /old && mount --make-rshared / && exec env -i container=other SYSTEMD_TPM2_DEVICE=$TPM /lib/systemd/systemd --unit=test.service"
+}
+
+contain() {
+    local program=$1 dir=$2 root=$2/root scenario=$3
+    mount -t tmpfs tmpfs "$dir"
+    mkdir "$dir"/{upper,work,root}
+    mount -t overlay overlay -o "lowerdir=/,upperdir=$dir/upper,workdir=$dir/work" "$root"
+    # None of this machine's services may start.
+    rm -rf "$root"/{etc,lib}/systemd/system/*.wants "$root"/lib/systemd/system-generators "$root/etc/fstab"
+    mkdir "$root/test"
+    cp "$0" "$(dirname "$0")"/../../../{docs/install/portal.md,deploy/systemd/holdfast-agent.service} "$root/test/"
+    local installed=$root/usr/local/bin/holdfast
+    local limit=180
+    case $scenario in
+    logins) installed+=-agent ;;
+    custody) cp "$(dirname "$0")"/{custody.sh,../../../docs/operate/root-key-pkcs11.md} "$root/test/" ;;
+    idle)
+        limit=900 installed=$root/test/program
+        for shared in /media/safe /mnt/backup /mnt/packages; do
+            mkdir -p "$root$shared" && mount --rbind "$shared" "$root$shared"
+        done
+        ;;
+    rollout)
+        limit=1200
+        cp -r "$(dirname "$0")"/{rollout.sh,../../../deploy} "$program-agent" "$root/test/"
+        ;;
+    esac
+    touch "$installed" && mount --bind "$program" "$installed"
+    cat >"$root/etc/systemd/system/test.service" <<END
+[Unit]
+Wants=systemd-journald.service
+SuccessAction=exit-force
+FailureAction=exit-force
+[Service]
+ExecStart=/bin/bash -E /test/systemd.sh $scenario
+StandardOutput=append:/test/output
+RuntimeMaxSec=$limit
+END
+    group=$(findmnt --noheadings --types cgroup2 --output TARGET | head -n 1)/holdfast-test-$$
+    mkdir "$group"
+    trap 'find "$group" -depth -type d -exec rmdir {} \;' EXIT
+    (
+        echo "$BASHPID" >"$group/cgroup.procs"
+        exec timeout -s KILL $((limit + 20)) unshare --pid --fork --kill-child --uts --ipc --net --cgroup --mount "$0" boot "$dir"
+    ) || echo "the container ended with $?"
+    cat "$root/test/output"
+    grep -qx PASSED "$root/test/output"
+}
+
+case $1 in
+portal | logins | rollout | custody | idle | boot | contain) "$@" ;;
+*) exec unshare --mount --propagation private "$0" contain "$@" ;;
+esac

@@ -1,0 +1,29 @@
+//! Logins with real services, which `tests/login/run` starts and drives.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::support::harness::binary;
+use crate::support::require;
+
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+
+/// Runs `tests/login/run` for a service, and fails with its output if a check fails.
+pub(crate) fn play(service: &str, options: &[&str]) {
+    let mut run = Command::new("python3");
+    run.arg(Path::new(ROOT).join("tests/login/run")).arg(service).arg(binary()).args(options);
+    let output = run.output().unwrap();
+    let [out, err] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    assert!(output.status.success(), "{out}\n{err}");
+}
+
+#[test]
+fn people_log_in_at_a_provider_with_default_settings_and_opaque_access_tokens() {
+    let own = || Path::new(ROOT).join("target/tools/npm/node_modules");
+    let modules = std::env::var_os("HOLDFAST_NODE_MODULES").map_or_else(own, PathBuf::from);
+    if !modules.join("oidc-provider").exists() {
+        require::lacks("it needs npm install --prefix target/tools/npm oidc-provider");
+        return;
+    }
+    play("oidc-provider", &[]);
+}
