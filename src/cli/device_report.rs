@@ -138,11 +138,11 @@ struct ReportedView {
 
 impl Show for ReportedView {
     fn text_output(&self) -> TextOutput {
-        let sheet =
+        let output =
             TextOutput::new().line(format!("the report is stored at log index {}", self.index));
-        self.rotation_due_volume_ids
-            .iter()
-            .fold(sheet, |sheet, volume| sheet.line(format!("rotate the key of volume {volume}")))
+        self.rotation_due_volume_ids.iter().fold(output, |output, volume| {
+            output.line(format!("rotate the key of volume {volume}"))
+        })
     }
 }
 

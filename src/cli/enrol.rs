@@ -186,7 +186,7 @@ struct EnrolledView {
 
 impl Show for EnrolledView {
     fn text_output(&self) -> TextOutput {
-        let sheet = TextOutput::new().key_values([
+        let output = TextOutput::new().key_values([
             ("device", self.device.to_string()),
             ("certificate", self.certificate.display().to_string()),
             ("private key", self.private_key.display().to_string()),
@@ -194,9 +194,9 @@ impl Show for EnrolledView {
             ("valid until", time(self.not_after_ms)),
         ]);
         if self.again {
-            sheet.line("This device had enrolled before; that is recorded.")
+            output.line("This device had enrolled before; that is recorded.")
         } else {
-            sheet
+            output
         }
     }
 }

@@ -115,12 +115,12 @@ struct ChangeView {
 impl Show for ChangesView {
     fn text_output(&self) -> TextOutput {
         let is = if self.into { "is" } else { "is not" };
-        self.devices.iter().fold(TextOutput::new(), |sheet, device| {
+        self.devices.iter().fold(TextOutput::new(), |output, device| {
             if let Some(pending) = &device.pending {
-                return sheet.line(format!("{}: {pending}", device.device_id));
+                return output.line(format!("{}: {pending}", device.device_id));
             }
             let note = if device.changed { "" } else { " (nothing changed)" };
-            sheet.line(format!("{} {is} in the group {}{note}", device.device_id, self.group))
+            output.line(format!("{} {is} in the group {}{note}", device.device_id, self.group))
         })
     }
 }

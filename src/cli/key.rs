@@ -371,7 +371,7 @@ impl<'a> From<&'a Disclosure> for DisclosureView<'a> {
 
 impl Show for DisclosureView<'_> {
     fn text_output(&self) -> TextOutput {
-        let sheet = TextOutput::new().line(self.recovery_key).line("").key_values([
+        let output = TextOutput::new().line(self.recovery_key).line("").key_values([
             ("key id", self.key.protector_id.clone()),
             ("version", key_version(self.key.version)),
             ("status", self.key.status_in_words()),
@@ -380,9 +380,9 @@ impl Show for DisclosureView<'_> {
             ("audit record", self.audit_sequence.to_string()),
         ]);
         if self.key.stays_valid() {
-            return sheet.line("no agent replaces this key: it unlocks the volume until it is replaced manually on the device");
+            return output.line("no agent replaces this key: it unlocks the volume until it is replaced manually on the device");
         }
-        sheet
+        output
     }
 }
 

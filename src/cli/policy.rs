@@ -247,14 +247,14 @@ impl Show for DiffView {
         if self.differences.is_empty() {
             return TextOutput::new().line("both have the same rules");
         }
-        self.differences.iter().fold(TextOutput::new(), |sheet, one| {
-            let sheet = match one.from.as_str() {
-                "" => sheet,
-                from => sheet.line(format!("- {} = {from}", one.rule)),
+        self.differences.iter().fold(TextOutput::new(), |output, one| {
+            let output = match one.from.as_str() {
+                "" => output,
+                from => output.line(format!("- {} = {from}", one.rule)),
             };
             match one.to.as_str() {
-                "" => sheet,
-                to => sheet.line(format!("+ {} = {to}", one.rule)),
+                "" => output,
+                to => output.line(format!("+ {} = {to}", one.rule)),
             }
         })
     }
@@ -277,11 +277,11 @@ impl Show for TestView {
             0 => "none".to_owned(),
             _ => rules.collect::<Vec<_>>().join(", "),
         };
-        let sheet = TextOutput::new()
+        let output = TextOutput::new()
             .line(self.device.compliance_in_words())
             .line(format!("Version {} of the policy requires: {rules}", self.policy_version));
-        let sheet = if self.filtered { sheet.line(FILTERED) } else { sheet };
-        self.device.volume_summaries().into_iter().fold(sheet, TextOutput::line)
+        let output = if self.filtered { output.line(FILTERED) } else { output };
+        self.device.volume_summaries().into_iter().fold(output, TextOutput::line)
     }
 }
 
@@ -294,9 +294,9 @@ mod tests {
         let old = rules("[all]\ncipher = \"aes-128\"\ngrace_days = 7\n").unwrap();
         let new = rules("# Stricter.\n[all]\ngrace_days = 7\ncipher = \"aes-256\"\n[groups.lab]\ntpm = \"required\"").unwrap();
         let diff = DiffView::between(&old, &new);
-        let sheet = diff.text_output();
+        let output = diff.text_output();
         assert_eq!(
-            sheet.as_str(),
+            output.as_str(),
             "- all.cipher = \"aes-128\"\n+ all.cipher = \"aes-256\"\n+ groups.lab.tpm = \"required\"\n"
         );
         assert!(DiffView::between(&old, &old).differences.is_empty());

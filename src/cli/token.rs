@@ -341,12 +341,12 @@ impl Show for AgentCasView {
             let until = time(ca.not_after_ms);
             [ca.number.to_string(), ca.fingerprint.clone(), until, state.to_owned()]
         });
-        let sheet = TextOutput::new()
+        let output = TextOutput::new()
             .table(["agent ca", "fingerprint", "valid until", "certificates"], rows);
         if self.configured_withdrawn {
-            sheet.line("The CA of tls.agent_ca (0) is withdrawn.")
+            output.line("The CA of tls.agent_ca (0) is withdrawn.")
         } else {
-            sheet
+            output
         }
     }
 }

@@ -233,44 +233,44 @@ impl Show for FoundView {
             ]
         });
         let header = ["key id", "version", "status", "kind", "host", "users", "escrowed", "volume"];
-        let sheet = self.newest.iter().fold(
+        let output = self.newest.iter().fold(
             TextOutput::new().table(header, rows),
-            |sheet, (id, newest)| {
+            |output, (id, newest)| {
                 let digits = id.get(..8).unwrap_or(id);
-                sheet.line(format!("{digits}: the newest key of this volume is {newest}"))
+                output.line(format!("{digits}: the newest key of this volume is {newest}"))
             },
         );
-        let sheet = self.devices.iter().fold(sheet, |sheet, found| {
+        let output = self.devices.iter().fold(output, |output, found| {
             let keys = self.keys.iter().filter(|key| key.device_id == found.device_id);
             let mut ids: Vec<_> = keys.filter_map(|key| key.protector_id.get(..8)).collect();
             ids.dedup();
-            sheet.line(format!("device {}; keys: {}", found.in_words(), dash(&ids.join(", "))))
+            output.line(format!("device {}; keys: {}", found.in_words(), dash(&ids.join(", "))))
         });
-        let warn = |sheet: TextOutput, applies: fn(&&KeyView) -> bool, warning: &str| {
+        let warn = |output: TextOutput, applies: fn(&&KeyView) -> bool, warning: &str| {
             let keys = self.keys.iter().filter(applies);
             let ids: Vec<_> = keys.filter_map(|key| key.protector_id.get(..8)).collect();
             if ids.is_empty() {
-                sheet
+                output
             } else {
-                sheet.line(format!("{}: {warning}", ids.join(", ")))
+                output.line(format!("{}: {warning}", ids.join(", ")))
             }
         };
-        let mut sheet = warn(sheet, |key| key.device_shared, SHARED);
+        let mut output = warn(output, |key| key.device_shared, SHARED);
         // A search by device lists old keys on purpose, and needs no warning for each of them.
         let is_notable = |key: &&KeyView| key.needs_warning_in_list() || self.keys.len() == 1;
         for key in self.keys.iter().filter(is_notable) {
             if let (Some(digits), Some(text)) = (key.protector_id.get(..8), key.status_warning()) {
-                sheet = sheet.line(format!("{digits}: {text}"));
+                output = output.line(format!("{digits}: {text}"));
             }
         }
         let thefts = self.keys.iter().filter_map(|key| {
             Some(format!("{}: {}", key.protector_id.get(..8)?, key.theft_warning()?))
         });
-        let sheet = sheet.lines(thefts);
+        let output = output.lines(thefts);
         match (self.truncated, self.devices.is_empty()) {
-            (false, _) => sheet,
-            (true, true) => sheet.line("more keys match; search more narrowly"),
-            (true, false) => sheet.line("more keys or devices match; search by the key id, or list every match with `holdfast device list --search`"),
+            (false, _) => output,
+            (true, true) => output.line("more keys match; search more narrowly"),
+            (true, false) => output.line("more keys or devices match; search by the key id, or list every match with `holdfast device list --search`"),
         }
     }
 }

@@ -271,7 +271,7 @@ impl Show for VerifiedView {
             |node| format!("node {node}"),
         );
         let opened = format!("{0} of {0} tried", self.keys_opened);
-        let sheet = TextOutput::new().line("the backup is authentic and intact").key_values([
+        let output = TextOutput::new().line("the backup is authentic and intact").key_values([
             ("cluster", self.cluster_id.clone()),
             ("created", time(self.created_at_ms)),
             ("signed by", signer),
@@ -284,6 +284,6 @@ impl Show for VerifiedView {
             ("decrypted", opened),
         ]);
         self.missing
-            .add_to(sheet.lines(holdfast_client::views::archived_notice(self.archived_sequence)))
+            .add_to(output.lines(holdfast_client::views::archived_notice(self.archived_sequence)))
     }
 }

@@ -182,14 +182,16 @@ impl IdentifyView {
 
 impl Show for IdentifyView {
     fn text_output(&self) -> TextOutput {
-        self.components.iter().fold(TextOutput::new(), |sheet, component| {
-            let sheet = sheet.line(format!("{}: {}", component.name, component.what));
-            let sheet =
-                component.paths.iter().fold(sheet, |sheet, path| sheet.line(format!("  {path}")));
+        self.components.iter().fold(TextOutput::new(), |output, component| {
+            let output = output.line(format!("{}: {}", component.name, component.what));
+            let output = component
+                .paths
+                .iter()
+                .fold(output, |output, path| output.line(format!("  {path}")));
             component
                 .leave_out
                 .iter()
-                .fold(sheet, |sheet, path| sheet.line(format!("  without {path}")))
+                .fold(output, |output, path| output.line(format!("  without {path}")))
         })
     }
 }

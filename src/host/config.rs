@@ -50,10 +50,10 @@ struct ValidView {
 
 impl Show for ValidView {
     fn text_output(&self) -> TextOutput {
-        let sheet =
+        let output =
             TextOutput::new().line(format!("the configuration of node {} is valid", self.node_id));
-        let Some(known_at) = &self.known_at else { return sheet };
-        sheet.line(format!(
+        let Some(known_at) = &self.known_at else { return output };
+        output.line(format!(
             "the other servers know it at {known_at}, and its peer_address is {}: when it starts there it tells them. If most servers move \
              at once, see \"Move a majority at once\" in docs/operate/move-servers.md",
             self.peer_address

@@ -124,12 +124,12 @@ impl LostChanges {
     }
 
     /// Appends the list of changes, and every reason why it may be incomplete, to the text output.
-    pub(crate) fn add_to(&self, sheet: TextOutput) -> TextOutput {
+    pub(crate) fn add_to(&self, output: TextOutput) -> TextOutput {
         let until = match self.known_until_ms {
             0 => "have no record".to_owned(),
             ms => format!("end at {}", time(ms)),
         };
-        let mut sheet = sheet.line(format!(
+        let mut output = output.line(format!(
             "The audit files {until}; later changes are unknown. The backup lacks {} of their records. Changes to repeat: {}",
             self.records,
             self.to_repeat.len()
@@ -147,7 +147,7 @@ impl LostChanges {
                 ]
             });
             let header = ["record", "time", "by", "action", "device", "detail", "holdfast command"];
-            sheet = sheet.table(header, rows).line(
+            output = output.table(header, rows).line(
                 "Audit files are not signed. Confirm each change that loosens a control with the person who is named.",
             );
         }
@@ -158,7 +158,8 @@ impl LostChanges {
         });
         let damaged = self.damaged.iter().map(|file| format!("WARNING: not valid records: {file}"));
         let histories = "WARNING: the files hold several histories of the cluster. All are listed.";
-        sheet.lines(gaps.chain(damaged).chain(self.several_histories.then(|| histories.to_owned())))
+        output
+            .lines(gaps.chain(damaged).chain(self.several_histories.then(|| histories.to_owned())))
     }
 }
 

@@ -101,21 +101,21 @@ impl EvidenceArgs {
 
 impl Missing {
     /// Appends lines about what the backup lacks to the text output.
-    pub(crate) fn add_to(&self, sheet: TextOutput) -> TextOutput {
-        let sheet = match self.audit_records {
-            None => sheet,
-            Some(0) => sheet.line("It has all audit records that the checkpoints cover."),
-            Some(records) => sheet.line(format!(
+    pub(crate) fn add_to(&self, output: TextOutput) -> TextOutput {
+        let output = match self.audit_records {
+            None => output,
+            Some(0) => output.line("It has all audit records that the checkpoints cover."),
+            Some(records) => output.line(format!(
                 "It lacks {records} records of the audit log that were signed by {}.",
                 time(self.checkpoint_ms)
             )),
         };
-        let sheet = match (self.receipts, self.keys.len()) {
-            (0, _) => sheet,
-            (all, 0) => sheet.line(format!("It has the keys of all {all} receipts.")),
-            (all, missing) => sheet.line(format!("It lacks {missing} keys of {all} receipts:")),
+        let output = match (self.receipts, self.keys.len()) {
+            (0, _) => output,
+            (all, 0) => output.line(format!("It has the keys of all {all} receipts.")),
+            (all, missing) => output.line(format!("It lacks {missing} keys of {all} receipts:")),
         };
-        let sheet = sheet.lines(self.keys.iter().map(|key| format!("  {key}")));
-        self.changes.iter().fold(sheet, |sheet, changes| changes.add_to(sheet))
+        let output = output.lines(self.keys.iter().map(|key| format!("  {key}")));
+        self.changes.iter().fold(output, |output, changes| changes.add_to(output))
     }
 }

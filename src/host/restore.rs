@@ -354,15 +354,15 @@ pub(crate) struct RestoredView {
 
 impl Show for RestoredView {
     fn text_output(&self) -> TextOutput {
-        let mut sheet = TextOutput::new();
+        let mut output = TextOutput::new();
         if !self.newer_backups.is_empty() {
-            sheet = sheet.line(
+            output = output.line(
                 "WARNING: these backups beside the chosen one are newer or of another history. They may hold keys that the restored state lacks:",
             );
             for file in &self.newer_backups {
-                sheet = sheet.line(format!("  {file}"));
+                output = output.line(format!("  {file}"));
             }
-            sheet = sheet.line(
+            output = output.line(
                 "Keep them. To restore one of them instead, see docs/operate/restore.md, \"Choose between several histories\".",
             );
         }
@@ -378,7 +378,7 @@ impl Show for RestoredView {
             )
         });
         let no_list = "To list the changes to repeat, run `holdfast backup verify` with --audit-file and an audit export or feed file.";
-        let sheet = sheet
+        let output = output
             .line(format!(
                 "node {} has the state as it was at {} (log index {}). What came after that is missing; agents that can unlock their volumes escrow new keys, and the others need their passphrase.",
                 self.node_id,
@@ -389,12 +389,12 @@ impl Show for RestoredView {
             .line(origin)
             .lines(unconfirmed)
             .line("All enrolment tokens are revoked. The keys of devices that enrolled after the backup need an approval until you add the devices to a group.");
-        let sheet = self
+        let output = self
             .missing
-            .add_to(sheet)
+            .add_to(output)
             .lines(self.missing.changes.is_none().then(|| no_list.to_owned()));
         if self.runs {
-            return sheet.line("This server runs. It is sealed: it stores keys, and discloses none. `holdfast cluster invite` shows the next step.");
+            return output.line("This server runs. It is sealed: it stores keys, and discloses none. `holdfast cluster invite` shows the next step.");
         }
         let start = if self.needs_certificate {
             format!(
@@ -404,7 +404,7 @@ impl Show for RestoredView {
         } else {
             "  1. Start this server.".to_owned()
         };
-        sheet
+        output
             .line("The cluster is sealed: it stores keys, and discloses none. Next:")
             .line(start)
             .line("  2. Repeat what was changed after the backup, above all denials, revoked roles, dual control and lost marks (docs/operate/after-restore.md). Then")

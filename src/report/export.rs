@@ -18,25 +18,25 @@ use holdfast_state::{
     DayTotal, Device, ExemptionRecord, ExemptionState, PolicyVersion, StoreError, Volume,
 };
 
-macro_rules! sheets {
-    ($($(#[$doc:meta])* $sheet:ident: $name:literal { $($column:ident: $type:ident),+ $(,)? })+) => {
+macro_rules! export_tables {
+    ($($(#[$doc:meta])* $table:ident: $name:literal { $($column:ident: $type:ident),+ $(,)? })+) => {
         /// One of the tables in the export of report data, such as devices, volumes or the audit
         /// log.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub enum ExportTable { $($(#[$doc])* $sheet),+ }
+        pub enum ExportTable { $($(#[$doc])* $table),+ }
 
         impl ExportTable {
             /// All tables of the report data export.
-            pub const ALL: &[Self] = &[$(Self::$sheet),+];
+            pub const ALL: &[Self] = &[$(Self::$table),+];
 
             /// Returns the stable name of the export table.
             pub const fn name(self) -> &'static str {
-                match self { $(Self::$sheet => $name),+ }
+                match self { $(Self::$table => $name),+ }
             }
 
             /// Returns the column names, each with whether the column is numeric.
             pub const fn columns(self) -> &'static [(&'static str, bool)] {
-                match self { $(Self::$sheet => &[$((stringify!($column), sheets!($type))),+]),+ }
+                match self { $(Self::$table => &[$((stringify!($column), export_tables!($type))),+]),+ }
             }
         }
     };
@@ -44,7 +44,7 @@ macro_rules! sheets {
     (number) => { true };
 }
 
-sheets! {
+export_tables! {
     /// Metadata about the export, in a single line.
     Export: "export" {
         made_at: text, cluster_id: text, log_index: number, policy_version: number, stale_seconds: number,

@@ -250,7 +250,7 @@ struct OutcomeView {
 
 impl Show for OutcomeView {
     fn text_output(&self) -> TextOutput {
-        self.volumes.iter().fold(TextOutput::new(), |sheet, volume| sheet.line(&volume.says))
+        self.volumes.iter().fold(TextOutput::new(), |output, volume| output.line(&volume.says))
     }
 }
 
@@ -295,16 +295,16 @@ impl Show for SpoolView {
                 state.to_owned(),
             ]
         });
-        let mut sheet = TextOutput::new();
+        let mut output = TextOutput::new();
         if self.spool.keys.is_empty() {
-            sheet = sheet.line("no key is waiting to be escrowed");
+            output = output.line("no key is waiting to be escrowed");
         } else {
-            sheet = sheet.table(["volume", "version", "created", "state"], rows);
+            output = output.table(["volume", "version", "created", "state"], rows);
         }
         if self.spool.report {
-            sheet = sheet.line("a compliance report is waiting to be sent");
+            output = output.line("a compliance report is waiting to be sent");
         }
-        self.spool.damaged.iter().fold(sheet, |sheet, damaged| sheet.line(damaged))
+        self.spool.damaged.iter().fold(output, |output, damaged| output.line(damaged))
     }
 }
 

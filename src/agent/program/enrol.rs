@@ -70,7 +70,7 @@ impl Show for SetupView {
             TextOutput::new()
                 .key_values([("device", device.to_string()), ("valid until", time(*until))])
         };
-        let sheet = match &self.outcome {
+        let output = match &self.outcome {
             Outcome::Enrolled { device, not_after_ms, again: false } => {
                 certificate(device, not_after_ms)
             }
@@ -85,7 +85,7 @@ impl Show for SetupView {
                 .line(format!("The device is not enrolled yet: {reason}"))
                 .line("The service enrols it as soon as it reaches a server. The token must still be valid then."),
         };
-        sheet.line(match self.service_running {
+        output.line(match self.service_running {
             true => "The service is running. Its state: holdfast-agent status",
             false => "The service is not running yet.",
         })

@@ -28,7 +28,7 @@ impl Show for StatusView {
         } else {
             format!("not running; status as of {}", time(status.as_of_ms))
         };
-        let mut sheet = TextOutput::new().key_values([
+        let mut output = TextOutput::new().key_values([
             ("agent", agent),
             ("device", format!("{device} ({})", dash(&status.host_name))),
             ("enrolled", enrolled),
@@ -36,7 +36,7 @@ impl Show for StatusView {
             ("waiting", self.spool()),
         ]);
         for fault in &status.faults {
-            sheet = sheet.line(format!(
+            output = output.line(format!(
                 "{}: {} (since {})",
                 fault.of,
                 fault.what,
@@ -44,10 +44,10 @@ impl Show for StatusView {
             ));
         }
         for notice in status.notice.iter().chain(&status.logins_note) {
-            sheet = sheet.line(notice);
+            output = output.line(notice);
         }
         if status.volumes.is_empty() {
-            return sheet.line("no volumes were seen yet");
+            return output.line("no volumes were seen yet");
         }
         let rows = status.volumes.iter().map(|volume| {
             [
@@ -59,25 +59,25 @@ impl Show for StatusView {
                 dash(&volume.opened_by.join(", ")),
             ]
         });
-        sheet = sheet.line("");
-        sheet = sheet.table(["volume", "state", "since", "key", "proven", "opened by"], rows);
-        status.volumes.iter().fold(sheet.line(""), VolumeStatus::append_details)
+        output = output.line("");
+        output = output.table(["volume", "state", "since", "key", "proven", "opened by"], rows);
+        status.volumes.iter().fold(output.line(""), VolumeStatus::append_details)
     }
 }
 
 impl VolumeStatus {
     /// Appends the details of a volume that the table does not show.
-    fn append_details(mut sheet: TextOutput, volume: &Self) -> TextOutput {
+    fn append_details(mut output: TextOutput, volume: &Self) -> TextOutput {
         let path = volume.path.display();
         if !volume.finished || volume.standing != ProtectionStatus::Protected {
-            sheet = sheet.line(&volume.says);
+            output = output.line(&volume.says);
         }
         if let Some(why) = &volume.needs_person {
-            sheet = sheet.line(format!("{path}: its key can't be rotated automatically: {why}"));
+            output = output.line(format!("{path}: its key can't be rotated automatically: {why}"));
         }
         match &volume.news {
-            Some(news) => sheet.line(format!("{path}, at {}: {}", time(news.at_ms), news.what)),
-            None => sheet,
+            Some(news) => output.line(format!("{path}, at {}: {}", time(news.at_ms), news.what)),
+            None => output,
         }
     }
 }

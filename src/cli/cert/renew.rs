@@ -26,13 +26,13 @@ impl Show for RenewedView {
     fn text_output(&self) -> TextOutput {
         let state = if self.changed { "is renewed" } else { "is the newest one" };
         let until = time(self.not_after_ms);
-        let sheet =
+        let output =
             TextOutput::new().line(format!("the certificate {state}, and valid until {until}"));
         let Some((file, password)) = self.browser_file.as_ref().zip(self.browser_password.as_ref())
         else {
-            return sheet;
+            return output;
         };
-        sheet
+        output
             .line(format!("for browsers: {}", file.display()))
             .line(format!("its password, shown this once: {password}"))
     }

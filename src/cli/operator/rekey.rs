@@ -124,10 +124,10 @@ struct RekeyView {
 impl Show for RekeyView {
     fn text_output(&self) -> TextOutput {
         let note = if self.changed { "" } else { " (nothing changed)" };
-        let sheet = TextOutput::new().line(format!("the root key was changed{note}"));
+        let output = TextOutput::new().line(format!("the root key was changed{note}"));
         match &self.shares {
-            Some(shares) => shares.add_to(sheet),
-            None => sheet,
+            Some(shares) => shares.add_to(output),
+            None => output,
         }
     }
 }

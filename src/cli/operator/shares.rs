@@ -149,10 +149,10 @@ fn show(shares: &[Share], printer: Printer) -> Result<(), CliError> {
     if printer.format() == Format::Json {
         return Err(CliError::usage("--share-dir: is needed with -o json"));
     }
-    let sheet = shares.iter().zip(1..).fold(TextOutput::new(), |sheet, (share, number)| {
-        sheet.line(format!("share {number}: {}", share.expose_text().as_str()))
+    let output = shares.iter().zip(1..).fold(TextOutput::new(), |output, (share, number)| {
+        output.line(format!("share {number}: {}", share.expose_text().as_str()))
     });
-    printer.print_or_fail(&sheet.line("")).map_err(|mut error| {
+    printer.print_or_fail(&output.line("")).map_err(|mut error| {
         error.add_advice("nothing was created".to_owned());
         error
     })
@@ -229,13 +229,13 @@ impl SharesView {
     }
 
     /// Appends the share set to the text output.
-    pub(super) fn add_to(&self, sheet: TextOutput) -> TextOutput {
-        let sheet = sheet.key_values([
+    pub(super) fn add_to(&self, output: TextOutput) -> TextOutput {
+        let output = output.key_values([
             ("shares", format!("{} of {} unseal a server", self.threshold, self.count)),
             ("share set", self.share_set.clone()),
         ]);
         let files = self.share_files.iter();
-        files.fold(sheet, |sheet, path| sheet.line(path.display().to_string()))
+        files.fold(output, |output, path| output.line(path.display().to_string()))
     }
 }
 

@@ -178,25 +178,25 @@ impl CertificateView {
         }
     }
 
-    fn lines(&self, sheet: TextOutput) -> TextOutput {
+    fn lines(&self, output: TextOutput) -> TextOutput {
         let state = match (self.expired, self.not_valid_yet) {
             (true, _) => " (expired)",
             (false, true) => " (not valid yet)",
             (false, false) => "",
         };
-        let mut sheet = sheet
+        let mut output = output
             .line(format!("subject:    {}", self.subject))
             .line(format!("issuer:     {}", self.issuer))
             .line(format!("serial:     {}", self.serial))
             .line(format!("deny as:    {}", self.deny_as))
             .line(format!("CA:         {}", if self.is_ca { "yes" } else { "no" }));
         for uri in &self.uris {
-            sheet = sheet.line(format!("URI:        {uri}"));
+            output = output.line(format!("URI:        {uri}"));
         }
         for host in &self.hosts {
-            sheet = sheet.line(format!("host:       {host}"));
+            output = output.line(format!("host:       {host}"));
         }
-        sheet
+        output
             .line(format!("not before: {}", self.not_before))
             .line(format!("not after:  {}{state}", self.not_after))
     }
@@ -211,13 +211,13 @@ impl Show for PkiView {
                 .line(format!("agent CA: {}", agent_ca.display()))
                 .line(format!("operator CA: {}", operator_ca.display())),
             Self::Issued { certificate, private_key, browser } => {
-                let sheet = TextOutput::new()
+                let output = TextOutput::new()
                     .line(format!("certificate: {}", certificate.display()))
                     .line(format!("private key: {}", private_key.display()));
                 let Some(BrowserView { browser_file, browser_password }) = browser else {
-                    return sheet;
+                    return output;
                 };
-                sheet
+                output
                     .line(format!("for browsers: {}", browser_file.display()))
                     .line(format!("its password, shown this once: {browser_password}"))
             }
@@ -225,7 +225,7 @@ impl Show for PkiView {
                 .line(format!("root key: {}", root_key.display()))
                 .line("Keep a copy in a safe: without it no key can ever be disclosed."),
             Self::Certificates { certificates } => {
-                certificates.iter().fold(TextOutput::new(), |sheet, found| found.lines(sheet))
+                certificates.iter().fold(TextOutput::new(), |output, found| found.lines(output))
             }
         }
     }

@@ -176,8 +176,8 @@ impl Printer {
     ///
     /// # Errors
     /// Fails if stdout cannot be written, including on a broken pipe.
-    pub fn print_or_fail(self, sheet: &TextOutput) -> Result<(), CliError> {
-        write_out(sheet.as_str().as_bytes()).map_err(|error| stdout_error(&error))
+    pub fn print_or_fail(self, output: &TextOutput) -> Result<(), CliError> {
+        write_out(output.as_str().as_bytes()).map_err(|error| stdout_error(&error))
     }
 
     /// Writes a progress line to stderr. Write errors are ignored, because there is nowhere to
@@ -253,17 +253,18 @@ mod tests {
 
     #[test]
     fn terminal_control_characters_are_escaped() {
-        let sheet = TextOutput::new()
+        let output = TextOutput::new()
             .line("# \x1b[31m\u{9b}\n\tBüro")
             .key_values([("name", "pc\u{202e}\u{200b}1".to_owned())]);
-        assert!(sheet.as_str().starts_with("# \\u{1b}[31m\\u{9b}\n\tBüro\n"), "{sheet:?}");
-        assert!(sheet.as_str().ends_with("pc\\u{202e}\\u{200b}1\n"), "{sheet:?}");
+        assert!(output.as_str().starts_with("# \\u{1b}[31m\\u{9b}\n\tBüro\n"), "{output:?}");
+        assert!(output.as_str().ends_with("pc\\u{202e}\\u{200b}1\n"), "{output:?}");
     }
 
     #[test]
     fn a_table_has_a_header_and_no_trailing_blanks() {
-        let sheet = TextOutput::new().table(["a", "long name"], [["x".to_owned(), "y".to_owned()]]);
-        let lines: Vec<_> = sheet.as_str().lines().collect();
+        let output =
+            TextOutput::new().table(["a", "long name"], [["x".to_owned(), "y".to_owned()]]);
+        let lines: Vec<_> = output.as_str().lines().collect();
         assert_eq!(lines.len(), 2);
         assert!(lines[0].contains("LONG NAME"));
         assert!(lines.iter().all(|line| line.trim_end() == *line));

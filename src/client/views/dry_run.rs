@@ -30,8 +30,10 @@ impl Show for DryRunView {
             .now
             .keys()
             .map(|column| [column.clone(), of(&self.now, column), of(&self.then, column)]);
-        let sheet = TextOutput::new().table(["devices", "now", "with this policy"], rows);
-        self.warnings.iter().fold(sheet, |sheet, warning| sheet.line(format!("warning: {warning}")))
+        let output = TextOutput::new().table(["devices", "now", "with this policy"], rows);
+        self.warnings
+            .iter()
+            .fold(output, |output, warning| output.line(format!("warning: {warning}")))
     }
 }
 

@@ -128,20 +128,20 @@ impl ReportView {
 
 impl Show for ReportView {
     fn text_output(&self) -> TextOutput {
-        let sheet = TextOutput::new().line(&self.heading);
+        let output = TextOutput::new().line(&self.heading);
         match &self.cells[..] {
             // Show a single row vertically.
             [line] => {
                 let facts = self.columns.iter().zip(line);
-                sheet.key_values(facts.map(|(column, cell)| (column.as_str(), dash(cell))))
+                output.key_values(facts.map(|(column, cell)| (column.as_str(), dash(cell))))
             }
             lines => {
-                let sheet = match self.trend() {
-                    Some(trend) => sheet.line(format!("% Compliant: {trend}")),
-                    None => sheet,
+                let output = match self.trend() {
+                    Some(trend) => output.line(format!("% Compliant: {trend}")),
+                    None => output,
                 };
                 let rows = lines.iter().map(|line| line.iter().map(|cell| dash(cell)).collect());
-                sheet.columns(self.columns.clone(), rows)
+                output.columns(self.columns.clone(), rows)
             }
         }
     }

@@ -466,8 +466,8 @@ mod tests {
         assert_eq!(json["state_version"], 7);
         assert_eq!(json["members"][0]["newest_state_version"], 8);
         assert!(json["members"][1]["newest_state_version"].is_null(), "{json}");
-        let sheet = view.text_output();
-        let line = sheet.as_str().lines().find(|line| line.contains("0.2.0")).unwrap();
+        let output = view.text_output();
+        let line = output.as_str().lines().find(|line| line.contains("0.2.0")).unwrap();
         assert!(line.contains(" 8 "), "{line}");
     }
 

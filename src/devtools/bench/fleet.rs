@@ -357,7 +357,7 @@ impl Show for Report {
             "max",
             "servers' CPU",
         ];
-        let mut sheet = TextOutput::new()
+        let mut output = TextOutput::new()
             .line(format!(
                 "fleet: {} devices, of which {} call at a time",
                 self.devices, self.clients
@@ -368,15 +368,15 @@ impl Show for Report {
             .line(format!("memory for each device: {} KiB", self.bytes_per_device / 1024));
         if let Some(reports) = self.phases.last() {
             let fleet = reports.devices_per_second * DEFAULT_REPORT_INTERVAL.as_secs_f64();
-            sheet = sheet.line(format!(
+            output = output.line(format!(
                 "as many reports as of {fleet:.0} devices that report every 90 minutes"
             ));
         }
         for phase in &self.phases {
             for (trouble, count) in &phase.troubles {
-                sheet = sheet.line(format!("{}: {count} times {trouble}", phase.name));
+                output = output.line(format!("{}: {count} times {trouble}", phase.name));
             }
         }
-        sheet
+        output
     }
 }

@@ -159,7 +159,7 @@ impl Report {
 impl Show for Report {
     fn text_output(&self) -> TextOutput {
         let latency = &self.latency_ms;
-        let mut sheet = TextOutput::new()
+        let mut output = TextOutput::new()
             .line(format!(
                 "{}: {} clients on {} connections, {:.1} s",
                 self.workload, self.clients, self.connections, self.seconds
@@ -176,15 +176,15 @@ impl Show for Report {
                 ("longest gap", format!("{:.0} ms", self.longest_gap_ms)),
             ]);
         for gap in self.gaps.iter().flatten() {
-            sheet =
-                sheet.line(format!("gap of {:.0} ms after {:.1} s", gap.ms, gap.at_ms / 1000.0));
+            output =
+                output.line(format!("gap of {:.0} ms after {:.1} s", gap.ms, gap.at_ms / 1000.0));
         }
         for line in self.failures() {
-            sheet = sheet.line(line);
+            output = output.line(line);
         }
-        sheet = sheet.line(self.leadership());
+        output = output.line(self.leadership());
         for server in &self.cpu.servers {
-            sheet = sheet.line(format!(
+            output = output.line(format!(
                 "node {}: {:.1} s of CPU time, {} MiB of memory",
                 server.node_id,
                 server.cpu_seconds,
@@ -193,6 +193,6 @@ impl Show for Report {
         }
         let CpuPerOperation { servers, client } = self.cpu_micros_per_operation;
         let servers = servers.map(|micros| format!("servers {micros:.0} us, ")).unwrap_or_default();
-        sheet.line(format!("CPU time per operation: {servers}load generator {client:.0} us"))
+        output.line(format!("CPU time per operation: {servers}load generator {client:.0} us"))
     }
 }

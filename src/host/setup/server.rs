@@ -315,10 +315,10 @@ struct FirstServerView {
 
 impl Show for SetupView {
     fn text_output(&self) -> TextOutput {
-        let sheet = TextOutput::new()
+        let output = TextOutput::new()
             .line(format!("this host is server {} of cluster {}", self.node_id, self.cluster_id));
-        let Some(FirstServerView { portal, browser }) = &self.first else { return sheet };
-        sheet
+        let Some(FirstServerView { portal, browser }) = &self.first else { return output };
+        output
             .line(format!("portal: {portal}"))
             .line(format!("your certificate for browsers: {}", browser.browser_file.display()))
             .line(format!("its password, shown this once: {}", browser.browser_password))
