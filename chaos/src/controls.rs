@@ -77,9 +77,6 @@ pub struct Options {
 }
 
 /// Returns the injected bug with the given name.
-///
-/// # Errors
-/// Fails if there is no such bug.
 pub fn parse_bug(name: &str) -> Result<InjectedBug, String> {
     let found = InjectedBug::ALL.iter().copied().find(|bug| bug.name() == name);
     let names = || InjectedBug::ALL.iter().map(|bug| bug.name()).collect::<Vec<_>>().join(", ");
@@ -87,9 +84,6 @@ pub fn parse_bug(name: &str) -> Result<InjectedBug, String> {
 }
 
 /// Runs all controls and passes each outcome to `on_outcome` as soon as it is known.
-///
-/// # Errors
-/// Fails if a harness cannot be run.
 pub fn run(
     options: &Options,
     on_outcome: &(dyn Fn(&ControlOutcome) + Sync),

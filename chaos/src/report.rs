@@ -16,9 +16,6 @@ use anyhow::Context as _;
 use crate::check::Verdict;
 
 /// Writes `report.json` and `report.html` into a directory.
-///
-/// # Errors
-/// Fails if a file cannot be written.
 pub fn write(out: &Path, verdict: &Verdict) -> anyhow::Result<()> {
     let mut json = serde_json::to_vec_pretty(verdict).context("the report")?;
     json.push(b'\n');

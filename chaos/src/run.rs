@@ -80,10 +80,6 @@ struct Run {
 
 /// Executes a run. Must be called outside a runtime, because the runtime's threads must be in the
 /// clients' network namespace.
-///
-/// # Errors
-/// Fails if the hosts cannot be created, the cluster does not start, or the history cannot be
-/// written.
 pub fn run(options: Options) -> anyhow::Result<RunEnd> {
     // Install the signal handler first, so that every resource is cleaned up however early the run
     // is interrupted.
@@ -313,18 +309,12 @@ async fn pause(how_long: Duration, stop: &watch::Receiver<bool>) {
 }
 
 /// Creates a new run directory in the temporary directory.
-///
-/// # Errors
-/// Fails if the directory cannot be created.
 pub fn create_out_dir() -> anyhow::Result<PathBuf> {
     let dir = tempfile::Builder::new().prefix("holdfast-chaos-").tempdir()?;
     Ok(dir.keep())
 }
 
 /// Returns the given `holdfast` binary, or finds the one next to this program.
-///
-/// # Errors
-/// Fails if there is none.
 pub fn program(given: Option<&Path>) -> anyhow::Result<PathBuf> {
     let found = given.map(Path::to_owned).or_else(crate::env::find_server_binary);
     let found = found.context("no program holdfast beside this one; name it with --server")?;

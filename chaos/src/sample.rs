@@ -24,9 +24,6 @@ impl Sampler {
 }
 
 /// Starts sampling all servers.
-///
-/// # Errors
-/// Fails if a certificate cannot be read.
 pub(crate) fn start(world: &Arc<World>, recorder: &Arc<Recorder>) -> anyhow::Result<Sampler> {
     let mut tasks = JoinSet::new();
     for (at, server) in world.servers().iter().enumerate() {

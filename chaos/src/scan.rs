@@ -115,9 +115,6 @@ impl Search {
 
     /// Scans a file. Returns the matches and the number of bytes scanned, excluding all-zero
     /// chunks.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be read.
     pub(crate) fn in_file(&self, path: &Path) -> anyhow::Result<(Vec<String>, u64)> {
         let mut file = File::open(path).with_context(|| path.display().to_string())?;
         let (mut found, mut scanned, mut offset) = (Vec::new(), 0, 0_usize);
@@ -164,9 +161,6 @@ impl Search {
 
 /// Runs a positive control: verifies that the search finds every encoding of a key in a file, both
 /// inside a chunk and across a chunk boundary.
-///
-/// # Errors
-/// Fails if an encoding is not found.
 pub(crate) fn control(search: &Search, key: &str, dir: &Path) -> anyhow::Result<String> {
     let path = dir.join("canary");
     let all = encodings(key);
@@ -185,9 +179,6 @@ pub(crate) fn control(search: &Search, key: &str, dir: &Path) -> anyhow::Result<
 }
 
 /// Returns the recovery keys in a history.
-///
-/// # Errors
-/// Fails if the history cannot be read.
 pub(crate) fn keys(history: &Path) -> anyhow::Result<Vec<String>> {
     let mut keys = Vec::new();
     for line in BufReader::new(File::open(history)?).lines() {
@@ -203,9 +194,6 @@ pub(crate) fn keys(history: &Path) -> anyhow::Result<Vec<String>> {
 }
 
 /// Scans files. Returns the matches and a one-line summary.
-///
-/// # Errors
-/// Fails if a file cannot be read.
 pub(crate) fn search_files(
     search: &Search,
     paths: &[std::path::PathBuf],

@@ -299,9 +299,6 @@ fn repeat(binary: Option<&Path>) -> String {
 }
 
 /// Runs the seeds. The exit code is 1 if one failed, and 130 if the run was interrupted.
-///
-/// # Errors
-/// Fails if the test cannot be built or run, or the output file cannot be written.
 pub fn simulate(args: SimulateArgs) -> anyhow::Result<ExitCode> {
     let out = args
         .out

@@ -48,9 +48,6 @@ pub struct Workload {
 }
 
 /// Grants the roles, fetches the escrow key and starts the clients.
-///
-/// # Errors
-/// Fails if the roles cannot be granted, or there is no agent or help-desk operator.
 pub async fn start(options: WorkloadOptions) -> anyhow::Result<Workload> {
     anyhow::ensure!(!options.agents.is_empty(), "a workload needs an agent");
     anyhow::ensure!(!options.help_desk.is_empty(), "a workload needs a help desk");

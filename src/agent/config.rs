@@ -58,9 +58,6 @@ pub struct Sources {
 
 impl Sources {
     /// Returns the path of the control socket for a user who may not read the default file.
-    ///
-    /// # Errors
-    /// Fails if a file was named and cannot be read.
     pub fn socket(self) -> Result<PathBuf, ConfigError> {
         let layer: Layer = match &self.config {
             Some(file) => read_file(file)?,
@@ -71,9 +68,6 @@ impl Sources {
 
     /// Loads the agent's configuration: reads the file, if any, applies flags and environment
     /// variables over it, and validates the result.
-    ///
-    /// # Errors
-    /// Returns the first error, which names its file or key.
     pub fn load(self) -> Result<Config, ConfigError> {
         // If existence cannot be checked, assume that the file exists: reading it then reports the
         // error.
@@ -191,9 +185,6 @@ pub struct LogConfig {
 impl Config {
     /// Builds the configuration from a merged layer, filling in defaults and validating every
     /// setting.
-    ///
-    /// # Errors
-    /// Returns an error for the first invalid setting.
     pub fn from_layer(layer: Layer) -> Result<Self, ConfigError> {
         let servers = addresses("servers", layer.servers.unwrap_or_default())?;
         if servers.is_empty() {
@@ -239,9 +230,6 @@ impl Config {
     }
 
     /// Serialises the configuration as TOML, in the format of the configuration file.
-    ///
-    /// # Errors
-    /// Fails if a path is not UTF-8.
     pub fn to_toml(&self) -> Result<String, toml::ser::Error> {
         toml::to_string(self)
     }

@@ -151,9 +151,6 @@ fn next_key_path(state_dir: &Path) -> PathBuf {
 }
 
 /// Returns this device's certificate; `None` if it has no certificate of its own.
-///
-/// # Errors
-/// Fails if a certificate exists but cannot be loaded.
 pub fn certificate(
     config: &Config,
     machine: &Machine,
@@ -207,9 +204,6 @@ fn certificate_subject(config: &Config) -> Option<(ClusterId, Actor)> {
 
 /// Enrols this device with a token, and returns its resulting identity, which has a different id if
 /// other machines share the original one. Repeating the call with the same token is safe.
-///
-/// # Errors
-/// Fails if the token is rejected, no server responds, or the certificate cannot be saved.
 pub async fn enrol(
     config: &Config,
     machine: &Machine,
@@ -239,8 +233,7 @@ pub async fn enrol(
 /// Renews the certificate, authenticating with the current one.
 ///
 /// # Errors
-/// Fails if it is too early, no server responds, or the certificate cannot be saved. The old
-/// certificate then stays in use.
+/// Fails if it is too early. After any failure, the old certificate stays in use.
 pub async fn renew(
     config: &Config,
     client: &Client,
@@ -254,9 +247,6 @@ pub async fn renew(
 
 /// Renews the certificate after it has expired. TLS rejects such a certificate, so the request is
 /// sent without it, signed with the certificate's key.
-///
-/// # Errors
-/// Fails if the servers refuse the renewal or do not respond, or the certificate cannot be saved.
 pub(crate) async fn renew_expired(
     config: &Config,
     old: &Certificate,
@@ -274,8 +264,7 @@ pub(crate) async fn renew_expired(
 /// other machines.
 ///
 /// # Errors
-/// Fails if there is no alternative id, no server responds, or the certificate cannot be saved. The
-/// old certificate then stays in use.
+/// Fails if there is no alternative id. After any failure, the old certificate stays in use.
 pub(crate) async fn leave_shared_id(
     config: &Config,
     client: &Client,
@@ -309,9 +298,6 @@ pub(crate) fn install_renewed(
 
 /// Swaps the newest certificate, which the servers reject, with the previous one. Returns false if
 /// there is no unexpired previous certificate.
-///
-/// # Errors
-/// Fails if the files cannot be read or written.
 pub(crate) fn fall_back(config: &Config, now: Timestamp) -> io::Result<bool> {
     let (path, previous) = (identity_path(&config.state_dir), previous_path(&config.state_dir));
     if !Identity::load(&previous, &previous).is_ok_and(|known| now < known.leaf().not_after) {

@@ -63,9 +63,6 @@ pub struct FleetDevice {
 
 impl FleetDevice {
     /// Creates a device that stores its state in its own directory. `fleet` specifies the servers.
-    ///
-    /// # Errors
-    /// Fails if the directory cannot be created or used.
     pub fn new(fleet: &Config, state_dir: PathBuf, device: DeviceId) -> Result<Self, FleetError> {
         create_private_dir(&state_dir)?;
         let config = Config { state_dir, device_id: Some(device), ..fleet.clone() };
@@ -86,9 +83,6 @@ impl FleetDevice {
     }
 
     /// Enrols the device with its own key pair. Repeating the call with the same token is safe.
-    ///
-    /// # Errors
-    /// Fails if the token is rejected or no server responds.
     pub async fn enrol(&self, token: &EnrolmentToken) -> Result<(), FleetError> {
         enrol(&self.config, &self.machine, token).await?;
         Ok(())
@@ -96,9 +90,6 @@ impl FleetDevice {
 
     /// Runs one session with the servers over a dedicated connection: delivers pending entries,
     /// gives the volume a new key if one is due, and sends a compliance report if `report` is set.
-    ///
-    /// # Errors
-    /// Fails if any work remains.
     pub async fn call(&mut self, report: bool) -> Result<(), FleetError> {
         let done = self.round(report).await;
         self.link.disconnect();

@@ -139,9 +139,6 @@ const IDENTITY_CONFLICT_ADVICE: &str = "two machines can't share one identity. I
 impl Machine {
     /// Determines the device identity. State copied from another machine is detected, and is not
     /// used to act as that machine.
-    ///
-    /// # Errors
-    /// Fails if the machine has no usable id, or its identity cannot be saved.
     pub fn identify(config: &Config, info: &MachineInfo) -> Result<Self, MachineError> {
         let candidates = CandidateIds::of(info);
         let file = file(&config.state_dir);
@@ -189,9 +186,6 @@ impl Machine {
     }
 
     /// Saves which device enrolled on this machine, so that a copy of the disk can be detected.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be written.
     pub fn save(&self, config: &Config, info: &MachineInfo) -> io::Result<()> {
         let CandidateIds { firmware, system } = CandidateIds::of(info);
         file(&config.state_dir).write(&EnrolledMachine { device: self.device, firmware, system })

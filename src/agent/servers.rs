@@ -113,9 +113,6 @@ impl ServerLink {
     }
 
     /// Returns the open client, or opens a new one with the device's current certificate.
-    ///
-    /// # Errors
-    /// Fails if the device has no certificate, or a file cannot be used.
     pub fn client(&self) -> Result<Client, ClientError> {
         for why in [
             &self.0.deferral_reason,

@@ -91,8 +91,8 @@ impl Spool {
     /// Opens the spool of a device, creating it if necessary.
     ///
     /// # Errors
-    /// Fails if another process holds the spool, or on an I/O error. An unusable file is not an
-    /// error: it is listed in [`Spool::damaged`].
+    /// Fails if another process holds the spool. An unusable file is not an error: it is listed in
+    /// [`Spool::damaged`].
     pub fn open(fs: impl Into<Fs>, dir: &Path, device: DeviceId) -> Result<Self, SpoolError> {
         let fs = fs.into();
         fs.create_dir_all(dir)?;
@@ -282,9 +282,6 @@ impl Spool {
 
     /// Returns the contents of the receipt file for a version of a volume's key; `None` if there is
     /// none.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be read.
     pub fn receipt(
         &self,
         volume: VolumeId,
@@ -295,9 +292,6 @@ impl Spool {
     }
 
     /// Returns the versions of a volume's key that have receipts, in ascending order.
-    ///
-    /// # Errors
-    /// Fails if the directory cannot be read.
     pub fn receipts_of(&self, volume: VolumeId) -> Result<Vec<KeyVersion>, SpoolError> {
         let prefix = format!("{volume}.");
         let mut versions: Vec<KeyVersion> = self

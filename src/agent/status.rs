@@ -172,9 +172,6 @@ impl Status {
     }
 
     /// Saves the agent's status to `status.json` in the state directory.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be written.
     pub fn write(&self, state_dir: &Path) -> io::Result<()> {
         file(state_dir).write(self)
     }

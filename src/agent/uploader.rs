@@ -62,9 +62,6 @@ pub trait Servers {
     }
 
     /// Fails if it is known without a call that no server would accept a key now.
-    ///
-    /// # Errors
-    /// Returns the reason why calls are not possible.
     fn check_available(&self) -> Result<(), ClientError> {
         Ok(())
     }

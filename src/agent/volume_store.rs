@@ -196,9 +196,6 @@ pub struct VolumeStateStore {
 
 impl VolumeStateStore {
     /// Loads the records. An unreadable record is logged and treated as lost.
-    ///
-    /// # Errors
-    /// Fails if the directory cannot be created or read.
     pub fn open(fs: impl Into<Fs>, dir: &Path) -> io::Result<Self> {
         let fs = fs.into();
         fs.create_dir_all(dir)?;

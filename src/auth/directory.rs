@@ -69,9 +69,6 @@ pub struct FoundAccount {
 
 impl Directory {
     /// Creates a client that trusts the CAs, or the controllers' own certificates, in `ca`.
-    ///
-    /// # Errors
-    /// Fails if none of the certificates is usable.
     pub fn new(rules: DirectoryRules, ca: Vec<CertificateDer<'static>>) -> Result<Self, TlsError> {
         let trust = directory::Trust::Cas(ca);
         let tls = directory::config(&trust).ok_or(CertificateError::NotACa)?;
@@ -85,9 +82,6 @@ impl Directory {
     }
 
     /// Looks up an account at the first controller that answers. Returns `None` if there is none.
-    ///
-    /// # Errors
-    /// Fails if no controller answers.
     pub async fn find(
         &self,
         query: AccountQuery<'_>,
@@ -144,9 +138,6 @@ impl Directory {
 impl FoundAccount {
     /// Binds as the account. A failure is not repeated at another controller, because the first may
     /// already have counted the password.
-    ///
-    /// # Errors
-    /// Fails if the controller does not answer.
     pub async fn check_password(
         &mut self,
         password: &str,

@@ -77,9 +77,6 @@ impl std::fmt::Debug for Fetcher {
 
 impl Fetcher {
     /// Creates an HTTPS client that trusts the CAs in `roots`. `timeout` covers each whole request.
-    ///
-    /// # Errors
-    /// Fails if none of the certificates is usable.
     pub fn new(roots: &[CertificateDer<'static>], timeout: Duration) -> Result<Self, TlsError> {
         let options =
             FetchOptions { connect_timeout: timeout, request_timeout: timeout, keep_alive: false };
@@ -87,9 +84,6 @@ impl Fetcher {
     }
 
     /// Creates a client with the given TLS configuration, which must not offer HTTP/2.
-    ///
-    /// # Errors
-    /// Fails if `reqwest` rejects the TLS configuration.
     pub fn with_tls(tls: &ClientConfig, options: FetchOptions) -> Result<Self, TlsError> {
         let mut builder = reqwest::Client::builder()
             .tls_backend_preconfigured(tls.clone())
@@ -124,9 +118,6 @@ impl Fetcher {
     }
 
     /// Sends a GET request and returns a body of at most `max_bytes` bytes.
-    ///
-    /// # Errors
-    /// Fails unless such a response arrives in time with status 200.
     pub async fn get(&self, url: &str, max_bytes: usize) -> Result<Bytes, FetchError> {
         let request = Request::builder().method(Method::GET).header(ACCEPT, JSON);
         let response = self.send(url, request, Bytes::new(), max_bytes).await?;
@@ -138,9 +129,6 @@ impl Fetcher {
 
     /// Sends a request to an `https://` URL and reads a body of at most `max_bytes` bytes. A
     /// redirect is returned like any other response.
-    ///
-    /// # Errors
-    /// Fails if no such response arrives in time.
     pub async fn send(
         &self,
         url: &str,
@@ -169,9 +157,6 @@ impl Fetcher {
 
     /// Sends a request and returns the response body as a stream, which has no time or size limit.
     /// Also accepts `http://` URLs, which never use a proxy.
-    ///
-    /// # Errors
-    /// Fails if the response headers do not arrive in time.
     pub async fn stream<B>(
         &self,
         request: Request<B>,

@@ -325,9 +325,6 @@ impl Caller {
 }
 
 /// Authenticates the peer of a connection by its certificate chain.
-///
-/// # Errors
-/// Fails if the chain does not establish an identity.
 pub fn identify(
     peer: &PeerCertificates,
     authorities: &Authorities,
@@ -363,9 +360,6 @@ pub fn identify(
 
 /// Calls [`identify`] once per connection, and again after the CAs are replaced. Other calls return
 /// the cached result after checking that the certificate is still valid.
-///
-/// # Errors
-/// Returns the errors of [`identify`], or [`IdentityError::Expired`].
 pub fn identify_cached(
     peer: &PeerCertificates,
     authorities: &Authorities,

@@ -84,9 +84,6 @@ impl Permit {
     }
 
     /// Repeats the authorisation with the caller's current roles.
-    ///
-    /// # Errors
-    /// Returns [`Denied`] if the caller is no longer authorised.
     pub fn check(&self, roles: &BTreeSet<Role>) -> Result<(), Denied> {
         decide(self.actor(), (self.operation, self.device), roles)
     }
@@ -95,9 +92,6 @@ impl Permit {
 /// Decides whether a caller with `roles` may perform an operation, on the device that the request
 /// names if that is relevant. The certificate's validity ([`Caller::check_valid`]) and the
 /// deny-list must be checked beforehand.
-///
-/// # Errors
-/// Returns [`Denied`] with the reason.
 pub fn authorize(
     caller: &Caller,
     (operation, device): (Operation, Option<DeviceId>),

@@ -82,9 +82,6 @@ pub struct ConnectionArgs {
 
 impl ConnectionArgs {
     /// Returns the client options, including the caller's credentials.
-    ///
-    /// # Errors
-    /// Fails if a flag is missing or malformed, or the user's certificate has expired.
     pub fn options(&self) -> Result<ClientOptions, CliError> {
         let options = self.anonymous_options()?;
         self.refuse_expired()?;
@@ -136,9 +133,6 @@ impl ConnectionArgs {
     }
 
     /// Returns the client options without any credentials.
-    ///
-    /// # Errors
-    /// Fails if a flag is missing or malformed.
     pub fn anonymous_options(&self) -> Result<ClientOptions, CliError> {
         let addr = self.addr.as_deref().ok_or_else(|| missing("--addr", "HOLDFAST_ADDR"))?;
         let ca = self.cacert.clone().ok_or_else(|| missing("--cacert", "HOLDFAST_CACERT"))?;
@@ -154,17 +148,11 @@ impl ConnectionArgs {
     }
 
     /// Creates a client that contacts only the server at `address`.
-    ///
-    /// # Errors
-    /// Fails if a flag is missing, the address is invalid, or a file cannot be read.
     pub(crate) fn client_of(&self, address: &str) -> Result<Client, CliError> {
         Self { addr: Some(address.to_owned()), ..self.clone() }.client()
     }
 
     /// Creates a client for the configured servers, with the caller's credentials.
-    ///
-    /// # Errors
-    /// Fails if a flag is missing or a file cannot be read.
     pub fn client(&self) -> Result<Client, CliError> {
         Ok(Client::open(self.options()?)?)
     }

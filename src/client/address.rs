@@ -14,9 +14,6 @@ pub struct Address {
 
 impl Address {
     /// Parses `host:port,host:port,...`.
-    ///
-    /// # Errors
-    /// Fails if the list is empty or an entry is not `host:port`.
     pub fn parse_list(text: &str) -> Result<Vec<Self>, FieldError> {
         let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
         let addresses = parts.map(str::parse).collect::<Result<Vec<Self>, FieldError>>()?;

@@ -11,9 +11,6 @@ use super::{Client, new_request_id};
 
 impl Client {
     /// Grants a user a role for all devices. Returns whether the grant changed.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an administrator or no server responds.
     pub async fn grant(&self, operator: &OperatorName, role: Role) -> Result<bool, ClientError> {
         self.grant_for(operator, role, &DeviceScope::ALL).await
     }
@@ -22,8 +19,7 @@ impl Client {
     /// that role. Returns whether the grant changed.
     ///
     /// # Errors
-    /// Fails if the caller is not an administrator, the role cannot be limited to devices, or no
-    /// server responds.
+    /// Fails if the role cannot be limited to devices.
     pub async fn grant_for(
         &self,
         operator: &OperatorName,
@@ -47,8 +43,7 @@ impl Client {
     /// Revokes a role. Returns whether the user had the role.
     ///
     /// # Errors
-    /// Fails if the caller is not an administrator, the grant is the last administrator's, or no
-    /// server responds.
+    /// Fails if the grant is the last administrator's.
     pub async fn revoke(&self, operator: &OperatorName, role: Role) -> Result<bool, ClientError> {
         let message = v1::RevokeRoleRequest {
             request_id: new_request_id(),
@@ -64,9 +59,6 @@ impl Client {
     }
 
     /// Returns all role grants, following pagination.
-    ///
-    /// # Errors
-    /// Fails if the caller may not read grants or no server responds.
     pub async fn grants(&self) -> Result<Vec<v1::Grant>, ClientError> {
         pages::all(|page_token| async move {
             let message = v1::ListGrantsRequest { page_size: PAGE_SIZE, page_token };
@@ -81,9 +73,6 @@ impl Client {
 
     /// Confirms that the deny-list entries, role revocations and seals that a restore undid have
     /// been repeated. Returns whether the confirmation was still outstanding.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an administrator or no server responds.
     pub async fn confirm_restore(&self) -> Result<bool, ClientError> {
         let message = v1::ConfirmRestoreRequest { request_id: new_request_id() };
         let answer = self
@@ -97,8 +86,7 @@ impl Client {
     /// Adds an identity or a certificate to the deny-list. Returns whether the entry is new.
     ///
     /// # Errors
-    /// Fails if the caller is not an administrator, no administrator or no quorum would be left, or
-    /// no server responds.
+    /// Fails if no administrator or no quorum would be left.
     pub async fn deny(&self, subject: &DenialSubject, reason: &str) -> Result<bool, ClientError> {
         let message = v1::DenyCertificateRequest {
             request_id: new_request_id(),
@@ -114,9 +102,6 @@ impl Client {
     }
 
     /// Removes an identity or a certificate from the deny-list. Returns whether it was listed.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an administrator or no server responds.
     pub async fn allow(&self, subject: &DenialSubject) -> Result<bool, ClientError> {
         let message = v1::AllowCertificateRequest {
             request_id: new_request_id(),
@@ -131,9 +116,6 @@ impl Client {
     }
 
     /// Returns the whole deny-list, following pagination.
-    ///
-    /// # Errors
-    /// Fails if the caller may not read the deny-list or no server responds.
     pub async fn denials(&self) -> Result<Vec<v1::Denial>, ClientError> {
         pages::all(|page_token| async move {
             let message = v1::ListDenialsRequest { page_size: PAGE_SIZE, page_token };

@@ -90,9 +90,6 @@ impl Client {
     }
 
     /// Returns the head of the audit log: the sequence number and hash of its newest record.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an auditor or no server responds.
     pub async fn audit_head(&self, stale: bool) -> Result<v1::GetHeadResponse, ClientError> {
         self.read(&v1::GetHeadRequest { stale }, |channel, request| async move {
             AuditServiceClient::new(channel).get_head(request).await
@@ -106,7 +103,7 @@ impl Client {
     /// pinned CA.
     ///
     /// # Errors
-    /// Fails if the caller is not an auditor, no server responds, or the signature does not verify.
+    /// Fails if the signature does not verify.
     pub async fn audit_checkpoint(&self, stale: bool) -> Result<Checkpoint, ClientError> {
         let answer = self.audit_head(stale).await?;
         let message = wire::present(answer.checkpoint, "checkpoint")?;
@@ -136,9 +133,6 @@ impl AuditListing {
 
     /// Creates a verifier for the first batch of an unfiltered listing, which begins after the
     /// archived records.
-    ///
-    /// # Errors
-    /// Fails if the server's hash of the newest archived record is malformed.
     pub fn verifier(&self) -> Result<ChainVerifier, ClientError> {
         let Some(archived) = &self.archived else { return Ok(ChainVerifier::new()) };
         let hash = archived.hash.as_ref().try_into().map_err(|_| {
@@ -149,9 +143,6 @@ impl AuditListing {
 
     /// Returns the next batch of audit records, or `None` at the end of the listing. Reopens the
     /// stream if it breaks.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an auditor or no server can resume the listing.
     pub async fn next(&mut self) -> Result<Option<Vec<v1::AuditRecord>>, ClientError> {
         loop {
             let mut stream = match self.stream.take() {

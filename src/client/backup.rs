@@ -19,10 +19,6 @@ pub struct IncomingBackup {
 impl Client {
     /// Requests a backup of the cluster's state. A partial download is not a backup and cannot be
     /// resumed.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an administrator, no quorum records the call, or the server
-    /// cannot take a snapshot.
     pub async fn create_backup(&self) -> Result<IncomingBackup, ClientError> {
         let request = v1::CreateBackupRequest { request_id: new_request_id() };
         let open = |channel, request| async move {
@@ -35,9 +31,6 @@ impl Client {
     }
 
     /// Records that the restore of the backup with this file name was rehearsed successfully.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an administrator or no server responds.
     pub async fn record_rehearsal(&self, backup: String) -> Result<(), ClientError> {
         let message = v1::RecordRehearsalRequest { request_id: new_request_id(), backup };
         let send = |channel, request| async move {
@@ -57,9 +50,6 @@ impl Client {
 
 impl IncomingBackup {
     /// Returns the next bytes of the backup file, or `None` at the end.
-    ///
-    /// # Errors
-    /// Fails if the server stopped or the connection broke.
     pub async fn next(&mut self) -> Result<Option<bytes::Bytes>, ClientError> {
         let piece =
             self.chunks.message().await.map_err(|status| self.client.read_stream_error(&status))?;

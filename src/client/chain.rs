@@ -87,9 +87,6 @@ impl ChainVerifier {
 
     /// Checks that the verified audit records end at the head that a server reported, and returns
     /// that position.
-    ///
-    /// # Errors
-    /// Fails if the hash chain ends elsewhere.
     pub fn finish(&self, head: &v1::AuditHead) -> Result<AuditPosition, ClientError> {
         if self.head.sequence == head.sequence && self.head.hash.as_slice() == head.hash.as_ref() {
             return Ok(self.head);

@@ -16,9 +16,6 @@ impl ClientError {
 
 impl Client {
     /// Returns all administrative changes that are still pending, ordered by change id.
-    ///
-    /// # Errors
-    /// Fails if the caller is neither an administrator nor an auditor, or no server responds.
     pub async fn pending_changes(&self) -> Result<Vec<v1::PendingChange>, ClientError> {
         pages::all(|page_token| async move {
             let message = v1::ListChangesRequest { page_size: PAGE_SIZE, page_token };
@@ -34,8 +31,7 @@ impl Client {
     /// Approves and applies a pending change that another administrator has proposed.
     ///
     /// # Errors
-    /// Fails if the caller is not an administrator or is the proposer, the change is not pending,
-    /// or no server responds.
+    /// Fails if the caller is the proposer.
     pub async fn approve_change(&self, change_id: u64) -> Result<(), ClientError> {
         let message = v1::ApproveChangeRequest { request_id: new_request_id(), change_id };
         self.call(&message, |channel, request| async move {
@@ -46,10 +42,6 @@ impl Client {
     }
 
     /// Cancels a pending administrative change, so that it is never applied.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an administrator, the change is not pending, or no server
-    /// responds.
     pub async fn cancel_change(&self, change_id: u64) -> Result<(), ClientError> {
         let message = v1::CancelChangeRequest { request_id: new_request_id(), change_id };
         self.call(&message, |channel, request| async move {

@@ -28,9 +28,6 @@ impl Client {
     }
 
     /// Initialises a cluster from nodes that have never been part of one.
-    ///
-    /// # Errors
-    /// Fails if the cluster is already initialised, a node is unreachable, or no server responds.
     pub async fn init_cluster(
         &self,
         nodes: Vec<v1::NodeSpec>,
@@ -42,10 +39,6 @@ impl Client {
 
     /// Initialises a cluster whose root key is split into key shares. The call is idempotent for
     /// the same root key.
-    ///
-    /// # Errors
-    /// Fails if the cluster is already initialised with another root key, a node is unreachable, or
-    /// no server responds.
     pub async fn init_split_cluster(
         &self,
         nodes: Vec<v1::NodeSpec>,
@@ -86,9 +79,6 @@ impl Client {
 
     /// Returns the responding node's status. With `all_members`, also returns each member's status
     /// or the reason why it is missing.
-    ///
-    /// # Errors
-    /// Fails if the caller is not authorised or no server responds.
     pub async fn status(&self, all_members: bool) -> Result<v1::GetStatusResponse, ClientError> {
         self.read(&v1::GetStatusRequest { all_members }, |channel, request| async move {
             ClusterServiceClient::new(channel).get_status(request).await
@@ -100,8 +90,7 @@ impl Client {
     /// fingerprint. The cluster denies the certificate until [`Client::allow`].
     ///
     /// # Errors
-    /// Fails if the caller is not an administrator, the cluster is sealed, a present or former
-    /// member has the node id, or no server responds.
+    /// Fails if the cluster is sealed, or a present or former member has the node id.
     pub async fn admit_node(
         &self,
         node: NodeId,
@@ -123,8 +112,7 @@ impl Client {
     /// Adds a learner: a node that receives the log but does not vote.
     ///
     /// # Errors
-    /// Fails if the caller is not an administrator, the node is not new or is unreachable, or no
-    /// server responds.
+    /// Fails if the node is not new or is unreachable.
     pub async fn add_learner(
         &self,
         node: v1::NodeSpec,
@@ -139,8 +127,7 @@ impl Client {
     /// Promotes a learner to a voter.
     ///
     /// # Errors
-    /// Fails if the caller is not an administrator, the node has not caught up, or no server
-    /// responds.
+    /// Fails if the node has not caught up.
     pub async fn promote(&self, node: NodeId) -> Result<v1::PromoteNodeResponse, ClientError> {
         let message = v1::PromoteNodeRequest { request_id: new_request_id(), node_id: node.get() };
         self.call_with(self.membership_change_timeouts(), &message, |channel, request| async move {
@@ -150,9 +137,6 @@ impl Client {
     }
 
     /// Removes a node from the cluster permanently.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an administrator, the node does not exist, or no server responds.
     pub async fn remove_node(&self, node: NodeId) -> Result<v1::RemoveNodeResponse, ClientError> {
         let message = v1::RemoveNodeRequest { request_id: new_request_id(), node_id: node.get() };
         self.call_with(self.membership_change_timeouts(), &message, |channel, request| async move {
@@ -163,9 +147,6 @@ impl Client {
 
     /// Transfers leadership to `to`, or to the most up-to-date voter if `to` is `None`. Returns the
     /// new leader.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an administrator, the node is not a voter, or no server responds.
     pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<NodeId, ClientError> {
         let message = v1::TransferLeadershipRequest {
             request_id: new_request_id(),

@@ -13,9 +13,6 @@ use super::{Client, new_request_id};
 impl Client {
     /// Replaces the calling device's compliance report. Generates a request id if the message has
     /// none.
-    ///
-    /// # Errors
-    /// Fails if a field is malformed, the device is not the caller, or no server responds.
     pub async fn report_compliance(
         &self,
         mut report: v1::ReportComplianceRequest,
@@ -31,9 +28,6 @@ impl Client {
 
     /// Confirms that the calling device's last report is still accurate. `digest` is the one in the
     /// last response. Returns `None` if the servers need a full report.
-    ///
-    /// # Errors
-    /// Fails if the device is not the caller, or no server responds.
     pub async fn check_in(
         &self,
         device_id: &str,
@@ -50,8 +44,7 @@ impl Client {
     /// whether the policy changed.
     ///
     /// # Errors
-    /// Fails if the policy is malformed, it was changed concurrently, the caller is not an
-    /// administrator, or no server responds.
+    /// Fails if the policy was changed concurrently.
     pub async fn set_compliance_policy(
         &self,
         replaces: u64,
@@ -72,9 +65,6 @@ impl Client {
 
     /// Returns the retained versions of the compliance policy, newest first, or only the newest.
     /// The result is empty if no policy has been set.
-    ///
-    /// # Errors
-    /// Fails if the caller may not read the policy or no server responds.
     pub async fn compliance_policies(
         &self,
         latest_only: bool,
@@ -94,9 +84,6 @@ impl Client {
 
     /// Requests an exemption from the compliance policy. `device` is required unless the subject is
     /// a user. Returns whether the request is new.
-    ///
-    /// # Errors
-    /// Fails if the caller is not authorised or no server responds.
     pub async fn request_exemption(
         &self,
         subject: &ExemptionSubject,
@@ -120,9 +107,6 @@ impl Client {
 
     /// Approves an exemption from the compliance policy for `days` days, or denies it if `days` is
     /// `None`. `device` is `None` exactly if the subject is a user.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an administrator or no server responds.
     pub async fn decide_exemption(
         &self,
         subject: &ExemptionSubject,
@@ -146,9 +130,6 @@ impl Client {
     }
 
     /// Returns all exemptions from the compliance policy, ordered by user.
-    ///
-    /// # Errors
-    /// Fails if the caller may not read exemptions or no server responds.
     pub async fn exemptions(&self) -> Result<Vec<v1::Exemption>, ClientError> {
         pages::all(|page_token| async move {
             let message = v1::ListExemptionsRequest { page_size: PAGE_SIZE, page_token };

@@ -11,9 +11,6 @@ use super::{Client, new_request_id};
 impl Client {
     /// Returns the signed evidence about a device, which the caller must verify. The request is
     /// audited.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an auditor, the device is unknown, or no server responds.
     pub async fn device_evidence(&self, device: DeviceId) -> Result<DeviceEvidence, ClientError> {
         let (request_id, device_id) = (new_request_id(), device.to_string());
         let message = v1::GetDeviceEvidenceRequest { request_id, device_id };
@@ -25,10 +22,6 @@ impl Client {
     }
 
     /// Retires a device. Its keys stay, and it leaves the compliance figures until it checks in.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an administrator, the device is unknown or is retired already,
-    /// or no server responds.
     pub async fn retire_device(&self, device: DeviceId, reason: &str) -> Result<(), ClientError> {
         let message = v1::RetireDeviceRequest {
             request_id: new_request_id(),
@@ -43,10 +36,6 @@ impl Client {
     }
 
     /// Marks a device as lost: its agent is refused, and each disclosure needs an approval.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an administrator, the device is unknown or is lost already,
-    /// or no server responds.
     pub async fn mark_device_lost(
         &self,
         device: DeviceId,
@@ -67,8 +56,7 @@ impl Client {
     /// Proposes to remove the lost mark of a device, and to rotate its keys.
     ///
     /// # Errors
-    /// Fails if the caller is not an administrator, the device is unknown or is not lost,
-    /// or no server responds. Otherwise [`ClientError::is_pending`] is true.
+    /// An accepted request becomes a pending change: [`ClientError::is_pending`] is true.
     pub async fn mark_device_found(
         &self,
         device: DeviceId,
@@ -87,11 +75,6 @@ impl Client {
     }
 
     /// Places a device under a legal hold, which blocks self-service, erasure and deletion.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an administrator, the device is unknown or is under a hold
-    /// already,
-    /// or no server responds.
     pub async fn place_hold(&self, device: DeviceId, reason: &str) -> Result<(), ClientError> {
         let message = v1::PlaceHoldRequest {
             request_id: new_request_id(),
@@ -108,8 +91,7 @@ impl Client {
     /// Proposes to lift the legal hold of a device.
     ///
     /// # Errors
-    /// Fails if the caller is not an administrator, the device is unknown or is under no hold,
-    /// or no server responds. Otherwise [`ClientError::is_pending`] is true.
+    /// An accepted request becomes a pending change: [`ClientError::is_pending`] is true.
     pub async fn lift_hold(&self, device: DeviceId, reason: &str) -> Result<(), ClientError> {
         let message = v1::LiftHoldRequest {
             request_id: new_request_id(),

@@ -29,8 +29,7 @@ impl Client {
     /// Requests approval to disclose one key.
     ///
     /// # Errors
-    /// Fails if the key does not exist, the caller may not disclose it or has too many open
-    /// requests, or no server responds.
+    /// Fails if the caller has too many open requests.
     pub async fn request_approval(
         &self,
         approval: &ApprovalRequest,
@@ -53,8 +52,7 @@ impl Client {
     /// time, in milliseconds since the Unix epoch.
     ///
     /// # Errors
-    /// Fails if the caller is not authorised or is the requester, the request was already decided
-    /// or has expired, or no server responds.
+    /// Fails if the caller is the requester, or the request was already decided or has expired.
     pub async fn decide_approval(
         &self,
         approval: ApprovalId,
@@ -76,9 +74,6 @@ impl Client {
     }
 
     /// Returns all retained requests for approval to disclose a key, following pagination.
-    ///
-    /// # Errors
-    /// Fails if the caller may not read approvals or no server responds.
     pub async fn approvals(&self) -> Result<Vec<v1::Approval>, ClientError> {
         pages::all(|page_token| async move {
             let message = v1::ListApprovalsRequest { page_size: PAGE_SIZE, page_token };
@@ -92,9 +87,6 @@ impl Client {
     }
 
     /// Returns the current disclosure policy and whether quotas are lifted.
-    ///
-    /// # Errors
-    /// Fails if the caller has no role or no server responds.
     pub async fn disclosure_status(&self) -> Result<v1::GetDisclosureStatusResponse, ClientError> {
         self.read(&v1::GetDisclosureStatusRequest {}, |channel, request| async move {
             DisclosureServiceClient::new(channel).get_disclosure_status(request).await
@@ -106,8 +98,7 @@ impl Client {
     /// changed.
     ///
     /// # Errors
-    /// Fails if the caller is not an administrator, the policy was changed concurrently, or no
-    /// server responds.
+    /// Fails if the policy was changed concurrently.
     pub async fn set_disclosure_policy(
         &self,
         revision: u64,
@@ -128,10 +119,6 @@ impl Client {
 
     /// Proposes a mass recovery, which lifts the disclosure quotas for `duration`. Returns the
     /// proposal number, which a second administrator confirms.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an administrator, quotas are already lifted, or no server
-    /// responds.
     pub async fn propose_mass_recovery(
         &self,
         duration: Duration,
@@ -154,8 +141,7 @@ impl Client {
     /// disclosure quotas are lifted, in milliseconds since the Unix epoch.
     ///
     /// # Errors
-    /// Fails if the caller is not an administrator or is the proposer, the proposal does not exist,
-    /// or no server responds.
+    /// Fails if the caller is the proposer.
     pub async fn confirm_mass_recovery(&self, number: u64) -> Result<u64, ClientError> {
         let message = v1::ConfirmMassRecoveryRequest { request_id: new_request_id(), number };
         let answer = self
@@ -167,10 +153,6 @@ impl Client {
     }
 
     /// Ends a mass recovery early, or withdraws a proposal.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an administrator, no mass recovery has this number, or no server
-    /// responds.
     pub async fn end_mass_recovery(&self, number: u64) -> Result<(), ClientError> {
         let message = v1::EndMassRecoveryRequest { request_id: new_request_id(), number };
         self.call(&message, |channel, request| async move {

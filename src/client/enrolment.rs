@@ -56,9 +56,6 @@ pub struct IssuedToken {
 
 impl Client {
     /// Obtains the key that decrypts the calling user's certificate for the current period.
-    ///
-    /// # Errors
-    /// Fails if the caller has no certificate or no role, or no server responds.
     pub async fn renewal_key(&self) -> Result<RenewalKey, ClientError> {
         let message = v1::GetRenewalKeyRequest { request_id: new_request_id() };
         let answer = self
@@ -75,8 +72,8 @@ impl Client {
     /// [`DEVICE_ID_SHARED`], if any.
     ///
     /// # Errors
-    /// Fails if the token does not admit the device, the response is not a certificate for this
-    /// key, or no server responds.
+    /// Fails if the token does not admit the device, or the response is not a certificate for this
+    /// key.
     pub async fn enrol(
         &self,
         token: &EnrolmentToken,
@@ -106,8 +103,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if it is too early to renew, other machines also use the device id
-    /// ([`DEVICE_ID_SHARED`]), the response is not a certificate for this key, or no server
-    /// responds.
+    /// ([`DEVICE_ID_SHARED`]), or the response is not a certificate for this key.
     pub async fn renew_certificate(
         &self,
         device: DeviceId,
@@ -122,8 +118,7 @@ impl Client {
     /// the same `key`, so this call also recovers the lost response to such a renewal.
     ///
     /// # Errors
-    /// Fails if the servers refuse the renewal, the response is not a certificate for this key, or
-    /// no server responds.
+    /// Fails if the response is not a certificate for this key.
     pub async fn renew_expired_certificate(
         &self,
         device: DeviceId,
@@ -151,8 +146,8 @@ impl Client {
     /// certificate of an id that other machines also use.
     ///
     /// # Errors
-    /// Fails if the old id is not shared, another machine has the new id, the response is not a
-    /// certificate for this key, or no server responds.
+    /// Fails if the old id is not shared, another machine has the new id, or the response is not a
+    /// certificate for this key.
     pub async fn leave_shared_id(
         &self,
         own: DeviceId,
@@ -185,8 +180,7 @@ impl Client {
     /// Creates the device CA with this number.
     ///
     /// # Errors
-    /// Fails if the caller is not an administrator, the number is not the next in sequence, the
-    /// server is sealed, or no server responds.
+    /// Fails if the number is not the next in sequence.
     pub async fn create_agent_ca(&self, number: u32) -> Result<v1::AgentCa, ClientError> {
         let message = v1::CreateAgentCaRequest { request_id: new_request_id(), number };
         let answer = self
@@ -198,9 +192,6 @@ impl Client {
     }
 
     /// Returns the device CAs, oldest first.
-    ///
-    /// # Errors
-    /// Fails if the caller may not read the CAs or no server responds.
     pub async fn agent_cas(&self) -> Result<Vec<v1::AgentCa>, ClientError> {
         let message = v1::ListAgentCasRequest {};
         let answer = self
@@ -213,9 +204,6 @@ impl Client {
 
     /// Issues an enrolment token without sending its secret. The set-up file gets this client's
     /// pinned node CA.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an administrator, a value is out of range, or no server responds.
     pub async fn issue_token(&self, new: NewToken) -> Result<IssuedToken, ClientError> {
         use v1::issue_token_request::Binding;
         let binding = match &new.binding {
@@ -242,10 +230,6 @@ impl Client {
     }
 
     /// Revokes an enrolment token. Returns false if it was already revoked.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an administrator, the token does not exist, or no server
-    /// responds.
     pub async fn revoke_token(&self, token: TokenId) -> Result<bool, ClientError> {
         let message =
             v1::RevokeTokenRequest { request_id: new_request_id(), token_id: token.to_string() };
@@ -258,9 +242,6 @@ impl Client {
     }
 
     /// Returns all enrolment tokens, following pagination.
-    ///
-    /// # Errors
-    /// Fails if the caller may not read tokens or no server responds.
     pub async fn tokens(&self) -> Result<Vec<v1::EnrolmentToken>, ClientError> {
         pages::all(|page_token| async move {
             let message = v1::ListTokensRequest { page_size: PAGE_SIZE, page_token };

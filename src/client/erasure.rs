@@ -12,8 +12,7 @@ impl Client {
     ///
     /// # Errors
     /// An accepted request fails with [`ClientError::is_pending`], because it always becomes a
-    /// pending change. The call also fails if the caller is not an administrator, the user or a
-    /// login is unknown, a login still has a role, or no server responds.
+    /// pending change. The call is refused while a login of the user still has a role.
     pub async fn erase_user(
         &self,
         user: &User,
@@ -34,9 +33,6 @@ impl Client {
     }
 
     /// Returns the last 100 erasures with their progress, oldest first.
-    ///
-    /// # Errors
-    /// Fails if the caller is neither an administrator nor an auditor, or no server responds.
     pub async fn erasures(&self) -> Result<Vec<v1::Erasure>, ClientError> {
         let answer = self.read(&v1::ListErasuresRequest {}, |channel, request| async move {
             ErasureServiceClient::new(channel).list_erasures(request).await

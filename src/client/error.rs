@@ -131,6 +131,10 @@ const fn kind_of(code: Code) -> ErrorKind {
 }
 
 /// The error of a client call.
+///
+/// Every call fails with [`Self::Unreachable`] if no server responds. It fails with
+/// [`Self::Refused`] if the caller lacks the required role or scope, a value is invalid, or the
+/// request names something that does not exist or is in the wrong state.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// A server returned an error.

@@ -92,9 +92,6 @@ pub struct SealedEscrow {
 impl SealedEscrow {
     /// Encrypts a recovery key, and its key package if there is one, to the escrow key. Nothing is
     /// sent.
-    ///
-    /// # Errors
-    /// Fails if a value is out of range or encryption fails.
     pub fn seal(
         to: &EscrowKey,
         escrow: &NewEscrow,
@@ -235,8 +232,7 @@ impl Client {
     /// Returns the cached escrow key, or fetches and verifies it.
     ///
     /// # Errors
-    /// Fails if no server responds, or the key is not signed by the cluster's signer under the
-    /// pinned CA.
+    /// Fails if the key is not signed by the cluster's signer under the pinned CA.
     pub async fn escrow_key(&self) -> Result<EscrowKey, ClientError> {
         let known = self.inner.escrow_key.lock().clone();
         match known {
@@ -246,9 +242,6 @@ impl Client {
     }
 
     /// Fetches and verifies the current escrow key, replacing the cached one.
-    ///
-    /// # Errors
-    /// The same as [`Client::escrow_key`].
     pub async fn refresh_escrow_key(&self) -> Result<EscrowKey, ClientError> {
         let answer = self
             .read(&v1::GetEscrowKeyRequest {}, |channel, request| async move {
@@ -298,9 +291,6 @@ impl Client {
 
     /// Encrypts a recovery key to the cluster's escrow key. The only request sent is for the escrow
     /// key.
-    ///
-    /// # Errors
-    /// Fails if the escrow key is unavailable or does not verify, or a value is out of range.
     pub async fn seal(
         &self,
         escrow: &NewEscrow,
@@ -314,7 +304,7 @@ impl Client {
     /// returns the same receipt.
     ///
     /// # Errors
-    /// Fails if the request is refused, no server responds, or the receipt does not verify.
+    /// Fails if the receipt does not verify.
     pub async fn send(&self, sealed: &SealedEscrow) -> Result<Receipt, ClientError> {
         let answer = self
             .call(sealed.message(), |channel, request| async move {
@@ -330,7 +320,7 @@ impl Client {
     /// fetches the escrow key again and re-encrypts the recovery key as a new request.
     ///
     /// # Errors
-    /// Fails if the request is refused, no server responds, or the receipt does not verify.
+    /// Fails if the receipt does not verify.
     pub async fn escrow(
         &self,
         escrow: &NewEscrow,

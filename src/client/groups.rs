@@ -10,10 +10,6 @@ use super::{Client, new_request_id};
 
 impl Client {
     /// Adds a device to a group. Returns false if it was already a member.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an administrator, the device is in too many groups, or no server
-    /// responds.
     pub async fn add_to_group(
         &self,
         device: DeviceId,
@@ -33,9 +29,6 @@ impl Client {
     }
 
     /// Removes a device from a group. Returns whether it was a member.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an administrator or no server responds.
     pub async fn remove_from_group(
         &self,
         device: DeviceId,
@@ -56,10 +49,6 @@ impl Client {
 
     /// Orders a device to rotate the recovery key of one volume, or of all volumes. Returns whether
     /// the order is new.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an administrator, the device or volume does not exist, or no
-    /// server responds.
     pub async fn order_rotation(
         &self,
         device: DeviceId,
@@ -80,9 +69,6 @@ impl Client {
 
     /// Returns the imported devices that are known only by host name, each paired with a reporting
     /// device of the same name.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an administrator or no server responds.
     pub async fn host_name_matches(&self) -> Result<Vec<v1::Namesake>, ClientError> {
         pages::all(|page_token| async move {
             let message = v1::ListNamesakesRequest { page_size: 0, page_token };
@@ -96,9 +82,6 @@ impl Client {
     }
 
     /// Returns a device's groups in ascending order.
-    ///
-    /// # Errors
-    /// Fails if the caller may not read them or no server responds.
     pub async fn device_groups(&self, device: DeviceId) -> Result<Vec<String>, ClientError> {
         let message = v1::ListDeviceGroupsRequest { device_id: device.to_string() };
         let answer = self
@@ -111,9 +94,6 @@ impl Client {
 
     /// Returns a device and its volumes. With `stale`, the called node serves its local state
     /// without contacting the cluster.
-    ///
-    /// # Errors
-    /// Fails if the device does not exist, the caller may not read it, or no server responds.
     pub async fn device(
         &self,
         device: DeviceId,
@@ -128,9 +108,6 @@ impl Client {
 
     /// Returns a page of the devices in the caller's scope. `page_token` is empty for the first
     /// page.
-    ///
-    /// # Errors
-    /// Fails if the caller may not read devices or no server responds.
     pub async fn devices(
         &self,
         page_size: u32,
@@ -147,9 +124,6 @@ impl Client {
     }
 
     /// Returns all devices in the caller's scope that match a search term.
-    ///
-    /// # Errors
-    /// Fails if the caller may not read devices or no server responds.
     pub async fn search_devices(&self, term: &SearchTerm) -> Result<Vec<v1::Device>, ClientError> {
         pages::all(|page_token| async move {
             let search = term.to_string();
@@ -161,9 +135,6 @@ impl Client {
     }
 
     /// Returns the page of devices that `message` requests, which may be limited to a group.
-    ///
-    /// # Errors
-    /// Fails if the caller may not read devices or no server responds.
     pub async fn devices_page(
         &self,
         message: v1::ListDevicesRequest,

@@ -81,8 +81,7 @@ impl Client {
     /// for each. A dry run returns the outcomes without storing anything.
     ///
     /// # Errors
-    /// Fails if the caller may not import, a value is out of range, or no server responds. Keys
-    /// stored before the failure remain, and the next attempt recognises them.
+    /// Keys stored before a failure remain, and the next attempt recognises them.
     pub async fn import(
         &self,
         keys: Arc<Vec<NewImport>>,
@@ -114,9 +113,6 @@ impl Client {
     }
 
     /// Returns those of `ids` that were neither imported nor deleted.
-    ///
-    /// # Errors
-    /// Fails if the caller may not import, or no server responds.
     pub async fn missing_imports(
         &self,
         ids: &[ProtectorId],
@@ -140,9 +136,6 @@ impl Client {
     }
 
     /// Reports the result of a pass of `holdfast sync`.
-    ///
-    /// # Errors
-    /// Fails if the caller may not import, or no server responds.
     pub async fn report_sync(&self, report: v1::SyncReport) -> Result<(), ClientError> {
         let message = v1::ReportSyncRequest { request_id: new_request_id(), report: Some(report) };
         let answer = self.call(&message, |channel, request| async move {
@@ -152,9 +145,6 @@ impl Client {
     }
 
     /// Removes the statuses of a sync source.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an administrator, the source is unknown, or no server responds.
     pub async fn forget_sync(&self, source: String) -> Result<(), ClientError> {
         let message = v1::ForgetSyncRequest { request_id: new_request_id(), source };
         let answer = self.call(&message, |channel, request| async move {

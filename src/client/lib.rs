@@ -136,10 +136,6 @@ pub fn new_request_id() -> String {
 
 impl Client {
     /// Creates a client, reading the files that the options name. It connects on the first call.
-    ///
-    /// # Errors
-    /// Fails if a file cannot be read or is not a certificate or key, or an address has no valid
-    /// host name.
     pub fn open(options: ClientOptions) -> Result<Self, ClientError> {
         let anchors = Authority::from_pem_file("node", &options.ca).map_err(|error| {
             ClientError::File { path: options.ca.clone(), what: with_causes(&error) }

@@ -11,8 +11,7 @@ impl Client {
     /// Merges the device record `old` into the record `new`.
     ///
     /// # Errors
-    /// Fails if the caller is not an administrator, a device is unknown or is merged already, or no
-    /// server responds. Under dual control, [`ClientError::is_pending`] may be true.
+    /// Under dual control, [`ClientError::is_pending`] may be true.
     pub async fn merge_device(&self, old: DeviceId, new: DeviceId) -> Result<(), ClientError> {
         let message = v1::MergeDeviceRequest {
             request_id: new_request_id(),
@@ -28,8 +27,7 @@ impl Client {
     /// Proposes to undo the merge of the device record `old`.
     ///
     /// # Errors
-    /// Fails if the caller is not an administrator, the device is unknown or is not merged, or no
-    /// server responds. Otherwise [`ClientError::is_pending`] is true.
+    /// An accepted request becomes a pending change: [`ClientError::is_pending`] is true.
     pub async fn unmerge_device(&self, old: DeviceId) -> Result<(), ClientError> {
         let old_device_id = old.to_string();
         let message = v1::UnmergeDeviceRequest { request_id: new_request_id(), old_device_id };
@@ -43,8 +41,7 @@ impl Client {
     /// no device inherits through the volume any more.
     ///
     /// # Errors
-    /// Fails if the caller is not an administrator, nothing is inherited through the volume, or no
-    /// server responds. Otherwise [`ClientError::is_pending`] is true.
+    /// An accepted request becomes a pending change: [`ClientError::is_pending`] is true.
     pub async fn end_inheritance(
         &self,
         volume: VolumeId,

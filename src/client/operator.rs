@@ -16,9 +16,6 @@ impl Client {
     /// Returns whether the responding node can decrypt keys, and how the root key is split. To
     /// query a specific node, create the client with only its address. A caller that bases a
     /// decision on the result sets `confirmed`, so that a quorum confirms it.
-    ///
-    /// # Errors
-    /// Fails if the caller is not authorised or no server responds.
     pub async fn seal_status(
         &self,
         confirmed: bool,
@@ -31,9 +28,6 @@ impl Client {
 
     /// Submits a share of the root key to unseal a server. The client should have only one address,
     /// because each server needs its own shares.
-    ///
-    /// # Errors
-    /// Fails if the share is rejected, the caller has no role, or the server does not respond.
     pub async fn give_share(&self, share: &Share) -> Result<v1::GiveShareResponse, ClientError> {
         let text = share.expose_text();
         let message = v1::GiveShareRequest {
@@ -50,8 +44,8 @@ impl Client {
     /// greater than `above`. Returns the newest epoch and whether this call created it.
     ///
     /// # Errors
-    /// Fails if the caller is not an administrator, `current` is not the newest epoch, `choice` is
-    /// a downgrade that it does not allow, or no unsealed server responds.
+    /// Fails if `current` is not the newest epoch, or `choice` is a downgrade that it does not
+    /// allow.
     pub async fn rotate_escrow_key(
         &self,
         current: Epoch,
@@ -75,8 +69,7 @@ impl Client {
     /// whether the root key changed.
     ///
     /// # Errors
-    /// Fails if the caller is not an administrator, `current` is not the current root key, or no
-    /// server that has the root key responds.
+    /// Fails if `current` is not the current root key.
     pub async fn rekey(
         &self,
         current: &RootKey,
@@ -100,8 +93,7 @@ impl Client {
     /// although it may have expired since, so a server cannot substitute its own key.
     ///
     /// # Errors
-    /// Fails if the caller has no role, no server responds, or the pinned CA did not issue the
-    /// certificate.
+    /// Fails if the pinned CA did not issue the certificate.
     pub async fn escrow_signer(&self) -> Result<Leaf, ClientError> {
         let chain = self.seal_status(true).await?.signer_chain;
         verify_signer_chain(&self.inner.anchors, &chain)
@@ -110,10 +102,6 @@ impl Client {
 
     /// Installs a new certificate for the escrow signer's existing key. `signer_chain` is the
     /// certificate followed by its issuers, DER. Returns whether the certificate changed.
-    ///
-    /// # Errors
-    /// Fails if the certificate is rejected, the caller is not an administrator, or no server
-    /// responds.
     pub async fn renew_escrow_signer(&self, signer_chain: Vec<Bytes>) -> Result<bool, ClientError> {
         let message = v1::RenewEscrowSignerRequest { signer_chain };
         let answer = self
@@ -126,9 +114,6 @@ impl Client {
 
     /// Re-encrypts the next batch of stored recovery keys to the newest escrow key epoch.
     /// `page_token` is empty at first, and then comes from the previous response.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an administrator or no unsealed server responds.
     pub async fn reseal_keys(
         &self,
         page_token: &str,
@@ -142,9 +127,6 @@ impl Client {
 
     /// Seals all nodes, so that they cannot decrypt recovery keys. Returns false if the cluster was
     /// already sealed.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an administrator or no server responds.
     pub async fn seal_cluster(&self, reason: &str) -> Result<bool, ClientError> {
         let message =
             v1::SealClusterRequest { request_id: new_request_id(), reason: reason.to_owned() };
@@ -158,9 +140,6 @@ impl Client {
 
     /// Lifts the cluster-wide seal, which allows nodes to read the root key from their files again.
     /// Returns whether the cluster was sealed.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an administrator or no server responds.
     pub async fn unseal_cluster(&self) -> Result<bool, ClientError> {
         let message = v1::UnsealClusterRequest { request_id: new_request_id() };
         let answer = self

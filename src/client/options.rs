@@ -46,9 +46,6 @@ pub struct ClientOptions {
 impl ClientOptions {
     /// Creates client options for a comma-separated list of servers, with a deadline of 15 s per
     /// call and a timeout of 5 s per attempt.
-    ///
-    /// # Errors
-    /// Fails if the list is empty or an address is not `host:port`.
     pub fn new(addresses: &str, ca: impl Into<PathBuf>) -> Result<Self, FieldError> {
         Ok(Self {
             endpoints: Address::parse_list(addresses)?,

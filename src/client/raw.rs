@@ -67,9 +67,6 @@ impl EncodedEscrow {
     }
 
     /// Decodes the response to this escrow request, and verifies and returns its receipt.
-    ///
-    /// # Errors
-    /// Fails if the response is malformed or the receipt does not verify.
     pub fn check(
         &self,
         answer: Bytes,
@@ -86,9 +83,6 @@ impl EncodedEscrow {
 impl Client {
     /// Calls a gRPC method with a pre-encoded protobuf message, and returns the response without
     /// decoding it.
-    ///
-    /// # Errors
-    /// Fails if the request is refused or no server responds.
     pub async fn exchange(&self, method: Method, message: Bytes) -> Result<Bytes, ClientError> {
         self.call(&message, |channel, request: Request<Bytes>| async move {
             let mut grpc = tonic::client::Grpc::new(channel);

@@ -73,9 +73,6 @@ impl std::fmt::Debug for Disclosure {
 
 impl Client {
     /// Finds key versions, without their secrets. The search is audited.
-    ///
-    /// # Errors
-    /// Fails if the caller may not search or no server responds.
     pub async fn find_keys(&self, query: KeyQuery) -> Result<v1::FindKeysResponse, ClientError> {
         use v1::find_keys_request::Query;
         let query = match query {
@@ -97,9 +94,6 @@ impl Client {
 
     /// Returns all key versions that a device has ever escrowed, for one volume or all, without
     /// their secrets.
-    ///
-    /// # Errors
-    /// Fails if the caller may not read the device or no server responds.
     pub async fn key_history(
         &self,
         device: DeviceId,
@@ -124,8 +118,7 @@ impl Client {
     /// Discloses one key, after a quorum has committed the audit record.
     ///
     /// # Errors
-    /// Fails if the key does not exist, the caller is not authorised or has used up the quota, or
-    /// no server responds.
+    /// Fails if the caller has used up the quota.
     pub async fn disclose(
         &self,
         disclosure: &DisclosureRequest,
@@ -158,9 +151,6 @@ impl Client {
     }
 
     /// Returns the reason codes that a disclosure accepts.
-    ///
-    /// # Errors
-    /// Fails if no server responds.
     pub async fn reasons(&self) -> Result<Vec<v1::ReasonCode>, ClientError> {
         let answer = self
             .read(&v1::ListReasonsRequest {}, |channel, request| async move {

@@ -21,9 +21,6 @@ pub struct ReportStream {
 
 impl Client {
     /// Runs a report on a server, and returns the stream of its rows.
-    ///
-    /// # Errors
-    /// Fails if the report does not exist, the caller may not read it, or no server responds.
     pub async fn report(
         &self,
         message: &v1::RunReportRequest,
@@ -35,9 +32,6 @@ impl Client {
     }
 
     /// Runs the Recovery Audit report on a server, and returns the stream of its rows.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an auditor or no server responds.
     pub async fn recovery_audit(
         &self,
         message: &v1::RunRecoveryAuditRequest,
@@ -66,9 +60,6 @@ pub struct ExportStream {
 
 impl Client {
     /// Starts a streamed export of the tables that reports are built from.
-    ///
-    /// # Errors
-    /// Fails if the caller may not read all devices or no server responds.
     pub async fn export_reports(&self, stale: bool) -> Result<ExportStream, ClientError> {
         let message = v1::ExportReportsRequest { stale };
         let mut parts = self
@@ -86,9 +77,6 @@ impl Client {
 impl ExportStream {
     /// Returns the next batch of exported report data rows, which may be empty, or `None` at the
     /// end.
-    ///
-    /// # Errors
-    /// Fails if the stream ends prematurely.
     pub async fn next(&mut self) -> Result<Option<Vec<v1::ExportedLine>>, ClientError> {
         let part =
             self.parts.message().await.map_err(|status| self.client.read_stream_error(&status))?;
@@ -98,9 +86,6 @@ impl ExportStream {
 
 impl ReportStream {
     /// Returns the report's next batch of rows, which may be empty, or `None` at the end.
-    ///
-    /// # Errors
-    /// Fails if the stream ends prematurely.
     pub async fn next(&mut self) -> Result<Option<v1::RunReportResponse>, ClientError> {
         self.parts.try_next().await.map_err(|status| self.client.read_stream_error(&status))
     }

@@ -12,8 +12,7 @@ impl Client {
     /// Proposes to delete a retired device and all its keys.
     ///
     /// # Errors
-    /// Fails if the caller is not an administrator, the device may not be deleted, or no server
-    /// responds. Otherwise [`ClientError::is_pending`] is true.
+    /// An accepted request becomes a pending change: [`ClientError::is_pending`] is true.
     pub async fn delete_device(&self, device: DeviceId, reason: &str) -> Result<(), ClientError> {
         let message = v1::DeleteDeviceRequest {
             request_id: new_request_id(),
@@ -28,10 +27,6 @@ impl Client {
     }
 
     /// Cancels the scheduled deletion of a device.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an administrator, no deletion of the device is scheduled, or no
-    /// server responds.
     pub async fn cancel_deletion(&self, device: DeviceId) -> Result<(), ClientError> {
         let message = v1::CancelDeletionRequest {
             request_id: new_request_id(),
@@ -45,9 +40,6 @@ impl Client {
     }
 
     /// Returns all scheduled deletions, ordered by device id.
-    ///
-    /// # Errors
-    /// Fails if the caller is neither an administrator nor an auditor, or no server responds.
     pub async fn deletions(&self) -> Result<Vec<v1::ScheduledDeletion>, ClientError> {
         pages::all(|page_token| async move {
             let message = v1::ListDeletionsRequest { page_size: PAGE_SIZE, page_token };

@@ -14,9 +14,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Client {
     /// Returns all replicated settings with their current values.
-    ///
-    /// # Errors
-    /// Fails if the caller has no role that may read the cluster status, or no server responds.
     pub async fn settings(&self) -> Result<Vec<v1::Setting>, ClientError> {
         let answer = self.read(&v1::ListSettingsRequest {}, |channel, request| async move {
             SettingsServiceClient::new(channel).list_settings(request).await
@@ -28,8 +25,7 @@ impl Client {
     /// Each change is a name and a value; an empty value removes a setting.
     ///
     /// # Errors
-    /// Fails if the caller is not an administrator, a value is invalid, or no server responds. If
-    /// the change loosens a control, [`ClientError::is_pending`] is true.
+    /// If the change loosens a control, [`ClientError::is_pending`] is true.
     pub async fn set_settings(
         &self,
         changes: &[(String, String)],
@@ -49,9 +45,6 @@ impl Client {
 
     /// Waits for at most `timeout` until every reachable server has applied this revision of the
     /// settings. Returns one line for each that has not, or that cannot apply a setting.
-    ///
-    /// # Errors
-    /// Fails if no server responds.
     pub async fn wait_for_settings(
         &self,
         revision: u64,
@@ -78,9 +71,6 @@ impl Client {
     }
 
     /// Returns the most recent changes of settings, oldest first.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an administrator, or no server responds.
     pub async fn setting_history(&self) -> Result<Vec<v1::SettingHistoryEntry>, ClientError> {
         let answer = self.read(&v1::ListSettingHistoryRequest {}, |channel, request| async move {
             SettingsServiceClient::new(channel).list_setting_history(request).await

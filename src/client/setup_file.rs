@@ -36,9 +36,6 @@ impl SetupFile {
 
     /// Creates the set-up file for a token that the cluster has just issued. The caller supplies
     /// the node CA that it trusts itself, so that a server cannot substitute another.
-    ///
-    /// # Errors
-    /// Fails if the response names no server, or an address that is not `host:port`.
     pub fn new(
         token: EnrolmentToken,
         node_ca: &Authority,

@@ -9,9 +9,6 @@ use super::{Client, new_request_id, wire};
 
 impl Client {
     /// Returns the installations of a device with their users, the current installation first.
-    ///
-    /// # Errors
-    /// Fails if the device is unknown or outside the caller's scope, or no server responds.
     pub async fn device_users(
         &self,
         device: DeviceId,
@@ -27,8 +24,7 @@ impl Client {
     /// Proposes to assign a user to an installation. Returns false if the user is assigned already.
     ///
     /// # Errors
-    /// Fails if the caller is not an administrator, the installation is unknown, or no server
-    /// responds. Otherwise [`ClientError::is_pending`] is true for a new assignment.
+    /// A new assignment becomes a pending change: [`ClientError::is_pending`] is true.
     pub async fn assign_user(
         &self,
         device: DeviceId,
@@ -49,10 +45,6 @@ impl Client {
     }
 
     /// Removes a user from an installation. Returns false if the user was removed already.
-    ///
-    /// # Errors
-    /// Fails if the caller is not an administrator, the installation is unknown, or no server
-    /// responds. Also fails if the installation has no such user.
     pub async fn remove_user(
         &self,
         device: DeviceId,

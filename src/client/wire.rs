@@ -76,9 +76,6 @@ pub fn disclosure_policy(policy: &DisclosurePolicy) -> v1::DisclosurePolicy {
 }
 
 /// Converts a disclosure policy from its wire form.
-///
-/// # Errors
-/// Fails if a value is out of range.
 pub fn parse_policy(policy: &v1::DisclosurePolicy) -> Result<DisclosurePolicy, FieldError> {
     let groups = policy.dual_control_groups.iter().map(|name| name.parse());
     DisclosurePolicy::new(PolicyParts {

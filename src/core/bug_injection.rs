@@ -71,9 +71,6 @@ fn names() -> String {
 }
 
 /// Returns the injected bug called `name`.
-///
-/// # Errors
-/// Fails if there is no such bug.
 #[cfg(feature = "inject-bugs")]
 pub fn find(name: &str) -> Result<InjectedBug, UnknownBug> {
     let found = InjectedBug::ALL.iter().copied().find(|bug| bug.name() == name);
@@ -81,9 +78,6 @@ pub fn find(name: &str) -> Result<InjectedBug, UnknownBug> {
 }
 
 /// Returns the injected bug that is active in this process, or `None` if none is selected.
-///
-/// # Errors
-/// Fails if the environment variable names an unknown bug.
 #[cfg(feature = "inject-bugs")]
 pub fn chosen() -> Result<Option<InjectedBug>, UnknownBug> {
     static CHOSEN: std::sync::OnceLock<Result<Option<InjectedBug>, UnknownBug>> =
@@ -108,9 +102,6 @@ pub const fn is(_plant: InjectedBug) -> bool {
 }
 
 /// Logs that this build contains injected bugs, and which one is active.
-///
-/// # Errors
-/// Fails if the environment variable names an unknown bug.
 #[cfg(feature = "inject-bugs")]
 pub fn announce() -> Result<(), UnknownBug> {
     let bug = chosen()?.map_or("none", InjectedBug::name);
@@ -123,9 +114,6 @@ pub fn announce() -> Result<(), UnknownBug> {
 }
 
 /// Does nothing, because this build contains no injected bugs.
-///
-/// # Errors
-/// Never fails.
 #[cfg(not(feature = "inject-bugs"))]
 pub const fn announce() -> Result<(), std::convert::Infallible> {
     Ok(())

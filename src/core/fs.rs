@@ -62,7 +62,6 @@ pub type File = Box<dyn FsFile>;
 /// The operations of a file system.
 ///
 /// Every method fails with an [`io::Error`] that names the path.
-#[allow(clippy::missing_errors_doc, reason = "the trait's comment covers the errors")]
 pub trait FileSystem: std::fmt::Debug + Send + Sync + 'static {
     /// Opens or creates a file.
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<File>;
@@ -121,7 +120,6 @@ pub trait FileSystem: std::fmt::Debug + Send + Sync + 'static {
 }
 
 /// An open file. All positions and lengths are in bytes.
-#[allow(clippy::missing_errors_doc, reason = "every method's I/O error names the path")]
 #[allow(clippy::len_without_is_empty, reason = "a file's length is I/O and may fail")]
 pub trait FsFile: std::fmt::Debug + Send + Sync + 'static {
     /// Fills the whole buffer from `offset`. Fails with [`io::ErrorKind::UnexpectedEof`] if the

@@ -19,9 +19,6 @@ pub fn tracing_allowed() -> bool {
 
 /// Disables core dumps and, unless [`tracing_allowed`], prevents every user but root from tracing
 /// the process or reading its memory. Child processes do not inherit the tracing restriction.
-///
-/// # Errors
-/// Fails if a system call fails.
 #[cfg(unix)]
 pub fn keep_memory_private() -> io::Result<()> {
     // A core dump handler (`core_pattern` with a pipe) ignores this limit. The non-dumpable flag
@@ -71,9 +68,6 @@ pub fn lock_memory_if_unlimited() -> io::Result<()> {
 /// Counterpart of the Unix protection against core dumps and tracing. Does nothing on Windows, where
 /// only administrators can read the memory of a system service. Crash dumps depend on a Windows
 /// Error Reporting setting (`LocalDumps`; without it none are kept), which is not checked.
-///
-/// # Errors
-/// Never fails.
 #[cfg(windows)]
 pub const fn keep_memory_private() -> io::Result<()> {
     Ok(())
@@ -82,9 +76,6 @@ pub const fn keep_memory_private() -> io::Result<()> {
 /// Counterpart of locking the process's memory against swapping. Does nothing on Windows, where only
 /// individual pages can be locked. The page file is on the Windows volume, which the agent protects
 /// first.
-///
-/// # Errors
-/// Never fails.
 #[cfg(windows)]
 pub const fn lock_memory_if_unlimited() -> io::Result<()> {
     Ok(())

@@ -78,9 +78,6 @@ pub struct TaskInterrupted;
 
 /// Runs blocking work off the async worker threads, and waits for it. In a simulation the work runs
 /// inline.
-///
-/// # Errors
-/// Fails if the work panics or the runtime shuts down first.
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, TaskInterrupted> {

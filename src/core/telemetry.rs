@@ -74,26 +74,17 @@ fn filter(level: &str, quieter: &str) -> Result<EnvFilter, TelemetryError> {
 
 /// Validates a log level such as `info`, or a log filter such as
 /// `info,holdfast_replication::raft=debug`.
-///
-/// # Errors
-/// Fails if it cannot be parsed.
 pub fn check_filter(level: &str) -> Result<(), TelemetryError> {
     filter(level, "").map(drop)
 }
 
 /// Sends the logs of the whole process to stderr. Call this once. `quieter` is a filter for
 /// libraries that applies if `level` is a bare level.
-///
-/// # Errors
-/// Fails if the filter cannot be parsed or logging is already set up.
 pub fn init(format: LogFormat, level: &str, quieter: &str) -> Result<(), TelemetryError> {
     init_to(|| FinalLineWriter(io::stderr()), format, level, quieter)
 }
 
 /// Like [`init`], but sends the logs to `writer`.
-///
-/// # Errors
-/// See [`init`].
 pub fn init_to(
     writer: impl for<'a> MakeWriter<'a> + Send + Sync + 'static,
     format: LogFormat,

@@ -62,9 +62,6 @@ pub struct LocalOptions {
 
 impl LocalOptions {
     /// Returns the options for a cluster in `dir` whose servers run the current executable.
-    ///
-    /// # Errors
-    /// Fails if the path of the current executable cannot be determined.
     pub fn of_this_program(dir: &Path) -> Result<Self, LocalError> {
         let binary = std::env::current_exe().map_err(io(Path::new("/proc/self/exe")))?;
         Ok(Self { binary, dir: dir.to_owned(), extra: toml::Table::new() })
@@ -89,9 +86,6 @@ pub struct LocalCluster {
 impl LocalCluster {
     /// Creates the files of a three-node cluster, or opens those of an earlier one. Starts no
     /// server.
-    ///
-    /// # Errors
-    /// Fails if a file cannot be created or read, or another process uses the directory.
     pub fn prepare(options: LocalOptions) -> Result<Self, LocalError> {
         Self::prepare_backdated(options, 0)
     }
@@ -199,26 +193,17 @@ impl LocalCluster {
     }
 
     /// Returns the node with this id.
-    ///
-    /// # Errors
-    /// Fails if there is no such node.
     pub fn node(&self, id: u64) -> Result<&LocalNode, LocalError> {
         self.nodes.iter().find(|node| node.id() == id).ok_or(LocalError::NoNode(id))
     }
 
     /// Returns the node with this id mutably, for example to wait for its process.
-    ///
-    /// # Errors
-    /// Fails if there is no such node.
     pub fn node_mut(&mut self, id: u64) -> Result<&mut LocalNode, LocalError> {
         self.nodes.iter_mut().find(|node| node.id() == id).ok_or(LocalError::NoNode(id))
     }
 
     /// Creates the files of an additional node with free ports. The node is neither started nor
     /// added as a member. `id` must be unused; this is not checked.
-    ///
-    /// # Errors
-    /// Fails if no ports are free or a file cannot be created.
     pub fn add_node(&mut self, id: u64) -> Result<&LocalNode, LocalError> {
         let (chosen, claims) = ports::choose(&[id])?;
         self.claims.extend(claims);
@@ -261,35 +246,23 @@ impl LocalCluster {
     }
 
     /// Returns an operator's certificate and key, and issues them if needed.
-    ///
-    /// # Errors
-    /// Fails if the certificate cannot be issued.
     pub fn operator(&self, name: &OperatorName) -> Result<IssuedPaths, LocalError> {
         let stem = format!("operator-{name}");
         self.issued(&Subject::Operator(name.clone()), &self.identities(), &stem)
     }
 
     /// Returns a device's certificate and key, and issues them if needed.
-    ///
-    /// # Errors
-    /// Fails if the certificate cannot be issued.
     pub fn agent(&self, device: DeviceId) -> Result<IssuedPaths, LocalError> {
         let stem = format!("agent-{device}");
         self.issued(&Subject::Agent(device), &self.identities(), &stem)
     }
 
     /// Creates a client for all nodes with the given certificate.
-    ///
-    /// # Errors
-    /// Fails if the certificate files cannot be read.
     pub fn client(&self, identity: &IssuedPaths) -> Result<Client, LocalError> {
         self.client_of(&self.endpoints(), identity)
     }
 
     /// Creates a client for a single node.
-    ///
-    /// # Errors
-    /// Fails if there is no such node or a file cannot be read.
     pub fn client_of_node(&self, id: u64, identity: &IssuedPaths) -> Result<Client, LocalError> {
         self.client_of(&self.node(id)?.ports().client_address(), identity)
     }
@@ -305,18 +278,12 @@ impl LocalCluster {
     }
 
     /// Creates a client for the first administrator.
-    ///
-    /// # Errors
-    /// Fails if the certificate files cannot be created or read.
     pub fn administrator(&self) -> Result<Client, LocalError> {
         self.client(&self.operator(&administrator()?)?)
     }
 
     /// Grants roles as the first administrator. Existing grants are skipped, so that they create no
     /// second audit record.
-    ///
-    /// # Errors
-    /// Fails if the cluster rejects the request or does not respond.
     pub async fn grant(&self, operator: &OperatorName, roles: &[Role]) -> Result<(), LocalError> {
         let client = self.administrator()?;
         let known = client.grants().await?;

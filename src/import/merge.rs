@@ -52,9 +52,6 @@ struct Counts {
 /// Merges the import results after the last source was read: resolves computer names, and removes
 /// duplicate keys within and across sources. An id with two different keys is refused at each of
 /// its locations.
-///
-/// # Errors
-/// Fails if a temporary file cannot be used, or could not be used while the sources were read.
 pub fn merge(results: ImportResult) -> Result<MergedImport, SpillError> {
     let ImportResult { keys, computers, refused, incomplete, notes, listed, aliases, .. } = results;
     let mut counts = Counts { redated: results.redated, ..Counts::default() };

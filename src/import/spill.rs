@@ -85,9 +85,6 @@ impl<T> SpillList<T> {
     }
 
     /// Checks that all added records are stored.
-    ///
-    /// # Errors
-    /// Returns the first failure of [`Self::push`].
     pub fn check(&self) -> Result<(), SpillError> {
         self.failure.clone().map_or(Ok(()), Err)
     }
@@ -163,9 +160,6 @@ impl<T: DeserializeOwned> Records<'_, T> {
     }
 
     /// Consumes and returns the next record if it meets the condition.
-    ///
-    /// # Errors
-    /// Fails if the list could not be written or cannot be read.
     pub fn next_if(&mut self, condition: impl FnOnce(&T) -> bool) -> Result<Option<T>, SpillError> {
         let is_met = self.peek()?.is_some_and(condition);
         Ok(self.peeked.take_if(|_| is_met))

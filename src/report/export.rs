@@ -158,9 +158,6 @@ impl Exporter {
 
     /// Returns the export's metadata line. Call it after all records have been passed to
     /// [`Exporter::load`].
-    ///
-    /// # Errors
-    /// Fails if this program cannot parse the policy in force.
     pub fn begin(
         &mut self,
         cluster: ClusterId,

@@ -93,9 +93,6 @@ pub struct Fleet {
 
 impl Fleet {
     /// Loads all devices from the store.
-    ///
-    /// # Errors
-    /// Fails if the local store fails.
     pub fn read(store: &impl Store, now: Timestamp) -> Result<Self, StoreError> {
         let mut fleet = Self {
             rows: Rows::default(),
@@ -126,9 +123,6 @@ impl Fleet {
 
     /// Updates the in-memory device table with changed store records, oldest first.
     /// [`Fleet::update_name_order`] must be called before devices are selected.
-    ///
-    /// # Errors
-    /// Fails if the local store fails.
     pub fn apply_changes(
         &mut self,
         store: &impl Store,
@@ -390,9 +384,6 @@ impl Fleet {
     }
 
     /// Returns a page of the devices in scope that match the selection, and how many match.
-    ///
-    /// # Errors
-    /// Fails if the local store fails.
     pub fn select(
         &self,
         report: Report,

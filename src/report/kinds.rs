@@ -76,9 +76,6 @@ pub fn day_line(total: &DayTotal) -> Vec<Cell> {
 
 /// Appends a device's lines to a report, or none if the device is no longer in scope. Data that the
 /// in-memory table lacks is read from the store.
-///
-/// # Errors
-/// Fails if the local store fails.
 pub fn device_lines(
     which: Report,
     fleet: &Fleet,

@@ -62,9 +62,6 @@ pub struct ConfigSources {
 
 impl ConfigSources {
     /// Reads the configuration file, if one is specified, and validates all settings.
-    ///
-    /// # Errors
-    /// Returns the first error, with its file or key.
     pub fn load(self) -> Result<Config, ConfigError> {
         let file = self.config.as_deref().map(read_layer).transpose()?.unwrap_or_default();
         Config::from_layer(self.flags.over(file))
@@ -291,9 +288,6 @@ impl Config {
     }
 
     /// Serialises the effective configuration in the format of the configuration file.
-    ///
-    /// # Errors
-    /// Fails if a path is not UTF-8.
     pub fn to_toml(&self) -> Result<String, toml::ser::Error> {
         toml::to_string(self)
     }

@@ -25,9 +25,6 @@ impl Credentials {
     /// Loads the node's certificate, key and trusted CAs from their files. Checks that the
     /// certificate belongs to this node and that all are valid for every purpose that the server
     /// uses them for. `config check` runs the same checks.
-    ///
-    /// # Errors
-    /// The error names the setting whose file cannot be used.
     pub fn load(config: &Config) -> Result<Self, ServeError> {
         let authority = |key, name, path| {
             Authority::from_pem_file(name, path)

@@ -121,9 +121,6 @@ impl Forwarder {
 
     /// Returns the age of the oldest audit record that no server has forwarded to this destination
     /// yet.
-    ///
-    /// # Errors
-    /// Fails if the state cannot be read.
     pub(super) fn lag(&self) -> Result<Duration, ServiceError> {
         self.context.forwarding_lag(self.destination())
     }

@@ -69,9 +69,6 @@ pub(super) struct Mailer {
 
 impl Mailer {
     /// Creates a mailer from the configuration, without connecting to the mail server.
-    ///
-    /// # Errors
-    /// The error names the invalid setting.
     pub(super) fn new(config: &MailConfig) -> Result<Self, ConfigError> {
         let from = config.from.parse();
         let from = from.map_err(|error| {

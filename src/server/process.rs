@@ -161,9 +161,6 @@ fn reexec(ended: &Result<Outcome, Box<dyn Error + Send + Sync>>) {
 
 /// Opens a node's data directory and serves its ports until `stop` completes or the node fails.
 /// Raft runs on the runtime `consensus`. Unlike [`run`], this changes nothing about the process.
-///
-/// # Errors
-/// Fails if a port cannot be bound, or the node cannot start.
 pub async fn serve_node(
     (config, credentials): (Config, Credentials),
     consensus: Handle,

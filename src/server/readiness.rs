@@ -24,9 +24,6 @@ pub(super) struct Readiness {
 impl Readiness {
     /// Checks that the node can accept writes: it is not shutting down, its certificate has not
     /// expired, and it is in a cluster, knows a leader and has recently confirmed contact with a quorum.
-    ///
-    /// # Errors
-    /// Returns a human-readable reason if the node is not ready.
     pub(super) fn check(&self) -> Result<(), String> {
         if self.stopping() {
             return Err("stopping: finishing open requests, accepting no new ones".to_owned());

@@ -70,9 +70,6 @@ pub struct Listeners {
 impl Listeners {
     /// Binds all ports. Call this before opening anything that would have to be closed again on
     /// failure.
-    ///
-    /// # Errors
-    /// The error names the setting whose address cannot be bound.
     pub async fn bind(config: &Config) -> Result<Self, ServeError> {
         Ok(Self {
             client: listen("client_listen", config.client_listen).await?,
@@ -153,9 +150,6 @@ impl Server {
 
     /// Serves all ports and runs the background tasks until `stop` completes, which starts a
     /// graceful shutdown, or the node fails.
-    ///
-    /// # Errors
-    /// Fails if serving cannot start.
     pub async fn serve(
         self,
         listeners: Listeners,

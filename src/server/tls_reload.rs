@@ -102,9 +102,6 @@ fn portal_expiry(config: &Config) -> Option<Expiry> {
 
 impl TlsReloader {
     /// Creates the reloader from the credentials that were loaded at startup.
-    ///
-    /// # Errors
-    /// Fails if the credentials cannot be used.
     pub(super) fn new(config: &Config, credentials: &Credentials) -> Result<Self, ServeError> {
         let Credentials { identity, authorities } = credentials;
         let first = TlsMaterial::build(config, identity, authorities)?;

@@ -87,9 +87,6 @@ pub(super) struct LongLivedCertificates {
 impl LongLivedCertificates {
     /// Returns the validity periods of the escrow signer's certificate and of the CAs, as this node
     /// currently knows them.
-    ///
-    /// # Errors
-    /// Fails if the state store cannot be read.
     pub(super) fn load(context: &Context, trusted: &Authorities) -> Result<Self, StoreError> {
         let keyring = query::keyring(context.consensus().state_store())?;
         Ok(Self::from_keyring(keyring.as_ref(), trusted, context.now()))

@@ -43,9 +43,6 @@ pub(crate) struct Webhook {
 
 impl Webhook {
     /// Creates the webhook client.
-    ///
-    /// # Errors
-    /// The error names the setting whose value cannot be used.
     pub(crate) fn new(config: &WebhookConfig) -> Result<Self, ConfigError> {
         let WebhookConfig { url, ca, secret } = config;
         let fetcher = Fetcher::new(ca, REQUEST_TIMEOUT);
@@ -58,9 +55,6 @@ impl Webhook {
 
     /// Posts a JSON array of audit records to the webhook, signed together with the message id and
     /// time.
-    ///
-    /// # Errors
-    /// Fails unless the receiver returns a success status.
     pub(crate) async fn post(
         &self,
         id: &str,

@@ -14,8 +14,8 @@ impl Context {
     /// the record must be in this node's own audit log, and that log must match its checkpoints.
     ///
     /// # Errors
-    /// Fails if the cluster is sealed, the node id was already used, the audit log conflicts with a
-    /// checkpoint, or the outcome is unknown.
+    /// Fails if the cluster is sealed, the node id was already used, or the audit log conflicts
+    /// with a checkpoint.
     pub async fn admit_node(
         &self,
         permit: &Permit,

@@ -179,9 +179,6 @@ pub(super) fn signing_time(heads: &StateMeta, now: Timestamp) -> Timestamp {
 /// Signs the locally applied head of the audit log without contacting other nodes. Applied entries
 /// are committed, so every later version of the log must contain this head. Returns `None` if the
 /// log is empty.
-///
-/// # Errors
-/// Fails if the state store fails.
 pub fn local_checkpoint(
     context: &Context,
     signer: &NodeSigner,
@@ -274,9 +271,6 @@ impl AuditService {
 impl Context {
     /// Returns the display name under which `actor` acted at this time, as the audit log records
     /// it. The name is empty if the actor has none, or if it was erased or archived.
-    ///
-    /// # Errors
-    /// Fails if the state store fails.
     pub fn display_name(&self, actor: &Actor, at: Timestamp) -> Result<String, ServiceError> {
         if matches!(actor, Actor::Operator(_) | Actor::Agent(_) | Actor::Node(_)) {
             return Ok(String::new());
@@ -292,9 +286,6 @@ impl Context {
 impl Listing {
     /// Returns the listing's next matching audit records (at most one page, possibly empty), or
     /// `None` at the end.
-    ///
-    /// # Errors
-    /// Fails if the state store fails or a record is missing.
     pub async fn next_page(&mut self) -> Result<Option<Vec<AuditRecord>>, ServiceError> {
         if self.next > self.last || self.filter.limit == Some(0) {
             return Ok(None);

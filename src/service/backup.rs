@@ -31,9 +31,6 @@ impl BackupService {
 
     /// Returns the key check value of the current root key if this node has unlocked the keyring
     /// with it, so that [`BackupService::key`] can certify a key.
-    ///
-    /// # Errors
-    /// Fails if the state store fails.
     pub fn unlocked_root_check(&self) -> Result<Option<[u8; 32]>, ServiceError> {
         let keyring = query::keyring(self.context.consensus().state_store())?;
         let unlocked = keyring.filter(|keyring| self.sealing.has_unlocked(keyring));
@@ -78,9 +75,6 @@ impl BackupService {
     /// Asks the cluster whether this node may create the scheduled backup that is due. If the
     /// result is true, the backup has been audited and this node has applied every previously
     /// acknowledged write.
-    ///
-    /// # Errors
-    /// Fails if no quorum commits the command.
     pub async fn begin_scheduled(&self) -> Result<bool, ServiceError> {
         let (own, id) = (self.context.node_proposer(), new_request_id());
         let answer = self.context.propose_as(own, id, CommandBody::BeginBackup).await?;
@@ -89,9 +83,6 @@ impl BackupService {
     }
 
     /// Records in the replicated state that the scheduled backup has been stored.
-    ///
-    /// # Errors
-    /// Fails if no quorum commits the command.
     pub async fn finish_scheduled(&self, stored: StoredBackup) -> Result<(), ServiceError> {
         let (own, id) = (self.context.node_proposer(), new_request_id());
         self.context.propose_as(own, id, CommandBody::FinishBackup(stored)).await.map(drop)
@@ -166,9 +157,6 @@ pub enum BackupCheckError {
 
 /// Verifies the hash chain of an offline state's audit log from the first stored record to the
 /// last, and returns its head.
-///
-/// # Errors
-/// Returns the inconsistency that was found.
 pub fn check_chain(store: &impl Store) -> Result<AuditPosition, BackupCheckError> {
     let meta = StateMeta::load(store)?;
     let (mut head, end) = (meta.audit_start(), meta.audit);
@@ -188,9 +176,6 @@ pub fn check_chain(store: &impl Store) -> Result<AuditPosition, BackupCheckError
 
 /// Decrypts a sample of the keys in an offline state. Returns the number of keys tested and the id
 /// prefixes of those that failed.
-///
-/// # Errors
-/// Fails if `root` is not the root key of this state.
 pub fn check_keys(
     store: &impl Store,
     root: &RootKey,
@@ -202,9 +187,6 @@ pub fn check_keys(
 }
 
 /// Returns the numbers of devices and key versions in an offline state.
-///
-/// # Errors
-/// Fails if the state cannot be read.
 pub fn count_keys(store: &impl Store) -> Result<(u64, u64), BackupCheckError> {
     Ok((count(store, Table::Devices)?, count(store, Table::Keys)?))
 }

@@ -64,9 +64,6 @@ pub(super) struct ChainConflict {
 impl Context {
     /// Checks whether the audit log contains the record `known`. If the local log is too short,
     /// retries after a linearizable read.
-    ///
-    /// # Errors
-    /// Fails if the state store fails.
     pub async fn chain_contains(
         &self,
         known: AuditPosition,

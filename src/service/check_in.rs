@@ -23,9 +23,6 @@ impl Context {
     /// Stores that the last report of `device` is still accurate, and returns what the agent should
     /// do next. `digest` is the one from the device's last response. Returns `None` if the device
     /// has to send a full report instead, whose response then explains any refusal.
-    ///
-    /// # Errors
-    /// Fails if the state store fails, the leader refuses writes, or the outcome is unknown.
     pub async fn check_in(
         self: &Arc<Self>,
         permit: &Permit,

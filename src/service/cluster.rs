@@ -308,7 +308,7 @@ impl ClusterService {
     ///
     /// # Errors
     /// Returns [`ServiceError::ShutOut`] if the members reject this node, since another node is
-    /// then better informed. Also fails if the state store fails.
+    /// then better informed.
     pub async fn status(&self, _: &Permit, all: bool) -> Result<Status, ServiceError> {
         let view = self.context.consensus().statuses(all).await;
         if let (None, Some(why)) = (view.leader, &view.rejection_reason) {
@@ -326,8 +326,7 @@ impl ClusterService {
     /// Adds a learner (a non-voting member).
     ///
     /// # Errors
-    /// Fails if the node is not empty or does not respond, the change is not possible, or the
-    /// outcome is unknown.
+    /// Fails if the node is not empty or does not respond.
     pub async fn add_learner(
         &self,
         permit: &Permit,
@@ -354,9 +353,6 @@ impl ClusterService {
     }
 
     /// Promotes a learner to a voter.
-    ///
-    /// # Errors
-    /// Fails if the change is not possible or the outcome is unknown.
     pub async fn promote(
         &self,
         permit: &Permit,
@@ -368,9 +364,6 @@ impl ClusterService {
     }
 
     /// Audits the removal of a member, then removes it from the cluster permanently.
-    ///
-    /// # Errors
-    /// Fails if the change is not possible or the outcome is unknown.
     pub async fn remove(
         &self,
         permit: &Permit,
@@ -382,9 +375,6 @@ impl ClusterService {
     }
 
     /// Transfers leadership, and returns the new leader.
-    ///
-    /// # Errors
-    /// Fails if no node is eligible or none took over.
     pub async fn transfer(
         &self,
         permit: &Permit,

@@ -58,9 +58,6 @@ pub struct VisiblePolicy {
 
 impl Context {
     /// Pairs each exemption with the host name of its device, which is empty if there is none.
-    ///
-    /// # Errors
-    /// Fails if the state store fails.
     pub async fn with_host_names(
         &self,
         exemptions: Vec<ExemptionRecord>,
@@ -79,9 +76,6 @@ impl Context {
     /// Returns at most `limit` versions of the compliance policy, newest first, starting at the
     /// newest version or below `before`. A caller whose scope is limited to groups sees only those
     /// groups' rules.
-    ///
-    /// # Errors
-    /// Fails if no quorum is reachable or the state store fails.
     pub async fn compliance_policies(
         &self,
         permit: &Permit,
@@ -108,9 +102,6 @@ impl Context {
 
     /// Stores a device's compliance report in place of its previous one, and returns what the agent
     /// should do next.
-    ///
-    /// # Errors
-    /// Fails if the command is rejected or the outcome is unknown.
     pub async fn report(
         &self,
         permit: &Permit,

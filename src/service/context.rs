@@ -166,10 +166,6 @@ impl Context {
     /// fresh unless `stale` is set. `device` and `key` are those named in the request, where they
     /// affect the decision. The state machine checks writes again when it applies them. A refusal
     /// is counted and audited later.
-    ///
-    /// # Errors
-    /// Returns [`ServiceError::NoQuorumContact`], [`ServiceError::CatchingUp`] or
-    /// [`ServiceError::Denied`].
     pub fn permit(
         &self,
         caller: &Caller,
@@ -278,9 +274,6 @@ impl Context {
     }
 
     /// Runs `read` as a linearizable read on behalf of the holder of `permit`.
-    ///
-    /// # Errors
-    /// Fails if the permit is no longer valid, no quorum is reachable, or the state store fails.
     pub async fn read_linearizable<T: Send + 'static>(
         &self,
         permit: &Permit,

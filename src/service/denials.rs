@@ -17,9 +17,6 @@ const TOKEN_OPERATION: &str = "AccessToken";
 impl Context {
     /// Refuses a caller whose identity or certificate is on the deny-list. The refusal is counted
     /// and audited later.
-    ///
-    /// # Errors
-    /// Returns [`ServiceError::Denied`] or a local fault.
     pub fn refuse_denied(&self, caller: &Caller, what: &'static str) -> Result<(), ServiceError> {
         self.check_denied(caller).inspect_err(|error| {
             if let ServiceError::Denied(denied) = error {
@@ -30,9 +27,6 @@ impl Context {
 
     /// Refuses a caller that is on the deny-list, but unlike [`Context::refuse_denied`] does not
     /// count the refusal. For code that checks the same call twice.
-    ///
-    /// # Errors
-    /// See [`Context::refuse_denied`].
     pub fn check_denied(&self, caller: &Caller) -> Result<(), ServiceError> {
         if let (0, _) = self.consensus().denials() {
             return Ok(());
@@ -50,9 +44,6 @@ impl Context {
 
     /// Adds an identity or a certificate to the deny-list, unless that would leave no responsive
     /// majority.
-    ///
-    /// # Errors
-    /// Fails if the command is rejected or the outcome is unknown.
     pub async fn deny(
         &self,
         permit: &Permit,

@@ -54,10 +54,6 @@ pub struct DevicePage {
 
 impl Context {
     /// Runs `read` as a linearizable read about one device.
-    ///
-    /// # Errors
-    /// Fails if the device is outside the caller's scope, no quorum is reachable, or the state
-    /// store fails.
     pub async fn read_device<T: Send + 'static>(
         &self,
         permit: &Permit,
@@ -71,9 +67,6 @@ impl Context {
 
     /// Lists exemptions in the order of [`query::exemptions`]. A caller whose scope is limited to
     /// groups sees only those requested on a device in that scope.
-    ///
-    /// # Errors
-    /// Fails if no quorum is reachable or the state store fails.
     pub async fn exemptions(
         &self,
         permit: &Permit,

@@ -26,9 +26,6 @@ pub struct DisclosureStatus {
 impl Context {
     /// Approves or denies a request to disclose a key under dual control. Returns the approval's
     /// expiry time (`None` if denied or already removed) and the log position.
-    ///
-    /// # Errors
-    /// Fails if the command is rejected or the outcome is unknown.
     pub async fn decide_approval(
         &self,
         permit: &Permit,
@@ -47,9 +44,6 @@ impl Context {
 
     /// Lists at most `limit` approval requests in the caller's scope, ordered by number and
     /// starting after `after`, each with the lost mark that applies to its key.
-    ///
-    /// # Errors
-    /// Fails if no quorum is reachable.
     pub async fn approvals(
         &self,
         permit: &Permit,
@@ -63,9 +57,6 @@ impl Context {
 
     /// Returns the disclosure policy in force and the most recently proposed mass recovery. Groups
     /// outside the caller's grants are omitted from the policy.
-    ///
-    /// # Errors
-    /// Fails if no quorum is reachable.
     pub async fn disclosure_status(
         &self,
         permit: &Permit,
@@ -81,9 +72,6 @@ impl Context {
     }
 
     /// Confirms a mass recovery, and returns the time until which quotas are lifted.
-    ///
-    /// # Errors
-    /// Fails if the command is rejected or the outcome is unknown.
     pub async fn confirm_mass_recovery(
         &self,
         permit: &Permit,
@@ -102,7 +90,7 @@ impl Context {
     /// is the leader.
     ///
     /// # Errors
-    /// Fails if the state store fails or no quorum commits the command. The caller should retry.
+    /// The caller should retry after a failure.
     pub async fn apply_due_changes(&self) -> Result<(), ServiceError> {
         if !self.consensus().is_leader() {
             return Ok(());

@@ -71,10 +71,6 @@ impl EnrolmentService {
 
     /// Enrols a device: signs its certificate, commits it, and only then returns it. `shared_id` is
     /// the device id that the machine would have used if other machines did not share it.
-    ///
-    /// # Errors
-    /// Fails if the token does not admit the device, the CSR is invalid, this node is sealed, or
-    /// the outcome is unknown.
     pub async fn enrol(
         &self,
         request_id: RequestId,
@@ -198,8 +194,8 @@ impl EnrolmentService {
     /// device must supply an id of its own, and gets a certificate for that id.
     ///
     /// # Errors
-    /// Fails if the renewal is too early, `own_id` is missing although required or is not allowed,
-    /// the CSR is invalid, this node is sealed, or the outcome is unknown.
+    /// Fails if the renewal is too early, or `own_id` is missing although required or is not
+    /// allowed.
     pub async fn renew(
         &self,
         permit: &Permit,
@@ -357,9 +353,6 @@ impl EnrolmentService {
     }
 
     /// Creates the first or the next agent CA.
-    ///
-    /// # Errors
-    /// Fails if the command is rejected, this node has no root key, or the outcome is unknown.
     pub async fn create_agent_ca(
         &self,
         permit: &Permit,
@@ -398,9 +391,6 @@ impl EnrolmentService {
     }
 
     /// Returns the agent CAs, oldest first.
-    ///
-    /// # Errors
-    /// Fails if no quorum is reachable.
     pub async fn agent_cas(&self, permit: &Permit) -> Result<Vec<AgentCaView>, ServiceError> {
         self.context.read_permitted(permit, false).await?;
         self.known_agent_cas()
@@ -413,9 +403,6 @@ impl EnrolmentService {
     }
 
     /// Issues an enrolment token.
-    ///
-    /// # Errors
-    /// Fails if the command is rejected or the outcome is unknown.
     pub async fn issue_token(
         &self,
         permit: &Permit,

@@ -37,9 +37,6 @@ impl Context {
     }
 
     /// Returns the stored erasures, oldest first.
-    ///
-    /// # Errors
-    /// Fails if no quorum is reachable or the state store fails.
     pub async fn erasures(&self, permit: &Permit) -> Result<Vec<ErasureStatus>, ServiceError> {
         let read = self.read_linearizable(permit, |view| {
             Ok((query::due_erasure(view, &query::feeds(view)?)?, query::erasures(view)?))
@@ -59,7 +56,7 @@ impl Context {
     /// whether a step was taken.
     ///
     /// # Errors
-    /// Fails if the state store fails or no quorum commits the command. The caller should retry.
+    /// The caller should retry after a failure.
     pub async fn continue_erasure(&self) -> Result<bool, ServiceError> {
         if !self.consensus().is_leader() {
             return Ok(false);

@@ -9,6 +9,10 @@ use holdfast_replication::raft::RaftError;
 use holdfast_state::{Held, Rejection, StoreError};
 
 /// The error returned by the server's use cases (the service layer).
+///
+/// Every use case can fail because the caller is not authorised, no quorum is reachable, or the
+/// state store fails. A write can also be rejected by the state machine, or its outcome can be
+/// unknown.
 #[derive(Debug, thiserror::Error)]
 pub enum ServiceError {
     /// The caller could not be identified.

@@ -62,9 +62,6 @@ impl EscrowService {
     /// Returns the newest escrow key from the local state. The key is signed, so a stale read is
     /// harmless. An unsealed node only returns a key whose private half it has decrypted. A sealed
     /// node relies on the node that created the epoch, which checked that before storing it.
-    ///
-    /// # Errors
-    /// Fails if the cluster has no escrow key yet or the state store fails.
     pub fn escrow_key(&self, _: &Permit) -> Result<SignedEscrowKey, ServiceError> {
         let keyring = query::keyring(self.context.consensus().state_store())?;
         let keyring = keyring.ok_or(ServiceError::NotInitialised)?;
@@ -84,9 +81,6 @@ impl EscrowService {
 
     /// Stores an encrypted recovery key, and returns a signed receipt once a majority has it on
     /// disk.
-    ///
-    /// # Errors
-    /// Fails if the command is rejected or the outcome is unknown.
     pub async fn escrow(
         &self,
         permit: &Permit,

@@ -38,8 +38,7 @@ impl AuditService {
     /// Audits the request, and returns the signed evidence about a device.
     ///
     /// # Errors
-    /// Fails if the device is unknown, no quorum commits the audit record, or this node's audit log
-    /// conflicts with one that was signed before.
+    /// Fails if this node's audit log conflicts with one that was signed before.
     pub async fn device_evidence(
         &self,
         permit: &Permit,

@@ -60,8 +60,8 @@ impl Export {
     /// Returns the next lines of the export (possibly none), or `None` at the end.
     ///
     /// # Errors
-    /// Fails if the state store fails, or if so much has been written since the export began that
-    /// its snapshot is no longer retained.
+    /// Fails if so much has been written since the export began that its snapshot is no longer
+    /// retained.
     pub async fn next_lines(&mut self) -> Result<Option<Vec<ExportLine>>, ServiceError> {
         if !self.leading_lines.is_empty() {
             return Ok(Some(std::mem::take(&mut self.leading_lines)));

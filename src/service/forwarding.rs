@@ -27,9 +27,6 @@ fn progress_at(to: Destination, sequence: u64) -> Forwarded {
 impl Context {
     /// Returns true if this server is responsible for forwarding audit records: it is the leader of
     /// an initialised cluster.
-    ///
-    /// # Errors
-    /// Fails if the state store fails.
     pub fn is_forwarder(&self) -> Result<bool, ServiceError> {
         // The forwarding progress cannot be recorded before the cluster is bootstrapped.
         Ok(self.consensus().is_leader() && self.state_meta()?.cluster.is_some())
@@ -38,9 +35,6 @@ impl Context {
     /// Returns the next audit records to forward to destination `to`. The result is empty if the
     /// destination is up to date or another server is responsible. `sent` is the last sequence
     /// number that this server has sent.
-    ///
-    /// # Errors
-    /// Fails if the state store fails.
     pub async fn records_to_forward(
         &self,
         to: Destination,
@@ -54,9 +48,6 @@ impl Context {
     }
 
     /// Returns the page of audit records that follows the record `sequence`.
-    ///
-    /// # Errors
-    /// Fails if the state store fails.
     pub async fn records_after(&self, sequence: u64) -> Result<Vec<AuditRecord>, ServiceError> {
         let from = sequence.saturating_add(1);
         self.scan(move |view| query::audit_records(view, from, u64::MAX, limits::MAX_PAGE_ITEMS))
@@ -67,7 +58,7 @@ impl Context {
     /// sequence number `last`.
     ///
     /// # Errors
-    /// Fails if no quorum commits the command. The caller should retry.
+    /// The caller should retry after a failure.
     pub async fn note_forwarded(&self, to: Destination, last: u64) -> Result<(), ServiceError> {
         let body = CommandBody::NoteForwarded(progress_at(to, last));
         self.propose_as(self.node_proposer(), new_request_id(), body).await.map(drop)
@@ -75,9 +66,6 @@ impl Context {
 
     /// Returns the sequence number of the last audit record that was considered for notification
     /// mail, and the disclosures up to that record that have undelivered mail.
-    ///
-    /// # Errors
-    /// Fails if the state store fails.
     pub async fn mail_progress(&self) -> Result<(u64, Vec<AuditRecord>), ServiceError> {
         self.scan(|view| {
             let Forwarded { mail, mail_pending, .. } = query::forwarded(view)?;
@@ -97,7 +85,7 @@ impl Context {
     /// records that.
     ///
     /// # Errors
-    /// Fails if no quorum commits the command. The caller should retry.
+    /// The caller should retry after a failure.
     pub async fn note_mailed(&self, read: u64, pending: BTreeSet<u64>) -> Result<(), ServiceError> {
         let known = query::forwarded(self.consensus().state_store())?;
         if read <= known.mail && known.mail_pending.is_subset(&pending) {
@@ -110,9 +98,6 @@ impl Context {
 
     /// Returns the host name of the installation that an audit record's key belongs to, and the
     /// users to notify ([`query::users_to_notify`]).
-    ///
-    /// # Errors
-    /// Fails if the state store fails.
     pub fn affected_host_and_users(
         &self,
         record: &AuditRecord,
@@ -125,27 +110,18 @@ impl Context {
     }
 
     /// Returns the rule that decides which user names are one person, from the local state.
-    ///
-    /// # Errors
-    /// Fails if the state store fails.
     pub fn user_domains(&self) -> Result<UserDomains, ServiceError> {
         Ok(query::user_domains(self.consensus().state_store())?)
     }
 
     /// Returns the rule that decides which address template a user has. Only the setting and the
     /// templates decide, so that no device can end the notifications of another device's users.
-    ///
-    /// # Errors
-    /// Fails if the state store fails.
     pub fn mail_domains(&self) -> Result<UserDomains, ServiceError> {
         Ok(query::trusted_user_domains(self.consensus().state_store(), &[])?)
     }
 
     /// Returns the age of the oldest audit record not yet forwarded to `to`, or zero if the
     /// destination is up to date.
-    ///
-    /// # Errors
-    /// Fails if the state store fails.
     pub fn forwarding_lag(&self, to: Destination) -> Result<Duration, ServiceError> {
         let view = self.consensus().state_store();
         let forwarded = query::forwarded(view)?;

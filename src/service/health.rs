@@ -25,9 +25,6 @@ impl Context {
     }
 
     /// Checks that this node can commit the audit record of a disclosure and decrypt the key.
-    ///
-    /// # Errors
-    /// Returns the first condition that would make a disclosure on this node fail.
     pub async fn check_can_disclose(&self, sealing: &Sealing) -> Result<(), ServiceError> {
         self.consensus().check_running()?;
         if let Some(why) = sealing.lacks_keys_because() {

@@ -68,7 +68,6 @@ impl EscrowService {
     ///
     /// # Errors
     /// Returns [`ServiceError::Sealed`] if keys must be compared and this node cannot decrypt them.
-    /// Also fails if the command is rejected or the outcome is unknown.
     pub async fn import(
         &self,
         permit: &Permit,
@@ -107,7 +106,7 @@ impl EscrowService {
     /// Returns those of `ids` that were neither imported nor deleted.
     ///
     /// # Errors
-    /// Fails if the caller's grant is limited to groups, or there is no quorum.
+    /// Fails if the caller's grant is limited to groups.
     pub async fn missing_imports(
         &self,
         permit: &Permit,

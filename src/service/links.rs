@@ -57,9 +57,6 @@ pub struct DeviceLinks {
 
 impl Context {
     /// Returns the links of a device that [`Context::device`] has returned to the same caller.
-    ///
-    /// # Errors
-    /// Fails if the caller's grant was revoked or the state store fails.
     pub async fn device_links(
         &self,
         permit: &Permit,
@@ -71,9 +68,6 @@ impl Context {
 
     /// Returns the devices with this host name or id, and the records that were merged into them,
     /// from the local state. The caller must have been authorised to read about all devices.
-    ///
-    /// # Errors
-    /// Fails if the state store fails.
     pub async fn devices_named(&self, name: &str) -> Result<[BTreeSet<DeviceId>; 2], ServiceError> {
         // A text that cannot be searched for, such as an empty filter, is no device's name.
         let Ok(name) = SearchTerm::new("computer", name) else { return Ok(Default::default()) };

@@ -76,7 +76,7 @@ impl OperatorService {
     /// unless `stale` is set.
     ///
     /// # Errors
-    /// Fails if no quorum is reachable and `stale` is not set, or if the state store fails.
+    /// Fails if no quorum is reachable, unless `stale` is set.
     pub async fn status(&self, permit: &Permit, stale: bool) -> Result<SealStatus, ServiceError> {
         let read = self.context.read_permitted(permit, stale).await?;
         let view = self.context.consensus().state_store();
@@ -186,9 +186,6 @@ impl OperatorService {
 
     /// Seals all nodes. Each node discards its keys when it applies the command, and no node
     /// decrypts a key for a later log entry.
-    ///
-    /// # Errors
-    /// Fails if the command is rejected or the outcome is unknown.
     pub async fn seal(
         &self,
         permit: &Permit,
@@ -205,7 +202,7 @@ impl OperatorService {
     ///
     /// # Errors
     /// Returns [`ServiceError::Share`] if the root key is split, because nodes then need key
-    /// shares. Also fails if the command is rejected or the outcome is unknown.
+    /// shares.
     pub async fn unseal(
         &self,
         permit: &Permit,

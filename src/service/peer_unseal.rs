@@ -157,9 +157,6 @@ impl PeerUnsealing {
 
     /// Requests the root key from the members that report being unsealed, if this node lacks it and
     /// may have it.
-    ///
-    /// # Errors
-    /// Fails if the state store fails.
     pub async fn request_root_key(&self) -> Result<PeerUnsealOutcome, ServiceError> {
         // First unlock a new keyring locally, if this node is able to.
         refresh_sealing(&self.context, &self.sealing).await?;

@@ -125,9 +125,6 @@ impl Context {
 
     /// Proposes a command on behalf of the holder of `permit`, and waits for its outcome until the
     /// proposal timeout.
-    ///
-    /// # Errors
-    /// Fails if the command is rejected or the outcome is unknown.
     pub async fn propose(
         &self,
         permit: &Permit,
@@ -174,9 +171,6 @@ impl Context {
 
     /// Proposes a command whose only result is whether it changed anything, on behalf of the holder
     /// of `permit`.
-    ///
-    /// # Errors
-    /// Fails if the command is rejected or became a pending change, or if the outcome is unknown.
     pub async fn change(
         &self,
         permit: &Permit,

@@ -59,8 +59,7 @@ impl RecoveryService {
     ///
     /// # Errors
     /// Returns [`ServiceError::ChainConflict`] or [`ServiceError::Sealed`], before anything is
-    /// audited, if this node must not or cannot decrypt keys. Also fails if the command is
-    /// rejected, the outcome is unknown, or the stored key fails to decrypt.
+    /// audited, if this node must not or cannot decrypt keys.
     pub async fn disclose(
         &self,
         permit: &Permit,
@@ -81,7 +80,7 @@ impl RecoveryService {
     /// its audit record is committed and applied locally.
     ///
     /// # Errors
-    /// See [`RecoveryService::disclose`]. Another user's key is reported as unknown.
+    /// Another user's key is reported as unknown.
     pub async fn disclose_own(
         &self,
         permit: &Permit,
@@ -102,9 +101,6 @@ impl RecoveryService {
     }
 
     /// Returns the keys that the caller may obtain through self-service. The read is linearizable.
-    ///
-    /// # Errors
-    /// Fails if no quorum is reachable or the state store fails.
     pub async fn own_keys(&self, permit: &Permit) -> Result<Vec<KeySummary>, ServiceError> {
         self.context.read_permitted(permit, false).await?;
         let accounts = permit.caller().accounts().to_vec();
@@ -116,9 +112,6 @@ impl RecoveryService {
 
     /// Returns at most `limit` key versions of a device that the caller's grants cover, in the
     /// order of [`query::key_history`].
-    ///
-    /// # Errors
-    /// Fails if the caller's grants do not cover the device, or no quorum is reachable.
     pub async fn key_history(
         &self,
         permit: &Permit,
@@ -199,9 +192,6 @@ impl RecoveryService {
 
     /// Returns existing key id prefixes that could have been misheard as `prefix`, which matches no
     /// key. Only keys in the scope of the permitted search are considered.
-    ///
-    /// # Errors
-    /// Fails if the search is no longer permitted or the state store fails.
     pub async fn sound_alike(
         &self,
         permit: &Permit,
@@ -213,9 +203,6 @@ impl RecoveryService {
 
     /// Returns the keys that devices in the caller's scope report under the id for which `search`
     /// has found no stored key. The read is linearizable.
-    ///
-    /// # Errors
-    /// Fails if the search is no longer permitted, no quorum is reachable or the state store fails.
     pub async fn missing_keys(
         &self,
         permit: &Permit,

@@ -17,9 +17,6 @@ impl Context {
     ///
     /// The decision uses the local state, because there is no quorum while the certificates of two
     /// servers have expired.
-    ///
-    /// # Errors
-    /// Fails if the caller is denied or is not another member, or if this server has no secrets.
     pub async fn node_renewal_key(
         &self,
         caller: &Caller,
@@ -41,10 +38,6 @@ impl Context {
     }
 
     /// Returns the renewal key for a user's certificate, once the audit record is committed.
-    ///
-    /// # Errors
-    /// Fails if the caller has no certificate, is denied or has no role, if this server has no
-    /// secrets, or if the outcome is unknown.
     pub async fn operator_renewal_key(
         &self,
         permit: &Permit,
@@ -67,9 +60,6 @@ impl Context {
 
     /// Returns the users with a role whose last certificate to expire is due. Denied certificates
     /// do not count.
-    ///
-    /// # Errors
-    /// Fails if the state store cannot be read.
     pub fn due_operators(&self) -> Result<Vec<(OperatorName, Expiry)>, ServiceError> {
         let (store, now) = (self.consensus().state_store(), self.now());
         let mut latest = BTreeMap::new();
@@ -91,9 +81,6 @@ impl Context {
 
     /// Returns [`Context::due_operators`] if the holder of `permit` may list the users, and nothing
     /// otherwise.
-    ///
-    /// # Errors
-    /// Fails if the state store cannot be read.
     pub fn due_operators_for(
         &self,
         permit: &Permit,
@@ -104,9 +91,6 @@ impl Context {
     }
 
     /// Discards the certificates of users who have no role any more.
-    ///
-    /// # Errors
-    /// Fails if the state store cannot be read.
     pub fn forget_former_operators(&self) -> Result<(), StoreError> {
         for (name, first) in self.operator_certificates().all().into_keys() {
             if query::roles_of(self.consensus().state_store(), &name)?.is_empty() {

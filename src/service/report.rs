@@ -101,9 +101,6 @@ impl ReportService {
 
     /// Loads the in-memory device table if necessary and updates it, so that reports have little
     /// catching up to do.
-    ///
-    /// # Errors
-    /// Fails if the state store fails.
     pub async fn refresh(self: &Arc<Self>) -> Result<(), ServiceError> {
         let (service, now) = (Arc::clone(self), self.context.now());
         self.context
@@ -125,7 +122,7 @@ impl ReportService {
     /// not recorded yet. A day that ends while no server is running gets no total.
     ///
     /// # Errors
-    /// Fails if no quorum commits the command. The caller should retry.
+    /// The caller should retry after a failure.
     pub async fn record_daily_total(self: &Arc<Self>, now: Timestamp) -> Result<(), ServiceError> {
         let today = u32::try_from(now.as_millis() / DAY_MS).unwrap_or(u32::MAX);
         let day = today.saturating_sub(1);
@@ -158,8 +155,7 @@ impl ReportService {
     /// device of the same name.
     ///
     /// # Errors
-    /// Returns [`ServiceError::ReportsNotReady`] while the devices are loading. Also fails if no
-    /// quorum is reachable.
+    /// Returns [`ServiceError::ReportsNotReady`] while the devices are loading.
     pub async fn host_name_matches(
         self: &Arc<Self>,
         permit: &Permit,
@@ -186,7 +182,7 @@ impl ReportService {
     /// that is set and this node is the leader. The next call continues with the others.
     ///
     /// # Errors
-    /// Fails if the state store fails or no quorum commits the command. The caller should retry.
+    /// The caller should retry after a failure.
     pub async fn retire_silent_devices(
         self: &Arc<Self>,
         now: Timestamp,
@@ -260,8 +256,7 @@ impl ReportService {
     /// counted as if that policy were in force.
     ///
     /// # Errors
-    /// Returns [`ServiceError::ReportsNotReady`] while the devices are loading. Also fails if no
-    /// quorum is reachable, unless `stale` is set.
+    /// Returns [`ServiceError::ReportsNotReady`] while the devices are loading.
     pub async fn run(
         self: &Arc<Self>,
         permit: &Permit,
@@ -331,8 +326,7 @@ impl ReportStream {
     /// Returns the next lines of the report (possibly none), or `None` at the end.
     ///
     /// # Errors
-    /// Fails if the state store fails, or if the devices are being reloaded after a snapshot was
-    /// installed.
+    /// Fails if the devices are being reloaded after a snapshot was installed.
     pub async fn next_lines<L: LineSink>(&mut self) -> Result<Option<L>, ServiceError> {
         let mut lines = L::default();
         if let Some(summary) = self.summary.take() {

@@ -35,9 +35,6 @@ impl ScheduledDeletion {
 impl Context {
     /// Lists at most `limit` scheduled deletions in the order of their devices' ids, starting after
     /// `after`. The roles that may call this are never limited to groups.
-    ///
-    /// # Errors
-    /// Fails if no quorum is reachable or the state store fails.
     pub async fn deletions(
         &self,
         permit: &Permit,
@@ -53,9 +50,6 @@ impl Context {
 
     /// Returns the scheduled deletion that includes a device which the caller has just read. The
     /// result names that device, because the one into which it is merged may be out of scope.
-    ///
-    /// # Errors
-    /// Fails if the state store fails.
     pub fn deletion_of(&self, device: &Device) -> Result<Option<ScheduledDeletion>, ServiceError> {
         let view = self.consensus().state_store();
         let root = query::merge_targets(view, device)?.last().map_or(device.id, |root| root.id);
@@ -65,9 +59,6 @@ impl Context {
 
     /// Returns the deleted keys in the caller's scope that match a search by key id, to explain
     /// why that search, which was just audited, found nothing.
-    ///
-    /// # Errors
-    /// Fails if the state store fails.
     pub fn deleted_keys(
         &self,
         permit: &Permit,
@@ -83,9 +74,6 @@ impl Context {
 
     /// Returns whether this server applies the retention periods: it is the leader of an initialised
     /// cluster in which no restore awaits confirmation.
-    ///
-    /// # Errors
-    /// Fails if the state store fails.
     pub fn applies_retention(&self) -> Result<bool, ServiceError> {
         let meta = self.state_meta()?;
         Ok(self.consensus().is_leader()
@@ -95,9 +83,6 @@ impl Context {
 
     /// Counts a day of the waiting periods, if a deletion is scheduled and a day has passed. Returns
     /// true if so.
-    ///
-    /// # Errors
-    /// Fails if the state store fails or no quorum commits the command.
     pub async fn count_waiting_day(&self) -> Result<bool, ServiceError> {
         let meta = self.state_meta()?;
         if meta.deletions == 0 || self.now() < meta.waiting_day_began.plus_days(1) {
@@ -107,9 +92,6 @@ impl Context {
     }
 
     /// Cancels the deletions that are no longer permitted, and carries out those that are due.
-    ///
-    /// # Errors
-    /// Fails if the state store fails or no quorum commits a command.
     pub async fn advance_deletions(&self) -> Result<(), ServiceError> {
         let now = self.now();
         let ready = self.scan(move |view| {
@@ -132,9 +114,6 @@ impl Context {
 
     /// Schedules the deletion of the devices that have been retired for `retired-retention-days`, as
     /// far as the limit of scheduled deletions allows.
-    ///
-    /// # Errors
-    /// Fails if the state store fails or no quorum commits a command.
     pub async fn schedule_deletions(&self) -> Result<(), ServiceError> {
         let mut from = None;
         loop {
@@ -155,9 +134,6 @@ impl Context {
 
     /// Returns the oldest audit records that may be dropped at `now`, given the destinations that
     /// this server forwards to.
-    ///
-    /// # Errors
-    /// Fails if the state store fails.
     pub async fn droppable_audit_records(
         &self,
         feeds: BTreeSet<Destination>,
@@ -169,7 +145,7 @@ impl Context {
     /// Drops the audit records of an archive that the caller has stored, read back and verified.
     ///
     /// # Errors
-    /// Fails if the records may no longer be dropped, or no quorum commits the command.
+    /// Fails if the records may no longer be dropped.
     pub async fn drop_archived_records(&self, archive: AuditArchive) -> Result<(), ServiceError> {
         self.propose_step(RetentionStep::DropAudit(archive)).await.map(drop)
     }

@@ -126,8 +126,7 @@ impl OperatorService {
     /// already use the newest epoch are skipped.
     ///
     /// # Errors
-    /// Returns [`ServiceError::Sealed`] if this node cannot decrypt keys. Also fails if the outcome
-    /// is unknown.
+    /// Returns [`ServiceError::Sealed`] if this node cannot decrypt keys.
     pub async fn reseal(
         &self,
         permit: &Permit,
@@ -168,9 +167,6 @@ impl OperatorService {
 
 /// Creates the next epoch of `keyring`, with a number that is also greater than `above`, and tests
 /// it in its stored form. Without `suite`, it has the cipher suite of the newest epoch.
-///
-/// # Errors
-/// Fails if the root key is wrong or the keyring is corrupt.
 pub fn next_epoch(
     keyring: &Keyring,
     above: Epoch,

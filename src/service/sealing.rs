@@ -210,9 +210,6 @@ impl Sealing {
     }
 
     /// Returns the root key from memory, or else from the key file.
-    ///
-    /// # Errors
-    /// Fails if the root key is not in memory and cannot be read from a key file.
     pub fn root_key(&self) -> Result<Arc<RootKey>, ServiceError> {
         if let SealState::Unsealed(Unsealed { root: Some(root), .. }) = &*self.state.read() {
             return Ok(Arc::clone(root));

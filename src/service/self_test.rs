@@ -28,9 +28,6 @@ impl Context {
     /// Decrypts a random sample of the stored keys, the keys that failed last time, and a test
     /// value encrypted to the newest escrow key. Returns `None` if this node is sealed or the
     /// cluster is not initialised.
-    ///
-    /// # Errors
-    /// Fails if the state store fails.
     pub async fn self_test(&self, sealing: &Sealing) -> Result<Option<SelfTest>, ServiceError> {
         let Ok(decryptor) = sealing.decryptor() else { return Ok(None) };
         let Some(newest) = sealing.newest_unlocked_epoch() else { return Ok(None) };

@@ -110,8 +110,7 @@ impl Context {
     /// Active Directory, or starts a new session.
     ///
     /// # Errors
-    /// Fails if the user is on the deny-list or has reached the login rate limit, or if no quorum
-    /// is reachable.
+    /// Fails if the user is on the deny-list or has reached the login rate limit.
     pub async fn keep_session(
         &self,
         caller: &Caller,
@@ -131,9 +130,6 @@ impl Context {
 
     /// Stores the current roles of a session's user. Returns false if the session has ended or
     /// belongs to another person.
-    ///
-    /// # Errors
-    /// See [`Context::keep_session`].
     pub async fn renew_session(
         &self,
         caller: &Caller,
@@ -144,9 +140,6 @@ impl Context {
 
     /// Starts a session for the `holdfast login` that has the verifier of `challenge`. Returns the
     /// text that forms the access token when the verifier is appended in hexadecimal.
-    ///
-    /// # Errors
-    /// See [`Context::keep_session`].
     pub async fn start_command_line_session(
         &self,
         caller: &Caller,
@@ -165,9 +158,6 @@ impl Context {
 
     /// Counts a password for `account` on all servers, before it is sent to a domain controller.
     /// Returns false if the password must not be sent.
-    ///
-    /// # Errors
-    /// Fails if no quorum is reachable or the state store fails.
     pub async fn count_login_attempt(
         &self,
         account: &Caller,
@@ -185,9 +175,6 @@ impl Context {
     }
 
     /// Resets the count of login attempts after a domain controller has accepted a password.
-    ///
-    /// # Errors
-    /// Fails if no quorum is reachable.
     pub async fn clear_login_attempts(&self, account: &Caller) -> Result<(), ServiceError> {
         let body = CommandBody::ClearLoginAttempts(account.actor().clone());
         self.propose_as(self.node_proposer(), new_request_id(), body).await.map(drop)
@@ -265,9 +252,6 @@ impl Context {
     }
 
     /// Returns the user of the session `key`, or `None` if there is no valid session.
-    ///
-    /// # Errors
-    /// Fails if no quorum is reachable or the state store fails.
     pub async fn session(&self, key: &SessionKey) -> Result<Option<LoggedIn>, ServiceError> {
         let found = self.stored_session(key).await?;
         let now = self.now();
@@ -286,9 +270,6 @@ impl Context {
 
     /// Ends the session `key` on all servers, if it exists. The age of its roles is ignored,
     /// because a session with expired roles can still be renewed.
-    ///
-    /// # Errors
-    /// Fails if no quorum is reachable or the state store fails.
     pub async fn end_session(&self, key: &SessionKey) -> Result<(), ServiceError> {
         let Some(session) = self.stored_session(key).await? else { return Ok(()) };
         let end = session.ends_at();
@@ -304,18 +285,12 @@ impl Context {
 
     /// Returns the caller's roles from the local state. Use this only to decide what a page offers,
     /// never for authorisation.
-    ///
-    /// # Errors
-    /// Fails if the state store fails.
     pub fn roles(&self, caller: &Caller) -> Result<BTreeSet<Role>, ServiceError> {
         self.roles_of(caller.actor(), &caller.roles())
     }
 
     /// Returns the time until which a mass recovery lifts the disclosure quotas according to the
     /// local state, or `None` if they are not lifted.
-    ///
-    /// # Errors
-    /// Fails if the state store fails.
     pub fn mass_recovery_until(&self) -> Result<Option<Timestamp>, ServiceError> {
         let until = self.state_meta()?.mass_recovery_until;
         Ok((until > self.now()).then_some(until))

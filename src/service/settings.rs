@@ -29,9 +29,6 @@ impl Context {
     /// retry is recognised and a repeated command changes nothing. A dry run leaves no audit record,
     /// and must pass `None`: it could otherwise be used to guess a password. A stored secret whose
     /// recipient changes is encrypted again, which shows the state machine that the caller knows it.
-    ///
-    /// # Errors
-    /// Fails if no quorum is reachable or the state store fails.
     pub async fn prepare_settings(
         &self,
         permit: &Permit,
@@ -72,9 +69,6 @@ impl Context {
     }
 
     /// Returns the revision of the settings after a change has been committed.
-    ///
-    /// # Errors
-    /// Fails if no quorum is reachable or the state store fails.
     pub async fn settings_revision(&self) -> Result<u64, ServiceError> {
         self.read(false).await.map_err(ServiceError::after_commit)?;
         Ok(query::settings_revision(self.consensus().state_store())?)
@@ -84,7 +78,7 @@ impl Context {
     /// account domains whose users can log in for it.
     ///
     /// # Errors
-    /// Fails if the state store fails, or if a name is invalid: an exclusion is never skipped.
+    /// Fails if a name is invalid: an exclusion is never skipped.
     pub fn self_service_rules(&self) -> Result<(Vec<GroupName>, Vec<Text>), ServiceError> {
         let view = self.consensus().state_store();
         let settings = query::service_settings(view, &[SettingGroup::Login])?;

@@ -76,9 +76,6 @@ pub struct Machine<S: Store> {
 impl<S: Store> Machine<S> {
     /// Opens the state machine at the store's last commit, and loads the remembered requests (at
     /// most [`limits::MAX_REMEMBERED_REQUESTS`]).
-    ///
-    /// # Errors
-    /// Returns a local fault if a record cannot be read or is corrupt.
     pub fn open(store: Arc<S>) -> Result<Self, StoreError> {
         let meta = StateMeta::load(store.as_ref())?;
         let requests = load_requests(store.as_ref(), &meta)?;
@@ -123,8 +120,7 @@ impl<S: Store> Machine<S> {
     /// empty batch commits nothing.
     ///
     /// # Errors
-    /// Returns a local fault. In that case no part of the batch is visible, and the state machine
-    /// must be reopened.
+    /// After an error, no part of the batch is visible, and the state machine must be reopened.
     pub fn apply(
         &mut self,
         batch: impl IntoIterator<Item = (Position, Entry)>,
@@ -134,9 +130,6 @@ impl<S: Store> Machine<S> {
 
     /// Applies entries whose responses are not needed, as on a follower. This reaches the same
     /// state as [`Machine::apply`] with fewer reads.
-    ///
-    /// # Errors
-    /// See [`Machine::apply`].
     pub fn apply_without_responses(
         &mut self,
         batch: impl IntoIterator<Item = (Position, Entry)>,

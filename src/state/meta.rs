@@ -124,9 +124,6 @@ pub struct RestoreStatus {
 
 impl StateMeta {
     /// Loads the metadata from `store`, or returns the metadata of an empty state if there is none.
-    ///
-    /// # Errors
-    /// Returns an error if the record cannot be read or is corrupt.
     pub fn load(store: &impl Store) -> Result<Self, StoreError> {
         match store.get(Table::Meta, keys::STATE_META)? {
             Some(value) => Self::decode(&value).map_err(|error| StoreError::Corrupt {
@@ -173,9 +170,6 @@ impl StateMeta {
     }
 
     /// Decodes the state metadata from its stored form.
-    ///
-    /// # Errors
-    /// Returns an error if the bytes are corrupt.
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         codec::decode(&[], &Bytes::copy_from_slice(bytes))
     }

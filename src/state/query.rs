@@ -174,17 +174,11 @@ pub(super) fn decode_records<T: TableValue>(
 }
 
 /// Returns a device by id.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn device(store: &impl Store, id: DeviceId) -> Result<Option<Device>, StoreError> {
     device_from(store, id)
 }
 
 /// Decodes a device from the key and value of its stored record.
-///
-/// # Errors
-/// Returns an error if the record is corrupt.
 pub fn decode_device(key: &[u8], value: &Bytes) -> Result<Device, StoreError> {
     codec::decode(key, value).map_err(corruption_error(Table::Devices))
 }
@@ -197,9 +191,6 @@ pub(super) fn device_from(
 }
 
 /// Returns at most `limit` devices in id order, starting at `from` or at the first device.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn devices(
     store: &impl Store,
     from: Option<DeviceId>,
@@ -212,9 +203,6 @@ pub fn devices(
 
 /// Returns a key version with its ciphertext. [`KeyVersion::NONE`] selects the newest version with
 /// this id.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn key(
     store: &impl Store,
     protector: ProtectorId,
@@ -255,9 +243,6 @@ pub(super) fn device_of_key(source: &impl Source, key: &KeyRecord) -> Result<Dev
 }
 
 /// Returns the encrypted key package of a key version, if there is one.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn package(
     store: &impl Store,
     protector: ProtectorId,
@@ -268,9 +253,6 @@ pub fn package(
 
 /// Returns the key id prefixes that exist within the given scope and could have been misheard as
 /// `prefix`.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn similar_sounding_prefixes(
     store: &impl Store,
     prefix: KeyIdPrefix,
@@ -352,17 +334,11 @@ fn escrowed_history(
 }
 
 /// Returns true if an agent would report the id of this key if the key were on a volume.
-///
-/// # Errors
-/// Returns an error if the store cannot be read or lacks the key.
 pub fn is_key_reportable(store: &impl Store, at: KeyRef) -> Result<bool, StoreError> {
     Ok(referenced_key(store, at)?.is_reportable())
 }
 
 /// Returns the first [`SCAN_RECORDS`] imported keys of a device, in id order.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn imported_keys(store: &impl Store, device: &Device) -> Result<Vec<KeySummary>, StoreError> {
     let all = &holdfast_core::domain::DeviceScope::ALL;
     summaries_of_imports(store, device, |_| true, None, SCAN_RECORDS, all)

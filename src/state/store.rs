@@ -154,8 +154,8 @@ impl Table {
     }
 }
 
-/// A failure of the store. This is always a local fault: the node stops, because its state cannot
-/// be trusted or persisted.
+/// A failure of the store: it cannot be read or written, or a record is corrupt or missing. This is
+/// always a local fault: the node stops, because its state cannot be trusted or persisted.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// The state store failed because of a disk or storage engine error.
@@ -213,16 +213,10 @@ pub struct WriteSet(pub BTreeMap<(Table, Bytes), Option<Bytes>>);
 pub trait Store: Send + Sync + 'static {
     /// Returns the value of `key` in `table` as of the last commit, or `None` if there is no such
     /// record.
-    ///
-    /// # Errors
-    /// Returns a local fault if the record cannot be read or is corrupt.
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
 
     /// Returns the first `limit` records, in ascending order, whose key starts with `prefix` and is
     /// at or after `from`.
-    ///
-    /// # Errors
-    /// Returns a local fault if a record cannot be read or is corrupt.
     fn scan(
         &self,
         table: Table,
@@ -233,9 +227,6 @@ pub trait Store: Send + Sync + 'static {
 
     /// Makes all changes visible atomically. May block while too much data is waiting to be written
     /// to disk.
-    ///
-    /// # Errors
-    /// Returns a local fault if earlier commits cannot be written to disk.
     fn commit(&self, changes: WriteSet) -> Result<(), StoreError>;
 }
 

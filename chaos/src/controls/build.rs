@@ -19,9 +19,6 @@ pub struct Programs {
 
 impl Programs {
     /// Uses the given binaries, and builds the missing ones with cargo in the current directory.
-    ///
-    /// # Errors
-    /// Fails if a build fails or the server has no injected bugs.
     pub fn find(server: Option<PathBuf>, simulation: Option<PathBuf>) -> anyhow::Result<Self> {
         let server = match server {
             Some(server) => server,

@@ -43,33 +43,21 @@ impl World {
     }
 
     /// Returns an administrator client for all servers.
-    ///
-    /// # Errors
-    /// Fails if the certificates cannot be read.
     pub fn administrator(&self) -> anyhow::Result<Client> {
         self.client_at(&self.endpoints(), ADMINISTRATOR, Duration::from_secs(15))
     }
 
     /// Returns an administrator client for one server.
-    ///
-    /// # Errors
-    /// Fails if the certificates cannot be read.
     pub fn administrator_of(&self, server: &Server) -> anyhow::Result<Client> {
         self.client_at(&server.addresses.client, ADMINISTRATOR, Duration::from_secs(1))
     }
 
     /// Runs the `holdfast` CLI as the administrator.
-    ///
-    /// # Errors
-    /// Fails if the exit code is not 0.
     pub async fn holdfast(&self, args: &[&str]) -> anyhow::Result<String> {
         self.holdfast_as(ADMINISTRATOR, args).await
     }
 
     /// Runs the `holdfast` CLI as the named user.
-    ///
-    /// # Errors
-    /// Fails if the exit code is not 0.
     pub async fn holdfast_as(&self, name: &str, args: &[&str]) -> anyhow::Result<String> {
         let (cert, key) = self.credentials.operator(name);
         let texts =
@@ -86,9 +74,6 @@ impl World {
     }
 
     /// Starts a server unless it is running, and waits until it listens.
-    ///
-    /// # Errors
-    /// Fails if the server does not start.
     pub async fn start(&self, server: &Server) -> anyhow::Result<()> {
         if server.pid().is_none() {
             let pid = server.spawn().await?;
@@ -98,9 +83,6 @@ impl World {
     }
 
     /// Starts all servers and initialises the cluster.
-    ///
-    /// # Errors
-    /// Fails if a server does not start or the cluster cannot be initialised.
     pub async fn bootstrap(&self) -> anyhow::Result<()> {
         self.start_proxy()?;
         for server in self.servers() {
@@ -123,9 +105,6 @@ impl World {
 
     /// Returns the status of all members as reported by the leader. Only the leader is queried,
     /// because a node that has not yet learnt of its removal reports an outdated membership.
-    ///
-    /// # Errors
-    /// Fails if there is no leader or it does not respond.
     pub async fn status(&self, limit: Duration) -> anyhow::Result<v1::GetStatusResponse> {
         let address = &self.leader(limit).await?.addresses.client;
         let leader = self.client_at(address, ADMINISTRATOR, Duration::from_secs(5))?;
@@ -133,9 +112,6 @@ impl World {
     }
 
     /// Returns the server with the highest term among those that report being the leader.
-    ///
-    /// # Errors
-    /// Fails if there is no leader within `limit`.
     pub async fn leader(&self, limit: Duration) -> anyhow::Result<&Server> {
         let deadline = Instant::now() + limit;
         loop {
@@ -163,9 +139,6 @@ impl World {
 
     /// Waits until there is a leader and all members are reachable voters that have nearly caught
     /// up.
-    ///
-    /// # Errors
-    /// Fails with the remaining problem if that takes longer than `limit`.
     pub async fn wait_healthy(&self, limit: Duration) -> anyhow::Result<()> {
         let deadline = Instant::now() + limit;
         let client = self.administrator()?;

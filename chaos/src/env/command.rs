@@ -29,9 +29,6 @@ fn checked_stdout(program: &str, args: &[&str], output: &Output) -> anyhow::Resu
 }
 
 /// Runs a program to completion and returns its stdout. For use outside the async runtime.
-///
-/// # Errors
-/// Fails if the program cannot be run or its exit code is not 0.
 pub fn call_blocking(program: &str, args: &[&str], input: &str) -> anyhow::Result<String> {
     let mut command = Command::new(program);
     command.args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -47,17 +44,11 @@ pub fn call_blocking(program: &str, args: &[&str], input: &str) -> anyhow::Resul
 }
 
 /// Runs a program to completion and returns its stdout.
-///
-/// # Errors
-/// Fails if the program cannot be run, times out, or exits with a code other than 0.
 pub async fn call(program: &str, args: &[&str]) -> anyhow::Result<String> {
     call_with(program, args, "").await
 }
 
 /// Like [`call`], but writes `input` to the program's stdin.
-///
-/// # Errors
-/// See [`call`].
 pub async fn call_with(program: &str, args: &[&str], input: &str) -> anyhow::Result<String> {
     use tokio::io::AsyncWriteExt as _;
     let mut command = tokio::process::Command::new(program);

@@ -30,9 +30,6 @@ pub struct Disk {
 
 impl Disk {
     /// Creates an image and mounts it.
-    ///
-    /// # Errors
-    /// Fails if one of the external programs fails.
     pub fn create(image: PathBuf, point: PathBuf, mebibytes: u64) -> anyhow::Result<Self> {
         std::fs::create_dir_all(&point).with_context(|| point.display().to_string())?;
         create_sparse_file(&image, mebibytes << 20)?;
@@ -62,9 +59,6 @@ impl Disk {
     }
 
     /// Allocates all free space and returns the number of bytes allocated.
-    ///
-    /// # Errors
-    /// Fails if the filler file cannot be created or free space remains.
     pub fn fill(&self) -> anyhow::Result<u64> {
         let path = self.mount_point.join(FILLER);
         let file = File::create(&path).with_context(|| path.display().to_string())?;
@@ -82,9 +76,6 @@ impl Disk {
     }
 
     /// Releases the space that `fill` allocated. Does nothing if the disk is not filled.
-    ///
-    /// # Errors
-    /// Fails if the filler file cannot be removed.
     pub fn free(&self) -> anyhow::Result<()> {
         match std::fs::remove_file(self.mount_point.join(FILLER)) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error.into()),
@@ -94,9 +85,6 @@ impl Disk {
 
     /// Simulates a simultaneous power failure of the disks: nothing more is written, and unsynced
     /// data is lost.
-    ///
-    /// # Errors
-    /// Fails if the ioctl fails.
     pub async fn power_off(disks: &[&Self]) -> anyhow::Result<()> {
         let points: Vec<_> = disks.iter().map(|disk| disk.point_text()).collect();
         let args: Vec<_> =
@@ -105,9 +93,6 @@ impl Disk {
     }
 
     /// Remounts the disk as after a power failure. No process may use the disk meanwhile.
-    ///
-    /// # Errors
-    /// Fails if the disk cannot be unmounted and mounted again.
     pub async fn power_on(&self) -> anyhow::Result<()> {
         let point = self.point_text();
         if is_mounted(&self.mount_point) {
@@ -118,9 +103,6 @@ impl Disk {
     }
 
     /// Replaces the disk with an empty one, discarding its data.
-    ///
-    /// # Errors
-    /// Fails if one of the external programs fails.
     pub async fn replace(&self) -> anyhow::Result<()> {
         let point = self.point_text();
         call("umount", &[&point]).await?;

@@ -29,9 +29,6 @@ pub fn all_below(dir: &Path) -> Vec<PathBuf> {
 }
 
 /// Writes a file and syncs it.
-///
-/// # Errors
-/// Fails if the file cannot be written.
 pub fn write(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
     let name = || path.display().to_string();
     let mut file = File::create(path).with_context(name)?;
@@ -39,9 +36,6 @@ pub fn write(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
 }
 
 /// Writes to a kernel pseudo-file, without syncing it.
-///
-/// # Errors
-/// Fails if the file cannot be written.
 pub fn write_kernel_file(path: &Path, text: &str) -> anyhow::Result<()> {
     let name = || path.display().to_string();
     let mut file = File::options().write(true).open(path).with_context(name)?;

@@ -11,9 +11,6 @@ pub struct Interrupt(watch::Receiver<u32>);
 
 impl Interrupt {
     /// Starts listening for signals on a dedicated thread.
-    ///
-    /// # Errors
-    /// Fails if the signal handlers cannot be installed.
     pub fn listen() -> anyhow::Result<Self> {
         let (count, counted) = watch::channel(0_u32);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -48,9 +45,6 @@ impl Interrupt {
     }
 
     /// Checks for a termination signal.
-    ///
-    /// # Errors
-    /// Fails if one was received.
     pub fn check(&self) -> anyhow::Result<()> {
         anyhow::ensure!(!self.happened(), "interrupted");
         Ok(())

@@ -53,18 +53,12 @@ fn expectation(change: Change) -> Expect {
 impl World {
     /// Retries a change that must succeed because a majority is healthy. Returns whether it was
     /// acknowledged.
-    ///
-    /// # Errors
-    /// Fails if the administrator's certificate cannot be read.
     pub async fn change(&self, change: Change) -> anyhow::Result<bool> {
         self.request_change(change, expectation(change)).await
     }
 
     /// Requests a change that must fail because quorum is lost. Returns whether it was acknowledged
     /// anyway.
-    ///
-    /// # Errors
-    /// Fails if the administrator's certificate cannot be read.
     pub async fn change_without_quorum(&self, change: Change) -> anyhow::Result<bool> {
         self.request_change(change, Expect::NotMade).await
     }
@@ -119,9 +113,6 @@ impl World {
 
     /// Gives a host an empty disk and a new node ID, and starts its server, which is not yet a
     /// member.
-    ///
-    /// # Errors
-    /// Fails if any step fails.
     pub async fn reprovision(&self, server: &Server) -> anyhow::Result<u64> {
         let id = self.wipe(server).await?;
         self.start(server).await?;
@@ -129,9 +120,6 @@ impl World {
     }
 
     /// Runs a `holdfast backup` subcommand that needs the root key, and returns its JSON output.
-    ///
-    /// # Errors
-    /// Fails if the command fails.
     pub async fn backup_command(&self, args: &[&str]) -> anyhow::Result<serde_json::Value> {
         let root_key = self.credentials.root_key().display().to_string();
         let args = [&["backup"], args, &["--key-file", &root_key, "-o", "json"]].concat();
@@ -139,9 +127,6 @@ impl World {
     }
 
     /// Restores the cluster from a backup on a host with an empty disk and a new node ID.
-    ///
-    /// # Errors
-    /// Fails if any step fails.
     pub async fn restore(&self, server: &Server, backup: &Path) -> anyhow::Result<u64> {
         let old = self.ids();
         let id = self.wipe(server).await?;
@@ -183,18 +168,12 @@ impl World {
 
     /// Adds a running server as a learner and promotes it. Returns whether both changes were
     /// acknowledged.
-    ///
-    /// # Errors
-    /// Fails if the administrator's certificate cannot be read.
     pub async fn admit(&self, id: u64) -> anyhow::Result<bool> {
         Ok(self.change(Change::AddLearner(id)).await? && self.change(Change::Promote(id)).await?)
     }
 
     /// Replaces a permanently lost server with a new one that has an unused node ID and an empty
     /// disk.
-    ///
-    /// # Errors
-    /// Fails if any step fails.
     pub async fn replace(&self, server: &Server) -> anyhow::Result<(u64, u64)> {
         let old = server.id();
         let new = self.reprovision(server).await?;
@@ -215,9 +194,6 @@ impl World {
 
     /// Repairs the membership after changes that may have failed, so that it consists of exactly
     /// the hosts' servers.
-    ///
-    /// # Errors
-    /// Fails if there is no leader or any step fails.
     pub async fn repair_membership(&self) -> anyhow::Result<()> {
         for server in self.servers() {
             let id = server.id();
@@ -245,9 +221,6 @@ impl World {
     }
 
     /// Waits until all servers report the same membership, and records each server's report.
-    ///
-    /// # Errors
-    /// Fails if a certificate cannot be read.
     pub async fn record_members(&self) -> anyhow::Result<()> {
         let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
         let mut expected = self.ids();

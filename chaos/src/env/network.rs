@@ -51,9 +51,6 @@ fn address(last: u8) -> String {
 
 impl Switch {
     /// Creates the bridge and the clients' network.
-    ///
-    /// # Errors
-    /// Fails if `ip` fails.
     pub fn create(registry: &Registry) -> anyhow::Result<Self> {
         let bridge = registry.name("b");
         call_blocking("ip", &["netns", "add", &bridge], "")?;
@@ -67,9 +64,6 @@ impl Switch {
     }
 
     /// Creates the network of a host.
-    ///
-    /// # Errors
-    /// Fails if `ip` fails.
     pub fn host(&self, registry: &Registry, number: u8) -> anyhow::Result<Network> {
         let namespace = registry.name(&number.to_string());
         let network = Network { namespace, address: address(number) };
@@ -101,9 +95,6 @@ impl Switch {
     }
 
     /// Moves this thread, and the threads that it starts later, into the clients' network.
-    ///
-    /// # Errors
-    /// Fails if the namespace cannot be entered.
     pub fn join(&self) -> anyhow::Result<()> {
         let path = self.clients.file();
         let file = std::fs::File::open(&path).with_context(|| path.display().to_string())?;

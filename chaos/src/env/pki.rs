@@ -30,9 +30,6 @@ pub struct TestPki {
 
 impl TestPki {
     /// Creates the CAs, the root key and the operators' certificates.
-    ///
-    /// # Errors
-    /// Fails if the CLI fails.
     pub fn create(program: &Path, dir: PathBuf) -> anyhow::Result<Self> {
         let credentials = Self { program: program.display().to_string(), dir };
         std::fs::create_dir_all(&credentials.dir).context("a directory for certificates")?;
@@ -75,18 +72,12 @@ impl TestPki {
     }
 
     /// Issues an operator's certificate.
-    ///
-    /// # Errors
-    /// Fails if the CLI fails.
     pub fn issue_operator(&self, name: &str) -> anyhow::Result<(PathBuf, PathBuf)> {
         self.issue(&["operator", "--name", name])?;
         Ok(self.operator(name))
     }
 
     /// Issues a device's certificate.
-    ///
-    /// # Errors
-    /// Fails if the CLI fails.
     pub fn issue_agent(&self, device: Uuid) -> anyhow::Result<(PathBuf, PathBuf)> {
         self.issue(&["agent", "--device", &device.to_string()])?;
         Ok(self.pair(&format!("agent-{device}")))
@@ -105,9 +96,6 @@ impl TestPki {
 
     /// Replaces a server's certificate and key with ones that were issued at `time`. The CLI cannot
     /// backdate a certificate.
-    ///
-    /// # Errors
-    /// Fails if the certificate cannot be issued or a file cannot be written.
     pub fn reissue_at(&self, server: &Server, time: Timestamp) -> anyhow::Result<()> {
         let (id, hosts) = (NodeId::new(server.id()), vec![host_of(server).to_owned()]);
         let pki = Pki::open(&self.pki())?;
@@ -118,9 +106,6 @@ impl TestPki {
     }
 
     /// Issues a certificate for the server's current node ID and writes its configuration.
-    ///
-    /// # Errors
-    /// Fails if the CLI fails or the file cannot be written.
     pub fn provision(&self, server: &Server, settings: &toml::Table) -> anyhow::Result<()> {
         let id = server.id();
         self.issue(&["node", "--id", &id.to_string(), "--host", host_of(server)])?;

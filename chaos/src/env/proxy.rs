@@ -99,9 +99,6 @@ fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 impl Proxy {
     /// Binds a proxy port for the backend at `target`. Needs no runtime; connections are served
     /// only after [`Proxy::start`].
-    ///
-    /// # Errors
-    /// Fails if no port can be bound.
     pub fn port(&self, host: u64, target: &str, servers: bool) -> anyhow::Result<String> {
         let listener = StdListener::bind("127.0.0.1:0").context("a port for the proxy")?;
         listener.set_nonblocking(true).context("a port for the proxy")?;

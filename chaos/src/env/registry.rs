@@ -57,9 +57,6 @@ fn root() -> PathBuf {
 
 impl Registry {
     /// Cleans up after dead runs, then registers a new run whose files are in `out`.
-    ///
-    /// # Errors
-    /// Fails if the registry cannot be written.
     pub fn open(out: &Path) -> anyhow::Result<Self> {
         Self::open_in(&root(), out)
     }

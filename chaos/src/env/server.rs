@@ -170,9 +170,6 @@ impl Server {
 
     /// Starts the server without waiting for it. The server exits when this process does, even
     /// after a crash.
-    ///
-    /// # Errors
-    /// Fails if the server is already running or cannot be started.
     pub async fn spawn(&self) -> anyhow::Result<u32> {
         let mut process = self.process.lock().await;
         if let Some(child) = process.as_mut()
@@ -250,9 +247,6 @@ impl Server {
     }
 
     /// Returns the exit status if the process has exited.
-    ///
-    /// # Errors
-    /// Fails if the state of the process cannot be determined.
     pub async fn ended(&self) -> anyhow::Result<Option<ExitStatus>> {
         let Ok(mut process) = self.process.try_lock() else { return Ok(None) };
         let Some(child) = process.as_mut() else { return Ok(None) };
@@ -265,18 +259,12 @@ impl Server {
     }
 
     /// Sends SIGKILL and waits for the process to exit.
-    ///
-    /// # Errors
-    /// Fails if the process does not exit, which happens when its disk hangs.
     pub async fn kill(&self) -> anyhow::Result<()> {
         self.signal(Signal::KILL);
         self.wait_ended(Duration::from_secs(30)).await.map(drop)
     }
 
     /// Sends SIGTERM and waits for the process to exit with code 0.
-    ///
-    /// # Errors
-    /// Fails if the process does not exit in time or exits with another code.
     pub async fn stop(&self) -> anyhow::Result<()> {
         self.signal(Signal::TERM);
         match self.wait_ended(Duration::from_secs(30)).await? {
@@ -288,9 +276,6 @@ impl Server {
     }
 
     /// Starts the server unless it is running, and waits until it listens.
-    ///
-    /// # Errors
-    /// Fails if the server exits or does not listen in time.
     pub async fn start(&self, limit: Duration) -> anyhow::Result<()> {
         if self.pid().is_none() || self.ended().await?.is_some() {
             self.spawn().await?;

@@ -267,9 +267,6 @@ impl World {
     }
 
     /// Returns the host of the server with this node ID.
-    ///
-    /// # Errors
-    /// Fails if there is no such server.
     pub fn server(&self, id: u64) -> anyhow::Result<&Server> {
         let found = self.servers.iter().find(|server| server.id() == id);
         found.with_context(|| format!("there is no node {id}"))
@@ -281,9 +278,6 @@ impl World {
     }
 
     /// Kills all servers and removes all resources outside the run's directory.
-    ///
-    /// # Errors
-    /// Fails if a resource could not be removed.
     pub async fn tear_down(&self) -> anyhow::Result<()> {
         for server in self.all() {
             server.signal(rustix::process::Signal::CONT);

@@ -69,9 +69,6 @@ pub fn find_kind(name: &str) -> Option<&'static Kind> {
 }
 
 /// Returns the kinds that match a list of names and groups, or all kinds if the list is empty.
-///
-/// # Errors
-/// Fails on the first name that is neither a kind nor a group.
 pub fn select_kinds(names: &[String]) -> Result<Vec<&'static Kind>, String> {
     if let Some(unknown) = names
         .iter()

@@ -267,9 +267,6 @@ impl Ord for DelayedPacket {
 }
 
 /// Delays each packet of a netfilter queue. Runs until the process is killed.
-///
-/// # Errors
-/// Fails if the queue cannot be used.
 pub fn delay_packets(queue: u16, base: u64, jitter: u64) -> anyhow::Result<()> {
     let mut from = Queue::open().context("opening a queue of packets")?;
     from.bind(queue).context("binding it")?;

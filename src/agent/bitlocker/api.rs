@@ -44,7 +44,6 @@ pub struct Conversion {
 ///
 /// The methods that make data depend on a key take an [`EscrowedKey`], which Windows never sees.
 /// They cannot be called without a receipt.
-#[allow(clippy::missing_errors_doc, reason = "the trait's comment covers the errors")]
 pub trait EncryptableVolumes: Send + Sync + 'static {
     /// Returns all instances of the class.
     fn instances(&self) -> Result<Vec<Instance>, BitLockerError>;

@@ -171,9 +171,6 @@ fn report(
 
 /// Applies the settings that an MSI cannot declare reliably: a restart after each failure, and a
 /// delayed start, so that the service's prerequisites start first.
-///
-/// # Errors
-/// Fails if the caller is not an administrator, or the service does not exist.
 pub(crate) fn configure() -> Result<(), CliError> {
     let configure = || {
         // Configuring a restart action requires the right to start the service.
@@ -193,9 +190,6 @@ pub(crate) fn configure() -> Result<(), CliError> {
 }
 
 /// Starts the service, or restarts it if `restart` is set. Returns false if it is not installed.
-///
-/// # Errors
-/// Fails if the caller is not an administrator, or the service is disabled or does not stop.
 pub(crate) fn start_service(restart: bool) -> Result<bool, CliError> {
     let start = || {
         let service =

@@ -54,18 +54,12 @@ where
     }
 
     /// Spools a compliance report, replacing any pending one. The next round delivers it.
-    ///
-    /// # Errors
-    /// Fails if the report cannot be written to disk.
     pub fn put_report(&mut self, report: v1::ReportComplianceRequest) -> Result<(), SpoolError> {
         self.parts.spool.put_report(report, self.parts.clock.now()).map(drop)
     }
 
     /// Requests a rotation of the volume's key in the next round. Returns false if the volume is
     /// unknown.
-    ///
-    /// # Errors
-    /// Fails if the request cannot be written to disk.
     pub fn request_rotation(&mut self, volume: VolumeId) -> Result<bool, ReconcileError> {
         let Some(mut record) = self.parts.volume_store.get(volume).cloned() else {
             return Ok(false);

@@ -58,11 +58,7 @@ pub struct UnlockAvailability {
 pub type SavedKey = (KeyName, RecoveryKey);
 
 /// A source of secrets other than the recovery keys. It never prompts the user: a secret that is
-/// not available is `None`.
-#[allow(
-    clippy::missing_errors_doc,
-    reason = "every method fails if the stored secrets cannot be read or written"
-)]
+/// not available is `None`. Every method fails if the stored secrets cannot be read or written.
 pub trait UnlockProvider: Send + Sync {
     /// Returns which secrets are available for a volume. For an unencrypted volume, `id` is the id
     /// that it will get. Must be fast, because it is called on every observation.

@@ -35,9 +35,6 @@ struct ReceiptSubject {
 impl Spool {
     /// Returns the key that the receipt for this version names; `None` if the receipt is missing or
     /// damaged. Receipts are verified before they are stored.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be read.
     pub fn escrowed_key(
         &self,
         volume: VolumeId,

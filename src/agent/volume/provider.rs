@@ -17,7 +17,6 @@ use crate::spool::EscrowedKey;
 ///
 /// Every method may fail because the platform's tool is missing, is too old, hangs or returns
 /// unexpected output, or because the volume disappears.
-#[allow(clippy::missing_errors_doc, reason = "the trait and method comments cover the errors")]
 pub trait VolumeProvider: Send + Sync {
     /// True if the operating system encrypts, and a volume accepts recovery keys in every state.
     /// The reconciler then maintains the key first and calls [`Self::enforce`] afterwards, instead

@@ -36,9 +36,6 @@ pub struct Policy {
 impl Policy {
     /// Reads the settings with `value`, which returns the registry value of a name. Other values
     /// are ignored, so that a newer template does not stop older agents.
-    ///
-    /// # Errors
-    /// Fails if a value is unreadable or has the wrong type, or if the node CA is invalid.
     pub fn read(
         value: impl Fn(&'static str) -> Result<Option<RegistryValue>, ConfigError>,
     ) -> Result<Self, ConfigError> {

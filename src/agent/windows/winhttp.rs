@@ -17,9 +17,6 @@ pub struct DamagedSetting;
 /// Returns the proxy for HTTPS that the registry value `setting` names, if any. WinHTTP's bypass
 /// list has wildcards that `NO_PROXY` lacks, so the result lists the matching hosts of `servers`
 /// (each `host:port`) instead.
-///
-/// # Errors
-/// Fails if the value is truncated.
 pub fn proxy(setting: &[u8], servers: &[String]) -> Result<Option<ProxySettings>, DamagedSetting> {
     // A format version and a change counter precede the flags.
     let mut rest = setting.get(8..).ok_or(DamagedSetting)?;

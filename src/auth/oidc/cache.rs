@@ -133,9 +133,6 @@ impl TokenVerifier {
 
     /// Authenticates a caller by its access token and the connection's certificate, if any. Waits
     /// briefly for a key refresh only if no cached key verifies the token.
-    ///
-    /// # Errors
-    /// Returns the reason why the token is rejected.
     pub async fn caller(
         &self,
         token: &str,

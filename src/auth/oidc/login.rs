@@ -164,9 +164,6 @@ impl ProviderLogin {
 
 impl Login<'_> {
     /// Returns the authorization URL, which the user opens in a browser to log in.
-    ///
-    /// # Errors
-    /// Fails if the provider's metadata lacks a usable authorization endpoint.
     pub fn url(&self, kind: LoginKind) -> Result<String, LoginError> {
         let endpoint = &self.metadata.authorization_endpoint;
         let endpoint = parse_url("authorization_endpoint", endpoint, AuthUrl::new)?;

@@ -78,9 +78,6 @@ impl Metadata {
     /// Fetches the keys that access tokens are verified with. Taking the issuer name from this
     /// metadata does not weaken the check: the metadata comes from the configured provider and
     /// already determines the trusted keys.
-    ///
-    /// # Errors
-    /// Fails if the request fails or the key set has no usable key.
     pub async fn signer(&self, fetcher: &Fetcher) -> Result<Signer, ProviderError> {
         let url = || self.jwks_uri.clone();
         let bytes = fetcher.get(&self.jwks_uri, MAX_KEY_SET_BYTES).await;

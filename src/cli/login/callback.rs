@@ -91,9 +91,6 @@ impl Callback {
 
     /// Serves the OAuth redirect endpoint until the future is dropped. The first authorization
     /// response with `state` is sent to `answers` after the browser has received its page.
-    ///
-    /// # Errors
-    /// Fails if the listener can no longer accept connections.
     pub(super) async fn serve(
         &self,
         state: &str,

@@ -232,9 +232,6 @@ impl Show for PkiView {
 }
 
 /// Runs a `holdfast pki` subcommand.
-///
-/// # Errors
-/// The error describes the failed operation and names the file.
 pub fn run(command: PkiCommand, now: Timestamp) -> Result<PkiView, PkiError> {
     match command {
         PkiCommand::Init { dir, cluster } => {

@@ -170,9 +170,6 @@ impl Pki {
     }
 
     /// Issues a certificate without writing any file.
-    ///
-    /// # Errors
-    /// Fails if an argument is invalid or the CA cannot be used.
     pub fn issue_in_memory(
         &self,
         subject: &Subject,
@@ -192,9 +189,6 @@ impl Pki {
 
     /// Issues a server certificate for a key that the server generated itself. Also returns the
     /// secret PEM blocks that the server appends to its key file.
-    ///
-    /// # Errors
-    /// Fails if `host` is not a DNS name or IP address, or the CA cannot be used.
     pub fn certify_node(
         &self,
         id: NodeId,
@@ -269,9 +263,6 @@ impl Pki {
     /// Creates the escrow signer of a new cluster: a private key, and a certificate from the node
     /// CA that is valid as long as the CA. It is used only for `InitCluster` and never written to a
     /// file.
-    ///
-    /// # Errors
-    /// Fails if the CA cannot be used.
     pub fn signer(&self, now: Timestamp) -> Result<SigningMaterial, PkiError> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let certificate =
@@ -284,9 +275,6 @@ impl Pki {
 
     /// Issues a new certificate for a cluster's escrow signer, without needing the signer's private
     /// key. Returns the certificate and its issuers in DER.
-    ///
-    /// # Errors
-    /// Fails if the CA cannot be used.
     pub fn renew_signer(
         &self,
         public_key: &CertificateKey,
@@ -332,9 +320,6 @@ impl Pki {
 
 /// Returns the certificate of a new CA, and a TLS server identity for `name` from that CA. The CA's
 /// key is discarded, and no client of a cluster trusts either certificate.
-///
-/// # Errors
-/// Fails if `name` is not a DNS name, or a key cannot be generated.
 pub fn one_time_identity(
     name: &str,
     now: Timestamp,

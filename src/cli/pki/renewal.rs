@@ -75,9 +75,6 @@ impl OperatorFiles {
 
 impl Pki {
     /// Derives a user's current renewal key from the operator CA's key, without any server.
-    ///
-    /// # Errors
-    /// Fails if the CA's key cannot be read.
     pub fn renewal_key(
         &self,
         files: &OperatorFiles,

@@ -34,9 +34,6 @@ pub struct CertificateSummary {
 }
 
 /// Reads a PEM file and returns a summary of each certificate in it.
-///
-/// # Errors
-/// Fails if the file cannot be read, contains no certificate, or contains a malformed one.
 pub fn summaries(path: &Path) -> Result<Vec<CertificateSummary>, PkiError> {
     read_pem_chain(path)?.iter().map(summary).collect()
 }

@@ -66,9 +66,6 @@ pub struct Pki {
 
 impl Pki {
     /// Creates a PKI in a new or empty directory.
-    ///
-    /// # Errors
-    /// Fails if the directory is not empty, or a CA or file cannot be created.
     pub fn init(directory: &Path, cluster: ClusterId, now: Timestamp) -> Result<Self, PkiError> {
         create_private_dir(directory)?;
         let mut entries = std::fs::read_dir(directory).map_err(io(directory, "can't be read"))?;
@@ -91,9 +88,6 @@ impl Pki {
     }
 
     /// Opens a PKI created by [`Pki::init`].
-    ///
-    /// # Errors
-    /// Fails if the directory has no PKI or the PKI is corrupt.
     pub fn open(directory: &Path) -> Result<Self, PkiError> {
         let path = directory.join(CLUSTER_FILE);
         let text = std::fs::read(&path).map_err(|error| match error.kind() {
@@ -123,9 +117,6 @@ impl Pki {
     }
 
     /// Returns the certificates of all three CAs in PEM, in the order of [`CaKind::ALL`].
-    ///
-    /// # Errors
-    /// Fails if a file cannot be read.
     pub fn ca_texts(&self) -> Result<Vec<String>, PkiError> {
         let read = |kind| {
             let authority = self.authority(kind)?;
@@ -139,17 +130,11 @@ impl Pki {
     }
 
     /// Loads a CA for verifying the certificates that it issued.
-    ///
-    /// # Errors
-    /// Fails if the CA's file cannot be read.
     pub fn authority(&self, kind: CaKind) -> Result<Authority, PkiError> {
         Ok(Authority::from_pem_file(kind.as_str(), &self.ca_path(kind))?)
     }
 
     /// Loads all three CAs, for identifying callers.
-    ///
-    /// # Errors
-    /// Fails if a file cannot be read.
     pub fn authorities(&self) -> Result<Authorities, PkiError> {
         let [node, agent, operator] =
             [CaKind::Node, CaKind::Agent, CaKind::Operator].map(|kind| self.authority(kind));

@@ -143,8 +143,7 @@ impl Printer {
     /// Prints a command's result to stdout, as text or as JSON.
     ///
     /// # Errors
-    /// Fails if the format is CSV, or the result cannot be serialised or written. A broken pipe is
-    /// not an error.
+    /// Fails if the format is CSV. A broken pipe is not an error.
     pub fn print(self, result: &impl Show) -> Result<(), CliError> {
         match self.format {
             Format::Table => self.raw(result.text_output().as_str().as_bytes()),
@@ -162,7 +161,7 @@ impl Printer {
     /// Writes bytes to stdout unchanged.
     ///
     /// # Errors
-    /// Fails if stdout cannot be written. A broken pipe is not an error.
+    /// A broken pipe is not an error.
     pub fn raw(self, bytes: &[u8]) -> Result<(), CliError> {
         match write_out(bytes) {
             Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {
@@ -173,9 +172,6 @@ impl Printer {
     }
 
     /// Prints output that the user must receive, because it exists nowhere else.
-    ///
-    /// # Errors
-    /// Fails if stdout cannot be written, including on a broken pipe.
     pub fn print_or_fail(self, output: &TextOutput) -> Result<(), CliError> {
         write_out(output.as_str().as_bytes()).map_err(|error| stdout_error(&error))
     }
@@ -223,9 +219,6 @@ pub fn time(ms: u64) -> String {
 }
 
 /// Parses an RFC 3339 timestamp, or a date, which means midnight UTC.
-///
-/// # Errors
-/// Fails for any other text, with a message that shows the accepted formats.
 pub fn parse_time(text: &str) -> Result<jiff::Timestamp, String> {
     let day = text.parse::<jiff::civil::Date>().ok().filter(|_| !text.contains(['T', 't', ' ']));
     let time = match day {

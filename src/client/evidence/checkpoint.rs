@@ -51,9 +51,6 @@ pub struct Checkpoint {
 
 impl Checkpoint {
     /// Creates an unverified audit checkpoint from the protobuf message in a server's response.
-    ///
-    /// # Errors
-    /// Fails if a field is missing or malformed.
     pub fn from_message(message: v1::AuditCheckpoint) -> Result<Self, FieldError> {
         let missing = |name: &'static str| FieldError::new(name, "is missing");
         let head = message.head.ok_or_else(|| missing("checkpoint.head"))?;
@@ -76,9 +73,6 @@ impl Checkpoint {
     }
 
     /// Returns the checkpoint as one line of JSON, including the trailing newline.
-    ///
-    /// # Errors
-    /// Not expected to fail: every checkpoint can be serialised.
     pub fn to_line(&self) -> Result<String, serde_json::Error> {
         let line = CheckpointLine {
             format: FORMAT.to_owned(),
@@ -96,9 +90,6 @@ impl Checkpoint {
     }
 
     /// Parses an unverified audit checkpoint from one line of JSON, given without its newline.
-    ///
-    /// # Errors
-    /// Fails if the line is not a checkpoint.
     pub fn from_line(line: &[u8]) -> Result<Self, EvidenceError> {
         let line: CheckpointLine = serde_json::from_slice(line)
             .map_err(|error| EvidenceError::Malformed { what: WHAT, fault: error.to_string() })?;
@@ -121,9 +112,6 @@ impl Checkpoint {
 
     /// Verifies that a node of the checkpoint's cluster signed it, with a certificate from the CA
     /// that was valid at the time of signing.
-    ///
-    /// # Errors
-    /// The error names the check that failed.
     pub fn verify(&self, node_ca: &Authority, now: Timestamp) -> Result<(), EvidenceError> {
         not_after_now(self.fields.time, now)?;
         let verifier = StatementVerifier::new(self.cluster, node_ca.clone());

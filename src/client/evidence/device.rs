@@ -80,9 +80,6 @@ impl DeviceEvidence {
     }
 
     /// Returns the contents of the evidence file.
-    ///
-    /// # Errors
-    /// Not expected to fail: every signature can be serialised.
     pub fn to_file(&self) -> Result<String, serde_json::Error> {
         let line = serde_json::to_string(&SignatureLine {
             format: FORMAT.to_owned(),
@@ -99,9 +96,6 @@ impl DeviceEvidence {
     }
 
     /// Reads an evidence file without verifying it.
-    ///
-    /// # Errors
-    /// Fails if the file is too large, or is not a text that ends with a signature line.
     pub fn read(reader: impl Read) -> Result<Self, EvidenceError> {
         let malformed = |fault: String| EvidenceError::Malformed { what: WHAT, fault };
         let file = String::from_utf8(read_bounded(reader, WHAT, MAX_FILE_BYTES)?);
@@ -126,9 +120,6 @@ impl DeviceEvidence {
 
     /// Verifies that a node of the cluster signed the text, with a certificate from the CA that was
     /// valid at the time of signing.
-    ///
-    /// # Errors
-    /// The error names the check that failed.
     pub fn verify(&self, node_ca: &Authority, now: Timestamp) -> Result<(), EvidenceError> {
         not_after_now(self.time, now)?;
         let text_sha256 = Sha256::digest(&self.text).into();

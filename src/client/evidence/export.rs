@@ -262,9 +262,6 @@ struct Event {
 
 /// Formats an audit record for forwarding, as one JSON object without a line break. It includes the
 /// salts, without which the recipient could not check the record's fields against its hash.
-///
-/// # Errors
-/// Fails if the record cannot be serialised.
 pub fn event(record: &AuditRecord, cluster_id: ClusterId) -> Result<String, serde_json::Error> {
     let time = jiff::Timestamp::from_millisecond(
         i64::try_from(record.time.as_millis()).unwrap_or(i64::MAX),
@@ -305,9 +302,6 @@ pub struct ExportWriter<W> {
 
 impl<W: Write> ExportWriter<W> {
     /// Starts an audit export by writing its header line.
-    ///
-    /// # Errors
-    /// Fails if the header is inconsistent or cannot be written.
     pub fn begin(out: W, head: ExportHead) -> Result<Self, EvidenceError> {
         head.check()?;
         let chain = ChainVerifier::after(head.before());
@@ -330,9 +324,6 @@ impl<W: Write> ExportWriter<W> {
     }
 
     /// Verifies the next audit record against the hash chain and writes it to the export.
-    ///
-    /// # Errors
-    /// Fails if the record does not continue the chain or cannot be written.
     pub fn write_record(&mut self, record: &v1::AuditRecord) -> Result<(), EvidenceError> {
         let record = self.chain.verify_message(record).map_err(EvidenceError::Chain)?;
         self.records = self.records.saturating_add(1);

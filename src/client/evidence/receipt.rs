@@ -91,9 +91,6 @@ impl ReceiptFile {
 impl Receipt {
     /// Returns the contents of the receipt file: everything needed for verification except the
     /// pinned CA.
-    ///
-    /// # Errors
-    /// Not expected to fail: every receipt can be serialised.
     pub fn to_file(&self) -> Result<String, serde_json::Error> {
         serde_json::to_string_pretty(&ReceiptFile::of(self)).map(|text| text + "\n")
     }
@@ -119,9 +116,6 @@ pub struct ReceiptExpectations {
 impl ReceiptExpectations {
     /// Derives the values that a receipt must contain from an encoded `EscrowRecoveryKeyRequest`,
     /// which an agent keeps until it has the receipt.
-    ///
-    /// # Errors
-    /// Fails if the input cannot be read, is too large, or is not such a request.
     pub fn of_request(reader: impl Read) -> Result<Self, EvidenceError> {
         const WHAT: &str = "sealed escrow request";
         let most = u64::try_from(limits::MAX_MESSAGE_BYTES).unwrap_or(u64::MAX);
@@ -188,9 +182,6 @@ pub struct VerifiedReceipt {
 
 impl SavedReceipt {
     /// Reads and parses a receipt file, without verifying the receipt.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be read, is too large, or is not a receipt.
     pub fn read(reader: impl Read) -> Result<Self, EvidenceError> {
         let text = read_statement(reader, WHAT)?;
         let file: ReceiptFile = serde_json::from_str(&text)
@@ -211,9 +202,6 @@ impl SavedReceipt {
     /// certificate or joined. The holder of such a certificate's key cannot be distinguished from
     /// one who held it at the time of the escrow. A certificate that expired before the escrow is
     /// rejected; one that has expired since is accepted.
-    ///
-    /// # Errors
-    /// The error names the check that failed.
     pub fn verify(
         self,
         node_ca: Authority,

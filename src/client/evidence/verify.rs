@@ -221,9 +221,6 @@ pub fn verify_export(
 }
 
 /// Reads and verifies an interrupted audit export, and returns the state needed to resume it.
-///
-/// # Errors
-/// Fails if the input cannot be read or is not a valid beginning of an export.
 pub fn resumable(reader: impl BufRead) -> Result<ResumableExport, EvidenceError> {
     let mut scanner = Scanner::open(reader)?;
     let complete = loop {

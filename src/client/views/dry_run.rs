@@ -39,9 +39,6 @@ impl Show for DryRunView {
 
 /// Evaluates a policy against all devices, and collects warnings about possible mistakes. `summary`
 /// runs the enterprise compliance report for a request, and returns its numbers by column name.
-///
-/// # Errors
-/// Fails if the policy is malformed or `summary` fails.
 pub async fn dry_run<E, F>(
     text: String,
     summary: impl Fn(v1::RunReportRequest) -> F,

@@ -40,9 +40,6 @@ pub struct AgentCaParts {
 impl AgentCaParts {
     /// Generates a self-signed agent CA and wraps its private key with the root key. The CA takes
     /// effect once the cluster has stored it.
-    ///
-    /// # Errors
-    /// Fails only on an unexpected library error.
     pub fn create(
         root: &RootKey,
         cluster: ClusterId,
@@ -92,9 +89,6 @@ pub struct AgentCaSigner {
 impl AgentCaSigner {
     /// Unwraps an agent CA's private key with the root key and checks that it matches the CA's
     /// certificate.
-    ///
-    /// # Errors
-    /// Returns [`CryptoError::DamagedKeyring`] if the key cannot be unwrapped or does not match.
     pub(super) fn unlock(
         root: &RootKey,
         cluster: ClusterId,

@@ -109,9 +109,6 @@ impl BackupAuthority {
 
     /// Verifies that `node` signed the manifest and the envelope, with a key that is certified under
     /// this authority's root key.
-    ///
-    /// # Errors
-    /// Returns [`CryptoError::BadSignature`] if either signature is wrong.
     pub fn verify(
         &self,
         node: NodeId,
@@ -147,9 +144,6 @@ pub struct BackupKey {
 
 impl BackupKey {
     /// Generates a signing key for `node`, and certifies it under the root key.
-    ///
-    /// # Errors
-    /// Fails only on an unexpected library error.
     pub fn issue(
         root: &RootKey,
         cluster: ClusterId,
@@ -165,9 +159,6 @@ impl BackupKey {
     }
 
     /// Stores the key atomically and durably, in a file that only its owner can read.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be written.
     pub fn write(&self, fs: &Fs, file: &Path) -> io::Result<()> {
         fs.write_atomically_as(file, self.to_secret().expose_secret(), OpenMode::CreatePrivate)
     }
@@ -210,9 +201,6 @@ impl BackupKey {
     /// The signature covers the encrypted file key, which only this node and the holder of the root
     /// key know. Content that decrypts with that key is therefore authentic too, and a reader never
     /// has to parse unauthenticated data.
-    ///
-    /// # Errors
-    /// Fails only on an unexpected library error.
     pub fn begin_backup(
         &self,
         manifest: &[u8],
@@ -326,9 +314,6 @@ impl ChunkCipher {
     }
 
     /// Encrypts the next chunk in place.
-    ///
-    /// # Errors
-    /// Fails only on an unexpected library error.
     pub fn encrypt(&mut self, chunk: &mut Vec<u8>, is_last: bool) -> Result<(), CryptoError> {
         let nonce = self.next_nonce(is_last)?;
         let sealed = self.key.seal_in_place_append_tag(nonce, Aad::empty(), chunk);

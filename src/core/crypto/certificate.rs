@@ -123,18 +123,12 @@ fn renewed_certificate(certificate: &X509Certificate<'_>) -> Option<Fingerprint>
 
 /// Returns the fingerprint that identifies a certificate together with its renewals: that of the
 /// first certificate.
-///
-/// # Errors
-/// Fails if the certificate is malformed.
 pub fn first_fingerprint(der: &[u8]) -> Result<Fingerprint, CertificateError> {
     Ok(renewed_certificate(&parse(der)?).unwrap_or_else(|| Fingerprint::of(der)))
 }
 
 /// Returns the time from which all certificates of a chain are valid. The value is untrusted until
 /// the chain is verified.
-///
-/// # Errors
-/// Fails if the chain is empty or a certificate is malformed.
 pub fn chain_not_before(chain: &[impl AsRef<[u8]>]) -> Result<Timestamp, CertificateError> {
     let mut begins = Err(CertificateError::Missing);
     for der in chain {
@@ -145,17 +139,11 @@ pub fn chain_not_before(chain: &[impl AsRef<[u8]>]) -> Result<Timestamp, Certifi
 }
 
 /// Returns a certificate's expiry time, without verifying the certificate.
-///
-/// # Errors
-/// Fails if the certificate is malformed.
 pub fn not_after(der: &[u8]) -> Result<Timestamp, CertificateError> {
     Ok(validity(&parse(der)?).1)
 }
 
 /// Returns the start and the end of a certificate's validity period, without verifying it.
-///
-/// # Errors
-/// Fails if the certificate is malformed.
 pub fn validity_period(der: &[u8]) -> Result<(Timestamp, Timestamp), CertificateError> {
     Ok(validity(&parse(der)?))
 }
@@ -185,9 +173,6 @@ pub struct Authority {
 impl Authority {
     /// Creates a set of trust anchors from CA certificates in DER. `name` (`node`, `agent` or
     /// `operator`) appears in errors.
-    ///
-    /// # Errors
-    /// Fails if there is no certificate, or if one is malformed or not a CA certificate.
     pub fn from_der(
         name: &'static str,
         certificates: Vec<CertificateDer<'static>>,
@@ -208,19 +193,12 @@ impl Authority {
     }
 
     /// Creates a set of trust anchors from CA certificates in PEM.
-    ///
-    /// # Errors
-    /// Fails if the text contains anything but complete certificates, and as
-    /// [`Authority::from_der`] does.
     pub fn from_pem(name: &'static str, text: &[u8]) -> Result<Self, CertificateError> {
         let certificates = pem::read(text, &[pem::CERTIFICATE]);
         Self::from_der(name, certificates.map_err(|_| CertificateError::Malformed)?)
     }
 
     /// Creates a set of trust anchors from the CA certificates in a PEM file.
-    ///
-    /// # Errors
-    /// See [`Authority::from_der`]. The error names the file.
     pub fn from_pem_file(name: &'static str, path: &Path) -> Result<Self, CertificateError> {
         let file = |what: String| CertificateError::File { path: path.to_owned(), what };
         let certificates = read_pem_certificates(path)?;
@@ -232,9 +210,6 @@ impl Authority {
     }
 
     /// Returns this authority extended by more CA certificates of the same kind.
-    ///
-    /// # Errors
-    /// Fails if a certificate is malformed or not a CA certificate.
     pub fn extended_with(
         &self,
         more: &[CertificateDer<'static>],
@@ -256,9 +231,6 @@ impl Authority {
 
     /// Verifies that a chain (end-entity certificate first) ends at this CA, is valid at `now` and
     /// was issued for `purpose`.
-    ///
-    /// # Errors
-    /// Returns the reason why verification failed.
     pub fn verify(
         &self,
         chain: &[impl AsRef<[u8]>],
@@ -270,9 +242,6 @@ impl Authority {
 
     /// Verifies a chain like [`Authority::verify`], and also returns the index of its CA in
     /// [`Authority::certificates`]. If several CAs share the key, returns the last.
-    ///
-    /// # Errors
-    /// See [`Authority::verify`].
     pub fn verify_with_anchor(
         &self,
         chain: &[impl AsRef<[u8]>],
@@ -286,7 +255,7 @@ impl Authority {
     /// whose dates could mislead recipients.
     ///
     /// # Errors
-    /// See [`Authority::verify`]. Also fails if the chain contains an unused certificate.
+    /// Fails if the chain contains an unused certificate, or does not pass [`Authority::verify`].
     pub fn verify_exact(
         &self,
         chain: &[impl AsRef<[u8]>],
@@ -368,10 +337,6 @@ struct VerifiedPath {
 }
 
 /// Reads all certificates, in order, from a PEM file that contains nothing else.
-///
-/// # Errors
-/// Returns an error that names the file if it is unreadable, has no certificate, or contains
-/// anything incomplete.
 pub fn read_pem_certificates(
     path: &Path,
 ) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
@@ -379,9 +344,6 @@ pub fn read_pem_certificates(
 }
 
 /// Parses the certificates in the content of a PEM file.
-///
-/// # Errors
-/// Returns a description of the fault if the content has no certificate, or anything else.
 pub fn parse_pem_certificates(content: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let certificates =
         pem::read(content, &[pem::CERTIFICATE]).map_err(|fault| fault.to_string())?;
@@ -393,9 +355,6 @@ pub fn parse_pem_certificates(content: &[u8]) -> Result<Vec<CertificateDer<'stat
 }
 
 /// Reads a certificate chain from a PEM file that may also contain the leaf's private key.
-///
-/// # Errors
-/// See [`read_pem_certificates`].
 pub fn read_pem_chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
     read_pem(path, &pem::KEY_FILE_LABELS)
 }

@@ -51,9 +51,6 @@ impl CsrError {
 
 /// Parses a CSR and returns the public key to certify. The CSR must be signed by that key, and may
 /// request the name `uri` and nothing else. Its subject is ignored because it is not used.
-///
-/// # Errors
-/// Returns the reason why the CSR is rejected.
 pub fn read_csr(der: &[u8], uri: &str) -> Result<CertificateKey, CsrError> {
     if !(1..=limits::MAX_CSR_BYTES).contains(&der.len()) {
         return Err(CsrError::Size);

@@ -19,17 +19,11 @@ pub struct DeviceKey {
 
 impl DeviceKey {
     /// Generates a new P-256 private key for a device.
-    ///
-    /// # Errors
-    /// Fails only on an unexpected library error.
     pub fn generate() -> Result<Self, CryptoError> {
         Self::from_pkcs8(new_pkcs8()?)
     }
 
     /// Parses a device's private key from the content of its PEM file.
-    ///
-    /// # Errors
-    /// Returns [`CryptoError::BadPrivateKey`] if the content is not a valid key.
     pub fn from_pem(pem: &[u8]) -> Result<Self, CryptoError> {
         Self::from_pkcs8(pem::read_private_key(pem).map_err(|_| CryptoError::BadPrivateKey)?)
     }
@@ -50,9 +44,6 @@ impl DeviceKey {
 
     /// Creates a CSR signed by this key. It requests `uri`, or leaves the name to the cluster if
     /// `uri` is `None`.
-    ///
-    /// # Errors
-    /// Fails if `uri` cannot be encoded in a certificate.
     pub fn csr(&self, uri: Option<&str>) -> Result<Vec<u8>, CryptoError> {
         let refused = |_: rcgen::Error| CryptoError::Library("PKCS #10");
         let mut params = CertificateParams::default();
@@ -66,9 +57,6 @@ impl DeviceKey {
 
     /// Signs the renewal of this key's expired certificate with the CSR of its successor. Returns
     /// the signature in DER.
-    ///
-    /// # Errors
-    /// Fails only on an unexpected library error.
     pub fn sign_renewal(&self, expired: Fingerprint, csr: &[u8]) -> Result<Vec<u8>, CryptoError> {
         let signature = key_pair(&self.pkcs8)?.sign(&renewal_statement(expired, csr));
         signature.map_err(|_| CryptoError::Library("signing a renewal"))

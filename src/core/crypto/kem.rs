@@ -45,9 +45,6 @@ impl PrivateKey {
     }
 
     /// Creates a private key of a cipher suite from its serialised form.
-    ///
-    /// # Errors
-    /// Fails if the length is wrong.
     pub fn from_slice(suite: CipherSuite, bytes: &[u8]) -> Result<Self, CryptoError> {
         let key = match suite {
             CipherSuite::X25519 => {

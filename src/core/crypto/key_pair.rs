@@ -103,9 +103,6 @@ pub(super) fn is_ecdsa_sha256(algorithm: &AlgorithmIdentifier<'_>) -> bool {
 }
 
 /// Converts a public key to the type that a CA needs to issue a certificate for it.
-///
-/// # Errors
-/// Fails if the key does not start like an uncompressed point.
 pub fn public_key_info(
     public_key: &CertificateKey,
 ) -> Result<rcgen::SubjectPublicKeyInfo, rcgen::Error> {
@@ -139,9 +136,6 @@ pub struct IssuerKey(KeyPair);
 
 impl IssuerKey {
     /// Parses a CA's private key from PKCS #8 DER.
-    ///
-    /// # Errors
-    /// Fails if it is not a P-256 key.
     pub(crate) fn from_pkcs8(pkcs8: &Secret) -> Result<Self, CryptoError> {
         key_pair(pkcs8).map(Self)
     }
@@ -159,17 +153,11 @@ impl IssuerKey {
 /// Methods needed by a file-based CA.
 impl IssuerKey {
     /// Generates the key of a new CA.
-    ///
-    /// # Errors
-    /// Fails only on an unexpected library error.
     pub fn generate() -> Result<Self, rcgen::Error> {
         KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map(Self)
     }
 
     /// Parses a CA's private key from PKCS #8 PEM.
-    ///
-    /// # Errors
-    /// Fails if it is not a P-256 key.
     pub fn from_pem(pem: &str) -> Result<Self, rcgen::Error> {
         KeyPair::from_pkcs8_pem_and_sign_algo(pem, &PKCS_ECDSA_P256_SHA256).map(Self)
     }

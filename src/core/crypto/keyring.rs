@@ -105,9 +105,6 @@ impl KeyringParts {
 
     /// Generates the next epoch, numbered above both the last epoch and `above`. It takes effect
     /// once the cluster has stored it. Without `suite`, it has the cipher suite of the last epoch.
-    ///
-    /// # Errors
-    /// Fails if the root key is wrong or the keyring is corrupt.
     pub fn next_epoch(
         &self,
         above: Epoch,
@@ -129,9 +126,6 @@ impl KeyringParts {
     }
 
     /// Returns the same keyring, rewrapped with the root key `new`.
-    ///
-    /// # Errors
-    /// Fails if the root key is wrong or the keyring is corrupt.
     pub fn rewrap(
         &self,
         root: &RootKey,
@@ -197,9 +191,6 @@ pub struct UnlockedKeyring {
 impl UnlockedKeyring {
     /// Unlocks a keyring with the root key, and self-tests each epoch with an encrypt-and-decrypt
     /// round trip.
-    ///
-    /// # Errors
-    /// Returns [`CryptoError::WrongRootKey`], or an error that names the corrupt part.
     pub fn unlock(
         root: &RootKey,
         cluster: ClusterId,
@@ -233,9 +224,6 @@ impl UnlockedKeyring {
     }
 
     /// Decrypts data that was encrypted to any epoch of the keyring.
-    ///
-    /// # Errors
-    /// Returns [`CryptoError::UnknownEpoch`] or [`CryptoError::DecryptionFailed`].
     pub fn open(
         &self,
         binding: &Binding,
@@ -270,8 +258,7 @@ impl UnlockedKeyring {
     /// The plaintext does not leave this function.
     ///
     /// # Errors
-    /// See [`UnlockedKeyring::open`]. Also fails if the plaintext is not valid for encryption,
-    /// which only a faulty client can cause.
+    /// Fails if the plaintext is not valid for encryption, which only a faulty client can cause.
     pub fn reseal(
         &self,
         to: &EscrowPublicKey,

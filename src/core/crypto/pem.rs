@@ -74,9 +74,6 @@ pub(crate) fn read_private_key(bytes: &[u8]) -> Result<Secret, PemFault> {
 }
 
 /// Returns the only private key of a file, in any format that certificate authorities deliver.
-///
-/// # Errors
-/// See [`read_private_key`].
 pub(crate) fn read_any_private_key(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, PemFault> {
     let other_forms = ["EC PRIVATE KEY", "RSA PRIVATE KEY", "EC PARAMETERS"];
     let forms = [KEY_FILE_LABELS.as_slice(), &other_forms].concat();

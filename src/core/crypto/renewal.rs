@@ -89,9 +89,6 @@ pub struct RenewalSecret(Zeroizing<[u8; SECRET_BYTES]>);
 impl RenewalSecret {
     /// Derives a CA's secret from its private key. The secret of the operator CA yields the renewal
     /// keys of users. The secret of the node CA is the root of the tree of the servers' secrets.
-    ///
-    /// # Errors
-    /// Fails only on an unexpected library error.
     pub fn of_ca(ca: &IssuerKey) -> Result<Self, CryptoError> {
         Ok(Self::mac(ca.scalar()?.expose_secret(), CA_LABEL))
     }
@@ -205,9 +202,6 @@ pub struct Renewals {
 
 impl Renewals {
     /// Encrypts and adds the certificate (DER) for the period of `key`.
-    ///
-    /// # Errors
-    /// Fails if the certificate is malformed.
     pub fn add(&mut self, key: &RenewalKey, certificate: &[u8]) -> Result<(), CryptoError> {
         let not_after = super::not_after(certificate)?;
         let ((cipher, nonce), mut ciphertext) = (key.cipher()?, certificate.to_vec());
@@ -253,9 +247,6 @@ impl Renewals {
     }
 
     /// Reads the renewal blocks of a key file.
-    ///
-    /// # Errors
-    /// Fails if the file is not a key file, or if a block is damaged.
     pub fn from_key_file(file: &[u8]) -> Result<Self, PemFault> {
         let certificates = pem::read_key_file_block(file, pem::RENEWALS, decode_certificates)?;
         let secrets = pem::read_key_file_block(file, pem::RENEWAL_SECRETS, ServerSecrets::decode)?;

@@ -93,9 +93,6 @@ impl RootKey {
 
     /// Returns the key check value, which identifies the correct root key. It is public and differs
     /// between clusters.
-    ///
-    /// # Errors
-    /// Fails only on an unexpected library error.
     pub fn check_value(&self, cluster: ClusterId) -> Result<[u8; 32], CryptoError> {
         self.derive(CHECK_LABEL, cluster).map(|value| *value)
     }
@@ -110,9 +107,6 @@ impl RootKey {
     }
 
     /// Wraps a secret for `purpose`, using AES-256-GCM with a random nonce.
-    ///
-    /// # Errors
-    /// Fails only on an unexpected library error.
     pub fn wrap(
         &self,
         purpose: WrapPurpose,
@@ -140,9 +134,6 @@ impl RootKey {
 
     /// Unwraps the output of [`RootKey::wrap`]. Returns `None` if it is corrupt or was wrapped in
     /// another context.
-    ///
-    /// # Errors
-    /// Fails only on an unexpected library error.
     pub fn unwrap(
         &self,
         purpose: WrapPurpose,

@@ -42,9 +42,6 @@ impl RootKeyTransfer {
     pub const SUITE: CipherSuite = CipherSuite::XWing;
 
     /// Encrypts the root key to the public key of the requesting node.
-    ///
-    /// # Errors
-    /// Fails if the public key is invalid.
     pub fn seal(
         &self,
         root: &RootKey,

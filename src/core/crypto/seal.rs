@@ -84,9 +84,6 @@ pub fn seal(
 /// rustls, with X25519 from AWS-LC. That implementation does not zeroise its shared secrets, so it
 /// is only for imports, which have already read all keys from a file or a database. It has no
 /// X-Wing, for which this function calls [`seal`].
-///
-/// # Errors
-/// See [`seal`].
 pub fn seal_imported(
     escrow_key: &EscrowPublicKey,
     binding: &Binding,

@@ -28,9 +28,6 @@ fn associated_data(cluster: ClusterId, name: &str) -> Vec<u8> {
 
 /// Encrypts the value of the setting `name`. Returns `EPOCH.ENCAPSULATED_KEY.CIPHERTEXT`, with the
 /// last two parts in Base64.
-///
-/// # Errors
-/// Fails if the public key is invalid.
 pub fn seal_setting(
     to: &EscrowPublicKey,
     name: &str,
@@ -80,9 +77,6 @@ impl SecretCopyKey {
     }
 
     /// Encrypts a copy.
-    ///
-    /// # Errors
-    /// Fails only on an unexpected library error.
     pub fn seal(
         &self,
         copy: &[u8],

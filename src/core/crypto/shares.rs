@@ -73,9 +73,6 @@ pub struct Share {
 
 impl Share {
     /// Splits a root key so that `threshold` of `shares` reconstruct it.
-    ///
-    /// # Errors
-    /// Fails if the share count or the threshold is invalid.
     pub fn split(
         root: &RootKey,
         cluster: ClusterId,
@@ -151,7 +148,7 @@ impl Share {
     /// digits, are accepted.
     ///
     /// # Errors
-    /// Returns the defect, without any of the text.
+    /// The error contains none of the text.
     pub fn parse(text: &[u8]) -> Result<Self, ShareFault> {
         let digits = text.trim_ascii();
         let digits = digits.strip_prefix(SHARE_PREFIX.as_bytes()).ok_or(ShareFault::NotAShare)?;

@@ -71,9 +71,6 @@ fn pair_of(leaf: &Leaf, private_key: &[u8]) -> Result<EcdsaKeyPair, CryptoError>
 }
 
 /// Checks that a private key (PKCS #8, DER) matches a certificate.
-///
-/// # Errors
-/// Fails if the key is not a P-256 key or does not match.
 pub fn check_pair(leaf: &Leaf, private_key: &[u8]) -> Result<(), CryptoError> {
     pair_of(leaf, private_key).map(drop)
 }
@@ -114,9 +111,6 @@ impl NodeSigner {
     }
 
     /// Signs a single receipt. The signature has 64 bytes.
-    ///
-    /// # Errors
-    /// Fails only on an unexpected library error.
     pub fn sign_receipt(&self, fields: &ReceiptFields) -> Result<Bytes, CryptoError> {
         self.signer.sign(&receipt_statement(self.cluster, fields, self.node))
     }
@@ -124,9 +118,6 @@ impl NodeSigner {
     /// Signs receipts in batches and returns one signature per receipt, in order. The receipts of a
     /// batch share the first 64 bytes, which are followed by the hashes of the batch's other
     /// receipts.
-    ///
-    /// # Errors
-    /// Fails only on an unexpected library error.
     pub fn sign_receipts(&self, receipts: &[ReceiptFields]) -> Result<Vec<Bytes>, CryptoError> {
         let mut signatures = Vec::with_capacity(receipts.len());
         for batch in receipts.chunks(SIGNING_BATCH_SIZE) {
@@ -147,17 +138,11 @@ impl NodeSigner {
     }
 
     /// Signs a checkpoint. The signature has 64 bytes.
-    ///
-    /// # Errors
-    /// Fails only on an unexpected library error.
     pub fn sign_checkpoint(&self, fields: &CheckpointFields) -> Result<Bytes, CryptoError> {
         self.signer.sign(&checkpoint_statement(self.cluster, fields, self.node))
     }
 
     /// Signs the evidence about a device. The signature has 64 bytes.
-    ///
-    /// # Errors
-    /// Fails only on an unexpected library error.
     pub fn sign_evidence(&self, fields: &EvidenceFields) -> Result<Bytes, CryptoError> {
         self.signer.sign(&evidence_statement(self.cluster, fields, self.node))
     }
@@ -194,7 +179,7 @@ impl StatementVerifier {
     /// Verifies that the cluster's escrow signer signed this escrow key.
     ///
     /// # Errors
-    /// Returns the reason why verification failed. The key must then not be used.
+    /// After an error, the key must not be used.
     pub fn escrow_key(
         &self,
         key: &EscrowPublicKey,
@@ -214,7 +199,7 @@ impl StatementVerifier {
     /// receipt's fields with its own request.
     ///
     /// # Errors
-    /// Returns the reason why verification failed. The escrowed key must then not be used.
+    /// After an error, the escrowed key must not be used.
     pub fn receipt(
         &self,
         fields: &ReceiptFields,
@@ -241,7 +226,7 @@ impl StatementVerifier {
     /// valid at `when`.
     ///
     /// # Errors
-    /// Returns the reason why verification failed. The checkpoint is then not evidence of anything.
+    /// After an error, the checkpoint is not evidence of anything.
     pub fn checkpoint(
         &self,
         fields: &CheckpointFields,
@@ -257,9 +242,6 @@ impl StatementVerifier {
 
     /// Verifies that `node` of this cluster signed this evidence about a device, with a certificate
     /// that was valid at the time of signing.
-    ///
-    /// # Errors
-    /// Fails if the certificate or the signature is invalid.
     pub fn evidence(
         &self,
         fields: &EvidenceFields,

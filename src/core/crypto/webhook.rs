@@ -21,7 +21,7 @@ impl WebhookKey {
     /// Parses a webhook signing secret: `whsec_` followed by 24 to 64 bytes in base64.
     ///
     /// # Errors
-    /// Fails on any other input. The error contains none of the input.
+    /// The error contains none of the input.
     pub fn parse(text: &[u8]) -> Result<Self, FieldError> {
         let fault = || FieldError::new("secret", "must be whsec_ and 24 to 64 bytes in base64");
         let encoded = text.trim_ascii().strip_prefix(PREFIX.as_bytes()).ok_or_else(fault)?;

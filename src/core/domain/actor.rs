@@ -45,9 +45,6 @@ impl Actor {
     }
 
     /// Parses a URI SAN strictly: accepts exactly the form that [`Actor::spiffe_uri`] writes.
-    ///
-    /// # Errors
-    /// Fails if the URI has another form or names another cluster.
     pub fn from_spiffe_uri(uri: &str, cluster: ClusterId) -> Result<Self, SpiffeError> {
         let (named, actor) = Self::parse_spiffe_uri(uri)?;
         if named == cluster { Ok(actor) } else { Err(SpiffeError::ForeignCluster(named)) }
@@ -55,9 +52,6 @@ impl Actor {
 
     /// Parses a URI SAN strictly and also returns the cluster id, for callers that do not know it
     /// yet.
-    ///
-    /// # Errors
-    /// Fails if the URI is not in the form that [`Actor::spiffe_uri`] writes.
     pub fn parse_spiffe_uri(uri: &str) -> Result<(ClusterId, Self), SpiffeError> {
         let rest = uri.strip_prefix("spiffe://").ok_or(SpiffeError::Malformed)?;
         let (domain, path) = rest.split_once('/').ok_or(SpiffeError::Malformed)?;

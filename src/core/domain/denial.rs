@@ -34,9 +34,6 @@ impl Fingerprint {
     }
 
     /// Creates a certificate fingerprint from the bytes of a SHA-256 digest.
-    ///
-    /// # Errors
-    /// Fails unless the slice has 32 bytes.
     pub fn from_slice(bytes: &[u8]) -> Result<Self, FieldError> {
         bytes.try_into().map(Self).map_err(|_| FieldError::new("certificate", "must have 32 bytes"))
     }

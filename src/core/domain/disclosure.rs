@@ -14,9 +14,6 @@ pub struct ApprovalId(u64);
 
 impl ApprovalId {
     /// Creates an approval request's id from its number.
-    ///
-    /// # Errors
-    /// Fails if `number` is 0.
     pub fn new(number: u64) -> Result<Self, FieldError> {
         if number == 0 {
             return Err(FieldError::new("approval_id", "must be 1 or more"));
@@ -109,9 +106,6 @@ pub struct PolicyParts {
 
 impl DisclosurePolicy {
     /// Validates `parts` and creates a disclosure policy.
-    ///
-    /// # Errors
-    /// Returns an error that names the field that is out of range.
     pub fn new(parts: PolicyParts) -> Result<Self, FieldError> {
         let PolicyParts { requester_hour, requester_day, cluster_hour, approval_ms, dual_control } =
             parts;

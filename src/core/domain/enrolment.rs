@@ -22,9 +22,6 @@ pub enum TokenBinding {
 
 impl TokenBinding {
     /// Creates an enrolment token binding for up to `count` devices of a group.
-    ///
-    /// # Errors
-    /// Fails if `count` is 0 or exceeds the limit.
     pub fn group(name: GroupName, count: u32) -> Result<Self, FieldError> {
         if (1..=limits::MAX_DEVICES_PER_TOKEN).contains(&count) {
             Ok(Self::Group { name, count })

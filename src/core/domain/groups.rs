@@ -53,9 +53,6 @@ impl DeviceScope {
 
     /// Creates a scope from a list of groups, as requests and the Raft log carry it. An empty list
     /// means all devices.
-    ///
-    /// # Errors
-    /// Fails if there are too many groups.
     pub fn of(groups: impl IntoIterator<Item = GroupName>) -> Result<Self, FieldError> {
         let groups: BTreeSet<_> = groups.into_iter().collect();
         let max = limits::MAX_GRANT_GROUPS;

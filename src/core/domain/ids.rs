@@ -27,9 +27,6 @@ macro_rules! uuid_id {
             }
 
             /// Creates an id from a slice.
-            ///
-            /// # Errors
-            /// Fails unless the slice has 16 bytes.
             pub fn from_slice(bytes: &[u8]) -> Result<Self, FieldError> {
                 Uuid::from_slice(bytes).map(Self).map_err(|_| FieldError::new($field, "must have 16 bytes"))
             }

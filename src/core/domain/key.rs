@@ -78,9 +78,6 @@ pub struct Sealed {
 
 impl Sealed {
     /// Creates an encrypted blob with at most `max_bytes` bytes of ciphertext.
-    ///
-    /// # Errors
-    /// Returns an error that names `field` if a length is invalid or the epoch is 0.
     pub fn new(
         field: &'static str,
         epoch: Epoch,

@@ -12,17 +12,11 @@ pub struct Text(String);
 impl Text {
     /// Validates a name, host name, ticket or similar text of at most [`limits::MAX_NAME_BYTES`]
     /// bytes.
-    ///
-    /// # Errors
-    /// Returns an error that names `field` if the text is too long or contains a control character.
     pub fn name(field: &'static str, text: impl Into<String>) -> Result<Self, FieldError> {
         Self::bounded(field, text.into(), limits::MAX_NAME_BYTES)
     }
 
     /// Validates free text of at most [`limits::MAX_TEXT_BYTES`] bytes.
-    ///
-    /// # Errors
-    /// Returns an error that names `field` if the text is too long or contains a control character.
     pub fn free(field: &'static str, text: impl Into<String>) -> Result<Self, FieldError> {
         Self::bounded(field, text.into(), limits::MAX_TEXT_BYTES)
     }

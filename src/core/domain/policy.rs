@@ -86,9 +86,6 @@ pub struct PolicyText(String);
 
 impl PolicyText {
     /// Wraps the text of a compliance policy, without parsing it.
-    ///
-    /// # Errors
-    /// Fails if the text is too long.
     pub fn new(text: String) -> Result<Self, FieldError> {
         if text.len() > limits::MAX_POLICY_BYTES {
             let what = format!(
@@ -117,9 +114,6 @@ pub struct CompliancePolicy {
 
 impl CompliancePolicy {
     /// Parses a compliance policy from TOML.
-    ///
-    /// # Errors
-    /// Returns an error that names the line or key if a key is unknown or has an invalid value.
     pub fn parse(text: &str) -> Result<Self, FieldError> {
         let fault = |what: String| FieldError::new("policy", what);
         let policy: Self = toml::from_str(text).map_err(|error| {

@@ -57,9 +57,6 @@ impl Reason {
 
     /// Creates the reason of an audit record from its fields; `None` if both are empty. Unlike a
     /// caller's reason it never needs a text, because the text may have been erased.
-    ///
-    /// # Errors
-    /// Fails if the code is unknown or the text is invalid.
     pub fn recorded(code: &str, text: impl Into<String>) -> Result<Option<Self>, FieldError> {
         let text = Text::free("reason.text", text)?;
         if code.is_empty() && text.is_empty() {

@@ -85,9 +85,6 @@ impl RecoveryKey {
     /// Parses a key strictly. BitLocker: eight groups of six ASCII digits, separated either all by
     /// dashes or all by single spaces. LUKS2: eight groups of eight lower-case modhex characters,
     /// separated by dashes. snapd: eight groups of five digits, separated by dashes.
-    ///
-    /// # Errors
-    /// Returns the first invalid group and its defect.
     pub fn parse(kind: ProtectorKind, text: &str) -> Result<Self, FormatError> {
         let separator = match kind {
             ProtectorKind::BitLockerRecoveryPassword if !text.contains('-') => ' ',
@@ -125,9 +122,6 @@ impl RecoveryKey {
     ///
     /// If exactly one line of the text is a key, as in the file that Windows saves, that line is
     /// used.
-    ///
-    /// # Errors
-    /// See [`RecoveryKey::parse`].
     pub fn parse_lenient(kind: ProtectorKind, text: &str) -> Result<Self, FormatError> {
         let mut lines = text.lines().filter_map(|line| Self::parse(kind, line.trim()).ok());
         if let (Some(key), None) = (lines.next(), lines.next()) {

@@ -36,9 +36,6 @@ pub struct SettingEdit {
 
 impl SettingEdit {
     /// Creates an edit. An empty value removes `key`. A secret must be encrypted already.
-    ///
-    /// # Errors
-    /// Fails if the key is unknown, or the value is too long or has invisible characters.
     pub fn new(key: &str, value: &str) -> Result<Self, FieldError> {
         let unknown = "is not the name of a setting: see `holdfast settings show`";
         let definition = SettingDefinition::of(key).ok_or(FieldError::new("key", unknown))?;

@@ -156,9 +156,6 @@ impl SettingKey {
     }
 
     /// Parses a value of this setting.
-    ///
-    /// # Errors
-    /// Returns an error for the field `value` that names the permitted values.
     pub fn parse(self, text: &str) -> Result<SettingValue, FieldError> {
         let invalid = |what: &dyn fmt::Display| FieldError::new("value", format!("{self} {what}"));
         let days = |range: RangeInclusive<u32>| match text.parse() {

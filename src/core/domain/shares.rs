@@ -16,9 +16,6 @@ impl ShareSetId {
     }
 
     /// Creates a share set's id from a slice.
-    ///
-    /// # Errors
-    /// Fails unless the slice has 8 bytes.
     pub fn from_slice(bytes: &[u8]) -> Result<Self, FieldError> {
         bytes.try_into().map(Self).map_err(|_| FieldError::new("share_set", "must have 8 bytes"))
     }

@@ -95,9 +95,6 @@ pub struct KemPublicKey {
 impl KemPublicKey {
     /// Creates a public key from its serialised form. The bytes are copied, so that a long-lived
     /// key does not retain the buffer of a message.
-    ///
-    /// # Errors
-    /// Returns an error that names `field` if the length is not that of the suite.
     pub fn new(field: &'static str, suite: CipherSuite, bytes: &[u8]) -> Result<Self, FieldError> {
         let length = suite.public_key_bytes();
         if bytes.len() != length {

@@ -11,9 +11,6 @@ use super::{FileSystem as _, StdFs, exposed_mode, parent, std_fs, with_path};
 
 /// Creates an owner-only directory if it does not exist, and makes its entry durable. On Windows,
 /// access is restricted to SYSTEM and administrators, even if the directory already exists.
-///
-/// # Errors
-/// Fails if the directory cannot be created or synced.
 pub fn create_private_dir(path: &Path) -> io::Result<()> {
     let created = std_fs::create_private_dir(path);
     created.map_err(|error| with_path(path, "create directory", error))?;
@@ -21,9 +18,6 @@ pub fn create_private_dir(path: &Path) -> io::Result<()> {
 }
 
 /// Atomically replaces an owner-only file: a power cut leaves either the old or the new content.
-///
-/// # Errors
-/// Fails if any step fails.
 pub fn replace_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let replace = || {
         let dir = parent(path);
@@ -57,9 +51,6 @@ pub fn read_private(path: &Path, max_bytes: u64) -> io::Result<Zeroizing<Vec<u8>
 
 /// Reads a secret of at most `max_bytes` bytes to the end of the input. Every copy in memory is
 /// zeroised.
-///
-/// # Errors
-/// Fails if the input is unreadable or too long.
 pub fn read_secret(from: impl io::Read, max_bytes: u64) -> io::Result<Zeroizing<Vec<u8>>> {
     let mut from = from.take(max_bytes.saturating_add(1));
     let mut secret = Zeroizing::new(Vec::with_capacity(4096));

@@ -158,9 +158,6 @@ impl SimFs {
     }
 
     /// Simulates corruption by flipping one bit of a file, both in the cache and on the disk.
-    ///
-    /// # Errors
-    /// Fails if the file or the byte does not exist.
     pub fn flip_bit(&self, path: &Path, offset: u64, bit: u8) -> io::Result<()> {
         self.0.lock().flip_bit(path, offset, bit).map_err(|e| with_path(path, "flip a bit of", e))
     }

@@ -43,9 +43,6 @@ impl From<NotText> for io::Error {
 }
 
 /// Strips the byte order mark from the first line of an input that is read line by line.
-///
-/// # Errors
-/// Returns [`NotText::Utf16`] if the input is UTF-16.
 pub fn first_line(bytes: &[u8]) -> Result<&[u8], NotText> {
     match bytes {
         [0xef, 0xbb, 0xbf, rest @ ..] => Ok(rest),
@@ -55,9 +52,6 @@ pub fn first_line(bytes: &[u8]) -> Result<&[u8], NotText> {
 }
 
 /// Decodes UTF-8 with or without a byte order mark, or UTF-16 with one. Line endings are preserved.
-///
-/// # Errors
-/// Returns [`NotText`] if any part of the input is in another encoding.
 pub fn decode(bytes: &[u8]) -> Result<Zeroizing<String>, NotText> {
     // Allocate the full capacity up front: a reallocation would leave copies of a secret in memory.
     // Two bytes of UTF-16 become at most three of UTF-8.
@@ -97,17 +91,11 @@ pub fn read(path: &Path, max_bytes: u64) -> io::Result<Zeroizing<String>> {
 }
 
 /// Reads a secret text of at most `max_bytes` bytes from a file that must be owner-only.
-///
-/// # Errors
-/// See [`read_private`]. Also fails if the content is not text. The error names the file.
 pub fn read_private_text(path: &Path, max_bytes: u64) -> io::Result<Zeroizing<String>> {
     decode(&read_private(path, max_bytes)?).map_err(|error| with_path(path, "read", error.into()))
 }
 
 /// Reads a text of at most `max_bytes` bytes from an open reader, such as standard input.
-///
-/// # Errors
-/// See [`read`].
 pub fn read_from(from: impl io::Read, max_bytes: u64) -> io::Result<Zeroizing<String>> {
     Ok(decode(&read_secret(from, max_bytes)?)?)
 }

@@ -61,9 +61,6 @@ pub fn assignment(key: &str, value: &str, dir: &Path) -> Result<(String, String)
 
 /// Returns the assignments in a TOML table, whose paths are relative to `dir`. A table such as
 /// `[oidc.roles]` replaces all earlier entries, so that a deleted line removes its entry.
-///
-/// # Errors
-/// Fails if a key is unknown, a value has an unusable type, or a file cannot be used.
 pub fn assignments(table: &Table, dir: &Path) -> Result<Vec<(String, String)>, FieldError> {
     let mut all = Vec::new();
     for (name, value) in table {
@@ -91,9 +88,6 @@ pub fn assignments(table: &Table, dir: &Path) -> Result<Vec<(String, String)>, F
 }
 
 /// Returns the assignments in a TOML file, whose paths are relative to its directory.
-///
-/// # Errors
-/// Fails like [`assignments`], or if the file cannot be read or parsed.
 pub fn read_assignments(path: &Path) -> Result<Vec<(String, String)>, FieldError> {
     let table = super::read_file(path).map_err(|error| FieldError::new("file", error.to_string()));
     assignments(&table?, crate::fs::parent(path))

@@ -60,9 +60,6 @@ enum ClientCertificate {
 
 /// Returns the configuration of the client port. It accepts certificates of the agent CA and the
 /// operator CA, and connections without a certificate.
-///
-/// # Errors
-/// Fails if the two CAs share a key or the identity is unusable.
 pub fn client_port_config(
     agent: &Authority,
     operator: &Authority,
@@ -76,9 +73,6 @@ pub fn client_port_config(
 
 /// Returns the configuration of the peer port, which requires a certificate of the node CA. The
 /// handshake accepts an expired one, with which a server can only ask for its renewal key.
-///
-/// # Errors
-/// Fails if the identity is unusable.
 pub fn peer_port_config(
     node: &Authority,
     identity: &Identity,
@@ -88,9 +82,6 @@ pub fn peer_port_config(
 
 /// Returns the configuration of a port that requests no client certificate, such as the one at which
 /// an invited server obtains its certificate.
-///
-/// # Errors
-/// Fails if the identity is unusable.
 pub fn anonymous_port_config(identity: &Identity) -> Result<Arc<ServerConfig>, TlsError> {
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(VERSIONS)?
@@ -104,9 +95,6 @@ pub fn anonymous_port_config(identity: &Identity) -> Result<Arc<ServerConfig>, T
 /// Returns the configuration of the portal's port. It presents a browser-trusted certificate from
 /// files, and requests an optional client certificate of the operator CA. TLS 1.2 is allowed,
 /// because browsers and proxies are outside our control.
-///
-/// # Errors
-/// Fails if the files are unusable.
 pub fn browser_port_config(
     operator: &Authority,
     (certificate, private_key): (&Path, &Path),
@@ -156,9 +144,6 @@ fn server_config(
 
 /// Returns the configuration for clients of the client port. It verifies that the server's
 /// certificate chains to the node CA and carries the dialled name or address.
-///
-/// # Errors
-/// Fails if the identity is unusable.
 pub fn client_config(
     node: &Authority,
     identity: Option<&Identity>,
@@ -179,9 +164,6 @@ pub fn client_config(
 /// Returns the configuration for calls to an OIDC provider. The provider's certificate must chain
 /// to one of `roots`, which are trusted as given, and carry the dialled name. TLS 1.2 is allowed,
 /// because the provider is outside our control.
-///
-/// # Errors
-/// Fails if none of the roots is usable.
 pub fn provider_config(roots: &[CertificateDer<'static>]) -> Result<Arc<ClientConfig>, TlsError> {
     let mut store = RootCertStore::empty();
     let (usable, _) = store.add_parsable_certificates(roots.iter().cloned());
@@ -199,9 +181,6 @@ pub fn provider_config(roots: &[CertificateDer<'static>]) -> Result<Arc<ClientCo
 /// Returns the configuration for connections to a syslog server (RFC 5425). It verifies that the
 /// syslog server's certificate chains to `syslog_ca` and carries the dialled name or address, and
 /// presents this server's certificate on request.
-///
-/// # Errors
-/// Fails if the identity is unusable.
 pub fn syslog_client_config(
     syslog_ca: &Authority,
     identity: &Identity,
@@ -218,9 +197,6 @@ pub fn syslog_client_config(
 /// Returns the configuration for dialling another node's peer port. It verifies that the
 /// certificate chains to the node CA and names exactly the expected node. DNS names are ignored: a
 /// node is identified by its id, whatever its address.
-///
-/// # Errors
-/// Fails if the identity is unusable.
 pub fn peer_client_config(
     node: &Authority,
     identity: &Identity,
@@ -233,9 +209,6 @@ pub fn peer_client_config(
 /// Returns the configuration for asking another node for a renewal key. Unlike
 /// [`peer_client_config`], it accepts an expired certificate, because all servers may have been
 /// switched off past their expiry. The request is empty, and a wrong key decrypts nothing.
-///
-/// # Errors
-/// Fails if the identity is unusable.
 pub fn renewal_client_config(
     node: &Authority,
     identity: &Identity,

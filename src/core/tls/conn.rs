@@ -62,9 +62,6 @@ impl PeerCertificates {
     /// Caches a value derived from the chain. Once `make` succeeds, later calls on this connection
     /// return its result, as long as they pass the same `version` of the other inputs. Errors are
     /// not cached, because their cause, such as a wrong clock, may be temporary.
-    ///
-    /// # Errors
-    /// Returns the error of `make`.
     pub fn memo<T: Clone + Send + Sync + 'static, E>(
         &self,
         version: u64,

@@ -43,9 +43,6 @@ impl Connector {
 
     /// Opens a TLS connection to a host (a DNS name or an IP address; IPv6 with or without
     /// brackets).
-    ///
-    /// # Errors
-    /// Returns an error that names the host and port.
     pub async fn connect(&self, host: &str, port: u16) -> io::Result<TlsStream<TcpStream>> {
         let address = |kind, what: String| io::Error::new(kind, format!("{host}:{port}: {what}"));
         let bare = host.trim_start_matches('[').trim_end_matches(']');

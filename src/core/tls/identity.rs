@@ -35,9 +35,6 @@ pub struct Identity {
 impl Identity {
     /// Creates an identity from a chain (DER, leaf first) and the leaf's private key (PKCS #8,
     /// DER).
-    ///
-    /// # Errors
-    /// Fails if the chain is empty or the leaf is malformed.
     pub fn new(chain: Vec<CertificateDer<'static>>, private_key: Secret) -> Result<Self, TlsError> {
         let first = chain.first().ok_or(crate::crypto::CertificateError::Missing)?;
         let leaf = Leaf::read(first)?;
@@ -48,10 +45,6 @@ impl Identity {
 
     /// Loads a TLS identity, a certificate chain and its private key, from PEM files. The key file
     /// must be owner-only.
-    ///
-    /// # Errors
-    /// Returns an error that names the file and the problem, or both files if the key does not
-    /// match the certificate.
     pub fn load(certificate: &Path, private_key: &Path) -> Result<Self, TlsError> {
         let chain = read_pem_chain(certificate)?;
         let file = read_key_file(private_key)?;
@@ -102,9 +95,6 @@ impl Identity {
     }
 
     /// Checks that the certificate names `actor`.
-    ///
-    /// # Errors
-    /// Fails if it names another identity.
     pub fn expect(&self, cluster: ClusterId, actor: &Actor) -> Result<(), TlsError> {
         let expected = actor.spiffe_uri(cluster);
         if self.leaf.uri == expected {

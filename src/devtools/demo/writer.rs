@@ -45,9 +45,6 @@ impl Writers {
     }
 
     /// Returns the number of writes acknowledged so far.
-    ///
-    /// # Errors
-    /// Fails if a write was rejected or abandoned.
     pub(super) fn acknowledged(&self) -> Result<u64, CliError> {
         let log = self.log.lock();
         match &log.failure {
@@ -65,9 +62,6 @@ impl Writers {
     }
 
     /// Stops the writers, waits for them, and returns the number of acknowledged writes.
-    ///
-    /// # Errors
-    /// Fails if a write was rejected or abandoned.
     pub(super) async fn stop(mut self) -> Result<u64, CliError> {
         for task in self.tasks.drain(..) {
             task.abort();

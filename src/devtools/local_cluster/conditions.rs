@@ -15,9 +15,6 @@ use super::{LocalCluster, LocalNode, POLL_INTERVAL, START_TIMEOUT};
 impl LocalCluster {
     /// Waits until the cluster is healthy and node `id` has reached the highest log index that any
     /// member had applied at that time. Returns the node's applied index.
-    ///
-    /// # Errors
-    /// Fails if a node exits unexpectedly, or on timeout.
     pub async fn wait_caught_up(&mut self, id: u64, limit: Duration) -> Result<u64, LocalError> {
         let status = self.wait_healthy(limit).await?;
         let goal = status.members.iter().map(|member| member.applied_index).max().unwrap_or(0);
@@ -56,9 +53,6 @@ impl LocalCluster {
 
     /// Waits until there is a leader and every running member is reachable, is unsealed, and is not
     /// catching up from a disk copy. Returns the cluster status.
-    ///
-    /// # Errors
-    /// Fails if a node exits unexpectedly, or on timeout.
     pub async fn wait_healthy(
         &mut self,
         limit: Duration,
@@ -93,9 +87,6 @@ impl LocalCluster {
     }
 
     /// Waits until the local cluster has a leader, and returns its node id.
-    ///
-    /// # Errors
-    /// Fails if no leader is elected before the deadline.
     pub async fn leader(&self) -> Result<u64, LocalError> {
         let client = self.administrator()?;
         wait_for("a leader is elected", START_TIMEOUT, || async {
@@ -156,9 +147,6 @@ fn unhealthy(status: &v1::GetStatusResponse, running: &[u64]) -> Option<String> 
 }
 
 /// Polls a condition until it holds. The closure's error explains why it does not hold yet.
-///
-/// # Errors
-/// Fails with the last reason if the condition does not hold within `limit`.
 pub async fn wait_for<T, F, Fut>(what: &str, limit: Duration, mut poll: F) -> Result<T, LocalError>
 where
     F: FnMut() -> Fut,
@@ -178,9 +166,6 @@ where
 }
 
 /// Sends a plain HTTP/1.1 GET request and returns the status and the body.
-///
-/// # Errors
-/// Fails if the connection fails or the response is malformed.
 pub async fn http_get(address: &str, path: &str) -> std::io::Result<(u16, String)> {
     let get = async {
         let mut stream = TcpStream::connect(address).await?;

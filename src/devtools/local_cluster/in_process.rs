@@ -22,9 +22,6 @@ type ServerError = Box<dyn Error + Send + Sync>;
 impl LocalCluster {
     /// Runs all servers in this process with `clock`, initialises the cluster if it is new, calls
     /// `work` once all servers are healthy, and stops them. Their log is discarded.
-    ///
-    /// # Errors
-    /// Fails if a server fails or does not become healthy in time, or with the error of `work`.
     pub(crate) async fn run_in_process<E: From<LocalError>>(
         &mut self,
         clock: SharedClock,

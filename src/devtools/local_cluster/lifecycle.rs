@@ -14,9 +14,6 @@ const NODE_NOT_READY: &str = "NODE_NOT_READY";
 
 impl LocalCluster {
     /// Starts a node and waits until it listens.
-    ///
-    /// # Errors
-    /// Fails if a port is in use, or the node exits or does not listen in time.
     pub async fn start_node(&mut self, id: u64) -> Result<(), LocalError> {
         let binary = self.options.binary.clone();
         let node = self.node_mut(id)?;
@@ -26,18 +23,12 @@ impl LocalCluster {
     }
 
     /// Starts a node without waiting for it, for cases in which it may refuse to start.
-    ///
-    /// # Errors
-    /// Fails if there is no such node or the executable cannot be run.
     pub fn spawn_node(&mut self, id: u64) -> Result<(), LocalError> {
         let binary = self.options.binary.clone();
         self.node_mut(id)?.spawn(&binary)
     }
 
     /// Waits until a started node listens.
-    ///
-    /// # Errors
-    /// Fails if the node exits or does not listen in time.
     pub async fn wait_live(&mut self, id: u64) -> Result<(), LocalError> {
         let node = self.node_mut(id)?;
         let address = node.ports().http_address();
@@ -57,9 +48,6 @@ impl LocalCluster {
 
     /// Starts all nodes, initialises the cluster if it is new, and waits until all members are
     /// healthy.
-    ///
-    /// # Errors
-    /// Fails if a node cannot be started or the cluster does not become healthy in time.
     pub async fn start(&mut self) -> Result<(), LocalError> {
         self.start_nodes().await?;
         self.ensure_initialised().await?;
@@ -68,9 +56,6 @@ impl LocalCluster {
     }
 
     /// Starts all nodes and waits until they listen.
-    ///
-    /// # Errors
-    /// Fails if a port is in use, or a node cannot be started or exits.
     pub async fn start_nodes(&mut self) -> Result<(), LocalError> {
         let binary = self.options.binary.clone();
         for node in &self.nodes {
@@ -87,9 +72,6 @@ impl LocalCluster {
 
     /// Initialises the cluster from all nodes, which must be running and empty. Does nothing if it
     /// is already initialised.
-    ///
-    /// # Errors
-    /// Fails if the cluster cannot be initialised.
     pub async fn ensure_initialised(&mut self) -> Result<(), LocalError> {
         if self.description.initialised {
             return Ok(());
@@ -119,25 +101,16 @@ impl LocalCluster {
     }
 
     /// Checks that no node has exited unexpectedly.
-    ///
-    /// # Errors
-    /// Returns the last log lines of the first node that has exited.
     pub fn check_running(&mut self) -> Result<(), LocalError> {
         self.nodes.iter_mut().try_for_each(LocalNode::check_running)
     }
 
     /// Kills a node with SIGKILL.
-    ///
-    /// # Errors
-    /// Fails if there is no such node.
     pub async fn kill_node(&mut self, id: u64) -> Result<(), LocalError> {
         self.node_mut(id)?.kill().await
     }
 
     /// Stops a node with SIGTERM and waits until it has exited successfully.
-    ///
-    /// # Errors
-    /// Fails if the node does not exit in time or exits with an error.
     pub async fn stop_node(&mut self, id: u64) -> Result<(), LocalError> {
         let node = self.node_mut(id)?;
         node.request_stop()?;
@@ -145,9 +118,6 @@ impl LocalCluster {
     }
 
     /// Stops all running nodes concurrently.
-    ///
-    /// # Errors
-    /// Returns the first failure, after all nodes have exited.
     pub async fn stop(&mut self) -> Result<(), LocalError> {
         let mut result = Ok(());
         for node in &self.nodes {

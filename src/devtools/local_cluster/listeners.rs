@@ -7,9 +7,6 @@ use super::{LocalCluster, ports};
 impl LocalCluster {
     /// Adds a listen address such as `portal_listen` to each server's configuration, effective
     /// at its next start. Returns the addresses.
-    ///
-    /// # Errors
-    /// Fails if no port is free or a configuration cannot be written.
     pub fn open_ports(&mut self, key: &str) -> Result<Vec<String>, LocalError> {
         let mut addresses = Vec::new();
         for node in &self.nodes {

@@ -124,9 +124,6 @@ impl LocalNode {
     }
 
     /// Kills the process with SIGKILL and waits until it has exited.
-    ///
-    /// # Errors
-    /// Fails if waiting for the process fails.
     pub async fn kill(&mut self) -> Result<(), LocalError> {
         if let Some(mut child) = self.child.take() {
             child.kill().await.map_err(io(&self.dir))?;
@@ -165,9 +162,6 @@ impl LocalNode {
     }
 
     /// Checks that the process has not exited unexpectedly.
-    ///
-    /// # Errors
-    /// Returns the exit status and the last log lines if it has.
     pub fn check_running(&mut self) -> Result<(), LocalError> {
         let Some(child) = self.child.as_mut() else { return Ok(()) };
         match child.try_wait() {
@@ -208,9 +202,6 @@ impl LocalNode {
 
 /// Like [`Child::wait`], but keeps the child's standard input open. `wait` closes it, which a
 /// server treats as a stop request.
-///
-/// # Errors
-/// Fails if the operating system cannot wait for the process.
 pub async fn wait_keeping_stdin(child: &mut Child) -> std::io::Result<ExitStatus> {
     // Returns stdin to the child even if this future is cancelled.
     struct StdinGuard<'a>(&'a mut Child, Option<ChildStdin>);

@@ -40,9 +40,6 @@ fn is_free(port: u16) -> Option<TcpListener> {
 }
 
 /// Returns a free port and its reservation.
-///
-/// # Errors
-/// Fails if no port is free.
 pub fn choose_one() -> Result<(u16, Claim), LocalError> {
     let found = (0..MAX_ATTEMPTS).find_map(|_| {
         let port = rand::rng().random_range(PORT_RANGE);

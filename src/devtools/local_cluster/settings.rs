@@ -32,9 +32,6 @@ pub(super) fn split_off(config: &mut toml::Table) -> toml::Table {
 impl LocalCluster {
     /// Changes replicated settings, with a second administrator's approval if they need one, and
     /// waits until the running servers have applied them. Returns the servers' problems with them.
-    ///
-    /// # Errors
-    /// Fails if a setting is invalid, or the cluster does not respond.
     pub async fn set_settings(&self, settings: &toml::Table) -> Result<Vec<String>, LocalError> {
         let changes = assignments(settings, Path::new("")).map_err(ClientError::from)?;
         let client = self.administrator()?;

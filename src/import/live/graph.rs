@@ -88,9 +88,6 @@ pub enum GraphError {
 
 /// Reads the devices of a tenant and then its recovery keys, and passes each page to `on_page`.
 /// `prompt` receives the instructions for a device code login.
-///
-/// # Errors
-/// Fails if the tenant cannot be queried or a request fails partway through.
 pub async fn read(
     entra: &EntraConfig,
     results: &mut ImportResult,

@@ -132,9 +132,6 @@ impl DirectoryError {
 
 /// Reads all recovery keys and computers of a domain, and passes each to `on_entry` as it arrives.
 /// Keys that the account may not read, and referrals to other servers, are reported in `results`.
-///
-/// # Errors
-/// Fails if the domain controller cannot be queried or the search fails partway through.
 pub async fn read(
     directory: &LdapConfig,
     results: &mut ImportResult,

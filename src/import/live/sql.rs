@@ -58,9 +58,6 @@ pub enum SqlError {
 /// Reads all recovery keys of a database and passes each row, with the cells of [`COLUMNS`], to
 /// `on_row`. Logs in with `login` if given, and otherwise as the connection string specifies. The
 /// database's computers are added to `results`.
-///
-/// # Errors
-/// Fails if the database cannot be queried or a query fails partway through.
 pub async fn read(
     connection: &str,
     login: Option<(&str, Zeroizing<String>)>,

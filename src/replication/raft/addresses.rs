@@ -47,9 +47,6 @@ impl AddressBook {
     /// Waits until a node is known to have joined the cluster: it is in the committed membership,
     /// or it is a voter. Only a committed member can become a voter, and a new leader needs the
     /// voters before it can learn what is committed.
-    ///
-    /// # Errors
-    /// Fails if Raft has stopped.
     pub(crate) async fn wait_until_joined(&self, node: NodeId) -> Result<(), RaftError> {
         let has_joined = |metrics: &Metrics| {
             metrics.committed_membership_config.get_node(&node.get()).is_some()

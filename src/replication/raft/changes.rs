@@ -22,35 +22,23 @@ impl Node {
     }
 
     /// Adds a learner, and returns the position of the membership entry.
-    ///
-    /// # Errors
-    /// Fails if the change is not possible or its outcome is unknown.
     pub async fn add_learner(&self, member: Member) -> Result<Position, RaftError> {
         self.change(Change::AddLearner(member)).await
     }
 
     /// Promotes a learner to a voter once it has caught up, and returns the position of the
     /// membership entry.
-    ///
-    /// # Errors
-    /// Fails if the change is not possible or its outcome is unknown.
     pub async fn promote(&self, node: NodeId) -> Result<Position, RaftError> {
         self.change(Change::Promote(node)).await
     }
 
     /// Removes a member permanently, and returns the position of the membership entry.
-    ///
-    /// # Errors
-    /// Fails if the change is not possible or its outcome is unknown.
     pub async fn remove(&self, node: NodeId) -> Result<Position, RaftError> {
         self.change(Change::Remove(node)).await
     }
 
     /// Transfers leadership to `to`, or else to the most up-to-date voter, and returns the new
     /// leader.
-    ///
-    /// # Errors
-    /// Fails if there is no eligible voter, or if no other node became the leader.
     pub async fn transfer(&self, to: Option<NodeId>) -> Result<NodeId, RaftError> {
         self.0.link.change(Change::Transfer(to)).await?.leader.ok_or(RaftError::OutcomeUnknown)
     }

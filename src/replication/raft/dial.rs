@@ -20,9 +20,6 @@ use super::api::{Identity, PeerTls, RaftError};
 pub trait Dial: Send + Sync + 'static {
     /// Returns a channel to a node. The channel connects on first use and reconnects after each
     /// failure.
-    ///
-    /// # Errors
-    /// Fails if the channel cannot be created.
     fn channel(
         &self,
         endpoint: &Endpoint,

@@ -168,9 +168,6 @@ impl Node {
 
 /// Asks the local server with these options to freeze for up to `at_most`, or to thaw if `at_most`
 /// is `None`. Returns whether the server was frozen before the call.
-///
-/// # Errors
-/// Fails if the server is unreachable or refuses the request.
 pub async fn request_local_freeze(
     options: &NodeOptions,
     address: String,

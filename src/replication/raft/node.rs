@@ -165,9 +165,6 @@ impl Node {
     }
 
     /// Makes the next local read linearizable (ReadIndex), and returns the local applied index.
-    ///
-    /// # Errors
-    /// Fails if no quorum responds.
     pub fn read_barrier(&self) -> BoxFuture<'_, Result<u64, RaftError>> {
         Box::pin(async move {
             let read = self.0.barrier.read_index().await?;

@@ -58,9 +58,6 @@ impl PeerHandle {
 
     /// Checks that a call is intended for this node and that its sender matches the membership
     /// (I7).
-    ///
-    /// # Errors
-    /// Returns the reason for refusing the call.
     pub fn check(&self, sender: &Sender, call: Call) -> Result<(), PeerRefusal> {
         let checked = self.check_sender(sender, call);
         if let Err(refusal) = &checked {
@@ -200,9 +197,6 @@ impl PeerHandle {
     }
 
     /// Receives, verifies and installs a snapshot.
-    ///
-    /// # Errors
-    /// Fails if the snapshot is malformed or fails verification, or if the node cannot store it.
     pub async fn install_snapshot(
         &self,
         sender: NodeId,
@@ -216,9 +210,6 @@ impl PeerHandle {
     }
 
     /// Starts an election immediately at the leader's request.
-    ///
-    /// # Errors
-    /// Fails if the request is malformed or the node has stopped.
     pub async fn transfer_leader(
         &self,
         sender: NodeId,
@@ -235,9 +226,6 @@ impl PeerHandle {
     }
 
     /// Proposes a command that a follower has forwarded.
-    ///
-    /// # Errors
-    /// Returns the error to send back to the follower.
     pub async fn propose_forwarded(&self, command: Bytes) -> Result<Applied, pb::ForwardError> {
         self.0.0.link.propose_forwarded(command).await
     }
@@ -284,9 +272,6 @@ impl PeerHandle {
     }
 
     /// Changes the membership if this node is the leader.
-    ///
-    /// # Errors
-    /// Fails if the change is malformed or not possible.
     pub async fn change_membership(
         &self,
         sender: NodeId,

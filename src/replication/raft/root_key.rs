@@ -29,9 +29,6 @@ pub struct GivenRootKey {
 }
 
 /// Returns the public key in a root key request.
-///
-/// # Errors
-/// Fails if the key does not have the length of [`RootKeyTransfer::SUITE`].
 pub fn decode_request(request: &pb::GetRootKeyRequest) -> Result<KemPublicKey, String> {
     KemPublicKey::new("public_key", RootKeyTransfer::SUITE, &request.public_key)
         .map_err(|error| error.to_string())
@@ -62,9 +59,6 @@ pub(super) fn decode_response(answer: pb::GetRootKeyResponse) -> Result<GivenRoo
 
 impl Node {
     /// Requests the root key from a member, encrypted to the given public key.
-    ///
-    /// # Errors
-    /// Returns a human-readable reason if the key was not obtained.
     pub async fn request_root_key(
         &self,
         of: NodeId,

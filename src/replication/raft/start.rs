@@ -139,8 +139,7 @@ impl Node {
     /// snapshot and the log.
     ///
     /// # Errors
-    /// Fails like [`Node::start`], and also if the current thread is not part of a simulation
-    /// ([`holdfast_core::runtime`]).
+    /// Fails if the current thread is not part of a simulation ([`holdfast_core::runtime`]).
     pub async fn start_simulated(
         fs: impl Into<Fs>,
         options: NodeOptions,

@@ -39,9 +39,6 @@ pub struct Addresses {
 impl Addresses {
     /// Reads the addresses from a data directory, which may be in use by another process. Returns
     /// `None` if the node has not joined a cluster yet.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be read or is damaged.
     pub fn read(fs: &Fs, data_dir: &Path) -> Result<Option<Self>, LayoutError> {
         let file = data_dir.join(FILE);
         if !fs.exists(&file)? {
@@ -116,9 +113,6 @@ impl Addresses {
 impl DataDir {
     /// Returns the member addresses that this server saved. If the file is damaged, logs an error
     /// and returns an empty set.
-    ///
-    /// # Errors
-    /// Fails on an I/O error.
     pub fn addresses(&self) -> Result<Addresses, LayoutError> {
         match Addresses::read(self.fs(), self.path()) {
             Err(error @ LayoutError::Addresses { .. }) => {
@@ -130,9 +124,6 @@ impl DataDir {
     }
 
     /// Saves the member addresses durably.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be written.
     pub fn save_addresses(&self, addresses: &Addresses) -> std::io::Result<()> {
         let mut text = format!("entry {}\n", addresses.log_index);
         for (id, MemberAddress { recorded, overridden: set }) in &addresses.by_node {

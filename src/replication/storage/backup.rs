@@ -126,9 +126,6 @@ pub struct BackupStream {
 impl BackupStream {
     /// Begins the backup of a snapshot, whose keyring must be wrapped with the root key that
     /// certified `key`. `audit` is an audit record that is not older than the snapshot.
-    ///
-    /// # Errors
-    /// Fails only on an unexpected library error.
     pub fn new(
         key: &BackupKey,
         snapshot: SnapshotFile,
@@ -186,9 +183,6 @@ pub struct BackupHeader {
 
 impl BackupHeader {
     /// Reads the header from the start of a backup file.
-    ///
-    /// # Errors
-    /// Fails if the input cannot be read or is not a backup.
     pub fn read(from: &mut impl Read) -> Result<Self, BackupError> {
         let mut read = |length: usize| {
             let bytes = read_up_to(from, length)?;

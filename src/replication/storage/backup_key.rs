@@ -14,9 +14,6 @@ const FILE: &str = "BACKUP_KEY";
 impl DataDir {
     /// Reads the node's backup key. Returns `None` if there is none, or if it is damaged, which is
     /// logged.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be read.
     pub fn backup_key(&self) -> io::Result<Option<BackupKey>> {
         let (file, identity) = (self.path().join(FILE), self.identity());
         if !self.fs().exists(&file)? {
@@ -35,9 +32,6 @@ impl DataDir {
     }
 
     /// Stores the node's backup key durably, in place of any earlier one.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be written.
     pub fn store_backup_key(&self, key: &BackupKey) -> io::Result<()> {
         key.write(self.fs(), &self.path().join(FILE))
     }

@@ -16,9 +16,6 @@ const FROZEN_FILE: &str = "FROZEN";
 impl DataDir {
     /// Writes the `FROZEN` marker, which records the node's identity, the time and maximum duration
     /// of the freeze, and the last log index.
-    ///
-    /// # Errors
-    /// Fails if the marker cannot be written.
     pub fn mark_frozen(&self, now: Timestamp, last: u64, at_most: Duration) -> io::Result<()> {
         let Identity { cluster, node, incarnation } = self.identity();
         let text = format!(
@@ -30,9 +27,6 @@ impl DataDir {
     }
 
     /// Removes the `FROZEN` marker.
-    ///
-    /// # Errors
-    /// Fails if the marker cannot be removed.
     pub fn clear_frozen_marker(&self) -> io::Result<()> {
         self.fs().remove_file(&self.path().join(FROZEN_FILE))?;
         self.fs().sync_dir(self.path())
@@ -40,18 +34,12 @@ impl DataDir {
 
     /// Returns true if the data directory has the `FROZEN` marker: the node is frozen, was killed
     /// while frozen, or the directory was copied during a freeze.
-    ///
-    /// # Errors
-    /// Fails if the existence of the marker cannot be checked.
     pub fn is_frozen(&self) -> io::Result<bool> {
         self.fs().exists(&self.path().join(FROZEN_FILE))
     }
 
     /// Returns when the directory's server was frozen, or `None` if it is not frozen. Reads only
     /// the marker.
-    ///
-    /// # Errors
-    /// Fails if the marker cannot be read.
     pub fn frozen_since(fs: &Fs, path: &Path) -> Result<Option<Timestamp>, LayoutError> {
         let file = path.join(FROZEN_FILE);
         if !fs.exists(&file)? {

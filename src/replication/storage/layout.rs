@@ -84,9 +84,6 @@ pub struct DataDir {
 impl DataDir {
     /// Locks the data directory and checks that it belongs to this node. Initialises it if it is
     /// empty or missing.
-    ///
-    /// # Errors
-    /// Returns a [`LayoutError`], whose message includes the remedy.
     pub fn open_or_create(
         fs: impl Into<Fs>,
         path: &Path,
@@ -99,9 +96,6 @@ impl DataDir {
 
     /// Like [`DataDir::open_or_create`], but `mint` generates the incarnation of a new directory.
     /// For simulation.
-    ///
-    /// # Errors
-    /// Returns a [`LayoutError`], whose message includes the remedy.
     pub fn open_or_create_with(
         fs: impl Into<Fs>,
         path: &Path,
@@ -173,9 +167,6 @@ impl DataDir {
     }
 
     /// Marks the directory as an older copy of the node's data, so that it is never used again.
-    ///
-    /// # Errors
-    /// Fails if the marker cannot be written.
     pub fn mark_outdated(&self, why: &str) -> io::Result<()> {
         let text = with_checksum(format!("incarnation {}\n{why}\n", self.identity.incarnation));
         self.fs.write_atomically(&self.path.join(OUTDATED_FILE), &text)
@@ -183,9 +174,6 @@ impl DataDir {
 
     /// Returns true if a running server has locked the directory. A directory on a read-only file
     /// system is never in use.
-    ///
-    /// # Errors
-    /// Fails if the lock cannot be tested.
     pub fn is_in_use(fs: &Fs, path: &Path) -> io::Result<bool> {
         match fs.open(&path.join(LOCK_FILE), OpenMode::ReadWrite) {
             Ok(lock) => Ok(!lock.try_lock_exclusive()?),

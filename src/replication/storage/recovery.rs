@@ -105,7 +105,7 @@ enum DiscardReason {
 ///
 /// # Errors
 /// Returns [`RecoveryError::Unrecoverable`] if neither the state store nor a snapshot, together
-/// with the log, yields the state. Also fails on an I/O error.
+/// with the log, yields the state.
 pub fn open_state_store(
     dir: &Path,
     options: StateStoreOptions,
@@ -155,9 +155,6 @@ fn can_be_rebuilt(bounds: LogBounds, snapshots: &Snapshots) -> bool {
 }
 
 /// Creates an in-memory state store for simulations. It is always rebuilt.
-///
-/// # Errors
-/// As for [`open_state_store`].
 pub fn open_state_store_in_memory(
     options: StateStoreOptions,
     bounds: LogBounds,

@@ -14,8 +14,7 @@ impl DataDir {
     /// else can open it until [`DataDir::end_restore`] is called.
     ///
     /// # Errors
-    /// Returns [`LayoutError::Used`] if the node has been in a cluster. Otherwise fails as
-    /// [`DataDir::open_or_create`] does.
+    /// Returns [`LayoutError::Used`] if the node has been in a cluster.
     pub fn begin_restore(
         fs: impl Into<Fs>,
         path: &Path,
@@ -39,17 +38,11 @@ impl DataDir {
     }
 
     /// Returns true if a restore into the directory has started but not finished.
-    ///
-    /// # Errors
-    /// Fails if the directory cannot be read.
     pub fn is_half_restored(fs: &Fs, path: &Path) -> std::io::Result<bool> {
         fs.exists(&path.join(RESTORING_FILE))
     }
 
     /// Marks the restore as complete, which allows a server to start.
-    ///
-    /// # Errors
-    /// Fails if the change cannot be made durable.
     pub fn end_restore(&self) -> Result<(), LayoutError> {
         self.joined().set()?;
         self.fs().remove_file(&self.path().join(RESTORING_FILE))?;

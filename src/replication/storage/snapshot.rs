@@ -123,9 +123,6 @@ impl Clone for Snapshots {
 impl Snapshots {
     /// Opens or creates the snapshot directory, and removes files left by an interrupted build or
     /// transfer. A damaged snapshot is logged and skipped, but not deleted.
-    ///
-    /// # Errors
-    /// Fails if a file operation fails.
     pub fn open(fs: impl Into<Fs>, dir: &Path) -> Result<Self, SnapshotError> {
         let fs = fs.into();
         let names = || -> io::Result<Vec<String>> {
@@ -158,9 +155,6 @@ impl Snapshots {
     }
 
     /// Returns the free space, in bytes, on the file system that holds the snapshots.
-    ///
-    /// # Errors
-    /// Fails if the file system cannot be queried.
     pub fn free_bytes(&self) -> io::Result<u64> {
         self.fs.available_bytes(&self.dir)
     }
@@ -199,9 +193,6 @@ impl Snapshots {
     }
 
     /// Starts receiving a snapshot from another node, chunk by chunk.
-    ///
-    /// # Errors
-    /// Fails if the temporary file cannot be created.
     pub fn receiver(&self) -> Result<SnapshotReceiver, SnapshotError> {
         SnapshotReceiver::new(self.clone(), self.temporary_path("receive"))
     }

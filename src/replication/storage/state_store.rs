@@ -191,9 +191,6 @@ impl StateStore {
     }
 
     /// Deletes the state store in `dir`, if there is one.
-    ///
-    /// # Errors
-    /// Fails if a file cannot be deleted.
     pub fn discard(dir: &Path) -> Result<(), StateStoreError> {
         StoreDir::discard(dir)
     }
@@ -210,9 +207,6 @@ impl StateStore {
     }
 
     /// Waits until all commits so far have been written to the engine and flushed.
-    ///
-    /// # Errors
-    /// Fails if the state store has failed or the disk is full.
     pub fn flush(&self) -> Result<(), StoreError> {
         if self.writer.lock().is_none() {
             return self.inner.write_out();
@@ -245,9 +239,6 @@ impl StateStore {
 
     /// Returns the applied position held by the engine, which is flushed or about to be. After
     /// [`StateStore::flush`], a restart finds at least this position.
-    ///
-    /// # Errors
-    /// Fails if the engine fails or the record is damaged.
     pub fn durable_position(&self) -> Result<Option<Position>, StoreError> {
         Ok(self.engine_state_meta()?.and_then(|state_meta| state_meta.position))
     }
@@ -255,9 +246,6 @@ impl StateStore {
     /// Returns an iterator over all records as of now, while commits continue and are written to
     /// the engine. Commits never wait for the iterator. If more than 256 MiB of the records that it
     /// has yet to read are overwritten, it ends with an error instead.
-    ///
-    /// # Errors
-    /// Fails if the engine fails or a record is damaged.
     pub fn freeze(&self) -> Result<FrozenState, StoreError> {
         let [all] = self.freeze_ranges([(Table::Meta, None)])?;
         Ok(all)
@@ -265,9 +253,6 @@ impl StateStore {
 
     /// Like [`StateStore::freeze`], but returns one iterator per table range, all as of the same
     /// moment. For callers that need to read a later table before an earlier one.
-    ///
-    /// # Errors
-    /// As for [`StateStore::freeze`].
     pub fn freeze_ranges<const N: usize>(
         &self,
         parts: [TableRange; N],
@@ -312,9 +297,6 @@ impl StateStore {
 
     /// Blocks until the overlays are within their memory limit, so that a commit would proceed
     /// without waiting.
-    ///
-    /// # Errors
-    /// Fails if the state store has failed.
     pub fn wait_for_capacity(&self) -> Result<(), StoreError> {
         let inline = self.writer.lock().is_none();
         if inline && !self.has_capacity() {

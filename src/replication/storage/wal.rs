@@ -138,8 +138,7 @@ impl Wal {
     ///
     /// # Errors
     /// Returns [`WalError::Invalid`], without changing anything, for a gap or an entry larger than
-    /// [`MAX_ENTRY_BYTES`]. Otherwise returns [`WalError::Poisoned`] or [`WalError::Closed`].
-    /// `done` is not called after an error.
+    /// [`MAX_ENTRY_BYTES`]. `done` is not called after an error.
     pub fn append(&self, entries: Vec<LogEntry>, done: DurableCallback) -> Result<(), WalError> {
         self.0.check()?;
         if let Some(large) =
@@ -157,7 +156,7 @@ impl Wal {
     /// Saves a vote. `done` is called once the vote and all earlier requests are durable.
     ///
     /// # Errors
-    /// Returns [`WalError::Poisoned`] or [`WalError::Closed`]. `done` is not called after an error.
+    /// `done` is not called after an error.
     pub fn save_vote(&self, vote: Vote, done: DurableCallback) -> Result<(), WalError> {
         self.0.check()?;
         self.0.submit(move |index| {
@@ -168,9 +167,6 @@ impl Wal {
 
     /// Saves the committed position. It becomes durable with the next write, because losing it
     /// costs only a longer replay.
-    ///
-    /// # Errors
-    /// Returns [`WalError::Poisoned`] or [`WalError::Closed`].
     pub fn save_committed(&self, committed: Option<Position>) -> Result<(), WalError> {
         self.0.check()?;
         self.0.index.lock().committed = committed;
@@ -181,8 +177,8 @@ impl Wal {
     /// once the truncation is durable.
     ///
     /// # Errors
-    /// Returns [`WalError::Invalid`] if any of those entries has been purged, or
-    /// [`WalError::Poisoned`] or [`WalError::Closed`]. `done` is not called after an error.
+    /// Returns [`WalError::Invalid`] if any of those entries has been purged. `done` is not called
+    /// after an error.
     pub fn truncate_after(
         &self,
         last: Option<Position>,
@@ -198,7 +194,7 @@ impl Wal {
     /// Purges all entries up to and including `upto`, which may be beyond the last entry.
     ///
     /// # Errors
-    /// Returns [`WalError::Poisoned`] or [`WalError::Closed`]. `done` is not called after an error.
+    /// `done` is not called after an error.
     pub fn purge(&self, upto: Position, done: DurableCallback) -> Result<(), WalError> {
         self.0.check()?;
         self.0.submit(move |index| {
@@ -211,8 +207,7 @@ impl Wal {
     /// exists. Entries that are purged or do not exist yet are omitted from either end.
     ///
     /// # Errors
-    /// Returns [`WalError::Damaged`] if the data read differs from what was written, or an I/O
-    /// error.
+    /// Returns [`WalError::Damaged`] if the data read differs from what was written.
     pub fn read(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<LogEntry>, WalError> {
         let found = self.0.index.lock().find(from, to, max_bytes);
         found.into_iter().map(segment::load).collect()

@@ -111,9 +111,6 @@ impl BackupLocation {
     }
 
     /// Stores a backup atomically under `name`, which must not be in use at this location.
-    ///
-    /// # Errors
-    /// Fails if the location cannot be written or `chunks` yields an error.
     pub async fn put<E: From<BackupLocationError>>(
         &self,
         name: &str,
@@ -131,9 +128,6 @@ impl BackupLocation {
 
     /// Stores `content` atomically under `name` unless that name exists, and returns what the
     /// location then holds under it.
-    ///
-    /// # Errors
-    /// Fails if the location cannot be written or read.
     pub(crate) async fn put_and_read_back(
         &self,
         name: &str,
@@ -170,9 +164,6 @@ impl BackupLocation {
     }
 
     /// Reads the start of a listed backup, which contains its header.
-    ///
-    /// # Errors
-    /// Fails if the backup cannot be read.
     pub(super) async fn read_start(
         &self,
         listed: &ListedBackup,
@@ -195,9 +186,6 @@ impl BackupLocation {
     }
 
     /// Lists the backups of `cluster`, or of all clusters for `None`, sorted by name.
-    ///
-    /// # Errors
-    /// Fails if the location cannot be read.
     pub async fn list(
         &self,
         cluster: Option<ClusterId>,
@@ -247,9 +235,6 @@ impl BackupLocation {
     }
 
     /// Removes a backup and its verification marker.
-    ///
-    /// # Errors
-    /// Fails if either cannot be removed.
     pub async fn remove(&self, kept: &ListedBackup) -> Result<(), BackupLocationError> {
         let name = kept.name.to_string();
         self.remove_file(&name).await?;
@@ -272,9 +257,6 @@ impl BackupLocation {
     }
 
     /// Writes the verification marker of the backup `name`.
-    ///
-    /// # Errors
-    /// Fails if the marker cannot be written.
     async fn mark_verified(&self, name: &str) -> Result<(), BackupLocationError> {
         let mark = format!("{name}{VERIFIED_SUFFIX}");
         match self {
@@ -306,18 +288,12 @@ impl OpenedBackup {
     }
 
     /// Writes the verification marker beside this backup.
-    ///
-    /// # Errors
-    /// Fails if the marker cannot be written.
     pub async fn mark_verified(&self) -> Result<(), BackupLocationError> {
         self.location.mark_verified(&self.name).await
     }
 
     /// Returns all backups at the same location, each with its file name. In a directory, this
     /// includes readable backups that were named manually.
-    ///
-    /// # Errors
-    /// Fails if the location cannot be listed.
     pub async fn siblings(&self) -> Result<Vec<(BackupName, String)>, BackupLocationError> {
         let BackupLocation::Directory(directory) = &self.location else {
             let kept = self.location.list(None).await?;
@@ -342,9 +318,6 @@ impl OpenedBackup {
 }
 
 /// Opens a backup: a file, or `s3://BUCKET/PREFIX/NAME`, which is downloaded into a temporary file.
-///
-/// # Errors
-/// Fails if the backup does not exist or cannot be read.
 pub async fn open_backup(text: &str) -> Result<OpenedBackup, BackupLocationError> {
     let path = Path::new(text);
     let parent = if text.starts_with(S3_SCHEME) {

@@ -52,9 +52,6 @@ impl BackupName {
     /// Returns the record in `state`'s audit log at which the backup was taken. `None` means that
     /// the backup is newer than `state` or belongs to another history, so it holds changes that
     /// `state` lacks.
-    ///
-    /// # Errors
-    /// Fails if the state cannot be read.
     pub fn record_in(&self, state: &impl Store) -> Result<Option<AuditRecord>, StoreError> {
         let mut records = query::audit_records(state, self.audit_sequence, self.audit_sequence, 1)?;
         Ok(records.pop().filter(|record| record.head().hash.starts_with(&self.audit_hash)))

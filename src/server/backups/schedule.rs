@@ -56,9 +56,6 @@ impl BackupScheduler {
 
     /// Returns when the newest scheduled backup was taken (the Unix epoch if there is none), and
     /// for how long the next one has been overdue.
-    ///
-    /// # Errors
-    /// Fails if the state cannot be read.
     pub(crate) fn age(&self) -> Result<(Timestamp, Duration), ServiceError> {
         let record = query::backups(self.context.consensus().state_store())?;
         let newest_backup_time = newest_backup_time(record.as_ref());

@@ -22,9 +22,6 @@ pub struct LoginConfig {
 
 impl LoginConfig {
     /// Validates the settings, and creates the clients without connecting to anything.
-    ///
-    /// # Errors
-    /// Returns the first invalid setting.
     pub fn read(reader: SettingsReader<'_>) -> Result<Self, ConfigError> {
         let claims = account_claims(reader)?;
         let directory = directory(reader, claims.keys().cloned().collect())?;

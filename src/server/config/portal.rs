@@ -25,9 +25,6 @@ pub struct PortalConfig {
 
 impl PortalConfig {
     /// Validates the settings.
-    ///
-    /// # Errors
-    /// Returns the first invalid setting.
     pub fn read(reader: SettingsReader<'_>) -> Result<Self, ConfigError> {
         let url = |key| reader.text(key).map(|url| public_url(key, &url)).transpose();
         let invalid = |key| move |error: FieldError| invalid_setting(key, error.what);

@@ -23,9 +23,6 @@ const PLACEHOLDER_SECRET: &str = "whsec_AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 
 /// Checks that a server could apply the `groups` of `new`, in which `secrets` are new. The other
 /// groups are not checked, so that a mistake in one never prevents the repair of another.
-///
-/// # Errors
-/// Returns the first invalid setting.
 pub fn check_change(
     new: &ServiceSettings,
     groups: &BTreeSet<SettingGroup>,

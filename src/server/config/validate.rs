@@ -78,9 +78,6 @@ fn count(
 impl Config {
     /// Builds the server configuration from a merged layer by applying the defaults and validating
     /// every setting.
-    ///
-    /// # Errors
-    /// Returns the first invalid setting.
     pub fn from_layer(layer: Layer) -> Result<Self, ConfigError> {
         let node_id = required("node_id", layer.node_id)?;
         if node_id == 0 {

@@ -120,9 +120,6 @@ pub fn routes(services: Services) -> Routes {
 
 /// Returns the protobuf file descriptors of the public API, without those of peer calls and stored
 /// messages.
-///
-/// # Errors
-/// Fails only if the compiled-in descriptors are corrupt, which is not expected.
 pub fn public_descriptors() -> Result<FileDescriptorSet, prost::DecodeError> {
     let mut all = FileDescriptorSet::decode(holdfast_proto::DESCRIPTORS)?;
     all.file.retain(|file| {

@@ -31,9 +31,6 @@ pub(crate) struct Delivery {
 impl Delivery {
     /// Resumes mail delivery where the previous leader stopped. Every recipient of a disclosure
     /// with undelivered mail is queued again, so some may get that mail twice.
-    ///
-    /// # Errors
-    /// Fails if the state cannot be read.
     pub(crate) async fn resume(
         context: &Context,
         mailer: &Arc<Mailer>,
@@ -54,9 +51,6 @@ impl Delivery {
 
     /// Queues the mail about new disclosures, sends mail for up to a second, and replicates the
     /// progress. Returns whether the next step should follow without a pause.
-    ///
-    /// # Errors
-    /// Fails if the state cannot be read, or no quorum commits the progress.
     pub(crate) async fn step(&mut self, context: &Context) -> Result<bool, ServiceError> {
         let mut taken = 0;
         // Not from the replicated position: another leader may have moved it past undelivered mail.

@@ -45,9 +45,6 @@ impl Branding {
     }
 
     /// Sets the logo from the content of an SVG or PNG file.
-    ///
-    /// # Errors
-    /// Fails if the file is too large, or of another type.
     pub(crate) fn with_logo(self, logo: Vec<u8>) -> Result<Self, FieldError> {
         let invalid = |what: String| FieldError::new("portal.logo", what);
         let size = logo.len();

@@ -39,8 +39,7 @@ impl EnrolmentService {
     ///
     /// # Errors
     /// Fails if the certificate is not the device's newest, is denied, has not expired or expired
-    /// too long ago, if the device is lost, the signature or the CSR is invalid, this node is
-    /// sealed, or the outcome is unknown.
+    /// too long ago, if the device is lost, or if the signature or the CSR is invalid.
     pub async fn renew_expired(
         &self,
         request: &ExpiredRenewal,

@@ -44,9 +44,6 @@ pub enum CommandOutcome {
 /// The command also runs if it has not provided the current root key yet, or if `recheck` is set,
 /// so that a fault is reported before the next start depends on the command. It never runs before a
 /// quorum has confirmed that the cluster is not sealed.
-///
-/// # Errors
-/// Fails if the state store fails.
 pub async fn run_unseal_command(
     context: &Context,
     sealing: &Sealing,

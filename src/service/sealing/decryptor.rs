@@ -30,8 +30,8 @@ pub trait KeyDecryptor: Send + Sync + 'static {
     /// plaintext.
     ///
     /// # Errors
-    /// Fails like [`KeyDecryptor::open`], or if data encrypted to the new key cannot be decrypted
-    /// here.
+    /// Fails if the key cannot be decrypted, or if data encrypted to the new key cannot be
+    /// decrypted here.
     fn reseal(
         &self,
         to: &EscrowPublicKey,
@@ -41,9 +41,6 @@ pub trait KeyDecryptor: Send + Sync + 'static {
     ) -> Result<Sealed, CryptoError>;
 
     /// Returns the CA that signs device certificates, if there is one.
-    ///
-    /// # Errors
-    /// Returns the reason why the CA could not be unlocked.
     fn agent_ca(&self) -> Result<Option<&AgentCaSigner>, &CryptoError>;
 }
 

@@ -8,9 +8,6 @@ use crate::{Context, ServiceError};
 
 /// Discards the unlocked keys if the local state shows that the cluster is sealed. Does not wait
 /// for other nodes.
-///
-/// # Errors
-/// Fails if the state store fails.
 pub fn apply_seal(context: &Context, sealing: &Sealing) -> Result<SealChange, ServiceError> {
     let change = sealing.apply_seal_mark(SealMark::from(&context.state_meta()?));
     context
@@ -22,9 +19,6 @@ pub fn apply_seal(context: &Context, sealing: &Sealing) -> Result<SealChange, Se
 /// Applies a seal, and unlocks the replicated keyring if it is new and this node has the root key.
 /// Before the root key is read, a quorum must confirm that no seal was missed. While no quorum is
 /// reachable, the node keeps its state and reports why.
-///
-/// # Errors
-/// Fails if the state store fails.
 pub async fn refresh_sealing(
     context: &Context,
     sealing: &Sealing,
@@ -54,9 +48,6 @@ pub async fn refresh_sealing(
 
 /// Checks whether the root key file, if there is one, would unseal this node at its next start. If
 /// not, `Sealing::unlock_problem` returns the reason.
-///
-/// # Errors
-/// Fails if the state store fails.
 pub fn check_key_file(context: &Context, sealing: &Sealing) -> Result<(), ServiceError> {
     let keyring = query::keyring(context.consensus().state_store())?;
     if let Some(keyring) = keyring.filter(|keyring| sealing.has_unlocked(keyring)) {

@@ -20,9 +20,6 @@ pub fn encode_applied(applied: &Applied) -> Bytes {
 }
 
 /// Decodes the state machine's response to a log entry, as sent by the leader.
-///
-/// # Errors
-/// Returns an error if this program version cannot decode the bytes.
 pub fn decode_applied(bytes: &Bytes) -> Result<Applied, CodecError> {
     Codec::from_stored(from_bytes::<pb::Applied>(bytes)?, "applied")
 }

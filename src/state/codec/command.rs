@@ -37,9 +37,6 @@ pub fn encode_command(command: &Command) -> Bytes {
 }
 
 /// Decodes the command of a log entry. Its byte fields share the entry's memory.
-///
-/// # Errors
-/// Returns an error if this program version cannot decode the entry.
 pub fn decode_command(bytes: &Bytes) -> Result<Command, CodecError> {
     decode_entry(bytes).map(|(command, _)| command)
 }

@@ -16,9 +16,6 @@ pub struct EraseUser {
 
 impl EraseUser {
     /// Checks the kind and the number of the logins, and the size of the request.
-    ///
-    /// # Errors
-    /// Names the field that is invalid.
     pub fn check(&self) -> Result<(), FieldError> {
         let (logins, size) = (&self.person.logins, self.to_string().len());
         let what = if !logins.iter().all(Actor::is_operator) {

@@ -31,9 +31,6 @@ pub enum ArchiveObstacle {
 
 /// Returns the oldest audit records whose retention period has ended at `now`, as far as `feeds`
 /// have received them and no legal hold covers them.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn droppable_prefix(
     store: &impl Store,
     feeds: &BTreeSet<Destination>,

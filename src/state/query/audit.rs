@@ -8,9 +8,6 @@ use crate::{Forwarded, StateMeta, Store, StoreError, Table};
 /// Returns the sequence number of the first stored audit record, among the first `last`, whose time
 /// is not before `time`, or `last + 1` if there is none. The binary search relies on record times
 /// being monotonic.
-///
-/// # Errors
-/// Returns an error if the store cannot be read or the audit log has a gap.
 pub fn first_audit_record_since(
     store: &impl Store,
     time: Timestamp,
@@ -33,9 +30,6 @@ pub fn first_audit_record_since(
 }
 
 /// Returns how far the audit log has been forwarded.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn forwarded(store: &impl Store) -> Result<Forwarded, StoreError> {
     forwarded_from(store)
 }
@@ -46,9 +40,6 @@ pub(crate) fn forwarded_from(source: &impl Source) -> Result<Forwarded, StoreErr
 
 /// Returns at most `limit` audit records with sequence numbers from `from` to `to` inclusive, in
 /// order. Records that were archived and dropped are omitted.
-///
-/// # Errors
-/// Returns an error if the store cannot be read or the audit log has a gap.
 pub fn audit_records(
     store: &impl Store,
     from: u64,

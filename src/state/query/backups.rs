@@ -5,9 +5,6 @@ use crate::records::BackupRecord;
 use crate::{Store, StoreError, Table};
 
 /// Returns the status of scheduled backups, or `None` before the first backup.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn backups(store: &impl Store) -> Result<Option<BackupRecord>, StoreError> {
     backups_from(store)
 }

@@ -15,9 +15,6 @@ use crate::{CodecError, DayTotal, StateMeta, Store, StoreError, Table};
 
 /// Returns at most `limit` versions of the compliance policy, newest first, starting below version
 /// `before` or at the newest.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn compliance_policies(
     store: &impl Store,
     before: Option<u64>,
@@ -42,9 +39,6 @@ pub(crate) fn policy_version_from(
 
 /// Returns the current compliance policy and its version. If no policy has been set, returns the
 /// default policy as version 0.
-///
-/// # Errors
-/// Returns an error if the store cannot be read or this program cannot parse the policy.
 pub fn compliance_policy(store: &impl Store) -> Result<(u64, CompliancePolicy), StoreError> {
     let newest = compliance_policies(store, None, 1)?.pop();
     let Some(newest) = newest else { return Ok((0, CompliancePolicy::built_in())) };
@@ -53,27 +47,18 @@ pub fn compliance_policy(store: &impl Store) -> Result<(u64, CompliancePolicy), 
 
 /// Returns the hours for which the policy lets a disclosed LUKS2 key of a device wait for a new
 /// passphrase.
-///
-/// # Errors
-/// Fails if the store fails or holds a record that cannot be decoded.
 pub fn disclosed_key_hours(store: &impl Store, device: DeviceId) -> Result<u16, StoreError> {
     let (_, policy) = compliance_policy(store)?;
     Ok(policy.for_groups(&super::groups_of(store, device)?).rules.effective_disclosed_key_hours())
 }
 
 /// Parses a stored version of the compliance policy.
-///
-/// # Errors
-/// Returns an error if this program cannot parse the policy.
 pub fn parsed_policy(version: &PolicyVersion) -> Result<CompliancePolicy, StoreError> {
     let policy = CompliancePolicy::parse(version.text.as_str());
     policy.map_err(|error| corruption_error(Table::Policies)(CodecError::Invalid(error)))
 }
 
 /// Returns the stored daily compliance totals from `from_day` onwards, oldest first.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn totals(store: &impl Store, from_day: u32) -> Result<Vec<DayTotal>, StoreError> {
     let from = keys::day(from_day);
     let max_records = limits::TOTALS_RETENTION_DAYS as usize + 2;
@@ -97,9 +82,6 @@ pub(crate) fn exemption_from(
 
 /// Returns at most `limit` exemptions, from the first or after the one with this scope and subject.
 /// Those for all devices come first, by user; then the others, by device and user.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn exemptions(
     store: &impl Store,
     after_exemption: Option<&(Option<DeviceId>, ExemptionSubject)>,
@@ -130,9 +112,6 @@ pub(crate) fn exemptions_from(
 
 /// Returns the compliance exemption that applies to a device: the weakest exemption among its
 /// users, or none if it has no users.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn exemption_of(
     store: &impl Store,
     (device, users): (DeviceId, &[User]),
@@ -150,9 +129,6 @@ pub fn exemption_of(
 
 /// Evaluates a device against the compliance policy for its groups, taking all exemptions into
 /// account.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn verdict(
     store: &impl Store,
     device: &Device,

@@ -11,9 +11,6 @@ use crate::records::{Approval, MassRecovery, PendingChange, PolicyRecord};
 use crate::{CommandBody, Store, StoreError, Table, UserChange};
 
 /// Returns the current disclosure policy, or `None` before bootstrap.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn disclosure_policy(store: &impl Store) -> Result<Option<PolicyRecord>, StoreError> {
     policy_from(store)
 }
@@ -23,9 +20,6 @@ pub(crate) fn policy_from(source: &impl Source) -> Result<Option<PolicyRecord>, 
 }
 
 /// Returns the most recently proposed mass recovery, whatever its status.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn mass_recovery(store: &impl Store) -> Result<Option<MassRecovery>, StoreError> {
     mass_recovery_from(store)
 }
@@ -35,9 +29,6 @@ pub(crate) fn mass_recovery_from(source: &impl Source) -> Result<Option<MassReco
 }
 
 /// Returns an approval request by id.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn approval(store: &impl Store, id: ApprovalId) -> Result<Option<Approval>, StoreError> {
     approval_from(store, id)
 }
@@ -50,9 +41,6 @@ pub(crate) fn approval_from(
 }
 
 /// Returns at most `limit` approval requests in id order, starting after `after_approval` if given.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn approvals(
     store: &impl Store,
     after_approval: Option<ApprovalId>,
@@ -87,9 +75,6 @@ pub(crate) fn all_approvals(source: &impl Source) -> Result<Vec<Approval>, Store
 /// Returns at most `limit` pending changes whose numbers are above `after_id`, in ascending order.
 /// That is also the order in which they become due. The summary of an assignment says if the
 /// installation has not reported the user so far, which may be a typing error.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn pending_changes(
     store: &impl Store,
     after_id: u64,

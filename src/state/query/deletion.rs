@@ -33,9 +33,6 @@ impl Deletion {
 }
 
 /// Returns the scheduled deletion of a device, if there is one.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn deletion(store: &impl Store, device: DeviceId) -> Result<Option<Deletion>, StoreError> {
     deletion_from(store, device)
 }
@@ -49,9 +46,6 @@ pub(crate) fn deletion_from(
 
 /// Returns at most `limit` scheduled deletions in the order of their devices' ids, starting after
 /// `after` if given.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn deletions(
     store: &impl Store,
     after: Option<DeviceId>,
@@ -72,9 +66,6 @@ pub(crate) fn deletions_from(
 
 /// Returns the tombstones in `scope` of the deleted keys whose ids start with `prefix`. At most
 /// [`limits::MAX_REPLY_KEYS`] are examined.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn deleted_keys(
     store: &impl Store,
     prefix: &[u8],
@@ -196,9 +187,6 @@ fn has_outlived_retention(
 /// Returns whether the retention period of a retired device has ended at `now`, and its deletion is
 /// permitted and not yet scheduled. The record of a lost device is evidence, so only administrators
 /// delete it.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn is_deletion_wanted(
     store: &impl Store,
     settings: &Settings,
@@ -221,9 +209,6 @@ pub(crate) fn is_deletion_wanted_from(
 }
 
 /// Returns why a scheduled deletion must be cancelled at `now`, or `None` if it stands.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn cancellation_cause(
     store: &impl Store,
     deletion: &Deletion,

@@ -9,9 +9,6 @@ use crate::{Store, StoreError, Table};
 /// Returns the subject of the deny-list entry that blocks a caller, or `None` if the caller is not
 /// denied. The actor is checked first, then its certificate, then the agent CA that issued the
 /// certificate.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn denial_of(
     store: &impl Store,
     actor: &Actor,
@@ -43,9 +40,6 @@ pub(crate) fn agent_ca_withdrawn(source: &impl Source, number: u32) -> Result<bo
 
 /// Returns at most `limit` deny-list entries, starting after `after_subject` if given. Identities
 /// come first, in name order, followed by certificates and then agent CAs.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn denials(
     store: &impl Store,
     after_subject: Option<&DenialSubject>,

@@ -13,9 +13,6 @@ use crate::{Store, StoreError};
 pub struct DeviceExemptions(pub Vec<ExemptionRecord>);
 
 /// Returns the exemptions of a device and of its volumes.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn device_exemptions(
     store: &impl Store,
     device: DeviceId,

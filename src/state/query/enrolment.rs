@@ -7,9 +7,6 @@ use crate::records::{Enrolment, Token};
 use crate::{AgentCa, Store, StoreError, Table};
 
 /// Returns the agent CAs, oldest first.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn agent_cas(store: &impl Store) -> Result<Vec<AgentCa>, StoreError> {
     agent_cas_from(store)
 }
@@ -21,9 +18,6 @@ pub(crate) fn agent_cas_from(source: &impl Source) -> Result<Vec<AgentCa>, Store
 
 /// Returns true if the device's certificate was issued by a CA other than the newest. Such a device
 /// may renew at any time, so that the older CA can be withdrawn.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn needs_ca_migration(
     store: &impl Store,
     shown: Option<PresentedCertificate>,
@@ -47,9 +41,6 @@ pub(crate) fn agent_ca_count(source: &impl Source) -> Result<u32, StoreError> {
 }
 
 /// Returns an enrolment token by id.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn token(store: &impl Store, id: TokenId) -> Result<Option<Token>, StoreError> {
     token_from(store, id)
 }
@@ -59,9 +50,6 @@ pub(crate) fn token_from(source: &impl Source, id: TokenId) -> Result<Option<Tok
 }
 
 /// Returns at most `limit` enrolment tokens in id order, starting after `after_token` if given.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn tokens(
     store: &impl Store,
     after_token: Option<TokenId>,
@@ -81,9 +69,6 @@ pub(crate) fn tokens_from(
 }
 
 /// Returns a device's enrolment record, which lists its certificates.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn enrolment(store: &impl Store, device: DeviceId) -> Result<Option<Enrolment>, StoreError> {
     enrolment_from(store, device)
 }

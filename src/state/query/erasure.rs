@@ -13,9 +13,6 @@ use crate::records::{Erasure, ErasureStage};
 use crate::{Destination, Person, Rejection, Store, StoreError, Table};
 
 /// Returns the stored erasures, oldest first.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn erasures(store: &impl Store) -> Result<Vec<Erasure>, StoreError> {
     erasures_from(store)
 }
@@ -27,9 +24,6 @@ pub(crate) fn erasures_from(source: &impl Source) -> Result<Vec<Erasure>, StoreE
 
 /// Returns the erasure that can take a step: the oldest unfinished one, if `feeds` have received
 /// every audit record that it covers.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn due_erasure(
     store: &impl Store,
     feeds: &BTreeSet<Destination>,
@@ -65,9 +59,6 @@ pub(crate) fn stored_audit_records_after(
 /// Checks that the state knows each of the person's logins or, if none is named, the account, so
 /// that a typing error is not mistaken for a completed erasure. This may read the whole audit log,
 /// which is why it is not a rule of the state machine.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn check_person_is_known(
     store: &impl Store,
     person: &Person,

@@ -40,9 +40,6 @@ pub struct DeviceEvidence {
 
 /// Returns the facts about a device, or `None` if it is unknown. The disclosures cover the keys of
 /// all merged records, and all other stored keys whose ids those records report.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn device_evidence(
     store: &impl Store,
     id: DeviceId,

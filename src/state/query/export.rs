@@ -46,9 +46,6 @@ pub struct ExportedKey {
 }
 
 /// Decodes a record for export. Returns `None` if its table is not exported.
-///
-/// # Errors
-/// Returns an error if the record is corrupt.
 pub fn exported(
     table: Table,
     key: &[u8],

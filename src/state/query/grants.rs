@@ -9,17 +9,11 @@ use crate::records::Grant;
 use crate::{Store, StoreError, Table};
 
 /// Returns the roles of an operator.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn roles_of(store: &impl Store, operator: &OperatorName) -> Result<BTreeSet<Role>, StoreError> {
     granted(store, operator).map(|grants| grants.roles())
 }
 
 /// Returns an operator's roles with their scopes.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn granted(store: &impl Store, operator: &OperatorName) -> Result<Grants, StoreError> {
     granted_from(store, operator)
 }
@@ -35,9 +29,6 @@ pub(crate) fn granted_from(
 
 /// Returns at most `limit` grants, ordered by operator name and then by role, starting after
 /// `after_grant` if given.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn grants(
     store: &impl Store,
     after_grant: Option<(OperatorName, Role)>,

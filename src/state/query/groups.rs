@@ -14,9 +14,6 @@ use crate::{Store, StoreError, Table};
 
 /// Returns a device's groups: those from its enrolments and those that administrators assigned. An
 /// unknown device has no groups.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn groups_of(store: &impl Store, device: DeviceId) -> Result<BTreeSet<GroupName>, StoreError> {
     groups_from(store, device)
 }
@@ -48,9 +45,6 @@ type DeviceWithGroups = (Device, BTreeSet<GroupName>);
 ///
 /// Returns at most `limit` devices and scans at most `max_scanned`. If the scan limit is reached
 /// first and more devices may exist, the id of the last scanned device is also returned.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn devices_in(
     store: &impl Store,
     after_device: Option<DeviceId>,

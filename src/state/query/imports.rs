@@ -55,9 +55,6 @@ pub(crate) fn summaries_of_imports(
 
 /// Returns true if `device` reports a recovery password that was imported for the device
 /// `imported`.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn reports_import(
     store: &impl Store,
     device: DeviceId,
@@ -70,9 +67,6 @@ pub fn reports_import(
 
 /// Returns the known keys of a device, or of the device into which it was merged: the newest key of
 /// each volume, and at most `limit` imported keys.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn keys_of_device(
     store: &impl Store,
     device: DeviceId,
@@ -101,9 +95,6 @@ pub struct MissingImports {
 
 /// Returns those of `ids` that a continuous import still has to read. A deleted key is not among
 /// them, because every full comparison would otherwise undo its deletion.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn missing_imports(
     store: &impl Store,
     ids: &[ProtectorId],
@@ -124,9 +115,6 @@ pub fn missing_imports(
 }
 
 /// Returns the statuses of the sync services, ordered by source and service.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn syncs(store: &impl Store) -> Result<Vec<SyncStatus>, StoreError> {
     syncs_from(store)
 }

@@ -7,9 +7,6 @@ use crate::records::{Keyring, Seal};
 use crate::{EpochRecord, Store, StoreError, Table};
 
 /// Returns the keyring, or `None` before bootstrap.
-///
-/// # Errors
-/// Returns an error if the store cannot be read, or if the keyring has no signer or no epoch.
 pub fn keyring(store: &impl Store) -> Result<Option<Keyring>, StoreError> {
     keyring_from(store)
 }
@@ -42,9 +39,6 @@ pub(crate) fn keyring_from(source: &impl Source) -> Result<Option<Keyring>, Stor
 }
 
 /// Returns the record of who sealed the cluster, or `None` if the cluster is not sealed.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn seal(store: &impl Store) -> Result<Option<Seal>, StoreError> {
     read_record(store, Table::Keyring, keys::SEAL)
 }

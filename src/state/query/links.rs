@@ -66,9 +66,6 @@ pub(crate) fn merge_family(source: &impl Source, id: DeviceId) -> Result<Vec<Dev
 
 /// Returns the record into which a device was merged, then the record into which that one was
 /// merged, and so on. The result is empty if the device is not merged.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn merge_targets(store: &impl Store, device: &Device) -> Result<Vec<Device>, StoreError> {
     merge_targets_from(store, device)
 }

@@ -16,9 +16,6 @@ use crate::{KeySummary, Store, StoreError};
 /// volume and newest first, followed by imported keys in id order. The list starts after
 /// `after_key`, if given. Keys outside `scope` are omitted. The result is empty if the device or
 /// volume does not exist.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn key_history(
     store: &impl Store,
     device: DeviceId,
@@ -61,9 +58,6 @@ pub(crate) fn summaries_of_records(
 
 /// Returns the devices that have or had the host name `name` or whose id it is, and the records
 /// that were merged into them.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn devices_named(
     store: &impl Store,
     name: &SearchTerm,

@@ -91,9 +91,6 @@ pub(crate) fn is_in_scope(
 }
 
 /// Returns true if a grant with this scope covers the stored key version `at`.
-///
-/// # Errors
-/// Returns an error if the store cannot be read or the key is missing.
 pub fn covers_key(store: &impl Store, scope: &DeviceScope, at: KeyRef) -> Result<bool, StoreError> {
     Ok(!scope.is_limited() || is_in_scope(store, &referenced_key(store, at)?, scope)?)
 }

@@ -23,9 +23,6 @@ impl Enrolment {
 
 /// Returns the reason why a device cannot renew with the expired certificate `presented` at `now`,
 /// or `None` if it can. The deny-list is checked separately, as for every command.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn expired_renewal_refusal(
     store: &impl Store,
     enrolment: &Enrolment,

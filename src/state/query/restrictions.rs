@@ -90,9 +90,6 @@ pub(crate) fn is_unplaced(source: &impl Source, device: DeviceId) -> Result<bool
 }
 
 /// Returns the lost mark that applies to the stored key version `at`, if any.
-///
-/// # Errors
-/// Returns an error if the store cannot be read or the key is missing.
 pub fn lost_mark(store: &impl Store, at: KeyRef) -> Result<Option<Mark>, StoreError> {
     Ok(restrictions(store, &referenced_key(store, at)?)?.lost)
 }
@@ -193,9 +190,6 @@ pub struct RestrictionSources {
 }
 
 /// Returns the other devices whose restrictions apply to a device or to one of its volumes.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn restriction_sources(
     store: &impl Store,
     device: &Device,

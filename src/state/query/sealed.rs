@@ -11,9 +11,6 @@ use crate::{Store, StoreError, Table};
 
 /// Returns at most `limit` key versions with their ciphertexts in table order, starting after
 /// `after_key` if given.
-///
-/// # Errors
-/// Returns an error if the store cannot be read or a key package is missing.
 pub fn sealed_keys(
     store: &impl Store,
     after_key: Option<KeyRef>,
@@ -29,9 +26,6 @@ pub fn sealed_keys(
 }
 
 /// Returns one key version with its ciphertexts.
-///
-/// # Errors
-/// Returns an error if the store cannot be read or the key package is missing.
 pub fn sealed_key(store: &impl Store, at: KeyRef) -> Result<Option<SealedKey>, StoreError> {
     let key = key_record(store, at.protector, at.version)?;
     key.map(|key| with_package(store, key)).transpose()
@@ -57,9 +51,6 @@ fn with_package(store: &impl Store, key: KeyRecord) -> Result<SealedKey, StoreEr
 
 /// Returns true if, as far as the servers know, the key currently unlocks its volume. Returns
 /// false for a denied device, which will never replace a bad key.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn is_needed(store: &impl Store, at: KeyRef) -> Result<bool, StoreError> {
     let Some(key) = key_record(store, at.protector, at.version)? else { return Ok(false) };
     let device = device_of_key(store, &key)?;

@@ -24,9 +24,6 @@ const MAX_KEYS: usize = 20;
 /// Returns the keys that a person with these accounts may obtain through self-service: device by
 /// device and volume by volume, the newest first. `excluded_groups` lists the groups that have no
 /// self-service, and `claim_domains` the domains in `self_service.claims`.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn self_service_keys(
     store: &impl Store,
     accounts: &[User],

@@ -7,9 +7,6 @@ use crate::records::{LoginAttempts, Session};
 use crate::{Store, StoreError, Table};
 
 /// Returns the portal session with this number, or `None` if none is stored. Expiry is not checked.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn session(store: &impl Store, number: u64) -> Result<Option<Session>, StoreError> {
     session_from(store, number)
 }
@@ -22,9 +19,6 @@ pub(crate) fn session_from(
 }
 
 /// Returns the number of an account's login attempts that still count at `now`.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn login_attempts(
     store: &impl Store,
     login: &Actor,

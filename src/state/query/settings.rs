@@ -9,9 +9,6 @@ use crate::records::{GroupSettings, SettingHistory};
 use crate::{Destination, Store, StoreError, Table};
 
 /// Returns the cluster's settings. A setting that was never changed has its default value.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn settings(store: &impl Store) -> Result<Settings, StoreError> {
     settings_from(store)
 }
@@ -21,9 +18,6 @@ pub(crate) fn settings_from(source: &impl Source) -> Result<Settings, StoreError
 }
 
 /// Returns the service settings of these groups.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn service_settings(
     store: &impl Store,
     groups: &[SettingGroup],
@@ -45,9 +39,6 @@ pub(crate) fn service_settings_from(
 }
 
 /// Returns the configured destinations of audit records.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn feeds(store: &impl Store) -> Result<BTreeSet<Destination>, StoreError> {
     let mut feeds = BTreeSet::new();
     for (group, destination) in [
@@ -65,18 +56,12 @@ pub fn feeds(store: &impl Store) -> Result<BTreeSet<Destination>, StoreError> {
 
 /// Returns the revision of the settings: the sequence number of the audit record of their last
 /// change, or 0 if they were never changed.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn settings_revision(store: &impl Store) -> Result<u64, StoreError> {
     Ok(setting_history_from(store)?.sequences.last().copied().unwrap_or_default())
 }
 
 /// Returns the audit records of the most recent changes of settings, oldest first. Records that
 /// were archived are left out.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn setting_history(store: &impl Store) -> Result<Vec<AuditRecord>, StoreError> {
     let mut records = Vec::new();
     for sequence in setting_history_from(store)?.sequences {

@@ -17,9 +17,6 @@ use crate::{Record, Store, StoreError, Table, codec};
 /// Returns the rule that decides which user names are one person: the setting `user-domains`
 /// together with the domains that the cluster has seen. Any device can add to those, so access to
 /// keys and notifications use [`trusted_user_domains`] instead.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn user_domains(store: &impl Store) -> Result<UserDomains, StoreError> {
     user_domains_from(store)
 }
@@ -32,9 +29,6 @@ pub(crate) fn user_domains_from(source: &impl Source) -> Result<UserDomains, Sto
 
 /// Returns the rule that decides which user names are one person, without any influence of devices:
 /// the setting `user-domains` together with the domains that the server has `configured`.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn trusted_user_domains(
     store: &impl Store,
     configured: &[Text],
@@ -85,9 +79,6 @@ pub struct UserSummary {
 /// Returns the installations of a device that have reported, the current one first and at most
 /// 1000 others; `None` if the device is unknown. `claim_domains` lists the domains in
 /// `self_service.claims`.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn installations(
     store: &impl Store,
     device: DeviceId,
@@ -139,9 +130,6 @@ pub(crate) fn installation_key(key: &[u8]) -> Result<(DeviceId, InstallationId),
 /// Returns the users to notify when a key is disclosed: those known at its escrow, and all users
 /// of its installation. Removed users are included, because an administrator could otherwise
 /// silence a user before taking their key.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn users_to_notify(
     store: &impl Store,
     protector: ProtectorId,

@@ -100,9 +100,6 @@ pub struct ReportedKey {
 
 /// Returns at most [`limits::MAX_MISSING_KEYS`] keys that match a search by key id and that devices
 /// within `scope` report, whether or not the keys are stored. Any other search has no result.
-///
-/// # Errors
-/// Returns an error if the store cannot be read.
 pub fn reported_keys(
     store: &impl Store,
     query: &FindQuery,

@@ -61,9 +61,6 @@ impl<'c> AsyncHttpClient<'c> for Fetcher {
 impl Login<'_> {
     /// Exchanges the authorization code for an ID token and validates it. Asks the userinfo
     /// endpoint if the ID token lacks a claim that Holdfast uses.
-    ///
-    /// # Errors
-    /// Fails if the provider is unreachable, refuses the code, or returns an invalid ID token.
     pub async fn redeem(
         &self,
         fetcher: &Fetcher,

@@ -25,18 +25,12 @@ pub(super) const MAX_ACL_ENTRIES: usize = 8;
 
 impl RootKey {
     /// Loads the root key from a file, which must have mode 0400 and be outside the data directory.
-    ///
-    /// # Errors
-    /// Returns [`CryptoError::RootKeyFile`] with the path and the problem.
     pub fn load(path: &Path, data_directory: &Path) -> Result<Self, CryptoError> {
         Self::read(path, Some(data_directory))
             .map_err(|fault| CryptoError::RootKeyFile { path: path.to_owned(), fault })
     }
 
     /// Loads the root key on a machine that is not a server and so has no data directory.
-    ///
-    /// # Errors
-    /// See [`RootKey::load`].
     pub fn load_without_data_dir(path: &Path) -> Result<Self, CryptoError> {
         Self::read(path, None)
             .map_err(|fault| CryptoError::RootKeyFile { path: path.to_owned(), fault })
@@ -69,9 +63,6 @@ impl RootKey {
     }
 
     /// Parses the content of a root key file.
-    ///
-    /// # Errors
-    /// Returns [`RootKeyFault::Content`] if `text` is anything else.
     pub fn parse(text: &str) -> Result<Self, RootKeyFault> {
         let digits = text.trim().strip_prefix(ROOT_KEY_PREFIX).ok_or(RootKeyFault::Content)?;
         let mut bytes = Zeroizing::new([0; 32]);

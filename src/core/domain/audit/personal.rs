@@ -69,9 +69,6 @@ pub enum Commitment {
 impl Commitment {
     /// Creates a commitment from its three encoded fields: either a salt alone, or a digest and the
     /// sequence number of an `erasure` record.
-    ///
-    /// # Errors
-    /// Fails for any other combination, and names `field`.
     pub fn from_fields(
         field: &'static str,
         salt: &[u8],

@@ -34,9 +34,6 @@ impl EntraFeed {
     }
 
     /// Begins a pass, and lists all keys.
-    ///
-    /// # Errors
-    /// Fails if the tenant cannot be queried.
     pub async fn list(&mut self) -> Result<Listing, GraphError> {
         self.finish();
         for entry in Client::of_application(&self.config).await?.list(KEYS_PATH).await? {
@@ -52,9 +49,6 @@ impl EntraFeed {
     }
 
     /// Reads listed keys of the current pass. Each leaves a record in the tenant's audit log.
-    ///
-    /// # Errors
-    /// Fails if the tenant cannot be queried.
     pub async fn read(&mut self, ids: &[ProtectorId]) -> Result<MergedImport, GraphError> {
         let client = Client::of_application(&self.config).await?;
         let device_id = |entry: &Value| Some(entry.get("deviceId")?.as_str()?.to_lowercase());

@@ -76,9 +76,6 @@ pub struct DirectoryFeed {
 
 impl DirectoryFeed {
     /// Creates the feed without connecting.
-    ///
-    /// # Errors
-    /// Fails if the address is not an LDAP URL.
     pub fn new(config: LdapConfig) -> Result<Self, DirectoryError> {
         if !is_address(&config.address) {
             return Err(DirectoryError::Address(config.address));
@@ -179,9 +176,6 @@ impl DirectoryFeed {
     }
 
     /// Reads listed keys of the current pass, with their computers.
-    ///
-    /// # Errors
-    /// Fails if the domain controller cannot be queried.
     pub async fn read(&mut self, ids: &[ProtectorId]) -> Result<MergedImport, DirectoryError> {
         let server: Arc<str> = self.config.address.as_str().into();
         let session = self.session.as_mut();

@@ -21,8 +21,7 @@ const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// deny-list.
 ///
 /// # Errors
-/// Fails if the file cannot be read, and with [`io::ErrorKind::TimedOut`] if the connection does
-/// not accept a chunk within 20 s.
+/// Fails with [`io::ErrorKind::TimedOut`] if the connection does not accept a chunk within 20 s.
 pub(super) async fn send_chunks(
     file: SnapshotFile,
     header: pb::SnapshotHeader,

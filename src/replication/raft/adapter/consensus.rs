@@ -78,9 +78,6 @@ impl<T: OptionalSend + OptionalSync> MetricsWatch<T> {
     }
 
     /// Waits until the watched Raft metrics change or `within` has elapsed.
-    ///
-    /// # Errors
-    /// See [`MetricsWatch::changed`].
     pub(crate) async fn changed_within(&mut self, within: Duration) -> Result<(), RaftError> {
         tokio::time::timeout(within, self.changed()).await.unwrap_or(Ok(()))
     }

@@ -16,9 +16,6 @@ use crate::raft::api::{RaftTimeouts, StorageSizes};
 const MAX_PAYLOAD_ENTRIES: u64 = 512;
 
 /// Validates the Raft timing settings and builds openraft's configuration.
-///
-/// # Errors
-/// Returns a human-readable message if the settings contradict each other.
 pub(crate) fn configure(times: &RaftTimeouts, sizes: &StorageSizes) -> Result<Arc<Config>, String> {
     let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let config = Config {
@@ -43,9 +40,6 @@ pub(crate) fn configure(times: &RaftTimeouts, sizes: &StorageSizes) -> Result<Ar
 
 impl Consensus {
     /// Starts this node's openraft instance and returns a handle to it.
-    ///
-    /// # Errors
-    /// Returns a human-readable message if the log or the state cannot be read.
     pub(crate) async fn start(
         id: NodeId,
         config: Arc<Config>,

@@ -20,9 +20,6 @@ pub struct JoinedMarker {
 
 impl JoinedMarker {
     /// Durably sets the `JOINED` marker, which records that the node has been a member.
-    ///
-    /// # Errors
-    /// Fails if the marker cannot be written.
     pub fn set(&self) -> Result<(), LayoutError> {
         if self.is_set()? {
             return Ok(());

@@ -96,9 +96,6 @@ impl SnapshotFile {
 
     /// Reads `length` raw bytes of the snapshot file from `offset`, or fewer at the end of the
     /// file.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be read.
     pub fn read_chunk(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {
         let rest = usize::try_from(self.bytes().saturating_sub(offset)).unwrap_or(usize::MAX);
         let mut chunk = vec![0; length.min(rest)];
@@ -156,9 +153,6 @@ impl SnapshotFile {
     }
 
     /// Runs [`Self::verify`] at low priority, for use while requests are being served.
-    ///
-    /// # Errors
-    /// As for [`Self::verify`]. Also fails if the thread cannot be started.
     pub fn verify_at_low_priority(&self) -> Result<(), SnapshotError> {
         super::background::run(|| self.verify())
     }

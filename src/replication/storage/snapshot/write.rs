@@ -163,8 +163,7 @@ impl SnapshotReceiver {
     /// Writes the next chunk of the incoming snapshot to the temporary file. Blocks.
     ///
     /// # Errors
-    /// Returns [`SnapshotError::OutOfOrder`] if `offset` is not the end of the previous chunk. Also
-    /// fails if the write fails.
+    /// Returns [`SnapshotError::OutOfOrder`] if `offset` is not the end of the previous chunk.
     pub fn write_chunk(&mut self, offset: u64, data: &[u8]) -> Result<(), SnapshotError> {
         if offset != self.offset {
             return Err(SnapshotError::OutOfOrder { expected: self.offset, got: offset });
@@ -181,8 +180,7 @@ impl SnapshotReceiver {
     /// Blocks.
     ///
     /// # Errors
-    /// Returns [`SnapshotError::Damaged`] if the file is incomplete or corrupt. Also fails if a
-    /// file operation fails.
+    /// Returns [`SnapshotError::Damaged`] if the file is incomplete or corrupt.
     pub fn finish(mut self) -> Result<SnapshotFile, SnapshotError> {
         if let Some(file) = self.file.take() {
             file.sync_all().map_err(SnapshotError::Io)?;

@@ -70,9 +70,6 @@ pub(super) fn encode(block: &Block) -> Result<Bytes, StoreError> {
 }
 
 /// Decodes the records of a block whose first number is `start`.
-///
-/// # Errors
-/// Returns [`StoreError::Corrupt`] if the payload is not a valid block.
 pub(super) fn decode(table: Table, start: u64, payload: &Bytes) -> Result<Block, StoreError> {
     let mut block = Block::new();
     for record in records(table, payload) {
@@ -84,9 +81,6 @@ pub(super) fn decode(table: Table, start: u64, payload: &Bytes) -> Result<Block,
 
 /// Returns the value of the record at `offset` in a block's payload, or `None` if there is no such
 /// record.
-///
-/// # Errors
-/// As for [`decode`].
 pub(super) fn find(
     table: Table,
     offset: u64,

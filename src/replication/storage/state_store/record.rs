@@ -42,9 +42,6 @@ pub(super) fn add_checksum(engine_key: &[u8], payload: &[u8]) -> Bytes {
 }
 
 /// Verifies a stored value and returns its payload.
-///
-/// # Errors
-/// Returns [`StoreError::Corrupt`] if the value is not what was stored under this key.
 pub(super) fn verify_checksum(engine_key: &Bytes, stored: &Bytes) -> Result<Bytes, StoreError> {
     let (table, _) = split_key(engine_key)?;
     let damaged = || StoreError::Corrupt { table, what: "its checksum does not match".to_owned() };
