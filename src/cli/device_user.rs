@@ -225,7 +225,7 @@ impl Show for UsersView {
         if self.installations.iter().flat_map(|one| &one.users).any(|user| user.ambiguous) {
             output = output.line(
                 "names without a domain are ambiguous, because several domains are in use: name \
-                 their domain with `holdfast settings set user-domains`",
+                 their domain with `holdfast settings set user.domains`",
             );
         }
         output

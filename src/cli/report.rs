@@ -45,8 +45,9 @@ pub enum ReportCommand {
     SilentDevices(DeviceArgs),
     /// List devices whose certificate expired too long ago to be renewed
     ///
-    /// Each must enrol again with a new token, or be retired. The setting expired-renewal-days is
-    /// the period in which a device still renews its certificate automatically.
+    /// Each must enrol again with a new token, or be retired. The setting
+    /// device.expired_renewal_days is the period in which a device still renews its certificate
+    /// automatically.
     ExpiredCertificates(DeviceArgs),
     /// List key searches and disclosures, including denied ones (for auditors)
     RecoveryAudit(recovery_audit::AuditArgs),

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput, dash, time};
-use holdfast_core::domain::{SettingDefinition, SettingEdit, SettingKey};
+use holdfast_core::domain::{SettingDefinition, SettingEdit};
 use holdfast_core::settings::{assignment, read_assignments};
 use serde::Serialize;
 
@@ -22,9 +22,9 @@ pub enum SettingsCommand {
     ///
     /// The values are validated first, and are changed all or none. A change that loosens a control
     /// waits for a second administrator or for 24 hours. Only a second administrator can enable or
-    /// shorten retired-retention-days.
+    /// shorten retention.retired_device_days.
     ///
-    /// Example: `holdfast settings set retire-after-days 180`
+    /// Example: `holdfast settings set device.retire_after_days 180`
     Set(SettingsArgs),
     /// Validate a change and show how it differs from the current settings, without making it
     ///
@@ -74,9 +74,7 @@ impl SettingsArgs {
 
 /// Returns whether `key` names a setting, a table, an entry or a section.
 fn is_known(key: &str) -> bool {
-    key.parse::<SettingKey>().is_ok()
-        || SettingDefinition::of(key).is_some()
-        || !SettingEdit::unset_section(key).is_empty()
+    SettingDefinition::of(key).is_some() || !SettingEdit::unset_section(key).is_empty()
 }
 
 pub async fn run(context: &Context, command: SettingsCommand) -> CommandResult {

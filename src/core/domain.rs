@@ -27,7 +27,6 @@ mod reason;
 mod recovery_key;
 mod search;
 mod serial_number;
-mod service_settings;
 mod settings;
 mod shares;
 mod suite;
@@ -67,10 +66,7 @@ pub use reason::{REASONS, Reason, ReasonCode};
 pub use recovery_key::{FormatError, GroupFault, RecoveryKey};
 pub use search::{MatchKind, SearchTerm, host_name_matches};
 pub use serial_number::is_firmware_placeholder;
-pub use service_settings::{
-    SERVICE_SETTINGS, ServiceSettings, SettingDefinition, SettingEdit, SettingGroup, SettingKind,
-};
-pub use settings::{SettingKey, SettingValue, Settings};
+pub use settings::{SETTINGS, SettingDefinition, SettingEdit, SettingGroup, SettingKind, Settings};
 pub use shares::{ShareSet, ShareSetId};
 pub use suite::{CipherSuite, KemPublicKey, SuiteChoice};
 pub use user_domains::{SelfServiceUsers, UserDomains};

@@ -258,7 +258,8 @@ fn expired_certificate(
     if now <= expired || row.last_contact > expired {
         return Ok(());
     }
-    let until = enrolment.renewable_until(query::settings(store)?.expired_renewal_days);
+    let until =
+        enrolment.renewable_until(query::setting_days(store, "device.expired_renewal_days")?);
     if now > until {
         line(row, out, |out| {
             out.cell(expired.into());

@@ -37,7 +37,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_CHECKPOINT_DELAY: Duration = Duration::from_secs(60);
 /// Minimum age of a checkpoint whose record may have been archived. A younger one means that the log
 /// was rewritten and the evidence dropped. A checkpoint can be some days younger than its record.
-const MIN_ARCHIVED_AGE_DAYS: u32 = *limits::AUDIT_RETENTION_DAYS.start() - 7;
+const MIN_ARCHIVED_AGE_DAYS: u32 = limits::MIN_AUDIT_RETENTION_DAYS - 7;
 /// Interval at which the error that the audit log conflicts with a signed checkpoint is logged
 /// again.
 const CONFLICT_LOG_INTERVAL: Duration = Duration::from_secs(60 * 60);

@@ -21,7 +21,7 @@ mod reserved;
 mod roles;
 mod root_key;
 mod self_service;
-mod services;
+mod settings;
 pub(crate) mod syslog;
 #[cfg(test)]
 mod tests;
@@ -47,7 +47,7 @@ pub use login::LoginConfig;
 pub use portal::PortalConfig;
 pub use reader::SettingsReader;
 pub use reserved::ReservedPaths;
-pub use services::check_change;
+pub use settings::check_change;
 
 /// The command-line arguments that name a server's configuration file and override its settings.
 #[derive(Debug, Clone, Default, clap::Args)]

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_core::causes::with_causes;
-use holdfast_core::domain::{DAY_MS, Settings, Timestamp, limits};
+use holdfast_core::domain::{DAY_MS, SettingGroup, Settings, Timestamp, limits};
 use holdfast_service::{Context, ServiceError};
 use holdfast_state::query::{self, ArchiveObstacle};
 use parking_lot::Mutex;
@@ -102,7 +102,8 @@ impl Retention {
         }
         let is_new_day = self.context.count_waiting_day().await?;
         let now = self.context.now();
-        let settings = query::settings(self.context.consensus().state_store())?;
+        let settings =
+            query::settings(self.context.consensus().state_store(), &[SettingGroup::Retention])?;
         let is_recent = |(at, known): &(Timestamp, Settings)| {
             at.as_millis().abs_diff(now.as_millis()) < PASS_INTERVAL_MS && *known == settings
         };
@@ -112,7 +113,7 @@ impl Retention {
         *last_pass = None;
         self.context.advance_deletions().await?;
         self.context.schedule_deletions().await?;
-        let blocked = match settings.audit_retention_days {
+        let blocked = match settings.days("retention.audit_days") {
             Some(_) => self.archive_old_records(now).await?,
             None => None,
         };
@@ -127,7 +128,7 @@ impl Retention {
         let Some(location) = &location else {
             tracing::warn!(
                 event = "retention.no_backup_location",
-                "audit-retention-days is set, but this server has no backup location, so no audit record is dropped: set backup.to"
+                "retention.audit_days is set, but this server has no backup location, so no audit record is dropped: set backup.to"
             );
             return Ok(Some(Blocked::NoLocation));
         };

@@ -178,8 +178,8 @@ impl ReportService {
         found.await?.ok_or(ServiceError::ReportsNotReady)
     }
 
-    /// Proposes to retire some of the devices that have been silent for `retire-after-days`, if
-    /// that is set and this node is the leader. The next call continues with the others.
+    /// Proposes to retire some of the devices that have been silent for `device.retire_after_days`,
+    /// if that is set and this node is the leader. The next call continues with the others.
     ///
     /// # Errors
     /// The caller should retry after a failure.
@@ -188,7 +188,7 @@ impl ReportService {
         now: Timestamp,
     ) -> Result<(), ServiceError> {
         let consensus = self.context.consensus();
-        let days = query::settings(consensus.state_store())?.retire_after_days;
+        let days = query::setting_days(consensus.state_store(), "device.retire_after_days")?;
         let Some(days) = days.filter(|_| consensus.is_leader()) else { return Ok(()) };
         let is_recent = |(searched_days, at): (u32, Timestamp)| {
             searched_days == days

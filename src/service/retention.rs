@@ -112,8 +112,8 @@ impl Context {
         Ok(())
     }
 
-    /// Schedules the deletion of the devices that have been retired for `retired-retention-days`, as
-    /// far as the limit of scheduled deletions allows.
+    /// Schedules the deletion of the devices that have been retired for
+    /// `retention.retired_device_days`, as far as the limit of scheduled deletions allows.
     pub async fn schedule_deletions(&self) -> Result<(), ServiceError> {
         let mut from = None;
         loop {
@@ -166,13 +166,13 @@ fn wanted_deletions(
     from: Option<DeviceId>,
     now: Timestamp,
 ) -> Result<(Vec<DeviceId>, Option<DeviceId>), StoreError> {
-    let (settings, mut wanted) = (query::settings(view)?, Vec::new());
-    if settings.retired_retention_days.is_none() {
+    let mut wanted = Vec::new();
+    let Some(days) = query::setting_days(view, "retention.retired_device_days")? else {
         return Ok((wanted, None));
-    }
+    };
     let page = query::devices(view, from, limits::MAX_PAGE_ITEMS + 1)?;
     for device in page.iter().take(limits::MAX_PAGE_ITEMS) {
-        if query::is_deletion_wanted(view, &settings, device, now)? {
+        if query::is_deletion_wanted(view, days, device, now)? {
             wanted.push(device.id);
         }
     }

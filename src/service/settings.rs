@@ -1,10 +1,10 @@
-//! Changes of the replicated service settings, and the settings that use cases read themselves.
+//! Changes of the replicated settings, and the settings that use cases read themselves.
 
 use std::collections::BTreeMap;
 
 use holdfast_auth::Permit;
 use holdfast_core::crypto::{EscrowPublicKey, seal_setting, system_rng};
-use holdfast_core::domain::{GroupName, ServiceSettings, SettingEdit, SettingGroup, Text};
+use holdfast_core::domain::{GroupName, SettingEdit, SettingGroup, Settings, Text};
 use holdfast_state::{CommandBody, query};
 use zeroize::Zeroizing;
 
@@ -13,7 +13,7 @@ use super::{Context, Sealing, ServiceError};
 /// Decrypted secrets, by the name of their setting.
 pub type SettingSecrets = BTreeMap<&'static str, Zeroizing<String>>;
 
-/// A requested change of the service settings.
+/// A requested change of the settings.
 #[derive(Default)]
 pub struct SettingsChange {
     /// The edits other than new secrets, in the order in which they are applied.
@@ -23,7 +23,7 @@ pub struct SettingsChange {
 }
 
 impl Context {
-    /// Returns the current service settings, and the edits of `change` with its secrets encrypted.
+    /// Returns the current settings, and the edits of `change` with its secrets encrypted.
     ///
     /// With `sealing`, a secret that is already stored or pending keeps its ciphertext, so that a
     /// retry is recognised and a repeated command changes nothing. A dry run leaves no audit record,
@@ -34,9 +34,9 @@ impl Context {
         permit: &Permit,
         change: &SettingsChange,
         sealing: Option<&Sealing>,
-    ) -> Result<(ServiceSettings, Vec<SettingEdit>), ServiceError> {
+    ) -> Result<(Settings, Vec<SettingEdit>), ServiceError> {
         let read = self.read_linearizable(permit, |view| {
-            let settings = query::service_settings(view, &SettingGroup::ALL)?;
+            let settings = query::settings(view, &SettingGroup::ALL)?;
             Ok((settings, query::pending_changes(view, 0, usize::MAX)?, query::keyring(view)?))
         });
         let (settings, pending, keyring) = read.await?;
@@ -81,7 +81,7 @@ impl Context {
     /// Fails if a name is invalid: an exclusion is never skipped.
     pub fn self_service_rules(&self) -> Result<(Vec<GroupName>, Vec<Text>), ServiceError> {
         let view = self.consensus().state_store();
-        let settings = query::service_settings(view, &[SettingGroup::Login])?;
+        let settings = query::settings(view, &[SettingGroup::Login])?;
         let without = settings.list("self_service.without").into_iter().map(str::parse);
         let domains = settings.table("self_service.claims").into_keys();
         let domains = domains.map(|domain| Text::name("self_service.claims", domain));

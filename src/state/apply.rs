@@ -45,7 +45,6 @@ mod rotation;
 mod seal;
 mod search;
 mod self_service;
-mod service_settings;
 mod session;
 mod settings;
 mod sync;
@@ -324,7 +323,6 @@ impl<'a, S: Store> Batch<'a, S> {
             CommandBody::ApplyDueChanges => self.apply_due_changes(context),
             CommandBody::EraseUser(erase) => self.erase_user(context, erase),
             CommandBody::ContinueErasure { feeds } => self.continue_erasure(context, feeds),
-            CommandBody::SetSetting(value) => self.set_setting(context, value),
             CommandBody::EditSettings(edits) => self.edit_settings(context, edits),
             CommandBody::DeleteDevice { device, reason } => {
                 self.delete_device(context, *device, reason)

@@ -36,7 +36,7 @@ use holdfast_core::domain::{
     Actor, CertificateKey, ClusterId, DenialSubject, DeviceId, DeviceScope, DisclosurePolicy,
     Epoch, Fingerprint, GroupName, KemPublicKey, KeyIdPrefix, KeyVersion, LoginClaims, NodeId,
     OperatorName, PresentedCertificate, ProtectorId, ProtectorKind, RequestId, Role, Salt, Sealed,
-    SearchTerm, SettingEdit, SettingValue, ShareSet, Text, Timestamp, TokenBinding, TokenId, User,
+    SearchTerm, SettingEdit, ShareSet, Text, Timestamp, TokenBinding, TokenId, User,
     VolumeCompliance, VolumeId, VolumeKind,
 };
 pub use import::ImportedKey;
@@ -213,8 +213,8 @@ pub enum CommandBody {
     },
     /// Retires a device, or sets or removes its lost mark or its legal hold.
     ChangeDeviceState(StateChange),
-    /// Retires those of the devices that have been silent for `retire-after-days`. The actor is the
-    /// leader, which found them.
+    /// Retires those of the devices that have been silent for `device.retire_after_days`. The actor
+    /// is the leader, which found them.
     RetireSilentDevices(Vec<DeviceId>),
     /// Records that the actor obtains the signed evidence about a device.
     AuditEvidence(DeviceId),
@@ -244,9 +244,7 @@ pub enum CommandBody {
         /// The destinations that the leader forwards to, which must have received the records.
         feeds: BTreeSet<Destination>,
     },
-    /// Changes one of the replicated settings.
-    SetSetting(SettingValue),
-    /// Changes settings of the services, all or none.
+    /// Changes replicated settings, all or none.
     EditSettings(Vec<SettingEdit>),
     /// Schedules the deletion of a retired device and its keys, once a second administrator has
     /// approved it.

@@ -100,9 +100,8 @@ pub(super) use self_service::self_service_account;
 pub use self_service::self_service_keys;
 pub use session::{login_attempts, session};
 pub(super) use session::{login_attempts_from, session_from};
-pub(super) use settings::settings_from;
-pub use settings::{feeds, service_settings, setting_history, settings, settings_revision};
-pub(crate) use settings::{service_settings_from, setting_history_from};
+pub use settings::{feeds, setting_days, setting_history, settings, settings_revision};
+pub(crate) use settings::{setting_days_from, setting_from, setting_history_from, settings_from};
 pub use users::{
     InstallationSummary, UserSummary, installations, trusted_user_domains, user_domains,
     users_to_notify,

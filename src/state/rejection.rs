@@ -235,8 +235,9 @@ rejections! {
     #[error("the certificate can only be renewed in the last third of its lifetime")]
     RenewalTooEarly(from: Timestamp) => "RENEWAL_TOO_EARLY", Precondition("certificate"),
         "from_ms": from;
-    /// The device's certificate expired longer ago than the setting `expired-renewal-days` allows.
-    #[error("the certificate expired longer ago than the setting expired-renewal-days allows for a renewal: enrol the device again with a new token")]
+    /// The device's certificate expired longer ago than the setting `device.expired_renewal_days`
+    /// allows.
+    #[error("the certificate expired longer ago than the setting device.expired_renewal_days allows for a renewal: enrol the device again with a new token")]
     RenewalTooLate(expired: Timestamp) => "RENEWAL_TOO_LATE", Permission, "expired_ms": expired;
     /// A certificate that was presented as expired is still valid by the cluster's clock.
     #[error("the certificate has not expired by the servers' clocks: check the device's clock, and renew at the client port")]
@@ -390,7 +391,7 @@ rejections! {
     #[error("the installation has no such user: `holdfast device user list` shows its users")]
     UnknownInstallationUser => "UNKNOWN_INSTALLATION_USER", NotFound;
     /// A user name has no domain, and the cluster has seen several domains.
-    #[error("the user name is ambiguous, because several domains are in use: write it as name@domain, or set `user-domains`")]
+    #[error("the user name is ambiguous, because several domains are in use: write it as name@domain, or set `user.domains`")]
     AmbiguousUser => "AMBIGUOUS_USER", Field("user");
     /// Administrators have assigned or removed as many users of an installation as they may.
     #[error("{0} users of this installation are already assigned or removed, which is the limit: enrol the device again to start a new installation")]

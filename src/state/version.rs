@@ -121,7 +121,6 @@ impl CommandBody {
             | Self::ApplyDueChanges
             | Self::EraseUser(_)
             | Self::ContinueErasure { .. }
-            | Self::SetSetting(_)
             | Self::EditSettings(_)
             | Self::DeleteDevice { .. }
             | Self::CancelDeletion(_)

@@ -186,7 +186,7 @@ fn settings(path: &str) -> BTreeSet<String> {
 /// Returns the replicated settings, and the `_file` keys with which files and secrets are given.
 fn replicated_settings() -> BTreeSet<String> {
     let mut settings = BTreeSet::new();
-    for line in read("src/core/domain/service_settings/catalogue.rs").lines() {
+    for line in read("src/core/domain/settings/catalogue.rs").lines() {
         let definition = line.trim().strip_prefix('"').and_then(|rest| rest.split_once("\": "));
         let Some((name, kind)) = definition else { continue };
         settings.insert(name.to_owned());

@@ -68,7 +68,7 @@ pub const MAX_RELATED_DEVICES: usize = 64;
 pub const MAX_MERGED_DEVICES: usize = 16;
 /// Maximum number of users of a device.
 pub const MAX_DEVICE_USERS: usize = 32;
-/// Number of days after a console login for which `self-service-users = recent` gives self-service.
+/// Number of days after a console login for which `self_service.users = recent` gives self-service.
 pub const RECENT_LOGIN_DAYS: u32 = 90;
 /// Maximum number of items on a page or in a streamed message.
 pub const MAX_PAGE_ITEMS: usize = 1000;
@@ -214,16 +214,8 @@ pub const TOTALS_RETENTION_DAYS: u32 = 1827;
 pub const DEFAULT_EXEMPTION_DAYS: u32 = 7;
 /// Maximum duration for which an exemption may be approved, in days.
 pub const MAX_EXEMPTION_DAYS: u32 = 3650;
-/// Allowed values of the setting `retire-after-days`. A device on leave must not be retired.
-pub const RETIRE_AFTER_DAYS: std::ops::RangeInclusive<u32> = 30..=3650;
-/// Allowed values of the setting `expired-renewal-days`.
-pub const EXPIRED_RENEWAL_DAYS: std::ops::RangeInclusive<u32> = 1..=3650;
-/// Default of the setting `expired-renewal-days`.
-pub const DEFAULT_EXPIRED_RENEWAL_DAYS: u32 = 365;
-/// Allowed values of the setting `audit-retention-days`.
-pub const AUDIT_RETENTION_DAYS: std::ops::RangeInclusive<u32> = 90..=36_500;
-/// Allowed values of the setting `retired-retention-days`.
-pub const RETIRED_RETENTION_DAYS: std::ops::RangeInclusive<u32> = 30..=36_500;
+/// Minimum of the setting `retention.audit_days`.
+pub const MIN_AUDIT_RETENTION_DAYS: u32 = 90;
 /// Waiting period between the approval of a device's deletion and the deletion, in days.
 pub const DELETION_WAIT_DAYS: u32 = 30;
 /// Time for which an administrator must have held the role to take part in a deletion, in days.

@@ -1,299 +1,252 @@
 //! The replicated settings of a cluster, which `holdfast settings` shows and changes.
 //!
-//! The API and the state store carry each setting as a key and a text, so a new setting needs no
-//! new message. This file is the only place that parses and formats them.
+//! They are stored as texts under dotted names. This module checks only names, sizes and the kinds
+//! that the state machine reads, so that the state machine never depends on a library's idea of a
+//! valid URL or certificate. The server checks what the other texts mean before it proposes a
+//! change, and again when it applies one.
 
-use std::fmt;
-use std::ops::RangeInclusive;
-use std::str::FromStr;
+mod catalogue;
+mod loosening;
+#[cfg(test)]
+mod tests;
 
-use super::{FieldError, SelfServiceUsers, UserDomains, limits};
+use std::collections::{BTreeMap, BTreeSet};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use sha2::{Digest as _, Sha256};
+
+use super::{FieldError, UserDomains, limits};
+use catalogue::Loosening;
+
+pub use catalogue::{SETTINGS, SettingDefinition, SettingGroup, SettingKind};
 
 /// The text of a period that is disabled.
 const OFF: &str = "off";
+/// Maximum size of an encrypted secret in Base64, with the largest encapsulated key.
+const MAX_ENCRYPTED_SECRET_BYTES: usize = 2 * limits::MAX_SETTING_SECRET_BYTES;
+/// What each entry adds to the size of its group besides its name and its value, in bytes.
+const ENTRY_OVERHEAD_BYTES: usize = 16;
 
-/// The settings that the state machine applies, which are the same on every server.
+/// One step of a change: a value for a setting or a table entry, or the removal of a setting, an
+/// entry or a whole table.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Settings {
-    /// The days without contact after which a device is retired; `None` if devices are retired only
-    /// by an administrator.
-    pub retire_after_days: Option<u32>,
-    /// The days after its expiry for which a device certificate can still be renewed; 0 if an
-    /// expired certificate cannot be renewed.
-    pub expired_renewal_days: u32,
-    /// The users of an installation who may recover its keys through self-service.
-    pub self_service_users: SelfServiceUsers,
-    /// The domains within which equal user names belong to the same person.
-    pub user_domains: UserDomains,
-    /// The age in days at which audit records are archived and dropped; `None` to keep them all.
-    pub audit_retention_days: Option<u32>,
-    /// The days after its retirement at which a device's deletion is scheduled; `None` to keep
-    /// retired devices.
-    pub retired_retention_days: Option<u32>,
+pub struct SettingEdit {
+    definition: &'static SettingDefinition,
+    key: String,
+    value: String,
 }
 
-impl Default for Settings {
-    fn default() -> Self {
-        Self {
-            retire_after_days: None,
-            expired_renewal_days: limits::DEFAULT_EXPIRED_RENEWAL_DAYS,
-            self_service_users: SelfServiceUsers::default(),
-            user_domains: UserDomains::default(),
-            audit_retention_days: None,
-            retired_retention_days: None,
+impl SettingEdit {
+    /// Creates an edit. An empty value removes `key`. A secret must be encrypted already.
+    pub fn new(key: &str, value: &str) -> Result<Self, FieldError> {
+        let unknown = "is not the name of a setting: see `holdfast settings show`";
+        let definition = SettingDefinition::of(key).ok_or(FieldError::new("key", unknown))?;
+        let invalid = |what: String| FieldError::new(definition.name, what);
+        let entry = definition.entry(key);
+        if entry.is_some_and(|entry| entry.len() > limits::MAX_NAME_BYTES) {
+            let max = limits::MAX_NAME_BYTES;
+            return Err(invalid(format!("the name of an entry has more than {max} bytes")));
         }
+        if key.chars().chain(value.chars()).any(is_invisible) {
+            return Err(invalid("must not contain control or invisible characters".to_owned()));
+        }
+        let value = match value {
+            "" => String::new(),
+            _ if definition.kind == SettingKind::Table && entry.is_none() => {
+                return Err(invalid(format!("is a table: set an entry, as {key}.NAME")));
+            }
+            _ => canonical(definition.kind, value).map_err(invalid)?,
+        };
+        Ok(Self { definition, key: key.to_owned(), value })
+    }
+
+    /// Returns the edits that switch off a section such as `oidc`; none if there is no such section.
+    /// The second factor and the exclusions from self-service are removed only by their own names.
+    pub fn unset_section(section: &str) -> Vec<Self> {
+        let all = SETTINGS.iter().filter(|one| one.section() == section);
+        all.filter(|one| one.loosening != Loosening::Lifted)
+            .map(|definition| Self {
+                definition,
+                key: definition.name.into(),
+                value: String::new(),
+            })
+            .collect()
+    }
+
+    /// Returns the definition of the setting or table that is edited.
+    pub const fn definition(&self) -> &'static SettingDefinition {
+        self.definition
+    }
+
+    /// Returns the name of the setting or the table entry.
+    pub fn key(&self) -> &str {
+        &self.key
+    }
+
+    /// Returns the new value, which is empty for a removal.
+    pub fn value(&self) -> &str {
+        &self.value
+    }
+
+    /// Returns the groups that `edits` concern.
+    pub fn groups(edits: &[Self]) -> BTreeSet<SettingGroup> {
+        edits.iter().map(|edit| edit.definition.group).collect()
     }
 }
 
-/// The name of one of the [`Settings`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum SettingKey {
-    RetireAfterDays,
-    ExpiredRenewalDays,
-    SelfServiceUsers,
-    UserDomains,
-    AuditRetentionDays,
-    RetiredRetentionDays,
+/// Returns the form in which a value of this kind is stored and compared, or what is wrong with it.
+fn canonical(kind: SettingKind, value: &str) -> Result<String, String> {
+    let within = |size: usize, max: usize| match size <= max {
+        true => Ok(value.to_owned()),
+        false => Err(format!("has {size} bytes, at most {max} are allowed")),
+    };
+    match kind {
+        SettingKind::Text | SettingKind::List | SettingKind::Table => {
+            within(value.len(), limits::MAX_TEXT_BYTES)
+        }
+        SettingKind::File => {
+            let content = STANDARD.decode(value).map_err(|_| "is not Base64")?;
+            within(content.len(), limits::MAX_SETTING_FILE_BYTES)
+        }
+        SettingKind::Secret => within(value.len(), MAX_ENCRYPTED_SECRET_BYTES),
+        SettingKind::Days(min, max) => match value.parse::<u32>() {
+            Ok(days) if (min..=max).contains(&days) => Ok(days.to_string()),
+            Err(_) if value == OFF => Ok(value.to_owned()),
+            Ok(_) | Err(_) => Err(format!("must be {kind}")),
+        },
+        SettingKind::Choice(words) if words.contains(&value) => Ok(value.to_owned()),
+        SettingKind::Choice(_) => Err(format!("must be {kind}")),
+        SettingKind::Domains => match value.parse::<UserDomains>() {
+            Ok(domains) => Ok(domains.to_string()),
+            Err(error) => Err(error.what.to_string()),
+        },
+    }
 }
 
-/// A valid value for one of the [`Settings`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum SettingValue {
-    RetireAfterDays(Option<u32>),
-    ExpiredRenewalDays(u32),
-    SelfServiceUsers(SelfServiceUsers),
-    UserDomains(UserDomains),
-    AuditRetentionDays(Option<u32>),
-    RetiredRetentionDays(Option<u32>),
+/// Returns whether a character could hide or reorder a part of a change from its approver.
+fn is_invisible(c: char) -> bool {
+    c.is_control()
+        || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}')
+        || matches!(c, '\u{ad}' | '\u{61c}' | '\u{feff}')
 }
+
+/// The settings that differ from their defaults. Secrets are encrypted.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Settings(BTreeMap<String, SettingEdit>);
 
 impl Settings {
-    /// Returns the current value of a setting.
-    pub fn get(&self, key: SettingKey) -> SettingValue {
-        match key {
-            SettingKey::RetireAfterDays => SettingValue::RetireAfterDays(self.retire_after_days),
-            SettingKey::ExpiredRenewalDays => {
-                SettingValue::ExpiredRenewalDays(self.expired_renewal_days)
+    /// Returns the settings after the edits, which are applied in order.
+    #[must_use]
+    pub fn with(mut self, edits: &[SettingEdit]) -> Self {
+        for edit in edits {
+            if !edit.value.is_empty() && edit.value != edit.definition.default {
+                self.0.insert(edit.key.clone(), edit.clone());
+            } else if edit.key == edit.definition.name {
+                self.0.retain(|_, set| set.definition.name != edit.key);
+            } else {
+                self.0.remove(&edit.key);
             }
-            SettingKey::SelfServiceUsers => SettingValue::SelfServiceUsers(self.self_service_users),
-            SettingKey::UserDomains => SettingValue::UserDomains(self.user_domains.clone()),
-            SettingKey::AuditRetentionDays => {
-                SettingValue::AuditRetentionDays(self.audit_retention_days)
+        }
+        self
+    }
+
+    /// Returns each setting and table entry that is set, ordered by name.
+    pub fn entries(&self) -> impl Iterator<Item = &SettingEdit> {
+        self.0.values()
+    }
+
+    /// Returns the settings and table entries of one group.
+    pub fn group(&self, group: SettingGroup) -> Vec<SettingEdit> {
+        self.entries().filter(|set| set.definition.group == group).cloned().collect()
+    }
+
+    /// Returns whether any setting of the group is set.
+    pub fn has_group(&self, group: SettingGroup) -> bool {
+        self.entries().any(|set| set.definition.group == group)
+    }
+
+    /// Returns whether a section such as `oidc` has a setting other than a restriction that stays
+    /// when the section is switched off.
+    pub fn has_section(&self, section: &str) -> bool {
+        self.entries()
+            .map(SettingEdit::definition)
+            .any(|one| one.section() == section && one.loosening != Loosening::Lifted)
+    }
+
+    /// Returns the value of a setting or a table entry, or `None` if it is not set.
+    pub fn get(&self, key: &str) -> Option<&str> {
+        self.0.get(key).map(SettingEdit::value)
+    }
+
+    /// Returns the value of a setting, or else its default, which may be empty.
+    pub fn get_or_default(&self, key: &str) -> &str {
+        self.get(key).or_else(|| Some(SettingDefinition::of(key)?.default)).unwrap_or_default()
+    }
+
+    /// Returns a period in days, or else its default; `None` if the period is `off`.
+    pub fn days(&self, key: &str) -> Option<u32> {
+        self.get_or_default(key).parse().ok()
+    }
+
+    /// Returns the items of a list, or of its default.
+    pub fn list(&self, key: &str) -> Vec<&str> {
+        let value = self.get_or_default(key);
+        value.split(',').map(str::trim).filter(|_| !value.is_empty()).collect()
+    }
+
+    /// Returns the entries of a table, by their names within the table.
+    pub fn table(&self, name: &str) -> BTreeMap<String, String> {
+        let own = self.entries().filter(|set| set.definition.name == name);
+        own.filter_map(|set| Some((set.definition.entry(&set.key)?.to_owned(), set.value.clone())))
+            .collect()
+    }
+
+    /// Returns the content of a file, or `None` if it is not set.
+    pub fn file(&self, key: &str) -> Option<Vec<u8>> {
+        STANDARD.decode(self.get(key)?).ok()
+    }
+
+    /// Returns a value as it is shown to people, or else its default, which may be empty.
+    pub fn shown(&self, key: &str) -> String {
+        let Some(set) = self.0.get(key) else { return self.get_or_default(key).to_owned() };
+        match set.definition.kind {
+            SettingKind::Secret => "(secret)".to_owned(),
+            SettingKind::File => {
+                let digest = Sha256::digest(self.file(key).unwrap_or_default());
+                format!("(file with SHA-256 {})", hex::encode(digest))
             }
-            SettingKey::RetiredRetentionDays => {
-                SettingValue::RetiredRetentionDays(self.retired_retention_days)
-            }
+            SettingKind::Text
+            | SettingKind::List
+            | SettingKind::Table
+            | SettingKind::Days(..)
+            | SettingKind::Choice(_)
+            | SettingKind::Domains => set.value.clone(),
         }
     }
 
-    /// Replaces the value of one setting.
-    pub fn set(&mut self, value: SettingValue) {
-        match value {
-            SettingValue::RetireAfterDays(days) => self.retire_after_days = days,
-            SettingValue::ExpiredRenewalDays(days) => self.expired_renewal_days = days,
-            SettingValue::SelfServiceUsers(users) => self.self_service_users = users,
-            SettingValue::UserDomains(domains) => self.user_domains = domains,
-            SettingValue::AuditRetentionDays(days) => self.audit_retention_days = days,
-            SettingValue::RetiredRetentionDays(days) => self.retired_retention_days = days,
+    /// Returns the names of the settings and table entries whose value differs in `new`.
+    pub fn changed_keys<'a>(&'a self, new: &'a Self) -> impl Iterator<Item = &'a str> {
+        let keys: BTreeSet<_> = self.0.keys().chain(new.0.keys()).map(String::as_str).collect();
+        keys.into_iter().filter(|key| self.get(key) != new.get(key))
+    }
+
+    /// Describes every difference to `new`, with one line for each setting or table entry.
+    pub fn describe_changes(&self, new: &Self) -> Vec<String> {
+        let line = |key| format!("{key} from \"{}\" to \"{}\"", self.shown(key), new.shown(key));
+        self.changed_keys(new).map(line).collect()
+    }
+
+    /// Checks that a group is small enough for the complete list of its changes to fit a response.
+    pub fn check_size(&self, group: SettingGroup) -> Result<(), FieldError> {
+        let size = |set: &SettingEdit| set.key.len() + self.shown(&set.key).len();
+        let own = self.entries().filter(|set| set.definition.group == group);
+        let total: usize = own.map(|set| size(set) + ENTRY_OVERHEAD_BYTES).sum();
+        let (name, max) = (group.as_str(), limits::MAX_SETTING_GROUP_BYTES);
+        if total > max {
+            let what = format!("the {name} settings would have {total} bytes, at most {max} fit");
+            return Err(FieldError::new("changes", what));
         }
-    }
-
-    /// Returns whether the new value lets more people obtain a key or a certificate, or removes
-    /// data sooner, than the current value does.
-    pub fn is_loosened_by(&self, value: &SettingValue) -> bool {
-        let is_shorter = |old: Option<u32>, new: Option<u32>| {
-            new.is_some_and(|new| old.is_none_or(|old| new < old))
-        };
-        match value {
-            // A retired device keeps its keys, and any administrator can retire one.
-            SettingValue::RetireAfterDays(_) => false,
-            SettingValue::ExpiredRenewalDays(days) => *days > self.expired_renewal_days,
-            SettingValue::SelfServiceUsers(users) => {
-                *users == SelfServiceUsers::Recent && self.self_service_users != *users
-            }
-            SettingValue::UserDomains(domains) => *domains != self.user_domains,
-            SettingValue::AuditRetentionDays(days) => is_shorter(self.audit_retention_days, *days),
-            SettingValue::RetiredRetentionDays(days) => {
-                is_shorter(self.retired_retention_days, *days)
-            }
-        }
-    }
-}
-
-impl SettingKey {
-    /// All settings, in the order in which they are shown.
-    pub const ALL: [Self; 6] = [
-        Self::RetireAfterDays,
-        Self::ExpiredRenewalDays,
-        Self::SelfServiceUsers,
-        Self::UserDomains,
-        Self::AuditRetentionDays,
-        Self::RetiredRetentionDays,
-    ];
-
-    /// Returns the key as it is typed and stored, such as `retire-after-days`.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::RetireAfterDays => "retire-after-days",
-            Self::ExpiredRenewalDays => "expired-renewal-days",
-            Self::SelfServiceUsers => "self-service-users",
-            Self::UserDomains => "user-domains",
-            Self::AuditRetentionDays => "audit-retention-days",
-            Self::RetiredRetentionDays => "retired-retention-days",
-        }
-    }
-
-    /// Returns a short description of the setting for listings.
-    pub const fn description(self) -> &'static str {
-        match self {
-            Self::RetireAfterDays => "Days without contact until a device is retired",
-            Self::ExpiredRenewalDays => "Days for which an expired certificate can be renewed",
-            Self::SelfServiceUsers => "Users of a device who get self-service",
-            Self::UserDomains => "Domains in which equal names are one person",
-            Self::AuditRetentionDays => "Days until audit records are archived and dropped",
-            Self::RetiredRetentionDays => "Days until a retired device is scheduled for deletion",
-        }
-    }
-
-    /// Parses a value of this setting.
-    pub fn parse(self, text: &str) -> Result<SettingValue, FieldError> {
-        let invalid = |what: &dyn fmt::Display| FieldError::new("value", format!("{self} {what}"));
-        let days = |range: RangeInclusive<u32>| match text.parse() {
-            _ if text == OFF => Ok(None),
-            Ok(days) if range.contains(&days) => Ok(Some(days)),
-            Ok(_) | Err(_) => Err(invalid(&format_args!(
-                "must be a number of days from {} to {}, or `{OFF}`",
-                range.start(),
-                range.end()
-            ))),
-        };
-        let nested = |error: FieldError| invalid(&error.what);
-        Ok(match self {
-            Self::RetireAfterDays => {
-                SettingValue::RetireAfterDays(days(limits::RETIRE_AFTER_DAYS)?)
-            }
-            Self::ExpiredRenewalDays => {
-                SettingValue::ExpiredRenewalDays(days(limits::EXPIRED_RENEWAL_DAYS)?.unwrap_or(0))
-            }
-            Self::SelfServiceUsers => SettingValue::SelfServiceUsers(text.parse().map_err(nested)?),
-            Self::UserDomains => SettingValue::UserDomains(text.parse().map_err(nested)?),
-            Self::AuditRetentionDays => {
-                SettingValue::AuditRetentionDays(days(limits::AUDIT_RETENTION_DAYS)?)
-            }
-            Self::RetiredRetentionDays => {
-                SettingValue::RetiredRetentionDays(days(limits::RETIRED_RETENTION_DAYS)?)
-            }
-        })
-    }
-}
-
-impl fmt::Display for SettingKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
-    }
-}
-
-impl FromStr for SettingKey {
-    type Err = FieldError;
-
-    fn from_str(text: &str) -> Result<Self, FieldError> {
-        Self::ALL.into_iter().find(|key| key.name() == text).ok_or_else(|| {
-            let names = Self::ALL.map(Self::name).join(", ");
-            FieldError::new("key", format!("must be one of {names}"))
-        })
-    }
-}
-
-impl SettingValue {
-    /// Describes the change from this value to `new`.
-    pub fn describe_change(&self, new: &Self) -> String {
-        format!("{} from \"{self}\" to \"{new}\"", new.key())
-    }
-
-    /// Returns the setting to which the value belongs.
-    pub const fn key(&self) -> SettingKey {
-        match self {
-            Self::RetireAfterDays(_) => SettingKey::RetireAfterDays,
-            Self::ExpiredRenewalDays(_) => SettingKey::ExpiredRenewalDays,
-            Self::SelfServiceUsers(_) => SettingKey::SelfServiceUsers,
-            Self::UserDomains(_) => SettingKey::UserDomains,
-            Self::AuditRetentionDays(_) => SettingKey::AuditRetentionDays,
-            Self::RetiredRetentionDays(_) => SettingKey::RetiredRetentionDays,
-        }
-    }
-}
-
-/// Formats the value as [`SettingKey::parse`] reads it.
-impl fmt::Display for SettingValue {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::RetireAfterDays(None)
-            | Self::ExpiredRenewalDays(0)
-            | Self::AuditRetentionDays(None)
-            | Self::RetiredRetentionDays(None) => f.write_str(OFF),
-            Self::RetireAfterDays(Some(days))
-            | Self::ExpiredRenewalDays(days)
-            | Self::AuditRetentionDays(Some(days))
-            | Self::RetiredRetentionDays(Some(days)) => days.fmt(f),
-            Self::SelfServiceUsers(users) => users.fmt(f),
-            Self::UserDomains(domains) => domains.fmt(f),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_default_is_read_back_from_its_text() {
-        for key in SettingKey::ALL {
-            let value = Settings::default().get(key);
-            assert_eq!(value.key(), key);
-            assert_eq!(key.name().parse(), Ok(key));
-            assert_eq!(key.parse(&value.to_string()), Ok(value));
-        }
-        assert_eq!("retire".parse::<SettingKey>().unwrap_err().field, "key");
-    }
-
-    #[test]
-    fn periods_are_off_or_within_their_bounds() {
-        for (key, range) in [
-            (SettingKey::RetireAfterDays, limits::RETIRE_AFTER_DAYS),
-            (SettingKey::ExpiredRenewalDays, limits::EXPIRED_RENEWAL_DAYS),
-            (SettingKey::AuditRetentionDays, limits::AUDIT_RETENTION_DAYS),
-            (SettingKey::RetiredRetentionDays, limits::RETIRED_RETENTION_DAYS),
-        ] {
-            let (low, high) = range.into_inner();
-            for text in [low.to_string(), high.to_string(), OFF.to_owned()] {
-                assert_eq!(key.parse(&text).unwrap().to_string(), text);
-            }
-            for text in [&(low - 1).to_string(), &(high + 1).to_string(), "", "-1", "1y"] {
-                let error = key.parse(text).unwrap_err().to_string();
-                assert!(error.contains(&format!("from {low} to {high}, or `off`")), "{error}");
-            }
-        }
-    }
-
-    #[test]
-    fn only_more_access_or_earlier_removal_loosens() {
-        for (key, old, new, loosens) in [
-            ("expired-renewal-days", "365", "366", true),
-            ("expired-renewal-days", "365", "off", false),
-            ("self-service-users", "primary", "recent", true),
-            ("self-service-users", "recent", "primary", false),
-            ("audit-retention-days", "off", "3000", true),
-            ("audit-retention-days", "400", "399", true),
-            ("audit-retention-days", "400", "401", false),
-            ("audit-retention-days", "400", "off", false),
-            ("retired-retention-days", "off", "3000", true),
-            ("retired-retention-days", "400", "400", false),
-            ("retire-after-days", "off", "90", false),
-        ] {
-            let key: SettingKey = key.parse().unwrap();
-            let mut settings = Settings::default();
-            settings.set(key.parse(old).unwrap());
-            assert_eq!(settings.is_loosened_by(&key.parse(new).unwrap()), loosens, "{key} {new}");
-        }
+        Ok(())
     }
 }

@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use super::{FieldError, User, limits};
 
-/// The setting `self-service-users`: which users of an installation may obtain its keys.
+/// The setting `self_service.users`: which users of an installation may obtain its keys.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum SelfServiceUsers {
     /// The assigned users if there are any, otherwise the configured users, otherwise the primary
@@ -18,15 +18,6 @@ pub enum SelfServiceUsers {
     Recent,
 }
 
-impl fmt::Display for SelfServiceUsers {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Primary => "primary",
-            Self::Recent => "recent",
-        })
-    }
-}
-
 impl FromStr for SelfServiceUsers {
     type Err = FieldError;
 
@@ -34,12 +25,12 @@ impl FromStr for SelfServiceUsers {
         match text {
             "primary" => Ok(Self::Primary),
             "recent" => Ok(Self::Recent),
-            _ => Err(FieldError::new("self-service-users", "must be primary or recent")),
+            _ => Err(FieldError::new("self_service.users", "must be primary or recent")),
         }
     }
 }
 
-/// The setting `user-domains`, such as `corp.example=CORP,lab.example=RESEARCH`: domains separated
+/// The setting `user.domains`, such as `corp.example=CORP,lab.example=RESEARCH`: domains separated
 /// by commas, each with its names separated by `=`. Names without a domain belong to the first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UserDomains {
@@ -148,7 +139,7 @@ impl FromStr for UserDomains {
     type Err = FieldError;
 
     fn from_str(text: &str) -> Result<Self, FieldError> {
-        let invalid = |what: String| Err(FieldError::new("user-domains", what));
+        let invalid = |what: String| Err(FieldError::new("user.domains", what));
         if text.len() > limits::MAX_NAME_BYTES {
             let (length, max) = (text.len(), limits::MAX_NAME_BYTES);
             return invalid(format!("has {length} bytes, at most {max} are allowed"));
@@ -226,9 +217,9 @@ mod tests {
             assert_eq!(text.parse::<UserDomains>().unwrap().to_string(), text);
         }
         for text in ["a,", "a=A", "a b", "a..b", "CORP\\", &"a".repeat(257)] {
-            assert_eq!(text.parse::<UserDomains>().unwrap_err().field, "user-domains");
+            assert_eq!(text.parse::<UserDomains>().unwrap_err().field, "user.domains");
         }
-        assert_eq!("recent".parse::<SelfServiceUsers>().unwrap().to_string(), "recent");
+        assert_eq!("recent".parse::<SelfServiceUsers>().unwrap(), SelfServiceUsers::Recent);
         assert!("all".parse::<SelfServiceUsers>().is_err());
     }
 }

@@ -24,7 +24,7 @@ const fn needs_file(definition: &SettingDefinition) -> bool {
     matches!(definition.kind, SettingKind::File | SettingKind::Secret)
 }
 
-/// Returns whether `key` names a replicated service setting, with or without `_file`.
+/// Returns whether `key` names a replicated setting, with or without `_file`.
 pub fn is_replicated(key: &str) -> bool {
     SettingDefinition::of(key).or_else(|| read_from_file(key)).is_some()
 }
@@ -65,8 +65,8 @@ pub fn assignments(table: &Table, dir: &Path) -> Result<Vec<(String, String)>, F
     let mut all = Vec::new();
     for (name, value) in table {
         let Value::Table(section) = value else {
-            all.push((name.clone(), text_of(name, value)?));
-            continue;
+            let what = "is not a section: write a setting as SECTION.NAME, without quotes";
+            return Err(FieldError::new(name.clone(), what));
         };
         for (key, value) in section {
             let key = format!("{name}.{key}");
@@ -133,6 +133,7 @@ mod tests {
             ("oidc.algorithms", "['a,b']"),
             ("oidc.issuer", "true"),
             ("portal.cert", "'abc'"),
+            ("portal", "'abc'"),
         ] {
             let error = read(&format!("{key} = {value}")).unwrap_err();
             assert!(error.field == key && !error.what.contains("hunter2"), "{error}");

@@ -9,7 +9,7 @@ use holdfast_auth::directory::{AccountQuery, Directory, PasswordCheck};
 use holdfast_auth::oidc::{Login, LoginError, LoginKind, LoginSecret, Metadata};
 use holdfast_client::console::{CliError, CommandResult, Exit, Printer, Show, TextOutput};
 use holdfast_core::clock::{Clock as _, SystemClock};
-use holdfast_core::domain::{ServiceSettings, SettingDefinition, SettingEdit, SettingKind};
+use holdfast_core::domain::{SettingDefinition, SettingEdit, SettingKind, Settings};
 use holdfast_core::settings::read_assignments;
 use holdfast_server::CALLBACK_PATH;
 use holdfast_server::config::{LoginConfig, PortalConfig, SettingsReader};
@@ -105,7 +105,7 @@ fn read(path: &Path) -> Result<(LoginConfig, PortalConfig), CliError> {
             None => {}
         }
     }
-    let settings = ServiceSettings::default().with(&edits);
+    let settings = Settings::default().with(&edits);
     let reader = SettingsReader { settings: &settings, secrets: &secrets };
     Ok((LoginConfig::read(reader).map_err(usage)?, PortalConfig::read(reader).map_err(usage)?))
 }

@@ -136,13 +136,13 @@ fn bucket_access(reader: SettingsReader<'_>) -> Result<BucketAccess, ConfigError
 
 #[cfg(test)]
 mod tests {
-    use holdfast_core::domain::{ServiceSettings, SettingEdit};
+    use holdfast_core::domain::{SettingEdit, Settings};
 
     use super::*;
 
     fn read(values: &[(&str, &str)]) -> Result<BackupConfig, String> {
         let edits = values.iter().map(|(key, value)| SettingEdit::new(key, value).unwrap());
-        let settings = ServiceSettings::default().with(&edits.collect::<Vec<_>>());
+        let settings = Settings::default().with(&edits.collect::<Vec<_>>());
         let reader = SettingsReader { settings: &settings, secrets: &Default::default() };
         let config = BackupConfig::read(reader, &ReservedPaths::data_dir(Path::new("/data")));
         config.map(Option::unwrap).map_err(|error| error.to_string())

@@ -1,18 +1,18 @@
-//! Typed access to the replicated service settings. Every error names its setting.
+//! Typed access to the replicated settings. Every error names its setting.
 
 use std::ops::RangeInclusive;
 
 use holdfast_core::crypto::parse_pem_certificates;
-use holdfast_core::domain::ServiceSettings;
+use holdfast_core::domain::Settings;
 use holdfast_core::settings::{ConfigError, between, invalid_setting};
 use holdfast_service::SettingSecrets;
 use rustls_pki_types::CertificateDer;
 use zeroize::Zeroizing;
 
-/// The service settings together with the secrets that could be decrypted.
+/// The settings together with the secrets that could be decrypted.
 #[derive(Clone, Copy)]
 pub struct SettingsReader<'a> {
-    pub settings: &'a ServiceSettings,
+    pub settings: &'a Settings,
     pub secrets: &'a SettingSecrets,
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_core::domain::{DeviceScope, FieldError, Grants, GroupName, Role, ServiceSettings};
+use holdfast_core::domain::{DeviceScope, FieldError, Grants, GroupName, Role, Settings};
 use holdfast_core::settings::{ConfigError, invalid_setting};
 
 /// Maximum length of an audience, claim or group name, in bytes.
@@ -22,7 +22,7 @@ pub(super) fn name(key: &'static str, text: String) -> Result<String, ConfigErro
 /// Validates the table `key`, whose values are lists of `ROLE` and `ROLE:DEVICE_GROUP`.
 pub(super) fn roles(
     key: &'static str,
-    settings: &ServiceSettings,
+    settings: &Settings,
 ) -> Result<BTreeMap<String, Grants>, ConfigError> {
     let groups = settings.table(key);
     if groups.is_empty() {

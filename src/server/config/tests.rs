@@ -1,6 +1,6 @@
 //! Tests of configuration validation and precedence.
 
-mod services;
+mod settings;
 
 use std::path::Path;
 

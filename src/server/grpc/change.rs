@@ -1,7 +1,7 @@
 //! `holdfast.v1.ChangeService`: pending changes.
 
 use holdfast_auth::Permit;
-use holdfast_core::domain::{FieldError, ServiceSettings, SettingGroup};
+use holdfast_core::domain::{FieldError, SettingGroup, Settings};
 use holdfast_proto::v1;
 use holdfast_state::{CommandBody, PendingChange, query};
 
@@ -25,7 +25,7 @@ impl Api {
     ) -> Result<v1::ListChangesResponse, ServiceError> {
         let (after, limit) = (page.after.unwrap_or(0), page.limit());
         let read = self.context.read_linearizable(&permit, move |view| {
-            let settings = query::service_settings(view, &SettingGroup::ALL)?;
+            let settings = query::settings(view, &SettingGroup::ALL)?;
             Ok((query::pending_changes(view, after, limit)?, settings))
         });
         let (found, settings) = read.await?;
@@ -62,7 +62,7 @@ fn change_id(id: u64) -> Result<u64, FieldError> {
 
 fn encode_change(
     change: &PendingChange,
-    settings: &ServiceSettings,
+    settings: &Settings,
     proposer_name: String,
 ) -> v1::PendingChange {
     let details = match &change.command.body {

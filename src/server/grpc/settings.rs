@@ -2,8 +2,8 @@
 
 use holdfast_auth::Permit;
 use holdfast_core::domain::{
-    FieldError, RequestId, SERVICE_SETTINGS, SettingDefinition, SettingEdit, SettingGroup,
-    SettingKey, SettingKind, SettingValue, Settings, limits,
+    FieldError, RequestId, SETTINGS, SettingDefinition, SettingEdit, SettingGroup, SettingKind,
+    limits,
 };
 use holdfast_proto::v1;
 use holdfast_service::{ServiceError, SettingsChange};
@@ -21,36 +21,22 @@ serve! { settings_service_server::SettingsService {
     list_setting_history(ListSettingHistoryRequest) -> ListSettingHistoryResponse: ListSettingHistory => setting_history;
 } }
 
-/// The changes of a request.
-pub(super) enum RequestedSettings {
-    /// One setting that the state machine applies itself.
-    Rule(SettingValue),
-    /// Settings of the services.
-    Services(SettingsChange),
-}
-
 impl Api {
     async fn settings(
         &self,
         permit: Permit,
         (): (),
     ) -> Result<v1::ListSettingsResponse, ServiceError> {
-        let read = self.context.read_linearizable(&permit, |view| {
-            Ok((query::settings(view)?, query::service_settings(view, &SettingGroup::ALL)?))
-        });
-        let (rules, services) = read.await?;
-        let mut settings = Vec::from(SettingKey::ALL.map(|key| v1::Setting {
-            key: key.to_string(),
-            value: rules.get(key).to_string(),
-            default_value: Settings::default().get(key).to_string(),
-            description: key.description().to_owned(),
-        }));
-        for definition in SERVICE_SETTINGS {
+        let read = self
+            .context
+            .read_linearizable(&permit, |store| query::settings(store, &SettingGroup::ALL));
+        let (current, mut settings) = (read.await?, Vec::new());
+        for definition in SETTINGS {
             let SettingDefinition { name, default, description, .. } = *definition;
-            let value = services.get(name).map_or(default.to_owned(), |_| services.shown(name));
+            let value = current.shown(name);
             let (default_value, description) = (default.to_owned(), description.to_owned());
             settings.push(v1::Setting { key: name.to_owned(), value, default_value, description });
-            settings.extend(services.table(name).into_iter().map(|(entry, value)| v1::Setting {
+            settings.extend(current.table(name).into_iter().map(|(entry, value)| v1::Setting {
                 key: format!("{name}.{entry}"),
                 value,
                 ..Default::default()
@@ -62,33 +48,18 @@ impl Api {
     async fn change_settings(
         &self,
         permit: Permit,
-        (id, requested, is_dry_run): (RequestId, RequestedSettings, bool),
+        (id, change, is_dry_run): (RequestId, SettingsChange, bool),
     ) -> Result<v1::SetSettingsResponse, ServiceError> {
-        let (differences, body) = match requested {
-            RequestedSettings::Rule(value) => {
-                let old = self.context.read_linearizable(&permit, query::settings).await?;
-                let old = old.get(value.key());
-                let difference = (old != value).then(|| old.describe_change(&value));
-                (Vec::from_iter(difference), CommandBody::SetSetting(value))
-            }
-            RequestedSettings::Services(change) => {
-                let sealing = (!is_dry_run).then_some(&*self.sealing);
-                let (old, edits) = self.context.prepare_settings(&permit, &change, sealing).await?;
-                let new = old.clone().with(&edits);
-                check_change(
-                    &new,
-                    &SettingEdit::groups(&edits),
-                    change.secrets,
-                    &self.reserved_paths,
-                )?;
-                (old.describe_changes(&new), CommandBody::EditSettings(edits))
-            }
-        };
+        let sealing = (!is_dry_run).then_some(&*self.sealing);
+        let (old, edits) = self.context.prepare_settings(&permit, &change, sealing).await?;
+        let new = old.clone().with(&edits);
+        check_change(&new, &SettingEdit::groups(&edits), change.secrets, &self.reserved_paths)?;
+        let differences = old.describe_changes(&new);
         if is_dry_run {
             let changed = !differences.is_empty();
             return Ok(v1::SetSettingsResponse { changed, differences, ..Default::default() });
         }
-        let done = self.context.change(&permit, id, body).await?;
+        let done = self.context.change(&permit, id, CommandBody::EditSettings(edits)).await?;
         let revision = self.context.settings_revision().await?;
         let position = Some(encode::position(done.position));
         Ok(v1::SetSettingsResponse { changed: done.changed, position, differences, revision })
@@ -114,27 +85,19 @@ ask!(v1::ListSettingsRequest, (), |_request| Ok(()));
 
 ask!(v1::ListSettingHistoryRequest, (), |_request| Ok(()));
 
-ask!(v1::SetSettingsRequest, (RequestId, RequestedSettings, bool), |request| {
+ask!(v1::SetSettingsRequest, (RequestId, SettingsChange, bool), |request| {
     let id = decode::request_id(&request.request_id)?;
     Ok((id, decode_changes(request.changes)?, request.dry_run))
 });
 
-fn decode_changes(changes: Vec<v1::SettingChange>) -> Result<RequestedSettings, FieldError> {
+fn decode_changes(changes: Vec<v1::SettingChange>) -> Result<SettingsChange, FieldError> {
     if changes.is_empty() {
         return Err(FieldError::new("changes", "is empty"));
     }
     decode::check_max_len("changes", &changes, limits::MAX_SETTING_EDITS)?;
-    let (mut all, is_single) = (SettingsChange::default(), changes.len() == 1);
+    let mut all = SettingsChange::default();
     for v1::SettingChange { key, value } in changes {
         let value = Zeroizing::new(value);
-        if let Ok(rule) = key.parse::<SettingKey>() {
-            if !is_single {
-                return Err(FieldError::new(key, "must be changed with a command of its own"));
-            }
-            let default = || Ok(Settings::default().get(rule));
-            let value = if value.is_empty() { default() } else { rule.parse(&value) };
-            return value.map(RequestedSettings::Rule);
-        }
         let secret = SettingDefinition::of(&key).filter(|one| one.kind == SettingKind::Secret);
         if let Some(secret) = secret.filter(|_| !value.is_empty()) {
             let max = limits::MAX_SETTING_SECRET_BYTES;
@@ -152,5 +115,5 @@ fn decode_changes(changes: Vec<v1::SettingChange>) -> Result<RequestedSettings, 
         all.edits.extend(edits);
     }
     decode::check_max_len("changes", &all.edits, limits::MAX_SETTING_EDITS)?;
-    Ok(RequestedSettings::Services(all))
+    Ok(all)
 }

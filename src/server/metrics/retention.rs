@@ -31,7 +31,7 @@ impl Sources {
         let blocked = self.retention.blocked();
         out.gauges(
             "audit_retention_blocked",
-            "Whether the leader keeps audit records beyond audit-retention-days, by reason; 0 on followers",
+            "Whether the leader keeps audit records beyond retention.audit_days, by reason; 0 on followers",
             "reason",
             Blocked::LABELS.into_iter().map(|(why, label)| (label, (blocked == Some(why)).into())),
         )

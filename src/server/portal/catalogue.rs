@@ -114,7 +114,7 @@ actions! {
             "The lost mark is removed.";
         "retire" RetireDevice dangerous, "Retire" / "Retire", [REASON],
             "A retired device leaves the compliance figures until it reports again. Its keys are \
-             kept, unless the setting retired-retention-days schedules their deletion.",
+             kept, unless the setting retention.retired_device_days schedules their deletion.",
             "The retirement is recorded.";
         "hold" PlaceHold, "Legal hold" / "Place a legal hold", [REASON],
             "A hold blocks self-service, erasure and deletion. Lifting it waits for a second \

@@ -156,7 +156,7 @@ pub(super) async fn settings(
         let v1::Setting { key, value, default_value, description } = setting;
         // Secrets and files are read on the administrator's machine, and a table has only entries.
         let is_text = SettingDefinition::of(key).is_none_or(|found| {
-            matches!(found.kind, SettingKind::Text | SettingKind::List)
+            !matches!(found.kind, SettingKind::Secret | SettingKind::File | SettingKind::Table)
                 || found.entry(key).is_some()
         });
         Row::new([

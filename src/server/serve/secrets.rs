@@ -10,7 +10,7 @@ use std::path::Path;
 
 use holdfast_core::causes::with_causes;
 use holdfast_core::crypto::{SecretCopyKey, system_rng};
-use holdfast_core::domain::{ServiceSettings, SettingEdit, SettingGroup, SettingKind};
+use holdfast_core::domain::{SettingEdit, SettingGroup, SettingKind, Settings};
 use holdfast_core::tls::Identity;
 use holdfast_service::{Context, Sealing, SettingSecrets};
 use zeroize::Zeroizing;
@@ -28,7 +28,7 @@ pub(super) struct SecretStore {
     is_failing: bool,
 }
 
-fn secrets_of(settings: &ServiceSettings) -> impl Iterator<Item = &SettingEdit> {
+fn secrets_of(settings: &Settings) -> impl Iterator<Item = &SettingEdit> {
     settings.entries().filter(|set| set.definition().kind == SettingKind::Secret)
 }
 
@@ -68,18 +68,14 @@ impl SecretStore {
     }
 
     /// Returns the secrets of a group that this server has decrypted.
-    pub(super) fn of_group(
-        &self,
-        settings: &ServiceSettings,
-        group: SettingGroup,
-    ) -> SettingSecrets {
+    pub(super) fn of_group(&self, settings: &Settings, group: SettingGroup) -> SettingSecrets {
         let own = secrets_of(settings).filter(|set| set.definition().group == group);
         own.filter_map(|set| Some((set.definition().name, self.plaintext(set)?.clone()))).collect()
     }
 
     /// Decrypts new secrets and forgets removed ones, if the server is unsealed. A sealed server
     /// forgets nothing, because after a restart its state may be older than its copy.
-    pub(super) fn refresh(&mut self, settings: &ServiceSettings, sealing: &Sealing) {
+    pub(super) fn refresh(&mut self, settings: &Settings, sealing: &Sealing) {
         let Ok(decryptor) = sealing.decryptor() else { return };
         // A secret that does not open is reported by the group that needs it.
         let open = |set: &SettingEdit| {

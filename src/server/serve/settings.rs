@@ -1,4 +1,4 @@
-//! Applies the replicated service settings: starts the tasks of each group, and restarts them when
+//! Applies the replicated settings: starts the tasks of each group, and restarts them when
 //! the group changes.
 //!
 //! A group that cannot be applied is switched off on this server, reported and retried. It never
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_core::causes::with_causes;
-use holdfast_core::domain::{ServiceSettings, SettingEdit, SettingGroup};
+use holdfast_core::domain::{SettingEdit, SettingGroup, Settings};
 use holdfast_core::settings::ConfigError;
 use holdfast_service::{BackupService, SettingSecrets};
 use holdfast_state::{StoreError, query};
@@ -69,7 +69,7 @@ pub(super) struct SettingsApplier<'a> {
     logins: PortalLogins,
     portal: PortalConfig,
     secrets: SecretStore,
-    settings: ServiceSettings,
+    settings: Settings,
     /// The revision of `settings`; `None` before they were first read.
     revision: Option<u64>,
     units: BTreeMap<SettingGroup, Unit>,
@@ -96,7 +96,7 @@ impl<'a> SettingsApplier<'a> {
             logins: PortalLogins::default(),
             portal: PortalConfig::default(),
             secrets,
-            settings: ServiceSettings::default(),
+            settings: Settings::default(),
             revision: None,
             units: BTreeMap::new(),
             spool: None,
@@ -169,7 +169,7 @@ impl<'a> SettingsApplier<'a> {
         // The revision is read first, so the settings are at least as new.
         let revision = Some(query::settings_revision(view)?);
         if revision != self.revision {
-            self.settings = query::service_settings(view, &SettingGroup::ALL)?;
+            self.settings = query::settings(view, &SettingGroup::ALL)?;
             self.revision = revision;
         }
         Ok(())
@@ -201,10 +201,12 @@ impl<'a> SettingsApplier<'a> {
         group: SettingGroup,
         unit: &mut Unit,
     ) -> Result<Option<Prerequisite>, ConfigError> {
-        let (settings, tasks) = (ServiceSettings::default().with(&unit.input.0), &mut unit.tasks);
+        let (settings, tasks) = (Settings::default().with(&unit.input.0), &mut unit.tasks);
         let reader = SettingsReader { settings: &settings, secrets: &unit.input.1 };
         self.running.forwarders.lock().remove(&group);
         let (transport, prerequisite) = match group {
+            // The state machine applies these groups.
+            SettingGroup::Device | SettingGroup::Retention | SettingGroup::User => return Ok(None),
             SettingGroup::RecordsFile => {
                 let file = RecordsFile::read(reader, &ReservedPaths::of(&self.server.config))?;
                 (file.clone().map(ForwardTransport::File), file.map(Prerequisite::WritableFile))

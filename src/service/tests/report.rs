@@ -353,8 +353,8 @@ async fn the_leader_retires_silent_devices_only_if_a_period_is_set() {
     let before = index(&fixture);
     fixture.reports.retire_silent_devices(later).await.unwrap();
     assert_eq!(index(&fixture), before);
-    let period = CommandBody::SetSetting(SettingValue::RetireAfterDays(Some(90)));
-    fixture.change(Operation::SetSettings, period).await;
+    let period = SettingEdit::new("device.retire_after_days", "90").unwrap();
+    fixture.change(Operation::SetSettings, CommandBody::EditSettings(vec![period])).await;
     let before = index(&fixture);
     fixture.reports.retire_silent_devices(fixture.bench.context.now()).await.unwrap();
     assert_eq!(index(&fixture), before, "no device is silent yet");

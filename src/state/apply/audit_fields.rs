@@ -194,8 +194,7 @@ impl AuditFields {
             | CommandBody::RequestExemption(_)
             | CommandBody::DecideExemption(_)
             | CommandBody::NoteTotal(_) => Self::of_compliance(body),
-            CommandBody::SetSetting(_)
-            | CommandBody::EditSettings(_)
+            CommandBody::EditSettings(_)
             | CommandBody::DeleteDevice { .. }
             | CommandBody::CancelDeletion(_)
             | CommandBody::Retention(_) => Self::of_retention(body),
@@ -471,7 +470,7 @@ pub(super) const fn action_of(body: &CommandBody) -> AuditAction {
         CommandBody::ApplyDueChanges => AuditAction::ChangeDue,
         CommandBody::EraseUser(_) => AuditAction::UserErase,
         CommandBody::ContinueErasure { .. } => AuditAction::Erasure,
-        CommandBody::SetSetting(_) | CommandBody::EditSettings(_) => AuditAction::SettingChange,
+        CommandBody::EditSettings(_) => AuditAction::SettingChange,
         CommandBody::DeleteDevice { .. } => AuditAction::DeletionSchedule,
         CommandBody::CancelDeletion(_) => AuditAction::DeletionCancel,
         CommandBody::Retention(step) => step.action(),

@@ -12,7 +12,7 @@ use super::loosening::Setting;
 use super::{Batch, Context, RuleResult};
 use crate::query::{
     cancellation_cause_from, deletion_from, deletion_obstacle, deletions_from, device_from,
-    is_deletion_wanted_from, settings_from, with_merged,
+    is_deletion_wanted_from, setting_days_from, with_merged,
 };
 use crate::records::{CancelledDeletion, Deletion, Grant, RememberedResponse, keys};
 use crate::{Accepted, CommandBody, Rejection, Store, StoreError, Table, codec};
@@ -83,13 +83,15 @@ impl<S: Store> Batch<'_, S> {
         id: DeviceId,
     ) -> Result<bool, StoreError> {
         let Some(device) = device_from(&self.txn, id)? else { return Ok(false) };
-        let settings = settings_from(&self.txn)?;
+        let Some(days) = setting_days_from(&self.txn, "retention.retired_device_days")? else {
+            return Ok(false);
+        };
         // The leader's clock counts, because the state's clock may have been ahead once.
         let is_wanted = self.meta.deletions < limits::MAX_SCHEDULED_DELETIONS
-            && is_deletion_wanted_from(&self.txn, &settings, &device, context.command.time)?;
+            && is_deletion_wanted_from(&self.txn, days, &device, context.command.time)?;
         if is_wanted {
-            let days = settings.retired_retention_days.unwrap_or_default();
-            let reason = detail_text(format!("retired for {days} days (retired-retention-days)"));
+            let reason =
+                detail_text(format!("retired for {days} days (retention.retired_device_days)"));
             self.schedule(context, id, Vec::new(), reason)?;
         }
         Ok(is_wanted)

@@ -13,7 +13,7 @@ use holdfast_core::domain::{
 use super::audit_fields::{AuditFields, detail_text};
 use super::rotation::set_rotation_due;
 use super::{Batch, Context, RuleResult, require_node};
-use crate::query::{Source as _, merge_family, settings_from};
+use crate::query::{Source as _, merge_family, setting_days_from};
 use crate::records::{Device, DeviceState, Mark, MarkKind};
 use crate::{Accepted, Rejection, StateChange, Store, StoreError, Table, Transition};
 
@@ -104,7 +104,7 @@ impl<S: Store> Batch<'_, S> {
         devices: &[DeviceId],
     ) -> RuleResult<Accepted> {
         require_node(context)?;
-        let Some(days) = settings_from(&self.txn)?.retire_after_days else {
+        let Some(days) = setting_days_from(&self.txn, "device.retire_after_days")? else {
             return Ok(Accepted::Done { changed: false });
         };
         let reason = detail_text(format!("no contact for {days} days"));

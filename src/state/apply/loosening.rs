@@ -7,8 +7,7 @@
 use std::collections::BTreeSet;
 
 use holdfast_core::domain::{
-    Actor, DenialSubject, DeviceId, GroupName, OperatorName, Right, Role, SettingEdit, SettingKey,
-    VolumeId,
+    Actor, DenialSubject, DeviceId, GroupName, OperatorName, Right, Role, SettingEdit, VolumeId,
 };
 
 use super::users::assignment_summary;
@@ -38,8 +37,7 @@ pub(crate) enum Setting<'a> {
     Inheritance(VolumeId, Option<DeviceId>),
     DisclosurePolicy,
     Erasure(&'a Person),
-    Cluster(SettingKey),
-    Services(&'a [SettingEdit]),
+    Edits(&'a [SettingEdit]),
     Deletion(DeviceId),
 }
 
@@ -67,8 +65,7 @@ impl CommandBody {
             },
             Self::SetDisclosurePolicy(_) => Some(Setting::DisclosurePolicy),
             Self::EraseUser(erase) => Some(Setting::Erasure(&erase.person)),
-            Self::SetSetting(value) => Some(Setting::Cluster(value.key())),
-            Self::EditSettings(edits) => Some(Setting::Services(edits.as_slice())),
+            Self::EditSettings(edits) => Some(Setting::Edits(edits.as_slice())),
             Self::DeleteDevice { device, .. } => Some(Setting::Deletion(*device)),
             _ => None,
         }
@@ -117,7 +114,6 @@ impl<S: Store> Batch<'_, S> {
                 Some(format!("end the restrictions that any device has from volume {volume}"))
             }
             CommandBody::AssignUser(change) => Some(assignment_summary(change)),
-            CommandBody::SetSetting(value) => self.setting_loosening(value)?,
             CommandBody::EditSettings(edits) => self.edits_loosening(edits)?,
             CommandBody::EraseUser(erase) => Some(format!("erase the personal data of {erase}")),
             CommandBody::DeleteDevice { device, .. } => Some(self.deletion_summary(*device)?),

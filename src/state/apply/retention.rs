@@ -3,7 +3,7 @@
 use holdfast_core::domain::{AuditAction, AuditOutcome, SettingEdit};
 
 use super::audit_fields::{AuditFields, detail_text};
-use super::service_settings::describe_groups;
+use super::settings::describe_groups;
 use super::{Batch, Context, RuleResult, require_node};
 use crate::query::droppable_prefix_from;
 use crate::records::keys;
@@ -63,7 +63,6 @@ impl AuditFields {
     pub(super) fn of_retention(body: &CommandBody) -> Self {
         let of_detail = |detail| Self { detail: detail_text(detail), ..Self::default() };
         match body {
-            CommandBody::SetSetting(value) => of_detail(format!("{} to \"{value}\"", value.key())),
             CommandBody::EditSettings(edits) => {
                 of_detail(describe_groups(SettingEdit::groups(edits)))
             }

@@ -1,62 +1,143 @@
 //! The replicated settings.
 
-use holdfast_core::domain::{AuditAction, AuditOutcome, Right, SettingValue, limits};
+use std::collections::BTreeSet;
+
+use holdfast_core::domain::{
+    AuditAction, AuditOutcome, Right, SettingDefinition, SettingEdit, SettingGroup, Settings,
+    limits,
+};
 
 use super::audit_fields::{AuditFields, detail_text};
 use super::{Batch, Context, RuleResult};
-use crate::query::{setting_history_from, settings_from};
-use crate::records::{RememberedResponse, keys};
-use crate::{Accepted, Store, StoreError, Table, codec};
+use crate::query::{backups_from, forwarded_from, setting_history_from, settings_from};
+use crate::records::{GroupSettings, RememberedResponse, keys};
+use crate::{Accepted, Destination, Store, StoreError, Table, codec};
+
+/// The beginning of an audit record's detail that continues the previous record.
+const CONTINUED: &str = "... ";
 
 impl<S: Store> Batch<'_, S> {
-    /// Changes a setting. The audit record has the old value and the new one.
-    pub(super) fn set_setting(
+    /// Changes settings. Each changed value has an audit record with the old value and the
+    /// new one, and so has each value that a pending change proposes.
+    pub(super) fn edit_settings(
         &mut self,
         context: &Context<'_>,
-        value: &SettingValue,
+        edits: &[SettingEdit],
     ) -> RuleResult<Accepted> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeSettings)? {
             return Ok(accepted);
         }
+        let old = settings_from(&self.txn, &SettingGroup::ALL)?;
+        let new = old.clone().with(edits);
+        let proposed = self.meta.changes_proposed;
         if let Some(held) = self.hold_if_loosening(context)? {
+            let id = self.meta.changes_proposed;
+            for line in old.describe_proposal(&new).iter().filter(|_| id != proposed) {
+                let line = format!("change {id}: {line}");
+                self.record_in_parts(context, AuditAction::ChangePropose, &line);
+            }
             return Ok(held);
         }
-        let mut settings = settings_from(&self.txn)?;
-        let old = settings.get(value.key());
-        let changed = old != *value;
-        if changed {
-            settings.set(value.clone());
-            self.txn.put(Table::Controls, &keys::SETTINGS.into(), codec::encode(&settings))?;
+        let lines = old.describe_changes(&new);
+        if lines.is_empty() {
+            return self.finish_change(context, false);
         }
-        let detail = detail_text(old.describe_change(value));
-        let audit_fields = AuditFields { detail, ..AuditFields::default() };
-        self.record(context, AuditAction::SettingChange, AuditOutcome::Ok, audit_fields);
-        if changed {
-            self.extend_setting_history(self.meta.audit.sequence)?;
+        for group in SettingEdit::groups(edits) {
+            let (key, values) = (keys::settings(group), new.group(group));
+            if values.is_empty() {
+                self.txn.remove(Table::Controls, &key)?;
+            } else {
+                self.txn.put(Table::Controls, &key, codec::encode(&GroupSettings { values }))?;
+            }
         }
+        if changes_who_logs_in(&old, &new) {
+            self.end_sessions(|_| true)?;
+        }
+        let first = self.meta.audit.sequence + 1;
+        for line in &lines {
+            self.record_in_parts(context, AuditAction::SettingChange, line);
+        }
+        self.extend_setting_history(first)?;
         if !context.is_released {
-            self.remember(context, RememberedResponse::GrantedChanged(changed))?;
+            self.remember(context, RememberedResponse::GrantedChanged(true))?;
             self.void_outdated_changes(context)?;
         }
-        Ok(Accepted::Done { changed })
+        Ok(Accepted::Done { changed: true })
     }
 
-    /// Returns a summary of the change if the new value loosens a control.
-    pub(super) fn setting_loosening(
+    /// Returns a summary of the edits if they loosen a control. The summary names no value, because
+    /// a part of a change must not be mistaken for all of it.
+    pub(super) fn edits_loosening(
         &self,
-        value: &SettingValue,
+        edits: &[SettingEdit],
     ) -> Result<Option<String>, StoreError> {
-        let settings = settings_from(&self.txn)?;
-        let summary = || format!("change {}", settings.get(value.key()).describe_change(value));
-        Ok(settings.is_loosened_by(value).then(summary))
+        let old = settings_from(&self.txn, &SettingGroup::ALL)?;
+        let new = old.clone().with(edits);
+        let summary = || {
+            let changed = old.changed_keys(&new).filter_map(SettingDefinition::of);
+            let groups: Vec<_> = changed.map(|definition| definition.group).collect();
+            let values = if groups.len() == 1 { "value" } else { "values" };
+            let names = describe_groups(groups.iter().copied().collect());
+            format!("change {} {values} of the {names}", groups.len())
+        };
+        // A password of another system needs protection even while there is no key.
+        if let Some(secret) = old.redirected_secret(&new) {
+            return Ok(Some(format!("{}, and use {secret} with another host", summary())));
+        }
+        if self.is_before_first_key()? {
+            let is_loosened = old.is_loosened_in(&new, SettingGroup::is_applied_by_state_machine);
+            return Ok(is_loosened.then(summary));
+        }
+        let forwarded = forwarded_from(&self.txn)?;
+        let has_backup = backups_from(&self.txn)?.is_some_and(|last| last.stored.is_some());
+        let has_received = |group| match group {
+            SettingGroup::RecordsFile => forwarded.last(Destination::File) > 0,
+            SettingGroup::Syslog => forwarded.last(Destination::Syslog) > 0,
+            SettingGroup::Webhook => forwarded.last(Destination::Webhook) > 0,
+            SettingGroup::Backup => has_backup,
+            SettingGroup::Device
+            | SettingGroup::Retention
+            | SettingGroup::User
+            | SettingGroup::Mail
+            | SettingGroup::Login
+            | SettingGroup::Portal => true,
+        };
+        Ok(old.is_loosened_by(&new, has_received).then(summary))
     }
 
     /// Adds the audit records from `first` to the newest one to the history of the settings.
-    pub(super) fn extend_setting_history(&mut self, first: u64) -> Result<(), StoreError> {
+    fn extend_setting_history(&mut self, first: u64) -> Result<(), StoreError> {
         let mut history = setting_history_from(&self.txn)?;
         history.sequences.extend(first..=self.meta.audit.sequence);
         let excess = history.sequences.len().saturating_sub(limits::MAX_SETTING_HISTORY);
         history.sequences.drain(..excess);
         self.txn.put(Table::Controls, &keys::SETTING_HISTORY.into(), codec::encode(&history))
     }
+
+    /// Records a text in as many audit records as it needs.
+    fn record_in_parts(&mut self, context: &Context<'_>, action: AuditAction, text: &str) {
+        let (mut rest, mut prefix) = (text, "");
+        while !rest.is_empty() {
+            let end = rest.floor_char_boundary(limits::MAX_TEXT_BYTES - prefix.len());
+            let (part, later) = rest.split_at(end);
+            let detail = detail_text(format!("{prefix}{part}"));
+            let fields = AuditFields { detail, ..AuditFields::default() };
+            self.record(context, action, AuditOutcome::Ok, fields);
+            (rest, prefix) = (later, CONTINUED);
+        }
+    }
+}
+
+/// Names groups, such as `mail, login settings`.
+pub(super) fn describe_groups(groups: BTreeSet<SettingGroup>) -> String {
+    let names: Vec<_> = groups.into_iter().map(SettingGroup::as_str).collect();
+    format!("{} settings", names.join(", "))
+}
+
+/// Returns whether the identities, roles or accounts that sessions have stored may be outdated.
+fn changes_who_logs_in(old: &Settings, new: &Settings) -> bool {
+    let prefixes = ["oidc.", "directory.", "self_service.claims", "portal.client_id"];
+    old.changed_keys(new).any(|key| {
+        key != "directory.password" && prefixes.iter().any(|prefix| key.starts_with(prefix))
+    })
 }

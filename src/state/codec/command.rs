@@ -144,7 +144,6 @@ choice! { CommandBody = command_body::Body in CommandBody.body {
     ApplyDueChanges = ApplyDueChanges,
     EraseUser(erase) = EraseUser,
     ContinueErasure { feeds: feeds } as ContinueErasure = ContinueErasure,
-    SetSetting(value) = SetSetting,
     EditSettings(edits) = EditSettings,
     DeleteDevice { device: device_id, reason: reason } as DeleteDevice = DeleteDevice,
     CancelDeletion(device) = CancelDeletion,

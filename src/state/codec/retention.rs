@@ -1,9 +1,7 @@
 //! Encoding of the settings, of device deletions and of the audit log's retention.
 
 use bytes::Bytes;
-use holdfast_core::domain::{
-    DeviceId, FieldError, ProtectorId, SettingEdit, SettingKey, SettingValue, Settings, limits,
-};
+use holdfast_core::domain::{DeviceId, FieldError, ProtectorId, SettingEdit, limits};
 use holdfast_proto::store::v1 as pb;
 
 use super::CodecError;
@@ -14,7 +12,6 @@ use crate::records::{
 use crate::{ArchivedAudit, AuditArchive, Destination, RetentionStep};
 
 keyless! {
-    Settings = Settings;
     GroupSettings = Settings;
     SettingHistory = SettingHistory;
     CancelledDeletion = CancelledDeletion;
@@ -58,10 +55,6 @@ by_hand! {
             Ok(known.ok_or(FieldError::new(field, "is not a destination"))?)
         },
     }
-    SettingValue = pb::Setting {
-        to |value| pb::Setting { key: value.key().to_string(), value: value.to_string() },
-        from |stored, _| Ok(stored.key.parse::<SettingKey>()?.parse(&stored.value)?),
-    }
     SettingEdit = pb::Setting {
         to |edit| pb::Setting { key: edit.key().to_owned(), value: edit.value().to_owned() },
         from |stored, _| Ok(Self::new(&stored.key, &stored.value)?),
@@ -72,19 +65,6 @@ by_hand! {
             let count = stored.values.len();
             ensure((1..=limits::MAX_SETTING_EDITS).contains(&count), field, "are none or too many")?;
             stored.values.into_iter().map(|edit| Codec::from_stored(edit, field)).collect()
-        },
-    }
-    Settings = pb::Settings {
-        to |settings| {
-            let values = SettingKey::ALL.map(|key| settings.get(key)).to_vec();
-            pb::Settings { values: values.to_stored() }
-        },
-        from |stored, field| {
-            let mut settings = Self::default();
-            for value in stored.values {
-                settings.set(Codec::from_stored(value, field)?);
-            }
-            Ok(settings)
         },
     }
 }

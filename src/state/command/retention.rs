@@ -8,7 +8,8 @@ use holdfast_core::domain::{AuditAction, AuditPosition, DeviceId, Text};
 /// again.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RetentionStep {
-    /// Schedules the deletion of a device that has been retired for `retired-retention-days`.
+    /// Schedules the deletion of a device that has been retired for
+    /// `retention.retired_device_days`.
     ScheduleDeletion(DeviceId),
     /// Counts one day of the waiting periods, however far the clock has advanced.
     CountDay,

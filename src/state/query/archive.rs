@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 use holdfast_core::domain::{AuditRecord, DeviceId, Timestamp, limits};
 
 use super::{
-    Source, decode_records, device_restrictions, erasures_from, forwarded_from, keys, settings_from,
+    Source, decode_records, device_restrictions, erasures_from, forwarded_from, keys,
+    setting_days_from,
 };
 use crate::records::ErasureStage;
 use crate::{Destination, Forwarded, StateMeta, Store, StoreError, Table};
@@ -46,7 +47,7 @@ pub(crate) fn droppable_prefix_from(
     now: Timestamp,
 ) -> Result<DroppablePrefix, StoreError> {
     let mut prefix = DroppablePrefix::default();
-    let Some(days) = settings_from(source)?.audit_retention_days else { return Ok(prefix) };
+    let Some(days) = setting_days_from(source, "retention.audit_days")? else { return Ok(prefix) };
     // An archive would preserve what a running erasure is about to remove.
     if erasures_from(source)?.iter().any(|erasure| erasure.stage != ErasureStage::Finished) {
         return Ok(prefix);

@@ -3,14 +3,12 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{
-    Actor, DeviceId, DeviceScope, ProtectorId, Right, Settings, Timestamp, limits,
-};
+use holdfast_core::domain::{Actor, DeviceId, DeviceScope, ProtectorId, Right, Timestamp, limits};
 
 use super::denials::denied_by;
 use super::{
     Source, decode_records, device_from, device_restrictions, granted_from, groups_from, is_cloned,
-    key_successor, keys, merge_family, policy_from, read_record, settings_from, volume_holders,
+    key_successor, keys, merge_family, policy_from, read_record, setting_days_from, volume_holders,
     with_merged,
 };
 use crate::records::{CancelledDeletion, DeletedKey, Deletion, Device, Extent, Inheritance};
@@ -158,15 +156,15 @@ fn heirs(source: &impl Source, records: &[Device]) -> Result<BTreeSet<DeviceId>,
     Ok(found)
 }
 
-/// Returns whether `retired-retention-days` has passed at `now` since the device and the records
+/// Returns whether `days` have passed at `now` since the device and the records
 /// in it were retired or merged, and since its deletion was last cancelled.
 fn has_outlived_retention(
     source: &impl Source,
-    settings: &Settings,
+    days: u32,
     device: &Device,
     now: Timestamp,
 ) -> Result<bool, StoreError> {
-    let (Some(days), Some(retired)) = (settings.retired_retention_days, &device.retired) else {
+    let Some(retired) = &device.retired else {
         return Ok(false);
     };
     if now < retired.at.plus_days(days) {
@@ -189,20 +187,20 @@ fn has_outlived_retention(
 /// delete it.
 pub fn is_deletion_wanted(
     store: &impl Store,
-    settings: &Settings,
+    days: u32,
     device: &Device,
     now: Timestamp,
 ) -> Result<bool, StoreError> {
-    is_deletion_wanted_from(store, settings, device, now)
+    is_deletion_wanted_from(store, days, device, now)
 }
 
 pub(crate) fn is_deletion_wanted_from(
     source: &impl Source,
-    settings: &Settings,
+    days: u32,
     device: &Device,
     now: Timestamp,
 ) -> Result<bool, StoreError> {
-    Ok(has_outlived_retention(source, settings, device, now)?
+    Ok(has_outlived_retention(source, days, device, now)?
         && deletion_from(source, device.id)?.is_none()
         && device_restrictions(source, device.id)?.lost.is_none()
         && deletion_obstacle(source, device.id)?.is_none())
@@ -239,9 +237,12 @@ pub(crate) fn cancellation_cause_from(
     }
     if deletion.administrators.is_empty()
         && let Some(device) = device_from(source, deletion.device)?
-        && !has_outlived_retention(source, &settings_from(source)?, &device, now)?
     {
-        return Ok(Some("retired-retention-days no longer covers the device".to_owned()));
+        let days = setting_days_from(source, "retention.retired_device_days")?;
+        if !days.map_or(Ok(false), |days| has_outlived_retention(source, days, &device, now))? {
+            let cause = "retention.retired_device_days no longer covers the device";
+            return Ok(Some(cause.to_owned()));
+        }
     }
     Ok(None)
 }

@@ -2,15 +2,15 @@
 
 use holdfast_core::domain::{Actor, DAY_MS, Fingerprint, Timestamp};
 
-use super::{Source, keys, read_record, settings_from};
+use super::{Source, keys, read_record, setting_days_from};
 use crate::records::{Device, Enrolment};
 use crate::{Rejection, Store, StoreError, Table};
 
 impl Enrolment {
     /// Returns the last moment at which the device's newest certificate can be renewed, if an
-    /// expired certificate can be renewed for `days` days.
-    pub fn renewable_until(&self, days: u32) -> Timestamp {
-        let period = u64::from(days).saturating_mul(DAY_MS);
+    /// expired certificate can be renewed for `days` days, or not at all if `days` is `None`.
+    pub fn renewable_until(&self, days: Option<u32>) -> Timestamp {
+        let period = u64::from(days.unwrap_or(0)).saturating_mul(DAY_MS);
         Timestamp::from_millis(self.certificate.not_after.as_millis().saturating_add(period))
     }
 
@@ -48,7 +48,9 @@ pub(crate) fn expired_renewal_refusal_from(
         Some(Rejection::CertificateSuperseded)
     } else if now <= expired {
         Some(Rejection::CertificateNotExpired(expired))
-    } else if now > enrolment.renewable_until(settings_from(source)?.expired_renewal_days) {
+    } else if now
+        > enrolment.renewable_until(setting_days_from(source, "device.expired_renewal_days")?)
+    {
         Some(Rejection::RenewalTooLate(expired))
     } else {
         None

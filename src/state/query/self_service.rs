@@ -7,7 +7,7 @@ use holdfast_core::domain::{DeviceId, GroupName, Text, Timestamp, User, UserDoma
 use super::ownership::{claimants, is_device_denied};
 use super::{
     SCAN_RECORDS, Source, device_from, installation_from, needs_approval, referenced_key,
-    restrictions, settings_from, summary_of, trusted_user_domains_from,
+    restrictions, setting_from, summary_of, trusted_user_domains_from,
 };
 use crate::records::{Claim, InstallationId, KeyRecord};
 use crate::{KeySummary, StateMeta, Store, StoreError};
@@ -95,7 +95,7 @@ pub(crate) fn self_service_account<'a>(
     Ok((!is_withheld).then_some(user))
 }
 
-/// Returns the first of the accounts that `self-service-users` selects on an installation.
+/// Returns the first of the accounts that `self_service.users` selects on an installation.
 fn entitled_account<'a>(
     source: &impl Source,
     (device, id): (DeviceId, InstallationId),
@@ -104,7 +104,7 @@ fn entitled_account<'a>(
     now: Timestamp,
 ) -> Result<Option<&'a User>, StoreError> {
     let Some(installation) = installation_from(source, device, id)? else { return Ok(None) };
-    let who = settings_from(source)?.self_service_users;
+    let who = setting_from(source, "self_service.users")?;
     let entitled = installation.users.with_self_service(who, domains, now);
     Ok(accounts
         .iter()

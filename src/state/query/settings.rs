@@ -1,41 +1,61 @@
 //! Queries of the replicated settings.
 
 use std::collections::BTreeSet;
+use std::str::FromStr;
 
-use holdfast_core::domain::{AuditRecord, ServiceSettings, SettingGroup, Settings};
+use holdfast_core::domain::{AuditRecord, FieldError, SettingDefinition, SettingGroup, Settings};
 
-use super::{Source, audit_records, keys, read_record};
+use super::{Source, audit_records, corruption_error, keys, read_record};
 use crate::records::{GroupSettings, SettingHistory};
 use crate::{Destination, Store, StoreError, Table};
 
-/// Returns the cluster's settings. A setting that was never changed has its default value.
-pub fn settings(store: &impl Store) -> Result<Settings, StoreError> {
-    settings_from(store)
+/// Returns the settings of these groups.
+pub fn settings(store: &impl Store, groups: &[SettingGroup]) -> Result<Settings, StoreError> {
+    settings_from(store, groups)
 }
 
-pub(crate) fn settings_from(source: &impl Source) -> Result<Settings, StoreError> {
-    Ok(read_record(source, Table::Controls, keys::SETTINGS)?.unwrap_or_default())
-}
-
-/// Returns the service settings of these groups.
-pub fn service_settings(
-    store: &impl Store,
-    groups: &[SettingGroup],
-) -> Result<ServiceSettings, StoreError> {
-    service_settings_from(store, groups)
-}
-
-pub(crate) fn service_settings_from(
+pub(crate) fn settings_from(
     source: &impl Source,
     groups: &[SettingGroup],
-) -> Result<ServiceSettings, StoreError> {
-    let mut settings = ServiceSettings::default();
+) -> Result<Settings, StoreError> {
+    let mut settings = Settings::default();
     for group in groups {
         let stored: Option<GroupSettings> =
-            read_record(source, Table::Controls, &keys::service_settings(*group))?;
+            read_record(source, Table::Controls, &keys::settings(*group))?;
         settings = settings.with(&stored.unwrap_or_default().values);
     }
     Ok(settings)
+}
+
+/// Returns the period with this name in days, or `None` if it is `off`.
+pub fn setting_days(store: &impl Store, name: &'static str) -> Result<Option<u32>, StoreError> {
+    setting_days_from(store, name)
+}
+
+pub(crate) fn setting_days_from(
+    source: &impl Source,
+    name: &'static str,
+) -> Result<Option<u32>, StoreError> {
+    Ok(group_of(source, name)?.days(name))
+}
+
+/// Returns the parsed value of the setting with this name, or of its default.
+pub(crate) fn setting_from<T: FromStr<Err = FieldError>>(
+    source: &impl Source,
+    name: &'static str,
+) -> Result<T, StoreError> {
+    group_of(source, name)?.get_or_default(name).parse().map_err(invalid_setting)
+}
+
+/// Reads only the record of the setting's own group. Frequent commands therefore never decode the
+/// certificates and the role tables of the other groups.
+fn group_of(source: &impl Source, name: &'static str) -> Result<Settings, StoreError> {
+    let unknown = || invalid_setting(FieldError::new(name, "is not in the catalogue of settings"));
+    settings_from(source, &[SettingDefinition::of(name).ok_or_else(unknown)?.group])
+}
+
+fn invalid_setting(error: FieldError) -> StoreError {
+    corruption_error(Table::Controls)(error.into())
 }
 
 /// Returns the configured destinations of audit records.
@@ -47,7 +67,7 @@ pub fn feeds(store: &impl Store) -> Result<BTreeSet<Destination>, StoreError> {
         (SettingGroup::Webhook, Destination::Webhook),
         (SettingGroup::Mail, Destination::Mail),
     ] {
-        if store.value(Table::Controls, &keys::service_settings(group))?.is_some() {
+        if store.value(Table::Controls, &keys::settings(group))?.is_some() {
             feeds.insert(destination);
         }
     }

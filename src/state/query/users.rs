@@ -6,7 +6,7 @@ use holdfast_core::domain::{
 
 use super::{
     SCAN_RECORDS, Source, corruption_error, device_from, enrolment_from, installation_from,
-    key_record, key_successor, keys, read_record, settings_from,
+    key_record, key_successor, keys, read_record, setting_from,
 };
 use crate::records::{
     Approval, Device, ExemptionRecord, Installation, InstallationId, InstallationUser, KeyRecord,
@@ -14,7 +14,7 @@ use crate::records::{
 };
 use crate::{Record, Store, StoreError, Table, codec};
 
-/// Returns the rule that decides which user names are one person: the setting `user-domains`
+/// Returns the rule that decides which user names are one person: the setting `user.domains`
 /// together with the domains that the cluster has seen. Any device can add to those, so access to
 /// keys and notifications use [`trusted_user_domains`] instead.
 pub fn user_domains(store: &impl Store) -> Result<UserDomains, StoreError> {
@@ -24,11 +24,12 @@ pub fn user_domains(store: &impl Store) -> Result<UserDomains, StoreError> {
 pub(crate) fn user_domains_from(source: &impl Source) -> Result<UserDomains, StoreError> {
     let observed = observed_domains_from(source)?;
     let domains = observed.domains.iter().map(ToString::to_string).collect();
-    Ok(settings_from(source)?.user_domains.with_observed(domains, observed.has_local_accounts))
+    Ok(setting_from::<UserDomains>(source, "user.domains")?
+        .with_observed(domains, observed.has_local_accounts))
 }
 
 /// Returns the rule that decides which user names are one person, without any influence of devices:
-/// the setting `user-domains` together with the domains that the server has `configured`.
+/// the setting `user.domains` together with the domains that the server has `configured`.
 pub fn trusted_user_domains(
     store: &impl Store,
     configured: &[Text],
@@ -41,7 +42,7 @@ pub(crate) fn trusted_user_domains_from(
     configured: &[Text],
 ) -> Result<UserDomains, StoreError> {
     let domains = configured.iter().map(ToString::to_string).collect();
-    Ok(settings_from(source)?.user_domains.with_observed(domains, false))
+    Ok(setting_from::<UserDomains>(source, "user.domains")?.with_observed(domains, false))
 }
 
 pub(crate) fn observed_domains_from(source: &impl Source) -> Result<ObservedDomains, StoreError> {
@@ -69,10 +70,10 @@ pub struct UserSummary {
     pub entry: InstallationUser,
     /// Whether the user has logged in on more days than the others.
     pub is_primary: bool,
-    /// Whether `self-service-users` selects the user. A key may still be withheld, for example
+    /// Whether `self_service.users` selects the user. A key may still be withheld, for example
     /// under dual control.
     pub has_self_service: bool,
-    /// Whether the name has no domain and gives no self-service until `user-domains` is set.
+    /// Whether the name has no domain and gives no self-service until `user.domains` is set.
     pub is_ambiguous: bool,
 }
 
@@ -99,7 +100,7 @@ pub fn installations(
             found.push((id, other.map_err(corruption_error(Table::Installations))?));
         }
     }
-    let (who, domains) = (settings_from(store)?.self_service_users, user_domains_from(store)?);
+    let (who, domains) = (setting_from(store, "self_service.users")?, user_domains_from(store)?);
     let trusted = trusted_user_domains_from(store, claim_domains)?;
     let summary = |(id, Installation { host_name, users, .. }): (InstallationId, Installation)| {
         let entitled = users.with_self_service(who, &trusted, now);

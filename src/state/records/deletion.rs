@@ -9,7 +9,7 @@ use holdfast_core::domain::{Actor, DeviceId, GroupName, ProtectorId, Text, Times
 pub struct Deletion {
     pub device: DeviceId,
     /// The administrator who proposed the deletion and the one who approved it; empty if the
-    /// setting `retired-retention-days` scheduled it.
+    /// setting `retention.retired_device_days` scheduled it.
     pub administrators: Vec<Actor>,
     pub reason: Text,
     /// The start of the waiting period, by the state's clock.

@@ -22,8 +22,6 @@ pub(crate) const MASS_RECOVERY: &[u8] = b"mass-recovery";
 pub(crate) const BACKUPS: &[u8] = b"backups";
 pub(crate) const SYNCS: &[u8] = b"syncs";
 pub(crate) const FORWARDED: &[u8] = b"forwarded";
-/// The key of the replicated settings in `Table::Controls`.
-pub(crate) const SETTINGS: &[u8] = b"settings";
 pub(crate) const SETTING_HISTORY: &[u8] = b"setting-history";
 pub(crate) const ERASURE_PREFIX: &[u8] = b"erasure";
 pub(crate) const OBSERVED_DOMAINS: &[u8] = b"observed-domains";
@@ -35,9 +33,9 @@ pub(crate) const CLUSTER_TALLIES: &[u8] = b"cluster";
 /// The record key of the cluster-wide self-service disclosure counters.
 pub(crate) const SELF_SERVICE_TALLIES: &[u8] = b"own";
 
-/// Returns the key of one group of service settings in `Table::Controls`.
-pub(crate) fn service_settings(group: holdfast_core::domain::SettingGroup) -> Bytes {
-    format!("services/{}", group.as_str()).into()
+/// Returns the key of one group of settings in `Table::Controls`.
+pub(crate) fn settings(group: holdfast_core::domain::SettingGroup) -> Bytes {
+    format!("settings/{}", group.as_str()).into()
 }
 
 pub(crate) fn device(id: DeviceId) -> Bytes {

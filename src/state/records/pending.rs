@@ -1,6 +1,6 @@
 //! Stored records of pending changes.
 
-use holdfast_core::domain::{SettingValue, Text, Timestamp, limits};
+use holdfast_core::domain::{SettingEdit, Text, Timestamp, limits};
 
 use crate::{Command, CommandBody};
 
@@ -22,12 +22,11 @@ pub struct PendingChange {
 impl PendingChange {
     /// Returns whether only a second administrator can apply the change, because it leads to the
     /// deletion of keys.
-    pub const fn needs_approval(&self) -> bool {
-        matches!(
-            self.command.body,
-            CommandBody::DeleteDevice { .. }
-                | CommandBody::SetSetting(SettingValue::RetiredRetentionDays(_))
-        )
+    pub fn needs_approval(&self) -> bool {
+        if let CommandBody::EditSettings(edits) = &self.command.body {
+            return edits.iter().any(SettingEdit::needs_approval);
+        }
+        matches!(self.command.body, CommandBody::DeleteDevice { .. })
     }
 
     /// Returns when the change takes effect, or expires if it needs an approval, unless it is

@@ -1,8 +1,8 @@
-//! Stored records of the service settings, and of the history of all settings.
+//! Stored records of the settings and of their history.
 
 use holdfast_core::domain::SettingEdit;
 
-/// The service settings of one group that are set. A group without any has no record.
+/// The settings of one group that differ from their defaults. A group without any has no record.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct GroupSettings {
     pub(crate) values: Vec<SettingEdit>,

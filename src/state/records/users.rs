@@ -1,7 +1,7 @@
 //! The users of an installation: console logins, configured users and administrators' decisions.
 //!
 //! An entry is stored for each spelling of a name. Which spellings are one person is decided when
-//! the entries are read, so that a change of `user-domains` rewrites nothing.
+//! the entries are read, so that a change of `user.domains` rewrites nothing.
 
 use std::cmp::Reverse;
 

@@ -75,7 +75,7 @@ fn denial_loss_and_a_period_of_zero_prevent_the_renewal() {
     let deny = |subject| CommandBody::Deny { subject, reason: name("stolen") };
     let lost =
         StateChange { device: device(1), transition: Transition::MarkLost, reason: name("stolen") };
-    let off = CommandBody::SetSetting(SettingValue::ExpiredRenewalDays(0));
+    let off = super::settings::edit("device.expired_renewal_days=off");
     for (commands, refusal) in [
         (vec![deny(certificate)], denied.clone()),
         (vec![deny(DenialSubject::Identity(agent(1)))], denied.clone()),

@@ -50,8 +50,8 @@ const COMPLIANCE: &str = "store-v1-compliance.txt";
 const ERASURE: &str = "store-v1-erasure.txt";
 const RETENTION: &str = "store-v1-retention.txt";
 
-/// The golden file for the service settings and their history.
-const SERVICES: &str = "store-v1-service-settings.txt";
+/// The golden file for the settings and their history.
+const SETTINGS_FILE: &str = "store-v1-settings.txt";
 
 /// The golden file for a rotation that waits for a new passphrase.
 const DEFERRAL: &str = "store-v1-deferral.txt";
@@ -457,12 +457,12 @@ fn settings_and_deletions_match_the_golden_file() {
 }
 
 #[test]
-fn service_settings_match_the_golden_file() {
+fn settings_match_the_golden_file() {
     let mut rig = Rig::empty();
     let bodies = super::settings::history().into_iter().zip(1..);
     let history = bodies.map(|((actor, body), id)| command(actor, id, body));
-    assert_matches_golden(&mut rig, &history.collect::<Vec<_>>(), SERVICES);
-    let settings = query::service_settings(rig.store(), &SettingGroup::ALL).unwrap();
+    assert_matches_golden(&mut rig, &history.collect::<Vec<_>>(), SETTINGS_FILE);
+    let settings = query::settings(rig.store(), &SettingGroup::ALL).unwrap();
     assert_eq!(["oidc.issuer", "mail.server"].map(|key| settings.get(key)), [Some("a"); 2]);
     assert_eq!(query::pending_changes(rig.store(), 0, 9).unwrap().len(), 1);
 }

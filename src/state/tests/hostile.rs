@@ -82,7 +82,7 @@ fn commands() -> Vec<Command> {
         CommandBody::RetireSilentDevices(vec![device(1)]),
         change_state(1, Transition::PlaceHold),
         CommandBody::AuditEvidence(device(1)),
-        CommandBody::SetSetting(SettingValue::RetireAfterDays(Some(90))),
+        super::settings::edit("device.retire_after_days=90"),
         super::settings::edit("mail.server=a oidc.roles.desk=auditor"),
         CommandBody::DeleteDevice { device: device(1), reason: name("scrapped") },
         CommandBody::CancelDeletion(device(1)),
@@ -192,7 +192,6 @@ fn permitted_actor(body: &CommandBody) -> Actor {
         | CommandBody::ConfirmMassRecovery(_)
         | CommandBody::ApproveChange(_)
         | CommandBody::CancelChange(_)
-        | CommandBody::SetSetting(_)
         | CommandBody::EditSettings(_)
         | CommandBody::DeleteDevice { .. }
         | CommandBody::CancelDeletion(_)

@@ -223,8 +223,7 @@ impl Model {
                 | CommandBody::RequestExemption(_)
                 | CommandBody::DecideExemption(_)
                 | CommandBody::NoteTotal(_) => unreachable!("see tests/compliance"),
-                CommandBody::SetSetting(_)
-                | CommandBody::EditSettings(_)
+                CommandBody::EditSettings(_)
                 | CommandBody::DeleteDevice { .. }
                 | CommandBody::CancelDeletion(_)
                 | CommandBody::Retention(_) => unreachable!("see tests/retention"),

@@ -24,7 +24,11 @@ fn rig_with_keys() -> Rig {
 }
 
 fn set(key: &str, value: &str) -> CommandBody {
-    CommandBody::SetSetting(key.parse::<SettingKey>().unwrap().parse(value).unwrap())
+    super::settings::edit(&format!("{key}={value}"))
+}
+
+fn settings(rig: &Rig) -> Settings {
+    query::settings(rig.store(), &SettingGroup::ALL).unwrap()
 }
 
 fn mark(d: u8, transition: Transition) -> CommandBody {
@@ -64,7 +68,7 @@ pub(super) fn history() -> Vec<(u64, Actor, CommandBody)> {
     }
     history.extend([
         ruth(CommandBody::CancelDeletion(device(2))),
-        root(set("retire-after-days", "90")),
+        root(set("device.retire_after_days", "90")),
     ]);
     history.extend((1..=30).map(|day| retention(day, RetentionStep::CountDay)));
     let last = AuditPosition { sequence: 1, hash: [7; 32] };
@@ -81,27 +85,31 @@ pub(super) fn history() -> Vec<(u64, Actor, CommandBody)> {
 #[test]
 fn a_stricter_setting_applies_at_once_and_is_audited_with_both_values() {
     let mut rig = rig_with_keys();
-    assert_eq!(query::settings(rig.store()).unwrap(), Settings::default());
-    let shorter = || set("expired-renewal-days", "off");
+    assert_eq!(settings(&rig), Settings::default());
+    let shorter = || set("device.expired_renewal_days", "off");
     assert!(matches!(rig.refuse(operator(ODO), shorter()), Rejection::NotGranted { .. }));
     assert_eq!(rig.accept(operator(ROOT), shorter()), CHANGED);
-    assert_eq!(rig.last_audit().detail.as_str(), r#"expired-renewal-days from "365" to "off""#);
+    assert_eq!(
+        rig.last_audit().detail.as_str(),
+        r#"device.expired_renewal_days from "365" to "off""#
+    );
     assert_eq!(rig.accept(operator(ROOT), shorter()), UNCHANGED);
-    assert_eq!(query::settings(rig.store()).unwrap().expired_renewal_days, 0);
+    assert_eq!(settings(&rig).days("device.expired_renewal_days"), None);
 }
 
 #[test]
 fn a_looser_setting_waits_and_the_delay_never_enables_deletion() {
     let mut rig = rig_with_keys();
-    assert!(!held(&mut rig, set("audit-retention-days", "400")).needs_approval);
-    assert!(held(&mut rig, set("retired-retention-days", "400")).needs_approval);
-    held(&mut rig, set("self-service-users", "recent"));
-    rig.accept(operator(RUTH), set("self-service-users", "primary"));
-    assert_eq!(query::settings(rig.store()).unwrap(), Settings::default());
+    assert!(!held(&mut rig, set("retention.audit_days", "400")).needs_approval);
+    assert!(held(&mut rig, set("retention.retired_device_days", "400")).needs_approval);
+    held(&mut rig, set("self_service.users", "recent"));
+    rig.accept(operator(RUTH), set("self_service.users", "primary"));
+    assert_eq!(settings(&rig), Settings::default());
     rig.now += limits::CHANGE_DELAY_MS;
     rig.accept(node(1), ApplyDueChanges);
-    let expected = Settings { audit_retention_days: Some(400), ..Settings::default() };
-    assert_eq!(query::settings(rig.store()).unwrap(), expected);
+    let expected =
+        Settings::default().with(&[SettingEdit::new("retention.audit_days", "400").unwrap()]);
+    assert_eq!(settings(&rig), expected);
     assert_eq!(rig.last_audit().outcome.as_str(), "SECOND_PERSON_REQUIRED");
     assert_eq!(query::pending_changes(rig.store(), 0, 9).unwrap(), []);
 }

@@ -1,4 +1,4 @@
-//! Tests of the service settings: the loosening rule, the audit records and the history.
+//! Tests of the settings: the loosening rule, the audit records and the history.
 
 use holdfast_core::domain::{Actor, AuditAction, Role, SettingEdit, SettingGroup, limits};
 
@@ -45,7 +45,7 @@ fn held(rig: &mut Rig, words: &str) -> u64 {
 }
 
 fn value(rig: &Rig, key: &str) -> String {
-    query::service_settings(rig.store(), &SettingGroup::ALL).unwrap().shown(key)
+    query::settings(rig.store(), &SettingGroup::ALL).unwrap().shown(key)
 }
 
 #[test]
@@ -146,4 +146,24 @@ fn history_is_bounded() {
     let history = query::setting_history(rig.store()).unwrap();
     assert_eq!(history.len(), limits::MAX_SETTING_HISTORY);
     assert!(history[0].detail.as_str().starts_with("oidc.roles.001 "));
+}
+
+#[test]
+fn retention_and_user_settings_wait_even_before_the_first_key() {
+    let mut rig = Rig::ready();
+    for words in ["retention.audit_days=90", "user.domains=corp.example mail.server=a"] {
+        held(&mut rig, words);
+    }
+    assert_eq!(value(&rig, "mail.server"), "");
+}
+
+#[test]
+fn other_edits_cannot_carry_a_deletion_of_keys_past_the_approval() {
+    let mut rig = rig_with("mail.server=a");
+    held(&mut rig, "mail.server=b retention.retired_device_days=30 portal.notice=x");
+    rig.now += limits::CHANGE_DELAY_MS + 1000;
+    rig.accept(node(1), ApplyDueChanges);
+    assert_eq!(query::pending_changes(rig.store(), 0, 1).unwrap(), []);
+    assert_eq!(value(&rig, "retention.retired_device_days"), "off");
+    assert_eq!(value(&rig, "mail.server"), "a");
 }

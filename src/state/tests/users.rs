@@ -122,8 +122,7 @@ fn recent_logins_have_self_service_for_90_days_if_the_setting_allows_it() {
     for account in ["ivan", "ivan", "maria"] {
         log_in(&mut rig, account);
     }
-    let recent = SettingValue::SelfServiceUsers(SelfServiceUsers::Recent);
-    approve(&mut rig, CommandBody::SetSetting(recent));
+    approve(&mut rig, super::settings::edit("self_service.users=recent"));
     rig.now += u64::from(limits::RECENT_LOGIN_DAYS) * DAY_MS;
     rig.accept(agent(1), report(1, &[], &[]));
     assert!(has_key(&rig, "CORP\\maria") && !has_key(&rig, "CORP\\ivan"));
@@ -238,8 +237,7 @@ fn bare_name_is_ambiguous_among_several_domains() {
     assert_eq!(rig.refuse(operator(ROOT), bare), Rejection::AmbiguousUser);
     run_erasure(&mut rig, "ivan");
     assert_eq!(shown(&rig), ["ivan"]);
-    let domains = SettingValue::UserDomains("ad.corp.example=CORP".parse().unwrap());
-    approve(&mut rig, CommandBody::SetSetting(domains));
+    approve(&mut rig, super::settings::edit("user.domains=ad.corp.example=CORP"));
     assert!(has_key(&rig, "CORP\\ivan") && !has_key(&rig, "OTHER\\ivan"));
 }
 

@@ -39,11 +39,11 @@ async fn a_device_is_deleted_after_thirty_days_and_old_audit_records_are_archive
     let escrow = new_escrow(harness.device);
     harness.client(&harness.agent).escrow(&escrow, &new_key(), None).await.unwrap();
 
-    harness.run(&admin, &["settings", "set", "audit-retention-days", "7"]).await.assert_code(2);
-    harness.run(&admin, &["settings", "set", "audit-retention-days", "90"]).await.assert_code(8);
+    harness.run(&admin, &["settings", "set", "retention.audit_days", "7"]).await.assert_code(2);
+    harness.run(&admin, &["settings", "set", "retention.audit_days", "90"]).await.assert_code(8);
     harness.run(&ruth, &["change", "approve", "1"]).await.assert_code(0);
     let shown = harness.run(&harness.auditor, &["settings", "show", "-o", "json"]).await;
-    assert_eq!(shown.assert_code(0).json()["settings"][4]["value"], "90");
+    assert_eq!(shown.assert_code(0).json()["settings"][2]["value"], "90");
     add_backup_location(&harness, dir.path()).await;
 
     let delete = ["device", "delete", &device, "--reason", "disk shredded"];

@@ -1,4 +1,4 @@
-//! Tests of the replicated service settings with three servers (docs/operate/settings.md).
+//! Tests of the replicated settings with three servers (docs/operate/settings.md).
 
 use std::path::Path;
 

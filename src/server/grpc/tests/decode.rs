@@ -272,11 +272,11 @@ fn a_bad_setting_or_deletion_is_refused_with_the_field() {
     for count in [0, limits::MAX_SETTING_EDITS + 1] {
         assert_eq!(field(repeat("portal.notice", count)), "changes");
     }
-    assert_eq!(field(repeat("retire-after-days", 2)), "retire-after-days");
-    assert!(set("audit-retention-days", "90").is_ok());
-    assert_eq!(field(set("audit-retention-days", "89")), "value");
-    assert_eq!(field(set("self-service-users", "all")), "value");
-    assert_eq!(field(set("audit-retention", "90")), "key");
+    assert!(repeat("device.retire_after_days", 2).is_ok());
+    assert!(set("retention.audit_days", "90").is_ok());
+    assert_eq!(field(set("retention.audit_days", "89")), "retention.audit_days");
+    assert_eq!(field(set("self_service.users", "all")), "self_service.users");
+    assert_eq!(field(set("retention.audit", "90")), "key");
     let delete = |device: &str, reason: &str| {
         let (device_id, reason) = (device.into(), reason.into());
         read(v1::DeleteDeviceRequest { request_id: ID.into(), device_id, reason })

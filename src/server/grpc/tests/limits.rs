@@ -225,17 +225,8 @@ fn of_disclosures() -> Vec<(&'static str, String)> {
 }
 
 fn of_retention() -> Vec<(&'static str, String)> {
-    let days = |range: std::ops::RangeInclusive<u32>| {
-        format!("{} to {}", count(*range.start()), count(*range.end()))
-    };
     vec![
-        ("Setting `retire-after-days`", days(RETIRE_AFTER_DAYS)),
-        (
-            "Setting `expired-renewal-days`",
-            format!("{}; {DEFAULT_EXPIRED_RENEWAL_DAYS} by default", days(EXPIRED_RENEWAL_DAYS)),
-        ),
-        ("Setting `audit-retention-days`", days(AUDIT_RETENTION_DAYS)),
-        ("Setting `retired-retention-days`", days(RETIRED_RETENTION_DAYS)),
+        ("Shortest retention of audit records, in days", count(MIN_AUDIT_RETENTION_DAYS)),
         ("Waiting period of a deletion, in days", count(DELETION_WAIT_DAYS)),
         (
             "Days as an administrator before taking part in a deletion",

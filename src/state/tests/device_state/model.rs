@@ -99,8 +99,8 @@ proptest! {
     ) {
         let (mut single, mut batched, mut model) = (rig(), rig(), Model::default());
         for rig in [&mut single, &mut batched] {
-            let period = SettingValue::RetireAfterDays(Some(RETIRE_AFTER_DAYS));
-            rig.accept(operator(ROOT), CommandBody::SetSetting(period));
+            let period = format!("device.retire_after_days={RETIRE_AFTER_DAYS}");
+            rig.accept(operator(ROOT), crate::tests::settings::edit(&period));
         }
         for operations in days {
             let mut commands = Vec::new();

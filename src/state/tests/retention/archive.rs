@@ -7,7 +7,7 @@ use super::*;
 /// Returns a state machine whose records so far have just outlived their retention period.
 fn rig_with_old_records() -> Rig {
     let mut rig = rig_with_keys();
-    by_both(&mut rig, set("audit-retention-days", "90"));
+    by_both(&mut rig, set("retention.audit_days", "90"));
     rig.now += 90 * DAY_MS;
     rig
 }
@@ -77,6 +77,6 @@ fn dropping_stops_at_an_undelivered_record_a_hold_and_the_limit() {
     rig.batch(vec![read; limits::MAX_ARCHIVED_RECORDS]);
     rig.now += 90 * DAY_MS;
     assert_eq!(prefix(&rig, &[]), (limits::MAX_ARCHIVED_RECORDS, None));
-    rig.accept(operator(ROOT), set("audit-retention-days", "off"));
+    rig.accept(operator(ROOT), set("retention.audit_days", "off"));
     assert_eq!(prefix(&rig, &[]), (0, None));
 }

@@ -188,7 +188,7 @@ fn retention_schedules_a_deletion_and_a_cancellation_restarts_the_period() {
     }
     rig.now += 99 * DAY_MS;
     assert_eq!(propose(&mut rig, 1), UNCHANGED);
-    by_both(&mut rig, set("retired-retention-days", "100"));
+    by_both(&mut rig, set("retention.retired_device_days", "100"));
     assert_eq!(propose(&mut rig, 1), UNCHANGED);
     rig.now += DAY_MS;
     let forged = CommandBody::Retention(ScheduleDeletion(device(1)));
@@ -198,7 +198,7 @@ fn retention_schedules_a_deletion_and_a_cancellation_restarts_the_period() {
     assert_eq!(propose(&mut rig, 1), UNCHANGED);
     rig.now += 100 * DAY_MS;
     assert_eq!(propose(&mut rig, 1), CHANGED);
-    rig.accept(operator(ROOT), set("retired-retention-days", "off"));
+    rig.accept(operator(ROOT), set("retention.retired_device_days", "off"));
     wait(&mut rig, 30);
     step(&mut rig, AdvanceDeletion(device(1)));
     assert!(has_key(&rig, 2) && !is_scheduled(&rig, 1));
@@ -256,7 +256,7 @@ fn a_merge_adds_no_keys_to_a_proposed_deletion() {
 #[test]
 fn a_merge_restarts_the_retention_period() {
     let mut rig = rig_with_keys();
-    by_both(&mut rig, set("retired-retention-days", "100"));
+    by_both(&mut rig, set("retention.retired_device_days", "100"));
     rig.accept(operator(ROOT), mark(2, Transition::Retire));
     rig.now += 100 * DAY_MS;
     merge(&mut rig, 1, 2);

@@ -1,10 +1,11 @@
-//! The changes of service settings that one administrator cannot apply alone.
+//! The changes of settings that one administrator cannot apply alone.
 //!
-//! Only the changes that are known to be harmless are listed, so a new setting waits by default.
+//! Each row of the catalogue states which changes of its setting loosen a control. This file
+//! evaluates the rows, and has the rules that relate several settings.
 
 use std::collections::BTreeSet;
 
-use super::{ServiceSettings, SettingDefinition, SettingEdit, SettingGroup};
+use super::{Loosening, SettingDefinition, SettingEdit, SettingGroup, SettingKind, Settings};
 
 const SECOND_FACTOR: [&str; 2] = ["oidc.second_factor_acr", "oidc.second_factor_amr"];
 const EXCLUDED_GROUPS: &str = "self_service.without";
@@ -21,22 +22,27 @@ pub(super) const RECIPIENTS: [(&str, &[&str]); 5] = [
     ("portal.client_secret", &["oidc.issuer", "oidc.ca"]),
 ];
 
-/// The restrictions that stay in force while their section is switched off, so that switching it
-/// off and on again cannot drop them unnoticed.
-pub(super) const RESTRICTIONS: [&str; 3] = [SECOND_FACTOR[0], SECOND_FACTOR[1], EXCLUDED_GROUPS];
-
 impl SettingEdit {
     /// Returns whether one change affects the settings with which the other was validated, or that
     /// were shown to its approver.
     pub fn overlap(some: &[Self], others: &[Self]) -> bool {
         let scope = |edits: &[Self]| {
-            let mut groups = Self::groups(edits);
-            if edits.iter().any(|edit| LOGIN_URLS.contains(&edit.key())) {
-                groups.insert(SettingGroup::Login);
+            let mut scope = BTreeSet::new();
+            for Self { definition, key, .. } in edits {
+                let is_independent = definition.group.is_applied_by_state_machine();
+                scope.insert((definition.group, is_independent.then_some(definition.name)));
+                if LOGIN_URLS.contains(&key.as_str()) {
+                    scope.insert((SettingGroup::Login, None));
+                }
             }
-            groups
+            scope
         };
         !scope(some).is_disjoint(&scope(others))
+    }
+
+    /// Returns whether a pending change that includes this edit expires without an approval.
+    pub fn needs_approval(&self) -> bool {
+        self.definition.loosening == Loosening::ShorterOnApproval
     }
 }
 
@@ -44,7 +50,7 @@ fn recipients_of(secret: &str) -> &'static [&'static str] {
     RECIPIENTS.iter().find(|(name, _)| *name == secret).map_or(&[], |(_, recipients)| recipients)
 }
 
-impl ServiceSettings {
+impl Settings {
     /// Returns whether `new` may use the secret of this name with another host.
     pub fn changes_recipient(&self, new: &Self, secret: &str) -> bool {
         let is_new = |key: &&str| new.get(key).is_some() && new.get(key) != self.get(key);
@@ -80,26 +86,49 @@ impl ServiceSettings {
     }
 
     /// Returns whether replacing these settings with `new` could give a person another identity or
-    /// more access, or stop or redirect the audit records, the mail or the backups. `has_received`
-    /// reports whether a group's destination has ever worked: until then a mistake in it can be
-    /// corrected at once.
+    /// more access, remove data sooner, or stop or redirect the audit records, the mail or the
+    /// backups. `has_received` reports whether a group's destination has ever worked: until then a
+    /// mistake in it can be corrected at once.
     pub fn is_loosened_by(&self, new: &Self, has_received: impl Fn(SettingGroup) -> bool) -> bool {
-        let loosens = |key: &str, definition: &SettingDefinition| match definition.group {
-            group @ (SettingGroup::RecordsFile | SettingGroup::Syslog | SettingGroup::Webhook) => {
-                self.has_group(group) && has_received(group)
-            }
+        let is_in_use = |group| match group {
+            SettingGroup::Device | SettingGroup::Retention | SettingGroup::User => true,
+            SettingGroup::RecordsFile
+            | SettingGroup::Syslog
+            | SettingGroup::Webhook
+            | SettingGroup::Backup => self.has_group(group) && has_received(group),
             // The state does not record whether the mail server has ever accepted a mail.
-            SettingGroup::Mail => self.has_group(SettingGroup::Mail),
-            group @ SettingGroup::Backup => {
-                self.has_group(group) && has_received(group) && !self.keeps_backups(new, key)
-            }
-            SettingGroup::Login => new.has_login() && !self.restricts_login(new, key, definition),
-            SettingGroup::Portal => new.has_login() && LOGIN_URLS.contains(&key),
+            SettingGroup::Mail => self.has_group(group),
+            SettingGroup::Login | SettingGroup::Portal => new.has_login(),
         };
-        self.lifts_restriction(new)
-            || self
-                .changed_keys(new)
-                .any(|key| SettingDefinition::of(key).is_none_or(|found| loosens(key, found)))
+        self.lifts_restriction(new) || self.is_loosened_in(new, is_in_use)
+    }
+
+    /// Returns whether `new` loosens a setting of the groups that `is_selected` accepts, in the
+    /// direction that the setting's row states.
+    pub fn is_loosened_in(&self, new: &Self, is_selected: impl Fn(SettingGroup) -> bool) -> bool {
+        self.changed_keys(new).any(|key| {
+            SettingDefinition::of(key)
+                .is_none_or(|row| is_selected(row.group) && self.is_looser(new, key, row))
+        })
+    }
+
+    /// Returns whether the value of `key`, which differs in `new`, is looser there.
+    fn is_looser(&self, new: &Self, key: &str, row: &SettingDefinition) -> bool {
+        match row.loosening {
+            Loosening::Any => true,
+            // `lifts_restriction` compares the restrictions together.
+            Loosening::Never | Loosening::Lifted => false,
+            Loosening::Longer => new.days(key) > self.days(key),
+            Loosening::Shorter | Loosening::ShorterOnApproval => {
+                // A text that is not a number counts as the shortest period, unless it means `off`.
+                let off = matches!(row.kind, SettingKind::Days(..)).then_some(u64::MAX);
+                let period = |all: &Self| all.get_or_default(key).parse::<u64>().ok().or(off);
+                period(new) < period(self)
+            }
+            Loosening::To(value) => new.get_or_default(key) == value,
+            Loosening::NewItem => !new.set_of(key).is_subset(&self.set_of(key)),
+            Loosening::UnlessRemoved => new.entries().any(|set| set.definition.name == row.name),
+        }
     }
 
     fn has_login(&self) -> bool {
@@ -115,24 +144,5 @@ impl ServiceSettings {
         let has_new_proof = |key: &&str| !new.set_of(key).is_subset(&self.set_of(key));
         !self.set_of(EXCLUDED_GROUPS).is_subset(&new.set_of(EXCLUDED_GROUPS))
             || needs_factor(self) && (!needs_factor(new) || SECOND_FACTOR.iter().any(has_new_proof))
-    }
-
-    /// Returns whether the change of `key` gives no login more than it has now.
-    fn restricts_login(&self, new: &Self, key: &str, definition: &SettingDefinition) -> bool {
-        match definition.name {
-            "oidc.roles" | "directory.roles" => new.set_of(key).is_subset(&self.set_of(key)),
-            // The remaining domains decide whom a user name without a domain belongs to.
-            "self_service.claims" => new.table(definition.name).is_empty(),
-            "oidc.audience" | "portal.client_id" => new.get(key).is_none(),
-            // These prove the server's identity to a provider that has not changed.
-            "directory.password" | "portal.client_secret" => true,
-            name => RESTRICTIONS.contains(&name),
-        }
-    }
-
-    /// Returns whether the change of `key` leaves at least the same backups at the same location.
-    fn keeps_backups(&self, new: &Self, key: &str) -> bool {
-        let number = |all: &Self| all.get_or_default(key).parse::<u64>().ok();
-        key == "backup.at" || key.starts_with("backup.keep_") && number(new) >= number(self)
     }
 }

@@ -1,9 +1,8 @@
-//! Tests of the validation of the replicated service settings.
+//! Tests of the validation of the replicated settings.
 
 use holdfast_core::crypto::testing::TestCa;
 use holdfast_core::domain::{
-    FieldError, SERVICE_SETTINGS, ServiceSettings, SettingDefinition, SettingEdit, SettingGroup,
-    SettingKind,
+    FieldError, SETTINGS, SettingDefinition, SettingEdit, SettingGroup, SettingKind, Settings,
 };
 use holdfast_core::settings::assignments;
 use holdfast_service::SettingSecrets;
@@ -14,7 +13,7 @@ const OIDC: &str = "[oidc]\nissuer = \"https://idp.example/realm\"\naudience = \
     ca_file = 'ca.pem'\nroles.desk = [\"help-desk\", \"report-reader\"]\n";
 
 /// Validates the settings in a TOML text, in which `ca.pem` is a CA and `secret` a webhook's secret.
-fn check(text: &str) -> Result<ServiceSettings, FieldError> {
+fn check(text: &str) -> Result<Settings, FieldError> {
     let dir = tempfile::tempdir().unwrap();
     write(&dir.path().join("ca.pem"), &TestCa::new("provider").pem());
     write(&dir.path().join("secret"), "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw");
@@ -24,7 +23,7 @@ fn check(text: &str) -> Result<ServiceSettings, FieldError> {
         let secret = SettingDefinition::of(&key).filter(|one| one.kind == SettingKind::Secret);
         secrets.extend(secret.map(|secret| (secret.name, value.into())));
     }
-    let settings = ServiceSettings::default().with(&edits);
+    let settings = Settings::default().with(&edits);
     let (host, text) = valid();
     let config = load(&host, &text, &["--audit-checkpoint-file", "/e/points.jsonl"]).unwrap();
     check_change(&settings, &SettingGroup::ALL.into(), secrets, &ReservedPaths::of(&config))?;
@@ -105,7 +104,7 @@ fn mail_password_requires_tls() {
 
 #[test]
 fn oidc_is_off_by_default_and_has_the_documented_defaults() {
-    let tokens = |settings: &ServiceSettings| {
+    let tokens = |settings: &Settings| {
         LoginConfig::read(SettingsReader { settings, secrets: &SettingSecrets::new() })
             .unwrap()
             .tokens
@@ -213,17 +212,17 @@ fn syslog_spool_is_next_to_the_data_directory_and_never_in_it() {
 
 #[test]
 fn settings_reference_is_current() {
-    let mut page = "# Service settings\n\n\
+    let mut page = "# Settings\n\n\
         These settings are replicated to all servers. [Change the cluster's\n\
-        settings](../operate/settings.md) explains how to set them, and lists the settings that have no\n\
-        section. A file or a secret is read from the path that you give as `NAME_file`. \"Required\" applies\n\
-        once any setting of the same feature is set.\n"
+        settings](../operate/settings.md) explains how to set them. A file or a secret is read\n\
+        from the path that you give as `NAME_file`. \"Required\" applies once any setting of the\n\
+        same feature is set.\n"
         .to_owned();
     for group in SettingGroup::ALL {
         page += &format!("\n## The group `{}`\n\n", group.as_str());
         page += &reference::header(&["Setting", "Kind", "Default", "Description"]);
-        for one in SERVICE_SETTINGS.iter().filter(|one| one.group == group) {
-            let (name, kind) = (format!("`{}`", one.name), format!("{:?}", one.kind));
+        for one in SETTINGS.iter().filter(|one| one.group == group) {
+            let (name, kind) = (format!("`{}`", one.name), one.kind.to_string());
             let default = if one.default.is_empty() { "none" } else { one.default };
             page += &reference::row(&[&name, &kind, default, one.description]);
         }

@@ -1,8 +1,8 @@
-//! Validation of a change of the replicated service settings, before it is proposed.
+//! Validation of a change of the replicated settings, before it is proposed.
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{FieldError, ServiceSettings, SettingGroup, SettingKind};
+use holdfast_core::domain::{FieldError, SettingGroup, SettingKind, Settings};
 use holdfast_core::settings::ConfigError;
 use holdfast_service::SettingSecrets;
 use zeroize::Zeroizing;
@@ -24,7 +24,7 @@ const PLACEHOLDER_SECRET: &str = "whsec_AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 /// Checks that a server could apply the `groups` of `new`, in which `secrets` are new. The other
 /// groups are not checked, so that a mistake in one never prevents the repair of another.
 pub fn check_change(
-    new: &ServiceSettings,
+    new: &Settings,
     groups: &BTreeSet<SettingGroup>,
     mut secrets: SettingSecrets,
     reserved: &ReservedPaths,
@@ -50,6 +50,8 @@ fn check_group(
     reserved: &ReservedPaths,
 ) -> Result<(), ConfigError> {
     match group {
+        // `SettingEdit::new` has checked these values.
+        SettingGroup::Device | SettingGroup::Retention | SettingGroup::User => Ok(()),
         SettingGroup::RecordsFile => RecordsFile::read(reader, reserved).map(drop),
         SettingGroup::Syslog => SyslogConfig::read(reader).map(drop),
         SettingGroup::Webhook => {

@@ -1,9 +1,9 @@
-//! Tests of the names, the limits and the loosening rule of the service settings.
+//! Tests of the names, the limits and the loosening rule of the settings.
 
 use super::*;
 
 /// Applies `KEY=VALUE` words. A section's name without `=` switches the section off.
-fn edited(settings: &ServiceSettings, words: &str) -> ServiceSettings {
+fn edited(settings: &Settings, words: &str) -> Settings {
     let edit = |word: &str| match word.split_once('=') {
         Some((key, value)) => vec![SettingEdit::new(key, value).unwrap()],
         None => SettingEdit::unset_section(word),
@@ -11,8 +11,8 @@ fn edited(settings: &ServiceSettings, words: &str) -> ServiceSettings {
     settings.clone().with(&words.split_whitespace().flat_map(edit).collect::<Vec<_>>())
 }
 
-fn of(words: &str) -> ServiceSettings {
-    edited(&ServiceSettings::default(), words)
+fn of(words: &str) -> Settings {
+    edited(&Settings::default(), words)
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn restrictions_survive_switching_the_provider_off() {
 
 #[test]
 fn every_secret_has_its_recipients() {
-    let secrets = SERVICE_SETTINGS.iter().filter(|one| one.kind == SettingKind::Secret);
+    let secrets = SETTINGS.iter().filter(|one| one.kind == SettingKind::Secret);
     let listed = loosening::RECIPIENTS.map(|(secret, _)| secret);
     assert_eq!(secrets.map(|one| one.name).collect::<Vec<_>>(), listed);
     for (secret, recipients) in loosening::RECIPIENTS {
@@ -122,7 +122,7 @@ fn every_secret_has_its_recipients() {
 
 #[test]
 fn proposal_shows_the_values_that_were_prepared_for_it() {
-    let kept = |old: &ServiceSettings, words| {
+    let kept = |old: &Settings, words| {
         let mut lines = old.describe_proposal(&edited(old, words));
         lines.retain(|line| line.contains(" stays "));
         lines.join(", ").replace(" stays ", "=").replace('"', "")
@@ -134,4 +134,68 @@ fn proposal_shows_the_values_that_were_prepared_for_it() {
     assert_eq!(kept(&off, "directory.controllers=a"), portal);
     assert_eq!(kept(&off, "mail.password=p"), "mail.server=m");
     assert_eq!(kept(&edited(&off, "oidc.issuer=a"), "oidc.audience=a"), "");
+}
+
+#[test]
+fn every_default_is_valid_and_is_not_stored() {
+    for SettingDefinition { name, default, .. } in SETTINGS {
+        let edit = SettingEdit::new(name, default).unwrap();
+        assert_eq!(edit.value(), *default, "{name}");
+        let settings = Settings::default().with(&[edit]);
+        assert_eq!(settings, Settings::default(), "{name}");
+        assert_eq!(settings.shown(name), *default);
+    }
+}
+
+#[test]
+fn periods_are_off_or_within_their_bounds() {
+    for (key, low, high, default) in [
+        ("device.retire_after_days", 30, 3650, None),
+        ("device.expired_renewal_days", 1, 3650, Some(365)),
+        ("retention.audit_days", 90, 36_500, None),
+        ("retention.retired_device_days", 30, 36_500, None),
+    ] {
+        assert_eq!(Settings::default().days(key), default);
+        assert_eq!(of(&format!("{key}=off")).days(key), None);
+        for days in [low, high] {
+            assert_eq!(of(&format!("{key}={days}")).days(key), Some(days));
+        }
+        for text in [&(low - 1).to_string(), &(high + 1).to_string(), "-1", "1y"] {
+            let error = SettingEdit::new(key, text).unwrap_err();
+            assert_eq!(error.field, key);
+            assert!(error.what.contains(&format!("from {low} to {high}, or `off`")), "{error}");
+        }
+    }
+}
+
+#[test]
+fn values_that_the_state_machine_reads_are_checked_and_have_one_spelling() {
+    let value = |key, text| SettingEdit::new(key, text).map(|edit| edit.value).map_err(|e| e.field);
+    assert_eq!(value("retention.audit_days", "090").unwrap(), "90");
+    assert_eq!(value("user.domains", "a.example = A, b").unwrap(), "a.example=A,b");
+    assert_eq!(value("user.domains", "a b").unwrap_err(), "user.domains");
+    assert_eq!(value("self_service.users", "all").unwrap_err(), "self_service.users");
+}
+
+#[test]
+fn only_more_access_or_earlier_removal_loosens() {
+    for (key, old, new, loosens) in [
+        ("device.expired_renewal_days", "365", "366", true),
+        ("device.expired_renewal_days", "365", "off", false),
+        ("device.expired_renewal_days", "off", "", true),
+        ("self_service.users", "primary", "recent", true),
+        ("self_service.users", "recent", "primary", false),
+        ("user.domains", "a", "", true),
+        ("retention.audit_days", "off", "3000", true),
+        ("retention.audit_days", "400", "399", true),
+        ("retention.audit_days", "400", "401", false),
+        ("retention.audit_days", "400", "off", false),
+        ("retention.retired_device_days", "off", "3000", true),
+        ("retention.retired_device_days", "400", "400", false),
+        ("device.retire_after_days", "off", "90", false),
+        ("backup.keep_days", "8", "off", true),
+    ] {
+        let [old, new] = [old, new].map(|value| of(&format!("{key}={value}")));
+        assert_eq!(old.is_loosened_by(&new, |_| true), loosens, "{old:?} {new:?}");
+    }
 }
