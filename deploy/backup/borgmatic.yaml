@@ -11,7 +11,7 @@ exclude_patterns:
     - /etc/holdfast/pkcs11.pin
     - /etc/holdfast/node.key
     - /etc/holdfast/pki
-    - /var/lib/holdfast/data/view
+    - /var/lib/holdfast/data/state
     - /var/lib/holdfast/data/LOCK
     - /var/lib/holdfast/data/BACKUP_KEY
     - '*.tmp'

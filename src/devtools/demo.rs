@@ -296,7 +296,7 @@ async fn delete_state_store(
     let other = stage.cluster.nodes().iter().map(crate::local_cluster::LocalNode::id);
     let other = other.into_iter().find(|id| *id != killed).ok_or(LocalError::NoNode(0))?;
     stage.cluster.stop_node(other).await?;
-    let view = stage.cluster.node(other)?.data_dir().join("view");
+    let view = stage.cluster.node(other)?.data_dir().join("state");
     std::fs::remove_dir_all(&view)
         .map_err(|error| CliError::failed(format!("deleting {}: {error}", view.display())))?;
     story.note(format!(

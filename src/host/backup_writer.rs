@@ -165,7 +165,7 @@ impl IdentifyView {
                 paths: vec![text(&config.data_dir)],
                 // The state store is rebuilt from the other files. The lock file and temporary
                 // files are useless in a copy.
-                leave_out: vec![data("view"), data("LOCK"), data("*.tmp")],
+                leave_out: vec![data("state"), data("LOCK"), data("*.tmp")],
             },
         ];
         let encrypted = config.inaccessible_credential().map(crate::custody::credential::path);

@@ -198,7 +198,7 @@ pub struct StorageConfig {
     /// milliseconds.
     pub overlay_age_ms: u64,
     /// Size of the state store's caches, in bytes.
-    pub view_cache_bytes: u64,
+    pub state_store_cache_bytes: u64,
     /// Minimum growth of the WAL between snapshots, in bytes. If the last snapshot is larger, its
     /// size applies instead.
     pub snapshot_floor_bytes: u64,
@@ -281,7 +281,7 @@ impl Config {
                 wal_cache_bytes: storage.wal_cache_bytes,
                 overlay_bytes: storage.overlay_bytes,
                 overlay_age: Duration::from_millis(storage.overlay_age_ms),
-                view_cache_bytes: storage.view_cache_bytes,
+                state_store_cache_bytes: storage.state_store_cache_bytes,
                 snapshot_floor_bytes: storage.snapshot_floor_bytes,
             },
         }

@@ -171,14 +171,14 @@ impl Sources {
         out.counter("wal_written_bytes", "Bytes written to the WAL", node.wal_written_bytes)?;
         out.gauge("wal_disk_bytes", "Size of the WAL on disk, in bytes", node.wal_disk_bytes)?;
         out.gauge(
-            "view_overlay_bytes",
+            "state_store_overlay_bytes",
             "Bytes of applied changes not yet written to the state store's database",
             node.overlay_bytes,
         )?;
         out.gauge(
-            "view_lag_entries",
+            "state_store_lag_entries",
             "Applied log entries not yet written to the state store's database",
-            node.view_lag_entries,
+            node.state_store_lag_entries,
         )?;
         if let Some(age) = node.snapshot_age_ms {
             let seconds = age as f64 / 1000.0;

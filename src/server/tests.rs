@@ -128,7 +128,7 @@ fn config(bench: &Bench, max_requests: usize) -> Config {
             wal_cache_bytes: 0,
             overlay_bytes: 0,
             overlay_age_ms: 0,
-            view_cache_bytes: 0,
+            state_store_cache_bytes: 0,
             snapshot_floor_bytes: 0,
         },
         limits: LimitsConfig {

@@ -155,7 +155,7 @@ fn options(knows: StateVersion) -> NodeOptions {
             wal_cache_bytes: 1 << 20,
             overlay_bytes: 1 << 20,
             overlay_age: Duration::from_secs(1),
-            view_cache_bytes: 1 << 20,
+            state_store_cache_bytes: 1 << 20,
             snapshot_floor_bytes: 1 << 30,
         },
     }

@@ -181,7 +181,7 @@ impl TestEnvironment {
             election_max_ms = 4000
             [storage]
             wal_segment_bytes = 4194304
-            view_cache_bytes = 16777216
+            state_store_cache_bytes = 16777216
         };
         let binary = env!("CARGO_BIN_EXE_holdfast").into();
         let options = LocalOptions { binary, dir: dir.path().to_owned(), extra };

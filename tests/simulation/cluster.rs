@@ -47,7 +47,7 @@ fn options(id: u64, knows: StateVersion) -> NodeOptions {
             wal_cache_bytes: 32 * 1024,
             overlay_bytes: 256 * 1024,
             overlay_age: Duration::from_secs(1),
-            view_cache_bytes: 1 << 20,
+            state_store_cache_bytes: 1 << 20,
             snapshot_floor_bytes: 24 * 1024,
         },
     }

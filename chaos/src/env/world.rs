@@ -81,7 +81,7 @@ fn settings() -> toml::Table {
         wal_segment_bytes = 4194304
         wal_keep_entries = 500
         wal_cache_bytes = 8388608
-        view_cache_bytes = 33554432
+        state_store_cache_bytes = 33554432
         snapshot_floor_bytes = 1048576
         [limits]
         records_per_device = 1000000

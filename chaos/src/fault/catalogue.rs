@@ -199,8 +199,8 @@ kinds! {
         "rot-vote", "a bit of a stopped server's vote flips; it refuses to start and is replaced", &[], (0, 500), BOUND,
             Damage(Corruption::Vote);
         "rot-snapshot", "a bit of a stopped server's newest snapshot flips", &[], (0, 500), BOUND, Damage(Corruption::Snapshot);
-        "rot-view", "a bit of a stopped server's state store flips", &[], (0, 500), BOUND, Damage(Corruption::View);
-        "view-deleted", "a stopped server's state store is deleted", &[], (0, 500), BOUND, Damage(Corruption::NoView);
+        "rot-state", "a bit of a stopped server's state store flips", &[], (0, 500), BOUND, Damage(Corruption::StateStore);
+        "state-deleted", "a stopped server's state store is deleted", &[], (0, 500), BOUND, Damage(Corruption::NoStateStore);
     }
     "replace" {
         "disk-lost", "a server and its whole disk are lost; a server with a new id replaces it", &[], (0, 500), BOUND,

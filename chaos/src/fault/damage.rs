@@ -23,9 +23,9 @@ pub(crate) enum Corruption {
     /// A flipped bit in the newest snapshot.
     Snapshot,
     /// A flipped bit in the state store.
-    View,
+    StateStore,
     /// The state store is deleted.
-    NoView,
+    NoStateStore,
     /// A partially written batch at the end of the WAL.
     TornTail,
 }
@@ -126,8 +126,8 @@ fn harm(what: Corruption, data: &Path, rng: &mut StdRng) -> anyhow::Result<Optio
             let length = usize::try_from(std::fs::metadata(&path)?.len())?;
             flip(&path, rng.random_range(64.min(length - 1)..length)).map(Some)
         }
-        Corruption::View => {
-            let mut view = files::all_below(&data.join("view"));
+        Corruption::StateStore => {
+            let mut view = files::all_below(&data.join("state"));
             view.retain(|path| {
                 path.ends_with("db") || path.parent().is_some_and(|dir| dir.ends_with("values"))
             });
@@ -135,8 +135,8 @@ fn harm(what: Corruption, data: &Path, rng: &mut StdRng) -> anyhow::Result<Optio
             let length = usize::try_from(std::fs::metadata(path)?.len())?;
             flip(path, rng.random_range(0..length)).map(Some)
         }
-        Corruption::NoView => {
-            let view = data.join("view");
+        Corruption::NoStateStore => {
+            let view = data.join("state");
             let count = files::all_below(&view).len();
             std::fs::remove_dir_all(&view).context("deleting the state store")?;
             Ok(Some(format!("{count} files of the state store were deleted")))
@@ -252,11 +252,11 @@ const fn expected_messages(harm: Corruption) -> &'static [&'static str] {
         Corruption::Log | Corruption::Vote => &["the log is damaged"],
         Corruption::Snapshot => &["skipping a damaged snapshot", "a published snapshot is damaged"],
         // If the flipped bit is in no record, the expected reaction is the check of all records.
-        Corruption::View => &[
+        Corruption::StateStore => &[
             "the state store is discarded and rebuilt",
             "the state store was not closed cleanly: checking all its records",
         ],
-        Corruption::NoView => &[
+        Corruption::NoStateStore => &[
             "the state store is discarded and rebuilt",
             "the state store is empty; replaying the log from its beginning",
         ],
@@ -407,9 +407,12 @@ mod tests {
 
     #[test]
     fn recoverable_corruption_must_be_repaired_and_logged() {
-        for harm in
-            [Corruption::Snapshot, Corruption::View, Corruption::NoView, Corruption::TornTail]
-        {
+        for harm in [
+            Corruption::Snapshot,
+            Corruption::StateStore,
+            Corruption::NoStateStore,
+            Corruption::TornTail,
+        ] {
             for message in expected_messages(harm) {
                 assert!(judge(harm, None, &[logged(message, ""), logged("x", "")]).is_ok());
             }

@@ -43,7 +43,7 @@ fn settings() -> toml::Table {
         election_max_ms = 800
         [storage]
         wal_segment_bytes = 4194304
-        view_cache_bytes = 16777216
+        state_store_cache_bytes = 16777216
     }
 }
 

@@ -301,7 +301,7 @@ pub struct NodeMetrics {
     /// Bytes that are applied but not yet flushed to the storage engine.
     pub overlay_bytes: u64,
     /// Number of entries that are applied but not yet flushed to the storage engine.
-    pub view_lag_entries: u64,
+    pub state_store_lag_entries: u64,
     /// Time since the newest command in the newest snapshot, in milliseconds; `None` if there is no
     /// snapshot.
     pub snapshot_age_ms: Option<u64>,
@@ -351,7 +351,7 @@ pub struct StorageSizes {
     /// Maximum time for which applied data stays unflushed.
     pub overlay_age: Duration,
     /// Size of the state store's caches, in bytes.
-    pub view_cache_bytes: u64,
+    pub state_store_cache_bytes: u64,
     /// Minimum growth of the WAL between snapshots, in bytes. If the last snapshot is larger, its
     /// size applies instead.
     pub snapshot_floor_bytes: u64,

@@ -123,7 +123,7 @@ impl Node {
             wal_written_bytes: wal.written_bytes(),
             wal_disk_bytes: wal.disk_bytes(),
             overlay_bytes: self.state_store().overlay_bytes(),
-            view_lag_entries: applied.saturating_sub(durable),
+            state_store_lag_entries: applied.saturating_sub(durable),
             snapshot_age_ms: self
                 .0
                 .snapshots

@@ -317,7 +317,7 @@ pub fn salvage(fs: impl Into<Fs>, from: &Path, work: &Path) -> Result<Salvaged, 
     let snapshots = Snapshots::open(fs, &work.join("snapshots"))?;
     let (options, bounds) = (StateStoreOptions::default(), bounds_of(&wal));
     let state_store =
-        Arc::new(recovery::open_state_store(&work.join("view"), options, bounds, &snapshots)?);
+        Arc::new(recovery::open_state_store(&work.join("state"), options, bounds, &snapshots)?);
     let mut machine = Machine::open(Arc::clone(&state_store))?;
     loop {
         let next = machine.meta().position.map_or(0, |last| last.index.saturating_add(1));

@@ -98,7 +98,7 @@ fn storage_options(
     let view = StateStoreOptions {
         overlay_bytes: in_memory(sizes.overlay_bytes),
         overlay_age: sizes.overlay_age,
-        cache_bytes: sizes.view_cache_bytes,
+        cache_bytes: sizes.state_store_cache_bytes,
         max_records_verified_upfront: MAX_RECORDS_CHECKED_AT_STARTUP,
         newest_version: supported_version,
         ..StateStoreOptions::default()
@@ -176,7 +176,7 @@ impl Node {
         let incarnation = data_dir.identity().incarnation;
         let identity = Identity { cluster: options.cluster, id: options.id, incarnation };
         let joined = data_dir.joined().is_set()?;
-        let (wal_options, view_options) =
+        let (wal_options, store_options) =
             storage_options(&options.sizes, joined, options.supported_version, simulated.is_some());
         let wal = match Wal::open(fs.clone(), &data_dir.wal(), wal_options) {
             Err(WalError::Missing { .. }) => return Err(StartError::LogLost(options.id)),
@@ -193,11 +193,11 @@ impl Node {
         let view = match &simulated {
             None => recovery::open_state_store(
                 &data_dir.state_store(),
-                view_options,
+                store_options,
                 bounds,
                 &snapshots,
             ),
-            Some(_) => recovery::open_state_store_in_memory(view_options, bounds, &snapshots),
+            Some(_) => recovery::open_state_store_in_memory(store_options, bounds, &snapshots),
         };
         let view = Arc::new(view?);
         let (machine, applied) =

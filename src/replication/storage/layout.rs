@@ -12,7 +12,7 @@
 //! FROZEN       exists while the server is frozen for a copy, and in that copy ([`super::frozen`])
 //! OUTDATED     exists if the directory was found to be an older copy that lacks entries
 //!              which the node had acknowledged (I7)
-//! wal/ view/ snapshots/
+//! wal/ state/ snapshots/
 //! ```
 //!
 //! The server also keeps `certificate.pem` and `operators.json` here. It can replace both from
@@ -50,7 +50,7 @@ const READY_FILE: &str = "JOINED.ready";
 const OUTDATED_FILE: &str = "OUTDATED";
 /// Name of the marker file that exists while a backup is being restored; see [`super::restoring`].
 pub(super) const RESTORING_FILE: &str = "RESTORING";
-pub(super) const DIRECTORIES: [&str; 3] = ["wal", "view", "snapshots"];
+pub(super) const DIRECTORIES: [&str; 3] = ["wal", "state", "snapshots"];
 /// File names allowed in a data directory that has no `IDENTITY` yet, because its creation was
 /// interrupted or the file system is new.
 const ALLOWED_WITHOUT_IDENTITY: [&str; 5] =
@@ -205,7 +205,7 @@ impl DataDir {
 
     /// Returns the path of the state store directory.
     pub fn state_store(&self) -> PathBuf {
-        self.path.join("view")
+        self.path.join("state")
     }
 
     /// Returns the path of the snapshot directory.

@@ -384,7 +384,7 @@ impl StateStore {
         let inner = Self::new_inner(options, store_dir, engine);
         let shared = Arc::clone(&inner);
         let writer = std::thread::Builder::new()
-            .name("view-writer".to_owned())
+            .name("state-writer".to_owned())
             .spawn(move || shared.run_writer())
             .map_err(StateStoreError::io("start the writer of", Path::new("the state store")))?;
         Ok(Self {

@@ -37,7 +37,7 @@ pub(super) fn run_with_watchdog<T: Send + 'static>(
     let progress = Arc::new(Progress::default());
     let (done, result) = channel();
     let worker_progress = Arc::clone(&progress);
-    std::thread::Builder::new().name("view-check".to_owned()).spawn(move || {
+    std::thread::Builder::new().name("state-check".to_owned()).spawn(move || {
         // The send fails only if the caller has stopped waiting, in which case the process is about
         // to exit.
         drop(done.send(work(&worker_progress)));

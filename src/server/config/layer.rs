@@ -168,8 +168,8 @@ layer! {
         #[arg(id = "storage-overlay-age-ms", long = "storage-overlay-age-ms", env = "HOLDFAST_STORAGE_OVERLAY_AGE_MS")]
         overlay_age_ms: u64,
         /// Size of the state store's caches, in bytes. Default: 67108864 (64 MiB).
-        #[arg(id = "storage-view-cache-bytes", long = "storage-view-cache-bytes", env = "HOLDFAST_STORAGE_VIEW_CACHE_BYTES")]
-        view_cache_bytes: u64,
+        #[arg(id = "storage-state-store-cache-bytes", long = "storage-state-store-cache-bytes", env = "HOLDFAST_STORAGE_STATE_STORE_CACHE_BYTES")]
+        state_store_cache_bytes: u64,
         /// Minimum growth of the WAL between snapshots, in bytes. If the last snapshot is larger,
         /// its size applies instead. Default: 268435456 (256 MiB).
         #[arg(id = "storage-snapshot-floor-bytes", long = "storage-snapshot-floor-bytes", env = "HOLDFAST_STORAGE_SNAPSHOT_FLOOR_BYTES")]

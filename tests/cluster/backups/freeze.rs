@@ -76,7 +76,7 @@ async fn server_freezes_for_a_copy_and_later_resumes_from_that_copy() {
     harness.cluster.stop_node(node).await.unwrap();
     std::fs::remove_dir_all(&data).unwrap();
     copy_dir(&copy.path().join("data"), &data);
-    std::fs::remove_dir_all(data.join("view")).unwrap();
+    std::fs::remove_dir_all(data.join("state")).unwrap();
     harness.cluster.stop_node(last).await.unwrap();
     harness.cluster.spawn_node(node).unwrap();
     harness.wait_for_log(node, "cannot vote until it has caught up with a leader").await;

@@ -136,7 +136,7 @@ async fn state_store_deleted_while_the_server_is_stopped_is_rebuilt() {
     agent.escrow(&escrow, &key, None).await.unwrap();
     for node in [1, 2, 3] {
         harness.cluster.stop_node(node).await.unwrap();
-        let state_store_dir = harness.cluster.node(node).unwrap().data_dir().join("view");
+        let state_store_dir = harness.cluster.node(node).unwrap().data_dir().join("state");
         assert!(state_store_dir.is_dir());
         std::fs::remove_dir_all(state_store_dir).unwrap();
         // The other two servers stay available.

@@ -243,7 +243,7 @@ async fn i5_a_damaged_snapshot_is_not_served_and_a_new_one_is_taken() {
     // If the state store is lost too, the state from the purged entries cannot be recovered.
     harness.cluster.stop_node(victim).await.unwrap();
     delete_snapshots(&data(&harness, victim));
-    std::fs::remove_dir_all(data(&harness, victim).join("view")).unwrap();
+    std::fs::remove_dir_all(data(&harness, victim).join("state")).unwrap();
     harness.cluster.spawn_node(victim).unwrap();
     let (code, last) = harness.wait_for_exit(victim).await;
     assert_eq!(code, Some(1), "{last}");

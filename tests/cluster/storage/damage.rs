@@ -239,7 +239,7 @@ async fn i7_node_on_outdated_data_directory_stops_and_leader_continues() {
 
 /// Returns the path of a file of the state store's engine.
 fn engine_file(data: &Path, name: &str) -> PathBuf {
-    let files = contents(&data.join("view"));
+    let files = contents(&data.join("state"));
     files.into_keys().find(|path| path.ends_with(name)).unwrap()
 }
 
@@ -254,8 +254,8 @@ async fn i3_i4_corrupt_truncated_or_deleted_state_store_is_rebuilt_and_logged() 
     let [db, values] = ["db", "values/00000000"].map(|name| engine_file(&data_dir.data, name));
     let length = std::fs::read(&db).unwrap().len();
 
-    std::fs::remove_dir_all(data_dir.data.join("view")).unwrap();
-    assert_rebuilds(&mut harness, "no view", &["the state store is empty"]).await;
+    std::fs::remove_dir_all(data_dir.data.join("state")).unwrap();
+    assert_rebuilds(&mut harness, "no state store", &["the state store is empty"]).await;
     data_dir.restore();
     std::fs::remove_file(&db).unwrap();
     assert_rebuilds(&mut harness, "no engine file", &discarded).await;
@@ -263,7 +263,7 @@ async fn i3_i4_corrupt_truncated_or_deleted_state_store_is_rebuilt_and_logged() 
     cut(&db, length / 2);
     assert_rebuilds(&mut harness, "a cut engine file", &discarded).await;
     data_dir.restore();
-    flip(&data_dir.data.join("view/CURRENT"), 20);
+    flip(&data_dir.data.join("state/CURRENT"), 20);
     assert_rebuilds(&mut harness, "a bit of the marker", &discarded).await;
     // The same applies after a crash. There are then no checksums from a clean shutdown to compare
     // with, and the engine replays its own log, which panics on some of these corruptions.
@@ -271,16 +271,16 @@ async fn i3_i4_corrupt_truncated_or_deleted_state_store_is_rebuilt_and_logged() 
     harness.cluster.start_node(NODE).await.unwrap();
     escrow(&harness.client(&harness.agent), &harness, 20).await;
     harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
-    harness.wait_for_metric(NODE, "holdfast_view_lag_entries", 0.0).await;
+    harness.wait_for_metric(NODE, "holdfast_state_store_lag_entries", 0.0).await;
     harness.cluster.kill_node(NODE).await.unwrap();
     let killed = RestorableDataDir::of(harness.cluster.node(NODE).unwrap());
     let length = std::fs::read(&db).unwrap().len();
     for at in (0..12).map(|part| length * part / 12 + 64) {
         killed.restore();
         // Without its own snapshot, the engine replays its whole log.
-        for file in contents(&killed.data.join("view")).into_keys() {
+        for file in contents(&killed.data.join("state")).into_keys() {
             if file.file_name().is_some_and(|name| name.to_string_lossy().starts_with("snap.")) {
-                std::fs::remove_file(killed.data.join("view").join(file)).unwrap();
+                std::fs::remove_file(killed.data.join("state").join(file)).unwrap();
             }
         }
         flip(&db, at);

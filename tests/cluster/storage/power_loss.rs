@@ -48,7 +48,7 @@ async fn flushed_state_store_survives_a_power_loss() {
     load.wait_for_writes(40).await;
     drop(load.stop());
     harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
-    harness.wait_for_metric(1, "holdfast_view_overlay_bytes", 0.0).await;
+    harness.wait_for_metric(1, "holdfast_state_store_overlay_bytes", 0.0).await;
     let (applied, before) =
         (harness.metric(1, "holdfast_raft_applied_index").await, harness.log(1));
     harness.mounts[0].power_off();

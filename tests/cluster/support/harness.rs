@@ -64,7 +64,7 @@ fn settings() -> toml::Table {
         election_max_ms = 800
         [storage]
         wal_segment_bytes = 4194304
-        view_cache_bytes = 16777216
+        state_store_cache_bytes = 16777216
     };
     for (_, time) in settings["raft"].as_table_mut().unwrap() {
         *time = toml::Value::Integer(time.as_integer().unwrap() * i64::from(slowdown_factor()));

@@ -23,7 +23,7 @@ impl PeerSnapshot {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let store =
-            StateStore::open(&dir.path().join("view"), StateStoreOptions::default()).unwrap();
+            StateStore::open(&dir.path().join("state"), StateStoreOptions::default()).unwrap();
         let model = MemoryStore::default();
         (0..30).for_each(|index| commit(&store, &model, index));
         let snapshots = Snapshots::open(StdFs, &dir.path().join("snapshots")).unwrap();
@@ -45,7 +45,7 @@ fn disk() -> SimFs {
 /// to its index.
 fn script(fs: &SimFs, other: &PeerSnapshot) -> Vec<u64> {
     let dir = tempfile::tempdir().unwrap();
-    let store = StateStore::open(&dir.path().join("view"), StateStoreOptions::default()).unwrap();
+    let store = StateStore::open(&dir.path().join("state"), StateStoreOptions::default()).unwrap();
     let model = MemoryStore::default();
     let mut published = Vec::new();
     let mut run = || -> Result<(), SnapshotError> {

@@ -55,7 +55,7 @@ impl Node {
     }
 
     fn store(&self) -> PathBuf {
-        self.dir.path().join("view")
+        self.dir.path().join("state")
     }
 }
 
@@ -70,7 +70,11 @@ fn i5_installed_snapshot_equals_the_state_at_its_position() {
     (0..10).for_each(|index| commit(&store, &node.model, index));
     let file = node.snapshots.build(&store).unwrap();
     assert_eq!(file.meta().last, at(9));
-    assert_eq!(store.durable_position().unwrap(), at(9), "published before the view reached it");
+    assert_eq!(
+        store.durable_position().unwrap(),
+        at(9),
+        "published before the state store reached it"
+    );
 
     let other = Node::new();
     let target = other.open(None, 0).unwrap();

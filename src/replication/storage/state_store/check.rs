@@ -77,7 +77,7 @@ impl StateStore {
             give_up(&dir);
             inner.poison(&StoreError::Engine(format!("the state store {why}")));
         };
-        std::thread::Builder::new().name("view-check".to_owned()).spawn(check).map_err(failed)?;
+        std::thread::Builder::new().name("state-check".to_owned()).spawn(check).map_err(failed)?;
         // Nothing is ever sent: the iteration ends once the thread holds the lock.
         is_held.iter().for_each(drop);
         Ok(())

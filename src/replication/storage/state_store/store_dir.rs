@@ -1,10 +1,10 @@
 //! The state store's directory.
 //!
 //! ```text
-//! view/CURRENT      format version and number of the active generation; replaced atomically
-//! view/gen-3/       engine files of generation 3: sled's files, and the value log in values/
-//! view/CLEAN        written by a clean shutdown: each engine file's checksum, and the state digest
-//! view/DOUBT        recovery attempts: one byte for each start that began to verify the state
+//! state/CURRENT      format version and number of the active generation; replaced atomically
+//! state/gen-3/       engine files of generation 3: sled's files, and the value log in values/
+//! state/CLEAN        written by a clean shutdown: each engine file's checksum, and the state digest
+//! state/DOUBT        recovery attempts: one byte for each start that began to verify the state
 //!                   store and did not finish; many bytes if the state store is damaged
 //! ```
 //!

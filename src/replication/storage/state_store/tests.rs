@@ -145,7 +145,7 @@ proptest! {
     #[test]
     fn i3_state_store_behaves_like_the_memory_store(acts in acts()) {
         let dir = tempfile::tempdir().unwrap();
-        let store_dir = dir.path().join("view");
+        let store_dir = dir.path().join("state");
         let mut store = StateStore::open(&store_dir, small()).unwrap();
         let model = MemoryStore::default();
         let mut ranges = [(1_u64, 1_u64); 2];
@@ -202,7 +202,7 @@ proptest! {
 #[test]
 fn i3_frozen_state_is_unaffected_by_later_writes() {
     let dir = tempfile::tempdir().unwrap();
-    let store = Arc::new(StateStore::open(&dir.path().join("view"), small()).unwrap());
+    let store = Arc::new(StateStore::open(&dir.path().join("state"), small()).unwrap());
     let model = MemoryStore::default();
     for index in 0..60 {
         store.commit(with_state_meta(&model, step(index), index)).unwrap();
@@ -244,7 +244,7 @@ fn i3_keys_inserted_during_an_export_need_no_undo_memory() {
 #[test]
 fn i3_commits_wait_at_the_memory_limit_and_resume_below_it() {
     let dir = tempfile::tempdir().unwrap();
-    let store = Arc::new(StateStore::open(&dir.path().join("view"), small()).unwrap());
+    let store = Arc::new(StateStore::open(&dir.path().join("state"), small()).unwrap());
     store.inner.control.lock().held = true;
     store.commit(put(Table::Keys, "a", vec![0; 2 << 20])).unwrap();
     assert!(!store.has_capacity());
@@ -267,7 +267,7 @@ fn i3_commits_wait_at_the_memory_limit_and_resume_below_it() {
 fn i4_verification_detects_a_lost_or_extra_record() {
     for lose in [true, false] {
         let dir = tempfile::tempdir().unwrap();
-        let store = StateStore::open(&dir.path().join("view"), small()).unwrap();
+        let store = StateStore::open(&dir.path().join("state"), small()).unwrap();
         let model = MemoryStore::default();
         for index in 0..10 {
             store.commit(with_state_meta(&model, step(index), index)).unwrap();
@@ -285,7 +285,7 @@ fn i4_verification_detects_a_lost_or_extra_record() {
 #[test]
 fn i8_a_flipped_bit_in_the_files_never_gives_a_wrong_value() {
     let dir = tempfile::tempdir().unwrap();
-    let store_dir = dir.path().join("view");
+    let store_dir = dir.path().join("state");
     let model = MemoryStore::default();
     let store = StateStore::open(&store_dir, small()).unwrap();
     let mut states = vec![model.records()];
@@ -307,7 +307,7 @@ fn i8_a_flipped_bit_in_the_files_never_gives_a_wrong_value() {
         // Omit the clean-shutdown marker in every other round, so that the records themselves are
         // verified.
         let copy = tempfile::tempdir().unwrap();
-        let to = copy.path().join("view");
+        let to = copy.path().join("state");
         for (index, (path, bytes)) in files.iter().zip(&whole).enumerate() {
             if round % 2 == 1 && path.ends_with("CLEAN") {
                 continue;
@@ -349,7 +349,7 @@ fn i8_a_flipped_bit_in_the_files_never_gives_a_wrong_value() {
 #[test]
 fn i8_key_is_found_however_it_entered_the_state_store() {
     let dir = tempfile::tempdir().unwrap();
-    let store_dir = dir.path().join("view");
+    let store_dir = dir.path().join("state");
     let found = |store: &StateStore, n: u16, how: &str| {
         let (key, value) = (plain_key(Table::Keys, n), Bytes::from(format!("{n}")));
         assert_eq!(store.get(Table::Keys, &key).unwrap(), Some(value.clone()), "{n} {how}");
