@@ -62,7 +62,7 @@ fn role_change_waits_for_a_second_administrator_and_is_audited_completely() {
     let details: Vec<_> = proposed.map(|record| record.detail.as_str()).collect();
     let summary = "change 1: change 2 values of the login settings";
     let expected = format!(
-        "{summary}|change 1: oidc.group_claim from \"\" to \"{long}\"|\
+        "{summary}|change 1: oidc.group_claim from \"groups\" to \"{long}\"|\
          change 1: oidc.roles.mine from \"\" to \"administrator\"|{summary}"
     );
     assert_eq!(details.join("|").replace("|... ", ""), expected);
