@@ -5,6 +5,7 @@
 use std::path::Path;
 
 use prost::Message as _;
+use protox::prost_reflect::prost_types::FileDescriptorSet;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let files = [
@@ -40,6 +41,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = std::env::var("OUT_DIR")?;
     #[allow(clippy::disallowed_methods, reason = "a build script's output needs no fsync")]
     std::fs::write(Path::new(&out).join("holdfast.bin"), reflected.encode_to_vec())?;
+    #[allow(clippy::disallowed_methods, reason = "a build script's output needs no fsync")]
+    std::fs::write(Path::new(&out).join("rpcs.rs"), rpc_impls(&descriptors))?;
     tonic_prost_build::configure()
         .btree_map(".")
         .bytes(".")
@@ -63,4 +66,26 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         ])
         .compile_fds(descriptors)?;
     Ok(())
+}
+
+/// Returns the source code that implements the `Rpc` traits for each request of the public API.
+fn rpc_impls(descriptors: &FileDescriptorSet) -> String {
+    let mut code = String::new();
+    let public = descriptors.file.iter().filter(|file| file.package() == "holdfast.v1");
+    for service in public.flat_map(|file| &file.service) {
+        for method in &service.method {
+            let path = format!("/holdfast.v1.{}/{}", service.name(), method.name());
+            let [request, response] = [method.input_type(), method.output_type()]
+                .map(|name| name.trim_start_matches(".holdfast.v1."));
+            let kind = if method.server_streaming() { "StreamingRpc" } else { "UnaryRpc" };
+            code += &format!(
+                "impl crate::Rpc for {request} {{
+                    const PATH: &'static str = {path:?};
+                    type Response = {response};
+                }}
+                impl crate::{kind} for {request} {{}}\n"
+            );
+        }
+    }
+    code
 }

@@ -2,9 +2,25 @@
 
 #![forbid(unsafe_code)]
 
+/// The request message of an RPC of the public API. Each RPC has its own request type, so the type
+/// identifies the RPC.
+pub trait Rpc: prost::Message + Default + 'static {
+    /// The HTTP path of the RPC, such as `/holdfast.v1.AuditService/GetHead`.
+    const PATH: &'static str;
+    /// The response message of the RPC.
+    type Response: prost::Message + Default + 'static;
+}
+
+/// The request of an RPC that has one response.
+pub trait UnaryRpc: Rpc {}
+
+/// The request of an RPC that has a stream of responses.
+pub trait StreamingRpc: Rpc {}
+
 /// The public API.
 pub mod v1 {
     tonic::include_proto!("holdfast.v1");
+    include!(concat!(env!("OUT_DIR"), "/rpcs.rs"));
 
     impl std::fmt::Debug for DiscloseKeyResponse {
         fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

@@ -2,7 +2,6 @@
 
 use holdfast_core::domain::{DenialSubject, DeviceScope, OperatorName, Role};
 use holdfast_proto::v1;
-use holdfast_proto::v1::admin_service_client::AdminServiceClient;
 
 use super::error::ClientError;
 use super::pages::{self, PAGE_SIZE};
@@ -32,12 +31,7 @@ impl Client {
             role: wire::role(role).into(),
             groups: reach.groups().map(ToString::to_string).collect(),
         };
-        let answer = self
-            .call(&message, |channel, request| async move {
-                AdminServiceClient::new(channel).grant_role(request).await
-            })
-            .await?;
-        Ok(answer.changed)
+        Ok(self.call(message).await?.changed)
     }
 
     /// Revokes a role. Returns whether the user had the role.
@@ -50,22 +44,14 @@ impl Client {
             operator: operator.to_string(),
             role: wire::role(role).into(),
         };
-        let answer = self
-            .call(&message, |channel, request| async move {
-                AdminServiceClient::new(channel).revoke_role(request).await
-            })
-            .await?;
-        Ok(answer.changed)
+        Ok(self.call(message).await?.changed)
     }
 
     /// Returns all role grants, following pagination.
     pub async fn grants(&self) -> Result<Vec<v1::Grant>, ClientError> {
         pages::all(|page_token| async move {
             let message = v1::ListGrantsRequest { page_size: PAGE_SIZE, page_token };
-            let page = self.read(&message, |channel, request| async move {
-                AdminServiceClient::new(channel).list_grants(request).await
-            });
-            let page = page.await?;
+            let page = self.read(message).await?;
             Ok((page.grants, page.next_page_token))
         })
         .await
@@ -75,12 +61,7 @@ impl Client {
     /// been repeated. Returns whether the confirmation was still outstanding.
     pub async fn confirm_restore(&self) -> Result<bool, ClientError> {
         let message = v1::ConfirmRestoreRequest { request_id: new_request_id() };
-        let answer = self
-            .call(&message, |channel, request| async move {
-                AdminServiceClient::new(channel).confirm_restore(request).await
-            })
-            .await?;
-        Ok(answer.changed)
+        Ok(self.call(message).await?.changed)
     }
 
     /// Adds an identity or a certificate to the deny-list. Returns whether the entry is new.
@@ -93,12 +74,7 @@ impl Client {
             subject: subject.to_string(),
             reason: reason.to_owned(),
         };
-        let answer = self
-            .call(&message, |channel, request| async move {
-                AdminServiceClient::new(channel).deny_certificate(request).await
-            })
-            .await?;
-        Ok(answer.changed)
+        Ok(self.call(message).await?.changed)
     }
 
     /// Removes an identity or a certificate from the deny-list. Returns whether it was listed.
@@ -107,22 +83,14 @@ impl Client {
             request_id: new_request_id(),
             subject: subject.to_string(),
         };
-        let answer = self
-            .call(&message, |channel, request| async move {
-                AdminServiceClient::new(channel).allow_certificate(request).await
-            })
-            .await?;
-        Ok(answer.changed)
+        Ok(self.call(message).await?.changed)
     }
 
     /// Returns the whole deny-list, following pagination.
     pub async fn denials(&self) -> Result<Vec<v1::Denial>, ClientError> {
         pages::all(|page_token| async move {
             let message = v1::ListDenialsRequest { page_size: PAGE_SIZE, page_token };
-            let page = self.read(&message, |channel, request| async move {
-                AdminServiceClient::new(channel).list_denials(request).await
-            });
-            let page = page.await?;
+            let page = self.read(message).await?;
             Ok((page.denials, page.next_page_token))
         })
         .await

@@ -4,14 +4,14 @@
 //! [`super::chain`] verifies the hash chain from the bytes that were hashed, without trusting what
 //! a server reports about them.
 
+use futures::TryStreamExt as _;
 use holdfast_core::domain::AuditPosition;
 use holdfast_proto::v1;
-use holdfast_proto::v1::audit_service_client::AuditServiceClient;
-use tonic::Streaming;
 
 use super::call::stream_error;
 use super::error::ClientError;
 use super::evidence::Checkpoint;
+use super::rpc::ResponseStream;
 use super::{ChainVerifier, Client};
 use super::{wire, with_causes};
 
@@ -48,7 +48,7 @@ pub struct AuditFilter {
 pub struct AuditListing {
     client: Client,
     request: v1::ListRecordsRequest,
-    stream: Option<Streaming<v1::ListRecordsResponse>>,
+    stream: Option<ResponseStream<v1::ListRecordsResponse>>,
     head: Option<v1::AuditHead>,
     archived: Option<v1::AuditHead>,
     reopens_without_progress: u32,
@@ -91,10 +91,7 @@ impl Client {
 
     /// Returns the head of the audit log: the sequence number and hash of its newest record.
     pub async fn audit_head(&self, stale: bool) -> Result<v1::GetHeadResponse, ClientError> {
-        self.read(&v1::GetHeadRequest { stale }, |channel, request| async move {
-            AuditServiceClient::new(channel).get_head(request).await
-        })
-        .await
+        self.read(v1::GetHeadRequest { stale }).await
     }
 }
 
@@ -149,7 +146,7 @@ impl AuditListing {
                 Some(stream) => stream,
                 None => self.open().await?,
             };
-            match stream.message().await {
+            match stream.try_next().await {
                 Ok(None) => return Ok(None),
                 Ok(Some(page)) => {
                     self.record_progress(&page);
@@ -194,11 +191,7 @@ impl AuditListing {
         }
     }
 
-    async fn open(&self) -> Result<Streaming<v1::ListRecordsResponse>, ClientError> {
-        self.client
-            .read_stream(&self.request, |channel, request| async move {
-                AuditServiceClient::new(channel).list_records(request).await
-            })
-            .await
+    async fn open(&self) -> Result<ResponseStream<v1::ListRecordsResponse>, ClientError> {
+        self.client.read_stream(self.request.clone()).await
     }
 }

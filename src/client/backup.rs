@@ -1,11 +1,11 @@
 //! Backups.
 
+use futures::TryStreamExt as _;
 use holdfast_proto::v1;
-use holdfast_proto::v1::backup_service_client::BackupServiceClient;
-use tonic::Streaming;
 
 use super::call::stream_error;
 use super::error::ClientError;
+use super::rpc::ResponseStream;
 use super::{Client, new_request_id, wire};
 
 /// A backup download in progress: its manifest and the stream of the file's bytes.
@@ -13,7 +13,7 @@ pub struct IncomingBackup {
     client: Client,
     /// The description of the backup.
     pub manifest: v1::BackupManifest,
-    chunks: Streaming<v1::CreateBackupResponse>,
+    chunks: ResponseStream<v1::CreateBackupResponse>,
 }
 
 impl Client {
@@ -21,11 +21,8 @@ impl Client {
     /// resumed.
     pub async fn create_backup(&self) -> Result<IncomingBackup, ClientError> {
         let request = v1::CreateBackupRequest { request_id: new_request_id() };
-        let open = |channel, request| async move {
-            BackupServiceClient::new(channel).create_backup(request).await
-        };
-        let mut pieces = self.read_stream(&request, open).await?;
-        let first = pieces.message().await.map_err(|status| self.read_stream_error(&status))?;
+        let mut pieces = self.read_stream(request).await?;
+        let first = pieces.try_next().await.map_err(|status| self.read_stream_error(&status))?;
         let manifest = wire::present(first.and_then(|first| first.manifest), "manifest")?;
         Ok(IncomingBackup { client: self.clone(), manifest, chunks: pieces })
     }
@@ -33,10 +30,7 @@ impl Client {
     /// Records that the restore of the backup with this file name was rehearsed successfully.
     pub async fn record_rehearsal(&self, backup: String) -> Result<(), ClientError> {
         let message = v1::RecordRehearsalRequest { request_id: new_request_id(), backup };
-        let send = |channel, request| async move {
-            BackupServiceClient::new(channel).record_rehearsal(request).await
-        };
-        self.call(&message, send).await.map(drop)
+        self.call(message).await.map(drop)
     }
 
     /// Converts the status of a broken read-only stream into an error.
@@ -51,8 +45,11 @@ impl Client {
 impl IncomingBackup {
     /// Returns the next bytes of the backup file, or `None` at the end.
     pub async fn next(&mut self) -> Result<Option<bytes::Bytes>, ClientError> {
-        let piece =
-            self.chunks.message().await.map_err(|status| self.client.read_stream_error(&status))?;
+        let piece = self
+            .chunks
+            .try_next()
+            .await
+            .map_err(|status| self.client.read_stream_error(&status))?;
         let cut_off = "the server ended before the backup was complete";
         let piece = piece.ok_or_else(|| ClientError::BadResponse(cut_off.to_owned()))?;
         Ok((!piece.complete).then_some(piece.data))

@@ -10,7 +10,6 @@ mod retry_state;
 use std::future::Future;
 use std::time::Duration;
 
-use futures::FutureExt as _;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::metadata::{Ascii, MetadataValue};
@@ -125,7 +124,7 @@ impl Pool {
     where
         Q: Clone,
         F: Fn(Channel, Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<R>, Status>> + Send,
+        Fut: Future<Output = Result<Response<R>, Status>>,
     {
         let started = Instant::now();
         let end = started.checked_add(timeouts.deadline).unwrap_or(started);
@@ -145,10 +144,7 @@ impl Pool {
             if send_timeout {
                 request.set_timeout(limit);
             }
-            // The box keeps tonic's large future types out of the futures of all callers, which
-            // shortens their compilation.
-            let response = attempt(channel, request).boxed();
-            let failure = match attempt_once(endpoint, limit, response).await {
+            let failure = match attempt_once(endpoint, limit, attempt(channel, request)).await {
                 Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };

@@ -1,7 +1,6 @@
 //! Pending changes. A call that becomes one fails with [`ClientError::is_pending`].
 
 use holdfast_proto::v1;
-use holdfast_proto::v1::change_service_client::ChangeServiceClient;
 
 use super::error::ClientError;
 use super::pages::{self, PAGE_SIZE};
@@ -19,10 +18,7 @@ impl Client {
     pub async fn pending_changes(&self) -> Result<Vec<v1::PendingChange>, ClientError> {
         pages::all(|page_token| async move {
             let message = v1::ListChangesRequest { page_size: PAGE_SIZE, page_token };
-            let page = self.read(&message, |channel, request| async move {
-                ChangeServiceClient::new(channel).list_changes(request).await
-            });
-            let page = page.await?;
+            let page = self.read(message).await?;
             Ok((page.changes, page.next_page_token))
         })
         .await
@@ -34,20 +30,12 @@ impl Client {
     /// Fails if the caller is the proposer.
     pub async fn approve_change(&self, change_id: u64) -> Result<(), ClientError> {
         let message = v1::ApproveChangeRequest { request_id: new_request_id(), change_id };
-        self.call(&message, |channel, request| async move {
-            ChangeServiceClient::new(channel).approve_change(request).await
-        })
-        .await
-        .map(drop)
+        self.call(message).await.map(drop)
     }
 
     /// Cancels a pending administrative change, so that it is never applied.
     pub async fn cancel_change(&self, change_id: u64) -> Result<(), ClientError> {
         let message = v1::CancelChangeRequest { request_id: new_request_id(), change_id };
-        self.call(&message, |channel, request| async move {
-            ChangeServiceClient::new(channel).cancel_change(request).await
-        })
-        .await
-        .map(drop)
+        self.call(message).await.map(drop)
     }
 }

@@ -6,7 +6,6 @@ use bytes::Bytes;
 use holdfast_core::crypto::{RootKey, SigningMaterial};
 use holdfast_core::domain::{Fingerprint, NodeId, OperatorName, ShareSet};
 use holdfast_proto::v1;
-use holdfast_proto::v1::cluster_service_client::ClusterServiceClient;
 use zeroize::Zeroizing;
 
 use super::call::CallTimeouts;
@@ -71,19 +70,13 @@ impl Client {
             root_key,
             share_set,
         };
-        self.call_with(self.membership_change_timeouts(), &message, |channel, request| async move {
-            ClusterServiceClient::new(channel).init_cluster(request).await
-        })
-        .await
+        self.call_with(self.membership_change_timeouts(), message).await
     }
 
     /// Returns the responding node's status. With `all_members`, also returns each member's status
     /// or the reason why it is missing.
     pub async fn status(&self, all_members: bool) -> Result<v1::GetStatusResponse, ClientError> {
-        self.read(&v1::GetStatusRequest { all_members }, |channel, request| async move {
-            ClusterServiceClient::new(channel).get_status(request).await
-        })
-        .await
+        self.read(v1::GetStatusRequest { all_members }).await
     }
 
     /// Has the cluster record that a new server receives the root key and the certificate with this
@@ -103,10 +96,7 @@ impl Client {
             host: host.to_owned(),
             certificate_sha256: Bytes::copy_from_slice(certificate.as_bytes()),
         };
-        self.call(&message, |channel, request| async move {
-            ClusterServiceClient::new(channel).admit_node(request).await
-        })
-        .await
+        self.call(message).await
     }
 
     /// Adds a learner: a node that receives the log but does not vote.
@@ -118,10 +108,7 @@ impl Client {
         node: v1::NodeSpec,
     ) -> Result<v1::AddLearnerResponse, ClientError> {
         let message = v1::AddLearnerRequest { request_id: new_request_id(), node: Some(node) };
-        self.call_with(self.membership_change_timeouts(), &message, |channel, request| async move {
-            ClusterServiceClient::new(channel).add_learner(request).await
-        })
-        .await
+        self.call_with(self.membership_change_timeouts(), message).await
     }
 
     /// Promotes a learner to a voter.
@@ -130,19 +117,13 @@ impl Client {
     /// Fails if the node has not caught up.
     pub async fn promote(&self, node: NodeId) -> Result<v1::PromoteNodeResponse, ClientError> {
         let message = v1::PromoteNodeRequest { request_id: new_request_id(), node_id: node.get() };
-        self.call_with(self.membership_change_timeouts(), &message, |channel, request| async move {
-            ClusterServiceClient::new(channel).promote_node(request).await
-        })
-        .await
+        self.call_with(self.membership_change_timeouts(), message).await
     }
 
     /// Removes a node from the cluster permanently.
     pub async fn remove_node(&self, node: NodeId) -> Result<v1::RemoveNodeResponse, ClientError> {
         let message = v1::RemoveNodeRequest { request_id: new_request_id(), node_id: node.get() };
-        self.call_with(self.membership_change_timeouts(), &message, |channel, request| async move {
-            ClusterServiceClient::new(channel).remove_node(request).await
-        })
-        .await
+        self.call_with(self.membership_change_timeouts(), message).await
     }
 
     /// Transfers leadership to `to`, or to the most up-to-date voter if `to` is `None`. Returns the
@@ -155,11 +136,7 @@ impl Client {
         // A transfer waits only for an election, so the caller's own deadline applies.
         let deadline = self.timeouts().deadline;
         let timeouts = CallTimeouts { deadline, attempt: deadline };
-        let answer = self
-            .call_with(timeouts, &message, |channel, request| async move {
-                ClusterServiceClient::new(channel).transfer_leadership(request).await
-            })
-            .await?;
+        let answer = self.call_with(timeouts, message).await?;
         Ok(NodeId::new(answer.leader_id))
     }
 }

@@ -2,8 +2,6 @@
 
 use holdfast_core::domain::{DeviceId, ExemptionSubject};
 use holdfast_proto::v1;
-use holdfast_proto::v1::compliance_service_client::ComplianceServiceClient;
-use holdfast_proto::v1::policy_service_client::PolicyServiceClient;
 
 use super::error::ClientError;
 use super::pages::{self, PAGE_SIZE};
@@ -20,10 +18,7 @@ impl Client {
         if report.request_id.is_empty() {
             report.request_id = new_request_id();
         }
-        self.call(&report, |channel, request| async move {
-            ComplianceServiceClient::new(channel).report_compliance(request).await
-        })
-        .await
+        self.call(report).await
     }
 
     /// Confirms that the calling device's last report is still accurate. `digest` is the one in the
@@ -34,10 +29,7 @@ impl Client {
         digest: u64,
     ) -> Result<Option<v1::ReportComplianceResponse>, ClientError> {
         let message = v1::CheckInRequest { device_id: device_id.to_owned(), digest };
-        let checked_in = self.call(&message, |channel, request| async move {
-            ComplianceServiceClient::new(channel).check_in(request).await
-        });
-        Ok(checked_in.await?.response)
+        Ok(self.call(message).await?.response)
     }
 
     /// Sets the compliance policy, replacing version `replaces` (0 if there is none yet). Returns
@@ -55,12 +47,7 @@ impl Client {
             replaces,
             policy: policy.to_owned(),
         };
-        let answer = self
-            .call(&message, |channel, request| async move {
-                PolicyServiceClient::new(channel).set_compliance_policy(request).await
-            })
-            .await?;
-        Ok(answer.changed)
+        Ok(self.call(message).await?.changed)
     }
 
     /// Returns the retained versions of the compliance policy, newest first, or only the newest.
@@ -72,10 +59,7 @@ impl Client {
         let page_size = if latest_only { 1 } else { PAGE_SIZE };
         pages::all(|page_token| async move {
             let message = v1::ListCompliancePoliciesRequest { page_size, page_token };
-            let page = self.read(&message, |channel, request| async move {
-                PolicyServiceClient::new(channel).list_compliance_policies(request).await
-            });
-            let page = page.await?;
+            let page = self.read(message).await?;
             let next = if latest_only { String::new() } else { page.next_page_token };
             Ok((page.policies, next))
         })
@@ -97,12 +81,7 @@ impl Client {
             device_id: device.map(|device| device.to_string()).unwrap_or_default(),
             reason: reason.to_owned(),
         };
-        let answer = self
-            .call(&message, |channel, request| async move {
-                PolicyServiceClient::new(channel).request_exemption(request).await
-            })
-            .await?;
-        Ok(answer.changed)
+        Ok(self.call(message).await?.changed)
     }
 
     /// Approves an exemption from the compliance policy for `days` days, or denies it if `days` is
@@ -123,20 +102,14 @@ impl Client {
             days: days.unwrap_or_default(),
             reason: reason.to_owned(),
         };
-        let answer = self.call(&message, |channel, request| async move {
-            PolicyServiceClient::new(channel).decide_exemption(request).await
-        });
-        answer.await.map(drop)
+        self.call(message).await.map(drop)
     }
 
     /// Returns all exemptions from the compliance policy, ordered by user.
     pub async fn exemptions(&self) -> Result<Vec<v1::Exemption>, ClientError> {
         pages::all(|page_token| async move {
             let message = v1::ListExemptionsRequest { page_size: PAGE_SIZE, page_token };
-            let page = self.read(&message, |channel, request| async move {
-                PolicyServiceClient::new(channel).list_exemptions(request).await
-            });
-            let page = page.await?;
+            let page = self.read(message).await?;
             Ok((page.exemptions, page.next_page_token))
         })
         .await

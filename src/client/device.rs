@@ -2,7 +2,6 @@
 
 use holdfast_core::domain::DeviceId;
 use holdfast_proto::v1;
-use holdfast_proto::v1::device_service_client::DeviceServiceClient;
 
 use super::error::ClientError;
 use super::evidence::DeviceEvidence;
@@ -14,9 +13,7 @@ impl Client {
     pub async fn device_evidence(&self, device: DeviceId) -> Result<DeviceEvidence, ClientError> {
         let (request_id, device_id) = (new_request_id(), device.to_string());
         let message = v1::GetDeviceEvidenceRequest { request_id, device_id };
-        let response = self.read(&message, |channel, request| async move {
-            DeviceServiceClient::new(channel).get_device_evidence(request).await
-        });
+        let response = self.read(message);
         DeviceEvidence::from_message(device, response.await?)
             .map_err(|error| ClientError::BadResponse(error.to_string()))
     }
@@ -28,11 +25,7 @@ impl Client {
             device_id: device.to_string(),
             reason: reason.to_owned(),
         };
-        self.call(&message, |channel, request| async move {
-            DeviceServiceClient::new(channel).retire_device(request).await
-        })
-        .await
-        .map(drop)
+        self.call(message).await.map(drop)
     }
 
     /// Marks a device as lost: its agent is refused, and each disclosure needs an approval.
@@ -46,11 +39,7 @@ impl Client {
             device_id: device.to_string(),
             reason: reason.to_owned(),
         };
-        self.call(&message, |channel, request| async move {
-            DeviceServiceClient::new(channel).mark_device_lost(request).await
-        })
-        .await
-        .map(drop)
+        self.call(message).await.map(drop)
     }
 
     /// Proposes to remove the lost mark of a device, and to rotate its keys.
@@ -67,11 +56,7 @@ impl Client {
             device_id: device.to_string(),
             reason: reason.to_owned(),
         };
-        self.call(&message, |channel, request| async move {
-            DeviceServiceClient::new(channel).mark_device_found(request).await
-        })
-        .await
-        .map(drop)
+        self.call(message).await.map(drop)
     }
 
     /// Places a device under a legal hold, which blocks self-service, erasure and deletion.
@@ -81,11 +66,7 @@ impl Client {
             device_id: device.to_string(),
             reason: reason.to_owned(),
         };
-        self.call(&message, |channel, request| async move {
-            DeviceServiceClient::new(channel).place_hold(request).await
-        })
-        .await
-        .map(drop)
+        self.call(message).await.map(drop)
     }
 
     /// Proposes to lift the legal hold of a device.
@@ -98,10 +79,6 @@ impl Client {
             device_id: device.to_string(),
             reason: reason.to_owned(),
         };
-        self.call(&message, |channel, request| async move {
-            DeviceServiceClient::new(channel).lift_hold(request).await
-        })
-        .await
-        .map(drop)
+        self.call(message).await.map(drop)
     }
 }

@@ -6,7 +6,6 @@ use holdfast_core::domain::{
     ApprovalId, DisclosurePolicy, KeyVersion, ProtectorId, Reason, Text, User,
 };
 use holdfast_proto::v1;
-use holdfast_proto::v1::disclosure_service_client::DisclosureServiceClient;
 
 use super::error::ClientError;
 use super::pages::{self, PAGE_SIZE};
@@ -42,10 +41,7 @@ impl Client {
             user: approval.user.as_ref().map(wire::user),
             ticket: approval.ticket.as_str().to_owned(),
         };
-        self.call(&message, |channel, request| async move {
-            DisclosureServiceClient::new(channel).request_approval(request).await
-        })
-        .await
+        self.call(message).await
     }
 
     /// Approves or denies another user's request to disclose a key. Returns the approval's expiry
@@ -65,22 +61,14 @@ impl Client {
             approve,
             reason: reason.to_owned(),
         };
-        let answer = self
-            .call(&message, |channel, request| async move {
-                DisclosureServiceClient::new(channel).decide_approval(request).await
-            })
-            .await?;
-        Ok(answer.expires_at_ms)
+        Ok(self.call(message).await?.expires_at_ms)
     }
 
     /// Returns all retained requests for approval to disclose a key, following pagination.
     pub async fn approvals(&self) -> Result<Vec<v1::Approval>, ClientError> {
         pages::all(|page_token| async move {
             let message = v1::ListApprovalsRequest { page_size: PAGE_SIZE, page_token };
-            let page = self.read(&message, |channel, request| async move {
-                DisclosureServiceClient::new(channel).list_approvals(request).await
-            });
-            let page = page.await?;
+            let page = self.read(message).await?;
             Ok((page.approvals, page.next_page_token))
         })
         .await
@@ -88,10 +76,7 @@ impl Client {
 
     /// Returns the current disclosure policy and whether quotas are lifted.
     pub async fn disclosure_status(&self) -> Result<v1::GetDisclosureStatusResponse, ClientError> {
-        self.read(&v1::GetDisclosureStatusRequest {}, |channel, request| async move {
-            DisclosureServiceClient::new(channel).get_disclosure_status(request).await
-        })
-        .await
+        self.read(v1::GetDisclosureStatusRequest {}).await
     }
 
     /// Sets the disclosure policy, replacing revision `revision`. Returns whether the policy
@@ -109,12 +94,7 @@ impl Client {
             revision,
             policy: Some(wire::disclosure_policy(policy)),
         };
-        let answer = self
-            .call(&message, |channel, request| async move {
-                DisclosureServiceClient::new(channel).set_disclosure_policy(request).await
-            })
-            .await?;
-        Ok(answer.changed)
+        Ok(self.call(message).await?.changed)
     }
 
     /// Proposes a mass recovery, which lifts the disclosure quotas for `duration`. Returns the
@@ -129,12 +109,7 @@ impl Client {
             duration_ms: u64::try_from(duration.as_millis()).unwrap_or(u64::MAX),
             reason: reason.to_owned(),
         };
-        let answer = self
-            .call(&message, |channel, request| async move {
-                DisclosureServiceClient::new(channel).propose_mass_recovery(request).await
-            })
-            .await?;
-        Ok(answer.number)
+        Ok(self.call(message).await?.number)
     }
 
     /// Confirms another administrator's mass recovery proposal. Returns the time until which the
@@ -144,21 +119,12 @@ impl Client {
     /// Fails if the caller is the proposer.
     pub async fn confirm_mass_recovery(&self, number: u64) -> Result<u64, ClientError> {
         let message = v1::ConfirmMassRecoveryRequest { request_id: new_request_id(), number };
-        let answer = self
-            .call(&message, |channel, request| async move {
-                DisclosureServiceClient::new(channel).confirm_mass_recovery(request).await
-            })
-            .await?;
-        Ok(answer.until_ms)
+        Ok(self.call(message).await?.until_ms)
     }
 
     /// Ends a mass recovery early, or withdraws a proposal.
     pub async fn end_mass_recovery(&self, number: u64) -> Result<(), ClientError> {
         let message = v1::EndMassRecoveryRequest { request_id: new_request_id(), number };
-        self.call(&message, |channel, request| async move {
-            DisclosureServiceClient::new(channel).end_mass_recovery(request).await
-        })
-        .await
-        .map(drop)
+        self.call(message).await.map(drop)
     }
 }

@@ -8,8 +8,6 @@ use holdfast_core::domain::{
     Actor, DeviceId, Fingerprint, RequestId, TokenBinding, TokenId, limits,
 };
 use holdfast_proto::v1;
-use holdfast_proto::v1::certificate_service_client::CertificateServiceClient;
-use holdfast_proto::v1::enrolment_service_client::EnrolmentServiceClient;
 use sha2::{Digest as _, Sha256};
 
 use super::error::ClientError;
@@ -58,11 +56,7 @@ impl Client {
     /// Obtains the key that decrypts the calling user's certificate for the current period.
     pub async fn renewal_key(&self) -> Result<RenewalKey, ClientError> {
         let message = v1::GetRenewalKeyRequest { request_id: new_request_id() };
-        let answer = self
-            .call(&message, |channel, request| async move {
-                CertificateServiceClient::new(channel).get_renewal_key(request).await
-            })
-            .await?;
+        let answer = self.call(message).await?;
         RenewalKey::from_parts(answer.period, &answer.key)
             .ok_or_else(|| ClientError::BadResponse("key must have 32 bytes".to_owned()))
     }
@@ -88,11 +82,7 @@ impl Client {
             token: token.expose_text().to_string(),
             csr: key.csr(None)?.into(),
         };
-        let answer = self
-            .call(&message, |channel, request| async move {
-                EnrolmentServiceClient::new(channel).enrol(request).await
-            })
-            .await?;
+        let answer = self.call(message).await?;
         let v1::EnrolResponse { chain, not_after_ms: _, again, position: _ } = answer;
         let not_after_ms = check(&chain, device, key)?;
         Ok(NewCertificate { chain, not_after_ms, re_enrolled: again })
@@ -133,11 +123,7 @@ impl Client {
             signature: expired_key.sign_renewal(old, &csr)?.into(),
             csr: csr.into(),
         };
-        let answer = self
-            .call(&message, |channel, request| async move {
-                EnrolmentServiceClient::new(channel).renew_expired_certificate(request).await
-            })
-            .await?;
+        let answer = self.call(message).await?;
         let not_after_ms = check(&answer.chain, device, key)?;
         Ok(NewCertificate { chain: answer.chain, not_after_ms, re_enrolled: false })
     }
@@ -167,11 +153,7 @@ impl Client {
         let request_id = derived_id(old.as_bytes(), key);
         let csr = key.csr(None)?.into();
         let message = v1::RenewCertificateRequest { request_id, csr, device_id };
-        let answer = self
-            .call(&message, |channel, request| async move {
-                CertificateServiceClient::new(channel).renew_certificate(request).await
-            })
-            .await?;
+        let answer = self.call(message).await?;
         let v1::RenewCertificateResponse { chain, not_after_ms: _, position: _ } = answer;
         let not_after_ms = check(&chain, device, key)?;
         Ok(NewCertificate { chain, not_after_ms, re_enrolled: false })
@@ -183,23 +165,14 @@ impl Client {
     /// Fails if the number is not the next in sequence.
     pub async fn create_agent_ca(&self, number: u32) -> Result<v1::AgentCa, ClientError> {
         let message = v1::CreateAgentCaRequest { request_id: new_request_id(), number };
-        let answer = self
-            .call(&message, |channel, request| async move {
-                CertificateServiceClient::new(channel).create_agent_ca(request).await
-            })
-            .await?;
+        let answer = self.call(message).await?;
         answer.ca.ok_or_else(|| ClientError::BadResponse("ca is missing".to_owned()))
     }
 
     /// Returns the device CAs, oldest first.
     pub async fn agent_cas(&self) -> Result<Vec<v1::AgentCa>, ClientError> {
         let message = v1::ListAgentCasRequest {};
-        let answer = self
-            .read(&message, |channel, request| async move {
-                CertificateServiceClient::new(channel).list_agent_cas(request).await
-            })
-            .await?;
-        Ok(answer.cas)
+        Ok(self.read(message).await?.cas)
     }
 
     /// Issues an enrolment token without sending its secret. The set-up file gets this client's
@@ -219,11 +192,7 @@ impl Client {
             ttl_ms: u64::try_from(new.ttl.as_millis()).unwrap_or(u64::MAX),
             binding: Some(binding),
         };
-        let answer = self
-            .call(&message, |channel, request| async move {
-                CertificateServiceClient::new(channel).issue_token(request).await
-            })
-            .await?;
+        let answer = self.call(message).await?;
         let setup = SetupFile::new(new.token, &self.inner.anchors, &answer)
             .map_err(|error| ClientError::BadResponse(error.to_string()))?;
         Ok(IssuedToken { setup, expires_at_ms: answer.expires_at_ms })
@@ -233,22 +202,14 @@ impl Client {
     pub async fn revoke_token(&self, token: TokenId) -> Result<bool, ClientError> {
         let message =
             v1::RevokeTokenRequest { request_id: new_request_id(), token_id: token.to_string() };
-        let answer = self
-            .call(&message, |channel, request| async move {
-                CertificateServiceClient::new(channel).revoke_token(request).await
-            })
-            .await?;
-        Ok(answer.changed)
+        Ok(self.call(message).await?.changed)
     }
 
     /// Returns all enrolment tokens, following pagination.
     pub async fn tokens(&self) -> Result<Vec<v1::EnrolmentToken>, ClientError> {
         pages::all(|page_token| async move {
             let message = v1::ListTokensRequest { page_size: PAGE_SIZE, page_token };
-            let page = self.read(&message, |channel, request| async move {
-                CertificateServiceClient::new(channel).list_tokens(request).await
-            });
-            let page = page.await?;
+            let page = self.read(message).await?;
             Ok((page.tokens, page.next_page_token))
         })
         .await

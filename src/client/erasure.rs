@@ -2,7 +2,6 @@
 
 use holdfast_core::domain::{Actor, User};
 use holdfast_proto::v1;
-use holdfast_proto::v1::erasure_service_client::ErasureServiceClient;
 
 use super::error::ClientError;
 use super::{Client, new_request_id};
@@ -25,18 +24,11 @@ impl Client {
             logins: logins.iter().map(ToString::to_string).collect(),
             reason: reason.to_owned(),
         };
-        self.call(&message, |channel, request| async move {
-            ErasureServiceClient::new(channel).erase_user(request).await
-        })
-        .await
-        .map(drop)
+        self.call(message).await.map(drop)
     }
 
     /// Returns the last 100 erasures with their progress, oldest first.
     pub async fn erasures(&self) -> Result<Vec<v1::Erasure>, ClientError> {
-        let answer = self.read(&v1::ListErasuresRequest {}, |channel, request| async move {
-            ErasureServiceClient::new(channel).list_erasures(request).await
-        });
-        Ok(answer.await?.erasures)
+        Ok(self.read(v1::ListErasuresRequest {}).await?.erasures)
     }
 }

@@ -13,7 +13,6 @@ use holdfast_core::domain::{
     ProtectorKind, RecoveryKey, RequestId, Sealed, Text, User, VolumeId, VolumeKind, sealed_digest,
 };
 use holdfast_proto::v1;
-use holdfast_proto::v1::escrow_service_client::EscrowServiceClient;
 
 use super::error::ClientError;
 use super::receipt::{ExpectedReceipt, Receipt};
@@ -243,11 +242,7 @@ impl Client {
 
     /// Fetches and verifies the current escrow key, replacing the cached one.
     pub async fn refresh_escrow_key(&self) -> Result<EscrowKey, ClientError> {
-        let answer = self
-            .read(&v1::GetEscrowKeyRequest {}, |channel, request| async move {
-                EscrowServiceClient::new(channel).get_escrow_key(request).await
-            })
-            .await?;
+        let answer = self.read(v1::GetEscrowKeyRequest {}).await?;
         let key = self.verify_escrow_key(&answer)?;
         *self.inner.escrow_key.lock() = Some(key.clone());
         Ok(key)
@@ -306,11 +301,7 @@ impl Client {
     /// # Errors
     /// Fails if the receipt does not verify.
     pub async fn send(&self, sealed: &SealedEscrow) -> Result<Receipt, ClientError> {
-        let answer = self
-            .call(sealed.message(), |channel, request| async move {
-                EscrowServiceClient::new(channel).escrow_recovery_key(request).await
-            })
-            .await?;
+        let answer = self.call(sealed.message().clone()).await?;
         let receipt = wire::present(answer.receipt, "receipt")?;
         let verifier = self.verifier(sealed.cluster());
         Receipt::check(receipt, sealed.expected(), &verifier, self.inner.clock.now())

@@ -2,7 +2,6 @@
 
 use holdfast_core::domain::{DeviceId, GroupName, SearchTerm, VolumeId};
 use holdfast_proto::v1;
-use holdfast_proto::v1::admin_service_client::AdminServiceClient;
 
 use super::error::ClientError;
 use super::pages;
@@ -20,12 +19,7 @@ impl Client {
             device_id: device.to_string(),
             group: group.to_string(),
         };
-        let answer = self
-            .call(&message, |channel, request| async move {
-                AdminServiceClient::new(channel).add_device_to_group(request).await
-            })
-            .await?;
-        Ok(answer.changed)
+        Ok(self.call(message).await?.changed)
     }
 
     /// Removes a device from a group. Returns whether it was a member.
@@ -39,12 +33,7 @@ impl Client {
             device_id: device.to_string(),
             group: group.to_string(),
         };
-        let answer = self
-            .call(&message, |channel, request| async move {
-                AdminServiceClient::new(channel).remove_device_from_group(request).await
-            })
-            .await?;
-        Ok(answer.changed)
+        Ok(self.call(message).await?.changed)
     }
 
     /// Orders a device to rotate the recovery key of one volume, or of all volumes. Returns whether
@@ -59,12 +48,7 @@ impl Client {
             device_id: device.to_string(),
             volume_id: volume.map(|volume| volume.to_string()).unwrap_or_default(),
         };
-        let answer = self
-            .call(&message, |channel, request| async move {
-                AdminServiceClient::new(channel).order_rotation(request).await
-            })
-            .await?;
-        Ok(answer.changed)
+        Ok(self.call(message).await?.changed)
     }
 
     /// Returns the imported devices that are known only by host name, each paired with a reporting
@@ -72,10 +56,7 @@ impl Client {
     pub async fn host_name_matches(&self) -> Result<Vec<v1::Namesake>, ClientError> {
         pages::all(|page_token| async move {
             let message = v1::ListNamesakesRequest { page_size: 0, page_token };
-            let page = self.read(&message, |channel, request| async move {
-                AdminServiceClient::new(channel).list_namesakes(request).await
-            });
-            let page = page.await?;
+            let page = self.read(message).await?;
             Ok((page.namesakes, page.next_page_token))
         })
         .await
@@ -84,12 +65,7 @@ impl Client {
     /// Returns a device's groups in ascending order.
     pub async fn device_groups(&self, device: DeviceId) -> Result<Vec<String>, ClientError> {
         let message = v1::ListDeviceGroupsRequest { device_id: device.to_string() };
-        let answer = self
-            .read(&message, |channel, request| async move {
-                AdminServiceClient::new(channel).list_device_groups(request).await
-            })
-            .await?;
-        Ok(answer.groups)
+        Ok(self.read(message).await?.groups)
     }
 
     /// Returns a device and its volumes. With `stale`, the called node serves its local state
@@ -100,10 +76,7 @@ impl Client {
         stale: bool,
     ) -> Result<v1::GetDeviceResponse, ClientError> {
         let message = v1::GetDeviceRequest { device_id: device.to_string(), stale };
-        self.read(&message, |channel, request| async move {
-            AdminServiceClient::new(channel).get_device(request).await
-        })
-        .await
+        self.read(message).await
     }
 
     /// Returns a page of the devices in the caller's scope. `page_token` is empty for the first
@@ -139,9 +112,6 @@ impl Client {
         &self,
         message: v1::ListDevicesRequest,
     ) -> Result<v1::ListDevicesResponse, ClientError> {
-        self.read(&message, |channel, request| async move {
-            AdminServiceClient::new(channel).list_devices(request).await
-        })
-        .await
+        self.read(message).await
     }
 }

@@ -7,8 +7,6 @@ use holdfast_core::domain::{
     DeviceId, KeyVersion, ProtectorId, RecoveryKey, Text, Timestamp, VolumeId, VolumeKind, limits,
 };
 use holdfast_proto::v1;
-use holdfast_proto::v1::cluster_service_client::ClusterServiceClient;
-use holdfast_proto::v1::escrow_service_client::EscrowServiceClient;
 use prost::Message as _;
 use zeroize::Zeroizing;
 
@@ -97,12 +95,10 @@ impl Client {
             sealed.await.map_err(|error| ClientError::BadResponse(error.to_string()))??;
         let mut outcomes = Vec::with_capacity(sealed.len());
         for keys in into_batches(sealed) {
+            let count = keys.len();
             let message = v1::ImportKeysRequest { keys, dry_run };
-            let answer = self.call(&message, |channel, request| async move {
-                EscrowServiceClient::new(channel).import_keys(request).await
-            });
-            let answer = answer.await?;
-            if answer.outcomes.len() != message.keys.len() {
+            let answer = self.call(message).await?;
+            if answer.outcomes.len() != count {
                 return Err(ClientError::BadResponse(
                     "the number of import outcomes differs from the number of keys".to_owned(),
                 ));
@@ -125,10 +121,7 @@ impl Client {
         for ids in ids.chunks(limits::MAX_IMPORTED_KEYS) {
             let protector_ids = ids.iter().map(ToString::to_string).collect();
             let message = v1::ListMissingImportsRequest { protector_ids };
-            let answer = self.read(&message, |channel, request| async move {
-                EscrowServiceClient::new(channel).list_missing_imports(request).await
-            });
-            let answer = answer.await?;
+            let answer = self.read(message).await?;
             missing.unknown.extend(parse(&answer.unknown_ids)?);
             missing.escrowed.extend(parse(&answer.escrowed_ids)?);
         }
@@ -138,19 +131,13 @@ impl Client {
     /// Reports the result of a pass of `holdfast sync`.
     pub async fn report_sync(&self, report: v1::SyncReport) -> Result<(), ClientError> {
         let message = v1::ReportSyncRequest { request_id: new_request_id(), report: Some(report) };
-        let answer = self.call(&message, |channel, request| async move {
-            ClusterServiceClient::new(channel).report_sync(request).await
-        });
-        answer.await.map(drop)
+        self.call(message).await.map(drop)
     }
 
     /// Removes the statuses of a sync source.
     pub async fn forget_sync(&self, source: String) -> Result<(), ClientError> {
         let message = v1::ForgetSyncRequest { request_id: new_request_id(), source };
-        let answer = self.call(&message, |channel, request| async move {
-            ClusterServiceClient::new(channel).forget_sync(request).await
-        });
-        answer.await.map(drop)
+        self.call(message).await.map(drop)
     }
 }
 

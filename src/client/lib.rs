@@ -41,6 +41,7 @@ mod receipt;
 mod recovery;
 mod report;
 mod retention;
+pub mod rpc;
 mod settings;
 pub mod setup_file;
 mod tunnel;
@@ -48,12 +49,13 @@ mod users;
 pub mod views;
 pub mod wire;
 
-use std::future::Future;
 use std::sync::Arc;
 
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use holdfast_proto::{StreamingRpc, UnaryRpc};
 use parking_lot::Mutex;
-use tonic::transport::Channel;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Status, Streaming};
 use uuid::Uuid;
 
 pub use address::Address;
@@ -80,6 +82,7 @@ use holdfast_core::tls::{Identity, TlsError, client_config};
 
 use call::{CallTimeouts, Pool};
 use endpoint::Endpoint;
+use rpc::{OutgoingMessage, ResponseStream};
 
 /// A gRPC client of a Holdfast cluster, with retries and failover. Clones share the connection and
 /// cached state.
@@ -175,53 +178,65 @@ impl Client {
     }
 
     /// Makes a unary gRPC call with retries and failover, under the client's configured timeouts.
-    async fn call<Q, R, F, Fut>(&self, message: &Q, attempt: F) -> Result<R, ClientError>
-    where
-        Q: Clone,
-        F: Fn(Channel, Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<R>, Status>> + Send,
-    {
-        self.call_with(self.timeouts(), message, attempt).await
+    async fn call<Q: UnaryRpc>(&self, request: Q) -> Result<Q::Response, ClientError> {
+        decode_response(self.unary(self.timeouts(), Q::PATH, OutgoingMessage::new(request)).await)
+    }
+
+    /// Makes a unary gRPC call with retries and failover, under the given timeouts.
+    async fn call_with<Q: UnaryRpc>(
+        &self,
+        timeouts: CallTimeouts,
+        request: Q,
+    ) -> Result<Q::Response, ClientError> {
+        decode_response(self.unary(timeouts, Q::PATH, OutgoingMessage::new(request)).await)
     }
 
     /// Makes a read-only call. Its errors never report an unknown outcome, because it does not
     /// matter whether a server executed the read.
-    async fn read<Q, R, F, Fut>(&self, message: &Q, attempt: F) -> Result<R, ClientError>
-    where
-        Q: Clone,
-        F: Fn(Channel, Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<R>, Status>> + Send,
-    {
-        self.call(message, attempt).await.map_err(ClientError::for_read_only_call)
-    }
-
-    async fn call_with<Q, R, F, Fut>(
-        &self,
-        timeouts: CallTimeouts,
-        message: &Q,
-        attempt: F,
-    ) -> Result<R, ClientError>
-    where
-        Q: Clone,
-        F: Fn(Channel, Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<R>, Status>> + Send,
-    {
-        self.pool().call(timeouts, message, true, attempt).await
+    async fn read<Q: UnaryRpc>(&self, request: Q) -> Result<Q::Response, ClientError> {
+        let response = self.unary(self.timeouts(), Q::PATH, OutgoingMessage::new(request)).await;
+        decode_response(response.map_err(ClientError::for_read_only_call))
     }
 
     /// Opens a read-only gRPC response stream, with retries and failover. The timeout applies only
     /// to opening the stream.
-    async fn read_stream<Q, R, F, Fut>(
+    async fn read_stream<Q: StreamingRpc>(
         &self,
-        message: &Q,
-        attempt: F,
-    ) -> Result<Streaming<R>, ClientError>
-    where
-        Q: Clone,
-        F: Fn(Channel, Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<Streaming<R>>, Status>> + Send,
-    {
-        let opened = self.pool().call(self.timeouts(), message, false, attempt).await;
-        opened.map_err(ClientError::for_read_only_call)
+        request: Q,
+    ) -> Result<ResponseStream<Q::Response>, ClientError> {
+        let opened = self.server_streaming(Q::PATH, OutgoingMessage::new(request)).await;
+        Ok(opened.map_err(ClientError::for_read_only_call)?.into())
     }
+
+    /// Runs the retry loop of a unary call. The future is boxed because the body of an `async fn`
+    /// would be compiled again in every crate that awaits it.
+    fn unary(
+        &self,
+        timeouts: CallTimeouts,
+        path: &'static str,
+        message: OutgoingMessage,
+    ) -> BoxFuture<'_, Result<Bytes, ClientError>> {
+        let attempt = move |channel, request| rpc::unary(channel, path, request);
+        Box::pin(async move { self.pool().call(timeouts, &message, true, attempt).await })
+    }
+
+    /// Runs the retry loop that opens a response stream. The future is boxed as in [`Self::unary`].
+    fn server_streaming(
+        &self,
+        path: &'static str,
+        message: OutgoingMessage,
+    ) -> BoxFuture<'_, Result<Streaming<Bytes>, ClientError>> {
+        let attempt = move |channel, request| rpc::server_streaming(channel, path, request);
+        Box::pin(async move { self.pool().call(self.timeouts(), &message, false, attempt).await })
+    }
+}
+
+fn decode_response<M: prost::Message + Default>(
+    response: Result<Bytes, ClientError>,
+) -> Result<M, ClientError> {
+    rpc::decode(response?).map_err(malformed_response)
+}
+
+fn malformed_response(status: Status) -> ClientError {
+    ClientError::Refused(Refusal::from_status(&status))
 }

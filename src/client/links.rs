@@ -2,7 +2,6 @@
 
 use holdfast_core::domain::{DeviceId, VolumeId};
 use holdfast_proto::v1;
-use holdfast_proto::v1::device_service_client::DeviceServiceClient;
 
 use super::error::ClientError;
 use super::{Client, new_request_id};
@@ -18,10 +17,7 @@ impl Client {
             old_device_id: old.to_string(),
             new_device_id: new.to_string(),
         };
-        let answer = self.call(&message, |channel, request| async move {
-            DeviceServiceClient::new(channel).merge_device(request).await
-        });
-        answer.await.map(drop)
+        self.call(message).await.map(drop)
     }
 
     /// Proposes to undo the merge of the device record `old`.
@@ -31,10 +27,7 @@ impl Client {
     pub async fn unmerge_device(&self, old: DeviceId) -> Result<(), ClientError> {
         let old_device_id = old.to_string();
         let message = v1::UnmergeDeviceRequest { request_id: new_request_id(), old_device_id };
-        let answer = self.call(&message, |channel, request| async move {
-            DeviceServiceClient::new(channel).unmerge_device(request).await
-        });
-        answer.await.map(drop)
+        self.call(message).await.map(drop)
     }
 
     /// Proposes to end the restrictions that a device inherits through a volume. Without a device,
@@ -53,9 +46,6 @@ impl Client {
             device_id: device.map(|device| device.to_string()).unwrap_or_default(),
             all_devices: device.is_none(),
         };
-        let answer = self.call(&message, |channel, request| async move {
-            DeviceServiceClient::new(channel).end_inheritance(request).await
-        });
-        answer.await.map(drop)
+        self.call(message).await.map(drop)
     }
 }

@@ -6,7 +6,6 @@ use holdfast_core::crypto::{
 };
 use holdfast_core::domain::{Epoch, ShareSet, SuiteChoice};
 use holdfast_proto::v1;
-use holdfast_proto::v1::operator_service_client::OperatorServiceClient;
 
 use super::cluster::zeroizing_bytes;
 use super::error::ClientError;
@@ -20,10 +19,7 @@ impl Client {
         &self,
         confirmed: bool,
     ) -> Result<v1::GetSealStatusResponse, ClientError> {
-        self.read(&v1::GetSealStatusRequest { confirmed }, |channel, request| async move {
-            OperatorServiceClient::new(channel).get_seal_status(request).await
-        })
-        .await
+        self.read(v1::GetSealStatusRequest { confirmed }).await
     }
 
     /// Submits a share of the root key to unseal a server. The client should have only one address,
@@ -34,10 +30,7 @@ impl Client {
             request_id: new_request_id(),
             share: zeroizing_bytes(text.as_bytes()),
         };
-        self.call(&message, |channel, request| async move {
-            OperatorServiceClient::new(channel).give_share(request).await
-        })
-        .await
+        self.call(message).await
     }
 
     /// Rotates the escrow key by creating the epoch after `current`, with a number that is also
@@ -59,10 +52,7 @@ impl Client {
             suite: choice.suite.map_or(0, |suite| super::wire::cipher_suite(suite).into()),
             allow_downgrade: choice.allow_downgrade,
         };
-        self.call(&message, |channel, request| async move {
-            OperatorServiceClient::new(channel).rotate_escrow_key(request).await
-        })
-        .await
+        self.call(message).await
     }
 
     /// Replaces the cluster's root key, re-wrapping everything that the old one protects. Returns
@@ -81,12 +71,7 @@ impl Client {
             share_set: shares.as_ref().map(wire::share_set),
             current_root_key: zeroizing_bytes(current.expose_secret()),
         };
-        let answer = self
-            .call(&message, |channel, request| async move {
-                OperatorServiceClient::new(channel).rekey_root_key(request).await
-            })
-            .await?;
-        Ok(answer.changed)
+        Ok(self.call(message).await?.changed)
     }
 
     /// Returns the escrow signer's certificate. It must have been issued by the pinned node CA,
@@ -104,12 +89,7 @@ impl Client {
     /// certificate followed by its issuers, DER. Returns whether the certificate changed.
     pub async fn renew_escrow_signer(&self, signer_chain: Vec<Bytes>) -> Result<bool, ClientError> {
         let message = v1::RenewEscrowSignerRequest { signer_chain };
-        let answer = self
-            .call(&message, |channel, request| async move {
-                OperatorServiceClient::new(channel).renew_escrow_signer(request).await
-            })
-            .await?;
-        Ok(answer.changed)
+        Ok(self.call(message).await?.changed)
     }
 
     /// Re-encrypts the next batch of stored recovery keys to the newest escrow key epoch.
@@ -119,10 +99,7 @@ impl Client {
         page_token: &str,
     ) -> Result<v1::ResealKeysResponse, ClientError> {
         let message = v1::ResealKeysRequest { page_token: page_token.to_owned() };
-        self.call(&message, |channel, request| async move {
-            OperatorServiceClient::new(channel).reseal_keys(request).await
-        })
-        .await
+        self.call(message).await
     }
 
     /// Seals all nodes, so that they cannot decrypt recovery keys. Returns false if the cluster was
@@ -130,24 +107,14 @@ impl Client {
     pub async fn seal_cluster(&self, reason: &str) -> Result<bool, ClientError> {
         let message =
             v1::SealClusterRequest { request_id: new_request_id(), reason: reason.to_owned() };
-        let answer = self
-            .call(&message, |channel, request| async move {
-                OperatorServiceClient::new(channel).seal_cluster(request).await
-            })
-            .await?;
-        Ok(answer.changed)
+        Ok(self.call(message).await?.changed)
     }
 
     /// Lifts the cluster-wide seal, which allows nodes to read the root key from their files again.
     /// Returns whether the cluster was sealed.
     pub async fn unseal_cluster(&self) -> Result<bool, ClientError> {
         let message = v1::UnsealClusterRequest { request_id: new_request_id() };
-        let answer = self
-            .call(&message, |channel, request| async move {
-                OperatorServiceClient::new(channel).unseal_cluster(request).await
-            })
-            .await?;
-        Ok(answer.changed)
+        Ok(self.call(message).await?.changed)
     }
 }
 

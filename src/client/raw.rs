@@ -4,17 +4,15 @@
 //! They use the same retry loop as all other calls, with the same failover and identical bytes on
 //! every attempt.
 
-use bytes::{Buf as _, BufMut as _, Bytes};
+use bytes::Bytes;
 use holdfast_core::domain::Timestamp;
-use holdfast_proto::v1;
-use http::uri::PathAndQuery;
+use holdfast_proto::{Rpc as _, v1};
 use prost::Message as _;
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
-use tonic::{Request, Status};
 
 use super::error::ClientError;
 use super::escrow::{EscrowKey, SealedEscrow};
 use super::receipt::{ExpectedReceipt, Receipt};
+use super::rpc::OutgoingMessage;
 use super::{Client, wire};
 
 /// A gRPC method that the client can call with a pre-encoded protobuf message.
@@ -37,11 +35,11 @@ pub enum Method {
 impl Method {
     const fn path(self) -> &'static str {
         match self {
-            Self::EscrowRecoveryKey => "/holdfast.v1.EscrowService/EscrowRecoveryKey",
-            Self::FindKeys => "/holdfast.v1.RecoveryService/FindKeys",
-            Self::DiscloseKey => "/holdfast.v1.RecoveryService/DiscloseKey",
-            Self::ReportCompliance => "/holdfast.v1.ComplianceService/ReportCompliance",
-            Self::GetDevice => "/holdfast.v1.AdminService/GetDevice",
+            Self::EscrowRecoveryKey => v1::EscrowRecoveryKeyRequest::PATH,
+            Self::FindKeys => v1::FindKeysRequest::PATH,
+            Self::DiscloseKey => v1::DiscloseKeyRequest::PATH,
+            Self::ReportCompliance => v1::ReportComplianceRequest::PATH,
+            Self::GetDevice => v1::GetDeviceRequest::PATH,
         }
     }
 }
@@ -84,50 +82,6 @@ impl Client {
     /// Calls a gRPC method with a pre-encoded protobuf message, and returns the response without
     /// decoding it.
     pub async fn exchange(&self, method: Method, message: Bytes) -> Result<Bytes, ClientError> {
-        self.call(&message, |channel, request: Request<Bytes>| async move {
-            let mut grpc = tonic::client::Grpc::new(channel);
-            let path = PathAndQuery::from_static(method.path());
-            grpc.ready().await.map_err(|error| Status::from_error(error.into()))?;
-            grpc.unary(request, path, RawCodec).await
-        })
-        .await
-    }
-}
-
-/// A gRPC codec that passes bytes through unchanged.
-#[derive(Debug, Clone, Copy, Default)]
-struct RawCodec;
-
-impl Codec for RawCodec {
-    type Encode = Bytes;
-    type Decode = Bytes;
-    type Encoder = Self;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self {
-        Self
-    }
-
-    fn decoder(&mut self) -> Self {
-        Self
-    }
-}
-
-impl Encoder for RawCodec {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, item: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        buffer.put(item);
-        Ok(())
-    }
-}
-
-impl Decoder for RawCodec {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+        self.unary(self.timeouts(), method.path(), OutgoingMessage::encoded(message)).await
     }
 }

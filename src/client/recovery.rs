@@ -5,7 +5,6 @@ use holdfast_core::domain::{
     VolumeId,
 };
 use holdfast_proto::v1;
-use holdfast_proto::v1::recovery_service_client::RecoveryServiceClient;
 use secrecy::SecretString;
 use zeroize::Zeroizing;
 
@@ -86,10 +85,7 @@ impl Client {
             }),
         };
         let message = v1::FindKeysRequest { request_id: new_request_id(), query: Some(query) };
-        self.read(&message, |channel, request| async move {
-            RecoveryServiceClient::new(channel).find_keys(request).await
-        })
-        .await
+        self.read(message).await
     }
 
     /// Returns all key versions that a device has ever escrowed, for one volume or all, without
@@ -106,10 +102,7 @@ impl Client {
                 page_size: PAGE_SIZE,
                 page_token,
             };
-            let page = self.read(&message, |channel, request| async move {
-                RecoveryServiceClient::new(channel).list_keys(request).await
-            });
-            let page = page.await?;
+            let page = self.read(message).await?;
             Ok((page.keys, page.next_page_token))
         })
         .await
@@ -133,11 +126,7 @@ impl Client {
             include_key_package: disclosure.with_package,
             approval_id: disclosure.approval.map_or(0, ApprovalId::get),
         };
-        let answer = self
-            .call(&message, |channel, request| async move {
-                RecoveryServiceClient::new(channel).disclose_key(request).await
-            })
-            .await?;
+        let answer = self.call(message).await?;
         let package =
             (!answer.key_package.is_empty()).then(|| Zeroizing::new(answer.key_package.to_vec()));
         Ok(Disclosure {
@@ -152,11 +141,6 @@ impl Client {
 
     /// Returns the reason codes that a disclosure accepts.
     pub async fn reasons(&self) -> Result<Vec<v1::ReasonCode>, ClientError> {
-        let answer = self
-            .read(&v1::ListReasonsRequest {}, |channel, request| async move {
-                RecoveryServiceClient::new(channel).list_reasons(request).await
-            })
-            .await?;
-        Ok(answer.reasons)
+        Ok(self.read(v1::ListReasonsRequest {}).await?.reasons)
     }
 }

@@ -3,11 +3,11 @@
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
 use holdfast_proto::v1;
-use holdfast_proto::v1::report_service_client::ReportServiceClient;
 use tonic::Status;
 
 use super::Client;
 use super::error::ClientError;
+use super::rpc::ResponseStream;
 
 type Parts = BoxStream<'static, Result<v1::RunReportResponse, Status>>;
 
@@ -25,9 +25,7 @@ impl Client {
         &self,
         message: &v1::RunReportRequest,
     ) -> Result<ReportStream, ClientError> {
-        let parts = self.read_stream(message, |channel, request| async move {
-            ReportServiceClient::new(channel).run_report(request).await
-        });
+        let parts = self.read_stream(message.clone());
         self.read_report_header(parts.await?.boxed()).await
     }
 
@@ -36,9 +34,7 @@ impl Client {
         &self,
         message: &v1::RunRecoveryAuditRequest,
     ) -> Result<ReportStream, ClientError> {
-        let parts = self.read_stream(message, |channel, request| async move {
-            ReportServiceClient::new(channel).run_recovery_audit(request).await
-        });
+        let parts = self.read_stream(message.clone());
         let parts = parts.await?.map_ok(|answer| answer.part.unwrap_or_default());
         self.read_report_header(parts.boxed()).await
     }
@@ -54,7 +50,7 @@ impl Client {
 /// A streamed export of the data that reports are built from.
 pub struct ExportStream {
     client: Client,
-    parts: tonic::Streaming<v1::ExportReportsResponse>,
+    parts: ResponseStream<v1::ExportReportsResponse>,
     pub tables: Vec<v1::ExportedTable>,
 }
 
@@ -62,12 +58,8 @@ impl Client {
     /// Starts a streamed export of the tables that reports are built from.
     pub async fn export_reports(&self, stale: bool) -> Result<ExportStream, ClientError> {
         let message = v1::ExportReportsRequest { stale };
-        let mut parts = self
-            .read_stream(&message, |channel, request| async move {
-                ReportServiceClient::new(channel).export_reports(request).await
-            })
-            .await?;
-        let head = parts.message().await.map_err(|status| self.read_stream_error(&status))?;
+        let mut parts = self.read_stream(message).await?;
+        let head = parts.try_next().await.map_err(|status| self.read_stream_error(&status))?;
         let head =
             head.ok_or_else(|| ClientError::BadResponse("an export without a head".to_owned()))?;
         Ok(ExportStream { client: self.clone(), parts, tables: head.tables })
@@ -79,7 +71,7 @@ impl ExportStream {
     /// end.
     pub async fn next(&mut self) -> Result<Option<Vec<v1::ExportedLine>>, ClientError> {
         let part =
-            self.parts.message().await.map_err(|status| self.client.read_stream_error(&status))?;
+            self.parts.try_next().await.map_err(|status| self.client.read_stream_error(&status))?;
         Ok(part.map(|part| part.lines))
     }
 }

@@ -2,7 +2,6 @@
 
 use holdfast_core::domain::DeviceId;
 use holdfast_proto::v1;
-use holdfast_proto::v1::device_service_client::DeviceServiceClient;
 
 use super::error::ClientError;
 use super::pages::{self, PAGE_SIZE};
@@ -19,11 +18,7 @@ impl Client {
             device_id: device.to_string(),
             reason: reason.to_owned(),
         };
-        self.call(&message, |channel, request| async move {
-            DeviceServiceClient::new(channel).delete_device(request).await
-        })
-        .await
-        .map(drop)
+        self.call(message).await.map(drop)
     }
 
     /// Cancels the scheduled deletion of a device.
@@ -32,21 +27,14 @@ impl Client {
             request_id: new_request_id(),
             device_id: device.to_string(),
         };
-        self.call(&message, |channel, request| async move {
-            DeviceServiceClient::new(channel).cancel_deletion(request).await
-        })
-        .await
-        .map(drop)
+        self.call(message).await.map(drop)
     }
 
     /// Returns all scheduled deletions, ordered by device id.
     pub async fn deletions(&self) -> Result<Vec<v1::ScheduledDeletion>, ClientError> {
         pages::all(|page_token| async move {
             let message = v1::ListDeletionsRequest { page_size: PAGE_SIZE, page_token };
-            let page = self.read(&message, |channel, request| async move {
-                DeviceServiceClient::new(channel).list_deletions(request).await
-            });
-            let page = page.await?;
+            let page = self.read(message).await?;
             Ok((page.deletions, page.next_page_token))
         })
         .await

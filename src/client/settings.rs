@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use holdfast_proto::v1;
-use holdfast_proto::v1::settings_service_client::SettingsServiceClient;
 use tokio::time::Instant;
 
 use super::error::ClientError;
@@ -15,10 +14,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 impl Client {
     /// Returns all replicated settings with their current values.
     pub async fn settings(&self) -> Result<Vec<v1::Setting>, ClientError> {
-        let answer = self.read(&v1::ListSettingsRequest {}, |channel, request| async move {
-            SettingsServiceClient::new(channel).list_settings(request).await
-        });
-        Ok(answer.await?.settings)
+        Ok(self.read(v1::ListSettingsRequest {}).await?.settings)
     }
 
     /// Changes settings, all or none, or with `dry_run` only validates and describes the change.
@@ -37,10 +33,7 @@ impl Client {
             changes: changes.collect(),
             dry_run,
         };
-        self.call(&message, |channel, request| async move {
-            SettingsServiceClient::new(channel).set_settings(request).await
-        })
-        .await
+        self.call(message).await
     }
 
     /// Waits for at most `timeout` until every reachable server has applied this revision of the
@@ -72,9 +65,6 @@ impl Client {
 
     /// Returns the most recent changes of settings, oldest first.
     pub async fn setting_history(&self) -> Result<Vec<v1::SettingHistoryEntry>, ClientError> {
-        let answer = self.read(&v1::ListSettingHistoryRequest {}, |channel, request| async move {
-            SettingsServiceClient::new(channel).list_setting_history(request).await
-        });
-        Ok(answer.await?.entries)
+        Ok(self.read(v1::ListSettingHistoryRequest {}).await?.entries)
     }
 }

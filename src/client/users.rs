@@ -2,7 +2,6 @@
 
 use holdfast_core::domain::{DeviceId, User};
 use holdfast_proto::v1;
-use holdfast_proto::v1::device_service_client::DeviceServiceClient;
 
 use super::error::ClientError;
 use super::{Client, new_request_id, wire};
@@ -14,11 +13,7 @@ impl Client {
         device: DeviceId,
     ) -> Result<Vec<v1::Installation>, ClientError> {
         let message = v1::ListDeviceUsersRequest { device_id: device.to_string() };
-        self.call(&message, |channel, request| async move {
-            DeviceServiceClient::new(channel).list_device_users(request).await
-        })
-        .await
-        .map(|response| response.installations)
+        self.call(message).await.map(|response| response.installations)
     }
 
     /// Proposes to assign a user to an installation. Returns false if the user is assigned already.
@@ -37,11 +32,7 @@ impl Client {
             installation_id: installation.to_owned(),
             user: Some(wire::user(user)),
         };
-        self.call(&message, |channel, request| async move {
-            DeviceServiceClient::new(channel).assign_user(request).await
-        })
-        .await
-        .map(|response| response.changed)
+        self.call(message).await.map(|response| response.changed)
     }
 
     /// Removes a user from an installation. Returns false if the user was removed already.
@@ -57,10 +48,6 @@ impl Client {
             installation_id: installation.to_owned(),
             user: Some(wire::user(user)),
         };
-        self.call(&message, |channel, request| async move {
-            DeviceServiceClient::new(channel).remove_user(request).await
-        })
-        .await
-        .map(|response| response.changed)
+        self.call(message).await.map(|response| response.changed)
     }
 }

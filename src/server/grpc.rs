@@ -19,6 +19,7 @@ mod decode;
 mod deletion;
 mod device;
 mod disclosure;
+mod dispatch;
 mod encode;
 mod enrolment;
 mod enrolment_layer;

@@ -9,28 +9,28 @@ use holdfast_report::HostNameMatch;
 use holdfast_state::query::{self, DeviceEvaluation};
 use holdfast_state::{CommandBody, Denial, Device, Grant, Identity, Volume};
 
-use super::api::{Api, serve};
-use super::authorizer::{ApiRequest, ChangeRequest, ask};
+use super::api::{Api, handlers};
+use super::authorizer::{ApiRequest, ChangeRequest, parser};
 use super::page::{Page, token_after};
 use super::{decode, encode};
 use holdfast_service::{Changed, DeviceFilter, KnownDevice, ServiceError};
 
-serve! { admin_service_server::AdminService {
-    grant_role(GrantRoleRequest) -> GrantRoleResponse: GrantRole;
-    revoke_role(RevokeRoleRequest) -> RevokeRoleResponse: RevokeRole;
-    list_grants(ListGrantsRequest) -> ListGrantsResponse: ListGrants => grants;
-    deny_certificate(DenyCertificateRequest) -> DenyCertificateResponse: DenyCertificate => deny;
-    allow_certificate(AllowCertificateRequest) -> AllowCertificateResponse: AllowCertificate;
-    list_denials(ListDenialsRequest) -> ListDenialsResponse: ListDenials => denials;
-    get_device(GetDeviceRequest) -> GetDeviceResponse: GetDevice => device;
-    list_devices(ListDevicesRequest) -> ListDevicesResponse: ListDevices => devices;
-    add_device_to_group(AddDeviceToGroupRequest) -> AddDeviceToGroupResponse: AddDeviceToGroup;
-    remove_device_from_group(RemoveDeviceFromGroupRequest) -> RemoveDeviceFromGroupResponse: RemoveDeviceFromGroup;
-    order_rotation(OrderRotationRequest) -> OrderRotationResponse: OrderRotation;
-    list_namesakes(ListNamesakesRequest) -> ListNamesakesResponse: ListNamesakes => host_name_matches;
-    confirm_restore(ConfirmRestoreRequest) -> ConfirmRestoreResponse: ConfirmRestore;
-    list_device_groups(ListDeviceGroupsRequest) -> ListDeviceGroupsResponse: ListDeviceGroups => groups;
-} }
+handlers! {
+    GrantRole(GrantRoleRequest);
+    RevokeRole(RevokeRoleRequest);
+    ListGrants(ListGrantsRequest) => grants;
+    DenyCertificate(DenyCertificateRequest) => deny;
+    AllowCertificate(AllowCertificateRequest);
+    ListDenials(ListDenialsRequest) => denials;
+    GetDevice(GetDeviceRequest) => device;
+    ListDevices(ListDevicesRequest) => devices;
+    AddDeviceToGroup(AddDeviceToGroupRequest);
+    RemoveDeviceFromGroup(RemoveDeviceFromGroupRequest);
+    OrderRotation(OrderRotationRequest);
+    ListNamesakes(ListNamesakesRequest) => host_name_matches;
+    ConfirmRestore(ConfirmRestoreRequest);
+    ListDeviceGroups(ListDeviceGroupsRequest) => groups;
+}
 
 impl Api {
     async fn grants(
@@ -142,7 +142,7 @@ impl Api {
     }
 }
 
-ask!(v1::GrantRoleRequest, ChangeRequest, |request| {
+parser!(v1::GrantRoleRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let operator = decode::operator("operator", &request.operator)?;
     let role = decode::role("role", request.role)?;
@@ -150,35 +150,35 @@ ask!(v1::GrantRoleRequest, ChangeRequest, |request| {
     Ok((id, CommandBody::Grant { operator, role, reach }))
 });
 
-ask!(v1::RevokeRoleRequest, ChangeRequest, |request| {
+parser!(v1::RevokeRoleRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let operator = decode::operator("operator", &request.operator)?;
     Ok((id, CommandBody::Revoke { operator, role: decode::role("role", request.role)? }))
 });
 
-ask!(v1::ListGrantsRequest, Page<(OperatorName, Role)>, |request| {
+parser!(v1::ListGrantsRequest, Page<(OperatorName, Role)>, |request| {
     Ok(Page::read(request.page_size, &request.page_token)?)
 });
 
-ask!(v1::DenyCertificateRequest, (RequestId, DenialSubject, Text), |request| {
+parser!(v1::DenyCertificateRequest, (RequestId, DenialSubject, Text), |request| {
     let id = decode::request_id(&request.request_id)?;
     let subject = decode::id("subject", &request.subject)?;
     Ok((id, subject, decode::required_reason(request.reason)?))
 });
 
-ask!(v1::AllowCertificateRequest, ChangeRequest, |request| {
+parser!(v1::AllowCertificateRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     Ok((id, CommandBody::Allow { subject: decode::id("subject", &request.subject)? }))
 });
 
-ask!(v1::ListDenialsRequest, Page<DenialSubject>, |request| {
+parser!(v1::ListDenialsRequest, Page<DenialSubject>, |request| {
     Ok(Page::read(request.page_size, &request.page_token)?)
 });
 
 impl ApiRequest for v1::GetDeviceRequest {
-    type DecodedRequest = (DeviceId, bool);
+    type Parsed = (DeviceId, bool);
 
-    fn read(self) -> Result<Self::DecodedRequest, ServiceError> {
+    fn parse(self) -> Result<Self::Parsed, ServiceError> {
         Ok((decode::id("device_id", &self.device_id)?, self.stale))
     }
 
@@ -188,9 +188,9 @@ impl ApiRequest for v1::GetDeviceRequest {
 }
 
 impl ApiRequest for v1::ListDevicesRequest {
-    type DecodedRequest = (Page<DeviceId>, DeviceFilter, bool);
+    type Parsed = (Page<DeviceId>, DeviceFilter, bool);
 
-    fn read(self) -> Result<Self::DecodedRequest, ServiceError> {
+    fn parse(self) -> Result<Self::Parsed, ServiceError> {
         let page = Page::read(self.page_size, &self.page_token)?;
         let group = decode::optional_id("group", &self.group)?;
         let search = (!self.search.is_empty()).then(|| SearchTerm::new("search", &self.search));
@@ -203,12 +203,12 @@ impl ApiRequest for v1::ListDevicesRequest {
     }
 }
 
-ask!(v1::AddDeviceToGroupRequest, ChangeRequest, |request| {
+parser!(v1::AddDeviceToGroupRequest, ChangeRequest, |request| {
     let (id, device, group) = membership(&request.request_id, &request.device_id, &request.group)?;
     Ok((id, CommandBody::AddToGroup { device, group }))
 });
 
-ask!(v1::RemoveDeviceFromGroupRequest, ChangeRequest, |request| {
+parser!(v1::RemoveDeviceFromGroupRequest, ChangeRequest, |request| {
     let (id, device, group) = membership(&request.request_id, &request.device_id, &request.group)?;
     Ok((id, CommandBody::RemoveFromGroup { device, group }))
 });
@@ -222,22 +222,22 @@ fn membership(
     Ok((id, decode::id("device_id", device)?, decode::id("group", group)?))
 }
 
-ask!(v1::OrderRotationRequest, ChangeRequest, |request| {
+parser!(v1::OrderRotationRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let device = decode::id("device_id", &request.device_id)?;
     let volume = decode::optional_id("volume_id", &request.volume_id)?;
     Ok((id, CommandBody::OrderRotation { device, volume }))
 });
 
-ask!(v1::ListNamesakesRequest, Page<DeviceId>, |request| {
+parser!(v1::ListNamesakesRequest, Page<DeviceId>, |request| {
     Ok(Page::read(request.page_size, &request.page_token)?)
 });
 
-ask!(v1::ConfirmRestoreRequest, ChangeRequest, |request| {
+parser!(v1::ConfirmRestoreRequest, ChangeRequest, |request| {
     Ok((decode::request_id(&request.request_id)?, CommandBody::ConfirmRestore))
 });
 
-ask!(v1::ListDeviceGroupsRequest, DeviceId, |request| {
+parser!(v1::ListDeviceGroupsRequest, DeviceId, |request| {
     Ok(decode::id("device_id", &request.device_id)?)
 });
 

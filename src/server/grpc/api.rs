@@ -15,7 +15,7 @@ use holdfast_service::{
 /// The dependencies of all services on the client port. Each sibling module implements one gRPC
 /// service for this type.
 pub(super) struct Api {
-    pub(super) gate: Arc<RequestAuthorizer>,
+    pub(super) authorizer: RequestAuthorizer,
     pub(super) context: Arc<Context>,
     pub(super) sealing: Arc<holdfast_service::Sealing>,
     /// The server's own files, which the paths among the settings must avoid.
@@ -35,25 +35,26 @@ pub(super) struct Api {
     pub(super) public_addresses: Vec<String>,
 }
 
-/// Implements a gRPC service, with one line per RPC.
+/// Defines `HANDLERS`, the handlers of a gRPC service, with one line per RPC.
 ///
-/// `METHOD(REQUEST) -> RESPONSE: OPERATION;` proposes the requested command and responds with
-/// whether it changed anything. With `=> USE`, the named method of [`Api`] handles the request
-/// instead.
-macro_rules! serve {
-    ($module:ident::$service:ident {
-        $($method:ident($request:ident) -> $response:ident: $operation:ident $(=> $use:ident)?;)+
-    }) => {
-        #[tonic::async_trait]
-        impl v1::$module::$service for $crate::grpc::api::Api {
-            $(async fn $method(
-                &self,
-                request: tonic::Request<v1::$request>,
-            ) -> Result<tonic::Response<v1::$response>, tonic::Status> {
-                let operation = holdfast_auth::Operation::$operation;
-                $crate::grpc::api::serve!(@ self, request, operation, $response $(, $use)?)
-            })+
-        }
+/// - `OPERATION(REQUEST);` proposes the requested command, and responds with whether it changed
+///   anything.
+/// - `OPERATION(REQUEST) => METHOD;` responds with the result of that method of [`Api`], which
+///   receives the permit and the parsed request.
+/// - `OPERATION(REQUEST) => stream METHOD;` does the same for a server-streaming RPC.
+macro_rules! handlers {
+    ($($operation:ident($request:ident) $(=> $($method:ident)+)?;)+) => {
+        pub(super) const HANDLERS: &[$crate::grpc::dispatch::Handler<Api>] = &[$(
+            $crate::grpc::dispatch::Handler {
+                path: <v1::$request as holdfast_proto::Rpc>::PATH,
+                handle: |api, request| Box::pin(async move {
+                    let operation = holdfast_auth::Operation::$operation;
+                    let (permit, parsed) =
+                        api.authorizer.authorize::<v1::$request>(request, operation)?;
+                    Ok(handlers!(@respond $request, api, permit, parsed $(, $($method)+)?))
+                }),
+            }
+        ),+];
 
         /// Decodes the bytes as each request type of the service. Returns true if any is valid.
         #[cfg(any(test, feature = "testing"))]
@@ -61,13 +62,17 @@ macro_rules! serve {
             [$($crate::grpc::authorizer::is_valid::<v1::$request>(bytes)),+].contains(&true)
         }
     };
-    (@ $self:ident, $request:ident, $operation:ident, $response:ident) => {{
-        let done = $self.gate.change($request, $operation).await?;
+    (@respond $request:ident, $api:ident, $permit:ident, $parsed:ident) => {{
+        type Response = <v1::$request as holdfast_proto::Rpc>::Response;
+        let done = $api.context.change(&$permit, $parsed.0, $parsed.1).await?;
         let position = Some($crate::grpc::encode::position(done.position));
-        Ok(tonic::Response::new(v1::$response { changed: done.changed, position }))
+        $crate::grpc::dispatch::unary::<v1::$request>(Response { changed: done.changed, position })
     }};
-    (@ $self:ident, $request:ident, $operation:ident, $response:ident, $use:ident) => {
-        $self.gate.call($request, $operation, |permit, wanted| $self.$use(permit, wanted)).await
+    (@respond $request:ident, $api:ident, $permit:ident, $parsed:ident, $method:ident) => {
+        $crate::grpc::dispatch::unary::<v1::$request>($api.$method($permit, $parsed).await?)
+    };
+    (@respond $request:ident, $api:ident, $permit:ident, $parsed:ident, stream $method:ident) => {
+        $crate::grpc::dispatch::streaming::<v1::$request>($api.$method($permit, $parsed).await?)
     };
 }
-pub(super) use serve;
+pub(super) use handlers;

@@ -1,78 +1,55 @@
 //! `holdfast.v1.AuditService`.
 
-use std::pin::Pin;
-use std::sync::Arc;
-
-use futures::Stream;
-use holdfast_auth::Operation;
+use holdfast_auth::Permit;
 use holdfast_client::encode_record;
 use holdfast_core::domain::{Actor, AuditAction, AuditRecord, FieldError, Text};
 use holdfast_proto::v1;
-use holdfast_proto::v1::audit_service_server::AuditService;
-use tonic::{Request, Response, Status};
 
-use super::api::Api;
+use super::api::{Api, handlers};
 use super::authorizer::ApiRequest;
+use super::dispatch::Responses;
 use super::page::MessageBudget;
 use super::{decode, encode};
 use holdfast_service::{Filter, Head, ServiceError, SignedCheckpoint};
 
-type Records = Pin<Box<dyn Stream<Item = Result<v1::ListRecordsResponse, Status>> + Send>>;
+handlers! {
+    ListRecords(ListRecordsRequest) => stream records;
+    GetHead(GetHeadRequest) => head;
+}
 
-#[tonic::async_trait]
-impl AuditService for Api {
-    type ListRecordsStream = Records;
-
-    async fn list_records(
+impl Api {
+    async fn records(
         &self,
-        request: Request<v1::ListRecordsRequest>,
-    ) -> Result<Response<Records>, Status> {
-        let stale = request.get_ref().stale;
-        let list = |permit, filter| async move { self.audit.list(&permit, filter, stale).await };
-        let mut listing = self.gate.call(request, Operation::ListRecords, list).await?.into_inner();
-        let gate = Arc::clone(&self.gate);
-        let records = async_stream::stream! {
+        permit: Permit,
+        (filter, stale): (Filter, bool),
+    ) -> Result<Responses<v1::ListRecordsResponse>, ServiceError> {
+        let mut listing = self.audit.list(&permit, filter, stale).await?;
+        Ok(Box::pin(async_stream::try_stream! {
             // At least one message is always sent, so that an empty listing still carries the audit
             // head.
             let mut sent_any = false;
-            loop {
-                match listing.next_page().await {
-                    Ok(Some(page)) => {
-                        for message in messages(&page, &listing.head) {
-                            sent_any = true;
-                            yield Ok(message);
-                        }
-                    }
-                    Ok(None) => break,
-                    Err(error) => {
-                        yield Err(gate.status(error));
-                        return;
-                    }
+            while let Some(page) = listing.next_page().await? {
+                for message in messages(&page, &listing.head) {
+                    sent_any = true;
+                    yield message;
                 }
             }
             if !sent_any {
-                yield Ok(message(Vec::new(), &listing.head));
+                yield message(Vec::new(), &listing.head);
             }
-        };
-        Ok(Response::new(Box::pin(records)))
+        }))
     }
 
-    async fn get_head(
-        &self,
-        request: Request<v1::GetHeadRequest>,
-    ) -> Result<Response<v1::GetHeadResponse>, Status> {
-        let answer = |permit, stale| async move {
-            let (head, checkpoint) = self.audit.head(&permit, stale).await?;
-            Ok(v1::GetHeadResponse {
-                head: Some(encode::audit_head(&head.audit)),
-                archived: head.archived.as_ref().map(encode::audit_head),
-                applied_index: head.read.applied_index,
-                age_ms: encode::age_ms(head.read.age),
-                checkpoint: checkpoint.map(encode_checkpoint),
-                checkpoint_conflict: self.context.chain_conflict().unwrap_or_default().to_owned(),
-            })
-        };
-        self.gate.call(request, Operation::GetHead, answer).await
+    async fn head(&self, permit: Permit, stale: bool) -> Result<v1::GetHeadResponse, ServiceError> {
+        let (head, checkpoint) = self.audit.head(&permit, stale).await?;
+        Ok(v1::GetHeadResponse {
+            head: Some(encode::audit_head(&head.audit)),
+            archived: head.archived.as_ref().map(encode::audit_head),
+            applied_index: head.read.applied_index,
+            age_ms: encode::age_ms(head.read.age),
+            checkpoint: checkpoint.map(encode_checkpoint),
+            checkpoint_conflict: self.context.chain_conflict().unwrap_or_default().to_owned(),
+        })
     }
 }
 
@@ -90,9 +67,9 @@ fn encode_checkpoint(signed: SignedCheckpoint) -> v1::AuditCheckpoint {
 }
 
 impl ApiRequest for v1::GetHeadRequest {
-    type DecodedRequest = bool;
+    type Parsed = bool;
 
-    fn read(self) -> Result<bool, ServiceError> {
+    fn parse(self) -> Result<bool, ServiceError> {
         Ok(self.stale)
     }
 
@@ -102,16 +79,16 @@ impl ApiRequest for v1::GetHeadRequest {
 }
 
 impl ApiRequest for v1::ListRecordsRequest {
-    type DecodedRequest = Filter;
+    type Parsed = (Filter, bool);
 
-    fn read(self) -> Result<Filter, ServiceError> {
+    fn parse(self) -> Result<Self::Parsed, ServiceError> {
         if self.last_sequence != 0 && self.last_sequence < self.first_sequence {
             return Err(FieldError::new("last_sequence", "is less than first_sequence").into());
         }
         let [since, until] = decode::time_range(self.since_ms, self.until_ms)?;
         let is_name = !self.actor.is_empty() && !self.actor.contains('/');
         let actor_name = is_name.then(|| Text::name("actor", self.actor.as_str())).transpose()?;
-        Ok(Filter {
+        let filter = Filter {
             first: self.first_sequence,
             last: self.last_sequence,
             actor: if is_name { None } else { decode::optional_id::<Actor>("actor", &self.actor)? },
@@ -124,7 +101,8 @@ impl ApiRequest for v1::ListRecordsRequest {
             text: decode::name("text", self.text)?.as_str().to_lowercase(),
             newest_first: self.newest_first,
             limit: (self.limit > 0).then_some(self.limit as usize),
-        })
+        };
+        Ok((filter, self.stale))
     }
 
     fn stale(&self) -> bool {

@@ -5,17 +5,17 @@ use holdfast_core::domain::{FieldError, SettingGroup, Settings};
 use holdfast_proto::v1;
 use holdfast_state::{CommandBody, PendingChange, query};
 
-use super::api::{Api, serve};
-use super::authorizer::{ChangeRequest, ask};
+use super::api::{Api, handlers};
+use super::authorizer::{ChangeRequest, parser};
 use super::decode;
 use super::page::Page;
 use holdfast_service::ServiceError;
 
-serve! { change_service_server::ChangeService {
-    list_changes(ListChangesRequest) -> ListChangesResponse: ListChanges => changes;
-    approve_change(ApproveChangeRequest) -> ApproveChangeResponse: ApproveChange;
-    cancel_change(CancelChangeRequest) -> CancelChangeResponse: CancelChange;
-} }
+handlers! {
+    ListChanges(ListChangesRequest) => changes;
+    ApproveChange(ApproveChangeRequest);
+    CancelChange(CancelChangeRequest);
+}
 
 impl Api {
     async fn changes(
@@ -42,16 +42,16 @@ impl Api {
     }
 }
 
-ask!(v1::ListChangesRequest, Page<u64>, |request| {
+parser!(v1::ListChangesRequest, Page<u64>, |request| {
     Ok(Page::read(request.page_size, &request.page_token)?)
 });
 
-ask!(v1::ApproveChangeRequest, ChangeRequest, |request| {
+parser!(v1::ApproveChangeRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     Ok((id, CommandBody::ApproveChange(change_id(request.change_id)?)))
 });
 
-ask!(v1::CancelChangeRequest, ChangeRequest, |request| {
+parser!(v1::CancelChangeRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     Ok((id, CommandBody::CancelChange(change_id(request.change_id)?)))
 });

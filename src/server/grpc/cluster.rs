@@ -11,8 +11,8 @@ use holdfast_replication::raft::{Member, MemberRole, MemberStatus};
 use holdfast_state::CommandBody;
 use holdfast_state::query;
 
-use super::api::{Api, serve};
-use super::authorizer::{ApiRequest, ChangeRequest, ask};
+use super::api::{Api, handlers};
+use super::authorizer::{ApiRequest, ChangeRequest, parser};
 use super::{decode, encode, operator};
 use crate::validity::{self, LongLivedCertificates};
 use holdfast_service::{
@@ -26,17 +26,17 @@ pub(super) const MAX_CERTIFICATE_BYTES: usize = 8192;
 /// Maximum size of the escrow signer's private key in an `InitCluster` request, in bytes.
 pub(super) const MAX_PRIVATE_KEY_BYTES: usize = 4096;
 
-serve! { cluster_service_server::ClusterService {
-    init_cluster(InitClusterRequest) -> InitClusterResponse: InitCluster => init;
-    get_status(GetStatusRequest) -> GetStatusResponse: GetStatus => status;
-    admit_node(AdmitNodeRequest) -> AdmitNodeResponse: AdmitNode => admit;
-    add_learner(AddLearnerRequest) -> AddLearnerResponse: AddLearner => add_learner;
-    promote_node(PromoteNodeRequest) -> PromoteNodeResponse: PromoteNode => promote;
-    remove_node(RemoveNodeRequest) -> RemoveNodeResponse: RemoveNode => remove;
-    transfer_leadership(TransferLeadershipRequest) -> TransferLeadershipResponse: TransferLeadership => transfer;
-    report_sync(ReportSyncRequest) -> ReportSyncResponse: ReportSync;
-    forget_sync(ForgetSyncRequest) -> ForgetSyncResponse: ForgetSync;
-} }
+handlers! {
+    InitCluster(InitClusterRequest) => init;
+    GetStatus(GetStatusRequest) => status;
+    AdmitNode(AdmitNodeRequest) => admit;
+    AddLearner(AddLearnerRequest) => add_learner;
+    PromoteNode(PromoteNodeRequest) => promote;
+    RemoveNode(RemoveNodeRequest) => remove;
+    TransferLeadership(TransferLeadershipRequest) => transfer;
+    ReportSync(ReportSyncRequest);
+    ForgetSync(ForgetSyncRequest);
+}
 
 impl Api {
     async fn init(
@@ -117,9 +117,9 @@ impl Api {
 }
 
 impl ApiRequest for v1::InitClusterRequest {
-    type DecodedRequest = (RequestId, InitCluster);
+    type Parsed = (RequestId, InitCluster);
 
-    fn read(self) -> Result<Self::DecodedRequest, ServiceError> {
+    fn parse(self) -> Result<Self::Parsed, ServiceError> {
         // Wrap the secrets first, so that they are zeroised even if validation fails.
         let private_key = Secret::new(self.signer_private_key.to_vec());
         let root_key = Secret::new(self.root_key.to_vec());
@@ -155,9 +155,9 @@ impl ApiRequest for v1::InitClusterRequest {
 
 impl ApiRequest for v1::GetStatusRequest {
     /// True if the status request asks to query all cluster members.
-    type DecodedRequest = bool;
+    type Parsed = bool;
 
-    fn read(self) -> Result<bool, ServiceError> {
+    fn parse(self) -> Result<bool, ServiceError> {
         Ok(self.all_members)
     }
 
@@ -168,7 +168,7 @@ impl ApiRequest for v1::GetStatusRequest {
     }
 }
 
-ask!(v1::AdmitNodeRequest, ChangeRequest, |request| {
+parser!(v1::AdmitNodeRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let node = node_id("node_id", request.node_id)?;
     if request.host.is_empty() {
@@ -179,20 +179,20 @@ ask!(v1::AdmitNodeRequest, ChangeRequest, |request| {
     Ok((id, CommandBody::AdmitNode { node, host: Text::name("host", request.host)?, certificate }))
 });
 
-ask!(v1::AddLearnerRequest, (RequestId, NodeSpec), |request| {
+parser!(v1::AddLearnerRequest, (RequestId, NodeSpec), |request| {
     let id = decode::request_id(&request.request_id)?;
     Ok((id, decode_node("node", decode::required("node", request.node)?)?))
 });
 
-ask!(v1::PromoteNodeRequest, (RequestId, NodeId), |request| {
+parser!(v1::PromoteNodeRequest, (RequestId, NodeId), |request| {
     Ok((decode::request_id(&request.request_id)?, node_id("node_id", request.node_id)?))
 });
 
-ask!(v1::RemoveNodeRequest, (RequestId, NodeId), |request| {
+parser!(v1::RemoveNodeRequest, (RequestId, NodeId), |request| {
     Ok((decode::request_id(&request.request_id)?, node_id("node_id", request.node_id)?))
 });
 
-ask!(v1::TransferLeadershipRequest, (RequestId, Option<NodeId>), |request| {
+parser!(v1::TransferLeadershipRequest, (RequestId, Option<NodeId>), |request| {
     let to = (request.node_id != 0).then_some(NodeId::new(request.node_id));
     Ok((decode::request_id(&request.request_id)?, to))
 });

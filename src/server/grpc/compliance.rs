@@ -9,15 +9,15 @@ use holdfast_core::domain::{
 use holdfast_proto::v1;
 use holdfast_state::{KeyRef, ReportCompliance};
 
-use super::api::{Api, serve};
+use super::api::{Api, handlers};
 use super::authorizer::ApiRequest;
 use super::{decode, encode};
 use holdfast_service::{ReportResponse, ServiceError};
 
-serve! { compliance_service_server::ComplianceService {
-    report_compliance(ReportComplianceRequest) -> ReportComplianceResponse: ReportCompliance => report;
-    check_in(CheckInRequest) -> CheckInResponse: CheckIn => store_check_in;
-} }
+handlers! {
+    ReportCompliance(ReportComplianceRequest) => report;
+    CheckIn(CheckInRequest) => store_check_in;
+}
 
 impl Api {
     async fn report(
@@ -67,9 +67,9 @@ fn newest_key((volume, key): &(VolumeId, Option<KeyRef>)) -> v1::NewestKey {
 }
 
 impl ApiRequest for v1::ReportComplianceRequest {
-    type DecodedRequest = (RequestId, ReportCompliance);
+    type Parsed = (RequestId, ReportCompliance);
 
-    fn read(self) -> Result<Self::DecodedRequest, ServiceError> {
+    fn parse(self) -> Result<Self::Parsed, ServiceError> {
         let users = self.users.len().max(self.logins.len());
         decode::check_device_limits(users, self.volumes.len())?;
         let id = decode::request_id(&self.request_id)?;
@@ -96,9 +96,9 @@ impl ApiRequest for v1::ReportComplianceRequest {
 }
 
 impl ApiRequest for v1::CheckInRequest {
-    type DecodedRequest = (DeviceId, u64);
+    type Parsed = (DeviceId, u64);
 
-    fn read(self) -> Result<Self::DecodedRequest, ServiceError> {
+    fn parse(self) -> Result<Self::Parsed, ServiceError> {
         Ok((decode::id("device_id", &self.device_id)?, self.digest))
     }
 

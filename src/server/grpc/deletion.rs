@@ -7,7 +7,7 @@ use holdfast_service::{ScheduledDeletion, ServiceError};
 use holdfast_state::{CommandBody, DeletedKey};
 
 use super::api::Api;
-use super::authorizer::{ChangeRequest, ask};
+use super::authorizer::{ChangeRequest, parser};
 use super::decode;
 use super::page::Page;
 
@@ -24,18 +24,18 @@ impl Api {
     }
 }
 
-ask!(v1::DeleteDeviceRequest, ChangeRequest, |request| {
+parser!(v1::DeleteDeviceRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let device = decode::id("device_id", &request.device_id)?;
     Ok((id, CommandBody::DeleteDevice { device, reason: decode::required_reason(request.reason)? }))
 });
 
-ask!(v1::CancelDeletionRequest, ChangeRequest, |request| {
+parser!(v1::CancelDeletionRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     Ok((id, CommandBody::CancelDeletion(decode::id("device_id", &request.device_id)?)))
 });
 
-ask!(v1::ListDeletionsRequest, Page<DeviceId>, |request| {
+parser!(v1::ListDeletionsRequest, Page<DeviceId>, |request| {
     Ok(Page::read(request.page_size, &request.page_token)?)
 });
 

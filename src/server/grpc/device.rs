@@ -6,27 +6,27 @@ use holdfast_proto::v1;
 use holdfast_service::ServiceError;
 use holdfast_state::{CommandBody, StateChange, Transition};
 
-use super::api::{Api, serve};
-use super::authorizer::{ChangeRequest, ask};
+use super::api::{Api, handlers};
+use super::authorizer::{ChangeRequest, parser};
 use super::{decode, encode};
 
-serve! { device_service_server::DeviceService {
-    retire_device(RetireDeviceRequest) -> RetireDeviceResponse: RetireDevice;
-    mark_device_lost(MarkDeviceLostRequest) -> MarkDeviceLostResponse: MarkDeviceLost;
-    mark_device_found(MarkDeviceFoundRequest) -> MarkDeviceFoundResponse: MarkDeviceFound;
-    place_hold(PlaceHoldRequest) -> PlaceHoldResponse: PlaceHold;
-    lift_hold(LiftHoldRequest) -> LiftHoldResponse: LiftHold;
-    list_device_users(ListDeviceUsersRequest) -> ListDeviceUsersResponse: ListDeviceUsers => users;
-    assign_user(AssignUserRequest) -> AssignUserResponse: AssignUser;
-    remove_user(RemoveUserRequest) -> RemoveUserResponse: RemoveUser;
-    delete_device(DeleteDeviceRequest) -> DeleteDeviceResponse: DeleteDevice;
-    cancel_deletion(CancelDeletionRequest) -> CancelDeletionResponse: CancelDeletion;
-    list_deletions(ListDeletionsRequest) -> ListDeletionsResponse: ListDeletions => deletions;
-    get_device_evidence(GetDeviceEvidenceRequest) -> GetDeviceEvidenceResponse: GetDeviceEvidence => evidence;
-    merge_device(MergeDeviceRequest) -> MergeDeviceResponse: MergeDevice;
-    unmerge_device(UnmergeDeviceRequest) -> UnmergeDeviceResponse: UnmergeDevice;
-    end_inheritance(EndInheritanceRequest) -> EndInheritanceResponse: EndInheritance;
-} }
+handlers! {
+    RetireDevice(RetireDeviceRequest);
+    MarkDeviceLost(MarkDeviceLostRequest);
+    MarkDeviceFound(MarkDeviceFoundRequest);
+    PlaceHold(PlaceHoldRequest);
+    LiftHold(LiftHoldRequest);
+    ListDeviceUsers(ListDeviceUsersRequest) => users;
+    AssignUser(AssignUserRequest);
+    RemoveUser(RemoveUserRequest);
+    DeleteDevice(DeleteDeviceRequest);
+    CancelDeletion(CancelDeletionRequest);
+    ListDeletions(ListDeletionsRequest) => deletions;
+    GetDeviceEvidence(GetDeviceEvidenceRequest) => evidence;
+    MergeDevice(MergeDeviceRequest);
+    UnmergeDevice(UnmergeDeviceRequest);
+    EndInheritance(EndInheritanceRequest);
+}
 
 impl Api {
     async fn evidence(
@@ -47,14 +47,14 @@ impl Api {
     }
 }
 
-ask!(v1::GetDeviceEvidenceRequest, (RequestId, DeviceId), |request| {
+parser!(v1::GetDeviceEvidenceRequest, (RequestId, DeviceId), |request| {
     Ok((decode::request_id(&request.request_id)?, decode::id("device_id", &request.device_id)?))
 });
 
 /// Implements the parsing of requests that consist of a device and a reason.
 macro_rules! transitions {
     ($($request:ident => $transition:ident,)+) => {$(
-        ask!(v1::$request, ChangeRequest, |request| {
+        parser!(v1::$request, ChangeRequest, |request| {
             let id = decode::request_id(&request.request_id)?;
             let change = StateChange {
                 device: decode::id("device_id", &request.device_id)?,

@@ -13,22 +13,22 @@ use holdfast_state::{
     ProposeMassRecovery, RequestApproval, SetDisclosurePolicy,
 };
 
-use super::api::{Api, serve};
-use super::authorizer::{ApiRequest, ChangeRequest, ask};
+use super::api::{Api, handlers};
+use super::authorizer::{ApiRequest, ChangeRequest, parser};
 use super::page::{Page, token_after};
 use super::{decode, encode};
 use holdfast_service::{DisclosureStatus, ServiceError};
 
-serve! { disclosure_service_server::DisclosureService {
-    request_approval(RequestApprovalRequest) -> RequestApprovalResponse: RequestApproval => request_approval;
-    decide_approval(DecideApprovalRequest) -> DecideApprovalResponse: DecideApproval => decide_approval;
-    list_approvals(ListApprovalsRequest) -> ListApprovalsResponse: ListApprovals => approvals;
-    get_disclosure_status(GetDisclosureStatusRequest) -> GetDisclosureStatusResponse: GetDisclosureStatus => disclosure_status;
-    set_disclosure_policy(SetDisclosurePolicyRequest) -> SetDisclosurePolicyResponse: SetDisclosurePolicy;
-    propose_mass_recovery(ProposeMassRecoveryRequest) -> ProposeMassRecoveryResponse: ProposeMassRecovery => propose_mass_recovery;
-    confirm_mass_recovery(ConfirmMassRecoveryRequest) -> ConfirmMassRecoveryResponse: ConfirmMassRecovery => confirm_mass_recovery;
-    end_mass_recovery(EndMassRecoveryRequest) -> EndMassRecoveryResponse: EndMassRecovery => end_mass_recovery;
-} }
+handlers! {
+    RequestApproval(RequestApprovalRequest) => request_approval;
+    DecideApproval(DecideApprovalRequest) => decide_approval;
+    ListApprovals(ListApprovalsRequest) => approvals;
+    GetDisclosureStatus(GetDisclosureStatusRequest) => disclosure_status;
+    SetDisclosurePolicy(SetDisclosurePolicyRequest);
+    ProposeMassRecovery(ProposeMassRecoveryRequest) => propose_mass_recovery;
+    ConfirmMassRecovery(ConfirmMassRecoveryRequest) => confirm_mass_recovery;
+    EndMassRecovery(EndMassRecoveryRequest) => end_mass_recovery;
+}
 
 impl Api {
     async fn request_approval(
@@ -119,9 +119,9 @@ impl Api {
 }
 
 impl ApiRequest for v1::RequestApprovalRequest {
-    type DecodedRequest = ChangeRequest;
+    type Parsed = ChangeRequest;
 
-    fn read(self) -> Result<Self::DecodedRequest, ServiceError> {
+    fn parse(self) -> Result<Self::Parsed, ServiceError> {
         let id = decode::request_id(&self.request_id)?;
         let command = RequestApproval {
             protector: decode::id("protector_id", &self.protector_id)?,
@@ -138,7 +138,7 @@ impl ApiRequest for v1::RequestApprovalRequest {
     }
 }
 
-ask!(v1::DecideApprovalRequest, (RequestId, DecideApproval), |request| {
+parser!(v1::DecideApprovalRequest, (RequestId, DecideApproval), |request| {
     let id = decode::request_id(&request.request_id)?;
     let decide = DecideApproval {
         approval: ApprovalId::new(request.approval_id)?,
@@ -148,13 +148,13 @@ ask!(v1::DecideApprovalRequest, (RequestId, DecideApproval), |request| {
     Ok((id, decide))
 });
 
-ask!(v1::ListApprovalsRequest, Page<ApprovalId>, |request| {
+parser!(v1::ListApprovalsRequest, Page<ApprovalId>, |request| {
     Ok(Page::read(request.page_size, &request.page_token)?)
 });
 
-ask!(v1::GetDisclosureStatusRequest, (), |_request| Ok(()));
+parser!(v1::GetDisclosureStatusRequest, (), |_request| Ok(()));
 
-ask!(v1::SetDisclosurePolicyRequest, ChangeRequest, |request| {
+parser!(v1::SetDisclosurePolicyRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let policy = decode::required("policy", request.policy)?;
     let named = "policy.dual_control_groups";
@@ -177,7 +177,7 @@ ask!(v1::SetDisclosurePolicyRequest, ChangeRequest, |request| {
     Ok((id, CommandBody::SetDisclosurePolicy(set)))
 });
 
-ask!(v1::ProposeMassRecoveryRequest, ChangeRequest, |request| {
+parser!(v1::ProposeMassRecoveryRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let duration_ms = request.duration_ms;
     if !limits::MASS_RECOVERY_MS.contains(&duration_ms) {
@@ -188,11 +188,11 @@ ask!(v1::ProposeMassRecoveryRequest, ChangeRequest, |request| {
     Ok((id, CommandBody::ProposeMassRecovery(propose)))
 });
 
-ask!(v1::ConfirmMassRecoveryRequest, (RequestId, u64), |request| {
+parser!(v1::ConfirmMassRecoveryRequest, (RequestId, u64), |request| {
     Ok((decode::request_id(&request.request_id)?, number(request.number)?))
 });
 
-ask!(v1::EndMassRecoveryRequest, ChangeRequest, |request| {
+parser!(v1::EndMassRecoveryRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     Ok((id, CommandBody::EndMassRecovery(number(request.number)?)))
 });

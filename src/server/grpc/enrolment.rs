@@ -1,92 +1,86 @@
 //! `holdfast.v1.EnrolmentService`, which any holder of an enrolment token may call, and
 //! `holdfast.v1.CertificateService`.
 
+use std::net::IpAddr;
+
 use bytes::Bytes;
 use holdfast_auth::Permit;
+use holdfast_client::rpc;
 use holdfast_core::crypto::{CertificateError, EnrolmentToken, not_after};
 use holdfast_core::domain::{DeviceId, FieldError, RequestId, TokenBinding, TokenId, limits};
 use holdfast_core::tls::PeerCertificates;
-use holdfast_proto::v1;
-use holdfast_proto::v1::enrolment_service_server::EnrolmentService as Enrolment;
 use holdfast_proto::v1::issue_token_request::Binding;
+use holdfast_proto::{Rpc as _, v1};
 use holdfast_state::{CommandBody, IssueToken, Token, query};
-use tonic::{Request, Response, Status};
+use tonic::Request;
 
-use super::api::{Api, serve};
-use super::authorizer::{ApiRequest, ChangeRequest, RequestAuthorizer, ask};
+use super::api::{Api, handlers};
+use super::authorizer::{ApiRequest, ChangeRequest, parser};
+use super::dispatch::{self, CallError, Handler, Responses};
 use super::page::Page;
 use super::{decode, encode};
 use holdfast_service::{AgentCaView, EnrolmentService, ExpiredRenewal, ServiceError};
 
-/// The gRPC service for devices that have no valid certificate.
-pub(super) struct EnrolmentApi {
-    pub(super) gate: RequestAuthorizer,
-    pub(super) service: EnrolmentService,
+/// The handlers for devices that have no valid certificate. They bypass the request authorizer,
+/// because the credential is part of the request.
+pub(super) const ANONYMOUS_HANDLERS: &[Handler<EnrolmentService>] = &[
+    Handler {
+        path: v1::EnrolRequest::PATH,
+        handle: |service, request| Box::pin(enrol(service, request)),
+    },
+    Handler {
+        path: v1::RenewExpiredCertificateRequest::PATH,
+        handle: |service, request| Box::pin(renew_expired(service, request)),
+    },
+];
+
+async fn enrol(
+    service: &EnrolmentService,
+    request: Request<Bytes>,
+) -> Result<Responses, CallError> {
+    let address = remote_address(&request);
+    let (id, device, token, csr) =
+        rpc::decode::<v1::EnrolRequest>(request.into_inner())?.parse()?;
+    tracing::Span::current().record("action", "Enrol");
+    let issued = service.enrol(id, &token, device, address, &csr).await?;
+    Ok(dispatch::unary::<v1::EnrolRequest>(v1::EnrolResponse {
+        not_after_ms: issued.not_after.as_millis(),
+        again: issued.reenrolled,
+        position: Some(encode::position(issued.position)),
+        chain: issued.chain.into(),
+    }))
 }
 
-impl EnrolmentApi {
-    async fn handle_enrol(
-        &self,
-        request: Request<v1::EnrolRequest>,
-    ) -> Result<v1::EnrolResponse, ServiceError> {
-        let peer = request.extensions().get::<PeerCertificates>();
-        let address = peer.map(|peer| peer.remote().ip().to_canonical());
-        let (id, device, token, csr) = request.into_inner().read()?;
-        tracing::Span::current().record("action", "Enrol");
-        let issued = self.service.enrol(id, &token, device, address, &csr).await?;
-        Ok(v1::EnrolResponse {
-            not_after_ms: issued.not_after.as_millis(),
-            again: issued.reenrolled,
-            position: Some(encode::position(issued.position)),
-            chain: issued.chain.into(),
-        })
-    }
-
-    async fn handle_expired_renewal(
-        &self,
-        request: Request<v1::RenewExpiredCertificateRequest>,
-    ) -> Result<v1::RenewExpiredCertificateResponse, ServiceError> {
-        let peer = request.extensions().get::<PeerCertificates>();
-        let address = peer.map(|peer| peer.remote().ip().to_canonical());
-        let renewal = request.into_inner().read()?;
-        tracing::Span::current().record("action", "RenewExpiredCertificate");
-        let issued = self.service.renew_expired(&renewal, address).await?;
-        Ok(v1::RenewExpiredCertificateResponse {
-            not_after_ms: issued.not_after.as_millis(),
-            position: Some(encode::position(issued.position)),
-            chain: issued.chain.into(),
-        })
-    }
+async fn renew_expired(
+    service: &EnrolmentService,
+    request: Request<Bytes>,
+) -> Result<Responses, CallError> {
+    let address = remote_address(&request);
+    let renewal =
+        rpc::decode::<v1::RenewExpiredCertificateRequest>(request.into_inner())?.parse()?;
+    tracing::Span::current().record("action", "RenewExpiredCertificate");
+    let issued = service.renew_expired(&renewal, address).await?;
+    Ok(dispatch::unary::<v1::RenewExpiredCertificateRequest>(v1::RenewExpiredCertificateResponse {
+        not_after_ms: issued.not_after.as_millis(),
+        position: Some(encode::position(issued.position)),
+        chain: issued.chain.into(),
+    }))
 }
 
-#[tonic::async_trait]
-impl Enrolment for EnrolmentApi {
-    async fn enrol(
-        &self,
-        request: Request<v1::EnrolRequest>,
-    ) -> Result<Response<v1::EnrolResponse>, Status> {
-        let answer = self.handle_enrol(request).await;
-        answer.map(Response::new).map_err(|error| self.gate.status(error))
-    }
-
-    async fn renew_expired_certificate(
-        &self,
-        request: Request<v1::RenewExpiredCertificateRequest>,
-    ) -> Result<Response<v1::RenewExpiredCertificateResponse>, Status> {
-        let answer = self.handle_expired_renewal(request).await;
-        answer.map(Response::new).map_err(|error| self.gate.status(error))
-    }
+fn remote_address(request: &Request<Bytes>) -> Option<IpAddr> {
+    let peer = request.extensions().get::<PeerCertificates>();
+    peer.map(|peer| peer.remote().ip().to_canonical())
 }
 
-serve! { certificate_service_server::CertificateService {
-    renew_certificate(RenewCertificateRequest) -> RenewCertificateResponse: RenewCertificate => renew;
-    get_renewal_key(GetRenewalKeyRequest) -> GetRenewalKeyResponse: GetRenewalKey => renewal_key;
-    create_agent_ca(CreateAgentCaRequest) -> CreateAgentCaResponse: CreateAgentCa => create_agent_ca;
-    list_agent_cas(ListAgentCasRequest) -> ListAgentCasResponse: ListAgentCas => agent_cas;
-    issue_token(IssueTokenRequest) -> IssueTokenResponse: IssueToken => issue_token;
-    revoke_token(RevokeTokenRequest) -> RevokeTokenResponse: RevokeToken;
-    list_tokens(ListTokensRequest) -> ListTokensResponse: ListTokens => tokens;
-} }
+handlers! {
+    RenewCertificate(RenewCertificateRequest) => renew;
+    GetRenewalKey(GetRenewalKeyRequest) => renewal_key;
+    CreateAgentCa(CreateAgentCaRequest) => create_agent_ca;
+    ListAgentCas(ListAgentCasRequest) => agent_cas;
+    IssueToken(IssueTokenRequest) => issue_token;
+    RevokeToken(RevokeTokenRequest);
+    ListTokens(ListTokensRequest) => tokens;
+}
 
 impl Api {
     async fn renew(
@@ -154,7 +148,7 @@ impl Api {
     }
 }
 
-ask!(
+parser!(
     v1::EnrolRequest,
     (RequestId, (DeviceId, Option<DeviceId>), EnrolmentToken, Bytes),
     |request| {
@@ -165,12 +159,12 @@ ask!(
     }
 );
 
-ask!(v1::RenewCertificateRequest, (RequestId, Option<DeviceId>, Bytes), |request| {
+parser!(v1::RenewCertificateRequest, (RequestId, Option<DeviceId>, Bytes), |request| {
     let id = decode::request_id(&request.request_id)?;
     Ok((id, decode::optional_id("device_id", &request.device_id)?, request.csr))
 });
 
-ask!(v1::RenewExpiredCertificateRequest, ExpiredRenewal, |request| {
+parser!(v1::RenewExpiredCertificateRequest, ExpiredRenewal, |request| {
     Ok(ExpiredRenewal {
         request_id: decode::request_id(&request.request_id)?,
         device: decode::id("device_id", &request.device_id)?,
@@ -180,7 +174,7 @@ ask!(v1::RenewExpiredCertificateRequest, ExpiredRenewal, |request| {
     })
 });
 
-ask!(v1::CreateAgentCaRequest, (RequestId, u32), |request| {
+parser!(v1::CreateAgentCaRequest, (RequestId, u32), |request| {
     let id = decode::request_id(&request.request_id)?;
     if !(1..=limits::MAX_AGENT_CA_NUMBER).contains(&request.number) {
         let what = format!("must be 1 to {}", limits::MAX_AGENT_CA_NUMBER);
@@ -189,9 +183,9 @@ ask!(v1::CreateAgentCaRequest, (RequestId, u32), |request| {
     Ok((id, request.number))
 });
 
-ask!(v1::ListAgentCasRequest, (), |_request| Ok(()));
+parser!(v1::ListAgentCasRequest, (), |_request| Ok(()));
 
-ask!(v1::IssueTokenRequest, (RequestId, IssueToken), |request| {
+parser!(v1::IssueTokenRequest, (RequestId, IssueToken), |request| {
     let request_id = decode::request_id(&request.request_id)?;
     let digest = <[u8; 32]>::try_from(request.digest.as_ref())
         .map_err(|_| FieldError::new("digest", "must have 32 bytes"))?;
@@ -209,12 +203,12 @@ ask!(v1::IssueTokenRequest, (RequestId, IssueToken), |request| {
     Ok((request_id, IssueToken { id, digest, binding, ttl_ms: request.ttl_ms }))
 });
 
-ask!(v1::RevokeTokenRequest, ChangeRequest, |request| {
+parser!(v1::RevokeTokenRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     Ok((id, CommandBody::RevokeToken(decode::id("token_id", &request.token_id)?)))
 });
 
-ask!(v1::ListTokensRequest, Page<TokenId>, |request| {
+parser!(v1::ListTokensRequest, Page<TokenId>, |request| {
     Ok(Page::read(request.page_size, &request.page_token)?)
 });
 

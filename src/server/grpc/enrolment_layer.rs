@@ -9,21 +9,19 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context as Task, Poll};
 
-use holdfast_auth::Authorities;
-use holdfast_core::domain::limits::MAX_MESSAGE_BYTES;
 use holdfast_core::slots::Slots;
 use holdfast_core::tls::PeerCertificates;
-use holdfast_proto::v1::enrolment_service_server::{EnrolmentServiceServer, SERVICE_NAME};
+use holdfast_proto::v1::enrolment_service_server::SERVICE_NAME;
 use holdfast_service::{Context, EnrolmentService, Sealing};
 use http::header::AUTHORIZATION;
 use http::{Request, Response};
 use tonic::body::Body;
+use tonic::service::Routes;
 use tower::{Layer, Service};
 
-use super::authorizer::RequestAuthorizer;
-use super::enrolment::EnrolmentApi;
+use super::enrolment::ANONYMOUS_HANDLERS;
 use super::observe::{ObserveLayer, Observed, RpcMetrics};
-use super::status;
+use super::{dispatch, status};
 
 /// Maximum size, in bytes, of a request from a caller that is not yet authenticated.
 const MAX_ENROLMENT_MESSAGE_BYTES: usize = 16 * 1024;
@@ -31,24 +29,17 @@ const MAX_ENROLMENT_MESSAGE_BYTES: usize = 16 * 1024;
 /// Tower layer that adds the enrolment service to a router by wrapping it in [`WithEnrolment`].
 #[derive(Clone)]
 pub struct EnrolmentLayer {
-    service: Observed<EnrolmentServiceServer<EnrolmentApi>>,
+    service: Observed<Routes>,
     /// The running calls, by the remote address and port of their connection.
     calls: Slots<SocketAddr>,
 }
 
 impl EnrolmentLayer {
     /// Creates the layer. Its calls are counted in `metrics`.
-    pub fn new(
-        context: Arc<Context>,
-        sealing: Arc<Sealing>,
-        authorities: Arc<Authorities>,
-        metrics: RpcMetrics,
-    ) -> Self {
-        let gate = RequestAuthorizer::new(Arc::clone(&context), authorities);
-        let service = EnrolmentService::new(context, sealing);
-        let service = EnrolmentServiceServer::new(EnrolmentApi { gate, service })
-            .max_decoding_message_size(MAX_ENROLMENT_MESSAGE_BYTES)
-            .max_encoding_message_size(MAX_MESSAGE_BYTES);
+    pub fn new(context: &Arc<Context>, sealing: Arc<Sealing>, metrics: RpcMetrics) -> Self {
+        let service = EnrolmentService::new(Arc::clone(context), sealing);
+        let service =
+            dispatch::routes(service, context, &[ANONYMOUS_HANDLERS], MAX_ENROLMENT_MESSAGE_BYTES);
         // A total limit would be something for idle callers to fill. Eviction bounds the total.
         let service = ObserveLayer::new(metrics, usize::MAX).layer(service);
         Self { service, calls: Slots::new(usize::MAX, 1) }
@@ -92,7 +83,7 @@ where
             return futures::future::Either::Left(self.inner.call(request));
         };
         let slot = self.enrolment.calls.take(remote);
-        // A generated gRPC server is always ready.
+        // A router is always ready.
         let call = slot.map(|slot| (slot, self.enrolment.service.call(request)));
         futures::future::Either::Right(Box::pin(async move {
             let Ok((_slot, response)) = call else { return Ok(status::overloaded().into_http()) };

@@ -10,23 +10,23 @@ use holdfast_state::{DeviceState, ExemptionState};
 
 /// Expands to the domain enum's variant, which has the same name as the API's unless another name
 /// is given.
-macro_rules! own {
+macro_rules! domain_variant {
     ($type:ident $same:ident) => {
         $type::$same
     };
-    ($type:ident $same:ident $own:ident) => {
-        $type::$own
+    ($type:ident $same:ident $domain:ident) => {
+        $type::$domain
     };
 }
 
-macro_rules! words {
-    ($($(#[$doc:meta])* $name:ident: $type:ident { $($variant:ident $(($own:ident))?),+ $(,)? })+) => {
+macro_rules! conversions {
+    ($($(#[$doc:meta])* $name:ident: $type:ident { $($variant:ident $(($domain:ident))?),+ $(,)? })+) => {
         /// Conversions from domain enums to the API's protobuf enums.
         pub(super) mod encode {
             use super::*;
 
             $($(#[$doc])* pub(in crate::grpc) const fn $name(value: $type) -> v1::$type {
-                match value { $(own!($type $variant $($own)?) => v1::$type::$variant),+ }
+                match value { $(domain_variant!($type $variant $($domain)?) => v1::$type::$variant),+ }
             })+
         }
 
@@ -38,7 +38,7 @@ macro_rules! words {
 
             $($(#[$doc])* pub(in crate::grpc) fn $name(path: &str, value: i32) -> Result<$type, FieldError> {
                 match v1::$type::try_from(value) {
-                    $(Ok(v1::$type::$variant) => Ok(own!($type $variant $($own)?)),)+
+                    $(Ok(v1::$type::$variant) => Ok(domain_variant!($type $variant $($domain)?)),)+
                     Ok(v1::$type::Unspecified) | Err(_) => {
                         Err(FieldError::new(path.to_owned(), "must be one of the named values"))
                     }
@@ -48,7 +48,7 @@ macro_rules! words {
     };
 }
 
-words! {
+conversions! {
     /// Converts a key protector kind between its domain and protobuf enums.
     protector_kind: ProtectorKind {
         BitlockerRecoveryPassword(BitLockerRecoveryPassword), Luks2RecoveryKey, SnapdRecoveryKey,

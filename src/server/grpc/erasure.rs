@@ -6,14 +6,14 @@ use holdfast_proto::v1;
 use holdfast_service::{ErasureStatus, ServiceError};
 use holdfast_state::{EraseUser, ErasureStage, Person};
 
-use super::api::{Api, serve};
-use super::authorizer::ask;
+use super::api::{Api, handlers};
+use super::authorizer::parser;
 use super::{decode, encode};
 
-serve! { erasure_service_server::ErasureService {
-    erase_user(EraseUserRequest) -> EraseUserResponse: EraseUser => request_erasure;
-    list_erasures(ListErasuresRequest) -> ListErasuresResponse: ListErasures => erasures;
-} }
+handlers! {
+    EraseUser(EraseUserRequest) => request_erasure;
+    ListErasures(ListErasuresRequest) => erasures;
+}
 
 impl Api {
     async fn request_erasure(
@@ -36,7 +36,7 @@ impl Api {
     }
 }
 
-ask!(v1::EraseUserRequest, (RequestId, EraseUser), |request| {
+parser!(v1::EraseUserRequest, (RequestId, EraseUser), |request| {
     let id = decode::request_id(&request.request_id)?;
     let user = decode::named_user(decode::required("user", request.user)?)?;
     let logins = request.logins.iter().map(|login| login.parse()).collect::<Result<_, _>>();
@@ -49,7 +49,7 @@ ask!(v1::EraseUserRequest, (RequestId, EraseUser), |request| {
     Ok((id, erase))
 });
 
-ask!(v1::ListErasuresRequest, (), |_request| Ok(()));
+parser!(v1::ListErasuresRequest, (), |_request| Ok(()));
 
 fn encode_erasure(status: &ErasureStatus) -> v1::Erasure {
     let erasure = &status.erasure;

@@ -8,17 +8,17 @@ use holdfast_core::domain::{
 use holdfast_proto::v1;
 use holdfast_state::{Escrow, ImportedKey};
 
-use super::api::{Api, serve};
-use super::authorizer::{ApiRequest, ask};
+use super::api::{Api, handlers};
+use super::authorizer::{ApiRequest, parser};
 use super::{decode, encode};
 use holdfast_service::{ImportOutcome, ServiceError, SignedReceipt};
 
-serve! { escrow_service_server::EscrowService {
-    get_escrow_key(GetEscrowKeyRequest) -> GetEscrowKeyResponse: GetEscrowKey => escrow_key;
-    escrow_recovery_key(EscrowRecoveryKeyRequest) -> EscrowRecoveryKeyResponse: EscrowRecoveryKey => escrow;
-    import_keys(ImportKeysRequest) -> ImportKeysResponse: ImportKeys => import;
-    list_missing_imports(ListMissingImportsRequest) -> ListMissingImportsResponse: ListMissingImports => missing_imports;
-} }
+handlers! {
+    GetEscrowKey(GetEscrowKeyRequest) => escrow_key;
+    EscrowRecoveryKey(EscrowRecoveryKeyRequest) => escrow;
+    ImportKeys(ImportKeysRequest) => import;
+    ListMissingImports(ListMissingImportsRequest) => missing_imports;
+}
 
 impl Api {
     async fn escrow_key(
@@ -75,9 +75,9 @@ impl Api {
 }
 
 impl ApiRequest for v1::GetEscrowKeyRequest {
-    type DecodedRequest = ();
+    type Parsed = ();
 
-    fn read(self) -> Result<(), ServiceError> {
+    fn parse(self) -> Result<(), ServiceError> {
         Ok(())
     }
 
@@ -88,7 +88,7 @@ impl ApiRequest for v1::GetEscrowKeyRequest {
     }
 }
 
-ask!(v1::ImportKeysRequest, (Vec<ImportedKey>, bool), |request| {
+parser!(v1::ImportKeysRequest, (Vec<ImportedKey>, bool), |request| {
     if request.keys.len() > limits::MAX_IMPORTED_KEYS {
         let what = format!("are {}, at most {} fit", request.keys.len(), limits::MAX_IMPORTED_KEYS);
         return Err(FieldError::new("keys", what).into());
@@ -97,7 +97,7 @@ ask!(v1::ImportKeysRequest, (Vec<ImportedKey>, bool), |request| {
     Ok((keys.collect::<Result<_, _>>()?, request.dry_run))
 });
 
-ask!(v1::ListMissingImportsRequest, Vec<ProtectorId>, |request| {
+parser!(v1::ListMissingImportsRequest, Vec<ProtectorId>, |request| {
     let ids = request.protector_ids;
     if ids.len() > limits::MAX_IMPORTED_KEYS {
         let what = format!("are {}, at most {} fit", ids.len(), limits::MAX_IMPORTED_KEYS);
@@ -131,9 +131,9 @@ fn imported(n: usize, key: v1::ImportedKey) -> Result<ImportedKey, FieldError> {
 }
 
 impl ApiRequest for v1::EscrowRecoveryKeyRequest {
-    type DecodedRequest = (RequestId, Escrow);
+    type Parsed = (RequestId, Escrow);
 
-    fn read(self) -> Result<Self::DecodedRequest, ServiceError> {
+    fn parse(self) -> Result<Self::Parsed, ServiceError> {
         decode::check_device_limits(self.users.len(), 1)?;
         let id = decode::request_id(&self.request_id)?;
         let package =

@@ -20,17 +20,12 @@ pub(crate) fn disclosure(bytes: &[u8]) -> bool {
 
 /// Fuzzes the requests of `ComplianceService`, of the compliance policy, and of reports.
 pub(crate) fn compliance(bytes: &[u8]) -> bool {
-    super::compliance::fuzz(bytes)
-        | super::policy::fuzz(bytes)
-        | is_valid::<holdfast_proto::v1::RunReportRequest>(bytes)
+    super::compliance::fuzz(bytes) | super::policy::fuzz(bytes) | super::report::fuzz(bytes)
 }
 
-/// Fuzzes the requests of `ListRecords`, `RunRecoveryAudit` and `BackupService`.
+/// Fuzzes the requests of `AuditService`, `BackupService` and `ReportService`.
 pub(crate) fn audit(bytes: &[u8]) -> bool {
-    is_valid::<holdfast_proto::v1::ListRecordsRequest>(bytes)
-        | is_valid::<holdfast_proto::v1::CreateBackupRequest>(bytes)
-        | is_valid::<holdfast_proto::v1::RecordRehearsalRequest>(bytes)
-        | is_valid::<holdfast_proto::v1::RunRecoveryAuditRequest>(bytes)
+    super::audit::fuzz(bytes) | super::backup::fuzz(bytes) | super::report::fuzz(bytes)
 }
 
 /// Fuzzes the requests of `EnrolmentService`, which devices call without a valid certificate, and

@@ -118,11 +118,7 @@ impl CallGuardLayer {
     }
 
     fn status(&self, checked: Result<(), ServiceError>) -> Option<Status> {
-        let error = checked.err()?;
-        if let ServiceError::Store(fault) = &error {
-            self.context.report_fault(fault);
-        }
-        Some(status::from_error(&error, self.context.now()))
+        checked.err().map(|error| status::report(&self.context, &error))
     }
 
     /// Watches the deny-list for one direction of a call. Only the response direction counts a
@@ -191,19 +187,21 @@ where
             });
         };
         // Subscribe before checking the deny-list, so that no change is missed in between.
-        let asked = self.guard.watch(&known, Side::Request);
-        let answered = self.guard.watch(&known, Side::Response);
-        let checks_itself = SELF_CHECKING_PATHS.iter().any(|gated| path.starts_with(gated))
+        let request_watch = self.guard.watch(&known, Side::Request);
+        let response_watch = self.guard.watch(&known, Side::Response);
+        let checks_itself = SELF_CHECKING_PATHS.iter().any(|prefix| path.starts_with(prefix))
             && !slot.as_ref().is_some_and(CallSlot::exceeds_denied_limit);
         if !checks_itself && let Some(status) = self.guard.refusal(&known) {
             return Box::pin(std::future::ready(Ok(status.into_http())));
         }
-        let request = request.map(|body| Body::new(GuardedBody::new(body, asked, Side::Request)));
+        let request =
+            request.map(|body| Body::new(GuardedBody::new(body, request_watch, Side::Request)));
         let response = self.inner.call(request);
         Box::pin(async move {
             let response = response.await?;
             drop(slot);
-            Ok(response.map(|body| Body::new(GuardedBody::new(body, answered, Side::Response))))
+            Ok(response
+                .map(|body| Body::new(GuardedBody::new(body, response_watch, Side::Response))))
         })
     }
 }

@@ -6,23 +6,23 @@ use holdfast_service::{DeviceLinks, LinkedDevice};
 use holdfast_state::CommandBody;
 use holdfast_state::query::Link;
 
-use super::authorizer::{ChangeRequest, ask};
+use super::authorizer::{ChangeRequest, parser};
 use super::decode;
 
-ask!(v1::MergeDeviceRequest, ChangeRequest, |request| {
+parser!(v1::MergeDeviceRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let old = decode::id("old_device_id", &request.old_device_id)?;
     let new = decode::id("new_device_id", &request.new_device_id)?;
     Ok((id, CommandBody::MergeDevice { old, new }))
 });
 
-ask!(v1::UnmergeDeviceRequest, ChangeRequest, |request| {
+parser!(v1::UnmergeDeviceRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let old = decode::id("old_device_id", &request.old_device_id)?;
     Ok((id, CommandBody::UnmergeDevice { old }))
 });
 
-ask!(v1::EndInheritanceRequest, ChangeRequest, |request| {
+parser!(v1::EndInheritanceRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let volume = decode::id("volume_id", &request.volume_id)?;
     let device = decode::optional_id("device_id", &request.device_id)?;

@@ -11,22 +11,22 @@ use holdfast_core::domain::{
 use holdfast_proto::v1;
 use holdfast_state::KeyRef;
 
-use super::api::{Api, serve};
-use super::authorizer::{ApiRequest, ask};
+use super::api::{Api, handlers};
+use super::authorizer::{ApiRequest, parser};
 use super::cluster::{MAX_CERTIFICATE_BYTES, MAX_CHAIN_CERTIFICATES};
 use super::{decode, encode, page};
 use holdfast_service::{NewRootKey, SealStatus, ServiceError};
 
-serve! { operator_service_server::OperatorService {
-    get_seal_status(GetSealStatusRequest) -> GetSealStatusResponse: GetSealStatus => seal_status;
-    give_share(GiveShareRequest) -> GiveShareResponse: GiveShare => give_share;
-    seal_cluster(SealClusterRequest) -> SealClusterResponse: SealCluster => seal;
-    unseal_cluster(UnsealClusterRequest) -> UnsealClusterResponse: UnsealCluster => unseal;
-    rotate_escrow_key(RotateEscrowKeyRequest) -> RotateEscrowKeyResponse: RotateEscrowKey => rotate;
-    reseal_keys(ResealKeysRequest) -> ResealKeysResponse: ResealKeys => reseal;
-    rekey_root_key(RekeyRootKeyRequest) -> RekeyRootKeyResponse: RekeyRootKey => rekey;
-    renew_escrow_signer(RenewEscrowSignerRequest) -> RenewEscrowSignerResponse: RenewEscrowSigner => renew_signer;
-} }
+handlers! {
+    GetSealStatus(GetSealStatusRequest) => seal_status;
+    GiveShare(GiveShareRequest) => give_share;
+    SealCluster(SealClusterRequest) => seal;
+    UnsealCluster(UnsealClusterRequest) => unseal;
+    RotateEscrowKey(RotateEscrowKeyRequest) => rotate;
+    ResealKeys(ResealKeysRequest) => reseal;
+    RekeyRootKey(RekeyRootKeyRequest) => rekey;
+    RenewEscrowSigner(RenewEscrowSignerRequest) => renew_signer;
+}
 
 impl Api {
     async fn seal_status(
@@ -119,9 +119,9 @@ impl Api {
 }
 
 impl ApiRequest for v1::GetSealStatusRequest {
-    type DecodedRequest = bool;
+    type Parsed = bool;
 
-    fn read(self) -> Result<bool, ServiceError> {
+    fn parse(self) -> Result<bool, ServiceError> {
         Ok(self.stale())
     }
 
@@ -132,7 +132,7 @@ impl ApiRequest for v1::GetSealStatusRequest {
     }
 }
 
-ask!(v1::GiveShareRequest, (RequestId, Share), |request| {
+parser!(v1::GiveShareRequest, (RequestId, Share), |request| {
     // Wrap the share first, so that it is zeroised even if validation fails.
     let text = Secret::new(request.share.to_vec());
     let id = decode::request_id(&request.request_id)?;
@@ -140,16 +140,16 @@ ask!(v1::GiveShareRequest, (RequestId, Share), |request| {
     Ok((id, share.map_err(|fault| FieldError::new("share", fault.to_string()))?))
 });
 
-ask!(v1::SealClusterRequest, (RequestId, Text), |request| {
+parser!(v1::SealClusterRequest, (RequestId, Text), |request| {
     Ok((decode::request_id(&request.request_id)?, decode::required_reason(request.reason)?))
 });
 
-ask!(v1::UnsealClusterRequest, RequestId, |request| {
+parser!(v1::UnsealClusterRequest, RequestId, |request| {
     Ok(decode::request_id(&request.request_id)?)
 });
 
 // Decodes to the current epoch, the number that the next epoch must exceed, and its suite.
-ask!(v1::RotateEscrowKeyRequest, (Epoch, Epoch, SuiteChoice), |request| {
+parser!(v1::RotateEscrowKeyRequest, (Epoch, Epoch, SuiteChoice), |request| {
     let suite = (request.suite != 0).then(|| decode::cipher_suite("suite", request.suite));
     let choice =
         SuiteChoice { suite: suite.transpose()?, allow_downgrade: request.allow_downgrade };
@@ -160,11 +160,11 @@ ask!(v1::RotateEscrowKeyRequest, (Epoch, Epoch, SuiteChoice), |request| {
     }
 });
 
-ask!(v1::ResealKeysRequest, Option<KeyRef>, |request| Ok(page::decode_page_token(
+parser!(v1::ResealKeysRequest, Option<KeyRef>, |request| Ok(page::decode_page_token(
     &request.page_token
 )?));
 
-ask!(v1::RekeyRootKeyRequest, NewRootKey, |request| {
+parser!(v1::RekeyRootKeyRequest, NewRootKey, |request| {
     // Wrap the keys first, so that they are zeroised even if validation fails.
     let (root, current) =
         (Secret::new(request.root_key.to_vec()), Secret::new(request.current_root_key.to_vec()));
@@ -179,7 +179,7 @@ ask!(v1::RekeyRootKeyRequest, NewRootKey, |request| {
 });
 
 // Decodes to the escrow signer's new certificate chain.
-ask!(v1::RenewEscrowSignerRequest, Vec<Bytes>, |request| {
+parser!(v1::RenewEscrowSignerRequest, Vec<Bytes>, |request| {
     if request.signer_chain.is_empty() {
         return Err(FieldError::new("signer_chain", "is empty").into());
     }

@@ -9,19 +9,19 @@ use holdfast_state::{
     CommandBody, DecideExemption, ExemptionRecord, RequestExemption, SetCompliancePolicy,
 };
 
-use super::api::{Api, serve};
-use super::authorizer::{ApiRequest, ChangeRequest, ask};
+use super::api::{Api, handlers};
+use super::authorizer::{ApiRequest, ChangeRequest, parser};
 use super::page::Page;
 use super::{decode, encode};
 use holdfast_service::{ServiceError, VisiblePolicy};
 
-serve! { policy_service_server::PolicyService {
-    set_compliance_policy(SetCompliancePolicyRequest) -> SetCompliancePolicyResponse: SetCompliancePolicy;
-    list_compliance_policies(ListCompliancePoliciesRequest) -> ListCompliancePoliciesResponse: ListCompliancePolicies => policies;
-    request_exemption(RequestExemptionRequest) -> RequestExemptionResponse: RequestExemption;
-    decide_exemption(DecideExemptionRequest) -> DecideExemptionResponse: DecideExemption;
-    list_exemptions(ListExemptionsRequest) -> ListExemptionsResponse: ListExemptions => exemptions;
-} }
+handlers! {
+    SetCompliancePolicy(SetCompliancePolicyRequest);
+    ListCompliancePolicies(ListCompliancePoliciesRequest) => policies;
+    RequestExemption(RequestExemptionRequest);
+    DecideExemption(DecideExemptionRequest);
+    ListExemptions(ListExemptionsRequest) => exemptions;
+}
 
 impl Api {
     async fn policies(
@@ -90,7 +90,7 @@ fn subject(
     }
 }
 
-ask!(v1::SetCompliancePolicyRequest, ChangeRequest, |request| {
+parser!(v1::SetCompliancePolicyRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let text = PolicyText::new(request.policy)?;
     CompliancePolicy::parse(text.as_str())?;
@@ -98,14 +98,14 @@ ask!(v1::SetCompliancePolicyRequest, ChangeRequest, |request| {
     Ok((id, CommandBody::SetCompliancePolicy(set)))
 });
 
-ask!(v1::ListCompliancePoliciesRequest, Page<u64>, |request| {
+parser!(v1::ListCompliancePoliciesRequest, Page<u64>, |request| {
     Ok(Page::read(request.page_size, &request.page_token)?)
 });
 
 impl ApiRequest for v1::RequestExemptionRequest {
-    type DecodedRequest = ChangeRequest;
+    type Parsed = ChangeRequest;
 
-    fn read(self) -> Result<Self::DecodedRequest, ServiceError> {
+    fn parse(self) -> Result<Self::Parsed, ServiceError> {
         let id = decode::request_id(&self.request_id)?;
         let device = decode::optional_id("device_id", &self.device_id)?;
         let request = RequestExemption {
@@ -121,7 +121,7 @@ impl ApiRequest for v1::RequestExemptionRequest {
     }
 }
 
-ask!(v1::DecideExemptionRequest, ChangeRequest, |request| {
+parser!(v1::DecideExemptionRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let days = if request.days == 0 { limits::DEFAULT_EXEMPTION_DAYS } else { request.days };
     if days > limits::MAX_EXEMPTION_DAYS {
@@ -143,6 +143,6 @@ ask!(v1::DecideExemptionRequest, ChangeRequest, |request| {
     Ok((id, CommandBody::DecideExemption(decide)))
 });
 
-ask!(v1::ListExemptionsRequest, Page<(Option<DeviceId>, ExemptionSubject)>, |request| {
+parser!(v1::ListExemptionsRequest, Page<(Option<DeviceId>, ExemptionSubject)>, |request| {
     Ok(Page::read(request.page_size, &request.page_token)?)
 });

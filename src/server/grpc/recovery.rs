@@ -10,21 +10,21 @@ use holdfast_proto::v1;
 use holdfast_proto::v1::find_keys_request::Query;
 use holdfast_state::{Accepted, CommandBody, DeviceMatch, Disclose, FindQuery, KeyRef, KeySummary};
 
-use super::api::{Api, serve};
-use super::authorizer::{ApiRequest, ChangeRequest, ask};
+use super::api::{Api, handlers};
+use super::authorizer::{ApiRequest, ChangeRequest, parser};
 use super::deletion::encode_deleted_key;
 use super::page::{MessageBudget, Page};
 use super::{decode, encode};
 use holdfast_service::{Disclosure, ProposalResult, ServiceError};
 
-serve! { recovery_service_server::RecoveryService {
-    find_keys(FindKeysRequest) -> FindKeysResponse: FindKeys => find;
-    list_keys(ListKeysRequest) -> ListKeysResponse: ListKeys => keys;
-    disclose_key(DiscloseKeyRequest) -> DiscloseKeyResponse: DiscloseKey => disclose;
-    list_reasons(ListReasonsRequest) -> ListReasonsResponse: ListReasons => reasons;
-    list_own_keys(ListOwnKeysRequest) -> ListOwnKeysResponse: ListOwnKeys => own_keys;
-    disclose_own_key(DiscloseOwnKeyRequest) -> DiscloseOwnKeyResponse: DiscloseOwnKey => disclose_own;
-} }
+handlers! {
+    FindKeys(FindKeysRequest) => find;
+    ListKeys(ListKeysRequest) => keys;
+    DiscloseKey(DiscloseKeyRequest) => disclose;
+    ListReasons(ListReasonsRequest) => reasons;
+    ListOwnKeys(ListOwnKeysRequest) => own_keys;
+    DiscloseOwnKey(DiscloseOwnKeyRequest) => disclose_own;
+}
 
 impl Api {
     async fn find(
@@ -102,7 +102,7 @@ impl Api {
     }
 }
 
-ask!(v1::FindKeysRequest, ChangeRequest, |request| {
+parser!(v1::FindKeysRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let query = match decode::required("query", request.query)? {
         Query::KeyIdPrefix(text) => FindQuery::Prefix(decode::id("key_id_prefix", &text)?),
@@ -117,16 +117,16 @@ ask!(v1::FindKeysRequest, ChangeRequest, |request| {
     Ok((id, CommandBody::FindKeys(query)))
 });
 
-ask!(v1::ListKeysRequest, (DeviceId, Option<VolumeId>, Page<KeyRef>), |request| {
+parser!(v1::ListKeysRequest, (DeviceId, Option<VolumeId>, Page<KeyRef>), |request| {
     let device = decode::id("device_id", &request.device_id)?;
     let volume = decode::optional_id("volume_id", &request.volume_id)?;
     Ok((device, volume, Page::read(request.page_size, &request.page_token)?))
 });
 
 impl ApiRequest for v1::DiscloseKeyRequest {
-    type DecodedRequest = (RequestId, Disclose);
+    type Parsed = (RequestId, Disclose);
 
-    fn read(self) -> Result<Self::DecodedRequest, ServiceError> {
+    fn parse(self) -> Result<Self::Parsed, ServiceError> {
         let id = decode::request_id(&self.request_id)?;
         let disclose = Disclose {
             protector: decode::id("protector_id", &self.protector_id)?,
@@ -145,18 +145,18 @@ impl ApiRequest for v1::DiscloseKeyRequest {
     }
 }
 
-ask!(v1::ListOwnKeysRequest, (), |_request| Ok(()));
+parser!(v1::ListOwnKeysRequest, (), |_request| Ok(()));
 
-ask!(v1::DiscloseOwnKeyRequest, (RequestId, (ProtectorId, Reason)), |request| {
+parser!(v1::DiscloseOwnKeyRequest, (RequestId, (ProtectorId, Reason)), |request| {
     let id = decode::request_id(&request.request_id)?;
     let protector = decode::id("protector_id", &request.protector_id)?;
     Ok((id, (protector, decode::reason(request.reason)?)))
 });
 
 impl ApiRequest for v1::ListReasonsRequest {
-    type DecodedRequest = ();
+    type Parsed = ();
 
-    fn read(self) -> Result<(), ServiceError> {
+    fn parse(self) -> Result<(), ServiceError> {
         Ok(())
     }
 

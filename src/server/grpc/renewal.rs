@@ -16,10 +16,12 @@ use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
 use super::api::Api;
-use super::authorizer::ask;
+use super::authorizer::parser;
 use super::{decode, status};
 
-ask!(v1::GetRenewalKeyRequest, RequestId, |request| Ok(decode::request_id(&request.request_id)?));
+parser!(v1::GetRenewalKeyRequest, RequestId, |request| Ok(decode::request_id(
+    &request.request_id
+)?));
 
 impl Api {
     pub(super) async fn renewal_key(
@@ -60,10 +62,7 @@ impl RenewalApi {
     }
 
     fn status(&self, error: &ServiceError) -> Status {
-        if let ServiceError::Store(fault) = error {
-            self.context.report_fault(fault);
-        }
-        status::from_error(error, self.context.now())
+        status::report(&self.context, error)
     }
 }
 

@@ -1,95 +1,84 @@
 //! `holdfast.v1.ReportService`.
 
-use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::{Stream, TryStreamExt as _};
-use holdfast_auth::Operation;
+use futures::TryStreamExt as _;
+use holdfast_auth::Permit;
 use holdfast_core::domain::{
     CompliancePolicy, FieldError, PolicyText, Timestamp, User, ViolationCodes, limits,
 };
 use holdfast_core::report::{Cell, Cells, Csv, LineSink, Report};
 use holdfast_proto::v1;
-use holdfast_proto::v1::report_service_server::ReportService;
 use holdfast_report::{
     AUDIT_COLUMNS, DeviceCursor, ExportLine, ExportTable, Filter, KeyType, Order,
     RecoveryAuditFilter, Selection,
 };
 use holdfast_state::DeviceState;
 use prost::Message;
-use tonic::{Request, Response, Status};
 
-use super::api::Api;
-use super::authorizer::{ApiRequest, RequestAuthorizer};
+use super::api::{Api, handlers};
+use super::authorizer::ApiRequest;
+use super::dispatch::Responses;
 use super::page::{MessageBudget, Page, token_after};
 use super::{decode, encode};
 use holdfast_service::{Export, Filter as AuditFilter, Listing, ReportStream, ServiceError};
 
-type Exported = Pin<Box<dyn Stream<Item = Result<v1::ExportReportsResponse, Status>> + Send>>;
-type AuditParts = Pin<Box<dyn Stream<Item = Result<v1::RunRecoveryAuditResponse, Status>> + Send>>;
-type Parts = Pin<Box<dyn Stream<Item = Result<v1::RunReportResponse, Status>> + Send>>;
+type Parts = Responses<v1::RunReportResponse>;
 
-#[tonic::async_trait]
-impl ReportService for Api {
-    type RunReportStream = Parts;
+handlers! {
+    RunReport(RunReportRequest) => stream run_report;
+    RunRecoveryAudit(RunRecoveryAuditRequest) => stream run_recovery_audit;
+    ExportReports(ExportReportsRequest) => stream export_reports;
+}
 
+/// The options that both kinds of report request have.
+pub(super) struct ReportOptions {
+    stale: bool,
+    csv: bool,
+}
+
+impl Api {
     async fn run_report(
         &self,
-        request: Request<v1::RunReportRequest>,
-    ) -> Result<Response<Parts>, Status> {
-        let v1::RunReportRequest { stale, csv, .. } = *request.get_ref();
-        let begin = |permit, query: DecodedRequest| async move {
-            let asked = (query.report, query.selection);
-            self.reports.run(&permit, asked, query.policy, stale).await
-        };
-        let running = self.gate.call(request, Operation::RunReport, begin).await?.into_inner();
+        permit: Permit,
+        (query, ReportOptions { stale, csv }): (ReportQuery, ReportOptions),
+    ) -> Result<Parts, ServiceError> {
+        let ReportQuery { report, selection, policy } = query;
+        let running = self.reports.run(&permit, (report, selection), policy, stale).await?;
         let parts = if csv { report_parts::<Csv> } else { report_parts::<Cells> };
-        Ok(Response::new(parts(running, stale, Arc::clone(&self.gate))))
+        Ok(parts(running, stale))
     }
-
-    type RunRecoveryAuditStream = AuditParts;
 
     async fn run_recovery_audit(
         &self,
-        request: Request<v1::RunRecoveryAuditRequest>,
-    ) -> Result<Response<AuditParts>, Status> {
-        let v1::RunRecoveryAuditRequest { stale, csv, .. } = *request.get_ref();
-        let begin = |permit, (query, filter): (RecoveryAuditFilter, AuditFilter)| async move {
-            let listing = self.audit.list(&permit, filter, stale).await?;
-            let [named, merged] = self.context.devices_named(&query.computer).await?;
-            let user_domains = self.context.user_domains()?;
-            Ok((RecoveryAuditFilter { named, merged, user_domains, ..query }, listing))
-        };
-        let begun = self.gate.call(request, Operation::RunRecoveryAudit, begin).await?;
-        let parts = if csv { audit_parts::<Csv> } else { audit_parts::<Cells> };
-        let parts = parts(begun.into_inner(), (self.context.now(), stale), Arc::clone(&self.gate));
-        Ok(Response::new(Box::pin(
-            parts.map_ok(|part| v1::RunRecoveryAuditResponse { part: Some(part) }),
-        )))
+        permit: Permit,
+        (query, filter, options): (RecoveryAuditFilter, AuditFilter, ReportOptions),
+    ) -> Result<Responses<v1::RunRecoveryAuditResponse>, ServiceError> {
+        let listing = self.audit.list(&permit, filter, options.stale).await?;
+        let [named, merged] = self.context.devices_named(&query.computer).await?;
+        let user_domains = self.context.user_domains()?;
+        let query = RecoveryAuditFilter { named, merged, user_domains, ..query };
+        let parts = if options.csv { audit_parts::<Csv> } else { audit_parts::<Cells> };
+        let parts = parts(query, listing, self.context.now(), options.stale);
+        Ok(Box::pin(parts.map_ok(|part| v1::RunRecoveryAuditResponse { part: Some(part) })))
     }
-
-    type ExportReportsStream = Exported;
 
     async fn export_reports(
         &self,
-        request: Request<v1::ExportReportsRequest>,
-    ) -> Result<Response<Exported>, Status> {
-        let (context, stale) = (Arc::clone(&self.context), request.get_ref().stale);
-        let begin = |permit, ()| async move { Export::begin(context, &permit, stale).await };
-        let mut export =
-            self.gate.call(request, Operation::ExportReports, begin).await?.into_inner();
-        let gate = Arc::clone(&self.gate);
-        let parts = async_stream::try_stream! {
+        permit: Permit,
+        stale: bool,
+    ) -> Result<Responses<v1::ExportReportsResponse>, ServiceError> {
+        let mut export = Export::begin(Arc::clone(&self.context), &permit, stale).await?;
+        Ok(Box::pin(async_stream::try_stream! {
             let tables = ExportTable::ALL.iter().map(table).collect();
             yield v1::ExportReportsResponse { tables, lines: Vec::new() };
-            while let Some(lines) = export.next_lines().await.map_err(|error| gate.status(error))? {
+            while let Some(lines) = export.next_lines().await? {
                 for lines in split_into_messages(lines.into_iter().map(exported_line)) {
                     yield v1::ExportReportsResponse { tables: Vec::new(), lines };
                 }
             }
-        };
-        Ok(Response::new(Box::pin(parts)))
+        }))
     }
 }
 
@@ -126,11 +115,7 @@ impl WireFormat for Csv {
     }
 }
 
-fn report_parts<F: WireFormat>(
-    mut running: ReportStream,
-    stale: bool,
-    gate: Arc<RequestAuthorizer>,
-) -> Parts {
+fn report_parts<F: WireFormat>(mut running: ReportStream, stale: bool) -> Parts {
     let heading = running.heading;
     Box::pin(async_stream::try_stream! {
         yield v1::RunReportResponse {
@@ -143,7 +128,7 @@ fn report_parts<F: WireFormat>(
             linearizable: !stale,
             ..F::head(running.report().columns())
         };
-        while let Some(lines) = running.next_lines::<F>().await.map_err(|error| gate.status(error))? {
+        while let Some(lines) = running.next_lines::<F>().await? {
             for part in lines.parts() {
                 yield part;
             }
@@ -155,9 +140,10 @@ fn report_parts<F: WireFormat>(
 }
 
 fn audit_parts<F: WireFormat>(
-    (query, mut listing): (RecoveryAuditFilter, Listing),
-    (now, stale): (Timestamp, bool),
-    gate: Arc<RequestAuthorizer>,
+    query: RecoveryAuditFilter,
+    mut listing: Listing,
+    now: Timestamp,
+    stale: bool,
 ) -> Parts {
     Box::pin(async_stream::try_stream! {
         yield v1::RunReportResponse {
@@ -168,9 +154,7 @@ fn audit_parts<F: WireFormat>(
             linearizable: !stale,
             ..F::head(&AUDIT_COLUMNS)
         };
-        while let Some(lines) =
-            requests::<F>(&query, &mut listing).await.map_err(|error| gate.status(error))?
-        {
+        while let Some(lines) = requests::<F>(&query, &mut listing).await? {
             for part in lines.parts() {
                 yield part;
             }
@@ -191,9 +175,9 @@ async fn requests<L: LineSink>(
 }
 
 impl ApiRequest for v1::RunRecoveryAuditRequest {
-    type DecodedRequest = (RecoveryAuditFilter, AuditFilter);
+    type Parsed = (RecoveryAuditFilter, AuditFilter, ReportOptions);
 
-    fn read(self) -> Result<Self::DecodedRequest, ServiceError> {
+    fn parse(self) -> Result<Self::Parsed, ServiceError> {
         let [successful, key_type] = [self.result, self.key_type].map(|value| match value {
             0 => Ok(None),
             1 => Ok(Some(true)),
@@ -215,7 +199,7 @@ impl ApiRequest for v1::RunRecoveryAuditRequest {
         let [since, until] = decode::time_range(self.since_ms, self.until_ms)?;
         let Self { first_sequence: first, last_sequence: last, newest_first, .. } = self;
         let range = AuditFilter { first, last, since, until, newest_first, ..Default::default() };
-        Ok((query, range))
+        Ok((query, range, ReportOptions { stale: self.stale, csv: self.csv }))
     }
 
     fn stale(&self) -> bool {
@@ -224,10 +208,10 @@ impl ApiRequest for v1::RunRecoveryAuditRequest {
 }
 
 impl ApiRequest for v1::ExportReportsRequest {
-    type DecodedRequest = ();
+    type Parsed = bool;
 
-    fn read(self) -> Result<(), ServiceError> {
-        Ok(())
+    fn parse(self) -> Result<bool, ServiceError> {
+        Ok(self.stale)
     }
 
     fn stale(&self) -> bool {
@@ -249,17 +233,17 @@ fn exported_line((table, cells): ExportLine) -> v1::ExportedLine {
     v1::ExportedLine { table: table as u32, cells: cells.into_iter().map(cell).collect() }
 }
 
-/// A decoded request to run a report.
-pub(super) struct DecodedRequest {
+/// A parsed request to run a report.
+pub(super) struct ReportQuery {
     report: Report,
     selection: Selection,
     policy: Option<CompliancePolicy>,
 }
 
 impl ApiRequest for v1::RunReportRequest {
-    type DecodedRequest = DecodedRequest;
+    type Parsed = (ReportQuery, ReportOptions);
 
-    fn read(self) -> Result<DecodedRequest, ServiceError> {
+    fn parse(self) -> Result<Self::Parsed, ServiceError> {
         let unknown = || {
             let names: Vec<_> = Report::ALL.iter().map(|report| report.name()).collect();
             FieldError::new("report", format!("must be one of {}", names.join(", ")))
@@ -309,7 +293,8 @@ impl ApiRequest for v1::RunReportRequest {
         let after = page.after.map(|(_, mark)| mark);
         let (descending, skip) = (self.descending, self.skip as usize);
         let selection = Selection { filter, order, descending, after, skip, limit };
-        Ok(DecodedRequest { report, selection, policy })
+        let options = ReportOptions { stale: self.stale, csv: self.csv };
+        Ok((ReportQuery { report, selection, policy }, options))
     }
 
     fn stale(&self) -> bool {

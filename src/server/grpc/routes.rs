@@ -6,22 +6,6 @@ use std::sync::Arc;
 use holdfast_auth::Authorities;
 use holdfast_core::crypto::{NodeSigner, Renewals};
 use holdfast_core::domain::limits::MAX_MESSAGE_BYTES;
-use holdfast_proto::v1::admin_service_server::AdminServiceServer;
-use holdfast_proto::v1::audit_service_server::AuditServiceServer;
-use holdfast_proto::v1::backup_service_server::BackupServiceServer;
-use holdfast_proto::v1::certificate_service_server::CertificateServiceServer;
-use holdfast_proto::v1::change_service_server::ChangeServiceServer;
-use holdfast_proto::v1::cluster_service_server::ClusterServiceServer;
-use holdfast_proto::v1::compliance_service_server::ComplianceServiceServer;
-use holdfast_proto::v1::device_service_server::DeviceServiceServer;
-use holdfast_proto::v1::disclosure_service_server::DisclosureServiceServer;
-use holdfast_proto::v1::erasure_service_server::ErasureServiceServer;
-use holdfast_proto::v1::escrow_service_server::EscrowServiceServer;
-use holdfast_proto::v1::operator_service_server::OperatorServiceServer;
-use holdfast_proto::v1::policy_service_server::PolicyServiceServer;
-use holdfast_proto::v1::recovery_service_server::RecoveryServiceServer;
-use holdfast_proto::v1::report_service_server::ReportServiceServer;
-use holdfast_proto::v1::settings_service_server::SettingsServiceServer;
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
 use tokio::sync::watch;
@@ -29,6 +13,7 @@ use tonic::service::Routes;
 
 use super::api::Api;
 use super::authorizer::RequestAuthorizer;
+use super::dispatch::{self, Handler};
 use crate::config::ReservedPaths;
 use holdfast_service::{
     AuditService, BackupService, ClusterService, Context, EnrolmentService, EscrowService,
@@ -37,6 +22,26 @@ use holdfast_service::{
 
 /// The protobuf package of the public API.
 const PUBLIC_PACKAGE: &str = "holdfast.v1";
+
+/// The handlers of all services that require credentials.
+const HANDLERS: &[&[Handler<Api>]] = &[
+    super::admin::HANDLERS,
+    super::audit::HANDLERS,
+    super::backup::HANDLERS,
+    super::change::HANDLERS,
+    super::cluster::HANDLERS,
+    super::compliance::HANDLERS,
+    super::device::HANDLERS,
+    super::disclosure::HANDLERS,
+    super::enrolment::HANDLERS,
+    super::erasure::HANDLERS,
+    super::escrow::HANDLERS,
+    super::operator::HANDLERS,
+    super::policy::HANDLERS,
+    super::recovery::HANDLERS,
+    super::report::HANDLERS,
+    super::settings::HANDLERS,
+];
 
 /// The dependencies of the gRPC services.
 pub struct Services {
@@ -72,10 +77,10 @@ pub fn routes(services: Services) -> Routes {
     } = services;
     let (shared, keys) = (|| Arc::clone(&context), || Arc::clone(&sealing));
     let (node_ca, trusted) = (authorities.node(), Authorities::clone(&authorities));
-    let api = Arc::new(Api {
+    let api = Api {
         authorities: Arc::clone(&authorities),
         renewals,
-        gate: Arc::new(RequestAuthorizer::new(shared(), authorities)),
+        authorizer: RequestAuthorizer::new(shared(), authorities),
         context: shared(),
         sealing: keys(),
         reserved_paths,
@@ -88,34 +93,8 @@ pub fn routes(services: Services) -> Routes {
         cluster: ClusterService::new(shared(), keys(), node_ca),
         reports,
         public_addresses,
-    });
-    macro_rules! serve {
-        ($($server:ident),+) => {
-            Routes::default()$(.add_service(
-                $server::from_arc(Arc::clone(&api))
-                    .max_decoding_message_size(MAX_MESSAGE_BYTES)
-                    .max_encoding_message_size(MAX_MESSAGE_BYTES),
-            ))+
-        };
-    }
-    serve!(
-        EscrowServiceServer,
-        ComplianceServiceServer,
-        PolicyServiceServer,
-        RecoveryServiceServer,
-        AuditServiceServer,
-        BackupServiceServer,
-        AdminServiceServer,
-        DeviceServiceServer,
-        CertificateServiceServer,
-        ClusterServiceServer,
-        OperatorServiceServer,
-        DisclosureServiceServer,
-        ChangeServiceServer,
-        SettingsServiceServer,
-        ErasureServiceServer,
-        ReportServiceServer
-    )
+    };
+    dispatch::routes(api, &context, HANDLERS, MAX_MESSAGE_BYTES)
 }
 
 /// Returns the protobuf file descriptors of the public API, without those of peer calls and stored

@@ -10,16 +10,16 @@ use holdfast_service::{ServiceError, SettingsChange};
 use holdfast_state::{CommandBody, query};
 use zeroize::Zeroizing;
 
-use super::api::{Api, serve};
-use super::authorizer::ask;
+use super::api::{Api, handlers};
+use super::authorizer::parser;
 use super::{decode, encode};
 use crate::config::check_change;
 
-serve! { settings_service_server::SettingsService {
-    list_settings(ListSettingsRequest) -> ListSettingsResponse: ListSettings => settings;
-    set_settings(SetSettingsRequest) -> SetSettingsResponse: SetSettings => change_settings;
-    list_setting_history(ListSettingHistoryRequest) -> ListSettingHistoryResponse: ListSettingHistory => setting_history;
-} }
+handlers! {
+    ListSettings(ListSettingsRequest) => settings;
+    SetSettings(SetSettingsRequest) => change_settings;
+    ListSettingHistory(ListSettingHistoryRequest) => setting_history;
+}
 
 impl Api {
     async fn settings(
@@ -81,11 +81,11 @@ impl Api {
     }
 }
 
-ask!(v1::ListSettingsRequest, (), |_request| Ok(()));
+parser!(v1::ListSettingsRequest, (), |_request| Ok(()));
 
-ask!(v1::ListSettingHistoryRequest, (), |_request| Ok(()));
+parser!(v1::ListSettingHistoryRequest, (), |_request| Ok(()));
 
-ask!(v1::SetSettingsRequest, (RequestId, SettingsChange, bool), |request| {
+parser!(v1::SetSettingsRequest, (RequestId, SettingsChange, bool), |request| {
     let id = decode::request_id(&request.request_id)?;
     Ok((id, decode_changes(request.changes)?, request.dry_run))
 });

@@ -15,7 +15,7 @@ use holdfast_state::{Rejection, RejectionKind, StoreError};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
-use holdfast_service::{ServiceError, TOO_MANY_RECORDS};
+use holdfast_service::{Context, ServiceError, TOO_MANY_RECORDS};
 
 /// The `domain` value in the `google.rpc.ErrorInfo` detail of the server's gRPC error statuses.
 pub const DOMAIN: &str = "holdfast";
@@ -79,6 +79,14 @@ impl StatusBuilder {
         self.details.set_error_info(self.reason, DOMAIN, metadata.collect::<Metadata>());
         Status::with_error_details(self.code, self.message, self.details)
     }
+}
+
+/// Converts an error to a gRPC status, and reports the error to the node if it is a storage fault.
+pub(super) fn report(context: &Context, error: &ServiceError) -> Status {
+    if let ServiceError::Store(fault) = error {
+        context.report_fault(fault);
+    }
+    from_error(error, context.now())
 }
 
 /// Converts an error to a gRPC status. Errors that no caller can act on are logged here, and

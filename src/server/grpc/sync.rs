@@ -4,10 +4,10 @@ use holdfast_core::domain::{FieldError, Text, Timestamp};
 use holdfast_proto::v1;
 use holdfast_state::{CommandBody, SyncOutcome, SyncReport, SyncStatus};
 
-use super::authorizer::{ChangeRequest, ask};
+use super::authorizer::{ChangeRequest, parser};
 use super::{decode, encode};
 
-ask!(v1::ReportSyncRequest, ChangeRequest, |request| {
+parser!(v1::ReportSyncRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let report = decode::required("report", request.report)?;
     let outcome = match report.outcome() {
@@ -29,7 +29,7 @@ ask!(v1::ReportSyncRequest, ChangeRequest, |request| {
     Ok((id, CommandBody::ReportSync(report)))
 });
 
-ask!(v1::ForgetSyncRequest, ChangeRequest, |request| {
+parser!(v1::ForgetSyncRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     Ok((id, CommandBody::ForgetSync(source("source", request.source)?)))
 });

@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status};
 
 use super::peer::sender;
 use super::status;
-use holdfast_service::{Context, PeerUnsealing, ServiceError};
+use holdfast_service::{Context, PeerUnsealing};
 
 /// The gRPC service on the peer port that sends the root key to members that have restarted.
 pub struct UnsealApi {
@@ -35,13 +35,6 @@ impl UnsealApi {
     pub fn into_server(self) -> UnsealServiceServer<Self> {
         UnsealServiceServer::new(self)
     }
-
-    fn status(&self, error: &ServiceError) -> Status {
-        if let ServiceError::Store(fault) = error {
-            self.context.report_fault(fault);
-        }
-        status::from_error(error, self.context.now())
-    }
 }
 
 #[tonic::async_trait]
@@ -55,7 +48,7 @@ impl UnsealService for UnsealApi {
         let public_key =
             root_key::decode_request(request.get_ref()).map_err(Status::invalid_argument)?;
         let given = self.service.send_root_key(&sender, &caller, &public_key).await;
-        let given = given.map_err(|error| self.status(&error))?;
+        let given = given.map_err(|error| status::report(&self.context, &error))?;
         Ok(Response::new(root_key::encode_response(&given)))
     }
 }

@@ -8,7 +8,7 @@ use holdfast_state::query::{self, InstallationSummary, UserSummary};
 use holdfast_state::{CommandBody, UserChange};
 
 use super::api::Api;
-use super::authorizer::{ChangeRequest, ask};
+use super::authorizer::{ChangeRequest, parser};
 use super::{decode, encode};
 
 /// The characters that no Windows or POSIX account has.
@@ -32,18 +32,18 @@ impl Api {
     }
 }
 
-ask!(v1::ListDeviceUsersRequest, DeviceId, |request| {
+parser!(v1::ListDeviceUsersRequest, DeviceId, |request| {
     Ok(decode::id("device_id", &request.device_id)?)
 });
 
-ask!(v1::AssignUserRequest, ChangeRequest, |request| {
+parser!(v1::AssignUserRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let change = user_change(&request.device_id, &request.installation_id, request.user)?;
     check_assignable(&change)?;
     Ok((id, CommandBody::AssignUser(change)))
 });
 
-ask!(v1::RemoveUserRequest, ChangeRequest, |request| {
+parser!(v1::RemoveUserRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let change = user_change(&request.device_id, &request.installation_id, request.user)?;
     Ok((id, CommandBody::RemoveUser(change)))

@@ -111,11 +111,9 @@ impl<'a> Request<'a> {
         let mut rows = Vec::new();
         for device_id in self.devices.iter().cloned().chain(named) {
             // The names only inform the user, and the action itself is checked by a quorum.
-            let request = self
-                .person
-                .api_request(v1::GetDeviceRequest { device_id: device_id.clone(), stale: true });
-            let device = match self.portal.admin().get_device(request).await {
-                Ok(found) => DeviceView::from(found.into_inner().device.unwrap_or_default()),
+            let request = v1::GetDeviceRequest { device_id: device_id.clone(), stale: true };
+            let device = match self.portal.call(self.person, request).await {
+                Ok(found) => DeviceView::from(found.device.unwrap_or_default()),
                 Err(status) if status.code() == tonic::Code::NotFound => {
                     rows.push(Row::new([
                         Cell::code(device_id),

@@ -4,28 +4,18 @@ use std::collections::BTreeMap;
 
 use futures::{Stream, TryStreamExt as _};
 use holdfast_auth::Operation;
+use holdfast_client::rpc::{self, OutgoingMessage, ResponseStream};
 use holdfast_client::views::{ApprovalView, StatusView, cell_text};
 use holdfast_core::domain::DeviceScope;
 use holdfast_core::report::Report;
-use holdfast_proto::v1;
-use holdfast_proto::v1::admin_service_client::AdminServiceClient;
-use holdfast_proto::v1::audit_service_client::AuditServiceClient;
-use holdfast_proto::v1::certificate_service_client::CertificateServiceClient;
-use holdfast_proto::v1::change_service_client::ChangeServiceClient;
-use holdfast_proto::v1::cluster_service_client::ClusterServiceClient;
-use holdfast_proto::v1::device_service_client::DeviceServiceClient;
-use holdfast_proto::v1::disclosure_service_client::DisclosureServiceClient;
-use holdfast_proto::v1::policy_service_client::PolicyServiceClient;
-use holdfast_proto::v1::recovery_service_client::RecoveryServiceClient;
-use holdfast_proto::v1::report_service_client::ReportServiceClient;
-use holdfast_proto::v1::settings_service_client::SettingsServiceClient;
+use holdfast_proto::{StreamingRpc, UnaryRpc, v1};
 use tonic::Status;
 use tonic::service::Routes;
 
 use super::Portal;
 use super::person::PortalUser;
 use super::response::Failure;
-use crate::grpc::{CallGuard, Observed};
+use crate::grpc::{CallGuard, Observed, on_behalf_of};
 
 /// This server's public API, with the same metrics and per-caller limits as on the client port.
 pub(crate) type LocalApi = Observed<CallGuard<Routes>>;
@@ -38,23 +28,14 @@ const LISTING_PAGE_SIZE: u32 = 1000;
 /// Maximum number of disclosures on a device's page, which links to the full list.
 const MAX_RECENT_DISCLOSURES: usize = 3;
 
-/// Defines a method that returns the client of each service.
-macro_rules! clients {
-    ($($name:ident: $client:ident,)+) => {
-        $(pub(super) fn $name(&self) -> $client<LocalApi> {
-            $client::new(self.api.clone())
-        })+
-    };
-}
-
 /// Defines a method that returns the items on all pages of each listing.
 macro_rules! listings {
-    ($($name:ident: $client:ident.$method:ident($request:ident).$field:ident -> $item:ident,)+) => {
+    ($($name:ident: $request:ident.$field:ident -> $item:ident,)+) => {
         $(pub(super) async fn $name(&self, person: &PortalUser) -> Result<Vec<v1::$item>, Failure> {
             let (mut all, mut page_token) = (Vec::new(), String::new());
             loop {
-                let request = person.api_request(v1::$request { page_size: LISTING_PAGE_SIZE, page_token });
-                let page = self.$client().$method(request).await?.into_inner();
+                let request = v1::$request { page_size: LISTING_PAGE_SIZE, page_token };
+                let page = self.call(person, request).await?;
                 all.extend(page.$field);
                 page_token = page.next_page_token;
                 if page_token.is_empty() {
@@ -66,28 +47,34 @@ macro_rules! listings {
 }
 
 impl Portal {
-    clients! {
-        recovery: RecoveryServiceClient,
-        reports: ReportServiceClient,
-        admin: AdminServiceClient,
-        disclosures: DisclosureServiceClient,
-        audit: AuditServiceClient,
-        certificates: CertificateServiceClient,
-        changes: ChangeServiceClient,
-        cluster: ClusterServiceClient,
-        device_states: DeviceServiceClient,
-        policies: PolicyServiceClient,
-        settings: SettingsServiceClient,
+    /// Calls a unary RPC on behalf of the user.
+    pub(super) async fn call<Q: UnaryRpc>(
+        &self,
+        person: &PortalUser,
+        request: Q,
+    ) -> Result<Q::Response, Status> {
+        let request = on_behalf_of(&person.caller, OutgoingMessage::new(request));
+        rpc::decode(rpc::unary(self.api.clone(), Q::PATH, request).await?.into_inner())
+    }
+
+    /// Calls a server-streaming RPC on behalf of the user.
+    pub(super) async fn open_stream<Q: StreamingRpc>(
+        &self,
+        person: &PortalUser,
+        request: Q,
+    ) -> Result<ResponseStream<Q::Response>, Status> {
+        let request = on_behalf_of(&person.caller, OutgoingMessage::new(request));
+        Ok(rpc::server_streaming(self.api.clone(), Q::PATH, request).await?.into_inner().into())
     }
 
     listings! {
-        grants: admin.list_grants(ListGrantsRequest).grants -> Grant,
-        denials: admin.list_denials(ListDenialsRequest).denials -> Denial,
-        enrolment_tokens: certificates.list_tokens(ListTokensRequest).tokens -> EnrolmentToken,
-        exemptions: policies.list_exemptions(ListExemptionsRequest).exemptions -> Exemption,
-        policy_versions: policies.list_compliance_policies(ListCompliancePoliciesRequest).policies -> CompliancePolicy,
-        pending_changes: changes.list_changes(ListChangesRequest).changes -> PendingChange,
-        approvals: disclosures.list_approvals(ListApprovalsRequest).approvals -> Approval,
+        grants: ListGrantsRequest.grants -> Grant,
+        denials: ListDenialsRequest.denials -> Denial,
+        enrolment_tokens: ListTokensRequest.tokens -> EnrolmentToken,
+        exemptions: ListExemptionsRequest.exemptions -> Exemption,
+        policy_versions: ListCompliancePoliciesRequest.policies -> CompliancePolicy,
+        pending_changes: ListChangesRequest.changes -> PendingChange,
+        approvals: ListApprovalsRequest.approvals -> Approval,
     }
 
     /// Applies the API's authorisation of an operation to a page that only leads to it, such as an
@@ -122,8 +109,8 @@ impl Portal {
                 .collect();
             for id in ids {
                 let request = v1::GetDeviceRequest { device_id: id.clone(), stale: true };
-                let device = match self.admin().get_device(person.api_request(request)).await {
-                    Ok(found) => found.into_inner().device.unwrap_or_default(),
+                let device = match self.call(person, request).await {
+                    Ok(found) => found.device.unwrap_or_default(),
                     // The id may be that of a volume.
                     Err(status) if status.code() == tonic::Code::NotFound => continue,
                     Err(status) => return Err(status.into()),
@@ -152,16 +139,16 @@ impl Portal {
         &self,
         person: &PortalUser,
     ) -> Result<v1::GetDisclosureStatusResponse, Failure> {
-        let request = person.api_request(v1::GetDisclosureStatusRequest {});
-        Ok(self.disclosures().get_disclosure_status(request).await?.into_inner())
+        let request = v1::GetDisclosureStatusRequest {};
+        Ok(self.call(person, request).await?)
     }
 
     pub(super) async fn list_settings(
         &self,
         person: &PortalUser,
     ) -> Result<Vec<v1::Setting>, Failure> {
-        let request = person.api_request(v1::ListSettingsRequest {});
-        Ok(self.settings().list_settings(request).await?.into_inner().settings)
+        let request = v1::ListSettingsRequest {};
+        Ok(self.call(person, request).await?.settings)
     }
 
     /// Returns the status of all servers, as the API's message and in its form for display.
@@ -169,8 +156,8 @@ impl Portal {
         &self,
         person: &PortalUser,
     ) -> Result<(v1::GetStatusResponse, StatusView), Failure> {
-        let request = person.api_request(v1::GetStatusRequest { all_members: true });
-        let status = self.cluster().get_status(request).await?.into_inner();
+        let request = v1::GetStatusRequest { all_members: true };
+        let status = self.call(person, request).await?;
         Ok((status.clone(), status.into()))
     }
 
@@ -180,9 +167,8 @@ impl Portal {
         person: &PortalUser,
         device_id: &str,
     ) -> Result<Option<v1::Installation>, Failure> {
-        let request =
-            person.api_request(v1::ListDeviceUsersRequest { device_id: device_id.to_owned() });
-        let all = self.device_states().list_device_users(request).await?.into_inner().installations;
+        let request = v1::ListDeviceUsersRequest { device_id: device_id.to_owned() };
+        let all = self.call(person, request).await?.installations;
         Ok(all.into_iter().find(|installation| installation.current))
     }
 
@@ -192,7 +178,7 @@ impl Portal {
         person: &PortalUser,
         request: v1::RunReportRequest,
     ) -> Result<v1::RunReportResponse, Failure> {
-        let mut parts = self.reports().run_report(person.api_request(request)).await?.into_inner();
+        let mut parts = self.open_stream(person, request).await?;
         let mut whole = parts.try_next().await?.unwrap_or_default();
         while let Some(part) = parts.try_next().await? {
             whole.lines.extend(part.lines);
@@ -244,14 +230,14 @@ impl Portal {
         times_ms.dedup();
         let mut found = Vec::new();
         for since_ms in times_ms.into_iter().rev().take(MAX_RECENT_DISCLOSURES) {
-            let request = person.api_request(v1::ListRecordsRequest {
+            let request = v1::ListRecordsRequest {
                 device_id: device_id.to_owned(),
                 action: "disclose".to_owned(),
                 since_ms,
                 until_ms: since_ms.saturating_add(1),
                 ..Default::default()
-            });
-            let mut parts = self.audit().list_records(request).await?.into_inner();
+            };
+            let mut parts = self.open_stream(person, request).await?;
             while let Some(part) = parts.try_next().await? {
                 found.extend(part.records);
             }

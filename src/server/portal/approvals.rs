@@ -64,8 +64,7 @@ pub(super) async fn request(
         user: asked.user()?,
         ticket: asked.ticket,
     };
-    let made =
-        portal.disclosures().request_approval(person.api_request(request)).await?.into_inner();
+    let made = portal.call(&person, request).await?;
     let v1::RequestApprovalResponse { approval_id, expires_at_ms, .. } = made;
     Ok(if person.json {
         Json(ApprovalResponse { approval_id, expires_at_ms }).into_response()
@@ -88,8 +87,7 @@ pub(super) async fn one(
     let approval_id: ApprovalId = number.parse()?;
     let request =
         v1::ListApprovalsRequest { page_size: 1, page_token: approvals_from(approval_id) };
-    let found =
-        portal.disclosures().list_approvals(person.api_request(request)).await?.into_inner();
+    let found = portal.call(&person, request).await?;
     let found = found.approvals.into_iter().find(|found| found.approval_id == approval_id.get());
     let unknown = || {
         let message =
@@ -139,8 +137,7 @@ pub(super) async fn decide(
         approve,
         reason: decision.reason,
     };
-    let decided =
-        portal.disclosures().decide_approval(person.api_request(request)).await?.into_inner();
+    let decided = portal.call(&person, request).await?;
     Ok(if person.json {
         let (approval_id, expires_at_ms) = (number.get(), decided.expires_at_ms);
         Json(ApprovalResponse { approval_id, expires_at_ms }).into_response()

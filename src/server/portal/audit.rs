@@ -9,6 +9,7 @@ use axum::body::Body;
 use axum::extract::{Query, State};
 use axum::response::IntoResponse as _;
 use futures::{StreamExt as _, TryStreamExt as _};
+use holdfast_client::rpc::ResponseStream;
 use holdfast_client::views::{archived_notice, cell_text, user_text};
 use holdfast_core::domain::{AuditAction, FieldError};
 use holdfast_proto::v1;
@@ -150,8 +151,8 @@ impl Portal {
         title: &str,
         intro: &str,
     ) -> Result<(Page, v1::GetHeadResponse), Failure> {
-        let request = person.api_request(v1::GetHeadRequest { stale: false });
-        let head = self.audit().get_head(request).await?.into_inner();
+        let request = v1::GetHeadRequest { stale: false };
+        let head = self.call(person, request).await?;
         let mut page = Page::new(self.frame(person)?, title, intro);
         if !head.checkpoint_conflict.is_empty() {
             let conflict = &head.checkpoint_conflict;
@@ -246,7 +247,7 @@ fn request_row(columns: &[String], line: &v1::ReportLine, frame: &Frame) -> (u64
 
 /// Returns the first message of the Recovery Audit report with its first `most` lines.
 async fn collect(
-    mut parts: tonic::Streaming<v1::RunRecoveryAuditResponse>,
+    mut parts: ResponseStream<v1::RunRecoveryAuditResponse>,
     most: usize,
 ) -> Result<v1::RunReportResponse, Failure> {
     let mut report = parts.try_next().await?.and_then(|first| first.part).unwrap_or_default();
@@ -265,10 +266,7 @@ pub(super) async fn requests(
     person: PortalUser,
     Query(params): Query<Params>,
 ) -> HandlerResult {
-    let run = |request| {
-        let (mut reports, request) = (portal.reports(), person.api_request(request));
-        async move { reports.run_recovery_audit(request).await.map(tonic::Response::into_inner) }
-    };
+    let run = |request: v1::RunRecoveryAuditRequest| portal.open_stream(&person, request);
     if params.get("format") == "csv" {
         let parts = run(recovery_request(&params)?).await?;
         let lines = parts.map_ok(|answer| answer.part.unwrap_or_default().csv);
@@ -412,8 +410,8 @@ pub(super) async fn log(
     let intro = "Everything that was done or refused. Reading it is recorded too.";
     let (page, head) = portal.audit_page(&person, "Audit log", intro).await?;
     if params.get("format") == "csv" {
-        let request = person.api_request(log_request(&params)?);
-        let (parts, frame) = (portal.audit().list_records(request).await?.into_inner(), page.frame);
+        let request = log_request(&params)?;
+        let (parts, frame) = (portal.open_stream(&person, request).await?, page.frame);
         let lines = parts.map_err(std::io::Error::other).map_ok(move |part| {
             let rows = part.records.iter().map(|record| record_row(record, &frame, false));
             csv_rows(&rows.collect::<Vec<_>>())
@@ -423,15 +421,14 @@ pub(super) async fn log(
     }
     let table = async {
         let window = Window::new(&params, &LOG_FILTERS, &head)?;
-        let request = person.api_request(v1::ListRecordsRequest {
+        let request = v1::ListRecordsRequest {
             first_sequence: window.first,
             last_sequence: window.last,
             newest_first: window.newest_first,
             limit: PAGE_ROWS + 1,
             ..log_request(&params)?
-        });
-        let (mut parts, mut rows) =
-            (portal.audit().list_records(request).await?.into_inner(), Vec::new());
+        };
+        let (mut parts, mut rows) = (portal.open_stream(&person, request).await?, Vec::new());
         while let Some(part) = parts.try_next().await? {
             for record in &part.records {
                 rows.push((record.sequence, record_row(record, &page.frame, true)));

@@ -165,7 +165,7 @@ impl Portal {
                 page_token,
                 ..Default::default()
             };
-            let page = self.recovery().list_keys(person.api_request(request)).await?.into_inner();
+            let page = self.call(person, request).await?;
             keys.extend(page.keys.into_iter().map(KeyView::from));
             page_token = page.next_page_token;
             if page_token.is_empty() {
@@ -181,7 +181,7 @@ pub(super) async fn page(
     Path(device_id): Path<String>,
 ) -> HandlerResult {
     let request = v1::GetDeviceRequest { device_id: device_id.clone(), stale: false };
-    let found = portal.admin().get_device(person.api_request(request)).await?.into_inner();
+    let found = portal.call(&person, request).await?;
     let mut page = DevicePage {
         frame: portal.frame(&person)?,
         device: found.device.unwrap_or_default().into(),

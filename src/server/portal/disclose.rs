@@ -273,7 +273,7 @@ async fn disclose(
 ) -> Result<v1::DiscloseKeyResponse, Failure> {
     let request_id = person.request_id(&asked.request_id);
     let request = v1::DiscloseKeyRequest { request_id, ..asked.request(id, with_package)? };
-    Ok(portal.recovery().disclose_key(person.api_request(request)).await?.into_inner())
+    Ok(portal.call(person, request).await?)
 }
 
 #[cfg(test)]

@@ -117,7 +117,7 @@ impl Portal {
     ) -> Result<v1::FindKeysResponse, Failure> {
         let request_id = holdfast_core::runtime::random_uuid().to_string();
         let request = v1::FindKeysRequest { request_id, query: Some(query) };
-        Ok(self.recovery().find_keys(person.api_request(request)).await?.into_inner())
+        Ok(self.call(person, request).await?)
     }
 
     /// Returns the devices that match `term`, and whether more may match.
@@ -127,7 +127,7 @@ impl Portal {
         term: &SearchTerm,
     ) -> Result<(Vec<FoundDevice>, bool), Failure> {
         let request = v1::ListDevicesRequest { search: term.to_string(), ..Default::default() };
-        let mut page = self.admin().list_devices(person.api_request(request)).await?.into_inner();
+        let mut page = self.call(person, request).await?;
         page.devices.sort_by_key(|device| device.first_seen_ms);
         let devices = page.devices.into_iter().map(FoundDevice::from).collect();
         Ok((devices, !page.next_page_token.is_empty()))
@@ -180,8 +180,7 @@ impl Portal {
             let (device_id, volume_id) = (key.device_id.clone(), key.volume_id.clone());
             let request =
                 v1::ListKeysRequest { device_id, volume_id, page_size: 1, ..Default::default() };
-            let keys =
-                self.recovery().list_keys(person.api_request(request)).await?.into_inner().keys;
+            let keys = self.call(person, request).await?.keys;
             newest = KeyView::newest(keys);
         }
         let mut frame = self.frame(person)?;

@@ -129,9 +129,9 @@ impl Portal {
         headers: &HeaderMap,
         mut fault: String,
     ) -> HandlerResult {
-        let request = person.api_request(v1::ListOwnKeysRequest {});
-        let found = match self.recovery().list_own_keys(request).await {
-            Ok(found) => found.into_inner(),
+        let request = v1::ListOwnKeysRequest {};
+        let found = match self.call(person, request).await {
+            Ok(found) => found,
             Err(status) => {
                 fault = user_message(status, &words(headers).1, person)?;
                 v1::ListOwnKeysResponse::default()
@@ -175,8 +175,8 @@ pub(super) async fn disclose(
     let request_id = person.request_id(&request_id);
     let reason = Some(v1::Reason { code: reason, text: reason_text });
     let request = v1::DiscloseOwnKeyRequest { request_id, protector_id, reason };
-    let disclosed = match portal.recovery().disclose_own_key(person.api_request(request)).await {
-        Ok(disclosed) => disclosed.into_inner(),
+    let disclosed = match portal.call(&person, request).await {
+        Ok(disclosed) => disclosed,
         Err(status) => {
             let fault = user_message(status, &words(&headers).1, &person)?;
             return portal.own_page(&person, &headers, fault).await;

@@ -25,9 +25,9 @@ pub(super) struct Call<'a> {
 
 /// Sends a request with the call's request id and the given fields, and returns the response.
 macro_rules! send {
-    ($call:ident.$client:ident.$method:ident($request:ident { $($field:ident $(: $value:expr)?),* $(,)? })) => {{
+    ($call:ident, $request:ident { $($field:ident $(: $value:expr)?),* $(,)? }) => {{
         let message = v1::$request { request_id: $call.request_id.clone(), $($field $(: $value)?),* };
-        Box::pin($call.portal.$client().$method($call.person.api_request(message))).await?.into_inner()
+        $call.portal.call($call.person, message).await?
     }};
 }
 
@@ -43,46 +43,25 @@ impl Call<'_> {
         let (user, volume_id) = (None, self.form.text("volume_id"));
         Ok(match action {
             "rotate" => {
-                send!(
-                    call.admin.order_rotation(OrderRotationRequest {
-                        device_id,
-                        volume_id: String::new()
-                    })
-                )
-                .changed
+                send!(call, OrderRotationRequest { device_id, volume_id: String::new() }).changed
             }
-            "group-add" => {
-                send!(call.admin.add_device_to_group(AddDeviceToGroupRequest { device_id, group }))
-                    .changed
-            }
+            "group-add" => send!(call, AddDeviceToGroupRequest { device_id, group }).changed,
             "group-remove" => {
-                send!(
-                    call.admin.remove_device_from_group(RemoveDeviceFromGroupRequest {
-                        device_id,
-                        group
-                    })
-                )
-                .changed
+                send!(call, RemoveDeviceFromGroupRequest { device_id, group }).changed
             }
             "exempt" => {
                 let (approve, days) = (true, self.form.number("days")?);
-                send!(call.policies.decide_exemption(DecideExemptionRequest {
-                    user,
-                    device_id,
-                    volume_id,
-                    approve,
-                    days,
-                    reason
-                }))
+                send!(
+                    call,
+                    DecideExemptionRequest { user, device_id, volume_id, approve, days, reason }
+                )
                 .changed
             }
             "exemption-request" => {
-                send!(call.policies.request_exemption(RequestExemptionRequest {
-                    user,
-                    device_id,
-                    volume_id: String::new(),
-                    reason
-                }))
+                send!(
+                    call,
+                    RequestExemptionRequest { user, device_id, volume_id: String::new(), reason }
+                )
                 .changed
             }
             "user-add" | "user-remove" => self.change_user(action, device_id).await?,
@@ -93,46 +72,15 @@ impl Call<'_> {
     async fn change_state(&self, action: &str, device_id: String) -> Result<bool, Failure> {
         let (call, reason) = (self, self.form.text("reason"));
         Ok(match action {
-            "lost" => {
-                send!(
-                    call.device_states
-                        .mark_device_lost(MarkDeviceLostRequest { device_id, reason })
-                )
-                .changed
-            }
-            "found" => {
-                send!(
-                    call.device_states
-                        .mark_device_found(MarkDeviceFoundRequest { device_id, reason })
-                )
-                .changed
-            }
-            "retire" => {
-                send!(call.device_states.retire_device(RetireDeviceRequest { device_id, reason }))
-                    .changed
-            }
-            "hold" => {
-                send!(call.device_states.place_hold(PlaceHoldRequest { device_id, reason })).changed
-            }
-            "lift-hold" => {
-                send!(call.device_states.lift_hold(LiftHoldRequest { device_id, reason })).changed
-            }
-            "unmerge" => {
-                send!(
-                    call.device_states
-                        .unmerge_device(UnmergeDeviceRequest { old_device_id: device_id })
-                )
-                .changed
-            }
+            "lost" => send!(call, MarkDeviceLostRequest { device_id, reason }).changed,
+            "found" => send!(call, MarkDeviceFoundRequest { device_id, reason }).changed,
+            "retire" => send!(call, RetireDeviceRequest { device_id, reason }).changed,
+            "hold" => send!(call, PlaceHoldRequest { device_id, reason }).changed,
+            "lift-hold" => send!(call, LiftHoldRequest { device_id, reason }).changed,
+            "unmerge" => send!(call, UnmergeDeviceRequest { old_device_id: device_id }).changed,
             "merge" => {
                 let new_device_id = self.merge_target(&device_id).await?;
-                send!(
-                    call.device_states.merge_device(MergeDeviceRequest {
-                        old_device_id: device_id,
-                        new_device_id
-                    })
-                )
-                .changed
+                send!(call, MergeDeviceRequest { old_device_id: device_id, new_device_id }).changed
             }
             _ => return Err(unknown_action()),
         })
@@ -147,9 +95,8 @@ impl Call<'_> {
         if search.is_empty() {
             return Err(FieldError::new("into", "must not be empty").into());
         }
-        let request =
-            self.person.api_request(v1::ListDevicesRequest { search, ..Default::default() });
-        let found = self.portal.admin().list_devices(request).await?.into_inner();
+        let request = v1::ListDevicesRequest { search, ..Default::default() };
+        let found = self.portal.call(self.person, request).await?;
         let mut others = found.devices.into_iter().filter(|device| device.device_id != old);
         let problem = match (others.next(), others.next()) {
             (Some(only), None) if found.next_page_token.is_empty() => return Ok(only.device_id),
@@ -167,19 +114,9 @@ impl Call<'_> {
             || FieldError::new("user", "the device has not reported yet, so it has no users");
         let installation_id = installation.ok_or_else(none)?.installation_id;
         Ok(if action == "user-add" {
-            send!(call.device_states.assign_user(AssignUserRequest {
-                device_id,
-                installation_id,
-                user
-            }))
-            .changed
+            send!(call, AssignUserRequest { device_id, installation_id, user }).changed
         } else {
-            send!(call.device_states.remove_user(RemoveUserRequest {
-                device_id,
-                installation_id,
-                user
-            }))
-            .changed
+            send!(call, RemoveUserRequest { device_id, installation_id, user }).changed
         })
     }
 
@@ -198,47 +135,29 @@ impl Call<'_> {
         let role = form.named("role", ("ROLE", v1::Role::from_str_name))?;
         Ok(match action {
             "token-revoke" => {
-                send!(
-                    call.certificates
-                        .revoke_token(RevokeTokenRequest { token_id: form.text("token_id") })
-                )
-                .changed
+                send!(call, RevokeTokenRequest { token_id: form.text("token_id") }).changed
             }
             "exempt-user" | "exemption-approve" | "exemption-deny" => {
                 let (user, days) = (self.user()?, form.number("days")?);
                 let (device_id, volume_id) = (form.text("device_id"), form.text("volume_id"));
                 let approve = action != "exemption-deny";
-                send!(call.policies.decide_exemption(DecideExemptionRequest {
-                    user,
-                    device_id,
-                    volume_id,
-                    approve,
-                    days,
-                    reason
-                }))
+                send!(
+                    call,
+                    DecideExemptionRequest { user, device_id, volume_id, approve, days, reason }
+                )
                 .changed
             }
             "grant" => {
-                send!(call.admin.grant_role(GrantRoleRequest {
-                    operator,
-                    role,
-                    groups: form.list("groups")
-                }))
-                .changed
-            }
-            "revoke" => send!(call.admin.revoke_role(RevokeRoleRequest { operator, role })).changed,
-            "deny" => {
-                send!(call.admin.deny_certificate(DenyCertificateRequest { subject, reason }))
+                send!(call, GrantRoleRequest { operator, role, groups: form.list("groups") })
                     .changed
             }
-            "allow" => {
-                send!(call.admin.allow_certificate(AllowCertificateRequest { subject })).changed
-            }
+            "revoke" => send!(call, RevokeRoleRequest { operator, role }).changed,
+            "deny" => send!(call, DenyCertificateRequest { subject, reason }).changed,
+            "allow" => send!(call, AllowCertificateRequest { subject }).changed,
             "setting" => {
                 let changes =
                     vec![v1::SettingChange { key: form.text("key"), value: form.text("value") }];
-                send!(call.settings.set_settings(SetSettingsRequest { changes, dry_run: false }))
-                    .changed
+                send!(call, SetSettingsRequest { changes, dry_run: false }).changed
             }
             _ => self.change_controls(action).await?,
         })
@@ -249,25 +168,23 @@ impl Call<'_> {
         let number = form.number("number")?;
         match action {
             "change-approve" => {
-                send!(call.changes.approve_change(ApproveChangeRequest { change_id: number }));
+                send!(call, ApproveChangeRequest { change_id: number });
             }
             "change-cancel" => {
-                send!(call.changes.cancel_change(CancelChangeRequest { change_id: number }));
+                send!(call, CancelChangeRequest { change_id: number });
             }
             "mass-recovery" => {
                 let duration_ms = form.number::<u64>("hours")?.saturating_mul(60 * MINUTE_MS);
-                send!(call.disclosures.propose_mass_recovery(ProposeMassRecoveryRequest {
-                    duration_ms,
-                    reason: form.text("reason")
-                }));
-            }
-            "mass-recovery-confirm" => {
                 send!(
-                    call.disclosures.confirm_mass_recovery(ConfirmMassRecoveryRequest { number })
+                    call,
+                    ProposeMassRecoveryRequest { duration_ms, reason: form.text("reason") }
                 );
             }
+            "mass-recovery-confirm" => {
+                send!(call, ConfirmMassRecoveryRequest { number });
+            }
             "mass-recovery-end" => {
-                send!(call.disclosures.end_mass_recovery(EndMassRecoveryRequest { number }));
+                send!(call, EndMassRecoveryRequest { number });
             }
             "quotas" => {
                 let policy = Some(v1::DisclosurePolicy {
@@ -278,11 +195,7 @@ impl Call<'_> {
                     dual_control_groups: form.list("dual_control_groups"),
                 });
                 let revision = form.number("revision")?;
-                return Ok(send!(
-                    call.disclosures
-                        .set_disclosure_policy(SetDisclosurePolicyRequest { revision, policy })
-                )
-                .changed);
+                return Ok(send!(call, SetDisclosurePolicyRequest { revision, policy }).changed);
             }
             _ => return Err(unknown_action()),
         }
@@ -301,14 +214,14 @@ impl Call<'_> {
                 count: form.number("count")?,
             })
         };
-        let request = self.person.api_request(v1::IssueTokenRequest {
+        let request = v1::IssueTokenRequest {
             request_id: holdfast_core::runtime::random_uuid().to_string(),
             token_id: token.id().to_string(),
             digest: token.digest().to_vec().into(),
             ttl_ms: form.number::<u64>("days")?.saturating_mul(DAY_MS),
             binding: Some(binding),
-        });
-        let issued = self.portal.certificates().issue_token(request).await?.into_inner();
+        };
+        let issued = self.portal.call(self.person, request).await?;
         Ok(SetupFile::new(token, &self.portal.authorities.node(), &issued)?)
     }
 }

@@ -17,7 +17,6 @@ use uuid::Uuid;
 
 use super::Portal;
 use super::response::{Failure, NextAction};
-use crate::grpc::on_behalf_of;
 use holdfast_service::SessionKey;
 
 /// Maximum time since a session's roles were refreshed by a login, in milliseconds, for opening a
@@ -118,11 +117,6 @@ impl PortalUser {
             return in_body.to_owned();
         }
         self.proxy_request_id.unwrap_or_else(holdfast_core::runtime::random_uuid).to_string()
-    }
-
-    /// Creates an API request on behalf of the user.
-    pub(super) fn api_request<M>(&self, message: M) -> tonic::Request<M> {
-        on_behalf_of(&self.caller, message)
     }
 }
 

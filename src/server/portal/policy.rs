@@ -228,17 +228,9 @@ pub(super) async fn submit(
     if form.get("apply") == "yes" {
         let request_id = person.request_id(form.get("request_id"));
         let request = v1::SetCompliancePolicyRequest { request_id, replaces, policy: text.clone() };
-        match portal
-            .policies()
-            .set_compliance_policy(person.api_request(request))
-            .await
-            .map_err(Failure::from)
-        {
+        match portal.call(&person, request).await.map_err(Failure::from) {
             Ok(set) => {
-                return Ok(redirect(
-                    "/policies",
-                    if set.get_ref().changed { "policy" } else { "unchanged" },
-                ));
+                return Ok(redirect("/policies", if set.changed { "policy" } else { "unchanged" }));
             }
             Err(failure) if failure.reason == "CHANGE_PENDING" => {
                 return Ok(redirect("/changes", "pending"));

@@ -212,8 +212,7 @@ impl Portal {
         let mut filter = Form::filter(&path, &FILTERS, params).offer("error", reasons);
         let found = match request(name, params) {
             Ok(request) if request.csv => {
-                let parts =
-                    self.reports().run_report(person.api_request(request)).await?.into_inner();
+                let parts = self.open_stream(person, request).await?;
                 let lines = parts.map_ok(|part| part.csv).map_err(std::io::Error::other);
                 return Ok(csv_download(name, Body::from_stream(lines)));
             }

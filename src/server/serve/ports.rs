@@ -80,12 +80,7 @@ impl Server {
             proxy_protocol: true,
             ..options
         };
-        let enrolment = EnrolmentLayer::new(
-            Arc::clone(&self.context),
-            Arc::clone(&self.sealing),
-            Arc::clone(&self.credentials.authorities),
-            rpc.clone(),
-        );
+        let enrolment = EnrolmentLayer::new(&self.context, Arc::clone(&self.sealing), rpc.clone());
         let connections = incoming(listener, renewal.client_port(), options);
         let server = GrpcServer::builder()
             .max_concurrent_streams(Some(limits::MAX_CONNECTION_STREAMS))

@@ -14,8 +14,8 @@ use crate::grpc::decode;
 use crate::grpc::recovery::encode_found;
 use holdfast_service::{MAX_INITIAL_NODES, ProposalResult, ServiceError};
 
-fn read<M: ApiRequest>(request: M) -> Result<M::DecodedRequest, FieldError> {
-    request.read().map_err(|error| match error {
+fn read<M: ApiRequest>(request: M) -> Result<M::Parsed, FieldError> {
+    request.parse().map_err(|error| match error {
         ServiceError::Field(error) => error,
         other => panic!("{other}"),
     })

@@ -131,7 +131,7 @@ fn device_state_decoders_survive_arbitrary_bytes_and_require_a_reason() {
     // The requests of all five transitions have the same fields and share one decoder.
     survives(vec![lost.encode_to_vec()], is_valid::<v1::MarkDeviceLostRequest>);
     for reason in [String::new(), "x".repeat(257), "two\nlines".to_owned()] {
-        let error = v1::MarkDeviceLostRequest { reason, ..lost.clone() }.read().unwrap_err();
+        let error = v1::MarkDeviceLostRequest { reason, ..lost.clone() }.parse().unwrap_err();
         assert!(matches!(&error, ServiceError::Field(it) if it.field == "reason"), "{error:?}");
     }
     let evidence =
@@ -207,14 +207,14 @@ fn debug_output_of_messages_contains_no_secrets() {
     };
     let init =
         v1::InitClusterRequest { signer_private_key: b"private"[..].into(), ..valid::split_init() };
-    let (_, decoded) = init.clone().read().unwrap();
+    let (_, decoded) = init.clone().parse().unwrap();
     let shown = [
         format!("{disclosed:?} {disclosed:#?}"),
         format!("{:?}", tonic::Response::new(disclosed)),
         format!("{init:?} {:?}", tonic::Request::new(init.clone())),
         format!("{:?}", decoded.signer),
         format!("{decoded:?}"),
-        format!("{:?} {:?}", valid::share(), valid::share().read()),
+        format!("{:?} {:?}", valid::share(), valid::share().parse()),
     ];
     let bytes = |secret: &[u8]| format!("{secret:?}").trim_matches(['[', ']']).to_owned();
     for shown in &shown {

@@ -32,7 +32,7 @@ pub(in crate::portal) async fn verify(
     let hash = start.hash.as_ref().try_into().unwrap_or_default();
     let mut chain = ChainVerifier::after(AuditPosition { sequence: start.sequence, hash });
     let request = v1::ListRecordsRequest { last_sequence: end.sequence, ..Default::default() };
-    let mut parts = portal.audit().list_records(person.api_request(request)).await?.into_inner();
+    let mut parts = portal.open_stream(&person, request).await?;
     let deadline = Instant::now() + VERIFICATION_TIMEOUT;
     let (tone, verdict) = loop {
         let part = parts.try_next().await?;
