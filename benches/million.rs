@@ -91,7 +91,7 @@ impl Cluster {
 
     async fn import(&self, file: &Path, keys: u32) -> Result<Duration> {
         let begun = Instant::now();
-        let answer = self.run(&["import", "--yes"], file).await?;
+        let answer = self.run(&["key", "import", "--yes"], file).await?;
         let taken = answer.get("taken").and_then(Value::as_u64);
         ensure!(taken == Some(keys.into()), "{taken:?} of {keys} keys were imported");
         Ok(begun.elapsed())

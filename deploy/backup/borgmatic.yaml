@@ -22,9 +22,9 @@ commands:
     # borgmatic skips both the backup and the thaw.
     - before: action
       when: [create]
-      run: [holdfast backup-writer freeze --for 5m --config /etc/holdfast/server.toml]
+      run: [holdfast backup freeze --for 5m --config /etc/holdfast/server.toml]
     # This command fails if the freeze expired before the backup finished, so that the server has
     # changed its files. The newest archive is then not a valid backup.
     - after: action
       when: [create]
-      run: [holdfast backup-writer thaw --config /etc/holdfast/server.toml | grep 'resumed writes']
+      run: [holdfast backup thaw --config /etc/holdfast/server.toml | grep 'resumed writes']

@@ -30,21 +30,21 @@ groups:
         for: 2m
         labels: { severity: page }
         annotations:
-          summary: "All servers are sealed, so the help desk cannot retrieve keys (holdfast operator status)."
+          summary: "All servers are sealed, so the help desk cannot retrieve keys (holdfast root-key status)."
           runbook: "troubleshoot/alerts.html#holdfastnobodycanopenkeys"
       - alert: HoldfastServerSealed
         expr: holdfast_unsealed == 0
         for: 15m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.instance }} cannot decrypt keys (holdfast operator status gives the reason)."
+          summary: "{{ $labels.instance }} cannot decrypt keys (holdfast root-key status gives the reason)."
           runbook: "troubleshoot/alerts.html#holdfastserversealed"
       - alert: HoldfastRootKeySourceFailing
         expr: holdfast_root_key_source_failing == 1
         for: 15m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.instance }} would be sealed after a restart (holdfast operator status gives the reason)."
+          summary: "{{ $labels.instance }} would be sealed after a restart (holdfast root-key status gives the reason)."
           runbook: "troubleshoot/alerts.html#holdfastrootkeysourcefailing"
       - alert: HoldfastDiskLow
         expr: holdfast_disk_low == 1
@@ -222,7 +222,7 @@ groups:
         expr: holdfast_escrow_signer_not_after_seconds - time() < 180 * 86400
         labels: { severity: ticket }
         annotations:
-          summary: "The escrow signer's certificate expires in less than half a year. Renew it: holdfast operator renew-signer."
+          summary: "The escrow signer's certificate expires in less than half a year. Renew it: holdfast escrow-key renew-signer."
           runbook: "troubleshoot/alerts.html#holdfastescrowsignerexpires"
       - alert: HoldfastEscrowSignerRefused
         expr: holdfast_escrow_signer_not_after_seconds == 0

@@ -66,7 +66,7 @@ level: medium
 title: An administrator proposed to loosen a control
 id: 0d0c1c70-5a0a-4d3a-a6c1-3f7d4b1f6a06
 description: The change takes effect after 24 hours unless an administrator cancels it
-  (holdfast change list).
+  (holdfast approval change list).
 status: stable
 logsource: { product: holdfast, service: audit }
 detection:

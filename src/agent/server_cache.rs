@@ -88,7 +88,7 @@ impl ServerCache {
         // The epoch is signed and newer, so refusing it would only leave a volume without a key.
         // But a restore of an older backup reverts the suite without anyone having chosen that.
         if seen.is_some_and(|seen| seen.cluster == cluster && suite.is_downgrade_from(seen.suite)) {
-            tracing::warn!(epoch, %suite, event = "agent.escrow_suite_downgraded", "the escrow key no longer has a post-quantum cipher suite: new recovery keys are encrypted without one. If that is not intended, run `holdfast operator rotate --suite x-wing`");
+            tracing::warn!(epoch, %suite, event = "agent.escrow_suite_downgraded", "the escrow key no longer has a post-quantum cipher suite: new recovery keys are encrypted without one. If that is not intended, run `holdfast escrow-key rotate --suite x-wing`");
         }
         if let Err(error) = self.update_file(state.escrow_key, |_| {}) {
             tracing::warn!(path = %self.file.path().display(), %error, event = "agent.escrow_epoch_save_failed", "the epoch of the newest escrow key can't be saved");

@@ -6,7 +6,7 @@
 //! escrows/<number>.sealed           encrypted keys waiting for their receipts, oldest first
 //! refused/<number>.sealed           permanently rejected keys; no data was encrypted with them
 //! kept/<volume>.<key id>.sealed     delivered keys, to be sent again after a restore
-//! receipts/<volume>.<version>.json  receipts, in the format of `holdfast receipt verify`
+//! receipts/<volume>.<version>.json  receipts, in the format of `holdfast key verify-receipt`
 //! report.pending                    the newest undelivered compliance report
 //! ```
 //!

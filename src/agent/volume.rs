@@ -180,7 +180,7 @@ pub enum Unsupported {
     BitLocker,
     /// The volume has Ubuntu's TPM-backed encryption from before snapd could add recovery keys.
     #[error(
-        "its TPM-backed encryption is too old for snapd to add a recovery key: import the key that `snap recovery --show-keys` prints (holdfast import)"
+        "its TPM-backed encryption is too old for snapd to add a recovery key: import the key that `snap recovery --show-keys` prints (holdfast key import)"
     )]
     OldSnapd,
     /// The LUKS UUID is not a valid UUID.

@@ -1,5 +1,8 @@
-//! `holdfast approval`: requests and decisions for disclosures that need a second person's
-//! approval.
+//! `holdfast approval`: everything that waits for a second person. This file has the requests to
+//! disclose a key.
+
+mod change;
+mod exemption;
 
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{Exit, Show, TextOutput, time};
@@ -14,20 +17,43 @@ use crate::key::KeyRequestArgs;
 /// Subcommands of `holdfast approval`.
 #[derive(Debug, clap::Subcommand)]
 pub enum ApprovalCommand {
+    /// Request, approve and deny the disclosure of a key
+    #[command(subcommand)]
+    Key(KeyApprovalCommand),
+    /// List, approve and cancel pending changes that loosen a control
+    #[command(subcommand)]
+    Change(change::ChangeCommand),
+    /// Request, approve and deny temporary exemptions from the encryption policy
+    #[command(subcommand)]
+    Exemption(exemption::ExemptionCommand),
+}
+
+/// Runs a subcommand of `holdfast approval`.
+pub async fn run(context: &Context, command: ApprovalCommand) -> CommandResult {
+    match command {
+        ApprovalCommand::Key(command) => run_key(context, command).await,
+        ApprovalCommand::Change(command) => change::run(context, command).await,
+        ApprovalCommand::Exemption(command) => exemption::run(context, command).await,
+    }
+}
+
+/// Subcommands of `holdfast approval key`.
+#[derive(Debug, clap::Subcommand)]
+pub enum KeyApprovalCommand {
     /// Request another person's approval to disclose a key
     ///
     /// An approval is needed for a device under dual control, and for a disclosure above a quota.
     ///
-    /// Example: `holdfast approval request 1854c11f-6b44-08b0-91db-121a2fbf9ac0 --reason LOST_PIN
-    /// --user alice@corp.example`
+    /// Example: `holdfast approval key request 1854c11f-6b44-08b0-91db-121a2fbf9ac0 --reason
+    /// LOST_PIN --user alice@corp.example`
     Request(KeyRequestArgs),
     /// Approve another person's request to disclose a key
     ///
     /// The requester can then disclose that key once.
     ///
-    /// Example: `holdfast approval approve 12 --reason INC-4711`
+    /// Example: `holdfast approval key approve 12 --reason INC-4711`
     Approve {
-        /// Number of the request, as shown by `holdfast approval list`
+        /// Number of the request, as shown by `holdfast approval key list`
         number: ApprovalId,
         /// Reason for the decision; shown in listings and the audit log
         #[arg(long, default_value = "")]
@@ -35,9 +61,9 @@ pub enum ApprovalCommand {
     },
     /// Deny a request, or withdraw an approval that has not been used
     ///
-    /// Example: `holdfast approval deny 12 --reason INC-4711`
+    /// Example: `holdfast approval key deny 12 --reason INC-4711`
     Deny {
-        /// Number of the request, as shown by `holdfast approval list`
+        /// Number of the request, as shown by `holdfast approval key list`
         number: ApprovalId,
         /// Reason for the decision; shown in listings and the audit log
         #[arg(long, default_value = "")]
@@ -51,10 +77,10 @@ pub enum ApprovalCommand {
     },
 }
 
-pub async fn run(context: &Context, command: ApprovalCommand) -> CommandResult {
+async fn run_key(context: &Context, command: KeyApprovalCommand) -> CommandResult {
     let client = context.connection.client()?;
     match command {
-        ApprovalCommand::Request(args) => {
+        KeyApprovalCommand::Request(args) => {
             let request = args.request()?;
             let created = client.request_approval(&request).await?;
             context.printer.print(&RequestedView {
@@ -63,17 +89,17 @@ pub async fn run(context: &Context, command: ApprovalCommand) -> CommandResult {
                 expires_at_ms: created.expires_at_ms,
             })?;
         }
-        ApprovalCommand::Approve { number, reason } => {
+        KeyApprovalCommand::Approve { number, reason } => {
             let expires_at_ms = client.decide_approval(number, true, &reason).await?;
             let (approval_id, approved) = (number.get(), true);
             context.printer.print(&DecidedView { approval_id, approved, expires_at_ms })?;
         }
-        ApprovalCommand::Deny { number, reason } => {
+        KeyApprovalCommand::Deny { number, reason } => {
             client.decide_approval(number, false, &reason).await?;
             let (approval_id, approved) = (number.get(), false);
             context.printer.print(&DecidedView { approval_id, approved, expires_at_ms: 0 })?;
         }
-        ApprovalCommand::List { all } => {
+        KeyApprovalCommand::List { all } => {
             let now = SystemClock.now().as_millis();
             let found = client.approvals().await?.into_iter();
             let found = found.map(|approval| ApprovalView::new(approval, now));
@@ -99,7 +125,7 @@ impl Show for RequestedView {
                 ("approval", number.to_string()),
                 ("waits until", time(self.expires_at_ms)),
             ])
-            .line(format!("Another person approves it: holdfast approval approve {number}"))
+            .line(format!("Another person approves it: holdfast approval key approve {number}"))
             .line(format!(
                 "Then use the approval for one disclosure: holdfast key disclose {} --approval {number} ...",
                 self.key_id

@@ -1,5 +1,6 @@
-//! `holdfast cert`: the deny-list of identities and certificates, and the renewal of one's own.
+//! `holdfast cert`: issues, renews and denies certificates, and manages the CAs.
 
+mod agent_ca;
 mod renew;
 
 use std::path::PathBuf;
@@ -8,10 +9,13 @@ use holdfast_client::Client;
 use holdfast_client::console::Exit;
 use holdfast_client::console::{CliError, CommandResult};
 use holdfast_client::views::{ChangedView, DenialsView};
+use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::{first_fingerprint, read_pem_chain};
 use holdfast_core::domain::DenialSubject;
 
+use crate::device::enrol;
 use crate::named::{self, NamedSubject};
+use crate::pki::{self, PkiCommand};
 use crate::{Context, known};
 
 /// Subcommands of `holdfast cert`.
@@ -45,6 +49,20 @@ pub enum CertCommand {
     ///
     /// Example: `holdfast cert renew`
     Renew,
+    /// Renew the device certificate given by --cert and --key
+    ///
+    /// A certificate can be renewed in the last third of its validity period. The agent renews its
+    /// own certificate automatically.
+    RenewDevice {
+        /// Output directory for the new certificate and its new private key
+        #[arg(long, value_name = "DIR")]
+        out: PathBuf,
+    },
+    #[command(flatten)]
+    Pki(PkiCommand),
+    /// Manage the CAs that sign the certificates of enrolling devices
+    #[command(subcommand)]
+    AgentCa(agent_ca::AgentCaCommand),
 }
 
 /// The subject of a deny-list entry.
@@ -101,6 +119,11 @@ pub async fn run(context: &Context, command: CertCommand) -> CommandResult {
             context.printer.print(&ChangedView { what, changed })?;
         }
         CertCommand::Renew => renew::run(context).await?,
+        CertCommand::RenewDevice { out } => return enrol::renew(context, &out).await,
+        CertCommand::Pki(command) => {
+            context.printer.print(&pki::run(command, SystemClock.now())?)?
+        }
+        CertCommand::AgentCa(command) => return agent_ca::run(context, command).await,
         CertCommand::List => {
             let denials = context.connection.client()?.denials().await?;
             context.printer.print(&DenialsView::from(denials))?;

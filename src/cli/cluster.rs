@@ -87,7 +87,7 @@ pub enum ClusterCommand {
 /// Arguments of `holdfast cluster init`.
 #[derive(Debug, clap::Args)]
 pub struct InitArgs {
-    /// PKI directory created by `holdfast pki init`
+    /// PKI directory created by `holdfast cert init-pki`
     #[arg(long, value_name = "DIR")]
     pub(crate) pki: PathBuf,
     /// Server, as ID=CLIENT_HOST:PORT,PEER_HOST:PORT (repeat for each server)
@@ -133,7 +133,7 @@ pub async fn run(context: &Context, command: ClusterCommand) -> CommandResult {
         }
         ClusterCommand::ConfirmRestore => {
             let changed = context.connection.client()?.confirm_restore().await?;
-            let what = "the restored cluster can be unsealed (holdfast operator unseal)".to_owned();
+            let what = "the restored cluster can be unsealed (holdfast root-key unseal)".to_owned();
             context.printer.print(&ChangedView { what, changed })?;
             return Ok(Exit::Ok);
         }

@@ -116,7 +116,7 @@ impl ConnectionArgs {
             return Ok(());
         };
         let what = format!(
-            "your certificate expired at {}, and this machine's clock shows {}. An expired certificate can't be renewed: obtain a new one from `holdfast pki issue operator`",
+            "your certificate expired at {}, and this machine's clock shows {}. An expired certificate can't be renewed: obtain a new one from `holdfast user create`",
             time(expiry.not_after.as_millis()),
             time(now.as_millis())
         );

@@ -1,6 +1,8 @@
 //! `holdfast device`: manages devices, their volumes and their groups, and sends reports as a
 //! device.
 
+pub(crate) mod enrol;
+
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Show, TextOutput};
 use holdfast_client::views::{DeviceAnswerView, DeviceView, DevicesView};
@@ -96,10 +98,13 @@ pub enum DeviceCommand {
     Group(group::GroupCommand),
     /// Send a compliance report for a device's volumes, as its agent does
     Report(device_report::ReportArgs),
+    /// Obtain a device certificate with an enrolment token, without the agent
+    Enrol(enrol::EnrolArgs),
 }
 
 pub async fn run(context: &Context, command: DeviceCommand) -> CommandResult {
     match command {
+        DeviceCommand::Enrol(args) => return enrol::run(context, &args).await,
         DeviceCommand::Show { device, stale } => {
             let client = context.connection.client()?;
             let answer = read_device(context, &client, &device, stale).await?;

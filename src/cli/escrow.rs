@@ -63,7 +63,7 @@ pub struct EscrowArgs {
     users: Vec<String>,
     /// Save the receipt to this file (must not exist)
     ///
-    /// `holdfast receipt verify` can verify it at any later time.
+    /// `holdfast key verify-receipt` can verify it at any later time.
     #[arg(long, value_name = "FILE")]
     receipt_out: Option<PathBuf>,
 }

@@ -1,4 +1,4 @@
-//! `holdfast import`: imports recovery keys from other systems.
+//! `holdfast key import`: imports recovery keys from other systems.
 
 mod report;
 pub(crate) mod send;
@@ -17,7 +17,7 @@ use sources::Sources;
 /// Number of concurrent import requests.
 const IN_FLIGHT: usize = 4;
 
-/// Arguments of `holdfast import`.
+/// Arguments of `holdfast key import`.
 #[derive(Debug, clap::Args)]
 pub struct ImportArgs {
     #[command(flatten)]

@@ -1,5 +1,7 @@
 //! `holdfast key`: finding and disclosing recovery keys.
 
+mod controls;
+
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::str::FromStr as _;
@@ -16,11 +18,11 @@ use holdfast_core::domain::{
 use secrecy::ExposeSecret as _;
 use serde::Serialize;
 
-use crate::Context;
 use crate::escrow::{self, EscrowArgs};
 use crate::named::{self, NamedDevice};
 use crate::secret_file::SecretFile;
 use crate::values::{guid, strip_braces};
+use crate::{Context, import, receipt, sync};
 
 /// Subcommands of `holdfast key`.
 #[derive(Debug, clap::Subcommand)]
@@ -54,6 +56,34 @@ pub enum KeyCommand {
     Escrow(EscrowArgs),
     /// List the reason codes for a disclosure
     Reasons,
+    /// Show and set disclosure quotas and dual control
+    #[command(subcommand)]
+    Controls(controls::ControlsCommand),
+    /// Lift the quotas temporarily when many devices need their keys
+    ///
+    /// A mass recovery needs two administrators.
+    #[command(subcommand)]
+    MassRecovery(controls::MassRecoveryCommand),
+    /// Import recovery keys from Active Directory, MBAM, Entra ID or files
+    ///
+    /// ConfigMgr databases and the exports of other systems are also supported. Without --yes, the
+    /// command only shows what it would import.
+    ///
+    /// Example: `holdfast key import ldaps://dc1.corp.example --user importer@corp.example --yes`
+    Import(import::ImportArgs),
+    /// Import new recovery keys from Active Directory or Entra ID continuously
+    ///
+    /// Run this as a service on a host that is not a server, with a certificate that has the role
+    /// data-migration. `holdfast cluster status` shows its last success.
+    ///
+    /// Example: `holdfast key sync ldaps://dc1.corp.example --user sync@corp.example
+    /// --password-file password`
+    Sync(sync::SyncArgs),
+    /// Verify a saved escrow receipt offline
+    ///
+    /// Needs only the file from `holdfast key escrow --receipt-out` and --cacert. Receipts of any
+    /// age can be verified.
+    VerifyReceipt(receipt::VerifyArgs),
 }
 
 /// Arguments of `holdfast key find`.
@@ -152,14 +182,21 @@ pub struct DiscloseArgs {
 }
 
 pub async fn run(context: &Context, command: KeyCommand) -> CommandResult {
-    let client = context.connection.client()?;
+    let client = || context.connection.client();
     match command {
-        KeyCommand::Find(args) => find(context, &client, &args).await,
-        KeyCommand::History(args) => history(context, &client, &args).await,
-        KeyCommand::Disclose(args) => disclose(context, &client, args).await,
-        KeyCommand::Escrow(args) => escrow::run(context, &client, args).await,
+        KeyCommand::Find(args) => find(context, &client()?, &args).await,
+        KeyCommand::History(args) => history(context, &client()?, &args).await,
+        KeyCommand::Disclose(args) => disclose(context, &client()?, args).await,
+        KeyCommand::Escrow(args) => escrow::run(context, &client()?, args).await,
+        KeyCommand::Controls(command) => controls::run(context, command).await,
+        KeyCommand::MassRecovery(command) => {
+            controls::mass_recovery(context, command).await.map(|()| Exit::Ok)
+        }
+        KeyCommand::Import(args) => import::run(context, args).await,
+        KeyCommand::Sync(args) => sync::run(context, args).await,
+        KeyCommand::VerifyReceipt(args) => receipt::run(context, &args),
         KeyCommand::Reasons => {
-            let reasons = client.reasons().await?.into_iter().map(|reason| ReasonView {
+            let reasons = client()?.reasons().await?.into_iter().map(|reason| ReasonView {
                 code: reason.code,
                 title: reason.title,
                 text_required: reason.text_required,

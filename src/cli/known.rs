@@ -87,7 +87,7 @@ fn unknown_operator(grants: &[v1::Grant], name: &str) -> Option<String> {
     }
     let similar = grants.iter().find(|grant| grant.operator.eq_ignore_ascii_case(name));
     Some(similar.map_or_else(
-        || "no operator of this name has a role; `holdfast grant list` lists the roles".to_owned(),
+        || "no operator of this name has a role; `holdfast user list` lists the roles".to_owned(),
         |grant| {
             let other = &grant.operator;
             format!("the operator with a role is operator/{other}, who is NOT denied by this")

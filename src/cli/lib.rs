@@ -1,4 +1,4 @@
-//! Commands of the `holdfast` program that only call the API, and the `pki` commands.
+//! Commands of the `holdfast` program that only call the API, and those that issue certificates.
 //!
 //! A command returns its result or an error. One printer writes the result, and one function maps
 //! errors to exit codes. Commands reach servers only through [`holdfast_client`], and never take a
@@ -9,7 +9,6 @@
 pub mod approval;
 pub mod audit;
 pub mod cert;
-pub mod change;
 pub mod cluster;
 mod connection;
 mod deletion;
@@ -17,11 +16,8 @@ pub mod device;
 mod device_report;
 mod device_state;
 mod device_user;
-pub mod disclosure;
-pub mod enrol;
 pub mod escrow;
-pub mod exemption;
-pub mod grant;
+pub mod escrow_key;
 mod group;
 pub mod import;
 mod inheritance;
@@ -30,12 +26,12 @@ mod known;
 pub mod login;
 pub mod merge;
 mod named;
-pub mod operator;
 pub mod out_file;
 pub mod pki;
 pub mod policy;
 pub mod receipt;
 pub mod report;
+pub mod root_key;
 mod secret_file;
 pub mod settings;
 pub mod sync;

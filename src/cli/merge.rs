@@ -162,7 +162,7 @@ async fn merge_imported(context: &Context, client: &Client, yes: bool) -> Comman
     let (exit, what) = if has(MatchResult::Refused) {
         (Exit::Partial, "the servers refused some merges: see the column \"result\"")
     } else if has(MatchResult::Pending) {
-        (Exit::Pending, "some merges are pending changes: see `holdfast change list`")
+        (Exit::Pending, "some merges are pending changes: see `holdfast approval change list`")
     } else if has(MatchResult::Merged) {
         return Ok(Exit::Ok);
     } else if has(MatchResult::Listed) {

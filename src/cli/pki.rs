@@ -1,4 +1,4 @@
-//! `holdfast pki`: a small certificate authority for a cluster, stored in one directory.
+//! A small certificate authority for a cluster, stored in one directory.
 //!
 //! There are three CAs (node, agent, operator), so that a stolen CA key cannot issue another kind
 //! of certificate. All keys are P-256. Private key files are created with mode 0600, and only the
@@ -19,6 +19,7 @@ mod store;
 pub use command::{
     BrowserView, CertificateView, IssueArgs, IssueCommand, PkiCommand, PkiView, run,
 };
+pub(crate) use command::{generate_root_key, issue};
 pub use error::PkiError;
 pub use files::write_root_key;
 pub use files::{create_private_dir, read_private, write_private};

@@ -1,4 +1,4 @@
-//! `holdfast receipt`: verifies saved receipts offline.
+//! `holdfast key verify-receipt`: verifies saved receipts offline.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -17,16 +17,6 @@ use serde::Serialize;
 use crate::Context;
 use crate::escrow::ReceiptView;
 use crate::values::guid;
-
-/// Subcommands of `holdfast receipt`.
-#[derive(Debug, clap::Subcommand)]
-pub enum ReceiptCommand {
-    /// Verify a saved escrow receipt offline
-    ///
-    /// Needs only the file from `holdfast key escrow --receipt-out` and --cacert. Receipts of any
-    /// age can be verified.
-    Verify(VerifyArgs),
-}
 
 /// The receipt to verify, and the values that it must match.
 #[derive(Debug, clap::Args)]
@@ -65,8 +55,7 @@ pub struct VerifyArgs {
     sealed_key: Option<PathBuf>,
 }
 
-pub fn run(context: &Context, command: ReceiptCommand) -> CommandResult {
-    let ReceiptCommand::Verify(args) = command;
+pub(crate) fn run(context: &Context, args: &VerifyArgs) -> CommandResult {
     let ca = pinned_ca(context)?;
     let expected = match &args.sealed_key {
         Some(path) => ReceiptExpectations::of_request(open(path)?)

@@ -1,4 +1,4 @@
-//! `holdfast sync`: keeps the cluster current with Active Directory or Entra ID.
+//! `holdfast key sync`: keeps the cluster current with Active Directory or Entra ID.
 //!
 //! The service has no files of its own. It asks the servers which of a source's key ids they lack,
 //! so restarts, a second instance and a restored cluster need no coordination.
@@ -19,7 +19,7 @@ use crate::import::sources::SourceAccess;
 use pass::Synchroniser;
 use source::Source;
 
-/// Arguments of `holdfast sync`.
+/// Arguments of `holdfast key sync`.
 #[derive(Debug, clap::Args)]
 pub struct SyncArgs {
     /// Domain controllers to follow, as ldaps://HOST, or as ldap://HOST for StartTLS

@@ -1,5 +1,4 @@
-//! `holdfast enrol token` and `holdfast agent-ca`: the administrator commands that enable devices
-//! to enrol.
+//! `holdfast token`: manages the tokens with which devices enrol.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,8 +8,8 @@ use holdfast_client::console::{CliError, Exit, Show, TextOutput, dash, time};
 use holdfast_client::views::ChangedView;
 use holdfast_client::{Client, IssuedToken, NewToken};
 use holdfast_core::clock::{Clock as _, SystemClock};
-use holdfast_core::crypto::{EnrolmentToken, certificate_pem, system_rng};
-use holdfast_core::domain::{DenialSubject, Fingerprint, GroupName, TokenBinding, TokenId};
+use holdfast_core::crypto::{EnrolmentToken, system_rng};
+use holdfast_core::domain::{GroupName, TokenBinding, TokenId};
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -19,7 +18,7 @@ use crate::named::{self, NamedDevice};
 use crate::out_file::OutFile;
 use crate::values::guid;
 
-/// Subcommands of `holdfast enrol token`.
+/// Subcommands of `holdfast token`.
 #[derive(Debug, clap::Subcommand)]
 pub enum TokenCommand {
     /// Create a set-up file with a new enrolment token
@@ -27,7 +26,7 @@ pub enum TokenCommand {
     /// The file also carries the servers' addresses and the node CA, so `holdfast-agent enrol FILE`
     /// needs nothing else. The token is generated locally. The cluster stores only its hash.
     ///
-    /// Example: `holdfast enrol token create --group finance --count 50 --ttl 7d --out finance.toml`
+    /// Example: `holdfast token create --group finance --count 50 --ttl 7d --out finance.toml`
     Create(CreateArgs),
     /// List enrolment tokens, without their secrets
     List,
@@ -41,7 +40,7 @@ pub enum TokenCommand {
     },
 }
 
-/// Arguments of `holdfast enrol token create`.
+/// Arguments of `holdfast token create`.
 #[derive(Debug, clap::Args)]
 pub struct CreateArgs {
     /// Limit the token to one device (id, or host name if it has checked in)
@@ -89,7 +88,8 @@ pub fn ttl(text: &str) -> Result<Duration, String> {
     number.checked_mul(seconds).map(Duration::from_secs).ok_or_else(bad)
 }
 
-pub(crate) async fn run(context: &Context, command: TokenCommand) -> CommandResult {
+/// Runs a subcommand of `holdfast token`.
+pub async fn run(context: &Context, command: TokenCommand) -> CommandResult {
     let client = context.connection.client()?;
     match command {
         TokenCommand::Create(args) => {
@@ -124,7 +124,7 @@ pub(crate) async fn run(context: &Context, command: TokenCommand) -> CommandResu
     Ok(Exit::Ok)
 }
 
-/// Output of `holdfast enrol token create`: the set-up file, or its path.
+/// Output of `holdfast token create`: the set-up file, or its path.
 #[derive(Serialize)]
 struct NewTokenView {
     token_id: TokenId,
@@ -212,142 +212,6 @@ impl Show for TokensView {
         });
         let header = ["token", "device", "group", "used", "issued by", "valid until", "state"];
         TextOutput::new().table(header, rows)
-    }
-}
-
-/// Subcommands of `holdfast agent-ca`.
-#[derive(Debug, clap::Subcommand)]
-pub enum AgentCaCommand {
-    /// Create the CA that signs device certificates
-    ///
-    /// Its private key never leaves the cluster.
-    Create {
-        /// Create a new CA that signs from now on
-        ///
-        /// Certificates from the previous CA stay valid and can be renewed at any time.
-        #[arg(long)]
-        replace: bool,
-    },
-    /// Withdraw a CA, so that its certificates are rejected
-    ///
-    /// All servers reject devices with such a certificate within a second. The CA that currently
-    /// signs cannot be withdrawn.
-    Withdraw {
-        /// Number of the CA; 0 means the CAs in tls.agent_ca
-        number: u32,
-        /// Reason for the withdrawal; shown in listings and the audit log
-        #[arg(long)]
-        reason: String,
-    },
-    /// Restore a withdrawn CA, so that its certificates are valid again
-    Restore {
-        /// Number of the CA; 0 means the CAs in tls.agent_ca
-        number: u32,
-    },
-    /// List the agent CAs and their certificates
-    List,
-}
-
-pub async fn run_agent_ca(context: &Context, command: AgentCaCommand) -> CommandResult {
-    let client = context.connection.client()?;
-    match command {
-        AgentCaCommand::Create { replace } => {
-            let last = if replace { client.agent_cas().await?.len() } else { 0 };
-            let number = u32::try_from(last.saturating_add(1)).unwrap_or(u32::MAX);
-            let made = client.create_agent_ca(number).await.map_err(CliError::from);
-            let made = made.map_err(|mut error| {
-                if error.reason() == "AGENT_CA_NUMBER" && !replace {
-                    error.add_advice(
-                        "an agent CA already exists: --replace creates the next one".to_owned(),
-                    );
-                }
-                error
-            })?;
-            context.printer.print(&AgentCaView::from(made))?;
-        }
-        AgentCaCommand::Withdraw { number, reason } => {
-            let changed = client.deny(&DenialSubject::AgentCa(number), &reason).await?;
-            let what = format!("agent CA {number} is withdrawn");
-            context.printer.print(&ChangedView { what, changed })?;
-        }
-        AgentCaCommand::Restore { number } => {
-            let changed = client.allow(&DenialSubject::AgentCa(number)).await?;
-            let what = format!("agent CA {number} is restored");
-            context.printer.print(&ChangedView { what, changed })?;
-        }
-        AgentCaCommand::List => {
-            let denials = client.denials().await?;
-            let withdrawn = |number| {
-                let subject = DenialSubject::AgentCa(number).to_string();
-                denials.iter().any(|denial| denial.subject == subject)
-            };
-            let cas = client.agent_cas().await?.into_iter();
-            let cas = cas
-                .map(|ca| AgentCaView { withdrawn: withdrawn(ca.number), ..AgentCaView::from(ca) });
-            let agent_cas = cas.collect();
-            let view = AgentCasView { configured_withdrawn: withdrawn(0), agent_cas };
-            context.printer.print(&view)?;
-        }
-    }
-    Ok(Exit::Ok)
-}
-
-#[derive(Debug, Serialize)]
-struct AgentCaView {
-    number: u32,
-    fingerprint: String,
-    not_after_ms: u64,
-    withdrawn: bool,
-    certificate_pem: String,
-}
-
-impl From<v1::AgentCa> for AgentCaView {
-    fn from(ca: v1::AgentCa) -> Self {
-        Self {
-            number: ca.number,
-            fingerprint: Fingerprint::of(&ca.certificate).to_string(),
-            not_after_ms: ca.not_after_ms,
-            withdrawn: false,
-            certificate_pem: certificate_pem(&ca.certificate),
-        }
-    }
-}
-
-impl Show for AgentCaView {
-    fn text_output(&self) -> TextOutput {
-        TextOutput::new().key_values([
-            ("agent CA", self.number.to_string()),
-            ("fingerprint", self.fingerprint.clone()),
-            ("valid until", time(self.not_after_ms)),
-        ])
-    }
-}
-
-#[derive(Debug, Serialize)]
-struct AgentCasView {
-    /// True if the CAs in `tls.agent_ca` are withdrawn.
-    configured_withdrawn: bool,
-    agent_cas: Vec<AgentCaView>,
-}
-
-impl Show for AgentCasView {
-    fn text_output(&self) -> TextOutput {
-        let rows = self.agent_cas.iter().zip(1..).map(|(ca, position)| {
-            let state = match (ca.withdrawn, position == self.agent_cas.len()) {
-                (true, _) => "withdrawn",
-                (false, true) => "signs",
-                (false, false) => "good",
-            };
-            let until = time(ca.not_after_ms);
-            [ca.number.to_string(), ca.fingerprint.clone(), until, state.to_owned()]
-        });
-        let output = TextOutput::new()
-            .table(["agent ca", "fingerprint", "valid until", "certificates"], rows);
-        if self.configured_withdrawn {
-            output.line("The CA of tls.agent_ca (0) is withdrawn.")
-        } else {
-            output
-        }
     }
 }
 

@@ -1,16 +1,30 @@
-//! `holdfast user`: erases the personal data of a user.
+//! `holdfast user`: creates users, manages their roles, and erases personal data.
 
+mod grant;
+
+use holdfast_client::Client;
 use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput, dash, time};
 use holdfast_client::views::user_text;
-use holdfast_core::domain::{Actor, User};
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::domain::{Actor, OperatorName, Timestamp, User};
 use holdfast_proto::v1;
 use serde::Serialize;
 
 use crate::Context;
+use crate::pki::{self, IssueArgs, PkiError, PkiView, Subject};
 
 /// Subcommands of `holdfast user`.
 #[derive(Debug, clap::Subcommand)]
 pub enum UserCommand {
+    /// Create a user by issuing a certificate
+    ///
+    /// Run this on the machine that has the CAs. Besides the certificate and key files, a PKCS #12
+    /// file for browsers is written. The user has no role until `holdfast user grant`.
+    ///
+    /// Example: `holdfast user create helen --dir pki --out helen`
+    Create(CreateArgs),
+    #[command(flatten)]
+    Role(grant::GrantCommand),
     /// Erase the personal data of a user who has left
     ///
     /// The request waits for a second administrator or for 24 hours. The user is then removed from
@@ -35,19 +49,47 @@ pub enum UserCommand {
     Erasures,
 }
 
+/// Arguments of `holdfast user create`.
+#[derive(Debug, clap::Args)]
+pub struct CreateArgs {
+    /// User name: letters, digits and any of . - _ @ +
+    name: OperatorName,
+    #[command(flatten)]
+    common: IssueArgs,
+}
+
+impl CreateArgs {
+    /// Issues the user's certificate, and writes its files.
+    pub(crate) fn issue(self, now: Timestamp) -> Result<PkiView, PkiError> {
+        pki::issue(&Subject::Operator(self.name), &self.common, now)
+    }
+}
+
 /// Runs a subcommand of `holdfast user`.
 pub async fn run(context: &Context, command: UserCommand) -> CommandResult {
-    let client = context.connection.client()?;
-    if let UserCommand::Erase { user, login, reason } = command {
-        client.erase_user(&user, &login, &reason).await.map_err(|error| {
-            let is_pending = error.is_pending();
-            let mut error = CliError::from(error);
-            if is_pending {
-                error.add_advice("then follow it with `holdfast user erasures`".to_owned());
-            }
-            error
-        })?;
+    match command {
+        UserCommand::Create(args) => {
+            context.printer.print(&args.issue(SystemClock.now())?)?;
+            Ok(Exit::Ok)
+        }
+        UserCommand::Role(command) => grant::run(context, command).await,
+        UserCommand::Erase { user, login, reason } => {
+            let client = context.connection.client()?;
+            client.erase_user(&user, &login, &reason).await.map_err(|error| {
+                let is_pending = error.is_pending();
+                let mut error = CliError::from(error);
+                if is_pending {
+                    error.add_advice("then follow it with `holdfast user erasures`".to_owned());
+                }
+                error
+            })?;
+            erasures(context, &client).await
+        }
+        UserCommand::Erasures => erasures(context, &context.connection.client()?).await,
     }
+}
+
+async fn erasures(context: &Context, client: &Client) -> CommandResult {
     let erasures = client.erasures().await?.iter().map(ErasureView::from).collect();
     context.printer.print(&ErasuresView { erasures })?;
     Ok(Exit::Ok)
@@ -106,8 +148,9 @@ impl From<&v1::Erasure> for ErasureView {
 impl Show for ErasuresView {
     fn text_output(&self) -> TextOutput {
         if self.erasures.is_empty() {
-            return TextOutput::new()
-                .line("no erasure has begun; `holdfast change list` shows requests that wait");
+            return TextOutput::new().line(
+                "no erasure has begun; `holdfast approval change list` shows requests that wait",
+            );
         }
         let rows = self.erasures.iter().map(|erasure| {
             [

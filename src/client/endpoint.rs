@@ -237,7 +237,7 @@ fn is_identity_alert(alert: &str) -> bool {
 fn describe_alert(alert: &str) -> String {
     if alert.starts_with("CertificateExpired") {
         format!(
-            "{alert}: by the server's clock the certificate has expired or is not valid yet. If `holdfast pki show` reports that it is valid \
+            "{alert}: by the server's clock the certificate has expired or is not valid yet. If `holdfast cert show` reports that it is valid \
              today, that server's clock is wrong"
         )
     } else {

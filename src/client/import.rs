@@ -128,7 +128,7 @@ impl Client {
         Ok(missing)
     }
 
-    /// Reports the result of a pass of `holdfast sync`.
+    /// Reports the result of a pass of `holdfast key sync`.
     pub async fn report_sync(&self, report: v1::SyncReport) -> Result<(), ClientError> {
         let message = v1::ReportSyncRequest { request_id: new_request_id(), report: Some(report) };
         self.call(message).await.map(drop)

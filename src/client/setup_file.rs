@@ -87,7 +87,7 @@ impl FromStr for SetupFile {
     /// Parses a set-up file. Errors never quote the text, because it contains a secret.
     fn from_str(text: &str) -> Result<Self, FieldError> {
         let invalid = |field: &'static str, what: &str| {
-            let remedy = "use the unchanged file from `holdfast enrol token create`";
+            let remedy = "use the unchanged file from `holdfast token create`";
             FieldError::new(field, format!("{what}; {remedy}"))
         };
         let mut table: toml::Table =

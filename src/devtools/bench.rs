@@ -51,7 +51,7 @@ pub struct BenchArgs {
     /// Duration of the measurement in seconds
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: u64,
-    /// PKI directory created by `holdfast pki init`
+    /// PKI directory created by `holdfast cert init-pki`
     ///
     /// With this option, the benchmark creates the certificates, test keys and grants that it
     /// needs.

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use holdfast_cli::Context;
-use holdfast_cli::operator::{prompt_root_key, read_share};
+use holdfast_cli::root_key::{prompt_root_key, read_share};
 use holdfast_client::console::{CliError, Exit};
 use holdfast_client::with_causes;
 use holdfast_core::crypto::{RootKey, RootKeyId, Share};

@@ -1,13 +1,12 @@
 //! The `holdfast` program: the command tree, and the commands that work on a server's own host
-//! (`server`, `setup`, `config`, `backup`).
+//! (`server`, `setup`, `backup`).
 
 #![forbid(unsafe_code)]
 
 mod backup;
 mod backup_file;
-mod backup_writer;
-mod config;
 mod custody;
+mod freeze;
 mod help;
 mod lost_changes;
 mod missing;
@@ -21,13 +20,12 @@ use std::process::ExitCode;
 
 use clap::CommandFactory as _;
 use holdfast_cli::{
-    ConnectionArgs, Context, approval, audit, cert, change, cluster, device, disclosure, enrol,
-    exemption, grant, import, key, login, operator, pki, policy, receipt, report, token, user,
+    ConnectionArgs, Context, approval, audit, cert, cluster, device, escrow_key, key, login,
+    policy, report, token, user,
 };
 use holdfast_client::console::{
     CliError, CommandResult, Exit, Format, Printer, finish, parse_args,
 };
-use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_devtools::{bench, demo, dev};
 
 /// A consensus-backed store for disk-encryption recovery keys
@@ -60,48 +58,21 @@ struct Cli {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// Find, disclose and escrow recovery keys
+    /// Find, disclose, escrow and import recovery keys, and limit disclosures
     #[command(subcommand)]
     Key(key::KeyCommand),
-    /// Request, approve and deny approvals for key disclosures
+    /// Request and decide what needs a second person: keys, changes, exemptions
     #[command(subcommand)]
     Approval(approval::ApprovalCommand),
-    /// Manage disclosure quotas, dual control and mass recovery
-    #[command(subcommand)]
-    Disclosure(disclosure::DisclosureCommand),
-    /// List, approve and cancel pending changes that loosen a control
-    #[command(subcommand)]
-    Change(change::ChangeCommand),
     /// Show and change the settings of the cluster, such as retention periods
     #[command(subcommand)]
     Settings(holdfast_cli::settings::SettingsCommand),
-    /// Import recovery keys from Active Directory, MBAM, Entra ID or files
-    ///
-    /// ConfigMgr databases and the exports of other systems are also supported. Without --yes, the
-    /// command only shows what it would import.
-    ///
-    /// Example: `holdfast import ldaps://dc1.corp.example --user importer@corp.example --yes`
-    Import(import::ImportArgs),
-    /// Import new recovery keys from Active Directory or Entra ID continuously
-    ///
-    /// Run this as a service on a host that is not a server, with a certificate that has the role
-    /// data-migration. `holdfast cluster status` shows its last success.
-    ///
-    /// Example: `holdfast sync ldaps://dc1.corp.example --user sync@corp.example --password-file
-    /// password`
-    Sync(holdfast_cli::sync::SyncArgs),
-    /// Verify saved escrow receipts offline
-    #[command(subcommand)]
-    Receipt(receipt::ReceiptCommand),
     /// Read, export and verify the audit log
     #[command(subcommand)]
     Audit(audit::AuditCommand),
-    /// Create, list, verify and restore backups of the cluster state
+    /// Create, verify and restore backups, and freeze a server for a disk copy
     #[command(subcommand)]
     Backup(BackupCommand),
-    /// Freeze and thaw a server for tools that copy its files or its disk
-    #[command(subcommand)]
-    BackupWriter(backup_writer::WriterCommand),
     /// Initialise the cluster, show its status and manage its members
     #[command(subcommand)]
     Cluster(ClusterCommand),
@@ -114,26 +85,21 @@ enum Command {
     /// Manage the compliance policy, and test a device against it
     #[command(subcommand)]
     Policy(policy::PolicyCommand),
-    /// Manage temporary exemptions from the encryption policy
-    #[command(subcommand)]
-    Exemption(exemption::ExemptionCommand),
-    /// Erase the personal data of users
+    /// Create users, grant and revoke their roles, and erase personal data
     #[command(subcommand)]
     User(user::UserCommand),
-    /// Grant, revoke and list the roles of operators
-    #[command(subcommand)]
-    Grant(grant::GrantCommand),
-    /// Renew your certificate, or deny lost and stolen ones
+    /// Issue, renew and deny certificates, and manage the CAs
     #[command(subcommand)]
     Cert(cert::CertCommand),
+    /// Create, list and revoke the tokens with which devices enrol
+    #[command(subcommand)]
+    Token(token::TokenCommand),
     /// Seal and unseal servers, and manage the root key and its shares
     #[command(subcommand)]
-    Operator(operator::OperatorCommand),
-    /// Enrol this device with a one-time token, or manage enrolment tokens
-    Enrol(enrol::EnrolArgs),
-    /// Manage the CAs that sign the certificates of enrolling devices
+    RootKey(root_key::RootKeyCommand),
+    /// Rotate the key to which devices encrypt their recovery keys
     #[command(subcommand)]
-    AgentCa(token::AgentCaCommand),
+    EscrowKey(escrow_key::EscrowKeyCommand),
     /// Log in through the portal, to work without a certificate
     ///
     /// The command prints an address to open in a browser. The access token is saved in a file and
@@ -145,17 +111,8 @@ enum Command {
     Logout,
     /// Set up this host as a server, and test the installation
     #[command(subcommand)]
-    Setup(setup::SetupCommand),
-    /// Create the certificate authorities, certificates and the root key
-    #[command(subcommand)]
-    Pki(pki::PkiCommand),
-    /// Protect the root key on this host with a TPM or a PKCS #11 token
-    #[command(subcommand)]
-    RootKey(root_key::RootKeyCommand),
-    /// Validate or show a server's configuration
-    #[command(subcommand)]
-    Config(config::ConfigCommand),
-    /// Run one server of a cluster
+    Setup(SetupCommand),
+    /// Run one server of a cluster, or check its configuration
     Server(Box<server::ServerArgs>),
     /// Run a three-server test cluster on this machine
     ///
@@ -165,11 +122,23 @@ enum Command {
     Demo(demo::DemoArgs),
     /// Benchmark a cluster
     Bench(bench::BenchArgs),
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum SetupCommand {
+    #[command(flatten)]
+    Host(setup::SetupCommand),
+    /// Print a shell completion script
+    Completions {
+        /// Shell to generate the script for
+        #[arg(value_enum)]
+        shell: clap_complete::Shell,
+    },
     /// Run the agent, like `holdfast-agent`
     ///
     /// Used by the demo, which has only one executable.
     #[command(hide = true, disable_help_flag = true)]
-    Agent {
+    DemoAgent {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         args: Vec<std::ffi::OsString>,
     },
@@ -178,12 +147,6 @@ enum Command {
     Man {
         /// Output directory
         dir: std::path::PathBuf,
-    },
-    /// Print a shell completion script
-    Completions {
-        /// Shell to generate the script for
-        #[arg(value_enum)]
-        shell: clap_complete::Shell,
     },
 }
 
@@ -210,6 +173,8 @@ enum BackupCommand {
     /// Example: `holdfast backup from-data-dir /var/lib/holdfast/data --to one-disk.backup
     /// --key-file root.key`
     FromDataDir(restore::FromDataDirArgs),
+    #[command(flatten)]
+    Freeze(freeze::FreezeCommand),
 }
 
 #[derive(Debug, clap::Subcommand)]
@@ -243,7 +208,7 @@ pub fn run() -> ExitCode {
     holdfast_core::hardening::restrict_umask(0o022);
     match cli.command {
         Command::Server(args) => server::run(*args, context.printer),
-        Command::Agent { args } => holdfast_agent::program::run_with(args),
+        Command::Setup(SetupCommand::DemoAgent { args }) => holdfast_agent::program::run_with(args),
         command => {
             let printer = context.printer;
             finish(run_command(context, command), printer)
@@ -253,15 +218,12 @@ pub fn run() -> ExitCode {
 
 fn run_command(context: Context, command: Command) -> CommandResult {
     match command {
-        Command::Pki(command) => run_pki(command, context.printer),
-        Command::Config(command) => config::run(command, context.printer),
-        Command::Receipt(command) => receipt::run(&context, command),
         Command::Backup(BackupCommand::FromDataDir(args)) => {
             restore::from_data_dir(&context, &args)
         }
         Command::Logout => login::log_out(&context),
-        Command::Completions { shell } => completions(shell, context.printer),
-        Command::Man { dir } => manual(&dir),
+        Command::Setup(SetupCommand::Completions { shell }) => completions(shell, context.printer),
+        Command::Setup(SetupCommand::Man { dir }) => manual(&dir),
         command => run_async(context, command),
     }
 }
@@ -296,49 +258,32 @@ async fn dispatch(context: Context, command: Command) -> CommandResult {
     match command {
         Command::Key(command) => key::run(&context, command).await,
         Command::Approval(command) => approval::run(&context, command).await,
-        Command::Disclosure(command) => disclosure::run(&context, command).await,
-        Command::Change(command) => change::run(&context, command).await,
         Command::Settings(command) => holdfast_cli::settings::run(&context, command).await,
         Command::Audit(command) => audit::run(&context, command).await,
-        Command::Sync(args) => holdfast_cli::sync::run(&context, args).await,
-        Command::Import(args) => import::run(&context, args).await,
         Command::Backup(BackupCommand::Routine(command)) => backup::run(&context, command).await,
         Command::Backup(BackupCommand::Rehearse(args)) => rehearse::run(&context, &args).await,
         Command::Backup(BackupCommand::Restore(args)) => restore::restore(&context, *args).await,
-        Command::BackupWriter(command) => backup_writer::run(&context, command).await,
+        Command::Backup(BackupCommand::Freeze(command)) => freeze::run(&context, command).await,
         Command::Cluster(ClusterCommand::Api(command)) => cluster::run(&context, command).await,
         Command::Cluster(ClusterCommand::Invite(args)) => setup::invite(&context, args).await,
-        Command::Setup(command) => setup::run(&context, command).await,
-        Command::RootKey(command) => root_key::run(command, context.printer).await,
+        Command::Setup(SetupCommand::Host(command)) => setup::run(&context, command).await,
+        Command::RootKey(command) => root_key::run(&context, command).await,
         Command::Device(command) => device::run(&context, command).await,
         Command::Report(command) => report::run(&context, command).await,
         Command::Policy(command) => policy::run(&context, command).await,
-        Command::Exemption(command) => exemption::run(&context, command).await,
         Command::User(command) => user::run(&context, command).await,
-        Command::Grant(command) => grant::run(&context, command).await,
-        Command::Enrol(args) => enrol::run(&context, args).await,
-        Command::AgentCa(command) => token::run_agent_ca(&context, command).await,
+        Command::Token(command) => token::run(&context, command).await,
         Command::Login(args) => login::run(&context, args).await,
         Command::Cert(command) => cert::run(&context, command).await,
-        Command::Operator(command) => operator::run(&context, command).await,
+        Command::EscrowKey(command) => escrow_key::run(&context, command).await,
         Command::Dev(args) => dev::run(&context, args).await,
         Command::Demo(args) => demo::run(&context, args).await,
         Command::Bench(args) => bench::run(&context, args).await,
         Command::Server(_)
-        | Command::Pki(_)
-        | Command::Config(_)
-        | Command::Receipt(_)
         | Command::Backup(BackupCommand::FromDataDir(_))
         | Command::Logout
-        | Command::Man { .. }
-        | Command::Completions { .. } => Err(CliError::failed("this command runs elsewhere")),
-        Command::Agent { .. } => Err(CliError::failed("this command runs elsewhere")),
+        | Command::Setup(_) => Err(CliError::failed("this command runs elsewhere")),
     }
-}
-
-fn run_pki(command: pki::PkiCommand, printer: Printer) -> CommandResult {
-    printer.print(&pki::run(command, SystemClock.now())?)?;
-    Ok(Exit::Ok)
 }
 
 fn completions(shell: clap_complete::Shell, printer: Printer) -> CommandResult {
@@ -353,13 +298,7 @@ fn manual(dir: &std::path::Path) -> CommandResult {
         let dir = dir.join(name);
         std::fs::create_dir_all(&dir).and_then(|()| clap_mangen::generate_to(program, dir))
     };
-    // Rename the hidden `agent` command, whose page names would collide with those of
-    // `holdfast-agent`.
-    let own = Cli::command().mut_subcommands(|command| match command.get_name() {
-        "agent" => command.name("agent-of-demo"),
-        _ => command,
-    });
-    let written = write("server", own);
+    let written = write("server", Cli::command());
     let written = written.and_then(|()| write("agent", holdfast_agent::program::command()));
     written.map_err(|error| CliError::failed(format!("{}: {error}", dir.display())))?;
     Ok(Exit::Ok)
@@ -395,27 +334,27 @@ mod tests {
     #[test]
     fn enrol_parses_device_arguments_and_token_subcommands() {
         let device = "8c9d0e1f-2a3b-4c5d-6e7f-8091a2b3c4d5";
-        let enrol = format!("holdfast enrol --token-file t --device {device} --out o");
-        let token = format!("holdfast enrol token create --device {device}");
+        let enrol = format!("holdfast device enrol --token-file t --device {device} --out o");
+        let token = format!("holdfast token create --device {device}");
         for line in [
             enrol.clone(),
             format!("{enrol} --addr a:1 --ca f -o json"),
             enrol.replace("enrol ", "--addr a:1 enrol "),
             token.clone(),
             format!("{token} --ttl 7d --addr a:1"),
-            token.replace("enrol ", "-o json --addr a:1 enrol "),
-            "holdfast enrol token create --group berlin --count 7".to_owned(),
-            "holdfast enrol token list --addr a:1".to_owned(),
-            "holdfast enrol renew --out o --cert c --key k".to_owned(),
-            "holdfast agent-ca create --replace".to_owned(),
+            token.replace("token ", "-o json --addr a:1 token "),
+            "holdfast token create --group berlin --count 7".to_owned(),
+            "holdfast token list --addr a:1".to_owned(),
+            "holdfast cert renew-device --out o --cert c --key k".to_owned(),
+            "holdfast cert agent-ca create --replace".to_owned(),
         ] {
             let parsed = Cli::try_parse_from(line.split(' '));
             assert!(parsed.is_ok(), "{line}: {:?}", parsed.err());
         }
         for line in [
-            "holdfast enrol --token-file t --out o".to_owned(),
-            "holdfast enrol token create".to_owned(),
-            "holdfast enrol token create --group berlin".to_owned(),
+            "holdfast device enrol --token-file t --out o".to_owned(),
+            "holdfast token create".to_owned(),
+            "holdfast token create --group berlin".to_owned(),
             format!("{token} --group berlin --count 7"),
             format!("{token} --count 7"),
             format!("{enrol} token list"),
@@ -428,9 +367,9 @@ mod tests {
     fn grant_accepts_groups_and_group_commands_accept_devices() {
         let device = "8c9d0e1f-2a3b-4c5d-6e7f-8091a2b3c4d5";
         for line in [
-            "holdfast grant add bob help-desk".to_owned(),
-            "holdfast grant add bob help-desk --group berlin --group munich".to_owned(),
-            "holdfast grant add --group berlin mia data-migration -o json".to_owned(),
+            "holdfast user grant bob help-desk".to_owned(),
+            "holdfast user grant bob help-desk --group berlin --group munich".to_owned(),
+            "holdfast user grant --group berlin mia data-migration -o json".to_owned(),
             format!("holdfast device group add berlin {device} {{{device}}}"),
             format!("holdfast device group remove berlin {device}"),
             format!("holdfast device group list {device}"),
@@ -440,8 +379,8 @@ mod tests {
             assert!(parsed.is_ok(), "{line}: {:?}", parsed.err());
         }
         for line in [
-            "holdfast grant remove bob help-desk --group berlin".to_owned(),
-            "holdfast grant add bob help-desk --group a/b".to_owned(),
+            "holdfast user revoke bob help-desk --group berlin".to_owned(),
+            "holdfast user grant bob help-desk --group a/b".to_owned(),
             "holdfast device group add berlin".to_owned(),
             format!("holdfast device group add a/b {device}"),
             "holdfast device list --group a/b".to_owned(),
@@ -454,29 +393,29 @@ mod tests {
     fn approval_and_disclosure_commands_parse() {
         let key = "8c9d0e1f-2a3b-4c5d-6e7f-8091a2b3c4d5";
         for line in [
-            format!("holdfast approval request {key} --reason LOST_PIN --user eve@corp"),
-            "holdfast approval approve 17".to_owned(),
-            "holdfast approval deny 17 --reason no".to_owned(),
-            "holdfast approval list --all -o json".to_owned(),
+            format!("holdfast approval key request {key} --reason LOST_PIN --user eve@corp"),
+            "holdfast approval key approve 17".to_owned(),
+            "holdfast approval key deny 17 --reason no".to_owned(),
+            "holdfast approval key list --all -o json".to_owned(),
             format!("holdfast key disclose {key} --reason LOST_PIN --approval 17"),
-            "holdfast disclosure status".to_owned(),
-            "holdfast disclosure policy --per-hour 50 --dual-control vip,board".to_owned(),
-            "holdfast disclosure policy --no-dual-control --approval-ttl 5m".to_owned(),
-            "holdfast disclosure mass-recovery propose --for 8h --reason update".to_owned(),
-            "holdfast disclosure mass-recovery confirm 3".to_owned(),
-            "holdfast disclosure mass-recovery end".to_owned(),
+            "holdfast key controls show".to_owned(),
+            "holdfast key controls set --per-hour 50 --dual-control vip,board".to_owned(),
+            "holdfast key controls set --no-dual-control --approval-ttl 5m".to_owned(),
+            "holdfast key mass-recovery propose --for 8h --reason update".to_owned(),
+            "holdfast key mass-recovery confirm 3".to_owned(),
+            "holdfast key mass-recovery end".to_owned(),
         ] {
             let parsed = Cli::try_parse_from(line.split(' '));
             assert!(parsed.is_ok(), "{line}: {:?}", parsed.err());
         }
         for line in [
-            "holdfast approval approve 0",
-            "holdfast disclosure policy",
-            "holdfast disclosure policy --per-hour 0",
-            "holdfast disclosure policy --per-hour 1001",
-            "holdfast disclosure policy --no-dual-control --dual-control vip",
-            "holdfast disclosure mass-recovery propose",
-            "holdfast disclosure mass-recovery confirm",
+            "holdfast approval key approve 0",
+            "holdfast key controls set",
+            "holdfast key controls set --per-hour 0",
+            "holdfast key controls set --per-hour 1001",
+            "holdfast key controls set --no-dual-control --dual-control vip",
+            "holdfast key mass-recovery propose",
+            "holdfast key mass-recovery confirm",
         ] {
             assert!(Cli::try_parse_from(line.split(' ')).is_err(), "{line}");
         }

@@ -247,36 +247,36 @@ fn remedy(record: &AuditRecord) -> Option<&'static str> {
         Find | AuditRead | DeviceEvidence | Login | Logout | ClusterChange | NodeAdmit | Unseal
         | TokenRevoke | ApprovalRequest | ApprovalGrant | MassRecoveryPropose | ChangePropose
         | ChangeApprove | ChangeCancel | ChangeDue | DeletionCancel | OperatorRenew => return None,
-        Grant => "grant add",
-        Revoke => "grant remove",
+        Grant => "user grant",
+        Revoke => "user revoke",
         Deny => "cert deny",
         Allow => "cert allow",
-        Seal => "operator seal",
+        Seal => "root-key seal",
         // Without the option, the suite of the backup's newest epoch would stay in use.
         Rotate if record.detail.as_str().contains(CipherSuite::XWing.as_str()) => {
-            "operator rotate --suite x-wing"
+            "escrow-key rotate --suite x-wing"
         }
-        Rotate => "operator rotate",
-        Reseal => "operator reseal",
-        Rekey => "operator rekey",
-        SignerRenew => "operator renew-signer",
-        AgentCa => "agent-ca create",
-        TokenIssue => "enrol token create",
+        Rotate => "escrow-key rotate",
+        Reseal => "escrow-key reseal",
+        Rekey => "root-key rekey",
+        SignerRenew => "escrow-key renew-signer",
+        AgentCa => "cert agent-ca create",
+        TokenIssue => "token create",
         GroupRemove => "device group remove",
         UserAssign => "device user add",
         UserRemove => "device user remove",
         // The restored cluster does not know that the key was disclosed.
         Disclose | RotationOrder => "device rotate",
-        ApprovalDeny => "approval deny",
-        DisclosurePolicy => "disclosure policy",
-        MassRecoveryConfirm => "disclosure mass-recovery propose",
-        MassRecoveryEnd => "disclosure mass-recovery end",
+        ApprovalDeny => "approval key deny",
+        DisclosurePolicy => "key controls set",
+        MassRecoveryConfirm => "key mass-recovery propose",
+        MassRecoveryEnd => "key mass-recovery end",
         CompliancePolicy => "policy set",
-        ExemptionRequest => "exemption request",
-        ExemptionGrant => "exemption approve",
-        ExemptionDeny => "exemption deny",
+        ExemptionRequest => "approval exemption request",
+        ExemptionGrant => "approval exemption approve",
+        ExemptionDeny => "approval exemption deny",
         Escrow => "key escrow",
-        Import => "import",
+        Import => "key import",
         DeviceMerge => "device merge",
         DeviceUnmerge => "device unmerge",
         InheritanceEnd => "device end-inheritance",
@@ -351,7 +351,7 @@ mod tests {
         let enrolments = [(1, "vip"), (2, "berlin")]
             .map(|(d, group)| format!("device group add {group} {}", device(d)));
         let expected =
-            ["enrol token create", &enrolments[0], &enrolments[1], "device rotate", "grant add"];
+            ["token create", &enrolments[0], &enrolments[1], "device rotate", "user grant"];
         assert_eq!(commands(&found), expected);
         assert_eq!(found.records, 8);
         assert!(!found.add_to(TextOutput::new()).as_str().contains("WARNING"), "{found:?}");
@@ -369,7 +369,7 @@ mod tests {
 
         let other = feed(|rig| drop(rig.accept(operator(ROOT), seal("elsewhere"))));
         let found = find(&backup(), &[&feed(busy_day), &other]);
-        assert!(found.several_histories && commands(&found).contains(&"operator seal"));
+        assert!(found.several_histories && commands(&found).contains(&"root-key seal"));
     }
 
     #[test]
@@ -389,7 +389,7 @@ mod tests {
     fn lost_change_to_x_wing_is_repeated_with_its_suite() {
         let (action, detail) = (AuditAction::Rotate, name("epoch 2, x-wing"));
         let record = AuditRecord { action, detail, ..backup().last_audit() };
-        assert_eq!(remedy(&record), Some("operator rotate --suite x-wing"));
+        assert_eq!(remedy(&record), Some("escrow-key rotate --suite x-wing"));
     }
 
     #[test]

@@ -398,7 +398,7 @@ impl Show for RestoredView {
         }
         let start = if self.needs_certificate {
             format!(
-                "  1. Install a certificate from `holdfast pki issue node --id {0}`, set node_id = {0}, and start this server.",
+                "  1. Install a certificate from `holdfast cert issue node --id {0}`, set node_id = {0}, and start this server.",
                 self.node_id
             )
         } else {
@@ -410,9 +410,9 @@ impl Show for RestoredView {
             .line("  2. Repeat what was changed after the backup, above all denials, revoked roles, dual control and lost marks (docs/operate/after-restore.md). Then")
             .line("     confirm that: holdfast cluster confirm-restore")
             .line(if state.root_key_split {
-                "  3. Unseal with enough shares: holdfast operator unseal"
+                "  3. Unseal with enough shares: holdfast root-key unseal"
             } else {
-                "  3. Unseal: holdfast operator unseal --auto"
+                "  3. Unseal: holdfast root-key unseal --auto"
             })
             .line("  4. Keys can be disclosed now. Add two servers with the next two ids (docs/operate/restore.md).")
     }

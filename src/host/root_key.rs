@@ -1,6 +1,7 @@
-//! `holdfast root-key`: protects the root key on the host of a server.
+//! `holdfast root-key`: adds the commands that protect the root key on the host of a server.
 
-use holdfast_client::console::{CommandResult, Printer};
+use holdfast_cli::{Context, root_key};
+use holdfast_client::console::CommandResult;
 
 use crate::custody::pkcs11::{self, TokenArgs};
 use crate::setup::{ProtectArgs, protect};
@@ -8,6 +9,8 @@ use crate::setup::{ProtectArgs, protect};
 /// Subcommands of `holdfast root-key`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum RootKeyCommand {
+    #[command(flatten)]
+    Cluster(root_key::RootKeyCommand),
     /// Verify the offline copy of the root key, and encrypt the key with this host's TPM
     ///
     /// The server is restarted with the key as a systemd credential, and /etc/holdfast/root.key is
@@ -30,8 +33,10 @@ pub(crate) enum RootKeyCommand {
     Unwrap(TokenArgs),
 }
 
-pub(crate) async fn run(command: RootKeyCommand, printer: Printer) -> CommandResult {
+pub(crate) async fn run(context: &Context, command: RootKeyCommand) -> CommandResult {
+    let printer = context.printer;
     match command {
+        RootKeyCommand::Cluster(command) => root_key::run(context, command).await,
         RootKeyCommand::Protect(args) => protect(&args, printer).await,
         RootKeyCommand::Wrap(args) => pkcs11::wrap(&args, printer),
         RootKeyCommand::Unwrap(args) => pkcs11::unwrap(&args, printer),

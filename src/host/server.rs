@@ -1,4 +1,7 @@
-//! `holdfast server`: runs a server, or updates the peer addresses of a stopped one.
+//! `holdfast server`: runs a server, checks its configuration, or updates the peer addresses of a
+//! stopped one.
+
+mod config;
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
@@ -29,6 +32,8 @@ pub(crate) struct ServerArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum ServerCommand {
+    #[command(flatten)]
+    Config(config::ConfigCommand),
     /// Update the peer addresses that a stopped server has for its cluster
     ///
     /// This is only needed if a majority of the servers has moved, so that no leader can be
@@ -61,10 +66,11 @@ impl std::str::FromStr for PeerAddressArg {
     }
 }
 
-/// Runs `holdfast server` or its `set-address` subcommand, and returns the exit code.
+/// Runs `holdfast server` or one of its subcommands, and returns the exit code.
 pub(crate) fn run(args: ServerArgs, printer: Printer) -> ExitCode {
     match args.command {
         None => holdfast_server::run(args.run, StateVersion::NEWEST),
+        Some(ServerCommand::Config(command)) => finish(config::run(command, printer), printer),
         Some(ServerCommand::SetAddress(args)) => finish(set_address(*args, printer), printer),
     }
 }

@@ -24,7 +24,7 @@ pub struct Credentials {
 impl Credentials {
     /// Loads the node's certificate, key and trusted CAs from their files. Checks that the
     /// certificate belongs to this node and that all are valid for every purpose that the server
-    /// uses them for. `config check` runs the same checks.
+    /// uses them for. `server check-config` runs the same checks.
     pub fn load(config: &Config) -> Result<Self, ServeError> {
         let authority = |key, name, path| {
             Authority::from_pem_file(name, path)
@@ -72,7 +72,7 @@ fn check_public_names(config: &Config, identity: &Identity) -> Result<(), ServeE
             .is_none_or(|(leaf, name)| verify_server_name(leaf, &name).is_err())
         {
             let what = format!(
-                "the certificate in tls.cert is not valid for {host}: issue one with `holdfast pki issue node` and an additional `--host {host}`"
+                "the certificate in tls.cert is not valid for {host}: issue one with `holdfast cert issue node` and an additional `--host {host}`"
             );
             return Err(invalid_setting("public_addresses", what).into());
         }

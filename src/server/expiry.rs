@@ -43,7 +43,7 @@ pub(super) async fn watch(context: Arc<Context>, renewal: Arc<TlsReloader>) {
         match lasting.signer {
             Some(Ok(validity)) => log_expiry(SIGNER_DESCRIPTION, validity.long_lived(), now, check),
             Some(Err(error)) => {
-                tracing::error!(%error, event = "certificate.escrow_signer_rejected", "devices refuse the escrow signer's certificate, and can't escrow: run holdfast operator renew-signer");
+                tracing::error!(%error, event = "certificate.escrow_signer_rejected", "devices refuse the escrow signer's certificate, and can't escrow: run holdfast escrow-key renew-signer");
             }
             None => {}
         }
@@ -59,7 +59,8 @@ pub(super) async fn watch(context: Arc<Context>, renewal: Arc<TlsReloader>) {
 }
 
 /// Description of the escrow signer's certificate in log messages, with the command that renews it.
-const SIGNER_DESCRIPTION: &str = "the escrow signer's certificate (holdfast operator renew-signer)";
+const SIGNER_DESCRIPTION: &str =
+    "the escrow signer's certificate (holdfast escrow-key renew-signer)";
 
 fn log_expiry(what: &str, expiry: Expiry, now: Timestamp, check: u64) {
     let left = ExpiryStage::of(expiry, now);

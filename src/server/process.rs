@@ -59,8 +59,8 @@ pub fn run(args: ServerArgs, max_state_version: StateVersion) -> ExitCode {
         Ok(config) => config,
         Err(error) => return report_error(&error, EXIT_USAGE),
     };
-    // An unusable file named in the configuration is a configuration error, as it is for `config
-    // check`.
+    // An unusable file named in the configuration is a configuration error, as it is for `server
+    // check-config`.
     let credentials = match Credentials::load(&config) {
         Ok(credentials) => credentials,
         Err(error) => return report_error(&error, EXIT_USAGE),

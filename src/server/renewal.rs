@@ -98,7 +98,7 @@ impl Renewer {
             }
         }
         if faults.is_empty() {
-            return Err("the cluster has no other server: add one, or issue a new certificate with `holdfast pki issue node`".to_owned());
+            return Err("the cluster has no other server: add one, or issue a new certificate with `holdfast cert issue node`".to_owned());
         }
         Err(faults.join("; "))
     }

@@ -76,12 +76,12 @@ pub enum ServiceError {
     Csr(#[from] CsrError),
     /// The agent CA has not been created yet.
     #[error(
-        "the cluster has no agent CA yet: an administrator creates it with holdfast agent-ca create"
+        "the cluster has no agent CA yet: an administrator creates it with holdfast cert agent-ca create"
     )]
     NoAgentCa,
     /// The agent CA has expired and can no longer sign.
     #[error(
-        "the cluster's agent CA has expired: an administrator creates the next one with holdfast agent-ca create --replace"
+        "the cluster's agent CA has expired: an administrator creates the next one with holdfast cert agent-ca create --replace"
     )]
     AgentCaExpired,
     #[error("the cluster is not initialised")]
@@ -137,12 +137,14 @@ fn pending_message(held: &Held) -> String {
         true => ("leads to the deletion of keys", format!("and expires at {at} otherwise")),
         false => (
             "loosens a control",
-            format!("or at {at} unless an administrator runs `holdfast change cancel {id}`"),
+            format!(
+                "or at {at} unless an administrator runs `holdfast approval change cancel {id}`"
+            ),
         ),
     };
     format!(
         "NOT APPLIED YET: this {why}, so it is pending as change {id}. It takes effect when another administrator runs \
-         `holdfast change approve {id}`, {otherwise}"
+         `holdfast approval change approve {id}`, {otherwise}"
     )
 }
 

@@ -102,6 +102,6 @@ impl Context {
 }
 
 fn no_secrets() -> FieldError {
-    let what = "this server's key file has no renewal secrets: issue its certificate with `holdfast pki issue node`";
+    let what = "this server's key file has no renewal secrets: issue its certificate with `holdfast cert issue node`";
     FieldError::new("tls.key", what)
 }

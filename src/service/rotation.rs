@@ -115,7 +115,7 @@ impl OperatorService {
             // The root key was replaced and this node has not received the new one yet. Another
             // node may have it.
             CryptoError::WrongRootKey => ServiceError::Sealed(
-                "this server has an older root key: give it the new one (`holdfast operator status`)".to_owned(),
+                "this server has an older root key: give it the new one (`holdfast root-key status`)".to_owned(),
             ),
             error => ServiceError::Integrity(format!("the new epoch: {error}")),
         })

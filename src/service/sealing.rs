@@ -375,7 +375,7 @@ impl Sealing {
     }
 
     /// Checks whether the key file holds the current root key while this node has that key from
-    /// another source: another server, or `holdfast operator rekey --key-file`, which runs before
+    /// another source: another server, or `holdfast root-key rekey --key-file`, which runs before
     /// the new file is installed. If the file is valid, the copy in memory is dropped. If not, the
     /// next start may find no source for the root key. A file that the key was read from is
     /// re-checked only if `thorough` is set.
@@ -437,7 +437,7 @@ impl Sealing {
         let reason = match (&keyring.shares, error) {
             (Some(set), error) => {
                 let reason = format!(
-                    "the root key is split: give this server {} of its {} shares with `holdfast operator unseal`",
+                    "the root key is split: give this server {} of its {} shares with `holdfast root-key unseal`",
                     set.threshold(),
                     set.shares()
                 );

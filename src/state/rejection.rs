@@ -158,7 +158,7 @@ rejections! {
     UserRequired => "USER_REQUIRED", Field("user");
     /// A disclosure quota is exhausted.
     #[error(
-        "the quota of {limit} {scope} is used up; wait, or ask for an approval (`holdfast approval request`)"
+        "the quota of {limit} {scope} is used up; wait, or ask for an approval (`holdfast approval key request`)"
     )]
     QuotaExceeded {
         /// The quota that is exhausted.
@@ -191,22 +191,22 @@ rejections! {
     RepeatTooLate => "REPEAT_TOO_LATE", Precondition("request_id");
     /// An operator sealed the cluster.
     #[error(
-        "the cluster was sealed by an operator: no key can be decrypted until it is unsealed (`holdfast operator unseal`)"
+        "the cluster was sealed by an operator: no key can be decrypted until it is unsealed (`holdfast root-key unseal`)"
     )]
     Sealed => "CLUSTER_SEALED", Precondition("cluster");
     /// The cluster was sealed again while it was being unsealed.
-    #[error("the cluster was sealed again meanwhile; `holdfast operator status` shows the reason")]
+    #[error("the cluster was sealed again meanwhile; `holdfast root-key status` shows the reason")]
     SealedAgain => "SEALED_AGAIN", Precondition("cluster");
     /// The cluster was restored, and no administrator has yet confirmed that the undone changes
     /// were repeated.
     #[error(
-        "the cluster was restored from a backup: repeat the denials (`holdfast cert deny`), revoked roles (`holdfast grant remove`), seals and other changes since then \
+        "the cluster was restored from a backup: repeat the denials (`holdfast cert deny`), revoked roles (`holdfast user revoke`), seals and other changes since then \
          (docs/operate/after-restore.md), and confirm that by `holdfast cluster confirm-restore`"
     )]
     RestoreUnconfirmed(state_time: Timestamp) => "RESTORE_UNCONFIRMED", Precondition("cluster"), "state_time_ms": state_time;
     /// The keyring was changed concurrently, and is not the one for which the command was prepared.
     #[error(
-        "the keyring was changed at the same time; check it (`holdfast operator status`), and start again"
+        "the keyring was changed at the same time; check it (`holdfast root-key status`), and start again"
     )]
     KeyringChanged => "KEYRING_CHANGED", Precondition("keyring");
     /// The enrolment token does not exist, or its secret is wrong.
@@ -261,7 +261,7 @@ rejections! {
     /// The newest agent CA cannot be withdrawn, because devices could then not obtain valid
     /// certificates.
     #[error(
-        "agent CA {0} is the last one: create the next one first (`holdfast agent-ca create --replace`), and let the devices renew"
+        "agent CA {0} is the last one: create the next one first (`holdfast cert agent-ca create --replace`), and let the devices renew"
     )]
     LastAgentCa(number: u32) => "LAST_AGENT_CA", Precondition("agent-ca");
     /// The device would be in more groups than allowed.
@@ -312,7 +312,7 @@ rejections! {
     /// The device is under dual control or lost: disclosing its keys requires a second person's
     /// approval.
     #[error(
-        "the device is under dual control, marked as lost or unplaced after a restore: ask for an approval (`holdfast approval request`), then disclose with it"
+        "the device is under dual control, marked as lost or unplaced after a restore: ask for an approval (`holdfast approval key request`), then disclose with it"
     )]
     ApprovalRequired => "APPROVAL_REQUIRED", Precondition("approval_id");
     /// The approval request does not exist.
@@ -356,18 +356,18 @@ rejections! {
     PolicyChanged(revision: u64) => "POLICY_CHANGED", Precondition("revision"),
         "revision": revision;
     /// No mass recovery with this number exists, or it can no longer be confirmed or ended.
-    #[error("there is no such mass recovery to confirm or end (`holdfast disclosure status`)")]
+    #[error("there is no such mass recovery to confirm or end (`holdfast key controls show`)")]
     NoMassRecovery => "NO_MASS_RECOVERY", Precondition("mass_recovery");
     /// A mass recovery cannot be proposed, because an active one already suspends the quotas.
     #[error("a mass recovery is active already; end it first")]
     MassRecoveryOn(until: Timestamp) => "MASS_RECOVERY_ON", Precondition("mass_recovery"),
         "until_ms": until;
     /// No pending change has this number.
-    #[error("there is no pending change {0}: it may have been applied or cancelled (`holdfast change list`)")]
+    #[error("there is no pending change {0}: it may have been applied or cancelled (`holdfast approval change list`)")]
     UnknownChange(id: u64) => "UNKNOWN_CHANGE", NotFound;
     /// The command cannot be held as a pending change, because the maximum number of changes is
     /// pending.
-    #[error("{0} changes are pending, the maximum: approve or cancel some first (`holdfast change list`)")]
+    #[error("{0} changes are pending, the maximum: approve or cancel some first (`holdfast approval change list`)")]
     TooManyChanges(count: usize) => "TOO_MANY_CHANGES", Limit("changes");
     /// No record names the user whose erasure was requested.
     #[error("no device and no audit record names this user: check the name and the domain, or give --login if the person only acted as an operator")]
@@ -397,17 +397,17 @@ rejections! {
     #[error("{0} users of this installation are already assigned or removed, which is the limit: enrol the device again to start a new installation")]
     TooManyUserDecisions(limit: usize) => "TOO_MANY_USER_DECISIONS", Limit("users");
     /// This exemption was recently refused.
-    #[error("this exemption was refused: only an administrator can approve one now (`holdfast exemption approve`)")]
+    #[error("this exemption was refused: only an administrator can approve one now (`holdfast approval exemption approve`)")]
     ExemptionRefused(until: Timestamp) => "EXEMPTION_REFUSED", Precondition("exemption"),
         "until_ms": until;
     /// A device requested an exemption although its earlier request expired without a decision.
-    #[error("an earlier request of this device expired without a decision: ask the help desk to request the exemption (`holdfast exemption request`)")]
+    #[error("an earlier request of this device expired without a decision: ask the help desk to request the exemption (`holdfast approval exemption request`)")]
     ExemptionLapsed(at: Timestamp) => "EXEMPTION_LAPSED", Precondition("exemption"), "expired_ms": at;
     /// The exemption table is full, and no exemption has expired.
     #[error("there are {0} exemptions, the maximum: refuse those that are not needed")]
     TooManyExemptions(count: u64) => "TOO_MANY_EXEMPTIONS", Limit("exemptions");
     /// One device, or all devices together, have reached the limit of undecided exemption requests.
-    #[error("the limit of {0} undecided requests for exemptions by devices is reached: ask the help desk to request it (`holdfast exemption request`)")]
+    #[error("the limit of {0} undecided requests for exemptions by devices is reached: ask the help desk to request it (`holdfast approval exemption request`)")]
     TooManyExemptionRequests(limit: usize) => "TOO_MANY_EXEMPTION_REQUESTS", Limit("exemptions");
     /// The device has been retired since the given time.
     #[error("the device is retired already; `holdfast device show` tells when and why")]
@@ -448,13 +448,13 @@ rejections! {
     #[error("the deletion of the device is scheduled already (`holdfast device deletions`)")]
     DeletionScheduled => "DELETION_SCHEDULED", Exists;
     /// No deletion of the device is scheduled.
-    #[error("no deletion of the device is scheduled (`holdfast device deletions`); one that awaits approval is in `holdfast change list`")]
+    #[error("no deletion of the device is scheduled (`holdfast device deletions`); one that awaits approval is in `holdfast approval change list`")]
     NoDeletion => "NO_DELETION", NotFound;
     /// No sync service has reported the source.
     #[error("no sync service has reported this source: `holdfast cluster status` lists the sources")]
     UnknownSyncSource => "UNKNOWN_SYNC_SOURCE", NotFound;
     /// The maximum number of sync statuses is stored.
-    #[error("{0} sync statuses are stored, the maximum: remove unused sources with `holdfast sync --forget`")]
+    #[error("{0} sync statuses are stored, the maximum: remove unused sources with `holdfast key sync --forget`")]
     TooManySyncs(count: usize) => "TOO_MANY_SYNCS", Limit("syncs");
     /// The maximum number of deletions is scheduled.
     #[error("{0} deletions are scheduled, the maximum: wait until some are done, or cancel some")]
@@ -497,7 +497,7 @@ pub enum Unusable {
     #[error("the approval was used; ask for another one")]
     Used,
     /// The approval request cannot be decided, because it has already been decided or used.
-    #[error("the request has already been decided (`holdfast approval list`)")]
+    #[error("the request has already been decided (`holdfast approval key list`)")]
     Decided,
 }
 

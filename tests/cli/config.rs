@@ -17,15 +17,15 @@ impl Host {
     fn new() -> Self {
         let host = Self(tempfile::tempdir().unwrap());
         let (pki, out) = (host.path("pki"), host.path("out"));
-        run_expecting(&["pki", "init", "--dir", &pki, "--cluster", CLUSTER], 0);
-        let issue = ["pki", "issue", "--dir", &pki, "--out", &out, "node", "--id", "1"];
+        run_expecting(&["cert", "init-pki", "--dir", &pki, "--cluster", CLUSTER], 0);
+        let issue = ["cert", "issue", "--dir", &pki, "--out", &out, "node", "--id", "1"];
         run_expecting(&[&issue[..], &["--host", "localhost"]].concat(), 0);
         for name in ["node-ca.pem", "agent-ca.pem", "operator-ca.pem"] {
             std::fs::copy(format!("{pki}/{name}"), host.path(name)).unwrap();
         }
         std::fs::copy(format!("{out}/node-1.pem"), host.path("node.pem")).unwrap();
         std::fs::copy(format!("{out}/node-1.key"), host.path("node.key")).unwrap();
-        run_expecting(&["pki", "root-key", "--out", &host.path("root.key")], 0);
+        run_expecting(&["root-key", "generate", "--out", &host.path("root.key")], 0);
         std::fs::create_dir(host.path("data")).unwrap();
         host
     }
@@ -43,7 +43,7 @@ impl Host {
     /// Replaces this host's certificate and key with those of node `number`.
     fn switch_to_node(&self, number: u64) {
         let (pki, out, id) = (self.path("pki"), self.path("out"), number.to_string());
-        let issue = ["pki", "issue", "--dir", &pki, "--out", &out, "node", "--id", &id];
+        let issue = ["cert", "issue", "--dir", &pki, "--out", &out, "node", "--id", &id];
         run_expecting(&[&issue[..], &["--host", "localhost"]].concat(), 0);
         for ending in ["pem", "key"] {
             let name = format!("{out}/node-{number}.{ending}");
@@ -71,7 +71,7 @@ fn write(path: &str, text: &str) {
 }
 
 fn show_config(config: &str, flags: &[&str], variables: &[(&str, &str)]) -> Value {
-    let args = [&["config", "show", "--config", config, "-o", "json"], flags].concat();
+    let args = [&["server", "show-config", "--config", config, "-o", "json"], flags].concat();
     let output = holdfast_with(&args, variables);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     serde_json::from_slice(&output.stdout).unwrap()
@@ -85,9 +85,10 @@ fn every_example_configuration_is_valid() {
             host.switch_to_node(number);
         }
         let config = host.example(number, "");
-        let (out, _) = run_expecting(&["config", "check", "--config", &config], 0);
+        let (out, _) = run_expecting(&["server", "check-config", "--config", &config], 0);
         assert!(out.contains(&format!("node {number} is valid")), "{out}");
-        let (out, _) = run_expecting(&["config", "check", "--config", &config, "-o", "json"], 0);
+        let (out, _) =
+            run_expecting(&["server", "check-config", "--config", &config, "-o", "json"], 0);
         let answer: Value = serde_json::from_str(&out).unwrap();
         assert_eq!(answer, serde_json::json!({ "valid": true, "node_id": number }));
         let show = show_config(&config, &[], &[]);
@@ -121,7 +122,7 @@ fn flag_overrides_variable_and_variable_overrides_file() {
     assert_eq!(flag["log"]["format"], "text");
     assert_eq!(flag["client_address"], "flag.example:2");
     // The path of the configuration file can itself come from a variable.
-    let args = ["config", "check"];
+    let args = ["server", "check-config"];
     assert!(holdfast_with(&args, &[("HOLDFAST_CONFIG", &config)]).status.success());
     assert_eq!(holdfast_with(&args, &[]).status.code(), Some(2));
     let bad = [("HOLDFAST_CONFIG", config.as_str()), ("HOLDFAST_RAFT_HEARTBEAT_MS", "soon")];
@@ -132,7 +133,7 @@ fn flag_overrides_variable_and_variable_overrides_file() {
 fn an_unknown_key_is_named_by_check_and_by_the_server() {
     let host = Host::new();
     let config = host.config("[raft]\nheartbeat = 60\n");
-    for command in [&["config", "check"][..], &["server"]] {
+    for command in [&["server", "check-config"][..], &["server"]] {
         let (_, err) = run_expecting(&[command, &["--config", &config]].concat(), 2);
         assert!(err.contains("heartbeat") && err.contains("server.toml"), "{err}");
     }
@@ -143,7 +144,8 @@ fn show_prints_paths_of_secrets_but_not_their_contents() {
     let host = Host::new();
     let config = host.config("");
     for format in ["table", "json"] {
-        let (out, _) = run_expecting(&["config", "show", "--config", &config, "-o", format], 0);
+        let (out, _) =
+            run_expecting(&["server", "show-config", "--config", &config, "-o", format], 0);
         assert!(out.contains("root.key") && out.contains("node.key"), "{out}");
         for secret in ["root.key", "node.key"] {
             let secret = std::fs::read_to_string(host.path(secret)).unwrap();
@@ -157,15 +159,15 @@ fn root_key_readable_by_others_or_inside_the_data_directory_is_refused() {
     let host = Host::new();
     let config = host.config("");
     let inside = host.path("data/root.key");
-    run_expecting(&["pki", "root-key", "--out", &inside], 0);
+    run_expecting(&["root-key", "generate", "--out", &inside], 0);
     let open = host.path("open.key");
-    run_expecting(&["pki", "root-key", "--out", &open], 0);
+    run_expecting(&["root-key", "generate", "--out", &open], 0);
     std::fs::set_permissions(&open, std::fs::Permissions::from_mode(0o440)).unwrap();
     let none = host.path("none.key");
     write(&none, "no key\n");
     std::fs::set_permissions(&none, std::fs::Permissions::from_mode(0o400)).unwrap();
     for (file, why) in [(&inside, "inside the data directory"), (&open, "mode 0440"), (&none, "")] {
-        for command in [&["config", "check"][..], &["server"]] {
+        for command in [&["server", "check-config"][..], &["server"]] {
             let args = [command, &["--config", &config, "--auto-unseal-key-file", file]].concat();
             let (_, err) = run_expecting(&args, 2);
             assert!(err.contains("auto_unseal_key_file") && err.contains(why), "{err}");
@@ -174,11 +176,11 @@ fn root_key_readable_by_others_or_inside_the_data_directory_is_refused() {
     }
 }
 
-/// Asserts that `config check` and the server both reject the configuration with an error that
-/// contains `names`.
+/// Asserts that `server check-config` and the server both reject the configuration with an error
+/// that contains `names`.
 #[track_caller]
 fn refused_by_check_and_server(host: &Host, config: &str, names: &[&str]) {
-    for command in [&["config", "check"][..], &["server"]] {
+    for command in [&["server", "check-config"][..], &["server"]] {
         let (_, err) = run_expecting(&[command, &["--config", config]].concat(), 2);
         for name in names {
             assert!(err.contains(name), "{command:?} does not name {name}: {err}");
@@ -192,7 +194,7 @@ fn refused_by_check_and_server(host: &Host, config: &str, names: &[&str]) {
 fn foreign_certificates_and_keys_are_refused_by_check_and_server() {
     let host = Host::new();
     let config = host.config("");
-    run_expecting(&["config", "check", "--config", &config], 0);
+    run_expecting(&["server", "check-config", "--config", &config], 0);
     let text = std::fs::read_to_string(&config).unwrap();
     let with = |from: &str, to: &str| {
         assert!(text.contains(from), "{text}");
@@ -230,7 +232,7 @@ fn invalid_syslog_settings_are_named_by_check_and_server() {
         refused_by_check_and_server(&host, &config, &names);
     }
     let config = host.config(&format!("[audit]\nsyslog_spool = {spool:?}\n"));
-    run_expecting(&["config", "check", "--config", &config], 0);
+    run_expecting(&["server", "check-config", "--config", &config], 0);
     assert_eq!(show_config(&config, &[], &[])["audit"]["syslog_spool"], spool);
 }
 
@@ -249,6 +251,6 @@ fn root_key_credential_path_requires_the_credentials_directory() {
     let (_, stderr) = run_expecting(&["server", "--config", &path], 2);
     assert!(stderr.contains("auto_unseal_key_file: $CREDENTIALS_DIRECTORY is not set"), "{stderr}");
     // Commands that run beside the service never have the variable.
-    let (_, stderr) = run_expecting(&["config", "check", "--config", &path], 0);
+    let (_, stderr) = run_expecting(&["server", "check-config", "--config", &path], 0);
     assert!(stderr.contains("the root key was not checked"), "{stderr}");
 }

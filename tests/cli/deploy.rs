@@ -72,7 +72,7 @@ fn example_agent_configuration_is_valid_once_its_files_exist() {
     let text = std::fs::read_to_string(example).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let output = Command::new(env!("CARGO_BIN_EXE_holdfast"))
-        .args(["pki", "init", "--dir"])
+        .args(["cert", "init-pki", "--dir"])
         .arg(dir.path().join("pki"))
         .output();
     let output = output.unwrap();
@@ -83,7 +83,7 @@ fn example_agent_configuration_is_valid_once_its_files_exist() {
     std::io::Write::write_all(&mut std::fs::File::create(&path).unwrap(), text.as_bytes()).unwrap();
     let check = |args: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast-agent"));
-        command.args(["config", "check", "--config"]).arg(&path).args(args).output().unwrap()
+        command.args(["server", "check-config", "--config"]).arg(&path).args(args).output().unwrap()
     };
     let checked = check(&[]);
     assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr));

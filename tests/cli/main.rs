@@ -50,12 +50,9 @@ impl Files {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let pki = dir.path().join("pki").display().to_string();
-        run_expecting(&["pki", "init", "--dir", &pki], 0);
+        run_expecting(&["cert", "init-pki", "--dir", &pki], 0);
         let out = dir.path().display().to_string();
-        run_expecting(
-            &["pki", "issue", "operator", "--name", "helen", "--dir", &pki, "--out", &out],
-            0,
-        );
+        run_expecting(&["user", "create", "helen", "--dir", &pki, "--out", &out], 0);
         Self(dir)
     }
 
@@ -82,7 +79,7 @@ fn wrong_usage_exits_with_2_and_reports_what_is_missing() {
     let (_, err) = run_expecting(&["key", "find", "1854c11f"], 2);
     assert!(err.contains("HOLDFAST_ADDR"), "{err}");
     assert_eq!(err.lines().count(), 1, "one line: {err}");
-    run_expecting(&["config", "check", "--config", "/nonexistent/holdfast.toml"], 2);
+    run_expecting(&["server", "check-config", "--config", "/nonexistent/holdfast.toml"], 2);
     run_expecting(&["server", "--config", "/nonexistent/holdfast.toml"], 2);
 }
 
@@ -91,7 +88,7 @@ fn help_and_version_exit_with_0_and_print_to_standard_output() {
     let (out, _) = run_expecting(&["--version"], 0);
     assert!(out.starts_with("holdfast "), "{out}");
     for command in [
-        "key", "audit", "receipt", "cluster", "device", "grant", "pki", "config", "dev", "demo",
+        "key", "audit", "approval", "cluster", "device", "user", "cert", "server", "dev", "demo",
         "bench",
     ] {
         let (out, _) = run_expecting(&[command, "--help"], 0);
@@ -102,12 +99,12 @@ fn help_and_version_exit_with_0_and_print_to_standard_output() {
 #[test]
 fn completions_are_generated_for_every_shell() {
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
-        let (out, _) = run_expecting(&["completions", shell], 0);
+        let (out, _) = run_expecting(&["setup", "completions", shell], 0);
         for command in ["disclose", "receipt", "checkpoint", "export"] {
             assert!(out.contains(command), "{shell}: {command}");
         }
     }
-    let (out, _) = run_expecting(&["completions", "bash"], 0);
+    let (out, _) = run_expecting(&["setup", "completions", "bash"], 0);
     for value in ["advanced-help-desk", "audit-read"] {
         assert!(out.contains(value), "{value} completes");
     }
@@ -132,7 +129,7 @@ fn only_an_unanswered_write_is_reported_as_possibly_applied() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = silent.local_addr().unwrap().to_string();
     for (args, is_change) in
-        [(&["cluster", "status"][..], false), (&["grant", "add", "bob", "help-desk"], true)]
+        [(&["cluster", "status"][..], false), (&["user", "grant", "bob", "help-desk"], true)]
     {
         let args = files.unreachable(args).into_iter();
         let args: Vec<_> =
@@ -149,20 +146,22 @@ fn evidence_is_verified_offline_and_file_errors_are_reported() {
     let files = Files::new();
     let ca = files.path("pki/node-ca.pem");
     let file = files.path("file");
-    let (_, err) = run_expecting(&["receipt", "verify", &file], 2);
+    let (_, err) = run_expecting(&["key", "verify-receipt", &file], 2);
     assert!(err.contains("--ca") && err.contains("HOLDFAST_CACERT"), "{err}");
-    for command in [&["receipt", "verify", &file, "--ca", &ca][..], &["audit", "verify", &file]] {
+    for command in [&["key", "verify-receipt", &file, "--ca", &ca][..], &["audit", "verify", &file]]
+    {
         let (_, err) = run_expecting(command, 2);
         assert!(err.contains("file: No such file"), "{err}");
     }
     let dir = files.path("pki");
-    for command in [&["receipt", "verify", &dir, "--ca", &ca][..], &["audit", "verify", &dir]] {
+    for command in [&["key", "verify-receipt", &dir, "--ca", &ca][..], &["audit", "verify", &dir]] {
         let (_, err) = run_expecting(command, 2);
         assert!(err.contains("is a directory"), "{err}");
     }
     let mut created = std::fs::File::create(&file).unwrap();
     std::io::Write::write_all(&mut created, b"{\"format\": \"nonsense\"").unwrap();
-    for command in [&["receipt", "verify", &file, "--ca", &ca][..], &["audit", "verify", &file]] {
+    for command in [&["key", "verify-receipt", &file, "--ca", &ca][..], &["audit", "verify", &file]]
+    {
         let (out, err) = run_expecting(command, 1);
         assert!(out.is_empty() && err.contains("doesn't verify: "), "{out}{err}");
         assert_eq!(err.lines().count(), 1, "one line: {err}");
@@ -172,9 +171,9 @@ fn evidence_is_verified_offline_and_file_errors_are_reported() {
     assert!(err.contains("the checkpoint doesn't verify"), "{err}");
     // `--checkpoint` requires an export file, and `--ca` must contain a certificate.
     run_expecting(&["audit", "verify", "--checkpoint", &file], 2);
-    let (_, err) = run_expecting(&["receipt", "verify", &file, "--ca", &file], 2);
+    let (_, err) = run_expecting(&["key", "verify-receipt", &file, "--ca", &file], 2);
     assert!(err.contains("holds no certificate"), "{err}");
-    let digest = ["receipt", "verify", &file, "--ca", &ca, "--sealed-digest", "12"];
+    let digest = ["key", "verify-receipt", &file, "--ca", &ca, "--sealed-digest", "12"];
     assert!(run_expecting(&digest, 2).1.contains("64 hexadecimal digits"));
 }
 
@@ -195,7 +194,7 @@ fn last_error_of_each_server_is_reported_once() {
 fn files_that_are_missing_or_readable_for_others_are_named() {
     use std::os::unix::fs::PermissionsExt as _;
     let files = Files::new();
-    let args = files.unreachable(&["grant", "list"]);
+    let args = files.unreachable(&["user", "list"]);
     let args: Vec<_> = args.iter().map(String::as_str).collect();
     let key = files.path("operator-helen.key");
     std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o644)).unwrap();
@@ -231,15 +230,15 @@ fn pki_commands_answer_in_json_too() {
         serde_json::from_str(&run_expecting(args, 0).0).unwrap()
     };
     let (pki, out, root) = (files.path("more"), files.path("out"), files.path("root.key"));
-    let created = json(&["pki", "init", "--dir", &pki, "-o", "json"]);
+    let created = json(&["cert", "init-pki", "--dir", &pki, "-o", "json"]);
     let cluster = created["cluster_id"].as_str().unwrap().to_owned();
-    let node = ["pki", "issue", "--dir", &pki, "--out", &out, "node", "--id", "1", "--host", "a"];
+    let node = ["cert", "issue", "--dir", &pki, "--out", &out, "node", "--id", "1", "--host", "a"];
     let issued = json(&[&node[..], &["-o", "json"]].concat());
     let certificate = issued["certificate"].as_str().unwrap();
-    let shown = json(&["pki", "show", certificate, "-o", "json"]);
+    let shown = json(&["cert", "show", certificate, "-o", "json"]);
     assert_eq!(shown["certificates"][0]["uris"][0], format!("spiffe://{cluster}/node/1"));
     assert_eq!(shown["certificates"][0]["expired"], false);
-    let created = json(&["pki", "root-key", "--out", &root, "-o", "json"]);
+    let created = json(&["root-key", "generate", "--out", &root, "-o", "json"]);
     assert_eq!(created["root_key"], root.as_str());
 }
 

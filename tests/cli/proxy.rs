@@ -1,4 +1,4 @@
-//! Tests of `HTTPS_PROXY` and `NO_PROXY`, using the discovery request of `config test-login`.
+//! Tests of `HTTPS_PROXY` and `NO_PROXY`, using the discovery request of `server test-login`.
 
 use std::io::{Read, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -84,7 +84,7 @@ fn requests_use_https_proxy_except_for_no_proxy_and_loopback() {
     ] {
         let mut file = std::fs::File::create(&config).unwrap();
         write!(file, "{settings}issuer = 'https://{host}:{port}'").unwrap();
-        let args = ["config", "test-login", "--settings", &config];
+        let args = ["server", "test-login", "--settings", &config];
         let variables = [("HTTPS_PROXY", https_proxy), ("NO_PROXY", no_proxy), ("no_proxy", "")];
         let error = String::from_utf8(holdfast_with(&args, &variables).stderr).unwrap();
         assert!(error.contains(expected), "{host}, {https_proxy}, {no_proxy}: {error}");

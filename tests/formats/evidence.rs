@@ -33,8 +33,8 @@ impl Files {
             assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         };
         let (pki, out) = (path("pki").display().to_string(), dir.path().display().to_string());
-        run(&["pki", "init", "--dir", &pki]);
-        let node = ["pki", "issue", "node", "--dir", &pki, "--id", "2", "--host", "localhost"];
+        run(&["cert", "init-pki", "--dir", &pki]);
+        let node = ["cert", "issue", "node", "--dir", &pki, "--id", "2", "--host", "localhost"];
         run(&[&node[..], &["--out", &out]].concat());
         let identity = Identity::load(&path("node-2.pem"), &path("node-2.key")).unwrap();
         let uri = identity.leaf().uri.clone();

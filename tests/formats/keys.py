@@ -1,4 +1,4 @@
-"""Loads the files from `holdfast pki issue operator` with OpenSSL and the `cryptography` package.
+"""Loads the files from `holdfast user create` with OpenSSL and the `cryptography` package.
 
 usage: keys.py CERTIFICATE.PEM KEY.PEM BOTH.P12 PASSWORD
 """

@@ -43,8 +43,8 @@ fn other_libraries_read_operator_keys() {
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).unwrap()
     };
-    run(&["pki", "init"]);
-    let text = run(&["pki", "issue", "operator", "--name", "alice"]);
+    run(&["cert", "init-pki"]);
+    let text = run(&["user", "create", "alice"]);
     let password = text.lines().find_map(|line| line.split_once("this once: ")).unwrap().1;
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats/keys.py");
     let files = ["operator-alice.pem", "operator-alice.key", "operator-alice.p12"];

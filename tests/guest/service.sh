@@ -34,8 +34,8 @@ install_agent() {
     install -m 0644 deploy/systemd/holdfast-agent.service /etc/systemd/system/
     install -d /etc/holdfast && install -m 0644 deploy/examples/agent.toml /etc/holdfast/
     as admin
-    holdfast agent-ca create
-    holdfast enrol token create --group clients --count 1 --out "$secrets/token"
+    holdfast cert agent-ca create
+    holdfast token create --group clients --count 1 --out "$secrets/token"
     holdfast-agent enrol "$secrets/token"
     systemctl enable --now holdfast-agent
 }

@@ -85,9 +85,9 @@ class Cluster:
         change = "settings", "set", "--unset=oidc", "--unset=portal", "--unset=self_service", "--file", self.settings
         proposed = self.command("admin", *change)
         assert proposed.returncode == 8, proposed
-        pending = json.loads(self.command("admin2", "change", "list", "-o", "json").stdout)["changes"]
+        pending = json.loads(self.command("admin2", "approval", "change", "list", "-o", "json").stdout)["changes"]
         # Repeating the change waits until every server has applied it.
-        for done in self.command("admin2", "change", "approve", pending[-1]["change_id"]), self.command("admin", *change):
+        for done in self.command("admin2", "approval", "change", "approve", pending[-1]["change_id"]), self.command("admin", *change):
             assert done.returncode == 0, done
 
     def command(self, operator, *words):

@@ -191,7 +191,7 @@ def two_recovery_passwords_and_the_imported_one_goes_once_disclosed(pc):
     tpm, imported, unknown = pc.c.encrypted_with(TPM, PASSWORD, PASSWORD)
     export = pc.servers.directory / "mbam.csv"
     export.write_text(f"ComputerName,DomainName,RecoveryKeyId,RecoveryKey\n{pc.name},CORP,{imported.id},{imported.password}\n")
-    pc.servers.ask("admin", "import", export, "--yes")
+    pc.servers.ask("admin", "key", "import", export, "--yes")
     pc.install("C:")
     first = pc.protected(pc.c, beside=[tpm, imported, unknown])
     pc.agent("report")

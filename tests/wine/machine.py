@@ -64,9 +64,9 @@ class Servers:
         until("the servers run", lambda: described.exists() or self.process.poll() is not None)
         self.dev = json.loads(described.read_text())
         self.token = self.directory / "token"
-        self.ask("admin", "agent-ca", "create", exits=(0, 6))
+        self.ask("admin", "cert", "agent-ca", "create", exits=(0, 6))
         self.ask("admin", "enrol", "token", "create", "--group", "wine", "--count", "100", "--ttl", "1d", "--out", self.token)
-        self.ask("admin", "grant", "add", "admin", "data-migration")
+        self.ask("admin", "user", "grant", "admin", "data-migration")
         self.set_policy()
 
     def set_policy(self, rules=""):

@@ -98,7 +98,7 @@ impl World {
         for (who, role) in
             [(HELP_DESK, "help-desk"), (AUDITOR, "auditor"), (READER, "report-reader")]
         {
-            self.holdfast(&["grant", "add", who, role]).await?;
+            self.holdfast(&["user", "grant", who, role]).await?;
         }
         self.wait_healthy(START_TIMEOUT).await
     }

@@ -145,7 +145,7 @@ impl World {
                 Event::Change(ChangeEvent { at, until, change, expect, attempts: 1, failed: None })
             });
         }
-        self.holdfast(&["operator", "unseal", "--auto"]).await?;
+        self.holdfast(&["root-key", "unseal", "--auto"]).await?;
         Ok(id)
     }
 

@@ -34,10 +34,10 @@ impl TestPki {
         let credentials = Self { program: program.display().to_string(), dir };
         std::fs::create_dir_all(&credentials.dir).context("a directory for certificates")?;
         let (pki, root_key) = (text(&credentials.pki()), text(&credentials.root_key()));
-        credentials.holdfast(&["pki", "init", "--dir", &pki])?;
-        credentials.holdfast(&["pki", "root-key", "--out", &root_key])?;
+        credentials.holdfast(&["cert", "init-pki", "--dir", &pki])?;
+        credentials.holdfast(&["root-key", "generate", "--out", &root_key])?;
         for name in [ADMINISTRATOR, HELP_DESK, AUDITOR, READER] {
-            credentials.issue(&["operator", "--name", name])?;
+            credentials.issue_operator(name)?;
         }
         Ok(credentials)
     }
@@ -46,13 +46,12 @@ impl TestPki {
         call_blocking(&self.program, args, "")
     }
 
-    fn issue(&self, whom: &[&str]) -> anyhow::Result<String> {
+    fn issue(&self, command: &[&str]) -> anyhow::Result<String> {
         let (pki, out) = (text(&self.pki()), text(&self.dir));
-        let common = ["pki", "issue", "--dir", &pki, "--out", &out];
-        self.holdfast(&[&common, whom].concat())
+        self.holdfast(&[command, &["--dir", &pki, "--out", &out]].concat())
     }
 
-    /// Returns the directory that `pki init` created.
+    /// Returns the directory that `cert init-pki` created.
     pub fn pki(&self) -> PathBuf {
         self.dir.join("pki")
     }
@@ -73,13 +72,13 @@ impl TestPki {
 
     /// Issues an operator's certificate.
     pub fn issue_operator(&self, name: &str) -> anyhow::Result<(PathBuf, PathBuf)> {
-        self.issue(&["operator", "--name", name])?;
+        self.issue(&["user", "create", name])?;
         Ok(self.operator(name))
     }
 
     /// Issues a device's certificate.
     pub fn issue_agent(&self, device: Uuid) -> anyhow::Result<(PathBuf, PathBuf)> {
-        self.issue(&["agent", "--device", &device.to_string()])?;
+        self.issue(&["cert", "issue", "agent", "--device", &device.to_string()])?;
         Ok(self.pair(&format!("agent-{device}")))
     }
 
@@ -108,7 +107,7 @@ impl TestPki {
     /// Issues a certificate for the server's current node ID and writes its configuration.
     pub fn provision(&self, server: &Server, settings: &toml::Table) -> anyhow::Result<()> {
         let id = server.id();
-        self.issue(&["node", "--id", &id.to_string(), "--host", host_of(server)])?;
+        self.issue(&["cert", "issue", "node", "--id", &id.to_string(), "--host", host_of(server)])?;
         let (cert, key) = self.pair(&format!("node-{id}"));
         let mut portal = toml::Table::new();
         for (name, value) in [("cert", text(&cert)), ("key", text(&key))] {

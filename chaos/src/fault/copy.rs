@@ -11,10 +11,10 @@ use super::{Fault, Injection, Step, TargetSelector, mark_at_risk, restart_stoppe
 use crate::env::command::call;
 use crate::env::{AUDITOR, Server, World};
 
-/// Runs `backup-writer` to freeze or thaw a server.
+/// Runs `holdfast backup` to freeze or thaw a server.
 async fn backup_writer(world: &World, server: &Server, args: &[&str]) -> anyhow::Result<String> {
     let config = server.config_path().display().to_string();
-    world.holdfast(&[&["backup-writer"], args, &["--config", &config]].concat()).await
+    world.holdfast(&[&["backup"], args, &["--config", &config]].concat()).await
 }
 
 fn is_frozen(server: &Server) -> bool {

@@ -21,7 +21,7 @@ use crate::platform;
 /// Arguments of `enrol`.
 #[derive(Debug, clap::Args)]
 pub(super) struct EnrolArgs {
-    /// Set-up file from `holdfast enrol token create`, or - for standard input
+    /// Set-up file from `holdfast token create`, or - for standard input
     #[arg(id = "setup-file", value_name = "FILE")]
     file: PathBuf,
     /// Enrol even if the device is enrolled, or another machine has enrolled with its id

@@ -158,7 +158,7 @@ impl VolumeReport {
             }
             WaitReason::Report => format!("{is}; its encryption starts after the next report"),
             WaitReason::ExemptionEnd => format!(
-                "{path} is exempt from encryption: it stays unencrypted until the exemption ends (holdfast exemption list)"
+                "{path} is exempt from encryption: it stays unencrypted until the exemption ends (holdfast approval exemption list)"
             ),
             WaitReason::Encryption { done, total } => {
                 let percent = done.saturating_mul(100).checked_div(*total).unwrap_or(0);

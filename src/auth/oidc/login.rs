@@ -87,7 +87,7 @@ pub enum LoginKind {
 pub struct LoginSecret(Zeroizing<String>);
 
 impl LoginSecret {
-    /// The prefix of the secret and of the state of a login that `holdfast config test-login` has
+    /// The prefix of the secret and of the state of a login that `holdfast server test-login` has
     /// started. The portal leaves the code of such a login unused.
     pub const TEST_PREFIX: &str = "test~";
 

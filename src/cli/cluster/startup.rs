@@ -41,7 +41,7 @@ where
     }
 }
 
-/// An unknown outcome is not retried: a later refusal would hide it, and `operator init` would then
+/// An unknown outcome is not retried: a later refusal would hide it, and `root-key init` would then
 /// discard key shares that the cluster may need.
 fn can_retry(error: &ClientError) -> bool {
     error.reason() == "NODE_NOT_READY" && !error.outcome_unknown()

@@ -14,7 +14,7 @@ use super::send::{PendingKey, SentKey, spill_error};
 /// Maximum number of lines per list in the text output of an import. JSON output is complete.
 const MAX_LISTED_LINES: usize = 20;
 
-/// Output of `holdfast import`: the counts and problems for the keys of all sources.
+/// Output of `holdfast key import`: the counts and problems for the keys of all sources.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct ImportView {
     /// True if the import was only simulated, so that nothing was changed.

@@ -72,7 +72,7 @@ pub(crate) struct SourceAccess {
     pub(crate) user: Option<String>,
     /// File with the user's password, or the Entra application's secret
     ///
-    /// Without it, `import` prompts for the password, or has you log in to Entra ID.
+    /// Without it, `key import` prompts for the password, or has you log in to Entra ID.
     #[arg(long, value_name = "FILE")]
     pub(crate) password_file: Option<PathBuf>,
     /// CA (PEM) of the domain controllers, if this machine does not trust it

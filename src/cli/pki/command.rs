@@ -1,10 +1,10 @@
-//! The subcommands of `holdfast pki` and their output.
+//! The commands that work on a PKI directory without a cluster, and their output.
 
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use holdfast_client::console::{Show, TextOutput};
-use holdfast_core::domain::{ClusterId, DeviceId, NodeId, OperatorName, Timestamp};
+use holdfast_core::domain::{ClusterId, DeviceId, NodeId, Timestamp};
 use jiff::Timestamp as Moment;
 use serde::Serialize;
 use uuid::Uuid;
@@ -14,11 +14,11 @@ use super::{
     write_private, write_root_key,
 };
 
-/// Subcommands of `holdfast pki`.
+/// The subcommands of `holdfast cert` that need no cluster.
 #[derive(Debug, Clone, Subcommand)]
 pub enum PkiCommand {
     /// Create the three CAs (node, agent, operator) of a new cluster
-    Init {
+    InitPki {
         /// New directory for the CAs and their private keys
         ///
         /// Do not keep it on the servers.
@@ -28,7 +28,9 @@ pub enum PkiCommand {
         #[arg(long)]
         cluster: Option<ClusterId>,
     },
-    /// Issue a certificate
+    /// Issue a certificate for a server or a device
+    ///
+    /// For a person, use `holdfast user create`.
     Issue {
         /// The directories and the validity period.
         #[command(flatten)]
@@ -36,14 +38,6 @@ pub enum PkiCommand {
         /// The subject of the certificate.
         #[command(subcommand)]
         whom: IssueCommand,
-    },
-    /// Generate a root key
-    ///
-    /// Keep a copy in a safe: without the root key, no recovery key can ever be disclosed.
-    RootKey {
-        /// Output file (mode 0400); must not be inside a data directory
-        #[arg(long)]
-        out: PathBuf,
     },
     /// Show the certificates in a PEM file
     Show {
@@ -70,20 +64,12 @@ pub enum IssueCommand {
         #[arg(long)]
         device: DeviceId,
     },
-    /// Issue a certificate for a person
-    ///
-    /// Besides the certificate and key files, a PKCS #12 file for browsers is written.
-    Operator {
-        /// Operator name: letters, digits and any of . - _ @ +
-        #[arg(long)]
-        name: OperatorName,
-    },
 }
 
 /// Options for all certificate kinds, accepted before or after the kind.
 #[derive(Debug, Clone, clap::Args)]
 pub struct IssueArgs {
-    /// PKI directory created by `holdfast pki init`
+    /// PKI directory created by `holdfast cert init-pki`
     #[arg(long, env = "HOLDFAST_PKI_DIR", default_value = "pki", global = true)]
     dir: PathBuf,
     /// Output directory for the certificate and its private key
@@ -97,11 +83,12 @@ pub struct IssueArgs {
     days: Option<u32>,
 }
 
-/// The output of a `holdfast pki` command.
+/// The output of a command that needs no cluster.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
 pub enum PkiView {
-    /// The result of `holdfast pki init`: the cluster id and the paths of the new CA certificates.
+    /// The result of `holdfast cert init-pki`: the cluster id and the paths of the new CA
+    /// certificates.
     Authorities {
         /// The id of the new cluster.
         cluster_id: ClusterId,
@@ -112,7 +99,7 @@ pub enum PkiView {
         /// Path of the operator CA certificate.
         operator_ca: PathBuf,
     },
-    /// The result of `holdfast pki issue`: the paths of the new certificate and its private key.
+    /// The result of `holdfast cert issue`: the paths of the new certificate and its private key.
     Issued {
         /// Path of the certificate.
         certificate: PathBuf,
@@ -123,19 +110,19 @@ pub enum PkiView {
         #[serde(flatten)]
         browser: Option<BrowserView>,
     },
-    /// The result of `holdfast pki root-key`: the path of the new root key file.
+    /// The result of `holdfast root-key generate`: the path of the new root key file.
     RootKey {
         /// Path of the root key file.
         root_key: PathBuf,
     },
-    /// The result of `holdfast pki show`: the certificates in a PEM file.
+    /// The result of `holdfast cert show`: the certificates in a PEM file.
     Certificates {
         /// The certificates, in file order.
         certificates: Vec<CertificateView>,
     },
 }
 
-/// The path and password of an operator's PKCS #12 file, in the output of `holdfast pki issue`.
+/// The path and password of an operator's PKCS #12 file, in the output of `holdfast cert issue`.
 #[derive(Debug, Serialize)]
 pub struct BrowserView {
     /// Path of the PKCS #12 file.
@@ -144,7 +131,7 @@ pub struct BrowserView {
     pub browser_password: String,
 }
 
-/// One certificate as printed by `holdfast pki show`.
+/// One certificate as printed by `holdfast cert show`.
 #[derive(Debug, Serialize)]
 pub struct CertificateView {
     subject: String,
@@ -231,10 +218,10 @@ impl Show for PkiView {
     }
 }
 
-/// Runs a `holdfast pki` subcommand.
+/// Runs a subcommand of `holdfast cert` that needs no cluster.
 pub fn run(command: PkiCommand, now: Timestamp) -> Result<PkiView, PkiError> {
     match command {
-        PkiCommand::Init { dir, cluster } => {
+        PkiCommand::InitPki { dir, cluster } => {
             let cluster_id = cluster.unwrap_or_else(|| ClusterId::new(Uuid::new_v4()));
             let pki = Pki::init(&dir, cluster_id, now)?;
             Ok(PkiView::Authorities {
@@ -244,10 +231,12 @@ pub fn run(command: PkiCommand, now: Timestamp) -> Result<PkiView, PkiError> {
                 operator_ca: pki.ca_path(CaKind::Operator),
             })
         }
-        PkiCommand::Issue { common, whom } => issue(whom, &common, now),
-        PkiCommand::RootKey { out } => {
-            write_root_key(&out)?;
-            Ok(PkiView::RootKey { root_key: out })
+        PkiCommand::Issue { common, whom } => {
+            let subject = match whom {
+                IssueCommand::Node { id, hosts } => Subject::Node { id: NodeId::new(id), hosts },
+                IssueCommand::Agent { device } => Subject::Agent(device),
+            };
+            issue(&subject, &common, now)
         }
         PkiCommand::Show { file } => {
             let found = summaries(&file)?.into_iter();
@@ -257,15 +246,21 @@ pub fn run(command: PkiCommand, now: Timestamp) -> Result<PkiView, PkiError> {
     }
 }
 
-fn issue(whom: IssueCommand, args: &IssueArgs, now: Timestamp) -> Result<PkiView, PkiError> {
-    let subject = match whom {
-        IssueCommand::Node { id, hosts } => Subject::Node { id: NodeId::new(id), hosts },
-        IssueCommand::Agent { device } => Subject::Agent(device),
-        IssueCommand::Operator { name } => Subject::Operator(name),
-    };
+/// Writes a new root key to the file `out`.
+pub(crate) fn generate_root_key(out: PathBuf) -> Result<PkiView, PkiError> {
+    write_root_key(&out)?;
+    Ok(PkiView::RootKey { root_key: out })
+}
+
+/// Issues a certificate for `subject`, and writes its files.
+pub(crate) fn issue(
+    subject: &Subject,
+    args: &IssueArgs,
+    now: Timestamp,
+) -> Result<PkiView, PkiError> {
     let term = args.days.map_or(Term::Default, Term::Days);
     let (IssuedPaths { certificate, private_key }, browser) =
-        Pki::open(&args.dir)?.issue_with_browser_file(&subject, term, &args.out, now)?;
+        Pki::open(&args.dir)?.issue_with_browser_file(subject, term, &args.out, now)?;
     Ok(PkiView::Issued { certificate, private_key, browser })
 }
 

@@ -81,7 +81,7 @@ pub enum PkiError {
     Identity(#[from] TlsError),
     /// The key file has no certificate that the renewal key decrypts.
     #[error(
-        "{} can't be renewed: it was issued with --days, or its CA has expired or was replaced. Obtain a new certificate from `holdfast pki issue operator`",
+        "{} can't be renewed: it was issued with --days, or its CA has expired or was replaced. Obtain a new certificate from `holdfast user create`",
         .0.display()
     )]
     NotRenewable(PathBuf),

@@ -118,8 +118,7 @@ fn neither_a_fixed_term_nor_an_agents_certificate_has_renewals() {
 fn the_ca_key_renews_an_expired_certificate_and_its_browser_file() {
     let made = TestPki::new();
     let [pki, out] = [made.pki.directory(), &made.out()].map(|path| path.display().to_string());
-    holdfast_pki(&["issue", "operator", "--name=alice", "--dir", &pki, "--out", &out], now())
-        .unwrap();
+    holdfast_pki(&["create", "alice", "--dir", &pki, "--out", &out], now()).unwrap();
     let [cert, key, p12] =
         ["pem", "key", "p12"].map(|end| made.out().join(format!("operator-alice.{end}")));
     let (old, later) = (std::fs::read(&p12).unwrap(), days_from_now(2000));
@@ -289,16 +288,26 @@ fn ca_key_readable_by_others_is_rejected() {
     assert!(matches!(error, PkiError::KeyMode { mode: 0o644, .. }));
 }
 
+/// The commands that work on a PKI directory, without their nouns.
 #[derive(Parser)]
-struct CommandLine {
-    #[command(subcommand)]
-    pki: PkiCommand,
+enum CommandLine {
+    #[command(flatten)]
+    Cert(PkiCommand),
+    Create(crate::user::CreateArgs),
+    Generate {
+        #[arg(long)]
+        out: PathBuf,
+    },
 }
 
 fn holdfast_pki(arguments: &[&str], time: Timestamp) -> Result<String, String> {
-    let arguments = std::iter::once(&"pki").chain(arguments);
-    let parsed = CommandLine::try_parse_from(arguments).map_err(|error| error.to_string())?;
-    let made = run(parsed.pki, time).map_err(|error| error.to_string())?;
+    let arguments = std::iter::once(&"holdfast").chain(arguments);
+    let made = match CommandLine::try_parse_from(arguments).map_err(|error| error.to_string())? {
+        CommandLine::Cert(command) => run(command, time),
+        CommandLine::Create(args) => args.issue(time),
+        CommandLine::Generate { out } => generate_root_key(out),
+    };
+    let made = made.map_err(|error| error.to_string())?;
     Ok(made.text_output().as_str().to_owned())
 }
 
@@ -307,16 +316,16 @@ fn cli_creates_a_pki_and_issues_and_shows_certificates() {
     let directory = tempfile::tempdir().unwrap();
     let path_of = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
     let (pki, out, root) = (path_of("pki"), path_of("out"), path_of("root.key"));
-    let made = holdfast_pki(&["init", "--dir", &pki], now()).unwrap();
+    let made = holdfast_pki(&["init-pki", "--dir", &pki], now()).unwrap();
     let cluster = made.lines().next().unwrap().strip_prefix("cluster ").unwrap();
     assert!(cluster.parse::<ClusterId>().is_ok(), "{made}");
     let device = DEVICE.to_string();
     for (kind, name) in [
-        (&["node", "--id", "1", "--host", "localhost", "127.0.0.1"][..], "node-1"),
-        (&["agent", "--device", &device, "--days", "7"], &format!("agent-{device}")),
-        (&["operator", "--name", "alice"], "operator-alice"),
+        (&["issue", "node", "--id", "1", "--host", "localhost", "127.0.0.1"][..], "node-1"),
+        (&["issue", "agent", "--device", &device, "--days", "7"], &format!("agent-{device}")),
+        (&["create", "alice"], "operator-alice"),
     ] {
-        let arguments = [&["issue"], kind, &["--dir", &pki, "--out", &out]].concat();
+        let arguments = [kind, &["--dir", &pki, "--out", &out]].concat();
         let issued = holdfast_pki(&arguments, now()).unwrap();
         assert!(issued.contains(&format!("{out}/{name}.key")), "{issued}");
         let shown = holdfast_pki(&["show", &format!("{out}/{name}.pem")], now()).unwrap();
@@ -329,7 +338,7 @@ fn cli_creates_a_pki_and_issues_and_shows_certificates() {
     for other in ["pem", "key"] {
         std::fs::remove_file(alice(other)).unwrap();
     }
-    let again = ["issue", "operator", "--name", "alice", "--dir", &pki, "--out", &out];
+    let again = ["create", "alice", "--dir", &pki, "--out", &out];
     let refused = holdfast_pki(&again, now()).unwrap_err();
     assert!(refused.contains("operator-alice.p12 exists") && !alice("key").exists(), "{refused}");
     // The shared options may also precede the certificate kind.
@@ -339,8 +348,8 @@ fn cli_creates_a_pki_and_issues_and_shows_certificates() {
     let node = format!("{out}/node-1.pem");
     let shown = holdfast_pki(&["show", &node], days_from_now(366)).unwrap();
     assert!(shown.contains("host:       127.0.0.1") && shown.contains("(expired)"), "{shown}");
-    holdfast_pki(&["root-key", "--out", &root], now()).unwrap();
-    assert!(holdfast_pki(&["root-key", "--out", &root], now()).is_err());
+    holdfast_pki(&["generate", "--out", &root], now()).unwrap();
+    assert!(holdfast_pki(&["generate", "--out", &root], now()).is_err());
     assert!(holdfast_pki(&["show", &root], now()).is_err());
 }
 
@@ -350,8 +359,8 @@ fn cli_rejects_malformed_arguments_and_prints_help() {
         &["issue", "node", "--id", "0", "--host", "h"][..],
         &["issue", "node", "--id", "1"],
         &["issue", "agent", "--device", "x"],
-        &["issue", "operator", "--name", "a/b"],
-        &["init", "--cluster", "x"],
+        &["create", "a/b"],
+        &["init-pki", "--cluster", "x"],
     ] {
         assert!(holdfast_pki(bad, now()).is_err(), "{bad:?}");
     }

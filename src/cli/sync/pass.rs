@@ -1,4 +1,4 @@
-//! The passes of `holdfast sync` over one source, and their reports.
+//! The passes of `holdfast key sync` over one source, and their reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The systems that `holdfast sync` follows, behind one interface.
+//! The systems that `holdfast key sync` follows, behind one interface.
 
 use std::time::Duration;
 

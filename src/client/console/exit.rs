@@ -194,17 +194,17 @@ fn advice(error: &ClientError) -> Option<&'static str> {
             "find out whether it took effect before you repeat it; check --addr (HOLDFAST_ADDR) and that a majority of the servers is running; if a majority is permanently lost, see docs/operate/restore.md",
         ),
         ClientError::IdentityRefused { .. } => Some(
-            "use a certificate that `holdfast pki issue` issued for this cluster and that has not expired",
+            "use a certificate that `holdfast cert issue` issued for this cluster and that has not expired",
         ),
         ClientError::Receipt(_) => Some("don't use the key for encryption; escrow it again"),
         ClientError::Refused(refusal) => match refusal.kind {
             ErrorKind::Denied
                 if ["ROLE_MISSING", "NOT_GRANTED"].contains(&refusal.reason.as_str()) =>
             {
-                Some("an administrator grants roles with `holdfast grant add NAME ROLE`")
+                Some("an administrator grants roles with `holdfast user grant NAME ROLE`")
             }
             ErrorKind::Denied if refusal.reason == "OUTSIDE_GROUPS" => Some(
-                "check the digits; an administrator grants the role again, listing all of its groups (`holdfast grant add NAME ROLE --group GROUP...`), or puts the device into a group with `holdfast device group add`",
+                "check the digits; an administrator grants the role again, listing all of its groups (`holdfast user grant NAME ROLE --group GROUP...`), or puts the device into a group with `holdfast device group add`",
             ),
             ErrorKind::Invalid
                 if refusal.fields.iter().any(|(field, _)| field == "reason.code") =>
@@ -215,7 +215,7 @@ fn advice(error: &ClientError) -> Option<&'static str> {
                 Some("initialise the cluster with `holdfast cluster init`")
             }
             ErrorKind::Unavailable if refusal.reason == "SEALED" => {
-                Some("`holdfast operator status` shows what each server needs")
+                Some("`holdfast root-key status` shows what each server needs")
             }
             ErrorKind::Exhausted if refusal.retry_after.is_some() => Some("try again later"),
             ErrorKind::Exhausted

@@ -36,8 +36,8 @@ impl ExpiryView {
     /// Returns the summary and the remedy if a person has to renew the certificate.
     pub(super) fn fault(&self) -> Option<String> {
         let remedy = match self.name.as_str() {
-            "escrow signer" => "run `holdfast operator renew-signer` with a valid node CA",
-            "enrolment CA" => "run `holdfast agent-ca create --replace`",
+            "escrow signer" => "run `holdfast escrow-key renew-signer` with a valid node CA",
+            "enrolment CA" => "run `holdfast cert agent-ca create --replace`",
             name if name.starts_with("operator/") => {
                 "the user runs `holdfast cert renew` before that time, or needs a new certificate or no role"
             }

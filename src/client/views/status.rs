@@ -25,7 +25,7 @@ pub struct StatusView {
     /// Unix epoch; 0 if they are not lifted.
     mass_recovery_until_ms: u64,
     restored: Option<RestoredView>,
-    /// The status of each `holdfast sync` service for each of its sources.
+    /// The status of each `holdfast key sync` service for each of its sources.
     syncs: Vec<SyncView>,
     /// The certificates that the cluster depends on.
     certificates: Vec<ExpiryView>,
@@ -219,8 +219,8 @@ impl StatusView {
             }
             if member.unsealed == Some(false) {
                 problems.push(format!(
-                    "node {id} is sealed: it cannot decrypt keys; `holdfast operator status` shows why, and whether it needs \
-                     shares of the root key (`holdfast operator unseal`) or its file (auto_unseal_key_file)"
+                    "node {id} is sealed: it cannot decrypt keys; `holdfast root-key status` shows why, and whether it needs \
+                     shares of the root key (`holdfast root-key unseal`) or its file (auto_unseal_key_file)"
                 ));
             }
             if member.disk_low == Some(true) {

@@ -1,4 +1,4 @@
-//! Output type for the status of a `holdfast sync` service.
+//! Output type for the status of a `holdfast key sync` service.
 
 use holdfast_proto::v1;
 use serde::Serialize;
@@ -72,7 +72,7 @@ impl SyncView {
         }
         self.overdue.then(|| {
             format!(
-                "sync service {service} has had no successful pass over {source} for 15 minutes: check its log, or remove a retired source with `holdfast sync --forget {source}`"
+                "sync service {service} has had no successful pass over {source} for 15 minutes: check its log, or remove a retired source with `holdfast key sync --forget {source}`"
             )
         })
     }

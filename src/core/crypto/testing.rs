@@ -1,4 +1,4 @@
-//! Certificates for tests, including kinds that `holdfast pki` would never issue.
+//! Certificates for tests, including kinds that `holdfast cert` would never issue.
 
 #![allow(
     clippy::unwrap_used,

@@ -110,7 +110,7 @@ pub const MAX_IMPORTED_KEYS: usize = 1000;
 pub const MAX_CHECK_INS: usize = 128;
 /// Maximum number of a device's imported keys among which a new one finds the keys of its volume.
 pub const MAX_COMPARED_IMPORTS: usize = 64;
-/// Maximum number of sync statuses: one for each source of each `holdfast sync` service.
+/// Maximum number of sync statuses: one for each source of each `holdfast key sync` service.
 pub const MAX_SYNC_STATUSES: usize = 64;
 /// Time without a successful pass after which a sync source is overdue, in milliseconds.
 pub const SYNC_OVERDUE_MS: u64 = 15 * 60 * 1000;

@@ -238,7 +238,7 @@ impl Laptop {
         let program = std::env::current_exe();
         let program = program.map_err(|error| CliError::failed(error.to_string()))?;
         let mut command = Command::new(program);
-        command.arg("agent").arg("--config").arg(&self.config).kill_on_drop(true);
+        command.args(["setup", "demo-agent", "--config"]).arg(&self.config).kill_on_drop(true);
         // These variables would override the demo's configuration file and make it use the state of
         // a real agent.
         let of_agent = |name: &OsString| name.as_encoded_bytes().starts_with(AGENT_ENV_PREFIX);

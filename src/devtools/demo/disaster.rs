@@ -81,7 +81,7 @@ async fn restore(
     stage.cluster.start_node(node).await?;
     let address = stage.cluster.node(node)?.ports().client_address();
     holdfast(story, stage, &["cluster", "confirm-restore", "--addr", &address]).await?;
-    holdfast(story, stage, &["operator", "unseal", "--auto", "--addr", &address]).await?;
+    holdfast(story, stage, &["root-key", "unseal", "--auto", "--addr", &address]).await?;
     let help_desk = stage.cluster.operator(&"helen".parse::<OperatorName>()?)?;
     let help_desk = stage.cluster.client_of_node(node, &help_desk)?;
     for key in &stage.keys {

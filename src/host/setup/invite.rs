@@ -76,7 +76,7 @@ pub(crate) struct InviteArgs {
     /// secret.
     #[arg(long)]
     skip_confirmation: bool,
-    /// PKI directory from `holdfast setup server` or `holdfast pki init`
+    /// PKI directory from `holdfast setup server` or `holdfast cert init-pki`
     ///
     /// Unless you give --cert, the command uses the first administrator's certificate in it.
     #[arg(long, value_name = "DIR", default_value = "/etc/holdfast/pki")]
@@ -240,7 +240,7 @@ async fn refuse_sealed(client: &Client) -> Result<(), CliError> {
     Err(CliError::new(
         Exit::Conflict,
         format!(
-            "the cluster was sealed by {} ({}): no server can join before it is unsealed (`holdfast operator unseal`)",
+            "the cluster was sealed by {} ({}): no server can join before it is unsealed (`holdfast root-key unseal`)",
             status.sealed_by, status.reason
         ),
     )

@@ -293,7 +293,8 @@ fn configuration(
     let table = toml::to_string(&table).map_err(|error| CliError::failed(error.to_string()))?;
     Ok(format!(
         "# Written by `holdfast setup server`. All keys: deploy/examples/node1.toml. After a change:\n\
-         # runuser -u holdfast -- holdfast config check --config /etc/holdfast/server.toml && systemctl restart holdfast\n{table}"
+         # runuser -u holdfast -- holdfast server check-config --config /etc/holdfast/server.toml &&
+         # systemctl restart holdfast\n{table}"
     ))
 }
 
@@ -324,7 +325,7 @@ impl Show for SetupView {
             .line(format!("its password, shown this once: {}", browser.browser_password))
             .line("Next:")
             .line("  1. `holdfast cluster invite --host NAME --host NAME`: admits the other two hosts.")
-            .line("  2. `holdfast enrol token create --group NAME --count N`: creates the set-up file for your devices.")
+            .line("  2. `holdfast token create --group NAME --count N`: creates the set-up file for your devices.")
             .line("  3. Keep a copy of the root key in a safe: without it no key can ever be opened again.")
             .line("  4. Move /etc/holdfast/pki to a machine that is not a server, with a copy of server.toml: its keys can be used to impersonate any user or device.")
     }

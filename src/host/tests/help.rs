@@ -48,6 +48,17 @@ fn every_visible_command_is_in_exactly_one_group() {
     }
 }
 
+/// A new administrator must be able to read the list at a glance. Hidden commands count too.
+#[test]
+fn there_are_at_most_22_top_level_commands_and_no_aliases() {
+    let [program, _] = programs();
+    let names: Vec<_> = program.get_subcommands().map(Command::get_name).collect();
+    assert!(names.contains(&"help") && names.len() <= 22, "{names:?}");
+    for command in tree(&program) {
+        assert_eq!(command.get_all_aliases().next(), None, "{}", command.get_name());
+    }
+}
+
 #[test]
 fn long_help_fits_in_100_columns() {
     let mut too_wide = Vec::new();

@@ -1,4 +1,4 @@
-//! Tests that the commands in the README and the manual exist.
+//! Tests that the commands in the README, the manual, the product's messages and `deploy` exist.
 
 use std::path::{Path, PathBuf};
 
@@ -11,6 +11,9 @@ use crate::Cli;
 const SEPARATORS: [&str; 8] = ["|", "\\|", "||", "&&", ";", "&", "{", "--"];
 /// Shell words that can precede the name of a program.
 const PREFIXES: [&str; 8] = ["$", "sudo", "exec", "if", "then", "until", "while", "do"];
+/// Text after which the name of a program starts a command, and is not that of a user or a service.
+const INTRODUCTIONS: [&str; 13] =
+    ["\n", "\"", "'", "(", "[", ">", "  ", ": ", "bin/", "-- ", "exec ", "run ", "with "];
 
 fn programs() -> [Command; 2] {
     let mut agent = holdfast_agent::program::command();
@@ -18,6 +21,7 @@ fn programs() -> [Command; 2] {
     if cfg!(not(windows)) {
         let actions = [Command::new("install"), Command::new("uninstall")];
         agent = agent.subcommand(Command::new("service").subcommands(actions));
+        agent = agent.subcommand(Command::new("msi"));
     }
     [Cli::command(), agent].map(|mut program| {
         program.build();
@@ -25,16 +29,17 @@ fn programs() -> [Command; 2] {
     })
 }
 
-/// Returns the pages below `dir`, except for the decision records, which describe the past.
-fn pages(dir: &Path) -> Vec<PathBuf> {
+/// Returns the files below `dir`, except for the decision records, which describe the past, and for
+/// test code.
+fn files(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
-        if path.is_dir() && !path.ends_with("decisions") {
-            found.extend(pages(&path));
-        } else if path.extension().is_some_and(|extension| extension == "md") {
-            found.push(path);
+        if ["decisions", "tests", "tests.rs", "fuzzing.rs"].iter().any(|name| path.ends_with(name))
+        {
+            continue;
         }
+        found.extend(if path.is_dir() { files(&path) } else { vec![path] });
     }
     found
 }
@@ -74,7 +79,7 @@ fn unknown_word<'a>(program: &Command, arguments: &'a [String]) -> Option<&'a st
     let mut words = arguments.iter().map(|word| word.trim_matches(['[', ']']));
     while let Some(word) = words.next() {
         if word.starts_with('-') {
-            let name = word.split('=').next().unwrap();
+            let name = word.split(['=', '{']).next().unwrap();
             let flag = command.get_arguments().find(|arg| {
                 let aliases = arg.get_all_aliases().unwrap_or_default();
                 let mut longs = arg.get_long().into_iter().chain(aliases);
@@ -100,15 +105,39 @@ fn unknown_word<'a>(program: &Command, arguments: &'a [String]) -> Option<&'a st
     None
 }
 
-/// Returns the number of Holdfast commands on a page, and their unknown words.
-fn check(programs: &[Command], page: &str) -> (usize, Vec<String>) {
+/// Returns the text from each mention of a program in a source file, a template or a script to the
+/// end of its quotation. Messages do not always put a command in backticks.
+fn mentions(file: &str) -> Vec<String> {
+    let lines = file.lines().take_while(|line| *line != "mod tests {");
+    let lines: Vec<_> = lines.map(|line| line.trim_start_matches([' ', '/', '!', '#'])).collect();
+    let text = lines.join("\n").replace("\\\n", "");
+    let mut found = Vec::new();
+    for (offset, _) in text.match_indices("holdfast") {
+        let (before, rest) = text.split_at(offset);
+        let mention = if before.ends_with('`') {
+            rest.split('`').next()
+        } else if before.ends_with("b\"") || rest.starts_with("holdfast command\"") {
+            // These are a domain separation string and the title of a column.
+            None
+        } else if INTRODUCTIONS.iter().any(|introduction| before.ends_with(introduction)) {
+            rest.split(['\n', '"', '\'', '`', '<', ')', ']', ',', '\\']).next()
+        } else {
+            None
+        };
+        found.extend(mention.map(|text| text.trim_end_matches('.').to_owned()));
+    }
+    found
+}
+
+/// Returns the number of Holdfast commands in the snippets, and their unknown words.
+fn check(programs: &[Command], snippets: &[String]) -> (usize, Vec<String>) {
     let (mut count, mut unknown) = (0, Vec::new());
-    for words in snippets(page).iter().flat_map(|snippet| commands(snippet)) {
+    for words in snippets.iter().flat_map(|snippet| commands(snippet)) {
         let Some((path, arguments)) = words.split_first() else { continue };
         let name = path.rsplit('/').next().unwrap().trim_end_matches(".exe");
         let Some(program) = programs.iter().find(|one| one.get_name() == name) else { continue };
         // Domain separation strings, such as `holdfast receipt v1`, are not commands.
-        if arguments.last().is_some_and(|word| word == "v1") {
+        if arguments.iter().any(|word| word == "v1") {
             continue;
         }
         count += 1;
@@ -118,17 +147,51 @@ fn check(programs: &[Command], page: &str) -> (usize, Vec<String>) {
     (count, unknown)
 }
 
-#[test]
-fn commands_in_the_manual_exist() {
+/// Checks the commands that `extract` finds in the files, and returns their number.
+fn assert_commands_exist(paths: &[PathBuf], extract: fn(&str) -> Vec<String>) -> usize {
     let programs = programs();
     let (mut total, mut problems) = (0, Vec::new());
-    for path in pages(&repository().join("docs")).iter().chain([&repository().join("README.md")]) {
-        let (count, unknown) = check(&programs, &std::fs::read_to_string(path).unwrap());
+    for path in paths {
+        let bytes = std::fs::read(path).unwrap();
+        let (count, unknown) = check(&programs, &extract(&String::from_utf8_lossy(&bytes)));
         total += count;
         problems.extend(unknown.iter().map(|word| format!("{}: unknown {word}", path.display())));
     }
     assert!(problems.is_empty(), "{problems:#?}");
+    total
+}
+
+#[test]
+fn commands_in_the_manual_exist() {
+    let mut pages = files(&repository().join("docs"));
+    pages.retain(|path| path.extension().is_some_and(|extension| extension == "md"));
+    pages.extend(["README.md", "CHANGELOG.md"].map(|name| repository().join(name)));
+    let total = assert_commands_exist(&pages, snippets);
     assert!(total >= 300, "only {total} commands were found");
+}
+
+#[test]
+fn commands_in_messages_templates_and_deployment_files_exist() {
+    let paths = ["src", "proto", "deploy"].map(|dir| files(&repository().join(dir))).concat();
+    let total = assert_commands_exist(&paths, mentions);
+    assert!(total >= 300, "only {total} commands were found");
+}
+
+#[test]
+fn unknown_commands_in_messages_are_detected() {
+    let programs = programs();
+    for (file, word) in [
+        ("\"run `holdfast root-key \\\n    open`\"", Some("open")),
+        ("/// See `holdfast\n/// operator status`.", Some("operator")),
+        ("\"it is sealed (holdfast root-key unseal)\"", Some("operator")),
+        ("<code>holdfast user grant --nothing</code>", Some("--nothing")),
+        ("ExecStart=/usr/bin/holdfast key sync", Some("sync")),
+        ("runuser -u holdfast -- holdfast server check-config", None),
+    ] {
+        let (count, unknown) = check(&programs, &mentions(file));
+        let found = unknown.first().and_then(|problem| problem.split(' ').next());
+        assert_eq!((count, found), (1, word), "{file}");
+    }
 }
 
 #[test]
@@ -143,7 +206,7 @@ fn unknown_subcommands_and_flags_are_detected() {
         ("`holdfast --ca FILE key ...`", None),
         ("`holdfast COMMAND --help`", None),
     ] {
-        let (count, unknown) = check(&programs, page);
+        let (count, unknown) = check(&programs, &snippets(page));
         let found = unknown.first().and_then(|problem| problem.split(' ').next());
         assert_eq!((count, found), (1, word), "{page}");
     }

@@ -14,7 +14,7 @@ layer! {
         /// Required.
         #[arg(long, env = "HOLDFAST_NODE_ID")]
         node_id: u64,
-        /// Cluster id (UUID), as printed by `pki init`. Required.
+        /// Cluster id (UUID), as printed by `cert init-pki`. Required.
         #[arg(long, env = "HOLDFAST_CLUSTER_ID")]
         cluster_id: String,
         /// Directory for this server's data, created if it is missing. Required.

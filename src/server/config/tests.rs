@@ -231,7 +231,7 @@ fn the_file_for_checkpoints_is_absolute_and_outside_the_data_directory() {
 fn configuration_reference_is_current() {
     let introduction = "# Server configuration\n\n\
         A flag takes precedence over its environment variable, which takes precedence over the TOML\n\
-        file that `--config` names. Unknown keys are rejected. `holdfast config show` prints the effective\n\
+        file that `--config` names. Unknown keys are rejected. `holdfast server show-config` prints the effective\n\
         configuration. Logins, audit destinations, mail and backups are [replicated\n\
         settings](settings.md) instead.\n";
     let tables = reference::settings::<Layer>(&Layer::tables(""));

@@ -85,7 +85,7 @@ impl Config {
         }
         let cluster_id: ClusterId =
             required("cluster_id", layer.cluster_id)?.parse().map_err(|_| {
-                invalid_setting("cluster_id", "must be a UUID, as `pki init` prints it")
+                invalid_setting("cluster_id", "must be a UUID, as `cert init-pki` prints it")
             })?;
         let data_dir = required("data_dir", layer.data_dir)?;
         if data_dir.as_os_str().is_empty() {

@@ -1,4 +1,4 @@
-//! The requests and the status of `holdfast sync`.
+//! The requests and the status of `holdfast key sync`.
 
 use holdfast_core::domain::{FieldError, Text, Timestamp};
 use holdfast_proto::v1;

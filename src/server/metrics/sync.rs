@@ -1,4 +1,4 @@
-//! Metrics of the `holdfast sync` services. The servers export them, so that a service that has
+//! Metrics of the `holdfast key sync` services. The servers export them, so that a service that has
 //! stopped is noticed without a scrape target of its own.
 
 use std::fmt;

@@ -159,7 +159,7 @@ impl Failure {
             Actor::Oidc(_) => {
                 ". Your roles come from your groups at your identity provider. Ask the administrator of those groups, then log out and in again."
             }
-            _ => ". An administrator can grant it: holdfast grant add NAME ROLE.",
+            _ => ". An administrator can grant it: holdfast user grant NAME ROLE.",
         };
         self.message = format!("You may not {rest}{who_grants}");
     }

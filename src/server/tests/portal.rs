@@ -316,7 +316,7 @@ async fn dual_control_page_waits_for_approval_and_then_continues() {
     let page = hugo.disclose(&page, &[("user", "bob"), ("known", &page.field("known"))]).await;
     assert!(page.body.contains("Request approval"), "{}", page.body);
     assert!(page.body.contains("This computer is specially protected"), "{}", page.body);
-    assert!(!page.body.contains("holdfast approval request"), "{}", page.body);
+    assert!(!page.body.contains("holdfast approval key request"), "{}", page.body);
     let page = hugo.submit(&page, &format!("/keys/{PROTECTOR}/approval")).await;
     assert_eq!(page.location(), "/approvals/1", "{}", page.body);
     let waiting = hugo.get("/approvals/1").await;

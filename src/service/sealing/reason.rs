@@ -3,7 +3,7 @@
 use std::fmt;
 
 /// The reason shown for a node that is sealed because an operator sealed the cluster.
-const BY_OPERATOR: &str = "an operator sealed the cluster; unseal it with `holdfast operator unseal`, with --auto unless the root key is split";
+const BY_OPERATOR: &str = "an operator sealed the cluster; unseal it with `holdfast root-key unseal`, with --auto unless the root key is split";
 
 /// The reason shown for a sealed node while it asks the other servers whether the cluster was
 /// sealed.

@@ -251,6 +251,6 @@ async fn wrong_root_key_from_a_peer_does_not_unseal() {
     let forged = GivenRootKey { sealed, seals: 0, position };
     let refused = asker.install_received(NodeId::new(1), &private, forged).await.unwrap_err();
     let ServiceError::Sealed(why) = refused else { panic!("{refused}") };
-    assert!(why.contains("replaced by `holdfast operator rekey`"), "{why}");
+    assert!(why.contains("replaced by `holdfast root-key rekey`"), "{why}");
     assert!(sealing.sealed_because().is_some());
 }

@@ -157,7 +157,7 @@ async fn three_shares_of_five_unseal_a_node_after_its_record_is_committed() {
     let split = SplitKeyCluster::restarted().await;
     split.bench.escrow(luks2_key().as_bytes()).await;
     let why = split.bench.sealing.sealed_because().unwrap();
-    assert!(why.contains("3 of its 5 shares") && why.contains("operator unseal"), "{why}");
+    assert!(why.contains("3 of its 5 shares") && why.contains("root-key unseal"), "{why}");
     assert_eq!(split.give(20, 4).await.unwrap().given, 1);
     let second = split.give(21, 1).await.unwrap();
     assert_eq!((second.given, second.threshold, second.unsealed), (2, 3, false));

@@ -132,7 +132,7 @@ async fn after_a_rekey_the_command_is_run_until_it_prints_the_new_root_key() {
     node.bench.operator.rekey(&permit, new).await.unwrap();
     assert!(matches!(node.run(false).await, CommandOutcome::Failed(_)));
     node.refresh().await;
-    assert!(node.sealing.unlock_problem().unwrap().contains("operator rekey"));
+    assert!(node.sealing.unlock_problem().unwrap().contains("root-key rekey"));
     node.print(&root);
     assert_eq!(node.run(false).await, CommandOutcome::Provided);
     assert_eq!(node.sealing.unlock_problem(), None);

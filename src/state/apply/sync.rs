@@ -1,4 +1,4 @@
-//! The statuses of the `holdfast sync` services.
+//! The statuses of the `holdfast key sync` services.
 
 use holdfast_core::domain::{Actor, AuditAction, Right, Text, limits};
 

@@ -1,4 +1,4 @@
-//! The status of the `holdfast sync` services.
+//! The status of the `holdfast key sync` services.
 
 use holdfast_core::domain::{OperatorName, Text, Timestamp, limits};
 

@@ -138,7 +138,7 @@ async fn outdated_escrow_key_is_rejected_even_after_an_agent_restart() {
     let mut agent = machine.start_with(&servers).await;
     let disk = machine.disk.to_str().unwrap().to_owned();
     machine.run(&["protect", "--wait", &disk], PASSPHRASE).await.assert_code(0);
-    machine.fleet.admin(&["operator", "rotate"]).await.assert_code(0);
+    machine.fleet.admin(&["escrow-key", "rotate"]).await.assert_code(0);
     server.wait_for_epoch(2).await;
     machine.run(&["rotate", &disk], "").await.assert_code(0);
     let before = machine.disk().await;
@@ -172,7 +172,7 @@ async fn device_enrolled_into_another_cluster_escrows_there() {
     let (dir, disk_path) = (before.dir.clone(), before.disk.clone());
     let fleet = Fleet::start().await;
     let machine = Machine { fleet, device: before.device, dir, disk: disk_path };
-    machine.fleet.admin(&["agent-ca", "create"]).await.assert_code(0);
+    machine.fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
     machine.configure("");
     machine.enrol_with(&["--again"]).await;
     machine.run(&["rotate", &disk], "").await.assert_code(0);
@@ -215,9 +215,10 @@ async fn service_moves_to_next_agent_ca_by_renewal_or_after_withdrawal_by_token(
     let Some(machine) = machine("").await else { return };
     machine.enrol().await;
     let agent = machine.start().await;
-    let next_ca = async || machine.fleet.admin(&["agent-ca", "create", "--replace"]).await;
-    let withdraw =
-        async |ca| machine.fleet.admin(&["agent-ca", "withdraw", ca, "--reason", "stolen"]).await;
+    let next_ca = async || machine.fleet.admin(&["cert", "agent-ca", "create", "--replace"]).await;
+    let withdraw = async |ca| {
+        machine.fleet.admin(&["cert", "agent-ca", "withdraw", ca, "--reason", "stolen"]).await
+    };
     next_ca().await.assert_code(0);
     wait_for("the device has a certificate of the next CA", WAIT_TIMEOUT, || async {
         machine.run(&["report"], "").await.assert_code(0);

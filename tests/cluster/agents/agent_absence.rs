@@ -52,7 +52,7 @@ async fn laptop_renews_after_an_absence_and_rotates_its_disclosed_key() {
     let harness = &machine.fleet.harness;
     let disclose = ["key", "disclose", &key, "--reason", "LOST_PIN", "--user", "CORP\\ivan"];
     harness.run(&harness.help_desk, &disclose).await.assert_code(0);
-    machine.fleet.admin(&["agent-ca", "create", "--replace"]).await.assert_code(0);
+    machine.fleet.admin(&["cert", "agent-ca", "create", "--replace"]).await.assert_code(0);
     machine.set_days(91, 91);
     assert!(!machine.is_listed_as_expired().await);
     let agent = machine.start().await;

@@ -10,7 +10,7 @@ async fn exempt_volume_is_not_encrypted_until_its_exemption_ends() {
     machine.run(&["report"], "").await.assert_code(0);
     let (device, disk) = (machine.device.to_string(), machine.disk.to_str().unwrap());
     let decide = async |verb: &str, volume: &[&str], code| {
-        let args = ["exemption", verb, "--device", &device, "--reason", "INC-12"];
+        let args = ["approval", "exemption", verb, "--device", &device, "--reason", "INC-12"];
         machine.fleet.admin(&[&args, volume].concat()).await.assert_code(code);
     };
 
@@ -26,7 +26,8 @@ async fn exempt_volume_is_not_encrypted_until_its_exemption_ends() {
     decide("deny", &[], 0).await;
     machine.run(&["report"], "").await.assert_code(0);
     assert!(machine.disk().await["standing"] == "exempt" && machine.is_unencrypted());
-    let listed = machine.fleet.admin(&["exemption", "list"]).await.assert_code(0).stdout();
+    let listed =
+        machine.fleet.admin(&["approval", "exemption", "list"]).await.assert_code(0).stdout();
     assert!(listed.contains(volume[1]) && listed.contains("refused"), "{listed}");
 
     decide("deny", &volume, 0).await;

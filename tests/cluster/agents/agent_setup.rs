@@ -22,8 +22,8 @@ async fn enrol(fleet: &Fleet, dir: &Path, device: &str, setup: &str) -> CommandO
 #[tokio::test(flavor = "multi_thread")]
 async fn setup_file_is_the_whole_configuration_and_can_be_applied_again() {
     let fleet = Fleet::start().await;
-    fleet.admin(&["agent-ca", "create"]).await.assert_code(0);
-    let create = ["enrol", "token", "create", "--group", "pilot", "--count", "1"];
+    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
+    let create = ["token", "create", "--group", "pilot", "--count", "1"];
     let setup = fleet.admin(&create).await.assert_code(0).stdout();
     let (dir, device) = (fleet.dir("laptop"), new_device().to_string());
     std::fs::create_dir(&dir).unwrap();

@@ -283,7 +283,7 @@ async fn play(fleet: &Fleet, setup: &SetupFile, state: &State) {
 async fn every_state_of_a_windows_machine_reaches_its_verdict() {
     let table: Table = toml::from_str(include_str!("../../bitlocker-states.toml")).unwrap();
     let fleet = Fleet { harness: Harness::start_with(stable_leader_settings()).await };
-    fleet.admin(&["agent-ca", "create"]).await.assert_code(0);
+    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
     for node in 1..=3 {
         fleet.harness.wait_for_log(node, "accepting devices of the cluster's own CA").await;
     }

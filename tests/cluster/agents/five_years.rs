@@ -113,7 +113,7 @@ async fn rename(laptop: &mut Laptop, key: &str) -> String {
 async fn new_mainboard(laptop: &mut Laptop, old_key: &str) -> String {
     laptop.sleep_until(800).await;
     let old = laptop.id.clone();
-    laptop.admin("disclosure policy --dual-control berlin").await.assert_code(0);
+    laptop.admin("key controls set --dual-control berlin").await.assert_code(0);
     laptop.install_mainboard("PF9XYZ77");
     laptop.enrol("repaired").await;
     laptop.boot().await;
@@ -131,8 +131,8 @@ async fn new_mainboard(laptop: &mut Laptop, old_key: &str) -> String {
     assert_prints(laptop.auditor("audit list --action device-merge -o json").await, &[&old]);
     assert!(laptop.desk(&disclose).await.stderr().contains("APPROVAL_REQUIRED"));
 
-    laptop.admin("disclosure policy --no-dual-control").await.assert_code(8);
-    laptop.second_admin("change approve 1").await.assert_code(0);
+    laptop.admin("key controls set --no-dual-control").await.assert_code(8);
+    laptop.second_admin("approval change approve 1").await.assert_code(0);
     assert!(laptop.own_keys("ivan").await.contains(&key));
     key
 }
@@ -191,8 +191,8 @@ async fn stolen(laptop: &mut Laptop, key: &str) {
     let request = format!("{key} --reason LOST_PASSPHRASE --user CORP\\maria");
     let refused = laptop.desk(&format!("key disclose {request}")).await.stderr();
     assert!(refused.contains("APPROVAL_REQUIRED"), "{refused}");
-    laptop.desk(&format!("approval request {request}")).await.assert_code(0);
-    laptop.admin("approval approve 1").await.assert_code(0);
+    laptop.desk(&format!("approval key request {request}")).await.assert_code(0);
+    laptop.admin("approval key approve 1").await.assert_code(0);
     let disclosed = laptop.desk(&format!("key disclose --approval 1 {request}")).await;
     assert!(laptop.is_unlocked_by(assert_prints(disclosed, &warning).lines().next().unwrap()));
     assert_prints(laptop.admin("device list --state lost").await, &[&laptop.id]);
@@ -222,7 +222,7 @@ async fn first_user_erased(laptop: &mut Laptop, ivans_key: &str) {
         ["checkpoint", "export.jsonl", "evidence.txt"].map(|name| laptop.file(name));
     laptop.auditor(&format!("audit checkpoint --out {checkpoint}")).await.assert_code(0);
     laptop.admin("user erase ivan@corp.example --reason DSR-17").await.assert_code(8);
-    laptop.second_admin("change approve 2").await.assert_code(0);
+    laptop.second_admin("approval change approve 2").await.assert_code(0);
     wait_for("the erasure has finished", WAIT_TIMEOUT, || async {
         let listed = laptop.admin("user erasures -o json").await.assert_code(0).json();
         if listed["erasures"][0]["stage"] == "finished" { Ok(()) } else { Err(listed.to_string()) }

@@ -79,7 +79,7 @@ async fn a_new_mainboard_gets_a_working_key_and_keeps_dual_control() {
     let (fleet, harness) = (&machine.fleet, &machine.fleet.harness);
     let ruth = harness.cluster.operator(&operator("ruth")).unwrap();
     harness.cluster.grant(&operator("ruth"), &[Role::Administrator]).await.unwrap();
-    fleet.admin(&["disclosure", "policy", "--dual-control", "vip"]).await.assert_code(0);
+    fleet.admin(&["key", "controls", "set", "--dual-control", "vip"]).await.assert_code(0);
     configure(fleet, &machine.dir, "host_name = \"laptop\"\n[report]\njitter_s = 0\n");
     write_file(&machine.dir.join("machine-id"), Uuid::new_v4().simple().to_string().as_bytes());
     let (old, running) = boot_new_mainboard(&machine, "vip").await;
@@ -117,7 +117,7 @@ async fn a_new_mainboard_gets_a_working_key_and_keeps_dual_control() {
     fleet.admin(&["device", "end-inheritance", id, "--device", &new]).await.assert_code(8);
     for change in ["1", "2"] {
         assert!(disclose(&machine, &volume).await.stderr().contains("APPROVAL_REQUIRED"));
-        harness.run(&ruth, &["change", "approve", change]).await.assert_code(0);
+        harness.run(&ruth, &["approval", "change", "approve", change]).await.assert_code(0);
     }
     assert!(unlocks(&machine, &disclose(&machine, &volume).await.assert_code(0).json()));
     assert!(fleet.audit_records("inheritance-begin").await.contains(&old));

@@ -65,7 +65,7 @@ async fn machines_with_the_same_firmware_uuid_become_separate_devices() {
         return;
     }
     let fleet = Fleet::start().await;
-    fleet.admin(&["agent-ca", "create"]).await.assert_code(0);
+    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
     let (token, _) = fleet.token("token", &["--group", "pilot", "--count", "9"]).await;
     let enrol = ["enrol", token.to_str().unwrap()];
     let (one, two) = (SharedUuidMachine::new(&fleet, "one"), SharedUuidMachine::new(&fleet, "two"));

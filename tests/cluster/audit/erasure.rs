@@ -30,7 +30,7 @@ async fn an_erased_user_leaves_the_audit_log_and_the_evidence_still_verifies() {
 
     harness.run(&admin, &["user", "erase", "CORP\\alicia", "--reason", "x"]).await.assert_code(4);
     harness.run(&admin, &["user", "erase", "CORP\\alice", "--reason", "left"]).await.assert_code(8);
-    harness.run(&ruth, &["change", "approve", "1"]).await.assert_code(0);
+    harness.run(&ruth, &["approval", "change", "approve", "1"]).await.assert_code(0);
     let leader = harness.cluster.leader().await.unwrap();
     harness.cluster.kill_node(leader).await.unwrap();
     let finished = async {

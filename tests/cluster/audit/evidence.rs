@@ -54,13 +54,13 @@ async fn receipts_exports_and_checkpoints_are_verified_offline() {
     }
 
     let digest = printed["sealed_digest"].as_str().unwrap().to_owned();
-    let verify = ["receipt", "verify", &receipt, "--device", &device, "--volume", &volume];
+    let verify = ["key", "verify-receipt", &receipt, "--device", &device, "--volume", &volume];
     let verify = verify.into_iter().chain(["--protector", &protector, "--sealed-digest", &digest]);
     let verify: Vec<&str> = verify.chain(["-o", "json"]).collect();
     let verified = offline(&harness, &verify).await.assert_code(0).json();
     assert_eq!(verified["audit_sequence"], printed["audit_sequence"]);
     let other = Uuid::new_v4().to_string();
-    let refused = offline(&harness, &["receipt", "verify", &receipt, "--volume", &other]).await;
+    let refused = offline(&harness, &["key", "verify-receipt", &receipt, "--volume", &other]).await;
     assert!(refused.assert_code(1).stderr().contains("its volume is"));
 
     let all = ["audit", "verify", &export, "--checkpoint", &early, "--receipt", &receipt];
@@ -78,9 +78,9 @@ async fn receipts_exports_and_checkpoints_are_verified_offline() {
 
     // None of the evidence verifies against the CA of another cluster.
     let foreign = path("pki");
-    harness.run(&auditor, &["pki", "init", "--dir", &foreign]).await.assert_code(0);
+    harness.run(&auditor, &["cert", "init-pki", "--dir", &foreign]).await.assert_code(0);
     let ca = path("pki/node-ca.pem");
-    for args in [&["receipt", "verify", &receipt][..], &all[..5]] {
+    for args in [&["key", "verify-receipt", &receipt][..], &all[..5]] {
         let refused = harness.run(&auditor, &[args, &["--ca", &ca]].concat()).await.assert_code(1);
         assert!(refused.stderr().contains("was not issued by the node CA"), "{}", refused.stderr());
     }

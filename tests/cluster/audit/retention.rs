@@ -41,7 +41,7 @@ async fn a_device_is_deleted_after_thirty_days_and_old_audit_records_are_archive
 
     harness.run(&admin, &["settings", "set", "retention.audit_days", "7"]).await.assert_code(2);
     harness.run(&admin, &["settings", "set", "retention.audit_days", "90"]).await.assert_code(8);
-    harness.run(&ruth, &["change", "approve", "1"]).await.assert_code(0);
+    harness.run(&ruth, &["approval", "change", "approve", "1"]).await.assert_code(0);
     let shown = harness.run(&harness.auditor, &["settings", "show", "-o", "json"]).await;
     assert_eq!(shown.assert_code(0).json()["settings"][2]["value"], "90");
     add_backup_location(&harness, dir.path()).await;
@@ -52,7 +52,7 @@ async fn a_device_is_deleted_after_thirty_days_and_old_audit_records_are_archive
     for change in ["2", "3"] {
         let proposed = harness.run(&admin, &delete).await.assert_code(8);
         assert!(proposed.stderr().contains("expires at"), "{}", proposed.stderr());
-        harness.run(&ruth, &["change", "approve", change]).await.assert_code(0);
+        harness.run(&ruth, &["approval", "change", "approve", change]).await.assert_code(0);
         if change == "2" {
             harness.run(&admin, &["device", "cancel-deletion", &device]).await.assert_code(0);
         }

@@ -31,9 +31,9 @@ async fn admin_at(harness: &Harness, node: u64, args: &[&str]) -> Value {
     run_on(harness, node, &[args, &["-o", "json"]].concat()).await.assert_code(0).json()
 }
 
-/// Returns the output of `operator status`, whose exit code reports servers that lack the root key.
+/// Returns the output of `root-key status`, whose exit code reports servers that lack the root key.
 async fn operator_status(harness: &Harness) -> Value {
-    run_on(harness, 1, &["operator", "status", "-o", "json"]).await.json()
+    run_on(harness, 1, &["root-key", "status", "-o", "json"]).await.json()
 }
 
 /// Creates a backup in a directory, and returns its path.
@@ -46,17 +46,17 @@ async fn create(harness: &Harness, node: u64, dir: &Path) -> String {
 async fn restore_revokes_tokens_restricts_unknown_devices_and_lists_the_changes() {
     let (mut fleet, dir) = (Fleet::start().await, temporary_dir());
     let (known, device) = (escrow(&fleet.harness).await, new_device());
-    fleet.admin(&["agent-ca", "create"]).await.assert_code(0);
+    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
     let (token, _) = fleet.token("token", &["--group", "vip", "--count", "2"]).await;
     let backup = create(&fleet.harness, 1, dir.path()).await;
     fleet.enrol(&token, device, &fleet.dir("laptop")).await.assert_code(0);
-    fleet.admin(&["disclosure", "policy", "--dual-control", "vip"]).await.assert_code(0);
+    fleet.admin(&["key", "controls", "set", "--dual-control", "vip"]).await.assert_code(0);
     let (laptop, export) = (paths(&fleet.dir("laptop"), device), fleet.dir("export"));
     let harness = &mut fleet.harness;
     let write_export = ["audit", "export", "--out", text(&export)];
     harness.run(&harness.auditor, &write_export).await.assert_code(0);
     harness.cluster.stop().await.unwrap();
-    let status = harness.run(&harness.administrator, &["grant", "list", "--timeout", "1"]).await;
+    let status = harness.run(&harness.administrator, &["user", "list", "--timeout", "1"]).await;
     assert!(status.stderr().contains("docs/operate/restore.md"), "{}", status.stderr());
 
     // The first restored server is lost before the restore is confirmed.
@@ -69,7 +69,7 @@ async fn restore_revokes_tokens_restricts_unknown_devices_and_lists_the_changes(
     let args = [&unconfirmed, "--audit-file", text(&export)];
     let printed = restore(harness, 5, &harness.administrator, &args).await.assert_code(0).stdout();
     let place = format!("device group add vip {device}");
-    for expected in ["was not confirmed", "Changes to repeat: 2", &place, "disclosure policy"] {
+    for expected in ["was not confirmed", "Changes to repeat: 2", &place, "key controls set"] {
         assert!(
             printed.contains(expected) && !printed.contains("WARNING"),
             "{expected}: {printed}"
@@ -77,7 +77,7 @@ async fn restore_revokes_tokens_restricts_unknown_devices_and_lists_the_changes(
     }
     start_restored_node(harness, 5, known.0).await;
     try_disclose_key(harness, 5, &known).await.unwrap();
-    let tokens = admin_at(harness, 5, &["enrol", "token", "list"]).await;
+    let tokens = admin_at(harness, 5, &["token", "list"]).await;
     assert!(tokens.to_string().contains("revoked"), "{tokens}");
 
     let (new, key) = (new_escrow(device), new_key());
@@ -134,7 +134,7 @@ async fn assert_matches_the_specification(harness: &Harness, backup: &str) {
 /// Replaces the root key with one of two shares, and returns the arguments that give the new key.
 async fn rekey(harness: &Harness) -> Vec<String> {
     let [dir, root] = ["shares", "root.key"].map(|name| harness.cluster.dir().join(name));
-    let rekey = ["operator", "rekey", "--key-shares", "2", "--key-threshold", "2"];
+    let rekey = ["root-key", "rekey", "--key-shares", "2", "--key-threshold", "2"];
     let files = ["--share-dir", text(&dir), "--current-key-file", text(&root)];
     let rekeyed = admin_at(harness, 1, &[&rekey[..], &files].concat()).await;
     let shares = rekeyed["share_files"].as_array().unwrap().iter();

@@ -13,14 +13,14 @@ use crate::support::harness::{
     CommandOutput, Harness, WAIT_TIMEOUT, binary, temporary_dir, write_file,
 };
 
-/// Runs a `backup-writer` subcommand for a node.
+/// Runs a subcommand of `holdfast backup` for a node.
 pub(crate) async fn run_backup_writer(
     harness: &Harness,
     node: u64,
     args: &[&str],
 ) -> CommandOutput {
     let config = harness.cluster.node(node).unwrap().config_path().to_owned();
-    let args = [&["backup-writer"], args, &["--config", text(&config), "-o", "json"]].concat();
+    let args = [&["backup"], args, &["--config", text(&config), "-o", "json"]].concat();
     harness.run(&harness.administrator, &args).await
 }
 
@@ -155,13 +155,13 @@ async fn qemu_guest_agent_freezes_the_server_for_a_snapshot() {
     });
     assert_eq!(host.execute(&freeze).await, r#"{"return": 0}"#);
     assert_eq!(
-        run_backup_writer(&harness, 2, &["status"]).await.assert_code(0).json()["frozen"],
+        run_backup_writer(&harness, 2, &["freeze-status"]).await.assert_code(0).json()["frozen"],
         true
     );
     escrow(&harness).await;
     host.execute(&serde_json::json!({ "execute": "guest-fsfreeze-thaw" })).await;
     assert_eq!(
-        run_backup_writer(&harness, 2, &["status"]).await.assert_code(0).json()["frozen"],
+        run_backup_writer(&harness, 2, &["freeze-status"]).await.assert_code(0).json()["frozen"],
         false
     );
     harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();

@@ -116,7 +116,7 @@ async fn sealed_servers_that_were_all_off_past_their_expiry_renew_each_other() {
     .unwrap();
     // The commands on the host use the renewal too.
     let config = harness.cluster.node(1).unwrap().config_path();
-    let thaw = ["backup-writer", "thaw", "--config", text(&config)];
+    let thaw = ["backup", "thaw", "--config", text(&config)];
     harness.run(&harness.administrator, &thaw).await.assert_code(0);
 }
 

@@ -241,7 +241,7 @@ async fn denying_a_node_is_refused_if_it_would_lose_quorum() {
     let refused = harness.run(&harness.administrator, &deny).await.assert_code(6);
     let why = format!("no majority would be left that answers: node {silent} does not");
     assert!(refused.stderr().contains(&why), "{}", refused.stderr());
-    let grant = ["grant", "add", "zoe", "auditor"];
+    let grant = ["user", "grant", "zoe", "auditor"];
     harness.run(&harness.administrator, &grant).await.assert_code(0);
 }
 
@@ -262,7 +262,7 @@ async fn command_on_an_unknown_name_is_applied_with_a_warning() {
     let known = run(&["cert", "deny", "operator/helen", "--reason", "left", "-o", "json"]).await;
     assert_eq!(known.json()["unknown"].as_array().map(Vec::len), Some(0));
 
-    let policy = ["disclosure", "policy", "--dual-control", "vip,nosuchgroup", "-o", "json"];
+    let policy = ["key", "controls", "set", "--dual-control", "vip,nosuchgroup", "-o", "json"];
     let device = harness.device.to_string();
     run(&["device", "group", "add", "vip", &device]).await;
     harness

@@ -55,7 +55,7 @@ impl Fleet {
     pub(crate) async fn token(&self, name: &str, binding: &[&str]) -> (PathBuf, Value) {
         let file = self.dir(name);
         let out = file.to_str().unwrap().to_owned();
-        let create = ["enrol", "token", "create", "--out", &out, "-o", "json"];
+        let create = ["token", "create", "--out", &out, "-o", "json"];
         let created =
             self.admin(&[create.as_slice(), binding].concat()).await.assert_code(0).json();
         assert!(created.get("setup_file").is_none(), "it is in the file alone");
@@ -65,7 +65,7 @@ impl Fleet {
     pub(crate) async fn enrol(&self, token: &Path, device: DeviceId, out: &Path) -> CommandOutput {
         let (token, out) = (token.to_str().unwrap(), out.to_str().unwrap());
         let device = device.to_string();
-        let addr = ["enrol", "--token-file", token];
+        let addr = ["device", "enrol", "--token-file", token];
         let rest = ["--device", &device, "--out", out, "-o", "json"];
         // An enrolling device has no certificate yet, so the command does not present this caller's
         // certificate.
@@ -124,9 +124,10 @@ fn any_file_contains(dir: &Path, bytes: &[u8]) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn device_enrols_after_leader_kill_and_is_served_by_every_node() {
     let mut fleet = Fleet::start().await;
-    let agent_ca = fleet.admin(&["agent-ca", "create", "-o", "json"]).await.assert_code(0).json();
+    let agent_ca =
+        fleet.admin(&["cert", "agent-ca", "create", "-o", "json"]).await.assert_code(0).json();
     assert_eq!(agent_ca["number"], 1);
-    let twice = fleet.admin(&["agent-ca", "create"]).await.assert_code(6);
+    let twice = fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(6);
     assert!(twice.stderr().contains("AGENT_CA_NUMBER"), "{}", twice.stderr());
     let device = new_device();
     let (token, created) = fleet.token("token", &["--device", &device.to_string()]).await;
@@ -173,13 +174,13 @@ async fn device_enrols_after_leader_kill_and_is_served_by_every_node() {
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_tokens_are_refused_with_a_reason_and_re_enrolment_is_reported() {
     let fleet = Fleet::start().await;
-    fleet.admin(&["agent-ca", "create"]).await.assert_code(0);
+    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
     let (one, two) = (new_device(), new_device());
     let (token, _) = fleet.token("one", &["--device", &one.to_string()]).await;
     fleet.assert_enrolment_refused(&token, two, "two", "TOKEN_FOREIGN_DEVICE").await;
     let (revoked, created) = fleet.token("revoked", &["--device", &one.to_string()]).await;
     let id = created["token_id"].as_str().unwrap();
-    fleet.admin(&["enrol", "token", "revoke", id]).await.assert_code(0);
+    fleet.admin(&["token", "revoke", id]).await.assert_code(0);
     fleet.assert_enrolment_refused(&revoked, one, "revoked-out", "TOKEN_REVOKED").await;
     fleet.enrol(&token, one, &fleet.dir("one-out")).await.assert_code(0);
 
@@ -198,7 +199,7 @@ async fn invalid_tokens_are_refused_with_a_reason_and_re_enrolment_is_reported()
         assert!(records.contains(reason), "{reason} in {records}");
     }
 
-    let tokens = fleet.admin(&["enrol", "token", "list", "-o", "json"]).await.assert_code(0).json();
+    let tokens = fleet.admin(&["token", "list", "-o", "json"]).await.assert_code(0).json();
     let mut states: Vec<_> = tokens["tokens"].as_array().unwrap().iter().collect();
     states.sort_by_key(|token| token["issued_at_ms"].as_u64());
     let states: Vec<_> = states.iter().map(|token| token["state"].as_str().unwrap()).collect();
@@ -213,14 +214,14 @@ async fn invalid_tokens_are_refused_with_a_reason_and_re_enrolment_is_reported()
     let client = fleet.client(&fleet.harness.cluster.endpoints(), &who);
     let refused = client.escrow(&new_escrow(two), &new_key(), None).await.unwrap_err();
     assert!(refused.to_string().contains("CERTIFICATE_DENIED"), "{refused}");
-    let rights = fleet.harness.run(&fleet.harness.help_desk, &["agent-ca", "create"]).await;
+    let rights = fleet.harness.run(&fleet.harness.help_desk, &["cert", "agent-ca", "create"]).await;
     assert!(rights.assert_code(5).stderr().contains("ROLE_MISSING"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn certificate_is_renewed_only_in_the_last_third_of_its_lifetime() {
     let fleet = Fleet::start().await;
-    fleet.admin(&["agent-ca", "create"]).await.assert_code(0);
+    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
     let device = new_device();
     let (token, _) = fleet.token("token", &["--device", &device.to_string()]).await;
     let out = fleet.dir("device");
@@ -228,7 +229,7 @@ async fn certificate_is_renewed_only_in_the_last_third_of_its_lifetime() {
     // Each server accepts agents of a new CA only shortly after the CA was created.
     fleet.escrow_on_every_node(device, &paths(&out, device)).await;
     let next = fleet.dir("next");
-    let renew = ["enrol", "renew", "--out", next.to_str().unwrap(), "-o", "json"];
+    let renew = ["cert", "renew-device", "--out", next.to_str().unwrap(), "-o", "json"];
     let early = fleet.harness.run(&paths(&out, device), &renew).await.assert_code(6);
     assert!(early.stderr().contains("RENEWAL_TOO_EARLY"), "{}", early.stderr());
 

@@ -112,7 +112,7 @@ async fn server_with_wrong_root_key_or_foreign_certificate_decrypts_nothing() {
     let subject = Subject::Node { id: NodeId::new(3), hosts: vec!["127.0.0.1".to_owned()] };
     let issued = pki.issue(&subject, 30, &pki.directory().join("node"), SystemClock.now()).unwrap();
     let checked = Command::new(binary())
-        .args(["config", "check", "--config"])
+        .args(["server", "check-config", "--config"])
         .arg(&config)
         .env("HOLDFAST_TLS_CERT", &issued.certificate)
         .env("HOLDFAST_TLS_KEY", &issued.private_key)

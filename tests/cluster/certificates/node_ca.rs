@@ -57,8 +57,10 @@ async fn devices_escrow_before_and_after_the_node_ca_is_replaced_on_running_serv
     let trusted = harness.cluster.client_ca();
     let next = harness.cluster.dir().join("next-pki");
     let pki = Pki::init(&next, harness.cluster.pki().cluster(), SystemClock.now()).unwrap();
-    let (new_ca, renew) =
-        (pki.ca_path(CaKind::Node), ["operator", "renew-signer", "--pki", next.to_str().unwrap()]);
+    let (new_ca, renew) = (
+        pki.ca_path(CaKind::Node),
+        ["escrow-key", "renew-signer", "--pki", next.to_str().unwrap()],
+    );
     let [old, new] = [&trusted, &new_ca].map(|path| std::fs::read_to_string(path).unwrap());
     let mut keys = vec![escrow(&harness, &trusted).await.unwrap()];
     let early = harness.run(&harness.administrator, &renew).await.assert_code(2).stderr();

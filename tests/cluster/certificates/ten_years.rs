@@ -246,13 +246,13 @@ impl Decade {
     async fn replace_cas(&mut self) {
         let next = self.machine.fleet.dir("next");
         let cluster = self.safe.cluster();
-        self.admin(&format!("pki init --dir {} --cluster {cluster}", text(&next))).await;
+        self.admin(&format!("cert init-pki --dir {} --cluster {cluster}", text(&next))).await;
         let next = Pki::open(&next).unwrap();
         self.trust(&[&self.safe, &next]).await;
         issue_all(self.harness(), &next, self.now());
         self.reload().await;
-        self.admin(&format!("operator renew-signer --pki {}", text(next.directory()))).await;
-        self.admin("agent-ca create --replace").await;
+        self.admin(&format!("escrow-key renew-signer --pki {}", text(next.directory()))).await;
+        self.admin("cert agent-ca create --replace").await;
         self.present_users().await;
         self.trust(&[&next]).await;
         self.all_node_cas += &std::fs::read_to_string(next.ca_path(CaKind::Node)).unwrap();
@@ -336,8 +336,8 @@ impl Decade {
         .await;
         self.machine.fleet.harness.cluster.start_node(node).await.unwrap();
         let there = format!(" --addr {address}");
-        let renew_signer = format!("operator renew-signer --pki {}", text(self.safe.directory()));
-        for next in ["cluster confirm-restore", "operator unseal --auto", &renew_signer] {
+        let renew_signer = format!("escrow-key renew-signer --pki {}", text(self.safe.directory()));
+        for next in ["cluster confirm-restore", "root-key unseal --auto", &renew_signer] {
             self.admin(&format!("{next}{there}")).await;
         }
         let disclosed = self.disclose(&backup.key_id, &there).await.assert_code(0).stdout();
@@ -350,7 +350,7 @@ impl Decade {
 /// The users who call the cluster: an administrator, the help desk and an auditor.
 const USERS: [&str; 3] = ["admin", "helen", "arthur"];
 
-/// Gives all servers and users the certificates that `holdfast pki issue` issues by default.
+/// Gives all servers and users the certificates that `holdfast cert issue` issues by default.
 fn issue_all(harness: &Harness, pki: &Pki, now: Timestamp) {
     for node in 1..=3 {
         reissue(pki, &server(node), Term::Default, now, &harness.node_identity(node));

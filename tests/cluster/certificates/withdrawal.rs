@@ -37,20 +37,21 @@ async fn renew(
     who: &IssuedPaths,
     out: &Path,
 ) -> crate::support::harness::CommandOutput {
-    let args = ["enrol", "renew", "--out", out.to_str().unwrap(), "-o", "json"];
+    let args = ["cert", "renew-device", "--out", out.to_str().unwrap(), "-o", "json"];
     fleet.harness.run(who, &args).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn withdrawn_ca_is_refused_within_a_second_and_devices_can_renew_first() {
     let mut fleet = Fleet::start().await;
-    fleet.admin(&["agent-ca", "create"]).await.assert_code(0);
+    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
     let (moves, old) = enrolled(&fleet, "moves").await;
     let (stays, stale) = enrolled(&fleet, "stays").await;
-    let only = fleet.admin(&["agent-ca", "withdraw", "1", "--reason", "x"]).await.assert_code(6);
+    let only =
+        fleet.admin(&["cert", "agent-ca", "withdraw", "1", "--reason", "x"]).await.assert_code(6);
     assert!(only.stderr().contains("LAST_AGENT_CA"), "{}", only.stderr());
 
-    fleet.admin(&["agent-ca", "create", "--replace"]).await.assert_code(0);
+    fleet.admin(&["cert", "agent-ca", "create", "--replace"]).await.assert_code(0);
     // The renewal is allowed long before two thirds of the lifetime, because the certificate was
     // not issued by the newest CA.
     let next = fleet.dir("next");
@@ -68,7 +69,8 @@ async fn withdrawn_ca_is_refused_within_a_second_and_devices_can_renew_first() {
     for node in &left {
         streams.push(watch(&connect(&fleet.harness, *node, &stale).await).await);
     }
-    let withdraw = ["agent-ca", "withdraw", "1", "--reason", "its key was on a stolen disk"];
+    let withdraw =
+        ["cert", "agent-ca", "withdraw", "1", "--reason", "its key was on a stolen disk"];
     fleet.admin(&withdraw).await.assert_code(0);
     let begun = Instant::now();
     for stream in &mut streams {
@@ -95,12 +97,13 @@ async fn withdrawn_ca_is_refused_within_a_second_and_devices_can_renew_first() {
     let back = fleet.dir("back-out");
     fleet.enrol(&token, stays, &back).await.assert_code(0);
     fleet.escrow_on_every_node(stays, &paths(&back, stays)).await;
-    let listed = fleet.admin(&["agent-ca", "list", "-o", "json"]).await.assert_code(0).json();
+    let listed =
+        fleet.admin(&["cert", "agent-ca", "list", "-o", "json"]).await.assert_code(0).json();
     let state = |n: usize| listed["agent_cas"][n]["withdrawn"].as_bool().unwrap();
     assert!(state(0) && !state(1), "{listed}");
 
     // A mistaken withdrawal can be undone.
-    fleet.admin(&["agent-ca", "restore", "1"]).await.assert_code(0);
+    fleet.admin(&["cert", "agent-ca", "restore", "1"]).await.assert_code(0);
     wait_for("the old certificates are good again", WAIT_TIMEOUT, || async {
         let client = fleet.client(&fleet.harness.cluster.endpoints(), &stale);
         let escrowed = client.escrow(&new_escrow(stays), &new_key(), None).await;

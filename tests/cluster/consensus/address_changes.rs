@@ -98,7 +98,7 @@ async fn moved_servers_are_found_again_and_a_copy_cannot_replace_a_member() {
     let new = moved_to(&harness, node, 2);
     harness.set(node, "peer_listen", &new);
     let path = harness.cluster.node(node).unwrap().config_path().display().to_string();
-    let checked = harness.run(&harness.agent, &["config", "check", "--config", &path]).await;
+    let checked = harness.run(&harness.agent, &["server", "check-config", "--config", &path]).await;
     let checked = checked.assert_code(0).stdout();
     assert!(checked.contains(&format!("know it at {original_address}")), "{checked}");
     harness.cluster.start_node(node).await.unwrap();

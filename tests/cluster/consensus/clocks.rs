@@ -25,7 +25,7 @@ async fn expired_token_is_rejected_and_a_new_token_is_accepted() {
         return;
     }
     let fleet = Fleet::begin(Harness::not_started_with_clocks()).await;
-    fleet.admin(&["agent-ca", "create"]).await.assert_code(0);
+    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
     let device = new_device();
     let binding = ["--device", &device.to_string(), "--ttl", "1m"];
     let (token, created) = fleet.token("token", &binding).await;

@@ -52,7 +52,7 @@ async fn status_exit_code_distinguishes_healthy_degraded_and_no_quorum() {
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_fail_immediately_on_an_uninitialised_cluster() {
     let harness = Harness::not_initialised().await;
-    for args in [&["cluster", "status"][..], &["grant", "list"]] {
+    for args in [&["cluster", "status"][..], &["user", "list"]] {
         let started = std::time::Instant::now();
         let ran = harness.run(&harness.administrator, &[args, &["--timeout", "60"]].concat()).await;
         let ran = ran.assert_code(6);

@@ -44,12 +44,16 @@ async fn a_device_is_retired_lost_and_found_and_its_evidence_verifies_offline() 
     let wanted = [key.as_str(), "--reason", "LOST_PIN", "--user", "CORP\\eve"];
     let refused = harness.run(desk, &[&["key", "disclose"], &wanted[..]].concat()).await.stderr();
     assert!(refused.contains(&format!("`holdfast key find {key}`")), "{refused}");
-    harness.run(desk, &[&["approval", "request"], &wanted[..]].concat()).await.assert_code(0);
-    for args in [&["approval", "list"][..], &["key", "find", &key], &["device", "show", &id]] {
+    harness
+        .run(desk, &[&["approval", "key", "request"], &wanted[..]].concat())
+        .await
+        .assert_code(0);
+    for args in [&["approval", "key", "list"][..], &["key", "find", &key], &["device", "show", &id]]
+    {
         let shown = harness.run(desk, args).await.assert_code(0).stdout();
         assert!(shown.contains("marked as LOST") && shown.contains("on a train"), "{shown}");
     }
-    harness.run(admin, &["approval", "approve", "1"]).await.assert_code(0);
+    harness.run(admin, &["approval", "key", "approve", "1"]).await.assert_code(0);
     let disclose = [&["key", "disclose", "--approval", "1"], &wanted[..]].concat();
     let warning = harness.run(desk, &disclose).await.assert_code(0).stderr();
     assert!(warning.contains("marked as LOST"), "{warning}");
@@ -77,7 +81,7 @@ async fn a_device_is_retired_lost_and_found_and_its_evidence_verifies_offline() 
 
     harness.run(admin, &change("mark-found")).await.assert_code(8);
     harness.run(admin, &change("lift-hold")).await.assert_code(8);
-    harness.run(&ruth, &["change", "approve", "1", "2"]).await.assert_code(0);
+    harness.run(&ruth, &["approval", "change", "approve", "1", "2"]).await.assert_code(0);
     agent.escrow(&new_escrow(harness.device), &new_key(), None).await.unwrap();
     assert_eq!(figures(&harness).await, ["1", "0"]);
     let shown = harness.run(desk, &["device", "show", &id, "-o", "json"]).await.json();

@@ -53,7 +53,7 @@ async fn group_help_desk_gets_only_its_own_keys_even_after_a_leader_kill() {
         (EscrowedDevice::new(&harness).await, EscrowedDevice::new(&harness).await);
     admin(&harness, &["device", "group", "add", "berlin", &berlin.device.to_string()]).await;
     admin(&harness, &["device", "group", "add", "munich", &munich.device.to_string()]).await;
-    admin(&harness, &["grant", "add", "bea", "help-desk", "--group", "berlin"]).await;
+    admin(&harness, &["user", "grant", "bea", "help-desk", "--group", "berlin"]).await;
     let bea = harness.cluster.operator(&operator("bea")).unwrap();
     let disclosed = disclose(&harness, &bea, &berlin.protector).await.assert_code(0).json();
     assert_eq!(disclosed["key"]["device_id"], berlin.device.to_string());
@@ -102,8 +102,8 @@ async fn group_help_desk_gets_only_its_own_keys_even_after_a_leader_kill() {
 async fn device_enrolled_into_a_group_is_in_scope_of_its_help_desk() {
     let fleet = crate::certificates::enrolment::Fleet::start().await;
     let harness = &fleet.harness;
-    admin(harness, &["agent-ca", "create"]).await;
-    admin(harness, &["grant", "add", "bea", "help-desk", "--group", "berlin"]).await;
+    admin(harness, &["cert", "agent-ca", "create"]).await;
+    admin(harness, &["user", "grant", "bea", "help-desk", "--group", "berlin"]).await;
     let bea = harness.cluster.operator(&operator("bea")).unwrap();
     let device = DeviceId::new(Uuid::new_v4());
     let (token, _) = fleet.token("token", &["--group", "berlin", "--count", "1"]).await;
@@ -144,12 +144,12 @@ async fn importer_gets_receipts_for_its_group_and_cannot_read_anything() {
     let (inside, outside) = (DeviceId::new(Uuid::new_v4()), DeviceId::new(Uuid::new_v4()));
     // These devices have no agents yet.
     admin(&harness, &["device", "group", "add", "berlin", &inside.to_string()]).await;
-    admin(&harness, &["grant", "add", "mia", "data-migration", "--group", "berlin"]).await;
+    admin(&harness, &["user", "grant", "mia", "data-migration", "--group", "berlin"]).await;
     let mia = harness.cluster.operator(&operator("mia")).unwrap();
     let kept = harness.cluster.dir().join("receipt.json");
     let imported = import(&harness, &mia, inside, &kept).await.assert_code(0).json();
     assert_eq!(imported["verified"], true);
-    let verify = ["receipt", "verify", kept.to_str().unwrap(), "--device", &inside.to_string()];
+    let verify = ["key", "verify-receipt", kept.to_str().unwrap(), "--device", &inside.to_string()];
     harness.run(&mia, &verify).await.assert_code(0);
     let other = harness.cluster.dir().join("other.json");
     assert_outside_groups(import(&harness, &mia, outside, &other).await);

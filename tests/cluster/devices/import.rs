@@ -1,4 +1,4 @@
-//! Tests of `holdfast import` against three servers.
+//! Tests of `holdfast key import` against three servers.
 
 use std::io::Write as _;
 use std::process::{Command, Stdio};
@@ -40,17 +40,19 @@ async fn import_with_a_server_down_is_searchable_and_idempotent() {
     let file = file.to_str().unwrap();
     let counts = |output: &Value| [&output["taken"], &output["known"]].map(|n| n.as_u64().unwrap());
 
-    let dry = harness.run(&mia, &["import", file, "-o", "json"]).await.assert_code(0).json();
+    let dry = harness.run(&mia, &["key", "import", file, "-o", "json"]).await.assert_code(0).json();
     assert_eq!((counts(&dry), &dry["dry_run"]), ([1, 0], &Value::from(true)), "{dry}");
     assert_eq!(dry["without_key"], serde_json::json!(["PC-0043.corp.example"]));
     harness.run(&harness.help_desk, &["key", "find", "f52d6323"]).await.assert_code(4);
 
     harness.cluster.kill_node(2).await.unwrap();
-    let done = harness.run(&mia, &["import", file, "--yes", "-o", "json"]).await.assert_code(0);
+    let done =
+        harness.run(&mia, &["key", "import", file, "--yes", "-o", "json"]).await.assert_code(0);
     assert_eq!(counts(&done.json()), [1, 0]);
-    let again = harness.run(&mia, &["import", file, "--yes", "-o", "json"]).await.assert_code(0);
+    let again =
+        harness.run(&mia, &["key", "import", file, "--yes", "-o", "json"]).await.assert_code(0);
     assert_eq!(counts(&again.json()), [0, 1]);
-    let compared = harness.run(&mia, &["import", file, "--compare"]).await.assert_code(0);
+    let compared = harness.run(&mia, &["key", "import", file, "--compare"]).await.assert_code(0);
     assert!(!compared.stdout().contains("not stored: key"), "{}", compared.stdout());
 
     let id = "f52d6323-1eb0-4baa-8689-ec9147e4b131";
@@ -73,7 +75,7 @@ async fn repaired_keys_are_listed_and_rejected_keys_are_counted_by_cause() {
     let file = harness.cluster.dir().join("keys.csv");
     write_file(&file, table.as_bytes());
     let file = file.to_str().unwrap();
-    let output = harness.run(&mia, &["import", file]).await.assert_code(7).stdout();
+    let output = harness.run(&mia, &["key", "import", file]).await.assert_code(7).stdout();
     for line in [
         "keys.csv, line 2: the key of PC-1: leading zeros were missing",
         "refused 30 times: the key was converted to a number",
@@ -81,7 +83,8 @@ async fn repaired_keys_are_listed_and_rejected_keys_are_counted_by_cause() {
     ] {
         assert!(output.contains(line), "{output}");
     }
-    let listed = harness.run(&mia, &["import", file, "-o", "json"]).await.assert_code(7).json();
+    let listed =
+        harness.run(&mia, &["key", "import", file, "-o", "json"]).await.assert_code(7).json();
     assert_eq!(listed["repaired"][0]["computer"], "PC-1", "{listed}");
     assert_eq!(listed["without_id"][0]["computer"], "PC-1", "{listed}");
 
@@ -90,7 +93,8 @@ async fn repaired_keys_are_listed_and_rejected_keys_are_counted_by_cause() {
     let key = "427438-052107-078254-570911-549054-504603-100254-219252";
     write_file(file.as_ref(), format!("Computer,KeyId,Key\nPC-4,{ids},{key}\n").as_bytes());
     for mode in ["--yes", "--compare"] {
-        let printed = harness.run(&mia, &["import", file, mode]).await.assert_code(7).stdout();
+        let printed =
+            harness.run(&mia, &["key", "import", file, mode]).await.assert_code(7).stdout();
         assert!(printed.contains("line 2: the key of PC-4 can't be matched"), "{printed}");
     }
     harness.run(&harness.help_desk, &["key", "find", "PC-4"]).await.assert_code(4);
@@ -121,7 +125,7 @@ async fn after_a_join_an_old_key_names_the_newest_and_is_retired_once_disclosed(
     report().await;
     let file = harness.cluster.dir().join("directory.ldif");
     write_file(&file, DIRECTORY_LDIF.as_bytes());
-    harness.run(&mia, &["import", file.to_str().unwrap(), "--yes"]).await.assert_code(0);
+    harness.run(&mia, &["key", "import", file.to_str().unwrap(), "--yes"]).await.assert_code(0);
     let find = async || harness.run(&harness.help_desk, &["key", "find", "f52d6323"]).await;
     assert!(!find().await.assert_code(0).stdout().contains("newest"), "nobody has merged the two");
 
@@ -153,7 +157,7 @@ async fn large_import_changes_nothing_on_a_full_temporary_disk_and_succeeds_afte
     // Each record holds the path of its file, so a long path fills the memory with few rows.
     let file = harness.cluster.dir().join("./".repeat(1900)).join("keys.csv");
     write_file(&file, format!("Computer,KeyId,Key\n{rows}").as_bytes());
-    let import = ["import", file.to_str().unwrap(), "--yes", "-o", "json"];
+    let import = ["key", "import", file.to_str().unwrap(), "--yes", "-o", "json"];
     let error = harness.run_on_full_disk(&mia, &import).await.assert_code(1).stderr();
     assert!(
         error.contains("cannot use a temporary file in") && error.contains("TMPDIR"),
@@ -187,7 +191,7 @@ async fn disclosed_snapd_key_unlocks_the_volume_as_documented() {
     let format =
         format!("cryptsetup luksFormat -q --type luks2 {cheap} --key-file {file} {volume}");
     assert!(shell(&format!("truncate -s 20M {volume} && {format}"), ""));
-    harness.run(&mia, &["import", file, "--yes"]).await.assert_code(0);
+    harness.run(&mia, &["key", "import", file, "--yes"]).await.assert_code(0);
 
     let found = harness.run(&harness.help_desk, &["key", "find", "lab-7", "-o", "json"]).await;
     let found = &found.assert_code(0).json()["keys"][0];

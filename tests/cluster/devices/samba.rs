@@ -1,5 +1,5 @@
-//! Tests of `holdfast import ldaps://...` against a real domain controller: Debian's Samba, in a
-//! temporary directory and on its own loopback address. Requires `samba samba-ad-provision
+//! Tests of `holdfast key import ldaps://...` against a real domain controller: Debian's Samba, in
+//! a temporary directory and on its own loopback address. Requires `samba samba-ad-provision
 //! samba-dsdb-modules ldb-tools` and port 389; otherwise the test prints SKIPPED.
 
 mod sync;

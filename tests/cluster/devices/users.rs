@@ -9,7 +9,7 @@ use crate::support::harness::{Harness, operator};
 async fn users_are_listed_assigned_by_two_administrators_and_removed() {
     let harness = Harness::start().await;
     let (admin, device) = (&harness.administrator, DeviceId::new(Uuid::new_v4()));
-    harness.run(admin, &["grant", "add", "ruth", "administrator"]).await.assert_code(0);
+    harness.run(admin, &["user", "grant", "ruth", "administrator"]).await.assert_code(0);
     let ruth = harness.cluster.operator(&operator("ruth")).unwrap();
     let (agent, id) = (harness.cluster.agent(device).unwrap(), device.to_string());
     let report = ["device", "report", "--device", &id, "--host-name", "pc-7", "--user", "ivan"];
@@ -24,7 +24,7 @@ async fn users_are_listed_assigned_by_two_administrators_and_removed() {
     let pending = harness.run(admin, &add).await.stderr();
     assert!(pending.contains("CHANGE_PENDING"), "{pending}");
     assert!(!devices_of("maria").await);
-    harness.run(&ruth, &["change", "approve", "1"]).await.assert_code(0);
+    harness.run(&ruth, &["approval", "change", "approve", "1"]).await.assert_code(0);
     assert!(devices_of("maria@corp.example").await && !devices_of("OTHER\\maria").await);
 
     let unknown = harness.run(admin, &["device", "user", "remove", "pc-7", "olga"]).await;

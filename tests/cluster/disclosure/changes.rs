@@ -19,30 +19,30 @@ async fn loosening_dual_control_takes_a_second_administrator_or_a_day() {
     let escrow = new_escrow(harness.device);
     harness.client(&harness.agent).escrow(&escrow, &new_key(), None).await.unwrap();
     harness.run(&admin, &["device", "group", "add", "vip", &device]).await.assert_code(0);
-    harness.run(&admin, &["disclosure", "policy", "--dual-control", "vip"]).await.assert_code(0);
+    harness.run(&admin, &["key", "controls", "set", "--dual-control", "vip"]).await.assert_code(0);
 
-    let grant = harness.run(&admin, &["grant", "add", "admin", "help-desk"]).await.assert_code(8);
+    let grant = harness.run(&admin, &["user", "grant", "admin", "help-desk"]).await.assert_code(8);
     assert!(grant.stdout().is_empty(), "{}", grant.stdout());
     assert!(grant.stderr().contains("NOT APPLIED YET"), "{}", grant.stderr());
     let remove = harness.run(&admin, &["device", "group", "remove", "vip", &device]).await;
     let remove = remove.assert_code(8).stdout();
     assert!(remove.contains("NOT APPLIED YET") && remove.contains("approve 2"), "{remove}");
-    harness.run(&admin, &["disclosure", "policy", "--no-dual-control"]).await.assert_code(8);
+    harness.run(&admin, &["key", "controls", "set", "--no-dual-control"]).await.assert_code(8);
     let request = disclosure(escrow.protector);
     let refused = harness.client(&harness.help_desk).disclose(&request).await.unwrap_err();
     assert_eq!(refused.reason(), "APPROVAL_REQUIRED");
     for node in 1..=3 {
         harness.wait_for_metric(node, "holdfast_changes_pending", 3.0).await;
     }
-    let listed = harness.run(&harness.auditor, &["change", "list", "-o", "json"]).await;
+    let listed = harness.run(&harness.auditor, &["approval", "change", "list", "-o", "json"]).await;
     assert_eq!(listed.assert_code(0).json()["changes"][2]["summary"], "end dual control for vip");
 
-    let alone = harness.run(&admin, &["change", "approve", "1"]).await.assert_code(5);
+    let alone = harness.run(&admin, &["approval", "change", "approve", "1"]).await.assert_code(5);
     assert!(alone.stderr().contains("SECOND_PERSON_REQUIRED"), "{}", alone.stderr());
-    harness.run(&ruth, &["change", "approve", "1"]).await.assert_code(0);
-    harness.run(&admin, &["grant", "add", "admin", "help-desk"]).await.assert_code(0);
-    harness.run(&ruth, &["change", "cancel", "3"]).await.assert_code(0);
-    harness.run(&ruth, &["change", "approve", "3"]).await.assert_code(4);
+    harness.run(&ruth, &["approval", "change", "approve", "1"]).await.assert_code(0);
+    harness.run(&admin, &["user", "grant", "admin", "help-desk"]).await.assert_code(0);
+    harness.run(&ruth, &["approval", "change", "cancel", "3"]).await.assert_code(0);
+    harness.run(&ruth, &["approval", "change", "approve", "3"]).await.assert_code(4);
 
     // The removal from the group takes effect without any further call, even under a different
     // leader.

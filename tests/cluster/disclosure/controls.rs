@@ -18,7 +18,7 @@ async fn start_with_quota() -> (Harness, ProtectorId, RecoveryKey, IssuedPaths) 
     harness.cluster.grant(&operator("ruth"), &[Role::Administrator]).await.unwrap();
     let (escrow, key) = (new_escrow(harness.device), new_key());
     harness.client(&harness.agent).escrow(&escrow, &key, None).await.unwrap();
-    let policy = ["disclosure", "policy", "--per-hour", "1", "--approval-ttl", "30m"];
+    let policy = ["key", "controls", "set", "--per-hour", "1", "--approval-ttl", "30m"];
     harness.run(&harness.administrator, &policy).await.assert_code(0);
     (harness, escrow.protector, key, second)
 }
@@ -71,7 +71,7 @@ async fn approval_survives_leader_kill_and_is_single_use_across_nodes() {
     let number = request_approval(&harness, protector).await;
     let waiting = disclose(&harness, 2, protector, Some(number)).await.unwrap_err();
     assert_eq!(waiting.reason, "APPROVAL_PENDING");
-    let grant = ["approval", "approve", &number.to_string(), "--reason", "called back"];
+    let grant = ["approval", "key", "approve", &number.to_string(), "--reason", "called back"];
     // The help desk lacks the role to grant an approval. An administrator has it.
     let own = harness.run(&harness.help_desk, &grant).await.assert_code(5);
     assert!(own.stderr().contains("ROLE_MISSING"), "{}", own.stderr());
@@ -108,7 +108,8 @@ async fn approval_survives_leader_kill_and_is_single_use_across_nodes() {
         let used = disclose(&harness, node, protector, Some(number)).await.unwrap_err();
         assert_eq!(used.reason, "APPROVAL_USED", "node {node}");
     }
-    let listed = harness.run(&harness.auditor, &["approval", "list", "--all", "-o", "json"]).await;
+    let listed =
+        harness.run(&harness.auditor, &["approval", "key", "list", "--all", "-o", "json"]).await;
     let listed = listed.assert_code(0).json();
     let approval = &listed["approvals"][0];
     assert_eq!(
@@ -127,11 +128,10 @@ async fn mass_recovery_needs_two_administrators_and_lifts_quotas_until_ended() {
     let (mut harness, protector, _, ruth) = start_with_quota().await;
     disclose(&harness, 3, protector, None).await.unwrap();
     assert_over_quota(&harness, &[1, 2, 3], protector).await;
-    let propose =
-        ["disclosure", "mass-recovery", "propose", "--for", "2h", "--reason", "bad update"];
+    let propose = ["key", "mass-recovery", "propose", "--for", "2h", "--reason", "bad update"];
     let proposed = harness.run(&harness.administrator, &propose).await.assert_code(0);
     assert!(proposed.stdout().contains("mass-recovery confirm 1"), "{}", proposed.stdout());
-    let confirm = ["disclosure", "mass-recovery", "confirm", "1"];
+    let confirm = ["key", "mass-recovery", "confirm", "1"];
     let alone = harness.run(&harness.administrator, &confirm).await.assert_code(5);
     assert!(alone.stderr().contains("SECOND_PERSON_REQUIRED"), "{}", alone.stderr());
     assert_over_quota(&harness, &[1, 2, 3], protector).await;
@@ -156,15 +156,12 @@ async fn mass_recovery_needs_two_administrators_and_lifts_quotas_until_ended() {
 
     harness.cluster.start_node(leader).await.unwrap();
     harness.cluster.wait_healthy(WAIT_TIMEOUT).await.unwrap();
-    harness
-        .run(&harness.administrator, &["disclosure", "mass-recovery", "end"])
-        .await
-        .assert_code(0);
+    harness.run(&harness.administrator, &["key", "mass-recovery", "end"]).await.assert_code(0);
     for node in 1..=3 {
         harness.wait_for_metric(node, "holdfast_mass_recovery", 0.0).await;
     }
     assert_over_quota(&harness, &[1, 2, 3], protector).await;
-    let shown = harness.run(&ruth, &["disclosure", "status"]).await.assert_code(0);
+    let shown = harness.run(&ruth, &["key", "controls", "show"]).await.assert_code(0);
     assert!(shown.stdout().contains("was ended by operator/admin"), "{}", shown.stdout());
 }
 
@@ -174,13 +171,13 @@ async fn dual_control_device_requires_approval_on_every_node() {
     let device = harness.device.to_string();
     let add = ["device", "group", "add", "vip", &device];
     harness.run(&harness.administrator, &add).await.assert_code(0);
-    let mark = ["disclosure", "policy", "--dual-control", "vip"];
+    let mark = ["key", "controls", "set", "--dual-control", "vip"];
     harness.run(&ruth, &mark).await.assert_code(0);
     for node in 1..=3 {
         let refused = disclose(&harness, node, protector, None).await.unwrap_err();
         assert_eq!(refused.reason, "APPROVAL_REQUIRED", "node {node}");
         let number = request_approval(&harness, protector).await;
-        let grant = ["approval", "approve", &number.to_string()];
+        let grant = ["approval", "key", "approve", &number.to_string()];
         harness.run(&ruth, &grant).await.assert_code(0);
         let opened = disclose(&harness, node, protector, Some(number)).await.unwrap();
         assert_eq!(opened.recovery_key.expose_secret(), key.expose_secret());

@@ -184,21 +184,23 @@ async fn command_line_runs_the_main_workflow_with_documented_exit_codes() {
     assert_eq!(shown["device"]["compliance"], "compliant");
     let unknown = uuid::Uuid::new_v4().to_string();
     harness.run(&harness.reader, &["device", "show", &unknown]).await.assert_code(4);
-    let grants = harness.run(&harness.administrator, &["grant", "list", "-o", "json"]).await;
+    let grants = harness.run(&harness.administrator, &["user", "list", "-o", "json"]).await;
     assert_eq!(grants.assert_code(0).json()["grants"].as_array().unwrap().len(), 4);
     grants_report_whether_they_changed_anything(&harness).await;
-    let last = ["grant", "remove", "admin", "administrator"];
+    let last = ["user", "revoke", "admin", "administrator"];
     harness.run(&harness.administrator, &last).await.assert_code(6);
 }
 
 async fn grants_report_whether_they_changed_anything(harness: &Harness) {
     let admin = &harness.administrator;
-    for (command, changed) in [("add", true), ("add", false), ("remove", true), ("remove", false)] {
-        let zoe = ["grant", command, "zoe", "auditor", "-o", "json"];
+    for (command, changed) in
+        [("grant", true), ("grant", false), ("revoke", true), ("revoke", false)]
+    {
+        let zoe = ["user", command, "zoe", "auditor", "-o", "json"];
         let answer = harness.run(admin, &zoe).await.assert_code(0).json();
         assert_eq!(answer["changed"], changed, "{command}: {answer}");
-        let grants = harness.run(admin, &["grant", "list"]).await.assert_code(0).stdout();
-        assert_eq!(grants.contains("zoe"), command == "add", "{grants}");
+        let grants = harness.run(admin, &["user", "list"]).await.assert_code(0).stdout();
+        assert_eq!(grants.contains("zoe"), command == "grant", "{grants}");
     }
 }
 

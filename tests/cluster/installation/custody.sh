@@ -41,7 +41,7 @@ expect 2 'not an offline copy' holdfast root-key protect --copy - </etc/holdfast
 echo 'disk /media/safe ext4 defaults' >/etc/fstab
 expect 2 'not an offline copy' holdfast root-key protect --copy /media/safe/root.key
 echo 'stick /media/safe ext4 user,noauto' >/etc/fstab
-holdfast pki root-key --out /media/safe/other.key >/dev/null
+holdfast root-key generate --out /media/safe/other.key >/dev/null
 expect 1 "not this cluster's current root key" holdfast root-key protect --copy /media/safe/other.key
 [ ! -e $credential ]
 rm /etc/fstab
@@ -61,8 +61,8 @@ systemctl daemon-reload
 expect 0 "encrypted with this host's TPM" holdfast root-key protect --copy /media/safe/root.key
 discloses
 expect 1 '' grep -rF "$(cut -d: -f2 /media/safe/root.key)" /etc/holdfast /etc/credstore.encrypted /var/lib/holdfast
-expect 0 'is valid' runuser -u holdfast -- holdfast config check --config /etc/holdfast/server.toml
-expect 0 $credential holdfast backup-writer identify --config /etc/holdfast/server.toml
+expect 0 'is valid' runuser -u holdfast -- holdfast server check-config --config /etc/holdfast/server.toml
+expect 0 $credential holdfast backup paths --config /etc/holdfast/server.toml
 
 # A firmware update clears the TPM.
 systemctl stop holdfast tpm
@@ -75,7 +75,7 @@ discloses
 
 # After a rekey, the replicated check value decides which copy is the right one.
 admin=/etc/holdfast/pki/administrator/operator-admin
-holdfast operator rekey --current-key-file /media/safe/root.key --key-file /media/safe/other.key \
+holdfast root-key rekey --current-key-file /media/safe/root.key --key-file /media/safe/other.key \
     --addr localhost:7401 --cacert /etc/holdfast/node-ca.pem --cert $admin.pem --key $admin.key >/dev/null 2>&1
 expect 1 "not this cluster's current root key" holdfast root-key protect --copy /media/safe/root.key
 mv /media/safe/{other,root}.key

@@ -21,7 +21,7 @@ async fn devices(fleet: &Fleet) -> Vec<v1::Device> {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_simulated_agent_is_protected_and_reports_despite_a_leader_kill() {
     let fleet = Fleet::start().await;
-    fleet.admin(&["agent-ca", "create"]).await.assert_code(0);
+    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
     let count = DEVICES.to_string();
     let (token, _) = fleet.token("token", &["--group", "pilot", "--count", &count]).await;
     let token = token.display().to_string();
@@ -74,7 +74,7 @@ async fn total(fleet: &Fleet, parts: &[&str]) -> u64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn check_ins_resume_tls_survive_a_crash_and_do_not_bypass_the_deny_list() {
     let mut fleet = Fleet::start().await;
-    fleet.admin(&["agent-ca", "create"]).await.assert_code(0);
+    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
     let (token, _) = fleet.token("token", &["--group", "pilot", "--count", "1"]).await;
     let layer = Layer {
         servers: Some(fleet.harness.cluster.endpoints().split(',').map(str::to_owned).collect()),

@@ -168,7 +168,7 @@ async fn six_commands_install_a_cluster_and_a_failed_setup_leaves_nothing() {
     let output = hosts.admin("device list").await;
     assert!(!output.contains("holdfast-check"), "{output}");
     // Under dual control, lifting a denial waits for a second administrator. A join must not.
-    hosts.admin("disclosure policy --dual-control vip").await;
+    hosts.admin("key controls set --dual-control vip").await;
     hosts.invite(1, "holdfast cluster invite --host keys3", 3).await;
     let admin = "/etc/holdfast/pki/administrator/operator-alice";
     let status = format!(
@@ -258,7 +258,7 @@ async fn back_up_with_file_tools(hosts: &Hosts) {
             "{files}"
         );
     }
-    let status = "holdfast backup-writer status --config /etc/holdfast/server.toml -o json";
+    let status = "holdfast backup freeze-status --config /etc/holdfast/server.toml -o json";
     assert!(hosts.ok(1, status).await.contains("\"frozen\": false"));
 }
 

@@ -150,9 +150,9 @@ async fn device_enrols_into_dev_cluster_using_its_environment_file() {
         ". {dir}/environment
         cd {dir}
         as admin
-        holdfast agent-ca create
+        holdfast cert agent-ca create
         export HOLDFAST_AGENT_DEVICE_ID=$(cat /proc/sys/kernel/random/uuid) HOLDFAST_AGENT_STATE_DIR={dir}/agent
-        holdfast enrol token create --device $HOLDFAST_AGENT_DEVICE_ID --out token
+        holdfast token create --device $HOLDFAST_AGENT_DEVICE_ID --out token
         holdfast-agent enrol token
         kill -0 $server1 $server2 $server3"
     );

@@ -7,7 +7,7 @@ cd /test
 export HOME=/root LC_ALL=C.UTF-8
 say() { echo "== $*"; }
 json() { python3 -c "import json, sys; it = json.load(sys.stdin); print($1)"; }
-token() { rm -f "$1" && holdfast enrol token create --group laptops --count 99 --out "$1" >/dev/null; }
+token() { rm -f "$1" && holdfast token create --group laptops --count 99 --out "$1" >/dev/null; }
 has_reported() { holdfast device show "$1" -o json 2>/dev/null | grep -q 'operating_system": *"[^"]'; }
 # Expects a command to fail with this text: refused TEXT COMMAND...
 refused() { ! "${@:2}" >refusal 2>&1 && grep -- "$1" refusal; }
@@ -130,16 +130,16 @@ holdfast-agent report >/dev/null
 systemctl stop holdfast
 
 say "three servers behind a public address"
-cluster=$(holdfast pki init --dir pki -o json | json 'it["cluster_id"]')
-holdfast pki issue operator --dir pki --name alice --out alice >/dev/null
-holdfast pki root-key --out root.key >/dev/null
+cluster=$(holdfast cert init-pki --dir pki -o json | json 'it["cluster_id"]')
+holdfast user create alice --dir pki --out alice >/dev/null
+holdfast root-key generate --out root.key >/dev/null
 for n in 1 2 3; do
-    holdfast pki issue node --dir pki --id $n --host keys$n.example.org --host devices.example.org --out node$n >/dev/null
+    holdfast cert issue node --dir pki --id $n --host keys$n.example.org --host devices.example.org --out node$n >/dev/null
     sed -e "s/0\.0\.0\.0/10.0.0.$n/; s/127.0.0.1/127.0.0.$n/; s/^cluster_id.*/cluster_id = \"$cluster\"/; s/^# \(public_addresses =\|client_proxies =\)/\1/" \
         -e "s,/var/lib/holdfast/data,/test/data$n,; s,/etc/holdfast/root,/test/root,; s,/etc/holdfast/node\.,/test/node$n/node-$n.,; s,/etc/holdfast/,/test/pki/," \
         deploy/examples/node$n.toml >node$n.toml
 done
-refused 'not valid for other.example.org' holdfast config check --config node1.toml --public-addresses other.example.org:443
+refused 'not valid for other.example.org' holdfast server check-config --config node1.toml --public-addresses other.example.org:443
 server() { systemd-run --quiet --collect --unit="node$1" holdfast server --config "/test/node$1.toml" "${@:2}"; }
 for n in 1 2 3; do
     server $n
@@ -148,8 +148,8 @@ done
 export HOLDFAST_ADDR=keys1.example.org:7401,keys2.example.org:7401,keys3.example.org:7401 HOLDFAST_CACERT=pki/node-ca.pem
 export HOLDFAST_CERT=alice/operator-alice.pem HOLDFAST_KEY=alice/operator-alice.key
 holdfast cluster init --pki pki --admin alice "${members[@]}"
-holdfast agent-ca create >/dev/null
-holdfast grant add alice auditor >/dev/null
+holdfast cert agent-ca create >/dev/null
+holdfast user grant alice auditor >/dev/null
 token home.toml
 grep -x 'servers = \["devices.example.org:443"\]' home.toml
 refused 'another cluster' holdfast-agent enrol home.toml

@@ -83,8 +83,8 @@ async fn settings_apply_at_once_and_redirecting_a_secret_needs_a_second_administ
         .await
         .assert_code(8);
     let change = r#"mail.server from "smtps://localhost:1" to "smtps://evil.example""#;
-    assert!(harness.run(&ruth, &["change", "list"]).await.stdout().contains(change));
-    harness.run(&ruth, &["change", "approve", "3"]).await.assert_code(0);
+    assert!(harness.run(&ruth, &["approval", "change", "list"]).await.stdout().contains(change));
+    harness.run(&ruth, &["approval", "change", "approve", "3"]).await.assert_code(0);
     let history = harness.run(admin, &["settings", "history"]).await.assert_code(0).stdout();
     let shown = harness.run(admin, &["settings", "show"]).await.assert_code(0).stdout();
     assert!(history.contains(change) && shown.contains("mail.addresses.CORP"), "{history}{shown}");

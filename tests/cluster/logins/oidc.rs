@@ -248,10 +248,10 @@ async fn disclose(harness: &Harness, provider: &Provider, id: ProtectorId, key: 
 async fn assert_provider_outage(harness: &Harness, provider: &mut Provider) {
     let status = ["cluster", "status"];
     provider.process.kill().await.unwrap();
-    let still = run(harness, provider, "root", &["grant", "list"]).await;
+    let still = run(harness, provider, "root", &["user", "list"]).await;
     assert_eq!(still.code, Some(0), "{}", still.err);
     wait_for("the keys are too old", WAIT_TIMEOUT, || async {
-        let refused = run(harness, provider, "root", &["--timeout", "3", "grant", "list"]).await;
+        let refused = run(harness, provider, "root", &["--timeout", "3", "user", "list"]).await;
         let is_expected = refused.err.contains("the provider's keys could not be read");
         if is_expected { Ok(()) } else { Err(refused.err) }
     })

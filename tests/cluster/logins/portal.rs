@@ -74,13 +74,12 @@ impl Browser {
         Self::open_in(tempfile::tempdir().unwrap(), axe, width, json!({})).await
     }
 
-    /// Opens a window at 200% zoom, with the help desk's operator certificate as `holdfast pki
+    /// Opens a window at 200% zoom, with the help desk's operator certificate as `holdfast cert
     /// issue` creates it for browsers.
     async fn open_with_certificate(axe: &str, width: u32, url: &str, pki: &Path) -> Self {
         let profile = tempfile::tempdir().unwrap();
         let (own, pki) = (profile.path().display().to_string(), pki.display().to_string());
-        let issue =
-            ["pki", "issue", "operator", "--name=helpdesk", "-ojson", "--dir", &pki, "--out", &own];
+        let issue = ["user", "create", "helpdesk", "-ojson", "--dir", &pki, "--out", &own];
         let (code, issued, errors) = wait_for_output(start(&issue)).await;
         assert_eq!(code, Some(0), "{errors}");
         let issued: Value = serde_json::from_str(&issued).unwrap();

@@ -96,12 +96,12 @@ async fn restarted_server_unseals_from_a_peer_but_a_cold_cluster_stays_sealed() 
     for share in &shares[..2] {
         submit_share(&harness, share).await.assert_code(0);
     }
-    let args = ["operator", "unseal", "--node", "1", "--share-file", &shares[2]];
+    let args = ["root-key", "unseal", "--node", "1", "--share-file", &shares[2]];
     harness.run(&harness.auditor, &args).await.assert_code(0);
     wait_for_unsealed(&harness, 3).await;
 
     // After an operator has sealed the cluster, no server obtains the root key from any peer.
-    let seal = ["operator", "seal", "--reason", "incident 7"];
+    let seal = ["root-key", "seal", "--reason", "incident 7"];
     harness.run(&harness.administrator, &seal).await.assert_code(0);
     harness.cluster.stop_node(2).await.unwrap();
     harness.cluster.start_node(2).await.unwrap();

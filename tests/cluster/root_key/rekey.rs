@@ -13,7 +13,7 @@ async fn after_rekey_old_shares_are_rejected_and_new_shares_unseal_the_servers()
     let (mut harness, old) = init_with_shares().await;
     let protector = escrowed(&harness).await;
     let dir = harness.cluster.dir().join("new-shares").display().to_string();
-    let rekey = ["operator", "rekey", "--key-shares", "2", "--key-threshold", "2", "-o", "json"];
+    let rekey = ["root-key", "rekey", "--key-shares", "2", "--key-threshold", "2", "-o", "json"];
     let rekey: Vec<&str> = rekey.into_iter().chain(["--share-dir", &dir]).collect();
     // The current shares are required. Otherwise a single administrator could take the root key
     // away from its share holders.
@@ -64,11 +64,11 @@ async fn servers_without_the_new_root_key_report_it_and_the_others_disclose() {
     let admin = async |args: &[&str]| harness.run(&harness.administrator, args).await;
     let [dir, root] =
         ["shares", "root.key"].map(|name| harness.cluster.dir().join(name).display().to_string());
-    let rekey = ["operator", "rekey", "--key-shares", "2", "--key-threshold", "2"];
+    let rekey = ["root-key", "rekey", "--key-shares", "2", "--key-threshold", "2"];
     let rekey = [&rekey[..], &["--share-dir", &dir, "--current-key-file", &root]].concat();
     admin(&rekey).await.assert_code(0);
     for step in ["rotate", "reseal"] {
-        admin(&["operator", step]).await.assert_code(0);
+        admin(&["escrow-key", step]).await.assert_code(0);
     }
     let mut lacking = Vec::new();
     wait_for("two servers say that they can't open all keys", WAIT_TIMEOUT, || async {
@@ -83,7 +83,7 @@ async fn servers_without_the_new_root_key_report_it_and_the_others_disclose() {
     .await
     .map(|closed| lacking = closed)
     .unwrap();
-    admin(&["operator", "status"]).await.assert_code(7);
+    admin(&["root-key", "status"]).await.assert_code(7);
     for node in lacking {
         let alone = harness.client_of_node(node, &harness.help_desk);
         let refused =
@@ -100,7 +100,7 @@ async fn servers_without_the_new_root_key_report_it_and_the_others_disclose() {
     for node in 1..=3 {
         harness.wait_for_metric(node, "holdfast_unsealed", 1.0).await;
     }
-    admin(&["operator", "status"]).await.assert_code(0);
+    admin(&["root-key", "status"]).await.assert_code(0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -110,8 +110,8 @@ async fn rekey_to_a_file_is_idempotent_and_outdated_key_files_are_reported() {
     let admin = async |args: &[&str]| harness.run(&harness.administrator, args).await;
     let [new, root] = ["new-root.key", "root.key"]
         .map(|name| harness.cluster.dir().join(name).display().to_string());
-    admin(&["pki", "root-key", "--out", &new]).await.assert_code(0);
-    let rekey = ["operator", "rekey", "--key-file", &new];
+    admin(&["root-key", "generate", "--out", &new]).await.assert_code(0);
+    let rekey = ["root-key", "rekey", "--key-file", &new];
     // The command does not specify the file with the current root key.
     let refused = admin(&rekey).await.assert_code(2);
     assert!(refused.stderr().contains("--current-key-file"), "{}", refused.stderr());
@@ -121,7 +121,7 @@ async fn rekey_to_a_file_is_idempotent_and_outdated_key_files_are_reported() {
     admin(&rekey).await.assert_code(0);
     let wait_for_status_code = async |what: &str, code: i32| {
         let status = || async {
-            let ran = admin(&["operator", "status"]).await;
+            let ran = admin(&["root-key", "status"]).await;
             if ran.code() == code { Ok(()) } else { Err(ran.stdout()) }
         };
         wait_for(what, WAIT_TIMEOUT, status).await.unwrap();

@@ -19,7 +19,7 @@ async fn escrow(agent: &Client, device: DeviceId) -> (ProtectorId, RecoveryKey) 
 }
 
 async fn epoch(harness: &Harness) -> u64 {
-    let status = harness.run(&harness.administrator, &["operator", "status", "-o", "json"]).await;
+    let status = harness.run(&harness.administrator, &["root-key", "status", "-o", "json"]).await;
     status.json()["epoch"].as_u64().unwrap()
 }
 
@@ -35,7 +35,7 @@ async fn every_key_decrypts_after_rotate_and_reseal_under_load_with_a_node_down(
     let away = harness.cluster.leader().await.unwrap();
     harness.cluster.kill_node(away).await.unwrap();
     wait_for("a new leader makes an epoch", WAIT_TIMEOUT, || async {
-        let ran = harness.run(&harness.administrator, &["operator", "rotate"]).await;
+        let ran = harness.run(&harness.administrator, &["escrow-key", "rotate"]).await;
         if ran.code() == 0 { Ok(()) } else { Err(ran.stderr()) }
     })
     .await
@@ -52,7 +52,7 @@ async fn every_key_decrypts_after_rotate_and_reseal_under_load_with_a_node_down(
             written
         }
     });
-    let reseal = ["operator", "reseal", "-o", "json"];
+    let reseal = ["escrow-key", "reseal", "-o", "json"];
     let ran = harness.run(&harness.administrator, &reseal).await.assert_code(0).json();
     assert!(ran["resealed"].as_u64().unwrap() >= 20, "{ran}");
     assert_eq!((&ran["failed"], &ran["epoch"]), (&0.into(), &2.into()));

@@ -16,7 +16,7 @@ use crate::support::harness::{
 };
 use crate::support::require::tool;
 
-/// Initialises a three-node cluster with `operator init` and a threshold of three out of five
+/// Initialises a three-node cluster with `root-key init` and a threshold of three out of five
 /// shares. Also returns the paths of the share files.
 pub(crate) async fn init_with_shares() -> (Harness, Vec<String>) {
     init_with_shares_and(|_| {}).await
@@ -46,7 +46,7 @@ async fn init_with(
     let dir = harness.cluster.dir().join("shares");
     let (dir, pki) = (dir.display().to_string(), harness.cluster.dir().join("pki"));
     let mut args: Vec<String> =
-        ["operator", "init", "--admin", "admin", "-o", "json"].map(str::to_owned).into();
+        ["root-key", "init", "--admin", "admin", "-o", "json"].map(str::to_owned).into();
     args.extend(["--pki".to_owned(), pki.display().to_string()]);
     let split = ["--key-shares", shares, "--key-threshold", threshold, "--share-dir", &dir];
     args.extend(split.map(str::to_owned));
@@ -69,7 +69,7 @@ async fn init_with(
 }
 
 pub(crate) async fn status(harness: &Harness) -> Value {
-    harness.run(&harness.administrator, &["operator", "status", "-o", "json"]).await.json()
+    harness.run(&harness.administrator, &["root-key", "status", "-o", "json"]).await.json()
 }
 
 /// Waits until exactly `expected` servers are unsealed.
@@ -86,7 +86,7 @@ pub(crate) async fn wait_for_unsealed(harness: &Harness, expected: usize) {
 
 pub(crate) async fn submit_share(harness: &Harness, file: &str) -> CommandOutput {
     // Any user with a role may submit a share.
-    let args = ["operator", "unseal", "--share-file", file, "-o", "json"];
+    let args = ["root-key", "unseal", "--share-file", file, "-o", "json"];
     harness.run(&harness.auditor, &args).await
 }
 
@@ -132,12 +132,12 @@ async fn sealed_servers_accept_escrows_and_disclose_after_three_of_five_shares()
     assert_eq!(shown.assert_code(0).json()["device"]["host_name"], "reported-while-sealed");
     let refused = disclose(&harness, protector).await.assert_code(3);
     let stderr = refused.stderr();
-    assert!(stderr.contains("SEALED") && stderr.contains("operator unseal"), "{stderr}");
+    assert!(stderr.contains("SEALED") && stderr.contains("root-key unseal"), "{stderr}");
     assert!(!stderr.contains("that a majority of the servers is running"), "{stderr}");
 
     // `--auto` cannot replace the shares, and must not suggest that an operator had sealed the
     // cluster.
-    let order = ["operator", "unseal", "--auto"];
+    let order = ["root-key", "unseal", "--auto"];
     let order = harness.run(&harness.administrator, &order).await.assert_code(2);
     assert!(order.stderr().contains("SHARES_NEEDED"), "{}", order.stderr());
 
@@ -150,7 +150,7 @@ async fn sealed_servers_accept_escrows_and_disclose_after_three_of_five_shares()
     let text = std::fs::read_to_string(&files[2]).unwrap();
     let digit = if text.ends_with("0\n") { "1\n" } else { "0\n" };
     let typed = format!("{}{digit}", &text[..text.len() - 2]);
-    let input = ["operator", "unseal", "--share-file", "-"];
+    let input = ["root-key", "unseal", "--share-file", "-"];
     let mistyped = harness.run_with_input(&harness.auditor, &input, &typed).await.assert_code(2);
     assert!(mistyped.stderr().contains("checksum"), "{}", mistyped.stderr());
 
@@ -164,7 +164,7 @@ async fn sealed_servers_accept_escrows_and_disclose_after_three_of_five_shares()
     // Servers that are already unsealed still validate a share.
     let needless = submit_share(&harness, &files[3]).await.assert_code(0).json();
     assert!(needless["nodes"].as_array().unwrap().iter().all(|node| node["was_unsealed"] == true));
-    let input = ["operator", "unseal", "--share-file", "-"];
+    let input = ["root-key", "unseal", "--share-file", "-"];
     let foreign = harness.run_with_input(&harness.auditor, &input, &foreign_share()).await;
     assert!(foreign.assert_code(2).stderr().contains("SHARE_OF_OTHER_CLUSTER"));
 
@@ -189,7 +189,7 @@ async fn seal_applies_to_a_server_that_was_down_and_lasts_until_unsealed() {
     let away = harness.cluster.leader().await.unwrap();
     harness.cluster.kill_node(away).await.unwrap();
     wait_for("a new leader seals the cluster", WAIT_TIMEOUT, || async {
-        let args = ["operator", "seal", "--reason", "incident 7"];
+        let args = ["root-key", "seal", "--reason", "incident 7"];
         let ran = harness.run(&harness.administrator, &args).await;
         if ran.code() == 0 { Ok(()) } else { Err(ran.stderr()) }
     })
@@ -228,10 +228,10 @@ async fn seal_applies_to_a_server_that_was_down_and_lasts_until_unsealed() {
     );
     assert_eq!(sealed["sealed_by"], "operator/admin");
     let refused =
-        harness.run(&harness.help_desk, &["operator", "unseal", "--auto"]).await.assert_code(5);
+        harness.run(&harness.help_desk, &["root-key", "unseal", "--auto"]).await.assert_code(5);
     assert!(refused.stderr().contains("ROLE_MISSING"), "{}", refused.stderr());
     // The command does not prompt for a share if the cluster has no shares.
-    harness.run(&harness.administrator, &["operator", "unseal"]).await.assert_code(0);
+    harness.run(&harness.administrator, &["root-key", "unseal"]).await.assert_code(0);
     wait_for_unsealed(&harness, 3).await;
     disclose(&harness, second).await.assert_code(0);
     // The disclosure attempts during the seal are in the audit log.
@@ -246,7 +246,7 @@ async fn server_that_missed_the_seal_stays_locked_until_a_quorum_answers() {
     wait_for_unsealed(&harness, 3).await;
     harness.cluster.kill_node(3).await.unwrap();
     wait_for("the other two seal the cluster", WAIT_TIMEOUT, || async {
-        let args = ["operator", "seal", "--reason", "incident 8"];
+        let args = ["root-key", "seal", "--reason", "incident 8"];
         let ran = harness.run(&harness.administrator, &args).await;
         if ran.code() == 0 { Ok(()) } else { Err(ran.stderr()) }
     })
@@ -294,7 +294,7 @@ async fn shares_are_encrypted_to_their_holders_who_unseal_with_what_they_decrypt
     let dir = harness.cluster.dir().join("holders");
     std::fs::create_dir(&dir).unwrap();
     let path = |name: &str| dir.join(name).display().to_string();
-    let mut args = ["operator", "rekey", "--key-shares", "2", "--key-threshold", "2", "-o", "json"]
+    let mut args = ["root-key", "rekey", "--key-shares", "2", "--key-threshold", "2", "-o", "json"]
         .map(str::to_owned)
         .to_vec();
     args.extend(["--share-dir".to_owned(), path("shares")]);
@@ -314,7 +314,7 @@ async fn shares_are_encrypted_to_their_holders_who_unseal_with_what_they_decrypt
     let protector = escrowed(&harness).await;
     for (holder, file) in holders.iter().zip(["share-1-of-2.age", "share-2-of-2.age"]) {
         let share = holder.decrypt(&path(&format!("shares/{file}")));
-        let args = ["operator", "unseal", "--share-file", "-"];
+        let args = ["root-key", "unseal", "--share-file", "-"];
         harness.run_with_input(&harness.auditor, &args, &share).await.assert_code(0);
     }
     wait_for_unsealed(&harness, 3).await;

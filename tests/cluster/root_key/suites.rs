@@ -55,24 +55,24 @@ async fn x_wing_outlasts_rotation_and_restore_and_a_downgrade_is_reported() {
     let importer = harness.client(&harness.cluster.operator(&operator("mia")).unwrap());
     let resealed = import(&importer, 1, 100).await;
     let old_keys = newest_key(&machine).await["version"].as_u64().unwrap() + 1;
-    let status = ["operator", "status", "-o", "json"];
+    let status = ["root-key", "status", "-o", "json"];
     assert_eq!(fleet.admin(&status).await.json()["suite"], "x25519");
 
-    let changed = fleet.admin(&["operator", "rotate", "--suite", "x-wing"]).await.assert_code(0);
+    let changed = fleet.admin(&["escrow-key", "rotate", "--suite", "x-wing"]).await.assert_code(0);
     assert_eq!(changed.stdout(), "epoch 2 (x-wing) is the newest\n");
     assert!(changed.stderr().contains("only new recovery keys"), "{}", changed.stderr());
     wait_until_all_publish(harness, 2).await;
-    let kept = fleet.admin(&["operator", "rotate"]).await.assert_code(0);
+    let kept = fleet.admin(&["escrow-key", "rotate"]).await.assert_code(0);
     assert_eq!(kept.stdout(), "epoch 3 (x-wing) is the newest\n");
     wait_until_all_publish(harness, 3).await;
-    let downgrade = ["operator", "rotate", "--suite", "x25519"];
+    let downgrade = ["escrow-key", "rotate", "--suite", "x25519"];
     let refused = fleet.admin(&downgrade).await;
     assert!(refused.code() != 0 && refused.stderr().contains("--allow-downgrade"));
 
     // With X25519, these keys would fit into one message. The importer has seen epoch 1.
     let imported = import(&importer, 17, 61_000).await;
     machine.run(&["rotate", &disk], "").await.assert_code(0);
-    let reseal = fleet.admin(&["operator", "reseal", "-o", "json"]).await.assert_code(0).json();
+    let reseal = fleet.admin(&["escrow-key", "reseal", "-o", "json"]).await.assert_code(0).json();
     assert_eq!(reseal["resealed"], old_keys, "only the keys from before the change: {reseal}");
     fleet.admin(&["backup", "create", "--to", &backup]).await.assert_code(0);
 

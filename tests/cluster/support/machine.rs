@@ -54,7 +54,7 @@ pub(crate) fn can_encrypt() -> bool {
 }
 
 pub(crate) async fn machine_of(fleet: Fleet, more: &str) -> Machine {
-    fleet.admin(&["agent-ca", "create"]).await.assert_code(0);
+    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
     // The servers poll for a new agent CA four times per second, and a device could enrol before
     // the next poll.
     for node in 1..=3 {

@@ -151,7 +151,7 @@ def main(scenario, image, work):
             archive.add(package, package.name)
     servers = Servers(work / "programs/holdfast", work / "servers")
     try:
-        servers.call("administrator", "agent-ca", "create")
+        servers.call("administrator", "cert", "agent-ca", "create")
         if scenario == "layouts":
             servers.set_policy(layouts.POLICY)
         servers.kill_leader()

@@ -68,7 +68,7 @@ pub(super) async fn await_confirmation(
         client.unseal_cluster().await?;
     } else {
         printer.progress(
-            "waiting until the holders of the shares have run `holdfast operator unseal`",
+            "waiting until the holders of the shares have run `holdfast root-key unseal`",
         );
         while client.seal_status(true).await?.cluster_sealed {
             tokio::time::sleep(POLL_INTERVAL).await;

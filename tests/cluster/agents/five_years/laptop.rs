@@ -135,7 +135,7 @@ impl Laptop {
 
     pub(super) async fn enrol(&self, group: &str) {
         let token = self.file(&format!("token-{}", self.day));
-        let create = format!("enrol token create --group {group} --count 1 --out {token}");
+        let create = format!("token create --group {group} --count 1 --out {token}");
         self.admin(&create).await.assert_code(0);
         let (harness, enrol) = (self.harness(), ["enrol", &token]);
         harness.run_as(&mut self.agent_command(), &harness.agent, &enrol, "").await.assert_code(0);

@@ -1,4 +1,4 @@
-//! Tests of `holdfast sync` against the domain controller and three servers.
+//! Tests of `holdfast key sync` against the domain controller and three servers.
 
 use holdfast_client::KeyQuery;
 use holdfast_core::domain::{DeviceId, Role};
@@ -19,7 +19,7 @@ async fn start(harness: &Harness, samba: &Samba, name: &str) -> tokio::process::
     let password = harness.cluster.dir().join(format!("{name}.password"));
     write_file(&password, PASSWORD.as_bytes());
     tokio::process::Command::new(binary())
-        .args(["sync", &format!("ldaps://{}", samba.address), "--user", "sync@corp.example"])
+        .args(["key", "sync", &format!("ldaps://{}", samba.address), "--user", "sync@corp.example"])
         .args(["--pin", &Fingerprint::of(&samba.certificate("cert.pem")).to_string()])
         .arg("--password-file")
         .arg(password)
@@ -91,7 +91,7 @@ pub(super) async fn two_services_survive_outages_and_report_lost_rights(samba: &
         service.kill().await.unwrap();
     }
     for code in [0, 4] {
-        let forget = ["sync", "--forget", &samba.address];
+        let forget = ["key", "sync", "--forget", &samba.address];
         harness.run(&harness.administrator, &forget).await.assert_code(code);
     }
     samba.kill();

@@ -129,7 +129,7 @@ impl Hosts {
         let restored = line_with(&mut first.stdout, "node ").await;
         first.assert_exit(0, "").await;
         let confirm = line_with(&mut inviter.stderr, "  holdfast cluster confirm-restore").await;
-        let unseal = confirm.trim().replace("cluster confirm-restore", "operator unseal --auto");
+        let unseal = confirm.trim().replace("cluster confirm-restore", "root-key unseal --auto");
         assert_eq!(self.run(by, &unseal).await.0, 6);
         self.ok(by, confirm.trim()).await;
         for host in &hosts[1..] {
@@ -151,8 +151,8 @@ impl Hosts {
 
 /// Attempts joins that must fail, on a cluster whose only server is the first host.
 pub(super) async fn failed_joins(hosts: &Hosts) {
-    hosts.admin("grant add alice auditor").await;
-    hosts.ok(1, "holdfast pki root-key --out /srv/other.key").await;
+    hosts.admin("user grant alice auditor").await;
+    hosts.ok(1, "holdfast root-key generate --out /srv/other.key").await;
     let (code, output) = hosts.run(1, &format!("{INVITE} --root-key /srv/other.key")).await;
     assert!(code == 2 && output.contains("the cluster's root key is"), "{output}");
     // The thief also controls the name of the invited host.
@@ -204,14 +204,14 @@ async fn assert_sealed_cluster_admits_no_host(hosts: &Hosts) {
     let (mut inviter, invitation) = Terminal::invite(hosts, 1, INVITE).await;
     let mut joiner = Terminal::join(hosts, 2, "keys2", &invitation).await;
     assert_eq!(inviter.code().await, joiner.code().await);
-    hosts.admin("operator seal --reason incident").await;
+    hosts.admin("root-key seal --reason incident").await;
     inviter.enter("yes").await;
     inviter.assert_exit(6, "sealed").await;
     joiner.assert_exit(1, "this host was not admitted").await;
     assert!(hosts.admin("audit list --action node-admit").await.contains("CLUSTER_SEALED"));
     let (code, output) = hosts.run(1, INVITE).await;
     assert!(code == 6 && !output.contains("holdfast-invitation:"), "{output}");
-    hosts.admin("operator unseal --auto").await;
+    hosts.admin("root-key unseal --auto").await;
 }
 
 async fn an_unfinished_join_leaves_its_certificate_denied(hosts: &Hosts) {
@@ -229,9 +229,9 @@ async fn an_unfinished_join_leaves_its_certificate_denied(hosts: &Hosts) {
         if is_killed {
             inviter.child.kill().await.unwrap();
         } else {
-            hosts.admin("operator seal --reason incident").await;
+            hosts.admin("root-key seal --reason incident").await;
             inviter.assert_exit(6, "stays denied").await;
-            hosts.admin("operator unseal --auto").await;
+            hosts.admin("root-key unseal --auto").await;
         }
         let pem = std::fs::read(hosts.path(2, "/etc/holdfast/node.pem")).unwrap();
         let der: rustls_pki_types::CertificateDer<'_> =

@@ -248,8 +248,8 @@ def restore(browser, disk):
     rig.wait_for("the feed has the admissions since the restore", lambda: f"node {status['members'][2]['node_id']}" in feeds())
     rig.wait_for("a scheduled backup of the restored cluster", lambda: set(BACKUPS.glob("*.backup")) - before)
     hosts["the laptop"].run("holdfast-agent report")
-    administer("enrol token create --group laptops --count 1 --out setup.toml")
-    sh("holdfast enrol --addr keys3.example.org:7401 --ca pki/node-ca.pem --token-file setup.toml --out device --device $(cat /proc/sys/kernel/random/uuid)")
+    administer("token create --group laptops --count 1 --out setup.toml")
+    sh("holdfast device enrol --addr keys3.example.org:7401 --ca pki/node-ca.pem --token-file setup.toml --out device --device $(cat /proc/sys/kernel/random/uuid)")
     print("the restored cluster has three unsealed voters, portals, enrolment, a feed and backups\n")
 
 

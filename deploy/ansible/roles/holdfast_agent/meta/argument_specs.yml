@@ -10,6 +10,6 @@ argument_specs:
         no_log: true
       holdfast_agent_package_file:
         description: >-
-          The path of the agent's .deb or .rpm file on the control node. Without it, the package
-          holdfast-agent is installed from the repositories of the device.
+          The path of the agent's .deb or .rpm file on the control node. Without it, the
+          package holdfast-agent is installed from the repositories of the device.
         type: path

@@ -1,4 +1,4 @@
-//! `holdfast config`: checks or shows a server's configuration, and tests its login.
+//! The subcommands of `holdfast server` that check or show a configuration, and test a login.
 
 mod test_login;
 
@@ -11,31 +11,31 @@ use holdfast_server::Credentials;
 use holdfast_server::config::{Config, ConfigSources};
 use serde::Serialize;
 
-/// Subcommands of `holdfast config`.
+/// The subcommands of `holdfast server` that read a configuration.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum ConfigCommand {
     /// Validate a server configuration and the files that it refers to
     ///
     /// Runs the checks that the server runs at startup on the configuration given by --config FILE,
     /// and reports any error.
-    Check(Box<ConfigSources>),
+    CheckConfig(Box<ConfigSources>),
     /// Print the effective server configuration
     ///
     /// Flags override the environment, which overrides the file, which overrides the defaults.
     /// Secrets appear only as file paths.
-    Show(Box<ConfigSources>),
+    ShowConfig(Box<ConfigSources>),
     /// Perform a login with the settings in a file, and print the claims and roles
     ///
     /// With an OIDC provider, the command prints an address to open in any browser, and asks for
     /// the address at which the login ends. With Active Directory, it checks every controller and
     /// asks for the password of --account. No server has to run, and no session is created.
     ///
-    /// Example: `holdfast config test-login --settings settings.toml`
+    /// Example: `holdfast server test-login --settings settings.toml`
     TestLogin(Box<test_login::TestLoginArgs>),
 }
 
-/// Output of `holdfast config check` for a valid configuration. An invalid one returns an error
-/// instead.
+/// Output of `holdfast server check-config` for a valid configuration. An invalid one returns an
+/// error instead.
 #[derive(Serialize)]
 struct ValidView {
     valid: bool,
@@ -63,7 +63,7 @@ impl Show for ValidView {
 
 pub(crate) fn run(command: ConfigCommand, printer: Printer) -> CommandResult {
     match command {
-        ConfigCommand::Check(sources) => {
+        ConfigCommand::CheckConfig(sources) => {
             let config = load(*sources)?;
             // Load the credentials exactly as the server does at startup.
             Credentials::load(&config).map_err(|error| CliError::usage(with_causes(&error)))?;
@@ -85,7 +85,7 @@ pub(crate) fn run(command: ConfigCommand, printer: Printer) -> CommandResult {
             printer.print(&view)?;
         }
         ConfigCommand::TestLogin(args) => return test_login::run(*args, printer),
-        ConfigCommand::Show(sources) => {
+        ConfigCommand::ShowConfig(sources) => {
             let config = load(*sources)?;
             let text = match printer.format() {
                 Format::Table | Format::Csv => config.to_toml().map_err(|error| error.to_string()),

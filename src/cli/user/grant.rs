@@ -1,4 +1,4 @@
-//! `holdfast grant`: manages the roles of operators.
+//! The subcommands of `holdfast user` that manage roles.
 
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use holdfast_client::console::CommandResult;
@@ -8,25 +8,26 @@ use holdfast_core::domain::{DeviceScope, GroupName, OperatorName, Role};
 
 use crate::Context;
 
-/// Subcommands of `holdfast grant`.
+/// The subcommands of `holdfast user` that manage roles.
 #[derive(Debug, clap::Subcommand)]
 pub enum GrantCommand {
-    /// Grant a role to an operator, for all devices or for device groups
+    /// Grant a role to a user, for all devices or for device groups
     ///
-    /// Example: `holdfast grant add helen help-desk --group finance`
-    Add(AddArgs),
-    /// Revoke a role from an operator
+    /// Example: `holdfast user grant helen help-desk --group finance`
+    Grant(AddArgs),
+    /// Revoke a role from a user
     ///
-    /// Example: `holdfast grant remove helen help-desk`
-    Remove(GrantArgs),
-    /// List all grants
+    /// Example: `holdfast user revoke helen help-desk`
+    Revoke(GrantArgs),
+    /// List the users who have roles, and their roles
     List,
 }
 
 /// An operator and a role.
 #[derive(Debug, clap::Args)]
 pub struct GrantArgs {
-    /// Operator name, as in the certificate
+    /// User name, as in the certificate
+    #[arg(value_name = "NAME")]
     operator: OperatorName,
     /// Role to grant or revoke
     #[arg(value_parser = PossibleValuesParser::new(Role::ALL.map(Role::as_str)).try_map(|role| role.parse::<Role>()))]
@@ -46,17 +47,17 @@ pub struct AddArgs {
     groups: Vec<GroupName>,
 }
 
-pub async fn run(context: &Context, command: GrantCommand) -> CommandResult {
+pub(super) async fn run(context: &Context, command: GrantCommand) -> CommandResult {
     let client = context.connection.client()?;
     match command {
-        GrantCommand::Add(AddArgs { grant: GrantArgs { operator, role }, groups }) => {
+        GrantCommand::Grant(AddArgs { grant: GrantArgs { operator, role }, groups }) => {
             let reach = DeviceScope::of(groups)?;
             reach.check(role)?;
             let changed = client.grant_for(&operator, role, &reach).await?;
             let what = format!("{operator} has the role {role} for {reach}");
             context.printer.print(&ChangedView { what, changed })?;
         }
-        GrantCommand::Remove(GrantArgs { operator, role }) => {
+        GrantCommand::Revoke(GrantArgs { operator, role }) => {
             let changed = client.revoke(&operator, role).await?;
             let what = format!("role {role} revoked from {operator}");
             context.printer.print(&ChangedView { what, changed })?;

@@ -1,4 +1,5 @@
-//! `holdfast change`: pending changes, which wait for a second administrator or for 24 hours.
+//! `holdfast approval change`: pending changes, which wait for a second administrator or for 24
+//! hours.
 
 use holdfast_client::Client;
 use holdfast_client::console::{CliError, CommandResult};
@@ -8,7 +9,7 @@ use serde::Serialize;
 
 use crate::Context;
 
-/// Subcommands of `holdfast change`.
+/// Subcommands of `holdfast approval change`.
 #[derive(Debug, clap::Subcommand)]
 pub enum ChangeCommand {
     /// List the changes that have not taken effect yet
@@ -22,12 +23,12 @@ pub enum ChangeCommand {
 /// One or more pending changes.
 #[derive(Debug, clap::Args)]
 pub struct ChangeArgs {
-    /// Numbers of the changes, as shown by `holdfast change list`
+    /// Numbers of the changes, as shown by `holdfast approval change list`
     #[arg(required = true, value_name = "NUMBER")]
     numbers: Vec<u64>,
 }
 
-pub async fn run(context: &Context, command: ChangeCommand) -> CommandResult {
+pub(super) async fn run(context: &Context, command: ChangeCommand) -> CommandResult {
     let client = context.connection.client()?;
     let changes = match command {
         ChangeCommand::List => {

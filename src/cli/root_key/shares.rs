@@ -198,7 +198,7 @@ impl DistributedShares {
             (_, true) => {
                 let set = self.set.id();
                 error.add_advice(format!(
-                    "it is not known whether {done}. Keep the new shares, and ask `holdfast operator status` in a minute: they are valid if it names \
+                    "it is not known whether {done}. Keep the new shares, and ask `holdfast root-key status` in a minute: they are valid if it names \
                      set {set}, and not valid if it names another one"
                 ));
             }

@@ -1,14 +1,14 @@
-//! `holdfast operator`: manages the root key and its shares, which servers need to decrypt recovery
+//! `holdfast root-key`: manages the root key and its shares, which servers need to decrypt recovery
 //! keys.
 
 mod given;
 mod init;
 mod nodes;
 mod rekey;
-mod rotate;
 mod shares;
-mod signer;
 mod unseal;
+
+use std::path::PathBuf;
 
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{Exit, Show, TextOutput, dash, time};
@@ -16,7 +16,8 @@ use holdfast_client::views::ChangedView;
 use holdfast_proto::v1::GetSealStatusResponse;
 use serde::Serialize;
 
-use crate::Context;
+use crate::escrow_key::suite_name;
+use crate::{Context, pki};
 use nodes::MemberSealStatus;
 
 pub use given::{prompt_root_key, read_share};
@@ -24,20 +25,28 @@ pub use given::{prompt_root_key, read_share};
 /// A server whose state is this many milliseconds old may have missed a change.
 const OUTDATED_AFTER_MS: u64 = 2000;
 
-/// Subcommands of `holdfast operator`.
+/// Subcommands of `holdfast root-key`, except those that work on the host of a server.
 #[derive(Debug, clap::Subcommand)]
-pub enum OperatorCommand {
+pub enum RootKeyCommand {
+    /// Generate a root key file, for an installation by hand
+    ///
+    /// Keep a copy in a safe: without the root key, no recovery key can ever be disclosed.
+    Generate {
+        /// Output file (mode 0400); must not be inside a data directory
+        #[arg(long)]
+        out: PathBuf,
+    },
     /// Initialise a cluster whose root key is split into key shares
     ///
     /// The shares are shown only once. To have the servers read the root key from a file instead,
     /// use `holdfast cluster init`.
     ///
-    /// Example: `holdfast operator init --pki pki --node
+    /// Example: `holdfast root-key init --pki pki --node
     /// 1=keys1.corp.example:7401,keys1.corp.example:7402 --admin alice --key-shares 5
     /// --key-threshold 3`
     // clap does not wrap the generated usage.
     #[command(override_usage = concat!(
-        "holdfast operator init [OPTIONS] --pki <DIR> --node <ID=CLIENT,PEER> --admin <NAME>\n",
+        "holdfast root-key init [OPTIONS] --pki <DIR> --node <ID=CLIENT,PEER> --admin <NAME>\n",
         "           --key-shares <N> --key-threshold <N>"
     ))]
     Init(init::SplitInitArgs),
@@ -47,53 +56,41 @@ pub enum OperatorCommand {
     Status,
     /// Submit one key share to each sealed server
     ///
-    /// Example: `holdfast operator unseal --share-file share-1-of-5.txt`
+    /// Example: `holdfast root-key unseal --share-file share-1-of-5.txt`
     Unseal(unseal::UnsealArgs),
     /// Seal all servers immediately
     ///
-    /// Until `holdfast operator unseal`, no server decrypts a key or loads the root key
+    /// Until `holdfast root-key unseal`, no server decrypts a key or loads the root key
     /// automatically, even after a restart.
     ///
-    /// Example: `holdfast operator seal --reason INC-4711`
+    /// Example: `holdfast root-key seal --reason INC-4711`
     Seal {
-        /// Reason for sealing; shown by `operator status` and in the audit log
+        /// Reason for sealing; shown by `root-key status` and in the audit log
         #[arg(long)]
         reason: String,
     },
     /// Replace the root key, and split the new one into shares
     ///
     /// Requires the current root key, as shares or as a file. The old shares cannot decrypt
-    /// anything that is encrypted after the next `holdfast operator rotate`, and must be destroyed.
+    /// anything that is encrypted after the next `holdfast escrow-key rotate`, and must be
+    /// destroyed.
     Rekey(rekey::RekeyArgs),
-    /// Rotate the escrow key by creating a new epoch
-    ///
-    /// From then on, devices encrypt their keys to the new epoch. Stored keys are not changed.
-    Rotate(rotate::RotateArgs),
-    /// Renew the certificate of the escrow signer from the node CA
-    ///
-    /// The escrow signer certifies the escrow key. Renew its certificate before it expires or its
-    /// CA is replaced.
-    RenewSigner(signer::RenewSignerArgs),
-    /// Re-encrypt stored keys to the newest epoch
-    ///
-    /// The servers stay available. The command can be run again after an interruption. The exit
-    /// code is 7 if some keys cannot be decrypted.
-    Reseal,
 }
 
-pub async fn run(context: &Context, command: OperatorCommand) -> CommandResult {
+pub async fn run(context: &Context, command: RootKeyCommand) -> CommandResult {
     match command {
-        OperatorCommand::Init(args) => init::run(context, args).await,
-        OperatorCommand::Status => status(context).await,
-        OperatorCommand::Unseal(args) => unseal::run(context, args).await,
-        OperatorCommand::Rekey(args) => rekey::run(context, args).await,
-        OperatorCommand::Rotate(args) => rotate::rotate(context, &args).await,
-        OperatorCommand::RenewSigner(args) => signer::renew(context, &args).await,
-        OperatorCommand::Reseal => rotate::reseal(context).await,
-        OperatorCommand::Seal { reason } => {
+        RootKeyCommand::Generate { out } => {
+            context.printer.print(&pki::generate_root_key(out)?)?;
+            Ok(Exit::Ok)
+        }
+        RootKeyCommand::Init(args) => init::run(context, args).await,
+        RootKeyCommand::Status => status(context).await,
+        RootKeyCommand::Unseal(args) => unseal::run(context, args).await,
+        RootKeyCommand::Rekey(args) => rekey::run(context, args).await,
+        RootKeyCommand::Seal { reason } => {
             let changed = context.connection.client()?.seal_cluster(&reason).await?;
             let what =
-                "the cluster is sealed: no key can be decrypted until `holdfast operator unseal`";
+                "the cluster is sealed: no key can be decrypted until `holdfast root-key unseal`";
             context.printer.print(&ChangedView { what: what.to_owned(), changed })?;
             Ok(Exit::Ok)
         }
@@ -128,7 +125,7 @@ async fn status(context: &Context) -> CommandResult {
     Ok(if all_well { Exit::Ok } else { Exit::Partial })
 }
 
-/// Output of `holdfast operator status`: the seal status of the cluster and of each server.
+/// Output of `holdfast root-key status`: the seal status of the cluster and of each server.
 #[derive(Debug, Serialize)]
 struct SealStatusView {
     /// Whether an operator has sealed the cluster, according to any responding server.
@@ -206,7 +203,7 @@ impl SealStatusView {
             shares: set.shares,
             threshold: set.threshold,
             epoch: newest.epoch,
-            suite: rotate::suite_name(newest.suite),
+            suite: suite_name(newest.suite),
             nodes: nodes.collect(),
         }
     }

@@ -1,4 +1,4 @@
-//! `holdfast disclosure`: disclosure quotas, dual control, and mass recovery.
+//! `holdfast key controls` and `holdfast key mass-recovery`: disclosure quotas and dual control.
 
 use std::time::Duration;
 
@@ -13,25 +13,20 @@ use serde::Serialize;
 use crate::token::ttl;
 use crate::{Context, known};
 
-/// Subcommands of `holdfast disclosure`.
+/// Subcommands of `holdfast key controls`.
 #[derive(Debug, clap::Subcommand)]
-pub enum DisclosureCommand {
+pub enum ControlsCommand {
     /// Show the quotas, dual control groups and mass recovery status
-    Status,
+    Show,
     /// Set disclosure quotas and dual control
     ///
     /// Settings that you do not give stay unchanged.
     // clap does not wrap the generated usage, which lists every setting.
-    #[command(override_usage = "holdfast disclosure policy <OPTIONS>")]
-    Policy(PolicyArgs),
-    /// Lift the quotas temporarily when many devices need their keys
-    ///
-    /// A mass recovery needs two administrators.
-    #[command(subcommand)]
-    MassRecovery(MassRecoveryCommand),
+    #[command(override_usage = "holdfast key controls set <OPTIONS>")]
+    Set(PolicyArgs),
 }
 
-/// Arguments of `holdfast disclosure policy`.
+/// Arguments of `holdfast key controls set`.
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = true)]
 pub struct PolicyArgs {
@@ -76,7 +71,7 @@ impl PolicyArgs {
     }
 }
 
-/// Subcommands of `holdfast disclosure mass-recovery`.
+/// Subcommands of `holdfast key mass-recovery`.
 #[derive(Debug, clap::Subcommand)]
 pub enum MassRecoveryCommand {
     /// Propose to lift the quotas
@@ -92,20 +87,20 @@ pub enum MassRecoveryCommand {
     },
     /// Confirm another administrator's proposal and lift the quotas now
     Confirm {
-        /// Number of the proposal, as shown by `holdfast disclosure status`
+        /// Number of the proposal, as shown by `holdfast key controls show`
         number: u64,
     },
     /// End the mass recovery early, or withdraw the proposal
     End,
 }
 
-pub async fn run(context: &Context, command: DisclosureCommand) -> CommandResult {
+pub(super) async fn run(context: &Context, command: ControlsCommand) -> CommandResult {
     let client = context.connection.client()?;
     match command {
-        DisclosureCommand::Status => {
+        ControlsCommand::Show => {
             context.printer.print(&StatusView::new(client.disclosure_status().await?)?)?;
         }
-        DisclosureCommand::Policy(args) => {
+        ControlsCommand::Set(args) => {
             let status = client.disclosure_status().await?;
             let old = wire::parse_policy(&status.policy.ok_or_else(no_policy)?)?;
             let named = args.dual_control.clone().unwrap_or_default();
@@ -114,12 +109,14 @@ pub async fn run(context: &Context, command: DisclosureCommand) -> CommandResult
             let unknown = known::unknown_groups(&client, &named).await;
             known::print(context, ChangedView { what: policy.to_string(), changed }, unknown)?;
         }
-        DisclosureCommand::MassRecovery(command) => mass_recovery(context, command).await?,
     }
     Ok(Exit::Ok)
 }
 
-async fn mass_recovery(context: &Context, command: MassRecoveryCommand) -> Result<(), CliError> {
+pub(super) async fn mass_recovery(
+    context: &Context,
+    command: MassRecoveryCommand,
+) -> Result<(), CliError> {
     let client = context.connection.client()?;
     match command {
         MassRecoveryCommand::Propose { duration, reason } => {
@@ -154,7 +151,7 @@ impl Show for ProposedView {
         TextOutput::new()
             .line(format!("mass recovery {number} is proposed; quotas still apply"))
             .line(format!(
-                "Another administrator confirms it within the hour: holdfast disclosure mass-recovery confirm {number}"
+                "Another administrator confirms it within the hour: holdfast key mass-recovery confirm {number}"
             ))
     }
 }
@@ -173,7 +170,7 @@ impl Show for LiftedView {
     }
 }
 
-/// Output of `holdfast disclosure status`.
+/// Output of `holdfast key controls show`.
 #[derive(Debug, Serialize)]
 struct StatusView {
     policy: PolicyView,

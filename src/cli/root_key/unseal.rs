@@ -1,4 +1,4 @@
-//! `holdfast operator unseal`: submits one key share at a time, to all servers or to one.
+//! `holdfast root-key unseal`: submits one key share at a time, to all servers or to one.
 
 use std::path::PathBuf;
 
@@ -14,7 +14,7 @@ use super::given::read_share;
 use super::nodes::{self, MemberSealStatus};
 use crate::Context;
 
-/// Arguments of `holdfast operator unseal`.
+/// Arguments of `holdfast root-key unseal`.
 #[derive(Debug, clap::Args)]
 pub struct UnsealArgs {
     /// Submit the share only to the server with this node id
@@ -28,7 +28,7 @@ pub struct UnsealArgs {
     share_file: Option<PathBuf>,
     /// Let the servers load the root key from their files or commands again
     ///
-    /// Use this instead of a share after `holdfast operator seal`. Requires an administrator.
+    /// Use this instead of a share after `holdfast root-key seal`. Requires an administrator.
     #[arg(long, conflicts_with = "node")]
     auto: bool,
 }

@@ -1,5 +1,5 @@
-//! `holdfast exemption`: temporary exemptions of users, devices and volumes from the encryption
-//! policy.
+//! `holdfast approval exemption`: temporary exemptions of users, devices and volumes from the
+//! encryption policy.
 
 use holdfast_client::Client;
 use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput, dash, time};
@@ -13,7 +13,7 @@ use crate::Context;
 use crate::named::{self, NamedDevice};
 use crate::values::guid;
 
-/// Subcommands of `holdfast exemption`.
+/// Subcommands of `holdfast approval exemption`.
 #[derive(Debug, clap::Subcommand)]
 pub enum ExemptionCommand {
     /// Request an exemption from the encryption policy for a user, a device or a volume
@@ -23,8 +23,8 @@ pub enum ExemptionCommand {
     /// With a user, --device names one of the user's devices for the approver. That is required if
     /// your grant is limited to groups, and the request then applies to this device only.
     ///
-    /// Example: `holdfast exemption request alice@corp.example --device laptop-0042 --reason
-    /// INC-4711`
+    /// Example: `holdfast approval exemption request alice@corp.example --device laptop-0042
+    /// --reason INC-4711`
     Request {
         #[command(flatten)]
         subject: SubjectArgs,
@@ -37,7 +37,8 @@ pub enum ExemptionCommand {
     /// A device is also exempt if all its users are. The agent does not start to encrypt a volume
     /// that is exempt, or whose device was exempted with --device. Escrowed keys stay.
     ///
-    /// Example: `holdfast exemption approve --device build-12 --volume /scratch --reason INC-4711`
+    /// Example: `holdfast approval exemption approve --device build-12 --volume /scratch --reason
+    /// INC-4711`
     Approve {
         #[command(flatten)]
         subject: SubjectArgs,
@@ -129,7 +130,7 @@ async fn volume_id(client: &Client, device: DeviceId, text: &str) -> Result<Volu
     }
 }
 
-pub async fn run(context: &Context, command: ExemptionCommand) -> CommandResult {
+pub(super) async fn run(context: &Context, command: ExemptionCommand) -> CommandResult {
     let client = context.connection.client()?;
     match command {
         ExemptionCommand::Request { subject, reason } => {

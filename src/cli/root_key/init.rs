@@ -1,4 +1,4 @@
-//! `holdfast operator init`: generates and splits the root key locally before it is sent to any
+//! `holdfast root-key init`: generates and splits the root key locally before it is sent to any
 //! server, so that a lost response cannot lose the shares.
 
 use holdfast_client::console::{CliError, CommandResult};
@@ -12,7 +12,7 @@ use crate::Context;
 use crate::cluster::{InitArgs as ClusterArgs, NodeArg, note_caller, retry_while_servers_start};
 use crate::pki::Pki;
 
-/// Arguments of `holdfast operator init`.
+/// Arguments of `holdfast root-key init`.
 #[derive(Debug, clap::Args)]
 pub struct SplitInitArgs {
     #[command(flatten)]
@@ -52,7 +52,7 @@ pub(super) async fn run(context: &Context, args: SplitInitArgs) -> CommandResult
                 shares: SharesView::new(handed),
             })?;
             context.printer.progress(
-                "note: only the server that was called is unsealed; give the others their shares with `holdfast operator \
+                "note: only the server that was called is unsealed; give the others their shares with `holdfast root-key \
                  unseal`. The shares are not kept anywhere and are never shown again",
             );
             note_caller(context, &args.admin);

@@ -1,4 +1,4 @@
-//! `holdfast operator renew-signer`: renews the certificate of the escrow signer.
+//! `holdfast escrow-key renew-signer`: renews the certificate of the escrow signer.
 
 use std::path::PathBuf;
 
@@ -12,12 +12,13 @@ use holdfast_core::crypto::{CertificateError, escrow_signer_uri, not_after};
 use crate::Context;
 use crate::pki::{Pki, PkiError};
 
-/// Arguments of `holdfast operator renew-signer`.
+/// Arguments of `holdfast escrow-key renew-signer`.
 #[derive(Debug, clap::Args)]
 pub struct RenewSignerArgs {
     /// PKI directory with the node CA that issues the certificate
     ///
-    /// The directory is created by `holdfast pki init`. The servers must already trust this CA.
+    /// The directory is created by `holdfast cert init-pki`. The servers must already trust this
+    /// CA.
     #[arg(long, value_name = "DIR")]
     pki: PathBuf,
 }

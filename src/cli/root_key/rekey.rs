@@ -1,4 +1,4 @@
-//! `holdfast operator rekey`: replaces the root key. The new key is generated and split locally, as
+//! `holdfast root-key rekey`: replaces the root key. The new key is generated and split locally, as
 //! for a new cluster.
 
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use super::given::CurrentKeyArgs;
 use super::shares::{ShareArgs, SharesView, may_have_been_applied};
 use crate::Context;
 
-/// Arguments of `holdfast operator rekey`.
+/// Arguments of `holdfast root-key rekey`.
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("where").required(true).args(["key_shares", "key_file"]))]
 pub struct RekeyArgs {
@@ -30,7 +30,7 @@ pub struct RekeyArgs {
     current: CurrentKeyArgs,
     /// Use the new root key in this file instead of creating shares
     ///
-    /// Create the file with `holdfast pki root-key`, and install it on every server.
+    /// Create the file with `holdfast root-key generate`, and install it on every server.
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
 }
@@ -102,7 +102,7 @@ async fn split(
             let shares = Some(SharesView::new(handed));
             context.printer.print(&RekeyView { changed: true, shares })?;
             context.printer.progress(
-                "note: the servers keep running; give each its new shares with `holdfast operator unseal` before it restarts, then rotate. Have the \
+                "note: the servers keep running; give each its new shares with `holdfast root-key unseal` before it restarts, then rotate. Have the \
                  old shares, or the old root key's file, destroyed: with a server's disk they still open what was stored until then",
             );
             Ok(Exit::Ok)

@@ -1,5 +1,5 @@
-//! `holdfast operator rotate` and `reseal`: create a new escrow key, and re-encrypt stored keys to
-//! it.
+//! `holdfast escrow-key rotate` and `reseal`: create a new escrow key, and re-encrypt stored keys
+//! to it.
 
 use holdfast_client::console::{CliError, CommandResult};
 use holdfast_client::console::{Exit, Show, TextOutput};
@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use crate::Context;
 
-/// Number of re-encryption batches between progress messages of `holdfast operator reseal`.
+/// Number of re-encryption batches between progress messages of `holdfast escrow-key reseal`.
 const BATCHES_PER_PROGRESS_LINE: u32 = 16;
 
 #[derive(Debug, clap::Args)]
@@ -46,7 +46,7 @@ pub(super) async fn rotate(context: &Context, args: &RotateArgs) -> CommandResul
     })?;
     if rotated.changed {
         context.printer.progress(
-            "note: stored keys are still encrypted to older epochs; `holdfast operator reseal` re-encrypts them to this epoch",
+            "note: stored keys are still encrypted to older epochs; `holdfast escrow-key reseal` re-encrypts them to this epoch",
         );
     }
     if rotated.suite != before.suite && rotated.suite() == v1::CipherSuite::XWing {
@@ -58,7 +58,7 @@ pub(super) async fn rotate(context: &Context, args: &RotateArgs) -> CommandResul
 }
 
 /// Returns the name of the cipher suite in a response.
-pub(super) fn suite_name(suite: i32) -> &'static str {
+pub(crate) fn suite_name(suite: i32) -> &'static str {
     wire::known_cipher_suite(suite).map_or("unknown", CipherSuite::as_str)
 }
 

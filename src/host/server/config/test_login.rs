@@ -1,4 +1,4 @@
-//! `holdfast config test-login`: performs the portal's login without a server, and explains it.
+//! `holdfast server test-login`: performs the portal's login without a server, and explains it.
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
@@ -18,7 +18,7 @@ use secrecy::{ExposeSecret as _, SecretString};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-/// Arguments of `holdfast config test-login`.
+/// Arguments of `holdfast server test-login`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct TestLoginArgs {
     /// Active Directory account to log in as; its password is prompted for, or read from stdin
@@ -29,7 +29,7 @@ pub(crate) struct TestLoginArgs {
     settings: PathBuf,
 }
 
-/// Output of `holdfast config test-login`.
+/// Output of `holdfast server test-login`.
 #[derive(Debug, Default, Serialize)]
 struct LoginView {
     /// The claims of the provider, or what was read from the directory.

@@ -1,5 +1,5 @@
-//! `holdfast backup-writer`: hooks for third-party tools that copy a server's files or disk without
-//! knowing about Holdfast. See docs/operate/disk-copies.md.
+//! The subcommands of `holdfast backup` for third-party tools that copy a server's files or disk
+//! without knowing about Holdfast. See docs/operate/disk-copies.md.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
@@ -19,9 +19,9 @@ use holdfast_server::config::{Config, ConfigSources};
 use holdfast_state::StateVersion;
 use serde::Serialize;
 
-/// Subcommands of `holdfast backup-writer`.
+/// The subcommands of `holdfast backup` that work on the host of a server.
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum WriterCommand {
+pub(crate) enum FreezeCommand {
     /// Freeze this host's server so that its files can be copied consistently
     ///
     /// The other servers stay available.
@@ -37,43 +37,43 @@ pub(crate) enum WriterCommand {
     /// Succeeds if the server is not frozen.
     Thaw(Box<ConfigSources>),
     /// Show whether the server is frozen
-    Status(Box<ConfigSources>),
+    FreezeStatus(Box<ConfigSources>),
     /// List this server's paths to back up and to exclude, in restore order
-    Identify(Box<ConfigSources>),
+    Paths(Box<ConfigSources>),
 }
 
-pub(crate) async fn run(context: &Context, command: WriterCommand) -> CommandResult {
+pub(crate) async fn run(context: &Context, command: FreezeCommand) -> CommandResult {
     let load = |sources: Box<ConfigSources>| {
         sources.load().map_err(|error| CliError::usage(error.to_string()))
     };
     match command {
-        WriterCommand::Freeze { at_most, sources } => {
+        FreezeCommand::Freeze { at_most, sources } => {
             if at_most > MAX_FREEZE_DURATION {
                 return Err(CliError::usage("--for: must be at most 10m"));
             }
             let config = load(sources)?;
             if !is_running(&config)? {
                 let what = "the server is not running: its files don't change";
-                context.printer.print(&WriterView { frozen: false, since_ms: 0, what })?;
+                context.printer.print(&FreezeView { frozen: false, since_ms: 0, what })?;
                 return Ok(Exit::Ok);
             }
             request_freeze(&config, Some(at_most)).await?;
             show(context, &config)
         }
-        WriterCommand::Thaw(sources) => {
+        FreezeCommand::Thaw(sources) => {
             let config = load(sources)?;
             let was = is_running(&config)? && request_freeze(&config, None).await?;
             // The examples in `deploy/backup` match on the first of these two messages.
             let what =
                 if was { "the server has resumed writes" } else { "the server was not frozen" };
-            context.printer.print(&WriterView { frozen: false, since_ms: 0, what })?;
+            context.printer.print(&FreezeView { frozen: false, since_ms: 0, what })?;
             Ok(Exit::Ok)
         }
-        WriterCommand::Status(sources) => show(context, &load(sources)?),
-        WriterCommand::Identify(sources) => {
+        FreezeCommand::FreezeStatus(sources) => show(context, &load(sources)?),
+        FreezeCommand::Paths(sources) => {
             let file = sources.config.clone();
             let config = load(sources)?;
-            context.printer.print(&IdentifyView::of(&config, file.as_deref()))?;
+            context.printer.print(&PathsView::of(&config, file.as_deref()))?;
             Ok(Exit::Ok)
         }
     }
@@ -109,19 +109,19 @@ fn show(context: &Context, config: &Config) -> CommandResult {
         None => "the server is not frozen",
     };
     let since_ms = since.map_or(0, |since| since.as_millis());
-    context.printer.print(&WriterView { frozen: since.is_some(), since_ms, what })?;
+    context.printer.print(&FreezeView { frozen: since.is_some(), since_ms, what })?;
     Ok(Exit::Ok)
 }
 
 #[derive(Serialize)]
-struct WriterView {
+struct FreezeView {
     frozen: bool,
     since_ms: u64,
     #[serde(skip)]
     what: &'static str,
 }
 
-impl Show for WriterView {
+impl Show for FreezeView {
     fn text_output(&self) -> TextOutput {
         let since =
             if self.frozen { format!(", since {}", time(self.since_ms)) } else { String::new() };
@@ -130,12 +130,12 @@ impl Show for WriterView {
 }
 
 #[derive(Serialize)]
-struct IdentifyView {
+struct PathsView {
     components: Vec<Component>,
 }
 
 /// A set of a server's paths that are backed up and restored together, as listed in restore order
-/// by `holdfast backup-writer identify`.
+/// by `holdfast backup paths`.
 #[derive(Serialize)]
 struct Component {
     name: &'static str,
@@ -144,7 +144,7 @@ struct Component {
     leave_out: Vec<String>,
 }
 
-impl IdentifyView {
+impl PathsView {
     fn of(config: &Config, file: Option<&Path>) -> Self {
         let text = |path: &Path| path.display().to_string();
         let tls = &config.tls;
@@ -180,7 +180,7 @@ impl IdentifyView {
     }
 }
 
-impl Show for IdentifyView {
+impl Show for PathsView {
     fn text_output(&self) -> TextOutput {
         self.components.iter().fold(TextOutput::new(), |output, component| {
             let output = output.line(format!("{}: {}", component.name, component.what));

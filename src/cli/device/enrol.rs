@@ -1,5 +1,5 @@
-//! `holdfast enrol`: obtains a device's certificate, and manages the enrolment tokens that
-//! administrators issue for that.
+//! `holdfast device enrol` and `holdfast cert renew-device`: obtain a device's certificate without
+//! the agent.
 
 use std::path::{Path, PathBuf};
 
@@ -12,41 +12,15 @@ use holdfast_core::domain::{DeviceId, Fingerprint};
 use holdfast_core::tls::Identity;
 use serde::Serialize;
 
+use crate::Context;
 use crate::out_file::{OutFile, refuse_existing};
 use crate::pki::{create_private_dir, read_private, write_private};
-use crate::token::TokenCommand;
 use crate::values::guid;
-use crate::{Context, token};
 
-/// Arguments of `holdfast enrol`.
+/// Arguments of `holdfast device enrol`.
 #[derive(Debug, clap::Args)]
-#[command(args_conflicts_with_subcommands = true)]
 pub struct EnrolArgs {
-    #[command(subcommand)]
-    command: Option<EnrolCommand>,
-    #[command(flatten)]
-    device: Option<DeviceArgs>,
-}
-
-#[derive(Debug, clap::Subcommand)]
-enum EnrolCommand {
-    /// Issue, list and revoke enrolment tokens
-    #[command(subcommand)]
-    Token(TokenCommand),
-    /// Renew the device certificate given by --cert and --key
-    ///
-    /// A certificate can be renewed in the last third of its validity period.
-    Renew {
-        /// Output directory for the new certificate and its new private key
-        #[arg(long, value_name = "DIR")]
-        out: PathBuf,
-    },
-}
-
-/// The arguments for enrolling a device.
-#[derive(Debug, clap::Args)]
-struct DeviceArgs {
-    /// Set-up file with the enrolment token, from `holdfast enrol token create`
+    /// Set-up file with the enrolment token, from `holdfast token create`
     #[arg(long, value_name = "FILE")]
     token_file: PathBuf,
     /// Id of this device
@@ -59,16 +33,7 @@ struct DeviceArgs {
     out: PathBuf,
 }
 
-pub async fn run(context: &Context, args: EnrolArgs) -> CommandResult {
-    match (args.command, args.device) {
-        (Some(EnrolCommand::Token(command)), _) => token::run(context, command).await,
-        (Some(EnrolCommand::Renew { out }), _) => renew(context, &out).await,
-        (None, Some(args)) => enrol(context, &args).await,
-        (None, None) => Err(CliError::usage("give --token-file, --device and --out")),
-    }
-}
-
-async fn enrol(context: &Context, args: &DeviceArgs) -> CommandResult {
+pub(super) async fn run(context: &Context, args: &EnrolArgs) -> CommandResult {
     let token = SetupFile::read_private(&args.token_file)?.token;
     let client = Client::open(context.connection.anonymous_options()?)?;
     let target = CertificateTarget::prepare(&args.out, args.device)?;
@@ -77,7 +42,7 @@ async fn enrol(context: &Context, args: &DeviceArgs) -> CommandResult {
     finish(context, target, args.device, got)
 }
 
-async fn renew(context: &Context, out: &Path) -> CommandResult {
+pub(crate) async fn renew(context: &Context, out: &Path) -> CommandResult {
     let options = context.connection.options()?;
     let files = options.identity.clone();
     let files = files.ok_or_else(|| CliError::usage("give --cert and --key"))?;
