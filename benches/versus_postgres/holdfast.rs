@@ -88,7 +88,7 @@ fn report(n: u32) -> Result<ReportCompliance> {
             recovery_keys: Default::default(),
             recovery_keys_complete: false,
             failure: None,
-            proven: None,
+            verified_key: None,
         })
     };
     let user = |number: u32| User::new("CORP", format!("user{number}"));

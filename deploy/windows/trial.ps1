@@ -165,7 +165,7 @@ function Test-Service {
     Test-Line 'the agent knows this machine by the UUID of its firmware' {
         Get-Content $config | Where-Object { $_ -notmatch '^(device_id|token_file)' } | Set-Content $separate[1] -Encoding Ascii
         $look = Join-Path $work 'look'
-        Invoke-Agent prove @separate --state-dir $look
+        Invoke-Agent verify-keys @separate --state-dir $look
         $device = (Invoke-Agent status @separate --state-dir $look).device_id
         $firmware = (Get-CimInstance Win32_ComputerSystemProduct).UUID
         Assert-That ($device -eq $firmware) "the agent reports $device, and Windows $firmware"
@@ -174,7 +174,7 @@ function Test-Service {
         $foreign = (New-Item -ItemType Directory (Join-Path $work 'foreign')).FullName
         icacls.exe $foreign /setowner '*S-1-5-32-545'
         Assert-That ($LASTEXITCODE -eq 0) "icacls exited with code $LASTEXITCODE"
-        $said = try { Invoke-Agent prove @separate --state-dir $foreign; 'nothing' } catch { $_.Exception.Message }
+        $said = try { Invoke-Agent verify-keys @separate --state-dir $foreign; 'nothing' } catch { $_.Exception.Message }
         Assert-That ("$said" -match 'belongs to S-1-5-32-545') "the agent reports: $said"
     }
     Test-Line 'it refuses a directory that was open to users and contains a file of theirs' {
@@ -182,7 +182,7 @@ function Test-Service {
         icacls.exe $planted /setowner '*S-1-5-32-545'
         Assert-That ($LASTEXITCODE -eq 0) "icacls exited with code $LASTEXITCODE"
         foreach ($attempt in 1, 2) {
-            $said = try { Invoke-Agent prove @separate --state-dir (Split-Path $planted); 'nothing' } catch { $_.Exception.Message }
+            $said = try { Invoke-Agent verify-keys @separate --state-dir (Split-Path $planted); 'nothing' } catch { $_.Exception.Message }
             Assert-That ("$said" -match 'agent.toml belongs to S-1-5-32-545') "in attempt $attempt, the agent reports: $said"
         }
     }
@@ -231,7 +231,7 @@ function Test-Volume {
     }
     Test-Line 'a locked volume stays protected, by the same key' {
         Lock-BitLocker -MountPoint $drive -ForceDismount
-        $said = (Invoke-Agent prove).volumes | Where-Object { $_.path -eq $drive }
+        $said = (Invoke-Agent verify-keys).volumes | Where-Object { $_.path -eq $drive }
         Assert-That ($said.finished -and "{$($said.key_id)}" -eq $trial.Key.KeyProtectorId) "the agent reports: $($said.says)"
     }
     Test-Line -Needed 'the key from the help desk unlocks it' {
@@ -260,7 +260,7 @@ function Test-End {
         Assert-That $killed 'it does not run'
         Stop-Process -Id $killed -Force
         Wait-Until 'it runs again' { (Get-AgentService).ProcessId -notin 0, $killed -and (Invoke-Agent status).running }
-        Invoke-Agent prove
+        Invoke-Agent verify-keys
         Wait-Protected $trial.Encrypted
     }
     Test-Line 'the service stops on request; its log records the stop and contains no key' {

@@ -139,7 +139,7 @@ pub struct ReportConfig {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct KeysConfig {
     /// Interval between checks that the escrowed keys still unlock their volumes, in seconds.
-    pub prove_every_s: u64,
+    pub verify_interval_s: u64,
     /// Age in days at which a recovery key is rotated; `None` disables rotation by age.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rotate_after_days: Option<u64>,
@@ -329,7 +329,12 @@ fn keys(layer: KeysLayer) -> Result<KeysConfig, ConfigError> {
     let days = layer.rotate_after_days;
     let days = days.map(|days| between("keys.rotate_after_days", Some(days), 0, 1..=3650));
     Ok(KeysConfig {
-        prove_every_s: between("keys.prove_every_s", layer.prove_every_s, DAY_S, 60..=30 * DAY_S)?,
+        verify_interval_s: between(
+            "keys.verify_interval_s",
+            layer.verify_interval_s,
+            DAY_S,
+            60..=30 * DAY_S,
+        )?,
         rotate_after_days: days.transpose()?,
         seal_with,
         tpm2_device: layer.tpm2_device.unwrap_or_else(|| "auto".to_owned()),

@@ -51,9 +51,10 @@ pub(super) fn remove_duplicates<'a>(
         // loop device of its own.
         let in_use = volume.state == VolumeState::Protected || !volume.mount_points.is_empty();
         let record = record_of(id);
-        let proof = record.and_then(|record| record.proof.as_ref());
-        let has_key = proof
-            .is_some_and(|proof| volume.key_status(proof.protector) == Some(KeyStatus::Present));
+        let verification = record.and_then(|record| record.verification.as_ref());
+        let has_key = verification.is_some_and(|verification| {
+            volume.key_status(verification.protector) == Some(KeyStatus::Present)
+        });
         let rank = (in_use, has_key, record.is_some_and(|record| record.path == volume.path));
         let (best, path) = chosen.entry(id).or_insert_with(|| (rank, volume.path.clone()));
         if rank > *best {
@@ -115,10 +116,11 @@ mod tests {
     fn deduplicate(volumes: [Volume; 2]) -> (PathBuf, Duplicate) {
         let mut found = Vec::from(volumes);
         let file_of = |path: &Path| path.ends_with("loop0").then(|| "/srv/disk.img".into());
-        let (fingerprint, proven_at_ms) = (String::new(), 0);
-        let proof = VerificationRecord { protector: KEY, version: 1, fingerprint, proven_at_ms };
+        let (fingerprint, verified_at_ms) = (String::new(), 0);
+        let verification =
+            VerificationRecord { protector: KEY, version: 1, fingerprint, verified_at_ms };
         let mut record = VolumeRecord::new(ID, Path::new("/dev/vdb"));
-        record.proof = Some(proof);
+        record.verification = Some(verification);
         let mut deduplicate = remove_duplicates(&mut found, |_| Some(&record), file_of);
         assert_eq!((found.len(), deduplicate.len()), (1, 1));
         (found.remove(0).path, deduplicate.remove(0))

@@ -115,7 +115,7 @@ fn reconciler_options(config: &Config) -> ReconcilerOptions {
     let days = |days| day.saturating_mul(u32::try_from(days).unwrap_or(u32::MAX));
     ReconcilerOptions {
         key_kind: platform::KEY_KIND,
-        verify_interval: Duration::from_secs(config.keys.prove_every_s),
+        verify_interval: Duration::from_secs(config.keys.verify_interval_s),
         rotate_after: config.keys.rotate_after_days.map(days),
     }
 }

@@ -72,7 +72,7 @@ enum Command {
     /// Rotate the recovery key of one volume or of all volumes
     Rotate(commands::VolumeArgs),
     /// Verify now that the escrowed keys unlock their volumes
-    Prove,
+    VerifyKeys,
     /// Send a compliance report to the servers now
     Report,
     /// Request an exemption from the encryption policy for a user of this machine. It applies
@@ -178,7 +178,7 @@ async fn dispatch(context: Context, command: Command) -> CommandResult {
         Command::Prompt(_) | Command::SetPassphrase => {
             Err(CliError::failed("this is a bug in the agent: the command needs no configuration"))
         }
-        Command::Prove => commands::prove(&context).await,
+        Command::VerifyKeys => commands::verify_keys(&context).await,
         Command::Report => commands::report(&context).await,
         Command::RequestExemption(args) => commands::request_exemption(&context, args).await,
         Command::Spool => commands::spool(&context).await,

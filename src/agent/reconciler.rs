@@ -316,7 +316,11 @@ where
                 // Use the local clock, by which the key's age is measured: the servers' clocks may
                 // differ by years.
                 record.escrowed(fields.version, fields.protector, now);
-                if record.proof.as_ref().is_some_and(|proof| proof.protector == fields.protector) {
+                if record
+                    .verification
+                    .as_ref()
+                    .is_some_and(|verification| verification.protector == fields.protector)
+                {
                     // The key was already on the volume as its only key, and has been escrowed
                     // again. The earlier rotation request referred to a version that is now
                     // obsolete.

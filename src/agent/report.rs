@@ -113,7 +113,7 @@ fn compliance_of(
         failure: report.and_then(|report| report.waiting.failure()).map(|failure| {
             v1::VolumeFailure { code: failure.code, text: failure.text.to_string() }
         }),
-        proven_key: report.filter(|report| report.protected).and_then(verified_key),
+        verified_key: report.filter(|report| report.protected).and_then(verified_key),
     })
 }
 
@@ -181,11 +181,11 @@ fn recovery_key(protector: &Protector) -> Option<String> {
     }
 }
 
-fn verified_key(report: &VolumeReport) -> Option<v1::ProvenKey> {
-    Some(v1::ProvenKey {
+fn verified_key(report: &VolumeReport) -> Option<v1::VerifiedKey> {
+    Some(v1::VerifiedKey {
         protector_id: report.key_id?.to_string(),
         version: report.version,
-        proven_at_ms: report.proven_at_ms?,
+        verified_at_ms: report.verified_at_ms?,
     })
 }
 
@@ -262,7 +262,7 @@ mod tests {
             key_lost: false,
             key_id: protected.then(|| ProtectorId::from_bytes([0x18; 16])),
             version: 1,
-            proven_at_ms: None,
+            verified_at_ms: None,
             opened_by: Vec::new(),
             needs_person: None,
             news: None,

@@ -85,7 +85,7 @@ pub struct VolumeStatus {
     /// The version of the volume's verified recovery key; 0 if there is none.
     pub version: u32,
     /// The time of the key's last verification, in milliseconds since the Unix epoch.
-    pub proven_at_ms: Option<u64>,
+    pub verified_at_ms: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -312,7 +312,7 @@ impl VolumeStatus {
             opened_by: report.opened_by.clone(),
             key_id: report.key_id,
             version: report.version,
-            proven_at_ms: report.proven_at_ms,
+            verified_at_ms: report.verified_at_ms,
         }
     }
 
@@ -345,7 +345,7 @@ impl VolumeStatus {
             opened_by: Vec::new(),
             key_id: None,
             version: 0,
-            proven_at_ms: None,
+            verified_at_ms: None,
         }
     }
 }
@@ -393,7 +393,7 @@ mod tests {
             key_lost: false,
             key_id: None,
             version: 1,
-            proven_at_ms: Some(1),
+            verified_at_ms: Some(1),
             opened_by: opened_by.iter().map(|&by| by.to_owned()).collect(),
             needs_person: None,
             news: None,

@@ -27,7 +27,8 @@ pub struct VerificationRecord {
     /// The fingerprint of the key's slot at verification, in hexadecimal.
     pub fingerprint: String,
     /// The time at which the fingerprint was last confirmed, in milliseconds since the Unix epoch.
-    pub proven_at_ms: u64,
+    #[serde(rename = "proven_at_ms")]
+    pub verified_at_ms: u64,
 }
 
 /// The persistent state of one volume.
@@ -47,7 +48,8 @@ pub struct VolumeRecord {
     /// `None` if none has.
     pub escrowed_at_ms: Option<u64>,
     /// The last verification that a recovery key unlocks the volume; `None` if no key is verified.
-    pub proof: Option<VerificationRecord>,
+    #[serde(rename = "proof")]
+    pub verification: Option<VerificationRecord>,
     /// The pending rotation request, with its time and the version to replace.
     pub rotation_due: Option<RotationDue>,
     /// The last unusual event concerning the volume's key.
@@ -116,7 +118,7 @@ impl VolumeRecord {
             known: 0,
             receipt: None,
             escrowed_at_ms: None,
-            proof: None,
+            verification: None,
             rotation_due: None,
             news: None,
             encrypted: false,
@@ -145,8 +147,11 @@ impl VolumeRecord {
     pub fn set_server_version(&mut self, version: KeyVersion) {
         if self.known != version.get() {
             self.known = version.get();
-            let newest = self.proof.as_ref().filter(|proof| proof.version == self.known);
-            self.lose_receipt(newest.map(|proof| proof.protector));
+            let newest = self
+                .verification
+                .as_ref()
+                .filter(|verification| verification.version == self.known);
+            self.lose_receipt(newest.map(|verification| verification.protector));
             // The rotation request referred to an obsolete version, and a new key is generated in
             // any case.
             self.rotation_due = None;
@@ -157,7 +162,12 @@ impl VolumeRecord {
     /// is the servers' key, if known.
     pub fn lose_receipt(&mut self, newest: Option<ProtectorId>) {
         let receipt = self.receipt.take();
-        let opens = self.proof.as_ref().map(|proof| proof.protector).or(receipt).or(self.lost);
+        let opens = self
+            .verification
+            .as_ref()
+            .map(|verification| verification.protector)
+            .or(receipt)
+            .or(self.lost);
         self.lost = opens.filter(|key| Some(*key) != newest);
     }
 

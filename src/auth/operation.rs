@@ -104,7 +104,7 @@ operations! {
     AddDeviceToGroup: Has(ChangeGroups);
     RemoveDeviceFromGroup: Has(ChangeGroups);
     OrderRotation: Has(OrderRotations);
-    ListNamesakes: Has(ChangeGroups);
+    ListHostNameMatches: Has(ChangeGroups);
     ConfirmRestore: Has(ChangeCluster);
     ListGrants: Has(ReadGrants);
     GrantRole: Has(ChangeGrants);

@@ -146,7 +146,7 @@ async fn merge_imported(context: &Context, client: &Client, yes: bool) -> Comman
             (false, false) => (MatchResult::Listed, "unambiguous".to_owned()),
             (false, true) => merge_match(client, &found).await?,
         };
-        let v1::Namesake { imported_name, imported_id, host_name, device_id, .. } = found;
+        let v1::HostNameMatch { imported_name, imported_id, host_name, device_id, .. } = found;
         devices.push(MatchView {
             imported_name,
             imported_id,
@@ -187,7 +187,7 @@ async fn merge_imported(context: &Context, client: &Client, yes: bool) -> Comman
 /// Merges one match. A refusal concerns only this pair, so it must not stop the migration.
 async fn merge_match(
     client: &Client,
-    found: &v1::Namesake,
+    found: &v1::HostNameMatch,
 ) -> Result<(MatchResult, String), ClientError> {
     let (old, new) = (response_id(&found.imported_id)?, response_id(&found.device_id)?);
     match client.merge_device(old, new).await {

@@ -53,11 +53,11 @@ impl Client {
 
     /// Returns the imported devices that are known only by host name, each paired with a reporting
     /// device of the same name.
-    pub async fn host_name_matches(&self) -> Result<Vec<v1::Namesake>, ClientError> {
+    pub async fn host_name_matches(&self) -> Result<Vec<v1::HostNameMatch>, ClientError> {
         pages::all(|page_token| async move {
-            let message = v1::ListNamesakesRequest { page_size: 0, page_token };
+            let message = v1::ListHostNameMatchesRequest { page_size: 0, page_token };
             let page = self.read(message).await?;
-            Ok((page.namesakes, page.next_page_token))
+            Ok((page.matches, page.next_page_token))
         })
         .await
     }

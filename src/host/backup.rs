@@ -165,7 +165,7 @@ async fn verify(context: &Context, args: &VerifyArgs) -> CommandResult {
     let trial = file.trial_restore(&root)?;
     let (manifest, view) = (file.header.manifest(), trial.restoring.state_store());
     let unread = |error| CliError::failed(format!("{}: {error}", args.file));
-    let heads = StateMeta::load(view).map_err(unread)?;
+    let meta = StateMeta::load(view).map_err(unread)?;
     let keyring = query::keyring(view).map_err(unread)?;
     let newest = keyring.and_then(|keyring| keyring.epochs.last().map(|last| last.epoch.get()));
     let missing =
@@ -178,12 +178,12 @@ async fn verify(context: &Context, args: &VerifyArgs) -> CommandResult {
         created_at_ms: manifest.created_at_ms,
         signed_by: Some(manifest.node_id).filter(|node| *node != 0),
         root_key_id: manifest.root_key_id.clone(),
-        log_index: heads.position.map_or(0, |at| at.index),
-        newest_command_ms: heads.time.as_millis(),
-        records: heads.records,
-        audit_records: heads.audit.sequence - heads.audit_start().sequence,
-        archived_sequence: heads.audit_start().sequence,
-        audit_hash: hex::encode(heads.audit.hash),
+        log_index: meta.position.map_or(0, |at| at.index),
+        newest_command_ms: meta.time.as_millis(),
+        records: meta.records,
+        audit_records: meta.audit.sequence - meta.audit_start().sequence,
+        archived_sequence: meta.audit_start().sequence,
+        audit_hash: hex::encode(meta.audit.hash),
         newest_epoch: newest.unwrap_or_default(),
         keys_opened: trial.keys_opened,
         missing,

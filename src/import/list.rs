@@ -44,8 +44,8 @@ pub(super) fn read(
             cells.push(Zeroizing::new(value.trim().to_owned()));
         } else if line.trim().is_empty() {
             if !names.is_empty() {
-                let heads: Vec<&str> = names.iter().map(String::as_str).collect();
-                table.set_header(&heads).map_err(|what| input.malformed(first, what))?;
+                let titles: Vec<&str> = names.iter().map(String::as_str).collect();
+                table.set_header(&titles).map_err(|what| input.malformed(first, what))?;
                 let cells = std::mem::take(&mut cells).into_iter().map(Some).collect();
                 table.add_row(&Row { location: input.location(first), cells }, results);
                 names.clear();

@@ -64,7 +64,7 @@ export_tables! {
     Volumes: "volumes" {
         device_id: text, volume_id: text, present: number, drive: text, kind: text, encryption: text, protection_on: number,
         cipher: text, protectors: text, reported_at: text, key_id: text, key_version: number,
-        rotation_due: number, proven_at: text, key_status: text, failure_code: text, failure: text,
+        rotation_due: number, verified_at: text, key_status: text, failure_code: text, failure: text,
     }
     /// Recovery passwords that devices report, whether or not their keys are escrowed.
     ReportedKeys: "reported_keys" { device_id: text, volume_id: text, key_id: text }
@@ -265,7 +265,7 @@ fn volume(device: Cell, volume: &Volume) -> Vec<Cell> {
     ]);
     let methods = report.into_iter().flat_map(|report| &report.unlocks);
     let methods: Vec<_> = methods.map(|method| method.as_str()).collect();
-    let proven = report.and_then(|report| report.proven);
+    let verified = report.and_then(|report| report.verified_key);
     let failure = report.and_then(|report| report.failure.as_ref());
     cells.extend([
         methods.join(", ").into(),
@@ -273,7 +273,7 @@ fn volume(device: Cell, volume: &Volume) -> Vec<Cell> {
         maybe(volume.key.map(|key| key.protector)),
         volume.key.map_or_else(|| "".into(), |key| u64::from(key.version.get()).into()),
         u64::from(volume.rotation_due).into(),
-        proven.map(|proven| proven.at).unwrap_or_default().into(),
+        verified.map(|verified| verified.at).unwrap_or_default().into(),
         volume.key_status().map_or("", |status| status.as_str()).into(),
         maybe(failure.map(|failure| failure.code_text())),
         maybe(failure.map(|failure| &failure.text)),

@@ -201,12 +201,13 @@ fn key_health(
     let Some(at) = volume.key else { return Ok(None) };
     let Some(key) = query::key(store, at.protector, at.version)? else { return Ok(None) };
     let report = volume.compliance.as_ref().map(|(report, _)| report);
-    let proven = report.and_then(|report| report.proven);
-    let proven = proven.filter(|it| it.protector == at.protector);
+    let verified = report.and_then(|report| report.verified_key);
+    let verified = verified.filter(|it| it.protector == at.protector);
     // The time of a key verification comes from the device's clock.
     let reported = volume.compliance.as_ref().map_or(0, |(_, at)| at.as_millis());
-    let is_ahead = proven.is_some_and(|it| it.at.as_millis().saturating_sub(reported) > DAY_MS);
-    let since = proven.map(|proven| proven.at).unwrap_or_default().max(key.summary.escrowed_at);
+    let is_ahead = verified.is_some_and(|it| it.at.as_millis().saturating_sub(reported) > DAY_MS);
+    let since =
+        verified.map(|verified| verified.at).unwrap_or_default().max(key.summary.escrowed_at);
     let days = now.as_millis().saturating_sub(since.as_millis()) / DAY_MS;
     let (epoch, newest) = (key.sealed.epoch, fleet.keys().epoch);
     let mut problems = Vec::new();
@@ -238,7 +239,7 @@ fn key_health(
             letter.into(),
             at.protector.to_string().into(),
             u64::from(epoch.get()).into(),
-            proven.map(|proven| proven.at).unwrap_or_default().into(),
+            verified.map(|verified| verified.at).unwrap_or_default().into(),
             problems.join("; ").into(),
             status.as_str().into(),
         ]

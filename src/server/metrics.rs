@@ -403,9 +403,9 @@ impl Sources {
         )?;
         let view = self.context.consensus().state_store();
         // A state store failure stops the node elsewhere, and is logged there.
-        let Ok(heads) = StateMeta::load(view) else { return Ok(()) };
-        let now = self.context.now().max(heads.time);
-        let until = heads.mass_recovery_until;
+        let Ok(meta) = StateMeta::load(view) else { return Ok(()) };
+        let now = self.context.now().max(meta.time);
+        let until = meta.mass_recovery_until;
         out.gauge(
             "mass_recovery",
             "Whether mass recovery is active, which lifts the cluster's disclosure quotas",
@@ -445,23 +445,23 @@ impl Sources {
             counters.renewals(),
         )?;
         // A state store failure stops the node elsewhere, and is logged there.
-        let Ok(heads) = StateMeta::load(self.context.consensus().state_store()) else {
+        let Ok(meta) = StateMeta::load(self.context.consensus().state_store()) else {
             return Ok(());
         };
         out.gauge(
             "enrolled_devices",
             "Devices with a certificate issued by the cluster's own CA",
-            heads.enrolled,
+            meta.enrolled,
         )?;
         out.gauge(
             "id_conflicts",
             "Times that several machines were found to use one device id, in the whole cluster",
-            heads.id_conflicts,
+            meta.id_conflicts,
         )?;
         out.gauge(
             "enrolled_again",
             "Re-enrolments of previously enrolled devices in the whole cluster",
-            heads.enrolled_again,
+            meta.enrolled_again,
         )
     }
 

@@ -141,20 +141,16 @@ impl SignedCheckpoint {
     /// Creates a checkpoint by signing the head of the audit log. Returns `None` if the log is
     /// empty.
     fn sign(
-        heads: &StateMeta,
+        meta: &StateMeta,
         now: Timestamp,
         signer: &NodeSigner,
     ) -> Result<Option<Self>, ServiceError> {
-        let Some(position) = heads.position.filter(|_| heads.audit.sequence > 0) else {
+        let Some(position) = meta.position.filter(|_| meta.audit.sequence > 0) else {
             return Ok(None);
         };
-        let time = signing_time(heads, now);
-        let facts = CheckpointFields {
-            head: heads.audit,
-            term: position.term,
-            index: position.index,
-            time,
-        };
+        let time = signing_time(meta, now);
+        let facts =
+            CheckpointFields { head: meta.audit, term: position.term, index: position.index, time };
         let signature = signer.sign_checkpoint(&facts);
         Ok(Some(Self {
             cluster: signer.cluster(),
@@ -168,12 +164,12 @@ impl SignedCheckpoint {
 }
 
 /// Returns the time with which a statement about the state is signed.
-pub(super) fn signing_time(heads: &StateMeta, now: Timestamp) -> Timestamp {
+pub(super) fn signing_time(meta: &StateMeta, now: Timestamp) -> Timestamp {
     // A statement should not be older than the state that it attests. But a clock that was once far
     // ahead has advanced the state's time permanently, and verifiers reject statements dated in the
     // future, so the time is capped.
     let soon = Timestamp::from_millis(now.as_millis().saturating_add(MAX_CHECKPOINT_SKEW_MS));
-    now.max(heads.time.min(soon))
+    now.max(meta.time.min(soon))
 }
 
 /// Signs the locally applied head of the audit log without contacting other nodes. Applied entries
@@ -223,9 +219,9 @@ impl AuditService {
         stale: bool,
     ) -> Result<(Head, Option<SignedCheckpoint>), ServiceError> {
         let read = self.context.read_permitted(permit, stale).await?;
-        let heads = self.context.state_meta()?;
-        let checkpoint = SignedCheckpoint::sign(&heads, self.context.now(), &self.signer.borrow())?;
-        Ok((Head::new(&heads, read), checkpoint))
+        let meta = self.context.state_meta()?;
+        let checkpoint = SignedCheckpoint::sign(&meta, self.context.now(), &self.signer.borrow())?;
+        Ok((Head::new(&meta, read), checkpoint))
     }
 
     /// Starts a listing of the audit records that match `filter`. Unless `stale` is set, the

@@ -314,11 +314,11 @@ impl ClusterService {
         if let (None, Some(why)) = (view.leader, &view.rejection_reason) {
             return Err(ServiceError::ShutOut(why.clone()));
         }
-        let heads = self.context.state_meta()?;
-        let now = self.context.now().max(heads.time);
-        let lifted = Some(heads.mass_recovery_until).filter(|until| now < *until);
-        let (cluster, node) = (heads.cluster, self.context.node());
-        let restored = heads.restored;
+        let meta = self.context.state_meta()?;
+        let now = self.context.now().max(meta.time);
+        let lifted = Some(meta.mass_recovery_until).filter(|until| now < *until);
+        let (cluster, node) = (meta.cluster, self.context.node());
+        let restored = meta.restored;
         let syncs = holdfast_state::query::syncs(self.context.consensus().state_store())?;
         Ok(Status { cluster, node, view, mass_recovery_until: lifted, restored, syncs, now })
     }

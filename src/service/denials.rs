@@ -91,10 +91,10 @@ impl Context {
     /// authenticates, or to this node if it authenticates no user.
     pub fn count_rejected_token(
         &self,
-        (proven, address): (Option<OidcSubject>, Option<IpAddr>),
+        (subject, address): (Option<OidcSubject>, Option<IpAddr>),
         error: &TokenError,
     ) {
-        match proven.map(Actor::Oidc) {
+        match subject.map(Actor::Oidc) {
             Some(person) => self.count_denied((&person, address), TOKEN_OPERATION, error.reason()),
             None => self.count_unauthenticated(address, TOKEN_OPERATION, error.reason()),
         }

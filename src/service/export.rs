@@ -107,7 +107,7 @@ fn begin(
             lines.extend(exporter.load(record));
         }
     }
-    let position = all.state_meta().and_then(|heads| heads.position);
+    let position = all.state_meta().and_then(|meta| meta.position);
     let index = position.map_or(0, |position| position.index);
     lines.insert(0, exporter.begin(cluster, index, age)?);
     Ok((vec![all, audit], exporter, lines))

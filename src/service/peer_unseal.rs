@@ -111,8 +111,8 @@ impl PeerUnsealing {
                 self.refuse(caller, Denied { reason, message })
             },
         )?;
-        let heads = self.context.state_meta()?;
-        if heads.sealed {
+        let meta = self.context.state_meta()?;
+        if meta.sealed {
             self.context.count_denied(
                 caller.origin(),
                 GET_ROOT_KEY_OPERATION,
@@ -122,7 +122,7 @@ impl PeerUnsealing {
         }
         // Do not audit a transfer if this node does not have the root key.
         self.sealing.root_key_of(&self.keyring()?)?;
-        let (node, seals) = (self.context.node(), heads.seals);
+        let (node, seals) = (self.context.node(), meta.seals);
         let by = UnsealedBy::Peer { node: sender.id, giver: node };
         let body = CommandBody::Unseal(Unseal { seals, by });
         let asker = Proposer::for_caller(caller, "Node");
@@ -130,7 +130,7 @@ impl PeerUnsealing {
         let answer = self.context.propose_as(asker, request, body).await?;
         self.context.wait_applied(answer.position).await?;
         // The leader may be the requesting node itself, so its response is not trusted.
-        self.context.check_recorded_since(heads.audit.sequence, |record| {
+        self.context.check_recorded_since(meta.audit.sequence, |record| {
             record.action == AuditAction::Unseal
                 && record.outcome == AuditOutcome::Ok
                 && record.request_id == Some(request)

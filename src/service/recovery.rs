@@ -137,8 +137,8 @@ impl RecoveryService {
     ) -> Result<Disclosure, ServiceError> {
         // Check the seal first: it applies to the whole cluster, so trying another node would not
         // help.
-        let heads = self.context.state_meta()?;
-        if heads.sealed {
+        let meta = self.context.state_meta()?;
+        if meta.sealed {
             return Err(self.reject_while_sealed(permit, request_id, body).await);
         }
         // The disclosure would be recorded in an audit log that cannot be trusted. Another node's
@@ -159,7 +159,7 @@ impl RecoveryService {
             self.context.wait_applied(answer.position).await?;
             let outcome = if repeated { AuditOutcome::Repeated } else { AuditOutcome::Ok };
             // The record must belong to this request and to the key that is about to be decrypted.
-            self.context.check_recorded(heads.audit.sequence, answer.audit, |record| {
+            self.context.check_recorded(meta.audit.sequence, answer.audit, |record| {
                 record.action == AuditAction::Disclose
                     && record.outcome == outcome
                     && record.actor.as_ref() == Some(permit.actor())

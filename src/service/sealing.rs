@@ -73,8 +73,8 @@ pub struct SealMark {
 }
 
 impl From<&StateMeta> for SealMark {
-    fn from(heads: &StateMeta) -> Self {
-        Self { seals: heads.seals, sealed: heads.sealed }
+    fn from(meta: &StateMeta) -> Self {
+        Self { seals: meta.seals, sealed: meta.sealed }
     }
 }
 

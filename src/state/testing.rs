@@ -170,7 +170,7 @@ pub fn compliance(v: u8, encryption: EncryptionState) -> VolumeCompliance {
         recovery_keys: [protector(v)].into(),
         recovery_keys_complete: true,
         failure: None,
-        proven: None,
+        verified_key: None,
     }
 }
 

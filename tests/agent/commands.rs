@@ -97,15 +97,15 @@ async fn unprotectable_volume_does_not_block_other_volumes() {
     let slots = dump(&path)["keyslots"].clone();
     let at = slots["31"]["area"]["offset"].as_str().unwrap().parse().unwrap();
     damage(&path, at, b"a bad sector");
-    let printed = machine.run(&["prove"], b"", 7);
+    let printed = machine.run(&["verify-keys"], b"", 7);
     assert_eq!(machine.volume(&printed, "full")["standing"], "blocked", "{printed}");
     let (first_now, last_now) =
         (machine.volume(&printed, "first"), machine.volume(&printed, "last"));
     assert_eq!((&first_now["standing"], &first_now["version"]), (&"protected".into(), &2.into()));
     assert_ne!(first_now["key_id"], first["key_id"]);
     assert_eq!(last_now["key_id"], last["key_id"]);
-    let proven_at = |volume: &Value| volume["proven_at_ms"].as_u64().unwrap();
-    assert!(proven_at(&last_now) > proven_at(&last), "{last_now}");
+    let verified_at = |volume: &Value| volume["verified_at_ms"].as_u64().unwrap();
+    assert!(verified_at(&last_now) > verified_at(&last), "{last_now}");
 }
 
 #[tokio::test]

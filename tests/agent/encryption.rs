@@ -52,8 +52,8 @@ pub(crate) async fn begin(
     path: &Path,
 ) -> (RecoveryKey, EncryptionPlan, KeyVerification) {
     let (key, plan) = (new_key(), new_plan());
-    let proof = provider.begin_encryption(path, &plan, &key).await.unwrap();
-    (key, plan, proof)
+    let verification = provider.begin_encryption(path, &plan, &key).await.unwrap();
+    (key, plan, verification)
 }
 
 #[tokio::test]
@@ -61,8 +61,8 @@ async fn file_system_is_encrypted_in_place_after_its_key_is_verified() {
     let Some(rig) = rig() else { return };
     let path = rig.ext4("volume", 48);
     let original = file_system(&path);
-    let (key, plan, proof) = begin(&rig.provider, &path).await;
-    assert_eq!((proof.volume(), proof.key()), (plan.volume, plan.key));
+    let (key, plan, verification) = begin(&rig.provider, &path).await;
+    assert_eq!((verification.volume(), verification.key()), (plan.volume, plan.key));
     assert_eq!(std::fs::read_dir(rig.path("work")).unwrap().count(), 0, "nothing stays behind");
     let volume = rig.provider.inspect(&path).await.unwrap();
     assert_eq!(volume.id, Some(plan.volume));
@@ -82,7 +82,7 @@ async fn file_system_is_encrypted_in_place_after_its_key_is_verified() {
     assert_eq!(tokens(&path), [own_token(plan.key, &["0"])]);
     assert_eq!(dump(&path)["keyslots"]["0"]["priority"], 2);
     let again = rig.provider.verify_key(&path, &key, plan.key).await.unwrap();
-    assert_eq!(again, proof, "the proof from before holds on");
+    assert_eq!(again, verification, "the earlier verification is still valid");
     rig.provider.add_unlock(&path, &unlock, &passphrase()).await.unwrap();
     assert!(opens(&path, None, PASSPHRASE));
     assert_eq!(rig.provider.recover(&path).await.unwrap(), []);
@@ -97,12 +97,12 @@ async fn file_system_is_encrypted_in_place_after_its_key_is_verified() {
 async fn keys_cannot_change_during_encryption() {
     let Some(rig) = rig() else { return };
     let path = rig.ext4("volume", 48);
-    let (key, plan, proof) = begin(&rig.provider, &path).await;
+    let (key, plan, verification) = begin(&rig.provider, &path).await;
     let before = dump(&path);
     let unlock = UnlockSecret::of_recovery_key(&key);
     let added = rig.provider.add_recovery_key(&path, &unlock, &new_key(), new_name(2)).await;
     let unlocks = rig.provider.add_unlock(&path, &unlock, &passphrase()).await;
-    let removed = rig.provider.remove_protector(&path, plan.key.id, &proof, &key).await;
+    let removed = rig.provider.remove_protector(&path, plan.key.id, &verification, &key).await;
     let begun = rig.provider.begin_encryption(&path, &new_plan(), &new_key()).await.map(drop);
     for refused in [added, unlocks, removed, begun] {
         assert!(matches!(refused, Err(VolumeError::WrongState { .. })), "{refused:?}");

@@ -84,8 +84,8 @@ impl Fixture {
     pub(crate) async fn protect(&self, path: &Path) -> (RecoveryKey, KeyVerification) {
         let (key, name) = (new_key(), new_name(1));
         self.provider.add_recovery_key(path, &passphrase(), &key, name).await.unwrap();
-        let proof = self.provider.verify_key(path, &key, name).await.unwrap();
-        (key, proof)
+        let verification = self.provider.verify_key(path, &key, name).await.unwrap();
+        (key, verification)
     }
 }
 

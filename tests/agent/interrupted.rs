@@ -55,8 +55,8 @@ async fn added_but_unbound_key_is_bound_to_its_token() {
 async fn a_key_whose_slot_was_removed_is_added_again() {
     let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
-    let (key, proof) = rig.protect(&path).await;
-    let name = proof.key();
+    let (key, verification) = rig.protect(&path).await;
+    let name = verification.key();
     let again = rig.provider.add_recovery_key(&path, &passphrase(), &key, name).await;
     assert!(matches!(again, Err(VolumeError::WrongState { .. })), "{again:?}");
     assert_success(&cryptsetup(
@@ -93,19 +93,19 @@ async fn token_of_a_removed_slot_is_removed() {
     let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
     let (_, old) = rig.protect(&path).await;
-    let (key, proof) = rig.protect(&path).await;
+    let (key, verification) = rig.protect(&path).await;
     assert_success(&cryptsetup(
         &["luksKillSlot", "-q", "--key-file", "-", path_str(&path), "31"],
         PASSPHRASE,
     ));
     // This is the state after a removal that was interrupted at this point.
     let before = std::fs::read(&path).unwrap();
-    rig.provider.remove_protector(&path, old.key().id, &proof, &key).await.unwrap();
-    assert_eq!(tokens(&path), [own_token(proof.key(), &["30"])]);
+    rig.provider.remove_protector(&path, old.key().id, &verification, &key).await.unwrap();
+    assert_eq!(tokens(&path), [own_token(verification.key(), &["30"])]);
     write(&path, &before);
     let settled = rig.provider.recover(&path).await.unwrap();
     assert_eq!(settled, [RecoveryOutcome::NoSlot(old.key())]);
-    assert_eq!(tokens(&path), [own_token(proof.key(), &["30"])]);
+    assert_eq!(tokens(&path), [own_token(verification.key(), &["30"])]);
 }
 
 /// Simulates an interrupted start of encryption: cryptsetup has done everything except write the
@@ -375,7 +375,7 @@ async fn encryption_starts_despite_a_leftover_header_file() {
 async fn missing_tokens_are_added_after_encryption_ends() {
     let Some(rig) = rig() else { return };
     let path = rig.ext4("volume", 48);
-    let (key, plan, proof) = begin(&rig.provider, &path).await;
+    let (key, plan, verification) = begin(&rig.provider, &path).await;
     let args = ["reencrypt", "-q", "--resume-only", "--force-offline-reencrypt", "--key-file", "-"];
     let args = [&args[..], &[path_str(&path)]].concat();
     assert_success(&cryptsetup(&args, key.expose_secret().as_bytes()));
@@ -384,7 +384,10 @@ async fn missing_tokens_are_added_after_encryption_ends() {
     assert_eq!(volume.protectors[0].own, Some((plan.key, KeyStatus::Incomplete)));
     assert_eq!(rig.provider.recover(&path).await.unwrap(), [RecoveryOutcome::Encrypted(plan.key)]);
     assert_eq!(tokens(&path), [own_token(plan.key, &["0"])]);
-    assert_eq!(rig.provider.fingerprint(&path, plan.key.id).await.unwrap(), proof.fingerprint());
+    assert_eq!(
+        rig.provider.fingerprint(&path, plan.key.id).await.unwrap(),
+        verification.fingerprint()
+    );
     assert_eq!(rig.provider.recover(&path).await.unwrap(), []);
 }
 
@@ -396,7 +399,7 @@ async fn agent_completes_an_encryption_that_cryptsetup_cannot_finish() {
     }
     let path = rig.ext4("volume", 48);
     let original = file_system(&path);
-    let (key, plan, proof) = begin(&rig.provider, &path).await;
+    let (key, plan, verification) = begin(&rig.provider, &path).await;
     // All data is encrypted, but cryptsetup is killed before it wipes the leftover data at the end
     // of the volume.
     let mut killed = std::process::Command::new("strace")
@@ -416,7 +419,7 @@ async fn agent_completes_an_encryption_that_cryptsetup_cannot_finish() {
     assert!(!left());
     let volume = rig.provider.inspect(&path).await.unwrap();
     assert_eq!(volume.state, VolumeState::Locked);
-    assert_eq!(rig.provider.verify_key(&path, &key, plan.key).await.unwrap(), proof);
+    assert_eq!(rig.provider.verify_key(&path, &key, plan.key).await.unwrap(), verification);
     assert_eq!(std::fs::read_dir(rig.path("work")).unwrap().count(), 0, "nothing stays behind");
     assert!(decrypted(&path, &key) == original);
 }

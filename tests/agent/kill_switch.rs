@@ -159,10 +159,10 @@ impl<T: VolumeProvider> VolumeProvider for StepCounted<T> {
         &self,
         path: &Path,
         old: ProtectorId,
-        proof: &KeyVerification,
+        verification: &KeyVerification,
         key: &RecoveryKey,
     ) -> Result<(), VolumeError> {
-        self.1.step(self.0.remove_protector(path, old, proof, key)).await
+        self.1.step(self.0.remove_protector(path, old, verification, key)).await
     }
 
     async fn add_unlock(

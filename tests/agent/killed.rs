@@ -107,7 +107,7 @@ async fn killed_key_removal_keeps_other_keys_and_can_be_retried() {
     let Some(killer) = Killer::new(&rig) else { return };
     let full = rig.luks2("full");
     let (_, old) = rig.protect(&full).await;
-    let (key, proof) = rig.protect(&full).await;
+    let (key, verification) = rig.protect(&full).await;
     let path = rig.path("volume");
     let mut kills = 0;
     // The four calls test the key twice, remove the slot, and remove its token.
@@ -116,18 +116,25 @@ async fn killed_key_removal_keeps_other_keys_and_can_be_retried() {
         loop {
             std::fs::copy(&full, &path).unwrap();
             killer.kill_at(call, write);
-            let removed = killer.provider.remove_protector(&path, old.key().id, &proof, &key).await;
+            let removed =
+                killer.provider.remove_protector(&path, old.key().id, &verification, &key).await;
             assert!(killer.was_called());
             if removed.is_ok() {
                 break;
             }
             kills += 1;
             rig.provider.recover(&path).await.unwrap();
-            assert_eq!(rig.provider.verify_key(&path, &key, proof.key()).await.unwrap(), proof);
+            assert_eq!(
+                rig.provider.verify_key(&path, &key, verification.key()).await.unwrap(),
+                verification
+            );
             assert!(opens(&path, Some(0), PASSPHRASE), "{call}, {write}");
             let left = rig.provider.inspect(&path).await.unwrap().protectors.into_iter();
             if left.filter_map(|p| p.own).any(|own| own.0 == old.key()) {
-                rig.provider.remove_protector(&path, old.key().id, &proof, &key).await.unwrap();
+                rig.provider
+                    .remove_protector(&path, old.key().id, &verification, &key)
+                    .await
+                    .unwrap();
             }
             assert_eq!(tokens(&path).len(), 1, "{call}, {write}");
             write += 1;
@@ -164,7 +171,7 @@ async fn killed_encryption_resumes_without_data_loss() {
     let Some(killer) = Killer::new(&rig) else { return };
     let begun = rig.ext4("begun", 80);
     let original = file_system(&begun);
-    let (key, plan, proof) = begin(&rig.provider, &begun).await;
+    let (key, plan, verification) = begin(&rig.provider, &begun).await;
     let unlock = UnlockSecret::of_recovery_key(&key);
     let path = rig.path("volume");
     let (mut kills, mut in_part, mut at_the_end) = (0, 0, 0);
@@ -189,7 +196,11 @@ async fn killed_encryption_resumes_without_data_loss() {
         let wrong = rig.provider.verify_key(&path, &new_key(), plan.key).await;
         assert!(wrong.is_err(), "{write}");
         rig.provider.resume_encryption(&path, &unlock, &|_| {}).await.unwrap();
-        assert_eq!(rig.provider.verify_key(&path, &key, plan.key).await.unwrap(), proof, "{write}");
+        assert_eq!(
+            rig.provider.verify_key(&path, &key, plan.key).await.unwrap(),
+            verification,
+            "{write}"
+        );
         assert!(decrypted(&path, &key) == original, "{write}");
         std::fs::remove_file(path.with_extension("header")).unwrap();
     }

@@ -21,9 +21,9 @@ use crate::require;
 async fn recovery_key_is_added_to_a_free_preferred_slot_and_verified() {
     let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
-    let (key, proof) = rig.protect(&path).await;
+    let (key, verification) = rig.protect(&path).await;
     assert_eq!(slots(&path), ["0", "31"]);
-    let name = proof.key();
+    let name = verification.key();
     assert_eq!(tokens(&path), [own_token(name, &["31"])], "two for one slot conflict for systemd");
     let slot = &dump(&path)["keyslots"]["31"];
     assert_eq!((&slot["kdf"]["iterations"], &slot["priority"]), (&mark(name).into(), &2.into()));
@@ -33,7 +33,7 @@ async fn recovery_key_is_added_to_a_free_preferred_slot_and_verified() {
     assert!(!opens(&path, None, key.to_uppercase().as_bytes()), "and so does its case");
     assert!(opens(&path, Some(0), PASSPHRASE), "the user's own is still there");
     let volume = rig.provider.inspect(&path).await.unwrap();
-    assert_eq!(volume.id, Some(proof.volume()));
+    assert_eq!(volume.id, Some(verification.volume()));
     assert_eq!(volume.state, VolumeState::Locked);
     assert_eq!((volume.slots.used, volume.slots.free), (2, 30));
     assert_eq!(volume.protectors[0].kind, ProtectorType::Passphrase);
@@ -45,12 +45,12 @@ async fn recovery_key_is_added_to_a_free_preferred_slot_and_verified() {
 async fn only_the_matching_key_verifies_a_slot() {
     let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
-    let (_, proof) = rig.protect(&path).await;
+    let (_, verification) = rig.protect(&path).await;
     let other = new_key();
-    let error = rig.provider.verify_key(&path, &other, proof.key()).await.unwrap_err();
+    let error = rig.provider.verify_key(&path, &other, verification.key()).await.unwrap_err();
     assert!(matches!(error, VolumeError::VerificationFailed { .. }), "{error:?}");
     let (second, _) = rig.protect(&path).await;
-    let error = rig.provider.verify_key(&path, &second, proof.key()).await.unwrap_err();
+    let error = rig.provider.verify_key(&path, &second, verification.key()).await.unwrap_err();
     assert!(
         matches!(error, VolumeError::VerificationFailed { .. }),
         "another slot's key: {error:?}"
@@ -66,8 +66,8 @@ async fn auto_unlocking_token_does_not_verify_a_key() {
         return;
     }
     let path = rig.luks2("volume");
-    let (_, proof) = rig.protect(&path).await;
-    let description = format!("holdfast-test-{}", proof.volume());
+    let (_, verification) = rig.protect(&path).await;
+    let description = format!("holdfast-test-{}", verification.volume());
     assert_success(&cryptsetup(
         &["token", "add", "--key-description", &description, path_str(&path)],
         b"",
@@ -78,7 +78,7 @@ async fn auto_unlocking_token_does_not_verify_a_key() {
         .unwrap();
     assert_success(&keyctl);
     assert!(opens(&path, Some(0), b"anything at all"), "what cryptsetup does of its own accord");
-    let error = rig.provider.verify_key(&path, &new_key(), proof.key()).await.unwrap_err();
+    let error = rig.provider.verify_key(&path, &new_key(), verification.key()).await.unwrap_err();
     assert!(matches!(error, VolumeError::VerificationFailed { .. }), "{error:?}");
     let number = String::from_utf8(keyctl.stdout).unwrap();
     assert_success(&Command::new("keyctl").args(["unlink", number.trim(), "@u"]).output().unwrap());
@@ -92,15 +92,15 @@ async fn rotation_removes_the_old_key_and_keeps_the_new_key_and_passphrase() {
     let (new_key, new) = (new_key(), new_name(2));
     let unlock = UnlockSecret::of_recovery_key(&old_key);
     rig.provider.add_recovery_key(&path, &unlock, &new_key, new).await.unwrap();
-    let proof = rig.provider.verify_key(&path, &new_key, new).await.unwrap();
-    rig.provider.remove_protector(&path, old.key().id, &proof, &new_key).await.unwrap();
+    let verification = rig.provider.verify_key(&path, &new_key, new).await.unwrap();
+    rig.provider.remove_protector(&path, old.key().id, &verification, &new_key).await.unwrap();
     assert_eq!(slots(&path), ["0", "30"]);
     assert_eq!(tokens(&path), [own_token(new, &["30"])]);
     assert!(!opens(&path, None, old_key.expose_secret().as_bytes()));
     assert!(opens(&path, Some(30), new_key.expose_secret().as_bytes()));
     assert!(opens(&path, Some(0), PASSPHRASE));
-    assert_eq!(rig.provider.fingerprint(&path, new.id).await.unwrap(), proof.fingerprint());
-    let again = rig.provider.remove_protector(&path, old.key().id, &proof, &new_key).await;
+    assert_eq!(rig.provider.fingerprint(&path, new.id).await.unwrap(), verification.fingerprint());
+    let again = rig.provider.remove_protector(&path, old.key().id, &verification, &new_key).await;
     assert!(matches!(again, Err(VolumeError::NotAgentKey { .. })), "{again:?}");
 }
 
@@ -112,11 +112,12 @@ async fn key_removal_requires_fresh_verification_of_another_key() {
     let (new_key, new) = rig.protect(&path).await;
     let (other_key, other) = rig.protect(&rig.luks2("other")).await;
     let before = dump(&path);
-    let remove = |id, proof, key| rig.provider.remove_protector(&path, id, proof, key);
+    let remove =
+        |id, verification, key| rig.provider.remove_protector(&path, id, verification, key);
     for (what, refused) in [
         ("itself", remove(old.key().id, &old, &old_key).await),
-        ("another volume's proof", remove(old.key().id, &other, &other_key).await),
-        ("another key than the one that is proven", remove(old.key().id, &new, &old_key).await),
+        ("another volume's verification", remove(old.key().id, &other, &other_key).await),
+        ("another key than the one that is verified", remove(old.key().id, &new, &old_key).await),
     ] {
         assert!(matches!(refused, Err(VolumeError::RemovalRefused { .. })), "{what}: {refused:?}");
     }
@@ -145,13 +146,13 @@ async fn key_removal_requires_fresh_verification_of_another_key() {
 async fn slot_claimed_only_by_a_token_is_not_removed() {
     let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
-    let (key, proof) = rig.protect(&path).await;
+    let (key, verification) = rig.protect(&path).await;
     let claimed = new_name(7);
     import_token(&path, &own_token(claimed, &["0"]));
     let before = dump(&path);
     let volume = rig.provider.inspect(&path).await.unwrap();
     assert_eq!(volume.protectors[0].own, Some((claimed, KeyStatus::Changed)));
-    let refused = rig.provider.remove_protector(&path, claimed.id, &proof, &key).await;
+    let refused = rig.provider.remove_protector(&path, claimed.id, &verification, &key).await;
     assert!(matches!(refused, Err(VolumeError::RemovalRefused { .. })), "{refused:?}");
     rig.provider
         .reclaim_changed_slot(&path, &UnlockSecret::of_recovery_key(&new_key()))
@@ -236,18 +237,21 @@ async fn removed_token_is_restored_and_its_key_is_removed_on_rotation() {
 async fn key_is_verified_as_a_passphrase_prompt_would_use_it() {
     let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
-    let (key, proof) = rig.protect(&path).await;
+    let (key, verification) = rig.protect(&path).await;
     let ignore = ["config", "-q", "--key-slot", "31", "--priority", "ignore", path_str(&path)];
     assert_success(&cryptsetup(&ignore, b""));
     assert!(!opens(&path, None, key.expose_secret().as_bytes()), "a prompt refuses it");
     assert!(opens(&path, Some(31), key.expose_secret().as_bytes()));
-    let error = rig.provider.verify_key(&path, &key, proof.key()).await.unwrap_err();
+    let error = rig.provider.verify_key(&path, &key, verification.key()).await.unwrap_err();
     assert!(matches!(error, VolumeError::VerificationFailed { .. }), "{error:?}");
     assert_eq!(
         rig.provider.recover(&path).await.unwrap(),
-        [RecoveryOutcome::Preferred(proof.key())]
+        [RecoveryOutcome::Preferred(verification.key())]
     );
-    assert_eq!(rig.provider.verify_key(&path, &key, proof.key()).await.unwrap(), proof);
+    assert_eq!(
+        rig.provider.verify_key(&path, &key, verification.key()).await.unwrap(),
+        verification
+    );
 }
 
 #[tokio::test]
@@ -288,8 +292,8 @@ async fn externally_removed_or_replaced_slot_is_detected() {
         ));
     }
     add_key(&path, 30, b"somebody else's", 1000, "sha256");
-    for proof in [&gone, &changed] {
-        let error = rig.provider.fingerprint(&path, proof.key().id).await.unwrap_err();
+    for verification in [&gone, &changed] {
+        let error = rig.provider.fingerprint(&path, verification.key().id).await.unwrap_err();
         assert!(matches!(error, VolumeError::VerificationFailed { .. }), "{error:?}");
     }
     let settled = rig.provider.recover(&path).await.unwrap();
@@ -305,7 +309,7 @@ async fn externally_removed_or_replaced_slot_is_detected() {
 async fn fingerprint_is_unaffected_by_changes_to_other_slots() {
     let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
-    let (_, proof) = rig.protect(&path).await;
+    let (_, verification) = rig.protect(&path).await;
     add_key(&path, 5, b"another user's", 1000, "sha256");
     assert_success(&cryptsetup(
         &["luksKillSlot", "-q", "--key-file", "-", path_str(&path), "5"],
@@ -321,8 +325,8 @@ async fn fingerprint_is_unaffected_by_changes_to_other_slots() {
     let args = ["--header-backup-file", path_str(&backup), path_str(&path)];
     assert_success(&cryptsetup(&[&["luksHeaderBackup"][..], &args].concat(), b""));
     assert_success(&cryptsetup(&[&["luksHeaderRestore", "-q"][..], &args].concat(), b""));
-    let now = rig.provider.fingerprint(&path, proof.key().id).await.unwrap();
-    assert_eq!(now, proof.fingerprint());
+    let now = rig.provider.fingerprint(&path, verification.key().id).await.unwrap();
+    assert_eq!(now, verification.fingerprint());
 }
 
 #[tokio::test]

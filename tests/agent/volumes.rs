@@ -88,13 +88,13 @@ async fn one_damaged_copy_of_a_header_is_repaired_and_two_are_reported() {
     damage(&path, 0, &noise);
     let volume = rig.provider.inspect(&path).await.unwrap();
     assert_eq!(volume.state, VolumeState::Locked);
-    let (key, proof) = rig.protect(&path).await;
+    let (key, verification) = rig.protect(&path).await;
     damage(&path, 0x4000 + 5000, &noise);
-    rig.provider.verify_key(&path, &key, proof.key()).await.unwrap();
+    rig.provider.verify_key(&path, &key, verification.key()).await.unwrap();
     damage(&path, 5000, &noise);
     damage(&path, 0x4000 + 5000, &noise);
     assert_eq!(rig.provider.inspect(&path).await.unwrap().state, VolumeState::Damaged);
-    let error = rig.provider.verify_key(&path, &key, proof.key()).await.unwrap_err();
+    let error = rig.provider.verify_key(&path, &key, verification.key()).await.unwrap_err();
     assert!(matches!(error, VolumeError::Damaged { .. }), "{error:?}");
 }
 
@@ -102,14 +102,14 @@ async fn one_damaged_copy_of_a_header_is_repaired_and_two_are_reported() {
 async fn missing_or_truncated_volume_gives_a_clear_error() {
     let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
-    let (key, proof) = rig.protect(&path).await;
+    let (key, verification) = rig.protect(&path).await;
     std::fs::File::options().write(true).open(&path).unwrap().set_len(100_000).unwrap();
-    let cut = rig.provider.fingerprint(&path, proof.key().id).await.unwrap_err();
+    let cut = rig.provider.fingerprint(&path, verification.key().id).await.unwrap_err();
     assert!(cut.to_string().contains("too small"), "{cut:?}");
     std::fs::remove_file(&path).unwrap();
     for error in [
         rig.provider.inspect(&path).await.unwrap_err(),
-        rig.provider.verify_key(&path, &key, proof.key()).await.unwrap_err(),
+        rig.provider.verify_key(&path, &key, verification.key()).await.unwrap_err(),
         rig.provider.recover(&path).await.unwrap_err(),
     ] {
         assert!(matches!(error, VolumeError::Unreachable { .. }), "{error:?}");

@@ -34,7 +34,7 @@ boot_1() {
     umount /mnt/data
 
     say "volume $(volume begin)"
-    volume prove
+    volume verify
     unlock
     volume show
     begin_writing
@@ -83,7 +83,7 @@ boot_2() {
     old=$(key)
     volume rotate
     refused "opening it with the key from before" sh -c "printf %s '$old' | cryptsetup open --test-passphrase --key-file - $disk"
-    volume prove
+    volume verify
     umount /mnt/data
     cryptsetup close data
     restart_guest

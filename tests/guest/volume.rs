@@ -56,7 +56,7 @@ impl EscrowedKey {
 async fn main() -> Result<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let [verb, volume, keys] = args.as_slice() else {
-        bail!("usage: volume begin|encrypt|prove|rotate|show DEVICE FILE-FOR-KEYS");
+        bail!("usage: volume begin|encrypt|verify|rotate|show DEVICE FILE-FOR-KEYS");
     };
     let (path, keys) = (Path::new(volume), Path::new(keys));
     let provider = Luks2::new(Luks2Options::default());
@@ -79,10 +79,10 @@ async fn main() -> Result<()> {
                 .resume_encryption(path, &UnlockSecret::of_recovery_key(&key), &progress)
                 .await?;
         }
-        "prove" => {
+        "verify" => {
             let (escrowed, key) = EscrowedKey::read(keys)?;
-            let proof = provider.verify_key(path, &key, escrowed.name()).await?;
-            println!("{proof:?}");
+            let verification = provider.verify_key(path, &key, escrowed.name()).await?;
+            println!("{verification:?}");
         }
         "rotate" => {
             let (old, old_key) = EscrowedKey::read(keys)?;
@@ -90,8 +90,8 @@ async fn main() -> Result<()> {
             new.store(keys)?;
             let unlock = UnlockSecret::of_recovery_key(&old_key);
             provider.add_recovery_key(path, &unlock, &key, new.name()).await?;
-            let proof = provider.verify_key(path, &key, new.name()).await?;
-            provider.remove_protector(path, old.id, &proof, &key).await?;
+            let verification = provider.verify_key(path, &key, new.name()).await?;
+            provider.remove_protector(path, old.id, &verification, &key).await?;
         }
         "show" => {
             let volume = provider.inspect(path).await?;

@@ -83,7 +83,7 @@ def locked_drive(pc):
     first = pc.protected(pc.d)
 
     pc.d.locked = True
-    pc.agent("prove")
+    pc.agent("verify-keys")
     assert pc.protected(pc.d) is first and pc.is_well()
     pc.read_out(first)
     assert "unlock it first" in pc.agent("report", exits=(7,))

@@ -157,8 +157,8 @@ async fn old_key_is_removed_only_with_a_verified_newer_key() {
     let old = provider.verify_key(path, &first.key, first.name).await.unwrap();
     let verification = provider.verify_key(path, &second.key, second.name).await.unwrap();
     for (wrong, key, why) in [
-        (&old, &first.key, "its own proof"),
-        (&verification, &first.key, "a key that is not the proven one"),
+        (&old, &first.key, "its own verification"),
+        (&verification, &first.key, "a key that is not the verified one"),
     ] {
         let removed = provider.remove_protector(path, first.name.id, wrong, key).await;
         assert!(removed.is_err(), "{why}");
@@ -168,8 +168,8 @@ async fn old_key_is_removed_only_with_a_verified_newer_key() {
     windows.with(C, |volume| assert_eq!(volume.passwords(), [second.key.expose_secret()]));
     // The newer key is removed behind the agent's back.
     windows.with(C, |volume| volume.protectors.retain(|found| found.kind == TPM));
-    let proven = provider.verify_key(path, &second.key, second.name).await;
-    assert!(matches!(proven, Err(VolumeError::NotAgentKey { .. })), "{proven:?}");
+    let verified = provider.verify_key(path, &second.key, second.name).await;
+    assert!(matches!(verified, Err(VolumeError::NotAgentKey { .. })), "{verified:?}");
     assert!(provider.fingerprint(path, second.name.id).await.is_err());
 }
 

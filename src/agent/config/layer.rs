@@ -67,8 +67,8 @@ layer! {
     /// Recovery keys and the agent's own keys.
     KeysLayer {
         /// Interval, in seconds, between checks that the escrowed keys still unlock their volumes.
-        #[arg(id = "keys-prove-every-s", long = "keys-prove-every-s", env = "HOLDFAST_AGENT_KEYS_PROVE_EVERY_S", global = true, value_name = "SECONDS")]
-        prove_every_s: u64,
+        #[arg(id = "keys-verify-interval-s", long = "keys-verify-interval-s", env = "HOLDFAST_AGENT_KEYS_VERIFY_INTERVAL_S", global = true, value_name = "SECONDS")]
+        verify_interval_s: u64,
         /// Age in days at which a recovery key is rotated; no rotation by age by default.
         #[arg(id = "keys-rotate-after-days", long = "keys-rotate-after-days", env = "HOLDFAST_AGENT_KEYS_ROTATE_AFTER_DAYS", global = true, value_name = "DAYS")]
         rotate_after_days: u64,

@@ -91,7 +91,7 @@ fn every_error_names_its_key() {
         ("volumes", "volumes = [\"sdb1\"]"),
         ("report.every_s", "[report]\nevery_s = 59"),
         ("report.jitter_s", "[report]\njitter_s = 86401"),
-        ("keys.prove_every_s", "[keys]\nprove_every_s = 0"),
+        ("keys.verify_interval_s", "[keys]\nverify_interval_s = 0"),
         ("keys.rotate_after_days", "[keys]\nrotate_after_days = 0"),
         ("keys.seal_with", "[keys]\nseal_with = \"tpm\""),
         ("luks2.cryptsetup", "[luks2]\ncryptsetup = \"cryptsetup\""),

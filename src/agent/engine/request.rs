@@ -30,7 +30,7 @@ pub(crate) enum ControlRequest {
         path: Option<PathBuf>,
     },
     /// Asks the agent to verify again that the escrowed keys unlock their volumes.
-    Prove,
+    VerifyKeys,
     /// Asks the agent to send a compliance report now.
     Report,
     /// Asks the agent to request an exemption from the encryption policy for users of this machine.
@@ -47,7 +47,7 @@ impl ControlRequest {
     /// servers learn what it changed.
     pub(crate) const fn sends_report(&self) -> bool {
         match self {
-            Self::Protect { .. } | Self::Rotate { .. } | Self::Prove | Self::Report => true,
+            Self::Protect { .. } | Self::Rotate { .. } | Self::VerifyKeys | Self::Report => true,
             Self::Status | Self::Look | Self::RequestExemption { .. } => false,
         }
     }
@@ -65,7 +65,7 @@ impl Agent {
             ControlRequest::Status | ControlRequest::Look => {}
             ControlRequest::Protect { path, .. } => self.add_managed_volume(&path, input).await?,
             ControlRequest::Rotate { path } => self.request_rotation(path.as_deref()).await?,
-            ControlRequest::Prove => self.reconciler.request_verification(),
+            ControlRequest::VerifyKeys => self.reconciler.request_verification(),
             ControlRequest::Report => {}
             ControlRequest::RequestExemption { user, reason } => {
                 self.request_exemption(user, &reason).await?;

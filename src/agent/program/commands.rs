@@ -204,8 +204,8 @@ pub(super) async fn rotate(context: &Context, args: VolumeArgs) -> CommandResult
     outcome(context, &status, path.as_deref())
 }
 
-pub(super) async fn prove(context: &Context) -> CommandResult {
-    outcome(context, &request(context, ControlRequest::Prove, None).await?, None)
+pub(super) async fn verify_keys(context: &Context) -> CommandResult {
+    outcome(context, &request(context, ControlRequest::VerifyKeys, None).await?, None)
 }
 
 pub(super) async fn report(context: &Context) -> CommandResult {

@@ -98,7 +98,7 @@ where
     /// Returns the volume's key if it is verified, is the servers' newest, and has a receipt.
     fn escrowed_key(&self, id: VolumeId) -> Result<Option<EscrowedKey>, ReconcileError> {
         let record = self.record(id, None);
-        let verified = record.proof.as_ref().map(|proof| proof.protector);
+        let verified = record.verification.as_ref().map(|verification| verification.protector);
         let newest = record.receipt.filter(|newest| Some(*newest) == verified);
         let key = self.parts.spool.escrowed_key(id, record.known())?;
         Ok(key.filter(|key| Some(key.protector()) == newest))

@@ -95,7 +95,7 @@ where
         id: VolumeId,
     ) -> Result<bool, VolumeError> {
         let Some(verification) =
-            self.parts.volume_store.get(id).and_then(|record| record.proof.as_ref())
+            self.parts.volume_store.get(id).and_then(|record| record.verification.as_ref())
         else {
             return Ok(false);
         };
@@ -157,11 +157,11 @@ where
         record: &mut VolumeRecord,
         on_volume: &[KeyName],
     ) -> Result<Option<KeyName>, ReconcileError> {
-        let Some(verification) = record.proof.clone() else { return Ok(None) };
+        let Some(verification) = record.verification.clone() else { return Ok(None) };
         let name =
             KeyName { id: verification.protector, version: KeyVersion::new(verification.version) };
         let now = self.parts.clock.now();
-        let is_due = has_elapsed(verification.proven_at_ms, self.options.verify_interval, now)
+        let is_due = has_elapsed(verification.verified_at_ms, self.options.verify_interval, now)
             || self.verification_due.contains(&id);
         if let Some(held) = self.keys_in_memory.get(&id).filter(|held| held.name == name) {
             // A key that is in memory is verified again directly: after a restart, and when
@@ -171,7 +171,7 @@ where
         // snapd removes the earlier key when it adds the new one.
         let is_added = |held: &PlaintextKey| on_volume.contains(&held.name);
         if volume.is_managed_by_snapd() && self.keys_in_memory.get(&id).is_some_and(is_added) {
-            record.proof = None;
+            record.verification = None;
             return Ok(None);
         }
         let what = if on_volume.contains(&name) {
@@ -194,14 +194,14 @@ where
         };
         self.verification_due.remove(&id);
         let Some(what) = what else {
-            if let Some(verification) = &mut record.proof {
-                verification.proven_at_ms = now.as_millis();
+            if let Some(verification) = &mut record.verification {
+                verification.verified_at_ms = now.as_millis();
             }
             return Ok(Some(name));
         };
         let prefix = name.id.prefix();
         tracing::warn!(path = %volume.path.display(), key = %prefix, what, event = "agent.key_slot_changed", "the slot of a recovery key has changed since the key was verified: generating a new key");
-        record.proof = None;
+        record.verification = None;
         record.set_last_event(
             format!(
                 "the slot of key {prefix} (version {}) {what}: a new key takes its place",

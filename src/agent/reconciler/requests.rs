@@ -30,7 +30,7 @@ where
     /// Returns until when a volume's disclosed key waits for a new passphrase, in milliseconds since
     /// the Unix epoch; `None` if it does not, or a rotation is under way for another reason.
     pub fn deferred_until(&self, record: &VolumeRecord) -> Option<u64> {
-        let key = record.proof.as_ref().filter(|_| !record.is_rotation_due())?.protector;
+        let key = record.verification.as_ref().filter(|_| !record.is_rotation_due())?.protector;
         self.parts.servers.deferrals().until_ms(record.volume, key)
     }
 

@@ -22,8 +22,11 @@ where
     ) -> Result<bool, ReconcileError> {
         let mut record = self.record(volume, None);
         let on_servers = newest.map_or(KeyVersion::NONE, |newest| newest.version);
-        let lost = record.proof.as_ref().filter(|proof| proof.version > on_servers.get());
-        let Some(key) = lost.map(|proof| proof.protector) else { return Ok(false) };
+        let lost = record
+            .verification
+            .as_ref()
+            .filter(|verification| verification.version > on_servers.get());
+        let Some(key) = lost.map(|verification| verification.protector) else { return Ok(false) };
         // After a rejection, the next attempt follows a restart: a later restore may have the epoch.
         if newest.is_some_and(|newest| newest.id == key) || !self.resend_attempts.insert(key) {
             return Ok(false);

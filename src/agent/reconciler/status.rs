@@ -124,7 +124,7 @@ pub struct VolumeReport {
     pub version: u32,
     /// When the recovery key was last verified, in milliseconds since the Unix epoch; `None` if
     /// there is no verified key.
-    pub proven_at_ms: Option<u64>,
+    pub verified_at_ms: Option<u64>,
     /// The volume's unlock methods, other than the agent's keys.
     pub opened_by: Vec<String>,
     /// The reason why rotating the key needs user interaction; `None` if it does not.
@@ -246,7 +246,7 @@ where
             let mut own = volume.protectors.iter().filter_map(|protector| protector.own);
             own.any(|(name, status)| name.id == key && status == KeyStatus::Present)
         };
-        let verification = record.and_then(|record| record.proof.as_ref());
+        let verification = record.and_then(|record| record.verification.as_ref());
         let verification = verification.filter(|verification| is_present(verification.protector));
         // A lost key still has its receipt on disk.
         let key_lost = verification.is_some_and(|verification| {
@@ -270,7 +270,7 @@ where
             key_lost,
             key_id: verification.map(|verification| verification.protector),
             version: verification.map_or(0, |verification| verification.version),
-            proven_at_ms: verification.map(|verification| verification.proven_at_ms),
+            verified_at_ms: verification.map(|verification| verification.verified_at_ms),
             opened_by,
             needs_person: if encrypted { self.needs_person(volume, id) } else { None },
             news: record.and_then(|record| record.news.clone()),
@@ -283,9 +283,9 @@ where
         let here = self.parts.volume_store.records().filter(|record| record.path == path);
         // Other volumes may have been at this path earlier.
         let last = here.max_by_key(|record| {
-            record.proof.as_ref().map(|verification| verification.proven_at_ms)
+            record.verification.as_ref().map(|verification| verification.verified_at_ms)
         });
-        let verification = last.and_then(|record| record.proof.as_ref());
+        let verification = last.and_then(|record| record.verification.as_ref());
         VolumeReport {
             path: path.to_owned(),
             volume_id: last.map(|record| record.volume),
@@ -293,7 +293,7 @@ where
             key_lost: false,
             key_id: verification.map(|verification| verification.protector),
             version: verification.map_or(0, |verification| verification.version),
-            proven_at_ms: verification.map(|verification| verification.proven_at_ms),
+            verified_at_ms: verification.map(|verification| verification.verified_at_ms),
             opened_by: Vec::new(),
             needs_person: None,
             news: last.and_then(|record| record.news.clone()),

@@ -107,7 +107,8 @@ where
             (held.failed_verification, held.verification) = (true, None);
             let key = held.name.id;
             let mut record = self.record(id, None);
-            record.proof = record.proof.filter(|verification| verification.protector != key);
+            record.verification =
+                record.verification.filter(|verification| verification.protector != key);
             self.parts.volume_store.put(record)?;
         }
         Err(error.into())
@@ -348,7 +349,8 @@ where
         verification: KeyVerification,
     ) -> Result<(), ReconcileError> {
         let mut record = self.record(id, None);
-        if record.proof.as_ref().is_none_or(|known| known.protector != verification.key().id) {
+        if record.verification.as_ref().is_none_or(|known| known.protector != verification.key().id)
+        {
             let KeyName { id: key, version } = verification.key();
             let (path, key, is_escrowed) =
                 (record.path.display(), key.prefix(), record.receipt == Some(key));
@@ -358,11 +360,11 @@ where
                 tracing::warn!(%path, %key, %version, event = "agent.key_not_escrowed", "the servers don't have the recovery key that opens the volume: replacing it");
             }
         }
-        record.proof = Some(VerificationRecord {
+        record.verification = Some(VerificationRecord {
             protector: verification.key().id,
             version: verification.key().version.get(),
             fingerprint: hex::encode(verification.fingerprint().as_bytes()),
-            proven_at_ms: self.parts.clock.now().as_millis(),
+            verified_at_ms: self.parts.clock.now().as_millis(),
         });
         self.parts.volume_store.put(record)?;
         self.parts.spool.keep_only(id, verification.key().id);

@@ -268,15 +268,15 @@ async fn unchanged_key_is_verified_again_every_day() {
     let now = Arc::new(ManualClock(AtomicU64::new(NOW.as_millis())));
     let mut reconciler = start_at(&fs, &world, now.clone());
     let first = NOW.as_millis();
-    assert_eq!(round(&mut reconciler).await.proven_at_ms, Some(first));
+    assert_eq!(round(&mut reconciler).await.verified_at_ms, Some(first));
     now.advance(23 * HOUR);
-    assert_eq!(round(&mut reconciler).await.proven_at_ms, Some(first));
+    assert_eq!(round(&mut reconciler).await.verified_at_ms, Some(first));
     now.advance(HOUR);
     let report = round(&mut reconciler).await;
-    assert_eq!((report.proven_at_ms, report.version), (Some(first + 24 * 3_600_000), 1));
+    assert_eq!((report.verified_at_ms, report.version), (Some(first + 24 * 3_600_000), 1));
     // If the clock is set back by years, the age of a verification is unknown.
     now.0.store(1_000, Ordering::Relaxed);
-    assert_eq!(round(&mut reconciler).await.proven_at_ms, Some(1_000));
+    assert_eq!(round(&mut reconciler).await.verified_at_ms, Some(1_000));
 }
 
 #[tokio::test]

@@ -55,12 +55,12 @@ impl Show for StatusView {
                 volume.standing.as_str().to_owned(),
                 time(volume.since_ms),
                 volume.key_id.map_or_else(|| "-".to_owned(), |key| key.prefix().to_string()),
-                time(volume.proven_at_ms.unwrap_or(0)),
+                time(volume.verified_at_ms.unwrap_or(0)),
                 dash(&volume.opened_by.join(", ")),
             ]
         });
         output = output.line("");
-        output = output.table(["volume", "state", "since", "key", "proven", "opened by"], rows);
+        output = output.table(["volume", "state", "since", "key", "verified", "opened by"], rows);
         status.volumes.iter().fold(output.line(""), VolumeStatus::append_details)
     }
 }

@@ -22,7 +22,7 @@ fn allowed(caller: &Caller, roles: &[Role]) -> Vec<&'static str> {
 
 /// The operations that an administrator may perform.
 const ADMINISTRATOR: [&str; 68] = [
-    "ListNamesakes",
+    "ListHostNameMatches",
     "MergeDevice",
     "UnmergeDevice",
     "EndInheritance",

@@ -97,7 +97,7 @@ pub struct VolumeView {
     /// volume, or cannot be inspected.
     pub(crate) in_last_report: bool,
     /// When the newest key was verified; 0 for any other status.
-    pub proven_at_ms: u64,
+    pub verified_at_ms: u64,
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -223,7 +223,7 @@ impl From<v1::Device> for DeviceView {
                 mount_point: report.mount_point,
                 reported_at_ms: volume.reported_at_ms,
                 in_last_report: reported && !volume.gone,
-                proven_at_ms: volume.key_verified_at_ms,
+                verified_at_ms: volume.key_verified_at_ms,
             }
         };
         Self {
@@ -297,7 +297,7 @@ impl Show for DeviceAnswerView {
                 volume.key_status_in_words(),
                 volume.encryption_in_words(),
                 time(volume.reported_at_ms),
-                time(volume.proven_at_ms),
+                time(volume.verified_at_ms),
                 dash(&volume.mount_point),
                 dash(&volume.protector_id),
             ]

@@ -215,7 +215,7 @@ pub struct VolumeCompliance {
     /// an id means that the device has not checked, and not that the key is gone.
     pub recovery_keys_complete: bool,
     /// The escrowed key that was verified to unlock the volume, if any.
-    pub proven: Option<VerifiedKey>,
+    pub verified_key: Option<VerifiedKey>,
     /// Why the agent cannot protect the volume or replace its key; `None` if nothing prevents that.
     pub failure: Option<VolumeFailure>,
 }

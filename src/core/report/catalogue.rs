@@ -62,7 +62,7 @@ reports! {
     /// The report that lists volumes whose newest key is not on the volume, cannot be decrypted, is
     /// encrypted to an old epoch, or has not been verified for a long time.
     KeyHealth: "key-health" [
-        "Computer Name", "Drive Letter", "Recovery Key ID", "Epoch", "Last Proven", "Problem",
+        "Computer Name", "Drive Letter", "Recovery Key ID", "Epoch", "Last Verified", "Problem",
         "Key Status", "Last Contact", "Device ID",
     ];
     /// The report that lists devices whose certificate expired too long ago to be renewed, except

@@ -172,17 +172,17 @@ impl Device {
         let has_key = !matches!(self.story, Story::NoKey | Story::DeadKey);
         let key_id =
             if has_key { self.escrow.protector.to_string() } else { Uuid::new_v4().to_string() };
-        let proven_at_ms = now.as_millis();
+        let verified_at_ms = now.as_millis();
         v1::VolumeCompliance {
             encryption_state: v1::EncryptionState::Encrypted.into(),
             protection_on: self.story != Story::Suspended,
             cipher: if self.is_linux() { "aes-xts-plain64 512" } else { "XTS-AES 256" }.to_owned(),
             cipher_strength: v1::CipherStrength::XtsAes256.into(),
             unlock_methods: vec![v1::UnlockMethod::RecoveryKey.into(), method.into()],
-            proven_key: has_key.then(|| v1::ProvenKey {
+            verified_key: has_key.then(|| v1::VerifiedKey {
                 protector_id: key_id.clone(),
                 version: 1,
-                proven_at_ms,
+                verified_at_ms,
             }),
             recovery_key_ids: vec![key_id],
             recovery_keys_complete: true,

@@ -188,8 +188,8 @@ fn open_if_usable(
     let path = dir.to_owned();
     let opened = run_guarded(move |progress| {
         let view = StateStore::open_with_progress(&path, options, progress)?;
-        let heads = view.engine_state_meta()?.unwrap_or_default();
-        Ok((view, heads.position, heads.records))
+        let meta = view.engine_state_meta()?.unwrap_or_default();
+        Ok((view, meta.position, meta.records))
     })?;
     let Some((mut view, position, records)) = opened else { return Ok(None) };
     if index(position) < index(bounds.purged) {

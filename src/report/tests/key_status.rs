@@ -9,11 +9,12 @@ use holdfast_state::*;
 
 /// Returns volume 1 as an agent reports it with these keys, having verified `(key, version)`.
 fn inspected(keys: &[u8], verified: Option<(u8, u32)>) -> VolumeCompliance {
-    let proven = |(p, v)| VerifiedKey { protector: protector(p), version: version(v), at: at(5) };
+    let verified_key =
+        |(p, v)| VerifiedKey { protector: protector(p), version: version(v), at: at(5) };
     VolumeCompliance {
         kind: VolumeKind::OperatingSystem,
         recovery_keys: keys.iter().copied().map(protector).collect(),
-        proven: verified.map(proven),
+        verified_key: verified.map(verified_key),
         ..compliance(1, EncryptionState::Encrypted)
     }
 }
@@ -183,7 +184,11 @@ fn key_of_a_merged_record_is_superseded_by_the_key_that_the_new_record_reports()
     rig.escrow(escrow_of(2, 1, 2, 0, 2));
     let moved = report_of(2, vec![inspected(&[2], Some((2, 1)))]);
     rig.accept(agent(2), CommandBody::ReportCompliance(moved));
-    assert_eq!(summary(&rig, 1).status, KeyStatus::NotVerified, "a claim is no proof");
+    assert_eq!(
+        summary(&rig, 1).status,
+        KeyStatus::NotVerified,
+        "a claim is not a key verification"
+    );
     rig.accept(operator(ROOT), CommandBody::MergeDevice { old: device(1), new: device(2) });
     assert_eq!(summary(&rig, 1).status, KeyStatus::Superseded);
 }

@@ -126,16 +126,16 @@ impl BackupScheduler {
     /// Returns whether a backup is due and it is this server's turn to create it.
     fn is_turn(&self) -> Result<bool, ServiceError> {
         let view = self.context.consensus().state_store();
-        let (heads, record) = (StateMeta::load(view)?, query::backups(view)?);
+        let (meta, record) = (StateMeta::load(view)?, query::backups(view)?);
         let leader = NodeId::new(self.context.consensus().metrics().leader);
         let (own, now) = (self.context.node(), self.context.now());
         let start_time = start_time(record.as_ref(), self.config.due(now), own, |node| {
             let before = |other: &&NodeId| (**other == leader, **other) < (node == leader, node);
-            heads.members.iter().filter(before).count() as u64
+            meta.members.iter().filter(before).count() as u64
         });
         // An attempt before the first election would fail and delay the next attempt by minutes.
         let has_leader = leader.get() != 0;
-        Ok(heads.cluster.is_some()
+        Ok(meta.cluster.is_some()
             && has_leader
             && start_time.is_some_and(|start_time| now >= start_time))
     }

@@ -27,7 +27,7 @@ handlers! {
     AddDeviceToGroup(AddDeviceToGroupRequest);
     RemoveDeviceFromGroup(RemoveDeviceFromGroupRequest);
     OrderRotation(OrderRotationRequest);
-    ListNamesakes(ListNamesakesRequest) => host_name_matches;
+    ListHostNameMatches(ListHostNameMatchesRequest) => host_name_matches;
     ConfirmRestore(ConfirmRestoreRequest);
     ListDeviceGroups(ListDeviceGroupsRequest) => groups;
 }
@@ -88,17 +88,17 @@ impl Api {
         &self,
         permit: Permit,
         page: Page<DeviceId>,
-    ) -> Result<v1::ListNamesakesResponse, ServiceError> {
+    ) -> Result<v1::ListHostNameMatchesResponse, ServiceError> {
         let found = self.reports.host_name_matches(&permit, page.after, page.limit()).await?;
-        let encode = |both: &HostNameMatch| v1::Namesake {
+        let encode = |both: &HostNameMatch| v1::HostNameMatch {
             imported_id: both.imported.to_string(),
             imported_name: both.imported_name.clone(),
             device_id: both.device.to_string(),
             host_name: both.host_name.clone(),
             ambiguous: both.is_ambiguous,
         };
-        let (namesakes, next_page_token) = page.cut(&found, encode, |both| both.imported);
-        Ok(v1::ListNamesakesResponse { namesakes, next_page_token })
+        let (matches, next_page_token) = page.cut(&found, encode, |both| both.imported);
+        Ok(v1::ListHostNameMatchesResponse { matches, next_page_token })
     }
 
     async fn device(
@@ -229,7 +229,7 @@ parser!(v1::OrderRotationRequest, ChangeRequest, |request| {
     Ok((id, CommandBody::OrderRotation { device, volume }))
 });
 
-parser!(v1::ListNamesakesRequest, Page<DeviceId>, |request| {
+parser!(v1::ListHostNameMatchesRequest, Page<DeviceId>, |request| {
     Ok(Page::read(request.page_size, &request.page_token)?)
 });
 

@@ -144,10 +144,10 @@ impl BearerAuthLayer {
 
     fn refuse(&self, failure: AuthFailure, remote: Option<SocketAddr>) -> Status {
         let error = match failure {
-            AuthFailure::Token(TokenRejection { error, subject: proven }) => {
+            AuthFailure::Token(TokenRejection { error, subject }) => {
                 self.metrics.count(error.reason());
                 let address = remote.map(|remote| remote.ip().to_canonical());
-                self.context.count_rejected_token((proven, address), &error);
+                self.context.count_rejected_token((subject, address), &error);
                 ServiceError::Unauthenticated(IdentityError::Token(error))
             }
             AuthFailure::Other(error) => {

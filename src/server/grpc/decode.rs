@@ -192,9 +192,9 @@ pub(super) fn compliance(
         recovery_keys: recovery_keys(&part("recovery_key_ids"), &volume.recovery_key_ids)?,
         recovery_keys_complete: volume.recovery_keys_complete,
         failure: volume.failure.map(|failure| VolumeFailure::lossy(failure.code, &failure.text)),
-        proven: volume
-            .proven_key
-            .map(|proven| verified_key(&part("proven_key"), &proven))
+        verified_key: volume
+            .verified_key
+            .map(|verified| verified_key(&part("verified_key"), &verified))
             .transpose()?,
     })
 }
@@ -213,14 +213,14 @@ fn recovery_keys(path: &str, list: &[String]) -> Result<BTreeSet<ProtectorId>, F
     list.iter().enumerate().map(|(i, key)| id(format!("{path}[{i}]"), key)).collect()
 }
 
-fn verified_key(path: &str, proven: &v1::ProvenKey) -> Result<VerifiedKey, FieldError> {
-    if proven.version == 0 {
+fn verified_key(path: &str, verified: &v1::VerifiedKey) -> Result<VerifiedKey, FieldError> {
+    if verified.version == 0 {
         return Err(FieldError::new(format!("{path}.version"), "must not be 0"));
     }
     Ok(VerifiedKey {
-        protector: id(format!("{path}.protector_id"), &proven.protector_id)?,
-        version: KeyVersion::new(proven.version),
-        at: Timestamp::from_millis(proven.proven_at_ms),
+        protector: id(format!("{path}.protector_id"), &verified.protector_id)?,
+        version: KeyVersion::new(verified.version),
+        at: Timestamp::from_millis(verified.verified_at_ms),
     })
 }
 

@@ -52,10 +52,10 @@ pub(super) fn compliance(volume: &VolumeCompliance) -> v1::VolumeCompliance {
             code: failure.code,
             text: failure.text.to_string(),
         }),
-        proven_key: volume.proven.map(|proven| v1::ProvenKey {
-            protector_id: proven.protector.to_string(),
-            version: proven.version.get(),
-            proven_at_ms: proven.at.as_millis(),
+        verified_key: volume.verified_key.map(|verified| v1::VerifiedKey {
+            protector_id: verified.protector.to_string(),
+            version: verified.version.get(),
+            verified_at_ms: verified.at.as_millis(),
         }),
     }
 }

@@ -12,7 +12,7 @@ impl Sources {
         let view = self.context.consensus().state_store();
         let pending = query::pending_changes(view, 0, limits::MAX_PENDING_CHANGES);
         // A state store failure stops the node elsewhere, and is logged there.
-        let (Ok(heads), Ok(pending)) = (StateMeta::load(view), pending) else { return Ok(()) };
+        let (Ok(meta), Ok(pending)) = (StateMeta::load(view), pending) else { return Ok(()) };
         out.gauge(
             "changes_pending",
             "Changes that loosen a control and wait for a second administrator or for their delay",
@@ -21,7 +21,7 @@ impl Sources {
         out.gauge(
             "changes_proposed",
             "Total number of changes proposed in the cluster that loosen a control",
-            heads.changes_proposed,
+            meta.changes_proposed,
         )
     }
 }

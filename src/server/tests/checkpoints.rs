@@ -22,12 +22,12 @@ fn read(running: &TestServer) -> Result<Vec<u64>, EvidenceError> {
 async fn wait_until_current(running: &TestServer) -> Vec<u64> {
     let deadline = Instant::now() + SECOND * 20;
     loop {
-        let heads = StateMeta::load(running.bench.node.state_store()).unwrap();
+        let meta = StateMeta::load(running.bench.node.state_store()).unwrap();
         let found = read(running).unwrap_or_default();
-        if found.last() == Some(&heads.audit.sequence) {
+        if found.last() == Some(&meta.audit.sequence) {
             return found;
         }
-        assert!(Instant::now() < deadline, "{found:?}, not {}", heads.audit.sequence);
+        assert!(Instant::now() < deadline, "{found:?}, not {}", meta.audit.sequence);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

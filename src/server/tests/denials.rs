@@ -21,8 +21,8 @@ async fn deny(running: &TestServer, subject: &str) {
 }
 
 async fn fill(bench: &Bench) {
-    let heads = StateMeta::load(bench.context.consensus().state_store()).unwrap();
-    for n in heads.audit.sequence..RECORDS {
+    let meta = StateMeta::load(bench.context.consensus().state_store()).unwrap();
+    for n in meta.audit.sequence..RECORDS {
         let detail = Text::free("detail", n.to_string()).unwrap();
         let command = Command {
             salt: Default::default(),

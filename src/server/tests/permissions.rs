@@ -39,7 +39,7 @@ AdminService/ListDenials              . . . U X . . . .
 AdminService/ListDeviceGroups         H A R . X . . . .
 AdminService/ListDevices              H A R . X . . . .
 AdminService/ListGrants               . . . U X . . . .
-AdminService/ListNamesakes            . . . . X . . . .
+AdminService/ListHostNameMatches      . . . . X . . . .
 AdminService/OrderRotation            . . . . X . . . .
 AdminService/RemoveDeviceFromGroup    . . . . X . . . .
 AdminService/RevokeRole               . . . . X . . . .

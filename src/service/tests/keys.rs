@@ -92,7 +92,7 @@ async fn a_report_names_the_volumes_that_have_to_rotate() {
             recovery_keys: Default::default(),
             recovery_keys_complete: false,
             failure: None,
-            proven: None,
+            verified_key: None,
         }],
         ..empty_report()
     };

@@ -39,7 +39,7 @@ fn volume(encryption: EncryptionState, recovery_keys: &[u8]) -> VolumeCompliance
         recovery_keys: recovery_keys.iter().map(|n| ProtectorId::from_bytes([*n; 16])).collect(),
         recovery_keys_complete: !recovery_keys.is_empty(),
         failure: None,
-        proven: None,
+        verified_key: None,
     }
 }
 
@@ -284,8 +284,9 @@ async fn a_wrong_clock_neither_hides_a_key_from_key_health_nor_makes_it_old() {
         Some("verified at a time in the future: check the device's clock".to_owned().into());
     for (at, problem) in [(0, None), (now + DAY_MS / 2, None), (now + 2 * DAY_MS, ahead)] {
         let (version, at) = (KeyVersion::new(1), Timestamp::from_millis(at));
-        let proven = Some(VerifiedKey { protector: PROTECTOR, version, at });
-        let drive = VolumeCompliance { proven, ..volume(EncryptionState::Encrypted, &[3]) };
+        let verified = Some(VerifiedKey { protector: PROTECTOR, version, at });
+        let drive =
+            VolumeCompliance { verified_key: verified, ..volume(EncryptionState::Encrypted, &[3]) };
         let report = ReportCompliance { volumes: vec![drive], ..empty_report() };
         let permit = fixture.bench.permit(&agent(), Operation::ReportCompliance).unwrap();
         let request = fixture.request();

@@ -20,7 +20,7 @@ use crate::records::{
 use crate::{AgentCa, DayTotal, EpochRecord, Forwarded, RestoreStatus, Signer, StateMeta};
 
 keyless! {
-    StateMeta = Heads;
+    StateMeta = StateMeta;
     (ClusterId, [u8; 32]) = Root;
     Signer = Signer;
     EpochRecord = EpochRecord;
@@ -99,7 +99,7 @@ keyed! {
 }
 
 message! {
-    StateMeta = Heads {
+    StateMeta = StateMeta {
         deletions, keys_deleted, waiting_days, archived,
         position, membership, audit, sum, records, members, removed, denials, denial_changes, seals,
         sealed, tokens, enrolled, enrolled_again, id_conflicts, approvals, approvals_kept, mass_recoveries,

@@ -342,11 +342,11 @@ message! {
         requester_hour: requester_per_hour, requester_day: requester_per_day,
         cluster_hour: cluster_per_hour, dual_control: dual_control_groups,
     };
-    VerifiedKey = ProvenKey { at; (protector, version): key };
+    VerifiedKey = VerifiedKey { at; (protector, version): key };
     VolumeFailure = VolumeFailure { code, text };
     VolumeCompliance = VolumeCompliance {
-        mount_point, encryption, protection_on, cipher, strength, unlocks, recovery_keys, proven,
-        recovery_keys_complete, failure;
+        mount_point, encryption, protection_on, cipher, strength, unlocks, recovery_keys,
+        verified_key, recovery_keys_complete, failure;
         volume: volume_id, kind: volume_kind,
     };
 }

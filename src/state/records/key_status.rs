@@ -11,8 +11,9 @@ impl Volume {
         let is_newest = self.key == Some(key);
         // The device's clock may be ahead, but a key cannot be verified after its report arrives.
         let verified_at = self.compliance.as_ref().and_then(|(report, received_at)| {
-            let proven = report.proven.filter(|proven| proven.protector == key.protector)?;
-            Some(proven.at.min(*received_at))
+            let verified =
+                report.verified_key.filter(|verified| verified.protector == key.protector)?;
+            Some(verified.at.min(*received_at))
         });
         match verified_at {
             _ if is_newest && self.key_missing => KeyStatus::NotOnVolume,
@@ -33,8 +34,8 @@ impl Volume {
 
     /// Returns the earlier key that still unlocks the volume while a rotation is incomplete.
     pub fn verified_predecessor(&self) -> Option<KeyRef> {
-        let (newest, proven) = (self.key?, self.compliance.as_ref()?.0.proven?);
-        let key = KeyRef { protector: proven.protector, version: proven.version };
+        let (newest, verified) = (self.key?, self.compliance.as_ref()?.0.verified_key?);
+        let key = KeyRef { protector: verified.protector, version: verified.version };
         // A later version is no predecessor: it is a key that a restore has lost.
         (key.version < newest.version && self.status_of(key).is_current()).then_some(key)
     }

@@ -333,11 +333,11 @@ pub(super) fn body_of(body_choice: &BodyChoice, model: &Model) -> CommandBody {
             let host_name = name(&format!("pc-{}", d + u8::from(volumes.len() == 2)));
             // The device's clock is ahead, and only an encrypted volume has been inspected.
             let inspected = status == EncryptionState::Encrypted;
-            let proven =
+            let verified =
                 |v| VerifiedKey { protector: protector(v), version: version(1), at: at(u64::MAX) };
             let report = |v: &u8| VolumeCompliance {
                 recovery_keys_complete: inspected,
-                proven: inspected.then(|| proven(*v)),
+                verified_key: inspected.then(|| verified(*v)),
                 ..compliance(*v, status)
             };
             let volumes = volumes.iter().map(report).collect();

@@ -51,7 +51,7 @@ async fn protected_volume(machine: &Machine, id: &str) -> Value {
         let shown = machine.fleet.admin(&["device", "show", id, "-o", "json"]).await.stdout();
         let shown: Value = serde_json::from_str(&shown).map_err(|error| error.to_string())?;
         let volumes = shown["device"]["volumes"].as_array().ok_or_else(|| shown.to_string())?;
-        let is_done = |one: &&Value| one["key_version"] != 0 && one["proven_at_ms"] != 0;
+        let is_done = |one: &&Value| one["key_version"] != 0 && one["verified_at_ms"] != 0;
         volumes.iter().find(is_done).cloned().ok_or_else(|| shown.to_string())
     });
     let log = || std::fs::read_to_string(machine.log_path()).unwrap();

@@ -110,8 +110,8 @@ async fn repeated_disclosure_is_answered_again_with_its_own_audit_record() {
     assert!(answers.iter().all(|answer| answer.recovery_key == key.expose_secret()));
     let repeated: Vec<_> = answers.iter().map(|answer| answer.repeated).collect();
     assert_eq!(repeated, [false, true, true]);
-    let heads: Vec<_> = answers.iter().map(|a| a.audit.as_ref().unwrap().sequence).collect();
-    assert!(heads.windows(2).all(|pair| pair[0] < pair[1]), "{heads:?}");
+    let sequences: Vec<_> = answers.iter().map(|a| a.audit.as_ref().unwrap().sequence).collect();
+    assert!(sequences.windows(2).all(|pair| pair[0] < pair[1]), "{sequences:?}");
     let arthur = harness.client(&harness.auditor);
     let records = outcomes(&arthur, escrow.protector).await;
     let found: Vec<_> = records.iter().map(|(_, outcome)| outcome.as_str()).collect();

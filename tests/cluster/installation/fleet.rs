@@ -55,8 +55,8 @@ async fn every_simulated_agent_is_protected_and_reports_despite_a_leader_kill() 
             (compliance.encryption_state(), &volume.reasons[..]),
             (v1::EncryptionState::Encrypted, &[][..])
         );
-        let proven = compliance.proven_key.as_ref().unwrap();
-        assert_eq!((&proven.protector_id, proven.version), (&volume.protector_id, 1));
+        let verified = compliance.verified_key.as_ref().unwrap();
+        assert_eq!((&verified.protector_id, verified.version), (&volume.protector_id, 1));
     }
 }
 

@@ -92,6 +92,6 @@ async fn volume_without_bitlocker_is_unencrypted_and_has_no_keys() {
     let new_key = key(&provider, C, 1).await;
     // All protectors are removed behind the agent's back.
     windows.with(C, |volume| volume.protectors.clear());
-    let proven = provider.verify_key(path, &new_key.key, new_key.name).await;
-    assert!(matches!(proven, Err(VolumeError::NotAgentKey { .. })), "{proven:?}");
+    let verified = provider.verify_key(path, &new_key.key, new_key.name).await;
+    assert!(matches!(verified, Err(VolumeError::NotAgentKey { .. })), "{verified:?}");
 }

@@ -155,7 +155,7 @@ async fn key_in_memory_is_verified_at_the_normal_interval() {
     round(&mut reconciler).await;
     now.advance(24 * HOUR);
     let report = round(&mut reconciler).await;
-    assert_eq!(report.proven_at_ms, Some(NOW.as_millis() + 24 * 3_600_000));
+    assert_eq!(report.verified_at_ms, Some(NOW.as_millis() + 24 * 3_600_000));
     world.0.lock().slots[0].1 = "something else".to_owned();
     reconciler.request_verification();
     let report = round(&mut reconciler).await;

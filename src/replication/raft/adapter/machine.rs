@@ -170,9 +170,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        let heads = self.applied.meta();
-        let membership = decode_stored_membership(&heads.membership).map_err(io::Error::other)?;
-        Ok((heads.position.map(log_id), membership))
+        let meta = self.applied.meta();
+        let membership = decode_stored_membership(&meta.membership).map_err(io::Error::other)?;
+        Ok((meta.position.map(log_id), membership))
     }
 
     async fn apply<S>(&mut self, mut entries: S) -> Result<(), io::Error>

@@ -54,10 +54,10 @@ pub(super) fn volume(n: u8) -> v1::VolumeCompliance {
         recovery_key_ids: (1..=limits::MAX_VOLUME_RECOVERY_KEYS)
             .map(|n| format!("{n:032x}"))
             .collect(),
-        proven_key: Some(v1::ProvenKey {
+        verified_key: Some(v1::VerifiedKey {
             protector_id: ID.into(),
             version: u32::MAX,
-            proven_at_ms: u64::MAX,
+            verified_at_ms: u64::MAX,
         }),
     }
 }

@@ -23,7 +23,7 @@ async fn help_desk_and_user_are_told_that_a_key_is_not_on_its_volume() {
         recovery_keys: [ProtectorId::from_bytes([9; 16])].into(),
         recovery_keys_complete: true,
         failure: None,
-        proven: None,
+        verified_key: None,
     };
     let report = ReportCompliance {
         host_name: Text::name("host_name", "pc-9").unwrap(),

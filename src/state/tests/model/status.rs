@@ -47,11 +47,11 @@ impl Model {
         if key.newest && self.devices[&key.escrow.device].moved.contains(&key.escrow.volume) {
             return KeyStatus::NotVerified;
         }
-        if let Some((VolumeCompliance { proven: Some(proven), .. }, at)) = report
+        if let Some((VolumeCompliance { verified_key: Some(verified), .. }, at)) = report
             && is_needed
-            && proven.protector == key.escrow.protector
+            && verified.protector == key.escrow.protector
         {
-            return KeyStatus::Verified(proven.at.min(Timestamp::from_millis(*at)));
+            return KeyStatus::Verified(verified.at.min(Timestamp::from_millis(*at)));
         }
         match (key.newest, &key.importer) {
             (false, _) => KeyStatus::Superseded,
