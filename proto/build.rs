@@ -15,7 +15,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "holdfast/v1/policy.proto",
         "holdfast/v1/recovery.proto",
         "holdfast/v1/report.proto",
-        "holdfast/v1/disclosure.proto",
+        "holdfast/v1/disclosure_controls.proto",
         "holdfast/v1/change.proto",
         "holdfast/v1/settings.proto",
         "holdfast/v1/erasure.proto",

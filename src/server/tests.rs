@@ -61,7 +61,7 @@ const SERVICES: [&str; 17] = [
     "holdfast.v1.ClusterService",
     "holdfast.v1.ComplianceService",
     "holdfast.v1.DeviceService",
-    "holdfast.v1.DisclosureService",
+    "holdfast.v1.DisclosureControlService",
     "holdfast.v1.EnrolmentService",
     "holdfast.v1.ErasureService",
     "holdfast.v1.EscrowService",

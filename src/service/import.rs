@@ -10,7 +10,7 @@ use holdfast_state::{CommandBody, ImportedKey, KeyRef, SealedKey, StoreError, qu
 use tokio::time::Instant;
 
 use super::context::new_request_id;
-use super::recovery::decryption_error;
+use super::key_disclosure::decryption_error;
 use super::rotation::binding_of;
 use super::{EscrowService, KeyDecryptor, ServiceError};
 

@@ -366,12 +366,12 @@ impl Bench {
     }
 
     /// Returns a recovery service with a spy in front of the keyring.
-    pub fn recovery(&self) -> (RecoveryService, Arc<Spy>) {
+    pub fn recovery(&self) -> (KeyDisclosureService, Arc<Spy>) {
         let inner = self.sealing.decryptor().unwrap();
         let spy = Arc::new(Spy { inner, opened: AtomicUsize::new(0) });
         let opener: Arc<dyn KeyDecryptor> = Arc::<Spy>::clone(&spy);
         let sealing = Arc::new(Sealing::with_decryptor(CLUSTER, opener));
-        (RecoveryService::new(Arc::clone(&self.context), sealing), spy)
+        (KeyDisclosureService::new(Arc::clone(&self.context), sealing), spy)
     }
 
     /// Returns the controls for the behaviour of the Raft log.

@@ -119,7 +119,7 @@ const FILES_WITH_INJECTED_BUGS: [&str; 15] = [
     "replication/raft/link.rs",
     "replication/raft/node.rs",
     "server/process.rs",
-    "service/recovery.rs",
+    "service/key_disclosure.rs",
     "state/apply/access.rs",
     "state/apply/requests.rs",
     "replication/storage/snapshot/write.rs",
@@ -193,7 +193,7 @@ fn secrets_are_exposed_only_in_the_listed_modules() {
         "cli",
         "devtools",
         "host",
-        "service/recovery",
+        "service/key_disclosure",
         "core/tls",
     ];
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use super::authorizer::RequestAuthorizer;
 use holdfast_service::{
     AuditService, BackupService, ClusterService, Context, EnrolmentService, EscrowService,
-    OperatorService, RecoveryService, ReportService,
+    KeyDisclosureService, OperatorService, ReportService,
 };
 
 /// The dependencies of all services on the client port. Each sibling module implements one gRPC
@@ -25,7 +25,7 @@ pub(super) struct Api {
     /// The secrets from which this node derives the users' renewal keys.
     pub(super) renewals: watch::Receiver<Arc<Renewals>>,
     pub(super) escrow: EscrowService,
-    pub(super) recovery: RecoveryService,
+    pub(super) recovery: KeyDisclosureService,
     pub(super) audit: AuditService,
     pub(super) backup: Arc<BackupService>,
     pub(super) enrolment: EnrolmentService,

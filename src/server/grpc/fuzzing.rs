@@ -13,9 +13,11 @@ pub(crate) fn admin(bytes: &[u8]) -> bool {
     super::admin::fuzz(bytes) | super::device::fuzz(bytes) | super::settings::fuzz(bytes)
 }
 
-/// Fuzzes the requests of `DisclosureService`, `ChangeService` and `ErasureService`.
+/// Fuzzes the requests of `DisclosureControlService`, `ChangeService` and `ErasureService`.
 pub(crate) fn disclosure(bytes: &[u8]) -> bool {
-    super::disclosure::fuzz(bytes) | super::change::fuzz(bytes) | super::erasure::fuzz(bytes)
+    super::disclosure_controls::fuzz(bytes)
+        | super::change::fuzz(bytes)
+        | super::erasure::fuzz(bytes)
 }
 
 /// Fuzzes the requests of `ComplianceService`, of the compliance policy, and of reports.

@@ -17,7 +17,7 @@ use super::dispatch::{self, Handler};
 use crate::config::ReservedPaths;
 use holdfast_service::{
     AuditService, BackupService, ClusterService, Context, EnrolmentService, EscrowService,
-    OperatorService, RecoveryService, ReportService, Sealing,
+    KeyDisclosureService, OperatorService, ReportService, Sealing,
 };
 
 /// The protobuf package of the public API.
@@ -32,7 +32,7 @@ const HANDLERS: &[&[Handler<Api>]] = &[
     super::cluster::HANDLERS,
     super::compliance::HANDLERS,
     super::device::HANDLERS,
-    super::disclosure::HANDLERS,
+    super::disclosure_controls::HANDLERS,
     super::enrolment::HANDLERS,
     super::erasure::HANDLERS,
     super::escrow::HANDLERS,
@@ -85,7 +85,7 @@ pub fn routes(services: Services) -> Routes {
         sealing: keys(),
         reserved_paths,
         escrow: EscrowService::new(shared(), keys(), signer.clone()),
-        recovery: RecoveryService::new(shared(), keys()),
+        recovery: KeyDisclosureService::new(shared(), keys()),
         audit: AuditService::new(shared(), signer),
         backup: Arc::new(BackupService::new(shared(), keys())),
         enrolment: EnrolmentService::new(shared(), keys()),

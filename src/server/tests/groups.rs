@@ -224,7 +224,7 @@ async fn group_listing_pages_through_its_devices_among_many() {
 
 #[tokio::test]
 async fn policies_show_only_the_rules_of_the_callers_groups() {
-    use v1::disclosure_service_client::DisclosureServiceClient;
+    use v1::disclosure_control_service_client::DisclosureControlServiceClient;
     use v1::policy_service_client::PolicyServiceClient;
     let (running, bea) = running().await;
     let alice = running.alice().await;
@@ -244,14 +244,14 @@ async fn policies_show_only_the_rules_of_the_callers_groups() {
     }
 
     let policy_of = async |caller: &Channel| {
-        let mut client = DisclosureServiceClient::new(caller.clone());
+        let mut client = DisclosureControlServiceClient::new(caller.clone());
         let status = client.get_disclosure_status(v1::GetDisclosureStatusRequest {}).await;
         status.unwrap().into_inner().policy.unwrap()
     };
     let dual_control_groups = vec!["berlin".to_owned(), "board".to_owned()];
     let policy = Some(v1::DisclosurePolicy { dual_control_groups, ..policy_of(&alice).await });
     let set = v1::SetDisclosurePolicyRequest { request_id: new_id(), revision: 0, policy };
-    DisclosureServiceClient::new(alice.clone()).set_disclosure_policy(set).await.unwrap();
+    DisclosureControlServiceClient::new(alice.clone()).set_disclosure_policy(set).await.unwrap();
     assert_eq!(policy_of(&alice).await.dual_control_groups, ["berlin", "board"]);
     assert_eq!(policy_of(&bea).await.dual_control_groups, ["berlin"]);
 }

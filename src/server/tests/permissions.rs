@@ -83,14 +83,14 @@ DeviceService/PlaceHold               . . . . X . . . .
 DeviceService/RemoveUser              . . . . X . . . .
 DeviceService/RetireDevice            . . . . X . . . .
 DeviceService/UnmergeDevice           . . . . X . . . .
-DisclosureService/ConfirmMassRecovery . . . . X . . . .
-DisclosureService/DecideApproval      . A . . X . . . .
-DisclosureService/EndMassRecovery     . . . . X . . . .
-DisclosureService/GetDisclosureStatus H A R U X . . . .
-DisclosureService/ListApprovals       H A . U X . . . .
-DisclosureService/ProposeMassRecovery . . . . X . . . .
-DisclosureService/RequestApproval     H A . . . . . . .
-DisclosureService/SetDisclosurePolicy . . . . X . . . .
+DisclosureControlService/ConfirmMassRecovery . . . . X . . . .
+DisclosureControlService/DecideApproval . A . . X . . . .
+DisclosureControlService/EndMassRecovery . . . . X . . . .
+DisclosureControlService/GetDisclosureStatus H A R U X . . . .
+DisclosureControlService/ListApprovals H A . U X . . . .
+DisclosureControlService/ProposeMassRecovery . . . . X . . . .
+DisclosureControlService/RequestApproval H A . . . . . . .
+DisclosureControlService/SetDisclosurePolicy . . . . X . . . .
 EnrolmentService/Enrol                - - - - - - - - -
 EnrolmentService/RenewExpiredCertificate - - - - - - - - -
 ErasureService/EraseUser              . . . . X . . . .
@@ -237,7 +237,7 @@ async fn each_rpc_admits_exactly_its_permitted_callers_over_mtls() {
         let method = line.split([' ', '/']).nth(1).unwrap();
         let what = format!("{method} at node/1");
         for (column, actor) in actors.iter().enumerate() {
-            let refused = line.as_bytes()[38 + 2 * column] == b'.';
+            let refused = line.split_whitespace().nth(1 + column).unwrap() == ".";
             let found = recorded.contains(&(actor.clone(), what.clone()));
             assert_eq!(found, refused, "{method} by {actor}");
         }

@@ -300,7 +300,8 @@ async fn dual_control_page_waits_for_approval_and_then_continues() {
     };
     admin.add_device_to_group(add).await.unwrap();
     let channel = portal.running.alice().await;
-    let mut controls = v1::disclosure_service_client::DisclosureServiceClient::new(channel);
+    let mut controls =
+        v1::disclosure_control_service_client::DisclosureControlServiceClient::new(channel);
     let status = controls.get_disclosure_status(v1::GetDisclosureStatusRequest {}).await;
     let status = status.unwrap().into_inner();
     let dual_control_groups = vec!["board".to_owned()];

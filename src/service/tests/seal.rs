@@ -288,7 +288,7 @@ async fn seal_discards_the_keys_and_the_submitted_shares() {
     assert!(split.bench.sealing.root_key().is_err(), "the root key is forgotten");
     let sealing = Arc::clone(&split.bench.sealing);
     let context = Arc::clone(&split.bench.context);
-    let recovery = crate::RecoveryService::new(context, sealing);
+    let recovery = crate::KeyDisclosureService::new(context, sealing);
     let permit = split.bench.permit(&alice(), Operation::DiscloseKey).unwrap();
     let refused = recovery.disclose(&permit, request(21), disclosure()).await;
     assert!(matches!(refused, Err(ServiceError::Rejected(Rejection::Sealed))));

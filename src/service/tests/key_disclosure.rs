@@ -15,7 +15,7 @@ use holdfast_state::{
 };
 
 use crate::testing::*;
-use crate::{Disclosure, RecoveryService, SealChange, Sealing, ServiceError, refresh_sealing};
+use crate::{Disclosure, KeyDisclosureService, SealChange, Sealing, ServiceError, refresh_sealing};
 
 fn text(disclosure: &Disclosure) -> &str {
     std::str::from_utf8(disclosure.recovery_key.expose_secret()).unwrap()
@@ -178,7 +178,7 @@ async fn a_sealed_node_refuses_before_it_proposes_anything() {
     let bench = Bench::ready().await;
     bench.escrow(luks2_key().as_bytes()).await;
     let sealing = Arc::new(Sealing::new(CLUSTER, None, "/data".into()));
-    let recovery = RecoveryService::new(Arc::clone(&bench.context), sealing);
+    let recovery = KeyDisclosureService::new(Arc::clone(&bench.context), sealing);
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
     let before = bench.staged().proposed.lock().len();
     let error = why(recovery.disclose(&permit, request(20), disclosure()).await);
@@ -213,7 +213,7 @@ async fn key_encrypted_to_another_cluster_is_an_integrity_failure() {
     let opener = UnlockedKeyring::unlock(&root, CLUSTER, &parts, &mut rng()).unwrap();
     let sealing = Sealing::with_decryptor(CLUSTER, Arc::new(opener));
     let context = Arc::clone(&bench.context);
-    let recovery = RecoveryService::new(context, Arc::new(sealing));
+    let recovery = KeyDisclosureService::new(context, Arc::new(sealing));
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
     let error = why(recovery.disclose(&permit, request(20), disclosure()).await);
     assert!(matches!(error, ServiceError::Integrity(_)), "{error}");

@@ -1,4 +1,4 @@
-//! `holdfast.v1.DisclosureService`: the limits on disclosures.
+//! `holdfast.v1.DisclosureControlService`: the limits on disclosures.
 
 use std::collections::BTreeSet;
 

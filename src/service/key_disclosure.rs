@@ -1,4 +1,4 @@
-//! Recovery: the help desk finds a key and discloses it.
+//! Key disclosure: decrypts a recovery key for the help desk or for its own user.
 //!
 //! A key is decrypted only after the audit record of its disclosure is committed and applied
 //! locally. This node verifies the record itself instead of trusting the leader. The plaintext is
@@ -44,12 +44,12 @@ pub struct Disclosure {
 
 /// The service that discloses recovery keys to the help desk and through self-service, and lists
 /// key versions.
-pub struct RecoveryService {
+pub struct KeyDisclosureService {
     context: Arc<Context>,
     sealing: Arc<Sealing>,
 }
 
-impl RecoveryService {
+impl KeyDisclosureService {
     pub fn new(context: Arc<Context>, sealing: Arc<Sealing>) -> Self {
         Self { context, sealing }
     }
