@@ -70,7 +70,7 @@ function Invoke-Installer([string]$Action) {
     Assert-That ($code -in 0, 3010) "msiexec $Action exited with code $code"
 }
 
-function Get-Standing([string]$Drive) {
+function Get-VolumeStatus([string]$Drive) {
     (Invoke-Agent status).volumes | Where-Object { $_.path -eq $Drive }
 }
 
@@ -81,13 +81,13 @@ function Get-RecoveryPassword([string]$Drive) {
 # Waits until the agent has protected a volume, and returns the key protector that Windows reports.
 function Wait-Protected([string]$Drive) {
     try {
-        Wait-Until "$Drive is protected" { (Get-Standing $Drive).finished }
+        Wait-Until "$Drive is protected" { (Get-VolumeStatus $Drive).finished }
     } catch {
-        throw "$($_.Exception.Message); the agent reports: $((Get-Standing $Drive).says)"
+        throw "$($_.Exception.Message); the agent reports: $((Get-VolumeStatus $Drive).summary)"
     }
     $volume = Get-BitLockerVolume -MountPoint $Drive
     Assert-That ($volume.VolumeStatus -eq 'FullyEncrypted' -and $volume.ProtectionStatus -eq 'On') "Windows reports $($volume.VolumeStatus), protection $($volume.ProtectionStatus)"
-    $id = "{$((Get-Standing $Drive).key_id)}"
+    $id = "{$((Get-VolumeStatus $Drive).key_id)}"
     $own = @(Get-RecoveryPassword $Drive | Where-Object { $_.KeyProtectorId -notin $trial.Theirs })
     Assert-That ($own.Count -eq 1 -and $own[0].KeyProtectorId -eq $id) "the agent names the key $id, and Windows has: $($own.KeyProtectorId)"
     $trial.Passwords += $own[0].RecoveryPassword
@@ -226,13 +226,13 @@ function Test-Volume {
         Suspend-BitLocker -MountPoint $drive
         try {
             $said = (Invoke-Agent report).volumes | Where-Object { $_.path -eq $drive }
-            Assert-That ($said.says -match 'suspended') "the agent reports: $($said.says)"
+            Assert-That ($said.summary -match 'suspended') "the agent reports: $($said.summary)"
         } finally { Resume-BitLocker -MountPoint $drive }
     }
     Test-Line 'a locked volume stays protected, by the same key' {
         Lock-BitLocker -MountPoint $drive -ForceDismount
         $said = (Invoke-Agent verify-keys).volumes | Where-Object { $_.path -eq $drive }
-        Assert-That ($said.finished -and "{$($said.key_id)}" -eq $trial.Key.KeyProtectorId) "the agent reports: $($said.says)"
+        Assert-That ($said.finished -and "{$($said.key_id)}" -eq $trial.Key.KeyProtectorId) "the agent reports: $($said.summary)"
     }
     Test-Line -Needed 'the key from the help desk unlocks it' {
         Assert-That ((Get-BitLockerVolume -MountPoint $drive).LockStatus -eq 'Locked') 'it is not locked'

@@ -112,7 +112,7 @@ async fn forward_request(
     let ending = || CliError::new(Exit::Unavailable, "the agent is shutting down");
     let secret = if secret.is_empty() { None } else { Some(secret_of(secret)?) };
     let (answer, answered) = oneshot::channel();
-    let soon = order == ControlRequest::Look;
+    let soon = order == ControlRequest::Reconcile;
     let tpm2 = matches!(order, ControlRequest::Protect { tpm2: true, .. });
     let given = UnlockInput { secret, tpm2 };
     tasks

@@ -186,7 +186,7 @@ impl Agent {
         self.fault("volumes", found.as_ref().err().map(ToString::to_string));
         let mut found = found.unwrap_or_default();
         found.extend(named.filter(|named| found.iter().all(|one| one.path != named.path)).cloned());
-        self.fault("care", self.managed.fault());
+        self.fault("managed volumes", self.managed.fault());
         let paths = self.managed.paths(
             &self.wanted_volumes(&found),
             &found,
@@ -230,8 +230,8 @@ impl Agent {
             }
         };
         let before = std::mem::replace(&mut self.status.lock().notice, notice.clone());
-        if let Some(news) = notice.filter(|notice| before.as_ref() != Some(notice)) {
-            tracing::warn!(event = "agent.mbam_policy_present", "{news}");
+        if let Some(notice) = notice.filter(|notice| before.as_ref() != Some(notice)) {
+            tracing::warn!(event = "agent.mbam_policy_present", "{notice}");
         }
     }
 
@@ -276,8 +276,8 @@ impl Agent {
             },
             encrypting: is_encrypting(&reports),
             failed: reports.iter().any(|report| {
-                use WaitReason::{Look, Refused, Retry};
-                matches!(report.waiting, Retry(_) | Refused { .. } | Look(_))
+                use WaitReason::{Inspection, Refused, Retry};
+                matches!(report.waiting, Retry(_) | Refused { .. } | Inspection(_))
             }),
         })
     }
@@ -347,7 +347,7 @@ fn spool_status(spool: &Spool) -> SpoolStatus {
     let key = |entry: &SpooledEscrow, refused| SpooledKey {
         volume_id: entry.sealed.volume(),
         version: entry.sealed.version().get(),
-        made_at_ms: entry.made_at.as_millis(),
+        created_at_ms: entry.created_at.as_millis(),
         refused,
     };
     let refused = spool.refused().map(|entry| key(entry, true));
@@ -360,16 +360,16 @@ fn spool_status(spool: &Spool) -> SpoolStatus {
 
 fn log_change(volume: &VolumeStatus) {
     let path = volume.path.display();
-    match volume.standing {
+    match volume.status {
         ProtectionStatus::Protected | ProtectionStatus::Encrypting | ProtectionStatus::Exempt => {
-            tracing::info!(%path, "{}", volume.says)
+            tracing::info!(%path, "{}", volume.summary)
         }
-        ProtectionStatus::NotInCare => tracing::debug!(%path, "{}", volume.says),
+        ProtectionStatus::NotManaged => tracing::debug!(%path, "{}", volume.summary),
         ProtectionStatus::WaitingForEscrow
         | ProtectionStatus::WaitingForPerson
         | ProtectionStatus::Blocked
         | ProtectionStatus::Retrying => {
-            tracing::warn!(%path, event = "agent.volume_needs_attention", "{}", volume.says);
+            tracing::warn!(%path, event = "agent.volume_needs_attention", "{}", volume.summary);
         }
     }
 }

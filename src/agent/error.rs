@@ -103,8 +103,8 @@ pub enum VolumeError {
     #[error("the header of {} is damaged: restore it from a backup (cryptsetup luksHeaderRestore) before anything else", path.display())]
     Damaged { path: PathBuf },
     /// The volume can't be encrypted in place in its current condition.
-    #[error("{}: {obstacle}", path.display())]
-    Blocked { path: PathBuf, obstacle: EncryptionBlocker },
+    #[error("{}: {blocker}", path.display())]
+    Blocked { path: PathBuf, blocker: EncryptionBlocker },
     /// The operation is not possible in the volume's current state.
     #[error("{} is {is}: nothing was changed", path.display())]
     WrongState {

@@ -265,7 +265,7 @@ mod tests {
             verified_at_ms: None,
             opened_by: Vec::new(),
             needs_person: None,
-            news: None,
+            last_event: None,
             waiting: WaitReason::Nothing,
         }
     }

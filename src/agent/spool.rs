@@ -212,7 +212,8 @@ impl Spool {
         self.write(&self.escrow_path(ESCROW_DIR, number), &bytes)?;
         self.next_number = number.saturating_add(1);
         self.bytes = total;
-        self.waiting.insert(number, SpooledEscrow { number, made_at: now, sealed: sealed.clone() });
+        self.waiting
+            .insert(number, SpooledEscrow { number, created_at: now, sealed: sealed.clone() });
         Ok(number)
     }
 
@@ -267,7 +268,7 @@ impl Spool {
     pub fn set_aside(&mut self, number: u64) -> Result<(), SpoolError> {
         let entry = self.waiting.get(&number).cloned().ok_or(SpoolError::NoSuchEntry(number))?;
         let before = self.refused_of(entry.sealed.volume());
-        let bytes = SpooledEscrow::encode(&entry.sealed, entry.made_at);
+        let bytes = SpooledEscrow::encode(&entry.sealed, entry.created_at);
         // Write a new file instead of renaming: after a power cut, a file renamed across
         // directories may be in neither.
         self.write(&self.escrow_path(REFUSED_DIR, number), &bytes)?;
@@ -321,7 +322,7 @@ impl Spool {
             return Err(SpoolError::ForeignDevice(device));
         }
         let number = self.next_report;
-        let report = SpooledReport { number, made_at: now, request };
+        let report = SpooledReport { number, created_at: now, request };
         let path = self.dir.join(REPORT_FILE);
         self.write(&path, &report.encode())?;
         self.damaged.retain(|file| file.path != path);

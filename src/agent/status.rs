@@ -40,7 +40,7 @@ pub enum ProtectionStatus {
     /// The volume stays unencrypted, because of an exemption, the grace period or the policy.
     Exempt,
     /// The volume is not managed by the agent.
-    NotInCare,
+    NotManaged,
 }
 
 impl ProtectionStatus {
@@ -53,7 +53,7 @@ impl ProtectionStatus {
             Self::Blocked => "blocked",
             Self::Retrying => "retrying",
             Self::Exempt => "exempt",
-            Self::NotInCare => "not managed",
+            Self::NotManaged => "not managed",
         }
     }
 }
@@ -66,17 +66,17 @@ pub struct VolumeStatus {
     /// The volume's id, once it has one.
     pub volume_id: Option<VolumeId>,
     /// Whether the volume is protected or, if not, what it is waiting for.
-    pub standing: ProtectionStatus,
+    pub status: ProtectionStatus,
     /// When the volume's protection status last changed, in milliseconds since the Unix epoch.
     pub since_ms: u64,
     /// A sentence for the user that describes the volume's status and the reason for it.
-    pub says: String,
+    pub summary: String,
     /// True if no work remains for the volume.
     pub finished: bool,
     /// The reason why rotating the key needs user interaction; absent if it does not.
     pub needs_person: Option<String>,
     /// The last unusual event concerning the volume's key, with its time.
-    pub news: Option<KeyEvent>,
+    pub last_event: Option<KeyEvent>,
     /// The volume's unlock methods, other than the agent's keys.
     pub opened_by: Vec<String>,
     /// The id of the volume's verified recovery key; `None` if there is none. The help desk looks
@@ -101,7 +101,7 @@ pub struct SpooledKey {
     pub volume_id: VolumeId,
     pub version: u32,
     /// When the key was added to the spool, in milliseconds since the Unix epoch.
-    pub made_at_ms: u64,
+    pub created_at_ms: u64,
     /// True if the servers rejected the key permanently; otherwise it is pending.
     pub refused: bool,
 }
@@ -218,7 +218,7 @@ impl Status {
             };
             let here = || before.iter().find(|known| known.path == volume.path);
             let known = before.iter().find(is_match).or_else(here);
-            match known.filter(|known| known.standing == volume.standing) {
+            match known.filter(|known| known.status == volume.status) {
                 Some(known) => volume.since_ms = known.since_ms,
                 None => {
                     volume.since_ms = now.as_millis();
@@ -234,7 +234,7 @@ impl Status {
     pub(super) fn add_prompts(&mut self, prompts: &[crate::prompt::Prompt]) {
         for volume in &mut self.volumes {
             for prompt in prompts.iter().filter(|one| Some(one.volume) == volume.volume_id) {
-                volume.says = format!("{}; {}", volume.says, prompt.status_note());
+                volume.summary = format!("{}; {}", volume.summary, prompt.status_note());
             }
         }
     }
@@ -243,12 +243,12 @@ impl Status {
     /// protected.
     pub fn is_healthy(&self) -> bool {
         let managed = |volume: &&VolumeStatus| {
-            volume.standing != ProtectionStatus::NotInCare || !volume.finished
+            volume.status != ProtectionStatus::NotManaged || !volume.finished
         };
         // A volume that only a recovery key unlocks is encrypted, but unusable after a reboot.
         let is_healthy = |volume: &VolumeStatus| {
-            volume.standing == ProtectionStatus::Exempt
-                || (volume.standing == ProtectionStatus::Protected && !volume.opened_by.is_empty())
+            volume.status == ProtectionStatus::Exempt
+                || (volume.status == ProtectionStatus::Protected && !volume.opened_by.is_empty())
         };
         self.faults.is_empty() && self.volumes.iter().filter(managed).all(is_healthy)
     }
@@ -275,8 +275,8 @@ fn file(state_dir: &Path) -> StateFile<Status> {
 /// area).
 fn is_protectable(volume: &Volume) -> bool {
     match &volume.state {
-        VolumeState::Plain { blocker: obstacle } => {
-            !matches!(obstacle, Some(super::volume::EncryptionBlocker::FileSystem))
+        VolumeState::Plain { blocker } => {
+            !matches!(blocker, Some(super::volume::EncryptionBlocker::FileSystem))
         }
         _ => true,
     }
@@ -284,7 +284,7 @@ fn is_protectable(volume: &Volume) -> bool {
 
 impl VolumeStatus {
     fn of(report: &VolumeReport) -> Self {
-        let standing = match &report.waiting {
+        let status = match &report.waiting {
             // This applies even if the volume is encrypted: it has no regular unlock method, or its
             // key cannot be rotated.
             WaitReason::Person(_) | WaitReason::Pin => ProtectionStatus::WaitingForPerson,
@@ -298,17 +298,17 @@ impl VolumeStatus {
             WaitReason::Encryption { .. } => ProtectionStatus::Encrypting,
             WaitReason::Escrow(_) | WaitReason::Report => ProtectionStatus::WaitingForEscrow,
             WaitReason::ExemptionEnd | WaitReason::Policy(_) => ProtectionStatus::Exempt,
-            WaitReason::Nothing | WaitReason::Look(_) => ProtectionStatus::Retrying,
+            WaitReason::Nothing | WaitReason::Inspection(_) => ProtectionStatus::Retrying,
         };
         Self {
             path: report.path.clone(),
             volume_id: report.volume_id,
-            standing,
+            status,
             since_ms: 0,
-            says: report.summary(),
+            summary: report.summary(),
             finished: report.protected && report.waiting == WaitReason::Nothing,
             needs_person: report.needs_person.clone(),
-            news: report.news.clone(),
+            last_event: report.last_event.clone(),
             opened_by: report.opened_by.clone(),
             key_id: report.key_id,
             version: report.version,
@@ -326,9 +326,9 @@ impl VolumeStatus {
         Self {
             path: volume.path.clone(),
             volume_id: volume.id,
-            standing: ProtectionStatus::NotInCare,
+            status: ProtectionStatus::NotManaged,
             since_ms: 0,
-            says: match &volume.state {
+            summary: match &volume.state {
                 VolumeState::Unknown(why) => format!("{path} is reported as unknown: {why}"),
                 VolumeState::Unsupported(why) => format!("{path} can't be protected: {why}"),
                 VolumeState::Plain { .. } if !volume.mount_points.is_empty() => format!(
@@ -341,7 +341,7 @@ impl VolumeStatus {
             },
             finished: !is_lost,
             needs_person: None,
-            news: None,
+            last_event: None,
             opened_by: Vec::new(),
             key_id: None,
             version: 0,
@@ -396,7 +396,7 @@ mod tests {
             verified_at_ms: Some(1),
             opened_by: opened_by.iter().map(|&by| by.to_owned()).collect(),
             needs_person: None,
-            news: None,
+            last_event: None,
             waiting,
         };
         let is_healthy = |report| {

@@ -53,7 +53,8 @@ pub struct VolumeRecord {
     /// The pending rotation request, with its time and the version to replace.
     pub rotation_due: Option<RotationDue>,
     /// The last unusual event concerning the volume's key.
-    pub news: Option<KeyEvent>,
+    #[serde(rename = "news")]
+    pub last_event: Option<KeyEvent>,
     /// True if any of the volume was ever encrypted. An unencrypted volume at its path is then a
     /// different disk.
     pub encrypted: bool,
@@ -120,7 +121,7 @@ impl VolumeRecord {
             escrowed_at_ms: None,
             verification: None,
             rotation_due: None,
-            news: None,
+            last_event: None,
             encrypted: false,
             lost: None,
             protection: ProtectionHistory::default(),
@@ -179,7 +180,7 @@ impl VolumeRecord {
 
     /// Records an unusual event concerning the key.
     pub fn set_last_event(&mut self, what: String, now: Timestamp) {
-        self.news = Some(KeyEvent { what, at_ms: now.as_millis() });
+        self.last_event = Some(KeyEvent { what, at_ms: now.as_millis() });
     }
 
     /// Records a request to rotate the current newest key.

@@ -48,7 +48,8 @@ injected_bugs! {
     FsyncAgain, "fsync-again", "a failed fsync is retried, and the second result is trusted";
     AckBeforeCommit, "ack-before-commit", "an escrow is acknowledged before it is committed";
     LocalRead, "local-read", "a leader answers reads without asking whether it still leads";
-    RotCutOff, "rot-cut-off", "a log with corruption in the middle is truncated there";
+    CorruptionCutOff, "corruption-cut-off",
+        "a log with corruption in the middle is truncated there";
     SnapshotLacksTable, "snapshot-lacks-table", "snapshots omit the table of grants";
     DiscloseBeforeAudit, "disclose-before-audit", "a key is disclosed before the record of it is committed";
     RepeatsForgotten, "repeats-forgotten", "a retried request is treated as a new one";

@@ -47,7 +47,8 @@ macro_rules! export_tables {
 export_tables! {
     /// Metadata about the export, in a single line.
     Export: "export" {
-        made_at: text, cluster_id: text, log_index: number, policy_version: number, stale_seconds: number,
+        generated_at: text, cluster_id: text, log_index: number, policy_version: number,
+        stale_seconds: number,
     }
     /// The export table of devices, with their attributes and compliance status.
     Devices: "devices" {
@@ -64,7 +65,8 @@ export_tables! {
     Volumes: "volumes" {
         device_id: text, volume_id: text, present: number, drive: text, kind: text, encryption: text, protection_on: number,
         cipher: text, protectors: text, reported_at: text, key_id: text, key_version: number,
-        rotation_due: number, verified_at: text, key_status: text, failure_code: text, failure: text,
+        rotation_due: number, verified_at: text, key_status: text, failure_code: text,
+        failure: text,
     }
     /// Recovery passwords that devices report, whether or not their keys are escrowed.
     ReportedKeys: "reported_keys" { device_id: text, volume_id: text, key_id: text }

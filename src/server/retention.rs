@@ -9,7 +9,7 @@ use std::time::Duration;
 use holdfast_core::causes::with_causes;
 use holdfast_core::domain::{DAY_MS, SettingGroup, Settings, Timestamp, limits};
 use holdfast_service::{Context, ServiceError};
-use holdfast_state::query::{self, ArchiveObstacle};
+use holdfast_state::query::{self, ArchiveBlocker};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -161,19 +161,19 @@ impl Retention {
                 }
             }
             if prefix.records.len() < limits::MAX_ARCHIVED_RECORDS {
-                return Ok(prefix.obstacle.map(report_obstacle));
+                return Ok(prefix.blocker.map(report_blocker));
             }
         }
     }
 }
 
-fn report_obstacle(obstacle: ArchiveObstacle) -> Blocked {
-    match obstacle {
-        ArchiveObstacle::Hold(device) => {
+fn report_blocker(blocker: ArchiveBlocker) -> Blocked {
+    match blocker {
+        ArchiveBlocker::Hold(device) => {
             tracing::warn!(%device, event = "retention.stopped_at_hold", "archiving stopped at an audit record of a device under legal hold; all later records are kept too");
             Blocked::Hold
         }
-        ArchiveObstacle::Feed(to) => {
+        ArchiveBlocker::Feed(to) => {
             tracing::warn!(
                 to = to.as_str(),
                 event = "retention.stopped_at_feed",

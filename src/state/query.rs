@@ -42,7 +42,7 @@ use super::records::{Device, KeyRecord, KeyRef, StoredKey, Volume, keys};
 use super::{KeySummary, Record, Store, StoreError, Table};
 
 pub(super) use archive::droppable_prefix_from;
-pub use archive::{ArchiveObstacle, DroppablePrefix, droppable_prefix};
+pub use archive::{ArchiveBlocker, DroppablePrefix, droppable_prefix};
 pub(super) use audit::forwarded_from;
 pub use audit::{audit_records, first_audit_record_since, forwarded};
 pub use backups::backups;
@@ -59,7 +59,7 @@ pub use controls::{approval, approvals, disclosure_policy, mass_recovery, pendin
 use deletion::missing_record_error;
 pub use deletion::{cancellation_cause, deleted_keys, deletion, deletions, is_deletion_wanted};
 pub(super) use deletion::{
-    cancellation_cause_from, deleted_key_from, deletion_from, deletion_obstacle, deletions_from,
+    cancellation_cause_from, deleted_key_from, deletion_blocker, deletion_from, deletions_from,
     is_deletion_wanted_from,
 };
 pub(super) use denials::{agent_ca_withdrawn, denied_by};

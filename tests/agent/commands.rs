@@ -81,7 +81,7 @@ async fn unprotectable_volume_does_not_block_other_volumes() {
     machine.run(&["protect", &machine.path("first"), "--key-file", &key_file], b"", 0);
     let printed =
         machine.run(&["protect", &machine.path("full"), "--key-file", "-"], PASSPHRASE, 7);
-    let message = machine.volume(&printed, "full")["says"].to_string();
+    let message = machine.volume(&printed, "full")["summary"].to_string();
     assert!(message.contains("no key slot of") && message.contains("is free"), "{message}");
     machine.run(&["protect", &machine.path("last"), "--key-file", &key_file], b"", 0);
     let wrong = machine.path("wrong");
@@ -98,10 +98,10 @@ async fn unprotectable_volume_does_not_block_other_volumes() {
     let at = slots["31"]["area"]["offset"].as_str().unwrap().parse().unwrap();
     damage(&path, at, b"a bad sector");
     let printed = machine.run(&["verify-keys"], b"", 7);
-    assert_eq!(machine.volume(&printed, "full")["standing"], "blocked", "{printed}");
+    assert_eq!(machine.volume(&printed, "full")["status"], "blocked", "{printed}");
     let (first_now, last_now) =
         (machine.volume(&printed, "first"), machine.volume(&printed, "last"));
-    assert_eq!((&first_now["standing"], &first_now["version"]), (&"protected".into(), &2.into()));
+    assert_eq!((&first_now["status"], &first_now["version"]), (&"protected".into(), &2.into()));
     assert_ne!(first_now["key_id"], first["key_id"]);
     assert_eq!(last_now["key_id"], last["key_id"]);
     let verified_at = |volume: &Value| volume["verified_at_ms"].as_u64().unwrap();
@@ -125,8 +125,9 @@ async fn disclosed_key_with_changed_slot_is_reported_until_entered_and_removed()
     machine.run(&["report"], b"", 7);
     let printed = machine.run(&["status"], b"", 0);
     let now = machine.volume(&printed, "volume");
-    assert_eq!(now["standing"], "waiting-for-person", "`status --check` ends with 7: {now}");
-    let (message, key) = (now["says"].as_str().unwrap(), &before["key_id"].as_str().unwrap()[..8]);
+    assert_eq!(now["status"], "waiting-for-person", "`status --check` ends with 7: {now}");
+    let (message, key) =
+        (now["summary"].as_str().unwrap(), &before["key_id"].as_str().unwrap()[..8]);
     assert!(message.contains("is protected: version 2"), "{message}");
     assert!(
         message.contains(&format!("earlier key {key} (version 1) may still open it")),

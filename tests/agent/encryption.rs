@@ -131,8 +131,8 @@ async fn unsuitable_volume_is_refused_with_a_reason_and_not_modified() {
     ] {
         let before = std::fs::read(&path).unwrap();
         let refused = rig.provider.begin_encryption(&path, &new_plan(), &new_key()).await;
-        let Err(VolumeError::Blocked { obstacle, .. }) = &refused else { panic!("{refused:?}") };
-        assert_eq!(*obstacle, expected);
+        let Err(VolumeError::Blocked { blocker, .. }) = &refused else { panic!("{refused:?}") };
+        assert_eq!(*blocker, expected);
         assert!(std::fs::read(&path).unwrap() == before);
     }
     let luks2 = rig.luks2("luks2");
@@ -193,7 +193,7 @@ async fn loop_device_is_encrypted_and_its_backing_file_counts_as_in_use() {
     let original = file_system(&file);
     let device = LoopDevice::attach(&file);
     let refused = rig.provider.begin_encryption(&file, &new_plan(), &new_key()).await;
-    let Err(VolumeError::Blocked { obstacle: EncryptionBlocker::InUse(_), .. }) = refused else {
+    let Err(VolumeError::Blocked { blocker: EncryptionBlocker::InUse(_), .. }) = refused else {
         panic!("{refused:?}")
     };
     let found = rig.provider.discover().await.unwrap();
@@ -223,7 +223,7 @@ async fn a_mounted_file_system_is_not_encrypted() {
     let refused = rig.provider.begin_encryption(&device.0, &new_plan(), &new_key()).await;
     let mounted = rig.provider.inspect(&device.0).await;
     assert_success(&Command::new("umount").arg(&at).output().unwrap());
-    let Err(VolumeError::Blocked { obstacle: EncryptionBlocker::InUse(by), .. }) = refused else {
+    let Err(VolumeError::Blocked { blocker: EncryptionBlocker::InUse(by), .. }) = refused else {
         panic!("{refused:?}")
     };
     assert_eq!(by, format!("mounted on {}", at.display()));

@@ -88,7 +88,7 @@ async fn user_gives_the_first_passphrase_and_later_replaces_a_forgotten_one() {
     laptop.machine.run(&["status", "--check"], b"", 0);
 
     let waiting = laptop.report(0);
-    assert!(waiting["says"].to_string().contains("until a new passphrase is set"), "{waiting}");
+    assert!(waiting["summary"].to_string().contains("until a new passphrase is set"), "{waiting}");
     assert!(laptop.run_as(USER, "prompt --hint", &[], 0).contains("holdfast-agent prompt"));
     let (new, before) = (&b"a new passphrase"[..], dump(&volume));
     laptop.run_as(USER, "set-passphrase", &[PASSPHRASE, new, new, b"y"], 5);
@@ -134,7 +134,7 @@ async fn overwritten_recovery_key_is_replaced_and_the_passphrase_in_its_slot_sta
     laptop.report(7);
     laptop.run_as(USER, "prompt", &[PASSPHRASE], 5);
     laptop.run_as(USER, "prompt", &[b"a new passphrase"], 0);
-    assert_eq!(laptop.report(0)["standing"], "protected");
+    assert_eq!(laptop.report(0)["status"], "protected");
     assert!(opens(&volume, Some(31), b"a new passphrase") && !opens(&volume, None, &key));
     assert!(!dump(&volume)["tokens"].to_string().contains(r#"["31"]"#));
 }

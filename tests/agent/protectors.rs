@@ -200,9 +200,9 @@ async fn key_with_changed_slot_is_tracked_and_removed_once_entered() {
         old_key.expose_secret().as_bytes(),
     ));
     let (key, new) = rig.protect(&path).await;
-    let standing = |volume: &Volume| volume.protectors[2].own;
+    let status = |volume: &Volume| volume.protectors[2].own;
     let volume = rig.provider.inspect(&path).await.unwrap();
-    assert_eq!(standing(&volume), Some((old.key(), KeyStatus::Changed)));
+    assert_eq!(status(&volume), Some((old.key(), KeyStatus::Changed)));
     let refused = rig.provider.remove_protector(&path, old.key().id, &new, &key).await;
     assert!(
         matches!(refused, Err(VolumeError::RemovalRefused { .. })),
@@ -213,7 +213,7 @@ async fn key_with_changed_slot_is_tracked_and_removed_once_entered() {
     let typed = secret(old_key.expose_secret().to_uppercase().as_bytes());
     rig.provider.reclaim_changed_slot(&path, &typed).await.unwrap();
     let volume = rig.provider.inspect(&path).await.unwrap();
-    assert_eq!(standing(&volume), Some((old.key(), KeyStatus::Present)));
+    assert_eq!(status(&volume), Some((old.key(), KeyStatus::Present)));
     rig.provider.remove_protector(&path, old.key().id, &new, &key).await.unwrap();
     assert!(!opens(&path, None, old_key.expose_secret().as_bytes()));
     assert_eq!((slots(&path), tokens(&path).len()), (vec!["0".to_owned(), "30".to_owned()], 1));
@@ -433,7 +433,7 @@ async fn read_only_volume_is_reported_before_a_key_is_generated() {
     permissions.set_readonly(true);
     std::fs::set_permissions(&path, permissions).unwrap();
     let checked = rig.provider.check_key_capacity(&path).await;
-    let Err(VolumeError::Blocked { obstacle: EncryptionBlocker::ReadOnly, .. }) = checked else {
+    let Err(VolumeError::Blocked { blocker: EncryptionBlocker::ReadOnly, .. }) = checked else {
         panic!("{checked:?}")
     };
 }

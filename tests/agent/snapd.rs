@@ -52,7 +52,7 @@ async fn round(reconciler: &mut RealReconciler, image: &Path) -> VolumeReport {
 /// it.
 async fn assert_protected(world: &TestEnvironment, report: &VolumeReport) -> Vec<u8> {
     assert!(report.protected && report.waiting == WaitReason::Nothing, "{report:?}");
-    assert_eq!((&report.needs_person, &report.news), (&None, &None));
+    assert_eq!((&report.needs_person, &report.last_event), (&None, &None));
     let key = world.disclosed(report.volume_id.unwrap()).await;
     let groups = key.expose_secret().split('-').map(|group| group.parse::<u16>().unwrap());
     let bytes: Vec<u8> = groups.flat_map(u16::to_le_bytes).collect();

@@ -137,7 +137,7 @@ async fn a_label_alone_claims_no_slot() {
 async fn oversized_file_system_is_reported_with_the_size_limit() {
     let Some(rig) = Fixture::new() else { return };
     let mib = 1024 * 1024;
-    for (size, obstacle) in [
+    for (size, blocker) in [
         (48, None),
         (40, None),
         (39, Some(EncryptionBlocker::NoSpace { has: 8 * mib, may: 7 * mib })),
@@ -145,7 +145,7 @@ async fn oversized_file_system_is_reported_with_the_size_limit() {
     ] {
         let path = rig.ext4(&format!("volume{size}"), size);
         let state = rig.provider.inspect(&path).await.unwrap().state;
-        assert_eq!(state, VolumeState::Plain { blocker: obstacle }, "{size} MiB");
+        assert_eq!(state, VolumeState::Plain { blocker }, "{size} MiB");
     }
     let nothing = rig.file("nothing", 48);
     let state = rig.provider.inspect(&nothing).await.unwrap().state;

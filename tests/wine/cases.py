@@ -26,7 +26,7 @@ def enrol(pc):
     pc.agent("report")
     status = pc.windows.status()
     assert status["certificate"] and status["served_at_ms"] and not status["faults"], status
-    assert [(volume["path"], volume["standing"]) for volume in status["volumes"]] == [("C:", "not-in-care"), ("D:", "not-in-care")], status
+    assert [(volume["path"], volume["status"]) for volume in status["volumes"]] == [("C:", "not-managed"), ("D:", "not-managed")], status
     assert not pc.bitlocker.changes
 
 
@@ -76,7 +76,7 @@ def locked_drive(pc):
     pc.d.encrypted_with(PASSPHRASE)
     pc.d.locked = True
     pc.install("D:")
-    assert "unlock it first" in pc.stands(pc.d, "retrying")["says"]
+    assert "unlock it first" in pc.wait_for_status(pc.d, "retrying")["summary"]
     assert not pc.bitlocker.changes and not pc.is_well()
     pc.d.locked = False
     pc.agent("report")
@@ -134,7 +134,7 @@ def tpm_and_pin_on_a_plain_drive(pc):
     theirs = pc.c.encrypted_with(TPM_AND_PIN)
     pc.c.conversion = PLAIN
     pc.install("C:")
-    pc.stands(pc.c, "encrypting")
+    pc.wait_for_status(pc.c, "encrypting")
     pc.c.conversion = ENCRYPTED
     pc.protected(pc.c, beside=theirs)
     assert_needs_pin(pc)
@@ -159,7 +159,7 @@ def replace_pin(pc, pin, meanwhile):
 def tpm_and_pin_replaced_while_the_agent_comes(pc):
     def install():
         pc.install("C:")
-        return until("it has looked", lambda: pc.volume(pc.c))["says"]
+        return until("it has looked", lambda: pc.volume(pc.c))["summary"]
 
     pin, old = pc.c.encrypted_with(TPM_AND_PIN, PASSWORD)
     replace_pin(pc, pin, install)
@@ -215,7 +215,7 @@ def killed_service(pc):
     pc.kill_after = ["ProtectKeyWithNumericalPassword", "ProtectKeyWithTPM", "Encrypt"]
     pc.install("C:")
     start_after_each_kill()
-    pc.stands(pc.c, "encrypting")
+    pc.wait_for_status(pc.c, "encrypting")
     pc.windows.kill()
     pc.c.conversion = ENCRYPTED
     pc.windows.start()

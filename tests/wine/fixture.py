@@ -43,8 +43,8 @@ class Machine:
         status = self.windows.status()
         return next((volume for volume in status.get("volumes", []) if status["running"] and volume["path"] == drive.letter), {})
 
-    def stands(self, drive, standing):
-        return until(f"{drive.letter} is {standing}", lambda: (volume := self.volume(drive)).get("standing") == standing and volume)
+    def wait_for_status(self, drive, status):
+        return until(f"{drive.letter} is {status}", lambda: (volume := self.volume(drive)).get("status") == status and volume)
 
     def protected(self, drive, beside=()):
         """Waits until the agent has finished, then checks the volume's recovery passwords.

@@ -89,7 +89,7 @@ pub const CONTROLS: &[Control] = &[
     simulated(InjectedBug::FsyncAgain, "all", 30, &["durable", "ended"]),
     simulated(InjectedBug::AckBeforeCommit, "elections", 10, &["answers", "lost", "order"]),
     simulated(InjectedBug::LocalRead, "elections", 20, &["fresh"]),
-    simulated(InjectedBug::RotCutOff, "rot", 20, &["durable", "log"]),
+    simulated(InjectedBug::CorruptionCutOff, "rot", 20, &["durable", "log"]),
     simulated(InjectedBug::SnapshotLacksTable, "all", 10, &["ended"]),
     simulated(InjectedBug::DiscloseBeforeAudit, "elections", 20, &["audited", "order", "answers"]),
     simulated(InjectedBug::RepeatsForgotten, "probes", 20, &["once"]),

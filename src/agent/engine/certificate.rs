@@ -231,7 +231,7 @@ impl Agent {
         machine: &Machine,
         shared: Certificate,
     ) -> Result<Option<Certificate>, EnrolmentError> {
-        let encrypting = |volume: &VolumeStatus| volume.standing == ProtectionStatus::Encrypting;
+        let encrypting = |volume: &VolumeStatus| volume.status == ProtectionStatus::Encrypting;
         if self.status.lock().volumes.iter().any(encrypting) {
             return Ok(Some(shared));
         }

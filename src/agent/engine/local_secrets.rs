@@ -75,7 +75,7 @@ impl Agent {
                 protected.push(report.path.as_path());
             } else if found.iter().any(is_it) {
                 waiting.push(report.path.as_path());
-            } else if matches!(report.waiting, WaitReason::Look(_)) {
+            } else if matches!(report.waiting, WaitReason::Inspection(_)) {
                 // A volume that cannot be inspected now may need the secret.
                 return;
             }

@@ -16,7 +16,7 @@ pub(crate) enum ControlRequest {
     /// Requests the agent's status. Is answered even while the agent cannot run rounds.
     Status,
     /// Asks the agent to run a reconciliation round; the response does not wait for the round.
-    Look,
+    Reconcile,
     /// Asks the agent to manage and protect a volume. The request may carry an unlock secret.
     Protect {
         /// Path of the block device or file to protect.
@@ -48,7 +48,7 @@ impl ControlRequest {
     pub(crate) const fn sends_report(&self) -> bool {
         match self {
             Self::Protect { .. } | Self::Rotate { .. } | Self::VerifyKeys | Self::Report => true,
-            Self::Status | Self::Look | Self::RequestExemption { .. } => false,
+            Self::Status | Self::Reconcile | Self::RequestExemption { .. } => false,
         }
     }
 }
@@ -62,7 +62,7 @@ impl Agent {
     ) -> Result<Option<RoundOutcome>, CliError> {
         let reports = request.sends_report();
         match request {
-            ControlRequest::Status | ControlRequest::Look => {}
+            ControlRequest::Status | ControlRequest::Reconcile => {}
             ControlRequest::Protect { path, .. } => self.add_managed_volume(&path, input).await?,
             ControlRequest::Rotate { path } => self.request_rotation(path.as_deref()).await?,
             ControlRequest::VerifyKeys => self.reconciler.request_verification(),

@@ -358,9 +358,9 @@ fn encryptable_file_system(probed: &ProbedDisk) -> Result<FileSystem, VolumeErro
     };
     match (probed.blocker(), file_system) {
         (None, Some(file_system)) => Ok(file_system),
-        (obstacle, _) => Err(VolumeError::Blocked {
+        (blocker, _) => Err(VolumeError::Blocked {
             path,
-            obstacle: obstacle.unwrap_or(EncryptionBlocker::FileSystem),
+            blocker: blocker.unwrap_or(EncryptionBlocker::FileSystem),
         }),
     }
 }

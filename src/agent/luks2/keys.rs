@@ -37,7 +37,7 @@ impl Luks2Volume {
         if self.disk.read_only {
             return Err(VolumeError::Blocked {
                 path: path(),
-                obstacle: EncryptionBlocker::ReadOnly,
+                blocker: EncryptionBlocker::ReadOnly,
             });
         }
         let slot = self.free_slot(token_bytes)?;

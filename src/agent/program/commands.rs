@@ -142,8 +142,8 @@ pub(super) async fn protect(context: &Context, args: ProtectArgs) -> CommandResu
     let path = volume_path(&args.path)?;
     let volume = platform::provider(&context.config).inspect(&path).await;
     let volume = volume.map_err(volume_cli_error)?;
-    if let VolumeState::Plain { blocker: Some(obstacle) } = &volume.state {
-        return Err(CliError::new(Exit::Conflict, format!("{}: {obstacle}", path.display())));
+    if let VolumeState::Plain { blocker: Some(blocker) } = &volume.state {
+        return Err(CliError::new(Exit::Conflict, format!("{}: {blocker}", path.display())));
     }
     let is_new = matches!(volume.state, VolumeState::Plain { .. });
     if is_new && let Some(line) = platform::boot_mount_entry(&path) {
@@ -171,9 +171,9 @@ pub(super) async fn protect(context: &Context, args: ProtectArgs) -> CommandResu
     let unfinished = |status: &Status| status.volume(&path).is_none_or(|one| !one.finished);
     let mut last_message = String::new();
     while args.wait && unfinished(&status) {
-        if let Some(volume) = status.volume(&path).filter(|volume| volume.says != last_message) {
-            context.printer.progress(&volume.says);
-            last_message.clone_from(&volume.says);
+        if let Some(volume) = status.volume(&path).filter(|volume| volume.summary != last_message) {
+            context.printer.progress(&volume.summary);
+            last_message.clone_from(&volume.summary);
         }
         let view = current(context).await?;
         let is_progressing = is_progressing(&view, &path);
@@ -193,7 +193,7 @@ pub(super) async fn protect(context: &Context, args: ProtectArgs) -> CommandResu
 fn is_progressing(view: &StatusView, path: &Path) -> bool {
     let needs_user = |volume: &VolumeStatus| {
         use ProtectionStatus::{Blocked, Exempt, WaitingForPerson};
-        matches!(volume.standing, WaitingForPerson | Blocked | Exempt)
+        matches!(volume.status, WaitingForPerson | Blocked | Exempt)
     };
     view.running && !view.status.volume(path).is_some_and(needs_user)
 }
@@ -250,7 +250,7 @@ struct OutcomeView {
 
 impl Show for OutcomeView {
     fn text_output(&self) -> TextOutput {
-        self.volumes.iter().fold(TextOutput::new(), |output, volume| output.line(&volume.says))
+        self.volumes.iter().fold(TextOutput::new(), |output, volume| output.line(&volume.summary))
     }
 }
 
@@ -261,15 +261,15 @@ fn outcome(context: &Context, status: &Status, path: Option<&Path>) -> CommandRe
         Some(path) => status.volume(path).cloned().into_iter().collect(),
         None => {
             let managed =
-                status.volumes.iter().filter(|v| v.standing != ProtectionStatus::NotInCare);
+                status.volumes.iter().filter(|v| v.status != ProtectionStatus::NotManaged);
             managed.cloned().collect()
         }
     };
     // An exemption is a failure only for a request that names the volume.
     let healthy = |volume: &VolumeStatus| {
         volume.finished
-            || volume.standing == ProtectionStatus::Encrypting
-            || (volume.standing == ProtectionStatus::Exempt && path.is_none())
+            || volume.status == ProtectionStatus::Encrypting
+            || (volume.status == ProtectionStatus::Exempt && path.is_none())
     };
     let is_there = path.is_none() || !volumes.is_empty();
     let done = is_there && volumes.iter().all(healthy);
@@ -291,7 +291,7 @@ impl Show for SpoolView {
             [
                 key.volume_id.to_string(),
                 key.version.to_string(),
-                time(key.made_at_ms),
+                time(key.created_at_ms),
                 state.to_owned(),
             ]
         });

@@ -199,7 +199,8 @@ fn leave_for_service(config: &Config, setup: &StagedSetup) -> Result<bool, CliEr
 
 /// Wakes up an agent that runs with this configuration. Returns false if there is none.
 async fn wake_up(context: &Context) -> bool {
-    let sent = control::send_request(&context.config.socket, &ControlRequest::Look, None).await;
+    let sent =
+        control::send_request(&context.config.socket, &ControlRequest::Reconcile, None).await;
     sent.map(|answer| answer.is_some()).unwrap_or_else(|error| {
         let note = format!("the running agent will pick up the certificate later: {error}");
         context.printer.progress(note);

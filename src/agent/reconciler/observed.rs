@@ -252,8 +252,8 @@ fn exposed(volume: &Volume, exposed: &[ProtectorId]) -> Vec<KeyName> {
 fn phase(state: &VolumeState) -> EncryptionPhase {
     match state {
         VolumeState::Plain { blocker: None } => EncryptionPhase::Plain,
-        VolumeState::Plain { blocker: Some(obstacle) } => {
-            EncryptionPhase::Unusable(obstacle.to_string())
+        VolumeState::Plain { blocker: Some(blocker) } => {
+            EncryptionPhase::Unusable(blocker.to_string())
         }
         VolumeState::Encrypting(progress) => {
             EncryptionPhase::Encrypting { begun: progress.done > 0 }

@@ -51,7 +51,7 @@ pub enum WaitReason {
     },
     /// Inspecting the volume failed and will be retried. The other fields of the report hold the
     /// last known values.
-    Look(String),
+    Inspection(String),
 }
 
 impl From<Progress> for WaitReason {
@@ -69,7 +69,7 @@ impl WaitReason {
     pub fn failure(&self) -> Option<VolumeFailure> {
         match self {
             Self::Refused { code, why } => Some(VolumeFailure::lossy(*code, why)),
-            Self::Person(why) | Self::Volume(why) | Self::Retry(why) | Self::Look(why) => {
+            Self::Person(why) | Self::Volume(why) | Self::Retry(why) | Self::Inspection(why) => {
                 Some(VolumeFailure::lossy(0, why))
             }
             Self::Pin => Some(VolumeFailure::lossy(0, PIN_MESSAGE)),
@@ -130,7 +130,7 @@ pub struct VolumeReport {
     /// The reason why rotating the key needs user interaction; `None` if it does not.
     pub needs_person: Option<String>,
     /// The last unusual event concerning the volume's key.
-    pub news: Option<KeyEvent>,
+    pub last_event: Option<KeyEvent>,
     /// The condition that the volume is waiting for.
     pub waiting: WaitReason,
 }
@@ -170,7 +170,7 @@ impl VolumeReport {
             WaitReason::Retry(why) | WaitReason::Refused { why, .. } => {
                 format!("{is}; something failed, retrying: {why}")
             }
-            WaitReason::Look(why) => {
+            WaitReason::Inspection(why) => {
                 let known = self.key_id.map_or_else(String::new, |key| {
                     let version = self.version;
                     format!(
@@ -204,9 +204,9 @@ where
             Step::Nothing => WaitReason::Nothing,
             Step::AwaitVolume(why) => WaitReason::Volume(why.clone()),
             Step::Exhausted => WaitReason::Volume("the versions of its key are used up".to_owned()),
-            _ => WaitReason::Escrow(
-                self.delivery_error.as_ref().map(|obstacle| obstacle.message.clone()),
-            ),
+            _ => {
+                WaitReason::Escrow(self.delivery_error.as_ref().map(|error| error.message.clone()))
+            }
         }
     }
 
@@ -273,7 +273,7 @@ where
             verified_at_ms: verification.map(|verification| verification.verified_at_ms),
             opened_by,
             needs_person: if encrypted { self.needs_person(volume, id) } else { None },
-            news: record.and_then(|record| record.news.clone()),
+            last_event: record.and_then(|record| record.last_event.clone()),
             waiting,
         }
     }
@@ -296,8 +296,8 @@ where
             verified_at_ms: verification.map(|verification| verification.verified_at_ms),
             opened_by: Vec::new(),
             needs_person: None,
-            news: last.and_then(|record| record.news.clone()),
-            waiting: WaitReason::Look(error.to_string()),
+            last_event: last.and_then(|record| record.last_event.clone()),
+            waiting: WaitReason::Inspection(error.to_string()),
         }
     }
 

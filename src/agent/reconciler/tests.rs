@@ -252,13 +252,13 @@ async fn changed_key_slot_leads_to_a_new_key() {
     let report = round(&mut reconciler).await;
     assert_protected(&world, &report);
     assert_eq!(report.version, 2);
-    assert!(report.news.unwrap().what.contains("(version 1) has changed"));
+    assert!(report.last_event.unwrap().what.contains("(version 1) has changed"));
     world.0.lock().slots[0].1 = "something else".to_owned();
     reconciler.request_verification();
     assert_eq!(round(&mut reconciler).await.version, 3);
     world.0.lock().slots.clear();
     let report = round(&mut reconciler).await;
-    assert!(report.news.as_ref().unwrap().what.contains("(version 3) is gone"), "{report:?}");
+    assert!(report.last_event.as_ref().unwrap().what.contains("(version 3) is gone"), "{report:?}");
     assert_eq!(report.version, 4);
 }
 
@@ -350,7 +350,7 @@ async fn different_newest_key_on_servers_leads_to_a_new_key() {
         let report = round(&mut reconciler).await;
         assert_protected(&world, &report);
         assert_eq!(report.version, newest + 1);
-        assert!(report.news.unwrap().what.contains("this device's identity"));
+        assert!(report.last_event.unwrap().what.contains("this device's identity"));
     }
 }
 

@@ -34,7 +34,7 @@ struct EscrowMessage {
     cluster: Bytes,
     /// When the key was added to the spool, in milliseconds since the Unix epoch.
     #[prost(uint64, tag = "2")]
-    made_at_ms: u64,
+    created_at_ms: u64,
     /// The escrow request, which is resent byte for byte on every attempt.
     #[prost(message, optional, tag = "3")]
     request: Option<v1::EscrowRecoveryKeyRequest>,
@@ -48,7 +48,7 @@ struct ReportMessage {
     number: u64,
     /// When the report was added to the spool, in milliseconds since the Unix epoch.
     #[prost(uint64, tag = "2")]
-    made_at_ms: u64,
+    created_at_ms: u64,
     #[prost(message, optional, tag = "3")]
     request: Option<v1::ReportComplianceRequest>,
 }
@@ -59,7 +59,7 @@ pub struct SpooledEscrow {
     /// The spool entry's sequence number, in order of creation.
     pub number: u64,
     /// The time at which the key was added to the spool.
-    pub made_at: Timestamp,
+    pub created_at: Timestamp,
     /// The encrypted key to send.
     pub sealed: SealedEscrow,
 }
@@ -70,17 +70,17 @@ pub struct SpooledReport {
     /// The report's sequence number in this spool. A later report replaces an earlier one.
     pub number: u64,
     /// The time at which the report was added to the spool.
-    pub made_at: Timestamp,
+    pub created_at: Timestamp,
     pub request: v1::ReportComplianceRequest,
 }
 
 impl SpooledEscrow {
     /// Encodes an encrypted key as the contents of a spool file. The sequence number is stored in
     /// the file name.
-    pub(super) fn encode(sealed: &SealedEscrow, made_at: Timestamp) -> Vec<u8> {
+    pub(super) fn encode(sealed: &SealedEscrow, created_at: Timestamp) -> Vec<u8> {
         let message = EscrowMessage {
             cluster: Bytes::copy_from_slice(sealed.cluster().as_bytes()),
-            made_at_ms: made_at.as_millis(),
+            created_at_ms: created_at.as_millis(),
             request: Some(sealed.message().clone()),
         };
         frame(ESCROW, &message)
@@ -96,7 +96,7 @@ impl SpooledEscrow {
         if sealed.device() != device {
             return Err(Damage::ForeignDevice(sealed.device()));
         }
-        Ok(Self { number, made_at: Timestamp::from_millis(message.made_at_ms), sealed })
+        Ok(Self { number, created_at: Timestamp::from_millis(message.created_at_ms), sealed })
     }
 }
 
@@ -105,7 +105,7 @@ impl SpooledReport {
     pub(super) fn encode(&self) -> Vec<u8> {
         let message = ReportMessage {
             number: self.number,
-            made_at_ms: self.made_at.as_millis(),
+            created_at_ms: self.created_at.as_millis(),
             request: Some(self.request.clone()),
         };
         frame(REPORT, &message)
@@ -120,8 +120,8 @@ impl SpooledReport {
         if stated != device {
             return Err(Damage::ForeignDevice(stated));
         }
-        let made_at = Timestamp::from_millis(message.made_at_ms);
-        Ok(Self { number: message.number, made_at, request })
+        let created_at = Timestamp::from_millis(message.created_at_ms);
+        Ok(Self { number: message.number, created_at, request })
     }
 }
 

@@ -21,7 +21,7 @@ impl Spool {
         };
         let copy = SealedEscrow::from_message(entry.sealed.cluster(), request)?;
         let path = self.kept_path(copy.volume(), copy.protector());
-        self.write(&path, &SpooledEscrow::encode(&copy, entry.made_at))
+        self.write(&path, &SpooledEscrow::encode(&copy, entry.created_at))
     }
 
     /// Returns the request with which a key was escrowed; `None` if there is no usable copy.

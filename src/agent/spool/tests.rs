@@ -49,7 +49,7 @@ fn escrow_survives_a_restart_byte_for_byte() {
     let number = open(&fs).put_escrow(&escrow, NOW).unwrap();
     let spool = open(&fs.crash(Survivors::None));
     let entries: Vec<_> = spool.waiting().cloned().collect();
-    assert_eq!(entries, [SpooledEscrow { number, made_at: NOW, sealed: escrow }]);
+    assert_eq!(entries, [SpooledEscrow { number, created_at: NOW, sealed: escrow }]);
     assert_eq!(spool.damaged(), []);
 }
 
@@ -223,7 +223,7 @@ fn newer_format_and_unrelated_files_are_reported_as_damaged() {
     put("0000000000000002.sealed", b"short");
     put("0000000000000003.sealed", b"something else altogether");
     put("notes.txt", b"");
-    let reported = SpooledReport { number: 1, made_at: NOW, request: report("h") };
+    let reported = SpooledReport { number: 1, created_at: NOW, request: report("h") };
     put("0000000000000004.sealed", &reported.encode());
     let spool = open(&fs);
     let damage: Vec<_> = spool.damaged().iter().map(|file| file.damage.to_string()).collect();

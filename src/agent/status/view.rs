@@ -52,7 +52,7 @@ impl Show for StatusView {
         let rows = status.volumes.iter().map(|volume| {
             [
                 volume.path.display().to_string(),
-                volume.standing.as_str().to_owned(),
+                volume.status.as_str().to_owned(),
                 time(volume.since_ms),
                 volume.key_id.map_or_else(|| "-".to_owned(), |key| key.prefix().to_string()),
                 time(volume.verified_at_ms.unwrap_or(0)),
@@ -69,14 +69,14 @@ impl VolumeStatus {
     /// Appends the details of a volume that the table does not show.
     fn append_details(mut output: TextOutput, volume: &Self) -> TextOutput {
         let path = volume.path.display();
-        if !volume.finished || volume.standing != ProtectionStatus::Protected {
-            output = output.line(&volume.says);
+        if !volume.finished || volume.status != ProtectionStatus::Protected {
+            output = output.line(&volume.summary);
         }
         if let Some(why) = &volume.needs_person {
             output = output.line(format!("{path}: its key can't be rotated automatically: {why}"));
         }
-        match &volume.news {
-            Some(news) => output.line(format!("{path}, at {}: {}", time(news.at_ms), news.what)),
+        match &volume.last_event {
+            Some(event) => output.line(format!("{path}, at {}: {}", time(event.at_ms), event.what)),
             None => output,
         }
     }
@@ -98,7 +98,7 @@ impl StatusView {
         match waiting.first() {
             None => report.to_owned(),
             Some(oldest) => {
-                let (keys, since) = (waiting.len(), time(oldest.made_at_ms));
+                let (keys, since) = (waiting.len(), time(oldest.created_at_ms));
                 let more = if spool.report { " and a report" } else { "" };
                 format!("{keys} keys since {since}{more}")
             }

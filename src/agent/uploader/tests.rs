@@ -220,9 +220,9 @@ async fn failing_key_blocks_neither_other_volumes_nor_the_report() {
         assert_eq!(servers.sent(), [(one.clone(), 1), (two, 1)], "{error_text}");
         assert_eq!((round.events.len(), spool.waiting().count()), (2, 2), "{error_text}");
         assert_eq!(*servers.reported.lock(), ["fd-0007"], "{error_text}");
-        let obstacle = round.delivery_error.unwrap();
-        assert!(obstacle.partial && obstacle.message.contains(&error_text), "{}", obstacle.message);
-        assert!(obstacle.message.contains(&one), "{}", obstacle.message);
+        let error = round.delivery_error.unwrap();
+        assert!(error.partial && error.message.contains(&error_text), "{}", error.message);
+        assert!(error.message.contains(&one), "{}", error.message);
         let round = deliver(&mut spool, &servers).await.unwrap();
         assert_eq!((round.delivery_error, spool.waiting().count()), (None, 0), "{error_text}");
     }
@@ -236,9 +236,9 @@ async fn delivery_error_names_both_the_failed_key_and_the_report() {
     let bug = || refusal(ErrorKind::Internal, "BUG", None);
     let servers = ScriptedServers::answering([Err(bug())]);
     servers.reports.lock().push_back(Err(bug()));
-    let obstacle = deliver(&mut spool, &servers).await.unwrap().delivery_error.unwrap();
+    let error = deliver(&mut spool, &servers).await.unwrap().delivery_error.unwrap();
     for name in [&volume(1).to_string(), "the compliance report"] {
-        assert!(obstacle.partial && obstacle.message.contains(name), "{}", obstacle.message);
+        assert!(error.partial && error.message.contains(name), "{}", error.message);
     }
 }
 

@@ -155,14 +155,14 @@ impl EventTracker {
 
     fn observe_protection(&self, volume: &VolumeStatus, events: &mut Vec<Event>) {
         let old = self.previous.volumes.iter().find(|old| old.path == volume.path);
-        let old = old.filter(|old| old.standing == volume.standing);
-        let text = format!("{}: {}", volume.path.display(), volume.says);
-        match volume.standing {
+        let old = old.filter(|old| old.status == volume.status);
+        let text = format!("{}: {}", volume.path.display(), volume.summary);
+        match volume.status {
             ProtectionStatus::Protected if old.is_none() => {
                 events.push(EventKind::VolumeProtected.with(text));
             }
             ProtectionStatus::Blocked | ProtectionStatus::Retrying
-                if old.is_none_or(|old| old.says != volume.says) =>
+                if old.is_none_or(|old| old.summary != volume.summary) =>
             {
                 if text.contains(NO_TPM) {
                     events.push(EventKind::TpmMissing.with(&text));
@@ -225,8 +225,8 @@ mod tests {
     fn a_key_is_logged_once_it_is_escrowed_and_not_again_after_a_restart() {
         let volume_id = VolumeId::from_bytes([1; 16]);
         let volume = serde_json::json!({
-            "path": "C:", "volume_id": volume_id, "standing": "blocked", "since_ms": 0,
-            "says": "the machine has no compatible TPM", "finished": false, "opened_by": [],
+            "path": "C:", "volume_id": volume_id, "status": "blocked", "since_ms": 0,
+            "summary": "the machine has no compatible TPM", "finished": false, "opened_by": [],
             "version": 1,
         });
         let mut status = Status::default();
@@ -234,10 +234,15 @@ mod tests {
         status.volumes.push(serde_json::from_value(volume).unwrap());
         assert_eq!(ids(tracker.observe(&status, false, None)), [9, 2]);
         status.volumes[0].key_id = Some(ProtectorId::from_bytes([2; 16]));
-        status.spool.keys.push(SpooledKey { volume_id, version: 1, made_at_ms: 0, refused: false });
+        status.spool.keys.push(SpooledKey {
+            volume_id,
+            version: 1,
+            created_at_ms: 0,
+            refused: false,
+        });
         assert!(tracker.observe(&status, false, None).is_empty());
         status.spool.keys.clear();
-        status.volumes[0].standing = ProtectionStatus::Protected;
+        status.volumes[0].status = ProtectionStatus::Protected;
         assert_eq!(ids(tracker.observe(&status, false, None)), [29, 1]);
         let mut tracker = EventTracker::new(status.clone());
         assert!(tracker.observe(&status, false, None).is_empty());

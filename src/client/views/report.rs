@@ -66,7 +66,7 @@ fn cell_json(cell: &v1::ReportCell) -> Value {
 /// The output form of a complete report: its metadata and all rows, for text or JSON.
 #[derive(serde::Serialize)]
 pub struct ReportView {
-    made_at: String,
+    generated_at: String,
     policy_version: u64,
     applied_index: u64,
     linearizable: bool,
@@ -89,7 +89,7 @@ impl ReportView {
     /// Creates a report without rows from the metadata in the report stream's first response.
     pub fn new(head: &v1::RunReportResponse, heading: String) -> Self {
         Self {
-            made_at: time(head.time_ms),
+            generated_at: time(head.time_ms),
             policy_version: head.policy_version,
             archived: super::archived_notice(head.archived_sequence),
             applied_index: head.applied_index,

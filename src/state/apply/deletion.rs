@@ -11,7 +11,7 @@ use super::audit_fields::{AuditFields, detail_text};
 use super::loosening::Setting;
 use super::{Batch, Context, RuleResult};
 use crate::query::{
-    cancellation_cause_from, deletion_from, deletion_obstacle, deletions_from, device_from,
+    cancellation_cause_from, deletion_blocker, deletion_from, deletions_from, device_from,
     is_deletion_wanted_from, setting_days_from, with_merged,
 };
 use crate::records::{CancelledDeletion, Deletion, Grant, RememberedResponse, keys};
@@ -28,8 +28,8 @@ impl<S: Store> Batch<'_, S> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ManageDevices)? {
             return Ok(accepted);
         }
-        if let Some(obstacle) = deletion_obstacle(&self.txn, device)? {
-            return Err(obstacle.into());
+        if let Some(blocker) = deletion_blocker(&self.txn, device)? {
+            return Err(blocker.into());
         }
         if deletion_from(&self.txn, device)?.is_some() {
             return Err(Rejection::DeletionScheduled.into());

@@ -18,12 +18,12 @@ pub struct DroppablePrefix {
     /// The records in order, at most [`limits::MAX_ARCHIVED_RECORDS`].
     pub records: Vec<AuditRecord>,
     /// The reason why the next record is kept although its retention period has ended, if it is.
-    pub obstacle: Option<ArchiveObstacle>,
+    pub blocker: Option<ArchiveBlocker>,
 }
 
 /// The reason why an audit record is kept beyond its retention period.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ArchiveObstacle {
+pub enum ArchiveBlocker {
     /// The record is about this device, which is under a legal hold.
     Hold(DeviceId),
     /// The record has not been delivered to this destination.
@@ -60,14 +60,14 @@ pub(crate) fn droppable_prefix_from(
             break;
         }
         let behind = feeds.iter().find(|to| !is_delivered(&forwarded, **to, record.sequence));
-        prefix.obstacle = behind.copied().map(ArchiveObstacle::Feed);
+        prefix.blocker = behind.copied().map(ArchiveBlocker::Feed);
         if let Some(device) = record.device
             && checked.insert(device)
             && device_restrictions(source, device)?.hold.is_some()
         {
-            prefix.obstacle = Some(ArchiveObstacle::Hold(device));
+            prefix.blocker = Some(ArchiveBlocker::Hold(device));
         }
-        if prefix.obstacle.is_some() {
+        if prefix.blocker.is_some() {
             break;
         }
         prefix.records.push(record);

@@ -98,7 +98,7 @@ pub(super) fn missing_record_error(
 }
 
 /// Returns the reason why a device may not be deleted, or `None` if it may.
-pub(crate) fn deletion_obstacle(
+pub(crate) fn deletion_blocker(
     source: &impl Source,
     id: DeviceId,
 ) -> Result<Option<Rejection>, StoreError> {
@@ -203,7 +203,7 @@ pub(crate) fn is_deletion_wanted_from(
     Ok(has_outlived_retention(source, days, device, now)?
         && deletion_from(source, device.id)?.is_none()
         && device_restrictions(source, device.id)?.lost.is_none()
-        && deletion_obstacle(source, device.id)?.is_none())
+        && deletion_blocker(source, device.id)?.is_none())
 }
 
 /// Returns why a scheduled deletion must be cancelled at `now`, or `None` if it stands.
@@ -220,8 +220,8 @@ pub(crate) fn cancellation_cause_from(
     deletion: &Deletion,
     now: Timestamp,
 ) -> Result<Option<String>, StoreError> {
-    if let Some(obstacle) = deletion_obstacle(source, deletion.device)? {
-        return Ok(Some(format!("the device can no longer be deleted ({})", obstacle.reason())));
+    if let Some(blocker) = deletion_blocker(source, deletion.device)? {
+        return Ok(Some(format!("the device can no longer be deleted ({})", blocker.reason())));
     }
     for actor in &deletion.administrators {
         // Only the identity provider knows the current roles of its users.

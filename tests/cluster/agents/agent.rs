@@ -30,7 +30,7 @@ async fn without_quorum_disk_stays_unencrypted_and_key_is_later_escrowed_once() 
     let taken = machine.run(&["protect", &disk], PASSPHRASE).await.assert_code(7);
     assert!(taken.stdout().contains("is not protected yet"), "{}", taken.stdout());
     let waiting = machine.disk().await;
-    assert_eq!(waiting["standing"], "waiting-for-escrow");
+    assert_eq!(waiting["status"], "waiting-for-escrow");
     assert!(machine.is_unencrypted());
     let shown = machine.run(&["status"], "").await.assert_code(0).stdout();
     assert!(shown.contains("waiting for escrow"), "{shown}");
@@ -61,7 +61,7 @@ async fn without_quorum_disk_stays_unencrypted_and_key_is_later_escrowed_once() 
     // The last known status is available while no agent is running.
     let left = machine.status().await;
     assert_eq!(
-        (&left["running"], &left["volumes"][0]["standing"]),
+        (&left["running"], &left["volumes"][0]["status"]),
         (&false.into(), &"protected".into())
     );
 }
@@ -151,7 +151,7 @@ async fn outdated_escrow_key_is_rejected_even_after_an_agent_restart() {
         }
         machine.run(&["rotate", &disk], "").await;
         let disk_now = machine.disk().await;
-        let message = disk_now["says"].as_str().unwrap();
+        let message = disk_now["summary"].as_str().unwrap();
         assert!(message.contains("which was seen before"), "{disk_now}");
         assert_eq!(disk_now["key_id"], before["key_id"], "the key before it stays");
     }

@@ -18,14 +18,14 @@ async fn exempt_volume_is_not_encrypted_until_its_exemption_ends() {
     decide("approve", &[], 0).await;
     machine.run(&["protect", "--wait", disk], PASSPHRASE).await.assert_code(7);
     let status = machine.disk().await;
-    assert!(status["standing"] == "exempt" && machine.is_unencrypted(), "{status}");
+    assert!(status["status"] == "exempt" && machine.is_unencrypted(), "{status}");
 
     let volume = ["--volume", status["volume_id"].as_str().unwrap()];
     decide("approve", &["--volume", "/no/such/mount"], 4).await;
     decide("approve", &volume, 0).await;
     decide("deny", &[], 0).await;
     machine.run(&["report"], "").await.assert_code(0);
-    assert!(machine.disk().await["standing"] == "exempt" && machine.is_unencrypted());
+    assert!(machine.disk().await["status"] == "exempt" && machine.is_unencrypted());
     let listed =
         machine.fleet.admin(&["approval", "exemption", "list"]).await.assert_code(0).stdout();
     assert!(listed.contains(volume[1]) && listed.contains("refused"), "{listed}");

@@ -176,7 +176,7 @@ impl Machine {
     pub(crate) async fn wait_for_disk_status(&self, status: &str) {
         wait_for(&format!("the disk is {status}"), WAIT_TIMEOUT * 3, || async {
             let disk = self.disk().await;
-            if disk["standing"] == status { Ok(()) } else { Err(disk.to_string()) }
+            if disk["status"] == status { Ok(()) } else { Err(disk.to_string()) }
         })
         .await
         .unwrap_or_else(|error| {

@@ -221,7 +221,7 @@ async fn volumes_that_cannot_be_encrypted_report_their_blocker() {
     let (provider, _) = protected(&windows).await;
     let found = provider.discover().await.unwrap();
     let states: Vec<_> = found.into_iter().map(|volume| volume.state).collect();
-    let plain = |obstacle| VolumeState::Plain { blocker: obstacle };
+    let plain = |blocker| VolumeState::Plain { blocker };
     let expected = [
         VolumeState::Protected,
         plain(None),

@@ -200,7 +200,7 @@ async fn encryption_resumes_when_a_vanished_volume_returns() {
     reconciler.round(&[Path::new(PATH)]).await.unwrap();
     world.0.lock().unreadable = true;
     let gone = reconciler.round(&[Path::new(PATH)]).await.unwrap().remove(0);
-    assert!(matches!(gone.waiting, WaitReason::Look(_)) && !gone.protected, "{gone:?}");
+    assert!(matches!(gone.waiting, WaitReason::Inspection(_)) && !gone.protected, "{gone:?}");
     assert_eq!(gone.version, 1, "the key that it is encrypted with is told");
     world.0.lock().unreadable = false;
     pause.notify_one();

@@ -76,7 +76,7 @@ pub(super) fn recover(fs: &Fs, dir: &Path, options: &WalOptions) -> Result<Recov
             return Err(WalError::Damaged { file: path_of(dir, before + 1), offset: 0, what });
         }
     }
-    let stop_at_damage = options.cut_at_damage || bug_injection::is(InjectedBug::RotCutOff);
+    let stop_at_damage = options.cut_at_damage || bug_injection::is(InjectedBug::CorruptionCutOff);
     let mut replay = Replay::new(options.cache_bytes, stop_at_damage);
     let next_segment = match numbers.last() {
         None => 0,
@@ -188,7 +188,7 @@ struct Replay {
     removed_highest: Option<u64>,
     last_batch: Option<(u64, Bytes)>,
     /// True if damage ends the log instead of causing an error: when salvaging a copy of a data
-    /// directory, and with [`InjectedBug::RotCutOff`].
+    /// directory, and with [`InjectedBug::CorruptionCutOff`].
     stop_at_damage: bool,
     /// True once damage has ended the log. Everything after it is discarded.
     stopped: bool,

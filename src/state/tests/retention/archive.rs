@@ -1,6 +1,6 @@
 //! Tests of the dropping of archived audit records.
 
-use query::ArchiveObstacle;
+use query::ArchiveBlocker;
 
 use super::*;
 
@@ -58,17 +58,17 @@ fn dropping_stops_at_an_undelivered_record_a_hold_and_the_limit() {
     let prefix = |rig: &Rig, feeds: &[Destination]| {
         let feeds = feeds.iter().copied().collect();
         let found = query::droppable_prefix(rig.store(), &feeds, at(rig.now)).unwrap();
-        (found.records.len(), found.obstacle)
+        (found.records.len(), found.blocker)
     };
     let syslog = [Destination::Syslog];
     rig.accept(node(1), CommandBody::NoteForwarded(Forwarded { syslog: 3, ..Default::default() }));
-    assert_eq!(prefix(&rig, &syslog), (3, Some(ArchiveObstacle::Feed(Destination::Syslog))));
+    assert_eq!(prefix(&rig, &syslog), (3, Some(ArchiveBlocker::Feed(Destination::Syslog))));
     let undelivered = drop_up_to(&rig, 4, &syslog);
     refuse(&mut rig, undelivered);
 
     // Record 8 is the escrow of device 2.
     rig.accept(operator(ROOT), mark(2, Transition::PlaceHold));
-    assert_eq!(prefix(&rig, &[]), (7, Some(ArchiveObstacle::Hold(device(2)))));
+    assert_eq!(prefix(&rig, &[]), (7, Some(ArchiveBlocker::Hold(device(2)))));
     let under_hold = drop_up_to(&rig, 8, &[]);
     refuse(&mut rig, under_hold);
 
