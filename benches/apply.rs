@@ -5,12 +5,14 @@
 
 #![forbid(unsafe_code)]
 
+#[path = "common/timing.rs"]
+mod timing;
+
 use std::hint::black_box;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use holdfast_core::domain::{
     Actor, CipherSuite, ClusterId, DeviceId, DisclosurePolicy, Epoch, KemPublicKey, KeyVersion,
     ProtectorId, ProtectorKind, RequestId, Sealed, Text, Timestamp, User, VolumeId, VolumeKind,
@@ -111,19 +113,10 @@ fn timed(rounds: u64, batch: u64) -> Result<Duration, Failure> {
 }
 
 #[allow(clippy::panic, reason = "a failed benchmark must panic instead of reporting a result")]
-fn apply(criterion: &mut Criterion) {
-    let mut group = criterion.benchmark_group("apply_escrows");
+fn main() {
     for batch in [1, 64] {
-        group.throughput(Throughput::Elements(batch));
-        group.bench_function(format!("batch_of_{batch}"), |bencher| {
-            bencher.iter_custom(|rounds| match timed(rounds, batch) {
-                Ok(spent) => spent,
-                Err(error) => panic!("{error}"),
-            });
+        timing::measure(&format!("apply an escrow in a batch of {batch}"), batch, |rounds| {
+            timed(rounds.into(), batch.into()).unwrap_or_else(|error| panic!("{error}"))
         });
     }
-    group.finish();
 }
-
-criterion_group!(benches, apply);
-criterion_main!(benches);

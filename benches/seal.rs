@@ -4,9 +4,11 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used, clippy::missing_panics_doc, missing_docs, reason = "a benchmark")]
 
+#[path = "common/timing.rs"]
+mod timing;
+
 use std::hint::black_box;
 
-use criterion::{Criterion, criterion_group, criterion_main};
 use holdfast_cli::pki::{CaKind, Pki, Subject};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::{
@@ -22,13 +24,14 @@ use holdfast_core::tls::Identity;
 const CLUSTER: ClusterId = ClusterId::from_bytes([1; 16]);
 const PASSWORD: &[u8] = b"471207-278498-422125-177177-561902-537405-468006-693451";
 
-fn sealing(criterion: &mut Criterion) {
+fn main() {
     for suite in CipherSuite::ALL {
-        sealing_with(criterion, suite);
+        sealing_with(suite);
     }
+    receipts();
 }
 
-fn sealing_with(criterion: &mut Criterion, suite: CipherSuite) {
+fn sealing_with(suite: CipherSuite) {
     let private_key = PrivateKey::generate(suite, &mut system_rng());
     let key = private_key.public_key();
     let public_key = EscrowPublicKey { cluster: CLUSTER, epoch: Epoch::new(1), key };
@@ -41,16 +44,16 @@ fn sealing_with(criterion: &mut Criterion, suite: CipherSuite) {
         version: KeyVersion::new(1),
     };
     let mut rng = system_rng();
-    criterion.bench_function(&format!("seal a recovery key with {suite}"), |bencher| {
-        bencher.iter(|| seal(&public_key, &binding, Part::Key, black_box(PASSWORD), &mut rng));
+    timing::measure_calls(&format!("seal a recovery key with {suite}"), 1, || {
+        seal(&public_key, &binding, Part::Key, black_box(PASSWORD), &mut rng)
     });
     let sealed = seal(&public_key, &binding, Part::Key, PASSWORD, &mut rng).unwrap();
-    criterion.bench_function(&format!("open a recovery key with {suite}"), |bencher| {
-        bencher.iter(|| open(&private_key, &binding, Part::Key, black_box(&sealed)));
+    timing::measure_calls(&format!("open a recovery key with {suite}"), 1, || {
+        open(&private_key, &binding, Part::Key, black_box(&sealed))
     });
 }
 
-fn receipts(criterion: &mut Criterion) {
+fn receipts() {
     let now = SystemClock.now();
     let node = NodeId::new(1);
     let directory = tempfile::tempdir().unwrap();
@@ -72,21 +75,14 @@ fn receipts(criterion: &mut Criterion) {
         audit_hash: [6; 32],
         escrowed_at: Timestamp::from_millis(7),
     };
-    criterion.bench_function("sign a receipt", |bencher| {
-        bencher.iter(|| signer.sign_receipt(black_box(&fields)).unwrap());
-    });
+    timing::measure_calls("sign a receipt", 1, || signer.sign_receipt(black_box(&fields)).unwrap());
     let signature = signer.sign_receipt(&fields).unwrap();
     let verifier = StatementVerifier::new(CLUSTER, node_ca.clone());
-    criterion.bench_function("verify a receipt of a known node", |bencher| {
-        bencher.iter(|| verifier.receipt(&fields, node, signer.chain(), &signature, now).unwrap());
+    timing::measure_calls("verify a receipt of a known node", 1, || {
+        verifier.receipt(&fields, node, signer.chain(), &signature, now).unwrap()
     });
-    criterion.bench_function("verify a receipt of a new node", |bencher| {
-        bencher.iter(|| {
-            let verifier = StatementVerifier::new(CLUSTER, node_ca.clone());
-            verifier.receipt(&fields, node, signer.chain(), &signature, now).unwrap();
-        });
+    timing::measure_calls("verify a receipt of a new node", 1, || {
+        let verifier = StatementVerifier::new(CLUSTER, node_ca.clone());
+        verifier.receipt(&fields, node, signer.chain(), &signature, now).unwrap();
     });
 }
-
-criterion_group!(benches, sealing, receipts);
-criterion_main!(benches);

@@ -6,10 +6,12 @@
 
 #![forbid(unsafe_code)]
 
+#[path = "common/timing.rs"]
+mod timing;
+
 use std::sync::mpsc;
 
 use bytes::Bytes;
-use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use holdfast_core::fs::StdFs;
 use holdfast_replication::storage::wal::{LogEntry, Payload, Wal, WalOptions};
 use holdfast_state::Position;
@@ -19,36 +21,29 @@ const ENTRY_BYTES: usize = 600;
 /// Number of entries after which the start of the log is purged, so that the disk does not fill up.
 const PURGE_AFTER_ENTRIES: u64 = 200_000;
 
-fn append(c: &mut Criterion) {
-    let mut group = c.benchmark_group("wal_append");
-    for batch in [1_u64, 16, 128] {
-        let Ok(dir) = tempfile::tempdir() else { return };
-        let Ok(wal) = Wal::open(StdFs, &dir.path().join("wal"), WalOptions::default()) else {
-            return;
-        };
+fn main() -> anyhow::Result<()> {
+    for entries_per_batch in [1_u32, 16, 128] {
+        let batch = u64::from(entries_per_batch);
+        let dir = tempfile::tempdir()?;
+        let wal = Wal::open(StdFs, &dir.path().join("wal"), WalOptions::default())?;
         let payload = Payload::Command(Bytes::from(vec![7; ENTRY_BYTES]));
         let mut next = 0_u64;
-        group.throughput(Throughput::Elements(batch));
-        group.bench_function(BenchmarkId::from_parameter(batch), |b| {
-            b.iter(|| {
-                let entries = (next..next + batch)
-                    .map(|index| LogEntry {
-                        id: Position { term: 1, index },
-                        payload: payload.clone(),
-                    })
-                    .collect();
-                next += batch;
-                let durable = write(|done| wal.append(entries, done));
-                assert!(durable, "the disk failed");
-                if next % PURGE_AFTER_ENTRIES < batch {
-                    let upto = Position { term: 1, index: next - 1 };
-                    assert!(write(|done| wal.purge(upto, done)), "the disk failed");
-                }
-            });
+        let name = format!("append an entry in a batch of {batch}");
+        timing::measure_calls(&name, entries_per_batch, || {
+            let entries = (next..next + batch)
+                .map(|index| LogEntry { id: Position { term: 1, index }, payload: payload.clone() })
+                .collect();
+            next += batch;
+            let durable = write(|done| wal.append(entries, done));
+            assert!(durable, "the disk failed");
+            if next % PURGE_AFTER_ENTRIES < batch {
+                let upto = Position { term: 1, index: next - 1 };
+                assert!(write(|done| wal.purge(upto, done)), "the disk failed");
+            }
         });
         wal.close();
     }
-    group.finish();
+    Ok(())
 }
 
 /// Submits a WAL operation and waits until it is durable.
@@ -59,6 +54,3 @@ fn write<E>(
     let submitted = submit(Box::new(move |result| sender.send(result.is_ok()).unwrap_or_default()));
     submitted.is_ok() && receiver.recv() == Ok(true)
 }
-
-criterion_group!(benches, append);
-criterion_main!(benches);

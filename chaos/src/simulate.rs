@@ -24,8 +24,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// From this number of seeds, every counted event must have occurred in at least one seed.
 const MIN_SEEDS_FOR_COVERAGE: u64 = 200;
 /// Arguments that run the single-seed test.
-const TEST_ARGS: [&str; 5] =
-    ["--ignored", "--exact", "seeds::one_seed", "--nocapture", "--test-threads=1"];
+const TEST_ARGS: [&str; 4] = ["--exact", "seeds::one_seed", "--nocapture", "--test-threads=1"];
 const SEED_ENV: &str = "HOLDFAST_SIM_SEED";
 
 /// Options of the `simulate` command.
@@ -291,7 +290,7 @@ impl Run {
 }
 
 fn repeat(binary: Option<&Path>) -> String {
-    let test = "--ignored --exact seeds::one_seed --nocapture";
+    let test = "--exact seeds::one_seed --nocapture";
     match binary {
         Some(path) => format!("{} {test}", path.display()),
         None => format!("cargo test --release --test simulation -- {test}"),

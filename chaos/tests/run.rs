@@ -23,19 +23,13 @@ use holdfast_chaos::history::{Effect, Event, FaultStep};
 /// Twice the duration of the longest run.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// Returns true if isolated hosts can be created. With `HOLDFAST_REQUIRE=all`, panics if they
-/// cannot.
-fn isolation_available() -> bool {
-    let kinds = ["partition-follower", "kill-follower", "delay"];
-    let lack = kinds.iter().find_map(|name| {
-        let kind = find_kind(name).unwrap();
-        holdfast_chaos::fault::unsupported_reason(kind)
-    });
-    let Some(lack) = lack else { return true };
-    let required = std::env::var_os("HOLDFAST_REQUIRE").is_some_and(|value| value == "all");
-    assert!(!required, "HOLDFAST_REQUIRE=all, and {lack}");
-    drop(writeln!(std::io::stderr(), "SKIPPED: a short run: {lack}"));
-    false
+/// Asserts that isolated hosts can be created.
+fn require_isolation() {
+    for name in ["partition-follower", "kill-follower", "delay"] {
+        if let Some(reason) = holdfast_chaos::fault::unsupported_reason(find_kind(name).unwrap()) {
+            panic!("{reason}: run `tests/run chaos` as root, which installs all prerequisites");
+        }
+    }
 }
 
 /// Serialises the tests, because each inspects machine-wide resources.
@@ -47,7 +41,7 @@ fn test_lock() -> MutexGuard<'static, ()> {
 fn start(out: &Path, faults: &str, duration: &str, more: &[&str]) -> Child {
     let program = env!("CARGO_BIN_EXE_holdfast-chaos");
     let server = Path::new(program).with_file_name("holdfast");
-    assert!(server.is_file(), "{} is not built: test the whole workspace", server.display());
+    assert!(server.is_file(), "{} is not built: run `tests/run chaos`", server.display());
     let log = std::fs::File::create(out.with_extension("txt")).unwrap();
     let mut command = Command::new(program);
     command.args(["run", "--duration", duration, "--seed", "7", "--rate", "60", "--clients", "6"]);
@@ -163,9 +157,7 @@ fn assert_completed(out: &Path, faults: &[&str]) {
 
 #[test]
 fn run_after_a_killed_run_injects_faults_and_cleans_up_both() {
-    if !isolation_available() {
-        return;
-    }
+    require_isolation();
     let _alone = test_lock();
     let dir = tempfile::tempdir().unwrap();
     let before = outside();
@@ -197,9 +189,7 @@ fn run_after_a_killed_run_injects_faults_and_cleans_up_both() {
 
 #[test]
 fn interrupted_run_heals_and_cleans_up_at_any_point() {
-    if !isolation_available() {
-        return;
-    }
+    require_isolation();
     let _alone = test_lock();
     let dir = tempfile::tempdir().unwrap();
     let before = outside();
@@ -250,9 +240,7 @@ fn broken(out: &Path) -> Vec<serde_json::Value> {
 
 #[test]
 fn no_fault_violates_a_guarantee() {
-    if !isolation_available() {
-        return;
-    }
+    require_isolation();
     let _alone = test_lock();
     let dir = tempfile::tempdir().unwrap();
     let out = dir.path().join("breadth");
@@ -311,9 +299,7 @@ impl Drop for Holder<'_> {
 /// Guards against data that a run considers lost remaining on the disk.
 #[test]
 fn disk_loses_data_even_if_another_namespace_mounts_it() {
-    if !isolation_available() {
-        return;
-    }
+    require_isolation();
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().canonicalize().unwrap();
     let disk = Disk::create(dir.join("disk.img"), dir.join("disk"), 64).unwrap();

@@ -219,10 +219,8 @@ mod tests {
 
     const CONFIG: &str = "HOLDFAST_TEST_AGENT_CONFIG";
 
-    #[test]
-    #[ignore = "for a process of its own; the other test starts it"]
-    fn in_a_process_of_its_own() {
-        let config = std::env::var_os(CONFIG).unwrap();
+    /// Runs in a child process, because the agent locks the memory of its whole process.
+    fn run_agent_and_print_locked_memory(config: std::ffi::OsString) {
         run_with(vec!["run".into(), "--config".into(), config]);
         let status = std::fs::read_to_string("/proc/self/status").unwrap();
         let locked = status.lines().find(|line| line.starts_with("VmLck:")).unwrap();
@@ -231,14 +229,17 @@ mod tests {
 
     #[test]
     fn agent_locks_its_memory_or_warns_once_and_continues() {
+        if let Some(config) = std::env::var_os(CONFIG) {
+            return run_agent_and_print_locked_memory(config);
+        }
         let (dir, config) = crate::config::tests::config();
         let path = dir.path().join("with-socket.toml");
         let socket = dir.path().join("agent.toml/no-directory");
         let text = crate::config::Config { socket: socket.clone(), ..config };
         crate::config::tests::write(&path, &text.to_toml().unwrap());
         let mut child = std::process::Command::new(std::env::current_exe().unwrap());
-        let name = "program::tests::in_a_process_of_its_own";
-        child.args(["--ignored", "--exact", "--nocapture", name]).env(CONFIG, &path);
+        let name = "program::tests::agent_locks_its_memory_or_warns_once_and_continues";
+        child.args(["--exact", "--nocapture", name]).env(CONFIG, &path);
         let output = child.output().unwrap();
         let printed =
             String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();

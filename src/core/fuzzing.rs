@@ -32,11 +32,5 @@ macro_rules! fuzz_targets {
         fn damaged_seeds_cause_no_panic() {
             $crate::fuzzing::corpus::check_damaged_seeds(TARGETS, &seeds());
         }
-
-        #[test]
-        #[ignore = "adds missing seeds: cargo test --workspace --lib write_seeds -- --ignored"]
-        fn write_seeds() {
-            $crate::fuzzing::corpus::write_seeds(&seeds());
-        }
     };
 }

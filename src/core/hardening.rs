@@ -89,9 +89,11 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    #[ignore = "for a process of its own; the other test starts it"]
-    fn in_a_process_of_its_own() {
+    /// Set in the child process that the test starts.
+    const IS_CHILD: &str = "HOLDFAST_TEST_CHILD";
+
+    /// Runs in a child process, because hardening changes the whole process.
+    fn harden_and_check() {
         assert_eq!(dumpable_behavior().unwrap(), DumpableBehavior::Dumpable);
         keep_memory_private().unwrap();
         let traceable = dumpable_behavior().unwrap() == DumpableBehavior::Dumpable;
@@ -108,10 +110,13 @@ mod tests {
 
     #[test]
     fn core_dumps_are_disabled_and_tracing_needs_an_opt_in() {
-        let name = "hardening::tests::in_a_process_of_its_own";
+        if std::env::var_os(IS_CHILD).is_some() {
+            return harden_and_check();
+        }
+        let name = "hardening::tests::core_dumps_are_disabled_and_tracing_needs_an_opt_in";
         for allow in ["", "1"] {
             let mut child = Command::new(std::env::current_exe().unwrap());
-            child.args(["--ignored", "--exact", name]).env(ALLOW_TRACING, allow);
+            child.args(["--exact", name]).env(IS_CHILD, "1").env(ALLOW_TRACING, allow);
             let output = child.output().unwrap();
             let said = String::from_utf8_lossy(&output.stdout).into_owned();
             assert!(output.status.success() && said.contains("1 passed"), "{said}");

@@ -1,7 +1,6 @@
 use std::collections::BTreeMap;
-use std::io::Write as _;
 
-use holdfast_core::domain::{ProtectorId, ProtectorKind, RecoveryKey, VolumeKind};
+use holdfast_core::domain::{ProtectorId, ProtectorKind, VolumeKind};
 use proptest::prelude::*;
 
 use super::*;
@@ -475,45 +474,5 @@ proptest! {
     #[test]
     fn arbitrary_json_never_panics_or_leaks_a_key(text in pieces(&["{", "}", "[", "]", "\"", "\":", ",", "\"value\":", "\"key\":\"", "\"id\":\"", "\"dn\":", "\"attributes\":{", "\"encryption_key\":{", "\"fields\":{", KEY, ID, "1", "null"])) {
         survives(&format!("[{text}"));
-    }
-}
-
-/// Prints how long each reader takes for a million keys. Run it with
-/// `cargo test -p holdfast-import --release -- --ignored --nocapture`.
-#[test]
-#[ignore = "takes a while"]
-fn a_million_keys_are_read_in_seconds() {
-    let mut rng = rand::rng();
-    let keys: Vec<RecoveryKey> = (0..1_000_000)
-        .map(|_| RecoveryKey::generate(ProtectorKind::BitLockerRecoveryPassword, &mut rng))
-        .collect();
-    let write = |head: &str, line: &dyn Fn(u128, &str) -> String| {
-        let mut file = head.as_bytes().to_vec();
-        for (number, key) in (1_u128 << 100..).zip(&keys) {
-            file.write_all(line(number, key.expose_secret()).as_bytes()).unwrap();
-        }
-        file
-    };
-    let id = |number| uuid::Uuid::from_u128(number);
-    for file in [
-        write("Computer,Id,Key\n", &|n, key| format!("PC{n},{},{key}\n", id(n))),
-        write("version: 1\n\n", &|n, key| {
-            format!(
-                "dn: CN=2026-01-01T00:00:00{{{}}},CN=PC{n},DC=corp,DC=example\nobjectClass: msFVE-RecoveryInformation\nmsFVE-RecoveryPassword: {}\n {}\n\n",
-                id(n),
-                &key[..54],
-                &key[54..]
-            )
-        }),
-        write("", &|n, key| {
-            format!("{{\"id\":\"{}\",\"deviceId\":\"{}\",\"key\":\"{key}\"}}\n", id(n), id(n))
-        }),
-    ] {
-        let (start, mut imported) = (std::time::Instant::now(), ImportResult::default());
-        read("f", &*file, &ColumnOverrides::new(), &mut imported).unwrap();
-        let read = start.elapsed();
-        let imported = merge(imported).unwrap();
-        println!("{} bytes: read in {read:?}, merged after {:?}", file.len(), start.elapsed());
-        assert_eq!((imported.keys.len(), imported.refused.len()), (1_000_000, 0));
     }
 }

@@ -1,9 +1,8 @@
 //! Tests with volumes that Windows encrypted, using the images and recovery passwords of
-//! cryptsetup's test suite, if available.
+//! cryptsetup's test suite.
 //!
-//! The images belong to another project and are not in this repository. Set `HOLDFAST_BITLK_IMAGES`
-//! to the directory into which `tests/bitlk-images.tar.xz` of
-//! <https://gitlab.com/cryptsetup/cryptsetup> was unpacked, as `.ci/bitlk-images` does.
+//! The images belong to another project and are not in this repository. `.ci/bitlk-images`
+//! extracts them from the source of <https://gitlab.com/cryptsetup/cryptsetup>.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,7 +12,6 @@ use holdfast_core::domain::{ProtectorId, ProtectorKind, RecoveryKey};
 use crate::fixture::{CRYPTSETUP, cryptsetup, path_str};
 use crate::require;
 
-const IMAGES: &str = "HOLDFAST_BITLK_IMAGES";
 /// Volumes that cryptsetup 2.6 cannot unlock with any password: partially encrypted and
 /// encrypt-on-write volumes.
 const UNSUPPORTED_IMAGES: [&str; 3] = [
@@ -38,15 +36,10 @@ fn images(directory: &Path) -> Vec<(PathBuf, BTreeMap<String, String>)> {
 
 #[test]
 fn windows_recovery_passwords_and_ids_parse_and_unlock_their_volumes() {
-    let Some(directory) = std::env::var_os(IMAGES) else {
-        require::lacks(&format!("{IMAGES} has to say where volumes of Windows are"));
-        return;
-    };
-    if !require::tool(CRYPTSETUP) {
-        return;
-    }
+    let directory = require::file("bitlk/bitlk-images");
+    require::tool(CRYPTSETUP);
     let mut opened = 0;
-    for (image, fields) in images(Path::new(&directory)) {
+    for (image, fields) in images(&directory) {
         let header = cryptsetup(&["bitlkDump", path_str(&image)], b"");
         let header = String::from_utf8(header.stdout).unwrap();
         for (password, id) in [("RP", "RP_VMK_GUID"), ("RP2", "RP2_VMK_GUID")] {

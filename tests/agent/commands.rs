@@ -18,9 +18,8 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    /// Returns `None`, which skips the test, if this host cannot protect volumes.
-    pub(crate) async fn start(volumes: &[&str]) -> Option<Self> {
-        let world = TestEnvironment::start().await?;
+    pub(crate) async fn start(volumes: &[&str]) -> Self {
+        let world = TestEnvironment::start().await;
         let dir = world.rig.path("machine");
         let state = dir.join("state");
         create_private_dir(&dir).unwrap();
@@ -39,7 +38,7 @@ impl Machine {
         );
         let config = dir.join("agent.toml");
         replace_private(&config, text.as_bytes()).unwrap();
-        Some(Self { world, config })
+        Self { world, config }
     }
 
     /// Runs a command, asserts its exit code, and returns its JSON output.
@@ -69,7 +68,7 @@ impl Machine {
 
 #[tokio::test]
 async fn unprotectable_volume_does_not_block_other_volumes() {
-    let Some(machine) = Machine::start(&["first", "full", "last"]).await else { return };
+    let machine = Machine::start(&["first", "full", "last"]).await;
     for slot in 1..32 {
         add_key(&machine.world.rig.path("full"), slot, b"full", 1000, "sha256");
     }
@@ -110,7 +109,7 @@ async fn unprotectable_volume_does_not_block_other_volumes() {
 
 #[tokio::test]
 async fn disclosed_key_with_changed_slot_is_reported_until_entered_and_removed() {
-    let Some(machine) = Machine::start(&["volume"]).await else { return };
+    let machine = Machine::start(&["volume"]).await;
     let (path, volume) = (machine.world.rig.path("volume"), machine.path("volume"));
     let printed = machine.run(&["protect", &volume, "--key-file", "-"], PASSPHRASE, 0);
     let before = machine.volume(&printed, "volume");
@@ -141,7 +140,7 @@ async fn disclosed_key_with_changed_slot_is_reported_until_entered_and_removed()
 
 #[tokio::test]
 async fn spool_lists_items_waiting_for_quorum_until_delivered() {
-    let Some(mut machine) = Machine::start(&["volume"]).await else { return };
+    let mut machine = Machine::start(&["volume"]).await;
     let volume = machine.path("volume");
     machine.run(&["spool"], b"", 4);
     machine.run(&["protect", &volume, "--key-file", "-"], PASSPHRASE, 0);

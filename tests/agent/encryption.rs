@@ -26,9 +26,10 @@ pub(crate) fn new_plan() -> EncryptionPlan {
     EncryptionPlan { volume: VolumeId::new(Uuid::new_v4()), key: new_name(1) }
 }
 
-/// Returns the fixture, or `None` without root: only root can use cryptsetup's lock directory.
-pub(crate) fn rig() -> Option<Fixture> {
-    if require::root() && require::tool("mkfs.ext4") { Fixture::new() } else { None }
+/// Returns the fixture. The test must run as root, because only root can use cryptsetup's lock directory.
+pub(crate) fn rig() -> Fixture {
+    require::root();
+    Fixture::new()
 }
 
 /// Reads the file system of an unencrypted volume.
@@ -58,7 +59,7 @@ pub(crate) async fn begin(
 
 #[tokio::test]
 async fn file_system_is_encrypted_in_place_after_its_key_is_verified() {
-    let Some(rig) = rig() else { return };
+    let rig = rig();
     let path = rig.ext4("volume", 48);
     let original = file_system(&path);
     let (key, plan, verification) = begin(&rig.provider, &path).await;
@@ -95,7 +96,7 @@ async fn file_system_is_encrypted_in_place_after_its_key_is_verified() {
 
 #[tokio::test]
 async fn keys_cannot_change_during_encryption() {
-    let Some(rig) = rig() else { return };
+    let rig = rig();
     let path = rig.ext4("volume", 48);
     let (key, plan, verification) = begin(&rig.provider, &path).await;
     let before = dump(&path);
@@ -114,7 +115,7 @@ async fn keys_cannot_change_during_encryption() {
 
 #[tokio::test]
 async fn unsuitable_volume_is_refused_with_a_reason_and_not_modified() {
-    let Some(rig) = rig() else { return };
+    let rig = rig();
     let small = rig.ext4("small", 39);
     let unclean = rig.ext4("unclean", 48);
     damage(&unclean, 1024 + 58, &[0, 0]);
@@ -149,7 +150,7 @@ async fn unsuitable_volume_is_refused_with_a_reason_and_not_modified() {
 
 #[tokio::test]
 async fn encryption_without_progress_can_be_abandoned_without_a_key() {
-    let Some(rig) = rig() else { return };
+    let rig = rig();
     let path = rig.ext4("volume", 48);
     let original = file_system(&path);
     let (key, _, _) = begin(&rig.provider, &path).await;
@@ -188,7 +189,7 @@ impl Drop for LoopDevice {
 
 #[tokio::test]
 async fn loop_device_is_encrypted_and_its_backing_file_counts_as_in_use() {
-    let Some(rig) = rig() else { return };
+    let rig = rig();
     let file = rig.ext4("volume", 48);
     let original = file_system(&file);
     let device = LoopDevice::attach(&file);
@@ -214,7 +215,7 @@ async fn loop_device_is_encrypted_and_its_backing_file_counts_as_in_use() {
 
 #[tokio::test]
 async fn a_mounted_file_system_is_not_encrypted() {
-    let Some(rig) = rig() else { return };
+    let rig = rig();
     let file = rig.ext4("volume", 48);
     let device = LoopDevice::attach(&file);
     let at = rig.path("mounted");

@@ -168,11 +168,9 @@ pub(crate) struct TestEnvironment {
 }
 
 impl TestEnvironment {
-    pub(crate) async fn start() -> Option<Self> {
-        let rig = rig()?;
-        if !require::tool("systemd-creds") {
-            return None;
-        }
+    pub(crate) async fn start() -> Self {
+        let rig = rig();
+        require::tool("systemd-creds");
         let dir = tempfile::Builder::new().prefix("holdfast-test-").tempdir().unwrap();
         let extra = toml::toml! {
             [raft]
@@ -191,7 +189,7 @@ impl TestEnvironment {
         cluster.grant(&helen, &[Role::AdvancedHelpDesk]).await.unwrap();
         let help_desk = cluster.client(&cluster.operator(&helen).unwrap()).unwrap();
         let agent = cluster.agent(cluster.device()).unwrap();
-        Some(Self { cluster, help_desk, agent, rig, _dir: dir })
+        Self { cluster, help_desk, agent, rig, _dir: dir }
     }
 
     /// Creates the task for an agent that manages `volume` and has its own state directory.
@@ -262,7 +260,7 @@ impl TestEnvironment {
 
 #[tokio::test]
 async fn agent_recovers_when_killed_at_any_step_from_escrow_to_rotation() {
-    let Some(world) = TestEnvironment::start().await else { return };
+    let world = TestEnvironment::start().await;
     let plain = world.rig.ext4("plain", 48);
     let original = file_system(&plain);
     for steps in 1.. {
@@ -302,7 +300,7 @@ async fn agent_recovers_when_killed_at_any_step_from_escrow_to_rotation() {
 
 #[tokio::test]
 async fn disclosed_key_is_rotated_automatically_and_no_longer_unlocks() {
-    let Some(world) = TestEnvironment::start().await else { return };
+    let world = TestEnvironment::start().await;
     let fresh = world.rig.luks2("fresh");
     let first = AgentTask { given: true, ..world.task("agent", &fresh) };
     let report = final_report(&first.spawn()).unwrap();

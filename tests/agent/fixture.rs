@@ -37,14 +37,12 @@ pub(crate) struct Fixture {
 }
 
 impl Fixture {
-    /// Returns `None`, which skips the test, if cryptsetup or mkfs.ext4 is missing.
-    pub(crate) fn new() -> Option<Self> {
-        if !(require::tool(CRYPTSETUP) && require::tool(MKFS)) {
-            return None;
-        }
+    pub(crate) fn new() -> Self {
+        require::tool(CRYPTSETUP);
+        require::tool(MKFS);
         let dir = tempfile::tempdir().unwrap();
         let provider = Luks2::new(options(dir.path(), QUICK_CRYPTSETUP.into()));
-        Some(Self { dir, provider })
+        Self { dir, provider }
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {

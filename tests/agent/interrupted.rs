@@ -26,7 +26,7 @@ fn add_marked(path: &Path, key: &RecoveryKey, name: KeyName) {
 
 #[tokio::test]
 async fn planned_key_that_was_never_added_is_cleaned_up() {
-    let Some(rig) = Fixture::new() else { return };
+    let rig = Fixture::new();
     let path = rig.luks2("volume");
     let name = new_name(3);
     import_token(&path, &own_token(name, &[]));
@@ -39,7 +39,7 @@ async fn planned_key_that_was_never_added_is_cleaned_up() {
 
 #[tokio::test]
 async fn added_but_unbound_key_is_bound_to_its_token() {
-    let Some(rig) = Fixture::new() else { return };
+    let rig = Fixture::new();
     let path = rig.luks2("volume");
     let (key, name) = (new_key(), new_name(3));
     import_token(&path, &own_token(name, &[]));
@@ -53,7 +53,7 @@ async fn added_but_unbound_key_is_bound_to_its_token() {
 
 #[tokio::test]
 async fn a_key_whose_slot_was_removed_is_added_again() {
-    let Some(rig) = Fixture::new() else { return };
+    let rig = Fixture::new();
     let path = rig.luks2("volume");
     let (key, verification) = rig.protect(&path).await;
     let name = verification.key();
@@ -69,7 +69,7 @@ async fn a_key_whose_slot_was_removed_is_added_again() {
 
 #[tokio::test]
 async fn slot_filled_by_another_program_is_not_claimed() {
-    let Some(rig) = Fixture::new() else { return };
+    let rig = Fixture::new();
     let path = rig.luks2("volume");
     let name = new_name(3);
     import_token(&path, &own_token(name, &[]));
@@ -90,7 +90,7 @@ async fn slot_filled_by_another_program_is_not_claimed() {
 
 #[tokio::test]
 async fn token_of_a_removed_slot_is_removed() {
-    let Some(rig) = Fixture::new() else { return };
+    let rig = Fixture::new();
     let path = rig.luks2("volume");
     let (_, old) = rig.protect(&path).await;
     let (key, verification) = rig.protect(&path).await;
@@ -158,7 +158,7 @@ fn note(
 
 #[tokio::test]
 async fn header_never_written_to_the_volume_is_discarded() {
-    let Some(rig) = rig() else { return };
+    let rig = rig();
     let path = rig.ext4("volume", 48);
     let original = file_system(&path);
     let (_, plan, _) = interrupted_start(&rig, &path);
@@ -170,7 +170,7 @@ async fn header_never_written_to_the_volume_is_discarded() {
 
 #[tokio::test]
 async fn incomplete_header_is_discarded() {
-    let Some(rig) = rig() else { return };
+    let rig = rig();
     let path = rig.ext4("volume", 48);
     for complete in [0, 4096, 20_000] {
         let (_, plan, head) = interrupted_start(&rig, &path);
@@ -190,7 +190,7 @@ async fn incomplete_header_is_discarded() {
 
 #[tokio::test]
 async fn partially_written_header_is_rewritten() {
-    let Some(rig) = rig() else { return };
+    let rig = rig();
     for written in [512, 4096, 20_000, 300_000, (16 << 20) - 512] {
         let path = rig.ext4("volume", 48);
         let original = file_system(&path);
@@ -212,7 +212,7 @@ async fn partially_written_header_is_rewritten() {
 
 #[tokio::test]
 async fn partially_written_header_is_rewritten_after_its_disk_is_renamed() {
-    let Some(rig) = rig() else { return };
+    let rig = rig();
     let path = rig.ext4("volume", 48);
     let (key, plan, head) = interrupted_start(&rig, &path);
     damage(&path, 0, &head[..4096]);
@@ -232,7 +232,7 @@ async fn partially_written_header_is_rewritten_after_its_disk_is_renamed() {
 
 #[tokio::test]
 async fn pending_header_is_never_written_to_another_volume() {
-    let Some(rig) = rig() else { return };
+    let rig = rig();
     let path = rig.ext4("volume", 48);
     let (_, plan, _) = interrupted_start(&rig, &path);
     // Another disk of the same size takes over the path.
@@ -254,7 +254,7 @@ async fn pending_header_is_never_written_to_another_volume() {
 
 #[tokio::test]
 async fn damaged_journal_does_not_block_other_disks() {
-    let Some(rig) = rig() else { return };
+    let rig = rig();
     let note = rig.path("work").join("of-another-disk").join("begin.json");
     std::fs::create_dir_all(note.parent().unwrap()).unwrap();
     write(&note, b"");
@@ -266,7 +266,7 @@ async fn damaged_journal_does_not_block_other_disks() {
 
 #[tokio::test]
 async fn partial_rollback_is_completed() {
-    let Some(rig) = rig() else { return };
+    let rig = rig();
     let path = rig.ext4("volume", 48);
     let original = file_system(&path);
     let (_, plan, _) = begin(&rig.provider, &path).await;
@@ -293,7 +293,7 @@ fn mount_once(path: &Path) {
 
 #[tokio::test]
 async fn file_system_used_after_an_interrupted_start_is_not_modified() {
-    let Some(rig) = rig() else { return };
+    let rig = rig();
     for reformatted in [false, true] {
         let path = rig.ext4("volume", 48);
         let (_, plan, _) = interrupted_start(&rig, &path);
@@ -314,7 +314,7 @@ async fn file_system_used_after_an_interrupted_start_is_not_modified() {
 
 #[tokio::test]
 async fn stale_journal_does_not_overwrite_later_writes() {
-    let Some(rig) = rig() else { return };
+    let rig = rig();
     let path = rig.ext4("volume", 48);
     let (_, plan, _) = begin(&rig.provider, &path).await;
     let tail = &std::fs::read(&path).unwrap()[32 << 20..];
@@ -345,7 +345,7 @@ async fn stale_journal_does_not_overwrite_later_writes() {
 
 #[tokio::test]
 async fn header_is_not_rewritten_while_the_volume_is_in_use() {
-    let Some(rig) = rig() else { return };
+    let rig = rig();
     let path = rig.ext4("volume", 48);
     let (_, plan, head) = interrupted_start(&rig, &path);
     // Write less than a whole header copy: from a whole one, any cryptsetup call would repair the
@@ -362,7 +362,7 @@ async fn header_is_not_rewritten_while_the_volume_is_in_use() {
 
 #[tokio::test]
 async fn encryption_starts_despite_a_leftover_header_file() {
-    let Some(rig) = rig() else { return };
+    let rig = rig();
     let path = rig.ext4("volume", 48);
     let (_, plan, _) = interrupted_start(&rig, &path);
     std::fs::remove_file(rig.path("work").join(plan.volume.to_string()).join("begin.json"))
@@ -373,7 +373,7 @@ async fn encryption_starts_despite_a_leftover_header_file() {
 
 #[tokio::test]
 async fn missing_tokens_are_added_after_encryption_ends() {
-    let Some(rig) = rig() else { return };
+    let rig = rig();
     let path = rig.ext4("volume", 48);
     let (key, plan, verification) = begin(&rig.provider, &path).await;
     let args = ["reencrypt", "-q", "--resume-only", "--force-offline-reencrypt", "--key-file", "-"];
@@ -393,10 +393,8 @@ async fn missing_tokens_are_added_after_encryption_ends() {
 
 #[tokio::test]
 async fn agent_completes_an_encryption_that_cryptsetup_cannot_finish() {
-    let Some(rig) = rig() else { return };
-    if !require::tool("strace") {
-        return;
-    }
+    let rig = rig();
+    require::tool("strace");
     let path = rig.ext4("volume", 48);
     let original = file_system(&path);
     let (key, plan, verification) = begin(&rig.provider, &path).await;

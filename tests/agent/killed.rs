@@ -31,10 +31,8 @@ struct Killer {
 }
 
 impl Killer {
-    fn new(rig: &Fixture) -> Option<Self> {
-        if !require::tool("strace") {
-            return None;
-        }
+    fn new(rig: &Fixture) -> Self {
+        require::tool("strace");
         let dir = rig.path("killer");
         std::fs::create_dir(&dir).unwrap();
         let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/agent/fake-cryptsetup.sh");
@@ -43,7 +41,7 @@ impl Killer {
             Self { provider: Luks2::new(options(rig.dir.path(), dir.join("cryptsetup"))), dir };
         killer.put("version", "cryptsetup 2.6.1 flags: KILLER\n");
         killer.put("behaviour", KILLER);
-        Some(killer)
+        killer
     }
 
     fn put(&self, name: &str, text: &str) {
@@ -66,8 +64,8 @@ impl Killer {
 
 #[tokio::test]
 async fn adding_a_key_is_atomic_when_killed_at_any_write() {
-    let Some(rig) = Fixture::new() else { return };
-    let Some(killer) = Killer::new(&rig) else { return };
+    let rig = Fixture::new();
+    let killer = Killer::new(&rig);
     let fresh = rig.luks2("fresh");
     let path = rig.path("volume");
     let mut kills = 0;
@@ -103,8 +101,8 @@ async fn adding_a_key_is_atomic_when_killed_at_any_write() {
 
 #[tokio::test]
 async fn killed_key_removal_keeps_other_keys_and_can_be_retried() {
-    let Some(rig) = Fixture::new() else { return };
-    let Some(killer) = Killer::new(&rig) else { return };
+    let rig = Fixture::new();
+    let killer = Killer::new(&rig);
     let full = rig.luks2("full");
     let (_, old) = rig.protect(&full).await;
     let (key, verification) = rig.protect(&full).await;
@@ -145,8 +143,8 @@ async fn killed_key_removal_keeps_other_keys_and_can_be_retried() {
 
 #[tokio::test]
 async fn killed_encryption_start_leaves_the_volume_plain_or_started() {
-    let Some(rig) = rig() else { return };
-    let Some(killer) = Killer::new(&rig) else { return };
+    let rig = rig();
+    let killer = Killer::new(&rig);
     let path = rig.ext4("volume", 48);
     let original = file_system(&path);
     for (plain, write) in (1..).step_by(3).enumerate() {
@@ -167,8 +165,8 @@ async fn killed_encryption_start_leaves_the_volume_plain_or_started() {
 
 #[tokio::test]
 async fn killed_encryption_resumes_without_data_loss() {
-    let Some(rig) = rig() else { return };
-    let Some(killer) = Killer::new(&rig) else { return };
+    let rig = rig();
+    let killer = Killer::new(&rig);
     let begun = rig.ext4("begun", 80);
     let original = file_system(&begun);
     let (key, plan, verification) = begin(&rig.provider, &begun).await;

@@ -118,12 +118,12 @@ fn set_cipher(file: &Path, cipher: &str) {
     }
 }
 
-async fn discover(capture: &str) -> Option<(Vec<Volume>, KernelPaths, Fixture)> {
-    let rig = Fixture::new()?;
+async fn discover(capture: &str) -> (Vec<Volume>, KernelPaths, Fixture) {
+    let rig = Fixture::new();
     let (root, usual) = (rig.path("root"), options(rig.dir.path(), CRYPTSETUP.into()));
     let (kernel, crypttab) = (recreate(&root, capture), root.join("etc/crypttab"));
     let provider = Luks2::new(Luks2Options { kernel: kernel.clone(), crypttab, ..usual });
-    Some((provider.discover().await.unwrap(), kernel, rig))
+    (provider.discover().await.unwrap(), kernel, rig)
 }
 
 /// Returns the verdict, if the key of every encrypted volume is escrowed, and the reported volumes.
@@ -176,7 +176,7 @@ fn posture(volume: &v1::VolumeCompliance) -> VolumePosture {
 async fn every_captured_layout_gets_its_verdict() {
     assert_eq!(std::fs::read_dir(CAPTURES).unwrap().count(), LAYOUTS.len());
     for (name, status, further) in LAYOUTS {
-        let Some((volumes, ..)) = discover(&capture(name)).await else { return };
+        let (volumes, ..) = discover(&capture(name)).await;
         let expected = ["/ OperatingSystem Encrypted"].iter().chain(further);
         let expected: Vec<_> = expected.map(|volume| (*volume).to_owned()).collect();
         assert_eq!(judge(&volumes), (status, expected), "{name}: {volumes:#?}");
@@ -194,7 +194,7 @@ async fn layout_that_cannot_be_followed_is_unknown() {
     ] {
         assert!(capture(name).contains(captured), "{name}");
         let edited = capture(name).replace(captured, changed);
-        let Some((volumes, ..)) = discover(&edited).await else { return };
+        let (volumes, ..) = discover(&edited).await;
         assert_eq!(judge(&volumes).0, Unknown, "{changed}: {volumes:#?}");
     }
 }
@@ -202,7 +202,7 @@ async fn layout_that_cannot_be_followed_is_unknown() {
 #[tokio::test]
 async fn fuse_mount_of_a_user_does_not_change_the_verdict() {
     let edited = capture("zfs").replace("user_id=0", "user_id=1000");
-    let Some((volumes, ..)) = discover(&edited).await else { return };
+    let (volumes, ..) = discover(&edited).await;
     assert_eq!(judge(&volumes).0, Compliant);
 }
 
@@ -211,7 +211,7 @@ async fn obsolete_luks_header_does_not_hide_a_plain_file_system() {
     let stale = "dev/vdc is crypto_LUKS 2 aes-xts-plain64";
     let edited = capture("plain-btrfs-home").replace("dev/vdc is btrfs", stale);
     assert!(edited.contains(stale));
-    let Some((volumes, ..)) = discover(&edited).await else { return };
+    let (volumes, ..) = discover(&edited).await;
     assert_eq!(judge(&volumes).0, NonCompliant);
 }
 
@@ -221,7 +221,7 @@ async fn luks1_volume_that_contains_boot_is_not_to_be_converted() {
         [("lvm-in-luks", Unsupported::Luks1WithBoot), ("btrfs-in-luks", Unsupported::Luks1)]
     {
         let edited = capture(name).replace("crypto_LUKS 2 aes-xts-plain64", "crypto_LUKS 1");
-        let Some((volumes, ..)) = discover(&edited).await else { return };
+        let (volumes, ..) = discover(&edited).await;
         let root = volumes.iter().find(|one| one.kind == VolumeKind::OperatingSystem).unwrap();
         assert_eq!(root.state, VolumeState::Unsupported(why), "{name}");
     }
@@ -229,9 +229,7 @@ async fn luks1_volume_that_contains_boot_is_not_to_be_converted() {
 
 #[tokio::test]
 async fn admin_key_without_a_tpm_needs_a_root_that_is_encrypted_on_every_disk() {
-    if !require::tool("systemd-creds") {
-        return;
-    }
+    require::tool("systemd-creds");
     for (name, is_possible) in [
         ("btrfs-in-luks", true),
         ("btrfs-root-on-a-plain-second-disk", false),
@@ -239,7 +237,7 @@ async fn admin_key_without_a_tpm_needs_a_root_that_is_encrypted_on_every_disk() 
         ("lvm-in-luks", true),
         ("lvm-root-on-a-plain-second-disk", false),
     ] {
-        let Some((volumes, kernel, rig)) = discover(&capture(name)).await else { return };
+        let (volumes, kernel, rig) = discover(&capture(name)).await;
         let directory = rig.path("unlocks");
         let unlocks = SystemUnlocks::new(UnlockOptions { directory, kernel, ..Default::default() });
         let (root, id) = volumes.iter().find_map(|one| Some((one, one.id?))).unwrap();

@@ -54,7 +54,7 @@ async fn installer_slot_stays(rig: &Fixture, provider: &Luks2, volume: &Path) ->
 
 #[tokio::test]
 async fn installer_secret_is_removed_unless_it_is_needed_or_the_last_way_to_boot() {
-    let Some(rig) = Fixture::new() else { return };
+    let rig = Fixture::new();
     let (volume, second, file) =
         (rig.luks2("volume"), rig.luks2("second"), rig.path("install.key"));
     assert!(rig.provider.find_local_secret(&volume).await.unwrap().is_none());
@@ -84,7 +84,7 @@ async fn installer_secret_is_removed_unless_it_is_needed_or_the_last_way_to_boot
 
 #[tokio::test]
 async fn installer_slot_stays_while_grub_can_open_no_other() {
-    let Some(rig) = Fixture::new() else { return };
+    let rig = Fixture::new();
     let boot_inside_luks = "proc/self/mountinfo: 1 0 253:0 / / rw - ext4 /dev/mapper/root rw\n\
         sys/class/block/dm-0/dev: 253:0\n\
         sys/class/block/dm-0/dm/uuid: CRYPT-LUKS2-0-root\n\
@@ -106,7 +106,7 @@ async fn installer_slot_stays_while_grub_can_open_no_other() {
 
 #[tokio::test]
 async fn new_passphrase_needs_the_recovery_key_and_never_removes_a_key_file() {
-    let Some(rig) = Fixture::new() else { return };
+    let rig = Fixture::new();
     let volume = rig.luks2("volume");
     add_key_file(&rig, &volume);
     let key = UnlockSecret::of_recovery_key(&rig.protect(&volume).await.0);
@@ -125,10 +125,9 @@ async fn new_passphrase_needs_the_recovery_key_and_never_removes_a_key_file() {
 
 #[tokio::test]
 async fn enrolled_tpm2_is_the_first_secret() {
-    let (Some(rig), Some(tpm)) = (Fixture::new(), SoftTpm::start()) else { return };
-    if !(require::tool("socat") && require::tool("tpm2_flushcontext")) {
-        return;
-    }
+    let (rig, tpm) = (Fixture::new(), SoftTpm::start());
+    require::tool("socat");
+    require::tool("tpm2_flushcontext");
     let volume = rig.luks2("volume");
     let mut enrol = Command::new("systemd-cryptenroll");
     enrol.env("PASSWORD", std::str::from_utf8(PASSPHRASE).unwrap());
@@ -173,10 +172,9 @@ impl Drop for Socat {
 
 #[tokio::test]
 async fn clevis_binding_is_the_first_secret() {
-    let Some(rig) = Fixture::new() else { return };
-    if !(require::root() && ["clevis-luks-pass", "socat", TANGD].into_iter().all(require::tool)) {
-        return;
-    }
+    let rig = Fixture::new();
+    require::root();
+    require::tools(&["clevis-luks-pass", "socat", TANGD]);
     let root_inside_luks = "proc/self/mountinfo: 1 0 253:0 / / rw - ext4 /dev/mapper/root rw\n\
         proc/self/mountinfo: 2 1 254:16 / /boot rw - ext4 /dev/vdb rw\n\
         sys/class/block/dm-0/dev: 253:0\n\

@@ -29,9 +29,9 @@ struct Laptop {
 }
 
 impl Laptop {
-    async fn start() -> Option<Self> {
-        let machine =
-            if require::root() { Machine::start(&["volume"]).await? } else { return None };
+    async fn start() -> Self {
+        require::root();
+        let machine = Machine::start(&["volume"]).await;
         for dir in ["", "machine"] {
             let dir = machine.world.rig.path(dir);
             std::fs::set_permissions(dir, Permissions::from_mode(0o711)).unwrap();
@@ -44,7 +44,7 @@ impl Laptop {
             assert!(Instant::now() < deadline, "the agent has not completed a round");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        Some(Self { machine, _service: service })
+        Self { machine, _service: service }
     }
 
     /// Runs a command under a user id with one answer per line, asserts its exit code, and returns
@@ -77,7 +77,7 @@ impl Laptop {
 
 #[tokio::test]
 async fn user_gives_the_first_passphrase_and_later_replaces_a_forgotten_one() {
-    let Some(laptop) = Laptop::start().await else { return };
+    let laptop = Laptop::start().await;
     let volume = laptop.machine.world.rig.path("volume");
     laptop.machine.run(&["status", "--check"], b"", 7);
     laptop.run_as(SERVICE, "prompt", &[PASSPHRASE], 3);
@@ -111,7 +111,7 @@ async fn user_gives_the_first_passphrase_and_later_replaces_a_forgotten_one() {
 
 #[tokio::test]
 async fn overwritten_recovery_key_is_replaced_and_the_passphrase_in_its_slot_stays() {
-    let Some(mut laptop) = Laptop::start().await else { return };
+    let mut laptop = Laptop::start().await;
     let rig = &laptop.machine.world.rig;
     let (volume, new_file) = (rig.path("volume"), rig.path("new"));
     replace_private(&rig.path("machine/state/install.key"), PASSPHRASE).unwrap();

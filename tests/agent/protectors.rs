@@ -19,7 +19,7 @@ use crate::require;
 
 #[tokio::test]
 async fn recovery_key_is_added_to_a_free_preferred_slot_and_verified() {
-    let Some(rig) = Fixture::new() else { return };
+    let rig = Fixture::new();
     let path = rig.luks2("volume");
     let (key, verification) = rig.protect(&path).await;
     assert_eq!(slots(&path), ["0", "31"]);
@@ -43,7 +43,7 @@ async fn recovery_key_is_added_to_a_free_preferred_slot_and_verified() {
 
 #[tokio::test]
 async fn only_the_matching_key_verifies_a_slot() {
-    let Some(rig) = Fixture::new() else { return };
+    let rig = Fixture::new();
     let path = rig.luks2("volume");
     let (_, verification) = rig.protect(&path).await;
     let other = new_key();
@@ -61,10 +61,8 @@ async fn only_the_matching_key_verifies_a_slot() {
 
 #[tokio::test]
 async fn auto_unlocking_token_does_not_verify_a_key() {
-    let Some(rig) = Fixture::new() else { return };
-    if !require::tool("keyctl") {
-        return;
-    }
+    let rig = Fixture::new();
+    require::tool("keyctl");
     let path = rig.luks2("volume");
     let (_, verification) = rig.protect(&path).await;
     let description = format!("holdfast-test-{}", verification.volume());
@@ -86,7 +84,7 @@ async fn auto_unlocking_token_does_not_verify_a_key() {
 
 #[tokio::test]
 async fn rotation_removes_the_old_key_and_keeps_the_new_key_and_passphrase() {
-    let Some(rig) = Fixture::new() else { return };
+    let rig = Fixture::new();
     let path = rig.luks2("volume");
     let (old_key, old) = rig.protect(&path).await;
     let (new_key, new) = (new_key(), new_name(2));
@@ -106,7 +104,7 @@ async fn rotation_removes_the_old_key_and_keeps_the_new_key_and_passphrase() {
 
 #[tokio::test]
 async fn key_removal_requires_fresh_verification_of_another_key() {
-    let Some(rig) = Fixture::new() else { return };
+    let rig = Fixture::new();
     let path = rig.luks2("volume");
     let (old_key, old) = rig.protect(&path).await;
     let (new_key, new) = rig.protect(&path).await;
@@ -144,7 +142,7 @@ async fn key_removal_requires_fresh_verification_of_another_key() {
 
 #[tokio::test]
 async fn slot_claimed_only_by_a_token_is_not_removed() {
-    let Some(rig) = Fixture::new() else { return };
+    let rig = Fixture::new();
     let path = rig.luks2("volume");
     let (key, verification) = rig.protect(&path).await;
     let claimed = new_name(7);
@@ -169,7 +167,7 @@ async fn slot_claimed_only_by_a_token_is_not_removed() {
 
 #[tokio::test]
 async fn key_moved_by_reencrypt_is_still_removed_on_rotation() {
-    let Some(rig) = crate::encryption::rig() else { return };
+    let rig = crate::encryption::rig();
     let path = rig.luks2("volume");
     let (old_key, old) = rig.protect(&path).await;
     let both = [PASSPHRASE, b"\n", old_key.expose_secret().as_bytes(), b"\n"].concat();
@@ -190,7 +188,7 @@ async fn key_moved_by_reencrypt_is_still_removed_on_rotation() {
 
 #[tokio::test]
 async fn key_with_changed_slot_is_tracked_and_removed_once_entered() {
-    let Some(rig) = Fixture::new() else { return };
+    let rig = Fixture::new();
     let path = rig.luks2("volume");
     let (old_key, old) = rig.protect(&path).await;
     let convert = ["luksConvertKey", "-q", "--key-slot", "31", "--key-file", "-"];
@@ -221,7 +219,7 @@ async fn key_with_changed_slot_is_tracked_and_removed_once_entered() {
 
 #[tokio::test]
 async fn removed_token_is_restored_and_its_key_is_removed_on_rotation() {
-    let Some(rig) = Fixture::new() else { return };
+    let rig = Fixture::new();
     let path = rig.luks2("volume");
     let (old_key, old) = rig.protect(&path).await;
     assert_success(&cryptsetup(&["token", "remove", "--token-id", "0", path_str(&path)], b""));
@@ -235,7 +233,7 @@ async fn removed_token_is_restored_and_its_key_is_removed_on_rotation() {
 
 #[tokio::test]
 async fn key_is_verified_as_a_passphrase_prompt_would_use_it() {
-    let Some(rig) = Fixture::new() else { return };
+    let rig = Fixture::new();
     let path = rig.luks2("volume");
     let (key, verification) = rig.protect(&path).await;
     let ignore = ["config", "-q", "--key-slot", "31", "--priority", "ignore", path_str(&path)];
@@ -256,10 +254,8 @@ async fn key_is_verified_as_a_passphrase_prompt_would_use_it() {
 
 #[tokio::test]
 async fn recovery_key_unlocks_with_too_little_memory_for_the_passphrase() {
-    let Some(rig) = Fixture::new() else { return };
-    if !require::tool("prlimit") {
-        return;
-    }
+    let rig = Fixture::new();
+    require::tool("prlimit");
     let path = rig.luks2("volume");
     let costly = ["--pbkdf", "argon2id", "--pbkdf-memory", "262144", "--pbkdf-force-iterations"];
     let convert = ["luksConvertKey", "-q", "--key-slot", "0", "--key-file", "-"];
@@ -281,7 +277,7 @@ async fn recovery_key_unlocks_with_too_little_memory_for_the_passphrase() {
 
 #[tokio::test]
 async fn externally_removed_or_replaced_slot_is_detected() {
-    let Some(rig) = Fixture::new() else { return };
+    let rig = Fixture::new();
     let path = rig.luks2("volume");
     let (_, gone) = rig.protect(&path).await;
     let (_, changed) = rig.protect(&path).await;
@@ -307,7 +303,7 @@ async fn externally_removed_or_replaced_slot_is_detected() {
 
 #[tokio::test]
 async fn fingerprint_is_unaffected_by_changes_to_other_slots() {
-    let Some(rig) = Fixture::new() else { return };
+    let rig = Fixture::new();
     let path = rig.luks2("volume");
     let (_, verification) = rig.protect(&path).await;
     add_key(&path, 5, b"another user's", 1000, "sha256");
@@ -331,7 +327,7 @@ async fn fingerprint_is_unaffected_by_changes_to_other_slots() {
 
 #[tokio::test]
 async fn wrong_passphrase_is_reported_and_changes_nothing() {
-    let Some(rig) = Fixture::new() else { return };
+    let rig = Fixture::new();
     let path = rig.luks2("volume");
     let before = dump(&path);
     for wrong in [&PASSPHRASE[1..], b"wrong\nkey file", b"correct horse, battery staple "] {
@@ -344,7 +340,7 @@ async fn wrong_passphrase_is_reported_and_changes_nothing() {
 
 #[tokio::test]
 async fn any_bytes_can_unlock_a_volume() {
-    let Some(rig) = Fixture::new() else { return };
+    let rig = Fixture::new();
     let path = rig.luks2("volume");
     let mut unlock = passphrase();
     let all: Vec<u8> = (0..=255).cycle().take(5000).collect();
@@ -360,7 +356,7 @@ async fn any_bytes_can_unlock_a_volume() {
 
 #[tokio::test]
 async fn volume_without_a_free_slot_is_reported_and_unchanged() {
-    let Some(rig) = Fixture::new() else { return };
+    let rig = Fixture::new();
     let path = rig.luks2("volume");
     for slot in 1..32 {
         add_key(&path, slot, b"full", 1000, "sha256");
@@ -378,7 +374,7 @@ async fn volume_without_a_free_slot_is_reported_and_unchanged() {
 
 #[tokio::test]
 async fn volume_without_a_free_token_is_reported_and_unchanged() {
-    let Some(rig) = Fixture::new() else { return };
+    let rig = Fixture::new();
     let path = rig.luks2("volume");
     for _ in 0..32 {
         import_token(&path, &json!({ "type": "somebody's", "keyslots": [] }));
@@ -393,7 +389,7 @@ async fn volume_without_a_free_token_is_reported_and_unchanged() {
 
 #[tokio::test]
 async fn full_header_is_reported_and_unchanged() {
-    let Some(rig) = Fixture::new() else { return };
+    let rig = Fixture::new();
     let path = rig.luks2("volume");
     let fresh = dump(&path).to_string().len();
     // The metadata of one key takes about 480 of the 12287 available bytes.
@@ -426,7 +422,7 @@ async fn full_header_is_reported_and_unchanged() {
 
 #[tokio::test]
 async fn read_only_volume_is_reported_before_a_key_is_generated() {
-    let Some(rig) = Fixture::new() else { return };
+    let rig = Fixture::new();
     let path = rig.luks2("volume");
     rig.provider.check_key_capacity(&path).await.unwrap();
     let mut permissions = path.metadata().unwrap().permissions();

@@ -63,10 +63,8 @@ async fn assert_protected(world: &TestEnvironment, report: &VolumeReport) -> Vec
 
 #[tokio::test]
 async fn snapd_adds_and_replaces_a_key_only_after_its_receipt() {
-    let Some(mut world) = TestEnvironment::start().await else { return };
-    if !require::tool("python3") {
-        return;
-    }
+    let mut world = TestEnvironment::start().await;
+    require::tool("python3");
     let image = world.rig.file("ubuntu-data", 17);
     let mut snapd = tokio::process::Command::new("python3");
     snapd.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/agent/snapd.py"));

@@ -14,14 +14,14 @@ pub(crate) struct SoftTpm {
 }
 
 impl SoftTpm {
-    /// Starts swtpm. Returns `None`, which skips the test, if it is not available.
-    pub(crate) fn start() -> Option<Self> {
-        if !require::root() || !require::tool("swtpm") || !require::tool("systemd-creds") {
-            return None;
-        }
+    /// Starts swtpm.
+    pub(crate) fn start() -> Self {
+        require::root();
+        require::tool("swtpm");
+        require::tool("systemd-creds");
         let state = tempfile::tempdir().unwrap();
         let port = two_free_ports();
-        Some(Self { child: power_on(state.path(), port), port, state })
+        Self { child: power_on(state.path(), port), port, state }
     }
 
     /// Restarts the TPM without an orderly shutdown. If a protected object was used since the last

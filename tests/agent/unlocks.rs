@@ -33,9 +33,11 @@ fn unlocks(rig: &Fixture, seal_with: SealWith) -> SystemUnlocks {
     SystemUnlocks::new(options_without_tpm(rig, seal_with))
 }
 
-/// Returns the fixture, or `None` without root: only root can read the host key.
-fn rig() -> Option<Fixture> {
-    if require::root() && require::tool("systemd-creds") { Fixture::new() } else { None }
+/// Returns the fixture. The test must run as root, because only root can read the host key.
+fn rig() -> Fixture {
+    require::root();
+    require::tool("systemd-creds");
+    Fixture::new()
 }
 
 async fn inspect(rig: &Fixture, path: &Path) -> (Volume, VolumeId) {
@@ -51,7 +53,7 @@ fn stored_files(rig: &Fixture) -> Vec<PathBuf> {
 
 #[tokio::test]
 async fn admin_key_is_stored_encrypted_and_unlocks_after_a_restart() {
-    let Some(rig) = rig() else { return };
+    let rig = rig();
     let path = rig.luks2("volume");
     let (volume, id) = inspect(&rig, &path).await;
     let first = unlocks(&rig, SealWith::Host);
@@ -78,7 +80,7 @@ async fn admin_key_is_stored_encrypted_and_unlocks_after_a_restart() {
 
 #[tokio::test]
 async fn foreign_credential_is_treated_as_lost_and_replaced() {
-    let Some(rig) = rig() else { return };
+    let rig = rig();
     let unlocks = unlocks(&rig, SealWith::Host);
     let (one, other) = (rig.luks2("one"), rig.luks2("other"));
     let (volume, id) = inspect(&rig, &one).await;
@@ -115,7 +117,7 @@ fn write(path: &Path, text: &str) {
 
 #[tokio::test]
 async fn without_safe_storage_the_reason_is_reported_and_nothing_is_stored() {
-    let Some(rig) = rig() else { return };
+    let rig = rig();
     let path = rig.luks2("volume");
     let (volume, id) = inspect(&rig, &path).await;
     let auto = options_without_tpm(&rig, SealWith::Auto);
@@ -143,7 +145,7 @@ async fn without_safe_storage_the_reason_is_reported_and_nothing_is_stored() {
 
 #[tokio::test]
 async fn key_is_stored_during_encryption_and_wiped_afterwards() {
-    let Some(rig) = rig() else { return };
+    let rig = rig();
     let path = rig.file("volume", 1);
     let volume = rig.provider.inspect(&path).await.unwrap();
     let id = VolumeId::new(Uuid::new_v4());
@@ -177,7 +179,7 @@ async fn key_is_stored_during_encryption_and_wiped_afterwards() {
 
 #[tokio::test]
 async fn loosely_typed_recovery_key_unlocks_but_is_not_added_as_a_method() {
-    let Some(rig) = rig() else { return };
+    let rig = rig();
     let path = rig.luks2("volume");
     let (key, _) = rig.protect(&path).await;
     let typed = format!(" {} \n", key.expose_secret().to_uppercase().replace('-', " "));
@@ -196,7 +198,7 @@ async fn loosely_typed_recovery_key_unlocks_but_is_not_added_as_a_method() {
 
 #[tokio::test]
 async fn tpm_is_the_regular_unlock_method_and_protects_the_admin_key() {
-    let (Some(tpm), Some(rig)) = (SoftTpm::start(), rig()) else { return };
+    let (tpm, rig) = (SoftTpm::start(), rig());
     // Run like the service: no other process may inspect it, not even its own children.
     set_dumpable_behavior(DumpableBehavior::NotDumpable).unwrap();
     let confined =
@@ -239,10 +241,8 @@ async fn tpm_is_the_regular_unlock_method_and_protects_the_admin_key() {
 
 #[tokio::test]
 async fn admin_key_on_an_encrypted_root_survives_a_change_of_pcr_7() {
-    let (Some(tpm), Some(rig)) = (SoftTpm::start(), rig()) else { return };
-    if !require::tool("tpm2_pcrextend") {
-        return;
-    }
+    let (tpm, rig) = (SoftTpm::start(), rig());
+    require::tool("tpm2_pcrextend");
     let on_plain_root =
         UnlockOptions { tpm2_device: tpm.device(), ..options_without_tpm(&rig, SealWith::Auto) };
     let kernel = recreate(&rig.path("root"), &capture("lvm-in-luks"));
@@ -259,10 +259,8 @@ async fn admin_key_on_an_encrypted_root_survives_a_change_of_pcr_7() {
 
 #[tokio::test]
 async fn tpm_lockout_after_power_cuts_is_named_and_loses_nothing() {
-    let (Some(mut tpm), Some(rig)) = (SoftTpm::start(), rig()) else { return };
-    if !require::tool("tpm2_dictionarylockout") {
-        return;
-    }
+    let (mut tpm, rig) = (SoftTpm::start(), rig());
+    require::tool("tpm2_dictionarylockout");
     let options =
         UnlockOptions { tpm2_device: tpm.device(), ..options_without_tpm(&rig, SealWith::Auto) };
     let unlocks = SystemUnlocks::new(options);

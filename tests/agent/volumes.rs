@@ -14,7 +14,7 @@ use crate::fixture::{
 
 #[tokio::test]
 async fn configured_files_are_discovered_even_if_one_is_missing() {
-    let Some(rig) = Fixture::new() else { return };
+    let rig = Fixture::new();
     let (luks2, plain) = (rig.luks2("luks2"), rig.ext4("plain", 48));
     let files = vec![rig.path("gone"), luks2.clone(), plain.clone(), rig.dir.path().to_owned()];
     let provider = Luks2::new(Luks2Options {
@@ -34,7 +34,7 @@ async fn configured_files_are_discovered_even_if_one_is_missing() {
 
 #[tokio::test]
 async fn inspection_reports_the_cipher_and_protector_types() {
-    let Some(rig) = Fixture::new() else { return };
+    let rig = Fixture::new();
     let path = rig.luks2("volume");
     let kinds = ["systemd-tpm2", "systemd-fido2", "clevis", "systemd-recovery", "x"];
     for (slot, kind) in (1..).zip(kinds.into_iter().chain(["systemd-tpm2"])) {
@@ -65,7 +65,7 @@ async fn inspection_reports_the_cipher_and_protector_types() {
 
 #[tokio::test]
 async fn luks1_is_reported_as_unsupported_and_not_modified() {
-    let Some(rig) = Fixture::new() else { return };
+    let rig = Fixture::new();
     let path = rig.file("volume", 17);
     let cheap = ["--pbkdf-force-iterations", "1000", "--key-file", "-", path_str(&path)];
     assert_success(&cryptsetup(
@@ -82,7 +82,7 @@ async fn luks1_is_reported_as_unsupported_and_not_modified() {
 
 #[tokio::test]
 async fn one_damaged_copy_of_a_header_is_repaired_and_two_are_reported() {
-    let Some(rig) = Fixture::new() else { return };
+    let rig = Fixture::new();
     let path = rig.luks2("volume");
     let noise = [0xa5; 4096];
     damage(&path, 0, &noise);
@@ -100,7 +100,7 @@ async fn one_damaged_copy_of_a_header_is_repaired_and_two_are_reported() {
 
 #[tokio::test]
 async fn missing_or_truncated_volume_gives_a_clear_error() {
-    let Some(rig) = Fixture::new() else { return };
+    let rig = Fixture::new();
     let path = rig.luks2("volume");
     let (key, verification) = rig.protect(&path).await;
     std::fs::File::options().write(true).open(&path).unwrap().set_len(100_000).unwrap();
@@ -118,7 +118,7 @@ async fn missing_or_truncated_volume_gives_a_clear_error() {
 
 #[tokio::test]
 async fn a_label_alone_claims_no_slot() {
-    let Some(rig) = Fixture::new() else { return };
+    let rig = Fixture::new();
     let path = rig.luks2("volume");
     let args =
         ["config", "-q", "--subsystem", "hf:1854c11f6b4448b091db121a2ffffffe:1", path_str(&path)];
@@ -135,7 +135,7 @@ async fn a_label_alone_claims_no_slot() {
 
 #[tokio::test]
 async fn oversized_file_system_is_reported_with_the_size_limit() {
-    let Some(rig) = Fixture::new() else { return };
+    let rig = Fixture::new();
     let mib = 1024 * 1024;
     for (size, blocker) in [
         (48, None),

@@ -13,10 +13,12 @@
 
 mod alarms;
 mod audit_actions;
+mod build_graph;
 mod cycles;
 mod manual;
 mod packages;
 mod supply_chain;
+mod tiers;
 
 use std::path::Path;
 

@@ -13,9 +13,6 @@
 mod config;
 mod deploy;
 mod proxy;
-#[path = "../cluster/support/require.rs"]
-#[expect(dead_code, reason = "these tests do not need root")]
-mod require;
 
 use std::process::{Command, Output};
 

@@ -2,6 +2,5 @@
 
 pub(crate) mod checkpoints;
 pub(crate) mod erasure;
-pub(crate) mod evidence;
 pub(crate) mod mail;
 pub(crate) mod retention;

@@ -1,9 +1,7 @@
 //! Tests of devices, their users, groups and policies, and of imports.
 
-pub(crate) mod device_states;
 pub(crate) mod groups;
 pub(crate) mod import;
-pub(crate) mod policy;
 pub(crate) mod samba;
 pub(crate) mod search;
 pub(crate) mod users;

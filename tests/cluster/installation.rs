@@ -5,5 +5,7 @@ pub(crate) mod containers;
 pub(crate) mod fleet;
 pub(crate) mod install;
 pub(crate) mod local;
+pub(crate) mod logs;
 pub(crate) mod settings;
 pub(crate) mod systemd;
+pub(crate) mod units;

@@ -28,3 +28,6 @@ mod root_key;
 mod soft_tpm;
 mod storage;
 mod support;
+
+// `soft_tpm` belongs to the agent's tests too, where this module is at the root.
+use support::require;

@@ -1,5 +1,6 @@
 //! Tests of the root key, its custody, sealing and the escrow key.
 
+pub(crate) mod acl;
 pub(crate) mod credential;
 pub(crate) mod peer_unseal;
 pub(crate) mod pkcs11;

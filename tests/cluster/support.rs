@@ -1,5 +1,6 @@
 //! Fixtures that the tests of all subjects share.
 
+pub(crate) mod backups;
 pub(crate) mod disk;
 pub(crate) mod harness;
 pub(crate) mod imposter;

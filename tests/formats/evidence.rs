@@ -15,7 +15,7 @@ use holdfast_core::domain::{
 use holdfast_core::tls::Identity;
 use holdfast_proto::v1;
 
-use crate::{python, write};
+use crate::{require, write};
 
 struct Files {
     dir: tempfile::TempDir,
@@ -99,7 +99,7 @@ impl Files {
 
     fn verify(&self) -> Output {
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats/evidence.py");
-        let mut command = Command::new("python3");
+        let mut command = Command::new(require::python_with("cryptography"));
         command.arg(script).arg(self.path("pki/node-ca.pem"));
         for name in ["receipt", "checkpoint", "export"] {
             command.arg(self.path(name));
@@ -171,9 +171,6 @@ fn chain() -> Vec<AuditRecord> {
 
 #[test]
 fn independent_verifier_agrees_on_receipts_checkpoints_and_exports() {
-    if !python() {
-        return;
-    }
     let (files, chain) = (Files::new(), chain());
     let now = holdfast_core::clock::Clock::now(&holdfast_core::clock::SystemClock);
     let long_ago = Timestamp::from_millis(now.as_millis() - 86_400_000);

@@ -19,23 +19,8 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::Command;
 
-/// Returns true if Python with the `cryptography` package (Debian: python3-cryptography) is
-/// installed.
-fn python() -> bool {
-    let found = Command::new("python3").args(["-c", "import cryptography"]).output();
-    let why = match found {
-        Ok(output) if output.status.success() => return true,
-        Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
-        Err(error) => format!("python3: {error}"),
-    };
-    require::lacks(&format!("it needs python3 with its cryptography package: {why}"))
-}
-
 #[test]
 fn other_libraries_read_operator_keys() {
-    if !python() {
-        return;
-    }
     let dir = tempfile::tempdir().unwrap();
     let run = |args: &[&str]| {
         let mut holdfast = Command::new(env!("CARGO_BIN_EXE_holdfast"));
@@ -48,7 +33,7 @@ fn other_libraries_read_operator_keys() {
     let password = text.lines().find_map(|line| line.split_once("this once: ")).unwrap().1;
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats/keys.py");
     let files = ["operator-alice.pem", "operator-alice.key", "operator-alice.p12"];
-    let mut python = Command::new("python3");
+    let mut python = Command::new(require::python_with("cryptography"));
     let ran = python.current_dir(dir.path()).arg(script).args(files).arg(password).output();
     let ran = ran.unwrap();
     assert_eq!(String::from_utf8_lossy(&ran.stderr), "");
@@ -61,7 +46,7 @@ fn write(path: &Path, text: &str) {
 
 #[test]
 fn public_hpke_interface_of_another_library_opens_the_vectors_of_both_suites() {
-    let Some(python) = require::python_with("cryptography.hazmat.primitives.hpke") else { return };
+    let python = require::python_with("cryptography.hazmat.primitives.hpke");
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut command = Command::new(python);
     command.arg(root.join("tests/formats/open.py"));
@@ -72,16 +57,17 @@ fn public_hpke_interface_of_another_library_opens_the_vectors_of_both_suites() {
 
 #[test]
 fn independent_client_encrypts_and_signs_the_same_bytes() {
-    if !python() {
-        return;
-    }
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let page = std::fs::read_to_string(root.join("docs/reference/formats-sealing.md")).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let run = |page: &str| {
         let copy = dir.path().join("page.md");
         write(&copy, page);
-        Command::new("python3").arg(root.join("tests/formats/seal.py")).arg(copy).output().unwrap()
+        Command::new(require::python_with("cryptography"))
+            .arg(root.join("tests/formats/seal.py"))
+            .arg(copy)
+            .output()
+            .unwrap()
     };
     let ran = run(&page);
     let text = String::from_utf8_lossy(&ran.stderr);

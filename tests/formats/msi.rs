@@ -27,14 +27,12 @@ fn build(version: &str) -> (TempDir, Output) {
 struct Package(TempDir);
 
 impl Package {
-    /// Builds the package, or returns `None` if a tool is missing.
-    fn new() -> Option<Self> {
-        (require::tool("wixl") && require::tool("msiinfo")).then(|| {
-            let (dir, output) = build("1.2.3");
-            // wixl exits with 0 after it has dropped an element, and only prints a warning.
-            assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
-            Self(dir)
-        })
+    fn new() -> Self {
+        require::tools(&["wixl", "msiinfo"]);
+        let (dir, output) = build("1.2.3");
+        // wixl exits with 0 after it has dropped an element, and only prints a warning.
+        assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
+        Self(dir)
     }
 
     fn rows(&self, table: &str) -> Vec<Vec<String>> {
@@ -54,7 +52,7 @@ impl Package {
 
 #[test]
 fn msi_checks_before_it_changes_anything_and_defers_changes_to_the_transaction() {
-    let Some(msi) = Package::new() else { return };
+    let msi = Package::new();
     let order = [
         "FindRelatedProducts",
         "LaunchConditions",
@@ -90,7 +88,7 @@ fn msi_checks_before_it_changes_anything_and_defers_changes_to_the_transaction()
 
 #[test]
 fn msi_replaces_older_and_equal_versions_and_refuses_newer_ones() {
-    let Some(msi) = Package::new() else { return };
+    let msi = Package::new();
     let code = "{6B0E5F0C-58A3-4C0B-9D57-2E41C7A9F3D8}";
     assert_eq!(msi.row("Property", "UpgradeCode")[1], code, "this code must never change");
     // The attributes 768 include both limits, and 2 only detects.
@@ -108,7 +106,7 @@ fn msi_replaces_older_and_equal_versions_and_refuses_newer_ones() {
 
 #[test]
 fn msi_installs_for_the_machine_and_owns_nothing_in_the_state_directory() {
-    let Some(msi) = Package::new() else { return };
+    let msi = Package::new();
     assert_eq!(msi.row("Property", "ALLUSERS")[1], "1");
     for component in msi.rows("Component") {
         assert_eq!(component[2..4], ["InstallDir", "256"], "64-bit, in Program Files");

@@ -106,7 +106,7 @@ class Provider:
         arguments = port, cluster.certificate, cluster.key, redirect, SECRET
         log = directory / "provider.log"
         if kind == "oidc-provider":
-            modules = os.environ.get("HOLDFAST_NODE_MODULES", TOOLS / "npm/node_modules")
+            modules = TOOLS / "npm/node_modules"
             self.process = spawn(log, "node", HERE / "oidc_provider.mjs", modules, *arguments)
         elif kind == "django":
             run("openssl", "genrsa", "-out", directory / "signing.key", 2048)

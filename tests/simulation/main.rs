@@ -6,7 +6,7 @@
 //! seed:
 //!
 //! ```text
-//! HOLDFAST_SIM_SEED=7 cargo test --test simulation -- --ignored --exact seeds::one_seed --nocapture
+//! HOLDFAST_SIM_SEED=7 cargo test --test simulation -- --exact seeds::one_seed --nocapture
 //! ```
 //!
 //! `HOLDFAST_SIM_SEEDS=0..1000` and `HOLDFAST_SIM_JOBS=2` make `invariants_hold_under_many_seeds`

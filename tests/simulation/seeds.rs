@@ -28,7 +28,7 @@ fn run_child(seed: u64) -> (String, bool) {
 
 fn run_child_with_faults(seed: u64, faults: &str) -> (String, bool) {
     let output = Command::new(std::env::current_exe().unwrap())
-        .args(["--ignored", "--exact", "seeds::one_seed", "--nocapture", "--test-threads=1"])
+        .args(["--exact", "seeds::one_seed", "--nocapture", "--test-threads=1"])
         .env(SEED, seed.to_string())
         .env(FAULTS, faults)
         .output()
@@ -82,10 +82,15 @@ fn start_watchdog(limit: Duration, seed: u64) -> Sender<()> {
     running
 }
 
+/// Runs the seed in `HOLDFAST_SIM_SEED` in this process, which must run no other test. Without that
+/// variable, the test starts such a process for seed 0.
 #[test]
-#[ignore = "one seed a process; the other tests start it"]
 fn one_seed() {
-    let seed = variable(SEED).map_or(0, |seed| seed.parse().unwrap());
+    let Some(seed) = variable(SEED) else {
+        let (line, passed) = run_child(0);
+        return assert!(passed, "{line}");
+    };
+    let seed = seed.parse().unwrap();
     let faults = FaultProfile::named(&variable(FAULTS).unwrap_or_default());
     let _running = start_watchdog(SEED_TIMEOUT, seed);
     let report = run(seed, faults, variable(ECHO).is_some());
@@ -186,7 +191,7 @@ fn invariants_hold_under_many_seeds() {
     println!("seeds {seeds:?} in {:.0} s, failed: {failed:?}", took.as_secs_f64());
     assert!(
         failed.is_empty(),
-        "failing seeds: {failed:?}. To repeat one: {SEED}={} {ECHO}=1 cargo test --test simulation -- --ignored --exact \
+        "failing seeds: {failed:?}. To repeat one: {SEED}={} {ECHO}=1 cargo test --test simulation -- --exact \
          seeds::one_seed --nocapture",
         failed[0]
     );

@@ -25,7 +25,7 @@ pub(super) fn run(
     let file = File::create(output_path).with_context(|| output_path.display().to_string())?;
     let mut command = Command::new(program);
     command
-        .args(["--ignored", "--exact", "seeds::one_seed", "--nocapture", "--test-threads=1"])
+        .args(["--exact", "seeds::one_seed", "--nocapture", "--test-threads=1"])
         .env(BUG_ENV, bug.unwrap_or_default())
         .env("HOLDFAST_SIM_SEED", seed.to_string())
         .env("HOLDFAST_SIM_FAULTS", faults)

@@ -39,7 +39,7 @@ fn stored_seeds(target: &str) -> BTreeMap<String, Vec<u8>> {
 }
 
 /// Adds the seeds that the corpora lack.
-pub fn write_seeds(seeds: &[Seed]) {
+fn write_seeds(seeds: &[Seed]) {
     for (target, name, bytes) in seeds {
         let directory = corpus().join(target);
         std::fs::create_dir_all(&directory).unwrap();
@@ -57,8 +57,11 @@ pub fn write_seeds(seeds: &[Seed]) {
 }
 
 /// Asserts that each target has seeds, accepts them, and has them in its corpus. The encoders must
-/// therefore be deterministic.
+/// therefore be deterministic. With `HOLDFAST_UPDATE_SEEDS` set, missing seeds are added first.
 pub fn check_seeds(targets: &[Target], seeds: &[Seed]) {
+    if std::env::var_os("HOLDFAST_UPDATE_SEEDS").is_some() {
+        write_seeds(seeds);
+    }
     for (target, run) in targets {
         let current: Vec<_> = seeds.iter().filter(|(of, ..)| of == target).collect();
         assert!(!current.is_empty(), "{target} has no seed");
@@ -66,7 +69,7 @@ pub fn check_seeds(targets: &[Target], seeds: &[Seed]) {
         for (_, name, bytes) in current {
             assert!(run(bytes), "{target} rejects the current {name}");
             let is_stored = stored.values().any(|stored| stored == bytes);
-            assert!(is_stored, "{target} lacks the current {name}: run write_seeds");
+            assert!(is_stored, "{target} lacks the current {name}: set HOLDFAST_UPDATE_SEEDS=1");
         }
         for (name, bytes) in stored {
             // A format that was once written to a disk or sent must stay readable.

@@ -32,9 +32,11 @@ fn every_target_has_a_corpus() {
     assert_eq!(names(&corpus()), target_names());
 }
 
-#[test]
-#[ignore = "for a process of its own, whose memory is limited; the next test starts it"]
-fn in_a_process_of_its_own() {
+/// Set in the child process that the test starts.
+const IS_CHILD: &str = "HOLDFAST_TEST_CHILD";
+
+/// Runs in a child process, because the memory limit applies to the whole process.
+fn replay_with_memory_limit() {
     let limit = Rlimit { current: Some(MAX_MEMORY_BYTES), maximum: Some(MAX_MEMORY_BYTES) };
     setrlimit(Resource::Data, limit).unwrap();
     for (target, run) in targets() {
@@ -52,9 +54,12 @@ fn in_a_process_of_its_own() {
 
 #[test]
 fn the_corpora_are_replayed_without_a_panic_in_little_memory_and_time() {
-    let name = "fuzzing::tests::in_a_process_of_its_own";
+    if std::env::var_os(IS_CHILD).is_some() {
+        return replay_with_memory_limit();
+    }
+    let name = "fuzzing::tests::the_corpora_are_replayed_without_a_panic_in_little_memory_and_time";
     let mut child = Command::new(std::env::current_exe().unwrap());
-    child.args(["--ignored", "--exact", name, "--nocapture", "--test-threads=1"]);
+    child.args(["--exact", name, "--nocapture", "--test-threads=1"]).env(IS_CHILD, "1");
     let child = child.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let pid = Pid::from_child(&child);
     let (sender, ended) = mpsc::channel();

@@ -11,16 +11,16 @@ use tokio::process::Command;
 use uuid::Uuid;
 
 use crate::certificates::enrolment::Fleet;
-use crate::consensus::clocks::faketime;
 use crate::support::harness::{Harness, WAIT_TIMEOUT, binary, set_clock};
 use crate::support::imposter::{Attack, Imposter};
 use crate::support::machine::{
-    Machine, PASSPHRASE, can_encrypt, cpu_ticks, machine, machine_of, stop,
+    Machine, PASSPHRASE, cpu_ticks, machine, machine_of, require_encryption, stop,
 };
+use crate::support::require;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_quorum_disk_stays_unencrypted_and_key_is_later_escrowed_once() {
-    let Some(mut machine) = machine("[report]\njitter_s = 0\n").await else { return };
+    let mut machine = machine("[report]\njitter_s = 0\n").await;
     assert_eq!(machine.enrol().await["again"], false);
     let agent = machine.start().await;
     for node in [1, 2] {
@@ -68,7 +68,7 @@ async fn without_quorum_disk_stays_unencrypted_and_key_is_later_escrowed_once() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn service_stays_running_idle_and_quiet_while_servers_are_down() {
-    let Some(mut machine) = machine("[report]\njitter_s = 0\n").await else { return };
+    let mut machine = machine("[report]\njitter_s = 0\n").await;
     machine.enrol().await;
     for node in 1..=3 {
         machine.fleet.harness.cluster.kill_node(node).await.unwrap();
@@ -92,7 +92,7 @@ async fn service_stays_running_idle_and_quiet_while_servers_are_down() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn malicious_server_cannot_get_a_disk_encrypted() {
-    let Some(machine) = machine("").await else { return };
+    let machine = machine("").await;
     machine.enrol().await;
     let disk = machine.disk.to_str().unwrap().to_owned();
     let assert_refused = async |server: &Imposter, words: &str| {
@@ -131,7 +131,7 @@ async fn malicious_server_cannot_get_a_disk_encrypted() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn outdated_escrow_key_is_rejected_even_after_an_agent_restart() {
-    let Some(machine) = machine("[report]\njitter_s = 0\n").await else { return };
+    let machine = machine("[report]\njitter_s = 0\n").await;
     machine.enrol().await;
     let server = machine.imposter(None).await;
     let servers = ["--servers", &server.address.to_string()];
@@ -163,7 +163,7 @@ async fn outdated_escrow_key_is_rejected_even_after_an_agent_restart() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn device_enrolled_into_another_cluster_escrows_there() {
-    let Some(mut before) = machine("").await else { return };
+    let mut before = machine("").await;
     before.enrol().await;
     let disk = before.disk.to_str().unwrap().to_owned();
     before.run(&["protect", "--wait", &disk], PASSPHRASE).await.assert_code(0);
@@ -182,9 +182,8 @@ async fn device_enrolled_into_another_cluster_escrows_there() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn service_renews_certificate_after_two_thirds_of_its_lifetime() {
-    if !can_encrypt() || !faketime() {
-        return;
-    }
+    require_encryption();
+    require::faketime();
     let fleet = Fleet::begin(Harness::not_started_with_clocks()).await;
     let machine = machine_of(fleet, "").await;
     machine.enrol().await;
@@ -212,7 +211,7 @@ async fn service_renews_certificate_after_two_thirds_of_its_lifetime() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn service_moves_to_next_agent_ca_by_renewal_or_after_withdrawal_by_token() {
-    let Some(machine) = machine("").await else { return };
+    let machine = machine("").await;
     machine.enrol().await;
     let agent = machine.start().await;
     let next_ca = async || machine.fleet.admin(&["cert", "agent-ca", "create", "--replace"]).await;
@@ -249,9 +248,7 @@ async fn service_moves_to_next_agent_ca_by_renewal_or_after_withdrawal_by_token(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn agent_demo_succeeds() {
-    if !can_encrypt() {
-        return;
-    }
+    require_encryption();
     let mut command = Command::new(binary());
     command.args(["demo", "agent"]).stdin(Stdio::null()).kill_on_drop(true);
     // The demo must not touch the state of a real agent on this machine.

@@ -3,9 +3,9 @@
 use holdfast_devtools::local_cluster::wait_for;
 
 use crate::certificates::enrolment::Fleet;
-use crate::consensus::clocks::faketime;
 use crate::support::harness::{Harness, WAIT_TIMEOUT, set_clock};
-use crate::support::machine::{Machine, PASSPHRASE, can_encrypt, machine_of, stop};
+use crate::support::machine::{Machine, PASSPHRASE, machine_of, require_encryption, stop};
+use crate::support::require;
 
 impl Machine {
     /// Sets the clocks of the servers and of this machine to numbers of days after the enrolment.
@@ -35,9 +35,8 @@ impl Machine {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn laptop_renews_after_an_absence_and_rotates_its_disclosed_key() {
-    if !can_encrypt() || !faketime() {
-        return;
-    }
+    require_encryption();
+    require::faketime();
     let fleet = Fleet::begin(Harness::not_started_with_clocks()).await;
     let machine = machine_of(fleet, "[report]\njitter_s = 0\n").await;
     machine.enrol().await;

@@ -6,20 +6,18 @@ use std::time::Duration;
 use holdfast_devtools::local_cluster::wait_for;
 
 use crate::agents::agent_enrolment::machine_with_token_file;
-use crate::consensus::clocks::faketime;
 use crate::support::harness::{WAIT_TIMEOUT, set_clock};
 use crate::support::machine::{PASSPHRASE, cpu_ticks, machine, stop};
+use crate::support::require;
 
 /// A clock offset that exceeds the lifetime of every certificate of a local cluster.
 const LARGE_CLOCK_OFFSET: &str = "7300d";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wrong_clock_is_reported_and_blocks_encryption_until_corrected() {
-    if !faketime() {
-        return;
-    }
+    require::faketime();
     // The agent reports every minute, however far its backoff has grown during an outage.
-    let Some(machine) = machine("[report]\njitter_s = 0\nevery_s = 60\n").await else { return };
+    let machine = machine("[report]\njitter_s = 0\nevery_s = 60\n").await;
     machine.enrol().await;
     let clock = machine.dir.join("clock");
     set_clock(&clock, &format!("-{LARGE_CLOCK_OFFSET}"));
@@ -53,10 +51,8 @@ async fn wrong_clock_is_reported_and_blocks_encryption_until_corrected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wrong_clock_does_not_use_up_an_enrolment_token() {
-    if !faketime() {
-        return;
-    }
-    let Some((machine, file)) = machine_with_token_file().await else { return };
+    require::faketime();
+    let (machine, file) = machine_with_token_file().await;
     let binding = ["--group", "pilot", "--count", "5"];
     let (token, _) = machine.fleet.token("token", &binding).await;
     std::fs::rename(token, file).unwrap();

@@ -6,16 +6,14 @@ use std::path::{Path, PathBuf};
 use holdfast_devtools::local_cluster::wait_for;
 
 use crate::certificates::enrolment::{Fleet, new_device};
-use crate::consensus::clocks::faketime;
 use crate::support::harness::{Harness, WAIT_TIMEOUT, set_clock};
-use crate::support::machine::{Machine, can_encrypt, machine_of, stop};
+use crate::support::machine::{Machine, machine_of, require_encryption, stop};
+use crate::support::require;
 
 /// Returns a machine whose configuration specifies a token file, and the path of that file.
-pub(crate) async fn machine_with_token_file() -> Option<(Machine, PathBuf)> {
-    if !can_encrypt() {
-        return None;
-    }
-    Some(with_token_file(Fleet::start().await).await)
+pub(crate) async fn machine_with_token_file() -> (Machine, PathBuf) {
+    require_encryption();
+    with_token_file(Fleet::start().await).await
 }
 
 async fn with_token_file(fleet: Fleet) -> (Machine, PathBuf) {
@@ -51,7 +49,7 @@ impl Machine {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn service_enrols_at_first_start_with_the_configured_token() {
-    let Some((machine, file)) = machine_with_token_file().await else { return };
+    let (machine, file) = machine_with_token_file().await;
     let device = machine.device.to_string();
     let (token, _) = machine.fleet.token("token", &["--device", &device]).await;
     std::fs::rename(token, file).unwrap();
@@ -66,7 +64,7 @@ async fn service_enrols_at_first_start_with_the_configured_token() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_or_used_token_is_reported_and_the_next_token_is_accepted() {
-    let Some((machine, file)) = machine_with_token_file().await else { return };
+    let (machine, file) = machine_with_token_file().await;
     let agent = machine.start().await;
     machine.wait_for_certificate_status(Some("not enrolled")).await;
     // The service rereads the token file with every report.
@@ -92,9 +90,8 @@ async fn invalid_or_used_token_is_reported_and_the_next_token_is_accepted() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn device_beyond_the_renewal_period_re_enrols_with_token_file_while_a_server_is_down() {
-    if !can_encrypt() || !faketime() {
-        return;
-    }
+    require_encryption();
+    require::faketime();
     let fleet = Fleet::begin(Harness::not_started_with_clocks()).await;
     let (mut machine, file) = with_token_file(fleet).await;
     machine.enrol().await;

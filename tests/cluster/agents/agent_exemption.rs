@@ -4,7 +4,7 @@ use crate::support::machine::{PASSPHRASE, machine, stop};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn exempt_volume_is_not_encrypted_until_its_exemption_ends() {
-    let Some(machine) = machine("[report]\njitter_s = 0\n").await else { return };
+    let machine = machine("[report]\njitter_s = 0\n").await;
     machine.enrol().await;
     let agent = machine.start().await;
     machine.run(&["report"], "").await.assert_code(0);

@@ -22,7 +22,7 @@ fn resident_kib(agent: &Child) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn enrolled_service_with_protected_volume_uses_little_memory_and_cpu() {
-    let Some(machine) = machine("[report]\njitter_s = 0\n").await else { return };
+    let machine = machine("[report]\njitter_s = 0\n").await;
     machine.enrol().await;
     let agent = machine.start().await;
     let disk = machine.disk.to_str().unwrap().to_owned();

@@ -8,7 +8,7 @@ use tokio::process::Command;
 
 use crate::certificates::enrolment::{Fleet, new_device};
 use crate::support::harness::{CommandOutput, write_file};
-use crate::support::machine::{agent_binary, can_encrypt, machine_of, stop};
+use crate::support::machine::{agent_binary, machine_of, require_encryption, stop};
 
 /// Runs `enrol` with the set-up file on standard input, and all of the agent's files in `dir`.
 async fn enrol(fleet: &Fleet, dir: &Path, device: &str, setup: &str) -> CommandOutput {
@@ -64,9 +64,7 @@ async fn setup_file_is_the_whole_configuration_and_can_be_applied_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deferred_enrolment_is_completed_by_the_service_which_then_removes_the_token() {
-    if !can_encrypt() {
-        return;
-    }
+    require_encryption();
     let machine = machine_of(Fleet::start().await, "").await;
     assert_eq!(machine.enrol_with(&["--defer"]).await["enrolment"], "pending");
     let pending = machine.dir.join("state/setup.toml");

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::installation::local::{description, signal, start, wait_for_output};
-use crate::support::machine::can_encrypt;
+use crate::support::machine::require_encryption;
 use crate::support::require;
 
 const PAGE: &str = include_str!("../../../docs/operate/agent-walkthrough.md");
@@ -46,9 +46,8 @@ impl Drop for CleanUp<'_> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn documented_disk_encryption_walkthrough_succeeds() {
-    if !can_encrypt() || !require::tool("losetup") {
-        return;
-    }
+    require_encryption();
+    require::tool("losetup");
     let blocks = commands("Run the steps by hand");
     let (first_terminal, second_terminal) = blocks.split_first().unwrap();
     assert!(first_terminal.contains(&format!("holdfast dev --dir {DIR}")), "{first_terminal}");

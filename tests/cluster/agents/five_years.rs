@@ -6,16 +6,15 @@ mod laptop;
 use holdfast_devtools::local_cluster::wait_for;
 use serde_json::Value;
 
-use crate::consensus::clocks::faketime;
 use crate::support::harness::{CommandOutput, WAIT_TIMEOUT, write_file};
-use crate::support::machine::can_encrypt;
+use crate::support::machine::require_encryption;
+use crate::support::require;
 use laptop::Laptop;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_answer_is_right_throughout_the_life_of_a_laptop() {
-    if !can_encrypt() || !faketime() {
-        return;
-    }
+    require_encryption();
+    require::faketime();
     let mut laptop = Laptop::new().await;
     let key = first_user(&mut laptop).await;
     let key = rename(&mut laptop, &key).await;

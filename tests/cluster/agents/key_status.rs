@@ -41,7 +41,7 @@ pub(crate) async fn disclose(machine: &Machine, id: &str) -> (bool, String) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn help_desk_is_told_when_a_key_does_not_unlock_the_disk() {
-    let Some(machine) = machine("").await else { return };
+    let machine = machine("").await;
     let (harness, disk) = (&machine.fleet.harness, machine.disk.to_str().unwrap());
     machine.enrol().await;
     machine.run(&["protect", "--wait", disk], PASSPHRASE).await.assert_code(0);

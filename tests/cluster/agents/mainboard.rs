@@ -75,7 +75,7 @@ fn unlocks(machine: &Machine, disclosed: &Value) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_mainboard_gets_a_working_key_and_keeps_dual_control() {
-    let Some(machine) = machine("").await else { return };
+    let machine = machine("").await;
     let (fleet, harness) = (&machine.fleet, &machine.fleet.harness);
     let ruth = harness.cluster.operator(&operator("ruth")).unwrap();
     harness.cluster.grant(&operator("ruth"), &[Role::Administrator]).await.unwrap();

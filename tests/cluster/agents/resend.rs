@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use crate::agents::key_status::{disclose, newest_key};
-use crate::backups::backup::{restore, start_restored_node};
+use crate::support::backups::{restore, start_restored_node};
 use crate::support::machine::{Machine, PASSPHRASE, machine};
 
 async fn back_up(machine: &Machine, to: &Path) {
@@ -28,7 +28,7 @@ async fn lose_servers(machine: &mut Machine, old: &[u64], new: u64, backup: &Pat
 
 #[tokio::test(flavor = "multi_thread")]
 async fn key_is_sent_again_unless_the_backup_lacks_its_epoch() {
-    let Some(mut machine) = machine("").await else { return };
+    let mut machine = machine("").await;
     let (disk, backup) = (machine.disk.to_str().unwrap().to_owned(), machine.dir.join("backup"));
     machine.enrol().await;
     machine.run(&["protect", "--wait", &disk], PASSPHRASE).await.assert_code(0);

@@ -61,9 +61,7 @@ async fn devices(fleet: &Fleet) -> Vec<Value> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn machines_with_the_same_firmware_uuid_become_separate_devices() {
-    if !require::root() {
-        return;
-    }
+    require::root();
     let fleet = Fleet::start().await;
     fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
     let (token, _) = fleet.token("token", &["--group", "pilot", "--count", "9"]).await;

@@ -13,7 +13,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-use crate::storage::data_dir::copy_dir;
+use crate::support::backups::copy_dir;
 use crate::support::harness::{Harness, WAIT_TIMEOUT, disclosure, new_escrow, new_key, write_file};
 
 /// Returns a path next to the data directory of a node.

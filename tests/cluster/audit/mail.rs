@@ -37,7 +37,7 @@ async fn mailbox(dir: &Path, name: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deferred_recipients_block_no_others_and_get_mail_from_the_next_leader() {
-    let Some(python) = python_with("aiosmtpd") else { return };
+    let python = python_with("aiosmtpd");
     let (dir, (port, _claim)) = (temporary_dir(), choose_one().unwrap());
     let config = format!(
         "[mail]\nserver = \"smtp://127.0.0.1:{port}\"\nfrom = \"holdfast@example.org\"\naddresses.CORP = \"{{name}}@corp.example\""

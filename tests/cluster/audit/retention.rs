@@ -5,10 +5,10 @@ use std::path::Path;
 use holdfast_core::domain::Role;
 use holdfast_devtools::local_cluster::wait_for;
 
-use crate::consensus::clocks::faketime;
 use crate::support::harness::{
     Harness, WAIT_TIMEOUT, new_escrow, new_key, operator, temporary_dir,
 };
+use crate::support::require;
 
 /// Returns the time of the only scheduled deletion; `None` if there is none or no server answers.
 async fn due_at(harness: &Harness) -> Option<u64> {
@@ -28,9 +28,7 @@ async fn count_day(harness: &Harness, hours: u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_device_is_deleted_after_thirty_days_and_old_audit_records_are_archived() {
-    if !faketime() {
-        return;
-    }
+    require::faketime();
     let (dir, mut harness) = (temporary_dir(), Harness::not_started_with_clocks());
     harness.begin().await;
     let (admin, device) = (harness.administrator.clone(), harness.device.to_string());

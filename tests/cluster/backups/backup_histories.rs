@@ -8,8 +8,8 @@ use holdfast_core::settings::assignment;
 use holdfast_devtools::local_cluster::wait_for;
 use tokio::process::Command;
 
-use crate::backups::backup::{CREDENTIALS, S3Server, confirm_and_unseal, escrow, text};
-use crate::storage::data_dir::copy_dir;
+use crate::backups::backup::{CREDENTIALS, S3Server};
+use crate::support::backups::{confirm_and_unseal, copy_dir, escrow, text};
 use crate::support::harness::{CommandOutput, Harness, WAIT_TIMEOUT, binary, temporary_dir};
 
 /// A backup directory or bucket, and the environment variables needed to access it.
@@ -136,7 +136,7 @@ async fn directory_retention_keeps_other_histories_and_restore_lists_newer_backu
 #[tokio::test(flavor = "multi_thread")]
 async fn bucket_retention_keeps_other_histories_and_restore_lists_newer_backups() {
     let mut harness = Harness::start().await;
-    let Some(bucket) = S3Server::start(&harness).await else { return };
+    let bucket = S3Server::start(&harness).await;
     let mut environment = CREDENTIALS.map(|(name, value)| (name, value.to_owned())).to_vec();
     environment.push(("AWS_ENDPOINT_URL", bucket.endpoint.clone()));
     environment.push(("AWS_CA_BUNDLE", text(&harness.cluster.client_ca()).to_owned()));

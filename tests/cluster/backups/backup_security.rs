@@ -11,10 +11,10 @@ use holdfast_replication::raft::salvage;
 use holdfast_replication::storage::backup::{BackupHeader, BackupStream};
 use serde_json::Value;
 
-use crate::backups::backup::{
+use crate::certificates::enrolment::{Fleet, new_device, paths};
+use crate::support::backups::{
     escrow, names, restore, start_restored_node, text, try_disclose_key, with_root_key,
 };
-use crate::certificates::enrolment::{Fleet, new_device, paths};
 use crate::support::harness::{
     CommandOutput, Harness, WAIT_TIMEOUT, new_escrow, new_key, temporary_dir, write_file,
 };
@@ -122,7 +122,7 @@ fn forge(harness: &Harness, genuine: &str, to: &Path) {
 
 /// Asserts that a program which follows only the format's description opens a backup of server 1.
 async fn assert_matches_the_specification(harness: &Harness, backup: &str) {
-    let Some(python) = python_with("cryptography") else { return };
+    let python = python_with("cryptography");
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats/backup.py");
     let root = harness.cluster.dir().join("root.key");
     let cluster = harness.cluster.pki().cluster().to_string();

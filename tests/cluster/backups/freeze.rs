@@ -7,8 +7,7 @@ use holdfast_devtools::local_cluster::wait_for;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
 
-use crate::backups::backup::{escrow, names, text, try_disclose_key};
-use crate::storage::data_dir::copy_dir;
+use crate::support::backups::{copy_dir, escrow, names, text, try_disclose_key};
 use crate::support::harness::{
     CommandOutput, Harness, WAIT_TIMEOUT, binary, temporary_dir, write_file,
 };
@@ -141,9 +140,8 @@ impl Hypervisor {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn qemu_guest_agent_freezes_the_server_for_a_snapshot() {
-    if !(crate::support::require::root() && crate::support::require::tool("qemu-ga")) {
-        return;
-    }
+    crate::support::require::root();
+    crate::support::require::tool("qemu-ga");
     let harness = Harness::start().await;
     let config = harness.cluster.node(2).unwrap().config_path();
     let mut host = Hypervisor::start(&config).await;

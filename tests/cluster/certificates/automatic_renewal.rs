@@ -10,8 +10,8 @@ use holdfast_devtools::local_cluster::{choose_one, wait_for};
 use rustix::process::Signal;
 use tonic::Code;
 
-use crate::backups::backup::{escrow, text};
 use crate::certificates::peers::call_all_as;
+use crate::support::backups::{escrow, text};
 use crate::support::disk::Mount;
 use crate::support::harness::{Harness, WAIT_TIMEOUT, new_escrow, new_key, operator, write_file};
 use crate::support::require;
@@ -168,9 +168,7 @@ async fn a_server_that_is_denied_or_removed_is_not_renewed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_disk_delays_only_the_storing_of_a_renewal() {
-    if !require::root() {
-        return;
-    }
+    require::root();
     let mounts = |cluster: &_| Mount::tmpfs_each(cluster, 256);
     let harness = Harness::start_mounted(toml::Table::new(), mounts).await;
     harness.mounts[0].fill();

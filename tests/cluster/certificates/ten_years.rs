@@ -13,15 +13,14 @@ use holdfast_devtools::local_cluster::wait_for;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::backups::backup::text;
 use crate::certificates::automatic_renewal::{reissue, server};
 use crate::certificates::enrolment::Fleet;
-use crate::consensus::clocks::faketime;
-use crate::storage::data_dir::copy_dir;
+use crate::support::backups::{copy_dir, text};
 use crate::support::harness::{
     CommandOutput, Harness, WAIT_TIMEOUT, operator, set_clock, write_file,
 };
-use crate::support::machine::{Machine, PASSPHRASE, can_encrypt, machine_of, stop};
+use crate::support::machine::{Machine, PASSPHRASE, machine_of, require_encryption, stop};
+use crate::support::require;
 
 /// Days between two checks. It is less than the 30 days of a warning.
 const STEP_DAYS: u32 = 28;
@@ -51,9 +50,8 @@ struct Decade {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "it takes several minutes: see docs/develop/testing.md"]
 async fn cluster_and_agent_work_for_ten_years_and_every_backup_can_be_restored() {
-    if !can_encrypt() || !faketime() {
-        return;
-    }
+    require_encryption();
+    require::faketime();
     let mut decade = Decade::begin().await;
     let agent = decade.machine.start().await;
     let protect = ["protect", "--wait", text(&decade.machine.disk)];

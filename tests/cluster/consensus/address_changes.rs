@@ -7,7 +7,7 @@ use holdfast_devtools::local_cluster::wait_for;
 use secrecy::ExposeSecret as _;
 use tokio::process::Command;
 
-use crate::storage::data_dir::copy_dir;
+use crate::support::backups::copy_dir;
 use crate::support::harness::{
     Harness, WAIT_TIMEOUT, binary, disclosure, new_escrow, new_key, write_file,
 };

@@ -8,22 +8,14 @@ use holdfast_devtools::local_cluster::wait_for;
 
 use crate::certificates::enrolment::{Fleet, new_device};
 use crate::support::harness::{Harness, WAIT_TIMEOUT, new_escrow, new_key};
-use crate::support::require::lacks;
+use crate::support::require;
 
 /// A few days less than ten years, so that the certificates of a local cluster are still valid.
 const TEN_YEARS: &str = "3650d";
 
-pub(crate) fn faketime() -> bool {
-    let script = "ls /usr/lib/*/faketime/libfaketimeMT.so.1";
-    let found = std::process::Command::new("sh").args(["-c", script]).output().unwrap();
-    found.status.success() || lacks("it needs libfaketime (Debian package libfaketime)")
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn expired_token_is_rejected_and_a_new_token_is_accepted() {
-    if !faketime() {
-        return;
-    }
+    require::faketime();
     let fleet = Fleet::begin(Harness::not_started_with_clocks()).await;
     fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
     let device = new_device();
@@ -49,9 +41,7 @@ async fn last_recorded(harness: &Harness) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn server_clock_ten_years_off_is_reported_and_does_not_affect_others() {
-    if !faketime() {
-        return;
-    }
+    require::faketime();
     let mut harness = Harness::not_started_with_clocks();
     harness.begin().await;
     let leader = harness.cluster.leader().await.unwrap();
@@ -101,9 +91,7 @@ async fn server_clock_ten_years_off_is_reported_and_does_not_affect_others() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_an_hour_behind_transfers_leadership_and_blocks_no_writes() {
-    if !faketime() {
-        return;
-    }
+    require::faketime();
     let mut harness = Harness::not_started_with_clocks();
     // The certificates were just issued. All clocks start ahead, so that a server that falls behind
     // still accepts them.
@@ -130,9 +118,7 @@ async fn leader_an_hour_behind_transfers_leadership_and_blocks_no_writes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn client_with_clock_ten_years_off_gets_a_validity_error() {
-    if !faketime() {
-        return;
-    }
+    require::faketime();
     let harness = Harness::start().await;
     let offset = format!("-{TEN_YEARS}");
     let back = harness.run_at(&offset, &harness.help_desk, &["key", "reasons"]);

@@ -176,9 +176,8 @@ fn shell(line: &str, input: &str) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn disclosed_snapd_key_unlocks_the_volume_as_documented() {
-    if !require::tool("cryptsetup") || !require::tool("perl") {
-        return;
-    }
+    require::tool("cryptsetup");
+    require::tool("perl");
     let harness = Harness::start().await;
     harness.cluster.grant(&operator("mia"), &[Role::DataMigration]).await.unwrap();
     let mia = harness.cluster.operator(&operator("mia")).unwrap();

@@ -1,12 +1,10 @@
 //! Tests of `holdfast key import ldaps://...` against a real domain controller: Debian's Samba, in
-//! a temporary directory and on its own loopback address. Requires `samba samba-ad-provision
-//! samba-dsdb-modules ldb-tools` and port 389; otherwise the test prints SKIPPED.
+//! a temporary directory and on its own loopback address.
 
 mod sync;
 
 use std::fmt::Write as _;
 use std::io::{Read as _, Write as _};
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -17,24 +15,12 @@ use holdfast_import::{Entry, ImportResult};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 
+use crate::support::require;
+
 const PASSWORD: &str = "Passw0rd-12";
 const BASE: &str = "DC=corp,DC=example";
 /// Number of bulk keys: more than two pages of LDAP results.
 const BULK: u32 = 2100;
-
-/// Returns the missing prerequisite for running a domain controller on `address`, if any.
-fn missing_prerequisite(address: &str) -> Option<String> {
-    let has = |tool: &str| {
-        let mut run = Command::new(tool);
-        run.arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok()
-    };
-    let tools = ["samba", "samba-tool", "ldbadd", "ldbdel"];
-    if let Some(tool) = tools.into_iter().find(|tool| !has(tool)) {
-        return Some(format!("{tool} is missing (Debian: samba, samba-ad-provision, ldb-tools)"));
-    }
-    let bound = TcpListener::bind((address, 389));
-    bound.err().map(|error| format!("{address}:389: {error}"))
-}
 
 /// A domain controller that is killed on drop.
 struct Samba {
@@ -236,15 +222,8 @@ fn count(entries: &[Entry], name: &str) -> usize {
 async fn import_reads_all_keys_from_a_domain_controller_or_reports_the_gaps() {
     let [_, _, c, d] = std::process::id().to_be_bytes();
     let address = format!("127.77.{c}.{}", d.max(1));
-    if let Some(missing_prerequisite) = missing_prerequisite(&address) {
-        let required = std::env::var_os("HOLDFAST_REQUIRE").is_some_and(|value| value == "all");
-        assert!(!required, "HOLDFAST_REQUIRE=all, and {missing_prerequisite}");
-        drop(writeln!(
-            std::io::stderr(),
-            "SKIPPED: an import from a domain controller: {missing_prerequisite}"
-        ));
-        return;
-    }
+    require::root();
+    require::tools(&["samba", "samba-tool", "ldbadd", "ldbdel"]);
     let mut samba = Samba::provision(&address);
     // The login test copies the empty domain, because provisioning takes most of the time.
     crate::logins::login::play(

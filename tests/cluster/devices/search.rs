@@ -55,9 +55,8 @@ async fn device_is_found_by_serial_number_volume_id_and_former_name() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clone_with_the_same_certificate_is_reported() {
-    if !(require::root() && require::tool("mkfs.ext4")) {
-        return;
-    }
+    require::root();
+    require::tool("mkfs.ext4");
     let mut machine = machine_of(Fleet::start().await, "").await;
     machine.enrol().await;
     let (original, clone) = (machine.dir.clone(), machine.fleet.dir(&Uuid::new_v4().to_string()));

@@ -3,14 +3,12 @@
 
 use holdfast_core::domain::Role;
 
-use crate::consensus::clocks::faketime;
 use crate::support::harness::{Harness, WAIT_TIMEOUT, disclosure, new_escrow, new_key, operator};
+use crate::support::require;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn loosening_dual_control_takes_a_second_administrator_or_a_day() {
-    if !faketime() {
-        return;
-    }
+    require::faketime();
     let mut harness = Harness::not_started_with_clocks();
     harness.begin().await;
     let (admin, device) = (harness.administrator.clone(), harness.device.to_string());

@@ -73,9 +73,7 @@ fn pids(cluster: &LocalCluster) -> Vec<u32> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_disclosed_nothing_has_no_key_in_its_memory() {
-    if !require::root() {
-        return;
-    }
+    require::root();
     let harness = Harness::start().await;
     let agent = harness.client(&harness.agent);
     let luks2 = RecoveryKey::generate(ProtectorKind::Luks2RecoveryKey, &mut system_rng());

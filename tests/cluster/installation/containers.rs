@@ -15,12 +15,9 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn containerised_cluster_survives_a_kill_a_partition_and_an_upgrade() {
-    let tools = ["podman", "runc", "busybox", "curl"];
-    if !(require::root() && tools.into_iter().all(require::tool))
-        || require::python_with("podman_compose, kubernetes_validate").is_none()
-    {
-        return;
-    }
+    require::root();
+    require::tools(&["podman", "runc", "busybox", "curl"]);
+    require::python_with("podman_compose, kubernetes_validate");
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/container/check");
     let mut check = Command::new(script);
     check.arg(binary()).stdin(Stdio::null()).kill_on_drop(true);

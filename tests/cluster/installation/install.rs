@@ -43,16 +43,15 @@ impl Drop for Hosts {
 }
 
 impl Hosts {
-    fn up() -> Option<Self> {
-        if !(require::root() && require::tool("ip")) {
-            return None;
-        }
+    fn up() -> Self {
+        require::root();
+        require::tool("ip");
         let dir = temporary_dir();
         let mut instance = Self { network: String::new(), dir };
         let up = hosts("up", instance.dir.path());
         assert!(up.status.success(), "{}", String::from_utf8_lossy(&up.stderr));
         instance.network = String::from_utf8(up.stdout).unwrap().trim().to_owned();
-        Some(instance)
+        instance
     }
 
     /// Returns the location of a host's `path` on this machine.
@@ -126,7 +125,7 @@ impl Hosts {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn six_commands_install_a_cluster_and_a_failed_setup_leaves_nothing() {
-    let Some(hosts) = Hosts::up() else { return };
+    let hosts = Hosts::up();
     // The first host has a tool that copies its disk (the QEMU guest agent).
     let setup = "holdfast setup server --host keys1 --admin alice";
     let fails = hosts.path(1, "/run/test/fails");
@@ -235,21 +234,20 @@ async fn assert_killed_setup_is_recoverable(hosts: &Hosts, setup: &str) {
 async fn back_up_with_file_tools(hosts: &Hosts) {
     let example = |name: &str| format!("{}/deploy/backup/{name}", env!("CARGO_MANIFEST_DIR"));
     let mut copies = Vec::new();
-    if require::tool("restic") {
-        let with = "env RESTIC_REPOSITORY=/srv/restic RESTIC_PASSWORD=none";
-        hosts.ok(1, &format!("{with} restic init")).await;
-        hosts.ok(1, &format!("{with} {}", example("restic"))).await;
-        copies.push(hosts.ok(1, &format!("{with} restic ls latest")).await);
-    }
-    if let Some(python) = require::python_with("borgmatic").filter(|_| require::tool("borg")) {
-        let with = "env BORG_PASSPHRASE=none";
-        hosts.ok(1, &format!("{with} borg init -e repokey /srv/borg")).await;
-        let borgmatic = python.with_file_name("borgmatic").display().to_string();
-        let to = r#"--repositories [{"path":"/srv/borg"}] --archive-name-format it"#;
-        let create = format!("{with} {borgmatic} create -c {} {to}", example("borgmatic.yaml"));
-        hosts.ok(1, &create).await;
-        copies.push(hosts.ok(1, &format!("{with} borg list --short /srv/borg::it")).await);
-    }
+    require::tools(&["restic", "borg"]);
+    let python = require::python_with("borgmatic");
+    let with = "env RESTIC_REPOSITORY=/srv/restic RESTIC_PASSWORD=none";
+    hosts.ok(1, &format!("{with} restic init")).await;
+    hosts.ok(1, &format!("{with} {}", example("restic"))).await;
+    copies.push(hosts.ok(1, &format!("{with} restic ls latest")).await);
+
+    let with = "env BORG_PASSPHRASE=none";
+    hosts.ok(1, &format!("{with} borg init -e repokey /srv/borg")).await;
+    let borgmatic = python.with_file_name("borgmatic").display().to_string();
+    let to = r#"--repositories [{"path":"/srv/borg"}] --archive-name-format it"#;
+    let create = format!("{with} {borgmatic} create -c {} {to}", example("borgmatic.yaml"));
+    hosts.ok(1, &create).await;
+    copies.push(hosts.ok(1, &format!("{with} borg list --short /srv/borg::it")).await);
     for files in copies {
         let has = |name: &str| files.lines().any(|line| line.ends_with(name));
         assert!(has("/FROZEN") && has("/server.toml"), "{files}");
@@ -310,9 +308,8 @@ async fn destroy_and_restore(hosts: &Hosts) {
 #[test]
 fn the_manual_installs_in_12_commands_and_restores_in_8() {
     let tools = "systemd ip nsenter pgrep apt scp cryptsetup chromedriver pk12util openssl python3";
-    if !(require::root() && tools.split(' ').all(require::tool)) {
-        return;
-    }
+    require::root();
+    tools.split(' ').for_each(require::tool);
     let script =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/installation/install/manual.py");
     let dir = temporary_dir();

@@ -7,8 +7,8 @@ use holdfast_core::domain::Role;
 use holdfast_devtools::local_cluster::wait_for;
 use rustix::process::Signal;
 
-use crate::backups::backup::{confirm_and_unseal, escrow, text};
 use crate::certificates::automatic_renewal::{age, wait_renewed};
+use crate::support::backups::{confirm_and_unseal, escrow, text};
 use crate::support::harness::{Harness, WAIT_TIMEOUT, operator, temporary_dir, write_file};
 
 const PASSWORD: &str = "canary-password-of-the-mail-server";

@@ -9,26 +9,25 @@ use crate::support::require;
 
 #[test]
 fn documented_portal_setup_on_port_443_works_with_the_shipped_unit() {
-    if !(require::root() && ["systemd", "ip", "curl", "openssl"].into_iter().all(require::tool)) {
-        return;
-    }
+    require::root();
+    require::tools(&["systemd", "ip", "curl", "openssl"]);
     run_scenario(binary().as_ref(), "portal");
 }
 
 #[test]
 fn agent_in_its_sandbox_records_short_console_sessions_of_logind() {
     let tools = ["systemd", "ip", "openssl", "loginctl", "dbus-daemon"];
-    if require::root() && tools.into_iter().all(require::tool) {
-        run_scenario(&agent_binary(), "logins");
-    }
+    require::root();
+    require::tools(&tools);
+    run_scenario(&agent_binary(), "logins");
 }
 
 #[test]
 fn root_key_moves_to_a_tpm_and_to_a_pkcs11_token_under_the_shipped_unit() {
     let tools = ["systemd", "ip", "curl", "swtpm", "softhsm2-util", "pkcs11-tool"];
-    if require::root() && tools.into_iter().all(require::tool) {
-        run_scenario(binary().as_ref(), "custody");
-    }
+    require::root();
+    require::tools(&tools);
+    run_scenario(binary().as_ref(), "custody");
 }
 
 fn run_scenario(program: &Path, scenario: &str) {

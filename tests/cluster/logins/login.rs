@@ -1,6 +1,6 @@
 //! Logins with real services, which `tests/login/run` starts and drives.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use crate::support::harness::binary;
@@ -19,11 +19,6 @@ pub(crate) fn play(service: &str, options: &[&str]) {
 
 #[test]
 fn people_log_in_at_a_provider_with_default_settings_and_opaque_access_tokens() {
-    let own = || Path::new(ROOT).join("target/tools/npm/node_modules");
-    let modules = std::env::var_os("HOLDFAST_NODE_MODULES").map_or_else(own, PathBuf::from);
-    if !modules.join("oidc-provider").exists() {
-        require::lacks("it needs npm install --prefix target/tools/npm oidc-provider");
-        return;
-    }
+    require::file("npm/node_modules/oidc-provider");
     play("oidc-provider", &[]);
 }

@@ -172,7 +172,7 @@ async fn obtain_token(provider: &Provider, subject: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn holder_of_a_jwt_works_without_a_certificate_despite_a_leader_kill() {
-    let Some(python) = require::python_with("oidc_provider_mock") else { return };
+    let python = require::python_with("oidc_provider_mock");
     // Alice has the maximum number of groups that Entra ID puts into a token.
     let people = ["alice=desk,and:199", "bob=others", "ada=audit", "root=admins"];
     let mut provider = Provider::start(python, &people).await;

@@ -10,9 +10,13 @@ mod proxies;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use fantoccini::key::Key;
-use fantoccini::{Client, ClientBuilder, Locator};
-use hyper_util::client::legacy::connect::HttpConnector;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use holdfast_devtools::local_cluster::wait_for;
+use http::{Method, Request};
+use http_body_util::BodyExt as _;
+use hyper_util::client::legacy::Client;
+use hyper_util::rt::TokioExecutor;
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -26,10 +30,32 @@ use crate::support::require;
 const KEY: &str = "471207-278498-422125-177177-561902-537405-468006-693451";
 /// Maximum size of a page, including everything that it loads, in bytes.
 const MAX_PAGE_BYTES: f64 = 50_000.0;
+/// The characters with which the WebDriver protocol types special keys.
+const TAB: char = '\u{e004}';
+const ENTER: char = '\u{e007}';
+const RIGHT: char = '\u{e014}';
+
+/// Sends one WebDriver command, and returns its value or the driver's error.
+async fn webdriver(method: Method, url: String, body: Option<Value>) -> Result<Value, String> {
+    let body = body.map(|body| body.to_string()).unwrap_or_default();
+    let request = Request::builder().method(method).uri(url).body(body).unwrap();
+    let client = Client::builder(TokioExecutor::new()).build_http();
+    let response = client.request(request).await.unwrap();
+    let succeeded = response.status().is_success();
+    let body = response.into_body().collect().await.unwrap().to_bytes();
+    let value = serde_json::from_slice::<Value>(&body).unwrap()["value"].take();
+    if succeeded { Ok(value) } else { Err(value["message"].to_string()) }
+}
+
+/// Returns the path of the element to which a WebDriver element reference refers.
+fn element_path(reference: &Value) -> String {
+    format!("/element/{}", reference["element-6066-11e4-a52e-4f735466cecf"].as_str().unwrap())
+}
 
 /// A browser with an empty profile. It is killed on drop.
 struct Browser {
-    client: Client,
+    /// The URL of the WebDriver session.
+    session: String,
     driver: Child,
     axe: String,
     _profile: TempDir,
@@ -45,7 +71,7 @@ impl Drop for Browser {
     }
 }
 
-/// Returns a path below `target`, where `.ci/run` installs its tools.
+/// Returns a path below `target`.
 fn target(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("target").join(path)
 }
@@ -138,39 +164,71 @@ impl Browser {
             options["mobileEmulation"] = json!({ "deviceMetrics": metrics });
         }
         let capabilities = json!({ "acceptInsecureCerts": true, "goog:chromeOptions": options });
-        let mut builder = ClientBuilder::new(HttpConnector::new());
-        builder.capabilities(capabilities.as_object().unwrap().clone());
-        let client = builder.connect(&format!("http://127.0.0.1:{port}")).await.unwrap();
-        Self { client, driver, axe: axe.to_owned(), _profile: profile }
+        let sessions = format!("http://127.0.0.1:{port}/session");
+        let request = json!({ "capabilities": { "alwaysMatch": capabilities } });
+        let created = webdriver(Method::POST, sessions.clone(), Some(request)).await.unwrap();
+        let session = format!("{sessions}/{}", created["sessionId"].as_str().unwrap());
+        Self { session, driver, axe: axe.to_owned(), _profile: profile }
     }
 
     /// Logs in as `who` at the OIDC provider of `holdfast dev`.
     async fn log_in(&self, url: &str, who: &str) {
-        self.client.goto(url).await.unwrap();
+        self.goto(url).await;
         self.click(&format!("#{who}")).await;
     }
 
-    async fn click(&self, what: &str) {
-        let found = self.client.wait().at_most(WAIT_TIMEOUT).for_element(Locator::Css(what)).await;
-        found.unwrap_or_else(|error| panic!("{what}: {error}")).click().await.unwrap();
+    async fn get(&self, path: &str) -> Value {
+        webdriver(Method::GET, format!("{}{path}", self.session), None).await.unwrap()
     }
 
-    async fn wait_for_element(&self, what: &str) {
-        let found = self.client.wait().at_most(WAIT_TIMEOUT).for_element(Locator::Css(what)).await;
-        found.unwrap_or_else(|error| panic!("{what}: {error}"));
+    async fn post(&self, path: &str, body: Value) -> Result<Value, String> {
+        webdriver(Method::POST, format!("{}{path}", self.session), Some(body)).await
+    }
+
+    async fn goto(&self, url: &str) {
+        self.post("/url", json!({ "url": url })).await.unwrap();
+    }
+
+    async fn delete_cookies(&self) {
+        webdriver(Method::DELETE, format!("{}/cookie", self.session), None).await.unwrap();
+    }
+
+    async fn source(&self) -> String {
+        self.get("/source").await.as_str().unwrap().to_owned()
+    }
+
+    async fn click(&self, selector: &str) {
+        let element = self.wait_for_element(selector).await;
+        self.post(&format!("{element}/click"), json!({})).await.unwrap();
+    }
+
+    /// Waits until an element matches a CSS selector, and returns the element's WebDriver path.
+    async fn wait_for_element(&self, selector: &str) -> String {
+        let find = || self.post("/element", json!({ "using": "css selector", "value": selector }));
+        element_path(&wait_for(selector, WAIT_TIMEOUT, find).await.unwrap())
     }
 
     /// Types text into the focused element.
     async fn type_keys(&self, text: &str) {
-        self.client.active_element().await.unwrap().send_keys(text).await.unwrap();
+        let element = element_path(&self.get("/element/active").await);
+        self.post(&format!("{element}/value"), json!({ "text": text })).await.unwrap();
+    }
+
+    async fn try_run(&self, script: &str) -> Result<Value, String> {
+        self.post("/execute/sync", json!({ "script": script, "args": [] })).await
     }
 
     async fn run(&self, script: &str) -> Value {
-        self.client.execute(script, Vec::new()).await.unwrap()
+        self.try_run(script).await.unwrap()
+    }
+
+    /// Runs a script that passes its result to the callback in its last argument.
+    async fn run_async(&self, script: &str) -> Value {
+        self.post("/execute/async", json!({ "script": script, "args": [] })).await.unwrap()
     }
 
     async fn screenshot(&self, name: &str) {
-        let picture = self.client.screenshot().await.unwrap();
+        let picture = STANDARD.decode(self.get("/screenshot").await.as_str().unwrap()).unwrap();
         std::fs::create_dir_all(target("portal")).unwrap();
         write_file(&target(&format!("portal/{name}.png")), &picture);
     }
@@ -187,7 +245,7 @@ impl Browser {
         assert_eq!(self.run(wide).await, false, "{name} is wider than its window");
         let check = "const done = arguments[arguments.length - 1]; axe.run().then((found) => done(found.violations.map((one) => one.id + ': ' + one.nodes.map((node) => node.html).join(' '))))";
         let check = format!("{}; {check}", self.axe);
-        let found = self.client.execute_async(&check, Vec::new()).await.unwrap();
+        let found = self.run_async(&check).await;
         assert_eq!(found, json!([]), "{name}");
     }
 }
@@ -196,30 +254,24 @@ impl Browser {
 async fn operators_log_in_with_a_certificate(axe: &str, url: &str, pki: &Path) {
     // The OIDC provider is not involved in this authentication.
     let desk = Browser::open_with_certificate(axe, 1100, url, pki).await;
-    desk.client.goto(url).await.unwrap();
+    desk.goto(url).await;
     assert_eq!(
         desk.run("return [document.querySelector('.who').textContent, devicePixelRatio]").await,
         json!(["operator/helpdesk", 2])
     );
     let pages = ["?q=4812E034", "?q=alice", "reports/computer-compliance", "access"];
     for (page, name) in pages.into_iter().zip(["key", "search", "report", "no-right"]) {
-        desk.client.goto(&format!("{url}/{page}")).await.unwrap();
+        desk.goto(&format!("{url}/{page}")).await;
         desk.check(&format!("twice-as-large-{name}")).await;
     }
-    assert!(desk.client.source().await.unwrap().contains("You may not list role grants"));
+    assert!(desk.source().await.contains("You may not list role grants"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn help_desk_gets_a_key_by_keyboard_and_a_user_gets_it_on_a_phone() {
-    let axe = target("tools/npm/node_modules/axe-core/axe.min.js");
-    if !require::tool("chromedriver")
-        || !require::tool("pk12util")
-        || !require::tool("cryptsetup")
-        || !(axe.is_file() || require::lacks("it needs axe-core (npm), as .ci/run installs it"))
-    {
-        return;
-    }
-    let axe = std::fs::read_to_string(axe).unwrap();
+    require::tools(&["chromedriver", "pk12util", "cryptsetup"]);
+    let axe =
+        std::fs::read_to_string(require::file("npm/node_modules/axe-core/axe.min.js")).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let dev = start(&["dev", "--devices=20", "--dir", &dir.path().display().to_string()]);
     let about = description(dir.path(), &dev).await;
@@ -229,42 +281,34 @@ async fn help_desk_gets_a_key_by_keyboard_and_a_user_gets_it_on_a_phone() {
     desk.log_in(url, "hugo").await;
     desk.wait_for_element("#q:focus").await;
     desk.check("search").await;
-    desk.type_keys(&format!("{{4812E034}}{}", Key::Enter)).await;
+    desk.type_keys(&format!("{{4812E034}}{ENTER}")).await;
     desk.wait_for_element("#reason:focus").await;
     desk.check("key").await;
     // Between two pages, kill the server that the portal's address leads to first.
     let first = about["nodes"][0]["pid"].as_i64().unwrap().try_into().unwrap();
     let first = Pid::from_raw(first).unwrap();
     rustix::process::kill_process(first, Signal::KILL).unwrap();
-    let tab = char::from(Key::Tab);
-    desk.type_keys(&format!("Lost PIN{tab}")).await;
-    desk.type_keys(&format!("CORP\\alice{tab}")).await;
-    desk.type_keys(&format!("called back{}", Key::Enter)).await;
+    desk.type_keys(&format!("Lost PIN{TAB}")).await;
+    desk.type_keys(&format!("CORP\\alice{TAB}")).await;
+    desk.type_keys(&format!("called back{ENTER}")).await;
     desk.wait_for_element("#groups:focus").await;
     assert_eq!(desk.run("return [...document.querySelectorAll('#groups li')].map((group) => group.textContent).join('')").await, KEY);
-    desk.type_keys(&format!("{0}{0}", char::from(Key::Right))).await;
+    desk.type_keys(&format!("{RIGHT}{RIGHT}")).await;
     assert_eq!(
         desk.run("return document.querySelector('#place').textContent").await,
         "group 3 of 8"
     );
     assert_eq!(desk.run("return document.querySelector('.now').textContent").await, "422125-");
     desk.check("read-aloud").await;
-    desk.client.back().await.unwrap();
+    desk.post("/back", json!({})).await.unwrap();
     desk.wait_for_element("#reason").await;
-    assert!(!desk.client.source().await.unwrap().contains("471207"));
+    assert!(!desk.source().await.contains("471207"));
 
     let phone = Browser::open(&axe, 360).await;
     phone.log_in(&format!("{url}/me"), "alice").await;
     phone.wait_for_element("#reason").await;
     phone.check("own-computer").await;
-    phone
-        .client
-        .find(Locator::Css("#reason"))
-        .await
-        .unwrap()
-        .select_by_value("LOST_PIN")
-        .await
-        .unwrap();
+    phone.click("#reason [value=LOST_PIN]").await;
     phone.click(".key").await;
     phone.click(".typing input").await;
     phone.check("typing").await;

@@ -42,10 +42,10 @@ fn install_credential(credential: &Path, tpm: &str, dir: &Path) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn servers_read_root_key_from_a_host_or_tpm2_encrypted_systemd_credential() {
-    if !root() || !tool("systemd-creds") || !tool("setfacl") {
-        return;
-    }
-    let Some(tpm) = SoftTpm::start() else { return };
+    root();
+    tool("systemd-creds");
+    tool("setfacl");
+    let tpm = SoftTpm::start();
     let tpm = format!("--tpm2-device={}", tpm.device());
     let unit = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/systemd/holdfast.service");
     let unit = std::fs::read_to_string(unit).unwrap();
@@ -76,7 +76,8 @@ async fn servers_read_root_key_from_a_host_or_tpm2_encrypted_systemd_credential(
 
 #[test]
 fn root_key_credential_opens_again_after_the_documented_cure_for_a_tpm_lockout() {
-    let Some(mut tpm) = SoftTpm::start().filter(|_| tool("tpm2_dictionarylockout")) else { return };
+    tool("tpm2_dictionarylockout");
+    let mut tpm = SoftTpm::start();
     let page = include_str!("../../../docs/operate/root-key-credential.md");
     let dir = tempfile::tempdir().unwrap();
     let (plain, sealed) = (dir.path().join("root.key"), dir.path().join(CREDENTIAL_NAME));

@@ -11,7 +11,7 @@ use holdfast_core::fs::private::replace_private;
 use crate::root_key::seal::{escrowed, wait_for_unsealed};
 use crate::soft_tpm::SoftTpm;
 use crate::support::harness::{Harness, binary, disclosure, temporary_dir, write_file};
-use crate::support::require::{lacks, tool};
+use crate::support::require;
 
 const SOFTHSM: &str = "/usr/lib/softhsm/libsofthsm2.so";
 const PIN: &str = "12345678";
@@ -23,8 +23,9 @@ struct Token {
     variables: Vec<(&'static str, String)>,
 }
 
-fn has_module(path: &str) -> bool {
-    tool("pkcs11-tool") && (Path::new(path).exists() || lacks(&format!("it needs {path}")))
+fn require_module(path: &str) {
+    require::tool("pkcs11-tool");
+    require::file(path);
 }
 
 #[track_caller]
@@ -123,9 +124,7 @@ fn new_root_key(dir: &Path) -> (PathBuf, String) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn servers_without_their_tokens_accept_escrows_and_unseal_when_the_tokens_return() {
-    if !has_module(SOFTHSM) {
-        return;
-    }
+    require_module(SOFTHSM);
     let mut harness = Harness::not_started_with("export SOFTHSM2_CONF=\"$own/softhsm2.conf\"");
     let root_key = harness.cluster.dir().join("root.key");
     let mut secrets = vec![std::fs::read_to_string(&root_key).unwrap()];
@@ -179,9 +178,7 @@ async fn servers_without_their_tokens_accept_escrows_and_unseal_when_the_tokens_
 
 #[test]
 fn ambiguous_tokens_and_keys_and_unusable_files_are_refused() {
-    if !has_module(SOFTHSM) {
-        return;
-    }
+    require_module(SOFTHSM);
     let dir = temporary_dir();
     let (token, (root_key, text)) = (Token::soft(dir.path()), new_root_key(dir.path()));
     assert_fails(&token.wrap(&token.dir.join("pin")), "must hold holdfast-root-key-v1:");
@@ -221,7 +218,8 @@ fn ambiguous_tokens_and_keys_and_unusable_files_are_refused() {
 #[test]
 fn wrong_pin_costs_a_tpm_one_attempt_however_often_the_command_runs() {
     let module = format!("/usr/lib/{}-linux-gnu/pkcs11/libtpm2_pkcs11.so", std::env::consts::ARCH);
-    let Some(tpm) = SoftTpm::start().filter(|_| has_module(&module)) else { return };
+    require_module(&module);
+    let tpm = SoftTpm::start();
     let dir = temporary_dir();
     let variables = vec![
         ("TPM2_PKCS11_TCTI", tpm.device()),

@@ -285,9 +285,7 @@ async fn dead_server_is_listed_and_delays_neither_seal_status_nor_unseal() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn shares_are_encrypted_to_their_holders_who_unseal_with_what_they_decrypt() {
-    if !tool("age") {
-        return;
-    }
+    tool("age");
     let keys = tempfile::tempdir().unwrap();
     let holders = ["one", "two"].map(|name| ShareHolder::new(keys.path().join(name)));
     let (mut harness, first) = init_with(|_| {}, ["2", "2"], &holders).await;

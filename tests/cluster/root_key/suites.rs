@@ -8,7 +8,7 @@ use holdfast_devtools::local_cluster::wait_for;
 use uuid::Uuid;
 
 use crate::agents::key_status::{disclose, newest_key};
-use crate::backups::backup::{restore, start_restored_node};
+use crate::support::backups::{restore, start_restored_node};
 use crate::support::harness::{Harness, WAIT_TIMEOUT, disclosure, new_key, operator};
 use crate::support::machine::{PASSPHRASE, machine, stop};
 
@@ -45,7 +45,7 @@ async fn wait_until_all_publish(harness: &Harness, epoch: u32) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn x_wing_outlasts_rotation_and_restore_and_a_downgrade_is_reported() {
-    let Some(mut machine) = machine("[report]\njitter_s = 0\n").await else { return };
+    let mut machine = machine("[report]\njitter_s = 0\n").await;
     let disk = machine.disk.to_str().unwrap().to_owned();
     let backup = machine.dir.join("backup").to_str().unwrap().to_owned();
     machine.enrol().await;

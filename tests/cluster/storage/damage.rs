@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use holdfast_client::Client;
 use holdfast_devtools::local_cluster::LocalNode;
 
-use crate::storage::data_dir::{contents, copy_dir};
+use crate::storage::data_dir::contents;
+use crate::support::backups::copy_dir;
 use crate::support::harness::{Harness, WAIT_TIMEOUT, new_escrow, new_key, write_file};
 
 /// The node whose files are damaged.

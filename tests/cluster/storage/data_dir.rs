@@ -7,6 +7,7 @@ use std::process::Command;
 
 use holdfast_devtools::local_cluster::LocalCluster;
 
+use crate::support::backups::copy_dir;
 use crate::support::harness::{binary, prepared, temporary_dir, wait_for_exit, write_file};
 
 /// Returns all files below a directory, with their contents.
@@ -21,19 +22,6 @@ pub(crate) fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
         }
     }
     files
-}
-
-pub(crate) fn copy_dir(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).unwrap();
-    for entry in std::fs::read_dir(from).unwrap() {
-        let path = entry.unwrap().path();
-        let to = to.join(path.file_name().unwrap());
-        if path.is_dir() {
-            copy_dir(&path, &to);
-        } else {
-            std::fs::copy(&path, &to).unwrap();
-        }
-    }
 }
 
 /// Creates the data directory of node 1 by starting and stopping the node.

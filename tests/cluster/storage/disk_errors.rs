@@ -51,9 +51,8 @@ fn segments(data_dir: &Path) -> Vec<PathBuf> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_write_or_fsync_stops_server_with_clear_error_and_loses_nothing() {
-    if !(require::root() && require::tool("strace")) {
-        return;
-    }
+    require::root();
+    require::tool("strace");
     let mut harness = Harness::start().await;
     let load = Load::start(&harness.client(&harness.agent), harness.device, 3);
     for (leads, call, error, words) in [
@@ -88,9 +87,8 @@ async fn failed_write_or_fsync_stops_server_with_clear_error_and_loses_nothing()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn total_disk_failure_logs_the_same_error_and_does_not_panic() {
-    if !(require::root() && require::tool("strace")) {
-        return;
-    }
+    require::root();
+    require::tool("strace");
     let mut harness = Harness::start().await;
     let load = Load::start(&harness.client(&harness.agent), harness.device, 3);
     load.wait_for_writes(10).await;

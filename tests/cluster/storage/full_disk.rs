@@ -69,9 +69,7 @@ async fn member(harness: &Harness, node: u64) -> v1::MemberStatus {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn i9_follower_with_full_disk_rejects_entries_still_votes_and_catches_up() {
-    if !require::root() {
-        return;
-    }
+    require::root();
     let mut harness = on_small_disks().await;
     let agent = harness.client(&harness.agent);
     let load = Load::start(&agent, harness.device, 3);
@@ -124,9 +122,7 @@ async fn wait_for_leadership_transfer(harness: &Harness, leader: u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn i9_leader_with_full_disk_transfers_leadership_and_writes_continue() {
-    if !require::root() {
-        return;
-    }
+    require::root();
     let mut harness = on_small_disks().await;
     let agent = harness.client(&harness.agent);
     let load = Load::start(&agent, harness.device, 3);
@@ -145,9 +141,7 @@ async fn i9_leader_with_full_disk_transfers_leadership_and_writes_continue() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn i9_disk_that_fills_suddenly_under_heavy_writes_stops_no_server() {
-    if !require::root() {
-        return;
-    }
+    require::root();
     let mut harness = on_small_disks().await;
     let agent = harness.client(&harness.agent);
     let load = Load::with_package(&agent, harness.device, 6, 6 * 1024);
@@ -170,9 +164,7 @@ async fn i9_disk_that_fills_suddenly_under_heavy_writes_stops_no_server() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn i9_learner_is_not_promoted_before_it_has_stored_an_entry() {
-    if !require::root() {
-        return;
-    }
+    require::root();
     let mut harness = on_small_disks().await;
     harness.cluster.add_node(4).unwrap();
     let data = harness.cluster.node(4).unwrap().data_dir();
@@ -198,9 +190,7 @@ async fn i9_learner_is_not_promoted_before_it_has_stored_an_entry() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn i9_all_disks_full_rejects_writes_serves_reads_and_recovers() {
-    if !require::root() {
-        return;
-    }
+    require::root();
     let mut harness = on_small_disks().await;
     let agent = harness.client(&harness.agent);
     let load = Load::start(&agent, harness.device, 2);

@@ -8,9 +8,9 @@ use crate::support::require;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_with_hung_disk_transfers_leadership_and_redirects_callers() {
-    if !(require::root() && require::tool("mkfs.ext4") && require::tool("fsfreeze")) {
-        return;
-    }
+    require::root();
+    require::tool("mkfs.ext4");
+    require::tool("fsfreeze");
     let disks = |cluster: &_| Mount::ext4_each(cluster, 96);
     let mut harness = Harness::start_mounted(stable_leader_settings(), disks).await;
     let leader = harness.cluster.leader().await.unwrap();

@@ -9,10 +9,8 @@ use crate::support::require;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_writes_survive_a_power_loss_of_all_three_hosts_at_once() {
-    let tools = require::root() && require::tool("mkfs.ext4") && require::tool("perl");
-    if !tools {
-        return;
-    }
+    require::root();
+    require::tools(&["mkfs.ext4", "perl"]);
     let disks = |cluster: &_| Mount::ext4_each(cluster, 96);
     let mut harness = Harness::start_mounted(toml::Table::new(), disks).await;
     let agent = harness.client(&harness.agent);
@@ -34,10 +32,8 @@ async fn acknowledged_writes_survive_a_power_loss_of_all_three_hosts_at_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn flushed_state_store_survives_a_power_loss() {
-    let tools = require::root() && require::tool("mkfs.ext4") && require::tool("perl");
-    if !tools {
-        return;
-    }
+    require::root();
+    require::tools(&["mkfs.ext4", "perl"]);
     let settings = toml::toml! {
         [storage]
         overlay_age_ms = 200

@@ -40,17 +40,15 @@ pub(crate) struct Machine {
     pub(crate) disk: PathBuf,
 }
 
-/// Starts a cluster and creates a device, with `more` added to the agent's configuration. Returns
-/// `None` if disks cannot be encrypted on this machine; the test is then skipped.
-pub(crate) async fn machine(more: &str) -> Option<Machine> {
-    if !can_encrypt() {
-        return None;
-    }
-    Some(machine_of(Fleet::start().await, more).await)
+/// Starts a cluster and creates a device, with `more` added to the agent's configuration.
+pub(crate) async fn machine(more: &str) -> Machine {
+    require_encryption();
+    machine_of(Fleet::start().await, more).await
 }
 
-pub(crate) fn can_encrypt() -> bool {
-    require::root() && require::tool("cryptsetup") && require::tool("mkfs.ext4")
+pub(crate) fn require_encryption() {
+    require::root();
+    require::tools(&["cryptsetup", "mkfs.ext4"]);
 }
 
 pub(crate) async fn machine_of(fleet: Fleet, more: &str) -> Machine {

@@ -1,49 +1,53 @@
-//! Checks for prerequisites that an ordinary machine may lack. If one is missing, the test reports
-//! that it is skipped and passes, unless `HOLDFAST_REQUIRE=all` is set.
+//! Assertions for the prerequisites of the system tests. A missing prerequisite fails the test with
+//! a message that names it; no test is ever skipped.
 
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// Returns true if the test runs as root, and reports a skip otherwise.
-pub(crate) fn root() -> bool {
-    rustix::process::geteuid().is_root() || lacks("it needs root")
+const REMEDY: &str = "run `tests/run system` as root, which installs all prerequisites";
+
+/// Asserts that the test runs as root.
+#[track_caller]
+pub(crate) fn root() {
+    assert!(rustix::process::geteuid().is_root(), "this test needs root: {REMEDY}");
 }
 
-/// Returns true if a program is installed, and reports a skip otherwise. `.ci/packages` lists the
-/// Debian packages.
-pub(crate) fn tool(name: &str) -> bool {
+/// Asserts that a program is installed. `.ci/packages` lists the Debian packages.
+#[track_caller]
+pub(crate) fn tool(name: &str) {
     let mut command = Command::new("sh");
     command.args(["-c", "command -v \"$0\"", name]).stdout(Stdio::null());
-    command.status().unwrap().success() || lacks(&format!("it needs the program {name}"))
+    assert!(command.status().unwrap().success(), "this test needs the program {name}: {REMEDY}");
 }
 
-/// Returns a Python interpreter that has `package`: the one that `.ci/run` installs, or the one
-/// that `HOLDFAST_PYTHON` specifies.
-pub(crate) fn python_with(package: &str) -> Option<PathBuf> {
-    let own = || Path::new(env!("CARGO_MANIFEST_DIR")).join("target/tools/python/bin/python3");
-    let python = std::env::var_os("HOLDFAST_PYTHON").map_or_else(own, PathBuf::from);
-    let import = format!("import {package}");
-    let found = Command::new(&python).args(["-c", &import]).output();
-    if found.is_ok_and(|found| found.status.success()) {
-        return Some(python);
+/// Asserts that all these programs are installed.
+#[track_caller]
+pub(crate) fn tools(names: &[&str]) {
+    for name in names {
+        tool(name);
     }
-    lacks(&format!(
-        "it needs the Python package {package}: python3 -m venv target/tools/python && target/tools/python/bin/pip install -r .ci/python-packages ({} has none)",
-        python.display()
-    ));
-    None
 }
 
-/// Prints why the test is skipped and returns false. Panics instead if `HOLDFAST_REQUIRE=all` is
-/// set.
-pub(crate) fn lacks(what: &str) -> bool {
-    let required = std::env::var_os("HOLDFAST_REQUIRE").is_some_and(|value| value == "all");
-    assert!(!required, "HOLDFAST_REQUIRE=all, and {what}");
-    let thread = std::thread::current();
-    let test = thread.name().unwrap_or("a test");
-    // Unlike `println!`, a direct write is not captured by the test runner, so the skip is always
-    // visible.
-    drop(writeln!(std::io::stderr(), "SKIPPED: {test}: {what}"));
-    false
+/// Asserts that a file or directory exists, and returns its path. A relative path starts at
+/// `target/tools`, where `tests/install-tools` installs what Debian does not package.
+#[track_caller]
+pub(crate) fn file(path: &str) -> PathBuf {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/tools").join(path);
+    assert!(path.exists(), "this test needs {}: {REMEDY}", path.display());
+    path
+}
+
+/// Asserts that libfaketime is installed.
+#[track_caller]
+pub(crate) fn faketime() {
+    file(&format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH));
+}
+
+/// Asserts that the tests' Python environment has `package`, and returns its interpreter.
+#[track_caller]
+pub(crate) fn python_with(package: &str) -> PathBuf {
+    let python = file("python/bin/python3");
+    let import = Command::new(&python).args(["-c", &format!("import {package}")]).output().unwrap();
+    assert!(import.status.success(), "this test needs the Python package {package}: {REMEDY}");
+    python
 }

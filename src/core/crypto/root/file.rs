@@ -15,11 +15,11 @@ use crate::fs::text;
 const MAX_FILE_BYTES: u64 = 1024;
 
 // Constants of the extended attribute that holds a POSIX ACL (linux/posix_acl_xattr.h).
-pub(super) const ACL_VERSION: [u8; 4] = [2, 0, 0, 0];
-pub(super) const ACL_OWNER: u8 = 0x01;
-pub(super) const ACL_USER: u8 = 0x02;
-pub(super) const ACL_MASK: u8 = 0x10;
-pub(super) const ACL_READ: u8 = 4;
+const ACL_VERSION: [u8; 4] = [2, 0, 0, 0];
+const ACL_OWNER: u8 = 0x01;
+const ACL_USER: u8 = 0x02;
+const ACL_MASK: u8 = 0x10;
+const ACL_READ: u8 = 4;
 /// Maximum number of ACL entries that are read.
 pub(super) const MAX_ACL_ENTRIES: usize = 8;
 

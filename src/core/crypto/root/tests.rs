@@ -1,13 +1,8 @@
-#[path = "../../../../tests/cluster/support/require.rs"]
-#[expect(dead_code, reason = "these tests need neither root nor other programs")]
-mod require;
-
 use std::fs::OpenOptions;
 use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use super::file::{ACL_MASK, ACL_OWNER, ACL_USER, ACL_VERSION};
 use super::*;
 use crate::crypto::RootKeyFault;
 use crate::crypto::testing::{CLUSTER, rng};
@@ -56,43 +51,6 @@ fn a_root_key_file_that_others_may_read_or_that_may_be_written_is_refused() {
         let fault = load(text.as_bytes(), mode).unwrap_err();
         assert!(matches!(fault, RootKeyFault::Mode(found) if found == mode), "{mode:o}: {fault}");
         assert!(fault.to_string().contains("chmod 0400"), "{fault}");
-    }
-}
-
-/// Encodes an ACL with the standard entries plus `more`, each given as (tag, permissions, id).
-fn list(more: &[(u8, u8, u32)]) -> Vec<u8> {
-    let mut entries = vec![(ACL_OWNER, 4, u32::MAX), (4, 0, u32::MAX)];
-    entries.extend([(ACL_MASK, 4, u32::MAX), (0x20, 0, u32::MAX)]);
-    entries.extend(more);
-    entries.sort_unstable();
-    let bytes = entries.iter().flat_map(|(tag, may, id)| {
-        [*tag, 0, *may, 0].into_iter().chain(id.to_le_bytes()).collect::<Vec<_>>()
-    });
-    ACL_VERSION.into_iter().chain(bytes).collect()
-}
-
-#[test]
-fn systemd_credential_acl_is_accepted_for_exactly_one_user() {
-    let directory = tempfile::tempdir().unwrap();
-    for (name, more, good) in [
-        ("one-user", vec![(ACL_USER, 4, 1234)], true),
-        ("two-users", vec![(ACL_USER, 4, 1234), (ACL_USER, 4, 1235)], false),
-        ("a-group", vec![(ACL_USER, 4, 1234), (8, 4, 1234)], false),
-        ("nobody", vec![(8, 0, 1234)], false),
-    ] {
-        let path = directory.path().join(name);
-        write(&path, key().expose_file_text().as_bytes(), 0o400);
-        let set = rustix::fs::XattrFlags::empty();
-        let list = list(&more);
-        if let Err(error) = rustix::fs::setxattr(&path, "system.posix_acl_access", &list, set) {
-            assert_eq!(error, rustix::io::Errno::OPNOTSUPP, "{name}");
-            require::lacks("it needs a file system with access control lists for temporary files");
-            return;
-        }
-        let mode = std::fs::metadata(&path).unwrap().permissions().mode() & 0o7777;
-        assert_eq!(mode, 0o440, "{name}: as it is seen by who does not look at the list");
-        let loaded = RootKey::load_without_data_dir(&path);
-        assert_eq!(loaded.is_ok(), good, "{name}: {loaded:?}");
     }
 }
 

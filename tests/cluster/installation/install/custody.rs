@@ -35,10 +35,8 @@ impl Hosts {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hosts_with_a_tpm_store_no_plaintext_once_an_offline_copy_is_verified() {
-    if !["swtpm", "systemd-creds"].into_iter().all(require::tool) {
-        return;
-    }
-    let Some(hosts) = Hosts::up() else { return };
+    require::tools(&["swtpm", "systemd-creds"]);
+    let hosts = Hosts::up();
     let (_first, mut second) = (hosts.add_tpm(1).await, hosts.add_tpm(2).await);
     let setup = "holdfast setup server --host keys1 --admin alice --root-key-copy";
     for on_host in ["/srv/root.key", "/dev/shm/root.key"] {

@@ -1,6 +1,6 @@
 //! The administration console in a real browser, with the example fleet of `holdfast dev`.
 
-use super::Browser;
+use super::{Browser, ENTER};
 
 /// Follows a number of the home page to its list, takes a bulk action, and checks one page of each
 /// kind. `tests/login/week` visits every page.
@@ -28,17 +28,17 @@ pub(super) async fn administrator_and_auditor_work_in_the_console(
     desk.click("[formaction='/actions/group-add']").await;
     desk.click("#f-group").await;
     desk.check("bulk-action").await;
-    desk.type_keys(&format!("pilot{}", fantoccini::key::Key::Enter)).await;
+    desk.type_keys(&format!("pilot{ENTER}")).await;
     desk.wait_for_element("#done").await;
     desk.click("tbody a").await;
     desk.wait_for_element("[href='/devices?group=pilot']").await;
     desk.check("device").await;
     for page in ["reports/computer-compliance", "access", "policies", "cluster"] {
-        desk.client.goto(&format!("{url}/{page}")).await.unwrap();
+        desk.goto(&format!("{url}/{page}")).await;
         desk.check(&page.replace('/', "-")).await;
     }
 
-    phone.client.delete_all_cookies().await.unwrap();
+    phone.delete_cookies().await;
     phone.log_in(&format!("{url}/audit/log"), "ada").await;
     phone.click("[href='/audit/verify']").await;
     phone.wait_for_element(".notice.good").await;

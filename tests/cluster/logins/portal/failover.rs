@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use holdfast_client::AuditFilter;
 use holdfast_core::domain::{ProtectorId, RecoveryKey};
-use holdfast_devtools::local_cluster::{choose_one, wait_for};
+use holdfast_devtools::local_cluster::choose_one;
 use tokio::time::Instant;
 
 use super::proxies::{self, HAPROXY, NGINX, address_of};
@@ -78,14 +78,14 @@ async fn logged_in(url: &str, addresses: &[String]) -> Browser {
 
 impl Browser {
     async fn log_in_at_provider(&self, url: &str) {
-        self.client.goto(url).await.unwrap();
+        self.goto(url).await;
         self.click("button[value=hugo]").await;
         self.wait_for_element("#q").await;
     }
 
     /// Searches for a key and fills in the form, without submitting it.
     async fn fill_in_form(&self, url: &str, protector: ProtectorId) {
-        self.client.goto(&format!("{url}/?q={protector}")).await.unwrap();
+        self.goto(&format!("{url}/?q={protector}")).await;
         self.wait_for_element("#reason").await;
         let fill = "const form = document.querySelector('.ask'); \
                     form.reason.value = 'LOST_PIN'; form.user.value = 'CORP\\\\alice'";
@@ -99,8 +99,7 @@ impl Browser {
         let shown = wait_for("the key is shown", WAIT_TIMEOUT, || async {
             let script =
                 "return document.querySelector('#groups')?.innerText ?? [document.body.innerText]";
-            let found = self.client.execute(script, Vec::new()).await;
-            let found = found.map_err(|error| error.to_string())?;
+            let found = self.try_run(script).await?;
             found.as_str().map(str::to_owned).ok_or_else(|| found.to_string())
         });
         (shown.await.unwrap().split_whitespace().collect(), start.elapsed())
@@ -114,7 +113,7 @@ impl Browser {
              fetch('/keys/{protector}/disclose', {{ method: 'POST', headers, body }})
                .then((answer) => arguments[0](answer.status), (error) => arguments[0](`${{error}}`))"
         );
-        self.client.execute_async(&script, Vec::new()).await.unwrap()
+        self.run_async(&script).await
     }
 }
 
@@ -274,7 +273,7 @@ impl FailoverFixture {
                 .await;
             browser.screenshot(&format!("retry-{front}")).await;
             for _ in 0..3 {
-                browser.client.goto(&format!("{url}/reports/computer-compliance")).await.unwrap();
+                browser.goto(&format!("{url}/reports/computer-compliance")).await;
                 browser.click("a[href*='stale=yes']").await;
                 browser.wait_for_element(".table[aria-label=Report]").await;
             }
@@ -285,13 +284,12 @@ impl FailoverFixture {
 /// Other tests that share the CPU and the disk can stall a second server. The cluster then has no
 /// quorum, which is a different fault from the one under test, so this test must run alone.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "must run alone; .ci/run runs it after the other tests"]
+#[ignore = "must run alone; tests/run runs it after the other tests"]
 async fn browser_gets_the_key_whichever_way_one_server_fails() {
     let tools = ["chromedriver", "haproxy", "nginx", "nft", "curl", "mkfs.ext4", "fsfreeze"];
-    if !(require::root() && tools.into_iter().all(require::tool)) {
-        return;
-    }
-    let Some(python) = python_with("oidc_provider_mock") else { return };
+    require::root();
+    require::tools(&tools);
+    let python = python_with("oidc_provider_mock");
     let provider = Provider::start(python, &["hugo=desk,reports"]).await;
     let (dir, (port, _claim)) = (temporary_dir(), choose_one().unwrap());
     let (ca, cert, key) = certificates(dir.path(), NAME);

@@ -49,7 +49,7 @@ pub(super) async fn the_visible_key_opens_the_volume(
     let url = about["portal"].as_str().unwrap();
     let choose_reason = "document.querySelector('#reason').value = 'LOST_PASSPHRASE'";
 
-    phone.client.goto(&format!("{url}/me")).await.unwrap();
+    phone.goto(&format!("{url}/me")).await;
     phone.wait_for_element("#reason").await;
     phone.check("own-computer-luks2").await;
     let button = format!("return document.querySelector(\"[formaction*='{id}']\").innerText");
@@ -60,7 +60,7 @@ pub(super) async fn the_visible_key_opens_the_volume(
     type_into_cryptsetup(phone, ".typing", &volume).await;
     phone.check("typing-luks2").await;
 
-    desk.client.goto(&format!("{url}/?q={id}")).await.unwrap();
+    desk.goto(&format!("{url}/?q={id}")).await;
     desk.run(&format!("{choose_reason}; document.querySelector('#user').value = 'alice'")).await;
     desk.click(".ask button").await;
     type_into_cryptsetup(desk, "#groups", &volume).await;
