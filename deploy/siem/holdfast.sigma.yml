@@ -21,7 +21,7 @@ logsource: { product: holdfast, service: audit }
 detection:
   asked:
     - action: disclose
-    - { action: refuse, detail|startswith: DiscloseKey }
+    - { action: refuse, details.operation: DiscloseKey }
   answered: { outcome: [ok, repeated, INTEGRITY_CHECK_FAILED] }
   condition: asked and not answered
 level: informational

@@ -16,8 +16,10 @@ pub(crate) use self::times::TimeArgs;
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Show, TextOutput, dash, time};
 use holdfast_client::views::{archived_notice, user_text};
-use holdfast_client::{AuditFilter, ChainVerifier, Client};
-use holdfast_core::domain::{AuditAction, AuditPosition, ProtectorId, host_name_matches};
+use holdfast_client::{AuditFilter, ChainVerifier, Client, parse_details};
+use holdfast_core::domain::{
+    AuditAction, AuditDetails, AuditPosition, ProtectorId, host_name_matches,
+};
 
 use crate::Context;
 use crate::named::{self, NamedDevice};
@@ -145,7 +147,9 @@ async fn list(client: &Client, args: ListArgs) -> Result<RecordsView, CliError> 
     let mut listing = client.audit_records(&filter);
     let mut records = Vec::new();
     while let Some(page) = listing.next().await? {
-        records.extend(page.into_iter().map(RecordView::from));
+        for record in page {
+            records.push(RecordView::try_from(record)?);
+        }
     }
     if let Some(wanted) = host_name {
         let is_named = |record: &RecordView| host_name_matches(&record.host_name, &wanted);
@@ -317,7 +321,9 @@ pub struct RecordView {
     reason_text: String,
     user: String,
     ticket: String,
-    detail: String,
+    details: AuditDetails,
+    /// The details in English. Programs should read `details`, because the wording may change.
+    description: String,
     caller_erased: bool,
     subject_erased: bool,
     /// The records whose caller or whose subject this record has erased.
@@ -329,10 +335,15 @@ pub struct RecordView {
     hash: String,
 }
 
-impl From<v1::AuditRecord> for RecordView {
-    fn from(record: v1::AuditRecord) -> Self {
+impl TryFrom<v1::AuditRecord> for RecordView {
+    type Error = CliError;
+
+    fn try_from(record: v1::AuditRecord) -> Result<Self, CliError> {
+        let details = parse_details(&record.details).map_err(|error| {
+            CliError::failed(format!("audit record {}: {error}", record.sequence))
+        })?;
         let reason = record.reason.unwrap_or_default();
-        Self {
+        Ok(Self {
             user: record.user.as_ref().map(user_text).unwrap_or_default(),
             index: record.position.map_or(0, |position| position.index),
             previous_hash: hex::encode(&record.previous_hash),
@@ -358,9 +369,10 @@ impl From<v1::AuditRecord> for RecordView {
             protector_id: record.protector_id,
             version: record.version,
             ticket: record.ticket,
-            detail: record.detail,
+            description: details.to_string(),
+            details,
             count: record.count,
-        }
+        })
     }
 }
 
@@ -391,8 +403,8 @@ impl RecordView {
         if !self.ticket.is_empty() {
             parts.push(format!("ticket {}", self.ticket));
         }
-        if !self.detail.is_empty() {
-            parts.push(self.detail.clone());
+        if !self.description.is_empty() {
+            parts.push(self.description.clone());
         }
         if self.subject_erased {
             parts.push("(erased)".to_owned());

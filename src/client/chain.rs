@@ -8,8 +8,8 @@ use std::net::IpAddr;
 
 use bytes::Bytes;
 use holdfast_core::domain::{
-    Actor, AuditPosition, AuditRecord, ChainError, Commitment, ErasedParts, ErasureVerifier,
-    FieldError, KeyVersion, Reason, Text, Timestamp, User, verify_hashed_record,
+    Actor, AuditDetails, AuditPosition, AuditRecord, ChainError, Commitment, Detail, ErasedParts,
+    ErasureVerifier, FieldError, KeyVersion, Reason, Text, Timestamp, User, verify_hashed_record,
 };
 use holdfast_proto::v1;
 
@@ -148,7 +148,7 @@ pub(super) fn parse_record(record: &v1::AuditRecord) -> Result<AuditRecord, Fiel
         reason,
         user,
         ticket: Text::name("ticket", record.ticket.clone())?,
-        detail: Text::free("detail", record.detail.clone())?,
+        details: parse_details(&record.details)?,
         address: address(&record.address)?,
         caller: parse_commitment("caller", record.caller.as_ref())?,
         subject: parse_commitment("subject", record.subject.as_ref())?,
@@ -159,6 +159,19 @@ pub(super) fn parse_record(record: &v1::AuditRecord) -> Result<AuditRecord, Fiel
         previous_hash: previous_hash
             .map_err(|_| FieldError::new("previous_hash", "must have 32 bytes"))?,
     })
+}
+
+/// Converts the details of a protobuf audit record to the domain type.
+pub fn parse_details(details: &[v1::AuditDetail]) -> Result<AuditDetails, FieldError> {
+    AuditDetails::from_pairs(details.iter().map(|detail| (&detail.name, detail.value.clone())))
+}
+
+pub(super) fn encode_details(details: &AuditDetails) -> Vec<v1::AuditDetail> {
+    let encode = |(detail, value): (Detail, &str)| v1::AuditDetail {
+        name: detail.name().to_owned(),
+        value: value.to_owned(),
+    };
+    details.pairs().into_iter().map(encode).collect()
 }
 
 fn parse_commitment(
@@ -200,7 +213,7 @@ pub fn encode_record(record: &AuditRecord) -> v1::AuditRecord {
             name: user.name().to_owned(),
         }),
         ticket: record.ticket.to_string(),
-        detail: record.detail.to_string(),
+        details: encode_details(&record.details),
         count: record.count,
         position: Some(v1::LogPosition { term: record.log_term, index: record.log_index }),
         previous_hash: Bytes::copy_from_slice(&record.previous_hash),

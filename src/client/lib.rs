@@ -61,7 +61,7 @@ use uuid::Uuid;
 pub use address::Address;
 pub use audit::{AuditFilter, AuditListing};
 pub use backup::IncomingBackup;
-pub use chain::{ChainVerifier, encode_record};
+pub use chain::{ChainVerifier, encode_record, parse_details};
 pub use disclosure_controls::ApprovalRequest;
 pub use enrolment::{DEVICE_ID_SHARED, IssuedToken, NewCertificate, NewToken};
 pub use error::{ClientError, ErrorKind, Refusal};

@@ -36,9 +36,9 @@ mod verdict;
 pub use access::Right;
 pub use actor::{Actor, SpiffeError};
 pub use audit::{
-    AUDIT_LABEL, AuditAction, AuditOutcome, AuditPosition, AuditRecord, CallerKind, ChainError,
-    ChainFault, Commitment, ErasedParts, ErasureVerifier, PersonalPart, Salt, address_bytes,
-    verify_chain, verify_hashed_record,
+    AUDIT_LABEL, AuditAction, AuditCode, AuditDetails, AuditOutcome, AuditPosition, AuditRecord,
+    CallerKind, ChainError, ChainFault, Commitment, Detail, DetailKind, ErasedParts,
+    ErasureVerifier, PersonalPart, Salt, address_bytes, verify_chain, verify_hashed_record,
 };
 pub use claims::{LoginClaims, display_name};
 pub use compliance::{

@@ -328,7 +328,7 @@ async fn audit(story: &mut Narrator, stage: &DemoState, written: u64) -> Result<
             if record.actor == writer {
                 background = background.saturating_add(1);
             } else {
-                told.push(RecordView::from(record));
+                told.push(RecordView::try_from(record)?);
             }
         }
     }

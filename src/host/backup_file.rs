@@ -98,14 +98,6 @@ impl BackupFile {
             .ok_or_else(|| CliError::failed(format!("{}: its manifest is malformed", self.source)))
     }
 
-    /// Describes where the backup was created.
-    pub(crate) fn origin(&self) -> String {
-        match self.header.manifest().node_id {
-            0 => "one disk".to_owned(),
-            node => format!("node {node}"),
-        }
-    }
-
     /// Verifies the backup's signature, and then decrypts it into the target's data directory.
     pub(crate) fn load(
         &self,

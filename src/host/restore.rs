@@ -13,7 +13,9 @@ use holdfast_client::console::{CliError, Exit, Show, TextOutput, time};
 use holdfast_client::with_causes;
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::{BackupKey, RootKey, RootKeyId, system_rng};
-use holdfast_core::domain::{Actor, Epoch, NodeId, PresentedCertificate, RequestId, Text};
+use holdfast_core::domain::{
+    Actor, AuditCode, AuditDetails, Detail, Epoch, NodeId, PresentedCertificate, RequestId, Text,
+};
 use holdfast_core::fs::StdFs;
 use holdfast_core::tls::{Identity, PeerCertificates};
 use holdfast_replication::raft::{
@@ -167,11 +169,12 @@ pub(crate) fn complete(
     let keyring = keyring.ok_or_else(|| CliError::failed("the backup has no keyring"))?;
     let (devices, keys) = count_keys(restoring.state_store()).map_err(failed)?;
     let log_index = meta.position.map_or(0, |last| last.index);
-    let detail = format!(
-        "restored on node {node} from a backup of {} made {}, log index {log_index}",
-        file.origin(),
-        time(file.header.manifest().created_at_ms)
-    );
+    let manifest = file.header.manifest();
+    let details = AuditDetails::of(Detail::Event, AuditCode::Restore)
+        .with(Detail::Node, node)
+        .with_all(Detail::BackupNode, Some(manifest.node_id).filter(|node| *node != 0))
+        .with(Detail::BackupTimeMs, manifest.created_at_ms)
+        .with(Detail::BackupIndex, log_index);
     // The state version can be raised at once, because there is no other member that would have to
     // support it.
     let versions = (meta.version.get()..StateVersion::NEWEST.get()).map(StateVersion::new);
@@ -179,7 +182,7 @@ pub(crate) fn complete(
     let epoch = next_epoch(&keyring, lost_epochs(), None, root, keyring.cluster).map_err(failed)?;
     let suite = epoch.epoch.public_key.suite().as_str();
     let bodies = raises.chain([
-        CommandBody::Restore { detail: text(detail)?, state_time: meta.time, devices },
+        CommandBody::Restore { details, state_time: meta.time, devices },
         CommandBody::Rotate(epoch),
         CommandBody::Seal { reason: text("restored from a backup".to_owned())? },
     ]);
@@ -283,7 +286,7 @@ fn lost_epochs() -> Epoch {
 }
 
 fn text(text: String) -> Result<Text, CliError> {
-    Text::free("detail", text).map_err(|error| CliError::failed(error.to_string()))
+    Text::free("reason", text).map_err(|error| CliError::failed(error.to_string()))
 }
 
 pub(crate) fn from_data_dir(context: &Context, args: &FromDataDirArgs) -> CommandResult {

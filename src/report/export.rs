@@ -79,7 +79,7 @@ export_tables! {
     Audit: "audit" {
         sequence: number, time: text, actor: text, action: text, outcome: text, count: number,
         device_id: text, volume_id: text, key_id: text, reason: text, reason_text: text, user: text,
-        ticket: text, detail: text, address: text, computer: text, erased: text,
+        ticket: text, details: text, address: text, computer: text, erased: text,
     }
     /// The export table of exemptions from the compliance policy.
     Exemptions: "exemptions" {
@@ -317,7 +317,7 @@ fn audit(record: &AuditRecord) -> Vec<Cell> {
         record.reason.as_ref().map_or("", |reason| reason.text()).into(),
         record.user.as_ref().map(ToString::to_string).unwrap_or_default().into(),
         record.ticket.to_string().into(),
-        record.detail.to_string().into(),
+        record.details.to_json().into(),
         maybe(record.address),
         record.host_name.to_string().into(),
         match (record.caller.is_erased(), record.subject.is_erased()) {

@@ -5,7 +5,8 @@
 use std::collections::BTreeSet;
 
 use holdfast_core::domain::{
-    Actor, AuditAction, AuditOutcome, AuditRecord, DeviceId, User, UserDomains, host_name_matches,
+    Actor, AuditAction, AuditOutcome, AuditRecord, Detail, DeviceId, User, UserDomains,
+    host_name_matches,
 };
 use holdfast_core::report::Cell;
 
@@ -65,9 +66,7 @@ impl KeyType {
     /// request. A call that the server rejected before it became a key request is recognised by the
     /// call's name.
     fn of(record: &AuditRecord) -> Option<Self> {
-        let refused = |call: &str| {
-            record.action == AuditAction::Refuse && record.detail.as_str().starts_with(call)
-        };
+        let refused = |call| record.details.get(Detail::Operation) == Some(call);
         if record.action == AuditAction::Disclose || refused("DiscloseKey") {
             Some(Self::Password)
         } else if record.action == AuditAction::Find || refused("FindKeys") {
@@ -152,7 +151,7 @@ mod tests {
 
     use super::*;
 
-    fn record(action: AuditAction, outcome: AuditOutcome, detail: &str) -> AuditRecord {
+    fn record(action: AuditAction, outcome: AuditOutcome, operation: Option<&str>) -> AuditRecord {
         AuditRecord {
             sequence: 7,
             time: Timestamp::from_millis(1),
@@ -170,7 +169,8 @@ mod tests {
             reason: Some(Reason::new("OTHER", "moved house").unwrap()),
             user: Some(User::new("CORP", "bob").unwrap()),
             ticket: Text::default(),
-            detail: Text::free("detail", detail).unwrap(),
+            details: holdfast_core::domain::AuditDetails::default()
+                .with_all(Detail::Operation, operation),
             address: None,
             host_name: Text::name("host_name", "PC-1.corp.example").unwrap(),
             actor_name: Default::default(),
@@ -185,7 +185,7 @@ mod tests {
     #[test]
     fn an_erased_record_is_found_by_its_device() {
         let id = DeviceId::from_slice(&[7; 16]).unwrap();
-        let mut disclosed = record(AuditAction::Disclose, AuditOutcome::Ok, "");
+        let mut disclosed = record(AuditAction::Disclose, AuditOutcome::Ok, None);
         disclosed.device = Some(id);
         let by = |computer: String| RecoveryAuditFilter { computer, ..Default::default() };
         let renamed = RecoveryAuditFilter { named: [id].into(), ..by("pc-2".into()) };
@@ -198,10 +198,10 @@ mod tests {
     #[test]
     fn only_key_requests_have_a_line() {
         let refused = || AuditOutcome::Refused(Cow::Borrowed("ROLE_MISSING"));
-        let disclosed = record(AuditAction::Disclose, AuditOutcome::Ok, "");
-        let denied = record(AuditAction::Refuse, refused(), "DiscloseKey");
-        let found = record(AuditAction::Find, AuditOutcome::Ok, "key 4812E034");
-        let other = record(AuditAction::Refuse, refused(), "GrantRole");
+        let disclosed = record(AuditAction::Disclose, AuditOutcome::Ok, None);
+        let denied = record(AuditAction::Refuse, refused(), Some("DiscloseKey"));
+        let found = record(AuditAction::Find, AuditOutcome::Ok, None);
+        let other = record(AuditAction::Refuse, refused(), Some("GrantRole"));
         let line = |filter: &RecoveryAuditFilter, record| {
             let line = filter.line(record);
             line.map(|cells| {

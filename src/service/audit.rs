@@ -9,8 +9,8 @@ use bytes::Bytes;
 use holdfast_auth::Permit;
 use holdfast_core::crypto::{CheckpointFields, NodeSigner};
 use holdfast_core::domain::{
-    Actor, AuditAction, AuditRecord, ClusterId, DeviceId, NodeId, ProtectorId, Text, Timestamp,
-    limits,
+    Actor, AuditAction, AuditDetails, AuditRecord, ClusterId, Detail, DeviceId, NodeId,
+    ProtectorId, Text, Timestamp, limits,
 };
 use holdfast_state::{Accepted, AuditPosition, CommandBody, StateMeta, query};
 use tokio::sync::watch;
@@ -66,27 +66,20 @@ impl Filter {
             && (self.text.is_empty() || searchable_text(record).contains(&self.text))
     }
 
-    /// Describes the filter as text for the listing's own audit record.
-    fn describe(&self) -> Text {
-        let mut parts = Vec::new();
-        let mut add = |name: &str, value: Option<String>| {
-            parts.extend(value.map(|value| format!("{name} {value}")));
-        };
-        add("from", (self.first > 0).then(|| self.first.to_string()));
-        add("to", (self.last > 0).then(|| self.last.to_string()));
-        add("actor", self.actor.as_ref().map(ToString::to_string));
-        // The searched text is omitted, because an erasure could not recognise a part of a name.
-        add("actor", self.actor_name.as_ref().map(|_| "by name".to_owned()));
-        add("action", self.action.map(|action| action.to_string()));
-        add("device", self.device.map(|device| device.to_string()));
-        add("key", self.protector.map(|protector| protector.to_string()));
-        add("since", self.since.map(|time| time.to_string()));
-        add("until", self.until.map(|time| time.to_string()));
-        // The text itself is left out, because it may name a person and could not be erased.
-        add("text", (!self.text.is_empty()).then(|| "search".to_owned()));
-        let text = if parts.is_empty() { "all".to_owned() } else { parts.join(", ") };
-        // Every part has a bounded length, and their sum is far below the limit.
-        Text::free("detail", text).unwrap_or_default()
+    /// Returns the filter as the details of the listing's own audit record. A searched text is left
+    /// out, because an erasure could not recognise a part of a name.
+    fn details(&self) -> AuditDetails {
+        AuditDetails::default()
+            .with_all(Detail::FirstRecord, (self.first > 0).then_some(self.first))
+            .with_all(Detail::LastRecord, (self.last > 0).then_some(self.last))
+            .with_all(Detail::FilterActor, &self.actor)
+            .with_flag(Detail::FilterByName, self.actor_name.is_some())
+            .with_all(Detail::FilterAction, self.action)
+            .with_all(Detail::FilterDevice, self.device)
+            .with_all(Detail::FilterKey, self.protector)
+            .with_all(Detail::FilterSinceMs, self.since.map(Timestamp::as_millis))
+            .with_all(Detail::FilterUntilMs, self.until.map(Timestamp::as_millis))
+            .with_flag(Detail::FilterByText, !self.text.is_empty())
     }
 }
 
@@ -102,9 +95,9 @@ fn searchable_text(record: &AuditRecord) -> String {
         record.reason.as_ref().map(|reason| format!("{} {}", reason.code(), reason.text())),
         Some(record.ticket.to_string()),
         Some(record.outcome.as_str().to_owned()),
-        Some(record.detail.to_string()),
     ];
-    fields.into_iter().flatten().collect::<Vec<_>>().join("\n").to_lowercase()
+    let details = record.details.pairs().into_iter().map(|(_, value)| value.to_owned());
+    fields.into_iter().flatten().chain(details).collect::<Vec<_>>().join("\n").to_lowercase()
 }
 
 /// The head of the audit log, and the point at which it was read.
@@ -239,7 +232,7 @@ impl AuditService {
         let read = self.context.read_permitted(permit, stale).await?;
         let head = Head::new(&self.context.state_meta()?, read);
         if !stale {
-            let body = CommandBody::AuditRead { detail: filter.describe() };
+            let body = CommandBody::AuditRead { details: filter.details() };
             let answer = self.context.propose(permit, new_request_id(), body).await?;
             let Accepted::Recorded = answer.accepted else {
                 return Err(ServiceError::Unexpected(

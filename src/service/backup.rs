@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use holdfast_auth::Permit;
 use holdfast_core::crypto::{BackupKey, CryptoError, RootKey, UnlockedKeyring, system_rng};
-use holdfast_core::domain::{ErasureVerifier, RequestId, Text, limits, verify_chain};
+use holdfast_core::domain::{
+    AuditCode, AuditDetails, Detail, ErasureVerifier, RequestId, limits, verify_chain,
+};
 use holdfast_replication::raft::{RaftError, Refusal};
 use holdfast_replication::storage::backup::BackupStream;
 use holdfast_state::{
@@ -63,8 +65,9 @@ impl BackupService {
     /// # Errors
     /// Fails if no quorum commits the record. The backup must not be released in that case.
     pub async fn record(&self, permit: &Permit, id: RequestId) -> Result<(), ServiceError> {
-        let detail = Text::free("detail", format!("backup from node {}", self.context.node()))?;
-        let body = CommandBody::ClusterChange { detail };
+        let details = AuditDetails::of(Detail::Event, AuditCode::Backup)
+            .with(Detail::Node, self.context.node());
+        let body = CommandBody::ClusterChange { details };
         let answer = self.context.propose(permit, id, body).await?;
         let Accepted::Recorded = answer.accepted else {
             return Err(ServiceError::Unexpected("wrong result type for a backup's audit command"));

@@ -11,8 +11,8 @@ use holdfast_core::crypto::{
     Authority, CryptoError, KeyringParts, RootKey, SigningMaterial, UnlockedKeyring, system_rng,
 };
 use holdfast_core::domain::{
-    ClusterId, DisclosurePolicy, Epoch, FieldError, NodeId, OperatorName, RequestId, ShareSet,
-    Text, Timestamp,
+    AuditCode, AuditDetails, ClusterId, Detail, DisclosurePolicy, Epoch, FieldError, NodeId,
+    OperatorName, RequestId, ShareSet, Timestamp,
 };
 use holdfast_replication::raft::{ClusterView, Member, RaftError};
 use holdfast_state::{
@@ -344,11 +344,10 @@ impl ClusterService {
         let view = self.context.consensus().statuses(false).await;
         let known: Vec<_> = view.members.into_iter().map(|status| status.member).collect();
         let member = self.probe_node(node, &known).await?;
-        let what = format!(
-            "add learner {} at {} as {}",
-            member.id, member.peer_address, member.incarnation
-        );
-        self.audit_change(permit, request_id, what).await?;
+        let details = change_details(AuditCode::AddLearner, Some(member.id))
+            .with(Detail::Host, &member.peer_address)
+            .with(Detail::Incarnation, member.incarnation);
+        self.audit_change(permit, request_id, details).await?;
         self.with_membership_timeout(self.context.consensus().add_learner(member)).await
     }
 
@@ -359,7 +358,8 @@ impl ClusterService {
         request_id: RequestId,
         node: NodeId,
     ) -> Result<Position, ServiceError> {
-        self.audit_change(permit, request_id, format!("promote node {node}")).await?;
+        self.audit_change(permit, request_id, change_details(AuditCode::PromoteNode, Some(node)))
+            .await?;
         self.with_membership_timeout(self.context.consensus().promote(node)).await
     }
 
@@ -370,7 +370,8 @@ impl ClusterService {
         request_id: RequestId,
         node: NodeId,
     ) -> Result<Position, ServiceError> {
-        self.audit_change(permit, request_id, format!("remove node {node}")).await?;
+        self.audit_change(permit, request_id, change_details(AuditCode::RemoveNode, Some(node)))
+            .await?;
         self.with_membership_timeout(self.context.consensus().remove(node)).await
     }
 
@@ -381,11 +382,8 @@ impl ClusterService {
         request_id: RequestId,
         to: Option<NodeId>,
     ) -> Result<NodeId, ServiceError> {
-        let what = to.map_or_else(
-            || "transfer leadership".to_owned(),
-            |node| format!("transfer leadership to node {node}"),
-        );
-        self.audit_change(permit, request_id, what).await?;
+        let details = change_details(AuditCode::TransferLeadership, to);
+        self.audit_change(permit, request_id, details).await?;
         self.with_membership_timeout(self.context.consensus().transfer(to)).await
     }
 
@@ -393,9 +391,9 @@ impl ClusterService {
         &self,
         permit: &Permit,
         request_id: RequestId,
-        what: String,
+        details: AuditDetails,
     ) -> Result<(), ServiceError> {
-        let body = CommandBody::ClusterChange { detail: Text::free("detail", what)? };
+        let body = CommandBody::ClusterChange { details };
         let answer = self.context.propose(permit, request_id, body).await?;
         match answer.accepted {
             Accepted::Recorded => Ok(()),
@@ -419,4 +417,9 @@ fn signer_error(error: &CryptoError) -> ServiceError {
     };
     let cause = std::error::Error::source(error).map(|cause| format!(": {cause}"));
     FieldError::new(field, format!("{error}{}", cause.unwrap_or_default())).into()
+}
+
+/// Returns the audit details of a membership change.
+fn change_details(event: AuditCode, node: Option<NodeId>) -> AuditDetails {
+    AuditDetails::of(Detail::Event, event).with_all(Detail::Node, node)
 }

@@ -178,13 +178,13 @@ fn record_lines(record: &AuditRecord) -> Vec<String> {
     let reason = record.reason.as_ref().map(|it| format!("{} {}", it.code(), it.text()));
     add("Reason", reason.unwrap_or_default().trim().to_owned());
     if record.subject.is_erased() {
-        add("For user", "(erased, with the ticket, the remarks and the details)".to_owned());
+        add("For user", "(erased, with the ticket, the remarks and the approver)".to_owned());
     } else {
         let user = record.user.as_ref().map(|it| format!("{}\\{}", it.domain(), it.name()));
         add("For user", user.unwrap_or_default().trim_start_matches('\\').to_owned());
         add("Ticket", record.ticket.to_string());
-        add("Details", record.detail.to_string());
     }
+    add("Details", record.details.to_string());
     lines
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use holdfast_auth::Permit;
-use holdfast_core::domain::{ClusterId, Right, Text, Timestamp};
+use holdfast_core::domain::{AuditCode, AuditDetails, ClusterId, Detail, Right, Timestamp};
 use holdfast_replication::storage::state_store::{FrozenState, StateStore};
 use holdfast_report::{ExportLine, Exporter};
 use holdfast_state::{CommandBody, StoreError, Table, query};
@@ -46,8 +46,8 @@ impl Export {
         let roles = context.roles_of(permit.actor(), &permit.caller().roles())?;
         let with_audit = Right::ReadAudit.roles().iter().any(|role| roles.contains(role));
         if with_audit && !stale {
-            let detail = Text::free("detail", "all, for an export of reports")?;
-            let body = CommandBody::AuditRead { detail };
+            let details = AuditDetails::of(Detail::Event, AuditCode::ReportExport);
+            let body = CommandBody::AuditRead { details };
             context.propose(permit, new_request_id(), body).await?;
         }
         let (now, cluster) = (context.now(), context.cluster());

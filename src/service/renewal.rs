@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use holdfast_auth::{Caller, Denied, Permit};
 use holdfast_core::crypto::{RenewalKey, RenewalPeriod, ServerSecrets};
-use holdfast_core::domain::{Actor, Expiry, FieldError, OperatorName, RequestId, Right, Text};
+use holdfast_core::domain::{
+    Actor, AuditDetails, Detail, Expiry, FieldError, OperatorName, RequestId, Right,
+};
 use holdfast_state::{CommandBody, StoreError, query};
 
 use super::{Context, ServiceError};
@@ -53,8 +55,8 @@ impl Context {
         let secret = secrets.ok_or_else(no_secrets)?.of_operators();
         let (first, period) = (certificate.fingerprint, RenewalPeriod::at(self.now()));
         // The period is left out, so that a retry in the next period is the same command.
-        let detail = Text::free("detail", first.to_string())?;
-        self.propose(permit, request_id, CommandBody::RenewOperator { detail }).await?;
+        let details = AuditDetails::of(Detail::Certificate, first);
+        self.propose(permit, request_id, CommandBody::RenewOperator { details }).await?;
         Ok(secret.key(first, period))
     }
 

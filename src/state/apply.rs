@@ -12,6 +12,7 @@ mod audit;
 mod audit_fields;
 mod backup;
 mod check_in;
+mod command_table;
 mod compliance;
 mod deletion;
 mod denial;
@@ -58,7 +59,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use holdfast_core::domain::{Actor, AuditOutcome, DeviceId, NodeId, Right, limits};
+use holdfast_core::domain::{Actor, AuditOutcome, DeviceId, NodeId, Right, Text, limits};
 
 use super::codec;
 use super::machine::{Entry, RequestIndex};
@@ -69,7 +70,7 @@ use super::{
     Store, StoreError, Table,
 };
 use audit::{AuditState, DeviceName};
-use audit_fields::{AuditFields, action_of};
+use audit_fields::AuditFields;
 
 /// A batch of log entries that is being applied.
 pub(super) struct Batch<'a, S> {
@@ -217,7 +218,7 @@ impl<'a, S: Store> Batch<'a, S> {
             }
             Err(RuleError::OutOfScope(device)) => {
                 let audit_fields =
-                    AuditFields { device: Some(device), ..AuditFields::of_body(&command.body) };
+                    AuditFields { device: Some(device), ..command.body.audit_fields() };
                 Ok(Err(self.audit_rejection(&context, Rejection::OutsideGroups, audit_fields)))
             }
             Err(RuleError::Fault(error)) => Err(error),
@@ -232,7 +233,7 @@ impl<'a, S: Store> Batch<'a, S> {
         audit_fields: AuditFields,
     ) -> Rejection {
         let outcome = AuditOutcome::Refused(Cow::Borrowed(rejection.reason()));
-        self.record(context, action_of(&context.command.body), outcome, audit_fields);
+        self.record(context, context.command.body.audit_action(), outcome, audit_fields);
         rejection
     }
 
@@ -438,7 +439,7 @@ fn require_node(context: &Context<'_>) -> RuleResult<NodeId> {
     match &context.command.actor {
         Actor::Node(node) => Ok(*node),
         actor @ (Actor::Agent(_) | Actor::Operator(_) | Actor::Oidc(_)) => {
-            let action = action_of(&context.command.body);
+            let action = context.command.body.audit_action();
             Err(Rejection::NotGranted { actor: actor.clone(), action }.into())
         }
     }
@@ -452,10 +453,16 @@ fn require_own_device(context: &Context<'_>, device: DeviceId) -> RuleResult<()>
         Actor::Agent(id) if *id == device => Ok(()),
         Actor::Agent(_) => Err(Rejection::ForeignDevice.into()),
         actor @ (Actor::Node(_) | Actor::Operator(_) | Actor::Oidc(_)) => {
-            let action = action_of(&context.command.body);
+            let action = context.command.body.audit_action();
             Err(Rejection::NotGranted { actor: actor.clone(), action }.into())
         }
     }
+}
+
+/// Converts a sentence that the state machine shows to people, outside the audit log, to a text.
+/// Its parts must be bounded and have no control characters; an invalid string yields empty text.
+fn generated_text(text: String) -> Text {
+    Text::free("text", text).unwrap_or_default()
 }
 
 fn check_users<T>(users: &[T]) -> RuleResult<()> {

@@ -29,15 +29,15 @@ pub use disclosure::{
     DecideApproval, Disclose, DisclosureFailed, ProposeMassRecovery, RequestApproval,
     SetDisclosurePolicy,
 };
-pub(crate) use erasure::has_login;
 pub use erasure::{EraseUser, Person};
+pub(crate) use erasure::{has_login, has_login_in_details};
 pub use holdfast_core::domain::AuditPosition;
 use holdfast_core::domain::{
-    Actor, CertificateKey, ClusterId, DenialSubject, DeviceId, DeviceScope, DisclosurePolicy,
-    Epoch, Fingerprint, GroupName, KemPublicKey, KeyIdPrefix, KeyVersion, LoginClaims, NodeId,
-    OperatorName, PresentedCertificate, ProtectorId, ProtectorKind, RequestId, Role, Salt, Sealed,
-    SearchTerm, SettingEdit, ShareSet, Text, Timestamp, TokenBinding, TokenId, User,
-    VolumeCompliance, VolumeId, VolumeKind,
+    Actor, AuditDetails, CertificateKey, ClusterId, DenialSubject, DeviceId, DeviceScope,
+    DisclosurePolicy, Epoch, Fingerprint, GroupName, KemPublicKey, KeyIdPrefix, KeyVersion,
+    LoginClaims, NodeId, OperatorName, PresentedCertificate, ProtectorId, ProtectorKind, RequestId,
+    Role, Salt, Sealed, SearchTerm, SettingEdit, ShareSet, Text, Timestamp, TokenBinding, TokenId,
+    User, VolumeCompliance, VolumeId, VolumeKind,
 };
 pub use import::ImportedKey;
 pub use keyring::{Rekey, RenewSigner, Reseal, ResealedKey, Rotate, Unseal, UnsealedBy};
@@ -112,20 +112,20 @@ pub enum CommandBody {
     },
     /// Records that the actor read the audit log.
     AuditRead {
-        /// A description of the audit log query, for the audit record.
-        detail: Text,
+        /// The filter of the query, for the audit record.
+        details: AuditDetails,
     },
     /// Records refusals that a node issued, coalesced per caller and reason. The actor is the node.
     Refusals(Vec<RefusalCount>),
     /// Records that the actor, a user with a certificate, receives a renewal key, before it does.
     RenewOperator {
-        /// The certificate and the period that the key is for, for the audit record.
-        detail: Text,
+        /// The certificate that the key is for, for the audit record.
+        details: AuditDetails,
     },
     /// Records a membership change that an administrator requested, before it is carried out.
     ClusterChange {
-        /// A description of the cluster membership change, for the audit record.
-        detail: Text,
+        /// The event and the server that it concerns, for the audit record.
+        details: AuditDetails,
     },
     /// Records that a new server receives a certificate and the root key, before it does. The
     /// certificate is denied until [`CommandBody::Allow`], which follows once the server is a
@@ -149,8 +149,8 @@ pub enum CommandBody {
     /// Records that the state was restored from a backup, and keeps the cluster sealed until
     /// [`CommandBody::ConfirmRestore`].
     Restore {
-        /// A description of the restored backup, for the audit record.
-        detail: Text,
+        /// The origin of the restored backup, for the audit record.
+        details: AuditDetails,
         /// The time of the last command in the backup.
         state_time: Timestamp,
         /// The number of devices in the backup.

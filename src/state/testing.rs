@@ -85,6 +85,11 @@ pub fn version(n: u32) -> KeyVersion {
     KeyVersion::new(n)
 }
 
+/// Returns audit details for a command that only records them.
+pub fn note(text: &str) -> AuditDetails {
+    AuditDetails::of(Detail::Reason, text)
+}
+
 pub fn name(text: &str) -> Text {
     Text::name("name", text).unwrap()
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::{CommandBody, StoreError};
+use super::StoreError;
 
 /// The version of the replicated state. It determines which commands and fields may be written, and
 /// is raised by one when all members support the next version (docs/decisions, "The state has a
@@ -16,7 +16,7 @@ impl StateVersion {
     /// The newest version that this program supports. After a release, any change to the effect of
     /// a log entry on the state (a command, a field, an enum value, a limit, a rule, or a text in a
     /// record) must raise this by one, keep the old behaviour while the state has an older version,
-    /// and list new commands in [`CommandBody::required_version`].
+    /// and give new commands that version in `apply/command_table.rs`.
     pub const NEWEST: Self = Self::FIRST;
 
     /// Creates a state version from its number. 0, the value of an absent field, means the first
@@ -64,90 +64,5 @@ impl Default for StateVersion {
 impl fmt::Display for StateVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
-    }
-}
-
-impl CommandBody {
-    /// Returns the lowest state version at which this command may be written. This is the only
-    /// place that defines it. The match lists every command, so that a new one must be given a
-    /// version.
-    #[allow(clippy::too_many_lines, reason = "an exhaustive match that lists every command")]
-    pub fn required_version(&self) -> StateVersion {
-        match self {
-            Self::RaiseVersion(to) => *to,
-            // `Bootstrap` must stay at the first version, because the command itself specifies the
-            // cluster's initial version.
-            Self::Bootstrap(_)
-            | Self::Escrow(_)
-            | Self::ReportCompliance(_)
-            | Self::CheckIns(_)
-            | Self::FindKeys(_)
-            | Self::Disclose(_)
-            | Self::DisclosureFailed(_)
-            | Self::Grant { .. }
-            | Self::Revoke { .. }
-            | Self::AuditRead { .. }
-            | Self::Refusals(_)
-            | Self::ClusterChange { .. }
-            | Self::Deny { .. }
-            | Self::Allow { .. }
-            | Self::Seal { .. }
-            | Self::Unseal(_)
-            | Self::Rotate(_)
-            | Self::Reseal(_)
-            | Self::Rekey(_)
-            | Self::RenewSigner(_)
-            | Self::RenewOperator { .. }
-            | Self::CreateAgentCa(_)
-            | Self::IssueToken(_)
-            | Self::RevokeToken(_)
-            | Self::Enrol(_)
-            | Self::Renew(_)
-            | Self::AssignUser(_)
-            | Self::RemoveUser(_)
-            | Self::AddToGroup { .. }
-            | Self::RemoveFromGroup { .. }
-            | Self::OrderRotation { .. }
-            | Self::ChangeDeviceState(_)
-            | Self::RetireSilentDevices(_)
-            | Self::AuditEvidence(_)
-            | Self::SetDisclosurePolicy(_)
-            | Self::RequestApproval(_)
-            | Self::DecideApproval(_)
-            | Self::ProposeMassRecovery(_)
-            | Self::ConfirmMassRecovery(_)
-            | Self::ApproveChange(_)
-            | Self::CancelChange(_)
-            | Self::ApplyDueChanges
-            | Self::EraseUser(_)
-            | Self::ContinueErasure { .. }
-            | Self::EditSettings(_)
-            | Self::DeleteDevice { .. }
-            | Self::CancelDeletion(_)
-            | Self::Retention(_)
-            | Self::EndMassRecovery(_)
-            | Self::BeginBackup
-            | Self::FinishBackup(_)
-            | Self::Restore { .. }
-            | Self::ConfirmRestore
-            | Self::RecordRehearsal(_)
-            | Self::SetCompliancePolicy(_)
-            | Self::RequestExemption(_)
-            | Self::DecideExemption(_)
-            | Self::NoteTotal(_)
-            | Self::NoteForwarded(_)
-            | Self::KeepSession(_)
-            | Self::CountLoginAttempt(_)
-            | Self::ClearLoginAttempts(_)
-            | Self::EndSession(_)
-            | Self::DiscloseOwn(_)
-            | Self::ImportKeys(_)
-            | Self::ReportSync(_)
-            | Self::ForgetSync(_)
-            | Self::MergeDevice { .. }
-            | Self::UnmergeDevice { .. }
-            | Self::EndInheritance { .. }
-            | Self::AdmitNode { .. } => StateVersion::FIRST,
-        }
     }
 }

@@ -126,14 +126,31 @@ def sized(data):
     return number(len(data), 4) + data
 
 
+PERSONAL_DETAILS = {
+    "approver", "filter_actor", "grantee", "identity", "kept_value", "logins", "new_value",
+    "old_value", "proposer", "reason", "requester", "search_term", "setting",
+}
+
+
+def details(record, personal):
+    """Returns the alternating names and values of the personal details, or of the others."""
+    fields = []
+    for name, values in sorted(record["details"].items()):
+        if (name in PERSONAL_DETAILS) == personal:
+            for value in values if isinstance(values, list) else [values]:
+                text = value if isinstance(value, str) else json.dumps(value)
+                fields += [name.encode(), text.encode()]
+    return fields
+
+
 def digest(record, part):
     """Returns the salted digest of a personal part, or the one that its erasure has left."""
     if part == "caller":
         address = ipaddress.ip_address(record["address"]).packed if "address" in record else b""
         fields = [record["actor"].encode(), address]
     else:
-        names = "user_domain", "user_name", "host_name", "reason_text", "ticket", "detail"
-        fields = [record[name].encode() for name in names]
+        names = "user_domain", "user_name", "host_name", "reason_text", "ticket"
+        fields = [record[name].encode() for name in names] + details(record, personal=True)
     if part == "caller" and "actor_name" in record:
         fields = [*fields, record["actor_name"].encode()]
     if "salt" in record[part]:
@@ -161,6 +178,7 @@ def canonical(record):
         + text("caller_kind") + text("action") + text("outcome")
         + id_of("request_id") + id_of("device_id") + id_of("volume_id") + id_of("protector_id")
         + text("reason_code") + numbers("erased_callers") + numbers("erased_subjects")
+        + sized(b"".join(map(sized, details(record, personal=False))))
         + digest(record, "caller") + digest(record, "subject")
     )
 

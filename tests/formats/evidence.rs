@@ -8,9 +8,9 @@ use holdfast_client::evidence::{Checkpoint, ExportHead, ExportWriter};
 use holdfast_client::{Receipt, encode_record};
 use holdfast_core::crypto::{CheckpointFields, NodeSigner, ReceiptFields};
 use holdfast_core::domain::{
-    Actor, AuditAction, AuditOutcome, AuditRecord, CallerKind, ClusterId, Commitment, DeviceId,
-    ErasedParts, KeyVersion, NodeId, PersonalPart, ProtectorId, Reason, RequestId, Salt, Text,
-    Timestamp, User, VolumeId,
+    Actor, AuditAction, AuditDetails, AuditOutcome, AuditRecord, CallerKind, ClusterId, Commitment,
+    Detail, DetailKind, DeviceId, ErasedParts, KeyVersion, NodeId, PersonalPart, ProtectorId,
+    Reason, RequestId, Salt, Text, Timestamp, User, VolumeId,
 };
 use holdfast_core::tls::Identity;
 use holdfast_proto::v1;
@@ -135,7 +135,7 @@ fn chain() -> Vec<AuditRecord> {
         reason: None,
         user: None,
         ticket: Text::default(),
-        detail: Text::default(),
+        details: AuditDetails::default(),
         previous_hash: [0; 32],
     };
     let full = AuditRecord {
@@ -150,7 +150,7 @@ fn chain() -> Vec<AuditRecord> {
         reason: Some(Reason::new("OTHER", "sagte \"müde\" \\ und ging").unwrap()),
         user: Some(User::new("CORP", "eve").unwrap()),
         ticket: Text::name("ticket", "INC-7").unwrap(),
-        detail: Text::free("detail", "\u{1f511} \u{2028}").unwrap(),
+        details: every_detail(),
         address: Some("2001:db8::7".parse().unwrap()),
         previous_hash: bare.hash(),
         ..bare.clone()
@@ -167,6 +167,21 @@ fn chain() -> Vec<AuditRecord> {
         erased.erase(part, 4);
     }
     vec![bare, full, erased, last]
+}
+
+/// Returns details with every name of the catalogue, so that the verifier must classify them all.
+fn every_detail() -> AuditDetails {
+    Detail::ALL.iter().fold(AuditDetails::default(), |details, detail| {
+        let value = match detail.kind() {
+            DetailKind::Number => "7",
+            DetailKind::Flag => "true",
+            DetailKind::Code => "restore",
+            DetailKind::Login => "operator/ada",
+            DetailKind::Operator => "ada",
+            DetailKind::Name | DetailKind::Text => "\u{1f511} \u{2028}",
+        };
+        details.with_all(*detail, vec![value; if detail.is_list() { 2 } else { 1 }])
+    })
 }
 
 #[test]

@@ -228,11 +228,11 @@ pub fn parse_time(text: &str) -> Result<jiff::Timestamp, String> {
     time.map_err(|_| "write 2026-11-22T08:00:00Z or 2026-11-22".to_owned())
 }
 
-/// Returns a path as one word for a POSIX shell, in quotes if it needs them.
-pub fn shell_quoted(path: &Path) -> String {
-    let text = path.display().to_string();
-    let plain = text.bytes().all(|b| b.is_ascii_alphanumeric() || b"/._-+@".contains(&b));
-    if plain { text } else { format!("'{}'", text.replace('\'', "'\\''")) }
+/// Returns a path or a text as one word for a POSIX shell, in quotes if it needs them.
+pub fn shell_quoted(word: impl AsRef<Path>) -> String {
+    let text = word.as_ref().display().to_string();
+    let plain = text.bytes().all(|b| b.is_ascii_alphanumeric() || b"/._-+@:".contains(&b));
+    if plain && !text.is_empty() { text } else { format!("'{}'", text.replace('\'', "'\\''")) }
 }
 
 /// Returns the text, or a dash if it is empty.

@@ -6,13 +6,15 @@
 use std::io::Write;
 
 use bytes::Bytes;
-use holdfast_core::domain::{AuditPosition, AuditRecord, ClusterId, Commitment, FieldError};
+use holdfast_core::domain::{
+    AuditDetails, AuditPosition, AuditRecord, ClusterId, Commitment, FieldError,
+};
 use holdfast_proto::v1;
 use serde::{Deserialize, Serialize};
 
 use super::{EvidenceError, ResumableExport, format_time, hex_bytes};
 use crate::ChainVerifier;
-use crate::chain::parse_record;
+use crate::chain::{encode_details, parse_record};
 
 pub(super) const FORMAT: &str = "holdfast audit export v1";
 pub(super) const WHAT: &str = "audit export";
@@ -120,7 +122,7 @@ pub(super) struct RecordLine {
     user_domain: String,
     user_name: String,
     ticket: String,
-    detail: String,
+    details: AuditDetails,
     /// The client IP address in the audit record; empty, and omitted from the JSON, if there is
     /// none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -194,7 +196,7 @@ impl RecordLine {
             user_domain: text(user.map(|user| user.domain())),
             user_name: text(user.map(|user| user.name())),
             ticket: record.ticket.to_string(),
-            detail: record.detail.to_string(),
+            details: record.details.clone(),
             address: text(record.address),
             caller: CommitmentLine::of(&record.caller),
             subject: CommitmentLine::of(&record.subject),
@@ -225,7 +227,7 @@ impl RecordLine {
             }),
             user: Some(v1::User { domain: self.user_domain.clone(), name: self.user_name.clone() }),
             ticket: self.ticket.clone(),
-            detail: self.detail.clone(),
+            details: encode_details(&self.details),
             count: self.count,
             position: Some(v1::LogPosition { term: self.term, index: self.index }),
             previous_hash: Bytes::copy_from_slice(&self.previous_hash),

@@ -7,7 +7,9 @@
 //! module does not write or store records.
 
 mod action;
+mod catalogue;
 mod chain;
+mod details;
 mod personal;
 #[cfg(test)]
 mod tests;
@@ -21,7 +23,9 @@ use super::{
 };
 
 pub use action::{AuditAction, AuditOutcome};
+pub use catalogue::{AuditCode, Detail, DetailKind};
 pub use chain::{ChainError, ChainFault, ErasureVerifier, verify_chain, verify_hashed_record};
+pub use details::AuditDetails;
 pub use personal::{CallerKind, Commitment, ErasedParts, PersonalPart, Salt};
 
 /// Prefix of an audit record's canonical bytes: the name and version of the layout.
@@ -76,8 +80,8 @@ pub struct AuditRecord {
     pub user: Option<User>,
     /// The help desk ticket number that the caller gave; may be empty.
     pub ticket: Text,
-    /// Human-readable details of the search, grant or change; may be empty.
-    pub detail: Text,
+    /// The named values that are specific to the action, such as the role and the grantee.
+    pub details: AuditDetails,
     /// Client address, if the call came from outside the cluster. For aggregated refusals, the
     /// address of the last one.
     pub address: Option<IpAddr>,
@@ -92,9 +96,6 @@ pub struct AuditRecord {
 }
 
 impl AuditRecord {
-    /// The `detail` of a self-service disclosure record.
-    pub const SELF_SERVICE: &str = "self-service";
-
     /// Returns true if a user requested the key of their own device without the help desk.
     pub fn is_self_service(&self) -> bool {
         self.caller_kind == CallerKind::SelfService
@@ -127,7 +128,12 @@ impl AuditRecord {
         let [callers, subjects] = PersonalPart::ALL.map(|part| {
             self.erased.of(part).iter().flat_map(|one| one.to_be_bytes()).collect::<Vec<u8>>()
         });
-        let fields: [&[u8]; 10] = [
+        let details: Vec<u8> = self
+            .details
+            .hashed(false)
+            .flat_map(|text| length_prefix(text).into_iter().chain(text.iter().copied()))
+            .collect();
+        let fields: [&[u8]; 11] = [
             self.caller_kind.as_str().as_bytes(),
             self.action.as_str().as_bytes(),
             self.outcome.as_str().as_bytes(),
@@ -138,6 +144,7 @@ impl AuditRecord {
             self.reason.as_ref().map_or("", Reason::code).as_bytes(),
             &callers,
             &subjects,
+            &details,
         ];
         for field in fields {
             out.extend_from_slice(&length_prefix(field));
@@ -168,7 +175,8 @@ impl AuditRecord {
             }
             PersonalPart::Subject => {
                 (self.subject, self.user) = (erased, None);
-                (self.host_name, self.ticket, self.detail) = Default::default();
+                (self.host_name, self.ticket) = Default::default();
+                self.details.erase_personal();
                 self.reason = self.reason.as_ref().map(Reason::without_text);
             }
         }
@@ -221,9 +229,9 @@ impl AuditRecord {
                     self.host_name.as_str(),
                     self.reason.as_ref().map_or("", Reason::text),
                     self.ticket.as_str(),
-                    self.detail.as_str(),
                 ];
-                read(&texts.map(str::as_bytes))
+                let fields = texts.map(str::as_bytes).into_iter().chain(self.details.hashed(true));
+                read(&fields.collect::<Vec<_>>())
             }
         }
     }

@@ -205,8 +205,6 @@ impl Default for DisclosurePolicy {
 }
 
 impl fmt::Display for DisclosurePolicy {
-    /// Formats the policy for audit records. The result fits in a free text even with the maximum
-    /// number of groups.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -228,7 +226,7 @@ impl fmt::Display for DisclosurePolicy {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::Text;
+    use crate::domain::{AuditDetails, Detail};
 
     type Change = fn(&mut PolicyParts);
 
@@ -270,7 +268,10 @@ mod tests {
             p.cluster_hour = limits::MAX_CLUSTER_PER_HOUR;
             p.dual_control = groups(limits::MAX_DUAL_CONTROL_GROUPS);
         });
-        assert!(Text::free("detail", policy.unwrap().to_string()).is_ok());
+        let groups = policy.unwrap().parts().dual_control;
+        assert!(
+            !AuditDetails::default().with_all(Detail::DualControl, groups).has(Detail::Omitted)
+        );
     }
 
     #[test]

@@ -16,7 +16,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use sha2::{Digest as _, Sha256};
 
-use super::{FieldError, UserDomains, limits};
+use super::{AuditDetails, Detail, FieldError, UserDomains, limits};
 use catalogue::Loosening;
 
 pub use catalogue::{SETTINGS, SettingDefinition, SettingGroup, SettingKind};
@@ -231,10 +231,26 @@ impl Settings {
         keys.into_iter().filter(|key| self.get(key) != new.get(key))
     }
 
-    /// Describes every difference to `new`, with one line for each setting or table entry.
-    pub fn describe_changes(&self, new: &Self) -> Vec<String> {
-        let line = |key| format!("{key} from \"{}\" to \"{}\"", self.shown(key), new.shown(key));
-        self.changed_keys(new).map(line).collect()
+    /// Returns a value as audit records hold it. The two markers are part of the audit format.
+    fn audited(&self, key: &str) -> String {
+        let Some(set) = self.0.get(key) else { return self.get_or_default(key).to_owned() };
+        if set.definition.kind == SettingKind::Secret {
+            "(secret)".to_owned()
+        } else if set.definition.kind == SettingKind::File {
+            format!("sha256:{}", hex::encode(Sha256::digest(self.file(key).unwrap_or_default())))
+        } else {
+            set.value.clone()
+        }
+    }
+
+    /// Returns every difference to `new`, with one item for each setting or table entry.
+    pub fn describe_changes(&self, new: &Self) -> Vec<AuditDetails> {
+        let change = |key| {
+            AuditDetails::of(Detail::Setting, key)
+                .with(Detail::OldValue, self.audited(key))
+                .with(Detail::NewValue, new.audited(key))
+        };
+        self.changed_keys(new).map(change).collect()
     }
 
     /// Checks that a group is small enough for the complete list of its changes to fit a response.

@@ -72,7 +72,7 @@ fn encode_change(
         _ => Vec::new(),
     };
     v1::PendingChange {
-        details,
+        details: details.iter().map(ToString::to_string).collect(),
         proposer_name,
         change_id: change.id,
         summary: change.summary.to_string(),

@@ -53,15 +53,23 @@ impl Api {
     async fn run_recovery_audit(
         &self,
         permit: Permit,
-        (query, filter, options): (RecoveryAuditFilter, AuditFilter, ReportOptions),
+        (query, filter, options, records): (RecoveryAuditFilter, AuditFilter, ReportOptions, bool),
     ) -> Result<Responses<v1::RunRecoveryAuditResponse>, ServiceError> {
         let listing = self.audit.list(&permit, filter, options.stale).await?;
         let [named, merged] = self.context.devices_named(&query.computer).await?;
         let user_domains = self.context.user_domains()?;
         let query = RecoveryAuditFilter { named, merged, user_domains, ..query };
+        if records {
+            return Ok(audit_records(query, listing));
+        }
         let parts = if options.csv { audit_parts::<Csv> } else { audit_parts::<Cells> };
         let parts = parts(query, listing, self.context.now(), options.stale);
-        Ok(Box::pin(parts.map_ok(|part| v1::RunRecoveryAuditResponse { part: Some(part) })))
+        Ok(Box::pin(
+            parts.map_ok(|part| v1::RunRecoveryAuditResponse {
+                part: Some(part),
+                records: Vec::new(),
+            }),
+        ))
     }
 
     async fn export_reports(
@@ -162,6 +170,21 @@ fn audit_parts<F: WireFormat>(
     })
 }
 
+/// Streams the audit records for which the recovery audit report has a line.
+fn audit_records(
+    query: RecoveryAuditFilter,
+    mut listing: Listing,
+) -> Responses<v1::RunRecoveryAuditResponse> {
+    Box::pin(async_stream::try_stream! {
+        while let Some(page) = listing.next_page().await? {
+            let requests = page.iter().filter(|record| query.line(record).is_some());
+            for records in split_into_messages(requests.map(holdfast_client::encode_record)) {
+                yield v1::RunRecoveryAuditResponse { part: None, records };
+            }
+        }
+    })
+}
+
 /// Returns the recovery audit report's lines (possibly none) for the next page of audit records, or
 /// `None` at the end.
 async fn requests<L: LineSink>(
@@ -175,7 +198,7 @@ async fn requests<L: LineSink>(
 }
 
 impl ApiRequest for v1::RunRecoveryAuditRequest {
-    type Parsed = (RecoveryAuditFilter, AuditFilter, ReportOptions);
+    type Parsed = (RecoveryAuditFilter, AuditFilter, ReportOptions, bool);
 
     fn parse(self) -> Result<Self::Parsed, ServiceError> {
         let [successful, key_type] = [self.result, self.key_type].map(|value| match value {
@@ -199,7 +222,7 @@ impl ApiRequest for v1::RunRecoveryAuditRequest {
         let [since, until] = decode::time_range(self.since_ms, self.until_ms)?;
         let Self { first_sequence: first, last_sequence: last, newest_first, .. } = self;
         let range = AuditFilter { first, last, since, until, newest_first, ..Default::default() };
-        Ok((query, range, ReportOptions { stale: self.stale, csv: self.csv }))
+        Ok((query, range, ReportOptions { stale: self.stale, csv: self.csv }, self.records))
     }
 
     fn stale(&self) -> bool {

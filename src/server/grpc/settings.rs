@@ -54,7 +54,8 @@ impl Api {
         let (old, edits) = self.context.prepare_settings(&permit, &change, sealing).await?;
         let new = old.clone().with(&edits);
         check_change(&new, &SettingEdit::groups(&edits), change.secrets, &self.reserved_paths)?;
-        let differences = old.describe_changes(&new);
+        let differences: Vec<_> =
+            old.describe_changes(&new).iter().map(ToString::to_string).collect();
         if is_dry_run {
             let changed = !differences.is_empty();
             return Ok(v1::SetSettingsResponse { changed, differences, ..Default::default() });
@@ -75,7 +76,7 @@ impl Api {
             audit_sequence: record.sequence,
             time_ms: record.time.as_millis(),
             actor: record.actor.as_ref().map(ToString::to_string).unwrap_or_default(),
-            change: record.detail.to_string(),
+            change: record.details.to_string(),
         });
         Ok(v1::ListSettingHistoryResponse { entries: entries.collect() })
     }

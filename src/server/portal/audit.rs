@@ -9,11 +9,11 @@ use axum::body::Body;
 use axum::extract::{Query, State};
 use axum::response::IntoResponse as _;
 use futures::{StreamExt as _, TryStreamExt as _};
+use holdfast_client::parse_details;
 use holdfast_client::rpc::ResponseStream;
-use holdfast_client::views::{archived_notice, cell_text, user_text};
-use holdfast_core::domain::{AuditAction, FieldError};
+use holdfast_client::views::{archived_notice, user_text};
+use holdfast_core::domain::{AuditAction, AuditOutcome, CallerKind, Detail, FieldError};
 use holdfast_proto::v1;
-use holdfast_proto::v1::report_cell::Value;
 use http::StatusCode;
 
 use super::Portal;
@@ -33,6 +33,8 @@ pub(crate) const MAX_BROWSED_RECORDS: u64 = 20_000;
 pub(crate) const MAX_SEARCHED_RECORDS: u64 = 500_000;
 /// Maximum number of characters of a record's details on a page. The CSV file has all of them.
 const MAX_DETAIL_CHARS: usize = 240;
+/// The text of a cell whose value was erased.
+const ERASED: &str = "(erased)";
 /// The period that a program receives if it gives no filter, in milliseconds.
 const DEFAULT_JSON_PERIOD_MS: u64 = 30 * holdfast_core::domain::DAY_MS;
 
@@ -208,55 +210,45 @@ fn computer(frame: &Frame, host_name: &str, device_id: &str) -> Cell {
     if frame.reads_devices { cell } else { cell.to("") }
 }
 
-/// Converts a line of the Recovery Audit report to its sequence number and its row.
-fn request_row(columns: &[String], line: &v1::ReportLine, frame: &Frame) -> (u64, Row) {
-    let find = |name: &str| line.cells.get(columns.iter().position(|own| own == name)?);
-    let text = |name: &str| find(name).map(cell_text).unwrap_or_default();
-    let number = |name: &str| match find(name).and_then(|cell| cell.value.as_ref()) {
-        Some(Value::Number(number) | Value::TimeMs(number)) => *number,
-        _ => 0,
+/// Converts the audit record of a key request to its row.
+fn request_row(record: &v1::AuditRecord, frame: &Frame) -> Row {
+    let operation = record.details.iter().find(|detail| detail.name == Detail::Operation.name());
+    let is_search = record.action == AuditAction::Find.as_str()
+        || operation.is_some_and(|operation| operation.value == "FindKeys");
+    let kind = match (is_search, record.caller_kind == CallerKind::SelfService.as_str()) {
+        (true, _) => "Search",
+        (false, false) => "Disclosure",
+        (false, true) => "Self-service",
     };
-    let reason = text("Reason Description");
-    let (code, remarks) = reason.split_once(' ').unwrap_or((&reason, ""));
-    let kind = match (
-        text("Key Type").ends_with("Password"),
-        text("Audit Request Source") == "Helpdesk",
-    ) {
-        (false, _) => "Search",
-        (true, true) => "Disclosure",
-        (true, false) => "Self-service",
+    let (result, error_code) = match AuditOutcome::from(record.outcome.as_str()) {
+        AuditOutcome::Ok | AuditOutcome::Repeated => ("Successful", ""),
+        AuditOutcome::Refused(_) => ("Failed", record.outcome.as_str()),
     };
-    let requester = text("Helpdesk User");
-    let named = requester.strip_suffix(']').and_then(|both| both.rsplit_once(" ["));
-    let (name, subject) = named.unwrap_or(("", requester.as_str()));
-    let status = text("Request Status");
-    let failure = status.strip_suffix(')').and_then(|both| both.split_once(" ("));
-    let (result, error_code) = failure.unwrap_or((&status, ""));
-    let cells = [
-        Cell::at(number("Request Date and Time")),
-        Cell::person(name, subject),
+    let subject = |text: &str| if is_erased(&record.subject) { ERASED } else { text }.to_owned();
+    let reason = record.reason.clone().unwrap_or_default();
+    Row::new([
+        Cell::at(record.time_ms),
+        match is_erased(&record.caller) {
+            true => Cell::text(ERASED),
+            false => Cell::person(&record.actor_name, &record.actor),
+        },
         Cell::text(kind),
         Cell::status(result),
-        computer(frame, &text("Computer"), &text("Device ID")),
-        Cell::text(text("End User")),
-        Cell::prose(shortened(&joined([error_code, reason_title(code), remarks]))),
-        Cell::text(text("Ticket")),
-    ];
-    (number("Audit Record"), Row::new(cells))
+        computer(frame, &subject(&record.host_name), &record.device_id),
+        Cell::text(subject(&record.user.as_ref().map(user_text).unwrap_or_default())),
+        Cell::prose(shortened(&joined([error_code, reason_title(&reason.code), &reason.text]))),
+        Cell::text(&record.ticket),
+    ])
 }
 
-/// Returns the first message of the Recovery Audit report with its first `most` lines.
+/// Returns the first message of the Recovery Audit report with all of the report's lines.
 async fn collect(
     mut parts: ResponseStream<v1::RunRecoveryAuditResponse>,
-    most: usize,
 ) -> Result<v1::RunReportResponse, Failure> {
     let mut report = parts.try_next().await?.and_then(|first| first.part).unwrap_or_default();
-    while report.lines.len() < most
-        && let Some(next) = parts.try_next().await?
-    {
+    while let Some(next) = parts.try_next().await? {
         report.lines.extend(next.part.unwrap_or_default().lines);
     }
-    report.lines.truncate(most);
     Ok(report)
 }
 
@@ -281,7 +273,7 @@ pub(super) async fn requests(
             asked.since_ms =
                 portal.context.now().as_millis().saturating_sub(DEFAULT_JSON_PERIOD_MS);
         }
-        let report = collect(run(asked).await?, usize::MAX).await?;
+        let report = collect(run(asked).await?).await?;
         return Ok(Json(as_json(&report)).into_response());
     }
     let intro =
@@ -291,18 +283,25 @@ pub(super) async fn requests(
         let window = Window::new(&params, &REQUEST_FILTERS, &head)?;
         let Window { first: first_sequence, last: last_sequence, newest_first, .. } = window;
         let asked = recovery_request(&params)?;
-        let parts = run(v1::RunRecoveryAuditRequest {
+        let mut parts = run(v1::RunRecoveryAuditRequest {
+            records: true,
             first_sequence,
             last_sequence,
             newest_first,
             ..asked
         })
         .await?;
-        Ok::<_, Failure>((window, collect(parts, PAGE_ROWS as usize + 1).await?))
+        let mut records = Vec::new();
+        while records.len() <= PAGE_ROWS as usize
+            && let Some(part) = parts.try_next().await?
+        {
+            records.extend(part.records);
+        }
+        Ok::<_, Failure>((window, records))
     };
     let found = found.await;
-    let table = found.map(|(window, report)| {
-        let rows = report.lines.iter().map(|line| request_row(&report.columns, line, &page.frame));
+    let table = found.map(|(window, records)| {
+        let rows = records.iter().map(|record| (record.sequence, request_row(record, &page.frame)));
         let columns = [
             "Time (UTC)",
             "Requested by",
@@ -331,8 +330,8 @@ fn shortened(text: &str) -> String {
 }
 
 /// Returns the cell of a record's result, and the text of its details. A page has little room, so
-/// it omits the URL of the login provider, and shows an error code among the details, where lines
-/// wrap. The CSV file has every value unchanged and in its own column.
+/// it omits the URL of the login provider, and shows an error code among the details, where lines wrap. The CSV file has
+/// every value unchanged, and the details as a JSON object.
 fn result_and_details(record: &v1::AuditRecord, is_page: bool) -> (Cell, String) {
     let labelled = |label: &str, value: &str| {
         if value.is_empty() { String::new() } else { format!("{label} {value}") }
@@ -348,17 +347,21 @@ fn result_and_details(record: &v1::AuditRecord, is_page: bool) -> (Cell, String)
             (Cell::badge(format!("{word}{times}"), Tone::Bad), error_code)
         }
     };
-    let words = record.detail.split(' ');
-    let words = words
-        .map(|word| if is_page && word.starts_with("oidc/") { person_name(word) } else { word });
+    let described = match parse_details(&record.details) {
+        Ok(details) if is_page => details
+            .render(|login| if login.starts_with("oidc/") { person_name(login) } else { login }),
+        Ok(_) if record.details.is_empty() => String::new(),
+        Ok(details) => details.to_json(),
+        Err(error) => error.to_string(),
+    };
     let details = joined([
         error_code,
-        if is_erased(&record.subject) { "(erased)" } else { "" },
+        if is_erased(&record.subject) { ERASED } else { "" },
         &labelled("for", &record.user.as_ref().map(user_text).unwrap_or_default()),
         reason_title(&reason.code),
         &reason.text,
         &labelled("ticket", &record.ticket),
-        &words.collect::<Vec<_>>().join(" "),
+        &described,
         &labelled("key", record.protector_id.get(..8).unwrap_or_default()),
         &labelled("from", &record.address),
     ]);
@@ -373,7 +376,7 @@ fn is_erased(part: &Option<v1::Commitment>) -> bool {
 fn record_row(record: &v1::AuditRecord, frame: &Frame, is_page: bool) -> Row {
     let (result, details) = result_and_details(record, is_page);
     let who = match record.caller_kind.as_str() {
-        _ if is_erased(&record.caller) => Cell::text("(erased)"),
+        _ if is_erased(&record.caller) => Cell::text(ERASED),
         "agent" if record.actor.ends_with(&record.device_id) && !record.device_id.is_empty() => {
             Cell::text("The device")
         }
@@ -454,7 +457,9 @@ mod tests {
         let record = v1::AuditRecord {
             outcome: "APPROVAL_REQUIRED".to_owned(),
             ticket: "oidc/typed#text".to_owned(),
-            detail: "operator/bob by oidc/https://idp#rita".to_owned(),
+            details: [("approver", "oidc/https://idp#rita"), ("requester", "operator/bob")]
+                .map(|(name, value)| v1::AuditDetail { name: name.into(), value: value.into() })
+                .into(),
             ..Default::default()
         };
         let texts = |is_page| {
@@ -463,11 +468,11 @@ mod tests {
         };
         assert_eq!(
             texts(true),
-            "Refused | APPROVAL_REQUIRED · ticket oidc/typed#text · operator/bob by rita"
+            "Refused | APPROVAL_REQUIRED · ticket oidc/typed#text · for operator/bob by rita"
         );
         assert_eq!(
             texts(false),
-            "APPROVAL_REQUIRED | ticket oidc/typed#text · operator/bob by oidc/https://idp#rita"
+            r#"APPROVAL_REQUIRED | ticket oidc/typed#text · {"approver":"oidc/https://idp#rita","requester":"operator/bob"}"#
         );
     }
 

@@ -2,7 +2,7 @@
 
 use holdfast_client::evidence::{Checkpoint, EvidenceError};
 use holdfast_core::crypto::testing::now;
-use holdfast_core::domain::{AuditPosition, Role, Text, Timestamp};
+use holdfast_core::domain::{AuditPosition, Role, Timestamp};
 use holdfast_state::{Command, CommandBody, StateMeta};
 
 use super::*;
@@ -191,7 +191,7 @@ async fn checkpoints_continue_after_a_clock_was_an_hour_ahead() {
         claims: Default::default(),
         request_id: request(60),
         time: Timestamp::from_millis(now().as_millis() + 3_600_000),
-        body: CommandBody::AuditRead { detail: Text::default() },
+        body: CommandBody::AuditRead { details: Default::default() },
     });
     let beyond = AuditPosition { sequence: u64::MAX, hash: [0; 32] };
     running.bench.context.chain_contains(beyond).await.unwrap();

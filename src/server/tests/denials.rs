@@ -1,6 +1,6 @@
 //! Tests of calls that are open when their caller is added to the deny-list.
 
-use holdfast_core::domain::{Fingerprint, Role, Text};
+use holdfast_core::domain::{Fingerprint, Role};
 use holdfast_proto::v1::audit_service_client::AuditServiceClient;
 use holdfast_state::{Command, CommandBody, RefusalCount, StateMeta};
 use tonic_health::pb::HealthCheckResponse;
@@ -23,7 +23,7 @@ async fn deny(running: &TestServer, subject: &str) {
 async fn fill(bench: &Bench) {
     let meta = StateMeta::load(bench.context.consensus().state_store()).unwrap();
     for n in meta.audit.sequence..RECORDS {
-        let detail = Text::free("detail", n.to_string()).unwrap();
+        let details = holdfast_state::testing::note(&n.to_string());
         let command = Command {
             salt: Default::default(),
             address: None,
@@ -32,7 +32,7 @@ async fn fill(bench: &Bench) {
             claims: Default::default(),
             request_id: holdfast_core::domain::RequestId::new(uuid::Uuid::new_v4()),
             time: bench.context.now(),
-            body: CommandBody::AuditRead { detail },
+            body: CommandBody::AuditRead { details },
         };
         bench.node.propose(command).await.unwrap();
     }

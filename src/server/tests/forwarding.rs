@@ -146,7 +146,8 @@ async fn records_reach_file_and_webhook_in_order_despite_failures_and_restarts()
 
     let received = receiver.received.lock();
     assert!(received.refused > 0);
-    let granted = received.lines.iter().find(|line| line["detail"] == "help-desk to bob").unwrap();
+    let details = serde_json::json!({ "grantee": "bob", "role": "help-desk" });
+    let granted = received.lines.iter().find(|line| line["details"] == details).unwrap();
     assert_eq!((&granted["actor"], &granted["outcome"]), (&"operator/alice".into(), &"ok".into()));
     assert_eq!(granted["address"], "127.0.0.1");
     assert_eq!(granted["cluster_id"], CLUSTER.to_string());

@@ -251,7 +251,7 @@ fn refused(bench: &Bench) -> BTreeSet<(Actor, String)> {
     let refusals = records.into_iter().filter(|record| {
         record.action == AuditAction::Refuse && REFUSALS.contains(&record.outcome.as_str())
     });
-    refusals.map(|record| (record.actor.unwrap(), record.detail.to_string())).collect()
+    refusals.map(|record| (record.actor.unwrap(), record.details.to_string())).collect()
 }
 
 #[tokio::test]

@@ -166,7 +166,7 @@ async fn an_audit_listing_streams_messages_of_at_most_a_thousand_records() {
     let so_far = holdfast_state::StateMeta::load(so_far).unwrap().audit.sequence;
     let total = 2001;
     for n in so_far..total {
-        let detail = holdfast_core::domain::Text::free("detail", n.to_string()).unwrap();
+        let details = holdfast_state::testing::note(&n.to_string());
         let command = holdfast_state::Command {
             salt: Default::default(),
             address: None,
@@ -175,7 +175,7 @@ async fn an_audit_listing_streams_messages_of_at_most_a_thousand_records() {
             claims: Default::default(),
             request_id: holdfast_core::domain::RequestId::new(uuid::Uuid::new_v4()),
             time: bench.context.now(),
-            body: holdfast_state::CommandBody::AuditRead { detail },
+            body: holdfast_state::CommandBody::AuditRead { details },
         };
         bench.node.propose(command).await.unwrap();
     }

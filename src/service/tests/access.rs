@@ -49,7 +49,6 @@ async fn each_role_is_permitted_only_its_own_operations() {
 async fn node_permits_match_the_state_machines_authorisation() {
     let bench = Bench::ready().await;
     bench.escrow(luks2_key().as_bytes()).await;
-    let detail = || Text::free("detail", "x").unwrap();
     let grant = |role| {
         let reach = DeviceScope::ALL;
         CommandBody::Grant { operator: "zoe".parse().unwrap(), role, reach }
@@ -61,18 +60,18 @@ async fn node_permits_match_the_state_machines_authorisation() {
         (Operation::DiscloseKey, CommandBody::Disclose(disclosure())),
         (Operation::GrantRole, grant(Role::HelpDesk)),
         (Operation::RevokeRole, revoke(Role::HelpDesk)),
-        (Operation::ListRecords, CommandBody::AuditRead { detail: detail() }),
-        (Operation::AddLearner, CommandBody::ClusterChange { detail: detail() }),
-        (Operation::PromoteNode, CommandBody::ClusterChange { detail: detail() }),
-        (Operation::RemoveNode, CommandBody::ClusterChange { detail: detail() }),
-        (Operation::TransferLeadership, CommandBody::ClusterChange { detail: detail() }),
+        (Operation::ListRecords, CommandBody::AuditRead { details: Default::default() }),
+        (Operation::AddLearner, CommandBody::ClusterChange { details: Default::default() }),
+        (Operation::PromoteNode, CommandBody::ClusterChange { details: Default::default() }),
+        (Operation::RemoveNode, CommandBody::ClusterChange { details: Default::default() }),
+        (Operation::TransferLeadership, CommandBody::ClusterChange { details: Default::default() }),
         (Operation::EscrowRecoveryKey, CommandBody::Escrow(bench.sealed(b"other"))),
         (
             Operation::GiveShare,
             unseal(UnsealedBy::Shares { node: NodeId::new(1), numbers: vec![1] }),
         ),
         (Operation::UnsealCluster, unseal(UnsealedBy::Order)),
-        (Operation::SealCluster, CommandBody::Seal { reason: detail() }),
+        (Operation::SealCluster, CommandBody::Seal { reason: Text::free("reason", "x").unwrap() }),
         (Operation::AddDeviceToGroup, CommandBody::AddToGroup { device: DEVICE, group: berlin() }),
         (Operation::OrderRotation, CommandBody::OrderRotation { device: DEVICE, volume: None }),
         (

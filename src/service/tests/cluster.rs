@@ -89,8 +89,8 @@ async fn membership_change_is_audited_before_it_takes_effect() {
     assert!(matches!(absent, ServiceError::Member { node, .. } if node.get() == 4), "{absent}");
     let permit = bench.permit(&alice(), Operation::RemoveNode).unwrap();
     bench.cluster.remove(&permit, request(32), NodeId::new(2)).await.unwrap();
-    let CommandBody::ClusterChange { detail } = bench.last_proposal() else { panic!("no record") };
-    assert!(detail.as_str().starts_with("remove node 2"), "{detail}");
+    let CommandBody::ClusterChange { details } = bench.last_proposal() else { panic!("no record") };
+    assert_eq!(details.to_json(), r#"{"event":"remove-node","node":2}"#);
     assert_eq!(bench.members().await, [1, 3]);
     // If the audit record cannot be committed, the membership does not change.
     *bench.staged().log.lock() = Log::ReadsOnly;

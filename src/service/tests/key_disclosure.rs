@@ -228,8 +228,10 @@ async fn key_encrypted_to_another_cluster_is_an_integrity_failure() {
         assert_eq!(record.request_id, Some(request(20)));
         assert_eq!(record.protector, Some(PROTECTOR));
     }
-    let expected_detail = format!("the key of record {} did not open: nobody got it", head - 1);
-    assert_eq!(records[1].detail.as_str(), expected_detail);
+    assert_eq!(
+        records[1].details.number(holdfast_core::domain::Detail::FailedRecord),
+        Some(head - 1)
+    );
 }
 
 #[tokio::test]

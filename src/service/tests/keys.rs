@@ -189,7 +189,7 @@ async fn a_signed_head_is_never_dated_before_its_record() {
         claims: Default::default(),
         request_id: request(90),
         time,
-        body: CommandBody::AuditRead { detail: Text::default() },
+        body: CommandBody::AuditRead { details: Default::default() },
     });
     let permit = bench.permit_stale(&alice(), Operation::ListRecords).unwrap();
     let (_, checkpoint) = bench.audit.head(&permit, false).await.unwrap();
@@ -238,7 +238,7 @@ fn every_filter_of_a_listing_has_to_match() {
         reason: None,
         user: None,
         ticket: Text::default(),
-        detail: Text::default(),
+        details: Default::default(),
         previous_hash: [0; 32],
     };
     let all = Filter {

@@ -217,7 +217,7 @@ async fn transfer_proposed_twice_is_audited_once_and_succeeds() {
         let node = node.clone();
         async move {
             let unseal = node.staged().proposed.lock().last().unwrap().clone();
-            let body = CommandBody::AuditRead { detail: Text::default() };
+            let body = CommandBody::AuditRead { details: Default::default() };
             let (actor, request_id) = (alice().actor().clone(), RequestId::from_bytes([77; 16]));
             node.commit_directly(&Command { actor, request_id, body, ..unseal.clone() }).await;
             node.commit_directly(&unseal).await

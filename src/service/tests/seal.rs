@@ -82,7 +82,7 @@ impl SplitKeyCluster {
         let view = self.bench.node.state_store();
         let head = holdfast_state::StateMeta::load(view).unwrap().audit.sequence;
         let record = query::audit_records(view, head, head, 1).unwrap().pop().unwrap();
-        (record.action, record.detail.to_string())
+        (record.action, record.details.to_string())
     }
 }
 

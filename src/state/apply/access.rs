@@ -4,7 +4,7 @@
 use holdfast_core::bug_injection::{self, InjectedBug};
 use holdfast_core::domain::{Actor, AuditOutcome, DeviceScope, Grants, OperatorName, Right, Role};
 
-use super::audit_fields::{AuditFields, action_of};
+use super::audit_fields::AuditFields;
 use super::{Batch, Context, RuleResult, require_node};
 use crate::query::{granted_from, grants_from};
 use crate::records::{Grant, RememberedResponse};
@@ -46,7 +46,7 @@ impl<S: Store> Batch<'_, S> {
         if bug_injection::is(InjectedBug::RolesUnchecked) {
             return Ok(Authorization { grants, scope: DeviceScope::ALL });
         }
-        let action = action_of(&context.command.body);
+        let action = context.command.body.audit_action();
         Err(Rejection::NotGranted { actor: actor.clone(), action }.into())
     }
 
@@ -132,8 +132,17 @@ impl<S: Store> Batch<'_, S> {
         context: &Context<'_>,
         changed: bool,
     ) -> RuleResult<Accepted> {
-        let body = &context.command.body;
-        self.record(context, action_of(body), AuditOutcome::Ok, AuditFields::of_body(body));
+        self.finish_change_with(context, changed, context.command.body.audit_fields())
+    }
+
+    /// Finishes a change whose audit record has more fields than its command provides.
+    pub(super) fn finish_change_with(
+        &mut self,
+        context: &Context<'_>,
+        changed: bool,
+        fields: AuditFields,
+    ) -> RuleResult<Accepted> {
+        self.record(context, context.command.body.audit_action(), AuditOutcome::Ok, fields);
         if !context.is_released {
             self.remember(context, RememberedResponse::GrantedChanged(changed))?;
             self.void_outdated_changes(context)?;
@@ -176,7 +185,7 @@ impl<S: Store> Batch<'_, S> {
             Actor::Oidc(_) | Actor::Agent(_) | Actor::Node(_) => false,
         };
         if !has_role {
-            let action = action_of(&context.command.body);
+            let action = context.command.body.audit_action();
             return Err(Rejection::NotGranted { actor: actor.clone(), action }.into());
         }
         self.record_external_action(context)
@@ -186,7 +195,7 @@ impl<S: Store> Batch<'_, S> {
         let repeated = self.earlier_request(context)?.is_some();
         let outcome = if repeated { AuditOutcome::Repeated } else { AuditOutcome::Ok };
         let body = &context.command.body;
-        self.record(context, action_of(body), outcome, AuditFields::of_body(body));
+        self.record(context, body.audit_action(), outcome, body.audit_fields());
         if !repeated {
             self.remember(context, RememberedResponse::Body)?;
         }
@@ -200,10 +209,10 @@ impl<S: Store> Batch<'_, S> {
         context: &Context<'_>,
         counts: &[RefusalCount],
     ) -> RuleResult<Accepted> {
-        require_node(context)?;
+        let node = require_node(context)?;
         if self.earlier_request(context)?.is_none() {
             for refusal in counts {
-                self.record_refusal(context, refusal);
+                self.record_refusal(context, node, refusal);
             }
             self.remember(context, RememberedResponse::Body)?;
         }

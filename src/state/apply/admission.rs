@@ -2,8 +2,7 @@
 
 use holdfast_core::domain::{DenialSubject, Fingerprint, NodeId, Right, Text};
 
-use super::audit_fields::detail_text;
-use super::{Batch, Context, RuleResult};
+use super::{Batch, Context, RuleResult, generated_text};
 use crate::records::Denial;
 use crate::{Accepted, Rejection, Store};
 
@@ -29,7 +28,7 @@ impl<S: Store> Batch<'_, S> {
         }
         if self.earlier_request(context)?.is_none() {
             let reason =
-                detail_text(format!("node {node} at {host} was invited and has not joined"));
+                generated_text(format!("node {node} at {host} was invited and has not joined"));
             let subject = DenialSubject::Certificate(certificate);
             self.add_denial(context, &subject, &reason, Some(node))?;
         }

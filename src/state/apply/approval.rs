@@ -5,11 +5,11 @@
 //! supplies.
 
 use holdfast_core::domain::{
-    Actor, ApprovalId, AuditAction, AuditOutcome, DeviceScope, PresentedCertificate, Right, Text,
-    Timestamp, limits,
+    Actor, ApprovalId, AuditAction, AuditDetails, AuditOutcome, Detail, DeviceScope,
+    PresentedCertificate, Right, Text, Timestamp, limits,
 };
 
-use super::audit_fields::{AuditFields, action_of_decision, detail_text};
+use super::audit_fields::AuditFields;
 use super::disclosure::check_user_named;
 use super::{Batch, Context, RuleResult};
 use crate::query::{
@@ -69,7 +69,7 @@ impl<S: Store> Batch<'_, S> {
             reason: Some(approval_request.reason.clone()),
             user: approval_request.user.clone(),
             ticket: approval_request.ticket.clone(),
-            ..approval_audit_fields(&approval, String::new())
+            ..approval_audit_fields(&approval, &Text::default())
         };
         self.record(context, AuditAction::ApprovalRequest, AuditOutcome::Ok, audit_fields);
         self.remember(context, RememberedResponse::Approval(id))?;
@@ -126,8 +126,8 @@ impl<S: Store> Batch<'_, S> {
         };
         let approval = Approval { state, expires_at, decision: Some(decision), ..approval };
         self.put_approval(&approval)?;
-        let action = action_of_decision(decide);
-        let audit_fields = approval_audit_fields(&approval, reason_suffix(&decide.reason));
+        let action = context.command.body.audit_action();
+        let audit_fields = approval_audit_fields(&approval, &decide.reason);
         self.record(context, action, AuditOutcome::Ok, audit_fields);
         self.remember(context, RememberedResponse::GrantedChanged(true))?;
         Ok(Accepted::Done { changed: true })
@@ -242,18 +242,17 @@ fn request_expiry(asked_at: Timestamp) -> Timestamp {
     Timestamp::from_millis(asked_at.as_millis().saturating_add(limits::APPROVAL_REQUEST_TTL_MS))
 }
 
-fn reason_suffix(reason: &Text) -> String {
-    if reason.is_empty() { String::new() } else { format!(": {reason}") }
-}
-
-/// Returns the audit fields of an approval: its key, its id and the requester.
-fn approval_audit_fields(approval: &Approval, more: String) -> AuditFields {
+/// Returns the audit fields of an approval: its key, its id, the requester and the decider's
+/// reason.
+fn approval_audit_fields(approval: &Approval, reason: &Text) -> AuditFields {
     AuditFields {
         device: Some(approval.device),
         volume: Some(approval.volume),
         protector: Some(approval.key.protector),
         version: approval.key.version,
-        detail: detail_text(format!("approval {} for {}{more}", approval.id, approval.requester)),
+        details: AuditDetails::of(Detail::Approval, approval.id)
+            .with(Detail::Requester, &approval.requester)
+            .with_reason(reason),
         ..AuditFields::default()
     }
 }

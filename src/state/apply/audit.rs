@@ -3,11 +3,11 @@
 use std::net::IpAddr;
 
 use holdfast_core::domain::{
-    Actor, AuditAction, AuditOutcome, AuditRecord, CallerKind, Commitment, DeviceId, PersonalPart,
-    RequestId, Salt, Text,
+    Actor, AuditAction, AuditDetails, AuditOutcome, AuditRecord, CallerKind, Commitment, Detail,
+    DeviceId, NodeId, PersonalPart, RequestId, Salt, Text,
 };
 
-use super::audit_fields::{AuditFields, detail_text};
+use super::audit_fields::AuditFields;
 use super::{Batch, Context, RuleResult, require_node};
 use crate::query::{forwarded_from, installation_from, key_record, read_record};
 use crate::records::{Device, InstallationId, keys};
@@ -64,7 +64,7 @@ impl<S: Store> Batch<'_, S> {
     /// Returns the audit fields of a command body, plus the device and volume of the key that it
     /// names, so that a search of the audit log by device finds the attempt.
     pub(super) fn audit_fields_for(&self, body: &CommandBody) -> Result<AuditFields, StoreError> {
-        let audit_fields = AuditFields::of_body(body);
+        let audit_fields = body.audit_fields();
         let Some(protector) = audit_fields.protector.filter(|_| audit_fields.device.is_none())
         else {
             return Ok(audit_fields);
@@ -111,8 +111,12 @@ impl<S: Store> Batch<'_, S> {
     }
 
     /// Appends the audit record of requests that a node refused itself, without proposing them.
-    pub(super) fn record_refusal(&mut self, context: &Context<'_>, refusal: &RefusalCount) {
-        let node = &context.command.actor;
+    pub(super) fn record_refusal(
+        &mut self,
+        context: &Context<'_>,
+        node: NodeId,
+        refusal: &RefusalCount,
+    ) {
         let event = AuditEvent {
             caller: Some((
                 refusal.actor.clone(),
@@ -125,7 +129,8 @@ impl<S: Store> Batch<'_, S> {
             count: refusal.count,
             address: refusal.address,
             audit_fields: AuditFields {
-                detail: detail_text(format!("{} at {node}", refusal.action)),
+                details: AuditDetails::of(Detail::Operation, &refusal.action)
+                    .with(Detail::RefusingNode, node),
                 device: refusal.device,
                 ..AuditFields::default()
             },
@@ -246,7 +251,7 @@ impl<S: Store> Batch<'_, S> {
             reason: audit_fields.reason,
             user: audit_fields.user,
             ticket: audit_fields.ticket,
-            detail: audit_fields.detail,
+            details: audit_fields.details,
             address,
             caller,
             subject,

@@ -3,7 +3,6 @@
 
 use holdfast_core::domain::{AuditOutcome, Right, Timestamp, limits};
 
-use super::audit_fields::{AuditFields, action_of};
 use super::{Batch, Context, RuleResult, require_node};
 use crate::query::{backups_from, key_record};
 use crate::records::{BackupRecord, Device, keys};
@@ -136,7 +135,7 @@ impl<S: Store> Batch<'_, S> {
     ) -> Result<Accepted, super::RuleError> {
         self.put_backups(record)?;
         let body = &context.command.body;
-        self.record(context, action_of(body), AuditOutcome::Ok, AuditFields::of_body(body));
+        self.record(context, body.audit_action(), AuditOutcome::Ok, body.audit_fields());
         Ok(Accepted::Done { changed: true })
     }
 

@@ -4,12 +4,13 @@
 //! counted in days, one command for each.
 
 use holdfast_core::domain::{
-    Actor, AuditAction, AuditOutcome, DeviceId, Right, Role, Text, limits,
+    Actor, AuditAction, AuditCode, AuditDetails, AuditOutcome, Detail, DeviceId, Right, Role, Text,
+    limits,
 };
 
-use super::audit_fields::{AuditFields, detail_text};
+use super::audit_fields::cause;
 use super::loosening::Setting;
-use super::{Batch, Context, RuleResult};
+use super::{Batch, Context, RuleResult, generated_text};
 use crate::query::{
     cancellation_cause_from, deletion_blocker, deletion_from, deletions_from, device_from,
     is_deletion_wanted_from, setting_days_from, with_merged,
@@ -42,7 +43,8 @@ impl<S: Store> Batch<'_, S> {
         }
         let approver = context.approver.ok_or(Rejection::SecondPersonRequired)?;
         let administrators = vec![context.command.actor.clone(), approver.clone()];
-        self.schedule(context, device, administrators, reason.clone())?;
+        let details = AuditDetails::of(Detail::Approver, approver).with_reason(reason);
+        self.schedule(context, device, administrators, reason.clone(), details)?;
         Ok(Accepted::Done { changed: true })
     }
 
@@ -91,8 +93,9 @@ impl<S: Store> Batch<'_, S> {
             && is_deletion_wanted_from(&self.txn, days, &device, context.command.time)?;
         if is_wanted {
             let reason =
-                detail_text(format!("retired for {days} days (retention.retired_device_days)"));
-            self.schedule(context, id, Vec::new(), reason)?;
+                generated_text(format!("retired for {days} days (retention.retired_device_days)"));
+            let details = cause(AuditCode::RetentionEnded).with(Detail::Days, days);
+            self.schedule(context, id, Vec::new(), reason, details)?;
         }
         Ok(is_wanted)
     }
@@ -103,12 +106,13 @@ impl<S: Store> Batch<'_, S> {
         device: DeviceId,
         administrators: Vec<Actor>,
         reason: Text,
+        details: AuditDetails,
     ) -> Result<(), StoreError> {
         if self.meta.deletions == 0 {
             self.meta.waiting_day_began = self.meta.time;
         }
         self.meta.deletions += 1;
-        let audit_fields = device_fields(device, reason.clone());
+        let audit_fields = (device, details).into();
         self.record(context, AuditAction::DeletionSchedule, AuditOutcome::Ok, audit_fields);
         let (scheduled_at, due_day) =
             (self.meta.time, self.meta.waiting_days + u64::from(limits::DELETION_WAIT_DAYS));
@@ -156,7 +160,7 @@ impl<S: Store> Batch<'_, S> {
             return Ok(accepted);
         }
         deletion_from(&self.txn, device)?.ok_or(Rejection::NoDeletion)?;
-        self.cancel(context, device, "cancelled by an administrator".to_owned())?;
+        self.cancel(context, device, cause(AuditCode::Cancelled))?;
         self.remember(context, RememberedResponse::GrantedChanged(true))?;
         Ok(Accepted::Done { changed: true })
     }
@@ -172,26 +176,26 @@ impl<S: Store> Batch<'_, S> {
             return Ok(());
         }
         let body = &context.command.body;
-        let named = || AuditFields::of_body(body).device.into_iter().collect();
-        let (devices, cause): (Vec<DeviceId>, _) = match (body, accepted) {
+        let named = || body.audit_fields().device.into_iter().collect();
+        let (devices, code): (Vec<DeviceId>, _) = match (body, accepted) {
             (_, Accepted::Held(_)) => return Ok(()),
-            (_, Accepted::Disclosed { key, .. }) => (vec![key.device], "a key was disclosed"),
-            (_, Accepted::Escrowed(_)) => (named(), "a key was escrowed"),
+            (_, Accepted::Disclosed { key, .. }) => (vec![key.device], AuditCode::KeyDisclosed),
+            (_, Accepted::Escrowed(_)) => (named(), AuditCode::KeyEscrowed),
             (_, Accepted::Reported { .. } | Accepted::Enrolled(_)) => {
-                (named(), "the device checked in")
+                (named(), AuditCode::CheckedIn)
             }
             (CommandBody::ImportKeys(keys), _) => {
-                (keys.iter().map(|key| key.device).collect(), "a key was imported")
+                (keys.iter().map(|key| key.device).collect(), AuditCode::KeyImported)
             }
-            (CommandBody::ChangeDeviceState(_), _) => (named(), "the device's state was changed"),
+            (CommandBody::ChangeDeviceState(_), _) => (named(), AuditCode::StateChanged),
             (CommandBody::MergeDevice { old, new }, _) => {
-                (vec![*old, *new], "the device was merged")
+                (vec![*old, *new], AuditCode::DeviceMerged)
             }
             (CommandBody::Restore { .. }, _) => {
                 // They may have been cancelled since the backup, and holds may have been placed.
                 let limit = usize::try_from(limits::MAX_SCHEDULED_DELETIONS).unwrap_or(usize::MAX);
                 let all = deletions_from(&self.txn, None, limit)?.into_iter();
-                (all.map(|one| one.device).collect(), "the cluster was restored from a backup")
+                (all.map(|one| one.device).collect(), AuditCode::Restore)
             }
             _ => return Ok(()),
         };
@@ -202,7 +206,7 @@ impl<S: Store> Batch<'_, S> {
             for _ in 0..limits::MAX_MERGED_DEVICES {
                 let Some(device) = next else { break };
                 if deletion_from(&self.txn, device)?.is_some() {
-                    self.cancel(context, device, cause.to_owned())?;
+                    self.cancel(context, device, cause(code))?;
                 }
                 next = self.device(device)?.and_then(|record| record.merged_into);
             }
@@ -219,7 +223,7 @@ impl<S: Store> Batch<'_, S> {
     ) -> Result<(), StoreError> {
         for change in self.pending_changes()? {
             if change.command.body.setting() == Some(Setting::Deletion(id)) {
-                self.void_change(context, &change, ": a record was merged into the device")?;
+                self.void_change(context, &change, AuditCode::DeviceMerged)?;
             }
         }
         Ok(())
@@ -231,12 +235,12 @@ impl<S: Store> Batch<'_, S> {
         &mut self,
         context: &Context<'_>,
         device: DeviceId,
-        cause: String,
+        cause: AuditDetails,
     ) -> Result<(), StoreError> {
         self.unschedule(device)?;
         let cancelled = codec::encode(&CancelledDeletion { at: self.meta.time });
         self.txn.put(Table::Deletions, &keys::cancelled_deletion(device), cancelled)?;
-        let audit_fields = device_fields(device, detail_text(cause));
+        let audit_fields = (device, cause).into();
         self.record(context, AuditAction::DeletionCancel, AuditOutcome::Ok, audit_fields);
         Ok(())
     }
@@ -245,8 +249,4 @@ impl<S: Store> Batch<'_, S> {
         self.meta.deletions = self.meta.deletions.saturating_sub(1);
         self.txn.remove(Table::Deletions, &keys::deletion(device))
     }
-}
-
-fn device_fields(device: DeviceId, detail: Text) -> AuditFields {
-    AuditFields { device: Some(device), detail, ..AuditFields::default() }
 }

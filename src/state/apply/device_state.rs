@@ -7,12 +7,13 @@
 use std::sync::Arc;
 
 use holdfast_core::domain::{
-    Actor, AuditAction, AuditOutcome, DAY_MS, DenialSubject, DeviceId, Right, Text,
+    Actor, AuditAction, AuditCode, AuditOutcome, DAY_MS, DenialSubject, Detail, DeviceId, Right,
+    Text,
 };
 
-use super::audit_fields::{AuditFields, detail_text};
+use super::audit_fields::cause;
 use super::rotation::set_rotation_due;
-use super::{Batch, Context, RuleResult, require_node};
+use super::{Batch, Context, RuleResult, generated_text, require_node};
 use crate::query::{Source as _, merge_family, setting_days_from};
 use crate::records::{Device, DeviceState, Mark, MarkKind};
 use crate::{Accepted, Rejection, StateChange, Store, StoreError, Table, Transition};
@@ -107,7 +108,7 @@ impl<S: Store> Batch<'_, S> {
         let Some(days) = setting_days_from(&self.txn, "device.retire_after_days")? else {
             return Ok(Accepted::Done { changed: false });
         };
-        let reason = detail_text(format!("no contact for {days} days"));
+        let reason = generated_text(format!("no contact for {days} days"));
         let mut changed = false;
         for id in devices.iter().filter(|id| **id != DeviceId::SETUP_CHECK) {
             let Some(known) = self.device(*id)? else { continue };
@@ -119,7 +120,7 @@ impl<S: Store> Batch<'_, S> {
             let retired = Some(self.new_mark(context, reason.clone()));
             let device = self.take_device(known);
             self.put_device(Device { retired, ..device });
-            let audit_fields = AuditFields::of_device(*id, reason.clone());
+            let audit_fields = (*id, cause(AuditCode::NoContact).with(Detail::Days, days)).into();
             self.record(context, AuditAction::DeviceRetire, AuditOutcome::Ok, audit_fields);
             changed = true;
         }
@@ -138,7 +139,7 @@ impl<S: Store> Batch<'_, S> {
         }
         let device = self.take_device(known);
         let device = self.put_device(Device { retired: None, ..device });
-        let audit_fields = AuditFields::of_device(device.id, Text::default());
+        let audit_fields = device.id.into();
         self.record(context, AuditAction::DeviceReturn, AuditOutcome::Ok, audit_fields);
         device
     }

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use holdfast_core::domain::{
-    Actor, AuditAction, AuditOutcome, ProtectorKind, Right, Role, User, limits,
+    Actor, AuditAction, AuditOutcome, Detail, ProtectorKind, Right, Role, User, limits,
 };
 
 use super::access::Authorization;
-use super::audit_fields::{AuditFields, detail_text};
+use super::audit_fields::{AuditFields, disclosure};
 use super::import::mark_exposed;
 use super::quota::QuotaCharge;
 use super::{Batch, Context, RuleError, RuleResult};
@@ -52,7 +52,11 @@ impl<S: Store> Batch<'_, S> {
         let at = KeyRef { protector: disclose.protector, version: disclose.version };
         let (key, device) = self.disclosable_key(&permitted, user, at)?;
         let clearance = self.clearance(context, disclose, &key)?;
-        let audit_fields = audit_fields(&key, disclose, self.clearance_details(&clearance));
+        let approver = match &clearance {
+            Clearance::Approval(used) => used.decision.as_ref().map(|decision| &decision.by),
+            Clearance::MassRecovery | Clearance::Quota(_) => None,
+        };
+        let audit_fields = self.disclosure_fields(&key, disclose, approver);
         match clearance {
             Clearance::Approval(used) => self.put_approval(&used)?,
             Clearance::MassRecovery => {}
@@ -137,20 +141,27 @@ impl<S: Store> Batch<'_, S> {
         }
     }
 
-    /// Returns the audit details that describe the clearance of a disclosure.
-    fn clearance_details(&self, clearance: &Clearance) -> Vec<String> {
-        let mut clearance_details = Vec::new();
-        if let Clearance::Approval(approval) = clearance {
-            let by = approval.decision.as_ref().map(|decision| decision.by.to_string());
-            clearance_details.push(format!(
-                "approval {} by {}",
-                approval.id,
-                by.unwrap_or_default()
-            ));
+    /// Returns the audit fields of a permitted disclosure.
+    fn disclosure_fields(
+        &self,
+        key: &KeyRecord,
+        disclose: &Disclose,
+        approver: Option<&Actor>,
+    ) -> AuditFields {
+        let requested = disclosure(disclose);
+        let details = requested
+            .details
+            .with_all(Detail::Approver, approver)
+            .with_all(Detail::MassRecovery, self.active_mass_recovery())
+            .with_flag(Detail::WithPackage, disclose.with_package && key.has_package);
+        AuditFields {
+            details,
+            device: Some(key.device),
+            volume: Some(key.volume),
+            protector: Some(key.at.protector),
+            version: key.at.version,
+            ..requested
         }
-        clearance_details
-            .extend(self.active_mass_recovery().map(|number| format!("mass recovery {number}")));
-        clearance_details
     }
 
     /// Answers a retried disclosure within [`limits::DISCLOSURE_RETRY_WINDOW_MS`] with the key
@@ -170,11 +181,7 @@ impl<S: Store> Batch<'_, S> {
             let approval = approval_from(&self.txn, id)?.ok_or(Rejection::UnknownApproval(id))?;
             self.check_loss_known(&approval)?;
         }
-        let mut clearance_details: Vec<_> =
-            disclose.approval.map(|id| format!("approval {id}")).into_iter().collect();
-        clearance_details
-            .extend(self.active_mass_recovery().map(|number| format!("mass recovery {number}")));
-        let audit_fields = audit_fields(&key, disclose, clearance_details);
+        let audit_fields = self.disclosure_fields(&key, disclose, None);
         self.record(context, AuditAction::Disclose, AuditOutcome::Repeated, audit_fields);
         Ok(Accepted::Disclosed { key: summary_of(&self.txn, &key, &device)?, repeated: true })
     }
@@ -254,21 +261,4 @@ pub(super) fn check_user_named(permitted: &Authorization, user: Option<&User>) -
 /// people. The domain of a local user is the device's host name.
 fn is_qualified_user(user: Option<&User>) -> bool {
     user.is_some_and(|user| !user.domain().is_empty())
-}
-
-fn audit_fields(key: &KeyRecord, disclose: &Disclose, mut details: Vec<String>) -> AuditFields {
-    if disclose.with_package && key.has_package {
-        details.push("with key package".to_owned());
-    }
-    AuditFields {
-        detail: detail_text(details.join(", ")),
-        device: Some(key.device),
-        volume: Some(key.volume),
-        protector: Some(key.at.protector),
-        version: key.at.version,
-        reason: Some(disclose.reason.clone()),
-        user: disclose.user.clone(),
-        ticket: disclose.ticket.clone(),
-        ..AuditFields::default()
-    }
 }

@@ -5,11 +5,11 @@
 //! stored with the device, so that a retry receives the same, valid certificate.
 
 use holdfast_core::domain::{
-    Actor, AuditAction, AuditOutcome, DeviceId, Fingerprint, GroupName, Right, Timestamp,
-    TokenBinding, TokenId, limits,
+    Actor, AuditAction, AuditCode, AuditDetails, AuditOutcome, Detail, DeviceId, Fingerprint,
+    GroupName, Right, Timestamp, TokenBinding, TokenId, limits,
 };
 
-use super::audit_fields::{AuditFields, detail_text};
+use super::audit_fields::cause;
 use super::groups::check_group_limit;
 use super::{Batch, Context, RuleResult, require_own_device};
 use crate::query::{
@@ -128,8 +128,7 @@ impl<S: Store> Batch<'_, S> {
             }
         }
         if count > 0 {
-            let detail = format!("all tokens ({count}): the cluster was restored from a backup");
-            let fields = AuditFields { detail: detail_text(detail), ..AuditFields::default() };
+            let fields = cause(AuditCode::Restore).with(Detail::Tokens, count).into();
             self.record(context, AuditAction::TokenRevoke, AuditOutcome::Ok, fields);
         }
         Ok(())
@@ -184,6 +183,15 @@ impl<S: Store> Batch<'_, S> {
             earlier: Vec::new(),
             replaced,
         };
+        let group = match &token.binding {
+            TokenBinding::Group { name, .. } => Some(name),
+            TokenBinding::Device(_) => None,
+        };
+        let previous = enrolment.replaced.first().and_then(|one| one.certificates.first());
+        let details = issued(&enrol.certificate)
+            .with(Detail::Token, enrol.token)
+            .with_all(Detail::Group, group)
+            .with_all(Detail::PreviousCertificate, previous);
         self.put_token(&Token { used: token.used.saturating_add(1), ..token })?;
         self.put_enrolment(&enrolment)?;
         let again = !enrolment.replaced.is_empty();
@@ -193,12 +201,7 @@ impl<S: Store> Batch<'_, S> {
             self.meta.enrolled_again += 1;
         }
         self.meta.enrolled += u64::from(known.is_none());
-        let mut detail =
-            format!("{} with token {}", Fingerprint::of(&enrol.certificate.der), enrol.token);
-        if let Some(before) = enrolment.replaced.first().and_then(|one| one.certificates.first()) {
-            detail = format!("{detail}; its certificate before is {before}");
-        }
-        self.record(context, action, AuditOutcome::Ok, device_audit_fields(enrol.device, detail));
+        self.record(context, action, AuditOutcome::Ok, (enrol.device, details).into());
         Ok(Accepted::Enrolled(enrolment_response(&enrolment, again, false)))
     }
 
@@ -266,13 +269,13 @@ impl<S: Store> Batch<'_, S> {
             },
         };
         self.put_enrolment(&enrolment)?;
-        let detail = renewal_detail(Fingerprint::of(&renew.certificate.der), newest, presented);
+        let details = renewal_details(&renew.certificate, newest, presented);
         if again {
             self.mark_re_enrolled(renew.device)?;
             self.meta.enrolled_again += 1;
         }
         let action = if again { AuditAction::EnrolAgain } else { AuditAction::Renew };
-        self.record(context, action, AuditOutcome::Ok, device_audit_fields(renew.device, detail));
+        self.record(context, action, AuditOutcome::Ok, (renew.device, details).into());
         Ok(Accepted::Enrolled(enrolment_response(&enrolment, false, false)))
     }
 
@@ -339,13 +342,8 @@ impl<S: Store> Batch<'_, S> {
         action: AuditAction,
         known: &Enrolment,
     ) -> Accepted {
-        let detail = Fingerprint::of(&known.certificate.der).to_string();
-        self.record(
-            context,
-            action,
-            AuditOutcome::Repeated,
-            device_audit_fields(known.device, detail),
-        );
+        let details = issued(&known.certificate);
+        self.record(context, action, AuditOutcome::Repeated, (known.device, details).into());
         Accepted::Enrolled(enrolment_response(known, !known.replaced.is_empty(), true))
     }
 
@@ -423,22 +421,21 @@ pub(super) fn enrolment_response(enrolment: &Enrolment, again: bool, repeated: b
     }
 }
 
-pub(super) fn device_audit_fields(device: DeviceId, detail: String) -> AuditFields {
-    AuditFields { device: Some(device), detail: detail_text(detail), ..AuditFields::default() }
+/// Returns the audit details that name an issued certificate.
+pub(super) fn issued(certificate: &DeviceCertificate) -> AuditDetails {
+    AuditDetails::of(Detail::Certificate, Fingerprint::of(&certificate.der))
 }
 
-/// Returns the audit detail of a device certificate renewal. It names the issued certificate, and
+/// Returns the audit details of a device certificate renewal. They name the issued certificate, and
 /// the presented one unless that is the device's newest.
-fn renewal_detail(
-    issued: Fingerprint,
+fn renewal_details(
+    certificate: &DeviceCertificate,
     newest: Option<Fingerprint>,
     presented: Option<Fingerprint>,
-) -> String {
-    match (newest, presented) {
-        (Some(newest), Some(presented)) if newest != presented => {
-            format!("{issued}; by {presented}, which is not its newest certificate")
-        }
-        (None, Some(presented)) => format!("{issued}; by {presented} of another CA"),
-        _ => issued.to_string(),
-    }
+) -> AuditDetails {
+    let Some(presented) = presented.filter(|presented| newest != Some(*presented)) else {
+        return issued(certificate);
+    };
+    let cause = if newest.is_some() { AuditCode::OlderCertificate } else { AuditCode::OtherCa };
+    issued(certificate).with(Detail::PresentedCertificate, presented).with(Detail::Cause, cause)
 }

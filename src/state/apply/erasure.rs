@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use holdfast_core::domain::{
-    Actor, AuditAction, AuditOutcome, AuditRecord, ErasedParts, PersonalPart, Right, Timestamp,
-    limits,
+    Actor, AuditAction, AuditCode, AuditDetails, AuditOutcome, AuditRecord, Detail, ErasedParts,
+    PersonalPart, Right, Timestamp, limits,
 };
 
-use super::audit_fields::{AuditFields, detail_text};
+use super::audit_fields::AuditFields;
 use super::{Batch, Context, RuleResult, require_node};
 use crate::query::{
     device_restrictions, due_erasure_from, erasures_from, granted_from, stored_audit_records_after,
@@ -129,8 +129,9 @@ impl<S: Store> Batch<'_, S> {
         }
         let domains = user_domains_from(&self.txn)?;
         for change in self.pending_changes()? {
-            if person.is_named_in(change.summary.as_str(), &domains) {
-                self.void_change(context, &change, ": it named a user who was erased")?;
+            let AuditFields { user, details, .. } = change.command.body.audit_fields();
+            if person.is_named_by(user.as_ref(), &details, &domains) {
+                self.void_change(context, &change, AuditCode::UserErased)?;
             }
         }
         Ok(())
@@ -176,27 +177,28 @@ impl<S: Store> Batch<'_, S> {
             self.txn.put(Table::Audit, &keys::sequence(record.sequence), codec::encode(&record))?;
             erasure.erased = erasure.erased.saturating_add(1);
         }
-        let detail = if erasure.read >= erasure.number {
+        let details = if erasure.read >= erasure.number {
             self.finish_erasure(erasure)?
         } else if parts == ErasedParts::default() {
             return Ok(());
         } else {
-            format!("erasure {}", erasure.number)
+            AuditDetails::of(Detail::Erasure, erasure.number)
         };
-        let fields =
-            AuditFields { detail: detail_text(detail), erased: parts, ..AuditFields::default() };
+        let fields = AuditFields { details, erased: parts, ..AuditFields::default() };
         self.record(context, AuditAction::Erasure, AuditOutcome::Ok, fields);
         Ok(())
     }
 
-    /// Marks an erasure as finished, forgets whom it concerned, and returns its audit detail.
-    fn finish_erasure(&mut self, erasure: &mut Erasure) -> Result<String, StoreError> {
+    /// Marks an erasure as finished, forgets whom it concerned, and returns its audit details.
+    fn finish_erasure(&mut self, erasure: &mut Erasure) -> Result<AuditDetails, StoreError> {
         (erasure.person, erasure.requested_by) = (None, None);
         (erasure.stage, erasure.finished_at) = (ErasureStage::Finished, self.meta.time);
         let (table, key) = Table::PURGE_MARKER;
         self.txn.put(table, &Bytes::from_static(key), keys::sequence(erasure.number))?;
         let Erasure { number, erased, held, .. } = erasure;
-        Ok(format!("erasure {number} finished: {erased} records erased, {held} under legal hold"))
+        Ok(AuditDetails::of(Detail::Erasure, number)
+            .with(Detail::ErasedRecords, erased)
+            .with(Detail::HeldRecords, held))
     }
 
     fn is_under_hold(&self, record: &AuditRecord) -> Result<bool, StoreError> {

@@ -7,7 +7,7 @@ use holdfast_core::domain::{
     sealed_digest,
 };
 
-use super::audit_fields::AuditFields;
+use super::audit_fields::{AuditFields, kinds};
 use super::installation::Sender;
 use super::{Batch, Context, RuleError, RuleResult, check_users, require_own_device};
 use crate::query::{deleted_key_from, enrolment_from, key_record, volume_from};
@@ -153,6 +153,8 @@ impl<S: Store> Batch<'_, S> {
             volume: Some(escrow.volume),
             protector: Some(escrow.protector),
             version: at.version,
+            // After a restore an agent escrows its key again, but a person needs these for the command.
+            details: imported_by.as_ref().map(|_| kinds(escrow)).unwrap_or_default(),
             ..AuditFields::default()
         };
         // First, because the receipt refers to the last audit record, which must be the escrow's.

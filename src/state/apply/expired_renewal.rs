@@ -1,10 +1,10 @@
 //! Renewal with an expired certificate, for a device that was switched off when its certificate was
 //! due. No other command accepts an expired certificate.
 
-use holdfast_core::domain::{AuditAction, AuditOutcome, DAY_MS, Fingerprint};
+use holdfast_core::domain::{AuditAction, AuditOutcome, DAY_MS, Detail};
 
 use super::enrolment::{
-    cluster_issued_certificate, device_audit_fields, earlier_certificates, enrolment_response,
+    cluster_issued_certificate, earlier_certificates, enrolment_response, issued,
 };
 use super::{Batch, Context, RuleResult, require_own_device};
 use crate::query::{enrolment_from, expired_renewal_refusal_from};
@@ -42,9 +42,10 @@ impl<S: Store> Batch<'_, S> {
             ..known
         };
         self.put_enrolment(&enrolment)?;
-        let issued = Fingerprint::of(&renew.certificate.der);
-        let detail = format!("{issued}; by {presented}, which expired {days} days ago");
-        let fields = device_audit_fields(renew.device, detail);
+        let details = issued(&renew.certificate)
+            .with(Detail::PresentedCertificate, presented)
+            .with(Detail::ExpiredDays, days);
+        let fields = (renew.device, details).into();
         self.record(context, AuditAction::RenewExpired, AuditOutcome::Ok, fields);
         Ok(Accepted::Enrolled(enrolment_response(&enrolment, false, false)))
     }

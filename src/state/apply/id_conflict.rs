@@ -1,9 +1,9 @@
 //! Marks a device while several running machines act as it. The mark only warns: it refuses
 //! nothing and grants nothing, because any holder of the device's certificate can cause it.
 
-use holdfast_core::domain::{AuditAction, AuditOutcome, DAY_MS};
+use holdfast_core::domain::{AuditAction, AuditCode, AuditDetails, AuditOutcome, DAY_MS, Detail};
 
-use super::enrolment::device_audit_fields;
+use super::audit_fields::cause;
 use super::{Batch, Context};
 use crate::Store;
 use crate::records::{Device, record_run};
@@ -23,16 +23,16 @@ impl<S: Store> Batch<'_, S> {
         let now = self.meta.time;
         if run.is_some_and(|run| record_run(&mut device.runs, run, now)) {
             if device.id_conflict_at.replace(now).is_none() {
-                let detail = "several running machines report as this device".to_owned();
-                self.audit_id_conflict(context, device, detail);
+                let details = cause(AuditCode::AlternatingReports);
+                self.audit_id_conflict(context, device, details);
             }
         } else if device
             .id_conflict_at
             .take_if(|at| now.as_millis().saturating_sub(at.as_millis()) >= CONFLICT_DAYS * DAY_MS)
             .is_some()
         {
-            let detail = format!("no machines have reported alternately for {CONFLICT_DAYS} days");
-            let fields = device_audit_fields(device.id, detail);
+            let details = cause(AuditCode::NoAlternatingReports).with(Detail::Days, CONFLICT_DAYS);
+            let fields = (device.id, details).into();
             self.record(context, AuditAction::IdConflictEnd, AuditOutcome::Ok, fields);
         }
     }
@@ -42,10 +42,10 @@ impl<S: Store> Batch<'_, S> {
         &mut self,
         context: &Context<'_>,
         device: &Device,
-        detail: String,
+        details: AuditDetails,
     ) {
         self.meta.id_conflicts = self.meta.id_conflicts.saturating_add(1);
-        let fields = device_audit_fields(device.id, detail);
+        let fields = (device.id, details).into();
         self.record(context, AuditAction::IdConflict, AuditOutcome::Ok, fields);
     }
 }

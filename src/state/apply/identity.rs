@@ -10,10 +10,11 @@
 use std::collections::BTreeSet;
 
 use holdfast_core::domain::{
-    Actor, AuditAction, AuditOutcome, DeviceId, Fingerprint, GroupName, limits,
+    Actor, AuditAction, AuditCode, AuditOutcome, Detail, DeviceId, Fingerprint, GroupName, limits,
 };
 
-use super::enrolment::{device_audit_fields, earlier_certificates, enrolment_response};
+use super::audit_fields::cause;
+use super::enrolment::{earlier_certificates, enrolment_response, issued};
 use super::{Batch, Context, RuleResult};
 use crate::query::{assigned_groups_from, enrolment_from, groups_from};
 use crate::records::{Device, Enrolment, Identity, InstallationId, Membership, Replaced};
@@ -84,9 +85,10 @@ impl<S: Store> Batch<'_, S> {
         }
         if let Some(other) = known.replaced.iter().find(|one| one.reported && !is_own(one)) {
             device.identity = Identity::Shared;
-            let other = other.certificates.first().map(ToString::to_string).unwrap_or_default();
-            let detail = format!("several machines go by this id: by {other} and by {shown}");
-            self.audit_id_conflict(context, device, detail);
+            let details = cause(AuditCode::SharedId)
+                .with(Detail::PresentedCertificate, shown)
+                .with_all(Detail::PreviousCertificate, other.certificates.first());
+            self.audit_id_conflict(context, device, details);
             return Ok(());
         }
         let mut changed = false;
@@ -171,10 +173,11 @@ impl<S: Store> Batch<'_, S> {
             self.meta.enrolled += 1;
         }
         self.put_enrolment(&enrolment)?;
-        let new = Fingerprint::of(&renew.certificate.der);
-        let detail =
-            format!("{new}; by {shown} of {}, an id that others have", Actor::Agent(shared));
-        let fields = device_audit_fields(renew.device, detail);
+        let details = issued(&renew.certificate)
+            .with(Detail::PresentedCertificate, shown)
+            .with(Detail::OtherDevice, shared)
+            .with(Detail::Cause, AuditCode::SharedId);
+        let fields = (renew.device, details).into();
         self.record(context, AuditAction::Renew, AuditOutcome::Ok, fields);
         Ok(Accepted::Enrolled(enrolment_response(&enrolment, false, false)))
     }

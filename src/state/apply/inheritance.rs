@@ -7,11 +7,11 @@
 use std::collections::BTreeSet;
 
 use holdfast_core::domain::{
-    AuditAction, AuditOutcome, DeviceId, KeyVersion, ProtectorId, Right, VolumeId, VolumeKind,
-    limits::MAX_RELATED_DEVICES,
+    AuditAction, AuditCode, AuditDetails, AuditOutcome, Detail, DeviceId, KeyVersion, ProtectorId,
+    Right, VolumeId, VolumeKind, limits::MAX_RELATED_DEVICES,
 };
 
-use super::audit_fields::{AuditFields, detail_text};
+use super::audit_fields::{AuditFields, cause};
 use super::{Batch, Context, RuleResult};
 use crate::query::{is_cloned, key_record, volume_holders};
 use crate::records::{Device, Extent, Inheritance, MarkKind, Volume, keys};
@@ -61,12 +61,10 @@ impl<S: Store> Batch<'_, S> {
         if earlier.is_empty() || is_cloned(&self.txn, volume)? {
             return Ok(());
         }
-        let detail = match earlier.as_slice() {
-            [(_, only)] => format!("from {only}"),
-            all if all.len() > MAX_RELATED_DEVICES => {
-                format!("from more than {MAX_RELATED_DEVICES} devices")
-            }
-            all => format!("from {} devices", all.len()),
+        let details = match earlier.as_slice() {
+            [(_, only)] => AuditDetails::of(Detail::OtherDevice, only),
+            all if all.len() > MAX_RELATED_DEVICES => cause(AuditCode::TooManyHolders),
+            all => AuditDetails::of(Detail::Devices, all.len()),
         };
         let holders: BTreeSet<_> = match earlier.len() > MAX_RELATED_DEVICES {
             true => BTreeSet::new(),
@@ -81,7 +79,7 @@ impl<S: Store> Batch<'_, S> {
         let audit_fields = AuditFields {
             device: Some(device.id),
             volume: Some(volume),
-            detail: detail_text(detail),
+            details,
             ..AuditFields::default()
         };
         self.record(context, AuditAction::InheritanceBegin, AuditOutcome::Ok, audit_fields);

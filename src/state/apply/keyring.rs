@@ -5,7 +5,6 @@ use holdfast_core::domain::{
 };
 
 use super::access::put_grant;
-use super::audit_fields::AuditFields;
 use super::{Batch, Context, RuleError, RuleResult};
 use crate::query::keyring_from;
 use crate::records::{Grant, PolicyRecord, RememberedResponse, keys};
@@ -65,7 +64,7 @@ impl<S: Store> Batch<'_, S> {
         };
         put_grant(&mut self.txn, &grant)?;
         self.meta.cluster = Some(bootstrap.cluster);
-        let audit_fields = AuditFields::of_body(&context.command.body);
+        let audit_fields = context.command.body.audit_fields();
         self.record(context, AuditAction::Bootstrap, AuditOutcome::Ok, audit_fields);
         self.remember(context, RememberedResponse::Body)?;
         Ok(Accepted::Bootstrapped)

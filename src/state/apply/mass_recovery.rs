@@ -6,9 +6,9 @@
 //! of an attacker who hides among the many disclosures of a mass recovery, and an approved
 //! disclosure is not charged to any quota.
 
-use holdfast_core::domain::{AuditOutcome, Right, Timestamp, limits};
+use holdfast_core::domain::{AuditAction, AuditOutcome, Detail, Right, Timestamp, limits};
 
-use super::audit_fields::{AuditFields, action_of};
+use super::audit_fields::period;
 use super::{Batch, Context, RuleResult};
 use crate::query::{mass_recovery_from, policy_from};
 use crate::records::{MassRecovery, PolicyRecord, RememberedResponse, keys};
@@ -96,13 +96,10 @@ impl<S: Store> Batch<'_, S> {
             ended: None,
         })?;
         self.meta.mass_recoveries = number;
-        let body = &context.command.body;
-        self.record(
-            context,
-            action_of(body),
-            AuditOutcome::Ok,
-            AuditFields::of_proposal(number, propose),
-        );
+        let details = period(propose.duration_ms)
+            .with(Detail::MassRecovery, number)
+            .with_reason(&propose.reason);
+        self.record(context, AuditAction::MassRecoveryPropose, AuditOutcome::Ok, details.into());
         self.remember(context, RememberedResponse::MassRecovery(number))?;
         Ok(Accepted::MassRecoveryProposed { number })
     }
@@ -132,7 +129,10 @@ impl<S: Store> Batch<'_, S> {
         let recovery = MassRecovery { confirmed: Some((actor.clone(), now)), ..proposal };
         self.meta.mass_recovery_until = recovery.until().unwrap_or_default();
         self.put_mass_recovery(&recovery)?;
-        self.finish_change(context, true)
+        let details = period(recovery.duration_ms)
+            .with(Detail::MassRecovery, number)
+            .with_reason(&recovery.reason);
+        self.finish_change_with(context, true, details.into())
     }
 
     /// Ends a mass recovery or withdraws its proposal. Any administrator may do this.

@@ -6,8 +6,9 @@
 
 use std::sync::Arc;
 
-use holdfast_core::domain::{DeviceId, Right, Timestamp, limits};
+use holdfast_core::domain::{AuditCode, Detail, DeviceId, Right, Timestamp, limits};
 
+use super::audit_fields::cause;
 use super::{Batch, Context, RuleResult};
 use crate::query::{merge_targets_from, with_merged};
 use crate::records::{Device, moves_imports};
@@ -96,8 +97,9 @@ impl<S: Store> Batch<'_, S> {
             let Some(target) = next.map(|id| self.device(id)).transpose()?.flatten() else { break };
             if target.last_contact > since {
                 if device.id_conflict_at.replace(self.meta.time).is_none() {
-                    let detail = format!("it is merged into {}, and both check in", target.id);
-                    self.audit_id_conflict(context, device, detail);
+                    let details =
+                        cause(AuditCode::MergedDevicesActive).with(Detail::OtherDevice, target.id);
+                    self.audit_id_conflict(context, device, details);
                 }
                 break;
             }

@@ -5,10 +5,12 @@
 
 use std::borrow::Cow;
 
-use holdfast_core::domain::{AuditAction, AuditOutcome, Right, Salt, SettingEdit, limits};
+use holdfast_core::domain::{
+    AuditAction, AuditCode, AuditDetails, AuditOutcome, Detail, Right, Salt, SettingEdit, limits,
+};
 
-use super::audit_fields::{AuditFields, detail_text};
-use super::{Batch, Context, RuleError, RuleResult, require_node};
+use super::audit_fields::AuditFields;
+use super::{Batch, Context, RuleError, RuleResult, generated_text, require_node};
 use crate::query::pending_changes_from;
 use crate::records::{PendingChange, RememberedResponse, keys};
 use crate::{Accepted, Command, CommandBody, Held, Rejection, Store, StoreError, Table, codec};
@@ -39,8 +41,12 @@ impl<S: Store> Batch<'_, S> {
                 (self.add_change(context, summary)?, AuditOutcome::Ok)
             }
         };
-        let audit_fields =
-            audit_fields(&change, format!("change {}: {}", change.id, change.summary));
+        let proposed = body.audit_fields();
+        let details = proposed
+            .details
+            .with(Detail::Change, change.id)
+            .with(Detail::ProposedAction, body.audit_action());
+        let audit_fields = AuditFields { details, ..proposed };
         self.record(context, AuditAction::ChangePropose, outcome, audit_fields);
         let (effective_at, needs_approval) = (change.effective_at(), change.needs_approval());
         let held = Held { id: change.id, effective_at, needs_approval };
@@ -67,7 +73,7 @@ impl<S: Store> Batch<'_, S> {
         }
         let approver = Some(&context.command.actor);
         self.run_rule(&Context { approver, ..released_context(context, &change) })?;
-        self.end_change(context, &change, (AuditAction::ChangeApprove, AuditOutcome::Ok), "")?;
+        self.end_change(context, &change, (AuditAction::ChangeApprove, AuditOutcome::Ok), None)?;
         self.remember(context, RememberedResponse::GrantedChanged(true))?;
         Ok(Accepted::Done { changed: true })
     }
@@ -78,7 +84,7 @@ impl<S: Store> Batch<'_, S> {
             return Ok(accepted);
         }
         let change = self.pending_change(id)?;
-        self.end_change(context, &change, (AuditAction::ChangeCancel, AuditOutcome::Ok), "")?;
+        self.end_change(context, &change, (AuditAction::ChangeCancel, AuditOutcome::Ok), None)?;
         self.remember(context, RememberedResponse::GrantedChanged(true))?;
         Ok(Accepted::Done { changed: true })
     }
@@ -101,7 +107,7 @@ impl<S: Store> Batch<'_, S> {
                 Err(RuleError::OutOfScope(_)) => refused(Rejection::OutsideGroups),
                 Err(fault @ RuleError::Fault(_)) => return Err(fault),
             };
-            self.end_change(context, change, (AuditAction::ChangeDue, outcome), "")?;
+            self.end_change(context, change, (AuditAction::ChangeDue, outcome), None)?;
         }
         Ok(Accepted::Done { changed: !due.is_empty() })
     }
@@ -119,11 +125,11 @@ impl<S: Store> Batch<'_, S> {
         let removes_rights = matches!(body, CommandBody::Revoke { .. } | CommandBody::Deny { .. });
         for change in self.pending_changes()? {
             if supersedes(body, &change) {
-                self.void_change(context, &change, ": superseded by a later command")?;
+                self.void_change(context, &change, AuditCode::Superseded)?;
             } else if removes_rights
                 && !self.is_administrator(&released_context(context, &change))?
             {
-                self.void_change(context, &change, ": the proposer was revoked or denied")?;
+                self.void_change(context, &change, AuditCode::AdministratorRevoked)?;
             }
         }
         Ok(())
@@ -133,7 +139,7 @@ impl<S: Store> Batch<'_, S> {
     /// backup, and their delay has run while no administrator could see them.
     pub(super) fn void_all_changes(&mut self, context: &Context<'_>) -> Result<(), StoreError> {
         for change in self.pending_changes()? {
-            self.void_change(context, &change, ": the cluster was restored from a backup")?;
+            self.void_change(context, &change, AuditCode::Restore)?;
         }
         Ok(())
     }
@@ -170,7 +176,7 @@ impl<S: Store> Batch<'_, S> {
             id: self.meta.changes_proposed,
             // The salt would outlast the erasure of the command's audit record.
             command: Command { salt: Salt::default(), ..context.command.clone() },
-            summary: detail_text(summary),
+            summary: generated_text(summary),
             proposed_at: self.meta.time,
         };
         self.txn.put(Table::Controls, &keys::pending_change(change.id), codec::encode(&change))?;
@@ -181,9 +187,9 @@ impl<S: Store> Batch<'_, S> {
         &mut self,
         context: &Context<'_>,
         change: &PendingChange,
-        cause: &str,
+        cause: AuditCode,
     ) -> Result<(), StoreError> {
-        self.end_change(context, change, (AuditAction::ChangeCancel, AuditOutcome::Ok), cause)
+        self.end_change(context, change, (AuditAction::ChangeCancel, AuditOutcome::Ok), Some(cause))
     }
 
     /// Removes a pending change and writes the audit record of how it ended.
@@ -192,12 +198,16 @@ impl<S: Store> Batch<'_, S> {
         context: &Context<'_>,
         change: &PendingChange,
         (action, outcome): (AuditAction, AuditOutcome),
-        cause: &str,
+        cause: Option<AuditCode>,
     ) -> Result<(), StoreError> {
         self.txn.remove(Table::Controls, &keys::pending_change(change.id))?;
-        let detail = format!("change {} of {}{cause}", change.id, change.command.actor);
-        // The end of a change may follow the last record that its user's erasure covers.
-        let fields = AuditFields { user: None, ..audit_fields(change, detail) };
+        let details = AuditDetails::of(Detail::Change, change.id)
+            .with(Detail::Proposer, &change.command.actor)
+            .with_all(Detail::Cause, cause);
+        // The change's user is left out, because the end of a change may follow the last record
+        // that the user's erasure covers.
+        let fields =
+            AuditFields { device: change.command.body.audit_fields().device, ..details.into() };
         self.record(context, action, outcome, fields);
         Ok(())
     }
@@ -215,11 +225,4 @@ fn supersedes(body: &CommandBody, change: &PendingChange) -> bool {
         }
         (new, old) => new.setting() == old.setting(),
     }
-}
-
-/// Returns the audit fields of a pending change. They name its device and its user, so that a
-/// search by device and the erasure of the user find the record.
-fn audit_fields(change: &PendingChange, detail: String) -> AuditFields {
-    let AuditFields { device, user, .. } = AuditFields::of_body(&change.command.body);
-    AuditFields { device, user, detail: detail_text(detail), ..AuditFields::default() }
 }

@@ -6,9 +6,10 @@
 //! token could then choose the group.
 
 use bytes::Bytes;
-use holdfast_core::domain::{AuditAction, AuditOutcome, DeviceId};
+use holdfast_core::domain::{AuditAction, AuditCode, AuditOutcome, DeviceId};
 
-use super::enrolment::{cluster_issued_certificate, device_audit_fields};
+use super::audit_fields::cause;
+use super::enrolment::cluster_issued_certificate;
 use super::{Batch, Context};
 use crate::query::{enrolment_from, is_unplaced};
 use crate::records::keys;
@@ -34,8 +35,7 @@ impl<S: Store> Batch<'_, S> {
         if let Some(restored) = &mut self.meta.restored {
             restored.unplaced = restored.unplaced.saturating_add(1);
         }
-        let detail = "its enrolment is not in the restored backup".to_owned();
-        let fields = device_audit_fields(device, detail);
+        let fields = (device, cause(AuditCode::Restore)).into();
         self.record(context, AuditAction::DeviceUnplaced, AuditOutcome::Ok, fields);
         Ok(())
     }

@@ -3,7 +3,6 @@
 
 use holdfast_core::domain::{AuditOutcome, KeyVersion, Right, sealed_digest};
 
-use super::audit_fields::{AuditFields, action_of};
 use super::{Batch, Context, RuleResult};
 use crate::query::key_record;
 use crate::records::{RememberedResponse, keys};
@@ -42,7 +41,7 @@ impl<S: Store> Batch<'_, S> {
             count += u32::from(self.replace_ciphertext(key)?);
         }
         let body = &context.command.body;
-        self.record(context, action_of(body), AuditOutcome::Ok, AuditFields::of_body(body));
+        self.record(context, body.audit_action(), AuditOutcome::Ok, body.audit_fields());
         self.remember(context, RememberedResponse::Resealed(count))?;
         Ok(Accepted::Resealed { count })
     }

@@ -1,15 +1,11 @@
 //! The steps of retention that the leader proposes, and the dropping of archived audit records.
 
-use holdfast_core::domain::{AuditAction, AuditOutcome, SettingEdit};
+use holdfast_core::domain::{AuditAction, AuditOutcome};
 
-use super::audit_fields::{AuditFields, detail_text};
-use super::settings::describe_groups;
 use super::{Batch, Context, RuleResult, require_node};
 use crate::query::droppable_prefix_from;
 use crate::records::keys;
-use crate::{
-    Accepted, ArchivedAudit, AuditArchive, CommandBody, Rejection, RetentionStep, Store, Table,
-};
+use crate::{Accepted, ArchivedAudit, AuditArchive, Rejection, RetentionStep, Store, Table};
 
 impl<S: Store> Batch<'_, S> {
     /// Carries out one step of retention. Every step is idempotent, so none is remembered.
@@ -50,34 +46,8 @@ impl<S: Store> Batch<'_, S> {
             self.txn.remove(Table::Audit, &keys::sequence(sequence))?;
         }
         self.meta.archived = Some(ArchivedAudit { last: archive.last, time: last.time });
-        let audit_fields = AuditFields::of_retention(&context.command.body);
+        let audit_fields = context.command.body.audit_fields();
         self.record(context, AuditAction::AuditArchive, AuditOutcome::Ok, audit_fields);
         Ok(true)
-    }
-}
-
-impl AuditFields {
-    /// Returns the audit fields of a command about settings or retention, or empty fields for any
-    /// other command.
-    #[expect(clippy::wildcard_enum_match_arm, reason = "the caller has matched the command")]
-    pub(super) fn of_retention(body: &CommandBody) -> Self {
-        let of_detail = |detail| Self { detail: detail_text(detail), ..Self::default() };
-        match body {
-            CommandBody::EditSettings(edits) => {
-                of_detail(describe_groups(SettingEdit::groups(edits)))
-            }
-            CommandBody::DeleteDevice { device, reason } => {
-                Self { device: Some(*device), detail: reason.clone(), ..Self::default() }
-            }
-            CommandBody::CancelDeletion(device)
-            | CommandBody::Retention(
-                RetentionStep::ScheduleDeletion(device) | RetentionStep::AdvanceDeletion(device),
-            ) => Self { device: Some(*device), ..Self::default() },
-            CommandBody::Retention(RetentionStep::DropAudit(archive)) => {
-                let AuditArchive { first, last, name, .. } = archive;
-                of_detail(format!("records {first} to {} in {name}", last.sequence))
-            }
-            _ => Self::default(),
-        }
     }
 }

@@ -1,9 +1,9 @@
 //! Self-service recovery: users obtain the key of their own locked device without the help desk.
 //! The node that received the request has verified which accounts belong to the user.
 
-use holdfast_core::domain::{Actor, AuditAction, AuditOutcome, AuditRecord, KeyVersion, User};
+use holdfast_core::domain::{Actor, AuditAction, AuditOutcome, KeyVersion, User};
 
-use super::audit_fields::{AuditFields, action_of, detail_text};
+use super::audit_fields::AuditFields;
 use super::{Batch, Context, RuleResult};
 use crate::query::{key_record, self_service_account, summary_of, trusted_user_domains_from};
 use crate::records::KeyRecord;
@@ -19,7 +19,7 @@ impl<S: Store> Batch<'_, S> {
     ) -> RuleResult<Accepted> {
         let person = &context.command.actor;
         if !matches!(person, Actor::Oidc(_)) {
-            let action = action_of(&context.command.body);
+            let action = context.command.body.audit_action();
             return Err(Rejection::NotGranted { actor: person.clone(), action }.into());
         }
         if self.meta.sealed {
@@ -60,7 +60,6 @@ fn audit_fields(key: &KeyRecord, own: &DiscloseOwn, user: User) -> AuditFields {
         version: key.at.version,
         reason: Some(own.reason.clone()),
         user: Some(user),
-        detail: detail_text(AuditRecord::SELF_SERVICE.to_owned()),
         ..AuditFields::default()
     }
 }

@@ -1,9 +1,11 @@
 //! Portal login sessions. As for every command of a portal user, the node that received the request
 //! has verified the user's identity and roles.
 
-use holdfast_core::domain::{Actor, AuditAction, AuditOutcome, Grants, Text, Timestamp};
+use holdfast_core::domain::{
+    Actor, AuditAction, AuditDetails, AuditOutcome, Detail, Grants, Text, Timestamp,
+};
 
-use super::audit_fields::{AuditFields, action_of, detail_text};
+use super::audit_fields::AuditFields;
 use super::{Batch, Context, RuleResult, require_node};
 use crate::query::{SCAN_RECORDS, Source as _, key_successor, login_attempts_from, session_from};
 use crate::records::{LoginAttempts, Session, keys};
@@ -24,7 +26,7 @@ impl<S: Store> Batch<'_, S> {
     ) -> RuleResult<Accepted> {
         let (person, claims) = (&context.command.actor, &context.command.claims);
         if !matches!(person, Actor::Oidc(_)) {
-            let action = action_of(&context.command.body);
+            let action = context.command.body.audit_action();
             return Err(Rejection::NotGranted { actor: person.clone(), action }.into());
         }
         let now = self.meta.time;
@@ -58,7 +60,7 @@ impl<S: Store> Batch<'_, S> {
             // The account links the login to the user, so that an erasure finds the login.
             let audit_fields = AuditFields {
                 user: session.accounts.first().cloned(),
-                detail: detail_text(roles_detail(&claims.grants)),
+                details: role_details(&claims.grants),
                 ..AuditFields::default()
             };
             self.record(context, AuditAction::Login, AuditOutcome::Ok, audit_fields);
@@ -150,6 +152,12 @@ impl<S: Store> Batch<'_, S> {
     }
 }
 
-fn roles_detail(grants: &Grants) -> String {
-    if grants.is_empty() { "without a role".to_owned() } else { format!("as {grants}") }
+/// Returns the roles of a login. A role that is limited to groups has one value for each group.
+fn role_details(grants: &Grants) -> AuditDetails {
+    grants.iter().fold(AuditDetails::default(), |details, (role, scope)| match scope.is_limited() {
+        true => {
+            details.with_all(Detail::Roles, scope.groups().map(|group| format!("{role}:{group}")))
+        }
+        false => details.with(Detail::Roles, role),
+    })
 }

@@ -3,18 +3,14 @@
 use std::collections::BTreeSet;
 
 use holdfast_core::domain::{
-    AuditAction, AuditOutcome, Right, SettingDefinition, SettingEdit, SettingGroup, Settings,
-    limits,
+    AuditAction, AuditOutcome, Detail, Right, SettingDefinition, SettingEdit, SettingGroup,
+    Settings, limits,
 };
 
-use super::audit_fields::{AuditFields, detail_text};
 use super::{Batch, Context, RuleResult};
 use crate::query::{backups_from, forwarded_from, setting_history_from, settings_from};
 use crate::records::{GroupSettings, RememberedResponse, keys};
 use crate::{Accepted, Destination, Store, StoreError, Table, codec};
-
-/// The beginning of an audit record's detail that continues the previous record.
-const CONTINUED: &str = "... ";
 
 impl<S: Store> Batch<'_, S> {
     /// Changes settings. Each changed value has an audit record with the old value and the
@@ -32,14 +28,14 @@ impl<S: Store> Batch<'_, S> {
         let proposed = self.meta.changes_proposed;
         if let Some(held) = self.hold_if_loosening(context)? {
             let id = self.meta.changes_proposed;
-            for line in old.describe_proposal(&new).iter().filter(|_| id != proposed) {
-                let line = format!("change {id}: {line}");
-                self.record_in_parts(context, AuditAction::ChangePropose, &line);
+            for details in old.describe_proposal(&new).into_iter().filter(|_| id != proposed) {
+                let fields = details.with(Detail::Change, id).into();
+                self.record(context, AuditAction::ChangePropose, AuditOutcome::Ok, fields);
             }
             return Ok(held);
         }
-        let lines = old.describe_changes(&new);
-        if lines.is_empty() {
+        let changes = old.describe_changes(&new);
+        if changes.is_empty() {
             return self.finish_change(context, false);
         }
         for group in SettingEdit::groups(edits) {
@@ -54,8 +50,8 @@ impl<S: Store> Batch<'_, S> {
             self.end_sessions(|_| true)?;
         }
         let first = self.meta.audit.sequence + 1;
-        for line in &lines {
-            self.record_in_parts(context, AuditAction::SettingChange, line);
+        for details in changes {
+            self.record(context, AuditAction::SettingChange, AuditOutcome::Ok, details.into());
         }
         self.extend_setting_history(first)?;
         if !context.is_released {
@@ -113,23 +109,10 @@ impl<S: Store> Batch<'_, S> {
         history.sequences.drain(..excess);
         self.txn.put(Table::Controls, &keys::SETTING_HISTORY.into(), codec::encode(&history))
     }
-
-    /// Records a text in as many audit records as it needs.
-    fn record_in_parts(&mut self, context: &Context<'_>, action: AuditAction, text: &str) {
-        let (mut rest, mut prefix) = (text, "");
-        while !rest.is_empty() {
-            let end = rest.floor_char_boundary(limits::MAX_TEXT_BYTES - prefix.len());
-            let (part, later) = rest.split_at(end);
-            let detail = detail_text(format!("{prefix}{part}"));
-            let fields = AuditFields { detail, ..AuditFields::default() };
-            self.record(context, action, AuditOutcome::Ok, fields);
-            (rest, prefix) = (later, CONTINUED);
-        }
-    }
 }
 
 /// Names groups, such as `mail, login settings`.
-pub(super) fn describe_groups(groups: BTreeSet<SettingGroup>) -> String {
+fn describe_groups(groups: BTreeSet<SettingGroup>) -> String {
     let names: Vec<_> = groups.into_iter().map(SettingGroup::as_str).collect();
     format!("{} settings", names.join(", "))
 }

@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use holdfast_core::domain::AuditOutcome;
 
-use super::audit_fields::{AuditFields, action_of};
 use super::{Batch, Context, RuleResult, require_node};
 use crate::{Accepted, CodecError, Command, CommandBody, StateVersion, Store, codec};
 
@@ -35,7 +34,7 @@ impl<S: Store> Batch<'_, S> {
         if to > self.meta.version {
             self.meta.version = to;
             let body = &context.command.body;
-            self.record(context, action_of(body), AuditOutcome::Ok, AuditFields::of_body(body));
+            self.record(context, body.audit_action(), AuditOutcome::Ok, body.audit_fields());
         }
         Ok(Accepted::Recorded)
     }

@@ -62,7 +62,7 @@ keyed! {
         first_disclosed_at: first_disclosed_at_ms, disclosed_at: disclosed_at_ms,
     };
     AuditRecord[sequence: sequence_from] = AuditRecord {
-        actor, caller_kind, action, outcome, request_id, version, user, host_name, ticket, detail,
+        actor, caller_kind, action, outcome, request_id, version, user, host_name, ticket, details,
         actor_name, count, address, caller, subject, previous_hash;
         reason: (reason_code, reason_text), erased: (erased_callers, erased_subjects),
         time: time_ms, device: device_id, volume: volume_id, protector: protector_id,

@@ -5,13 +5,14 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use holdfast_core::domain::{
-    Actor, ApprovalId, AuditAction, AuditOutcome, CallerKind, CipherStrength, CipherSuite,
-    ClusterId, DenialSubject, DeviceId, DeviceScope, DisclosurePolicy, EncryptionState, Epoch,
-    ExemptionSubject, FieldError, Fingerprint, GroupName, Issuer, KemPublicKey, KeyStatus,
-    KeyVersion, Login, LoginClaims, MatchKind, NodeId, OidcSubject, OperatorName, PolicyParts,
-    PolicyText, ProtectorId, ProtectorKind, QuotaScope, Reason, RequestId, Role, Sealed,
-    SearchTerm, ShareSet, ShareSetId, Text, Timestamp, TokenId, UnlockMethod, User, VerifiedKey,
-    VolumeCompliance, VolumeFailure, VolumeId, VolumeKind, address_bytes, limits,
+    Actor, ApprovalId, AuditAction, AuditDetails, AuditOutcome, CallerKind, CipherStrength,
+    CipherSuite, ClusterId, DenialSubject, DeviceId, DeviceScope, DisclosurePolicy,
+    EncryptionState, Epoch, ExemptionSubject, FieldError, Fingerprint, GroupName, Issuer,
+    KemPublicKey, KeyStatus, KeyVersion, Login, LoginClaims, MatchKind, NodeId, OidcSubject,
+    OperatorName, PolicyParts, PolicyText, ProtectorId, ProtectorKind, QuotaScope, Reason,
+    RequestId, Role, Sealed, SearchTerm, ShareSet, ShareSetId, Text, Timestamp, TokenId,
+    UnlockMethod, User, VerifiedKey, VolumeCompliance, VolumeFailure, VolumeId, VolumeKind,
+    address_bytes, limits,
 };
 use holdfast_proto::store::v1 as pb;
 
@@ -173,6 +174,13 @@ by_hand! {
             let detail = matches!(field, "detail" | "problem");
             Ok(if detail { Self::free(field, text)? } else { Self::name(field, text)? })
         },
+    }
+    AuditDetails = Vec<pb::AuditDetail> {
+        to |details| details.pairs().into_iter().map(|(detail, value)| pb::AuditDetail {
+            name: detail.name().to_owned(),
+            value: value.to_owned(),
+        }).collect(),
+        from |details, _| Ok(Self::from_pairs(details.into_iter().map(|one| (one.name, one.value)))?),
     }
     AuditOutcome = String {
         to |outcome| outcome.as_str().to_owned(),

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use holdfast_core::domain::{
-    Actor, AuditAction, AuditRecord, FieldError, Reason, Text, User, UserDomains, limits,
+    Actor, AuditAction, AuditDetails, AuditRecord, Detail, DetailKind, FieldError, Reason,
+    SettingDefinition, Text, User, UserDomains, limits,
 };
 
 /// A command that begins the erasure of a user's personal data.
@@ -74,18 +75,38 @@ impl Person {
 
     /// Returns true if the subject of `record` has data of the person.
     pub(crate) fn is_subject(&self, record: &AuditRecord, domains: &UserDomains) -> bool {
-        // Servers write the details of these records without any text from a person, and reports
-        // and auditors rely on them.
-        use AuditAction::{AuditArchive, Erasure, Refuse};
-        if matches!(record.action, Refuse | Erasure | AuditArchive) {
-            return false;
-        }
         let reason = record.reason.as_ref().map_or("", Reason::text);
-        record.user.as_ref().is_some_and(|user| self.has_account(user, domains))
+        self.is_named_by(record.user.as_ref(), &record.details, domains)
             || record.is_self_service() && self.is_caller(record)
-            || [reason, record.ticket.as_str(), record.detail.as_str()]
-                .into_iter()
-                .any(|text| self.is_named_in(text, domains))
+            || [reason, record.ticket.as_str()].iter().any(|text| self.is_named_in(text, domains))
+    }
+
+    /// Returns true if the user or a personal detail of a record names the person. A name must
+    /// match as a whole. Only text that a person typed is searched for words.
+    pub(crate) fn is_named_by(
+        &self,
+        user: Option<&User>,
+        details: &AuditDetails,
+        domains: &UserDomains,
+    ) -> bool {
+        let is_account =
+            |name: &str| name.parse().is_ok_and(|user| self.has_account(&user, domains));
+        let has_account = |(detail, value): (Detail, &str)| match detail.kind() {
+            DetailKind::Operator => is_account(value),
+            DetailKind::Login => match value.parse() {
+                // An operator with the same bare name may be another person.
+                Ok(Actor::Operator(name)) => {
+                    name.as_str().contains('@') && is_account(name.as_str())
+                }
+                Ok(Actor::Oidc(person)) => is_account(person.subject()),
+                Ok(Actor::Node(_) | Actor::Agent(_)) | Err(_) => false,
+            },
+            DetailKind::Text => self.has_account_in(&value.to_ascii_lowercase(), domains),
+            DetailKind::Number | DetailKind::Flag | DetailKind::Code | DetailKind::Name => false,
+        };
+        user.is_some_and(|user| self.has_account(user, domains))
+            || self.logins.iter().any(|login| has_login_in_details(details, login))
+            || searched_values(details).any(has_account)
     }
 
     /// Returns true if `text` has the account or one of the logins as a whole word.
@@ -123,8 +144,27 @@ impl Person {
     }
 }
 
-/// Returns true if `text` has the login as a whole word. The details of grants name an operator
-/// without the prefix `operator/`.
+/// Returns the details that may name a person. The value of a role mapping is typed by a person, but
+/// holds only roles and groups, and an account may well be called `administrator`.
+fn searched_values(details: &AuditDetails) -> impl Iterator<Item = (Detail, &str)> {
+    let setting = details.get(Detail::Setting).and_then(SettingDefinition::of);
+    let maps_roles =
+        setting.is_some_and(|one| matches!(one.name, "oidc.roles" | "directory.roles"));
+    details.pairs().into_iter().filter(move |(detail, _)| !maps_roles || *detail == Detail::Setting)
+}
+
+/// Returns true if a personal detail names the login.
+pub(crate) fn has_login_in_details(details: &AuditDetails, login: &Actor) -> bool {
+    searched_values(details).any(|(detail, value)| match detail.kind() {
+        DetailKind::Operator => matches!(login, Actor::Operator(name) if name.as_str() == value),
+        DetailKind::Login => value.parse().is_ok_and(|named: Actor| named == *login),
+        DetailKind::Text => has_login(value, login),
+        DetailKind::Number | DetailKind::Flag | DetailKind::Code | DetailKind::Name => false,
+    })
+}
+
+/// Returns true if text that a person typed has the login as a whole word, with or without the
+/// prefix `operator/`.
 pub(crate) fn has_login(text: &str, login: &Actor) -> bool {
     match login {
         Actor::Operator(name) => occurrences(text, name.as_str())

@@ -3,7 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{Actor, DeviceId, DeviceScope, ProtectorId, Right, Timestamp, limits};
+use holdfast_core::domain::{
+    Actor, AuditCode, AuditDetails, Detail, DeviceId, DeviceScope, ProtectorId, Right, Timestamp,
+    limits,
+};
 
 use super::denials::denied_by;
 use super::{
@@ -211,7 +214,7 @@ pub fn cancellation_cause(
     store: &impl Store,
     deletion: &Deletion,
     now: Timestamp,
-) -> Result<Option<String>, StoreError> {
+) -> Result<Option<AuditDetails>, StoreError> {
     cancellation_cause_from(store, deletion, now)
 }
 
@@ -219,9 +222,10 @@ pub(crate) fn cancellation_cause_from(
     source: &impl Source,
     deletion: &Deletion,
     now: Timestamp,
-) -> Result<Option<String>, StoreError> {
+) -> Result<Option<AuditDetails>, StoreError> {
+    let cause = |code| AuditDetails::of(Detail::Cause, code);
     if let Some(blocker) = deletion_blocker(source, deletion.device)? {
-        return Ok(Some(format!("the device can no longer be deleted ({})", blocker.reason())));
+        return Ok(Some(cause(AuditCode::Undeletable).with(Detail::Blocker, blocker.reason())));
     }
     for actor in &deletion.administrators {
         // Only the identity provider knows the current roles of its users.
@@ -232,7 +236,7 @@ pub(crate) fn cancellation_cause_from(
             Actor::Oidc(_) | Actor::Agent(_) | Actor::Node(_) => true,
         };
         if !has_role || denied_by(source, actor, None)?.is_some() {
-            return Ok(Some(format!("{actor} was revoked or denied")));
+            return Ok(Some(cause(AuditCode::AdministratorRevoked).with(Detail::Identity, actor)));
         }
     }
     if deletion.administrators.is_empty()
@@ -240,8 +244,7 @@ pub(crate) fn cancellation_cause_from(
     {
         let days = setting_days_from(source, "retention.retired_device_days")?;
         if !days.map_or(Ok(false), |days| has_outlived_retention(source, days, &device, now))? {
-            let cause = "retention.retired_device_days no longer covers the device";
-            return Ok(Some(cause.to_owned()));
+            return Ok(Some(cause(AuditCode::RetentionExtended)));
         }
     }
     Ok(None)

@@ -8,7 +8,7 @@ use super::{
     SCAN_RECORDS, Source, decode_records, forwarded_from, has_user_outside_audit_log, keys,
     user_domains_from,
 };
-use crate::command::has_login;
+use crate::command::{has_login, has_login_in_details};
 use crate::records::{Erasure, ErasureStage};
 use crate::{Destination, Person, Rejection, Store, StoreError, Table};
 
@@ -74,7 +74,7 @@ pub fn check_person_is_known(
         let reason = record.reason.as_ref().map_or("", Reason::text);
         unknown.retain(|login| {
             record.actor.as_ref() != Some(login)
-                && !has_login(record.detail.as_str(), login)
+                && !has_login_in_details(&record.details, login)
                 && !has_login(reason, login)
         });
         unknown.is_empty()

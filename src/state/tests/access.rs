@@ -30,7 +30,7 @@ fn no_agent_and_no_node_may_bootstrap() {
 
 #[test]
 fn only_administrators_grant_revoke_and_change_the_cluster() {
-    let change = CommandBody::ClusterChange { detail: name("add node/4") };
+    let change = CommandBody::ClusterChange { details: note("add node/4") };
     for body in [grant("x", Role::HelpDesk), revoke(HUGO, Role::HelpDesk), change] {
         let mut rig = Rig::ready();
         for actor in [operator(HUGO), operator(ADA), operator(ODO), agent(1), node(1)] {
@@ -77,7 +77,7 @@ fn role_lookup_does_not_match_operator_names_by_prefix() {
 
 #[test]
 fn only_auditors_read_the_audit_log_and_reads_are_audited() {
-    let body = CommandBody::AuditRead { detail: name("1 to 9") };
+    let body = CommandBody::AuditRead { details: note("1 to 9") };
     let mut rig = Rig::ready();
     for other in [operator(ROOT), operator(HUGO), operator(ADA), agent(1), node(1)] {
         let refused = rig.refuse(other, body.clone());
@@ -85,14 +85,14 @@ fn only_auditors_read_the_audit_log_and_reads_are_audited() {
     }
     assert_eq!(rig.accept(operator(ODO), body), Accepted::Recorded);
     assert_eq!(rig.last_audit().action, AuditAction::AuditRead);
-    assert_eq!(rig.last_audit().detail.as_str(), "1 to 9");
+    assert_eq!(rig.last_audit().details.to_string(), "1 to 9");
 }
 
 #[test]
 fn the_first_administrator_can_appoint_an_auditor() {
     let mut rig = Rig::empty();
     rig.accept(operator(ROOT), bootstrap());
-    let body = CommandBody::AuditRead { detail: name("all") };
+    let body = CommandBody::AuditRead { details: note("all") };
     assert!(matches!(rig.refuse(operator(ROOT), body.clone()), Rejection::NotGranted { .. }));
     rig.accept(operator(ROOT), grant(ODO, Role::Auditor));
     assert_eq!(rig.accept(operator(ODO), body), Accepted::Recorded);
@@ -119,7 +119,7 @@ fn each_reported_refusal_is_audited_once_despite_retries() {
     let last = rig.last_audit();
     assert_eq!((last.actor, last.count), (Some(agent(2)), 40));
     assert_eq!(last.outcome.as_str(), "FOREIGN_DEVICE");
-    assert_eq!(last.detail.as_str(), "EscrowRecoveryKey at node/2");
+    assert_eq!(last.details.to_string(), "EscrowRecoveryKey at node/2");
     assert!(matches!(rig.refuse(operator(ROOT), body), Rejection::NotGranted { .. }));
 }
 

@@ -26,7 +26,10 @@ fn only_one_backup_runs_until_it_is_stored_or_times_out() {
     assert!(!begin(&mut rig, 3));
     assert!(begin(&mut rig, 2), "whoever has begun it may try again");
     rig.accept(node(2), CommandBody::FinishBackup(stored(5)));
-    assert_eq!(rig.last_audit().detail.as_str(), "a scheduled backup was stored as backup of 5");
+    assert_eq!(
+        rig.last_audit().details.to_string(),
+        "a scheduled backup was stored, file backup of 5"
+    );
     assert!(begin(&mut rig, 3));
     rig.now += limits::BACKUP_TIMEOUT_MS - 1;
     assert!(!begin(&mut rig, 1));
@@ -45,7 +48,7 @@ fn restored_cluster_does_not_wait_for_the_backup_that_it_came_from() {
     let mut rig = Rig::ready();
     assert!(begin(&mut rig, 2));
     let state_time = rig.machine.meta().time;
-    let restore = CommandBody::Restore { detail: name("from a backup"), state_time, devices: 0 };
+    let restore = CommandBody::Restore { details: note("from a backup"), state_time, devices: 0 };
     rig.accept(operator(ROOT), restore);
     assert!(begin(&mut rig, 3));
 }
@@ -67,13 +70,13 @@ fn restore_needs_confirmation_before_unseal_and_counts_new_keys() {
     rig.accept(agent(2), CommandBody::Escrow(escrow_of(2, 1, 2, 0, 2)));
     let state_time = rig.machine.meta().time;
     rig.now += 1000;
-    let restore = CommandBody::Restore { detail: name("from a backup"), state_time, devices: 2 };
+    let restore = CommandBody::Restore { details: note("from a backup"), state_time, devices: 2 };
     assert!(matches!(
         rig.run(agent(1), restore.clone()).outcome,
         Err(Rejection::NotGranted { .. })
     ));
     rig.accept(operator(ROOT), restore);
-    assert_eq!(rig.last_audit().detail.as_str(), "from a backup");
+    assert_eq!(rig.last_audit().details.to_string(), "from a backup");
     rig.accept(operator(ROOT), seal("restored"));
     let seals = rig.machine.meta().seals;
     for unseal in [unseal(seals), unseal_by_shares(seals)] {
@@ -102,7 +105,7 @@ fn restore_needs_confirmation_before_unseal_and_counts_new_keys() {
 fn restore(rig: &mut Rig) {
     let state_time = rig.machine.meta().time;
     rig.now += 1000;
-    let restore = CommandBody::Restore { detail: name("from a backup"), state_time, devices: 0 };
+    let restore = CommandBody::Restore { details: note("from a backup"), state_time, devices: 0 };
     rig.accept(operator(ROOT), restore);
 }
 
@@ -149,7 +152,7 @@ fn restore_revokes_every_token() {
         rig.accept(operator(ROOT), issue_for(n, group("berlin", 5)));
     }
     restore(&mut rig);
-    assert!(rig.last_audit().detail.as_str().starts_with("all tokens (255)"));
+    assert!(rig.last_audit().details.to_string().starts_with("all tokens (255)"));
     for token in [1, u8::MAX] {
         assert_eq!(rig.refuse(node(1), enrol_of(token, 2, 2, 2)), Rejection::TokenRevoked);
     }

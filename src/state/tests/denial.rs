@@ -20,11 +20,11 @@ fn permitted_commands() -> Vec<(Actor, CommandBody)> {
         (agent(1), CommandBody::ReportCompliance(report_of(1, vec![]))),
         (operator(HUGO), CommandBody::FindKeys(FindQuery::Prefix(protector(1).prefix()))),
         (operator(HUGO), disclose_of(1, 1, Some("eve"))),
-        (operator(ODO), CommandBody::AuditRead { detail: name("all") }),
+        (operator(ODO), CommandBody::AuditRead { details: note("all") }),
         (operator("second"), grant("x", Role::HelpDesk)),
         (operator("second"), deny("agent/01010101-0101-0101-0101-010101010101")),
         (operator("second"), allow("node/2")),
-        (operator("second"), CommandBody::ClusterChange { detail: name("add node/4") }),
+        (operator("second"), CommandBody::ClusterChange { details: note("add node/4") }),
         (node(1), CommandBody::Refusals(Vec::new())),
     ]
 }
@@ -116,7 +116,7 @@ fn denying_and_allowing_are_idempotent_and_the_first_reason_stays() {
     assert_eq!(rig.run(operator(ROOT), deny("operator/hugo")).outcome, CHANGED);
     let record = rig.last_audit();
     assert_eq!((record.action, record.outcome), (AuditAction::Deny, AuditOutcome::Ok));
-    assert_eq!(record.detail.as_str(), "operator/hugo: laptop stolen");
+    assert_eq!(record.details.to_string(), "operator/hugo: laptop stolen");
     let again = CommandBody::Deny {
         subject: "operator/hugo".parse().unwrap(),
         reason: name("another reason"),

@@ -134,7 +134,7 @@ fn re_enrolment_is_audited_separately_and_counted() {
     assert!(again.again);
     assert_eq!(last_audit_summary(&rig), (AuditAction::EnrolAgain, "ok".into(), Some(device(1))));
     let first = Fingerprint::of(&[0x11; 10]).to_string();
-    assert!(rig.last_audit().detail.as_str().contains(&first), "the one before is named");
+    assert!(rig.last_audit().details.to_string().contains(&first), "the one before is named");
     let meta = rig.machine.meta();
     assert_eq!((meta.enrolled, meta.enrolled_again), (1, 1));
     assert_eq!(used(&rig), 2);
@@ -170,7 +170,7 @@ fn device_renews_its_own_certificate_after_two_thirds_of_its_lifetime() {
     let renewed = expect_enrolled(rig.send_with(agent(1), shown, 8, renew_of(1, 2, 0x22, begin)));
     assert_eq!(renewed.certificate, vec![0x22; 10]);
     assert_eq!(last_audit_summary(&rig), (AuditAction::Renew, "ok".into(), Some(device(1))));
-    assert!(!rig.last_audit().detail.as_str().contains("not its newest"));
+    assert_eq!(rig.last_audit().details.code(Detail::Cause), None);
     // A retry gets the lost response, regardless of the certificate that was signed for the retry.
     let again = expect_enrolled(rig.send_with(agent(1), shown, 8, renew_of(1, 2, 0x99, begin)));
     assert_eq!(again, Enrolled { repeated: true, ..renewed });
@@ -178,7 +178,7 @@ fn device_renews_its_own_certificate_after_two_thirds_of_its_lifetime() {
     // copy.
     let other = expect_enrolled(rig.send_with(agent(1), shown, 9, renew_of(1, 3, 0x33, begin)));
     assert_eq!(other.certificate, vec![0x33; 10]);
-    assert!(rig.last_audit().detail.as_str().ends_with("which is not its newest certificate"));
+    assert_eq!(rig.last_audit().details.code(Detail::Cause), Some(AuditCode::OlderCertificate));
     let known = query::enrolment(rig.store(), device(1)).unwrap().unwrap();
     assert_eq!((known.times, known.token), (1, Some(token_id(1))));
 }
@@ -237,7 +237,7 @@ fn a_device_with_a_certificate_from_elsewhere_renews_into_the_cluster() {
     rig.now = 1_700_000_000_000 + 61 * 86_400_000;
     let shown = certificate(7);
     expect_enrolled(rig.send_with(agent(4), shown, 8, renew_of(4, 2, 0x22, 1_700_000_000_000)));
-    assert!(rig.last_audit().detail.as_str().ends_with("of another CA"));
+    assert_eq!(rig.last_audit().details.code(Detail::Cause), Some(AuditCode::OtherCa));
     let meta = rig.machine.meta();
     assert_eq!((meta.enrolled, meta.enrolled_again), (1, 0));
 }

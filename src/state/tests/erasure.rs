@@ -197,6 +197,107 @@ fn a_name_in_text_counts_only_as_a_whole_word_of_the_same_domain() {
     }
 }
 
+/// Returns a state whose audit log has many kinds of details, and few words that a person typed.
+fn rig_with_details() -> Rig {
+    let mut rig = rig();
+    let mapping = SettingEdit::new("oidc.roles.desk", "administrator").unwrap();
+    for body in [
+        grant_for("beatrice", Role::HelpDesk, &["berlin"]),
+        grant("bea.k", Role::Auditor),
+        revoke("beatrice", Role::HelpDesk),
+        agent_ca(1, 1),
+        issue_for(1, group("berlin", 5)),
+        add_to_group(1, "berlin"),
+        CommandBody::EditSettings(vec![mapping]),
+    ] {
+        rig.accept(operator(ROOT), body);
+    }
+    assert_eq!(rig.last_audit().action, AuditAction::SettingChange);
+    rig.accept(node(1), enrol_of(1, 3, 3, 3));
+    rig.accept(operator(HUGO), request_approval(1));
+    rig.accept(operator(ADA), decide_approval(1, true));
+    rig.accept(operator(HUGO), disclose_by(1, 1));
+    rig
+}
+
+/// Erases a person, and returns the earlier records that have changed, as they were.
+fn erased_by(rig: &mut Rig, account: &str, logins: &[Actor]) -> Vec<AuditRecord> {
+    let mut before = verified_log(rig);
+    begin(rig, erase(account, logins));
+    finish(rig);
+    let after = verified_log(rig);
+    before.retain(|record| !after.contains(record));
+    before
+}
+
+#[test]
+fn a_name_that_is_a_word_a_role_a_group_or_a_prefix_erases_no_unrelated_record() {
+    for account in [
+        "for",
+        "of",
+        "to",
+        "by",
+        "group",
+        "token",
+        "approval",
+        "change",
+        "operator",
+        "help-desk",
+        "administrator",
+        "berlin",
+        "bea",
+        "ev",
+    ] {
+        assert_eq!(erased_by(&mut rig_with_details(), account, &[]), [], "{account}");
+    }
+    assert_eq!(erased_by(&mut rig_with_details(), "x", &[operator("bea"), operator("for")]), []);
+}
+
+#[test]
+fn a_name_is_erased_from_every_personal_detail_and_the_other_details_stay() {
+    let (login, typed) = (operator("ivan"), || name("Ivan has left"));
+    let from = SettingEdit::new("mail.from", "ivan@corp").unwrap();
+    let mut rig = rig();
+    for body in [
+        grant("ivan", Role::AdvancedHelpDesk),
+        CommandBody::EditSettings(vec![from]),
+        CommandBody::ChangeDeviceState(StateChange {
+            device: device(2),
+            transition: Transition::Retire,
+            reason: typed(),
+        }),
+    ] {
+        rig.accept(operator(ROOT), body);
+    }
+    rig.accept(operator(HUGO), request_approval(1));
+    rig.accept(login.clone(), decide_approval(1, true));
+    rig.accept(operator(HUGO), disclose_by(1, 1));
+    rig.accept(login.clone(), request_approval(1));
+    rig.find(FindQuery::Term(SearchTerm::new("term", "ivan").unwrap()));
+    rig.accept(operator(ROOT), revoke("ivan", Role::AdvancedHelpDesk));
+    let subject = DenialSubject::Identity(login.clone());
+    rig.accept(operator(ROOT), CommandBody::Deny { subject, reason: name("left") });
+
+    let erased = erased_by(&mut rig, "ivan", &[login]);
+    assert_eq!(erased.len(), 9, "{erased:?}");
+    let log = verified_log(&rig);
+    assert!(!format!("{log:?}").to_lowercase().contains("ivan"), "{log:?}");
+    let grant = &log[erased[0].sequence as usize - 1];
+    assert_eq!(grant.details, AuditDetails::of(Detail::Role, Role::AdvancedHelpDesk));
+}
+
+#[test]
+fn an_erasure_cancels_only_the_pending_changes_that_name_the_person() {
+    let mut rig = rig();
+    for body in [erase("bob", &[]), erase("eve", &[person("s-9")])] {
+        rig.accept(operator(ROOT), body);
+    }
+    for (account, pending) in [("data", 2), ("eve", 1)] {
+        erased_by(&mut rig, account, &[]);
+        assert_eq!(query::pending_changes(rig.store(), 0, 9).unwrap().len(), pending, "{account}");
+    }
+}
+
 #[test]
 fn a_record_keeps_the_host_name_of_its_moment() {
     let mut rig = rig();

@@ -177,7 +177,7 @@ fn only_after_a_restore_may_a_device_skip_versions_and_at_most_1000() {
         current: version(current),
     };
     assert_eq!(rig.refuse_escrow(escrow_of(1, 1, 2, 2, 2)), stale(2, 1));
-    let restore = CommandBody::Restore { detail: name("backup"), state_time: at(1), devices: 1 };
+    let restore = CommandBody::Restore { details: note("backup"), state_time: at(1), devices: 1 };
     rig.accept(operator(ROOT), restore);
     assert_eq!(rig.refuse_escrow(escrow_of(1, 1, 2, 1002, 2)), stale(1002, 1));
     let import = CommandBody::Escrow(escrow_of(2, 2, 4, 5, 2));

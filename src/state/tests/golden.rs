@@ -141,10 +141,10 @@ fn history() -> Vec<Command> {
         (agent(1), CommandBody::Escrow(with_package)),
         (agent(1), CommandBody::Escrow(escrow_of(1, 1, 2, 0, 0x44))),
         (operator(HUGO), disclose_of(1, 1, Some("eve"))),
-        (operator(ODO), CommandBody::AuditRead { detail: name("1 to 9") }),
+        (operator(ODO), CommandBody::AuditRead { details: note("1 to 9") }),
         (operator(ROOT), revoke(ODO, Role::Auditor)),
         (node(2), CommandBody::Refusals(vec![refusal])),
-        (operator(ROOT), CommandBody::ClusterChange { detail: name("add node/4") }),
+        (operator(ROOT), CommandBody::ClusterChange { details: note("add node/4") }),
     ];
     bodies.into_iter().zip(1..).map(|((actor, body), id)| command(actor, id, body)).collect()
 }

@@ -43,7 +43,7 @@ fn device_can_be_added_to_groups_before_it_has_a_record() {
     assert_eq!(rig.run(operator(ROOT), add_to_group(1, "vip")).outcome, CHANGED);
     let record = rig.last_audit();
     assert_eq!((record.action, record.device), (AuditAction::GroupAdd, Some(device(1))));
-    assert_eq!(record.detail.as_str(), "group vip");
+    assert_eq!(record.details.to_string(), "group vip");
     rig.accept(operator(ROOT), add_to_group(1, "berlin"));
     assert_eq!(groups(&rig, 1), ["berlin", "vip"]);
     assert_eq!(query::device(rig.store(), device(1)).unwrap(), None);

@@ -68,7 +68,7 @@ fn shared_id_is_detected_once_both_machines_report() {
     assert_eq!((record.action, record.device), (AuditAction::IdConflict, Some(device(1))));
     for certificate in [0x11, 0x22] {
         let named = Fingerprint::of(&[certificate; 10]).to_string();
-        assert!(record.detail.as_str().contains(&named), "{}", record.detail);
+        assert!(record.details.to_string().contains(&named), "{}", record.details);
         assert!(fleet.report(certificate), "both are told, and nothing of theirs is refused");
     }
     assert_eq!(fleet.0.last_audit(), record, "once");
@@ -92,7 +92,7 @@ fn each_machine_gets_exactly_one_new_id_with_its_certificate() {
     fleet.renew(0x11, 2, 0x51).unwrap();
     let record = fleet.0.last_audit();
     assert_eq!((record.action, record.device), (AuditAction::Renew, Some(device(2))));
-    assert!(record.detail.as_str().contains(&agent(1).to_string()), "{}", record.detail);
+    assert_eq!(record.details.get(Detail::OtherDevice), Some(device(1).to_string().as_str()));
     // The disclosure controls that applied to the machine's keys still apply.
     let groups = |d| query::groups_of(fleet.0.store(), device(d)).unwrap();
     assert_eq!(groups(2), groups(1));

@@ -450,6 +450,6 @@ fn a_key_package_is_audited_also_when_it_is_fetched_by_a_repeat() {
     ] {
         rig.send(operator(ADA), id, CommandBody::Disclose(disclose));
         let record = rig.last_audit();
-        assert_eq!((record.outcome, record.detail.as_str()), (outcome, detail));
+        assert_eq!((record.outcome, record.details.to_string().as_str()), (outcome, detail));
     }
 }

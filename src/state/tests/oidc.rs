@@ -66,7 +66,7 @@ fn token_roles_apply_only_to_the_command_that_carries_them() {
 #[test]
 fn roles_in_a_command_are_ignored_for_certificate_actors() {
     let mut rig = Rig::ready();
-    let body = || CommandBody::AuditRead { detail: name("all") };
+    let body = || CommandBody::AuditRead { details: note("all") };
     for actor in [operator("nobody"), operator(ROOT), agent(1), node(1)] {
         let outcome = send_with_roles(&mut rig, actor.clone(), &Role::ALL, 1, body());
         assert!(not_granted(&outcome), "{actor}: {outcome:?}");
@@ -82,11 +82,11 @@ fn oidc_subject_is_distinct_from_an_operator_of_the_same_name() {
         person(ODO),
         &[],
         1,
-        CommandBody::AuditRead { detail: name("x") },
+        CommandBody::AuditRead { details: note("x") },
     );
     assert!(not_granted(&outcome), "{outcome:?}");
     // Request ids are not shared either: the same id with another body is a separate request.
-    let body = |detail: &str| CommandBody::AuditRead { detail: name(detail) };
+    let body = |detail: &str| CommandBody::AuditRead { details: note(detail) };
     assert!(send_with_roles(&mut rig, operator(ODO), &[], 7, body("a")).is_ok());
     assert!(send_with_roles(&mut rig, person(ODO), &[Role::Auditor], 7, body("b")).is_ok());
     let again = send_with_roles(&mut rig, person(ODO), &[Role::Auditor], 7, body("c"));

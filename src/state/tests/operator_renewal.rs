@@ -8,7 +8,7 @@ use crate::{Accepted, CommandBody, Rejection};
 #[test]
 fn only_a_user_with_a_role_renews_and_the_renewal_is_recorded() {
     let mut rig = Rig::ready();
-    let renew = || CommandBody::RenewOperator { detail: name("period 700") };
+    let renew = || CommandBody::RenewOperator { details: note("period 700") };
     for actor in [operator("nobody"), node(1)] {
         assert!(matches!(rig.refuse(actor, renew()), Rejection::NotGranted { .. }));
     }

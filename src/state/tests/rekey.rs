@@ -26,7 +26,7 @@ fn rekey_rewraps_all_private_keys_and_changes_nothing_else() {
     }
     let record = rig.last_audit();
     assert_eq!(record.action, AuditAction::Rekey);
-    assert_eq!(record.detail, name("root key 3 of 5, set 5555555555555555"));
+    assert_eq!(record.details.to_string(), "3 of 5 shares, set 5555555555555555");
     let meta = rig.machine.meta();
     assert_eq!(Digest::recount(rig.store().records()), (meta.sum, meta.records));
 }
@@ -38,7 +38,7 @@ fn rekey_to_a_file_removes_the_share_set() {
     let CommandBody::Rekey(to_file) = rekey(1, 7, 1) else { unreachable!() };
     rig.accept(operator(ROOT), CommandBody::Rekey(Rekey { shares: None, ..to_file }));
     assert_eq!(keyring(&rig).shares, None);
-    assert_eq!(rig.last_audit().detail, name("root key in a file"));
+    assert_eq!(rig.last_audit().details.to_string(), "root key in a file");
 }
 
 #[test]

@@ -141,7 +141,10 @@ fn a_retry_has_the_same_answer_and_leaves_no_second_record() {
     let again = rig.send(operator(ROOT), 7, body);
     assert_eq!((first.outcome, first.audit), (again.outcome, again.audit));
     let record = rig.last_audit();
-    assert_eq!((record.action, record.detail), (AuditAction::Reseal, name("1 keys to epoch 2")));
+    assert_eq!(
+        (record.action, record.details.to_string()),
+        (AuditAction::Reseal, "1 keys, epoch 2".into())
+    );
 }
 
 #[test]

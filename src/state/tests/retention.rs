@@ -90,7 +90,7 @@ fn a_stricter_setting_applies_at_once_and_is_audited_with_both_values() {
     assert!(matches!(rig.refuse(operator(ODO), shorter()), Rejection::NotGranted { .. }));
     assert_eq!(rig.accept(operator(ROOT), shorter()), CHANGED);
     assert_eq!(
-        rig.last_audit().detail.as_str(),
+        rig.last_audit().details.to_string(),
         r#"device.expired_renewal_days from "365" to "off""#
     );
     assert_eq!(rig.accept(operator(ROOT), shorter()), UNCHANGED);

@@ -158,12 +158,15 @@ fn new_grant_replaces_the_scope_of_the_same_role() {
     assert_eq!(changed(&mut rig, same), Ok(Accepted::Done { changed: false }));
     let other = grant_for(BEA, Role::HelpDesk, &["munich", "berlin"]);
     assert_eq!(changed(&mut rig, other), Ok(Accepted::Done { changed: true }));
-    assert_eq!(rig.last_audit().detail.as_str(), "help-desk to bea for devices of berlin, munich");
+    assert_eq!(
+        rig.last_audit().details.to_string(),
+        "role help-desk of bea for devices of berlin, munich"
+    );
     assert_eq!(granted(&rig).scope(Right::FindKeys), Some(reach(&["berlin", "munich"])));
     assert!(disclosed(&mut rig, BEA, 3, Some("eve")).is_ok());
     let all = grant(BEA, Role::HelpDesk);
     assert_eq!(changed(&mut rig, all), Ok(Accepted::Done { changed: true }));
-    assert_eq!(rig.last_audit().detail.as_str(), "help-desk to bea");
+    assert_eq!(rig.last_audit().details.to_string(), "role help-desk of bea");
     assert_eq!(granted(&rig).scope(Right::FindKeys), Some(DeviceScope::ALL));
     rig.accept(operator(ROOT), revoke(BEA, Role::HelpDesk));
     assert_eq!(granted(&rig), Grants::default());
@@ -176,7 +179,7 @@ fn the_longest_grant_is_audited_with_all_its_groups() {
     let groups: Vec<_> = (0..limits::MAX_GRANT_GROUPS).map(|n| format!("{n:064}")).collect();
     let names: Vec<_> = groups.iter().map(String::as_str).collect();
     rig.accept(operator(ROOT), grant_for(&name, Role::AdvancedHelpDesk, &names));
-    let detail = rig.last_audit().detail.to_string();
+    let detail = rig.last_audit().details.to_string();
     assert!(detail.ends_with(&format!(" for devices of {}", groups.join(", "))), "{detail}");
 }
 

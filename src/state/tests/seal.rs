@@ -30,7 +30,7 @@ fn sealed_cluster_rejects_disclosures_but_accepts_escrows_and_searches() {
     let report = report_of(1, vec![compliance(1, EncryptionState::Encrypted)]);
     rig.accept(agent(1), CommandBody::ReportCompliance(report));
     assert_eq!(rig.find(FindQuery::Device(device(1))).0.len(), 2);
-    rig.accept(operator(ODO), CommandBody::AuditRead { detail: name("all") });
+    rig.accept(operator(ODO), CommandBody::AuditRead { details: note("all") });
     assert!(changed(rig.accept(operator(ROOT), unseal(1))));
     rig.disclose(2, 0);
 }
@@ -93,14 +93,14 @@ fn a_seal_that_came_in_between_is_not_undone() {
 fn audit_records_name_the_seal_reason_and_the_unseal_shares() {
     let mut rig = sealed();
     let record = rig.last_audit();
-    assert_eq!((record.action, record.detail), (AuditAction::Seal, name("incident 7")));
+    assert_eq!((record.action, record.details), (AuditAction::Seal, note("incident 7")));
     rig.accept(operator(ODO), unseal_by_shares(1));
     let record = rig.last_audit();
     assert_eq!(record.action, AuditAction::Unseal);
     assert_eq!(record.actor, Some(operator(ODO)));
-    assert_eq!(record.detail, name("node 2 by shares 1, 3, 5"));
+    assert_eq!(record.details.to_string(), "node 2 by shares 1, 3, 5");
     rig.accept(operator(ROOT), unseal(1));
-    assert_eq!(rig.last_audit().detail, name("nodes may read the root key again"));
+    assert_eq!(rig.last_audit().details.to_string(), "nodes may read the root key again");
 }
 
 #[test]

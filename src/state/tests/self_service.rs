@@ -40,7 +40,7 @@ fn user_gets_only_keys_of_the_device_that_reported_them() {
     let first = send_as_eve(&mut rig, 1, self_service_request(1, "EVE", &[]));
     assert!(disclosed(&first), "{first:?}");
     let record = rig.last_audit();
-    assert_eq!((record.detail.as_str(), record.user), ("self-service", Some(user("EVE"))));
+    assert_eq!((record.caller_kind.as_str(), record.user), ("self-service", Some(user("EVE"))));
     let again = send_as_eve(&mut rig, 1, self_service_request(1, "EVE", &[]));
     assert!(matches!(again, Ok(Accepted::Disclosed { repeated: true, .. })), "{again:?}");
     // Another user's key, a key that does not exist, and a key whose device has not reported her

@@ -61,7 +61,10 @@ fn session_has_the_latest_roles_and_only_role_changes_are_audited() {
     let session = begun(&mut rig, &alice, 7);
     assert_eq!((&session.person, session.claims.grants.roles().len()), (&alice, 1));
     let record = rig.last_audit();
-    assert_eq!((record.action, record.detail.as_str()), (AuditAction::Login, "as help-desk"));
+    assert_eq!(
+        (record.action, record.details.to_string().as_str()),
+        (AuditAction::Login, "as help-desk")
+    );
     rig.now += 1000;
     let number = session.number;
     let renewed = send_with_roles(&mut rig, alice.clone(), DESK, 2, keep(number, 7));
@@ -71,7 +74,7 @@ fn session_has_the_latest_roles_and_only_role_changes_are_audited() {
     assert!(now.renewed_at > session.renewed_at && now.begun_at == session.begun_at);
     let other = send_with_roles(&mut rig, alice, &[Role::Auditor], 3, keep(number, 7));
     assert_eq!(other, Ok(Accepted::Done { changed: true }));
-    assert_eq!(rig.last_audit().detail.as_str(), "as auditor");
+    assert_eq!(rig.last_audit().details.to_string(), "as auditor");
 }
 
 #[test]

@@ -59,19 +59,19 @@ fn role_change_waits_for_a_second_administrator_and_is_audited_completely() {
     assert_eq!(held(&mut rig, &words), id);
     let records = query::audit_records(rig.store(), 1, u64::MAX, 100).unwrap();
     let proposed = records.iter().filter(|record| record.action == AuditAction::ChangePropose);
-    let details: Vec<_> = proposed.map(|record| record.detail.as_str()).collect();
-    let summary = "change 1: change 2 values of the login settings";
+    let details: Vec<_> = proposed.map(|record| record.details.to_string()).collect();
+    let summary = "change 1: setting-change, settings oidc.group_claim, oidc.roles";
     let expected = format!(
-        "{summary}|change 1: oidc.group_claim from \"groups\" to \"{long}\"|\
-         change 1: oidc.roles.mine from \"\" to \"administrator\"|{summary}"
+        "{summary}|change 1, oidc.group_claim from \"groups\" to \"{long}\"|\
+         change 1, oidc.roles.mine from \"\" to \"administrator\"|{summary}"
     );
-    assert_eq!(details.join("|").replace("|... ", ""), expected);
+    assert_eq!(details.join("|"), expected);
     assert_eq!(rig.refuse(operator(ROOT), ApproveChange(id)), Rejection::SecondPersonRequired);
     assert_eq!(value(&rig, "oidc.roles.mine"), "");
     rig.accept(operator(RUTH), ApproveChange(id));
     assert_eq!(value(&rig, "oidc.roles.mine"), "administrator");
     let last = query::setting_history(rig.store()).unwrap().pop().unwrap();
-    assert_eq!(last.detail.as_str(), r#"oidc.roles.mine from "" to "administrator""#);
+    assert_eq!(last.details.to_string(), r#"oidc.roles.mine from "" to "administrator""#);
     assert_eq!(query::settings_revision(rig.store()).unwrap(), last.sequence);
 }
 
@@ -94,7 +94,7 @@ fn url_cannot_be_changed_behind_the_approver_of_a_login() {
     rig.accept(operator(ROOT), edit("portal.url=evil"));
     assert_eq!(rig.refuse(operator(RUTH), ApproveChange(login)), Rejection::UnknownChange(login));
     let login = held(&mut rig, "oidc.issuer=a");
-    assert_eq!(rig.last_audit().detail.as_str(), r#"change 2: portal.url stays "evil""#);
+    assert_eq!(rig.last_audit().details.to_string(), r#"change 2, portal.url stays "evil""#);
     rig.accept(operator(ROOT), edit("portal.notice=x"));
     rig.accept(operator(RUTH), ApproveChange(login));
 }
@@ -145,7 +145,7 @@ fn history_is_bounded() {
     rig.accept(operator(ROOT), edit("portal.notice=x"));
     let history = query::setting_history(rig.store()).unwrap();
     assert_eq!(history.len(), limits::MAX_SETTING_HISTORY);
-    assert!(history[0].detail.as_str().starts_with("oidc.roles.001 "));
+    assert!(history[0].details.to_string().starts_with("oidc.roles.001 "));
 }
 
 #[test]

@@ -36,7 +36,7 @@ fn a_renewal_replaces_the_certificate_and_keeps_the_key_and_every_epoch() {
     assert_eq!(after, Keyring { signer: Signer { chain, ..before.signer }, ..before });
     let record = rig.last_audit();
     assert_eq!(record.action, AuditAction::SignerRenew);
-    assert_eq!(record.detail, name(&Fingerprint::of(b"next").to_string()));
+    assert_eq!(record.details, AuditDetails::of(Detail::Certificate, Fingerprint::of(b"next")));
     let meta = rig.machine.meta();
     assert_eq!(Digest::recount(rig.store().records()), (meta.sum, meta.records));
 }

@@ -362,9 +362,9 @@ pub(super) fn body_of(body_choice: &BodyChoice, model: &Model) -> CommandBody {
             grant_for(OPERATORS[usize::from(*to)], *role, &[GROUPS[usize::from(*g)]])
         }
         BodyChoice::Revoke(from, role) => revoke(OPERATORS[usize::from(*from)], *role),
-        BodyChoice::AuditRead => CommandBody::AuditRead { detail: name("1 to 9") },
+        BodyChoice::AuditRead => CommandBody::AuditRead { details: note("1 to 9") },
         BodyChoice::Refusals(count) => CommandBody::Refusals((0..*count).map(refusal_of).collect()),
-        BodyChoice::ClusterChange => CommandBody::ClusterChange { detail: name("add node/4") },
+        BodyChoice::ClusterChange => CommandBody::ClusterChange { details: note("add node/4") },
         BodyChoice::Deny(n) => {
             let reason = if n % 2 == 0 { name("stolen") } else { name("left the company") };
             CommandBody::Deny { subject: subject(*n), reason }

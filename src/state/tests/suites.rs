@@ -19,12 +19,12 @@ fn x_wing(epoch: u32) -> Sealed {
 fn downgrade_must_be_allowed_and_is_audited() {
     let mut rig = Rig::ready();
     rig.accept(operator(ROOT), rotate_to(2, CipherSuite::XWing, false));
-    assert_eq!(rig.last_audit().detail, name("epoch 2, x-wing"));
+    assert_eq!(rig.last_audit().details.to_string(), "epoch 2, x-wing");
     // A rotation that was prepared before epoch 2 existed, and skips numbers, looks like this.
     let refused = rig.refuse(operator(ROOT), rotate_to(9, CipherSuite::X25519, false));
     assert_eq!(refused, Rejection::SuiteDowngrade);
     rig.accept(operator(ROOT), rotate_to(9, CipherSuite::X25519, true));
-    assert_eq!(rig.last_audit().detail, name("epoch 9, x25519, downgrade allowed"));
+    assert_eq!(rig.last_audit().details.to_string(), "epoch 9, x25519, downgrade allowed");
 }
 
 #[test]

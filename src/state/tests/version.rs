@@ -24,7 +24,7 @@ fn version_rises_by_one_and_is_audited_once_as_a_cluster_change() {
     assert_eq!(rig.machine.meta().version, SECOND);
     let last = rig.last_audit();
     assert_eq!(last.action, AuditAction::ClusterChange);
-    assert_eq!(last.detail.as_str(), "state version 2");
+    assert_eq!(last.details.to_string(), "state version 2");
     // The next leader may have proposed it too.
     rig.accept(node(2), CommandBody::RaiseVersion(SECOND));
     assert_eq!(rig.last_audit(), last);

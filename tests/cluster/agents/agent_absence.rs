@@ -20,7 +20,7 @@ impl Machine {
     async fn wait_for_expired_renewals(&self, count: usize) {
         wait_for("the agent renews its expired certificate", WAIT_TIMEOUT, || async {
             let records = self.fleet.audit_records("renew-expired").await;
-            if records.matches("which expired").count() == count { Ok(()) } else { Err(records) }
+            if records.matches("expired_days").count() == count { Ok(()) } else { Err(records) }
         })
         .await
         .unwrap();

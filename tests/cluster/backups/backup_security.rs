@@ -69,7 +69,12 @@ async fn restore_revokes_tokens_restricts_unknown_devices_and_lists_the_changes(
     let args = [&unconfirmed, "--audit-file", text(&export)];
     let printed = restore(harness, 5, &harness.administrator, &args).await.assert_code(0).stdout();
     let place = format!("device group add vip {device}");
-    for expected in ["was not confirmed", "Changes to repeat: 2", &place, "key controls set"] {
+    for expected in [
+        "was not confirmed",
+        "Changes to repeat: 2",
+        &place,
+        "holdfast key controls set --per-hour",
+    ] {
         assert!(
             printed.contains(expected) && !printed.contains("WARNING"),
             "{expected}: {printed}"

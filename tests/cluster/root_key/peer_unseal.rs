@@ -78,7 +78,7 @@ async fn restarted_server_unseals_from_a_peer_but_a_cold_cluster_stays_sealed() 
     let records = ["audit", "list", "--action", "unseal", "-o", "json"];
     let records = harness.run(&harness.auditor, &records).await.assert_code(0).stdout();
     for node in [2, 3] {
-        let given = format!("node {node} by the root key that node ");
+        let given = format!("node {node} with the root key from node ");
         assert!(records.matches(&given).count() >= 1, "{records}");
         assert!(records.contains(&format!("\"node/{node}\"")), "{records}");
     }

@@ -5,8 +5,9 @@ use std::io::BufReader;
 
 use holdfast_core::crypto::testing::{CLUSTER, CertificateSpec, DEVICE, TestCa, now};
 use holdfast_core::domain::{
-    AuditAction, AuditOutcome, AuditRecord, CallerKind, ClusterId, Commitment, ErasedParts,
-    KeyVersion, PersonalPart, ProtectorId, Reason, RequestId, Salt, Text, User, VolumeId,
+    AuditAction, AuditDetails, AuditOutcome, AuditRecord, CallerKind, ClusterId, Commitment,
+    Detail, ErasedParts, KeyVersion, PersonalPart, ProtectorId, Reason, RequestId, Salt, Text,
+    User, VolumeId,
 };
 use serde_json::{Value, json};
 
@@ -44,7 +45,8 @@ pub(super) fn chain(records: u64, ticket: &str) -> Vec<AuditRecord> {
             reason: Some(Reason::new("OTHER", "said so").unwrap()),
             user: Some(User::new("CORP", "eve").unwrap()),
             ticket: Text::name("ticket", ticket).unwrap(),
-            detail: Text::free("detail", "words \"quoted\" and ü").unwrap(),
+            details: AuditDetails::of(Detail::Reason, "words \"quoted\" and ü")
+                .with(Detail::Approval, 7),
             previous_hash: chain.last().map_or([0; 32], AuditRecord::hash),
         };
         chain.push(record);

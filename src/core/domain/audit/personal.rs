@@ -35,7 +35,7 @@ impl Salt {
 pub enum PersonalPart {
     /// Who made the request: the actor, the display name and the client address.
     Caller,
-    /// Whom the request concerned: the user, host name, reason text, ticket and detail.
+    /// Whom the request concerned: the user, host name, reason text, ticket and personal details.
     Subject,
 }
 

@@ -21,7 +21,7 @@ fn vectors() -> [AuditRecord; 3] {
         reason: None,
         user: None,
         ticket: Text::default(),
-        detail: Text::free("detail", "first administrator alice").unwrap(),
+        details: AuditDetails::of(Detail::Grantee, "alice").with(Detail::Role, "administrator"),
         address: None,
         actor_name: Default::default(),
         caller_kind: CallerKind::Operator,
@@ -48,7 +48,7 @@ fn vectors() -> [AuditRecord; 3] {
         reason: Some(Reason::new("LOST_PIN", "").unwrap()),
         user: Some(User::new("CORP", "eve").unwrap()),
         ticket: Text::name("ticket", "INC-7").unwrap(),
-        detail: Text::default(),
+        details: AuditDetails::default(),
         address: Some("192.0.2.7".parse().unwrap()),
         host_name: Text::name("host_name", "PC-7").unwrap(),
         caller: Commitment::Salted(Salt([0x21; 16])),
@@ -65,7 +65,7 @@ fn vectors() -> [AuditRecord; 3] {
         caller_kind: CallerKind::Node,
         action: AuditAction::Erasure,
         request_id: Some("00000000-0000-0000-0000-000000000003".parse().unwrap()),
-        detail: Text::default(),
+        details: AuditDetails::default(),
         caller: Commitment::Salted(Salt([0x31; 16])),
         subject: Commitment::Salted(Salt([0x32; 16])),
         erased: ErasedParts { callers: Vec::new(), subjects: vec![2] },
@@ -127,8 +127,12 @@ fn every_field_is_part_of_the_hash() {
     let mut other = AuditRecord { request_id: Some(id), ..record.clone() };
     assert!(seen.insert(other.hash()));
     other = record;
-    other.detail = Text::free("detail", "x").unwrap();
-    assert!(seen.insert(other.hash()));
+    for detail in
+        [Detail::Reason, Detail::SearchTerm, Detail::Group, Detail::Groups, Detail::Groups]
+    {
+        other.details = other.details.with(detail, "x");
+        assert!(seen.insert(other.hash()));
+    }
     for address in ["192.0.2.8", "2001:db8::7"] {
         other.address = Some(address.parse().unwrap());
         assert!(seen.insert(other.hash()));
@@ -138,8 +142,9 @@ fn every_field_is_part_of_the_hash() {
 #[test]
 fn moving_text_between_adjacent_fields_changes_the_canonical_bytes() {
     let [record, ..] = vectors();
-    let ticket = AuditRecord { ticket: record.detail.clone(), ..record.clone() };
-    let moved = AuditRecord { detail: Text::default(), ..ticket };
+    let text = Text::name("text", "x").unwrap();
+    let moved = AuditRecord { ticket: text.clone(), ..record.clone() };
+    let record = AuditRecord { host_name: text, ..record };
     assert_ne!(moved.canonical(), record.canonical());
     assert_eq!(moved.canonical().len(), record.canonical().len());
 }
@@ -212,4 +217,47 @@ fn every_part_of_every_record_has_its_own_salt() {
             assert!(seen.insert(Salt([command; 16]).derive(sequence, part).0));
         }
     }
+}
+
+#[test]
+fn an_erasure_removes_only_personal_details_and_none_can_be_forged_afterwards() {
+    let [mut record, ..] = vectors();
+    let hash = record.hash();
+    record.erase(PersonalPart::Subject, 3);
+    assert_eq!(record.details, AuditDetails::of(Detail::Role, "administrator"));
+    assert!(record.hash() == hash && !record.has_unhashed_fields());
+    record.details = record.details.with(Detail::Grantee, "mallory");
+    assert!(record.has_unhashed_fields());
+}
+
+#[test]
+fn details_have_json_types_and_only_the_written_form_is_read() {
+    let details = AuditDetails::of(Detail::Node, 2)
+        .with_all(Detail::Shares, [3, 1])
+        .with_flag(Detail::WithPackage, true)
+        .with(Detail::Reason, "7");
+    let json = r#"{"node":2,"reason":"7","shares":[3,1],"with_package":true}"#;
+    assert_eq!(details.to_json(), json);
+    assert_eq!(serde_json::from_str::<AuditDetails>(json).unwrap(), details);
+    for other in [
+        r#"{"node":"2"}"#,
+        r#"{"node":[2]}"#,
+        r#"{"node":2,"node":3}"#,
+        r#"{"shares":[1],"shares":[2]}"#,
+        r#"{"shares":[]}"#,
+        r#"{"with_package":false}"#,
+        r#"{"approver":"nobody"}"#,
+        r#"{"cause":"unknown"}"#,
+        r#"{"unknown":1}"#,
+    ] {
+        assert!(serde_json::from_str::<AuditDetails>(other).is_err(), "{other}");
+    }
+}
+
+#[test]
+fn values_that_could_not_be_read_back_are_counted_instead_of_stored() {
+    let details = AuditDetails::of(Detail::Reason, "a\nb").with_all(Detail::Roles, 0..102);
+    assert_eq!((details.all(Detail::Roles).len(), details.number(Detail::Omitted)), (100, Some(3)));
+    let pairs = details.pairs().into_iter().map(|(detail, value)| (detail.name(), value.into()));
+    assert_eq!(AuditDetails::from_pairs(pairs).as_ref(), Ok(&details));
 }

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use super::{Loosening, SettingDefinition, SettingEdit, SettingGroup, SettingKind, Settings};
+use crate::domain::{AuditDetails, Detail};
 
 const SECOND_FACTOR: [&str; 2] = ["oidc.second_factor_acr", "oidc.second_factor_amr"];
 const EXCLUDED_GROUPS: &str = "self_service.without";
@@ -69,7 +70,7 @@ impl Settings {
     /// Describes a change for its approver: every difference to `new`, and then the unchanged values
     /// that one administrator may have prepared for it. Those are all values of a login that is
     /// switched on, and the recipient of a new secret.
-    pub fn describe_proposal(&self, new: &Self) -> Vec<String> {
+    pub fn describe_proposal(&self, new: &Self) -> Vec<AuditDetails> {
         let enables_login = !self.has_login() && new.has_login();
         let recipients: Vec<_> = self.changed_keys(new).flat_map(recipients_of).copied().collect();
         let is_relevant = |set: &&SettingEdit| {
@@ -81,7 +82,10 @@ impl Settings {
                 || enables_login && (is_login || LOGIN_URLS.contains(&set.key()))
         };
         let kept = new.entries().filter(|set| self.get(set.key()) == Some(set.value()));
-        let line = |set: &SettingEdit| format!("{} stays \"{}\"", set.key(), new.shown(set.key()));
+        let line = |set: &SettingEdit| {
+            AuditDetails::of(Detail::Setting, set.key())
+                .with(Detail::KeptValue, new.audited(set.key()))
+        };
         self.describe_changes(new).into_iter().chain(kept.filter(is_relevant).map(line)).collect()
     }
 

@@ -58,11 +58,14 @@ fn description_has_every_change_and_no_secret() {
     let digest = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
     let expected = [
         r#"mail.password from "(secret)" to "(secret)""#,
-        &format!(r#"oidc.ca from "" to "(file with SHA-256 {digest})""#),
+        &format!(r#"oidc.ca from "" to "sha256:{digest}""#),
         r#"oidc.roles.a from "auditor" to """#,
         r#"oidc.roles.b from "" to "administrator""#,
     ];
-    assert_eq!(old.describe_changes(&new), expected);
+    assert_eq!(
+        old.describe_changes(&new).iter().map(ToString::to_string).collect::<Vec<_>>(),
+        expected
+    );
 }
 
 #[test]
@@ -123,7 +126,8 @@ fn every_secret_has_its_recipients() {
 #[test]
 fn proposal_shows_the_values_that_were_prepared_for_it() {
     let kept = |old: &Settings, words| {
-        let mut lines = old.describe_proposal(&edited(old, words));
+        let mut lines: Vec<_> =
+            old.describe_proposal(&edited(old, words)).iter().map(ToString::to_string).collect();
         lines.retain(|line| line.contains(" stays "));
         lines.join(", ").replace(" stays ", "=").replace('"', "")
     };

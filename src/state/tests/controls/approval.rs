@@ -17,7 +17,7 @@ fn dual_control_key_needs_approval_and_the_audit_record_names_it() {
     let asked = rig.last_audit();
     assert_eq!((asked.action, asked.device), (AuditAction::ApprovalRequest, Some(device(2))));
     assert_eq!((asked.user, asked.ticket), (Some(user("eve")), name("INC-7")));
-    assert_eq!(asked.detail, name("approval 1 for operator/hugo"));
+    assert_eq!(asked.details.to_string(), "approval 1 for operator/hugo");
     let early = rig.refuse(operator(HUGO), disclose_by(4, number));
     assert_eq!(early, unusable(Unusable::Pending));
     rig.accept(operator(ADA), decide_approval(number, true));
@@ -29,7 +29,7 @@ fn dual_control_key_needs_approval_and_the_audit_record_names_it() {
     rig.accept(operator(HUGO), disclose_by(4, number));
     let record = rig.last_audit();
     assert_eq!((record.action, record.outcome), (AuditAction::Disclose, AuditOutcome::Ok));
-    assert_eq!(record.detail, name("approval 1 by operator/ada"));
+    assert_eq!(record.details.to_string(), "approval 1 by operator/ada");
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn retried_approved_disclosure_needs_no_second_approval() {
     rig.send(operator(HUGO), 7, disclose_by(4, number)).outcome.unwrap();
     let again = rig.send(operator(HUGO), 7, disclose_by(4, number)).outcome.unwrap();
     assert!(matches!(again, Accepted::Disclosed { repeated: true, .. }));
-    assert_eq!(rig.last_audit().detail, name("approval 1"));
+    assert_eq!(rig.last_audit().details.to_string(), "approval 1");
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn denied_or_withdrawn_approval_cannot_be_used() {
     rig.accept(operator(ADA), decide_approval(refused, false));
     let record = rig.last_audit();
     assert_eq!(record.action, AuditAction::ApprovalDeny);
-    assert_eq!(record.detail, name("approval 1 for operator/hugo: who is that?"));
+    assert_eq!(record.details.to_string(), "approval 1 for operator/hugo: who is that?");
     let taken_back = requested(&mut rig, HUGO, 4);
     rig.accept(operator(ADA), decide_approval(taken_back, true));
     rig.accept(operator(ROOT), decide_approval(taken_back, false));

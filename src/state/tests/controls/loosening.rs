@@ -9,7 +9,9 @@ fn summary(rig: &mut Rig, body: CommandBody) -> String {
     let before = rig.store().records();
     let id = held(rig, ROOT, body);
     let change = query::pending_changes(rig.store(), id - 1, 1).unwrap().remove(0);
-    assert_eq!(rig.last_audit().detail.as_str(), format!("change {id}: {}", change.summary));
+    let AuditRecord { action, details, .. } = rig.last_audit();
+    assert_eq!((action, details.number(Detail::Change)), (AuditAction::ChangePropose, Some(id)));
+    assert!(details.has(Detail::ProposedAction) && !details.has(Detail::Omitted), "{details}");
     rig.accept(operator(RUTH), CommandBody::CancelChange(id));
     let settings = |mut records: Vec<(Table, Record)>| {
         records.retain(|(table, _)| !matches!(table, Table::Audit | Table::Meta | Table::Requests));
@@ -147,7 +149,7 @@ fn nothing_waits_without_dual_control_or_before_the_first_key() {
 }
 
 #[test]
-fn the_longest_summaries_fit_an_audit_record() {
+fn the_longest_summaries_fit_a_pending_change_and_its_audit_record() {
     let groups: Vec<_> = (0..limits::MAX_DUAL_CONTROL_GROUPS).map(|n| format!("{n:064}")).collect();
     let mut rig = rig_with_controls(|parts| {
         parts.dual_control = groups.iter().map(|group| group_name(group)).collect();

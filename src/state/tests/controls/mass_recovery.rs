@@ -23,14 +23,17 @@ fn mass_recovery_suspends_quotas_and_is_named_in_audit_records() {
     let mut rig = rig_with_controls(one_an_hour);
     rig.accept(operator(HUGO), by_hugo(1));
     let number = proposed(&mut rig, 60);
-    assert_eq!(rig.last_audit().detail, name("mass recovery 1 for 60 min: the update of 19 July"));
+    assert_eq!(
+        rig.last_audit().details.to_string(),
+        "mass recovery 1 for 3600 seconds: the update of 19 July"
+    );
     rig.refuse(operator(HUGO), by_hugo(1));
     rig.accept(operator(RUTH), confirm(number));
     let start = rig.now;
     assert_eq!(rig.machine.meta().mass_recovery_until, at(start + HOUR));
     for _ in 0..300 {
         rig.accept(operator(HUGO), by_hugo(1));
-        assert_eq!(rig.last_audit().detail, name("mass recovery 1"));
+        assert_eq!(rig.last_audit().details.to_string(), "mass recovery 1");
     }
     rig.now = start + HOUR - 1;
     rig.accept(operator(HUGO), by_hugo(1));
@@ -39,7 +42,7 @@ fn mass_recovery_suspends_quotas_and_is_named_in_audit_records() {
     // hour ago, has left the window.
     rig.now += MINUTE;
     rig.accept(operator(HUGO), by_hugo(1));
-    assert_eq!(rig.last_audit().detail, Text::default());
+    assert_eq!(rig.last_audit().details, AuditDetails::default());
     rig.refuse(operator(HUGO), by_hugo(1));
 }
 
@@ -114,7 +117,7 @@ fn mass_recovery_keeps_dual_control() {
     let approval = requested(&mut rig, HUGO, 4);
     rig.accept(operator(ADA), decide_approval(approval, true));
     rig.accept(operator(HUGO), disclose_by(4, approval));
-    assert_eq!(rig.last_audit().detail, name("approval 1 by operator/ada, mass recovery 1"));
+    assert_eq!(rig.last_audit().details.to_string(), "approval 1 by operator/ada, mass recovery 1");
 }
 
 #[test]

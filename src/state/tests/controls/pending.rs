@@ -21,7 +21,7 @@ fn audited(rig: &Rig, count: u64) -> Vec<String> {
     let records = query::audit_records(rig.store(), last + 1 - count, last, usize::MAX).unwrap();
     let line = |record: AuditRecord| {
         let (actor, outcome) = (record.actor.unwrap(), record.outcome.as_str());
-        format!("{actor} {} {outcome}: {}", record.action, record.detail)
+        format!("{actor} {} {outcome}: {}", record.action, record.details)
     };
     records.into_iter().map(line).collect()
 }
@@ -106,7 +106,7 @@ fn change_is_voided_once_its_proposer_is_revoked_or_denied() {
         rig.send_with(operator(ROOT), certificate(7), 7, body).outcome.unwrap();
         rig.accept(operator(RUTH), removal);
         let void = "operator/ruth change-cancel ok: change 2 of operator/root: \
-                    the proposer was revoked or denied";
+                    the administrator was revoked or denied";
         assert_eq!((audited(&rig, 1), pending(&rig)), (vec![void.to_owned()], vec![other]));
     }
 }
@@ -175,7 +175,7 @@ fn a_restore_discards_pending_changes() {
     held(&mut rig, ROOT, remove_from_group(2, "vip"));
     let state_time = rig.machine.meta().time;
     rig.now += 48 * HOUR;
-    let restore = CommandBody::Restore { detail: name("from a backup"), state_time, devices: 2 };
+    let restore = CommandBody::Restore { details: note("from a backup"), state_time, devices: 2 };
     rig.accept(operator(ROOT), restore);
     rig.accept(node(1), ApplyDueChanges);
     assert!(is_vip(&rig));

@@ -214,7 +214,7 @@ fn audited_disclosures(store: &MemoryStore) -> Vec<(String, ProtectorId, String)
     });
     made.map(|record| {
         let who = record.actor.unwrap().to_string();
-        (who, record.protector.unwrap(), record.detail.to_string())
+        (who, record.protector.unwrap(), record.details.to_string())
     })
     .collect()
 }

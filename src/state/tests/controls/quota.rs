@@ -97,7 +97,7 @@ fn only_administrators_set_the_policy_and_stale_revisions_fail() {
     assert_eq!(changed, Accepted::Done { changed: true });
     let record = rig.last_audit();
     assert_eq!(record.action, AuditAction::DisclosurePolicy);
-    assert!(record.detail.as_str().ends_with("dual control for vip"), "{}", record.detail);
+    assert!(record.details.to_string().ends_with("dual control for vip"), "{}", record.details);
     let same = rig.accept(operator(ROOT), set_policy(2, with_dual_control));
     assert_eq!(same, Accepted::Done { changed: false });
     let found = query::disclosure_policy(rig.store()).unwrap().unwrap();

@@ -39,7 +39,10 @@ fn only_an_old_prefix_with_the_right_hash_is_dropped_and_the_rest_verifies() {
     for expected in [CHANGED, UNCHANGED] {
         assert_eq!(step(&mut rig, RetentionStep::DropAudit(archive.clone())), expected);
     }
-    assert_eq!(rig.last_audit().detail.as_str(), format!("records 1 to {old} in archive"));
+    assert_eq!(
+        rig.last_audit().details.to_string(),
+        format!("from record 1 to record {old}, file archive")
+    );
 
     let meta = rig.machine.meta();
     let rest = query::audit_records(rig.store(), 1, u64::MAX, 99).unwrap();
@@ -73,7 +76,7 @@ fn dropping_stops_at_an_undelivered_record_a_hold_and_the_limit() {
     refuse(&mut rig, under_hold);
 
     by_both(&mut rig, mark(2, Transition::LiftHold));
-    let read = (operator(ODO), CommandBody::AuditRead { detail: name("all") });
+    let read = (operator(ODO), CommandBody::AuditRead { details: note("all") });
     rig.batch(vec![read; limits::MAX_ARCHIVED_RECORDS]);
     rig.now += 90 * DAY_MS;
     assert_eq!(prefix(&rig, &[]), (limits::MAX_ARCHIVED_RECORDS, None));

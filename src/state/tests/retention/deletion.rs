@@ -117,7 +117,10 @@ fn a_deletion_needs_a_retired_device_and_two_established_administrators() {
     rig.accept(operator(RUTH), revoke("puppet", Role::Administrator));
     wait(&mut rig, 30);
     step(&mut rig, AdvanceDeletion(device(1)));
-    assert_eq!(rig.last_audit().detail.as_str(), "operator/puppet was revoked or denied");
+    assert_eq!(
+        rig.last_audit().details.to_string(),
+        "operator/puppet: the administrator was revoked or denied"
+    );
     assert!(has_key(&rig, 2));
     let cancel = CommandBody::CancelDeletion(device(1));
     assert_eq!(rig.refuse(operator(ROOT), cancel), Rejection::NoDeletion);
@@ -171,7 +174,7 @@ fn deleting_a_lost_device_frees_neither_it_nor_its_disk() {
 fn a_restore_cancels_deletions_and_suspends_retention() {
     let mut rig = rig_with_keys();
     schedule(&mut rig, 1);
-    let restore = CommandBody::Restore { detail: name("backup"), state_time: at(1), devices: 2 };
+    let restore = CommandBody::Restore { details: note("backup"), state_time: at(1), devices: 2 };
     rig.accept(operator(ROOT), restore);
     assert!(!is_scheduled(&rig, 1));
     let refused = rig.refuse(node(1), CommandBody::Retention(CountDay));

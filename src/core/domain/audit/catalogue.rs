@@ -1,0 +1,335 @@
+//! The catalogue of the details that an audit record can have, and of their codes.
+//!
+//! The names, the kinds and the codes are part of the format (`docs/reference/formats-audit.md`).
+//! The English phrases and the order of the rows are not, and can be changed at any time.
+
+use std::fmt;
+
+/// The type of a detail's value, which also determines whether it is personal data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DetailKind {
+    /// An unsigned 64-bit number.
+    Number,
+    /// A flag, which is absent unless it is set.
+    Flag,
+    /// An [`AuditCode`].
+    Code,
+    /// The name or the id of something other than a person.
+    Name,
+    /// An actor, such as `operator/alice`.
+    Login,
+    /// The name in an operator certificate, such as `alice`.
+    Operator,
+    /// Free text that a person typed, which may mention anyone.
+    Text,
+}
+
+impl DetailKind {
+    /// Returns true if such a detail is in the record's subject, and is erased with it.
+    pub const fn is_personal(self) -> bool {
+        match self {
+            Self::Login | Self::Operator | Self::Text => true,
+            Self::Number | Self::Flag | Self::Code | Self::Name => false,
+        }
+    }
+
+    /// Returns the kind's name in the format's documentation.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Number => "number",
+            Self::Flag => "flag",
+            Self::Code => "code",
+            Self::Name => "name",
+            Self::Login => "login",
+            Self::Operator => "operator",
+            Self::Text => "text",
+        }
+    }
+}
+
+/// Defines [`Detail`] from rows of a variant, its name, its kind and its English phrase.
+macro_rules! details {
+    (@is_list) => { false };
+    (@is_list list) => { true };
+    ($($(#[$doc:meta])+ $detail:ident = $name:literal, $kind:ident $($list:ident)?,
+        $phrase:literal;)+) => {
+        /// The name of a detail of an audit record. Details are rendered in the variants' order.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Detail { $($(#[$doc])+ $detail),+ }
+
+        impl Detail {
+            /// Every detail of the catalogue.
+            pub const ALL: &[Self] = &[$(Self::$detail),+];
+
+            /// Returns the name under which the detail is stored, hashed and exported.
+            pub const fn name(self) -> &'static str {
+                match self { $(Self::$detail => $name),+ }
+            }
+
+            /// Returns the type of the detail's values.
+            pub const fn kind(self) -> DetailKind {
+                match self { $(Self::$detail => DetailKind::$kind),+ }
+            }
+
+            /// Returns true if the detail can have several values.
+            pub const fn is_list(self) -> bool {
+                match self { $(Self::$detail => details!(@is_list $($list)?)),+ }
+            }
+
+            /// Returns the English phrase, in which `{}` stands for the values.
+            pub(super) const fn phrase(self) -> &'static str {
+                match self { $(Self::$detail => $phrase),+ }
+            }
+        }
+    };
+}
+
+details! {
+    /// The number of a pending change.
+    Change = "change", Number, "change {}";
+    /// The administrator who proposed the pending change.
+    Proposer = "proposer", Login, " of {}";
+    /// The action that the pending change would perform.
+    ProposedAction = "proposed_action", Name, ": {}";
+    /// What happened, if the action covers several events.
+    Event = "event", Code, "{}";
+    /// The name of the refused RPC.
+    Operation = "operation", Name, "{}";
+    /// The server that refused the RPC.
+    RefusingNode = "refusing_node", Number, " at node/{}";
+    /// The number of a request to disclose a key.
+    Approval = "approval", Number, "approval {}";
+    /// The user who requested the approval.
+    Requester = "requester", Login, " for {}";
+    /// The user who gave the approval.
+    Approver = "approver", Login, " by {}";
+    /// The number of a mass recovery.
+    MassRecovery = "mass_recovery", Number, "mass recovery {}";
+    /// Set if the key package was disclosed with the key.
+    WithPackage = "with_package", Flag, "with key package";
+    /// The record of a disclosure that delivered no key.
+    FailedRecord = "failed_record", Number,
+        "the key of record {} could not be decrypted and was not disclosed";
+    /// The role that was granted or revoked.
+    Role = "role", Name, "role {}";
+    /// The user whose role was granted or revoked.
+    Grantee = "grantee", Operator, " of {}";
+    /// The groups to which a grant is limited.
+    Groups = "groups", Name list, " for devices of {}";
+    /// The roles of a login, each as `ROLE` or `ROLE:GROUP`.
+    Roles = "roles", Name list, "as {}";
+    /// The identity that was denied, allowed or revoked.
+    Identity = "identity", Login, "{}";
+    /// The logins that an erasure covers.
+    Logins = "logins", Login list, "logins {}";
+    /// The id of a server.
+    Node = "node", Number, "node {}";
+    /// The host name or the peer address of the server.
+    Host = "host", Name, " at {}";
+    /// The incarnation of the server's data directory.
+    Incarnation = "incarnation", Name, " as {}";
+    /// The numbers of the key shares that unsealed the server.
+    Shares = "shares", Number list, " by shares {}";
+    /// The server that transferred the root key.
+    FromNode = "from_node", Number, " with the root key from node {}";
+    /// The number of an agent CA.
+    AgentCa = "agent_ca", Number, "agent CA {}";
+    /// The fingerprint of a certificate.
+    Certificate = "certificate", Name, "certificate {}";
+    /// The fingerprint of the certificate that the device presented.
+    PresentedCertificate = "presented_certificate", Name, "presented certificate {}";
+    /// The fingerprint of a certificate of the device's earlier enrolment.
+    PreviousCertificate = "previous_certificate", Name, "previous certificate {}";
+    /// The days since the presented certificate expired.
+    ExpiredDays = "expired_days", Number, "expired {} days ago";
+    /// The id of an enrolment token.
+    Token = "token", Name, "token {}";
+    /// The number of devices that a token admits, or from which restrictions are inherited.
+    Devices = "devices", Number, "{} devices";
+    /// A device group.
+    Group = "group", Name, "group {}";
+    /// The id of an installation.
+    Installation = "installation", Name, "installation {}";
+    /// The id of the second device of a merge, an inheritance or a shared id.
+    OtherDevice = "other_device", Name, "other device {}";
+    /// The number of keys that were sent.
+    Keys = "keys", Number, "{} keys";
+    /// An epoch of the escrow key.
+    Epoch = "epoch", Number, "epoch {}";
+    /// The cipher suite of the epoch.
+    Suite = "suite", Name, "{}";
+    /// Set if the epoch was allowed to have a weaker suite.
+    AllowDowngrade = "allow_downgrade", Flag, "downgrade allowed";
+    /// The number of key shares that reconstruct the root key.
+    KeyThreshold = "key_threshold", Number, "{}";
+    /// The number of key shares.
+    KeyShares = "key_shares", Number, " of {} shares";
+    /// The id of the set of key shares.
+    ShareSet = "share_set", Name, "set {}";
+    /// The key version that a refused escrow expected.
+    ExpectedVersion = "expected_version", Number, "expected version {}";
+    /// `bitlocker`, `luks2` or `snapd`.
+    KeyKind = "key_kind", Name, "{} key";
+    /// `operating-system`, `fixed-data` or `removable-data`.
+    VolumeKind = "volume_kind", Name, "{} volume";
+    /// The first digits of the key id that was searched for.
+    KeyIdPrefix = "key_id_prefix", Name, "key id prefix {}";
+    /// The term that was searched for.
+    SearchTerm = "search_term", Text, "search for {}";
+    /// The settings and tables that a proposed or refused change names.
+    Settings = "settings", Name list, "settings {}";
+    /// The name of a setting or a table entry.
+    Setting = "setting", Text, "{}";
+    /// The previous value of the setting; empty if it was not set.
+    OldValue = "old_value", Text, " from \"{}\"";
+    /// The new value of the setting; empty if it was reset.
+    NewValue = "new_value", Text, " to \"{}\"";
+    /// An unchanged value on which a pending change relies.
+    KeptValue = "kept_value", Text, " stays \"{}\"";
+    /// The hourly disclosure quota of one requester.
+    RequesterPerHour = "requester_per_hour", Number, "one requester {} an hour";
+    /// The daily disclosure quota of one requester.
+    RequesterPerDay = "requester_per_day", Number, " and {} a day";
+    /// The hourly disclosure quota of all requesters.
+    ClusterPerHour = "cluster_per_hour", Number, "all {} an hour";
+    /// The validity period of an approval.
+    ApprovalSeconds = "approval_seconds", Number, "approvals valid for {} seconds";
+    /// The groups under dual control.
+    DualControl = "dual_control", Name list, "dual control for {}";
+    /// The version of the compliance policy that was replaced.
+    ReplacedVersion = "replaced_version", Number, "replaces version {}";
+    /// The SHA-256 of the compliance policy's text.
+    PolicyDigest = "policy_digest", Name, "SHA-256 {}";
+    /// The new state version.
+    StateVersion = "state_version", Number, "state version {}";
+    /// The name of a sync source.
+    Source = "source", Name, "sync source {}";
+    /// The first audit record that was read or archived.
+    FirstRecord = "first_record", Number, "from record {}";
+    /// The last audit record that was read or archived.
+    LastRecord = "last_record", Number, " to record {}";
+    /// The name of a backup or an archive.
+    File = "file", Name, "file {}";
+    /// The server that created the restored backup; absent for a backup from a data directory.
+    BackupNode = "backup_node", Number, "backup of node {}";
+    /// The time at which the restored backup was created.
+    BackupTimeMs = "backup_time_ms", Number, "created at Unix time {} ms";
+    /// The last log index in the restored backup.
+    BackupIndex = "backup_index", Number, "log index {}";
+    /// The actor whose records were read.
+    FilterActor = "filter_actor", Login, "actor {}";
+    /// Set if the records were selected by a part of a name, which is not recorded.
+    FilterByName = "filter_by_name", Flag, "actor by name";
+    /// The action whose records were read.
+    FilterAction = "filter_action", Name, "action {}";
+    /// The device whose records were read.
+    FilterDevice = "filter_device", Name, "device {}";
+    /// The key whose records were read.
+    FilterKey = "filter_key", Name, "key {}";
+    /// The start of the period whose records were read.
+    FilterSinceMs = "filter_since_ms", Number, "since Unix time {} ms";
+    /// The end of the period whose records were read.
+    FilterUntilMs = "filter_until_ms", Number, "until Unix time {} ms";
+    /// Set if the records were selected by a text, which is not recorded.
+    FilterByText = "filter_by_text", Flag, "text search";
+    /// The number of an erasure.
+    Erasure = "erasure", Number, "erasure {}";
+    /// The number of records that the finished erasure has erased.
+    ErasedRecords = "erased_records", Number, " finished: {} records erased";
+    /// The number of records that the finished erasure kept for a legal hold.
+    HeldRecords = "held_records", Number, "{} under legal hold";
+    /// The number of tokens that were revoked together.
+    Tokens = "tokens", Number, "all tokens ({})";
+    /// The number of entries in a refused batch of refusals.
+    Refusals = "refusals", Number, "{} refusals";
+    /// The day of a compliance total, counted from the Unix epoch.
+    Day = "day", Number, "total of day {}";
+    /// Why a server acted, or what it detected.
+    Cause = "cause", Code, ": {}";
+    /// The refusal code that prevents a deletion.
+    Blocker = "blocker", Name, " ({})";
+    /// The period of an exemption, a retention or a silence.
+    Days = "days", Number, " for {} days";
+    /// The period of a mass recovery or a token.
+    Seconds = "seconds", Number, " for {} seconds";
+    /// The reason that a person typed.
+    Reason = "reason", Text, ": {}";
+    /// The number of values that did not fit into the record.
+    Omitted = "omitted", Number, "{} values omitted";
+}
+
+/// Defines [`AuditCode`] from rows of a variant, its code and its English phrase.
+macro_rules! codes {
+    ($($variant:ident = $code:literal, $phrase:literal;)+) => {
+        /// A value of [`Detail::Event`] or [`Detail::Cause`].
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        pub enum AuditCode { $(#[doc = $phrase] $variant),+ }
+
+        impl AuditCode {
+            /// Every code of the catalogue.
+            pub const ALL: &[Self] = &[$(Self::$variant),+];
+
+            /// Returns the code as it is stored, hashed and exported.
+            pub const fn as_str(self) -> &'static str {
+                match self { $(Self::$variant => $code),+ }
+            }
+
+            pub(super) const fn phrase(self) -> &'static str {
+                match self { $(Self::$variant => $phrase),+ }
+            }
+        }
+    };
+}
+
+codes! {
+    AddLearner = "add-learner", "add a learner";
+    PromoteNode = "promote-node", "promote a learner";
+    RemoveNode = "remove-node", "remove a member";
+    TransferLeadership = "transfer-leadership", "transfer leadership";
+    Backup = "backup", "a backup was requested";
+    BackupBegun = "backup-begun", "a scheduled backup was begun";
+    BackupStored = "backup-stored", "a scheduled backup was stored";
+    Restore = "restore", "the cluster was restored from a backup";
+    RestoreConfirmed = "restore-confirmed", "the changes that the restore had undone were repeated";
+    RestoreRehearsed = "restore-rehearsed", "a restore was rehearsed";
+    AutoUnseal = "auto-unseal", "nodes may read the root key again";
+    RootKeyInFile = "root-key-in-file", "root key in a file";
+    Comparison = "comparison", "keys were compared with the stored keys";
+    SyncStatus = "sync-status", "a sync status was reported";
+    SyncForgotten = "sync-forgotten", "a sync source was forgotten";
+    ReportExport = "report-export", "all records, for an export of reports";
+    Superseded = "superseded", "superseded by a later command";
+    AdministratorRevoked = "administrator-revoked", "the administrator was revoked or denied";
+    UserErased = "user-erased", "the change named a user who was erased";
+    DeviceMerged = "device-merged", "the device was merged with another record";
+    Cancelled = "cancelled", "cancelled by an administrator";
+    KeyDisclosed = "key-disclosed", "a key was disclosed";
+    KeyEscrowed = "key-escrowed", "a key was escrowed";
+    KeyImported = "key-imported", "a key was imported";
+    CheckedIn = "checked-in", "the device checked in";
+    StateChanged = "state-changed", "the device's state was changed";
+    Undeletable = "undeletable", "the device can no longer be deleted";
+    RetentionExtended = "retention-extended", "the retention period no longer covers the device";
+    RetentionEnded = "retention-ended", "the device has been retired";
+    NoContact = "no-contact", "no contact";
+    OlderCertificate = "older-certificate", "the device did not present its newest certificate";
+    OtherCa = "other-ca", "the device presented a certificate of another CA";
+    SharedId = "shared-id", "several machines use one device id";
+    AlternatingReports = "alternating-reports", "several running machines report as this device";
+    NoAlternatingReports = "no-alternating-reports", "no machines have reported alternately";
+    MergedDevicesActive = "merged-devices-active",
+        "the device is merged into the other device, and both check in";
+    TooManyHolders = "too-many-holders", "more devices have had the volume than are tracked";
+}
+
+impl AuditCode {
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|code| code.as_str() == text)
+    }
+}
+
+impl fmt::Display for AuditCode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}

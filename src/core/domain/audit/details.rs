@@ -1,0 +1,253 @@
+//! The details of an audit record: typed values under the names of a closed catalogue.
+//!
+//! Programs read details by name. English is rendered from them by [`AuditDetails::render`] alone,
+//! and is never stored, hashed or parsed.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+
+use super::catalogue::{AuditCode, Detail, DetailKind};
+use crate::domain::{Actor, FieldError, OperatorName, Text};
+
+/// Maximum number of values of a list, which keeps a record within one line of an export.
+const MAX_LIST_VALUES: usize = 100;
+/// The value of a flag that is set. A flag that is not set is absent.
+const SET: &str = "true";
+
+/// The details of one audit record. Each value is held as the text that is hashed.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct AuditDetails(BTreeMap<Detail, Vec<String>>);
+
+impl AuditDetails {
+    /// Creates details with one value.
+    pub fn of(detail: Detail, value: impl fmt::Display) -> Self {
+        Self::default().with(detail, value)
+    }
+
+    /// Adds a value. Writing an audit record must not fail, so a value that [`Self::from_pairs`]
+    /// would reject is counted in [`Detail::Omitted`] instead.
+    #[must_use]
+    pub fn with(mut self, detail: Detail, value: impl fmt::Display) -> Self {
+        if self.push(detail, value.to_string()).is_err() {
+            let omitted = self.number(Detail::Omitted).unwrap_or_default().saturating_add(1);
+            self.0.insert(Detail::Omitted, vec![omitted.to_string()]);
+        }
+        self
+    }
+
+    /// Adds the values of a list, or an optional value.
+    #[must_use]
+    pub fn with_all(self, detail: Detail, values: impl IntoIterator<Item: fmt::Display>) -> Self {
+        values.into_iter().fold(self, |details, value| details.with(detail, value))
+    }
+
+    /// Adds a flag if it is set.
+    #[must_use]
+    pub fn with_flag(self, detail: Detail, is_set: bool) -> Self {
+        self.with_all(detail, is_set.then_some(SET))
+    }
+
+    /// Adds the reason that a person typed, unless it is empty.
+    #[must_use]
+    pub fn with_reason(self, reason: &Text) -> Self {
+        self.with_all(Detail::Reason, Some(reason).filter(|reason| !reason.is_empty()))
+    }
+
+    /// Creates details from the names and values that [`Self::pairs`] returns.
+    pub fn from_pairs<N: AsRef<str>>(
+        pairs: impl IntoIterator<Item = (N, String)>,
+    ) -> Result<Self, FieldError> {
+        let mut details = Self::default();
+        for (name, value) in pairs {
+            let detail = Detail::ALL.iter().find(|detail| detail.name() == name.as_ref());
+            let unknown = || FieldError::new("details", "has a name that this version lacks");
+            details.push(*detail.ok_or_else(unknown)?, value)?;
+        }
+        Ok(details)
+    }
+
+    fn push(&mut self, detail: Detail, value: String) -> Result<(), FieldError> {
+        Text::free(detail.name(), value.as_str())?;
+        let has_type = match detail.kind() {
+            DetailKind::Number => value.parse().is_ok_and(|n: u64| n.to_string() == value),
+            DetailKind::Flag => value == SET,
+            DetailKind::Code => AuditCode::parse(&value).is_some(),
+            DetailKind::Login => value.parse::<Actor>().is_ok(),
+            DetailKind::Operator => value.parse::<OperatorName>().is_ok(),
+            DetailKind::Name | DetailKind::Text => true,
+        };
+        if !has_type {
+            let what = format!("is not a value of the type {}", detail.kind().as_str());
+            return Err(FieldError::new(detail.name(), what));
+        }
+        if self.all(detail).len() >= if detail.is_list() { MAX_LIST_VALUES } else { 1 } {
+            return Err(FieldError::new(detail.name(), "has too many values"));
+        }
+        self.0.entry(detail).or_default().push(value);
+        Ok(())
+    }
+
+    /// Returns the value of a detail; `None` if it is absent or was erased.
+    pub fn get(&self, detail: Detail) -> Option<&str> {
+        self.all(detail).first().map(String::as_str)
+    }
+
+    /// Returns the values of a list.
+    pub fn all(&self, detail: Detail) -> &[String] {
+        self.0.get(&detail).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns the value of a detail that is a number.
+    pub fn number(&self, detail: Detail) -> Option<u64> {
+        self.get(detail)?.parse().ok()
+    }
+
+    /// Returns the value of a detail that is a code.
+    pub fn code(&self, detail: Detail) -> Option<AuditCode> {
+        AuditCode::parse(self.get(detail)?)
+    }
+
+    /// Returns true if the detail has a value, which for a flag means that it is set.
+    pub fn has(&self, detail: Detail) -> bool {
+        self.0.contains_key(&detail)
+    }
+
+    /// Returns every value in the order in which it is hashed: by name, and within a list in the
+    /// list's order.
+    pub fn pairs(&self) -> Vec<(Detail, &str)> {
+        let all = self.0.iter().flat_map(|(key, all)| all.iter().map(|one| (*key, one.as_str())));
+        let mut pairs: Vec<_> = all.collect();
+        pairs.sort_by_key(|(detail, _)| detail.name());
+        pairs
+    }
+
+    /// Returns the alternating names and values of the personal details, or of the others.
+    pub(super) fn hashed(&self, personal: bool) -> impl Iterator<Item = &[u8]> {
+        let pairs = self.pairs().into_iter();
+        let part = pairs.filter(move |(detail, _)| detail.kind().is_personal() == personal);
+        part.flat_map(|(detail, value)| [detail.name().as_bytes(), value.as_bytes()])
+    }
+
+    /// Removes the details that may hold personal data.
+    pub(super) fn erase_personal(&mut self) {
+        self.0.retain(|detail, _| !detail.kind().is_personal());
+    }
+
+    /// Renders the details in English. `login` returns how a login is shown.
+    pub fn render(&self, login: impl Fn(&str) -> &str) -> String {
+        let mut text = String::new();
+        for (detail, values) in &self.0 {
+            let shown = values.iter().map(|value| match detail.kind() {
+                DetailKind::Code => AuditCode::parse(value).map_or("", AuditCode::phrase),
+                DetailKind::Login => login(value),
+                DetailKind::Number
+                | DetailKind::Flag
+                | DetailKind::Name
+                | DetailKind::Operator
+                | DetailKind::Text => value,
+            });
+            // A phrase that begins with a separator continues the previous phrase.
+            let (phrase, separators) = (detail.phrase(), [' ', ':']);
+            let phrase = match (text.is_empty(), phrase.starts_with(separators)) {
+                (true, _) => phrase.trim_start_matches(separators).to_owned(),
+                (false, true) => phrase.to_owned(),
+                (false, false) => format!(", {phrase}"),
+            };
+            text.push_str(&phrase.replace("{}", &shown.collect::<Vec<_>>().join(", ")));
+        }
+        text
+    }
+
+    /// Returns the details as a JSON object, for a cell of a table.
+    pub fn to_json(&self) -> String {
+        serde_json::json!(self).to_string()
+    }
+
+    /// Returns the members of the details' JSON object, ordered by name.
+    fn members(&self) -> Vec<(String, JsonValue)> {
+        let member = |(detail, values): (&Detail, &Vec<String>)| {
+            let mut typed = values.iter().map(|value| match (detail.kind(), value.parse()) {
+                (DetailKind::Number, Ok(number)) => JsonValue::Number(number),
+                (DetailKind::Flag, _) => JsonValue::Flag(true),
+                _ => JsonValue::Text(value.clone()),
+            });
+            let value =
+                if detail.is_list() { JsonValue::List(typed.collect()) } else { typed.next()? };
+            Some((detail.name().to_owned(), value))
+        };
+        let mut members: Vec<_> = self.0.iter().filter_map(member).collect();
+        members.sort();
+        members
+    }
+}
+
+/// Renders the details in English, with complete logins.
+impl fmt::Display for AuditDetails {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.render(|login| login))
+    }
+}
+
+/// The value of a detail in JSON.
+#[derive(PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(untagged)]
+enum JsonValue {
+    Number(u64),
+    Flag(bool),
+    Text(String),
+    List(Vec<Self>),
+}
+
+impl JsonValue {
+    fn texts(&self) -> Vec<String> {
+        match self {
+            Self::Number(number) => vec![number.to_string()],
+            Self::Flag(flag) => vec![flag.to_string()],
+            Self::Text(text) => vec![text.clone()],
+            Self::List(values) => values.iter().flat_map(Self::texts).collect(),
+        }
+    }
+}
+
+/// Writes an object whose members are numbers, `true`, strings or arrays, by the details' kinds.
+impl Serialize for AuditDetails {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.members())
+    }
+}
+
+/// Accepts only the members that [`Serialize`] writes, so that no reader can see a repeated name or
+/// another type than the hash covers.
+impl<'de> Deserialize<'de> for AuditDetails {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(DetailsVisitor)
+    }
+}
+
+struct DetailsVisitor;
+
+impl<'de> de::Visitor<'de> for DetailsVisitor {
+    type Value = AuditDetails;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object with the details of an audit record")
+    }
+
+    fn visit_map<A: de::MapAccess<'de>>(self, mut map: A) -> Result<AuditDetails, A::Error> {
+        let mut members: Vec<(String, JsonValue)> = Vec::new();
+        while let Some(member) = map.next_entry()? {
+            members.push(member);
+        }
+        members.sort();
+        let pairs = members
+            .iter()
+            .flat_map(|(name, value)| value.texts().into_iter().map(move |text| (name, text)));
+        let details = AuditDetails::from_pairs(pairs).map_err(de::Error::custom)?;
+        if details.members() != members {
+            return Err(de::Error::custom("a detail is repeated or has another JSON type"));
+        }
+        Ok(details)
+    }
+}

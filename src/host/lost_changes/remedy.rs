@@ -1,0 +1,299 @@
+//! The command that repeats a lost change, built from the fields of the change's audit records.
+
+use std::fmt;
+
+use holdfast_client::console::shell_quoted;
+use holdfast_core::domain::{
+    AuditAction, AuditCode, AuditOutcome, AuditRecord, CallerKind, Detail, KeyVersion,
+    SettingDefinition, SettingKind,
+};
+
+/// A command line that repeats a change, or that makes up for its loss.
+pub(super) struct Remedy<'a> {
+    record: &'a AuditRecord,
+    subcommand: &'static str,
+    /// The positional arguments, quoted for the shell.
+    arguments: Vec<String>,
+    /// The options with their values, quoted for the shell.
+    options: Vec<String>,
+    /// Whether an argument would be mistaken for an option unless it follows `--`.
+    needs_separator: bool,
+    /// For each placeholder in the command, what the administrator has to put in its place.
+    pub(super) missing: Vec<String>,
+}
+
+impl<'a> Remedy<'a> {
+    /// Returns the command for a record, or `None` if there is nothing to repeat.
+    #[expect(clippy::too_many_lines, reason = "an exhaustive match with one arm for each action")]
+    pub(super) fn of(record: &'a AuditRecord) -> Option<Self> {
+        use AuditAction::*;
+        let is_automatic = matches!(record.caller_kind, CallerKind::Node | CallerKind::Agent);
+        // Servers and agents do their own work again, but an enrolment's group is lost.
+        if record.outcome != AuditOutcome::Ok
+            || is_automatic && !matches!(record.action, Enrol | EnrolAgain)
+        {
+            return None;
+        }
+        let (details, run) = (&record.details, |subcommand| Self::new(record, subcommand));
+        Some(match record.action {
+            // These change no control, are void after a restore, or have a record of their effect.
+            Find | AuditRead | DeviceEvidence | Login | Logout | ClusterChange | NodeAdmit
+            | Unseal | TokenRevoke | ApprovalRequest | ApprovalGrant | MassRecoveryPropose
+            | ChangePropose | ChangeApprove | ChangeCancel | ChangeDue | DeletionCancel
+            | OperatorRenew
+            // These precede every backup, are refusals, or are consequences of another record.
+            | Bootstrap | Refuse | Report | Unreadable | Renew | RenewExpired | IdConflict
+            | IdConflictEnd | InheritanceBegin | DeviceReturn | DeviceUnplaced | Erasure
+            | KeyDelete | DeviceDelete | AuditArchive => return None,
+            Grant => run("user grant")
+                .detail(Detail::Grantee)
+                .detail(Detail::Role)
+                .options("--group", details.all(Detail::Groups)),
+            Revoke => run("user revoke").detail(Detail::Grantee).detail(Detail::Role),
+            Deny => run("cert deny").denial_subject().reason(),
+            Allow => run("cert allow").denial_subject(),
+            Seal => run("root-key seal").reason(),
+            Rekey if details.has(Detail::KeyShares) => run("root-key rekey")
+                .options("--key-shares", details.get(Detail::KeyShares))
+                .options("--key-threshold", details.get(Detail::KeyThreshold)),
+            Rekey => run("root-key rekey").lacks("--key-file", "FILE", "a file for the new root key"),
+            Rotate => run("escrow-key rotate")
+                .options("--suite", details.get(Detail::Suite))
+                .flag("--allow-downgrade", details.has(Detail::AllowDowngrade)),
+            Reseal => run("escrow-key reseal"),
+            SignerRenew => {
+                run("escrow-key renew-signer").lacks("--pki", "DIR", "the PKI directory")
+            }
+            AgentCa => run("cert agent-ca create")
+                .flag("--replace", details.number(Detail::AgentCa) > Some(1)),
+            TokenIssue => run("token create")
+                .options("--device", record.device)
+                .options("--group", details.get(Detail::Group))
+                .options("--count", details.get(Detail::Devices))
+                .duration("--ttl", Detail::Seconds),
+            Enrol | EnrolAgain if !details.has(Detail::Group) => run("device group add")
+                .lacks_argument("GROUP", "the device's group, which its enrolment did not name")
+                .device(),
+            Enrol | EnrolAgain | GroupAdd => run("device group add").detail(Detail::Group).device(),
+            GroupRemove => run("device group remove").detail(Detail::Group).device(),
+            UserAssign => run("device user add").installation_user(),
+            UserRemove => run("device user remove").installation_user(),
+            // The restored cluster does not know that the key was disclosed. An imported key does
+            // not have the id that the agent gives its volume.
+            Disclose | RotationOrder => run("device rotate")
+                .device()
+                .options("--volume", record.volume.filter(|_| record.version != KeyVersion::IMPORTED)),
+            ApprovalDeny => run("approval key deny")
+                .detail(Detail::Approval)
+                .options("--reason", details.get(Detail::Reason)),
+            DisclosurePolicy => run("key controls set")
+                .options("--per-hour", details.get(Detail::RequesterPerHour))
+                .options("--per-day", details.get(Detail::RequesterPerDay))
+                .options("--cluster-per-hour", details.get(Detail::ClusterPerHour))
+                .duration("--approval-ttl", Detail::ApprovalSeconds)
+                .options("--dual-control", details.all(Detail::DualControl))
+                .flag("--no-dual-control", !details.has(Detail::DualControl)),
+            MassRecoveryConfirm => {
+                run("key mass-recovery propose").duration("--for", Detail::Seconds).reason()
+            }
+            MassRecoveryEnd => run("key mass-recovery end"),
+            CompliancePolicy => {
+                let digest = details.get(Detail::PolicyDigest).unwrap_or_default();
+                run("policy set").lacks_argument("FILE", format!("the policy with SHA-256 {digest}"))
+            }
+            ExemptionRequest => run("approval exemption request").exemption(),
+            ExemptionGrant => run("approval exemption approve")
+                .exemption()
+                .options("--days", details.get(Detail::Days)),
+            ExemptionDeny => run("approval exemption deny").exemption(),
+            Escrow => run("key escrow")
+                .options("--device", record.device)
+                .options("--volume", record.volume)
+                .options("--protector", record.protector)
+                .options("--kind", details.get(Detail::KeyKind))
+                .options("--volume-kind", details.get(Detail::VolumeKind))
+                .options("--expected-version", record.version.get().checked_sub(1))
+                .lacks("--key-file", "FILE", "a file with the recovery key, which is secret"),
+            Import => match details.code(Detail::Event) {
+                Some(AuditCode::SyncForgotten) => {
+                    run("key sync").options("--forget", details.get(Detail::Source))
+                }
+                // A comparison changes nothing.
+                Some(_) => return None,
+                None => run("key import")
+                    .lacks_argument("SOURCE", "the file or the system that has the keys")
+                    .flag("--yes", true),
+            },
+            DeviceMerge => run("device merge").detail(Detail::OtherDevice).device(),
+            DeviceUnmerge => run("device unmerge").device(),
+            InheritanceEnd => run("device end-inheritance")
+                .required("volume", record.volume)
+                .options("--device", record.device)
+                .flag("--all-devices", record.device.is_none()),
+            DeviceRetire => run("device retire").device().reason(),
+            DeviceLost => run("device mark-lost").device().reason(),
+            DeviceFound => run("device mark-found").device().reason(),
+            HoldPlace => run("device hold").device().reason(),
+            HoldLift => run("device lift-hold").device().reason(),
+            DeletionSchedule => run("device delete").device().reason(),
+            UserErase => run("user erase")
+                .required("user", record.user.as_ref())
+                .options("--login", details.all(Detail::Logins))
+                .reason(),
+            SettingChange => run("settings set").setting(record),
+        })
+    }
+
+    /// Returns true if one command changed the setting of `next` together with this remedy's. They
+    /// have to be repeated together, because the settings of a service are valid only as a whole.
+    pub(super) fn is_continued_by(&self, next: &AuditRecord) -> bool {
+        let command = |record: &AuditRecord| (record.action, record.log_index, record.request_id);
+        next.action == AuditAction::SettingChange && command(self.record) == command(next)
+    }
+
+    /// Adds the setting that a `setting-change` record has changed.
+    pub(super) fn setting(self, record: &AuditRecord) -> Self {
+        let [name, value] = [Detail::Setting, Detail::NewValue].map(|one| record.details.get(one));
+        let (Some(name), Some(value)) = (name, value) else {
+            return self.required("setting", name).required("value", value);
+        };
+        let content = match SettingDefinition::of(name).map(|definition| definition.kind) {
+            _ if value.is_empty() => return self.options("--unset", [name]),
+            Some(SettingKind::Secret) => "the secret",
+            Some(SettingKind::File) => value,
+            _ => return self.argument(name).argument(value),
+        };
+        let placeholder = format!("{}_FILE", name.replace('.', "_").to_uppercase());
+        self.argument(format!("{name}_file"))
+            .lacks_argument(&placeholder, format!("a file with the value of {name} ({content})"))
+    }
+
+    const fn new(record: &'a AuditRecord, subcommand: &'static str) -> Self {
+        Self {
+            record,
+            subcommand,
+            arguments: Vec::new(),
+            options: Vec::new(),
+            needs_separator: false,
+            missing: Vec::new(),
+        }
+    }
+
+    fn argument(mut self, value: impl fmt::Display) -> Self {
+        let value = value.to_string();
+        self.needs_separator |= value.starts_with('-');
+        self.arguments.push(shell_quoted(value));
+        self
+    }
+
+    /// Adds an option once for each value.
+    fn options(mut self, name: &str, values: impl IntoIterator<Item: fmt::Display>) -> Self {
+        for value in values.into_iter().map(|value| value.to_string()) {
+            let separator = if value.starts_with('-') { '=' } else { ' ' };
+            self.options.push(format!("{name}{separator}{}", shell_quoted(value)));
+        }
+        self
+    }
+
+    fn flag(mut self, name: &str, is_set: bool) -> Self {
+        self.options.extend(is_set.then(|| name.to_owned()));
+        self
+    }
+
+    /// Returns a placeholder, and notes what it stands for. The angle brackets are not quoted, so
+    /// that a shell does not pass the placeholder on as a value.
+    fn placeholder(&mut self, name: &str, what: impl fmt::Display) -> String {
+        self.missing.push(format!("<{name}>: {what}"));
+        format!("<{name}>")
+    }
+
+    fn lacks(mut self, option: &str, name: &str, what: impl fmt::Display) -> Self {
+        let placeholder = self.placeholder(name, what);
+        self.options.push(format!("{option} {placeholder}"));
+        self
+    }
+
+    fn lacks_argument(mut self, name: &str, what: impl fmt::Display) -> Self {
+        let placeholder = self.placeholder(name, what);
+        self.arguments.push(placeholder);
+        self
+    }
+
+    /// Adds an argument that the record has unless an erasure has removed it.
+    fn required(self, name: &str, value: Option<impl fmt::Display>) -> Self {
+        match value {
+            Some(value) => self.argument(value),
+            None => self.lacks_argument(&name.to_uppercase(), format!("the erased {name}")),
+        }
+    }
+
+    fn detail(self, detail: Detail) -> Self {
+        let value = self.record.details.get(detail);
+        self.required(detail.name(), value)
+    }
+
+    fn device(self) -> Self {
+        let device = self.record.device;
+        self.required("device", device)
+    }
+
+    fn reason(self) -> Self {
+        match self.record.details.get(Detail::Reason) {
+            None if self.record.subject.is_erased() => {
+                self.lacks("--reason", "REASON", "the erased reason")
+            }
+            reason => self.options("--reason", [reason.unwrap_or_default()]),
+        }
+    }
+
+    /// Adds a period in the largest unit that expresses it exactly.
+    fn duration(self, option: &str, detail: Detail) -> Self {
+        let text = self.record.details.number(detail).map(|seconds| {
+            let units = [(86_400, 'd'), (3600, 'h'), (60, 'm')].into_iter();
+            let mut exact = units.filter(|(size, _)| seconds.is_multiple_of(*size));
+            let (size, unit) = exact.next().unwrap_or((1, 's'));
+            format!("{}{unit}", seconds / size)
+        });
+        self.options(option, text)
+    }
+
+    fn denial_subject(self) -> Self {
+        let details = &self.record.details;
+        match (details.get(Detail::AgentCa), details.get(Detail::Certificate)) {
+            (Some(number), _) => self.argument(format!("agent-ca/{number}")),
+            (None, Some(certificate)) => self.argument(certificate),
+            (None, None) => self.detail(Detail::Identity),
+        }
+    }
+
+    fn installation_user(self) -> Self {
+        let record = self.record;
+        self.device()
+            .required("user", record.user.as_ref())
+            .options("--installation", record.details.get(Detail::Installation))
+    }
+
+    fn exemption(self) -> Self {
+        let record = self.record;
+        // Without its erased user, the command would exempt the whole device.
+        let may_name_user = record.subject.is_erased() && record.volume.is_none();
+        let named = match record.user.as_ref() {
+            None if !may_name_user => self,
+            user => self.required("user", user),
+        };
+        named.options("--device", record.device).options("--volume", record.volume).reason()
+    }
+}
+
+/// Writes the command line for a POSIX shell.
+impl fmt::Display for Remedy<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let separator = ["--".to_owned()];
+        let words: [&[String]; 3] = match self.needs_separator {
+            true => [&self.options, &separator, &self.arguments],
+            false => [&self.arguments, &self.options, &[]],
+        };
+        write!(f, "holdfast {}", self.subcommand)?;
+        words.into_iter().flatten().try_for_each(|word| write!(f, " {word}"))
+    }
+}

@@ -1,0 +1,271 @@
+//! Tests of the list of lost changes and of their commands.
+
+use clap::Parser as _;
+use holdfast_client::evidence::event;
+use holdfast_core::domain::*;
+use holdfast_state::testing::*;
+use holdfast_state::*;
+
+use super::*;
+
+/// Returns the state of a backup. Every call returns the same state.
+fn backup() -> Rig {
+    let mut rig = Rig::ready();
+    rig.accept(operator(ROOT), agent_ca(1, 1));
+    rig.accept(operator(ROOT), issue_for(1, group("vip", 5)));
+    rig
+}
+
+/// Returns the feed of a cluster that has continued after the backup.
+fn feed(change: impl FnOnce(&mut Rig)) -> Vec<String> {
+    let mut rig = backup();
+    change(&mut rig);
+    let cluster = rig.machine.meta().cluster.unwrap();
+    let records = query::audit_records(rig.store(), 1, u64::MAX, 1000).unwrap();
+    records.iter().map(|record| event(record, cluster).unwrap()).collect()
+}
+
+fn find(state: &Rig, feeds: &[&[String]]) -> LostChanges {
+    let files: Vec<_> = feeds.iter().map(|_| tempfile::NamedTempFile::new().unwrap()).collect();
+    for (mut file, lines) in files.iter().zip(feeds) {
+        std::io::Write::write_all(&mut file, lines.join("\n").as_bytes()).unwrap();
+    }
+    let paths: Vec<_> = files.iter().map(|file| file.path().to_owned()).collect();
+    let cluster = state.machine.meta().cluster.unwrap();
+    LostChanges::find(state.store(), cluster, &paths).unwrap().unwrap()
+}
+
+fn commands(found: &LostChanges) -> Vec<&str> {
+    found.to_repeat.iter().map(|change| change.command.as_str()).collect()
+}
+
+fn busy_day(rig: &mut Rig) {
+    rig.accept(operator(ROOT), issue_for(2, group("berlin", 5)));
+    rig.accept(node(1), enrol_of(1, 1, 1, 1));
+    rig.accept(node(1), enrol_of(2, 2, 2, 2));
+    rig.escrow(escrow_of(1, 1, 1, 0, 1));
+    rig.refuse(operator(HUGO), grant(HUGO, Role::Administrator));
+    rig.accept(operator(ROOT), CommandBody::RevokeToken(token_id(1)));
+    rig.disclose(1, 0);
+    rig.accept(operator(ROOT), grant("rita", Role::Auditor));
+}
+
+#[test]
+fn changes_are_listed_once_from_the_overlapping_feeds_of_several_servers() {
+    let lines = feed(busy_day);
+    let found = find(&backup(), &[&lines[lines.len() - 5..], &lines[..lines.len() - 3]]);
+    let expected = [
+        "holdfast token create --group berlin --count 5 --ttl 1d".to_owned(),
+        format!("holdfast device group add vip {}", device(1)),
+        format!("holdfast device group add berlin {}", device(2)),
+        format!("holdfast device rotate {} --volume {}", device(1), volume(1)),
+        "holdfast user grant rita auditor".to_owned(),
+    ];
+    assert_eq!(commands(&found), expected);
+    assert_eq!(found.records, 8);
+    assert!(!found.add_to(TextOutput::new()).as_str().contains("WARNING"), "{found:?}");
+}
+
+#[test]
+fn gaps_altered_lines_and_other_histories_are_reported() {
+    let mut lines = feed(busy_day);
+    let last = lines.len();
+    lines[last - 2] = lines[last - 2].replace("INC-7", "INC-8");
+    let found = find(&backup(), &[&lines]);
+    assert_eq!(found.gaps_before, [last as u64]);
+    assert!(found.damaged[0].ends_with(&format!("1 lines, first line {}", last - 1)));
+    assert!(!commands(&found).concat().contains("device rotate") && !found.several_histories);
+
+    let other = feed(|rig| drop(rig.accept(operator(ROOT), seal("elsewhere"))));
+    let found = find(&backup(), &[&feed(busy_day), &other]);
+    assert!(
+        found.several_histories
+            && commands(&found).contains(&"holdfast root-key seal --reason elsewhere")
+    );
+}
+
+#[test]
+fn changes_that_an_earlier_restore_undid_are_listed_until_it_is_confirmed() {
+    let lines = feed(busy_day);
+    let mut restored = backup();
+    let state_time = restored.machine.meta().time;
+    restored.now += 1000;
+    let restore = CommandBody::Restore { details: note("backup"), state_time, devices: 0 };
+    restored.accept(operator(ROOT), restore);
+    assert_eq!(find(&restored, &[&lines]).to_repeat.len(), 5);
+    restored.accept(operator(ROOT), CommandBody::ConfirmRestore);
+    assert_eq!(find(&restored, &[&lines]).to_repeat.len(), 0);
+}
+
+/// Returns the record of a command that an administrator's request has carried out.
+fn record_of(body: CommandBody) -> AuditRecord {
+    // A refused command has the fields of an accepted one, and needs no state that permits it.
+    let mut rig = backup();
+    rig.refuse(operator("nobody"), body);
+    AuditRecord { outcome: AuditOutcome::Ok, ..rig.last_audit() }
+}
+
+fn command_of(record: &AuditRecord) -> String {
+    Remedy::of(record).unwrap().to_string()
+}
+
+/// Returns the arguments that a shell passes on, after the placeholders have been filled in.
+fn shell_words(remedy: &Remedy<'_>) -> Vec<String> {
+    let mut line = remedy.to_string();
+    for missing in &remedy.missing {
+        let placeholder = missing.split_once(':').unwrap().0;
+        assert!(line.contains(placeholder), "{line}");
+        line =
+            line.replacen(placeholder, if placeholder == "<IDENTITY>" { "node/1" } else { "x" }, 1);
+    }
+    let script = format!("printf '%s\\0' {line}");
+    let output = std::process::Command::new("sh").args(["-c", &script]).output().unwrap();
+    assert!(output.status.success(), "{line}");
+    String::from_utf8(output.stdout).unwrap().split_terminator('\0').map(str::to_owned).collect()
+}
+
+#[test]
+fn lost_change_to_x_wing_is_repeated_with_its_suite() {
+    let details = AuditDetails::of(Detail::Epoch, 2).with(Detail::Suite, CipherSuite::XWing);
+    let record = AuditRecord { details, ..record_of(rotate(2)) };
+    assert_eq!(command_of(&record), "holdfast escrow-key rotate --suite x-wing");
+}
+
+const HOSTILE: &str = "-it's $(false) \"for\" `x`; of group \\";
+
+/// Returns records of every action that has a command, in every form that the command can take.
+fn repeatable_records() -> Vec<AuditRecord> {
+    use CommandBody as Body;
+    let (reason, eve) = (|| name(HOSTILE), User::new("CORP", "o'eve").unwrap());
+    let fingerprint = Fingerprint::of(b"certificate");
+    let assignment = UserChange { device: device(1), installation: fingerprint, user: eve.clone() };
+    let person = Person { user: eve.clone(), logins: [operator("eve")].into() };
+    let mut bodies = vec![
+        grant_for("-bea", Role::HelpDesk, &["berlin", "munich"]),
+        revoke(HUGO, Role::HelpDesk),
+        seal(HOSTILE),
+        rekey(1, 2, 1),
+        rotate(2),
+        reseal(2, Vec::new()),
+        renew_signer("a", "b"),
+        agent_ca(2, 2),
+        issue_for(2, group("berlin", 5)),
+        issue_for(3, TokenBinding::Device(device(1))),
+        add_to_group(1, "vip"),
+        remove_from_group(1, "vip"),
+        Body::AssignUser(assignment.clone()),
+        Body::RemoveUser(assignment),
+        Body::OrderRotation { device: device(1), volume: None },
+        decide_approval(1, false),
+        set_policy(1, |_| {}),
+        set_policy(1, |parts| parts.dual_control = ["a", "b"].map(group_name).into()),
+        Body::EndMassRecovery(1),
+        Body::ForgetSync(name("corp.example")),
+        Body::SetCompliancePolicy(SetCompliancePolicy {
+            replaces: 0,
+            text: PolicyText::new(String::new()).unwrap(),
+        }),
+        Body::MergeDevice { old: device(1), new: device(2) },
+        Body::UnmergeDevice { old: device(1) },
+        Body::EndInheritance { volume: volume(1), device: None },
+        Body::EndInheritance { volume: volume(1), device: Some(device(1)) },
+        Body::DeleteDevice { device: device(1), reason: reason() },
+        Body::EraseUser(EraseUser { person, reason: reason() }),
+    ];
+    for subject in [
+        DenialSubject::Identity(operator(HUGO)),
+        DenialSubject::Certificate(fingerprint),
+        DenialSubject::AgentCa(1),
+    ] {
+        bodies.push(Body::Deny { subject: subject.clone(), reason: reason() });
+        bodies.push(Body::Allow { subject });
+    }
+    for subject in
+        [ExemptionSubject::User(eve), ExemptionSubject::Device, ExemptionSubject::Volume(volume(1))]
+    {
+        let device = subject.user().is_none().then(|| device(1));
+        bodies.extend([(true, 30), (false, 0)].map(|(approve, days)| {
+            let (subject, reason) = (subject.clone(), reason());
+            Body::DecideExemption(DecideExemption { subject, device, approve, days, reason })
+        }));
+        bodies.push(Body::RequestExemption(RequestExemption { subject, device, reason: reason() }));
+    }
+    use Transition::{LiftHold, MarkFound, MarkLost, PlaceHold, Retire};
+    bodies.extend([Retire, MarkLost, MarkFound, PlaceHold, LiftHold].map(|transition| {
+        Body::ChangeDeviceState(StateChange { device: device(1), transition, reason: reason() })
+    }));
+    bodies.into_iter().map(record_of).chain(accepted_records()).collect()
+}
+
+/// Returns the records of the commands whose rules add fields.
+fn accepted_records() -> Vec<AuditRecord> {
+    let mut rig = backup();
+    rig.accept(operator(ROOT), grant("ruth", Role::Administrator));
+    rig.accept(operator(ROOT), grant("mia", Role::DataMigration));
+    rig.accept(operator(ROOT), edit(&[("mail.server", "smtp://a"), ("mail.password", "sealed")]));
+    busy_day(&mut rig);
+    rig.accept(operator(ROOT), issue_for(3, TokenBinding::Device(device(1))));
+    rig.accept(node(1), enrol_of(3, 1, 3, 3));
+    rig.accept(operator("mia"), CommandBody::Escrow(escrow_of(4, 4, 4, 0, 1)));
+    rig.accept(operator(ROOT), propose_mass_recovery(60));
+    rig.accept(operator("ruth"), CommandBody::ConfirmMassRecovery(1));
+    let mut records = query::audit_records(rig.store(), 1, u64::MAX, 1000).unwrap();
+    let details = AuditDetails::of(Detail::Keys, 3);
+    records.push(AuditRecord { action: AuditAction::Import, details, ..rig.last_audit() });
+    records.retain(|record| Remedy::of(record).is_some());
+    records
+}
+
+fn edit(values: &[(&str, &str)]) -> CommandBody {
+    let edits = values.iter().map(|(key, value)| SettingEdit::new(key, value).unwrap());
+    CommandBody::EditSettings(edits.collect())
+}
+
+#[test]
+fn every_command_passes_through_a_shell_and_parses_even_after_an_erasure() {
+    let records = repeatable_records();
+    for action in AuditAction::ALL {
+        let has_command = Remedy::of(&AuditRecord { action, ..records[0].clone() }).is_some();
+        assert_eq!(records.iter().any(|record| record.action == action), has_command, "{action}");
+    }
+    for mut record in records {
+        let complete = shell_words(&Remedy::of(&record).unwrap());
+        if record.details.get(Detail::Reason) == Some(HOSTILE) {
+            assert!(complete.contains(&format!("--reason={HOSTILE}")), "{complete:?}");
+        }
+        record.erase(PersonalPart::Subject, u64::MAX);
+        for words in [complete, shell_words(&Remedy::of(&record).unwrap())] {
+            let parsed = crate::Cli::try_parse_from(&words);
+            assert!(parsed.is_ok(), "{words:?}: {}", parsed.err().unwrap());
+        }
+    }
+}
+
+#[test]
+fn only_commands_that_need_a_file_or_an_unrecorded_group_are_incomplete() {
+    use AuditAction::*;
+    let records = repeatable_records();
+    let incomplete = records.iter().filter(|one| !Remedy::of(one).unwrap().missing.is_empty());
+    let expected =
+        [Rekey, SignerRenew, CompliancePolicy, SettingChange, EnrolAgain, Escrow, Import];
+    assert_eq!(incomplete.map(|record| record.action).collect::<Vec<_>>(), expected);
+}
+
+#[test]
+fn settings_of_one_change_are_repeated_together_and_a_secret_is_named_as_missing() {
+    let lines = feed(|rig| {
+        let mail = [("mail.server", "smtp://a"), ("mail.password", "sealed")];
+        rig.accept(operator(ROOT), edit(&mail));
+        rig.accept(operator(ROOT), edit(&[("portal.notice", "-- call us")]));
+        rig.accept(operator(ROOT), edit(&[("portal.notice", "")]));
+    });
+    let found = find(&backup(), &[&lines]);
+    let expected = [
+        "holdfast settings set mail.password_file <MAIL_PASSWORD_FILE> mail.server smtp://a",
+        "holdfast settings set -- portal.notice '-- call us'",
+        "holdfast settings set --unset portal.notice",
+    ];
+    assert_eq!(commands(&found), expected);
+    let missing = "needs <MAIL_PASSWORD_FILE>: a file with the value of mail.password (the secret)";
+    assert!(found.add_to(TextOutput::new()).as_str().contains(missing));
+}
