@@ -41,7 +41,6 @@ use anyhow::Context as _;
 pub use available::Gap;
 pub(crate) use available::bound;
 pub(crate) use chain::page_name;
-pub use claims::NOT_DONE;
 pub(crate) use project::prefix;
 pub use stats::{Distribution, KINDS, Latency, RunStats, SecondCounts};
 pub use valid::MIN_OPS_PER_SECOND;

@@ -175,6 +175,8 @@ pub enum Outcome {
     Unknown {
         /// Human-readable message.
         message: String,
+        /// Whether the client reported that no server has executed the operation.
+        reported_not_done: bool,
     },
 }
 

@@ -29,6 +29,7 @@ use super::prompt::{self, server::SharedPrompts};
 use super::run_id;
 use super::status::Status;
 use super::uploader::DeliveryError;
+use crate::status::Component;
 
 /// Maximum number of queued control requests.
 const MAX_QUEUED_REQUESTS: usize = 8;
@@ -99,7 +100,7 @@ async fn work(
             // service has already been ruled out when the socket was bound.
             Err(error) => error.to_string(),
         };
-        if status.lock().fault("state", Some(error.clone()), SystemClock.now()) {
+        if status.lock().fault(Component::State, Some(error.clone()), SystemClock.now()) {
             tracing::error!(
                 error,
                 event = "agent.state_unavailable",

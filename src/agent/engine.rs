@@ -39,6 +39,7 @@ use super::uploader::DeliveryError;
 use super::volume::{Volume, VolumeProvider as _};
 use super::volume_store::VolumeStateStore;
 use super::windows::events::EventTracker;
+use crate::status::Component;
 
 pub(super) use request::ControlRequest;
 
@@ -183,10 +184,10 @@ impl Agent {
     /// volumes.
     async fn discover(&self, named: Option<&Volume>) -> DiscoveredVolumes {
         let found = self.finder.discover().await;
-        self.fault("volumes", found.as_ref().err().map(ToString::to_string));
+        self.fault(Component::Volumes, found.as_ref().err().map(ToString::to_string));
         let mut found = found.unwrap_or_default();
         found.extend(named.filter(|named| found.iter().all(|one| one.path != named.path)).cloned());
-        self.fault("managed volumes", self.managed.fault());
+        self.fault(Component::ManagedVolumes, self.managed.fault());
         let paths = self.managed.paths(
             &self.wanted_volumes(&found),
             &found,
@@ -203,7 +204,7 @@ impl Agent {
         let record_of = |id| self.reconciler.volume_store().get(id);
         let duplicate_volumes =
             duplicates::remove_duplicates(&mut found, record_of, platform::file_of);
-        self.fault("copies", duplicates::fault(&duplicate_volumes));
+        self.fault(Component::DuplicateVolumes, duplicates::fault(&duplicate_volumes));
         DiscoveredVolumes {
             volumes: found,
             paths: duplicates::without_duplicates(paths, &duplicate_volumes),
@@ -212,11 +213,13 @@ impl Agent {
     }
 
     /// Records or clears a fault of one component, and logs when the fault appears or clears.
-    fn fault(&self, of: &str, what: Option<String>) {
+    fn fault(&self, of: Component, what: Option<String>) {
         let changed = self.status.lock().fault(of, what.clone(), SystemClock.now());
         match (changed, what) {
-            (true, Some(what)) => tracing::warn!(of, what, event = "agent.fault", "fault"),
-            (true, None) => tracing::info!(of, "recovered"),
+            (true, Some(what)) => {
+                tracing::warn!(of = of.as_str(), what, event = "agent.fault", "fault")
+            }
+            (true, None) => tracing::info!(of = of.as_str(), "recovered"),
             (false, _) => {}
         }
     }
@@ -255,7 +258,7 @@ impl Agent {
         }
         let (pause, outage) = (self.link.requested_delay(), self.link.outage());
         self.link.disconnect();
-        self.fault("state", done.as_ref().err().map(ToString::to_string));
+        self.fault(Component::State, done.as_ref().err().map(ToString::to_string));
         let (reports, found) = done?;
         self.update_delivery_fault(self.reconciler.delivery_error());
         self.update_report_fault(self.reconciler.last_report_outcome());

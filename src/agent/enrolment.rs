@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use holdfast_client::console::time;
 use holdfast_client::setup_file::SetupFile;
 use holdfast_client::{
-    Client, ClientError, DEVICE_ID_SHARED, IdentityFiles, NewCertificate, with_causes,
+    Client, ClientError, ErrorReason, IdentityFiles, NewCertificate, with_causes,
 };
 use holdfast_core::crypto::{CryptoError, DeviceKey, EnrolmentToken, certificate_pem};
 use holdfast_core::domain::{Actor, ClusterId, DeviceId, Fingerprint, Timestamp};
@@ -27,8 +27,6 @@ use super::platform;
 
 /// Maximum size of a key file, in bytes.
 const MAX_FILE_BYTES: u64 = 64 * 1024;
-/// The error reason with which servers refuse to renew a valid certificate as an expired one.
-pub(crate) const NOT_EXPIRED: &str = "CERTIFICATE_NOT_EXPIRED";
 
 /// An error from enrolling this device or renewing its certificate.
 #[derive(Debug, thiserror::Error)]
@@ -105,11 +103,11 @@ fn alternative_id_error(own: DeviceId, source: ClientError) -> EnrolmentError {
 /// Returns advice on what the administrator must do so that the machine can use the id derived from
 /// its machine id.
 fn hint(error: &ClientError) -> &'static str {
-    match error.reason() {
-        "DEVICE_ID_TAKEN" => {
+    match ErrorReason::from_code(error.reason()) {
+        Some(ErrorReason::DeviceIdTaken) => {
             ". Its system was copied with its machine id: give it another one (on Linux see docs/install/agent.md, \"Device id and host name\"), then enrol it (holdfast-agent enrol --again FILE)"
         }
-        "TOKEN_FOREIGN_DEVICE" => ". It needs a token for that id, or for a group",
+        Some(ErrorReason::TokenForeignDevice) => ". It needs a token for that id, or for a group",
         _ => "",
     }
 }
@@ -213,7 +211,7 @@ pub async fn enrol(
     let key = next_key(&config.state_dir)?;
     let client = Client::open(config.client_options(&config.servers, None))?;
     let (machine, got) = match client.enrol(token, machine.device, None, &key).await {
-        Err(error) if error.reason() == DEVICE_ID_SHARED => {
+        Err(error) if error.has_reason(ErrorReason::DeviceIdShared) => {
             let (shared_id, machine) = (Some(machine.device), machine.with_alternative_id()?);
             let got = client.enrol(token, machine.device, shared_id, &key).await;
             (machine, got.map_err(|error| alternative_id_error(machine.device, error))?)

@@ -160,6 +160,8 @@ pub enum VolumeError {
         /// The failed operation on the credential, as a past participle that follows "can't be".
         what: &'static str,
         why: String,
+        /// Whether the TPM is in dictionary-attack lockout, so that a later attempt may succeed.
+        is_tpm_lockout: bool,
     },
     /// The recovery key has the format of another encryption system.
     #[error("the recovery key has the format of another system: nothing was changed")]

@@ -50,7 +50,7 @@ pub(super) use self::encrypt::file_system_at;
 use self::header::{Content, Header};
 use self::metadata::{Conversion, Metadata};
 use self::own::OwnKey;
-pub(super) use self::program::{Program, TPM_LOCKOUT, TPM2_PCRS};
+pub(super) use self::program::{Program, ProgramError, TPM2_PCRS};
 use holdfast_core::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, VolumeId};
 
 use self::tool::Cryptsetup;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use holdfast_client::{Client, ClientError, NewEscrow, Receipt, SealedEscrow};
+use holdfast_client::{Client, ClientError, ErrorReason, NewEscrow, Receipt, SealedEscrow};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::Secret;
 use holdfast_core::domain::{ClusterId, DAY_MS, RecoveryKey, Rules, Timestamp};
@@ -271,7 +271,10 @@ impl ServerLink {
 /// Returns true if the device's certificate is no longer valid for anything, so that only a token
 /// can get it a new one.
 pub(crate) fn is_withdrawn(error: &ClientError) -> bool {
-    ["AGENT_CA_WITHDRAWN", "UNKNOWN_CERTIFICATE"].contains(&error.reason())
+    ErrorReason::is_among(
+        error.reason(),
+        &[ErrorReason::AgentCaWithdrawn, ErrorReason::UnknownCertificate],
+    )
 }
 
 impl Servers for ServerLink {

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use holdfast_core::domain::{DeviceId, ProtectorId, Timestamp, VolumeId, VolumeKind};
 use holdfast_core::fs::StdFs;
+use holdfast_core::named_enum;
 use serde::{Deserialize, Serialize};
 
 use super::platform;
@@ -71,6 +72,8 @@ pub struct VolumeStatus {
     pub since_ms: u64,
     /// A sentence for the user that describes the volume's status and the reason for it.
     pub summary: String,
+    /// The error code (an HRESULT) with which Windows has refused the last step, if it has.
+    pub error_code: Option<u32>,
     /// True if no work remains for the volume.
     pub finished: bool,
     /// The reason why rotating the key needs user interaction; absent if it does not.
@@ -117,12 +120,29 @@ pub struct SpoolStatus {
     pub damaged: Vec<String>,
 }
 
+named_enum! {
+    /// A part of the agent that can have a fault.
+    #[derive(Deserialize)]
+    pub enum Component {
+        Certificate = "certificate",
+        Delivery = "delivery",
+        DuplicateVolumes = "copies",
+        Installer = "installer",
+        ManagedVolumes = "managed volumes",
+        Report = "report",
+        Secrets = "secrets",
+        Spool = "spool",
+        State = "state",
+        Volumes = "volumes",
+    }
+}
+
 /// An ongoing problem of one of the agent's components, such as its certificate or spool, as shown
 /// in the status.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fault {
-    /// The agent's component that has the fault, such as `certificate`.
-    pub of: String,
+    /// The agent's component that has the fault.
+    pub of: Component,
     /// A description of the fault for the user.
     pub what: String,
     /// The time at which the fault appeared, in milliseconds since the Unix epoch.
@@ -177,7 +197,7 @@ impl Status {
     }
 
     /// Sets or clears the fault of a component. Returns true if the fault appeared or cleared.
-    pub fn fault(&mut self, of: &str, what: Option<String>, now: Timestamp) -> bool {
+    pub fn fault(&mut self, of: Component, what: Option<String>, now: Timestamp) -> bool {
         let known = self.faults.iter().position(|fault| fault.of == of);
         match (known.and_then(|at| self.faults.get_mut(at)), what) {
             (Some(fault), Some(what)) => {
@@ -187,7 +207,7 @@ impl Status {
                 false
             }
             (None, Some(what)) => {
-                self.faults.push(Fault { of: of.to_owned(), what, since_ms: now.as_millis() });
+                self.faults.push(Fault { of, what, since_ms: now.as_millis() });
                 true
             }
             (Some(_), None) => {
@@ -306,6 +326,11 @@ impl VolumeStatus {
             status,
             since_ms: 0,
             summary: report.summary(),
+            error_code: report
+                .waiting
+                .failure()
+                .map(|failure| failure.code)
+                .filter(|code| *code != 0),
             finished: report.protected && report.waiting == WaitReason::Nothing,
             needs_person: report.needs_person.clone(),
             last_event: report.last_event.clone(),
@@ -339,6 +364,7 @@ impl VolumeStatus {
                     "{path} is not managed by the agent{but}: holdfast-agent protect {path}, or name it in the configuration"
                 ),
             },
+            error_code: None,
             finished: !is_lost,
             needs_person: None,
             last_event: None,

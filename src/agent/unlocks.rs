@@ -33,7 +33,7 @@ pub use super::reconciler::UnlockInput;
 use holdfast_core::crypto::{Secret, system_rng};
 use holdfast_core::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, VolumeId};
 
-use super::luks2::{KernelPaths, TPM_LOCKOUT};
+use super::luks2::KernelPaths;
 use super::reconciler::{
     AdminKeyStatus, RegularUnlock, SavedKey, UnlockAvailability, UnlockProvider,
 };
@@ -154,7 +154,9 @@ impl SystemUnlocks {
         };
         // A TPM in lockout can refuse an old credential and still accept a new one, so the round
         // trip proves nothing in that state.
-        let is_lockout = |error: &VolumeError| matches!(error, VolumeError::Credential { why, .. } if why == TPM_LOCKOUT);
+        let is_lockout = |error: &VolumeError| {
+            matches!(error, VolumeError::Credential { is_tpm_lockout: true, .. })
+        };
         if is_lockout(&failed)
             || !self.credentials.round_trip_works(Purpose::Admin, credential).await
         {
@@ -459,6 +461,11 @@ fn read_key(text: &[u8]) -> Result<RecoveryKey, VolumeError> {
     let text = std::str::from_utf8(text).unwrap_or_default();
     RecoveryKey::parse(ProtectorKind::Luks2RecoveryKey, text).map_err(|error| {
         let why = error.to_string();
-        VolumeError::Credential { name: "of a key".to_owned(), what: "understood", why }
+        VolumeError::Credential {
+            name: "of a key".to_owned(),
+            what: "understood",
+            why,
+            is_tpm_lockout: false,
+        }
     })
 }

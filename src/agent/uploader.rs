@@ -11,7 +11,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use holdfast_client::{
-    Client, ClientError, ErrorKind, NewEscrow, Receipt, SealedEscrow, with_causes,
+    Client, ClientError, ErrorKind, ErrorReason, NewEscrow, Receipt, SealedEscrow, with_causes,
 };
 use holdfast_core::crypto::Secret;
 use holdfast_core::domain::{
@@ -26,11 +26,16 @@ use super::volume::KeyName;
 
 /// Server error reasons that reject an escrow request permanently: resending the same bytes cannot
 /// succeed.
-const PERMANENT_REASONS: [&str; 4] =
-    ["STALE_VERSION", "UNKNOWN_EPOCH", "FOREIGN_VOLUME", "REQUEST_ID_REUSED"];
+const PERMANENT_REASONS: [ErrorReason; 4] = [
+    ErrorReason::StaleVersion,
+    ErrorReason::UnknownEpoch,
+    ErrorReason::ForeignVolume,
+    ErrorReason::RequestIdReused,
+];
 
 /// Error reasons for which a cluster rejects every request.
-const CLUSTER_WIDE_REASONS: [&str; 2] = ["CLUSTER_NOT_INITIALISED", "NOT_BOOTSTRAPPED"];
+const CLUSTER_WIDE_REASONS: [ErrorReason; 2] =
+    [ErrorReason::ClusterNotInitialised, ErrorReason::NotBootstrapped];
 
 /// The server operations that the uploader needs.
 pub trait Servers {
@@ -293,7 +298,9 @@ fn is_permanent(error: &ClientError) -> bool {
     // A malformed field stays malformed. Only a rejection by a server counts, not a validation
     // error in this client.
     let of_server = matches!(error, ClientError::Refused(_));
-    of_server && (error.kind() == ErrorKind::Invalid || PERMANENT_REASONS.contains(&error.reason()))
+    of_server
+        && (error.kind() == ErrorKind::Invalid
+            || ErrorReason::is_among(error.reason(), &PERMANENT_REASONS))
 }
 
 /// Returns true if the error concerns only the key or report that was sent, so that other entries
@@ -302,7 +309,7 @@ fn is_entry_specific(error: &ClientError) -> bool {
     match error {
         ClientError::Refused(refusal) => match refusal.kind {
             ErrorKind::Unavailable | ErrorKind::Denied => false,
-            ErrorKind::Conflict => !CLUSTER_WIDE_REASONS.contains(&refusal.reason.as_str()),
+            ErrorKind::Conflict => !ErrorReason::is_among(&refusal.reason, &CLUSTER_WIDE_REASONS),
             ErrorKind::NotFound
             | ErrorKind::Invalid
             | ErrorKind::Exhausted

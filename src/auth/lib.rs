@@ -20,5 +20,5 @@ mod token;
 
 pub use identity::{Authorities, Caller, IdentityError, Origin, identify, identify_cached};
 pub use operation::Operation;
-pub use permit::{Denied, Permit, authorize};
+pub use permit::{Denied, Forbidden, Permit, authorize};
 pub use token::TokenError;

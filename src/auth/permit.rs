@@ -22,18 +22,34 @@ pub struct Denied {
     pub reason: &'static str,
     /// The human-readable explanation of why the caller is not authorised.
     pub message: String,
+    /// The parts of the message, if the caller may not perform the operation at all.
+    pub forbidden: Option<Box<Forbidden>>,
+}
+
+/// An operation that a caller may not perform, in words from which a client builds its own message.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Forbidden {
+    /// The operation, such as "use self-service recovery".
+    pub action: String,
+    /// What the operation requires, such as "only agents may do this".
+    pub requirement: String,
 }
 
 impl Denied {
+    /// Creates an error from its reason code and its message.
+    pub const fn new(reason: &'static str, message: String) -> Self {
+        Self { reason, message, forbidden: None }
+    }
+
     /// Returns the error for a caller whose identity, certificate or CA is on the deny-list. It
     /// deliberately omits who added the entry and why.
     pub fn by_deny_list(actor: &Actor, entry: &DenialSubject) -> Self {
         match entry {
             DenialSubject::AgentCa(number) => {
-                Self { reason: "AGENT_CA_WITHDRAWN", message: ca_withdrawn_message(*number) }
+                Self::new("AGENT_CA_WITHDRAWN", ca_withdrawn_message(*number))
             }
             DenialSubject::Identity(_) | DenialSubject::Certificate(_) => {
-                Self { reason: "CERTIFICATE_DENIED", message: denied_message(actor) }
+                Self::new("CERTIFICATE_DENIED", denied_message(actor))
             }
         }
     }
@@ -44,7 +60,7 @@ impl Denied {
         let message = format!(
             "nothing matches this id or name in the device groups that the grants of {actor} are limited to"
         );
-        Self { reason: "OUTSIDE_GROUPS", message }
+        Self::new("OUTSIDE_GROUPS", message)
     }
 
     /// Returns the error for a request that concerns all devices, from a caller whose scope is
@@ -53,7 +69,7 @@ impl Denied {
         let message = format!(
             "this request covers all devices, but the grants of {actor} are limited to groups"
         );
-        Self { reason: "OUTSIDE_GROUPS", message }
+        Self::new("OUTSIDE_GROUPS", message)
     }
 }
 
@@ -101,7 +117,7 @@ pub fn authorize(
     let discloses = matches!(operation, Operation::DiscloseKey | Operation::DiscloseOwnKey);
     if discloses && caller.claims().lacks_second_factor {
         let message = "a recovery key is shown only after a login with a second factor: log out, and log in again with your second factor";
-        return Err(Denied { reason: "SECOND_FACTOR_REQUIRED", message: message.to_owned() });
+        return Err(Denied::new("SECOND_FACTOR_REQUIRED", message.to_owned()));
     }
     Ok(Permit { caller: caller.clone(), operation, device })
 }
@@ -123,9 +139,10 @@ fn decide(
     (operation, device): (Operation, Option<DeviceId>),
     roles: &BTreeSet<Role>,
 ) -> Result<(), Denied> {
-    let denied = |reason, what: &dyn fmt::Display| Denied {
-        reason,
-        message: format!("{actor} may not {}: {what}", describe_operation(operation)),
+    let denied = |reason, what: &dyn fmt::Display| {
+        let (action, requirement) = (describe_operation(operation), what.to_string());
+        let message = format!("{actor} may not {action}: {requirement}");
+        Denied { reason, message, forbidden: Some(Box::new(Forbidden { action, requirement })) }
     };
     let missing = |what: &dyn fmt::Display| Err(denied("ROLE_MISSING", what));
     match (operation.rule(), actor) {

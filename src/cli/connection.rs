@@ -7,7 +7,7 @@ use holdfast_client::console::{CliError, Exit, time};
 use holdfast_client::{Client, ClientOptions};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::{Leaf, read_pem_chain};
-use holdfast_core::domain::Expiry;
+use holdfast_core::domain::{Actor, Expiry};
 use holdfast_core::tls::Identity;
 
 use crate::token_file;
@@ -105,7 +105,7 @@ impl ConnectionArgs {
     /// is reported when the client is created.
     fn expiry(&self) -> Option<Expiry> {
         let leaf = Leaf::read(read_pem_chain(self.cert.as_deref()?).ok()?.first()?).ok()?;
-        leaf.uri.contains("/operator/").then(|| Expiry::of_leaf(leaf.not_before, leaf.not_after))
+        operator_of(&leaf).map(|_| Expiry::of_leaf(leaf.not_before, leaf.not_after))
     }
 
     /// Fails if the user's certificate has expired. A server's TLS alert would not distinguish that
@@ -144,7 +144,7 @@ impl ConnectionArgs {
     /// loaded or it is not an operator's.
     pub(crate) fn caller(&self) -> Option<String> {
         let identity = Identity::load(self.cert.as_deref()?, self.key.as_deref()?).ok()?;
-        identity.leaf().uri.split_once("/operator/").map(|(_, name)| name.to_owned())
+        operator_of(identity.leaf())
     }
 
     /// Creates a client that contacts only the server at `address`.
@@ -162,4 +162,12 @@ fn missing(flag: &str, variable: &str) -> CliError {
     CliError::usage(format!(
         "give {flag} or set {variable}; `holdfast dev` prints all four for a test cluster, and `holdfast login` needs no certificate"
     ))
+}
+
+/// Returns the operator name in a certificate, or `None` if the certificate is not a user's.
+fn operator_of(leaf: &Leaf) -> Option<String> {
+    match Actor::parse_spiffe_uri(&leaf.uri) {
+        Ok((_, Actor::Operator(name))) => Some(name.to_string()),
+        _ => None,
+    }
 }

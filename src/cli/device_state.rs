@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
+use holdfast_client::ErrorReason;
 use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput, time};
 use holdfast_client::evidence::DeviceEvidence;
 use holdfast_core::clock::{Clock as _, SystemClock};
@@ -142,7 +143,7 @@ async fn evidence(context: &Context, device: &NamedDevice, out: &Path) -> Comman
     let client = context.connection.client()?;
     let mut id = device.id(&client).await;
     if let Err(error) = &mut id
-        && error.reason() == "ROLE_MISSING"
+        && error.has_reason(ErrorReason::RoleMissing)
     {
         error.add_advice("give the device id, which needs only the auditor role".to_owned());
     }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Show, TextOutput, time};
-use holdfast_client::{Client, ClientError, NewEscrow, Receipt};
+use holdfast_client::{Client, ClientError, ErrorReason, NewEscrow, Receipt};
 use holdfast_core::domain::{
     DeviceId, KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, Text, VolumeId, VolumeKind,
 };
@@ -158,7 +158,7 @@ fn save_receipt(receipt: &Receipt, file: OutFile) -> Result<(), CliError> {
 /// first.
 fn with_recovery_hint(error: ClientError, escrow: &NewEscrow) -> CliError {
     let unknown = matches!(error, ClientError::Unreachable { outcome_unknown: true, .. });
-    let stale = error.reason() == "STALE_VERSION";
+    let stale = error.has_reason(ErrorReason::StaleVersion);
     let mut error = CliError::from(error);
     let (id, next) = (escrow.protector, escrow.expected_version.get().saturating_add(1));
     if unknown {

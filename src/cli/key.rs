@@ -10,7 +10,7 @@ use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Show, TextOutput, dash, time};
 use holdfast_client::views::{DeletedKeyView, FoundView, KeyView, MissingKeyView, key_version};
 use holdfast_client::{
-    ApprovalRequest, Client, ClientError, Disclosure, DisclosureRequest, KeyQuery,
+    ApprovalRequest, Client, ClientError, Disclosure, DisclosureRequest, ErrorReason, KeyQuery,
 };
 use holdfast_core::domain::{
     ApprovalId, KeyIdPrefix, KeyVersion, ProtectorId, Reason, SearchTerm, Text, VolumeId,
@@ -324,7 +324,7 @@ async fn disclose(context: &Context, client: &Client, args: DiscloseArgs) -> Com
                 context.printer.progress(left);
             }
             let mut error = CliError::from(error);
-            if error.reason() == "APPROVAL_REQUIRED" {
+            if error.has_reason(ErrorReason::ApprovalRequired) {
                 let find = format!("`holdfast key find {}`", wanted.protector);
                 error.add_advice(format!("{find} shows when and why, if it is marked as lost"));
             }

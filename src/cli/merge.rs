@@ -3,7 +3,7 @@
 //! Key ids are not secret and a device can report any name, so a person must confirm each merge.
 
 use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput};
-use holdfast_client::{Client, ClientError};
+use holdfast_client::{Client, ClientError, ErrorReason};
 use holdfast_core::domain::DeviceId;
 use holdfast_proto::v1;
 use serde::Serialize;
@@ -86,7 +86,7 @@ pub(crate) async fn unmerge(context: &Context, UnmergeArgs { old }: UnmergeArgs)
     };
     // The servers always answer with a pending change, which is reported like an error.
     match (client.unmerge_device(id).await, old) {
-        (Err(error), NamedDevice::Term(name)) if error.reason() == "UNKNOWN_DEVICE" => {
+        (Err(error), NamedDevice::Term(name)) if error.has_reason(ErrorReason::UnknownDevice) => {
             let what = format!(
                 "\"{name}\" does not identify one merged record: give its id, which `holdfast device show` lists for the device that it was merged into"
             );

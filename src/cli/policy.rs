@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use holdfast_client::Client;
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Show, TextOutput, time};
-use holdfast_client::views::{ChangedView, DeviceView, dry_run};
+use holdfast_client::views::{ChangedView, DeviceView, compliance_counts, dry_run};
 use holdfast_core::domain::{CompliancePolicy, limits};
 use holdfast_core::fs::text;
-use holdfast_core::report::Report;
+use holdfast_core::report::{Counts, Report};
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -119,24 +119,10 @@ async fn current_policy(client: &Client) -> Result<v1::CompliancePolicy, CliErro
 }
 
 /// Returns the number of devices per compliance status, among those that `request` selects.
-async fn summary(
-    client: &Client,
-    request: v1::RunReportRequest,
-) -> Result<BTreeMap<String, u64>, CliError> {
+async fn summary(client: &Client, request: v1::RunReportRequest) -> Result<Counts, CliError> {
     let report = Report::EnterpriseCompliance.name().to_owned();
     let request = v1::RunReportRequest { report, ..request };
-    let mut report = client.report(&request).await?;
-    let mut counts = BTreeMap::new();
-    while let Some(part) = report.next().await? {
-        for line in part.lines {
-            for (column, cell) in report.head.columns.iter().zip(line.cells) {
-                if let Some(v1::report_cell::Value::Number(count)) = cell.value {
-                    counts.insert(column.clone(), count);
-                }
-            }
-        }
-    }
-    Ok(counts)
+    Ok(compliance_counts(&client.report(&request).await?.head)?)
 }
 
 /// Returns the text of the compliance policy that `name` refers to: a stored version number or a

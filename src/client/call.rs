@@ -17,18 +17,13 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use self::backoff::RetrySchedule;
-use self::retry_state::{
-    ConnectionState, Failure, LastErrors, RetryState, SEALED, ServerError, TOO_MANY_RECORDS,
-};
+use self::retry_state::{ConnectionState, Failure, LastErrors, RetryState, ServerError};
 use super::endpoint::{Endpoint, LocalFailure, local_failure};
 use super::error::{ClientError, Refusal};
+use crate::reason::ErrorReason;
 
 /// gRPC metadata key that carries the bearer access token.
 const AUTHORIZATION: &str = "authorization";
-/// Error reason of a server that temporarily accepts no more calls.
-const OVERLOADED: &str = "OVERLOADED";
-/// Error reason of a server that has failed.
-const NODE_STOPPED: &str = "NODE_STOPPED";
 
 /// The client's pool of configured servers, which tracks the server to call next.
 pub(super) struct Pool {
@@ -53,8 +48,6 @@ pub(super) struct CallTimeouts {
     pub(super) attempt: Duration,
 }
 
-/// Error reason of a server that is not yet part of a cluster.
-const NOT_INITIALISED: &str = "CLUSTER_NOT_INITIALISED";
 impl Pool {
     /// Creates a pool that prefers the first endpoint.
     pub(super) const fn new(
@@ -197,7 +190,10 @@ fn failure_of(status: &Status, endpoint: &Endpoint) -> Failure {
     let local = local_failure(status);
     if local.is_none() {
         let refusal = Refusal::from_status(status);
-        if [NOT_INITIALISED, SEALED, TOO_MANY_RECORDS].contains(&refusal.reason.as_str()) {
+        if ErrorReason::is_among(
+            &refusal.reason,
+            &[ErrorReason::ClusterNotInitialised, ErrorReason::Sealed, ErrorReason::TooManyRecords],
+        ) {
             let after = refusal.retry_after;
             return Failure::SkipServer(ClientError::Refused(refusal), after);
         }
@@ -239,7 +235,7 @@ fn classify(
             match status.code() {
                 Code::Unavailable => {
                     // The node may have stopped after it executed the request.
-                    let has_stopped = refusal.reason == NODE_STOPPED;
+                    let has_stopped = refusal.has_reason(ErrorReason::NodeStopped);
                     Err((refusal.to_string(), has_stopped, refusal.retry_after))
                 }
                 Code::DeadlineExceeded | Code::Cancelled | Code::Aborted => {
@@ -247,11 +243,13 @@ fn classify(
                 }
                 // Only a server that is waiting to be added returns this. The others are already in
                 // the cluster.
-                Code::FailedPrecondition if refusal.reason == NOT_INITIALISED => {
+                Code::FailedPrecondition
+                    if refusal.has_reason(ErrorReason::ClusterNotInitialised) =>
+                {
                     Err((refusal.to_string(), false, refusal.retry_after))
                 }
                 // Overload is not a fault of the request, and another node may have capacity.
-                Code::ResourceExhausted if refusal.reason == OVERLOADED => {
+                Code::ResourceExhausted if refusal.has_reason(ErrorReason::Overloaded) => {
                     Err((refusal.to_string(), false, refusal.retry_after))
                 }
                 _ => Ok(ClientError::Refused(refusal)),
@@ -336,13 +334,13 @@ mod tests {
                         return EscrowServiceClient::new(channel).get_escrow_key(request).await;
                     }
                     let mut details = ErrorDetails::with_retry_info(Some(Duration::from_secs(5)));
-                    details.set_error_info(SEALED, "holdfast", [] as [(String, String); 0]);
+                    details.set_error_info("SEALED", "holdfast", [] as [(String, String); 0]);
                     Err(Status::with_error_details(Code::Unavailable, "give it shares", details))
                 }
             };
             let message = v1::GetEscrowKeyRequest {};
             let failed = pool(&[closed, 2, 3]).call(TIMEOUTS, &message, true, attempt).await;
-            assert_eq!(failed.unwrap_err().reason(), SEALED);
+            assert_eq!(failed.unwrap_err().reason(), "SEALED");
             assert_eq!(tries.load(Ordering::Relaxed), 3, "each is asked once");
         }
     }
@@ -354,7 +352,7 @@ mod tests {
             let attempt = |_, _: Request<()>| {
                 let is_first = tries.fetch_add(1, Ordering::Relaxed) == 0;
                 let mut details = ErrorDetails::with_retry_info(Some(Duration::from_secs(432)));
-                details.set_error_info(TOO_MANY_RECORDS, "holdfast", [] as [(String, String); 0]);
+                details.set_error_info("TOO_MANY_RECORDS", "holdfast", [] as [(String, String); 0]);
                 let refusal =
                     Status::with_error_details(Code::ResourceExhausted, "enough", details);
                 let served = others_have_quota && !is_first;
@@ -367,7 +365,7 @@ mod tests {
                 let error = called.unwrap_err();
                 assert_eq!(
                     (error.kind(), error.reason()),
-                    (ErrorKind::Exhausted, TOO_MANY_RECORDS)
+                    (ErrorKind::Exhausted, "TOO_MANY_RECORDS")
                 );
                 assert_eq!(error.retry_after(), Some(Duration::from_secs(432)));
                 assert_eq!(tries.load(Ordering::Relaxed), 3, "each is asked once");
@@ -438,7 +436,7 @@ mod tests {
     async fn stopped_server_makes_the_outcome_unknown() {
         let attempt = |_, _: Request<()>| {
             let mut details = ErrorDetails::new();
-            details.set_error_info(NODE_STOPPED, "holdfast", [] as [(String, String); 0]);
+            details.set_error_info("NODE_STOPPED", "holdfast", [] as [(String, String); 0]);
             let status = Status::with_error_details(Code::Unavailable, "it failed", details);
             std::future::ready(Err::<Response<()>, _>(status))
         };

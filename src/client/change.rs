@@ -5,11 +5,12 @@ use holdfast_proto::v1;
 use super::error::ClientError;
 use super::pages::{self, PAGE_SIZE};
 use super::{Client, new_request_id};
+use crate::reason::ErrorReason;
 
 impl ClientError {
     /// Returns whether the request was stored as a pending change instead of being applied.
     pub fn is_pending(&self) -> bool {
-        self.reason() == "CHANGE_PENDING"
+        self.has_reason(ErrorReason::ChangePending)
     }
 }
 

@@ -19,9 +19,6 @@ use super::{Client, new_request_id};
 /// what clusters issue now, in case later versions issue longer ones.
 const MAX_LIFETIME_MS: u64 = 4 * limits::AGENT_CERTIFICATE_DAYS as u64 * 24 * 3600 * 1000;
 
-/// Error reason with which servers refuse a certificate for a device id that several machines use.
-pub const DEVICE_ID_SHARED: &str = "DEVICE_ID_SHARED";
-
 /// The result of a device's enrolment or certificate renewal: the new chain, its expiry, and
 /// whether the device re-enrolled.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,7 +60,7 @@ impl Client {
 
     /// Enrols a device that has no certificate. The call is idempotent: the same token and key yield
     /// the same certificate. `shared_id` is the id for which this machine was refused with
-    /// [`DEVICE_ID_SHARED`], if any.
+    /// `DEVICE_ID_SHARED`, if any.
     ///
     /// # Errors
     /// Fails if the token does not admit the device, or the response is not a certificate for this
@@ -93,7 +90,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if it is too early to renew, other machines also use the device id
-    /// ([`DEVICE_ID_SHARED`]), or the response is not a certificate for this key.
+    /// (`DEVICE_ID_SHARED`), or the response is not a certificate for this key.
     pub async fn renew_certificate(
         &self,
         device: DeviceId,

@@ -12,6 +12,8 @@ use holdfast_core::domain::{FieldError, KeyVersion};
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 
+use crate::reason::ErrorReason;
+
 /// Key of the error metadata that accompanies a stale version, as listed in
 /// `docs/reference/errors.md`.
 const CURRENT_VERSION: &str = "current_version";
@@ -94,6 +96,11 @@ impl Refusal {
             retry_after: details.retry_info().and_then(|retry| retry.retry_delay),
             outcome_unknown: false,
         }
+    }
+
+    /// Returns true if the server has given this reason.
+    pub fn has_reason(&self, reason: ErrorReason) -> bool {
+        self.reason == reason.as_str()
     }
 }
 
@@ -298,6 +305,11 @@ impl ClientError {
             Self::Unreachable { retry_after, .. } => *retry_after,
             other => other.refusal()?.retry_after,
         }
+    }
+
+    /// Returns true if a server has refused the call for this reason.
+    pub fn has_reason(&self, reason: ErrorReason) -> bool {
+        self.refusal().is_some_and(|refusal| refusal.has_reason(reason))
     }
 
     /// Returns the server's error reason in UPPER_SNAKE; empty unless the error is a server's

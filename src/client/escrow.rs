@@ -18,9 +18,7 @@ use super::error::ClientError;
 use super::receipt::{ExpectedReceipt, Receipt};
 use super::wire;
 use super::{Client, new_request_id, with_causes};
-
-/// Error reason of a server that does not know the escrow key epoch to which a key was encrypted.
-const UNKNOWN_EPOCH: &str = "UNKNOWN_EPOCH";
+use crate::reason::ErrorReason;
 
 /// The cluster's public escrow key, to which recovery keys are encrypted. Its signature and chain
 /// were verified against the pinned CA.
@@ -320,7 +318,7 @@ impl Client {
     ) -> Result<Receipt, ClientError> {
         let sealed = self.seal(escrow, key, package).await?;
         match self.send(&sealed).await {
-            Err(error) if error.reason() == UNKNOWN_EPOCH => {
+            Err(error) if error.has_reason(ErrorReason::UnknownEpoch) => {
                 let fresh = self.refresh_escrow_key().await?;
                 self.send(&SealedEscrow::seal(&fresh, escrow, key, package)?).await
             }

@@ -10,6 +10,7 @@ mod links;
 mod mark;
 mod report;
 mod search;
+mod states;
 mod status;
 mod sync;
 
@@ -25,36 +26,20 @@ pub use deletion::{DeletedKeyView, DeletionView, archived_notice};
 pub use device::{DeviceAnswerView, DeviceView, DevicesView};
 pub use dry_run::{DryRunView, dry_run};
 pub use key_status::MissingKeyView;
-use key_status::{key_status, status_in_words};
+use key_status::status_in_words;
 pub use links::LinksView;
 pub use mark::MarkView;
-pub use report::{ReportView, cell_text, describe_freshness, report_heading};
+pub use report::{ReportView, cell_text, compliance_counts, describe_freshness, report_heading};
 pub use search::DeviceMatchView;
+pub use states::{
+    ApprovalState, Compliance, DeviceState, Encryption, KeyStatus, ProtectorKind, SyncOutcome,
+    VolumeKind,
+};
 pub use status::StatusView;
 
 /// Converts a kebab-case name to words for display.
 pub fn spaced(name: &str) -> String {
     name.replace('-', " ")
-}
-
-/// Returns the display name of a protobuf key protector kind, such as `bitlocker`.
-pub(crate) fn protector_kind(kind: i32) -> &'static str {
-    match v1::ProtectorKind::try_from(kind) {
-        Ok(v1::ProtectorKind::BitlockerRecoveryPassword) => "bitlocker",
-        Ok(v1::ProtectorKind::Luks2RecoveryKey) => "luks2",
-        Ok(v1::ProtectorKind::SnapdRecoveryKey) => "snapd",
-        Ok(v1::ProtectorKind::Unspecified) | Err(_) => "unknown",
-    }
-}
-
-/// Returns the display name of a protobuf volume kind, such as `fixed-data`.
-pub fn volume_kind(kind: i32) -> &'static str {
-    match v1::VolumeKind::try_from(kind) {
-        Ok(v1::VolumeKind::OperatingSystem) => "operating-system",
-        Ok(v1::VolumeKind::FixedData) => "fixed-data",
-        Ok(v1::VolumeKind::RemovableData) => "removable-data",
-        Ok(v1::VolumeKind::Unspecified) | Err(_) => "unknown",
-    }
 }
 
 /// Returns the display name of a protobuf role, such as `help-desk`.
@@ -119,11 +104,10 @@ pub struct KeyView {
     pub version: u32,
     pub device_id: String,
     pub volume_id: String,
-    pub protector_kind: &'static str,
-    pub volume_kind: &'static str,
-    /// Whether the key unlocks its volume: `verified`, `not-verified`, `superseded`,
-    /// `not-on-volume` or `imported`.
-    pub status: &'static str,
+    pub protector_kind: ProtectorKind,
+    pub volume_kind: VolumeKind,
+    /// Whether the key unlocks its volume.
+    pub status: KeyStatus,
     /// When the key was verified; 0 for any other status.
     pub verified_at_ms: u64,
     /// Whether the agent has to replace the key.
@@ -167,7 +151,7 @@ impl KeyView {
     /// Returns true if no agent removes the key after a disclosure: it is a snapd key, or an
     /// imported key that no agent has found on a volume.
     pub fn stays_valid(&self) -> bool {
-        self.protector_kind == "snapd" || self.volume_unreported
+        self.protector_kind == ProtectorKind::Snapd || self.volume_unreported
     }
 }
 
@@ -175,9 +159,9 @@ impl From<v1::KeySummary> for KeyView {
     fn from(key: v1::KeySummary) -> Self {
         Self {
             version: key.version,
-            protector_kind: protector_kind(key.protector_kind),
-            volume_kind: volume_kind(key.volume_kind),
-            status: key_status(key.status),
+            protector_kind: key.protector_kind().into(),
+            volume_kind: key.volume_kind().into(),
+            status: key.status().into(),
             verified_at_ms: key.verified_at_ms,
             rotation_due: key.rotation_due,
             volume_gone: key.volume_gone,
@@ -225,7 +209,7 @@ impl Show for FoundView {
                 key.protector_id.clone(),
                 key_version(key.version),
                 key.status_in_words(),
-                key.protector_kind.to_owned(),
+                key.protector_kind.to_string(),
                 dash(&key.host_name),
                 dash(&key.users.join(", ")),
                 time(key.escrowed_at_ms),

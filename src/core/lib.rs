@@ -16,6 +16,7 @@ pub mod fs;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
 pub mod hardening;
+mod named_enum;
 pub mod proxy;
 pub mod report;
 pub mod runtime;

@@ -2,8 +2,10 @@
 
 mod catalogue;
 mod cells;
+mod counts;
 mod csv;
 
-pub use catalogue::Report;
+pub use catalogue::{Column, Report};
 pub use cells::{Cell, Cells, LineSink};
+pub use counts::{Counts, DailyCompliance, Figures};
 pub use csv::Csv;

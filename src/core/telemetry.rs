@@ -37,19 +37,27 @@ impl FromStr for LogFormat {
     }
 }
 
-/// An error in setting up logging.
+/// The reason why a log level or filter is invalid.
 #[derive(Debug, thiserror::Error)]
-pub enum TelemetryError {
-    /// The configured log level or filter cannot be parsed.
-    #[error("log.level: {0}")]
-    Filter(#[source] tracing_subscriber::filter::ParseError),
+pub enum FilterError {
+    /// The log level or filter cannot be parsed.
+    #[error(transparent)]
+    Syntax(tracing_subscriber::filter::ParseError),
     /// A bare word in the log filter is not a log level. If it were treated as a module name, it
     /// would silence all other logging.
     #[error(
-        "log.level: {0:?} is not a level (off, error, warn, info, debug, trace); for one part of the program \
+        "{0:?} is not a level (off, error, warn, info, debug, trace); for one part of the program \
          it is written as in 'info,holdfast_replication::raft=debug'"
     )]
     Level(String),
+}
+
+/// An error in setting up logging.
+#[derive(Debug, thiserror::Error)]
+pub enum TelemetryError {
+    /// The configured log level or filter is invalid.
+    #[error("log.level: {0}")]
+    Filter(#[from] FilterError),
     /// The log files cannot be written.
     #[error("the log can't be written to {}: {}", .0.display(), .1)]
     Files(PathBuf, String),
@@ -60,21 +68,21 @@ pub enum TelemetryError {
 
 /// Builds the log filter. A bare level applies to Holdfast's own lines, and libraries that are too
 /// verbose for operators are then limited by `quieter`. A full filter is used unchanged.
-fn filter(level: &str, quieter: &str) -> Result<EnvFilter, TelemetryError> {
+fn filter(level: &str, quieter: &str) -> Result<EnvFilter, FilterError> {
     let mut words = level.split(',').map(str::trim);
     if let Some(word) = words.find(|word| {
         !word.contains('=') && (word.is_empty() || word.parse::<LevelFilter>().is_err())
     }) {
-        return Err(TelemetryError::Level(word.to_owned()));
+        return Err(FilterError::Level(word.to_owned()));
     }
     let bare = level.parse::<LevelFilter>().is_ok_and(|level| level >= LevelFilter::WARN);
     let text = if bare { format!("{level},{quieter}") } else { level.to_owned() };
-    EnvFilter::try_new(text).map_err(TelemetryError::Filter)
+    EnvFilter::try_new(text).map_err(FilterError::Syntax)
 }
 
 /// Validates a log level such as `info`, or a log filter such as
 /// `info,holdfast_replication::raft=debug`.
-pub fn check_filter(level: &str) -> Result<(), TelemetryError> {
+pub fn check_filter(level: &str) -> Result<(), FilterError> {
     filter(level, "").map(drop)
 }
 
@@ -169,7 +177,7 @@ mod tests {
     #[test]
     fn unknown_level_is_rejected_instead_of_silencing_the_log() {
         for typo in ["infoo", "", "info,hodlfast", "inf,holdfast=debug"] {
-            assert!(matches!(check_filter(typo), Err(TelemetryError::Level(_))), "{typo}");
+            assert!(matches!(check_filter(typo), Err(FilterError::Level(_))), "{typo}");
         }
         for level in ["off", "INFO", "info,holdfast_replication::raft=debug"] {
             check_filter(level).unwrap();

@@ -15,7 +15,7 @@ use holdfast_cli::audit::{RecordView, RecordsView};
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, ShutdownSignal};
 use holdfast_client::views::report_heading;
-use holdfast_client::{AuditFilter, ChainVerifier, Client, KeyQuery};
+use holdfast_client::{AuditFilter, ChainVerifier, Client, ErrorReason, KeyQuery};
 use holdfast_core::domain::{DeviceId, OperatorName, Role};
 use holdfast_core::report::Report;
 use holdfast_proto::v1;
@@ -267,7 +267,7 @@ async fn seal(story: &mut Narrator, stage: &DemoState, writers: &Writers) -> Res
     let key = stage.keys.first().ok_or_else(|| CliError::failed("there are no keys"))?;
     let prefix = key.escrow.protector.prefix();
     match stage.help_desk.disclose(&key.request()?).await {
-        Err(error) if error.reason() == "CLUSTER_SEALED" => {
+        Err(error) if error.has_reason(ErrorReason::ClusterSealed) => {
             story.note(format!(
                 "helen asks for {prefix}... once more, and is refused: {}",
                 error.reason()

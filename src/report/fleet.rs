@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use holdfast_core::domain::{
-    CompliancePolicy, ComplianceStatus, DeviceId, DevicePolicy, DevicePosture, DeviceScope, Epoch,
-    GroupName, Timestamp, UserDomains,
+    CompliancePolicy, DeviceId, DevicePolicy, DevicePosture, DeviceScope, Epoch, GroupName,
+    Timestamp, UserDomains,
 };
-use holdfast_core::report::{Cells, Report};
+use holdfast_core::report::{Cells, Counts, Report};
 
 use super::exempt_devices::ExemptDevices;
 use super::exemptions::Exemptions;
@@ -38,32 +38,16 @@ struct GroupSet {
     counts: Counts,
 }
 
-/// The number of active devices with each compliance status, and of the devices that are counted
-/// apart.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Counts {
-    /// The number of active devices with each status, in the order of [`ComplianceStatus::ALL`].
-    pub active: [u64; ComplianceStatus::ALL.len()],
-    /// The number of retired devices.
-    pub retired: u64,
-    /// The number of imported devices that have never had an agent.
-    pub unmanaged: u64,
-    /// The number of records that were merged into another device.
-    pub merged: u64,
-}
-
-impl Counts {
-    /// Changes the count that includes the device of `row`.
-    fn add(&mut self, row: &Row, by: i64) {
-        let count = match row.state {
-            DeviceState::Retired => Some(&mut self.retired),
-            DeviceState::Unmanaged => Some(&mut self.unmanaged),
-            DeviceState::Merged => Some(&mut self.merged),
-            _ => self.active.get_mut(row.status as usize),
-        };
-        if let Some(count) = count {
-            *count = count.saturating_add_signed(by);
-        }
+/// Changes the count that includes the device of `row`.
+fn adjust_count(counts: &mut Counts, row: &Row, by: i64) {
+    let count = match row.state {
+        DeviceState::Retired => Some(&mut counts.retired),
+        DeviceState::Unmanaged => Some(&mut counts.unmanaged),
+        DeviceState::Merged => Some(&mut counts.merged),
+        _ => counts.active.get_mut(row.status as usize),
+    };
+    if let Some(count) = count {
+        *count = count.saturating_add_signed(by);
     }
 }
 
@@ -242,7 +226,7 @@ impl Fleet {
 
     fn count(&mut self, row: &Row, by: i64) {
         if let Some(set) = self.sets.get_mut(row.groups as usize) {
-            set.counts.add(row, by);
+            adjust_count(&mut set.counts, row, by);
         }
     }
 
@@ -357,7 +341,7 @@ impl Fleet {
                 });
                 let row = Row { status: verdict.status, codes: verdict.codes, ..*entry.row };
                 if filter.matches(Entry { row: &row, ..entry }, &self.domains, now) {
-                    counts.add(&row, 1);
+                    adjust_count(&mut counts, &row, 1);
                 }
             }
         });

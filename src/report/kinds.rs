@@ -5,10 +5,10 @@ use holdfast_core::domain::{
     ExemptionSubject, KeyStatus, Requirement, Rules, Text, Timestamp, ViolationCodes,
     VolumeCompliance, VolumeKind,
 };
-use holdfast_core::report::{Cell, LineSink, Report};
+use holdfast_core::report::{Cell, Counts, DailyCompliance, LineSink, Report};
 use uuid::Uuid;
 
-use super::fleet::{Counts, Fleet};
+use super::fleet::Fleet;
 use super::pool::DeviceAttributes;
 use super::row::{Entry, Row, has_escrowed_key};
 use holdfast_state::query::{self, DeviceEvaluation};
@@ -17,6 +17,8 @@ use holdfast_state::{DayTotal, Device, Store, StoreError, Volume};
 /// Number of days without verification that a key unlocks its volume, after which the key is
 /// reported. Agents verify keys daily, or at least every 30 days.
 const MAX_UNVERIFIED_DAYS: u64 = 45;
+/// Maximum number of days in the trend of compliance over time.
+const MAX_TREND_DAYS: usize = 90;
 
 /// Returns true if the device can have a line in the report.
 pub(crate) const fn covers(which: Report, row: &Row) -> bool {
@@ -36,42 +38,45 @@ pub(super) const fn needs_record(which: Report) -> bool {
 /// Returns the line of the compliance summary report: the number of active devices, their
 /// percentages and counts by status, and the numbers of the devices that are counted apart.
 pub fn summary_line(counts: Counts) -> Vec<Cell> {
-    let Counts { active, retired, unmanaged, merged } = counts;
-    let of = |status: ComplianceStatus| active.get(status as usize).copied().unwrap_or_default();
-    let all: u64 = active.iter().sum();
-    let exempt = of(ComplianceStatus::Exempt) + of(ComplianceStatus::TemporarilyExempt);
-    let (compliant, not) = (of(ComplianceStatus::Compliant), of(ComplianceStatus::NonCompliant));
-    #[allow(clippy::cast_precision_loss, reason = "no fleet has 2^52 devices")]
-    let percent = |part: u64| Cell::Percent(100.0 * part as f64 / all.max(1) as f64);
-    vec![
-        all.into(),
-        percent(compliant),
-        percent(not),
-        percent(exempt),
-        percent(all - exempt),
-        compliant.into(),
-        not.into(),
-        exempt.into(),
-        (all - exempt).into(),
-        of(ComplianceStatus::PolicyNotEnforced).into(),
-        of(ComplianceStatus::Unknown).into(),
-        retired.into(),
-        unmanaged.into(),
-        merged.into(),
-    ]
+    let [managed, by_status @ ..] = counts.numbers().map(|(_, number)| number);
+    let [compliant, non_compliant, exempt, non_exempt, ..] = by_status;
+    let percentages = [compliant, non_compliant, exempt, non_exempt]
+        .map(|part| Cell::Percent(counts.percent(part)));
+    std::iter::once(managed.into()).chain(percentages).chain(by_status.map(Cell::from)).collect()
+}
+
+/// Returns the counts of a day's total, and the day's percentage of compliant devices.
+fn day_figures(total: &DayTotal) -> (Counts, DailyCompliance) {
+    let mut counts = Counts::default();
+    counts.active.iter_mut().zip(&total.counts).for_each(|(count, kept)| *count = *kept);
+    let day = Timestamp::from_millis(u64::from(total.day).saturating_mul(DAY_MS));
+    (
+        counts,
+        DailyCompliance { day, percent: counts.percent(counts.of(ComplianceStatus::Compliant)) },
+    )
 }
 
 /// Returns one day's line of the report of compliance over time.
 pub fn day_line(total: &DayTotal) -> Vec<Cell> {
-    let mut counts = Counts::default();
-    counts.active.iter_mut().zip(&total.counts).for_each(|(count, kept)| *count = *kept);
-    let summary = summary_line(counts);
-    let at = Timestamp::from_millis(u64::from(total.day).saturating_mul(DAY_MS));
-    // These summary columns are: total, % compliant, compliant, non-compliant, exempt, not
-    // enforced, unknown.
-    let chosen = [0, 1, 5, 6, 7, 9, 10].into_iter().filter_map(|n| summary.get(n).cloned());
-    let read = [total.policy_version.into(), total.index.into()];
-    std::iter::once(at.into()).chain(chosen).chain(read).collect()
+    let (counts, DailyCompliance { day, percent }) = day_figures(total);
+    vec![
+        day.into(),
+        counts.managed().into(),
+        Cell::Percent(percent),
+        counts.of(ComplianceStatus::Compliant).into(),
+        counts.of(ComplianceStatus::NonCompliant).into(),
+        counts.all_exempt().into(),
+        counts.of(ComplianceStatus::PolicyNotEnforced).into(),
+        counts.of(ComplianceStatus::Unknown).into(),
+        total.policy_version.into(),
+        total.index.into(),
+    ]
+}
+
+/// Returns the compliance on the most recent days of `totals`, which are sorted oldest first.
+pub fn trend(totals: &[DayTotal]) -> Vec<DailyCompliance> {
+    let recent = totals.iter().skip(totals.len().saturating_sub(MAX_TREND_DAYS));
+    recent.map(|total| day_figures(total).1).collect()
 }
 
 /// Appends a device's lines to a report, or none if the device is no longer in scope. Data that the
@@ -85,13 +90,14 @@ pub fn device_lines(
     out: &mut impl LineSink,
 ) -> Result<(), StoreError> {
     let Some(row) = fleet.entry(id, scope) else { return Ok(()) };
-    let status = row.status.as_str();
+    let status = Cell::Compliance(row.status);
     match which {
         Report::EnterpriseCompliance | Report::OverTime => {}
         Report::EnterpriseComplianceDetails => line(row, out, |out| {
-            let details = row.verdict().details();
-            let texts = [row.domain(), status, exemption(row.exemption), &details];
-            texts.into_iter().for_each(|text| out.text(text));
+            out.text(row.domain());
+            out.cell(status);
+            out.text(exemption(row.exemption));
+            out.text(&row.verdict().details());
         }),
         Report::IdConflicts => {
             let Some(device) = query::device(store, row.id)? else { return Ok(()) };
@@ -104,7 +110,7 @@ pub fn device_lines(
         Report::SilentDevices => line(row, out, |out| {
             out.text(row.domain());
             out.cell(row.silent_days(now).into());
-            out.text(status);
+            out.cell(status);
         }),
         Report::ExpiredCertificates => expired_certificate(row, store, now, out)?,
         Report::ComputerCompliance => line(row, out, |out| {
@@ -162,11 +168,11 @@ fn drive(
             let own = query::device_exemptions(store, device.id)?;
             let subjects = [ExemptionSubject::Device, ExemptionSubject::Volume(volume.id)];
             let status = match subjects.iter().map(|subject| own.of(subject, now)).max() {
-                _ if codes.is_empty() => "Compliant",
-                Some(level) if level != Exemption::None && !volume.has_lost_its_key() => {
-                    exemption(level)
-                }
-                _ => "Non-compliant",
+                _ if codes.is_empty() => ComplianceStatus::Compliant,
+                _ if volume.has_lost_its_key() => ComplianceStatus::NonCompliant,
+                Some(Exemption::Granted) => ComplianceStatus::Exempt,
+                Some(Exemption::Temporary) => ComplianceStatus::TemporarilyExempt,
+                Some(Exemption::None) | None => ComplianceStatus::NonCompliant,
             };
             Some(vec![
                 letter,
@@ -175,7 +181,7 @@ fn drive(
                 methods.join(", ").into(),
                 if report.protection_on { "ON" } else { "OFF" }.into(),
                 encryption(report.encryption).into(),
-                status.into(),
+                Cell::Compliance(status),
                 details(codes, report).into(),
             ])
         }
@@ -241,7 +247,7 @@ fn key_health(
             u64::from(epoch.get()).into(),
             verified.map(|verified| verified.at).unwrap_or_default().into(),
             problems.join("; ").into(),
-            status.as_str().into(),
+            Cell::Key(status),
         ]
     }))
 }
@@ -290,11 +296,10 @@ fn computer(row: Entry<'_>, rules: Option<&Rules>, out: &mut impl LineSink) {
     };
     let (users, counted_apart) = (row.user_list(), row.state.report_status());
     let details = if counted_apart.is_some() { String::new() } else { row.verdict().details() };
+    let texts = [row.domain(), kind, attribute(|traits| &traits.operating_system)];
+    texts.into_iter().for_each(|text| out.text(text));
+    out.cell(counted_apart.map_or(Cell::Compliance(row.status), Cell::from));
     let texts = [
-        row.domain(),
-        kind,
-        attribute(|traits| &traits.operating_system),
-        counted_apart.unwrap_or(row.status.as_str()),
         rules.and_then(|rules| rules.cipher).map_or("Not configured", CipherStrength::as_str),
         demand(rules.and_then(|rules| rules.encrypt_operating_system)),
         demand(rules.and_then(|rules| rules.encrypt_fixed_data)),

@@ -23,8 +23,8 @@ mod tests;
 mod unrotated;
 
 pub use export::{ExportLine, ExportTable, Exporter};
-pub use fleet::{Counts, Fleet, KeyHealthInputs};
-pub use kinds::{cipher, day_line, device_lines, encryption, kind, summary_line};
+pub use fleet::{Fleet, KeyHealthInputs};
+pub use kinds::{cipher, day_line, device_lines, encryption, kind, summary_line, trend};
 pub use name_matches::HostNameMatch;
 pub use recovery_audit::{AUDIT_COLUMNS, KeyType, RecoveryAuditFilter};
 pub use selection::{DeviceCursor, Filter, Order, Selected, Selection};

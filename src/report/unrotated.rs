@@ -40,7 +40,7 @@ pub(crate) fn lines(
             key.protector.to_string().into(),
             key.disclosed_at.unwrap_or_default().into(),
             users.to_owned().into(),
-            key.status.as_str().into(),
+            Cell::Key(key.status),
             replacement.into(),
             until.unwrap_or_default().into(),
         ]

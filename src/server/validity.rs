@@ -8,7 +8,7 @@ use holdfast_core::crypto::{
 };
 use holdfast_core::domain::{Actor, DAY_MS, Expiry, Fingerprint, Timestamp};
 use holdfast_proto::peer::v1::KnownCertificate;
-use holdfast_proto::v1;
+use holdfast_proto::v1::{self, CertificateKind};
 use holdfast_replication::raft::MemberStatus;
 use holdfast_service::Context;
 use holdfast_state::{Keyring, StoreError, query};
@@ -21,8 +21,8 @@ pub(super) const IMMINENT_WINDOW_MS: u64 = 3 * DAY_MS;
 /// a CA's lifetime would be years, and a daily warning for that long would be ignored.
 pub(super) const MAX_WARNING_WINDOW_MS: u64 = 180 * DAY_MS;
 
-/// The name of a server's own certificate in its status reports.
-const OWN: &str = "server";
+/// The name of the CA with which the cluster itself issues device certificates.
+const ENROLMENT_CA: &str = "enrolment";
 
 /// How close a certificate is to expiry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,18 +102,20 @@ impl LongLivedCertificates {
         let cas: Vec<_> = self.cas.into_iter().map(known_ca).collect();
         let mut listed = Vec::new();
         for (status, known) in reported(members) {
-            let (id, name) = (status.member.id, known.name.as_str());
-            if name == OWN {
-                listed.push(encode(format!("server {id}"), expiry_of(known), now));
-            } else if name.parse::<Actor>().is_err() && !cas.contains(known) {
-                listed.push(encode(format!("{name} of server {id}"), expiry_of(known), now));
+            let (id, name, kind) = (status.member.id, known.name.as_str(), known.kind());
+            if kind == CertificateKind::Server {
+                listed.push(encode(kind, format!("server {id}"), expiry_of(known), now));
+            } else if kind != CertificateKind::User && !cas.contains(known) {
+                listed.push(encode(kind, format!("{name} of server {id}"), expiry_of(known), now));
             }
         }
         // A signer that devices reject is listed as expired.
         let rejected = ValidityPeriod { begin: Timestamp::default(), end: Timestamp::default() };
         let signer = self.signer.map(|signer| signer.unwrap_or(rejected).long_lived());
-        listed.extend(signer.map(|signer| encode("escrow signer".to_owned(), signer, now)));
-        listed.extend(cas.iter().map(|ca| encode(ca.name.clone(), expiry_of(ca), now)));
+        listed.extend(signer.map(|signer| {
+            encode(CertificateKind::EscrowSigner, "escrow signer".to_owned(), signer, now)
+        }));
+        listed.extend(cas.iter().map(|ca| encode(ca.kind(), ca.name.clone(), expiry_of(ca), now)));
         listed
     }
 
@@ -134,7 +136,7 @@ impl LongLivedCertificates {
             own.and_then(|ca| ValidityPeriod::of_ca(&CertificateDer::from(&*ca.certificate)).ok());
         Self {
             signer: keyring.map(|keyring| accepted_signer(keyring, &trusted.node(), now)),
-            cas: cas.chain(own.map(|validity| ("enrolment", validity))).collect(),
+            cas: cas.chain(own.map(|validity| (ENROLMENT_CA, validity))).collect(),
         }
     }
 }
@@ -146,13 +148,17 @@ pub(super) fn own_certificates(
     portal: Option<Expiry>,
     trusted: &Authorities,
 ) -> Vec<KnownCertificate> {
-    let own = known(OWN.to_owned(), Expiry::of_leaf(own.not_before, own.not_after));
-    let portal = portal.map(|expiry| known("portal".to_owned(), expiry));
+    let own = known(
+        CertificateKind::Server,
+        "server".to_owned(),
+        Expiry::of_leaf(own.not_before, own.not_after),
+    );
+    let portal = portal.map(|expiry| known(CertificateKind::Portal, "portal".to_owned(), expiry));
     let cas = LongLivedCertificates::from_keyring(None, trusted, context.now()).cas;
     let users = context.operator_certificates().all().into_iter();
     let users = users.map(|((name, first), expiry)| KnownCertificate {
         fingerprint: Bytes::copy_from_slice(first.as_bytes()),
-        ..known(Actor::Operator(name).to_string(), expiry)
+        ..known(CertificateKind::User, Actor::Operator(name).to_string(), expiry)
     });
     [own].into_iter().chain(portal).chain(cas.into_iter().map(known_ca)).chain(users).collect()
 }
@@ -169,9 +175,14 @@ pub(super) fn learn_operators(context: &Context, members: &[MemberStatus]) {
 }
 
 /// Encodes a certificate's expiry for the cluster status.
-pub(super) fn encode(name: String, expiry: Expiry, now: Timestamp) -> v1::CertificateExpiry {
+pub(super) fn encode(
+    kind: CertificateKind,
+    name: String,
+    expiry: Expiry,
+    now: Timestamp,
+) -> v1::CertificateExpiry {
     let not_after_ms = expiry.not_after.as_millis();
-    v1::CertificateExpiry { name, not_after_ms, renewal_due: expiry.is_due(now) }
+    v1::CertificateExpiry { name, not_after_ms, renewal_due: expiry.is_due(now), kind: kind.into() }
 }
 
 fn reported(members: &[MemberStatus]) -> impl Iterator<Item = (&MemberStatus, &KnownCertificate)> {
@@ -181,13 +192,24 @@ fn reported(members: &[MemberStatus]) -> impl Iterator<Item = (&MemberStatus, &K
     })
 }
 
-fn known(name: String, expiry: Expiry) -> KnownCertificate {
+fn known(kind: CertificateKind, name: String, expiry: Expiry) -> KnownCertificate {
     let (not_after_ms, due_from_ms) = (expiry.not_after.as_millis(), expiry.due_from.as_millis());
-    KnownCertificate { name, not_after_ms, due_from_ms, fingerprint: Bytes::new() }
+    KnownCertificate {
+        name,
+        not_after_ms,
+        due_from_ms,
+        fingerprint: Bytes::new(),
+        kind: kind.into(),
+    }
 }
 
 fn known_ca((name, validity): (&str, ValidityPeriod)) -> KnownCertificate {
-    known(format!("{name} CA"), validity.long_lived())
+    let kind = if name == ENROLMENT_CA {
+        CertificateKind::EnrolmentCa
+    } else {
+        CertificateKind::ConfiguredCa
+    };
+    known(kind, format!("{name} CA"), validity.long_lived())
 }
 
 const fn expiry_of(known: &KnownCertificate) -> Expiry {

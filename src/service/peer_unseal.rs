@@ -100,7 +100,7 @@ impl PeerUnsealing {
         if !self.gives {
             let message =
                 "this server does not send the root key to peers (peer_unseal)".to_owned();
-            return Err(self.refuse(caller, Denied { reason: "PEER_UNSEAL_OFF", message }));
+            return Err(self.refuse(caller, Denied::new("PEER_UNSEAL_OFF", message)));
         }
         // Use linearizable state to check for denials, removals and a sealed cluster.
         self.context.read(false).await?;
@@ -108,7 +108,7 @@ impl PeerUnsealing {
         PeerHandle::new(self.context.consensus()).check(sender, Call::MembersOnly).map_err(
             |refusal| {
                 let (reason, message) = (refusal.reason(), refusal.to_string());
-                self.refuse(caller, Denied { reason, message })
+                self.refuse(caller, Denied::new(reason, message))
             },
         )?;
         let meta = self.context.state_meta()?;

@@ -34,7 +34,7 @@ impl Context {
             let reason = "NOT_A_MEMBER";
             self.count_denied(caller.origin(), NODE_OPERATION, reason);
             let message = format!("{} is not another member of the cluster", caller.actor());
-            return Err(Denied { reason, message }.into());
+            return Err(Denied::new(reason, message).into());
         };
         Ok(secret.key(certificate.fingerprint, RenewalPeriod::at(self.now())))
     }

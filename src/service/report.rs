@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use holdfast_auth::Permit;
 use holdfast_core::domain::{CompliancePolicy, DAY_MS, DeviceId, DeviceScope, Timestamp, limits};
-use holdfast_core::report::{Cell, LineSink, Report};
+use holdfast_core::report::{Cell, Figures, LineSink, Report};
 use holdfast_replication::storage::state_store::StateStore;
 use holdfast_report::{
     DeviceCursor, Fleet, HostNameMatch, KeyHealthInputs, Order, Selection, day_line, device_lines,
-    summary_line,
+    summary_line, trend,
 };
 use holdfast_state::{CommandBody, DayTotal, StoreError, query};
 use parking_lot::{Mutex, RwLock};
@@ -74,6 +74,8 @@ pub struct ReportStream {
     /// The sort order and the cursor for the report's next page; `None` on the last page.
     pub next: Option<(Order, DeviceCursor)>,
     pub heading: ReportHeader,
+    /// The figures of a summary report.
+    pub figures: Figures,
 }
 
 impl ReportService {
@@ -283,7 +285,9 @@ impl ReportService {
             let mut begun =
                 ReportSetup { policy_version: fleet.policy_version(), ..ReportSetup::default() };
             if report == Report::OverTime {
-                begun.summary = Some(query::totals(view, 0)?.iter().map(day_line).collect());
+                let totals = query::totals(view, 0)?;
+                begun.summary = Some(totals.iter().map(day_line).collect());
+                begun.figures.trend = trend(&totals);
             } else if report.is_per_device() {
                 let limit = selection.limit;
                 let and_one = Selection { limit: limit.saturating_add(1), ..selection };
@@ -297,19 +301,31 @@ impl ReportService {
             } else {
                 let counts = fleet.counts_of(&selection.filter, policy.as_ref(), &within, time);
                 begun.summary = Some(vec![summary_line(counts)]);
+                begun.figures.counts = Some(counts);
             }
             Ok(Some(begun))
         });
-        let ReportSetup { summary, devices, next, policy_version, total, is_upper_bound } =
+        let ReportSetup { summary, figures, devices, next, policy_version, total, is_upper_bound } =
             begun.await?.ok_or(ServiceError::ReportsNotReady)?;
         let heading = ReportHeader { read, policy_version, time, total, is_upper_bound };
         let (service, next) = (Arc::clone(self), next.map(|mark| (order, mark)));
-        Ok(ReportStream { service, report, summary, devices, done: 0, scope, next, heading })
+        Ok(ReportStream {
+            service,
+            report,
+            summary,
+            devices,
+            done: 0,
+            scope,
+            next,
+            heading,
+            figures,
+        })
     }
 }
 
 #[derive(Default)]
 struct ReportSetup {
+    figures: Figures,
     summary: Option<Vec<Vec<Cell>>>,
     devices: Vec<DeviceId>,
     next: Option<DeviceCursor>,

@@ -104,7 +104,7 @@ rejections! {
     NotGranted {
         actor: Actor,
         action: AuditAction,
-    } => "NOT_GRANTED", Permission;
+    } => "NOT_GRANTED", Permission, "action": action;
     /// An agent wrote or named a device that is not its own.
     #[error("the device is not the caller's own")]
     ForeignDevice => "FOREIGN_DEVICE", Permission;

@@ -19,6 +19,7 @@ mod manual;
 mod packages;
 mod supply_chain;
 mod tiers;
+mod typed_data;
 
 use std::path::Path;
 

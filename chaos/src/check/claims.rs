@@ -1,8 +1,8 @@
 //! Checks that an operation did not take effect if the client reported "nothing was done".
 //!
 //! For each call that no server answered, the client reports whether it may have been executed. If
-//! the client reports that it was not, the workload still records the outcome as unknown, with a
-//! message that starts with [`NOT_DONE`].
+//! the client reports that it was not, the workload still records the outcome as unknown, with
+//! `reported_not_done` set.
 
 use std::collections::BTreeSet;
 
@@ -10,9 +10,6 @@ use super::chain::longest;
 use super::index::History;
 use super::verdict::CheckResult;
 use crate::history::Outcome;
-
-/// Message prefix of an operation that the client reported as not executed.
-pub const NOT_DONE: &str = "nothing was done: ";
 
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
     let claim = "an operation that the client reports as not executed has no effect";
@@ -25,7 +22,7 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
     let escrowed: BTreeSet<&str> = escrowed.map(|record| record.request.as_str()).collect();
     for write in &history.writes {
         let not_done = write.calls.iter().all(|call| {
-            matches!(call.returned, Some((_, Outcome::Unknown { message })) if message.starts_with(NOT_DONE))
+            matches!(call.returned, Some((_, Outcome::Unknown { reported_not_done: true, .. })))
         });
         if not_done {
             result.require(
@@ -55,8 +52,8 @@ mod tests {
 
     fn run(effect: bool, also_unknown: bool) -> CheckResult {
         let mut builder = HistoryBuilder::new();
-        let message = format!("{NOT_DONE}no leader");
-        builder.call(1, 2, escrow(1, 0), Outcome::Unknown { message });
+        let message = "no leader".to_owned();
+        builder.call(1, 2, escrow(1, 0), Outcome::Unknown { message, reported_not_done: true });
         if also_unknown {
             builder.call(3, 4, escrow(1, 0), unknown());
         }

@@ -55,7 +55,7 @@ pub(crate) fn refused(reason: &str) -> Outcome {
 }
 
 pub(crate) fn unknown() -> Outcome {
-    Outcome::Unknown { message: "no answer".to_owned() }
+    Outcome::Unknown { message: "no answer".to_owned(), reported_not_done: false }
 }
 
 /// Returns the result of reading [`DEVICE`]: the given version with key `number`, or no volumes if

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use holdfast_client::{ClientError, Refusal, with_causes};
 
 use super::connection::locked;
-use crate::check::{NOT_DONE, page_name};
+use crate::check::page_name;
 use crate::history::{Audit, Call, Event, Finding, Invoke, OpId, Outcome, Reply, Return};
 use crate::recorder::Recorder;
 
@@ -151,9 +151,9 @@ fn outcome_of(error: &ClientError) -> Outcome {
             Outcome::Refused { reason: refusal.reason.clone(), message }
         }
         ClientError::Unreachable { outcome_unknown: false, .. } => {
-            Outcome::Unknown { message: format!("{NOT_DONE}{message}") }
+            Outcome::Unknown { message, reported_not_done: true }
         }
-        _ => Outcome::Unknown { message },
+        _ => Outcome::Unknown { message, reported_not_done: false },
     }
 }
 
@@ -232,8 +232,8 @@ mod tests {
                 outcome_unknown,
                 retry_after: None,
             };
-            let Outcome::Unknown { message } = outcome_of(&error) else { panic!() };
-            assert_eq!(message.starts_with(NOT_DONE), !outcome_unknown);
+            let Outcome::Unknown { reported_not_done, .. } = outcome_of(&error) else { panic!() };
+            assert_eq!(reported_not_done, !outcome_unknown);
         }
     }
 }

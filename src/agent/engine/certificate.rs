@@ -1,27 +1,26 @@
 //! The agent's certificate: enrolment and renewal.
 
 use holdfast_client::console::{CliError, Exit, exit_of};
-use holdfast_client::{ClientError, DEVICE_ID_SHARED, ErrorKind};
+use holdfast_client::{ClientError, ErrorKind, ErrorReason};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::domain::{DAY_MS, Timestamp};
 
 use super::Agent;
 use super::delivery_error::unavailable;
-use crate::enrolment::{self, Certificate, EnrolmentError, NOT_EXPIRED, expired_message};
+use crate::enrolment::{self, Certificate, EnrolmentError, expired_message};
 use crate::machine::Machine;
 use crate::platform;
 use crate::servers::is_withdrawn;
-use crate::status::{CertificateStatus, ProtectionStatus, VolumeStatus};
+use crate::status::{CertificateStatus, Component, ProtectionStatus, VolumeStatus};
 use crate::uploader::DeliveryError;
 
-/// The error reason with which servers refuse to renew a certificate that has more than a third of
-/// its lifetime left.
-const TOO_EARLY: &str = "RENEWAL_TOO_EARLY";
-/// The error reason with which servers refuse to renew a certificate that expired too long ago.
-const TOO_LATE: &str = "RENEWAL_TOO_LATE";
 /// The other error reasons after which no retry can renew an expired certificate, apart from those
 /// of [`is_withdrawn`].
-const NOT_RENEWABLE: [&str; 3] = ["CERTIFICATE_SUPERSEDED", "CERTIFICATE_DENIED", DEVICE_ID_SHARED];
+const NOT_RENEWABLE: [ErrorReason; 3] = [
+    ErrorReason::CertificateSuperseded,
+    ErrorReason::CertificateDenied,
+    ErrorReason::DeviceIdShared,
+];
 
 impl Agent {
     /// Returns the device's certificate, enrolling with the configured token or renewing when due.
@@ -82,7 +81,7 @@ impl Agent {
             // The certificate that could not be renewed yet is still valid.
             Err(error) => (self.known_certificate(machine), Some(error.to_string())),
         };
-        self.fault("certificate", fault);
+        self.fault(Component::Certificate, fault);
         (certificate, unanswered)
     }
 
@@ -102,7 +101,7 @@ impl Agent {
         let mut status = self.status.lock();
         if known.as_ref().map(CertificateStatus::from) != status.certificate {
             // Any recorded fault concerned the previous certificate.
-            status.fault("certificate", None, SystemClock.now());
+            status.fault(Component::Certificate, None, SystemClock.now());
         }
         drop(status);
         self.publish_certificate(known.as_ref());
@@ -169,10 +168,10 @@ impl Agent {
                 let enrolled = self.enrol_by_file(machine).await?;
                 enrolled.map(Some).ok_or_else(|| error.into())
             }
-            error if error.reason() == DEVICE_ID_SHARED => {
+            error if error.has_reason(ErrorReason::DeviceIdShared) => {
                 self.leave_shared_id(machine, known).await
             }
-            error if error.reason() == TOO_EARLY => {
+            error if error.has_reason(ErrorReason::RenewalTooEarly) => {
                 self.link.certificate_replaced();
                 let ahead = now.as_millis().saturating_sub(known.renewable_from.as_millis());
                 // Tolerate a clock skew of up to a day before reporting it.
@@ -204,8 +203,9 @@ impl Agent {
             Err(EnrolmentError::Servers(error)) => error,
             Err(error) => return Err(error),
         };
-        let is_final = is_withdrawn(&error) || NOT_RENEWABLE.contains(&error.reason());
-        if error.reason() == TOO_LATE || (ended && is_final) {
+        let is_final =
+            is_withdrawn(&error) || ErrorReason::is_among(error.reason(), &NOT_RENEWABLE);
+        if error.has_reason(ErrorReason::RenewalTooLate) || (ended && is_final) {
             let token_refusal = match self.enrol_by_file(machine).await {
                 Ok(None) => None,
                 Err(why @ EnrolmentError::Servers(ClientError::Refused(_))) => {
@@ -217,7 +217,9 @@ impl Agent {
             return Err(EnrolmentError::NotRenewable { at, refusal, token_refusal });
         }
         Err(match ended {
-            true if error.reason() == NOT_EXPIRED => EnrolmentError::ClockAhead(now),
+            true if error.has_reason(ErrorReason::CertificateNotExpired) => {
+                EnrolmentError::ClockAhead(now)
+            }
             true => EnrolmentError::Expired { at, unanswered: error },
             false => cause.into(),
         })
@@ -336,7 +338,7 @@ mod tests {
         let (_dir, mut config) = config();
         // The status left by an agent that exited before the device was enrolled.
         let mut before = Status { device_id: Some(DEVICE), ..Status::default() };
-        before.fault("certificate", Some("not enrolled".to_owned()), SystemClock.now());
+        before.fault(Component::Certificate, Some("not enrolled".to_owned()), SystemClock.now());
         before.write(&config.state_dir).unwrap();
         let agent = agent_since(&mut config, 1);
         let shown = |agent: &Agent| {
@@ -354,7 +356,7 @@ mod tests {
     async fn renewal_fault_persists_while_calls_are_deferred() {
         let (_dir, mut config) = config();
         let agent = agent_since(&mut config, 999);
-        agent.fault("certificate", Some("refused".to_owned()));
+        agent.fault(Component::Certificate, Some("refused".to_owned()));
         agent.link.defer_calls(Some("reports are spread over time"));
         let (certificate, _) = agent.ensure_certificate_for(&Machine::from(DEVICE)).await;
         assert!(certificate.unwrap().renewable_from < SystemClock.now());

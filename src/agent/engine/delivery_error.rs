@@ -7,6 +7,7 @@ use holdfast_client::ErrorKind;
 
 use super::{Agent, spool_status};
 use crate::reconciler::{VolumeReport, WaitReason};
+use crate::status::Component;
 use crate::uploader::DeliveryError;
 
 impl Agent {
@@ -18,10 +19,10 @@ impl Agent {
             Some(delivery_error)
                 if delivery_error.partial || delivery_error.kind != ErrorKind::Unavailable =>
             {
-                self.fault("delivery", Some(delivery_error.message.clone()))
+                self.fault(Component::Delivery, Some(delivery_error.message.clone()))
             }
             Some(_) => {}
-            None => self.fault("delivery", None),
+            None => self.fault(Component::Delivery, None),
         }
     }
 
@@ -30,7 +31,7 @@ impl Agent {
     pub(super) fn update_report_fault(&self, taken: Option<Result<(), &str>>) {
         if let Some(taken) = taken {
             let what = |why| format!("the servers refuse the compliance report permanently: {why}");
-            self.fault("report", taken.err().map(what));
+            self.fault(Component::Report, taken.err().map(what));
         }
     }
 
@@ -42,7 +43,7 @@ impl Agent {
             let more = if more == 0 { String::new() } else { format!(" (and {more} more files)") };
             format!("{first}{more}; it is never sent, and a newer one takes its place: check it, then remove it")
         });
-        self.fault("spool", what);
+        self.fault(Component::Spool, what);
     }
 
     /// Returns the error that a retry may resolve, with the longest delay that the servers
@@ -85,7 +86,8 @@ mod tests {
         write(&file, "HFSP");
         let mut agent = Agent::open(&config, SharedStatus::default()).unwrap();
         let status = Arc::clone(&agent.status);
-        let fault = || status.lock().faults.iter().find(|fault| fault.of == "spool").cloned();
+        let fault =
+            || status.lock().faults.iter().find(|fault| fault.of == Component::Spool).cloned();
         agent.round(false).await.unwrap();
         let what = fault().unwrap().what;
         assert!(what.contains(file.to_str().unwrap()), "{what}");

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::Agent;
 use crate::reconciler::{ReconcileError, UnlockProvider as _, VolumeReport, WaitReason};
+use crate::status::Component;
 use crate::volume::{Volume, VolumeProvider as _, VolumeState};
 
 impl Agent {
@@ -62,7 +63,7 @@ impl Agent {
                 Err(error) => fault = Some(format!("no local secret can be read: {error}")),
             }
         }
-        self.fault("secrets", fault);
+        self.fault(Component::Secrets, fault);
         if has_found { self.reconciler.round(paths).await } else { Ok(reports) }
     }
 
@@ -82,7 +83,7 @@ impl Agent {
         }
         let removed = self.finder.remove_installer_secret(&protected, &waiting).await;
         let describe = |error| format!("the installer's secret can't be removed: {error}");
-        self.fault("installer", removed.err().map(describe));
+        self.fault(Component::Installer, removed.err().map(describe));
     }
 }
 

@@ -116,7 +116,8 @@ impl Luks2 {
             let (path, slot) = (volume.disk.path.clone().into(), slot.to_string().into());
             let args = ["luks".into(), "pass".into(), "-d".into(), path, "-s".into(), slot];
             let clevis = Program { path: Path::new(CLEVIS), deadline: CLEVIS_TIMEOUT };
-            let secret = clevis.run(&args, &[]).await.and_then(|output| {
+            let output = clevis.run(&args, &[]).await.map_err(|error| error.to_string());
+            let secret = output.and_then(|output| {
                 read_key_file(output.as_slice()).map_err(|error| error.to_string())
             });
             if let Some(secret) = self.tested(volume, "Clevis", secret).await {

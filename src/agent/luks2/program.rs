@@ -15,10 +15,19 @@ use super::run::{self, Call};
 /// NEWS).
 pub(crate) const TPM2_PCRS: &str = "--tpm2-pcrs=7";
 
-/// The failure of a program that found the TPM in dictionary-attack lockout.
-pub(crate) const TPM_LOCKOUT: &str = "the TPM is in dictionary-attack lockout, for example after \
-    several power cuts; nothing is lost: leave the machine on until the lockout ends, or end it now \
-    (tpm2_dictionarylockout --clear-lockout)";
+/// The reason why a program has failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ProgramError {
+    #[error(
+        "the TPM is in dictionary-attack lockout, for example after several power cuts; nothing \
+         is lost: leave the machine on until the lockout ends, or end it now \
+         (tpm2_dictionarylockout --clear-lockout)"
+    )]
+    TpmLockout,
+    /// Any other failure, with a message for the user.
+    #[error("{0}")]
+    Other(String),
+}
 
 /// A systemd program, with its timeout.
 pub(crate) struct Program<'a> {
@@ -27,13 +36,12 @@ pub(crate) struct Program<'a> {
 }
 
 impl Program<'_> {
-    /// Runs the program with `input` on its standard input, and returns its standard output. On
-    /// failure, returns a message for the user.
+    /// Runs the program with `input` on its standard input, and returns its standard output.
     pub(crate) async fn run(
         &self,
         args: &[OsString],
         input: &[u8],
-    ) -> Result<Zeroizing<Vec<u8>>, String> {
+    ) -> Result<Zeroizing<Vec<u8>>, ProgramError> {
         self.call(args, input, None).await
     }
 
@@ -43,7 +51,7 @@ impl Program<'_> {
         &self,
         args: &[OsString],
         file: &File,
-    ) -> Result<Zeroizing<Vec<u8>>, String> {
+    ) -> Result<Zeroizing<Vec<u8>>, ProgramError> {
         self.call(args, &[], Some(file)).await
     }
 
@@ -52,17 +60,20 @@ impl Program<'_> {
         args: &[OsString],
         input: &[u8],
         file: Option<&File>,
-    ) -> Result<Zeroizing<Vec<u8>>, String> {
+    ) -> Result<Zeroizing<Vec<u8>>, ProgramError> {
         let Self { path: program, deadline } = *self;
         let call = Call { program, args, input, file, directory: Path::new("/"), deadline };
         match run::run(&call).await {
             Ok(answer) if answer.code == 0 => Ok(answer.output),
-            Ok(answer) if answer.is_tpm_lockout => Err(TPM_LOCKOUT.to_owned()),
+            Ok(answer) if answer.is_tpm_lockout => Err(ProgramError::TpmLockout),
             Ok(answer) => {
                 let name = program.file_name().unwrap_or_default().to_string_lossy();
-                Err(format!("{name} exited with code {}: {}", answer.code, answer.stderr))
+                Err(ProgramError::Other(format!(
+                    "{name} exited with code {}: {}",
+                    answer.code, answer.stderr
+                )))
             }
-            Err(error) => Err(format!("{}: {error}", program.display())),
+            Err(error) => Err(ProgramError::Other(format!("{}: {error}", program.display()))),
         }
     }
 }

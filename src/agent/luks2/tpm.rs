@@ -40,7 +40,7 @@ impl Luks2 {
         ];
         let (program, deadline) = (&self.options.cryptenroll, self.options.deadline);
         let done = Program { path: program, deadline }.run_on(&args, &secret).await;
-        done.map(drop).map_err(|why| VolumeError::Tpm { path, why })
+        done.map(drop).map_err(|error| VolumeError::Tpm { path, why: error.to_string() })
     }
 }
 

@@ -13,7 +13,7 @@ use crate::control;
 use crate::engine::{Agent, ControlRequest, EngineError, volume_cli_error};
 use crate::platform;
 use crate::reconciler::UnlockInput;
-use crate::status::{ProtectionStatus, SpoolStatus, Status, StatusView, VolumeStatus};
+use crate::status::{Component, ProtectionStatus, SpoolStatus, Status, StatusView, VolumeStatus};
 use crate::volume::{UnlockSecret, VolumeProvider as _, VolumeState};
 
 /// Interval between polls of a volume's status for `--wait`.
@@ -216,7 +216,7 @@ pub(super) async fn report(context: &Context) -> CommandResult {
         let what = format!("the report waits in the spool and is sent later: {why}");
         return Err(CliError::new(Exit::Unavailable, what));
     }
-    if let Some(refused) = status.faults.iter().find(|fault| fault.of == "report") {
+    if let Some(refused) = status.faults.iter().find(|fault| fault.of == Component::Report) {
         return Err(CliError::failed(refused.what.clone()));
     }
     outcome(context, &status, None)

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use holdfast_client::ErrorKind;
 use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput, time};
+use holdfast_client::{ErrorKind, ErrorReason};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::domain::DeviceId;
 use holdfast_core::fs::private::{create_private_dir, replace_private};
@@ -180,7 +180,7 @@ fn is_final_refusal(error: &EnrolmentError) -> bool {
     let is_refusal = matches!(
         error,
         EnrolmentError::Servers(error @ holdfast_client::ClientError::Refused(_))
-            if error.reason() != crate::enrolment::NOT_EXPIRED
+            if !error.has_reason(ErrorReason::CertificateNotExpired)
     );
     is_refusal && !is_unavailable(error)
 }

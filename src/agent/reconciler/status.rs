@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use holdfast_client::ErrorReason;
 use holdfast_core::domain::{KeyVersion, ProtectorId, VolumeFailure, VolumeId};
 use serde::Serialize;
 
@@ -345,9 +346,11 @@ pub(super) fn superseded_message(newest: Option<KeyName>) -> String {
 
 /// Returns the message for the user when the servers reject a key that was sent again.
 pub(super) fn resend_rejection_message(reason: &str) -> String {
-    let why = match reason {
-        "UNKNOWN_EPOCH" => "it is encrypted to an escrow key that their backup lacks",
-        reason => reason,
+    let why = match ErrorReason::from_code(reason) {
+        Some(ErrorReason::UnknownEpoch) => {
+            "it is encrypted to an escrow key that their backup lacks"
+        }
+        _ => reason,
     };
     format!(
         "the servers have lost its key and refused it when it was sent again, so it needs a new key: {why}"
@@ -356,16 +359,16 @@ pub(super) fn resend_rejection_message(reason: &str) -> String {
 
 /// Returns the message for the user when the servers reject a key permanently.
 pub(super) fn rejection_message(reason: &str, current: Option<KeyVersion>) -> String {
-    let why = match (reason, current) {
-        ("STALE_VERSION", Some(current)) => format!(
+    let why = match (ErrorReason::from_code(reason), current) {
+        (Some(ErrorReason::StaleVersion), Some(current)) => format!(
             "they have version {current} of this volume's key, which this agent did not escrow: its state was lost or restored, or another machine uses this device's identity"
         ),
-        ("FOREIGN_VOLUME", _) => {
+        (Some(ErrorReason::ForeignVolume), _) => {
             "they have a key with that id for another volume or device: this disk or its state is a copy"
                 .to_owned()
         }
-        ("UNKNOWN_EPOCH", _) => "it was encrypted to an escrow key that they don't know".to_owned(),
-        (reason, _) => reason.to_owned(),
+        (Some(ErrorReason::UnknownEpoch), _) => "it was encrypted to an escrow key that they don't know".to_owned(),
+        _ => reason.to_owned(),
     };
     format!("the servers refused a key permanently, and a new one replaces it: {why}")
 }

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::held::ContentId;
 use super::{SealWith, UnlockOptions};
 use crate::VolumeError;
-use crate::luks2::{Program, TPM2_PCRS, is_encrypted_at_rest};
+use crate::luks2::{Program, ProgramError, TPM2_PCRS, is_encrypted_at_rest};
 use crate::volume::KeyName;
 
 const FORMAT: &str = "holdfast agent credential v1";
@@ -216,7 +216,7 @@ impl Credentials {
     ) -> Result<(), VolumeError> {
         let means =
             self.key_sources(purpose).map_err(|why| failed(purpose, volume, "kept", why))?;
-        let mut outcome = Err("there is no way".to_owned());
+        let mut outcome = Err(ProgramError::Other("there is no way".to_owned()));
         for means in means {
             let with = self.encrypt_args(means);
             outcome = self.call("encrypt", purpose, volume, &with, secret).await;
@@ -236,7 +236,7 @@ impl Credentials {
             let written = write(&self.path(purpose, volume), &credential);
             return written.map_err(|error| failed(purpose, volume, "kept", error.to_string()));
         }
-        outcome.map(drop).map_err(|why| failed(purpose, volume, "kept", why))
+        outcome.map(drop).map_err(|error| call_failed(purpose, volume, "kept", &error))
     }
 
     /// Decrypts the secret of a credential.
@@ -249,7 +249,7 @@ impl Credentials {
         let sealed = credential.sealed.as_bytes();
         let with = self.decrypt_args(credential.sealed_with);
         let opened = self.call("decrypt", purpose, volume, &with, sealed).await;
-        opened.map(Secret::from).map_err(|why| failed(purpose, volume, "opened", why))
+        opened.map(Secret::from).map_err(|error| call_failed(purpose, volume, "opened", &error))
     }
 
     /// Returns true if a round trip with this credential's key source works now. If it does and the
@@ -274,7 +274,10 @@ impl Credentials {
         }
         let (purpose, nil_volume) = (Purpose::InterimKey, VolumeId::from_bytes([0; 16]));
         let with = self.encrypt_args(KeySource::Tpm2);
-        self.call("encrypt", purpose, nil_volume, &with, PROBE).await.map(drop)
+        self.call("encrypt", purpose, nil_volume, &with, PROBE)
+            .await
+            .map(drop)
+            .map_err(|error| error.to_string())
     }
 
     /// Overwrites a credential and removes it.
@@ -318,7 +321,7 @@ impl Credentials {
         volume: VolumeId,
         with: &[String],
         input: &[u8],
-    ) -> Result<zeroize::Zeroizing<Vec<u8>>, String> {
+    ) -> Result<zeroize::Zeroizing<Vec<u8>>, ProgramError> {
         // The name is authenticated with the ciphertext, so one credential cannot be substituted
         // for another.
         let name = format!("--name=holdfast-{}-{volume}", purpose.as_str());
@@ -331,7 +334,21 @@ impl Credentials {
 }
 
 fn failed(purpose: Purpose, volume: VolumeId, what: &'static str, why: String) -> VolumeError {
-    VolumeError::Credential { name: format!("{volume}.{}", purpose.as_str()), what, why }
+    call_failed(purpose, volume, what, &ProgramError::Other(why))
+}
+
+fn call_failed(
+    purpose: Purpose,
+    volume: VolumeId,
+    what: &'static str,
+    error: &ProgramError,
+) -> VolumeError {
+    VolumeError::Credential {
+        name: format!("{volume}.{}", purpose.as_str()),
+        what,
+        why: error.to_string(),
+        is_tpm_lockout: matches!(error, ProgramError::TpmLockout),
+    }
 }
 
 /// Writes the credential atomically: after a power cut, the file contains either the previous

@@ -6,10 +6,11 @@ use std::collections::BTreeMap;
 
 use holdfast_core::domain::{ProtectorId, VolumeId};
 
-use crate::status::{ProtectionStatus, Status, VolumeStatus};
+use crate::bitlocker::Code;
+use crate::status::{Component, ProtectionStatus, Status, VolumeStatus};
 
-/// The words in a volume's status when BitLocker has found no TPM.
-const NO_TPM: &str = "no compatible TPM";
+/// The error codes with which BitLocker reports that it has found no TPM.
+const NO_TPM_CODES: [Code; 2] = [Code::TBS_E_SERVICE_NOT_RUNNING, Code::TBS_E_TPM_NOT_FOUND];
 
 /// The kind of an Event Log entry, with its event id. `deploy/windows/events.mc` lists the same
 /// ids.
@@ -164,7 +165,7 @@ impl EventTracker {
             ProtectionStatus::Blocked | ProtectionStatus::Retrying
                 if old.is_none_or(|old| old.summary != volume.summary) =>
             {
-                if text.contains(NO_TPM) {
+                if NO_TPM_CODES.iter().any(|code| volume.error_code == Some(code.get())) {
                     events.push(EventKind::TpmMissing.with(&text));
                 }
                 events.push(EventKind::VolumeFailed.with(text));
@@ -186,7 +187,7 @@ fn report_event(status: &Status, unreachable: Option<&str>) -> Event {
     if status.spool.report {
         let reason = unreachable.unwrap_or("see holdfast-agent status");
         EventKind::ReportFailed.with(format!("the compliance report is not sent yet: {reason}"))
-    } else if let Some(refusal) = status.faults.iter().find(|fault| fault.of == "report") {
+    } else if let Some(refusal) = status.faults.iter().find(|fault| fault.of == Component::Report) {
         EventKind::ReportFailed.with(&refusal.what)
     } else {
         EventKind::ReportSent.with("the compliance report is sent")
@@ -216,7 +217,7 @@ mod tests {
         assert_eq!(ids(tracker.observe(&status, true, Some("down"))), [4]);
         (status.spool.report, status.served_at_ms) = (false, Some(1));
         assert_eq!(ids(tracker.observe(&status, false, None)), [19, 3]);
-        status.fault("report", Some("refused".to_owned()), SystemClock.now());
+        status.fault(Component::Report, Some("refused".to_owned()), SystemClock.now());
         assert_eq!(ids(tracker.observe(&status, true, None)), [4, 102]);
         assert!(tracker.observe(&status, false, None).is_empty());
     }
@@ -226,8 +227,8 @@ mod tests {
         let volume_id = VolumeId::from_bytes([1; 16]);
         let volume = serde_json::json!({
             "path": "C:", "volume_id": volume_id, "status": "blocked", "since_ms": 0,
-            "summary": "the machine has no compatible TPM", "finished": false, "opened_by": [],
-            "version": 1,
+            "summary": "BitLocker has refused the protector", "finished": false, "opened_by": [],
+            "version": 1, "error_code": Code::TBS_E_TPM_NOT_FOUND.get(),
         });
         let mut status = Status::default();
         let mut tracker = EventTracker::new(status.clone());

@@ -4,6 +4,7 @@
 use holdfast_client::Client;
 use holdfast_client::console::{CliError, CommandResult};
 use holdfast_client::console::{Exit, Show, TextOutput, time};
+use holdfast_core::named_enum;
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -33,7 +34,7 @@ pub(super) async fn run(context: &Context, command: ChangeCommand) -> CommandRes
     let changes = match command {
         ChangeCommand::List => {
             let pending = client.pending_changes().await?.into_iter();
-            pending.map(|change| ChangeView::new(change, "pending")).collect()
+            pending.map(|change| ChangeView::new(change, ChangeState::Pending)).collect()
         }
         ChangeCommand::Approve(args) => decide(&client, &args.numbers, true).await?,
         ChangeCommand::Cancel(args) => decide(&client, &args.numbers, false).await?,
@@ -50,7 +51,7 @@ async fn decide(
     approve: bool,
 ) -> Result<Vec<ChangeView>, CliError> {
     let pending = client.pending_changes().await?;
-    let state = if approve { "applied" } else { "cancelled" };
+    let state = if approve { ChangeState::Applied } else { ChangeState::Cancelled };
     let mut decided = Vec::new();
     for (done, number) in numbers.iter().enumerate() {
         let answer = match approve {
@@ -79,11 +80,19 @@ struct ChangesView {
     changes: Vec<ChangeView>,
 }
 
+named_enum! {
+    /// The state of a change that needed a second administrator.
+    enum ChangeState {
+        Pending = "pending",
+        Applied = "applied",
+        Cancelled = "cancelled",
+    }
+}
+
 #[derive(Debug, Serialize)]
 struct ChangeView {
     change_id: u64,
-    /// State of the change: `pending`, `applied` or `cancelled`.
-    state: &'static str,
+    state: ChangeState,
     summary: String,
     /// Each value that a change of settings replaces or puts into effect.
     details: Vec<String>,
@@ -97,7 +106,7 @@ struct ChangeView {
 }
 
 impl ChangeView {
-    fn new(change: v1::PendingChange, state: &'static str) -> Self {
+    fn new(change: v1::PendingChange, state: ChangeState) -> Self {
         Self {
             change_id: change.change_id,
             state,
@@ -105,7 +114,7 @@ impl ChangeView {
             details: change.details,
             proposed_by: change.proposed_by,
             proposed_at_ms: change.proposed_at_ms,
-            effective_at_ms: (state == "pending").then_some(change.effective_at_ms),
+            effective_at_ms: (state == ChangeState::Pending).then_some(change.effective_at_ms),
             needs_approval: change.needs_approval,
         }
     }
@@ -120,7 +129,7 @@ impl Show for ChangesView {
             let state = match change.effective_at_ms {
                 Some(at) if change.needs_approval => format!("needs approval by {}", time(at)),
                 Some(at) => format!("pending until {}", time(at)),
-                None => change.state.to_owned(),
+                None => change.state.to_string(),
             };
             [
                 change.change_id.to_string(),

@@ -1,5 +1,6 @@
 //! `holdfast cert agent-ca`: manages the CAs that sign the certificates of enrolling devices.
 
+use holdfast_client::ErrorReason;
 use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput, time};
 use holdfast_client::views::ChangedView;
 use holdfast_core::crypto::certificate_pem;
@@ -50,7 +51,7 @@ pub(super) async fn run(context: &Context, command: AgentCaCommand) -> CommandRe
             let number = u32::try_from(last.saturating_add(1)).unwrap_or(u32::MAX);
             let made = client.create_agent_ca(number).await.map_err(CliError::from);
             let made = made.map_err(|mut error| {
-                if error.reason() == "AGENT_CA_NUMBER" && !replace {
+                if error.has_reason(ErrorReason::AgentCaNumber) && !replace {
                     error.add_advice(
                         "an agent CA already exists: --replace creates the next one".to_owned(),
                     );

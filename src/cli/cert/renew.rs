@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use holdfast_client::Client;
 use holdfast_client::console::{CliError, Show, TextOutput, time};
+use holdfast_client::{Client, ErrorReason};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use serde::Serialize;
 
@@ -66,7 +66,7 @@ pub(super) async fn run(context: &Context) -> Result<(), CliError> {
 async fn present(client: &Client) -> Result<(), CliError> {
     match client.status(false).await {
         // The data-migration role may not read the status, but the server has seen the certificate.
-        Err(error) if error.reason() != "ROLE_MISSING" => {
+        Err(error) if !error.has_reason(ErrorReason::RoleMissing) => {
             Err(CliError::from(error).about("no server has seen this certificate yet"))
         }
         Ok(_) | Err(_) => Ok(()),

@@ -4,7 +4,7 @@
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit};
 use holdfast_client::views::ChangedView;
-use holdfast_client::{Client, ClientError};
+use holdfast_client::{Client, ClientError, ErrorReason};
 use holdfast_core::domain::NodeId;
 use holdfast_proto::v1;
 
@@ -100,12 +100,11 @@ async fn promote_when_caught_up(
         match client.promote(node).await {
             Ok(_) => return Ok(()),
             Err(error) => {
-                let text = error.to_string();
                 let late = tokio::time::Instant::now() >= deadline;
-                if late || !text.contains("when it has caught up") {
+                if late || !error.has_reason(ErrorReason::LearnerNotCaughtUp) {
                     return Err(error);
                 }
-                context.printer.progress(text);
+                context.printer.progress(error.to_string());
             }
         }
     }

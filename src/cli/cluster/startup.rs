@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use holdfast_client::ClientError;
 use holdfast_client::console::Printer;
+use holdfast_client::{ClientError, ErrorReason};
 use tokio::time::Instant;
 
 /// Time after which no further attempt is started.
@@ -44,7 +44,7 @@ where
 /// An unknown outcome is not retried: a later refusal would hide it, and `root-key init` would then
 /// discard key shares that the cluster may need.
 fn can_retry(error: &ClientError) -> bool {
-    error.reason() == "NODE_NOT_READY" && !error.outcome_unknown()
+    error.has_reason(ErrorReason::NodeNotReady) && !error.outcome_unknown()
 }
 
 #[cfg(test)]

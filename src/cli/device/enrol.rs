@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Show, TextOutput, time};
 use holdfast_client::setup_file::SetupFile;
-use holdfast_client::{Client, ClientError, NewCertificate};
+use holdfast_client::{Client, ClientError, ErrorReason, NewCertificate};
 use holdfast_core::crypto::{DeviceKey, Leaf, certificate_pem};
-use holdfast_core::domain::{DeviceId, Fingerprint};
+use holdfast_core::domain::{Actor, DeviceId, Fingerprint};
 use holdfast_core::tls::Identity;
 use serde::Serialize;
 
@@ -55,7 +55,7 @@ pub(crate) async fn renew(context: &Context, out: &Path) -> CommandResult {
     let target = CertificateTarget::prepare(out, device)?;
     let got = client.renew_certificate(device, old, &target.key).await.map_err(with_retry_hint);
     let got = got.map_err(|mut error| {
-        if error.reason() == "RENEWAL_TOO_EARLY" {
+        if error.has_reason(ErrorReason::RenewalTooEarly) {
             error.add_advice(format!(
                 "from {} on",
                 time(identity.leaf().renewable_from().as_millis())
@@ -80,8 +80,10 @@ fn with_retry_hint(error: ClientError) -> CliError {
 }
 
 fn device_of(leaf: &Leaf) -> Result<DeviceId, CliError> {
-    let device = leaf.uri.split_once("/agent/").and_then(|(_, device)| device.parse().ok());
-    device.ok_or_else(|| CliError::usage(format!("--cert is not a device's: {}", leaf.uri)))
+    match Actor::parse_spiffe_uri(&leaf.uri) {
+        Ok((_, Actor::Agent(device))) => Ok(device),
+        _ => Err(CliError::usage(format!("--cert is not a device's: {}", leaf.uri))),
+    }
 }
 
 /// The key pair for a requested device certificate, and the paths where the certificate and private

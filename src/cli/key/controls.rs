@@ -7,6 +7,7 @@ use holdfast_client::console::{Exit, Show, TextOutput, dash, time};
 use holdfast_client::views::ChangedView;
 use holdfast_client::{ClientError, wire};
 use holdfast_core::domain::{DisclosurePolicy, GroupName, limits};
+use holdfast_core::named_enum;
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -190,12 +191,24 @@ struct PolicyView {
     dual_control_groups: Vec<String>,
 }
 
+named_enum! {
+    /// The state of a mass recovery.
+    enum MassRecoveryState {
+        Proposed = "proposed",
+        /// The proposal was not confirmed in time.
+        Lapsed = "lapsed",
+        On = "on",
+        /// The mass recovery has expired.
+        Over = "over",
+        /// An administrator has ended the mass recovery.
+        Ended = "ended",
+    }
+}
+
 #[derive(Debug, Serialize)]
 struct MassRecoveryView {
     number: u64,
-    /// State of the mass recovery: `proposed`, `lapsed` (not confirmed in time), `on`, `over`
-    /// (expired) or `ended` (by an administrator).
-    state: &'static str,
+    state: MassRecoveryState,
     reason: String,
     duration_ms: u64,
     proposed_by: String,
@@ -235,13 +248,17 @@ impl StatusView {
 impl MassRecoveryView {
     fn new(last: v1::MassRecovery, now_ms: u64) -> Self {
         let state = if last.ended_at_ms > 0 {
-            "ended"
+            MassRecoveryState::Ended
         } else if last.confirmed_at_ms == 0 {
-            if now_ms < last.proposal_expires_at_ms { "proposed" } else { "lapsed" }
+            if now_ms < last.proposal_expires_at_ms {
+                MassRecoveryState::Proposed
+            } else {
+                MassRecoveryState::Lapsed
+            }
         } else if now_ms < last.until_ms {
-            "on"
+            MassRecoveryState::On
         } else {
-            "over"
+            MassRecoveryState::Over
         };
         Self {
             number: last.number,
@@ -263,20 +280,24 @@ impl MassRecoveryView {
         let Self { number, reason, proposed_by, confirmed_by, ended_by, .. } = self;
         let minutes = self.duration_ms / 60_000;
         match self.state {
-            "on" => format!(
+            MassRecoveryState::On => format!(
                 "ON UNTIL {}: number {number}, proposed by {proposed_by}, confirmed by {confirmed_by}: {reason}",
                 time(self.until_ms)
             ),
-            "proposed" => format!(
+            MassRecoveryState::Proposed => format!(
                 "number {number} proposed by {proposed_by} for {minutes} min, waits for another administrator until {}: {reason}",
                 time(self.proposal_expires_at_ms)
             ),
-            "ended" => format!(
+            MassRecoveryState::Ended => format!(
                 "off; number {number} was ended by {ended_by} at {}",
                 time(self.ended_at_ms)
             ),
-            "over" => format!("off; number {number} expired at {}", time(self.until_ms)),
-            _ => format!("off; number {number} was proposed and not confirmed"),
+            MassRecoveryState::Over => {
+                format!("off; number {number} expired at {}", time(self.until_ms))
+            }
+            MassRecoveryState::Lapsed => {
+                format!("off; number {number} was proposed and not confirmed")
+            }
         }
     }
 }
@@ -341,11 +362,11 @@ mod tests {
         let on = v1::MassRecovery { confirmed_at_ms: 150, until_ms: 300, ..proposed.clone() };
         let ended = v1::MassRecovery { ended_at_ms: 250, until_ms: 0, ..on.clone() };
         for (last, now, state, said) in [
-            (&proposed, 199, "proposed", "waits for another administrator"),
-            (&proposed, 200, "lapsed", "not confirmed"),
-            (&on, 299, "on", "ON UNTIL"),
-            (&on, 300, "over", "off"),
-            (&ended, 260, "ended", "was ended by"),
+            (&proposed, 199, MassRecoveryState::Proposed, "waits for another administrator"),
+            (&proposed, 200, MassRecoveryState::Lapsed, "not confirmed"),
+            (&on, 299, MassRecoveryState::On, "ON UNTIL"),
+            (&on, 300, MassRecoveryState::Over, "off"),
+            (&ended, 260, MassRecoveryState::Ended, "was ended by"),
         ] {
             let view = MassRecoveryView::new(last.clone(), now);
             assert_eq!(view.state, state);

@@ -269,7 +269,7 @@ mod tests {
         let ExportSink::Database { database, .. } = &out else { panic!("a directory") };
         // SQLite reports the page limit with the same error as a full disk.
         database.pragma_update(None, "max_page_count", 4).unwrap();
-        let cell = v1::ReportCell { value: Some(Cell::Text("x".repeat(2000))) };
+        let cell = v1::ReportCell { value: Some(Cell::Text("x".repeat(2000))), status: None };
         let mut lines = (0..100).map(|_| out.add(&table, std::slice::from_ref(&cell)));
         let full = lines.find_map(Result::err).unwrap();
         assert!(full.to_string().contains("new.sqlite: database or disk is full"), "{full}");

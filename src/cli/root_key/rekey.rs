@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use holdfast_client::console::{CliError, CommandResult};
 use holdfast_client::console::{Exit, Show, TextOutput};
-use holdfast_client::{Client, ClientError};
+use holdfast_client::{Client, ClientError, ErrorReason};
 use holdfast_core::crypto::{RootKey, Share, system_rng};
 use holdfast_core::domain::ClusterId;
 use serde::Serialize;
@@ -64,7 +64,7 @@ pub(super) async fn run(context: &Context, args: RekeyArgs) -> CommandResult {
 /// key file.
 fn file_after_failure(error: ClientError, path: &Path) -> CliError {
     let outcome_uncertain = may_have_been_applied(&error);
-    let is_other = error.reason() == "OTHER_ROOT_KEY";
+    let is_other = error.has_reason(ErrorReason::OtherRootKey);
     let mut error = CliError::from(error);
     if is_other {
         error.add_advice("if it is in a file, name that with --current-key-file".to_owned());

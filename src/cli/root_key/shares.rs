@@ -6,9 +6,9 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use holdfast_client::ClientError;
 use holdfast_client::console::CliError;
 use holdfast_client::console::{Format, Printer, TextOutput};
+use holdfast_client::{ClientError, ErrorReason};
 use holdfast_core::crypto::Share;
 use holdfast_core::domain::ShareSet;
 use serde::Serialize;
@@ -23,7 +23,11 @@ pub(super) fn may_have_been_applied(error: &ClientError) -> bool {
         // A rejected request has changed nothing. A server that cannot tell the outcome uses one of
         // these reasons.
         ClientError::Refused(refusal) => {
-            ["INTEGRITY_CHECK_FAILED", "LOCAL_FAULT", "BUG", ""].contains(&refusal.reason.as_str())
+            refusal.reason.is_empty()
+                || ErrorReason::is_among(
+                    &refusal.reason,
+                    &[ErrorReason::IntegrityCheckFailed, ErrorReason::LocalFault, ErrorReason::Bug],
+                )
         }
         ClientError::Unreachable { .. }
         | ClientError::IdentityRefused { .. }

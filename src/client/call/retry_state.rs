@@ -4,14 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::ClientError;
-
-/// Error reason of a server that has no root key. An operator must unseal it, so waiting does not
-/// help.
-pub(super) const SEALED: &str = "SEALED";
-
-/// Error reason of a server at which this device has used up its record quota for now. Each server
-/// counts separately.
-pub(super) const TOO_MANY_RECORDS: &str = "TOO_MANY_RECORDS";
+use crate::reason::ErrorReason;
 
 /// The last error from one server during a call, with the retry delay that the server requested.
 pub(super) struct ServerError {
@@ -161,7 +154,8 @@ impl RetryState {
 /// Returns true if waiting within a call cannot help: the server is sealed, this device has used up
 /// its quota, or one side does not trust the other's certificate.
 fn is_persistent(error: &ClientError) -> bool {
-    [SEALED, TOO_MANY_RECORDS].contains(&error.reason()) || is_trust_failure(error)
+    ErrorReason::is_among(error.reason(), &[ErrorReason::Sealed, ErrorReason::TooManyRecords])
+        || is_trust_failure(error)
 }
 
 const fn is_trust_failure(error: &ClientError) -> bool {

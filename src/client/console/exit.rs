@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use holdfast_core::domain::FieldError;
 
+use crate::reason::ErrorReason;
 use crate::{ClientError, ErrorKind};
 
 /// The process exit codes of the command-line programs. Scripts rely on them; they never change.
@@ -130,6 +131,11 @@ impl CliError {
         self.what = format!("{}; {advice}", self.what);
     }
 
+    /// Returns true if a server has refused the call for this reason.
+    pub fn has_reason(&self, reason: ErrorReason) -> bool {
+        self.reason == reason.as_str()
+    }
+
     /// Returns the error's machine-readable reason, which may be empty.
     pub fn reason(&self) -> &str {
         &self.reason
@@ -199,11 +205,14 @@ fn advice(error: &ClientError) -> Option<&'static str> {
         ClientError::Receipt(_) => Some("don't use the key for encryption; escrow it again"),
         ClientError::Refused(refusal) => match refusal.kind {
             ErrorKind::Denied
-                if ["ROLE_MISSING", "NOT_GRANTED"].contains(&refusal.reason.as_str()) =>
+                if ErrorReason::is_among(
+                    &refusal.reason,
+                    &[ErrorReason::RoleMissing, ErrorReason::NotGranted],
+                ) =>
             {
                 Some("an administrator grants roles with `holdfast user grant NAME ROLE`")
             }
-            ErrorKind::Denied if refusal.reason == "OUTSIDE_GROUPS" => Some(
+            ErrorKind::Denied if refusal.has_reason(ErrorReason::OutsideGroups) => Some(
                 "check the digits; an administrator grants the role again, listing all of its groups (`holdfast user grant NAME ROLE --group GROUP...`), or puts the device into a group with `holdfast device group add`",
             ),
             ErrorKind::Invalid
@@ -211,10 +220,10 @@ fn advice(error: &ClientError) -> Option<&'static str> {
             {
                 Some("`holdfast key reasons` lists the codes")
             }
-            ErrorKind::Conflict if refusal.reason == "CLUSTER_NOT_INITIALISED" => {
+            ErrorKind::Conflict if refusal.has_reason(ErrorReason::ClusterNotInitialised) => {
                 Some("initialise the cluster with `holdfast cluster init`")
             }
-            ErrorKind::Unavailable if refusal.reason == "SEALED" => {
+            ErrorKind::Unavailable if refusal.has_reason(ErrorReason::Sealed) => {
                 Some("`holdfast root-key status` shows what each server needs")
             }
             ErrorKind::Exhausted if refusal.retry_after.is_some() => Some("try again later"),

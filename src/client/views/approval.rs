@@ -3,7 +3,7 @@
 use holdfast_proto::v1;
 use serde::Serialize;
 
-use super::{MarkView, user_text};
+use super::{ApprovalState, MarkView, user_text};
 use crate::console::{Show, TextOutput, dash, time};
 
 /// The output form of a list of requests for approval to disclose a key.
@@ -16,7 +16,7 @@ pub struct ApprovalsView {
 #[derive(Debug, Serialize)]
 pub struct ApprovalView {
     pub approval_id: u64,
-    pub state: &'static str,
+    pub state: ApprovalState,
     pub requester: String,
     /// The requester's display name; empty if there is none.
     pub requester_name: String,
@@ -45,13 +45,13 @@ impl ApprovalView {
     pub fn new(approval: v1::Approval, now_ms: u64) -> Self {
         let expired = approval.expires_at_ms <= now_ms;
         let state = match v1::ApprovalState::try_from(approval.state) {
-            Ok(v1::ApprovalState::Pending) if expired => "expired",
-            Ok(v1::ApprovalState::Pending) => "waiting",
-            Ok(v1::ApprovalState::Approved) if expired => "expired",
-            Ok(v1::ApprovalState::Approved) => "approved",
-            Ok(v1::ApprovalState::Denied) => "denied",
-            Ok(v1::ApprovalState::Used) => "used",
-            Ok(v1::ApprovalState::Unspecified) | Err(_) => "unknown",
+            Ok(v1::ApprovalState::Pending) if expired => ApprovalState::Expired,
+            Ok(v1::ApprovalState::Pending) => ApprovalState::Waiting,
+            Ok(v1::ApprovalState::Approved) if expired => ApprovalState::Expired,
+            Ok(v1::ApprovalState::Approved) => ApprovalState::Approved,
+            Ok(v1::ApprovalState::Denied) => ApprovalState::Denied,
+            Ok(v1::ApprovalState::Used) => ApprovalState::Used,
+            Ok(v1::ApprovalState::Unspecified) | Err(_) => ApprovalState::Unknown,
         };
         let reason = approval.reason.unwrap_or_default();
         Self {
@@ -79,7 +79,7 @@ impl ApprovalView {
 
     /// Returns whether the approval request can still be decided or used.
     pub fn open(&self) -> bool {
-        matches!(self.state, "waiting" | "approved")
+        matches!(self.state, ApprovalState::Waiting | ApprovalState::Approved)
     }
 }
 
@@ -88,7 +88,7 @@ impl Show for ApprovalsView {
         let rows = self.approvals.iter().map(|approval| {
             [
                 approval.approval_id.to_string(),
-                approval.state.to_owned(),
+                approval.state.to_string(),
                 approval.requester.clone(),
                 dash(&approval.user),
                 format!("{} {}", approval.reason, approval.reason_text).trim().to_owned(),
@@ -128,12 +128,12 @@ mod tests {
     #[test]
     fn expired_request_is_not_open_whatever_was_decided() {
         for (state, expires_at_ms, shown, open) in [
-            (v1::ApprovalState::Pending, 8, "waiting", true),
-            (v1::ApprovalState::Pending, 7, "expired", false),
-            (v1::ApprovalState::Approved, 8, "approved", true),
-            (v1::ApprovalState::Approved, 7, "expired", false),
-            (v1::ApprovalState::Denied, 8, "denied", false),
-            (v1::ApprovalState::Used, 8, "used", false),
+            (v1::ApprovalState::Pending, 8, ApprovalState::Waiting, true),
+            (v1::ApprovalState::Pending, 7, ApprovalState::Expired, false),
+            (v1::ApprovalState::Approved, 8, ApprovalState::Approved, true),
+            (v1::ApprovalState::Approved, 7, ApprovalState::Expired, false),
+            (v1::ApprovalState::Denied, 8, ApprovalState::Denied, false),
+            (v1::ApprovalState::Used, 8, ApprovalState::Used, false),
         ] {
             let approval =
                 v1::Approval { state: state.into(), expires_at_ms, ..Default::default() };

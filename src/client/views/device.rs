@@ -7,34 +7,11 @@ use holdfast_proto::v1;
 use serde::Serialize;
 
 use super::search::match_kind;
-use super::{MarkView, SHARED, key_status, status_in_words, user_text, volume_kind};
+use super::{
+    Compliance, DeviceState, Encryption, KeyStatus, MarkView, SHARED, VolumeKind, status_in_words,
+    user_text,
+};
 use crate::console::{Show, TextOutput, dash, time};
-
-/// Returns the display name of a protobuf compliance status, such as `non-compliant`.
-fn compliance_status(status: i32) -> &'static str {
-    match v1::ComplianceStatus::try_from(status) {
-        Ok(v1::ComplianceStatus::Compliant) => "compliant",
-        Ok(v1::ComplianceStatus::NonCompliant) => "non-compliant",
-        Ok(v1::ComplianceStatus::Exempt) => "exempt",
-        Ok(v1::ComplianceStatus::TemporarilyExempt) => "temporarily-exempt",
-        Ok(v1::ComplianceStatus::PolicyNotEnforced) => "policy-not-enforced",
-        Ok(v1::ComplianceStatus::Unknown | v1::ComplianceStatus::Unspecified) | Err(_) => "unknown",
-    }
-}
-
-/// Returns the display name of a protobuf device state, such as `retired`.
-fn device_state(state: v1::DeviceState) -> &'static str {
-    match state {
-        v1::DeviceState::Active => "active",
-        v1::DeviceState::Retired => "retired",
-        v1::DeviceState::Unmanaged => "unmanaged",
-        v1::DeviceState::Merged => "merged",
-        v1::DeviceState::Lost
-        | v1::DeviceState::Hold
-        | v1::DeviceState::Unplaced
-        | v1::DeviceState::Unspecified => "unknown",
-    }
-}
 
 /// Describes the reasons for a device's compliance status.
 fn details(status: i32, reasons: &[u32]) -> String {
@@ -44,16 +21,6 @@ fn details(status: i32, reasons: &[u32]) -> String {
         _ => ComplianceStatus::NonCompliant,
     };
     Verdict { status, codes: reasons.iter().copied().collect() }.details()
-}
-
-fn encryption_state(state: i32) -> &'static str {
-    match v1::EncryptionState::try_from(state) {
-        Ok(v1::EncryptionState::NotEncrypted) => "not encrypted",
-        Ok(v1::EncryptionState::Encrypting) => "encrypting",
-        Ok(v1::EncryptionState::Encrypted) => "encrypted",
-        Ok(v1::EncryptionState::Decrypting) => "decrypting",
-        Ok(v1::EncryptionState::Unknown | v1::EncryptionState::Unspecified) | Err(_) => "unknown",
-    }
 }
 
 fn unlock_method(method: v1::UnlockMethod) -> &'static str {
@@ -77,16 +44,16 @@ fn unlock_method(method: v1::UnlockMethod) -> &'static str {
 #[derive(Debug, Clone, Serialize)]
 pub struct VolumeView {
     pub volume_id: String,
-    pub volume_kind: &'static str,
+    pub volume_kind: VolumeKind,
     pub(crate) key_version: u32,
     pub protector_id: String,
-    /// The status of the newest key, as in [`super::KeyView::status`]; a dash if there is no key.
-    pub(crate) key_status: &'static str,
+    /// The status of the newest key.
+    pub(crate) key_status: KeyStatus,
     /// Whether the agent has to replace the newest key.
     pub(crate) rotation_due: bool,
     /// The reason codes for why the volume does not meet the device's policy.
     pub reasons: Vec<u32>,
-    pub(crate) encryption: &'static str,
+    pub(crate) encryption: Encryption,
     pub cipher: String,
     pub unlocked_by: Vec<&'static str>,
     pub mount_point: String,
@@ -124,15 +91,15 @@ pub struct DeviceView {
     /// Whether several machines use or have used the device id.
     pub shared: bool,
     /// Whether the device is `active`, `retired`, `unmanaged` or `merged`.
-    pub state: &'static str,
+    pub state: DeviceState,
     /// Set while the device is retired.
     pub retired: Option<MarkView>,
     /// Set while the device is marked as lost.
     pub lost: Option<MarkView>,
     /// Set while the device is under a legal hold.
     pub hold: Option<MarkView>,
-    /// The name of the device's compliance status, such as `compliant` or `exempt`.
-    pub compliance: &'static str,
+    /// The device's compliance status.
+    pub compliance: Compliance,
     /// The reason codes for why the device does not comply with the policy.
     pub reasons: Vec<u32>,
     /// The reasons for the device's compliance status, as human-readable text.
@@ -162,14 +129,18 @@ impl DeviceView {
     /// Returns the device's state, followed by `lost` and `hold` if they apply.
     fn states(&self) -> String {
         let marks = [self.lost.as_ref().map(|_| "lost"), self.hold.as_ref().map(|_| "hold")];
-        [self.state].into_iter().chain(marks.into_iter().flatten()).collect::<Vec<_>>().join(", ")
+        [self.state.as_str()]
+            .into_iter()
+            .chain(marks.into_iter().flatten())
+            .collect::<Vec<_>>()
+            .join(", ")
     }
 
     /// Returns a sentence with the device's name, its compliance status and the reasons for that
     /// status.
     pub fn compliance_in_words(&self) -> String {
         let name = if self.host_name.is_empty() { &self.device_id } else { &self.host_name };
-        if self.state != "active" {
+        if self.state != DeviceState::Active {
             return format!("{name} is {}, and not part of the compliance figures", self.state);
         }
         match self.details.as_str() {
@@ -185,7 +156,7 @@ impl DeviceView {
         let line = |volume: &VolumeView| {
             let codes: ViolationCodes = volume.reasons.iter().copied().collect();
             let what = match codes.is_empty() {
-                true if volume.encryption == "encrypted" && volume.key_version == 0 => {
+                true if volume.encryption == Encryption::Encrypted && volume.key_version == 0 => {
                     "no key is escrowed".to_owned()
                 }
                 true => "nothing is wrong".to_owned(),
@@ -202,19 +173,21 @@ impl DeviceView {
 impl From<v1::Device> for DeviceView {
     fn from(device: v1::Device) -> Self {
         let matched_by = match_kind(device.matched_by());
-        let state = device_state(device.state());
+        let (state, compliance) = (device.state().into(), device.compliance_status().into());
         let volume = |volume: v1::Volume| {
+            let (volume_kind, key_status) =
+                (volume.volume_kind().into(), volume.key_status().into());
             let report = volume.compliance.unwrap_or_default();
             let reported = volume.reported_at_ms != 0;
             VolumeView {
                 volume_id: volume.volume_id,
-                volume_kind: volume_kind(volume.volume_kind),
+                volume_kind,
                 key_version: volume.key_version,
                 protector_id: volume.protector_id,
-                key_status: key_status(volume.key_status),
+                key_status,
                 rotation_due: volume.rotation_due,
                 reasons: volume.reasons,
-                encryption: encryption_state(report.encryption_state),
+                encryption: report.encryption_state().into(),
                 unlocked_by: report.unlock_methods().map(unlock_method).collect(),
                 cipher: report.cipher,
                 failure: report
@@ -246,7 +219,7 @@ impl From<v1::Device> for DeviceView {
             retired: device.retired.map(MarkView::from),
             lost: device.lost.map(MarkView::from),
             hold: device.hold.map(MarkView::from),
-            compliance: compliance_status(device.compliance_status),
+            compliance,
             details: details(device.compliance_status, &device.reasons),
             reasons: device.reasons,
         }
@@ -281,7 +254,7 @@ impl VolumeView {
         match self.encryption {
             _ if self.reported_at_ms == 0 => "-".to_owned(),
             was if !self.in_last_report => format!("not found (was {was})"),
-            is => is.to_owned(),
+            is => is.to_string(),
         }
     }
 }
@@ -292,7 +265,7 @@ impl Show for DeviceAnswerView {
         let rows = device.volumes.iter().map(|volume| {
             [
                 volume.volume_id.clone(),
-                volume.volume_kind.to_owned(),
+                volume.volume_kind.to_string(),
                 volume.key_version.to_string(),
                 volume.key_status_in_words(),
                 volume.encryption_in_words(),
@@ -362,7 +335,8 @@ impl Show for DevicesView {
                 dash(&device.users.join(", ")),
                 dash(&device.groups.join(", ")),
                 device.states(),
-                if device.state == "active" { device.compliance } else { "-" }.to_owned(),
+                if device.state == DeviceState::Active { device.compliance.as_str() } else { "-" }
+                    .to_owned(),
                 time(device.last_contact_ms),
             ]
         });

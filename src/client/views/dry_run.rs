@@ -2,34 +2,40 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_core::domain::{CompliancePolicy, FieldError};
+use holdfast_core::domain::{CompliancePolicy, ComplianceStatus, FieldError};
+use holdfast_core::report::Counts;
 use holdfast_proto::v1;
 use serde::Serialize;
 
 use crate::console::{Show, TextOutput};
 
-/// Name of the column of the enterprise compliance report that counts all devices.
-const ALL_DEVICES_COLUMN: &str = "Managed Computers";
 /// MBAM's non-compliance code for policy rules that contradict each other.
 const CONTRADICTION: u32 = 11;
 
 /// The number of devices per compliance status, under the current and the proposed policy.
 #[derive(Serialize)]
 pub struct DryRunView {
-    pub now: BTreeMap<String, u64>,
-    pub then: BTreeMap<String, u64>,
+    #[serde(serialize_with = "serialize_counts")]
+    pub now: Counts,
+    #[serde(serialize_with = "serialize_counts")]
+    pub then: Counts,
     pub warnings: Vec<String>,
+}
+
+/// Returns the numbers of the enterprise compliance report by the title of their column.
+fn by_title(counts: &Counts) -> BTreeMap<&'static str, u64> {
+    counts.numbers().map(|(column, number)| (column.as_str(), number)).into()
+}
+
+fn serialize_counts<S: serde::Serializer>(counts: &Counts, out: S) -> Result<S::Ok, S::Error> {
+    by_title(counts).serialize(out)
 }
 
 impl Show for DryRunView {
     fn text_output(&self) -> TextOutput {
-        let of = |counts: &BTreeMap<String, u64>, column: &str| {
-            counts.get(column).copied().unwrap_or_default().to_string()
-        };
-        let rows = self
-            .now
-            .keys()
-            .map(|column| [column.clone(), of(&self.now, column), of(&self.then, column)]);
+        let rows = by_title(&self.now).into_iter().zip(by_title(&self.then).into_values());
+        let rows =
+            rows.map(|((title, now), then)| [title.to_owned(), now.to_string(), then.to_string()]);
         let output = TextOutput::new().table(["devices", "now", "with this policy"], rows);
         self.warnings
             .iter()
@@ -38,26 +44,25 @@ impl Show for DryRunView {
 }
 
 /// Evaluates a policy against all devices, and collects warnings about possible mistakes. `summary`
-/// runs the enterprise compliance report for a request, and returns its numbers by column name.
+/// runs the enterprise compliance report for a request, and returns its figures.
 pub async fn dry_run<E, F>(
     text: String,
     summary: impl Fn(v1::RunReportRequest) -> F,
 ) -> Result<DryRunView, E>
 where
     E: From<FieldError>,
-    F: Future<Output = Result<BTreeMap<String, u64>, E>>,
+    F: Future<Output = Result<Counts, E>>,
 {
     let policy = CompliancePolicy::parse(&text)?;
     let under_it = v1::RunReportRequest { policy: Some(text), ..Default::default() };
     let now = summary(v1::RunReportRequest::default()).await?;
     let then = summary(under_it.clone()).await?;
-    let count = |numbers: BTreeMap<String, u64>| numbers.get(ALL_DEVICES_COLUMN).copied();
     let mut warnings = Vec::new();
-    if let (Some(0), Some(1..)) = (then.get("Compliant"), then.get(ALL_DEVICES_COLUMN)) {
+    if then.of(ComplianceStatus::Compliant) == 0 && then.managed() > 0 {
         warnings.push("NO DEVICE MEETS THIS POLICY".to_owned());
     }
     let contradictory = v1::RunReportRequest { reason: Some(CONTRADICTION), ..under_it };
-    if let Some(devices @ 1..) = count(summary(contradictory).await?) {
+    if let devices @ 1.. = summary(contradictory).await?.managed() {
         warnings.push(format!(
             "devices that can never meet it: {devices}. One section requires of them what another forbids (code {CONTRADICTION})"
         ));
@@ -70,7 +75,7 @@ where
             ));
         }
         let of_it = v1::RunReportRequest { group: group.to_string(), ..Default::default() };
-        if count(summary(of_it).await?) == Some(0) {
+        if summary(of_it).await?.managed() == 0 {
             warnings.push(format!("no device is in the group {group}"));
         }
     }

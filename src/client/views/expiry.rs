@@ -1,6 +1,6 @@
 //! Output types for the certificates in the cluster status.
 
-use holdfast_proto::v1;
+use holdfast_proto::v1::{self, CertificateKind};
 use serde::Serialize;
 
 use crate::console::time;
@@ -14,13 +14,15 @@ pub(super) struct ExpiryView {
     not_after_ms: u64,
     /// Whether a person has to renew the certificate now.
     renewal_due: bool,
+    #[serde(skip)]
+    kind: CertificateKind,
 }
 
 impl From<v1::CertificateExpiry> for ExpiryView {
-    fn from(
-        v1::CertificateExpiry { name, not_after_ms, renewal_due }: v1::CertificateExpiry,
-    ) -> Self {
-        Self { name, not_after_ms, renewal_due }
+    fn from(expiry: v1::CertificateExpiry) -> Self {
+        let kind = expiry.kind();
+        let v1::CertificateExpiry { name, not_after_ms, renewal_due, .. } = expiry;
+        Self { name, not_after_ms, renewal_due, kind }
     }
 }
 
@@ -35,17 +37,20 @@ impl ExpiryView {
 
     /// Returns the summary and the remedy if a person has to renew the certificate.
     pub(super) fn fault(&self) -> Option<String> {
-        let remedy = match self.name.as_str() {
-            "escrow signer" => "run `holdfast escrow-key renew-signer` with a valid node CA",
-            "enrolment CA" => "run `holdfast cert agent-ca create --replace`",
-            name if name.starts_with("operator/") => {
+        let remedy = match self.kind {
+            CertificateKind::EscrowSigner => {
+                "run `holdfast escrow-key renew-signer` with a valid node CA"
+            }
+            CertificateKind::EnrolmentCa => "run `holdfast cert agent-ca create --replace`",
+            CertificateKind::User => {
                 "the user runs `holdfast cert renew` before that time, or needs a new certificate or no role"
             }
-            name if name.starts_with("server ") => {
+            CertificateKind::Server => {
                 "it is not renewed automatically (docs/operate/certificates.md)"
             }
-            name if name.starts_with("portal ") => "replace portal.cert and portal.key",
-            _ => "replace the CA (docs/operate/certificates.md)",
+            CertificateKind::Portal => "replace portal.cert and portal.key",
+            CertificateKind::ConfiguredCa => "replace the CA (docs/operate/certificates.md)",
+            CertificateKind::Unspecified => "see docs/operate/certificates.md",
         };
         Some(format!("the certificate of {}: {remedy}", self.summary()?))
     }

@@ -1,28 +1,18 @@
 //! Output types and warnings for the status of a key, and for keys that are missing.
 
-use holdfast_core::domain::{KeyStatus, KeyVersion, Timestamp};
+use holdfast_core::domain::KeyVersion;
 use holdfast_proto::v1;
 use serde::Serialize;
 
-use super::KeyView;
+use super::{KeyStatus, KeyView, ProtectorKind};
 use crate::console::time;
 
-/// Returns the display name of a protobuf key status, such as `verified`, or a dash if there is no
-/// key.
-pub(super) fn key_status(status: i32) -> &'static str {
-    match v1::KeyStatus::try_from(status) {
-        Ok(v1::KeyStatus::Verified) => KeyStatus::Verified(Timestamp::default()),
-        Ok(v1::KeyStatus::NotVerified) => KeyStatus::NotVerified,
-        Ok(v1::KeyStatus::Superseded) => KeyStatus::Superseded,
-        Ok(v1::KeyStatus::NotOnVolume) => KeyStatus::NotOnVolume,
-        Ok(v1::KeyStatus::Imported) => KeyStatus::Imported,
-        Ok(v1::KeyStatus::Unspecified) | Err(_) => return "-",
-    }
-    .as_str()
-}
-
 /// Formats a key's status with the time of its verification and a due rotation, if there are any.
-pub(super) fn status_in_words(status: &str, verified_at_ms: u64, rotation_due: bool) -> String {
+pub(super) fn status_in_words(
+    status: KeyStatus,
+    verified_at_ms: u64,
+    rotation_due: bool,
+) -> String {
     let at = if verified_at_ms == 0 { String::new() } else { format!(" {}", time(verified_at_ms)) };
     format!("{status}{at}{}", if rotation_due { ", rotation-due" } else { "" })
 }
@@ -35,7 +25,7 @@ impl KeyView {
 
     /// Returns true if a newer key has been escrowed.
     pub fn is_superseded(&self) -> bool {
-        self.status == KeyStatus::Superseded.as_str()
+        self.status == KeyStatus::Superseded
     }
 
     /// Returns true if the key's volume may have a newer key. An imported key can be on its volume
@@ -46,12 +36,12 @@ impl KeyView {
 
     /// Returns true if the agent has reported that the key is not on its volume.
     pub fn is_not_on_volume(&self) -> bool {
-        self.status == KeyStatus::NotOnVolume.as_str()
+        self.status == KeyStatus::NotOnVolume
     }
 
     /// Returns true if the prompt that asks for this key shows the key's id, as only BitLocker does.
     pub fn prompt_shows_id(&self) -> bool {
-        self.protector_kind == "bitlocker"
+        self.protector_kind == ProtectorKind::BitLocker
     }
 
     /// Returns true if this is a current key of a volume whose prompt shows no id to choose it by.
@@ -61,7 +51,7 @@ impl KeyView {
 
     /// Returns true if the agent lets the user set a new passphrase with this key.
     pub fn allows_new_passphrase(&self) -> bool {
-        self.protector_kind == "luks2" && self.imported_by.is_empty()
+        self.protector_kind == ProtectorKind::Luks2 && self.imported_by.is_empty()
     }
 
     /// Returns true if a list of keys shows this key's status warning. Old keys are expected in a

@@ -1,12 +1,12 @@
 //! Output types for reports, as text or JSON.
 
+use holdfast_core::report::Counts;
 use holdfast_proto::v1;
 use serde_json::{Map, Value};
 
+use crate::ClientError;
 use crate::console::{Show, TextOutput, dash, time};
 
-/// Maximum number of most recent days in a report's compliance sparkline.
-const TREND_DAYS: usize = 90;
 /// Sparkline characters, each with the lowest percentage that it represents.
 const BARS: [(f64, char); 8] = [
     (0.0, '▁'),
@@ -39,6 +39,26 @@ pub fn describe_freshness(head: &v1::RunReportResponse) -> String {
         (true, age) => format!("STALE: last known to be current {} s ago", age / 1000),
     };
     format!("log index {}, {age}", head.applied_index)
+}
+
+/// Returns the figures of the enterprise compliance report from its first message. A response
+/// without them is an error, so that a missing figure is never taken for 0.
+pub fn compliance_counts(head: &v1::RunReportResponse) -> Result<Counts, ClientError> {
+    let missing = || ClientError::BadResponse("the report lacks its figures".to_owned());
+    let counts = head.counts.ok_or_else(missing)?;
+    Ok(Counts {
+        active: [
+            counts.compliant,
+            counts.non_compliant,
+            counts.exempt,
+            counts.temporarily_exempt,
+            counts.policy_not_enforced,
+            counts.unknown,
+        ],
+        retired: counts.retired,
+        unmanaged: counts.unmanaged,
+        merged: counts.merged,
+    })
 }
 
 /// Formats a report cell as text. An absent value or a zero time becomes an empty string.
@@ -83,6 +103,9 @@ pub struct ReportView {
     pub columns: Vec<String>,
     #[serde(skip)]
     pub cells: Vec<Vec<String>>,
+    /// The recent days of the report of compliance over time; empty for any other report.
+    #[serde(skip)]
+    trend: Vec<v1::DailyCompliance>,
 }
 
 impl ReportView {
@@ -99,6 +122,7 @@ impl ReportView {
             heading,
             columns: head.columns.clone(),
             cells: Vec::new(),
+            trend: head.trend.clone(),
         }
     }
 
@@ -114,15 +138,10 @@ impl ReportView {
 impl ReportView {
     /// Returns a sparkline of recent compliance, if the report has one row per day.
     fn trend(&self) -> Option<String> {
-        if self.cells.is_empty() || self.columns.first().is_none_or(|column| column != "Day") {
-            return None;
-        }
-        let at = self.columns.iter().position(|column| column == "% Compliant")?;
-        let days = self.cells.iter().filter_map(|line| line.get(at)?.parse::<f64>().ok());
-        let days: Vec<_> = days.collect();
-        let last = days.iter().skip(days.len().saturating_sub(TREND_DAYS));
-        let bar = |percent: &f64| BARS.iter().rev().find(|(from, _)| percent >= from);
-        Some(last.filter_map(bar).map(|(_, bar)| *bar).collect())
+        let bar = |day: &v1::DailyCompliance| {
+            BARS.iter().rev().find(|(from, _)| day.percent_compliant >= *from).map(|(_, bar)| *bar)
+        };
+        (!self.trend.is_empty()).then(|| self.trend.iter().filter_map(bar).collect())
     }
 }
 
@@ -144,5 +163,34 @@ impl Show for ReportView {
                 output.columns(self.columns.clone(), rows)
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_core::domain::ComplianceStatus;
+
+    use super::*;
+
+    #[test]
+    fn figures_do_not_depend_on_titles_and_missing_figures_are_an_error() {
+        let mut head =
+            v1::RunReportResponse { columns: vec!["Konform".to_owned()], ..Default::default() };
+        assert!(matches!(compliance_counts(&head), Err(ClientError::BadResponse(_))));
+        head.counts = Some(v1::ComplianceCounts {
+            compliant: 1,
+            non_compliant: 2,
+            exempt: 3,
+            temporarily_exempt: 4,
+            policy_not_enforced: 5,
+            unknown: 6,
+            ..Default::default()
+        });
+        let counts = compliance_counts(&head).unwrap();
+        assert_eq!(ComplianceStatus::ALL.map(|status| counts.of(status)), [1, 2, 3, 4, 5, 6]);
+        head.trend = [0.0, 50.0, 100.0]
+            .map(|percent_compliant| v1::DailyCompliance { day_ms: 1, percent_compliant })
+            .into();
+        assert_eq!(ReportView::new(&head, String::new()).trend().as_deref(), Some("▁▅█"));
     }
 }

@@ -3,6 +3,7 @@
 use holdfast_proto::v1;
 use serde::Serialize;
 
+use super::SyncOutcome;
 use crate::console::time;
 
 /// The output form of one sync service's status for one source.
@@ -11,8 +12,8 @@ pub(super) struct SyncView {
     source: String,
     /// The operator name in the service's certificate.
     service: String,
-    /// How the last reported pass ended: `succeeded`, `failed` or `denied`.
-    outcome: &'static str,
+    /// How the last reported pass ended.
+    outcome: SyncOutcome,
     /// When the last successful pass was reported; 0 if none was.
     last_success_ms: u64,
     /// Whether no pass has succeeded for 15 minutes.
@@ -25,11 +26,7 @@ pub(super) struct SyncView {
 impl From<v1::SyncStatus> for SyncView {
     fn from(status: v1::SyncStatus) -> Self {
         let report = status.report.unwrap_or_default();
-        let outcome = match report.outcome() {
-            v1::SyncOutcome::Succeeded => "succeeded",
-            v1::SyncOutcome::Failed | v1::SyncOutcome::Unspecified => "failed",
-            v1::SyncOutcome::Denied => "denied",
-        };
+        let outcome = report.outcome().into();
         Self {
             source: report.source,
             service: status.service,
@@ -52,9 +49,9 @@ impl SyncView {
             ms => format!("last success {}", time(ms)),
         };
         let state = match (self.outcome, self.overdue) {
-            ("denied", _) => ", DENIED",
+            (SyncOutcome::Denied, _) => ", DENIED",
             (_, true) => ", OVERDUE",
-            ("failed", _) => ", FAILING",
+            (SyncOutcome::Failed, _) => ", FAILING",
             _ => "",
         };
         // The number is not known before the first full comparison.
@@ -67,7 +64,7 @@ impl SyncView {
     /// as the restart of a domain controller, is not one.
     pub(super) fn fault(&self) -> Option<String> {
         let Self { source, service, .. } = self;
-        if self.outcome == "denied" {
+        if self.outcome == SyncOutcome::Denied {
             return Some(format!("sync service {service} may not read all keys of {source}"));
         }
         self.overdue.then(|| {

@@ -1,8 +1,69 @@
 //! The names and columns of the reports. Reports that also exist in MBAM use its names and columns
 //! (MBAM 2.5, "Understanding MBAM 2.5 stand-alone reports").
 
+use crate::named_enum;
+
+named_enum! {
+    /// A column of a report. Its name is the title that people see.
+    pub enum Column {
+        CertificateExpired = "Certificate Expired",
+        CipherStrength = "Cipher Strength",
+        ComplianceStatus = "Compliance Status",
+        ComplianceStatusDetails = "Compliance Status Details",
+        Compliant = "Compliant",
+        ComputerName = "Computer Name",
+        ComputerType = "Computer Type",
+        Day = "Day",
+        DaysSilent = "Days Silent",
+        DeviceId = "Device ID",
+        DeviceUsers = "Device Users",
+        Disclosed = "Disclosed",
+        DomainName = "Domain Name",
+        DriveLetter = "Drive Letter",
+        DriveType = "Drive Type",
+        EncryptionState = "Encryption State",
+        Epoch = "Epoch",
+        Exempt = "Exempt",
+        Exemption = "Exemption",
+        KeptUntil = "Kept Until",
+        KeyStatus = "Key Status",
+        LastContact = "Last Contact",
+        LastDetected = "Last Detected",
+        LastVerified = "Last Verified",
+        LogIndex = "Log Index",
+        ManagedComputers = "Managed Computers",
+        Manufacturer = "Manufacturer",
+        Merged = "Merged",
+        Model = "Model",
+        NonCompliant = "Non-Compliant",
+        NonExempt = "Non-Exempt",
+        NotEnforced = "Not Enforced",
+        OperatingSystem = "Operating System",
+        PercentCompliant = "% Compliant",
+        PercentExempt = "% Exempt",
+        PercentNonCompliant = "% Non-Compliant",
+        PercentNonExempt = "% Non-Exempt",
+        PolicyCipherStrength = "Policy Cipher Strength",
+        PolicyFixedDataDrive = "Policy Fixed Data Drive",
+        PolicyOperatingSystemDrive = "Policy Operating System Drive",
+        PolicyRemovableDataDrive = "Policy Removable Data Drive",
+        PolicyVersion = "Policy Version",
+        Problem = "Problem",
+        ProtectorState = "Protector State",
+        ProtectorType = "Protector Type",
+        RecoveryKeyId = "Recovery Key ID",
+        RecoveryKeyIds = "Recovery Key IDs",
+        RenewableUntil = "Renewable Until",
+        Replacement = "Replacement",
+        Retired = "Retired",
+        SerialNumber = "Serial Number",
+        Unknown = "Unknown",
+        Unmanaged = "Unmanaged",
+    }
+}
+
 macro_rules! reports {
-    ($($(#[$doc:meta])* $kind:ident: $name:literal [$($column:literal),+ $(,)?];)+) => {
+    ($($(#[$doc:meta])* $kind:ident: $name:literal [$($column:ident),+ $(,)?];)+) => {
         /// A kind of report.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum Report { $($(#[$doc])* $kind),+ }
@@ -16,9 +77,9 @@ macro_rules! reports {
                 match self { $(Self::$kind => $name),+ }
             }
 
-            /// Returns the report's column names.
-            pub const fn columns(self) -> &'static [&'static str] {
-                match self { $(Self::$kind => &[$($column),+]),+ }
+            /// Returns the report's columns, in the order of the cells of a line.
+            pub const fn columns(self) -> &'static [Column] {
+                match self { $(Self::$kind => &[$(Column::$column),+]),+ }
             }
         }
     };
@@ -27,67 +88,70 @@ macro_rules! reports {
 reports! {
     /// The summary report of how many devices comply with their policy.
     EnterpriseCompliance: "enterprise-compliance" [
-        "Managed Computers", "% Compliant", "% Non-Compliant", "% Exempt", "% Non-Exempt",
-        "Compliant", "Non-Compliant", "Exempt", "Non-Exempt", "Not Enforced", "Unknown", "Retired",
-        "Unmanaged", "Merged",
+        ManagedComputers, PercentCompliant, PercentNonCompliant, PercentExempt, PercentNonExempt,
+        Compliant, NonCompliant, Exempt, NonExempt, NotEnforced, Unknown, Retired, Unmanaged,
+        Merged,
     ];
     /// The report that lists the compliance status of each device.
     EnterpriseComplianceDetails: "enterprise-compliance-details" [
-        "Computer Name", "Domain Name", "Compliance Status", "Exemption", "Compliance Status Details",
-        "Last Contact", "Device ID",
+        ComputerName, DomainName, ComplianceStatus, Exemption, ComplianceStatusDetails, LastContact,
+        DeviceId,
     ];
     /// The report that lists each device's compliance, policy, users and hardware.
     ComputerCompliance: "computer-compliance" [
-        "Computer Name", "Domain Name", "Computer Type", "Operating System", "Compliance Status",
-        "Policy Cipher Strength", "Policy Operating System Drive", "Policy Fixed Data Drive",
-        "Policy Removable Data Drive", "Device Users", "Exemption", "Manufacturer", "Model",
-        "Compliance Status Details", "Last Contact", "Device ID",
+        ComputerName, DomainName, ComputerType, OperatingSystem, ComplianceStatus,
+        PolicyCipherStrength, PolicyOperatingSystemDrive, PolicyFixedDataDrive,
+        PolicyRemovableDataDrive, DeviceUsers, Exemption, Manufacturer, Model,
+        ComplianceStatusDetails, LastContact, DeviceId,
     ];
     /// The report that lists the volumes of each device, except removable volumes.
     ComputerDrives: "computer-drives" [
-        "Computer Name", "Drive Letter", "Drive Type", "Cipher Strength", "Protector Type",
-        "Protector State", "Encryption State", "Compliance Status", "Compliance Status Details",
-        "Last Contact", "Device ID",
+        ComputerName, DriveLetter, DriveType, CipherStrength, ProtectorType, ProtectorState,
+        EncryptionState, ComplianceStatus, ComplianceStatusDetails, LastContact, DeviceId,
     ];
     /// The report that lists encrypted volumes without an escrowed key.
     NoKeyHere: "encrypted-without-key" [
-        "Computer Name", "Drive Letter", "Recovery Key IDs", "Device Users", "Last Contact", "Device ID",
+        ComputerName, DriveLetter, RecoveryKeyIds, DeviceUsers, LastContact, DeviceId,
     ];
     /// The report that lists escrowed and imported keys that were disclosed, or are due for
     /// rotation for another reason, and may still unlock their volumes.
     NotRotated: "disclosed-not-rotated" [
-        "Computer Name", "Drive Letter", "Recovery Key ID", "Disclosed", "Device Users",
-        "Key Status", "Replacement", "Kept Until", "Last Contact", "Device ID",
+        ComputerName, DriveLetter, RecoveryKeyId, Disclosed, DeviceUsers, KeyStatus, Replacement,
+        KeptUntil, LastContact, DeviceId,
     ];
     /// The report that lists volumes whose newest key is not on the volume, cannot be decrypted, is
     /// encrypted to an old epoch, or has not been verified for a long time.
     KeyHealth: "key-health" [
-        "Computer Name", "Drive Letter", "Recovery Key ID", "Epoch", "Last Verified", "Problem",
-        "Key Status", "Last Contact", "Device ID",
+        ComputerName, DriveLetter, RecoveryKeyId, Epoch, LastVerified, Problem, KeyStatus,
+        LastContact, DeviceId,
     ];
     /// The report that lists devices whose certificate expired too long ago to be renewed, except
     /// retired devices.
     ExpiredCertificates: "expired-certificates" [
-        "Computer Name", "Certificate Expired", "Renewable Until", "Device Users", "Last Contact",
-        "Device ID",
+        ComputerName, CertificateExpired, RenewableUntil, DeviceUsers, LastContact, DeviceId,
     ];
     /// The report of how many devices complied with their policy on each day.
     OverTime: "compliance-over-time" [
-        "Day", "Managed Computers", "% Compliant", "Compliant", "Non-Compliant", "Exempt", "Not Enforced",
-        "Unknown", "Policy Version", "Log Index",
+        Day, ManagedComputers, PercentCompliant, Compliant, NonCompliant, Exempt, NotEnforced,
+        Unknown, PolicyVersion, LogIndex,
     ];
     /// The report that lists devices whose id several running machines use at the same time.
     IdConflicts: "id-conflicts" [
-        "Computer Name", "Serial Number", "Last Detected", "Device Users", "Last Contact", "Device ID",
+        ComputerName, SerialNumber, LastDetected, DeviceUsers, LastContact, DeviceId,
     ];
     /// The report that lists devices that have not checked in for a long time, with the longest
     /// silence last.
     SilentDevices: "silent-devices" [
-        "Computer Name", "Domain Name", "Days Silent", "Compliance Status", "Last Contact", "Device ID",
+        ComputerName, DomainName, DaysSilent, ComplianceStatus, LastContact, DeviceId,
     ];
 }
 
 impl Report {
+    /// Returns the report with this name.
+    pub fn named(name: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|report| report.name() == name)
+    }
+
     /// Returns true if the report has a line per device or per volume. The other reports are
     /// summaries.
     pub const fn is_per_device(self) -> bool {

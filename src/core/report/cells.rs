@@ -1,6 +1,6 @@
 //! The contents of a report, independent of the output format.
 
-use crate::domain::Timestamp;
+use crate::domain::{ComplianceStatus, KeyStatus, Timestamp};
 
 /// One value in a report.
 #[derive(Debug, Clone, PartialEq)]
@@ -11,6 +11,10 @@ pub enum Cell {
     Percent(f64),
     /// A report cell that holds a timestamp. Zero means never.
     Time(Timestamp),
+    /// The compliance status of a device or a volume.
+    Compliance(ComplianceStatus),
+    /// The status of a key.
+    Key(KeyStatus),
 }
 
 /// A sink that receives the lines of a report cell by cell and stores them in some output format.

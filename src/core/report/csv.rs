@@ -64,6 +64,8 @@ impl LineSink for Csv {
     fn cell(&mut self, cell: Cell) {
         match cell {
             Cell::Text(text) => self.text(&text),
+            Cell::Compliance(status) => self.text(status.as_str()),
+            Cell::Key(status) => self.text(status.as_str()),
             Cell::Number(number) => self.number(&number.to_string()),
             Cell::Percent(percent) => self.number(&format!("{percent:.1}")),
             Cell::Time(time) => {

@@ -1,16 +1,11 @@
 //! Starting, stopping and killing the servers of a local cluster.
 
+use holdfast_client::ErrorReason;
 use tokio::time::Instant;
 
 use super::conditions::{http_get, timeout, wait_for};
 use super::error::LocalError;
 use super::{LocalCluster, LocalNode, POLL_INTERVAL, START_TIMEOUT, administrator, ago, ports};
-
-/// The error code for a cluster that is already initialised.
-const ALREADY_INITIALISED: &str = "CLUSTER_ALREADY_INITIALISED";
-/// The error code with which cluster initialisation fails if one of the servers does not respond to
-/// another.
-const NODE_NOT_READY: &str = "NODE_NOT_READY";
 
 impl LocalCluster {
     /// Starts a node and waits until it listens.
@@ -84,10 +79,12 @@ impl LocalCluster {
             match client.init_cluster(nodes.clone(), &admin, &signer).await {
                 Ok(_) => Ok(Ok(())),
                 // An earlier start initialised the cluster, but was killed before it recorded that.
-                Err(error) if error.reason() == ALREADY_INITIALISED => Ok(Ok(())),
+                Err(error) if error.has_reason(ErrorReason::ClusterAlreadyInitialised) => {
+                    Ok(Ok(()))
+                }
                 // The servers are running, but on a busy machine one may respond slowly. Nothing
                 // has changed yet, so retry.
-                Err(error) if error.reason() == NODE_NOT_READY => Err(error.to_string()),
+                Err(error) if error.has_reason(ErrorReason::NodeNotReady) => Err(error.to_string()),
                 Err(error) => Ok(Err(error)),
             }
         });

@@ -103,10 +103,6 @@ impl LeaderLink {
                 return self.change_here(change).await;
             }
             let mut client = self.peers.client(&leader, ConnectionClass::Control)?;
-            let joining = match &change {
-                Change::AddLearner(member) => Some(member.id),
-                _ => None,
-            };
             let mut request = tonic::Request::new(change_to_wire(&change));
             request.set_timeout(CHANGE_TIMEOUT);
             match client.membership(request).await {
@@ -117,15 +113,18 @@ impl LeaderLink {
                         leader: Some(response.leader_id).filter(|id| *id != 0).map(NodeId::new),
                     })
                 }
-                Err(status) if status.code() == tonic::Code::FailedPrecondition => {
-                    Err(RaftError::Membership(status.message().to_owned()))
-                }
-                Err(status) => {
-                    match joining.filter(|_| status.code() == tonic::Code::AlreadyExists) {
-                        Some(id) => Err(RaftError::RemovedId(id)),
-                        None => Err(RaftError::OutcomeUnknown),
+                Err(status) => Err(match (status.code(), &change) {
+                    (tonic::Code::FailedPrecondition, _) => {
+                        RaftError::Membership(status.message().to_owned())
                     }
-                }
+                    (tonic::Code::AlreadyExists, Change::AddLearner(member)) => {
+                        RaftError::RemovedId(member.id)
+                    }
+                    (tonic::Code::OutOfRange, Change::Promote(node)) => {
+                        RaftError::NotCaughtUp { node: *node, why: status.message().to_owned() }
+                    }
+                    _ => RaftError::OutcomeUnknown,
+                }),
             }
         })
     }
@@ -222,8 +221,7 @@ impl LeaderLink {
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         while let Some(why) = self.promotion_blocker(id).await? {
             if Instant::now() >= deadline {
-                let what = format!("node {id} {why}; promote it when it has caught up");
-                return Err(RaftError::Membership(what));
+                return Err(RaftError::NotCaughtUp { node: id, why });
             }
             metrics_watch.changed_within(CATCH_UP_POLL_INTERVAL).await?;
             tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;

@@ -1,7 +1,7 @@
 //! `holdfast.v1.ChangeService`: pending changes.
 
 use holdfast_auth::Permit;
-use holdfast_core::domain::{FieldError, SettingGroup, Settings};
+use holdfast_core::domain::{DeviceId, FieldError, SettingGroup, Settings};
 use holdfast_proto::v1;
 use holdfast_state::{CommandBody, PendingChange, query};
 
@@ -60,6 +60,21 @@ fn change_id(id: u64) -> Result<u64, FieldError> {
     if id == 0 { Err(FieldError::new("change_id", "must be 1 or more")) } else { Ok(id) }
 }
 
+/// Returns the devices that the command of a pending change is about.
+fn devices_of(body: &CommandBody) -> Vec<DeviceId> {
+    match body {
+        CommandBody::ChangeDeviceState(change) => vec![change.device],
+        CommandBody::AssignUser(change) => vec![change.device],
+        CommandBody::MergeDevice { old, new } => vec![*old, *new],
+        CommandBody::AddToGroup { device, .. }
+        | CommandBody::RemoveFromGroup { device, .. }
+        | CommandBody::DeleteDevice { device, .. }
+        | CommandBody::UnmergeDevice { old: device }
+        | CommandBody::EndInheritance { device: Some(device), .. } => vec![*device],
+        _ => Vec::new(),
+    }
+}
+
 fn encode_change(
     change: &PendingChange,
     settings: &Settings,
@@ -74,6 +89,7 @@ fn encode_change(
     v1::PendingChange {
         details: details.iter().map(ToString::to_string).collect(),
         proposer_name,
+        device_ids: devices_of(&change.command.body).iter().map(ToString::to_string).collect(),
         change_id: change.id,
         summary: change.summary.to_string(),
         proposed_by: change.command.actor.to_string(),

@@ -61,7 +61,12 @@ impl Api {
         let mut certificates = long_lived.status(members, now);
         validity::learn_operators(&self.context, members);
         for (name, expiry) in self.context.due_operators_for(&permit)? {
-            certificates.push(validity::encode(Actor::Operator(name).to_string(), expiry, now));
+            certificates.push(validity::encode(
+                v1::CertificateKind::User,
+                Actor::Operator(name).to_string(),
+                expiry,
+                now,
+            ));
         }
         Ok(v1::GetStatusResponse {
             last_backup_ms: encode::millis(stored.map(|stored| stored.taken_at)),

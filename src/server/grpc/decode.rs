@@ -54,7 +54,7 @@ pub(super) fn time_range(
     until_ms: u64,
 ) -> Result<[Option<Timestamp>; 2], FieldError> {
     if until_ms != 0 && until_ms <= since_ms {
-        return Err(FieldError::new("until_ms", "is not after since_ms"));
+        return Err(FieldError::new("until_ms", "is not after the start of the period"));
     }
     Ok([since_ms, until_ms].map(|ms| (ms != 0).then_some(Timestamp::from_millis(ms))))
 }

@@ -269,6 +269,9 @@ impl PeerService for PeerApi {
             holdfast_replication::raft::RaftError::RemovedId(_) => {
                 Status::already_exists(error.to_string())
             }
+            holdfast_replication::raft::RaftError::NotCaughtUp { why, .. } => {
+                Status::out_of_range(why)
+            }
             other => stopped(other),
         })
     }

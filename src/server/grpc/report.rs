@@ -6,9 +6,10 @@ use bytes::Bytes;
 use futures::TryStreamExt as _;
 use holdfast_auth::Permit;
 use holdfast_core::domain::{
-    CompliancePolicy, FieldError, PolicyText, Timestamp, User, ViolationCodes, limits,
+    CompliancePolicy, ComplianceStatus, FieldError, PolicyText, Timestamp, User, ViolationCodes,
+    limits,
 };
-use holdfast_core::report::{Cell, Cells, Csv, LineSink, Report};
+use holdfast_core::report::{Cell, Cells, Counts, Csv, DailyCompliance, LineSink, Report};
 use holdfast_proto::v1;
 use holdfast_report::{
     AUDIT_COLUMNS, DeviceCursor, ExportLine, ExportTable, Filter, KeyType, Order,
@@ -94,8 +95,8 @@ impl Api {
 trait WireFormat: LineSink {
     /// Returns the first message of a report stream, with the column names but without the report's
     /// metadata.
-    fn head(columns: &[&str]) -> v1::RunReportResponse {
-        let columns = columns.iter().map(ToString::to_string).collect();
+    fn head(columns: &[impl AsRef<str>]) -> v1::RunReportResponse {
+        let columns = columns.iter().map(|column| column.as_ref().to_owned()).collect();
         v1::RunReportResponse { columns, ..Default::default() }
     }
 
@@ -111,7 +112,7 @@ impl WireFormat for Cells {
 }
 
 impl WireFormat for Csv {
-    fn head(columns: &[&str]) -> v1::RunReportResponse {
+    fn head(columns: &[impl AsRef<str>]) -> v1::RunReportResponse {
         let csv = Self::header(columns).into_bytes().into();
         v1::RunReportResponse { csv, ..<Cells as WireFormat>::head(columns) }
     }
@@ -134,6 +135,8 @@ fn report_parts<F: WireFormat>(mut running: ReportStream, stale: bool) -> Parts 
             total_devices: heading.total as u64,
             total_is_upper_bound: heading.is_upper_bound,
             linearizable: !stale,
+            counts: running.figures.counts.map(counts),
+            trend: running.figures.trend.iter().map(daily_compliance).collect(),
             ..F::head(running.report().columns())
         };
         while let Some(lines) = running.next_lines::<F>().await? {
@@ -195,6 +198,24 @@ async fn requests<L: LineSink>(
     let mut lines = L::default();
     records.iter().filter_map(|record| query.line(record)).for_each(|line| lines.line(line));
     Ok(Some(lines))
+}
+
+const fn counts(counts: Counts) -> v1::ComplianceCounts {
+    v1::ComplianceCounts {
+        compliant: counts.of(ComplianceStatus::Compliant),
+        non_compliant: counts.of(ComplianceStatus::NonCompliant),
+        exempt: counts.of(ComplianceStatus::Exempt),
+        temporarily_exempt: counts.of(ComplianceStatus::TemporarilyExempt),
+        policy_not_enforced: counts.of(ComplianceStatus::PolicyNotEnforced),
+        unknown: counts.of(ComplianceStatus::Unknown),
+        retired: counts.retired,
+        unmanaged: counts.unmanaged,
+        merged: counts.merged,
+    }
+}
+
+const fn daily_compliance(day: &DailyCompliance) -> v1::DailyCompliance {
+    v1::DailyCompliance { day_ms: day.day.as_millis(), percent_compliant: day.percent }
 }
 
 impl ApiRequest for v1::RunRecoveryAuditRequest {
@@ -271,8 +292,7 @@ impl ApiRequest for v1::RunReportRequest {
             let names: Vec<_> = Report::ALL.iter().map(|report| report.name()).collect();
             FieldError::new("report", format!("must be one of {}", names.join(", ")))
         };
-        let report = Report::ALL.iter().find(|report| report.name() == self.report);
-        let report = *report.ok_or_else(unknown)?;
+        let report = Report::named(&self.report).ok_or_else(unknown)?;
         let status = match self.compliance_status {
             0 => None,
             status => Some(decode::compliance_status("compliance_status", status)?),
@@ -356,12 +376,20 @@ fn report_line(cells: Vec<Cell>) -> v1::ReportLine {
 }
 
 fn cell(cell: Cell) -> v1::ReportCell {
-    use v1::report_cell::Value;
-    let value = match cell {
-        Cell::Text(text) => Value::Text(text),
-        Cell::Number(number) => Value::Number(number),
-        Cell::Percent(percent) => Value::Percent(percent),
-        Cell::Time(time) => Value::TimeMs(time.as_millis()),
+    use v1::report_cell::{Status, Value};
+    let named = |name: &str, status| (Value::Text(name.to_owned()), Some(status));
+    let (value, status) = match cell {
+        Cell::Text(text) => (Value::Text(text), None),
+        Cell::Number(number) => (Value::Number(number), None),
+        Cell::Percent(percent) => (Value::Percent(percent), None),
+        Cell::Time(time) => (Value::TimeMs(time.as_millis()), None),
+        Cell::Compliance(status) => named(
+            status.as_str(),
+            Status::ComplianceStatus(encode::compliance_status(status).into()),
+        ),
+        Cell::Key(status) => {
+            named(status.as_str(), Status::KeyStatus(encode::key_status(status).into()))
+        }
     };
-    v1::ReportCell { value: Some(value) }
+    v1::ReportCell { value: Some(value), status }
 }

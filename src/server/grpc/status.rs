@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use holdfast_auth::{IdentityError, TokenError};
+use holdfast_auth::{Forbidden, IdentityError, TokenError};
 use holdfast_core::causes::with_causes;
 use holdfast_core::domain::Timestamp;
 use holdfast_replication::raft::{RaftError, Refusal};
@@ -135,7 +135,11 @@ fn map_service_error(error: &ServiceError, now: Timestamp) -> StatusBuilder {
         ServiceError::Field(error) => StatusBuilder::field("INVALID_FIELD", &error.field, &error.what),
         ServiceError::Share(share_error) => StatusBuilder::field(share_error.kind.reason(), "share", &share_error.what),
         ServiceError::Denied(denied) => {
-            StatusBuilder::new(Code::PermissionDenied, denied.reason, &denied.message)
+            let status = StatusBuilder::new(Code::PermissionDenied, denied.reason, &denied.message);
+            match denied.forbidden.as_deref() {
+                Some(Forbidden { action, requirement }) => status.with("action", action).with("requirement", requirement),
+                None => status,
+            }
         }
         ServiceError::Rejected(rejection) => map_rejection(rejection, now),
         ServiceError::ChangePending(held) => StatusBuilder::precondition("CHANGE_PENDING", "change", error)
@@ -285,6 +289,10 @@ fn map_raft_error(error: &RaftError) -> StatusBuilder {
         }
         RaftError::Membership(_) => {
             StatusBuilder::precondition("MEMBERSHIP_CHANGE_REFUSED", "cluster", error)
+        }
+        RaftError::NotCaughtUp { node, why: _ } => {
+            StatusBuilder::precondition("LEARNER_NOT_CAUGHT_UP", &format!("node/{node}"), error)
+                .with("node_id", node)
         }
         RaftError::RemovedId(node) => {
             StatusBuilder::precondition("NODE_ID_REMOVED", &format!("node/{node}"), error)

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use axum::extract::{Path, Query, State};
 use axum::response::{IntoResponse as _, Redirect, Response};
 use holdfast_auth::Operation;
+use holdfast_client::ErrorReason;
 use holdfast_client::setup_file::SetupFile;
 use holdfast_client::views::DeviceView;
 use holdfast_core::domain::FieldError;
@@ -21,21 +22,10 @@ use super::controls::{limit_facts, mass_recovery_facts};
 use super::form::{Field, Form, Input};
 use super::layout::{Page, download};
 use super::params::Params;
-use super::perform::{Call, unknown_action};
+use super::perform::{Call, Outcome};
 use super::person::{PortalUser, Submitted};
 use super::response::{Failure, HandlerResult};
 use super::table::{PAGE_ROWS, Row, Table};
-
-/// The API's names of fields that the forms ask for under another name or in another unit.
-const FIELD_NAMES: [(&str, &str); 7] = [
-    ("ttl_ms", "days"),
-    ("duration_ms", "hours"),
-    ("approval_ms", "approval_minutes"),
-    ("name", "group"),
-    ("name", "user"),
-    ("domain", "user"),
-    ("new_device_id", "into"),
-];
 
 /// The request for an action's page.
 struct Request<'a> {
@@ -87,10 +77,7 @@ impl<'a> Request<'a> {
         form = form.with(action.fields, &self.values).with(&[Field::hidden("back")], &self.values);
         form.inputs.extend(self.devices.iter().map(|id| Input::new(Field::hidden("device"), id)));
         (form.dangerous, form.cancel) = (action.dangerous, Some(Link::new("Back", self.back())));
-        let messages: BTreeSet<_> = errors
-            .iter()
-            .map(|(_, failure)| form.blame(&in_form_terms(action, &failure.message)))
-            .collect();
+        let messages: BTreeSet<_> = errors.iter().map(|(_, failure)| form.blame(failure)).collect();
         for message in messages {
             page.notice(Tone::Bad, super::cell::sentence(&message));
         }
@@ -202,12 +189,13 @@ impl<'a> Request<'a> {
     }
 
     /// Takes the action once, or once for each selected device. Returns each device with its result.
-    async fn perform(&self) -> Vec<(String, Result<bool, Failure>)> {
+    async fn perform(&self) -> Vec<(String, Result<Outcome, Failure>)> {
         let Self { portal, person, action, .. } = *self;
         let request_id = person.request_id(self.values.get("request_id"));
-        let call = |request_id| Call { portal, person, form: &self.values, request_id };
+        let call =
+            |request_id, device| Call { portal, person, form: &self.values, request_id, device };
         if self.devices.is_empty() {
-            return vec![(String::new(), call(request_id).on_cluster(action.name).await)];
+            return vec![(String::new(), (action.perform)(&call(request_id, "")).await)];
         }
         let mut results = Vec::new();
         for device in &self.devices {
@@ -215,7 +203,7 @@ impl<'a> Request<'a> {
             let [form, own] =
                 [&request_id, device].map(|id| Uuid::try_parse(id).unwrap_or_default().as_u128());
             let id = uuid::Builder::from_random_bytes((form ^ own).to_be_bytes()).into_uuid();
-            let result = call(id.to_string()).on_device(action.name, device.clone()).await;
+            let result = (action.perform)(&call(id.to_string(), device)).await;
             let is_fatal = result.as_ref().is_err_and(|failure| !is_about_input(failure));
             results.push((device.clone(), result));
             if is_fatal {
@@ -231,16 +219,11 @@ impl<'a> Request<'a> {
 pub(super) fn is_about_input(failure: &Failure) -> bool {
     failure.status.is_client_error()
         && failure.status != StatusCode::UNAUTHORIZED
-        && failure.reason != "ROLE_MISSING"
+        && !failure.has_reason(ErrorReason::RoleMissing)
 }
 
-/// Replaces the API's name of the field at the start of an error with the form's name.
-fn in_form_terms(action: &Action, message: &str) -> String {
-    let Some((field, problem)) = message.split_once(": ") else { return message.to_owned() };
-    let field = if field.contains(' ') { field } else { field.rsplit('.').next().unwrap_or(field) };
-    let mut names = FIELD_NAMES.iter().filter(|(api, _)| *api == field).map(|(_, own)| *own);
-    let own = names.find(|own| action.fields.iter().any(|field| field.name == *own));
-    format!("{}: {problem}", own.unwrap_or(field))
+fn unknown_action() -> Failure {
+    Failure::new(StatusCode::NOT_FOUND, "NOT_FOUND", "There is no such action.")
 }
 
 fn gone(what: &str) -> Failure {
@@ -291,28 +274,15 @@ pub(super) async fn submit(
 ) -> HandlerResult {
     let mut request = Request::new(&portal, &person, &name, values)?;
     portal.require(&person, request.action.operation)?;
-    let results = if request.action.operation == Operation::IssueToken {
-        let call = Call {
-            portal: &portal,
-            person: &person,
-            form: &request.values,
-            request_id: String::new(),
-        };
-        match call.setup_file(name == "device-token").await {
-            Ok(file) => {
+    let (mut changed, mut pending, mut errors) = (false, false, Vec::new());
+    for (device, result) in request.perform().await {
+        match result {
+            Ok(Outcome::Changed(own)) => changed |= own,
+            Ok(Outcome::SetupFile(file)) => {
                 let text = file.expose_text().to_string();
                 return Ok(download(SetupFile::FILE_NAME, "application/toml", text.into()));
             }
-            Err(failure) => vec![(String::new(), Err(failure))],
-        }
-    } else {
-        request.perform().await
-    };
-    let (mut changed, mut pending, mut errors) = (false, false, Vec::new());
-    for (device, result) in results {
-        match result {
-            Ok(own) => changed |= own,
-            Err(failure) if failure.reason == "CHANGE_PENDING" => pending = true,
+            Err(failure) if failure.has_reason(ErrorReason::ChangePending) => pending = true,
             Err(failure) if is_about_input(&failure) => errors.push((device, failure)),
             Err(failure) => return Err(failure),
         }
@@ -320,11 +290,12 @@ pub(super) async fn submit(
     if errors.is_empty() {
         return Ok(match (pending, changed) {
             (true, _) => redirect("/changes", "pending"),
-            (false, true) => redirect(&request.back(), &name),
+            (false, true) => redirect(&request.back(), request.action.name),
             (false, false) => redirect(&request.back(), "unchanged"),
         });
     }
-    for (_, failure) in errors.iter_mut().filter(|(_, failure)| failure.reason == "POLICY_CHANGED")
+    for (_, failure) in
+        errors.iter_mut().filter(|(_, failure)| failure.has_reason(ErrorReason::PolicyChanged))
     {
         // The page shows the other administrator's values, so a second submission is deliberate.
         let revision = portal.disclosure_status(&person).await?.revision;

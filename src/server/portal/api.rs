@@ -1,13 +1,11 @@
 //! In-process calls to the public API.
 
-use std::collections::BTreeMap;
-
-use futures::{Stream, TryStreamExt as _};
+use futures::TryStreamExt as _;
 use holdfast_auth::Operation;
 use holdfast_client::rpc::{self, OutgoingMessage, ResponseStream};
-use holdfast_client::views::{ApprovalView, StatusView, cell_text};
+use holdfast_client::views::{ApprovalView, StatusView, compliance_counts};
 use holdfast_core::domain::DeviceScope;
-use holdfast_core::report::Report;
+use holdfast_core::report::{Counts, Report};
 use holdfast_proto::{StreamingRpc, UnaryRpc, v1};
 use tonic::Status;
 use tonic::service::Routes;
@@ -20,9 +18,6 @@ use crate::grpc::{CallGuard, Observed, on_behalf_of};
 /// This server's public API, with the same metrics and per-caller limits as on the client port.
 pub(crate) type LocalApi = Observed<CallGuard<Routes>>;
 
-/// Maximum number of devices that one report query of the portal's search, by host name or by user,
-/// returns.
-const MAX_DEVICES: u32 = 20;
 /// Number of items that the portal requests per page when it reads a complete list.
 const LISTING_PAGE_SIZE: u32 = 1000;
 /// Maximum number of disclosures on a device's page, which links to the full list.
@@ -102,21 +97,16 @@ impl Portal {
             return Ok(changes);
         }
         for change in &mut changes {
-            let words = change.summary.split([' ', ':', ',']);
-            let ids: Vec<_> = words
-                .filter(|word| uuid::Uuid::try_parse(word).is_ok())
-                .map(str::to_owned)
-                .collect();
-            for id in ids {
+            for id in &change.device_ids {
                 let request = v1::GetDeviceRequest { device_id: id.clone(), stale: true };
                 let device = match self.call(person, request).await {
                     Ok(found) => found.device.unwrap_or_default(),
-                    // The id may be that of a volume.
+                    // The device may have been deleted since the change was proposed.
                     Err(status) if status.code() == tonic::Code::NotFound => continue,
                     Err(status) => return Err(status.into()),
                 };
                 change.summary =
-                    change.summary.replace(&id, &format!("{} ({id})", device.host_name));
+                    change.summary.replace(id, &format!("{} ({id})", device.host_name));
             }
         }
         Ok(changes)
@@ -187,34 +177,15 @@ impl Portal {
         Ok(whole)
     }
 
-    /// Returns the numbers of the enterprise compliance report for a filter, by column name.
+    /// Returns the figures of the enterprise compliance report for a filter.
     pub(super) async fn counts(
         &self,
         person: &PortalUser,
         filter: v1::RunReportRequest,
-    ) -> Result<BTreeMap<String, u64>, Failure> {
+    ) -> Result<Counts, Failure> {
         let report = Report::EnterpriseCompliance.name().to_owned();
         let summary = self.report(person, v1::RunReportRequest { report, ..filter }).await?;
-        let cells = summary.lines.into_iter().flat_map(|line| line.cells);
-        let number = |(column, cell): (String, v1::ReportCell)| match cell.value {
-            Some(v1::report_cell::Value::Number(number)) => Some((column, number)),
-            _ => None,
-        };
-        Ok(summary.columns.into_iter().zip(cells).filter_map(number).collect())
-    }
-
-    /// Runs a report as this user. Returns the given columns as text for at most `MAX_DEVICES`
-    /// rows, and the number of all devices that match.
-    pub(super) async fn devices<const N: usize>(
-        &self,
-        person: &PortalUser,
-        filter: v1::RunReportRequest,
-        column_names: [&str; N],
-    ) -> Result<(Vec<[String; N]>, u64), Failure> {
-        let request = v1::RunReportRequest { page_size: MAX_DEVICES, ..filter };
-        let report = self.report(person, request).await?;
-        let total = report.total_devices;
-        Ok((cells(futures::stream::iter([Ok(report)]), column_names).await?, total))
+        Ok(compliance_counts(&summary)?)
     }
 
     /// Returns the audit records of the most recent disclosures of a device's keys, at the times
@@ -244,24 +215,4 @@ impl Portal {
         }
         Ok(found)
     }
-}
-
-/// Collects the given columns of a report as text, one array per row.
-async fn cells<const N: usize>(
-    mut parts: impl Stream<Item = Result<v1::RunReportResponse, Status>> + Unpin,
-    column_names: [&str; N],
-) -> Result<Vec<[String; N]>, Failure> {
-    let (mut indexes, mut found) = ([None; N], Vec::new());
-    while let Some(part) = parts.try_next().await? {
-        if !part.columns.is_empty() {
-            indexes =
-                column_names.map(|name| part.columns.iter().position(|column| column == name));
-        }
-        found.extend(part.lines.iter().map(|line| {
-            indexes.map(|index| {
-                index.and_then(|at| line.cells.get(at)).map(cell_text).unwrap_or_default()
-            })
-        }));
-    }
-    Ok(found)
 }

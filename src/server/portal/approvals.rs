@@ -6,7 +6,7 @@ use askama::Template;
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::response::{IntoResponse as _, Redirect};
-use holdfast_client::views::{ApprovalView, ApprovalsView, key_of_path};
+use holdfast_client::views::{ApprovalState, ApprovalView, ApprovalsView, key_of_path};
 use holdfast_core::domain::ApprovalId;
 use holdfast_proto::v1;
 use http::StatusCode;

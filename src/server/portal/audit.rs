@@ -181,7 +181,7 @@ fn finish(mut page: Page, mut filter: Form, table: Result<Table, Failure>) -> Ha
             Ok(page.into_response())
         }
         Err(failure) if failure.status == StatusCode::BAD_REQUEST => {
-            page.notice(Tone::Bad, filter.blame(&failure.message.replace("_ms", "")));
+            page.notice(Tone::Bad, filter.blame(&failure));
             page.form(filter);
             Ok((failure.status, page).into_response())
         }
@@ -221,8 +221,8 @@ fn request_row(record: &v1::AuditRecord, frame: &Frame) -> Row {
         (false, true) => "Self-service",
     };
     let (result, error_code) = match AuditOutcome::from(record.outcome.as_str()) {
-        AuditOutcome::Ok | AuditOutcome::Repeated => ("Successful", ""),
-        AuditOutcome::Refused(_) => ("Failed", record.outcome.as_str()),
+        AuditOutcome::Ok | AuditOutcome::Repeated => (Cell::badge("Successful", Tone::Good), ""),
+        AuditOutcome::Refused(_) => (Cell::badge("Failed", Tone::Bad), record.outcome.as_str()),
     };
     let subject = |text: &str| if is_erased(&record.subject) { ERASED } else { text }.to_owned();
     let reason = record.reason.clone().unwrap_or_default();
@@ -233,7 +233,7 @@ fn request_row(record: &v1::AuditRecord, frame: &Frame) -> Row {
             false => Cell::person(&record.actor_name, &record.actor),
         },
         Cell::text(kind),
-        Cell::status(result),
+        result,
         computer(frame, &subject(&record.host_name), &record.device_id),
         Cell::text(subject(&record.user.as_ref().map(user_text).unwrap_or_default())),
         Cell::prose(shortened(&joined([error_code, reason_title(&reason.code), &reason.text]))),

@@ -1,9 +1,13 @@
 //! The actions of the console. Each has a page that states the effect, asks for the values, and so
-//! serves as the confirmation. `perform.rs` turns the submitted form into a call of the API.
+//! serves as the confirmation. Each row of the table names the method of `perform.rs` that turns
+//! the submitted form into a call of the API.
 
+use futures::future::BoxFuture;
 use holdfast_auth::Operation;
 
 use super::form::{Control, Field};
+use super::perform::{Call, Outcome};
+use super::response::Failure;
 
 /// A change that a user can make in the console.
 #[derive(Debug, Clone, Copy)]
@@ -26,6 +30,8 @@ pub(super) struct Action {
     pub(super) fields: &'static [Field],
     /// Whether the action weakens a control or locks someone out.
     pub(super) dangerous: bool,
+    /// Takes the action with the values of a submitted form.
+    pub(super) perform: for<'a> fn(&'a Call<'a>) -> BoxFuture<'a, Result<Outcome, Failure>>,
 }
 
 /// The path of the list of devices.
@@ -34,7 +40,7 @@ pub(super) const DEVICES: &str = "/devices";
 impl Action {
     /// Returns the action with this name.
     pub(super) fn named(name: &str) -> Option<&'static Self> {
-        ACTIONS.iter().find(|action| action.name == name)
+        ACTIONS.iter().copied().find(|action| action.name == name)
     }
 }
 
@@ -62,21 +68,31 @@ const fn fixed(name: &'static str, label: &'static str) -> Field {
     Field::new(Control::Fixed, name, label)
 }
 
+/// Defines the actions. A row has the constant, the URL's segment, the API's operation, the method
+/// of [`Call`], the label and the title, the fields, the effect, and the confirmation.
 macro_rules! actions {
-    ($($back:expr => { $($name:literal $operation:ident $($danger:ident)?, $label:literal / $title:literal,
-        [$($field:expr),* $(,)?], $effect:literal, $done:literal;)+ })+) => {
+    ($($back:expr => { $(
+        $constant:ident $name:literal $operation:ident $method:ident $($danger:ident)?,
+        $label:literal / $title:literal, [$($field:expr),* $(,)?], $effect:literal, $done:literal;
+    )+ })+) => {
+        impl Action {$($(
+            #[doc = $title]
+            pub(super) const $constant: &'static Self = &Self {
+                name: $name,
+                label: $label,
+                title: $title,
+                operation: Operation::$operation,
+                effect: $effect,
+                done: $done,
+                back: $back,
+                fields: &[$($field),*],
+                dangerous: actions!(@ $($danger)?),
+                perform: |call| Box::pin(async { call.$method().await.map(Outcome::from) }),
+            };
+        )+)+}
+
         /// All actions.
-        pub(super) const ACTIONS: &[Action] = &[$($(Action {
-            name: $name,
-            label: $label,
-            title: $title,
-            operation: Operation::$operation,
-            effect: $effect,
-            done: $done,
-            back: $back,
-            fields: &[$($field),*],
-            dangerous: actions!(@ $($danger)?),
-        }),+),+];
+        const ACTIONS: &[&Action] = &[$($(Action::$constant),+),+];
     };
     (@) => { false };
     (@ dangerous) => { true };
@@ -84,121 +100,146 @@ macro_rules! actions {
 
 actions! {
     DEVICES => {
-        "rotate" OrderRotation, "Rotate keys" / "Rotate the recovery keys", [],
+        ROTATE "rotate" OrderRotation rotate_keys,
+            "Rotate keys" / "Rotate the recovery keys", [],
             "With its next report, the device creates new recovery keys, escrows them and removes \
              the old ones. The old keys unlock the device until then.",
             "The rotation is ordered. It happens with the next report.";
-        "group-add" AddDeviceToGroup, "Add to group" / "Add to a group", [GROUP],
+        GROUP_ADD "group-add" AddDeviceToGroup add_to_group,
+            "Add to group" / "Add to a group", [GROUP],
             "The group's policy applies at once, and a help desk that is limited to the group can \
              disclose the keys. A new name creates the group.",
             "The group was added.";
-        "group-remove" RemoveDeviceFromGroup, "Remove from group" / "Remove from a group", [GROUP],
+        GROUP_REMOVE "group-remove" RemoveDeviceFromGroup remove_from_group,
+            "Remove from group" / "Remove from a group", [GROUP],
             "The group's policy and grants no longer apply. Leaving a group under dual control \
              waits for a second administrator.",
             "The group was removed.";
-        "exempt" DecideExemption, "Exempt" / "Exempt from the policy",
+        EXEMPT "exempt" DecideExemption exempt_device,
+            "Exempt" / "Exempt from the policy",
             [fixed("volume_id", "Only this volume"), DAYS, REASON],
             "While the exemption lasts, the device does not count as non-compliant and the agent \
              starts no encryption. Existing keys are still maintained.",
             "The exemption is in force.";
-        "exemption-request" RequestExemption, "Request exemption" / "Request an exemption", [REASON],
+        EXEMPTION_REQUEST "exemption-request" RequestExemption request_exemption,
+            "Request exemption" / "Request an exemption", [REASON],
             "The device is temporarily exempt until an administrator decides.",
             "The exemption is requested.";
-        "lost" MarkDeviceLost dangerous, "Mark lost" / "Mark as lost or stolen", [REASON],
+        LOST "lost" MarkDeviceLost mark_lost dangerous,
+            "Mark lost" / "Mark as lost or stolen", [REASON],
             "The agent is refused, self-service ends, and every disclosure needs a second person's \
              approval. Removing the mark waits for a second administrator or for 24 hours.",
             "The lost mark is set.";
-        "found" MarkDeviceFound dangerous, "Mark found" / "Remove the lost mark", [REASON],
+        FOUND "found" MarkDeviceFound mark_found dangerous,
+            "Mark found" / "Remove the lost mark", [REASON],
             "The agent is accepted again and rotates its keys. The change waits for a second \
              administrator or for 24 hours.",
             "The lost mark is removed.";
-        "retire" RetireDevice dangerous, "Retire" / "Retire", [REASON],
+        RETIRE "retire" RetireDevice retire dangerous,
+            "Retire" / "Retire", [REASON],
             "A retired device leaves the compliance figures until it reports again. Its keys are \
              kept, unless the setting retention.retired_device_days schedules their deletion.",
             "The retirement is recorded.";
-        "hold" PlaceHold, "Legal hold" / "Place a legal hold", [REASON],
+        HOLD "hold" PlaceHold place_hold,
+            "Legal hold" / "Place a legal hold", [REASON],
             "A hold blocks self-service, erasure and deletion. Lifting it waits for a second \
              administrator or for 24 hours.",
             "The legal hold is in place.";
-        "lift-hold" LiftHold dangerous, "Lift hold" / "Lift the legal hold", [REASON],
+        LIFT_HOLD "lift-hold" LiftHold lift_hold dangerous,
+            "Lift hold" / "Lift the legal hold", [REASON],
             "Self-service, erasure and deletion become possible again. The change waits for a \
              second administrator or for 24 hours.",
             "The legal hold is lifted.";
-        "merge" MergeDevice dangerous, "Merge" / "Merge into another record",
+        MERGE "merge" MergeDevice merge dangerous,
+            "Merge" / "Merge into another record",
             [Field::text("into", "Record that remains").hint("Its computer name, serial number or device ID.").required()],
             "Use this when two records describe one machine, for example after a mainboard change. \
              Both records then have the restrictions of both. Undoing a merge waits for a second \
              administrator or for 24 hours.",
             "The records are merged.";
-        "unmerge" UnmergeDevice dangerous, "Undo merge" / "Undo the merge", [],
+        UNMERGE "unmerge" UnmergeDevice unmerge dangerous,
+            "Undo merge" / "Undo the merge", [],
             "The records become separate devices again. The change waits for a second \
              administrator or for 24 hours.",
             "The merge is undone.";
-        "user-add" AssignUser, "Assign user" / "Assign a user", [USER],
+        USER_ADD "user-add" AssignUser assign_user,
+            "Assign user" / "Assign a user", [USER],
             "An assigned user can get the device's keys through self-service. The change waits for \
              a second administrator or for 24 hours.",
             "The user is assigned.";
-        "user-remove" RemoveUser dangerous, "Remove" / "Remove the user", [USER],
+        USER_REMOVE "user-remove" RemoveUser remove_user dangerous,
+            "Remove" / "Remove the user", [USER],
             "The user loses self-service for this device at once, even if the device keeps \
              reporting the user.",
             "The user is removed.";
     }
     "/enrolment" => {
-        "token" IssueToken, "Create set-up file" / "Create and download a set-up file",
+        TOKEN "token" IssueToken issue_group_token,
+            "Create set-up file" / "Create and download a set-up file",
             [GROUP, number("count", "Number of devices").hint("1 to 100,000.").initially("100"),
              number("days", "Days of validity").hint("1 to 90.").initially("7")],
             "The file holds the servers' addresses, their CA and a new enrolment token. Anyone who \
              has it can enrol devices into the group, so keep it secret. It cannot be downloaded \
              again. On each device, run: holdfast-agent enrol holdfast-setup.toml",
             "";
-        "device-token" IssueToken, "Enrol again" / "Create a set-up file for this device",
+        DEVICE_TOKEN "device-token" IssueToken issue_device_token,
+            "Enrol again" / "Create a set-up file for this device",
             [fixed("device_id", "Device ID"), number("days", "Days of validity").hint("1 to 90.").initially("1")],
             "The file lets this device enrol once more, for example after its certificate has \
              expired. Keep it secret. It cannot be downloaded again.",
             "";
-        "token-revoke" RevokeToken dangerous, "Revoke" / "Revoke the token", [fixed("token_id", "Token")],
+        TOKEN_REVOKE "token-revoke" RevokeToken revoke_token dangerous,
+            "Revoke" / "Revoke the token", [fixed("token_id", "Token")],
             "No further device can enrol with this token or its set-up file. Devices that have \
              enrolled keep their certificates.",
             "The token is revoked.";
     }
     "/exemptions" => {
-        "exempt-user" DecideExemption, "Exempt a user" / "Exempt a user", [USER, DAYS, REASON],
+        EXEMPT_USER "exempt-user" DecideExemption approve_exemption,
+            "Exempt a user" / "Exempt a user", [USER, DAYS, REASON],
             "A device is exempt while all its main users are. To exempt one device or drive, use \
              the device's page.",
             "The exemption is in force.";
-        "exemption-approve" DecideExemption, "Approve" / "Approve the exemption",
+        EXEMPTION_APPROVE "exemption-approve" DecideExemption approve_exemption,
+            "Approve" / "Approve the exemption",
             [fixed("user", "User, on all devices"), fixed("device_id", "Device ID"), fixed("volume_id", "Volume"), DAYS, REASON],
             "While the exemption lasts, the agent starts no encryption.",
             "The exemption is in force.";
-        "exemption-deny" DecideExemption dangerous, "End" / "Deny or end the exemption",
+        EXEMPTION_DENY "exemption-deny" DecideExemption deny_exemption dangerous,
+            "End" / "Deny or end the exemption",
             [fixed("user", "User, on all devices"), fixed("device_id", "Device ID"), fixed("volume_id", "Volume"), REASON],
             "The policy applies again at once, and the agent may start to encrypt.",
             "The exemption has ended.";
     }
     "/access" => {
-        "grant" GrantRole dangerous, "Grant a role" / "Grant the role",
+        GRANT "grant" GrantRole grant_role dangerous,
+            "Grant a role" / "Grant the role",
             [Field::text("operator", "Operator").hint("The name in the operator's certificate.").required(),
              Field::select("role", "Role", ROLES),
              Field::text("groups", "Only for these groups").hint("Separated by commas. Leave it empty for all devices.")],
             "The role applies at once and replaces an earlier grant of the same role. Under dual \
              control, the change may wait for a second administrator.",
             "The role is granted.";
-        "revoke" RevokeRole dangerous, "Revoke" / "Revoke the role", [fixed("operator", "Operator"), fixed("role", "Role")],
+        REVOKE "revoke" RevokeRole revoke_role dangerous,
+            "Revoke" / "Revoke the role", [fixed("operator", "Operator"), fixed("role", "Role")],
             "The operator loses the role at once. The last administrator cannot be removed.",
             "The role is revoked.";
     }
     "/deny-list" => {
-        "deny" DenyCertificate dangerous, "Add an entry" / "Deny access",
+        DENY "deny" DenyCertificate deny_certificate dangerous,
+            "Add an entry" / "Deny access",
             [Field::text("subject", "Identity or certificate").hint("operator/NAME, agent/DEVICE-ID or sha256:FINGERPRINT").required(), REASON],
             "All servers refuse the identity or certificate within a second.",
             "The entry is on the deny-list.";
-        "allow" AllowCertificate dangerous, "Remove" / "Allow access again", [fixed("subject", "Identity or certificate")],
+        ALLOW "allow" AllowCertificate allow_certificate dangerous,
+            "Remove" / "Allow access again", [fixed("subject", "Identity or certificate")],
             "The servers accept the identity or certificate again. Under dual control, the change \
              may wait for a second administrator.",
             "The entry is removed.";
     }
     "/limits" => {
-        "quotas" SetDisclosurePolicy, "Change" / "Change the disclosure limits",
+        QUOTAS "quotas" SetDisclosurePolicy set_quotas,
+            "Change" / "Change the disclosure limits",
             [Field::hidden("revision"),
              number("requester_per_hour", "Keys per person and hour").hint("1 to 1,000."),
              number("requester_per_day", "Keys per person and day").hint("1 to 10,000."),
@@ -208,28 +249,34 @@ actions! {
             "Beyond a quota, a key needs a second person's approval. Under dual control, a change \
              that loosens a limit waits for a second administrator.",
             "The limits are in force.";
-        "mass-recovery" ProposeMassRecovery dangerous, "Propose mass recovery" / "Propose a mass recovery",
+        MASS_RECOVERY "mass-recovery" ProposeMassRecovery propose_mass_recovery dangerous,
+            "Propose mass recovery" / "Propose a mass recovery",
             [number("hours", "Hours").hint("1 to 24, counted from the confirmation.").initially("4"), REASON],
             "Once a second administrator confirms, the quotas are lifted. Every disclosure is \
              still recorded, and dual control still applies.",
             "The mass recovery is proposed. A second administrator has to confirm it on this page.";
-        "mass-recovery-confirm" ConfirmMassRecovery dangerous, "Confirm" / "Confirm the mass recovery", [NUMBER],
+        MASS_RECOVERY_CONFIRM "mass-recovery-confirm" ConfirmMassRecovery confirm_mass_recovery dangerous,
+            "Confirm" / "Confirm the mass recovery", [NUMBER],
             "The quotas are lifted from now on. The administrator who proposed it cannot confirm it.",
             "The quotas are lifted.";
-        "mass-recovery-end" EndMassRecovery, "End" / "End the mass recovery", [NUMBER],
+        MASS_RECOVERY_END "mass-recovery-end" EndMassRecovery end_mass_recovery,
+            "End" / "End the mass recovery", [NUMBER],
             "The quotas apply again at once, and a proposal is withdrawn.",
             "The quotas apply.";
     }
     "/changes" => {
-        "change-approve" ApproveChange dangerous, "Approve" / "Approve the change", [NUMBER],
+        CHANGE_APPROVE "change-approve" ApproveChange approve_change dangerous,
+            "Approve" / "Approve the change", [NUMBER],
             "The change takes effect now. The administrator who proposed it cannot approve it.",
             "The change is in force.";
-        "change-cancel" CancelChange, "Cancel" / "Discard the change", [NUMBER],
+        CHANGE_CANCEL "change-cancel" CancelChange cancel_change,
+            "Cancel" / "Discard the change", [NUMBER],
             "The change does not take effect.",
             "The change is discarded.";
     }
     "/settings" => {
-        "setting" SetSettings dangerous, "Change" / "Change the setting", [fixed("key", "Setting"), Field::text("value", "Value")],
+        SETTING "setting" SetSettings change_setting dangerous,
+            "Change" / "Change the setting", [fixed("key", "Setting"), Field::text("value", "Value")],
             "The value applies on all servers. A change that loosens a control waits for a second \
              administrator.",
             "The setting is changed.";

@@ -3,6 +3,7 @@
 
 use askama::Template;
 use holdfast_client::console::time;
+use holdfast_client::views::{ApprovalState, Compliance, DeviceState, KeyStatus};
 use holdfast_core::domain::REASONS;
 
 /// The colour of a status. The status is always written out as well.
@@ -24,15 +25,57 @@ impl Tone {
             Self::Neutral => "neutral",
         }
     }
+}
 
-    /// Returns the tone for the status of a device, a key or a request.
-    pub(super) fn of(status: &str) -> Self {
-        match status.to_ascii_lowercase().replace('-', " ").as_str() {
-            "compliant" | "verified" | "approved" | "active" | "successful" | "ok" => Self::Good,
-            "non compliant" | "not on volume" | "denied" => Self::Bad,
-            "policy not enforced" | "temporarily exempt" | "waiting" => Self::Warning,
-            failure if failure.starts_with("failed") => Self::Bad,
-            _ => Self::Neutral,
+/// The status of a device, a key or a request, which is shown as its name in a colour.
+pub(super) trait Status: AsRef<str> {
+    /// Returns the colour of the status.
+    fn tone(&self) -> Tone;
+}
+
+impl<S: Status> Status for &S {
+    fn tone(&self) -> Tone {
+        S::tone(self)
+    }
+}
+
+impl Status for Compliance {
+    fn tone(&self) -> Tone {
+        match self {
+            Self::Compliant => Tone::Good,
+            Self::NonCompliant => Tone::Bad,
+            Self::TemporarilyExempt | Self::PolicyNotEnforced => Tone::Warning,
+            Self::Exempt | Self::Unknown => Tone::Neutral,
+        }
+    }
+}
+
+impl Status for DeviceState {
+    fn tone(&self) -> Tone {
+        match self {
+            Self::Active => Tone::Good,
+            Self::Retired | Self::Unmanaged | Self::Merged | Self::Unknown => Tone::Neutral,
+        }
+    }
+}
+
+impl Status for KeyStatus {
+    fn tone(&self) -> Tone {
+        match self {
+            Self::Verified => Tone::Good,
+            Self::NotOnVolume => Tone::Bad,
+            Self::NotVerified | Self::Superseded | Self::Imported | Self::NoKey => Tone::Neutral,
+        }
+    }
+}
+
+impl Status for ApprovalState {
+    fn tone(&self) -> Tone {
+        match self {
+            Self::Approved => Tone::Good,
+            Self::Denied => Tone::Bad,
+            Self::Waiting => Tone::Warning,
+            Self::Used | Self::Expired | Self::Unknown => Tone::Neutral,
         }
     }
 }
@@ -86,8 +129,8 @@ impl Cell {
     }
 
     /// Creates a status in the colour that belongs to it.
-    pub(super) fn status(status: &str) -> Self {
-        Self::badge(sentence(status), Tone::of(status))
+    pub(super) fn status(status: impl Status) -> Self {
+        Self::badge(sentence(status.as_ref()), status.tone())
     }
 
     pub(super) fn badge(text: impl Into<String>, tone: Tone) -> Self {
@@ -149,6 +192,12 @@ pub(super) fn grouped(number: u64) -> String {
         0 => number.to_string(),
         thousands => format!("{},{:03}", grouped(thousands), number % 1000),
     }
+}
+
+/// Formats the day of a time in UTC, such as 2026-12-29.
+pub(super) fn date(ms: u64) -> String {
+    let time = i64::try_from(ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
+    time.map_or_else(|| ms.to_string(), |time| time.strftime("%F").to_string())
 }
 
 /// Converts a name such as `not-on-volume` to words that start with a capital letter.

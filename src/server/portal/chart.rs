@@ -1,8 +1,9 @@
 //! The chart of compliance over time, as SVG without a script.
 
 use askama::Template;
-use holdfast_client::console::time;
 use holdfast_core::domain::DAY_MS;
+
+use super::cell::date;
 
 /// Maximum number of days before today that the chart shows.
 const MAX_DAYS: u64 = 90;
@@ -45,9 +46,7 @@ impl Chart {
             left: if first.is_some() { 0 } else { 100 },
             today: format!("{:.1}", y(now)),
             floor,
-            first: first.map(|(ms, percent)| {
-                (time(ms).split('T').next().unwrap_or_default().to_owned(), percent)
-            }),
+            first: first.map(|(ms, percent)| (date(ms), percent)),
         }
     }
 }

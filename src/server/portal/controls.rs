@@ -11,6 +11,7 @@ use holdfast_core::domain::{SettingDefinition, SettingKind};
 use holdfast_proto::v1;
 
 use super::Portal;
+use super::catalogue::Action;
 use super::cell::{Cell, Tone, sentence};
 use super::frame::Frame;
 use super::layout::Page;
@@ -91,12 +92,12 @@ pub(super) async fn limits(State(portal): State<Arc<Portal>>, person: PortalUser
     let mut page = Page::new(portal.frame(&person)?, "Disclosure limits", intro);
     let status = portal.named_disclosure_status(&person, &mut page.frame).await?;
     let (frame, now_ms) = (page.frame.clone(), status.time_ms);
-    page.heading("Quotas and dual control", frame.action("quotas", []));
+    page.heading("Quotas and dual control", frame.action(Action::QUOTAS, []));
     page.facts(limit_facts(&status, &frame));
     let is_current =
         |one: &v1::MassRecovery| awaits_confirmation(one, now_ms) || now_ms < one.until_ms;
     let Some(recovery) = status.mass_recovery.filter(is_current) else {
-        page.heading("Mass recovery", frame.action("mass-recovery", []));
+        page.heading("Mass recovery", frame.action(Action::MASS_RECOVERY, []));
         page.text("The quotas apply. If many computers are locked at once, two administrators can lift them for up to 24 hours.");
         return Ok(page.into_response());
     };
@@ -104,9 +105,9 @@ pub(super) async fn limits(State(portal): State<Arc<Portal>>, person: PortalUser
     let is_waiting = awaits_confirmation(&recovery, now_ms);
     let is_other = recovery.proposed_by != person.caller.actor().to_string();
     let confirm = frame
-        .action("mass-recovery-confirm", [("number", &number)])
+        .action(Action::MASS_RECOVERY_CONFIRM, [("number", &number)])
         .filter(|_| is_waiting && is_other);
-    let end = frame.action("mass-recovery-end", [("number", &number)]);
+    let end = frame.action(Action::MASS_RECOVERY_END, [("number", &number)]);
     page.heading("Mass recovery", confirm.into_iter().chain(end));
     let status =
         if is_waiting { "Waiting for a second administrator" } else { "The quotas are lifted" };
@@ -127,7 +128,7 @@ pub(super) async fn changes(
     let own = person.caller.actor().to_string();
     let row = |change: &v1::PendingChange| {
         let number = change.change_id.to_string();
-        let approve = page.frame.action("change-approve", [("number", &number)]);
+        let approve = page.frame.action(Action::CHANGE_APPROVE, [("number", &number)]);
         Row::new([
             Cell::text(sentence(&change.summary)),
             Cell::person(&change.proposer_name, &change.proposed_by),
@@ -136,7 +137,7 @@ pub(super) async fn changes(
             page.frame.ago(change.effective_at_ms),
         ])
         .action(approve.filter(|_| change.proposed_by != own))
-        .action(page.frame.action("change-cancel", [("number", &number)]))
+        .action(page.frame.action(Action::CHANGE_CANCEL, [("number", &number)]))
     };
     let columns = ["Change", "Proposed by", "Proposed", "Without approval", "When"];
     let table =
@@ -165,7 +166,11 @@ pub(super) async fn settings(
             Cell::text(default_value),
             Cell::prose(description),
         ])
-        .action(page.frame.action("setting", [("key", key), ("value", value)]).filter(|_| is_text))
+        .action(
+            page.frame
+                .action(Action::SETTING, [("key", key), ("value", value)])
+                .filter(|_| is_text),
+        )
     };
     let columns = ["Setting", "Value", "Default", "Meaning"];
     let table = Table::new("List of settings", columns, settings.iter().map(row));

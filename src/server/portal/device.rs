@@ -5,11 +5,14 @@ use std::sync::Arc;
 
 use askama::Template;
 use axum::extract::{Path, State};
-use holdfast_client::views::{DeletionView, DeviceView, KeyView, LinksView, user_text};
+use holdfast_client::views::{
+    Compliance, DeletionView, DeviceState, DeviceView, KeyView, LinksView, user_text,
+};
 use holdfast_proto::v1;
 use serde::Serialize;
 
 use super::Portal;
+use super::catalogue::Action;
 use super::cell::{Cell, Link, Tone};
 use super::frame::Frame;
 use super::person::PortalUser;
@@ -53,26 +56,26 @@ impl DevicePage {
     }
 
     /// Returns the link to an action on this device, with one more value filled in.
-    fn action(&self, name: &str, field: &str, value: impl AsRef<str>) -> Option<Link> {
-        self.frame.action(name, [("device", &self.device.device_id), (field, value.as_ref())])
+    fn action(&self, action: &Action, field: &str, value: impl AsRef<str>) -> Option<Link> {
+        self.frame.action(action, [("device", &self.device.device_id), (field, value.as_ref())])
     }
 
     /// Returns the actions that the user may take and that fit the device's state.
     fn actions(&self) -> Vec<Link> {
         let DeviceView { state, lost, hold, device_id, .. } = &self.device;
-        let is_active = *state == "active";
-        let may_exempt = self.action("exempt", "", "").is_some();
+        let is_active = *state == DeviceState::Active;
+        let may_exempt = self.action(Action::EXEMPT, "", "").is_some();
         let fitting = [
-            ("rotate", is_active),
-            (if may_exempt { "exempt" } else { "exemption-request" }, is_active),
-            (if lost.is_some() { "found" } else { "lost" }, true),
-            ("retire", is_active || *state == "unmanaged"),
-            (if *state == "merged" { "unmerge" } else { "merge" }, true),
-            (if hold.is_some() { "lift-hold" } else { "hold" }, true),
+            (Action::ROTATE, is_active),
+            (if may_exempt { Action::EXEMPT } else { Action::EXEMPTION_REQUEST }, is_active),
+            (if lost.is_some() { Action::FOUND } else { Action::LOST }, true),
+            (Action::RETIRE, is_active || *state == DeviceState::Unmanaged),
+            (if *state == DeviceState::Merged { Action::UNMERGE } else { Action::MERGE }, true),
+            (if hold.is_some() { Action::LIFT_HOLD } else { Action::HOLD }, true),
         ];
         let links = fitting.into_iter().filter(|(_, fits)| *fits);
-        let links = links.filter_map(|(name, _)| self.action(name, "", ""));
-        links.chain(self.frame.action("device-token", [("device_id", device_id)])).collect()
+        let links = links.filter_map(|(action, _)| self.action(action, "", ""));
+        links.chain(self.frame.action(Action::DEVICE_TOKEN, [("device_id", device_id)])).collect()
     }
 
     /// Returns the keys to list, with the replaced ones last.

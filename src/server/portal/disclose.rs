@@ -6,7 +6,8 @@ use std::sync::Arc;
 use askama::Template;
 use axum::extract::{Path, State};
 use axum::response::IntoResponse as _;
-use holdfast_client::views::{ApprovalView, KeyView, key_of_path};
+use holdfast_client::ErrorReason;
+use holdfast_client::views::{ApprovalView, KeyView, ProtectorKind, key_of_path};
 use holdfast_client::wire;
 use holdfast_core::domain::{FieldError, User, UserDomains};
 use holdfast_proto::v1;
@@ -165,11 +166,11 @@ struct DisclosedPage {
 
 impl DisclosedPage {
     fn is_bitlocker(&self) -> bool {
-        self.key.protector_kind == "bitlocker"
+        self.key.protector_kind == ProtectorKind::BitLocker
     }
 
     fn is_snapd(&self) -> bool {
-        self.key.protector_kind == "snapd"
+        self.key.protector_kind == ProtectorKind::Snapd
     }
 
     /// Splits the recovery key into the groups that are read out one by one. Each keeps its
@@ -203,9 +204,12 @@ pub(super) async fn key(
     let disclosed = match disclose(&portal, &person, (&id, &asked), false).await {
         Ok(disclosed) => disclosed,
         Err(failure) if person.json => return Err(failure),
-        Err(failure) if ["APPROVAL_REQUIRED", "QUOTA_EXCEEDED"].contains(&&*failure.reason) => {
+        Err(failure)
+            if failure.has_reason(ErrorReason::ApprovalRequired)
+                || failure.has_reason(ErrorReason::QuotaExceeded) =>
+        {
             let frame = portal.frame(&person)?;
-            let why = if failure.reason == "APPROVAL_REQUIRED" {
+            let why = if failure.has_reason(ErrorReason::ApprovalRequired) {
                 "This computer is specially protected, or is marked as lost"
             } else {
                 failure.message.as_str()

@@ -26,7 +26,7 @@ use super::cell::sentence;
 use super::client_address::ViaProxy;
 use super::login::EmptyForm;
 use super::person::Submitted;
-use super::response::{Failure, NextAction, Retry};
+use super::response::{FOREIGN_FORM, Failure, NOT_LOGGED_IN, NextAction, Retry};
 use super::words::words;
 
 /// The hidden form fields whose values mean nothing to the user.
@@ -81,9 +81,9 @@ pub(super) async fn offer_retry(
             && matches!(failure.next, NextAction::Home)
         {
             failure.next = NextAction::Retry(Box::new(retry));
-        } else if failure.reason == "NOT_LOGGED_IN" && retry.fields.is_some() {
+        } else if failure.reason == NOT_LOGGED_IN && retry.fields.is_some() {
             failure.next = NextAction::LogInAndResend(Box::new(retry));
-        } else if failure.reason == "FOREIGN_FORM" && is_own_page {
+        } else if failure.reason == FOREIGN_FORM && is_own_page {
             // The page is older than the browser's cookies, as after a restart of the browser.
             let fields = labelled(&retry.target, retry.fields.unwrap_or_default());
             failure.next = NextAction::Reenter(fields);

@@ -8,10 +8,14 @@ use askama::Template;
 use axum::extract::{Path, Query, State};
 use axum::response::{IntoResponse as _, Redirect};
 use holdfast_client::console::time;
-use holdfast_client::views::{DeletedKeyView, DeviceView, KeyView, MissingKeyView, key_of_path};
+use holdfast_client::views::{
+    DeletedKeyView, DeviceView, KeyView, MissingKeyView, cell_text, key_of_path,
+};
 use holdfast_core::domain::{REASONS, ReasonCode, SearchTerm};
+use holdfast_core::report::{Column, Report};
 use holdfast_proto::v1;
 use holdfast_proto::v1::find_keys_request::Query as KeyQuery;
+use holdfast_proto::v1::report_cell::Value;
 use serde::{Deserialize, Serialize};
 
 use super::Portal;
@@ -19,11 +23,13 @@ use super::disclose::DiscloseForm;
 use super::frame::Frame;
 use super::params::Params;
 use super::person::PortalUser;
+use super::reports::cell_in;
 use super::response::{Failure, HandlerResult, show};
 
 /// The report in which the portal searches for devices by part of a host name, or by user.
-const REPORT: &str = "computer-compliance";
-const COLUMNS: [&str; 4] = ["Device ID", "Computer Name", "Device Users", "Last Contact"];
+const REPORT: Report = Report::ComputerCompliance;
+/// Maximum number of devices that one such search returns.
+const MAX_DEVICES: u32 = 20;
 
 #[derive(Deserialize)]
 pub(super) struct Search {
@@ -38,15 +44,30 @@ struct FoundDevice {
     host_name: String,
     users: String,
     last_contact: String,
+    /// The time of the last contact in milliseconds since the Unix epoch; 0 for never.
+    #[serde(skip)]
+    last_contact_ms: u64,
     /// The attribute that matched, such as `serial-number`.
     matched_by: &'static str,
 }
 
 impl FoundDevice {
-    /// Returns the time of the last contact in milliseconds since the Unix epoch; 0 for never.
-    fn last_contact_ms(&self) -> u64 {
-        let time = self.last_contact.parse::<jiff::Timestamp>().ok();
-        time.and_then(|time| time.as_millisecond().try_into().ok()).unwrap_or_default()
+    /// Creates a device from its line of [`REPORT`].
+    fn from_line(line: &v1::ReportLine, matched_by: &'static str) -> Result<Self, Failure> {
+        let text = |column| cell_in(REPORT, line, column).map(cell_text);
+        let Some(Value::TimeMs(last_contact_ms)) =
+            cell_in(REPORT, line, Column::LastContact)?.value
+        else {
+            return Err(Failure::incomplete(Column::LastContact));
+        };
+        Ok(Self {
+            device_id: text(Column::DeviceId)?,
+            host_name: text(Column::ComputerName)?,
+            users: text(Column::DeviceUsers)?,
+            last_contact: text(Column::LastContact)?,
+            last_contact_ms,
+            matched_by,
+        })
     }
 }
 
@@ -56,6 +77,7 @@ impl From<v1::Device> for FoundDevice {
         Self {
             users: device.users.join(", "),
             last_contact: time(device.last_contact_ms),
+            last_contact_ms: device.last_contact_ms,
             matched_by: device.matched_by.unwrap_or_default(),
             device_id: device.device_id,
             host_name: device.host_name,
@@ -141,27 +163,25 @@ impl Portal {
         text: &str,
         found: &mut Vec<FoundDevice>,
     ) -> Result<Vec<(u64, String)>, Failure> {
-        let report = || v1::RunReportRequest { report: REPORT.to_owned(), ..Default::default() };
+        let report = || v1::RunReportRequest {
+            report: REPORT.name().to_owned(),
+            page_size: MAX_DEVICES,
+            ..Default::default()
+        };
         let by_name = v1::RunReportRequest { computer: text.to_owned(), ..report() };
         let by_user = v1::RunReportRequest { user: text.to_owned(), ..report() };
         let mut more = Vec::new();
         for (request, filter, matched_by) in
             [(by_name, "computer", "part-of-host-name"), (by_user, "user", "user")]
         {
-            let (rows, total) = self.devices(person, request, COLUMNS).await?;
-            if total > rows.len() as u64 {
-                more.push((total, Params::from([(filter, text)]).url("/devices")));
+            let report = self.report(person, request).await?;
+            if report.total_devices > report.lines.len() as u64 {
+                more.push((report.total_devices, Params::from([(filter, text)]).url("/devices")));
             }
-            for row in rows {
-                let [device_id, host_name, users, last_contact] = row;
-                if found.iter().all(|known| known.device_id != device_id) {
-                    found.push(FoundDevice {
-                        device_id,
-                        host_name,
-                        users,
-                        last_contact,
-                        matched_by,
-                    });
+            for line in &report.lines {
+                let device = FoundDevice::from_line(line, matched_by)?;
+                if found.iter().all(|known| known.device_id != device.device_id) {
+                    found.push(device);
                 }
             }
         }

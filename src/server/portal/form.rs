@@ -5,6 +5,20 @@ use askama::Template;
 
 use super::cell::Link;
 use super::params::Params;
+use super::response::Failure;
+
+/// The API's names of fields that the forms ask for under another name or in another unit.
+const API_FIELD_NAMES: [(&str, &str); 9] = [
+    ("ttl_ms", "days"),
+    ("duration_ms", "hours"),
+    ("approval_ms", "approval_minutes"),
+    ("since_ms", "since"),
+    ("until_ms", "until"),
+    ("name", "group"),
+    ("name", "user"),
+    ("domain", "user"),
+    ("new_device_id", "into"),
+];
 
 /// The kind of control of a field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -162,13 +176,41 @@ impl Form {
         self
     }
 
-    /// Marks the field that an error of the form `FIELD: PROBLEM` is about, and returns the error
-    /// with the field's label in place of its name.
-    pub(super) fn blame(&mut self, error: &str) -> String {
-        let (name, problem) = error.split_once(": ").unwrap_or_default();
-        let is_it = |input: &&mut Input| input.field.name == name && !input.is(Control::Hidden);
-        let Some(input) = self.inputs.iter_mut().find(is_it) else { return error.to_owned() };
+    /// Marks the field that a failure is about, if any, and returns the failure's message with the
+    /// field's label in place of its name.
+    pub(super) fn blame(&mut self, failure: &Failure) -> String {
+        let Some(error) = failure.invalid_field() else { return failure.message.clone() };
+        // The API names a nested field by its path.
+        let name = error.field.rsplit('.').next().unwrap_or(&error.field);
+        let is_it = |input: &&mut Input| {
+            let own = input.field.name;
+            (own == name || API_FIELD_NAMES.contains(&(name, own))) && !input.is(Control::Hidden)
+        };
+        let Some(input) = self.inputs.iter_mut().find(is_it) else {
+            return format!("{name}: {}", error.what);
+        };
         input.invalid = true;
-        format!("{}: {problem}", input.field.label)
+        format!("{}: {}", input.field.label, error.what)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_core::domain::FieldError;
+    use http::StatusCode;
+
+    use super::*;
+
+    #[test]
+    fn field_is_marked_by_the_details_of_an_error_and_not_by_its_wording() {
+        let blame = |failure: Failure| {
+            let mut form = Form::filter("/", &[Field::text("days", "Days")], &Params::default());
+            (form.blame(&failure), form.inputs.iter().any(|input| input.invalid))
+        };
+        let mut reworded = Failure::from(FieldError::new("token.ttl_ms", "is too long"));
+        reworded.message = "Any other wording".to_owned();
+        assert_eq!(blame(reworded), ("Days: is too long".to_owned(), true));
+        let similar = Failure::new(StatusCode::CONFLICT, "OTHER", "days: not about the field");
+        assert_eq!(blame(similar), ("days: not about the field".to_owned(), false));
     }
 }

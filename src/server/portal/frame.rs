@@ -7,8 +7,8 @@ use holdfast_auth::Operation;
 use holdfast_core::domain::{Actor, Right, Role, Timestamp};
 
 use super::Portal;
-use super::catalogue::{ACTIONS, Action};
-use super::cell::{Cell, Link, person_name};
+use super::catalogue::Action;
+use super::cell::{Cell, Link, Status, person_name};
 use super::params::Params;
 use super::person::PortalUser;
 use super::phrases::translate;
@@ -104,11 +104,11 @@ impl Frame {
     /// not take the action.
     pub(super) fn action<const N: usize>(
         &self,
-        name: &str,
+        action: &Action,
         values: [(&str, &str); N],
     ) -> Option<Link> {
-        let action = Action::named(name).filter(|action| self.may(action.operation))?;
-        Some(Link::new(action.label, Params::from(values).url(&format!("/actions/{name}"))))
+        let path = format!("/actions/{}", action.name);
+        self.may(action.operation).then(|| Link::new(action.label, Params::from(values).url(&path)))
     }
 
     /// Returns the sections of the menu that have an entry for the user, in their language.
@@ -165,8 +165,8 @@ impl Frame {
     }
 
     /// Returns a status with its colour, in the user's language.
-    pub(super) fn status(&self, status: impl AsRef<str>) -> Cell {
-        Cell::badge(self.word(status.as_ref()), super::cell::Tone::of(status.as_ref()))
+    pub(super) fn status(&self, status: impl Status) -> Cell {
+        Cell::badge(self.word(status.as_ref()), status.tone())
     }
 }
 
@@ -179,9 +179,7 @@ fn confirmation(query: &str) -> &'static str {
         }
         Some("unchanged") => "Nothing was changed, because this was already the case.",
         Some("policy") => "The policy is in force. Devices receive it with their next report.",
-        name => {
-            ACTIONS.iter().find(|action| Some(action.name) == name).map_or("", |action| action.done)
-        }
+        name => name.and_then(Action::named).map_or("", |action| action.done),
     }
 }
 

@@ -6,14 +6,14 @@ use askama::Template;
 use axum::extract::State;
 use holdfast_auth::Operation;
 use holdfast_client::console::Exit;
-use holdfast_client::views::{StatusView, cell_text};
-use holdfast_core::domain::DAY_MS;
+use holdfast_client::views::{ApprovalState, Compliance, DeviceState, StatusView};
+use holdfast_core::domain::{ComplianceStatus, DAY_MS};
 use holdfast_core::report::Report;
 use holdfast_proto::v1;
-use holdfast_proto::v1::report_cell::Value;
 
 use super::Portal;
-use super::cell::{Cell, Tone, grouped};
+use super::catalogue::Action;
+use super::cell::{Cell, Link, Status, Tone, grouped};
 use super::chart::Chart;
 use super::controls::{awaits_confirmation, cluster_problems};
 use super::frame::Frame;
@@ -45,13 +45,18 @@ impl Count {
         Self { label, number, href: href.into(), tone, is_upper_bound: false }
     }
 
+    /// Creates the number of devices with a status, with the link to their list.
+    fn of_status(label: &'static str, status: impl Status, number: u64) -> Self {
+        Self::new(label, number, format!("/devices?status={}", status.as_ref()), status.tone())
+    }
+
     fn text(&self) -> String {
         format!("{}{}", if self.is_upper_bound { "≤ " } else { "" }, grouped(self.number))
     }
 }
 
 /// The compliance of the devices that the user may see.
-struct Compliance {
+struct ComplianceCard {
     managed: u64,
     /// The percentage of compliant devices, formatted.
     percent: String,
@@ -68,11 +73,17 @@ struct HomePage {
     problems: String,
     /// The devices that need attention.
     attention: Vec<Count>,
-    compliance: Option<Compliance>,
+    compliance: Option<ComplianceCard>,
     /// The requests that wait for a decision.
     waiting: Vec<Count>,
     /// The health of the servers, the backup and the certificates.
     health: Vec<(&'static str, Cell)>,
+}
+
+impl HomePage {
+    fn setup_file_link(&self) -> Option<Link> {
+        self.frame.action(Action::TOKEN, [])
+    }
 }
 
 impl Portal {
@@ -131,48 +142,44 @@ impl Portal {
         Ok(counts)
     }
 
-    async fn compliance(&self, person: &PortalUser, now_ms: u64) -> Result<Compliance, Failure> {
+    async fn compliance(
+        &self,
+        person: &PortalUser,
+        now_ms: u64,
+    ) -> Result<ComplianceCard, Failure> {
         let all = self.counts(person, v1::RunReportRequest::default()).await?;
-        let compliance_status = v1::ComplianceStatus::TemporarilyExempt.into();
-        let requested = self
-            .counts(person, v1::RunReportRequest { compliance_status, ..Default::default() })
-            .await?;
-        let of = |column: &str| all.get(column).copied().unwrap_or_default();
-        let requested = requested.get("Exempt").copied().unwrap_or_default();
-        let statuses = [
-            ("Compliant", of("Compliant")),
-            ("Non-compliant", of("Non-Compliant")),
-            ("Policy not enforced", of("Not Enforced")),
-            ("Temporarily exempt", requested),
-            ("Exempt", of("Exempt").saturating_sub(requested)),
-            ("Unknown", of("Unknown")),
-            ("Unmanaged", of("Unmanaged")),
-            ("Retired", of("Retired")),
+        let of =
+            |label, status: Compliance, counted| Count::of_status(label, status, all.of(counted));
+        let statuses = vec![
+            of("Compliant", Compliance::Compliant, ComplianceStatus::Compliant),
+            of("Non-compliant", Compliance::NonCompliant, ComplianceStatus::NonCompliant),
+            of(
+                "Policy not enforced",
+                Compliance::PolicyNotEnforced,
+                ComplianceStatus::PolicyNotEnforced,
+            ),
+            of(
+                "Temporarily exempt",
+                Compliance::TemporarilyExempt,
+                ComplianceStatus::TemporarilyExempt,
+            ),
+            of("Exempt", Compliance::Exempt, ComplianceStatus::Exempt),
+            of("Unknown", Compliance::Unknown, ComplianceStatus::Unknown),
+            Count::of_status("Unmanaged", DeviceState::Unmanaged, all.unmanaged),
+            Count::of_status("Retired", DeviceState::Retired, all.retired),
         ];
-        let count = |(label, number): (&'static str, u64)| {
-            let href = format!("/devices?status={}", label.to_lowercase().replace(' ', "-"));
-            Count::new(label, number, href, Tone::of(label))
-        };
-        let managed = of("Managed Computers");
-        let permille = u32::try_from((of("Compliant") * 1000 + managed / 2) / managed.max(1))
-            .unwrap_or_default();
-        let percent = f64::from(permille) / 10.0;
+        let rounded = |percent: f64| (percent * 10.0).round() / 10.0;
+        let percent = rounded(all.percent(all.of(ComplianceStatus::Compliant)));
         let mut chart = None;
         if self.reads_all_devices(person)? {
             let report = Report::OverTime.name().to_owned();
             let days =
                 self.report(person, v1::RunReportRequest { report, ..Default::default() }).await?;
-            let column = days.columns.iter().position(|column| column == "% Compliant");
-            let point = |line: &v1::ReportLine| match line.cells.first()?.value {
-                Some(Value::TimeMs(day)) => {
-                    Some((day, cell_text(line.cells.get(column?)?).parse().ok()?))
-                }
-                _ => None,
-            };
-            chart = Some(Chart::new(days.lines.iter().filter_map(point), (now_ms, percent)));
+            let points = days.trend.iter().map(|day| (day.day_ms, rounded(day.percent_compliant)));
+            chart = Some(Chart::new(points, (now_ms, percent)));
         }
-        let statuses = statuses.into_iter().map(count).collect();
-        Ok(Compliance { managed, percent: format!("{percent:.1}"), statuses, chart })
+        let (managed, percent) = (all.managed(), format!("{percent:.1}"));
+        Ok(ComplianceCard { managed, percent, statuses, chart })
     }
 
     /// Counts the requests that wait for a decision, among those that the user may see.
@@ -182,7 +189,8 @@ impl Portal {
         let mut counts = Vec::new();
         if frame.may(Operation::ListApprovals) {
             let open = self.open_approvals(person).await?;
-            let waiting = open.iter().filter(|approval| approval.state == "waiting").count();
+            let waiting =
+                open.iter().filter(|approval| approval.state == ApprovalState::Waiting).count();
             counts.push(count("Requests for a key", waiting, "/approvals"));
         }
         if frame.may(Operation::ListExemptions) {

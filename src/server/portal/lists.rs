@@ -7,16 +7,55 @@ use axum::Json;
 use axum::extract::{Query, State};
 use axum::response::IntoResponse as _;
 use holdfast_client::views::{DenialsView, GrantsView, role, user_text};
+use holdfast_core::named_enum;
 use holdfast_proto::v1;
 
 use super::Portal;
-use super::cell::{Cell, Tone, grouped, sentence};
+use super::catalogue::Action;
+use super::cell::{Cell, Status, Tone, grouped, sentence};
 use super::frame::Frame;
 use super::layout::Page;
 use super::params::Params;
 use super::person::PortalUser;
 use super::response::HandlerResult;
 use super::table::{Row, Table};
+
+named_enum! {
+    /// Whether devices can still enrol with a token.
+    enum TokenStatus {
+        Active = "Active",
+        Revoked = "Revoked",
+        Expired = "Expired",
+        UsedUp = "Used up",
+    }
+
+    /// The status of an exemption, or of the request for one.
+    enum ExemptionStatus {
+        Waiting = "Waiting",
+        Approved = "Approved",
+        Expired = "Expired",
+        Ended = "Ended",
+    }
+}
+
+impl Status for TokenStatus {
+    fn tone(&self) -> Tone {
+        match self {
+            Self::Active => Tone::Good,
+            Self::Revoked | Self::Expired | Self::UsedUp => Tone::Neutral,
+        }
+    }
+}
+
+impl Status for ExemptionStatus {
+    fn tone(&self) -> Tone {
+        match self {
+            Self::Waiting => Tone::Warning,
+            Self::Approved => Tone::Good,
+            Self::Expired | Self::Ended => Tone::Neutral,
+        }
+    }
+}
 
 /// Shows the role grants. A program also receives the deny-list.
 pub(super) async fn access(
@@ -34,24 +73,25 @@ pub(super) async fn access(
     }
     let intro = "The roles of operators with a certificate. People who log in get their roles from their groups in the directory.";
     let mut page = Page::new(portal.frame(&person)?, "Roles", intro);
-    page.buttons(page.frame.action("grant", []));
+    page.buttons(page.frame.action(Action::GRANT, []));
     let people = grants.iter().map(|one| (&one.granted_by, one.granted_at_ms));
     portal.add_names(&mut page.frame, people)?;
-    let row = |grant: &v1::Grant| {
-        let groups =
-            if grant.groups.is_empty() { "All".to_owned() } else { grant.groups.join(", ") };
-        Row::new([
-            Cell::text(&grant.operator),
-            Cell::text(sentence(role(grant.role))),
-            Cell::text(groups),
-            Cell::text(page.frame.name(&grant.granted_by)),
-            page.frame.ago(grant.granted_at_ms),
-        ])
-        .action(
-            page.frame
-                .action("revoke", [("operator", &grant.operator), ("role", role(grant.role))]),
-        )
-    };
+    let row =
+        |grant: &v1::Grant| {
+            let groups =
+                if grant.groups.is_empty() { "All".to_owned() } else { grant.groups.join(", ") };
+            Row::new([
+                Cell::text(&grant.operator),
+                Cell::text(sentence(role(grant.role))),
+                Cell::text(groups),
+                Cell::text(page.frame.name(&grant.granted_by)),
+                page.frame.ago(grant.granted_at_ms),
+            ])
+            .action(page.frame.action(
+                Action::REVOKE,
+                [("operator", &grant.operator), ("role", role(grant.role))],
+            ))
+        };
     let columns = ["Operator", "Role", "Devices", "Granted by", "Granted"];
     let table = Table::new("Role grants", columns, grants.iter().map(row));
     page.list(table, &params)
@@ -66,7 +106,7 @@ pub(super) async fn denials(
     let denials = portal.denials(&person).await?;
     let intro = "Identities and certificates that all servers refuse.";
     let mut page = Page::new(portal.frame(&person)?, "Deny-list", intro);
-    page.buttons(page.frame.action("deny", []));
+    page.buttons(page.frame.action(Action::DENY, []));
     let people = denials.iter().map(|one| (&one.denied_by, one.denied_at_ms));
     portal.add_names(&mut page.frame, people)?;
     let row = |denial: &v1::Denial| {
@@ -76,7 +116,7 @@ pub(super) async fn denials(
             Cell::text(page.frame.name(&denial.denied_by)),
             page.frame.ago(denial.denied_at_ms),
         ])
-        .action(page.frame.action("allow", [("subject", &denial.subject)]))
+        .action(page.frame.action(Action::ALLOW, [("subject", &denial.subject)]))
     };
     let columns = ["Identity or certificate", "Reason", "Denied by", "Denied"];
     let table =
@@ -86,10 +126,10 @@ pub(super) async fn denials(
 
 fn token_row(token: &v1::EnrolmentToken, frame: &Frame) -> Row {
     let status = match token {
-        v1::EnrolmentToken { revoked: true, .. } => "Revoked",
-        _ if token.expires_at_ms <= frame.now_ms => "Expired",
-        _ if token.used >= token.count => "Used up",
-        _ => "Active",
+        v1::EnrolmentToken { revoked: true, .. } => TokenStatus::Revoked,
+        _ if token.expires_at_ms <= frame.now_ms => TokenStatus::Expired,
+        _ if token.used >= token.count => TokenStatus::UsedUp,
+        _ => TokenStatus::Active,
     };
     let (admits, link) = match token.group.as_str() {
         "" => (format!("Device {}", token.device_id), format!("/devices/{}", token.device_id)),
@@ -97,7 +137,7 @@ fn token_row(token: &v1::EnrolmentToken, frame: &Frame) -> Row {
     };
     let mut used = Cell::number(token.used.into());
     used.text = format!("{} of {}", used.text, grouped(token.count.into()));
-    let revoke = frame.action("token-revoke", [("token_id", &token.token_id)]);
+    let revoke = frame.action(Action::TOKEN_REVOKE, [("token_id", &token.token_id)]);
     Row::new([
         Cell::text(admits).to(if frame.reads_devices { link } else { String::new() }),
         Cell::status(status),
@@ -107,7 +147,7 @@ fn token_row(token: &v1::EnrolmentToken, frame: &Frame) -> Row {
         frame.ago(token.issued_at_ms),
         Cell::code(token.token_id.get(..8).unwrap_or_default()),
     ])
-    .action(revoke.filter(|_| status == "Active"))
+    .action(revoke.filter(|_| status == TokenStatus::Active))
 }
 
 /// Shows the enrolment tokens, newest first.
@@ -120,7 +160,7 @@ pub(super) async fn enrolment(
     tokens.sort_by_key(|token| Reverse(token.issued_at_ms));
     let intro = "A device enrols with a set-up file, which holds one of these tokens.";
     let mut page = Page::new(portal.frame(&person)?, "Enrolment", intro);
-    page.buttons(page.frame.action("token", []));
+    page.buttons(page.frame.action(Action::TOKEN, []));
     let people = tokens.iter().map(|one| (&one.issued_by, one.issued_at_ms));
     portal.add_names(&mut page.frame, people)?;
     let columns = ["Enrols", "Status", "Used", "Expires", "Created by", "Created", "Token"];
@@ -143,19 +183,20 @@ fn exemption_row(exemption: &v1::Exemption, frame: &Frame) -> Row {
         (user, _) => user.to_owned(),
     };
     let status = match exemption.state() {
-        v1::ExemptionState::Refused => "Ended",
-        _ if exemption.until_ms <= frame.now_ms => "Expired",
-        v1::ExemptionState::Approved => "Approved",
-        _ => "Waiting",
+        v1::ExemptionState::Refused => ExemptionStatus::Ended,
+        _ if exemption.until_ms <= frame.now_ms => ExemptionStatus::Expired,
+        v1::ExemptionState::Approved => ExemptionStatus::Approved,
+        _ => ExemptionStatus::Waiting,
     };
     // The decision about a user applies on all devices.
     let device = if user.is_empty() { device_id.as_str() } else { "" };
     let values = [("user", user.as_str()), ("device_id", device), ("volume_id", volume_id)];
-    let mut approve = frame.action("exemption-approve", values);
+    let mut approve = frame.action(Action::EXEMPTION_APPROVE, values);
     let mut deny = frame
-        .action("exemption-deny", values)
-        .filter(|_| ["Approved", "Waiting"].contains(&status));
-    let (yes, no) = if status == "Waiting" { ("Approve", "Deny") } else { ("Renew", "End") };
+        .action(Action::EXEMPTION_DENY, values)
+        .filter(|_| matches!(status, ExemptionStatus::Approved | ExemptionStatus::Waiting));
+    let (yes, no) =
+        if status == ExemptionStatus::Waiting { ("Approve", "Deny") } else { ("Renew", "End") };
     approve.iter_mut().for_each(|link| yes.clone_into(&mut link.label));
     deny.iter_mut().for_each(|link| no.clone_into(&mut link.label));
     Row::new([
@@ -165,8 +206,8 @@ fn exemption_row(exemption: &v1::Exemption, frame: &Frame) -> Row {
             Cell::text("All devices")
         },
         Cell::text(subject),
-        if status == "Ended" { Cell::badge(status, Tone::Neutral) } else { Cell::status(status) },
-        frame.ago(if status == "Ended" { 0 } else { exemption.until_ms }),
+        Cell::status(status),
+        frame.ago(if status == ExemptionStatus::Ended { 0 } else { exemption.until_ms }),
         Cell::text(&exemption.reason),
         Cell::text(frame.name(&exemption.by)),
     ])
@@ -183,7 +224,7 @@ pub(super) async fn exemptions(
     let mut all = portal.exemptions(&person).await?;
     let intro = "Devices, drives and users that do not have to meet the policy. A request applies while it waits.";
     let mut page = Page::new(portal.frame(&person)?, "Exemptions", intro);
-    page.buttons(page.frame.action("exempt-user", []));
+    page.buttons(page.frame.action(Action::EXEMPT_USER, []));
     all.sort_by_key(|one| Reverse((is_waiting(one, page.frame.now_ms), one.at_ms)));
     portal.add_names(&mut page.frame, all.iter().map(|one| (&one.by, one.at_ms)))?;
     let columns = ["Computer", "Exempted", "Status", "Ends", "Reason", "By"];

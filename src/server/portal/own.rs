@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use askama::Template;
 use axum::extract::{Path, State};
-use holdfast_client::views::KeyView;
+use holdfast_client::views::{KeyView, ProtectorKind};
 use holdfast_proto::v1;
 use http::HeaderMap;
 use serde::{Deserialize, Serialize};
@@ -77,9 +77,9 @@ impl TypingPage<'_> {
     fn instructions(&self) -> &str {
         let words = self.about.words;
         match self.key.protector_kind {
-            "bitlocker" => &words.typing_bitlocker,
-            "snapd" => &words.typing_snapd,
-            _ => &words.typing_luks2,
+            ProtectorKind::BitLocker => &words.typing_bitlocker,
+            ProtectorKind::Snapd => &words.typing_snapd,
+            ProtectorKind::Luks2 | ProtectorKind::Unknown => &words.typing_luks2,
         }
     }
 

@@ -1,4 +1,6 @@
-//! Turns the form of an action into its call of the API, which checks every rule.
+//! Turns the form of an action into its call of the API, which checks every rule. The table in
+//! `catalogue.rs` names the method of each action. A method that returns `bool` reports whether
+//! anything changed.
 
 use holdfast_client::setup_file::SetupFile;
 use holdfast_client::wire;
@@ -6,7 +8,6 @@ use holdfast_core::crypto::{EnrolmentToken, system_rng};
 use holdfast_core::domain::{DAY_MS, FieldError, User};
 use holdfast_proto::v1;
 use holdfast_proto::v1::issue_token_request::Binding;
-use http::StatusCode;
 
 use super::Portal;
 use super::params::Params;
@@ -21,6 +22,28 @@ pub(super) struct Call<'a> {
     pub(super) person: &'a PortalUser,
     pub(super) form: &'a Params,
     pub(super) request_id: String,
+    /// The selected device that the call is about; empty if the action is not about a selection.
+    pub(super) device: &'a str,
+}
+
+/// The result of an action that has succeeded.
+pub(super) enum Outcome {
+    /// Whether the action has changed anything.
+    Changed(bool),
+    /// The file that the user downloads.
+    SetupFile(Box<SetupFile>),
+}
+
+impl From<bool> for Outcome {
+    fn from(changed: bool) -> Self {
+        Self::Changed(changed)
+    }
+}
+
+impl From<SetupFile> for Outcome {
+    fn from(file: SetupFile) -> Self {
+        Self::SetupFile(Box::new(file))
+    }
 }
 
 /// Sends a request with the call's request id and the given fields, and returns the response.
@@ -31,59 +54,182 @@ macro_rules! send {
     }};
 }
 
-/// Returns the error for an action that does not exist.
-pub(super) fn unknown_action() -> Failure {
-    Failure::new(StatusCode::NOT_FOUND, "NOT_FOUND", "There is no such action.")
-}
-
 impl Call<'_> {
-    /// Takes an action on one device. Returns whether anything changed.
-    pub(super) async fn on_device(&self, action: &str, device_id: String) -> Result<bool, Failure> {
-        let (call, reason, group) = (self, self.form.text("reason"), self.form.text("group"));
-        let (user, volume_id) = (None, self.form.text("volume_id"));
-        Ok(match action {
-            "rotate" => {
-                send!(call, OrderRotationRequest { device_id, volume_id: String::new() }).changed
-            }
-            "group-add" => send!(call, AddDeviceToGroupRequest { device_id, group }).changed,
-            "group-remove" => {
-                send!(call, RemoveDeviceFromGroupRequest { device_id, group }).changed
-            }
-            "exempt" => {
-                let (approve, days) = (true, self.form.number("days")?);
-                send!(
-                    call,
-                    DecideExemptionRequest { user, device_id, volume_id, approve, days, reason }
-                )
-                .changed
-            }
-            "exemption-request" => {
-                send!(
-                    call,
-                    RequestExemptionRequest { user, device_id, volume_id: String::new(), reason }
-                )
-                .changed
-            }
-            "user-add" | "user-remove" => self.change_user(action, device_id).await?,
-            _ => self.change_state(action, device_id).await?,
-        })
+    pub(super) async fn rotate_keys(&self) -> Result<bool, Failure> {
+        let (device_id, volume_id) = (self.device_id(), String::new());
+        Ok(send!(self, OrderRotationRequest { device_id, volume_id }).changed)
     }
 
-    async fn change_state(&self, action: &str, device_id: String) -> Result<bool, Failure> {
-        let (call, reason) = (self, self.form.text("reason"));
-        Ok(match action {
-            "lost" => send!(call, MarkDeviceLostRequest { device_id, reason }).changed,
-            "found" => send!(call, MarkDeviceFoundRequest { device_id, reason }).changed,
-            "retire" => send!(call, RetireDeviceRequest { device_id, reason }).changed,
-            "hold" => send!(call, PlaceHoldRequest { device_id, reason }).changed,
-            "lift-hold" => send!(call, LiftHoldRequest { device_id, reason }).changed,
-            "unmerge" => send!(call, UnmergeDeviceRequest { old_device_id: device_id }).changed,
-            "merge" => {
-                let new_device_id = self.merge_target(&device_id).await?;
-                send!(call, MergeDeviceRequest { old_device_id: device_id, new_device_id }).changed
-            }
-            _ => return Err(unknown_action()),
-        })
+    pub(super) async fn add_to_group(&self) -> Result<bool, Failure> {
+        let (device_id, group) = (self.device_id(), self.form.text("group"));
+        Ok(send!(self, AddDeviceToGroupRequest { device_id, group }).changed)
+    }
+
+    pub(super) async fn remove_from_group(&self) -> Result<bool, Failure> {
+        let (device_id, group) = (self.device_id(), self.form.text("group"));
+        Ok(send!(self, RemoveDeviceFromGroupRequest { device_id, group }).changed)
+    }
+
+    pub(super) async fn exempt_device(&self) -> Result<bool, Failure> {
+        self.decide_exemption(None, self.device_id(), true).await
+    }
+
+    pub(super) async fn request_exemption(&self) -> Result<bool, Failure> {
+        let (device_id, reason) = (self.device_id(), self.form.text("reason"));
+        let (user, volume_id) = (None, String::new());
+        Ok(send!(self, RequestExemptionRequest { user, device_id, volume_id, reason }).changed)
+    }
+
+    pub(super) async fn mark_lost(&self) -> Result<bool, Failure> {
+        let (device_id, reason) = (self.device_id(), self.form.text("reason"));
+        Ok(send!(self, MarkDeviceLostRequest { device_id, reason }).changed)
+    }
+
+    pub(super) async fn mark_found(&self) -> Result<bool, Failure> {
+        let (device_id, reason) = (self.device_id(), self.form.text("reason"));
+        Ok(send!(self, MarkDeviceFoundRequest { device_id, reason }).changed)
+    }
+
+    pub(super) async fn retire(&self) -> Result<bool, Failure> {
+        let (device_id, reason) = (self.device_id(), self.form.text("reason"));
+        Ok(send!(self, RetireDeviceRequest { device_id, reason }).changed)
+    }
+
+    pub(super) async fn place_hold(&self) -> Result<bool, Failure> {
+        let (device_id, reason) = (self.device_id(), self.form.text("reason"));
+        Ok(send!(self, PlaceHoldRequest { device_id, reason }).changed)
+    }
+
+    pub(super) async fn lift_hold(&self) -> Result<bool, Failure> {
+        let (device_id, reason) = (self.device_id(), self.form.text("reason"));
+        Ok(send!(self, LiftHoldRequest { device_id, reason }).changed)
+    }
+
+    pub(super) async fn merge(&self) -> Result<bool, Failure> {
+        let (old_device_id, new_device_id) =
+            (self.device_id(), self.merge_target(self.device).await?);
+        Ok(send!(self, MergeDeviceRequest { old_device_id, new_device_id }).changed)
+    }
+
+    pub(super) async fn unmerge(&self) -> Result<bool, Failure> {
+        Ok(send!(self, UnmergeDeviceRequest { old_device_id: self.device_id() }).changed)
+    }
+
+    pub(super) async fn assign_user(&self) -> Result<bool, Failure> {
+        let (device_id, user) = (self.device_id(), self.user()?);
+        let installation_id = self.installation_id().await?;
+        Ok(send!(self, AssignUserRequest { device_id, installation_id, user }).changed)
+    }
+
+    pub(super) async fn remove_user(&self) -> Result<bool, Failure> {
+        let (device_id, user) = (self.device_id(), self.user()?);
+        let installation_id = self.installation_id().await?;
+        Ok(send!(self, RemoveUserRequest { device_id, installation_id, user }).changed)
+    }
+
+    pub(super) async fn issue_group_token(&self) -> Result<SetupFile, Failure> {
+        let (name, count) = (self.form.text("group"), self.form.number("count")?);
+        self.issue_token(Binding::Group(v1::TokenGroup { name, count })).await
+    }
+
+    pub(super) async fn issue_device_token(&self) -> Result<SetupFile, Failure> {
+        self.issue_token(Binding::DeviceId(self.form.text("device_id"))).await
+    }
+
+    pub(super) async fn revoke_token(&self) -> Result<bool, Failure> {
+        Ok(send!(self, RevokeTokenRequest { token_id: self.form.text("token_id") }).changed)
+    }
+
+    pub(super) async fn approve_exemption(&self) -> Result<bool, Failure> {
+        self.decide_exemption(self.user()?, self.form.text("device_id"), true).await
+    }
+
+    pub(super) async fn deny_exemption(&self) -> Result<bool, Failure> {
+        self.decide_exemption(self.user()?, self.form.text("device_id"), false).await
+    }
+
+    pub(super) async fn grant_role(&self) -> Result<bool, Failure> {
+        let (operator, role) = (self.form.text("operator"), self.role()?);
+        let groups = self.form.list("groups");
+        Ok(send!(self, GrantRoleRequest { operator, role, groups }).changed)
+    }
+
+    pub(super) async fn revoke_role(&self) -> Result<bool, Failure> {
+        let (operator, role) = (self.form.text("operator"), self.role()?);
+        Ok(send!(self, RevokeRoleRequest { operator, role }).changed)
+    }
+
+    pub(super) async fn deny_certificate(&self) -> Result<bool, Failure> {
+        let (subject, reason) = (self.form.text("subject"), self.form.text("reason"));
+        Ok(send!(self, DenyCertificateRequest { subject, reason }).changed)
+    }
+
+    pub(super) async fn allow_certificate(&self) -> Result<bool, Failure> {
+        Ok(send!(self, AllowCertificateRequest { subject: self.form.text("subject") }).changed)
+    }
+
+    pub(super) async fn set_quotas(&self) -> Result<bool, Failure> {
+        let form = self.form;
+        let policy = Some(v1::DisclosurePolicy {
+            requester_per_hour: form.number("requester_per_hour")?,
+            requester_per_day: form.number("requester_per_day")?,
+            cluster_per_hour: form.number("cluster_per_hour")?,
+            approval_ms: form.number::<u64>("approval_minutes")?.saturating_mul(MINUTE_MS),
+            dual_control_groups: form.list("dual_control_groups"),
+        });
+        let revision = form.number("revision")?;
+        Ok(send!(self, SetDisclosurePolicyRequest { revision, policy }).changed)
+    }
+
+    pub(super) async fn propose_mass_recovery(&self) -> Result<bool, Failure> {
+        let duration_ms = self.form.number::<u64>("hours")?.saturating_mul(60 * MINUTE_MS);
+        send!(self, ProposeMassRecoveryRequest { duration_ms, reason: self.form.text("reason") });
+        Ok(true)
+    }
+
+    pub(super) async fn confirm_mass_recovery(&self) -> Result<bool, Failure> {
+        let number = self.form.number("number")?;
+        send!(self, ConfirmMassRecoveryRequest { number });
+        Ok(true)
+    }
+
+    pub(super) async fn end_mass_recovery(&self) -> Result<bool, Failure> {
+        let number = self.form.number("number")?;
+        send!(self, EndMassRecoveryRequest { number });
+        Ok(true)
+    }
+
+    pub(super) async fn approve_change(&self) -> Result<bool, Failure> {
+        let change_id = self.form.number("number")?;
+        send!(self, ApproveChangeRequest { change_id });
+        Ok(true)
+    }
+
+    pub(super) async fn cancel_change(&self) -> Result<bool, Failure> {
+        let change_id = self.form.number("number")?;
+        send!(self, CancelChangeRequest { change_id });
+        Ok(true)
+    }
+
+    pub(super) async fn change_setting(&self) -> Result<bool, Failure> {
+        let changes =
+            vec![v1::SettingChange { key: self.form.text("key"), value: self.form.text("value") }];
+        Ok(send!(self, SetSettingsRequest { changes, dry_run: false }).changed)
+    }
+
+    fn device_id(&self) -> String {
+        self.device.to_owned()
+    }
+
+    fn role(&self) -> Result<i32, FieldError> {
+        self.form.named("role", ("ROLE", v1::Role::from_str_name))
+    }
+
+    fn user(&self) -> Result<Option<v1::User>, FieldError> {
+        match self.form.get("user") {
+            "" => Ok(None),
+            name => Ok(Some(wire::user(&name.parse::<User>()?))),
+        }
     }
 
     /// Returns the id of the one other device that the field `into` names.
@@ -106,119 +252,38 @@ impl Call<'_> {
         Err(FieldError::new("into", problem).into())
     }
 
-    /// Assigns a user to the device's current installation, or removes one from it.
-    async fn change_user(&self, action: &str, device_id: String) -> Result<bool, Failure> {
-        let (call, user) = (self, self.user()?);
-        let installation = self.portal.installation(self.person, &device_id).await?;
+    /// Returns the id of the selected device's current installation.
+    async fn installation_id(&self) -> Result<String, Failure> {
+        let installation = self.portal.installation(self.person, self.device).await?;
         let none =
             || FieldError::new("user", "the device has not reported yet, so it has no users");
-        let installation_id = installation.ok_or_else(none)?.installation_id;
-        Ok(if action == "user-add" {
-            send!(call, AssignUserRequest { device_id, installation_id, user }).changed
-        } else {
-            send!(call, RemoveUserRequest { device_id, installation_id, user }).changed
-        })
+        Ok(installation.ok_or_else(none)?.installation_id)
     }
 
-    fn user(&self) -> Result<Option<v1::User>, FieldError> {
-        match self.form.get("user") {
-            "" => Ok(None),
-            name => Ok(Some(wire::user(&name.parse::<User>()?))),
-        }
-    }
-
-    /// Takes an action that is not about the selected devices. Returns whether anything changed.
-    pub(super) async fn on_cluster(&self, action: &str) -> Result<bool, Failure> {
-        let (call, form) = (self, self.form);
-        let (reason, operator, subject) =
-            (form.text("reason"), form.text("operator"), form.text("subject"));
-        let role = form.named("role", ("ROLE", v1::Role::from_str_name))?;
-        Ok(match action {
-            "token-revoke" => {
-                send!(call, RevokeTokenRequest { token_id: form.text("token_id") }).changed
-            }
-            "exempt-user" | "exemption-approve" | "exemption-deny" => {
-                let (user, days) = (self.user()?, form.number("days")?);
-                let (device_id, volume_id) = (form.text("device_id"), form.text("volume_id"));
-                let approve = action != "exemption-deny";
-                send!(
-                    call,
-                    DecideExemptionRequest { user, device_id, volume_id, approve, days, reason }
-                )
-                .changed
-            }
-            "grant" => {
-                send!(call, GrantRoleRequest { operator, role, groups: form.list("groups") })
-                    .changed
-            }
-            "revoke" => send!(call, RevokeRoleRequest { operator, role }).changed,
-            "deny" => send!(call, DenyCertificateRequest { subject, reason }).changed,
-            "allow" => send!(call, AllowCertificateRequest { subject }).changed,
-            "setting" => {
-                let changes =
-                    vec![v1::SettingChange { key: form.text("key"), value: form.text("value") }];
-                send!(call, SetSettingsRequest { changes, dry_run: false }).changed
-            }
-            _ => self.change_controls(action).await?,
-        })
-    }
-
-    async fn change_controls(&self, action: &str) -> Result<bool, Failure> {
-        let (call, form) = (self, self.form);
-        let number = form.number("number")?;
-        match action {
-            "change-approve" => {
-                send!(call, ApproveChangeRequest { change_id: number });
-            }
-            "change-cancel" => {
-                send!(call, CancelChangeRequest { change_id: number });
-            }
-            "mass-recovery" => {
-                let duration_ms = form.number::<u64>("hours")?.saturating_mul(60 * MINUTE_MS);
-                send!(
-                    call,
-                    ProposeMassRecoveryRequest { duration_ms, reason: form.text("reason") }
-                );
-            }
-            "mass-recovery-confirm" => {
-                send!(call, ConfirmMassRecoveryRequest { number });
-            }
-            "mass-recovery-end" => {
-                send!(call, EndMassRecoveryRequest { number });
-            }
-            "quotas" => {
-                let policy = Some(v1::DisclosurePolicy {
-                    requester_per_hour: form.number("requester_per_hour")?,
-                    requester_per_day: form.number("requester_per_day")?,
-                    cluster_per_hour: form.number("cluster_per_hour")?,
-                    approval_ms: form.number::<u64>("approval_minutes")?.saturating_mul(MINUTE_MS),
-                    dual_control_groups: form.list("dual_control_groups"),
-                });
-                let revision = form.number("revision")?;
-                return Ok(send!(call, SetDisclosurePolicyRequest { revision, policy }).changed);
-            }
-            _ => return Err(unknown_action()),
-        }
-        Ok(true)
+    async fn decide_exemption(
+        &self,
+        user: Option<v1::User>,
+        device_id: String,
+        approve: bool,
+    ) -> Result<bool, Failure> {
+        let (volume_id, reason) = (self.form.text("volume_id"), self.form.text("reason"));
+        let days = self.form.number("days")?;
+        Ok(send!(
+            self,
+            DecideExemptionRequest { user, device_id, volume_id, approve, days, reason }
+        )
+        .changed)
     }
 
     /// Issues an enrolment token, and returns its set-up file. The token's secret exists only in
     /// this response, so every submission issues a new token under a new request id.
-    pub(super) async fn setup_file(&self, for_device: bool) -> Result<SetupFile, Failure> {
-        let (form, token) = (self.form, EnrolmentToken::generate(&mut system_rng()));
-        let binding = if for_device {
-            Binding::DeviceId(form.text("device_id"))
-        } else {
-            Binding::Group(v1::TokenGroup {
-                name: form.text("group"),
-                count: form.number("count")?,
-            })
-        };
+    async fn issue_token(&self, binding: Binding) -> Result<SetupFile, Failure> {
+        let token = EnrolmentToken::generate(&mut system_rng());
         let request = v1::IssueTokenRequest {
             request_id: holdfast_core::runtime::random_uuid().to_string(),
             token_id: token.id().to_string(),
             digest: token.digest().to_vec().into(),
-            ttl_ms: form.number::<u64>("days")?.saturating_mul(DAY_MS),
+            ttl_ms: self.form.number::<u64>("days")?.saturating_mul(DAY_MS),
             binding: Some(binding),
         };
         let issued = self.portal.call(self.person, request).await?;

@@ -16,7 +16,7 @@ use subtle::ConstantTimeEq as _;
 use uuid::Uuid;
 
 use super::Portal;
-use super::response::{Failure, NextAction};
+use super::response::{FOREIGN_FORM, Failure, NextAction};
 use holdfast_service::SessionKey;
 
 /// Maximum time since a session's roles were refreshed by a login, in milliseconds, for opening a
@@ -268,7 +268,7 @@ impl<T: DeserializeOwned> FromRequest<Arc<Portal>> for Submitted<T> {
 fn csrf_failure() -> Failure {
     let message =
         "This form is not from an open page of the portal: nothing was done. Open the page again.";
-    Failure::new(StatusCode::FORBIDDEN, "FOREIGN_FORM", message)
+    Failure::new(StatusCode::FORBIDDEN, FOREIGN_FORM, message)
 }
 
 const _: () = assert!(MAX_ROLE_AGE_FOR_FORM_MS <= limits::MAX_ACCESS_TOKEN_AGE_S * 1000);

@@ -8,8 +8,10 @@ use axum::Json;
 use axum::extract::{Query, State};
 use axum::response::IntoResponse as _;
 use holdfast_auth::Operation;
-use holdfast_client::views::dry_run;
-use holdfast_core::domain::{CompliancePolicy, FieldError};
+use holdfast_client::ErrorReason;
+use holdfast_client::views::{Compliance, dry_run};
+use holdfast_core::domain::{CompliancePolicy, ComplianceStatus, FieldError};
+use holdfast_core::report::Counts;
 use holdfast_proto::v1;
 use http::StatusCode;
 
@@ -30,14 +32,16 @@ const EDITOR: Field = Field::new(Control::Editor, "policy", "Policy").hint(
 );
 /// The version of the policy that the text was based on.
 const REPLACES: Field = Field::hidden("replaces");
-/// The columns of the compliance summary that a dry run compares, each with its status.
-const COMPARED: [(&str, &str); 5] = [
-    ("Compliant", "compliant"),
-    ("Non-Compliant", "non-compliant"),
-    ("Exempt", "exempt"),
-    ("Not Enforced", "policy-not-enforced"),
-    ("Unknown", "unknown"),
-];
+/// Returns the numbers that a dry run compares, each with its status.
+const fn compared(counts: &Counts) -> [(Compliance, u64); 5] {
+    [
+        (Compliance::Compliant, counts.of(ComplianceStatus::Compliant)),
+        (Compliance::NonCompliant, counts.of(ComplianceStatus::NonCompliant)),
+        (Compliance::Exempt, counts.all_exempt()),
+        (Compliance::PolicyNotEnforced, counts.of(ComplianceStatus::PolicyNotEnforced)),
+        (Compliance::Unknown, counts.of(ComplianceStatus::Unknown)),
+    ]
+}
 
 /// Returns the newest version of the policy, or the default policy as version 0.
 fn newest(versions: &[v1::CompliancePolicy]) -> v1::CompliancePolicy {
@@ -180,9 +184,8 @@ impl Portal {
         }
         page.heading("Rules", None);
         page.table(differences(&current.policy, text)?);
-        let rows = COMPARED.map(|(column, status)| {
-            let [now, then] = [&result.now, &result.then]
-                .map(|counts| counts.get(column).copied().unwrap_or_default());
+        let [now, then] = [&result.now, &result.then].map(compared);
+        let rows = now.into_iter().zip(then).map(|((status, now), (_, then))| {
             let change = if now == then {
                 String::new()
             } else {
@@ -232,10 +235,10 @@ pub(super) async fn submit(
             Ok(set) => {
                 return Ok(redirect("/policies", if set.changed { "policy" } else { "unchanged" }));
             }
-            Err(failure) if failure.reason == "CHANGE_PENDING" => {
+            Err(failure) if failure.has_reason(ErrorReason::ChangePending) => {
                 return Ok(redirect("/changes", "pending"));
             }
-            Err(failure) if failure.reason == "POLICY_CHANGED" => {}
+            Err(failure) if failure.has_reason(ErrorReason::PolicyChanged) => {}
             Err(failure) => error = Some(failure),
         }
     }

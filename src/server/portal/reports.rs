@@ -9,21 +9,20 @@ use axum::extract::{Path, Query, State};
 use axum::response::IntoResponse as _;
 use futures::TryStreamExt as _;
 use holdfast_auth::Operation;
-use holdfast_client::views::{ReportView, cell_text, describe_freshness};
+use holdfast_client::views::{Compliance, KeyStatus, ReportView, cell_text, describe_freshness};
 use holdfast_core::domain::{FieldError, ViolationCodes};
-use holdfast_core::report::Report;
+use holdfast_core::report::{Column, Report};
 use holdfast_proto::v1;
-use holdfast_proto::v1::report_cell::Value;
+use holdfast_proto::v1::report_cell::{Status as CellStatus, Value};
 
 use super::Portal;
-use super::catalogue::DEVICES;
-use super::cell::{Cell, Link, Tone, sentence};
+use super::catalogue::{Action, DEVICES};
+use super::cell::{Cell, Link, Status as _, Tone, date, sentence};
 use super::form::{Control, Field, Form};
-use super::frame::Frame;
 use super::layout::{Page, csv_download};
 use super::params::Params;
 use super::person::PortalUser;
-use super::response::HandlerResult;
+use super::response::{Failure, HandlerResult};
 use super::table::{PAGE_ROWS, Row, Table};
 
 /// The title of each report, and the question that it answers.
@@ -81,19 +80,23 @@ const TITLES: [(Report, &str, &str); 11] = [
     ),
 ];
 /// The columns of the computer compliance report that the list of devices shows, with their labels.
-const DEVICE_COLUMNS: [(&str, &str); 6] = [
-    ("Computer Name", "Computer"),
-    ("Compliance Status", "Status"),
-    ("Compliance Status Details", "Reason"),
-    ("Device Users", "Users"),
-    ("Operating System", "System"),
-    ("Last Contact", "Last contact"),
+const DEVICE_COLUMNS: [(Column, &str); 6] = [
+    (Column::ComputerName, "Computer"),
+    (Column::ComplianceStatus, "Status"),
+    (Column::ComplianceStatusDetails, "Reason"),
+    (Column::DeviceUsers, "Users"),
+    (Column::OperatingSystem, "System"),
+    (Column::LastContact, "Last contact"),
 ];
 /// The columns by which the API sorts, with their values of the parameter `sort`.
-const ORDERS: [(&str, &str); 3] =
-    [("Computer Name", ""), ("Compliance Status", "status"), ("Last Contact", "last-contact")];
+const ORDERS: [(Column, &str); 3] = [
+    (Column::ComputerName, ""),
+    (Column::ComplianceStatus, "status"),
+    (Column::LastContact, "last-contact"),
+];
 /// The actions that can be taken on several devices at once.
-const BULK_ACTIONS: [&str; 5] = ["rotate", "group-add", "group-remove", "exempt", "retire"];
+const BULK_ACTIONS: [&Action; 5] =
+    [Action::ROTATE, Action::GROUP_ADD, Action::GROUP_REMOVE, Action::EXEMPT, Action::RETIRE];
 const FILTERS: [Field; 7] = [
     Field::text("computer", "Name contains"),
     Field::text("user", "User"),
@@ -122,7 +125,7 @@ const FILTERS: [Field; 7] = [
 /// Builds the API's request from the parameters of a report's URL.
 fn request(report: &str, params: &Params) -> Result<v1::RunReportRequest, FieldError> {
     let csv = params.get("format") == "csv";
-    let is_summary = Report::ALL.iter().any(|own| own.name() == report && !own.is_per_device());
+    let is_summary = Report::named(report).is_some_and(|report| !report.is_per_device());
     // One parameter selects a status or a state, because only active devices have a status.
     let state = params.named("status", ("DEVICE_STATE", v1::DeviceState::from_str_name));
     let compliance_status = match state {
@@ -150,43 +153,74 @@ fn request(report: &str, params: &Params) -> Result<v1::RunReportRequest, FieldE
     })
 }
 
-/// Converts a cell of a report for display.
-pub(super) fn cell(column: &str, cell: &v1::ReportCell, now_ms: u64) -> Cell {
-    match &cell.value {
-        Some(Value::TimeMs(_)) if column == "Day" => {
-            Cell::text(cell_text(cell).split('T').next().unwrap_or_default())
+/// Returns the cell of a column in a line of a report.
+pub(super) fn cell_in(
+    report: Report,
+    line: &v1::ReportLine,
+    column: Column,
+) -> Result<&v1::ReportCell, Failure> {
+    let index = report.columns().iter().position(|own| *own == column);
+    let cell = index.and_then(|index| line.cells.get(index)).filter(|cell| cell.value.is_some());
+    cell.ok_or_else(|| Failure::incomplete(column))
+}
+
+/// Returns the colour of the status in a cell of a report.
+fn tone(cell: &v1::ReportCell) -> Tone {
+    match cell.status {
+        Some(CellStatus::ComplianceStatus(status)) => {
+            Compliance::from(v1::ComplianceStatus::try_from(status).unwrap_or_default()).tone()
         }
-        Some(Value::TimeMs(ms)) => Cell::ago(*ms, now_ms),
-        Some(Value::Number(number)) => Cell::number(*number),
-        Some(Value::Text(text)) if column.ends_with("Status") => Cell::status(text),
+        Some(CellStatus::KeyStatus(status)) => {
+            KeyStatus::from(v1::KeyStatus::try_from(status).unwrap_or_default()).tone()
+        }
+        None => Tone::Neutral,
+    }
+}
+
+/// Converts a cell of a report for display.
+fn cell(column: Column, cell: &v1::ReportCell, now_ms: u64) -> Cell {
+    match (column, &cell.value) {
+        (Column::Day, Some(Value::TimeMs(ms))) => Cell::text(date(*ms)),
+        (_, Some(Value::TimeMs(ms))) => Cell::ago(*ms, now_ms),
+        (_, Some(Value::Number(number))) => Cell::number(*number),
+        (Column::ComplianceStatus | Column::KeyStatus, Some(Value::Text(text))) => {
+            Cell::badge(sentence(text), tone(cell))
+        }
         // Eight digits identify a key in a search. The CSV file has the whole ids.
-        Some(Value::Text(ids)) if column.contains("Key ID") => {
+        (Column::RecoveryKeyId | Column::RecoveryKeyIds, Some(Value::Text(ids))) => {
             let prefixes: Vec<_> = ids.split(' ').filter_map(|id| id.get(..8)).collect();
             Cell::code(prefixes.join(" ").to_uppercase())
         }
-        Some(Value::Text(text))
-            if column.ends_with("Details") || ["Problem", "Replacement"].contains(&column) =>
-        {
-            Cell::prose(sentence(text))
-        }
+        (
+            Column::ComplianceStatusDetails | Column::Problem | Column::Replacement,
+            Some(Value::Text(text)),
+        ) => Cell::prose(sentence(text)),
         _ => Cell::text(cell_text(cell)),
     }
 }
 
-/// Builds the table of a report from these columns, each given by its name and its label.
-fn table(report: &v1::RunReportResponse, columns: &[(&str, &str)], frame: &Frame) -> Table {
+/// Builds the table of a report's lines from these columns, each with its label.
+fn table(
+    report: Report,
+    lines: &[v1::ReportLine],
+    columns: &[(Column, &str)],
+    now_ms: u64,
+) -> Result<Table, Failure> {
     let row = |line: &v1::ReportLine| {
-        let find = |name: &str| line.cells.get(report.columns.iter().position(|own| own == name)?);
-        let device = find("Device ID").map(cell_text).unwrap_or_default();
-        let cells = columns.iter().filter_map(|(name, _)| {
-            Some(match *name {
-                "Computer Name" => Cell::device(&cell_text(find(name)?), &device),
-                _ => cell(name, find(name)?, frame.now_ms),
+        let device = match report.is_per_device() {
+            true => cell_text(cell_in(report, line, Column::DeviceId)?),
+            false => String::new(),
+        };
+        let cells = columns.iter().map(|(column, _)| {
+            cell_in(report, line, *column).map(|found| match column {
+                Column::ComputerName => Cell::device(&cell_text(found), &device),
+                _ => cell(*column, found, now_ms),
             })
         });
-        Row { cells: cells.collect(), actions: Vec::new(), device }
+        Ok(Row { cells: cells.collect::<Result<_, _>>()?, actions: Vec::new(), device })
     };
-    Table::new("Report", columns.iter().map(|(_, label)| *label), report.lines.iter().map(row))
+    let rows = lines.iter().map(row).collect::<Result<Vec<_>, Failure>>()?;
+    Ok(Table::new("Report", columns.iter().map(|(_, label)| *label), rows))
 }
 
 /// Returns a report in the form of the portal's JSON.
@@ -202,7 +236,7 @@ impl Portal {
     async fn report_page(
         &self,
         (person, mut page): (&PortalUser, Page),
-        (name, columns): (&str, Option<&[(&str, &str)]>),
+        (name, columns): (&str, Option<&[(Column, &str)]>),
         params: &Params,
     ) -> HandlerResult {
         let path = page.frame.path.clone();
@@ -223,7 +257,7 @@ impl Portal {
             Ok(report) if person.json => return Ok(Json(as_json(&report)).into_response()),
             Ok(report) => report,
             Err(failure) if failure.status == http::StatusCode::BAD_REQUEST && !person.json => {
-                page.notice(Tone::Bad, filter.blame(&failure.message));
+                page.notice(Tone::Bad, filter.blame(&failure));
                 page.form(filter);
                 return Ok((failure.status, page).into_response());
             }
@@ -235,20 +269,22 @@ impl Portal {
                 format!("This is what one server has ({}).", describe_freshness(&report)),
             );
         }
-        if name == Report::OverTime.name() {
+        // The API has rejected any other name.
+        let kind = Report::named(name).ok_or_else(|| Failure::incomplete("a known name"))?;
+        if kind == Report::OverTime {
             report.lines.reverse();
         } else {
             page.form(filter);
         }
-        let all = report.columns.iter().filter(|column| *column != "Device ID");
-        let all: Vec<_> = all.map(|column| (column.as_str(), column.as_str())).collect();
-        let mut table = table(&report, columns.unwrap_or(&all), &page.frame);
+        let all = kind.columns().iter().filter(|column| **column != Column::DeviceId);
+        let all: Vec<_> = all.map(|column| (*column, column.as_str())).collect();
+        let mut table = table(kind, &report.lines, columns.unwrap_or(&all), page.frame.now_ms)?;
         table.class = if columns.is_some() { "devices" } else { "wide" };
-        if name == Report::EnterpriseCompliance.name() {
+        if kind == Report::EnterpriseCompliance {
             let cells = table.rows.into_iter().flat_map(|row| row.cells);
-            page.facts(all.iter().map(|(label, _)| *label).zip(cells));
+            page.facts(all.iter().map(|(_, label)| *label).zip(cells));
             page.buttons([Link::new("Download CSV", params.with("format", "csv").url(&path))]);
-        } else if name == Report::OverTime.name() {
+        } else if kind == Report::OverTime {
             table.cut(&path, params)?;
             page.table(table);
         } else {
@@ -276,7 +312,7 @@ fn add_devices(
     } else if !table.position.is_empty() {
         table.position = format!("Devices {}", table.position);
     }
-    table.bulk = BULK_ACTIONS.iter().filter_map(|name| page.frame.action(name, [])).collect();
+    table.bulk = BULK_ACTIONS.iter().filter_map(|action| page.frame.action(action, [])).collect();
     table.back = params.url(&page.frame.path);
     page.table(table);
     Ok(())
@@ -289,7 +325,9 @@ pub(super) async fn devices(
     Query(params): Query<Params>,
 ) -> HandlerResult {
     let mut page = Page::new(portal.frame(&person)?, "Devices", "");
-    page.buttons(page.frame.action("token", []).map(|link| Link::new("Add devices", link.href)));
+    page.buttons(
+        page.frame.action(Action::TOKEN, []).map(|link| Link::new("Add devices", link.href)),
+    );
     let report = (Report::ComputerCompliance.name(), Some(DEVICE_COLUMNS.as_slice()));
     portal.report_page((&person, page), report, &params).await
 }
@@ -350,6 +388,15 @@ mod tests {
         for field in ["sort", "status", "error", "skip"] {
             assert_eq!(request("silent-devices", &[(field, "x")].into()).unwrap_err().field, field);
         }
+    }
+
+    #[test]
+    fn missing_figure_is_an_error_and_not_a_zero() {
+        let figure = v1::ReportCell { value: Some(Value::Number(7)), status: None };
+        let lines = [v1::ReportLine { cells: vec![figure] }];
+        let shown = |column| table(Report::EnterpriseCompliance, &lines, &[(column, "")], 0);
+        assert_eq!(shown(Column::ManagedComputers).unwrap().rows[0].cells[0].text, "7");
+        assert!(shown(Column::Compliant).unwrap_err().status.is_server_error());
     }
 
     #[test]

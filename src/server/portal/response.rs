@@ -7,12 +7,13 @@ use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::response::{Html, IntoResponse, Redirect, Response};
-use holdfast_client::{ErrorKind, Refusal};
+use holdfast_client::{ClientError, ErrorKind, ErrorReason, Refusal};
 use holdfast_core::domain::{Actor, FieldError};
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderValue, StatusCode};
 use serde::Serialize;
 use tonic::{Code, Status};
+use tonic_types::StatusExt as _;
 
 use super::Portal;
 use super::frame::Frame;
@@ -22,6 +23,11 @@ use super::words::Translation;
 /// `Cache-Control` value for static assets. It limits how long a browser keeps a stylesheet or
 /// script that a newer server may have changed.
 const ASSET_CACHE_CONTROL: HeaderValue = HeaderValue::from_static("public, max-age=600");
+
+/// The reason code of a request without a valid login.
+pub(super) const NOT_LOGGED_IN: &str = "NOT_LOGGED_IN";
+/// The reason code of a form that was not sent from one of the portal's pages.
+pub(super) const FOREIGN_FORM: &str = "FOREIGN_FORM";
 
 /// The next action that an error page offers.
 #[derive(Debug, Clone)]
@@ -69,6 +75,29 @@ pub(super) struct Failure {
     pub(super) message: String,
     pub(super) retry_after_s: Option<u64>,
     pub(super) next: NextAction,
+    /// The values from which a page words the error in its own terms.
+    pub(super) detail: Option<Box<Detail>>,
+}
+
+/// The values of an error that pages use.
+#[derive(Debug, Clone)]
+pub(super) enum Detail {
+    /// A field of the request is invalid.
+    Field(FieldError),
+    /// The user may not perform `action`, which may come with the `requirement` that is not met.
+    Forbidden { action: String, requirement: Option<String> },
+}
+
+impl Detail {
+    fn of(status: &Status) -> Option<Self> {
+        if status.code() == Code::PermissionDenied {
+            let mut metadata = status.get_details_error_info()?.metadata;
+            let action = metadata.remove("action")?;
+            return Some(Self::Forbidden { action, requirement: metadata.remove("requirement") });
+        }
+        let violation = status.get_details_bad_request()?.field_violations.into_iter().next()?;
+        Some(Self::Field(FieldError::new(violation.field, violation.description)))
+    }
 }
 
 #[derive(Template)]
@@ -116,12 +145,31 @@ fn login_url(back_to: &str) -> String {
 impl Failure {
     pub(super) fn new(status: StatusCode, reason: &str, message: impl Into<String>) -> Self {
         let (reason, message) = (reason.to_owned(), message.into());
-        Self { status, reason, message, retry_after_s: None, next: NextAction::Home }
+        Self { status, reason, message, retry_after_s: None, next: NextAction::Home, detail: None }
+    }
+
+    /// Creates the error for a response of the API that lacks a value. The page is not shown,
+    /// because a placeholder such as 0 could be taken for the value.
+    pub(super) fn incomplete(what: impl std::fmt::Display) -> Self {
+        ClientError::BadResponse(format!("the report lacks {what}")).into()
+    }
+
+    /// Returns true if the API has refused the call for this reason.
+    pub(super) fn has_reason(&self, reason: ErrorReason) -> bool {
+        self.reason == reason.as_str()
+    }
+
+    /// Returns the invalid field, if the error is about one.
+    pub(super) fn invalid_field(&self) -> Option<&FieldError> {
+        match self.detail.as_deref()? {
+            Detail::Field(error) => Some(error),
+            Detail::Forbidden { .. } => None,
+        }
     }
 
     /// Creates a 401 error that asks the user to log in.
     pub(super) fn log_in(next: NextAction, message: &str) -> Self {
-        Self { next, ..Self::new(StatusCode::UNAUTHORIZED, "NOT_LOGGED_IN", message) }
+        Self { next, ..Self::new(StatusCode::UNAUTHORIZED, NOT_LOGGED_IN, message) }
     }
 
     /// Returns the fields of a rejected form that the page shows for copying.
@@ -133,7 +181,7 @@ impl Failure {
         match self.next {
             NextAction::RefreshLogin(_) => "One moment",
             _ if self.status.is_success() => "Done",
-            _ if self.reason == "ROLE_MISSING" => "Your roles don't include this",
+            _ if self.has_reason(ErrorReason::RoleMissing) => "Your roles don't include this",
             _ => "That didn't work",
         }
     }
@@ -150,9 +198,11 @@ impl Failure {
     /// Rewrites an authorisation error to address the user directly. If a role is missing, adds who
     /// can grant it.
     pub(super) fn address_user(&mut self, actor: &Actor) {
-        let Some(rest) = self.message.strip_prefix(&format!("{actor} may not ")) else { return };
+        let Some(Detail::Forbidden { action, requirement }) = self.detail.as_deref() else {
+            return;
+        };
         let who_grants = match actor {
-            _ if self.reason != "ROLE_MISSING" => "",
+            _ if !self.has_reason(ErrorReason::RoleMissing) => "",
             Actor::Oidc(person) if person.issuer().is_none() => {
                 ". Your roles come from your groups in Active Directory. Ask the administrator of those groups."
             }
@@ -161,7 +211,8 @@ impl Failure {
             }
             _ => ". An administrator can grant it: holdfast user grant NAME ROLE.",
         };
-        self.message = format!("You may not {rest}{who_grants}");
+        let requirement = requirement.as_ref().map(|text| format!(": {text}")).unwrap_or_default();
+        self.message = format!("You may not {action}{requirement}{who_grants}");
     }
 
     fn html(&self, frame: Frame) -> Response {
@@ -212,7 +263,9 @@ impl From<Status> for Failure {
         let code = match refusal.kind {
             _ if status.code() == Code::Unauthenticated => StatusCode::UNAUTHORIZED,
             // A server that is waiting to be added may already be among the portal's addresses.
-            _ if refusal.reason == "CLUSTER_NOT_INITIALISED" => StatusCode::SERVICE_UNAVAILABLE,
+            _ if refusal.has_reason(ErrorReason::ClusterNotInitialised) => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
             ErrorKind::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
             ErrorKind::NotFound => StatusCode::NOT_FOUND,
             ErrorKind::Denied => StatusCode::FORBIDDEN,
@@ -222,13 +275,22 @@ impl From<Status> for Failure {
             ErrorKind::Integrity | ErrorKind::Internal => StatusCode::INTERNAL_SERVER_ERROR,
         };
         let retry_after_s = refusal.retry_after.map(|after| after.as_secs().max(1));
-        Self { retry_after_s, ..Self::new(code, &refusal.reason, refusal.message) }
+        let detail = Detail::of(&status).map(Box::new);
+        Self { retry_after_s, detail, ..Self::new(code, &refusal.reason, refusal.message) }
     }
 }
 
 impl From<FieldError> for Failure {
     fn from(error: FieldError) -> Self {
-        Self::new(StatusCode::BAD_REQUEST, "INVALID_FIELD", error.to_string())
+        let failure = Self::new(StatusCode::BAD_REQUEST, "INVALID_FIELD", error.to_string());
+        Self { detail: Some(Box::new(Detail::Field(error))), ..failure }
+    }
+}
+
+/// The portal calls its own server, so a response that the client library rejects is a bug.
+impl From<ClientError> for Failure {
+    fn from(error: ClientError) -> Self {
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, "BUG", error.to_string())
     }
 }
 
@@ -280,9 +342,20 @@ fn asset(kind: HeaderValue, bytes: Bytes) -> Response {
 
 #[cfg(test)]
 mod tests {
-    use tonic_types::{ErrorDetails, StatusExt as _};
+    use tonic_types::ErrorDetails;
 
     use super::*;
+
+    #[test]
+    fn refusal_addresses_the_user_whatever_the_wording_of_its_message() {
+        let metadata = [("action", "read reports"), ("requirement", "only agents may")]
+            .map(|(key, value)| (key.to_owned(), value.to_owned()));
+        let details = ErrorDetails::with_error_info("NOT_AN_AGENT", crate::grpc::DOMAIN, metadata);
+        let mut failure =
+            Failure::from(Status::with_error_details(Code::PermissionDenied, "no", details));
+        failure.address_user(&"operator/al".parse().unwrap());
+        assert_eq!(failure.message, "You may not read reports: only agents may");
+    }
 
     /// Only a 503 makes the retry page and a proxy try another server.
     #[test]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use holdfast_client::console::time;
-use holdfast_client::views::KeyView;
+use holdfast_client::views::{KeyView, VolumeKind};
 use http::HeaderMap;
 use http::header::ACCEPT_LANGUAGE;
 use serde::Deserialize;
@@ -62,7 +62,7 @@ impl Translation {
     /// Returns the name of a key's drive. A data drive also has the start of its LUKS UUID, which
     /// some boot prompts show.
     pub(super) fn drive_label(&self, key: &KeyView) -> String {
-        if key.volume_kind == "operating-system" {
+        if key.volume_kind == VolumeKind::OperatingSystem {
             return self.system_drive.clone();
         }
         format!("{} {}", self.data_drive, key.volume_id.get(..8).unwrap_or_default())

@@ -228,7 +228,7 @@ async fn devices_are_found_filtered_sorted_and_in_pages() {
 #[tokio::test]
 async fn new_policy_or_exemption_applies_to_all_devices_immediately() {
     let mut fixture = fleet().await;
-    assert_eq!(fixture.status_of("pc-b").await, Cell::from("Non-compliant"));
+    assert_eq!(fixture.status_of("pc-b").await, Cell::Compliance(ComplianceStatus::NonCompliant));
     let user = User::new("CORP", "eve").unwrap();
     let reason = Text::name("reason", "travels").unwrap();
     let decide = DecideExemption {
@@ -239,15 +239,15 @@ async fn new_policy_or_exemption_applies_to_all_devices_immediately() {
         reason,
     };
     fixture.change(Operation::DecideExemption, CommandBody::DecideExemption(decide)).await;
-    assert_eq!(fixture.status_of("pc-b").await, Cell::from("Exempt"));
+    assert_eq!(fixture.status_of("pc-b").await, Cell::Compliance(ComplianceStatus::Exempt));
     let text =
         PolicyText::new("[all]\n[groups.lab]\nencrypt_operating_system = \"forbidden\"".to_owned());
     let set = SetCompliancePolicy { replaces: 0, text: text.unwrap() };
     fixture.change(Operation::SetCompliancePolicy, CommandBody::SetCompliancePolicy(set)).await;
-    assert_eq!(fixture.status_of("pc-b").await, Cell::from("Compliant"));
+    assert_eq!(fixture.status_of("pc-b").await, Cell::Compliance(ComplianceStatus::Compliant));
     let lab = CommandBody::AddToGroup { device: id(1), group: "lab".parse().unwrap() };
     fixture.change(Operation::AddDeviceToGroup, lab).await;
-    assert_eq!(fixture.status_of("PC-A").await, Cell::from("Non-compliant"));
+    assert_eq!(fixture.status_of("PC-A").await, Cell::Compliance(ComplianceStatus::NonCompliant));
     let summary = fixture.lines(Report::EnterpriseCompliance, all(Filter::default())).await;
     let counted = [3, 2, 1].map(Cell::Number);
     assert_eq!(

@@ -75,6 +75,7 @@ fn errors() -> Vec<ServiceError> {
         RaftError::Refused(Refusal::OldMember(NodeId::new(3))),
         RaftError::NotInitialised,
         RaftError::Membership("no".into()),
+        RaftError::NotCaughtUp { node: NodeId::new(2), why: "is behind".into() },
         RaftError::RemovedId(NodeId::new(2)),
         RaftError::Stopped("no".into()),
     ];
@@ -121,8 +122,8 @@ fn errors() -> Vec<ServiceError> {
         CsrError::Extension,
     ];
     let shares = ShareErrorKind::ALL.map(|unfit| ShareError { kind: unfit, what: "no".to_owned() });
-    let denied = DENIED_REASONS
-        .map(|reason| ServiceError::Denied(Denied { reason, message: "no".to_owned() }));
+    let denied =
+        DENIED_REASONS.map(|reason| ServiceError::Denied(Denied::new(reason, "no".to_owned())));
     own.into_iter()
         .chain(denied)
         .chain(csr.map(ServiceError::Csr))
@@ -161,6 +162,14 @@ fn the_documentation_lists_every_reason_with_its_code_and_no_other() {
         })
         .collect();
     assert_eq!(documented, made);
+}
+
+#[test]
+fn clients_act_only_on_reasons_that_a_server_returns() {
+    let returned: BTreeSet<String> = statuses().iter().map(reason).collect();
+    for known in holdfast_client::ErrorReason::ALL {
+        assert!(returned.contains(known.as_str()), "{known:?}");
+    }
 }
 
 #[test]
