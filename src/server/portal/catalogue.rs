@@ -5,7 +5,10 @@
 use futures::future::BoxFuture;
 use holdfast_auth::Operation;
 
+use super::cell::Link;
 use super::form::{Control, Field};
+use super::frame::Frame;
+use super::params::Params;
 use super::perform::{Call, Outcome};
 use super::response::Failure;
 
@@ -41,6 +44,32 @@ impl Action {
     /// Returns the action with this name.
     pub(super) fn named(name: &str) -> Option<&'static Self> {
         ACTIONS.iter().copied().find(|action| action.name == name)
+    }
+}
+
+impl Frame {
+    /// Returns the link to an action's form with these values filled in, or `None` if the user may
+    /// not take the action.
+    pub(super) fn action<const N: usize>(
+        &self,
+        action: &Action,
+        values: [(&str, &str); N],
+    ) -> Option<Link> {
+        let path = format!("/actions/{}", action.name);
+        self.may(action.operation).then(|| Link::new(action.label, Params::from(values).url(&path)))
+    }
+
+    /// Returns the confirmation that the parameter `done` of a URL asks for. Only fixed texts are
+    /// shown, because anyone can write a URL.
+    pub(super) fn confirmation(query: &str) -> &'static str {
+        match query.split('&').find_map(|pair| pair.strip_prefix("done=")) {
+            Some("pending") => {
+                "The change is not in force yet. It waits here for a second administrator."
+            }
+            Some("unchanged") => "Nothing was changed, because this was already the case.",
+            Some("policy") => "The policy is in force. Devices receive it with their next report.",
+            name => name.and_then(Action::named).map_or("", |action| action.done),
+        }
     }
 }
 

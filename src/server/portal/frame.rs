@@ -7,9 +7,7 @@ use holdfast_auth::Operation;
 use holdfast_core::domain::{Actor, Right, Role, Timestamp};
 
 use super::Portal;
-use super::catalogue::Action;
 use super::cell::{Cell, Link, Status, person_name};
-use super::params::Params;
 use super::person::PortalUser;
 use super::phrases::translate;
 use super::response::Failure;
@@ -100,17 +98,6 @@ impl Frame {
         operation.right().is_some_and(|right| self.rights.contains(&right))
     }
 
-    /// Returns the link to an action's form with these values filled in, or `None` if the user may
-    /// not take the action.
-    pub(super) fn action<const N: usize>(
-        &self,
-        action: &Action,
-        values: [(&str, &str); N],
-    ) -> Option<Link> {
-        let path = format!("/actions/{}", action.name);
-        self.may(action.operation).then(|| Link::new(action.label, Params::from(values).url(&path)))
-    }
-
     /// Returns the sections of the menu that have an entry for the user, in their language.
     pub(super) fn menu(&self) -> Vec<(String, Vec<Link>)> {
         let section = |(heading, entries): MenuSection| {
@@ -170,19 +157,6 @@ impl Frame {
     }
 }
 
-/// Returns the confirmation that the parameter `done` of a URL asks for. Only fixed texts are shown,
-/// because anyone can write a URL.
-fn confirmation(query: &str) -> &'static str {
-    match query.split('&').find_map(|pair| pair.strip_prefix("done=")) {
-        Some("pending") => {
-            "The change is not in force yet. It waits here for a second administrator."
-        }
-        Some("unchanged") => "Nothing was changed, because this was already the case.",
-        Some("policy") => "The policy is in force. Devices receive it with their next report.",
-        name => name.and_then(Action::named).map_or("", |action| action.done),
-    }
-}
-
 impl Portal {
     pub(super) fn frame(&self, person: &PortalUser) -> Result<Frame, Failure> {
         let failed = |error| Failure::from(self.bearer.status(&error));
@@ -210,7 +184,7 @@ impl Portal {
             path: person.uri.path().to_owned(),
             language: Some(person.language),
             now_ms: self.context.now().as_millis(),
-            done: confirmation(person.uri.query().unwrap_or_default()),
+            done: Frame::confirmation(person.uri.query().unwrap_or_default()),
             names: BTreeMap::new(),
         })
     }
