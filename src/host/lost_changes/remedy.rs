@@ -56,7 +56,9 @@ impl<'a> Remedy<'a> {
             Rekey if details.has(Detail::KeyShares) => run("root-key rekey")
                 .options("--key-shares", details.get(Detail::KeyShares))
                 .options("--key-threshold", details.get(Detail::KeyThreshold)),
-            Rekey => run("root-key rekey").lacks("--key-file", "FILE", "a file for the new root key"),
+            Rekey => {
+                run("root-key rekey").lacks("--key-file", "FILE", "a file for the new root key")
+            }
             Rotate => run("escrow-key rotate")
                 .options("--suite", details.get(Detail::Suite))
                 .flag("--allow-downgrade", details.has(Detail::AllowDowngrade)),
@@ -80,9 +82,10 @@ impl<'a> Remedy<'a> {
             UserRemove => run("device user remove").installation_user(),
             // The restored cluster does not know that the key was disclosed. An imported key does
             // not have the id that the agent gives its volume.
-            Disclose | RotationOrder => run("device rotate")
-                .device()
-                .options("--volume", record.volume.filter(|_| record.version != KeyVersion::IMPORTED)),
+            Disclose | RotationOrder => {
+                let volume = record.volume.filter(|_| record.version != KeyVersion::IMPORTED);
+                run("device rotate").device().options("--volume", volume)
+            }
             ApprovalDeny => run("approval key deny")
                 .detail(Detail::Approval)
                 .options("--reason", details.get(Detail::Reason)),
@@ -99,7 +102,8 @@ impl<'a> Remedy<'a> {
             MassRecoveryEnd => run("key mass-recovery end"),
             CompliancePolicy => {
                 let digest = details.get(Detail::PolicyDigest).unwrap_or_default();
-                run("policy set").lacks_argument("FILE", format!("the policy with SHA-256 {digest}"))
+                run("policy set")
+                    .lacks_argument("FILE", format!("the policy with SHA-256 {digest}"))
             }
             ExemptionRequest => run("approval exemption request").exemption(),
             ExemptionGrant => run("approval exemption approve")

@@ -330,8 +330,8 @@ fn shortened(text: &str) -> String {
 }
 
 /// Returns the cell of a record's result, and the text of its details. A page has little room, so
-/// it omits the URL of the login provider, and shows an error code among the details, where lines wrap. The CSV file has
-/// every value unchanged, and the details as a JSON object.
+/// it omits the URL of the login provider, and shows an error code among the details, where lines
+/// wrap. The CSV file has every value unchanged, and the details as a JSON object.
 fn result_and_details(record: &v1::AuditRecord, is_page: bool) -> (Cell, String) {
     let labelled = |label: &str, value: &str| {
         if value.is_empty() { String::new() } else { format!("{label} {value}") }

@@ -153,7 +153,7 @@ impl<S: Store> Batch<'_, S> {
             volume: Some(escrow.volume),
             protector: Some(escrow.protector),
             version: at.version,
-            // After a restore an agent escrows its key again, but a person needs these for the command.
+            // After a restore, a person needs the kinds to repeat the escrow. An agent does not.
             details: imported_by.as_ref().map(|_| kinds(escrow)).unwrap_or_default(),
             ..AuditFields::default()
         };

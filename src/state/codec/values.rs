@@ -180,7 +180,9 @@ by_hand! {
             name: detail.name().to_owned(),
             value: value.to_owned(),
         }).collect(),
-        from |details, _| Ok(Self::from_pairs(details.into_iter().map(|one| (one.name, one.value)))?),
+        from |details, _| {
+            Ok(Self::from_pairs(details.into_iter().map(|one| (one.name, one.value)))?)
+        },
     }
     AuditOutcome = String {
         to |outcome| outcome.as_str().to_owned(),

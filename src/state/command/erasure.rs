@@ -144,8 +144,8 @@ impl Person {
     }
 }
 
-/// Returns the details that may name a person. The value of a role mapping is typed by a person, but
-/// holds only roles and groups, and an account may well be called `administrator`.
+/// Returns the details that may name a person. The value of a role mapping is typed by a person,
+/// but holds only roles and groups, and an account may well be called `administrator`.
 fn searched_values(details: &AuditDetails) -> impl Iterator<Item = (Detail, &str)> {
     let setting = details.get(Detail::Setting).and_then(SettingDefinition::of);
     let maps_roles =

@@ -129,6 +129,7 @@ fn an_edited_record_is_named_whichever_field_was_edited() {
             Value::String(text) if name == "line" => json!(format!("x{text}")),
             Value::String(_) if name == "actor" => json!("operator/mallory"),
             Value::String(_) if name == "caller_kind" => json!("oidc"),
+            Value::Object(_) if name == "details" => json!({ "approval": 8 }),
             Value::Object(_) => json!({ "salt": "09".repeat(16) }),
             Value::String(_) if name == "action" => json!("find"),
             Value::String(_) if name == "reason_code" => json!("LOST_PIN"),
