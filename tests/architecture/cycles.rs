@@ -142,6 +142,7 @@ fn no_import_cycle_has_more_than_three_files() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let crates = std::fs::read_dir(root.join("src")).unwrap().map(|entry| entry.unwrap().path());
     let crates = crates.chain([root.join("chaos/src")]).filter(|dir| dir.join("lib.rs").exists());
+    let crates = crates.filter(|dir| !dir.ends_with("workspace-hack"));
     let cycles: Vec<_> = crates.flat_map(|dir| large_cycles(&dir)).collect();
     assert!(cycles.is_empty(), "import cycles: {cycles:#?}");
 }

@@ -41,6 +41,11 @@ fn product(text: &str) -> String {
     code.map(|line| format!("{line}\n")).collect()
 }
 
+/// Returns true if `path` is the file of `module`, or of one of its descendants.
+fn is_in_module(path: &Path, module: &Path) -> bool {
+    path.with_extension("").starts_with(module)
+}
+
 fn is_test_file(path: &Path) -> bool {
     path.components().any(|part| part.as_os_str() == "tests" || part.as_os_str() == "testing")
         || path.file_stem().is_some_and(|stem| {
@@ -54,7 +59,7 @@ fn only_the_raft_adapter_uses_openraft() {
     let mut files = Vec::new();
     rust_files(&source, &mut files);
     for path in
-        files.iter().filter(|path| !path.starts_with(source.join("replication/raft/adapter")))
+        files.iter().filter(|path| !is_in_module(path, &source.join("replication/raft/adapter")))
     {
         let text = std::fs::read_to_string(path).unwrap();
         assert!(!text.contains("openraft::"), "{} names openraft", path.display());
@@ -77,18 +82,14 @@ fn pem_is_parsed_only_by_the_strict_parser() {
 #[test]
 fn hand_written_files_are_read_with_encoding_detection() {
     // These modules read files that Linux or a local test cluster wrote.
-    const MACHINE_WRITTEN: [&str; 4] = [
-        "agent/luks2/at_rest.rs",
-        "agent/platform_linux",
-        "devtools/bench",
-        "devtools/local_cluster",
-    ];
+    const MACHINE_WRITTEN: [&str; 4] =
+        ["agent/luks2/at_rest", "agent/platform_linux", "devtools/bench", "devtools/local_cluster"];
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut files = Vec::new();
     rust_files(&source, &mut files);
     files.retain(|path| {
         !is_test_file(path)
-            && !MACHINE_WRITTEN.iter().any(|other| path.starts_with(source.join(other)))
+            && !MACHINE_WRITTEN.iter().any(|other| is_in_module(path, &source.join(other)))
     });
     for path in files {
         let text = std::fs::read_to_string(&path).unwrap();
