@@ -21,6 +21,9 @@ pub(super) enum Rule {
     AnyRole,
     /// Any user with an access token, regardless of its roles, may call the operation.
     Person,
+    /// The server that receives the call, or a user with this permission, may call the operation.
+    /// The handshake of the client port rejects all other servers.
+    OwnServerOr(Right),
     /// Only a user with this permission may call the operation.
     Has(Right),
 }
@@ -143,7 +146,7 @@ operations! {
     RekeyRootKey: Has(ChangeKeyring);
     RenewEscrowSigner: Has(ChangeKeyring);
 
-    GetStatus: Has(ReadStatus);
+    GetStatus: OwnServerOr(ReadStatus);
     // No grants exist yet. The state machine ensures that initialisation happens only once.
     InitCluster: AnyOperator;
     AdmitNode: Has(ChangeCluster);
@@ -159,7 +162,10 @@ impl Operation {
     /// permission.
     pub const fn right(self) -> Option<Right> {
         match self.rule() {
-            Rule::Has(right) | Rule::AnyAgentOr(right) | Rule::OwnAgentOr(right) => Some(right),
+            Rule::Has(right)
+            | Rule::AnyAgentOr(right)
+            | Rule::OwnAgentOr(right)
+            | Rule::OwnServerOr(right) => Some(right),
             Rule::AnyAgent | Rule::OwnAgent | Rule::AnyOperator | Rule::AnyRole | Rule::Person => {
                 None
             }

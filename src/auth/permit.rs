@@ -125,9 +125,10 @@ pub fn authorize(
 /// Describes an operation for users who do not know the RPC's name.
 fn describe_operation(operation: Operation) -> String {
     match operation.rule() {
-        Rule::Has(right) | Rule::AnyAgentOr(right) | Rule::OwnAgentOr(right) => {
-            right.description().to_owned()
-        }
+        Rule::Has(right)
+        | Rule::AnyAgentOr(right)
+        | Rule::OwnAgentOr(right)
+        | Rule::OwnServerOr(right) => right.description().to_owned(),
         Rule::Person => "use self-service recovery".to_owned(),
         Rule::AnyRole => "renew a user's certificate".to_owned(),
         Rule::AnyAgent | Rule::OwnAgent | Rule::AnyOperator => format!("call {}", operation.name()),
@@ -148,6 +149,7 @@ fn decide(
     match (operation.rule(), actor) {
         (Rule::AnyAgent | Rule::AnyAgentOr(_), Actor::Agent(_))
         | (Rule::AnyOperator, Actor::Operator(_) | Actor::Oidc(_))
+        | (Rule::OwnServerOr(_), Actor::Node(_))
         | (Rule::Person, Actor::Oidc(_)) => Ok(()),
         (Rule::Person, Actor::Operator(_) | Actor::Agent(_) | Actor::Node(_)) => {
             Err(denied("NOT_A_PERSON", &"this requires an identity provider login"))
@@ -162,7 +164,10 @@ fn decide(
             Actor::Oidc(_),
         ) => Err(denied("NOT_AN_AGENT", &"only agents may do this")),
         (
-            Rule::Has(right) | Rule::AnyAgentOr(right) | Rule::OwnAgentOr(right),
+            Rule::Has(right)
+            | Rule::AnyAgentOr(right)
+            | Rule::OwnAgentOr(right)
+            | Rule::OwnServerOr(right),
             Actor::Operator(_) | Actor::Oidc(_),
         ) => {
             let any = right.roles();
@@ -186,7 +191,8 @@ fn decide(
                 Ok(())
             }
         }
-        (Rule::AnyOperator | Rule::AnyRole | Rule::Has(_), Actor::Node(_) | Actor::Agent(_)) => {
+        (Rule::AnyOperator | Rule::AnyRole | Rule::Has(_), Actor::Node(_) | Actor::Agent(_))
+        | (Rule::OwnServerOr(_), Actor::Agent(_)) => {
             Err(denied("NOT_AN_OPERATOR", &"only users may do this"))
         }
     }

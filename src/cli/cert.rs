@@ -71,9 +71,10 @@ pub enum CertCommand {
 pub struct SubjectArgs {
     /// Identity or certificate, such as operator/NAME or sha256:FINGERPRINT
     ///
-    /// agent/DEVICE (id or host name), operator/NAME and node/ID select all certificates of that
-    /// identity. agent-ca/NUMBER selects all certificates signed by that CA. oidc/ISSUER#SUBJECT
-    /// selects all access tokens of that user. sha256:FINGERPRINT selects one certificate.
+    /// agent/DEVICE and node/SERVER (each an id or a host name) and operator/NAME select all
+    /// certificates of that identity. agent-ca/NUMBER selects all certificates signed by that CA.
+    /// oidc/ISSUER#SUBJECT selects all access tokens of that user. sha256:FINGERPRINT selects one
+    /// certificate.
     #[arg(value_parser = named::subject)]
     subject: Option<NamedSubject>,
     /// Select the certificate in this PEM file (the first one of a chain) and all its renewals

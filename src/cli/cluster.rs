@@ -17,8 +17,8 @@ use holdfast_core::domain::OperatorName;
 use holdfast_proto::v1;
 use serde::Serialize;
 
-use crate::Context;
 use crate::pki::Pki;
+use crate::{Context, NamedNode};
 use change::Change;
 pub(crate) use startup::retry_while_servers_start;
 
@@ -41,23 +41,23 @@ pub enum ClusterCommand {
     /// A learner receives the log but does not vote. The command can take up to a minute,
     /// regardless of --timeout.
     AddNode {
-        /// Server to add, as ID=CLIENT_HOST:PORT,PEER_HOST:PORT
+        /// Server to add, as ID=HOST or ID=CLIENT_HOST:PORT,PEER_HOST:PORT
         node: NodeArg,
     },
     /// Promote a learner that has caught up to a voter
     ///
     /// The command can take up to a minute, regardless of --timeout.
     Promote {
-        /// Node id of the learner
-        node: u64,
+        /// Host name or node id of the learner
+        node: NamedNode,
     },
     /// Remove a server from the cluster permanently
     ///
     /// Its node id must never be used again. The command can take up to a minute, regardless of
     /// --timeout.
     RemoveNode {
-        /// Node id of the server
-        node: u64,
+        /// Host name or node id of the server
+        node: NamedNode,
     },
     /// Replace a failed server with a new one
     ///
@@ -65,11 +65,11 @@ pub enum ClusterCommand {
     /// Waits up to an hour for the new server to catch up. The command can be run again after an
     /// interruption.
     ///
-    /// Example: `holdfast cluster replace 2 4=keys4.corp.example:7401,keys4.corp.example:7402`
+    /// Example: `holdfast cluster replace keys2 4=keys4.corp.example`
     Replace {
-        /// Node id of the failed server
-        old: u64,
-        /// New server, as ID=CLIENT_HOST:PORT,PEER_HOST:PORT
+        /// Host name or node id of the failed server
+        old: NamedNode,
+        /// New server, as ID=HOST or ID=CLIENT_HOST:PORT,PEER_HOST:PORT
         node: NodeArg,
     },
     /// Confirm a restore, so that the servers can be unsealed
@@ -79,8 +79,8 @@ pub enum ClusterCommand {
     ConfirmRestore,
     /// Transfer leadership to another server
     Transfer {
-        /// Node id of the new leader (default: the server with the newest log)
-        node: Option<u64>,
+        /// Host name or node id of the new leader (default: the server with the newest log)
+        node: Option<NamedNode>,
     },
 }
 
@@ -90,8 +90,8 @@ pub struct InitArgs {
     /// PKI directory created by `holdfast cert init-pki`
     #[arg(long, value_name = "DIR")]
     pub(crate) pki: PathBuf,
-    /// Server, as ID=CLIENT_HOST:PORT,PEER_HOST:PORT (repeat for each server)
-    #[arg(long = "node", value_name = "ID=CLIENT,PEER", required = true)]
+    /// Server, as ID=HOST or ID=CLIENT_HOST:PORT,PEER_HOST:PORT (repeat for each server)
+    #[arg(long = "node", value_name = "ID=HOST", required = true)]
     pub(crate) nodes: Vec<NodeArg>,
     /// Operator who becomes the first administrator
     #[arg(long, value_name = "NAME")]
@@ -102,7 +102,8 @@ pub struct InitArgs {
 /// that is still sealed.
 const UNSEAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A server's node id and addresses, parsed from `ID=CLIENT_HOST:PORT,PEER_HOST:PORT`.
+/// A server's node id and addresses, parsed from `ID=CLIENT_HOST:PORT,PEER_HOST:PORT`, or from
+/// `ID=HOST` for the default ports. The server is not a member yet, so its id cannot be looked up.
 #[derive(Debug, Clone)]
 pub struct NodeArg(pub v1::NodeSpec);
 
@@ -110,11 +111,16 @@ impl std::str::FromStr for NodeArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let bad = || "must be ID=CLIENT_HOST:PORT,PEER_HOST:PORT".to_owned();
+        let bad = || {
+            "must be ID=HOST or ID=CLIENT_HOST:PORT,PEER_HOST:PORT, where ID is the node_id in that server's configuration".to_owned()
+        };
         let (id, addresses) = text.split_once('=').ok_or_else(bad)?;
         let node_id: u64 = id.parse().ok().filter(|id| *id > 0).ok_or_else(bad)?;
-        let (client, peer) = addresses.split_once(',').ok_or_else(bad)?;
-        let address = |text: &str| text.parse::<Address>().map_err(|error| error.what.to_string());
+        let (client, peer) = match addresses.split_once(',') {
+            Some((client, peer)) => (client.to_owned(), peer.to_owned()),
+            None => (format!("{addresses}:7401"), format!("{addresses}:7402")),
+        };
+        let address = |text: String| text.parse::<Address>().map_err(|_| bad());
         Ok(Self(v1::NodeSpec {
             node_id,
             client_address: address(client)?.to_string(),
@@ -124,28 +130,28 @@ impl std::str::FromStr for NodeArg {
 }
 
 pub async fn run(context: &Context, command: ClusterCommand) -> CommandResult {
+    let client = &context.connection.client()?;
     let change = match command {
-        ClusterCommand::Init(args) => {
-            return init(context, &context.connection.client()?, args).await;
-        }
-        ClusterCommand::Status => {
-            return status::run(context, &context.connection.client()?).await;
-        }
+        ClusterCommand::Init(args) => return init(context, client, args).await,
+        ClusterCommand::Status => return status::run(context, client).await,
         ClusterCommand::ConfirmRestore => {
-            let changed = context.connection.client()?.confirm_restore().await?;
+            let changed = client.confirm_restore().await?;
             let what = "the restored cluster can be unsealed (holdfast root-key unseal)".to_owned();
             context.printer.print(&ChangedView { what, changed })?;
             return Ok(Exit::Ok);
         }
         ClusterCommand::Replace { old, node: NodeArg(node) } => {
-            return replace::run(context, &context.connection.client()?, old, node).await;
+            return replace::run(context, client, old.id(client).await?.get(), node).await;
         }
         ClusterCommand::AddNode { node: NodeArg(node) } => Change::Add(node),
-        ClusterCommand::Promote { node } => Change::Promote(node),
-        ClusterCommand::RemoveNode { node } => Change::Remove(node),
-        ClusterCommand::Transfer { node } => Change::Transfer(node),
+        ClusterCommand::Promote { node } => Change::Promote(node.id(client).await?.get()),
+        ClusterCommand::RemoveNode { node } => Change::Remove(node.id(client).await?.get()),
+        ClusterCommand::Transfer { node: None } => Change::Transfer(None),
+        ClusterCommand::Transfer { node: Some(node) } => {
+            Change::Transfer(Some(node.id(client).await?.get()))
+        }
     };
-    context.printer.print(&change.apply(&context.connection.client()?).await?)?;
+    context.printer.print(&change.apply(client).await?)?;
     Ok(Exit::Ok)
 }
 
@@ -214,7 +220,9 @@ mod tests {
     fn node_argument_parses_id_client_address_and_peer_address() {
         let NodeArg(node) = "4=db4.example:7900,[::1]:7901".parse().unwrap();
         assert_eq!((node.node_id, node.peer_address.as_str()), (4, "[::1]:7901"));
-        for bad in ["4", "0=a:1,b:2", "x=a:1,b:2", "4=a:1", "4=a,b:2"] {
+        let NodeArg(node) = "4=db4".parse().unwrap();
+        assert_eq!([node.client_address, node.peer_address], ["db4:7401", "db4:7402"]);
+        for bad in ["4", "4=", "db4", "0=a:1,b:2", "x=a:1,b:2", "4=a:1", "4=a,b:2"] {
             assert!(bad.parse::<NodeArg>().is_err(), "{bad}");
         }
     }

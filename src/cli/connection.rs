@@ -12,7 +12,8 @@ use holdfast_core::tls::Identity;
 
 use crate::token_file;
 
-/// Server addresses and caller credentials. Flags override the environment.
+/// Server addresses and caller credentials. Flags override the environment, which overrides the
+/// connection file.
 #[derive(Debug, Clone, Default, clap::Args)]
 #[command(next_help_heading = "Connection")]
 pub struct ConnectionArgs {
@@ -78,6 +79,9 @@ pub struct ConnectionArgs {
         default_value_t = 15
     )]
     pub timeout: u64,
+    /// Names the connection file, and states why it does not supply a missing value.
+    #[arg(skip)]
+    pub file_status: Option<String>,
 }
 
 impl ConnectionArgs {
@@ -91,12 +95,12 @@ impl ConnectionArgs {
         };
         match (&self.cert, &self.key) {
             (Some(cert), Some(key)) => Ok(options.with_identity(cert, key)),
-            (None, Some(_)) => Err(missing("--cert", "HOLDFAST_CERT")),
-            (Some(_), None) => Err(missing("--key", "HOLDFAST_KEY")),
+            (None, Some(_)) => Err(self.missing("--cert", "HOLDFAST_CERT")),
+            (Some(_), None) => Err(self.missing("--key", "HOLDFAST_KEY")),
             (None, None) if options.access_token.is_some() => Ok(options),
             (None, None) => match token_file::saved_by_login() {
                 Some(file) => Ok(options.with_access_token(file)),
-                None => Err(missing("--cert and --key", "HOLDFAST_CERT and HOLDFAST_KEY")),
+                None => Err(self.missing("--cert and --key", "HOLDFAST_CERT and HOLDFAST_KEY")),
             },
         }
     }
@@ -134,8 +138,8 @@ impl ConnectionArgs {
 
     /// Returns the client options without any credentials.
     pub fn anonymous_options(&self) -> Result<ClientOptions, CliError> {
-        let addr = self.addr.as_deref().ok_or_else(|| missing("--addr", "HOLDFAST_ADDR"))?;
-        let ca = self.cacert.clone().ok_or_else(|| missing("--cacert", "HOLDFAST_CACERT"))?;
+        let addr = self.addr.as_deref().ok_or_else(|| self.missing("--addr", "HOLDFAST_ADDR"))?;
+        let ca = self.cacert.clone().ok_or_else(|| self.missing("--cacert", "HOLDFAST_CACERT"))?;
         let deadline = Duration::from_secs(self.timeout.clamp(1, 3600));
         Ok(ClientOptions::new(addr, ca)?.with_deadline(deadline))
     }
@@ -156,12 +160,16 @@ impl ConnectionArgs {
     pub fn client(&self) -> Result<Client, CliError> {
         Ok(Client::open(self.options()?)?)
     }
-}
 
-fn missing(flag: &str, variable: &str) -> CliError {
-    CliError::usage(format!(
-        "give {flag} or set {variable}; `holdfast dev` prints all four for a test cluster, and `holdfast login` needs no certificate"
-    ))
+    /// Returns the error for a connection option that no flag, variable or file supplies.
+    pub(crate) fn missing(&self, flag: &str, variable: &str) -> CliError {
+        let Some(file) = &self.file_status else {
+            return CliError::usage(format!("give {flag} or set {variable}"));
+        };
+        CliError::usage(format!(
+            "no {flag}: {file}. Save the connection with `holdfast setup client`, give {flag}, or set {variable}; `holdfast login` needs no certificate"
+        ))
+    }
 }
 
 /// Returns the operator name in a certificate, or `None` if the certificate is not a user's.

@@ -26,6 +26,7 @@ mod known;
 pub mod login;
 pub mod merge;
 mod named;
+mod named_node;
 pub mod out_file;
 pub mod pki;
 pub mod policy;
@@ -43,6 +44,7 @@ pub mod values;
 use holdfast_client::console::Printer;
 
 pub use connection::ConnectionArgs;
+pub use named_node::NamedNode;
 
 /// The global options, which every command needs besides its own arguments.
 #[derive(Debug)]

@@ -9,11 +9,13 @@ use holdfast_client::{Client, ClientError};
 use holdfast_core::domain::{Actor, DenialSubject, DeviceId, SearchTerm};
 use holdfast_proto::v1;
 
-use crate::Context;
 use crate::values::guid;
+use crate::{Context, NamedNode};
 
 /// The prefix of a device's actor name.
 const AGENT_PREFIX: &str = "agent/";
+/// The prefix of a server's actor name.
+const NODE_PREFIX: &str = "node/";
 /// Maximum number of matching devices that a message describes.
 const MAX_DESCRIBED: usize = 10;
 
@@ -144,13 +146,17 @@ pub(crate) enum NamedSubject {
     Known(DenialSubject),
     /// A device given by host name.
     Device(NamedDevice),
+    /// A server given by host name.
+    Node(NamedNode),
 }
 
-/// Parses a deny-list subject, or `agent/` followed by a host name.
+/// Parses a deny-list subject, or `agent/` or `node/` followed by a host name.
 pub(crate) fn subject(text: &str) -> Result<NamedSubject, String> {
     DenialSubject::from_str(text).map(NamedSubject::Known).or_else(|error| {
         let device = text.strip_prefix(AGENT_PREFIX).map(device);
-        device.and_then(Result::ok).map(NamedSubject::Device).ok_or_else(|| error.to_string())
+        let device = device.and_then(Result::ok).map(NamedSubject::Device);
+        let node = text.strip_prefix(NODE_PREFIX).and_then(|name| name.parse().ok());
+        device.or(node.map(NamedSubject::Node)).ok_or_else(|| error.to_string())
     })
 }
 
@@ -159,6 +165,7 @@ impl NamedSubject {
     pub(crate) async fn resolve(self, client: &Client) -> Result<DenialSubject, CliError> {
         match self {
             Self::Known(subject) => Ok(subject),
+            Self::Node(node) => Ok(DenialSubject::Identity(Actor::Node(node.id(client).await?))),
             Self::Device(device) => {
                 Ok(DenialSubject::Identity(Actor::Agent(device.id(client).await?)))
             }
@@ -218,6 +225,8 @@ mod tests {
     #[test]
     fn denial_subject_accepts_agent_with_host_name() {
         assert!(matches!(subject(&format!("agent/{ID}")), Ok(NamedSubject::Known(_))));
+        assert!(matches!(subject("node/2"), Ok(NamedSubject::Known(_))));
+        assert!(matches!(subject("node/keys2"), Ok(NamedSubject::Node(_))));
         assert!(matches!(subject("agent/PC-123"), Ok(NamedSubject::Device(_))));
         for wrong in ["PC-123", "agent/", "node/PC-123", "sha256:12"] {
             assert!(subject(wrong).is_err(), "{wrong}");

@@ -90,11 +90,8 @@ pub fn read_receipt(
 
 /// Loads the node CA from `--cacert`, which is the trust anchor of all offline verification.
 pub fn pinned_ca(context: &Context) -> Result<Authority, CliError> {
-    let path = context.connection.cacert.as_deref().ok_or_else(|| {
-        CliError::usage(
-            "give --ca or set HOLDFAST_CACERT: the node CA's certificate, from a trusted source",
-        )
-    })?;
+    let missing = || context.connection.missing("--cacert", "HOLDFAST_CACERT");
+    let path = context.connection.cacert.as_deref().ok_or_else(missing)?;
     Authority::from_pem_file("node", path).map_err(|error| CliError::usage(with_causes(&error)))
 }
 

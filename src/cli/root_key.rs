@@ -46,7 +46,7 @@ pub enum RootKeyCommand {
     /// --key-threshold 3`
     // clap does not wrap the generated usage.
     #[command(override_usage = concat!(
-        "holdfast root-key init [OPTIONS] --pki <DIR> --node <ID=CLIENT,PEER> --admin <NAME>\n",
+        "holdfast root-key init [OPTIONS] --pki <DIR> --node <ID=HOST> --admin <NAME>\n",
         "           --key-shares <N> --key-threshold <N>"
     ))]
     Init(init::SplitInitArgs),

@@ -21,6 +21,7 @@ mod error;
 mod expired;
 mod identity;
 mod incoming;
+mod own_key;
 mod proxy_protocol;
 mod unauthenticated;
 

@@ -1,6 +1,12 @@
-//! The layout of `holdfast --help`, which groups the commands by audience.
+//! The layout of `holdfast --help`, which groups the commands by audience, and of the help of each
+//! command.
 
 use clap::builder::StyledStr;
+use clap::{Args as _, Command};
+use holdfast_cli::ConnectionArgs;
+
+/// The line that stands for the connection options in the help of a subcommand.
+pub(crate) const CONNECTION_SUMMARY: &str = "Connection: --addr, --cacert, --cert, --key, --access-token-file, --timeout (see `holdfast --help`)";
 
 /// The sections of `holdfast --help`: each audience's heading, and the names of its commands.
 pub(crate) const GROUPS: [(&str, &[&str]); 6] = [
@@ -18,7 +24,7 @@ pub(crate) const GROUPS: [(&str, &[&str]); 6] = [
 /// Returns the help template that lists the subcommands `C` under [`GROUPS`]. A template is needed
 /// because clap supports only one heading for subcommands.
 pub(crate) fn template<C: clap::Subcommand>() -> StyledStr {
-    let program = C::augment_subcommands(clap::Command::new("holdfast"));
+    let program = C::augment_subcommands(Command::new("holdfast"));
     let (header, literal) = (program.get_styles().get_header(), program.get_styles().get_literal());
     let width = program.get_subcommands().map(|command| command.get_name().len()).max();
     let width = width.unwrap_or_default();
@@ -33,5 +39,18 @@ pub(crate) fn template<C: clap::Subcommand>() -> StyledStr {
     }
     text += "\nRun `holdfast COMMAND --help` for the details of a command.\n";
     text += &format!("\n{header}Options:{header:#}\n{{options}}");
+    text += "\n\nFlags override the environment, which overrides the connection file. That is\n\
+        ~/.config/holdfast/client.toml (`holdfast setup client`), or else /etc/holdfast/server.toml.\n";
     text.into()
+}
+
+/// Replaces the connection options in the help of `command` and its subcommands with one line. clap
+/// does not pass a global option down to a command that has its own, so a hidden copy of each
+/// option takes its place.
+pub(crate) fn summarise_connection(command: Command) -> Command {
+    fn add_summary(command: Command) -> Command {
+        command.after_help(CONNECTION_SUMMARY).mut_subcommands(add_summary)
+    }
+    let connection = ConnectionArgs::augment_args(Command::new("connection"));
+    add_summary(command.args(connection.get_arguments().map(|arg| arg.clone().hide(true))))
 }

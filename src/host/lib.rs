@@ -5,6 +5,7 @@
 
 mod backup;
 mod backup_file;
+mod connection_file;
 mod custody;
 mod freeze;
 mod help;
@@ -36,7 +37,8 @@ use holdfast_devtools::{bench, demo, dev};
     propagate_version = true,
     arg_required_else_help = true,
     max_term_width = 100,
-    help_template = help::template::<Command>()
+    help_template = help::template::<Command>(),
+    mut_subcommands = help::summarise_connection
 )]
 struct Cli {
     /// Output format
@@ -109,7 +111,7 @@ enum Command {
     Login(login::LoginArgs),
     /// Delete the access token of the last login
     Logout,
-    /// Set up this host as a server, and test the installation
+    /// Set up this host as a server or a client, and test the installation
     #[command(subcommand)]
     Setup(SetupCommand),
     /// Run one server of a cluster, or check its configuration
@@ -239,8 +241,12 @@ fn run_async(mut context: Context, command: Command) -> CommandResult {
             | Command::Setup(_)
             | Command::Cluster(ClusterCommand::Invite(_))
     );
-    if !has_own_cluster && let Some(local) = setup::local_administrator(&context.connection) {
-        context.connection = local;
+    if !has_own_cluster {
+        let reads_status = matches!(
+            command,
+            Command::Cluster(ClusterCommand::Api(cluster::ClusterCommand::Status))
+        );
+        context.connection = connection_file::complete(&context.connection, reads_status);
     }
     if !matches!(command, Command::Cert(cert::CertCommand::Renew))
         && let Some(warning) = context.connection.expiry_warning()

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
 use std::process::ExitCode;
 
+use holdfast_cli::NamedNode;
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Printer, Show, TextOutput, finish};
 use holdfast_client::{Address, with_causes};
-use holdfast_core::domain::NodeId;
 use holdfast_core::fs::StdFs;
 use holdfast_replication::storage::addresses::Addresses;
 use holdfast_replication::storage::layout::{DataDir, ExpectedIdentity};
@@ -43,8 +43,10 @@ enum ServerCommand {
 
 #[derive(Debug, clap::Args)]
 struct SetAddressArgs {
-    /// Server and its new peer address, as ID=PEER_HOST:PORT (one or more)
-    #[arg(required = true, value_name = "ID=PEER")]
+    /// Server and its new peer address, as NODE=PEER_HOST:PORT (one or more)
+    ///
+    /// NODE is the node id, or the host name of the old peer address.
+    #[arg(required = true, value_name = "NODE=PEER")]
     nodes: Vec<PeerAddressArg>,
     #[command(flatten)]
     sources: ConfigSources,
@@ -52,17 +54,16 @@ struct SetAddressArgs {
 
 /// A server and its peer address, as written on the command line.
 #[derive(Debug, Clone)]
-struct PeerAddressArg(NodeId, String);
+struct PeerAddressArg(NamedNode, String);
 
 impl std::str::FromStr for PeerAddressArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let bad = || "must be ID=PEER_HOST:PORT".to_owned();
-        let (id, address) = text.split_once('=').ok_or_else(bad)?;
-        let id: u64 = id.parse().ok().filter(|id| *id > 0).ok_or_else(bad)?;
+        let bad = || "must be NODE=PEER_HOST:PORT".to_owned();
+        let (node, address) = text.split_once('=').ok_or_else(bad)?;
         let address = address.parse::<Address>().map_err(|error| error.what.to_string())?;
-        Ok(Self(NodeId::new(id), address.to_string()))
+        Ok(Self(node.parse()?, address.to_string()))
     }
 }
 
@@ -88,7 +89,9 @@ fn set_address(args: SetAddressArgs, printer: Printer) -> CommandResult {
     let data_dir = DataDir::open_or_create(StdFs, &config.data_dir, expected);
     let data_dir = data_dir.map_err(|error| failed(&error))?;
     let mut addresses = data_dir.addresses().map_err(|error| failed(&error))?;
-    for PeerAddressArg(id, address) in args.nodes {
+    let recorded: Vec<_> = addresses.recorded().map(|(id, at)| (id, at.to_owned())).collect();
+    for PeerAddressArg(node, address) in args.nodes {
+        let id = node.id_among(&recorded)?;
         if id == config.node_id && address != config.peer_address {
             let what = format!(
                 "this server is node {id}, and its configuration says peer_address = {:?}: correct one of them",

@@ -12,7 +12,7 @@ mod steps;
 use holdfast_cli::Context;
 use holdfast_client::console::CommandResult;
 
-pub(crate) use host::local_administrator;
+pub(crate) use host::{certificate_in, etc};
 pub(crate) use invite::{InviteArgs, invite};
 pub(crate) use protect::{ProtectArgs, protect};
 
@@ -26,6 +26,15 @@ pub(crate) enum SetupCommand {
     ///
     /// Example: `holdfast setup server --host keys1.corp.example`
     Server(server::SetupArgs),
+    /// Save the connection options, so that later commands need none
+    ///
+    /// The values of --addr, --cacert, --cert and --key are written to
+    /// ~/.config/holdfast/client.toml. Values that you do not give stay unchanged. No server is
+    /// contacted.
+    ///
+    /// Example: `holdfast setup client --addr keys1.corp.example:7401,keys2.corp.example:7401
+    /// --cacert node-ca.pem --cert operator-alice.pem --key operator-alice.key`
+    Client,
     /// Test the cluster by escrowing and disclosing a dummy key
     ///
     /// The command acts first as a device and then as the help desk.
@@ -35,6 +44,7 @@ pub(crate) enum SetupCommand {
 pub(crate) async fn run(context: &Context, command: SetupCommand) -> CommandResult {
     match command {
         SetupCommand::Server(args) => server::run(context, args).await,
+        SetupCommand::Client => crate::connection_file::save(context),
         SetupCommand::Check(args) => check::run(context, &args).await,
     }
 }

@@ -28,6 +28,8 @@ fn holdfast_with(args: &[&str], variables: &[(&str, &str)]) -> Output {
             command.env_remove(name);
         }
     }
+    // The connection file of the user who runs the tests must not be read.
+    command.env("XDG_CONFIG_HOME", "/nonexistent");
     command.envs(variables.iter().copied()).args(args).output().unwrap()
 }
 
@@ -75,6 +77,7 @@ fn wrong_usage_exits_with_2_and_reports_what_is_missing() {
     run_expecting(&["key", "find", "1854c11f", "-o", "yaml"], 2);
     let (_, err) = run_expecting(&["key", "find", "1854c11f"], 2);
     assert!(err.contains("HOLDFAST_ADDR"), "{err}");
+    assert!(err.contains("/nonexistent/holdfast/client.toml"), "{err}");
     assert_eq!(err.lines().count(), 1, "one line: {err}");
     run_expecting(&["server", "check-config", "--config", "/nonexistent/holdfast.toml"], 2);
     run_expecting(&["server", "--config", "/nonexistent/holdfast.toml"], 2);

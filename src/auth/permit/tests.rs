@@ -197,9 +197,9 @@ fn an_agent_acts_for_its_own_device_only_whatever_is_granted() {
 }
 
 #[test]
-fn a_node_may_do_nothing_on_the_client_port() {
+fn a_node_may_only_read_the_status_on_the_client_port() {
     let node = caller(Actor::Node(NodeId::new(1)));
-    assert_eq!(allowed(&node, &Role::ALL), [""; 0]);
+    assert_eq!(allowed(&node, &Role::ALL), ["GetStatus"]);
 }
 
 #[test]

@@ -6,20 +6,19 @@ use holdfast_client::console::{CliError, CommandResult};
 use holdfast_client::console::{Exit, Show, TextOutput, dash};
 use holdfast_client::views::ChangedView;
 use holdfast_core::crypto::Share;
-use holdfast_core::domain::NodeId;
 use holdfast_proto::v1;
 use serde::Serialize;
 
 use super::given::read_share;
 use super::nodes::{self, MemberSealStatus};
-use crate::Context;
+use crate::{Context, NamedNode};
 
 /// Arguments of `holdfast root-key unseal`.
 #[derive(Debug, clap::Args)]
 pub struct UnsealArgs {
-    /// Submit the share only to the server with this node id
-    #[arg(long, value_name = "ID")]
-    node: Option<u64>,
+    /// Submit the share only to the server with this host name or node id
+    #[arg(long)]
+    node: Option<NamedNode>,
     /// File with the key share, or - for standard input
     ///
     /// If omitted, the share is prompted for without echo. If the servers read the root key from
@@ -38,7 +37,11 @@ pub(super) async fn run(context: &Context, args: UnsealArgs) -> CommandResult {
         return from_files(context).await;
     }
     // Find the servers first, so that the user does not type a share in vain.
-    let members = nodes::query_seal_status(context, args.node.map(NodeId::new)).await?;
+    let only = match &args.node {
+        Some(node) => Some(node.id(&context.connection.client()?).await?),
+        None => None,
+    };
+    let members = nodes::query_seal_status(context, only).await?;
     if args.share_file.is_none() && args.node.is_none() && !may_be_split(&members) {
         return from_files(context).await;
     }

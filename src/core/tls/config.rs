@@ -22,6 +22,7 @@ use crate::domain::{Actor, ClusterId, NodeId, Timestamp};
 
 use super::expired::{IgnoreExpiry, before_expiry};
 use super::identity::read_key_file;
+use super::own_key::AcceptOwnKey;
 use super::{Identity, TlsError};
 
 /// The allowed TLS versions (1.3 only) for all connections except those of the portal port and
@@ -54,12 +55,12 @@ enum ClientCertificate {
     /// A client certificate is required. It may have expired, which the services check per call.
     Required,
     /// A client certificate is optional; such callers authenticate in each call. A certificate that
-    /// is presented must still be valid.
+    /// is presented must still be valid, or be the server's own.
     Optional,
 }
 
 /// Returns the configuration of the client port. It accepts certificates of the agent CA and the
-/// operator CA, and connections without a certificate.
+/// operator CA, the server's own certificate, and connections without a certificate.
 pub fn client_port_config(
     agent: &Authority,
     operator: &Authority,
@@ -129,7 +130,9 @@ fn server_config(
         WebPkiClientVerifier::builder_with_provider(Arc::new(roots(clients)?), provider.clone());
     let verifier: Arc<dyn ClientCertVerifier> = match client_certificate {
         ClientCertificate::Required => Arc::new(IgnoreExpiry(verifier.build()?)),
-        ClientCertificate::Optional => verifier.allow_unauthenticated().build()?,
+        ClientCertificate::Optional => {
+            Arc::new(AcceptOwnKey::new(identity, verifier.allow_unauthenticated().build()?)?)
+        }
     };
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(VERSIONS)?

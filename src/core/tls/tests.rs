@@ -151,6 +151,26 @@ async fn client_port_rejects_all_other_clients() {
 }
 
 #[tokio::test]
+async fn client_port_accepts_the_servers_own_key_and_no_other_of_the_node_ca() {
+    let cas = Cas::new();
+    let [own, same_id] = [1, 1].map(|node| cas.node.issue(&CertificateSpec::node(node)));
+    let (agent, operator) = (cas.agent.authority(), cas.operator.authority());
+    let config = client_port_config(&agent, &operator, &identity(&own)).unwrap();
+    let mut port = port(config, IncomingOptions::default()).await;
+    let connector = Connector::new(cas.dial_as(&own), TEST_TIMEOUT);
+    let _dialled = connector.connect("localhost", port.address.port()).await.unwrap();
+    assert_eq!(port.next().await.connect_info().chain(), [own.certificate.to_vec()]);
+    refused(&mut port, cas.dial_as(&same_id)).await;
+
+    // The certificate is public, so presenting it without its key must fail.
+    let wrong = rustls::crypto::aws_lc_rs::sign::any_ecdsa_type(&identity(&same_id).rustls_key());
+    let stolen = rustls::sign::CertifiedKey::new(identity(&own).chain().to_vec(), wrong.unwrap());
+    let mut config = ClientConfig::clone(&cas.dial_as(&own));
+    config.client_auth_cert_resolver = Arc::new(rustls::sign::SingleCertAndKey::from(stolen));
+    refused(&mut port, Arc::new(config)).await;
+}
+
+#[tokio::test]
 async fn optional_client_certificate_may_be_missing_but_not_invalid() {
     let cas = Cas::new();
     let mut port = port(cas.client_port(), IncomingOptions::default()).await;

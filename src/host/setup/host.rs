@@ -51,7 +51,7 @@ const HOOKS: [(&str, &str); 2] = [
 ];
 
 /// Returns the path of a file in the server's configuration directory.
-pub(super) fn etc(name: &str) -> PathBuf {
+pub(crate) fn etc(name: &str) -> PathBuf {
     Path::new(ETC).join(name)
 }
 
@@ -268,18 +268,6 @@ pub(super) fn administrator(
     all
 }
 
-/// Returns the connection of the first administrator to this host's server, if no connection option
-/// is given and the caller can read the CAs that `setup server` has created here.
-pub(crate) fn local_administrator(given: &ConnectionArgs) -> Option<ConnectionArgs> {
-    let files = [&given.cacert, &given.cert, &given.key, &given.access_token_file];
-    if given.addr.is_some() || files.iter().any(|file| file.is_some()) {
-        return None;
-    }
-    let pki = etc("pki");
-    certificate_in(&pki)?;
-    Some(administrator(given, &pki, Some(address()?)))
-}
-
 /// Returns the client address of this host's server, or `None` without a usable configuration.
 pub(super) fn address() -> Option<String> {
     config().ok().map(|config| config.client_address)
@@ -287,7 +275,7 @@ pub(super) fn address() -> Option<String> {
 
 /// Returns the path of the administrator certificate that `setup server` issued. Its key is in the
 /// same directory.
-fn certificate_in(pki: &Path) -> Option<PathBuf> {
+pub(crate) fn certificate_in(pki: &Path) -> Option<PathBuf> {
     let files = std::fs::read_dir(pki.join("administrator")).ok()?;
     let mut names = files.filter_map(|file| file.ok().map(|file| file.path()));
     names.find(|path| path.extension().is_some_and(|end| end == "pem"))

@@ -6,7 +6,7 @@ use clap::{Arg, Args as _, Command, CommandFactory as _};
 use holdfast_core::testing::reference::{assert_current, escape, header, row};
 
 use crate::Cli;
-use crate::help::GROUPS;
+use crate::help::{CONNECTION_SUMMARY, GROUPS};
 
 /// Returns both programs, with their global options propagated to the subcommands.
 fn programs() -> [Command; 2] {
@@ -56,6 +56,34 @@ fn there_are_at_most_22_top_level_commands_and_no_aliases() {
     assert!(names.contains(&"help") && names.len() <= 22, "{names:?}");
     for command in tree(&program) {
         assert_eq!(command.get_all_aliases().next(), None, "{}", command.get_name());
+    }
+}
+
+#[test]
+fn only_the_programs_help_lists_the_connection_options() {
+    let [mut program, _] = programs();
+    let full = program.render_long_help().to_string();
+    let connection = crate::ConnectionArgs::augment_args(Command::new("connection"));
+    for arg in connection.get_arguments() {
+        let (flag, help) = (arg.get_long().unwrap(), arg.get_help().unwrap().to_string());
+        assert!(full.contains(&help) && CONNECTION_SUMMARY.contains(flag), "{flag}: {full}");
+        for command in tree(&program).into_iter().skip(1) {
+            let own = command.clone().render_long_help().to_string();
+            assert!(own.ends_with(&format!("\n{CONNECTION_SUMMARY}\n")), "{own}");
+            assert!(!own.contains(&help), "{own}");
+        }
+    }
+}
+
+#[test]
+fn connection_options_are_accepted_at_any_position() {
+    for line in [
+        "holdfast --addr a:1 --timeout 7 approval key list",
+        "holdfast approval --addr a:1 key --timeout 7 list",
+        "holdfast approval key list --addr a:1 --timeout 7",
+    ] {
+        let given = <Cli as clap::Parser>::try_parse_from(line.split(' ')).unwrap().connection;
+        assert_eq!((given.addr.as_deref(), given.timeout), (Some("a:1"), 7), "{line}");
     }
 }
 

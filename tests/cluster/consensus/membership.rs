@@ -28,10 +28,15 @@ async fn dead_server_is_replaced_under_a_new_id_and_leadership_is_transferred() 
         reported.contains("node 7 is not a member") && reported.contains("nothing was changed"),
         "{reported}"
     );
+    let unknown =
+        harness.run(&harness.administrator, &["cluster", "replace", "keys7", &node]).await;
+    let reported = unknown.assert_code(4).stderr();
+    assert!(reported.contains("the members are 1 ("), "{reported}");
     let status = harness.client(&harness.administrator).status(true).await.unwrap();
     assert_eq!(status.members.len(), 3, "node 4 was not added");
     let replace = ["cluster", "replace", "3", &node];
-    let replaced = harness.run(&harness.administrator, &replace).await.assert_code(0);
+    let by_name = ["cluster", "replace", &harness.cluster.spec(3).unwrap().client_address, &node];
+    let replaced = harness.run(&harness.administrator, &by_name).await.assert_code(0);
     assert!(replaced.stdout().contains("has replaced node"), "{}", replaced.stdout());
     // The command is repeated, as by an operator who does not know that it has completed.
     let again = harness.run(&harness.administrator, &replace).await.assert_code(0);

@@ -169,12 +169,13 @@ async fn six_commands_install_a_cluster_and_a_failed_setup_leaves_nothing() {
     // Under dual control, lifting a denial waits for a second administrator. A join must not.
     hosts.admin("key controls set --dual-control vip").await;
     hosts.invite(1, "holdfast cluster invite --host keys3", 3).await;
-    let admin = "/etc/holdfast/pki/administrator/operator-alice";
-    let status = format!(
-        "holdfast cluster status --addr keys3:7401 --cacert /etc/holdfast/node-ca.pem --cert {admin}.pem --key {admin}.key -o json"
-    );
-    let output = hosts.healthy(1, &status).await;
-    assert_eq!(output.matches("\"voter\": true").count(), 3, "{output}");
+    // Root needs no options on any server, although only the first has an administrator's key.
+    for host in 1..=3 {
+        let output = hosts.healthy(host, "holdfast cluster status -o json").await;
+        assert_eq!(output.matches("\"voter\": true").count(), 3, "{output}");
+    }
+    let (code, output) = hosts.run(2, "holdfast user list").await;
+    assert!(code == 2 && output.contains("holdfast setup client"), "{output}");
     // The first server and the invited ones can all be renewed, and can renew each other.
     for host in 1..=3 {
         let [cert, key] =
@@ -302,6 +303,9 @@ async fn destroy_and_restore(hosts: &Hosts) {
     let output = hosts.restore(1, &invite, &format!("{kept}/a.backup"), &[2, 3]).await;
     assert!(output.contains("001 has the state"), "{output}");
     hosts.healthy(1, &format!("holdfast cluster status --addr keys3:7401 {who}")).await;
+    for host in [2, 3] {
+        hosts.healthy(host, "holdfast cluster status").await;
+    }
 }
 
 /// Extracts the commands from the manual's pages, counts them, and runs them on hosts with systemd.

@@ -186,7 +186,7 @@ def prepare():
     for name, script in scripts.items():
         (WORK / "bin" / name).write_text(f"#!/bin/bash\n{script}\n")
         (WORK / "bin" / name).chmod(0o755)
-    for name in [name for name in os.environ if name.startswith("HOLDFAST_") or name.lower().endswith("_proxy")]:
+    for name in [name for name in os.environ if name.startswith(("HOLDFAST_", "XDG_CONFIG_")) or name.lower().endswith("_proxy")]:
         del os.environ[name]
     os.environ.update(PATH=f"{WORK}/bin:{PATH}", HOME=str(WORK / "home"))
     os.chdir(WORK / "home")
@@ -194,8 +194,17 @@ def prepare():
 
 def administer(line, server="keys2"):
     """Runs a command that is not part of the counted procedures."""
-    identity = "pki/administrator/operator-alice"
-    return sh(f"holdfast {line} --addr {server}.example.org:7401 --cacert pki/node-ca.pem --cert {identity}.pem --key {identity}.key")
+    return sh(f"holdfast {line} --addr {server}.example.org:7401")
+
+
+def check_status_as_root(*names):
+    """Checks that root reads the status on each server without options, and can do no more without the CAs."""
+    for name in names:
+        status = rig.wait_for(f"the status on {name}", lambda: hosts[name].run("if holdfast cluster status -o json >status; then cat status; fi"))
+        assert len(json.loads(status)["members"]) >= 3, status
+        refusal = hosts[name].run("test -e /etc/holdfast/pki || ! holdfast user list 2>&1")
+        assert not refusal or "holdfast setup client" in refusal, refusal
+    print(f"root reads the status on {', '.join(names)}\n")
 
 
 def read_key(browser, server, disk):
@@ -217,6 +226,10 @@ def install(disk):
     print(f"== Installation: {len(steps)} commands")
     assert len(steps) <= MAX_INSTALL_COMMANDS
     password = re.search(r"shown this once: (\w+)", follow(steps, disk))[1]
+    check_status_as_root("keys1", "keys2", "keys3")
+    hosts["keys1"].run("rm -r /etc/holdfast/pki")
+    check_status_as_root("keys1")
+    follow(commands("install/servers.md", "Work from your own machine"))
     sh(f"""mkdir -p .pki/nssdb; certutil -N -d sql:.pki/nssdb --empty-password
         certutil -A -d sql:.pki/nssdb -n node -t C,, -i pki/node-ca.pem
         pk12util -d sql:.pki/nssdb -i pki/administrator/operator-alice.p12 -W {password}""")
@@ -241,6 +254,7 @@ def restore(browser, disk):
     status = json.loads(administer("cluster status -o json"))
     assert [(one["voter"], one["unsealed"]) for one in status["members"]] == [(True, True)] * 3, status
     assert status["restored"]["confirmed"], status
+    check_status_as_root("keys1", "keys2", "keys3")
     for name in "keys1", "keys2", "keys3":
         read_key(browser, name, disk)
         assert not hosts[name].run("find /etc/holdfast /var/lib/holdfast -name '*-ca.key'")
@@ -262,6 +276,7 @@ def add_server():
     Host("keys4")
     print("== A further server")
     follow(commands("install/servers.md", "Add a server later"))
+    check_status_as_root("keys4")
     sh("curl --silent --retry 20 --retry-delay 1 --fail --cacert portal.pem https://keys.example.org/healthz")
 
 
