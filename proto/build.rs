@@ -24,7 +24,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "holdfast/v1/admin.proto",
         "holdfast/v1/device.proto",
         "holdfast/v1/cluster.proto",
-        "holdfast/v1/operator.proto",
+        "holdfast/v1/root_key.proto",
         "holdfast/v1/enrolment.proto",
         "holdfast/peer/v1/peer.proto",
         "holdfast/setup/v1/setup.proto",

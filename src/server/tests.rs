@@ -65,10 +65,10 @@ const SERVICES: [&str; 17] = [
     "holdfast.v1.EnrolmentService",
     "holdfast.v1.ErasureService",
     "holdfast.v1.EscrowService",
-    "holdfast.v1.OperatorService",
     "holdfast.v1.PolicyService",
     "holdfast.v1.RecoveryService",
     "holdfast.v1.ReportService",
+    "holdfast.v1.RootKeyService",
     "holdfast.v1.SettingsService",
 ];
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);

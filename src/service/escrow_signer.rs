@@ -7,13 +7,13 @@ use holdfast_core::domain::{ClusterId, FieldError, Fingerprint, Timestamp};
 use holdfast_state::{CommandBody, RenewSigner};
 
 use super::context::new_request_id;
-use super::{OperatorService, ServiceError};
+use super::{RootKeyService, ServiceError};
 
 /// Name of the request field that holds the escrow signer's new certificate chain, for error
 /// messages.
 const SIGNER_CHAIN_FIELD: &str = "signer_chain";
 
-impl OperatorService {
+impl RootKeyService {
     /// Replaces the escrow signer's certificate with another one for the same key, and returns true
     /// if the certificate changed. No epoch is re-signed and the root key is not needed, so this
     /// works while nodes or the cluster are sealed.

@@ -11,7 +11,7 @@ use holdfast_state::{CommandBody, Keyring, Rejection, Rekey, Wrapped, query};
 use super::context::new_request_id;
 use super::error::{ShareError, ShareErrorKind};
 use super::keyring_parts::keyring_parts;
-use super::{OperatorService, ServiceError};
+use super::{RootKeyService, ServiceError};
 
 /// A request to replace the cluster's root key.
 #[derive(Debug)]
@@ -25,7 +25,7 @@ pub struct NewRootKey {
     pub shares: Option<ShareSet>,
 }
 
-impl OperatorService {
+impl RootKeyService {
     /// Rewraps the keyring with a new root key, after which the old key and its shares cannot
     /// unlock it. The call is idempotent for the same root key, even while the first request is
     /// still in flight. Returns true if this call made the change.

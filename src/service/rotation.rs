@@ -15,7 +15,7 @@ use holdfast_state::{
 use super::context::new_request_id;
 use super::keyring_parts::{epoch_record, keyring_parts};
 use super::sealing::refresh_sealing;
-use super::{KeyDecryptor, OperatorService, ServiceError};
+use super::{KeyDecryptor, RootKeyService, ServiceError};
 
 /// Maximum number of stored keys that one re-encryption step scans.
 const MAX_SCANNED_KEYS: usize = 1000;
@@ -58,7 +58,7 @@ struct ResealBatch {
     bytes: usize,
 }
 
-impl OperatorService {
+impl RootKeyService {
     /// Rotates the escrow key by creating the epoch that follows `current`, with a number that is
     /// also greater than `above`. Keys encrypted to older epochs are unchanged. The call is
     /// idempotent.

@@ -115,7 +115,7 @@ pub struct Bench {
     pub audit: AuditService,
     pub backup: BackupService,
     pub cluster: ClusterService,
-    pub operator: OperatorService,
+    pub root_key: RootKeyService,
     /// The CAs that the node trusts.
     pub authorities: Authorities,
     pub dir: tempfile::TempDir,
@@ -237,7 +237,7 @@ impl Bench {
             audit: AuditService::new(shared(), signers.subscribe()),
             backup: BackupService::new(shared(), Arc::clone(&sealing)),
             cluster: ClusterService::new(shared(), Arc::clone(&sealing), ca.authority()),
-            operator: OperatorService::new(shared(), Arc::clone(&sealing), authorities.clone()),
+            root_key: RootKeyService::new(shared(), Arc::clone(&sealing), authorities.clone()),
             authorities,
             ca,
             disk,
@@ -285,7 +285,7 @@ impl Bench {
         self.sealing = Arc::new(Sealing::new(CLUSTER, key_file, self.dir.path().join("data")));
         let shared = || (Arc::clone(&self.context), Arc::clone(&self.sealing));
         let (context, sealing) = shared();
-        self.operator = OperatorService::new(context, sealing, self.authorities.clone());
+        self.root_key = RootKeyService::new(context, sealing, self.authorities.clone());
         let (context, sealing) = shared();
         self.cluster = ClusterService::new(context, sealing, self.ca.authority());
         refresh_sealing(&self.context, &self.sealing).await.unwrap();

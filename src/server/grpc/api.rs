@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use super::authorizer::RequestAuthorizer;
 use holdfast_service::{
     AuditService, BackupService, ClusterService, Context, EnrolmentService, EscrowService,
-    KeyDisclosureService, OperatorService, ReportService,
+    KeyDisclosureService, ReportService, RootKeyService,
 };
 
 /// The dependencies of all services on the client port. Each sibling module implements one gRPC
@@ -29,7 +29,7 @@ pub(super) struct Api {
     pub(super) audit: AuditService,
     pub(super) backup: Arc<BackupService>,
     pub(super) enrolment: EnrolmentService,
-    pub(super) operator: OperatorService,
+    pub(super) root_key: RootKeyService,
     pub(super) cluster: ClusterService,
     pub(super) reports: Arc<ReportService>,
     pub(super) public_addresses: Vec<String>,

@@ -13,7 +13,7 @@ use holdfast_state::query;
 
 use super::api::{Api, handlers};
 use super::authorizer::{ApiRequest, ChangeRequest, parser};
-use super::{decode, encode, operator};
+use super::{decode, encode, root_key};
 use crate::validity::{self, LongLivedCertificates};
 use holdfast_service::{
     self as service, InitCluster, MAX_INITIAL_NODES, NodeSpec, ServiceError, SplitRootKey,
@@ -133,7 +133,7 @@ impl ApiRequest for v1::InitClusterRequest {
             return Err(FieldError::new("nodes", "is empty").into());
         }
         decode::check_max_len("nodes", &self.nodes, MAX_INITIAL_NODES)?;
-        operator::check_signer_chain(&self.signer_chain)?;
+        root_key::check_signer_chain(&self.signer_chain)?;
         if self.signer_private_key.len() > MAX_PRIVATE_KEY_BYTES {
             let what = format!("has more than {MAX_PRIVATE_KEY_BYTES} bytes");
             return Err(FieldError::new("signer_private_key", what).into());
@@ -242,7 +242,7 @@ fn decode_split(
     };
     let root = RootKey::from_slice(root_key.expose_secret())
         .ok_or_else(|| FieldError::new("root_key", "must have 32 bytes"))?;
-    Ok(Some(SplitRootKey { root: Arc::new(root), set: operator::decode_share_set(set)? }))
+    Ok(Some(SplitRootKey { root: Arc::new(root), set: root_key::decode_share_set(set)? }))
 }
 
 fn encode_status(status: &service::Status) -> v1::GetStatusResponse {

@@ -5,8 +5,8 @@ use super::authorizer::is_valid;
 
 pub(crate) use super::cluster::fuzz as cluster;
 pub(crate) use super::escrow::fuzz as escrow;
-pub(crate) use super::operator::fuzz as operator;
 pub(crate) use super::recovery::fuzz as recovery;
+pub(crate) use super::root_key::fuzz as root_key;
 
 /// Fuzzes the requests of `AdminService`, `DeviceService` and `SettingsService`.
 pub(crate) fn admin(bytes: &[u8]) -> bool {
@@ -52,5 +52,5 @@ holdfast_core::fuzz_targets! {
     rpc_admin => admin,
     rpc_cluster => cluster,
     rpc_enrolment => enrolment,
-    rpc_operator => operator,
+    rpc_root_key => root_key,
 }

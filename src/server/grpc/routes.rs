@@ -17,7 +17,7 @@ use super::dispatch::{self, Handler};
 use crate::config::ReservedPaths;
 use holdfast_service::{
     AuditService, BackupService, ClusterService, Context, EnrolmentService, EscrowService,
-    KeyDisclosureService, OperatorService, ReportService, Sealing,
+    KeyDisclosureService, ReportService, RootKeyService, Sealing,
 };
 
 /// The protobuf package of the public API.
@@ -36,7 +36,7 @@ const HANDLERS: &[&[Handler<Api>]] = &[
     super::enrolment::HANDLERS,
     super::erasure::HANDLERS,
     super::escrow::HANDLERS,
-    super::operator::HANDLERS,
+    super::root_key::HANDLERS,
     super::policy::HANDLERS,
     super::recovery::HANDLERS,
     super::report::HANDLERS,
@@ -89,7 +89,7 @@ pub fn routes(services: Services) -> Routes {
         audit: AuditService::new(shared(), signer),
         backup: Arc::new(BackupService::new(shared(), keys())),
         enrolment: EnrolmentService::new(shared(), keys()),
-        operator: OperatorService::new(shared(), keys(), trusted),
+        root_key: RootKeyService::new(shared(), keys(), trusted),
         cluster: ClusterService::new(shared(), keys(), node_ca),
         reports,
         public_addresses,

@@ -158,23 +158,23 @@ impl Scenario {
         let mut commands = self.concurrent_commands(meanwhile);
         commands.extend(meanwhile.escrows.iter().map(|(volume, old)| self.escrow(*volume, *old)));
         *self.bench.staged().concurrent_writes.lock() = commands;
-        let operator = &self.bench.operator;
+        let service = &self.bench.root_key;
         let done = match work {
             KeyringOperation::Rotate => {
                 let permit = self.bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
                 let newest = self.keyring().epochs.last().map_or(Epoch::new(1), |last| last.epoch);
-                operator.rotate(&permit, newest, newest, SuiteChoice::default()).await.map(drop)
+                service.rotate(&permit, newest, newest, SuiteChoice::default()).await.map(drop)
             }
             KeyringOperation::Reseal => {
                 let permit = self.bench.permit(&alice(), Operation::ResealKeys).unwrap();
-                operator.reseal(&permit, None).await.map(|step| assert_eq!(step.failed, 0))
+                service.reseal(&permit, None).await.map(|step| assert_eq!(step.failed, 0))
             }
             KeyringOperation::Rekey => {
                 let permit = self.bench.permit(&alice(), Operation::RekeyRootKey).unwrap();
                 let root = Arc::new(RootKey::generate(&mut system_rng()));
                 let current = RootKey::from_slice(self.root.expose_secret()).unwrap();
                 let new = NewRootKey { current, root: Arc::clone(&root), shares: None };
-                let done = operator.rekey(&permit, new).await;
+                let done = service.rekey(&permit, new).await;
                 done.map(|_| self.root = root)
             }
         };

@@ -190,7 +190,7 @@ async fn agent_ca_creation_is_refused_while_the_cluster_is_sealed() {
     let fixture = EnrolmentFixture::without_ca().await;
     let permit = fixture.bench.permit(&alice(), Operation::SealCluster).unwrap();
     let reason = Text::name("reason", "incident").unwrap();
-    fixture.bench.operator.seal(&permit, request(20), reason).await.unwrap();
+    fixture.bench.root_key.seal(&permit, request(20), reason).await.unwrap();
     let permit = fixture.bench.permit(&alice(), Operation::CreateAgentCa).unwrap();
     let before = fixture.proposals();
     let refused = fixture.service.create_agent_ca(&permit, request(30), 1).await;

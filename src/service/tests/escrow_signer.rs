@@ -28,7 +28,7 @@ fn issued_before(hours: u64) -> CertificateSpec {
 
 async fn renew(bench: &Bench, chain: Vec<Bytes>) -> Result<bool, ServiceError> {
     let permit = bench.permit(&alice(), Operation::RenewEscrowSigner).unwrap();
-    bench.operator.renew_signer(&permit, chain).await
+    bench.root_key.renew_signer(&permit, chain).await
 }
 
 fn escrow_key(bench: &Bench) -> SignedEscrowKey {
@@ -71,7 +71,7 @@ async fn sealed_cluster_renews_its_signer_and_later_rotates_with_it() {
     let mut bench = Bench::ready().await;
     let seal = bench.permit(&alice(), Operation::SealCluster).unwrap();
     let reason = Text::name("reason", "theft").unwrap();
-    bench.operator.seal(&seal, request(30), reason).await.unwrap();
+    bench.root_key.seal(&seal, request(30), reason).await.unwrap();
     let (file, away) = (bench.dir.path().join("root.key"), bench.dir.path().join("away.key"));
     std::fs::rename(&file, &away).unwrap();
     bench.restart().await;
@@ -81,12 +81,12 @@ async fn sealed_cluster_renews_its_signer_and_later_rotates_with_it() {
 
     std::fs::rename(&away, &file).unwrap();
     let unseal = bench.permit(&alice(), Operation::UnsealCluster).unwrap();
-    bench.operator.unseal(&unseal, request(31)).await.unwrap();
+    bench.root_key.unseal(&unseal, request(31)).await.unwrap();
     bench.restart().await;
     let rotate = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
     let [one, none] = [1, 0].map(Epoch::new);
     assert!(
-        bench.operator.rotate(&rotate, one, none, SuiteChoice::default()).await.unwrap().changed
+        bench.root_key.rotate(&rotate, one, none, SuiteChoice::default()).await.unwrap().changed
     );
     assert!(is_accepted(&escrow_key(&bench), &bench.ca));
 }

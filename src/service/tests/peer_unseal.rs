@@ -147,7 +147,7 @@ async fn sender_that_does_not_match_the_membership_is_refused_and_audited() {
 async fn seal(bench: &Bench) {
     let permit = bench.permit(&alice(), Operation::SealCluster).unwrap();
     let reason = Text::name("reason", "incident").unwrap();
-    bench.operator.seal(&permit, request(20), reason).await.unwrap();
+    bench.root_key.seal(&permit, request(20), reason).await.unwrap();
 }
 
 #[tokio::test]

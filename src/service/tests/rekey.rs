@@ -40,7 +40,7 @@ async fn rekey_with(
     let permit = bench.permit(&alice(), Operation::RekeyRootKey).unwrap();
     let shares = split.then(|| new.shares[0].label().set);
     let new = NewRootKey { current, root: Arc::clone(&new.root), shares };
-    bench.operator.rekey(&permit, new).await
+    bench.root_key.rekey(&permit, new).await
 }
 
 #[tokio::test]
@@ -83,13 +83,13 @@ async fn new_root_key_unlocks_the_keyring_and_the_old_one_does_not() {
     let mut shares = new.shares.into_iter();
     for (n, unsealed) in [(21, false), (22, true)] {
         let share = shares.next().unwrap();
-        let given = bench.operator.give_share(&give, request(n), share).await.unwrap();
+        let given = bench.root_key.give_share(&give, request(n), share).await.unwrap();
         assert_eq!(given.unsealed, unsealed);
     }
     discloses(&bench, 23, &key).await;
     let permit = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
     let rotated = bench
-        .operator
+        .root_key
         .rotate(&permit, Epoch::new(1), Epoch::new(0), SuiteChoice::default())
         .await
         .unwrap();
@@ -116,7 +116,7 @@ async fn rekey_already_in_flight_elsewhere_succeeds_and_installs_the_key() {
             assert!(!done.unwrap(), "the first request did it");
             let permit = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
             bench
-                .operator
+                .root_key
                 .rotate(&permit, Epoch::new(1), Epoch::new(0), SuiteChoice::default())
                 .await
                 .unwrap();
@@ -135,7 +135,7 @@ async fn rekey_done_elsewhere_installs_the_key_but_does_not_unseal() {
     assert!(!rekey(&bench, &new, true).await.unwrap());
     let permit = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
     bench
-        .operator
+        .root_key
         .rotate(&permit, Epoch::new(1), Epoch::new(0), SuiteChoice::default())
         .await
         .unwrap();
@@ -246,17 +246,17 @@ async fn node_with_the_old_root_key_keeps_working_and_accepts_new_shares() {
     discloses(&bench, 20, &key).await;
     let permit = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
     let refused =
-        bench.operator.rotate(&permit, Epoch::new(1), Epoch::new(0), SuiteChoice::default()).await;
+        bench.root_key.rotate(&permit, Epoch::new(1), Epoch::new(0), SuiteChoice::default()).await;
     assert!(matches!(refused, Err(ServiceError::Sealed(_))), "another server may do it");
     let give = bench.permit(&alice(), Operation::GiveShare).unwrap();
     let mut shares = new.shares.into_iter();
     for n in [21, 22] {
-        bench.operator.give_share(&give, request(n), shares.next().unwrap()).await.unwrap();
+        bench.root_key.give_share(&give, request(n), shares.next().unwrap()).await.unwrap();
     }
     assert_eq!(bench.sealing.unlock_problem(), None);
     assert!(
         bench
-            .operator
+            .root_key
             .rotate(&permit, Epoch::new(1), Epoch::new(0), SuiteChoice::default())
             .await
             .unwrap()
@@ -320,7 +320,7 @@ async fn newer_key_file_replaces_the_root_key_in_memory() {
     let permit = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
     assert!(
         bench
-            .operator
+            .root_key
             .rotate(&permit, Epoch::new(1), Epoch::new(0), SuiteChoice::default())
             .await
             .unwrap()

@@ -13,12 +13,12 @@ const TWO: Epoch = Epoch::new(2);
 
 async fn rotate(bench: &Bench, current: Epoch) -> Result<Rotated, ServiceError> {
     let permit = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
-    bench.operator.rotate(&permit, current, Epoch::new(0), SuiteChoice::default()).await
+    bench.root_key.rotate(&permit, current, Epoch::new(0), SuiteChoice::default()).await
 }
 
 async fn reseal(bench: &Bench) -> ResealStep {
     let permit = bench.permit(&alice(), Operation::ResealKeys).unwrap();
-    bench.operator.reseal(&permit, None).await.unwrap()
+    bench.root_key.reseal(&permit, None).await.unwrap()
 }
 
 fn published_epoch(bench: &Bench) -> Epoch {
@@ -82,7 +82,7 @@ async fn rotation_above_an_epoch_skips_the_numbers_lost_in_a_restore() {
     let bench = Bench::ready().await;
     let permit = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
     let above = async |epoch| {
-        bench.operator.rotate(&permit, ONE, Epoch::new(epoch), SuiteChoice::default()).await
+        bench.root_key.rotate(&permit, ONE, Epoch::new(epoch), SuiteChoice::default()).await
     };
     let created = Rotated { epoch: Epoch::new(5), suite: CipherSuite::X25519, changed: true };
     assert_eq!(above(4).await.unwrap(), created);
@@ -112,7 +112,7 @@ async fn rotation_to_another_suite_is_not_mistaken_for_a_repetition() {
     rotate(&bench, ONE).await.unwrap();
     let permit = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
     let choice = SuiteChoice { suite: Some(CipherSuite::XWing), allow_downgrade: false };
-    let to_x_wing = |current| bench.operator.rotate(&permit, current, Epoch::new(0), choice);
+    let to_x_wing = |current| bench.root_key.rotate(&permit, current, Epoch::new(0), choice);
     let refused = to_x_wing(ONE).await;
     assert!(matches!(refused, Err(ServiceError::Rejected(Rejection::KeyringChanged))));
     let created = Rotated { epoch: Epoch::new(3), suite: CipherSuite::XWing, changed: true };
@@ -127,7 +127,7 @@ async fn sealed_node_neither_rotates_nor_reseals() {
     bench.restart().await;
     assert!(matches!(rotate(&bench, ONE).await, Err(ServiceError::Sealed(_))));
     let permit = bench.permit(&alice(), Operation::ResealKeys).unwrap();
-    let refused = bench.operator.reseal(&permit, None).await;
+    let refused = bench.root_key.reseal(&permit, None).await;
     assert!(matches!(refused, Err(ServiceError::Sealed(_))));
 }
 
@@ -167,7 +167,7 @@ async fn reseal_moves_all_keys_to_the_newest_epoch_in_bounded_steps() {
     let permit = bench.permit(&alice(), Operation::ResealKeys).unwrap();
     let (mut after, mut resealed, mut steps) = (None, 0, 0);
     loop {
-        let step = bench.operator.reseal(&permit, after).await.unwrap();
+        let step = bench.root_key.reseal(&permit, after).await.unwrap();
         assert!(step.resealed <= 64 && step.failed == 0 && step.changed_meanwhile == 0);
         (resealed, steps) = (resealed + step.resealed, steps + 1);
         after = step.next;
@@ -259,7 +259,7 @@ async fn a_rotation_that_would_use_up_the_numbers_of_epochs_is_refused() {
     let bench = Bench::ready().await;
     let permit = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
     let above =
-        |above| bench.operator.rotate(&permit, ONE, Epoch::new(above), SuiteChoice::default());
+        |above| bench.root_key.rotate(&permit, ONE, Epoch::new(above), SuiteChoice::default());
     let Err(ServiceError::Field(error)) = above(100_002).await else { panic!("it is too far") };
     assert_eq!(
         (error.field.as_ref(), error.what.as_ref()),

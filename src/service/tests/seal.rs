@@ -63,19 +63,19 @@ impl SplitKeyCluster {
 
     async fn give_text(&self, n: u8, text: &str) -> Result<UnsealProgress, ServiceError> {
         let permit = self.bench.permit(&alice(), Operation::GiveShare).unwrap();
-        self.bench.operator.give_share(&permit, request(n), share(text)).await
+        self.bench.root_key.give_share(&permit, request(n), share(text)).await
     }
 
     /// Returns the number of valid shares that the node holds.
     async fn given(&self) -> u8 {
         let permit = self.bench.permit(&alice(), Operation::GetSealStatus).unwrap();
-        self.bench.operator.status(&permit, true).await.unwrap().given
+        self.bench.root_key.status(&permit, true).await.unwrap().given
     }
 
     async fn seal(&self, n: u8) {
         let permit = self.bench.permit(&alice(), Operation::SealCluster).unwrap();
         let reason = Text::name("reason", "incident").unwrap();
-        self.bench.operator.seal(&permit, request(n), reason).await.unwrap();
+        self.bench.root_key.seal(&permit, request(n), reason).await.unwrap();
     }
 
     fn last_action(&self) -> (AuditAction, String) {
@@ -98,7 +98,7 @@ async fn init_with_shares_unseals_the_node_and_reports_the_share_set() {
     let split = SplitKeyCluster::initialised().await;
     assert_eq!(split.bench.sealing.sealed_because(), None);
     let permit = split.bench.permit_stale(&alice(), Operation::GetSealStatus).unwrap();
-    let status = split.bench.operator.status(&permit, true).await.unwrap();
+    let status = split.bench.root_key.status(&permit, true).await.unwrap();
     assert_eq!(status.shares, Some(share(&split.texts[0]).label().set));
     assert!(!status.reads_key_file && status.seal.is_none());
 }
@@ -308,7 +308,7 @@ async fn seal_survives_restarts_with_a_key_file_until_an_operator_unseals() {
     let mut bench = Bench::ready().await;
     let permit = bench.permit(&alice(), Operation::SealCluster).unwrap();
     let reason = Text::name("reason", "incident").unwrap();
-    bench.operator.seal(&permit, request(20), reason).await.unwrap();
+    bench.root_key.seal(&permit, request(20), reason).await.unwrap();
     bench.restart().await;
     refresh_sealing(&bench.context, &bench.sealing).await.unwrap();
     let why = bench.sealing.sealed_because().unwrap();
@@ -317,19 +317,19 @@ async fn seal_survives_restarts_with_a_key_file_until_an_operator_unseals() {
     let before = bench.staged().proposed.lock().len();
     let permit = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
     let refused =
-        bench.operator.rotate(&permit, Epoch::new(1), Epoch::new(0), SuiteChoice::default()).await;
+        bench.root_key.rotate(&permit, Epoch::new(1), Epoch::new(0), SuiteChoice::default()).await;
     assert!(matches!(refused, Err(ServiceError::Rejected(Rejection::Sealed))));
     let permit = bench.permit(&alice(), Operation::ResealKeys).unwrap();
-    let refused = bench.operator.reseal(&permit, None).await;
+    let refused = bench.root_key.reseal(&permit, None).await;
     assert!(matches!(refused, Err(ServiceError::Rejected(Rejection::Sealed))));
     let permit = bench.permit(&alice(), Operation::RekeyRootKey).unwrap();
     let root = Arc::new(RootKey::generate(&mut system_rng()));
     let new = crate::NewRootKey { current: bench.root_key(), root, shares: None };
-    let refused = bench.operator.rekey(&permit, new).await;
+    let refused = bench.root_key.rekey(&permit, new).await;
     assert!(matches!(refused, Err(ServiceError::Rejected(Rejection::Sealed))));
     assert_eq!(bench.staged().proposed.lock().len(), before);
     let permit = bench.permit(&alice(), Operation::UnsealCluster).unwrap();
-    assert!(bench.operator.unseal(&permit, request(21)).await.unwrap().changed);
+    assert!(bench.root_key.unseal(&permit, request(21)).await.unwrap().changed);
     assert_eq!(bench.sealing.sealed_because(), None);
 }
 
@@ -341,7 +341,7 @@ async fn node_that_missed_a_seal_reads_no_root_key_without_a_quorum() {
     let permit = bench.permit(&alice(), Operation::SealCluster).unwrap();
     *bench.staged().log.lock() = Log::CommitsElsewhere;
     let reason = Text::name("reason", "incident").unwrap();
-    bench.operator.seal(&permit, request(20), reason).await.unwrap_err();
+    bench.root_key.seal(&permit, request(20), reason).await.unwrap_err();
     let missed = bench.staged().proposed.lock().pop().unwrap();
     bench.staged().missed_writes.lock().push(missed);
     *bench.staged().log.lock() = Log::NoLeader;
@@ -372,7 +372,7 @@ async fn cluster_with_a_key_file_rejects_shares_with_an_explanation() {
     let root = RootKey::generate(&mut system_rng());
     let permit = bench.permit(&alice(), Operation::GiveShare).unwrap();
     let given = share(&texts(&root, CLUSTER)[0]);
-    let why = share_error_message(bench.operator.give_share(&permit, request(20), given).await);
+    let why = share_error_message(bench.root_key.give_share(&permit, request(20), given).await);
     assert!(why.contains("not split") && why.contains("auto_unseal_key_file"), "{why}");
 }
 

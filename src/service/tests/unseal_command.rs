@@ -51,12 +51,12 @@ impl Fixture {
     async fn seal(&self, request_number: u8) {
         let permit = self.bench.permit(&alice(), Operation::SealCluster).unwrap();
         let reason = Text::name("reason", "incident").unwrap();
-        self.bench.operator.seal(&permit, request(request_number), reason).await.unwrap();
+        self.bench.root_key.seal(&permit, request(request_number), reason).await.unwrap();
     }
 
     async fn unseal(&self, request_number: u8) {
         let permit = self.bench.permit(&alice(), Operation::UnsealCluster).unwrap();
-        self.bench.operator.unseal(&permit, request(request_number)).await.unwrap();
+        self.bench.root_key.unseal(&permit, request(request_number)).await.unwrap();
     }
 }
 
@@ -79,7 +79,7 @@ async fn node_reports_each_failure_and_unseals_once_the_command_prints_the_root_
     assert!(node.remove("printed") && node.remove("ran"));
     let permit = node.bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
     node.bench
-        .operator
+        .root_key
         .rotate(&permit, Epoch::new(1), Epoch::new(0), SuiteChoice::default())
         .await
         .unwrap();
@@ -129,7 +129,7 @@ async fn after_a_rekey_the_command_is_run_until_it_prints_the_new_root_key() {
     let root = Arc::new(RootKey::generate(&mut system_rng()));
     let new = NewRootKey { current: node.bench.root_key(), root: Arc::clone(&root), shares: None };
     let permit = node.bench.permit(&alice(), Operation::RekeyRootKey).unwrap();
-    node.bench.operator.rekey(&permit, new).await.unwrap();
+    node.bench.root_key.rekey(&permit, new).await.unwrap();
     assert!(matches!(node.run(false).await, CommandOutcome::Failed(_)));
     node.refresh().await;
     assert!(node.sealing.unlock_problem().unwrap().contains("root-key rekey"));

@@ -293,7 +293,7 @@ pub(super) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
     ]
     .into_iter()
     .chain(enrolment_seeds())
-    .chain(operator_seeds())
+    .chain(root_key_seeds())
     .map(|(target, name, bytes)| (target, name.to_owned(), bytes))
     .chain(member_seeds())
     .chain(disclosure_seeds())
@@ -339,7 +339,7 @@ fn enrolment_seeds() -> [RawSeed; 7] {
     ]
 }
 
-fn operator_seeds() -> [RawSeed; 7] {
+fn root_key_seeds() -> [RawSeed; 7] {
     let id = || valid::ID.to_owned();
     let seal = v1::SealClusterRequest { request_id: id(), reason: "theft".into() };
     let unseal = v1::UnsealClusterRequest { request_id: id() };
@@ -355,13 +355,13 @@ fn operator_seeds() -> [RawSeed; 7] {
     let key = KeyRef { protector: ProtectorId::from_bytes([7; 16]), version: KeyVersion::new(2) };
     let reseal = v1::ResealKeysRequest { page_token: token_after(&key) };
     [
-        ("rpc_operator", "share", valid::share().encode_to_vec()),
-        ("rpc_operator", "seal", seal.encode_to_vec()),
-        ("rpc_operator", "unseal", unseal.encode_to_vec()),
-        ("rpc_operator", "rotate", rotate.encode_to_vec()),
-        ("rpc_operator", "rekey", rekey.encode_to_vec()),
-        ("rpc_operator", "signer", signer.encode_to_vec()),
-        ("rpc_operator", "reseal", reseal.encode_to_vec()),
+        ("rpc_root_key", "share", valid::share().encode_to_vec()),
+        ("rpc_root_key", "seal", seal.encode_to_vec()),
+        ("rpc_root_key", "unseal", unseal.encode_to_vec()),
+        ("rpc_root_key", "rotate", rotate.encode_to_vec()),
+        ("rpc_root_key", "rekey", rekey.encode_to_vec()),
+        ("rpc_root_key", "signer", signer.encode_to_vec()),
+        ("rpc_root_key", "reseal", reseal.encode_to_vec()),
     ]
 }
 

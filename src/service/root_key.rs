@@ -59,14 +59,14 @@ pub struct UnsealProgress {
 }
 
 /// The service for the holders of the root key: sealing, unsealing and key management.
-pub struct OperatorService {
+pub struct RootKeyService {
     pub(super) context: Arc<Context>,
     pub(super) sealing: Arc<Sealing>,
     pub(super) authorities: Authorities,
     share_lock: tokio::sync::Mutex<()>,
 }
 
-impl OperatorService {
+impl RootKeyService {
     /// Creates the operator service. `authorities` tracks the CAs that the node currently trusts.
     pub fn new(context: Arc<Context>, sealing: Arc<Sealing>, authorities: Authorities) -> Self {
         Self { context, sealing, authorities, share_lock: tokio::sync::Mutex::new(()) }

@@ -1,4 +1,4 @@
-//! `holdfast.v1.OperatorService`: the calls for holders of the root key.
+//! `holdfast.v1.RootKeyService`: the calls for holders of the root key.
 
 use std::sync::Arc;
 
@@ -34,7 +34,7 @@ impl Api {
         permit: Permit,
         stale: bool,
     ) -> Result<v1::GetSealStatusResponse, ServiceError> {
-        Ok(encode_status(self.operator.status(&permit, stale).await?))
+        Ok(encode_status(self.root_key.status(&permit, stale).await?))
     }
 
     async fn give_share(
@@ -42,7 +42,7 @@ impl Api {
         permit: Permit,
         (id, share): (RequestId, Share),
     ) -> Result<v1::GiveShareResponse, ServiceError> {
-        let given = self.operator.give_share(&permit, id, share).await?;
+        let given = self.root_key.give_share(&permit, id, share).await?;
         Ok(v1::GiveShareResponse {
             node_id: given.node.get(),
             unsealed: given.unsealed,
@@ -56,7 +56,7 @@ impl Api {
         permit: Permit,
         (id, reason): (RequestId, Text),
     ) -> Result<v1::SealClusterResponse, ServiceError> {
-        let done = self.operator.seal(&permit, id, reason).await?;
+        let done = self.root_key.seal(&permit, id, reason).await?;
         let position = Some(encode::position(done.position));
         Ok(v1::SealClusterResponse { changed: done.changed, position })
     }
@@ -66,7 +66,7 @@ impl Api {
         permit: Permit,
         id: RequestId,
     ) -> Result<v1::UnsealClusterResponse, ServiceError> {
-        let done = self.operator.unseal(&permit, id).await?;
+        let done = self.root_key.unseal(&permit, id).await?;
         let position = Some(encode::position(done.position));
         Ok(v1::UnsealClusterResponse { changed: done.changed, position })
     }
@@ -76,7 +76,7 @@ impl Api {
         permit: Permit,
         (current, above, choice): (Epoch, Epoch, SuiteChoice),
     ) -> Result<v1::RotateEscrowKeyResponse, ServiceError> {
-        let done = self.operator.rotate(&permit, current, above, choice).await?;
+        let done = self.root_key.rotate(&permit, current, above, choice).await?;
         Ok(v1::RotateEscrowKeyResponse {
             epoch: done.epoch.get(),
             suite: encode::cipher_suite(done.suite).into(),
@@ -89,7 +89,7 @@ impl Api {
         permit: Permit,
         after: Option<KeyRef>,
     ) -> Result<v1::ResealKeysResponse, ServiceError> {
-        let step = self.operator.reseal(&permit, after).await?;
+        let step = self.root_key.reseal(&permit, after).await?;
         Ok(v1::ResealKeysResponse {
             looked_at: step.scanned,
             resealed: step.resealed,
@@ -105,7 +105,7 @@ impl Api {
         permit: Permit,
         new: NewRootKey,
     ) -> Result<v1::RekeyRootKeyResponse, ServiceError> {
-        Ok(v1::RekeyRootKeyResponse { changed: self.operator.rekey(&permit, new).await? })
+        Ok(v1::RekeyRootKeyResponse { changed: self.root_key.rekey(&permit, new).await? })
     }
 
     async fn renew_signer(
@@ -113,7 +113,7 @@ impl Api {
         permit: Permit,
         chain: Vec<Bytes>,
     ) -> Result<v1::RenewEscrowSignerResponse, ServiceError> {
-        let changed = self.operator.renew_signer(&permit, chain).await?;
+        let changed = self.root_key.renew_signer(&permit, chain).await?;
         Ok(v1::RenewEscrowSignerResponse { changed })
     }
 }
