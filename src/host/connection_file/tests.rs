@@ -24,11 +24,17 @@ impl Host {
     }
 
     fn with_server(self) -> Self {
+        // The files of a configuration must exist.
+        let [pem, key] = ["any.pem", "node.key"].map(|name| self.server_file.with_file_name(name));
+        write(&pem, "");
+        write(&key, "");
+        let (pem, key) = (pem.display(), key.display());
         let text = format!(
             "node_id = 2\ncluster_id = '{CLUSTER}'\ndata_dir = '/nonexistent'\n\
-             client_address = 'keys2:7401'\npeer_address = 'keys2:7402'\n\
-             [tls]\nnode_ca = '/s/node-ca.pem'\nagent_ca = '/s/a.pem'\noperator_ca = '/s/o.pem'\n\
-             cert = '/s/node.pem'\nkey = '/s/node.key'\n"
+             client_listen = '0.0.0.0:7401'\nclient_address = 'keys2:7401'\n\
+             peer_listen = '0.0.0.0:7402'\npeer_address = 'keys2:7402'\n\
+             [tls]\nnode_ca = '{pem}'\nagent_ca = '{pem}'\noperator_ca = '{pem}'\n\
+             cert = '{pem}'\nkey = '{key}'\n"
         );
         write(&self.server_file, &text);
         self
@@ -71,7 +77,10 @@ fn options_override_the_users_file_which_overrides_the_servers() {
 #[test]
 fn a_servers_certificate_is_used_only_for_the_status_of_that_server() {
     let (host, none) = (Host::new().with_server(), ConnectionArgs::default());
-    assert_eq!(host.complete(&none, true).key.unwrap(), Path::new("/s/node.key"));
+    assert_eq!(
+        host.complete(&none, true).key.unwrap(),
+        host.server_file.with_file_name("node.key")
+    );
     assert_eq!(host.complete(&none, false).key, None);
     assert_eq!(host.complete(&at("keys1:7401"), true).key, None);
     let administrator = host.server_file.with_file_name("pki/administrator/operator-alice.pem");
@@ -109,7 +118,7 @@ fn the_current_directory_is_never_used() {
     assert_eq!(from(&[("HOME", "")]), None);
     let host = Host::new().with_server();
     let text = std::fs::read_to_string(&host.server_file).unwrap();
-    write(&host.server_file, &text.replace("/s/node-ca.pem", "node-ca.pem"));
+    write(&host.server_file, &text.replace("/nonexistent", "data"));
     assert!(host.error().contains("relative paths"), "{}", host.error());
 }
 

@@ -183,9 +183,9 @@ fn unknown_commands_in_messages_are_detected() {
     for (file, word) in [
         ("\"run `holdfast root-key \\\n    open`\"", Some("open")),
         ("/// See `holdfast\n/// operator status`.", Some("operator")),
-        ("\"it is sealed (holdfast root-key unseal)\"", Some("operator")),
+        ("\"it is sealed (holdfast operator unseal)\"", Some("operator")),
         ("<code>holdfast user grant --nothing</code>", Some("--nothing")),
-        ("ExecStart=/usr/bin/holdfast key sync", Some("sync")),
+        ("ExecStart=/usr/bin/holdfast sync", Some("sync")),
         ("runuser -u holdfast -- holdfast server check-config", None),
     ] {
         let (count, unknown) = check(&programs, &mentions(file));
