@@ -20,7 +20,7 @@ fn example_agent_configuration_is_valid_once_its_files_exist() {
     std::io::Write::write_all(&mut std::fs::File::create(&path).unwrap(), text.as_bytes()).unwrap();
     let check = |args: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast-agent"));
-        command.args(["server", "check-config", "--config"]).arg(&path).args(args).output().unwrap()
+        command.args(["config", "check", "--config"]).arg(&path).args(args).output().unwrap()
     };
     let checked = check(&[]);
     assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr));
