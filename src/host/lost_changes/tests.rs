@@ -55,7 +55,7 @@ fn changes_are_listed_once_from_the_overlapping_feeds_of_several_servers() {
     let lines = feed(busy_day);
     let found = find(&backup(), &[&lines[lines.len() - 5..], &lines[..lines.len() - 3]]);
     let expected = [
-        "holdfast token create --group berlin --count 5 --ttl 1d".to_owned(),
+        "holdfast token create --group berlin --count 5 --ttl 1h".to_owned(),
         format!("holdfast device group add vip {}", device(1)),
         format!("holdfast device group add berlin {}", device(2)),
         format!("holdfast device rotate {} --volume {}", device(1), volume(1)),
@@ -140,7 +140,9 @@ fn repeatable_records() -> Vec<AuditRecord> {
     let fingerprint = Fingerprint::of(b"certificate");
     let assignment = UserChange { device: device(1), installation: fingerprint, user: eve.clone() };
     let person = Person { user: eve.clone(), logins: [operator("eve")].into() };
+    let Body::Rekey(split) = rekey(1, 2, 1) else { unreachable!() };
     let mut bodies = vec![
+        Body::Rekey(Rekey { shares: None, ..split }),
         grant_for("-bea", Role::HelpDesk, &["berlin", "munich"]),
         revoke(HUGO, Role::HelpDesk),
         seal(HOSTILE),
