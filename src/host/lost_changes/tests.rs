@@ -227,7 +227,8 @@ fn edit(values: &[(&str, &str)]) -> CommandBody {
 fn every_command_passes_through_a_shell_and_parses_even_after_an_erasure() {
     let records = repeatable_records();
     for action in AuditAction::ALL {
-        let has_command = Remedy::of(&AuditRecord { action, ..records[0].clone() }).is_some();
+        let bare = AuditRecord { action, details: AuditDetails::default(), ..records[0].clone() };
+        let has_command = Remedy::of(&bare).is_some();
         assert_eq!(records.iter().any(|record| record.action == action), has_command, "{action}");
     }
     for mut record in records {
