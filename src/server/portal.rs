@@ -57,6 +57,8 @@ use holdfast_service::{Context, ReportService, Sealing};
 
 pub(crate) use api::LocalApi;
 pub(crate) use branding::Branding;
+#[cfg(test)]
+pub(crate) use catalogue::action_names;
 use client_address::AddressRateLimiter;
 pub use login::CALLBACK_PATH;
 pub(crate) use login::PasswordLogin;

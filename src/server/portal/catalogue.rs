@@ -47,6 +47,12 @@ impl Action {
     }
 }
 
+/// Returns the names of all actions.
+#[cfg(test)]
+pub(crate) fn action_names() -> Vec<&'static str> {
+    ACTIONS.iter().map(|action| action.name).collect()
+}
+
 impl Frame {
     /// Returns the link to an action's form with these values filled in, or `None` if the user may
     /// not take the action.

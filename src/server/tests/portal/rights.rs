@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::*;
+use crate::portal::action_names;
 
 /// Each role with its letter in the matrix. The last user has no role.
 const ROLES: [(char, &[&str]); 7] = [
@@ -47,13 +48,6 @@ const MATRIX: [(&str, &str); 28] = [
     ("BOTH /actions/{name}", "A"),
 ];
 
-/// Returns the names of the console's actions, from their source code.
-fn actions() -> Vec<&'static str> {
-    let (_, list) = include_str!("../../portal/catalogue.rs").split_once("\nactions! {").unwrap();
-    let names = list.lines().filter_map(|line| line.strip_prefix("        \""));
-    names.map(|rest| rest.split('"').next().unwrap()).collect()
-}
-
 #[test]
 fn matrix_covers_every_route_that_needs_a_role() {
     let source = include_str!("../../portal.rs").split("(\"/").skip(1);
@@ -63,7 +57,7 @@ fn matrix_covers_every_route_that_needs_a_role() {
     routes.retain(|path| !open.iter().any(|open| path.starts_with(open)));
     routes.insert("policies/edit");
     assert_eq!(routes, MATRIX.iter().map(|(route, _)| route.split_once(" /").unwrap().1).collect());
-    assert!(actions().len() > 20);
+    assert!(action_names().len() > 20);
 }
 
 #[tokio::test]
@@ -83,7 +77,7 @@ async fn each_role_may_use_exactly_its_routes() {
             requests.push((method, path, roles));
             continue;
         }
-        for name in actions() {
+        for name in action_names() {
             let roles = if name == "exemption-request" { "hHA" } else { roles };
             requests.extend(
                 ["GET", "POST"].map(|method| (method, path.replace("{name}", name), roles)),
