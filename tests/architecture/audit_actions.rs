@@ -36,7 +36,7 @@ fn the_format_document_lists_every_detail_with_its_type_and_every_code() {
     });
     assert_eq!(rows("| detail |", 2), details.collect());
     assert_eq!(
-        rows("| code |", 1),
+        rows("| code | meaning |", 1),
         AuditCode::ALL.iter().map(|code| vec![code.to_string()]).collect()
     );
 }
