@@ -228,7 +228,7 @@ mod tests {
         assert!(matches!(subject("node/2"), Ok(NamedSubject::Known(_))));
         assert!(matches!(subject("node/keys2"), Ok(NamedSubject::Node(_))));
         assert!(matches!(subject("agent/PC-123"), Ok(NamedSubject::Device(_))));
-        for wrong in ["PC-123", "agent/", "node/PC-123", "sha256:12"] {
+        for wrong in ["PC-123", "agent/", "node/", "node/0", "sha256:12"] {
             assert!(subject(wrong).is_err(), "{wrong}");
         }
     }
