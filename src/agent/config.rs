@@ -354,6 +354,6 @@ fn luks2(layer: Luks2Layer) -> Result<Luks2Config, ConfigError> {
 fn log(layer: LogLayer) -> Result<LogConfig, ConfigError> {
     let level = layer.level.unwrap_or_else(|| "info".to_owned());
     telemetry::check_filter(&level)
-        .map_err(|error| invalid_setting("log.level", &error.to_string()))?;
+        .map_err(|error| invalid_setting("log.level", error.to_string()))?;
     Ok(LogConfig { format: layer.format.unwrap_or_default(), level })
 }

@@ -145,8 +145,8 @@ impl<S: Store> Batch<'_, S> {
         KeyToStore { at, digest, imported_by, sender }: KeyToStore,
     ) -> RuleResult<Accepted> {
         // The record precedes the device's update, because the key stores the record's position.
-        let renames = !escrow.host_name.is_empty()
-            && (imported_by.is_none() || device.last_contact == Timestamp::default());
+        let (own, known) = (imported_by.is_none(), device.last_contact != Timestamp::default());
+        let renames = !escrow.host_name.is_empty() && (own || !known);
         let audit_fields = AuditFields {
             device: Some(escrow.device),
             host_name: renames.then(|| escrow.host_name.clone()),
@@ -160,7 +160,6 @@ impl<S: Store> Batch<'_, S> {
         // First, because the receipt refers to the last audit record, which must be the escrow's.
         self.claim_volume(context, &device, (escrow.volume, escrow.volume_kind))?;
         self.record(context, AuditAction::Escrow, AuditOutcome::Ok, audit_fields);
-        let own = imported_by.is_none();
         if own {
             self.count_check_in_after_restore(&device);
             self.count_new_key_after_restore(&device)?;
@@ -173,7 +172,6 @@ impl<S: Store> Batch<'_, S> {
             self.importer_membership(context, device.id)?
         };
         // An import does not update the description of a device that has checked in itself.
-        let known = device.last_contact != Timestamp::default();
         if own || !known {
             update_device_description(&mut device, escrow, own, self.meta.time);
             self.update_users_before_first_report(&mut device, escrow, own)?;
