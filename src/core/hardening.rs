@@ -93,6 +93,7 @@ mod tests {
     const IS_CHILD: &str = "HOLDFAST_TEST_CHILD";
 
     /// Runs in a child process, because hardening changes the whole process.
+    #[allow(clippy::unwrap_used, reason = "a panic fails the test")]
     fn harden_and_check() {
         assert_eq!(dumpable_behavior().unwrap(), DumpableBehavior::Dumpable);
         keep_memory_private().unwrap();

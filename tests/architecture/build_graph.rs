@@ -27,6 +27,8 @@ fn read(path: &str) -> String {
 /// Returns the units that a Cargo command would compile, without compiling them.
 fn units(command: &str) -> Vec<Value> {
     let mut cargo = Command::new(env!("CARGO"));
+    // `cargo run` compiles what `cargo build` does, but cannot print its unit graph.
+    let command = command.strip_prefix("run").map_or(command.into(), |rest| format!("build{rest}"));
     cargo.current_dir(ROOT).args(command.split_whitespace()).arg("--locked");
     // No stable command reports the profile and the dependencies of each unit.
     cargo.args(["--unit-graph", "-Zunstable-options"]).env("RUSTC_BOOTSTRAP", "1");

@@ -231,8 +231,8 @@ fn the_file_for_checkpoints_is_absolute_and_outside_the_data_directory() {
 fn configuration_reference_is_current() {
     let introduction = "# Server configuration\n\n\
         A flag takes precedence over its environment variable, which takes precedence over the TOML\n\
-        file that `--config` names. Unknown keys are rejected. `holdfast server show-config` prints the effective\n\
-        configuration. Logins, audit destinations, mail and backups are [replicated\n\
+        file that `--config` names. Unknown keys are rejected. `holdfast server show-config` prints the\n\
+        effective configuration. Logins, audit destinations, mail and backups are [replicated\n\
         settings](settings.md) instead.\n";
     let tables = reference::settings::<Layer>(&Layer::tables(""));
     reference::assert_current("configuration.md", &format!("{introduction}{tables}"));

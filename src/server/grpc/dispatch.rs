@@ -21,10 +21,13 @@ use super::status;
 /// The responses of an RPC. An error ends the stream.
 pub(super) type Responses<M = OutgoingMessage> = BoxStream<'static, Result<M, ServiceError>>;
 
+/// A call in progress, up to the start of its responses.
+type CallFuture<'a> = BoxFuture<'a, Result<Responses, CallError>>;
+
 /// The implementation of one RPC on the shared state `S`.
 pub(super) struct Handler<S> {
     pub(super) path: &'static str,
-    pub(super) handle: fn(&S, Request<Bytes>) -> BoxFuture<'_, Result<Responses, CallError>>,
+    pub(super) handle: fn(&S, Request<Bytes>) -> CallFuture<'_>,
 }
 
 /// The failure of a call before its first response.

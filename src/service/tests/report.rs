@@ -143,7 +143,8 @@ async fn export_is_a_consistent_snapshot_with_the_audit_log_for_auditors_only() 
     };
     assert_eq!(names("devices", 1), ["PC-A", "pc-b.corp.example", "pc-c"].map(Cell::from));
     assert_eq!(names("users", 1), ["CORP\\bob", "CORP\\eve", "CORP\\eve"].map(Cell::from));
-    assert_eq!(names("devices", 8)[0], fixture.status_of("PC-A").await);
+    let Cell::Compliance(status) = fixture.status_of("PC-A").await else { panic!("no status") };
+    assert_eq!(names("devices", 8)[0], Cell::from(status.as_str()));
     assert_eq!(names("reported_keys", 2).len(), 1);
     assert_eq!(tables["export"].len(), 1);
     let numbers = names("audit", 0);

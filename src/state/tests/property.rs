@@ -373,12 +373,9 @@ fn check(steps: &[(Step, i64)], ready: bool, cuts: &[usize], restore_at: prop::s
     }
 }
 
-/// The number of command sequences to try.
-const CASES: u32 = 2048;
-
+// `tests/run system` repeats this test with more sequences than proptest's default of 256.
 proptest! {
     #![proptest_config(ProptestConfig {
-        cases: CASES,
         failure_persistence: None,
         max_shrink_iters: 20_000,
         ..ProptestConfig::default()

@@ -300,9 +300,9 @@ fn check(steps: &[Step], cuts: &[usize], restore_at: prop::sample::Index) {
     }
 }
 
+// `tests/run system` repeats this test with more sequences than proptest's default of 256.
 proptest! {
     #![proptest_config(ProptestConfig {
-        cases: 1024,
         failure_persistence: None,
         max_shrink_iters: 20_000,
         ..ProptestConfig::default()
