@@ -6,6 +6,8 @@
 # guest, with their own directories and loopback addresses. The unit, the configuration and the
 # commands are otherwise unchanged.
 
+# systemd starts the scenario without HOME, which `holdfast setup client` needs.
+export HOME=~root
 admin=~root/admin
 key=471207-278498-422125-177177-561902-537405-468006-693451
 
