@@ -58,7 +58,10 @@ impl NamedNode {
         let (exit, what) = match found.as_slice() {
             [id] => return Ok(*id),
             [] => (Exit::NotFound, format!("no member has the host name {name:?}")),
-            _ => (Exit::Conflict, format!("several members match {name:?}, so give the node id")),
+            _ => (
+                Exit::Conflict,
+                format!("several members match {name:?}, so give the node id or a port"),
+            ),
         };
         let mut members = addresses.to_vec();
         members.dedup_by_key(|(id, _)| *id);

@@ -1,5 +1,5 @@
-//! Tests of `holdfast config` and the server's configuration: the precedence of sources, and the
-//! settings that are rejected.
+//! Tests of `holdfast server check-config` and the server's configuration: the precedence of
+//! sources, and the settings that are rejected.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;

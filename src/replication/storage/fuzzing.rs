@@ -38,7 +38,7 @@ pub fn snapshot(bytes: &[u8]) -> bool {
 
 /// Fuzzes the state store's formats: an engine key with its value, a value log batch, and the
 /// structures that locate records.
-pub fn view(bytes: &[u8]) -> bool {
+pub fn state_store(bytes: &[u8]) -> bool {
     state_store::fuzzing::reads(bytes)
 }
 
@@ -89,6 +89,6 @@ pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
 holdfast_core::fuzz_targets! {
     wal => wal,
     snapshot => snapshot,
-    view => view,
+    state_store => state_store,
     data_directory => data_directory,
 }

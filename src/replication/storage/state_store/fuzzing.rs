@@ -59,13 +59,13 @@ pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
     let mut seeds: Vec<holdfast_core::fuzzing::Seed> = Vec::new();
     for (name, key, payload) in pairs {
         let bytes = [&[0], join([&key, &payload]).as_slice()].concat();
-        seeds.push(("view", name.to_owned(), bytes));
+        seeds.push(("state_store", name.to_owned(), bytes));
     }
     let writes: Vec<EngineWrite> = vec![("a".into(), Some("1".into())), ("b".into(), None)];
     let mut whole = vec![1];
     batch::write(&mut whole, &writes).unwrap();
-    seeds.push(("view", "batch".to_owned(), whole));
-    seeds.push(("view", "directory".to_owned(), b"\x02\x02id\xff\x03key".to_vec()));
-    seeds.push(("view", "sums".to_owned(), vec![3; 18]));
+    seeds.push(("state_store", "batch".to_owned(), whole));
+    seeds.push(("state_store", "directory".to_owned(), b"\x02\x02id\xff\x03key".to_vec()));
+    seeds.push(("state_store", "sums".to_owned(), vec![3; 18]));
     seeds
 }

@@ -2,5 +2,5 @@
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
-    holdfast_server::fuzzing::run("view", bytes);
+    holdfast_server::fuzzing::run("state_store", bytes);
 });
