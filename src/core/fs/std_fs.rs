@@ -9,6 +9,7 @@ mod system;
 use std::fs::{self, Metadata};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::{File, FileSystem, FsFile, OpenMode, with_path};
 
@@ -24,6 +25,19 @@ pub struct StdFs;
 struct StdFile {
     file: fs::File,
     path: PathBuf,
+    is_locked: AtomicBool,
+}
+
+impl Drop for StdFile {
+    /// Releases the lock explicitly. A child process that another thread is starting shares the
+    /// descriptor until it calls `exec`, and would keep the lock after this file is closed.
+    fn drop(&mut self) {
+        if *self.is_locked.get_mut()
+            && let Err(error) = self.file.unlock()
+        {
+            tracing::debug!(%error, "failed to unlock a file; closing it releases the lock");
+        }
+    }
 }
 
 impl FileSystem for StdFs {
@@ -45,7 +59,7 @@ impl FileSystem for StdFs {
             }
         }
         let file = options.open(path).map_err(|e| with_path(path, "open", e))?;
-        Ok(Box::new(StdFile { file, path: path.to_owned() }))
+        Ok(Box::new(StdFile { file, path: path.to_owned(), is_locked: AtomicBool::new(false) }))
     }
 
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
@@ -147,7 +161,10 @@ impl FsFile for StdFile {
     }
 
     fn try_lock_exclusive(&self) -> io::Result<bool> {
-        system::try_lock_exclusive(&self.file).map_err(|e| self.error("lock", e))
+        let is_locked =
+            system::try_lock_exclusive(&self.file).map_err(|e| self.error("lock", e))?;
+        self.is_locked.fetch_or(is_locked, Ordering::Relaxed);
+        Ok(is_locked)
     }
 }
 
@@ -160,4 +177,23 @@ pub fn exposed_mode(metadata: &Metadata) -> Option<u32> {
 /// Creates an owner-only directory.
 pub(super) fn create_private_dir(path: &Path) -> io::Result<()> {
     system::create_private_dir(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lock_is_released_even_if_a_copy_of_the_descriptor_is_open() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("LOCK");
+        let file = fs::File::create(&path).unwrap();
+        let _inherited = file.try_clone().unwrap();
+        let first = StdFile { file, path: path.clone(), is_locked: AtomicBool::new(false) };
+        assert!(first.try_lock_exclusive().unwrap());
+        let second = StdFs.open(&path, OpenMode::ReadWrite).unwrap();
+        assert!(!second.try_lock_exclusive().unwrap());
+        drop(first);
+        assert!(second.try_lock_exclusive().unwrap());
+    }
 }
