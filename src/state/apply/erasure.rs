@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use holdfast_core::domain::{
     Actor, AuditAction, AuditCode, AuditDetails, AuditOutcome, AuditRecord, Detail, ErasedParts,
-    PersonalPart, Right, Timestamp, limits,
+    PersonalPart, Right, Settings, Timestamp, limits,
 };
 
 use super::audit_fields::AuditFields;
@@ -16,7 +16,10 @@ use crate::query::{
     user_domains_from,
 };
 use crate::records::{Erasure, ErasureStage, keys};
-use crate::{Accepted, Destination, EraseUser, Person, Rejection, Store, StoreError, Table, codec};
+use crate::{
+    Accepted, CommandBody, Destination, EraseUser, Person, Rejection, Store, StoreError, Table,
+    codec,
+};
 
 impl<S: Store> Batch<'_, S> {
     /// Begins an erasure, once a second administrator has approved it or its delay has passed.
@@ -130,7 +133,12 @@ impl<S: Store> Batch<'_, S> {
         let domains = user_domains_from(&self.txn)?;
         for change in self.pending_changes()? {
             let AuditFields { user, details, .. } = change.command.body.audit_fields();
-            if person.is_named_by(user.as_ref(), &details, &domains) {
+            let mut all = vec![details];
+            if let CommandBody::EditSettings(edits) = &change.command.body {
+                // The audit fields of the command have the settings' names, but not their values.
+                all.extend(Settings::default().describe_changes(&Settings::default().with(edits)));
+            }
+            if all.iter().any(|details| person.is_named_by(user.as_ref(), details, &domains)) {
                 self.void_change(context, &change, AuditCode::UserErased)?;
             }
         }

@@ -5,7 +5,7 @@ use std::fmt;
 
 use holdfast_core::domain::{
     Actor, AuditAction, AuditDetails, AuditRecord, Detail, DetailKind, FieldError, Reason,
-    SettingDefinition, Text, User, UserDomains, limits,
+    SettingDefinition, SettingKind, Text, User, UserDomains, limits,
 };
 
 /// A command that begins the erasure of a user's personal data.
@@ -144,13 +144,28 @@ impl Person {
     }
 }
 
-/// Returns the details that may name a person. The value of a role mapping is typed by a person,
-/// but holds only roles and groups, and an account may well be called `administrator`.
+/// Returns the details that may name a person. Of a setting, only what a person typed freely can:
+/// not its name, its default, one of its fixed words, or the marker of a secret or a file.
 fn searched_values(details: &AuditDetails) -> impl Iterator<Item = (Detail, &str)> {
     let setting = details.get(Detail::Setting).and_then(SettingDefinition::of);
-    let maps_roles =
-        setting.is_some_and(|one| matches!(one.name, "oidc.roles" | "directory.roles"));
-    details.pairs().into_iter().filter(move |(detail, _)| !maps_roles || *detail == Detail::Setting)
+    details.pairs().into_iter().filter(move |(detail, value)| match (setting, detail) {
+        (Some(setting), Detail::Setting) => *value != setting.name,
+        (Some(setting), Detail::OldValue | Detail::NewValue | Detail::KeptValue) => {
+            has_free_text(setting) && *value != setting.default
+        }
+        _ => true,
+    })
+}
+
+/// Returns true if a value of this setting can name a person.
+fn has_free_text(setting: &SettingDefinition) -> bool {
+    use SettingKind::*;
+    match setting.kind {
+        Text | List => true,
+        // A role mapping holds only roles and groups, and an account may be called `administrator`.
+        Table => !matches!(setting.name, "oidc.roles" | "directory.roles"),
+        File | Secret | Days(..) | Choice(_) | Domains => false,
+    }
 }
 
 /// Returns true if a personal detail names the login.

@@ -197,6 +197,10 @@ fn a_name_in_text_counts_only_as_a_whole_word_of_the_same_domain() {
     }
 }
 
+fn edit(key: &str, value: &str) -> CommandBody {
+    CommandBody::EditSettings(vec![SettingEdit::new(key, value).unwrap()])
+}
+
 /// Returns a state whose audit log has many kinds of details, and few words that a person typed.
 fn rig_with_details() -> Rig {
     let mut rig = rig();
@@ -208,6 +212,8 @@ fn rig_with_details() -> Rig {
         agent_ca(1, 1),
         issue_for(1, group("berlin", 5)),
         add_to_group(1, "berlin"),
+        edit("device.retire_after_days", "400"),
+        edit("mail.password", "sealed"),
         CommandBody::EditSettings(vec![mapping]),
     ] {
         rig.accept(operator(ROOT), body);
@@ -247,6 +253,10 @@ fn a_name_that_is_a_word_a_role_a_group_or_a_prefix_erases_no_unrelated_record()
         "berlin",
         "bea",
         "ev",
+        "off",
+        "400",
+        "secret",
+        "mail.password",
     ] {
         assert_eq!(erased_by(&mut rig_with_details(), account, &[]), [], "{account}");
     }
@@ -293,6 +303,18 @@ fn an_erasure_cancels_only_the_pending_changes_that_name_the_person() {
         rig.accept(operator(ROOT), body);
     }
     for (account, pending) in [("data", 2), ("eve", 1)] {
+        erased_by(&mut rig, account, &[]);
+        assert_eq!(query::pending_changes(rig.store(), 0, 9).unwrap().len(), pending, "{account}");
+    }
+}
+
+#[test]
+fn an_erasure_cancels_a_pending_change_of_a_setting_whose_value_names_the_person() {
+    let mut rig = rig();
+    let edits = [("self_service.users", "recent"), ("portal.notice", "Ivan is out")];
+    let edits = edits.map(|(key, value)| SettingEdit::new(key, value).unwrap());
+    rig.accept(operator(ROOT), CommandBody::EditSettings(edits.into()));
+    for (account, pending) in [("recent", 1), ("ivan", 0)] {
         erased_by(&mut rig, account, &[]);
         assert_eq!(query::pending_changes(rig.store(), 0, 9).unwrap().len(), pending, "{account}");
     }
