@@ -11,7 +11,9 @@ use std::path::PathBuf;
 use holdfast_cli::receipt::{failed, open};
 use holdfast_client::console::{CliError, TextOutput, dash, time};
 use holdfast_client::evidence::{RecordReader, SavedLine};
-use holdfast_core::domain::{AuditDetails, AuditRecord, ClusterId, Timestamp};
+use holdfast_core::domain::{
+    AuditAction, AuditDetails, AuditOutcome, AuditRecord, ClusterId, Timestamp,
+};
 use holdfast_state::{StateMeta, Store, StoreError, query};
 use serde::Serialize;
 
@@ -57,7 +59,7 @@ struct LostChange {
 struct LostRecords {
     /// The hash of each record's predecessor.
     links: BTreeMap<RecordId, [u8; 32]>,
-    /// The records that a person has to act on.
+    /// The records that a person has to act on, and those that cancel one of them.
     changes: BTreeMap<RecordId, AuditRecord>,
 }
 
@@ -118,6 +120,11 @@ impl LostChanges {
         let mut changes = changes.into_iter().peekable();
         while let Some(record) = changes.next() {
             let Some(mut remedy) = Remedy::of(record) else { continue };
+            let cancels =
+                |later: &AuditRecord| cancels_deletion(later) && later.device == record.device;
+            if record.action == AuditAction::DeletionSchedule && changes.clone().any(cancels) {
+                continue;
+            }
             while let Some(next) = changes.next_if(|next| remedy.is_continued_by(next)) {
                 remedy = remedy.setting(next);
             }
@@ -180,7 +187,7 @@ impl LostRecords {
         let id = (record.sequence, record.hash());
         if record.time >= since && !contains(state, id)? {
             self.links.insert(id, record.previous_hash);
-            if Remedy::of(&record).is_some() {
+            if Remedy::of(&record).is_some() || cancels_deletion(&record) {
                 self.changes.entry(id).or_insert(record);
             }
         }
@@ -201,6 +208,10 @@ impl LostChange {
             missing: remedy.missing,
         }
     }
+}
+
+fn cancels_deletion(record: &AuditRecord) -> bool {
+    record.action == AuditAction::DeletionCancel && record.outcome == AuditOutcome::Ok
 }
 
 /// Returns true if the state's audit log has this record.

@@ -54,11 +54,12 @@ impl<'a> Remedy<'a> {
             Allow => run("cert allow").denial_subject(),
             Seal => run("root-key seal").reason(),
             Rekey if details.has(Detail::KeyShares) => run("root-key rekey")
+                .current_root_key()
                 .options("--key-shares", details.get(Detail::KeyShares))
                 .options("--key-threshold", details.get(Detail::KeyThreshold)),
-            Rekey => {
-                run("root-key rekey").lacks("--key-file", "FILE", "a file for the new root key")
-            }
+            Rekey => run("root-key rekey")
+                .current_root_key()
+                .lacks("--key-file", "FILE", "a file for the new root key"),
             Rotate => run("escrow-key rotate")
                 .options("--suite", details.get(Detail::Suite))
                 .flag("--allow-downgrade", details.has(Detail::AllowDowngrade)),
@@ -114,6 +115,7 @@ impl<'a> Remedy<'a> {
                 .options("--device", record.device)
                 .options("--volume", record.volume)
                 .options("--protector", record.protector)
+                .options("--host-name", Some(&record.host_name).filter(|name| !name.is_empty()))
                 .options("--kind", details.get(Detail::KeyKind))
                 .options("--volume-kind", details.get(Detail::VolumeKind))
                 .options("--expected-version", record.version.get().checked_sub(1))
@@ -144,6 +146,8 @@ impl<'a> Remedy<'a> {
                 .required("user", record.user.as_ref())
                 .options("--login", details.all(Detail::Logins))
                 .reason(),
+            // A command that changed no value has a record that only lists the settings.
+            SettingChange if details.has(Detail::Settings) => return None,
             SettingChange => run("settings set").setting(record),
         })
     }
@@ -259,6 +263,11 @@ impl<'a> Remedy<'a> {
             format!("{}{unit}", seconds / size)
         });
         self.options(option, text)
+    }
+
+    fn current_root_key(self) -> Self {
+        let what = "the file with the backup's root key; omit the option if that key is in shares";
+        self.lacks("--current-key-file", "CURRENT_FILE", what)
     }
 
     fn denial_subject(self) -> Self {

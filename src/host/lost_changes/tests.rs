@@ -250,7 +250,7 @@ fn only_commands_that_need_a_file_or_an_unrecorded_group_are_incomplete() {
     let records = repeatable_records();
     let incomplete = records.iter().filter(|one| !Remedy::of(one).unwrap().missing.is_empty());
     let expected =
-        [Rekey, SignerRenew, CompliancePolicy, SettingChange, EnrolAgain, Escrow, Import];
+        [Rekey, Rekey, SignerRenew, CompliancePolicy, SettingChange, EnrolAgain, Escrow, Import];
     assert_eq!(incomplete.map(|record| record.action).collect::<Vec<_>>(), expected);
 }
 
@@ -271,4 +271,27 @@ fn settings_of_one_change_are_repeated_together_and_a_secret_is_named_as_missing
     assert_eq!(commands(&found), expected);
     let missing = "needs <MAIL_PASSWORD_FILE>: a file with the value of mail.password (the secret)";
     assert!(found.add_to(TextOutput::new()).as_str().contains(missing));
+}
+
+#[test]
+fn settings_command_that_changed_nothing_is_not_listed() {
+    let lines = feed(|rig| drop(rig.accept(operator(ROOT), edit(&[("portal.notice", "")]))));
+    let found = find(&backup(), &[&lines]);
+    assert_eq!((found.records, commands(&found)), (1, Vec::new()));
+}
+
+#[test]
+fn deletion_is_listed_only_if_it_was_not_cancelled_afterwards() {
+    let delete =
+        |number| CommandBody::DeleteDevice { device: device(number), reason: name("sold") };
+    let bodies = [delete(1), delete(2), CommandBody::CancelDeletion(device(1)), delete(3)];
+    let (state, mut lost) = (backup(), LostRecords::default());
+    for (sequence, body) in (100..).zip(bodies) {
+        let record = AuditRecord { sequence, ..record_of(body) };
+        lost.add(state.store(), Timestamp::default(), record).unwrap();
+    }
+    let mut found = LostChanges::default();
+    found.summarise(state.store(), &lost).unwrap();
+    let command = |number| format!("holdfast device delete {} --reason sold", device(number));
+    assert_eq!(commands(&found), [command(2), command(3)]);
 }
