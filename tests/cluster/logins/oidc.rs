@@ -101,7 +101,7 @@ impl Provider {
 }
 
 fn script(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/logins").join(name)
 }
 
 /// The output and exit code of a finished command.

@@ -259,7 +259,9 @@ def restore(browser, disk):
         read_key(browser, name, disk)
         assert not hosts[name].run("find /etc/holdfast /var/lib/holdfast -name '*-ca.key'")
     feeds = lambda: "".join(hosts[name].run(f"cat {FEED}") for name in ("keys1", "keys2", "keys3"))
-    rig.wait_for("the feed has the admissions since the restore", lambda: f"node {status['members'][2]['node_id']}" in feeds())
+    records = lambda: [json.loads(line) for line in feeds().splitlines() if line.endswith("}")]
+    admitted = lambda: [record["details"]["node"] for record in records() if record.get("action") == "node-admit"]
+    rig.wait_for("the feed has the admissions since the restore", lambda: status["members"][2]["node_id"] in admitted())
     rig.wait_for("a scheduled backup of the restored cluster", lambda: set(BACKUPS.glob("*.backup")) - before)
     hosts["the laptop"].run("holdfast-agent report")
     administer("token create --group laptops --count 1 --out setup.toml")
