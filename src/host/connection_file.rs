@@ -1,9 +1,9 @@
 //! The files that supply the connection options which no flag or variable gives: the user's
 //! `client.toml`, or else the configuration of this host's server.
 //!
-//! Whoever controls such a file chooses the server that receives key shares and the CA that
-//! verifies it. A file is therefore never taken from the current directory, and is refused if
-//! another user could have written it.
+//! An attacker who can write a connection file chooses the server that receives key shares and the
+//! CA that verifies that server. A connection file is therefore never read from the current
+//! directory, and is refused if another user could have written it.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;

@@ -5,7 +5,7 @@ use clap::builder::StyledStr;
 use clap::{Args as _, Command};
 use holdfast_cli::ConnectionArgs;
 
-/// The line that stands for the connection options in the help of a subcommand.
+/// The line that summarises the connection options in the help of a subcommand.
 pub(crate) const CONNECTION_SUMMARY: &str = "Connection: --addr, --cacert, --cert, --key, --access-token-file, --timeout (see `holdfast --help`)";
 
 /// The sections of `holdfast --help`: each audience's heading, and the names of its commands.

@@ -208,7 +208,7 @@ impl<'a> Remedy<'a> {
         self
     }
 
-    /// Returns a placeholder, and notes what it stands for. The angle brackets are not quoted, so
+    /// Returns a placeholder, and records what must replace it. The angle brackets are not quoted, so
     /// that a shell does not pass the placeholder on as a value.
     fn placeholder(&mut self, name: &str, what: impl fmt::Display) -> String {
         self.missing.push(format!("<{name}>: {what}"));

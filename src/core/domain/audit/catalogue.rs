@@ -76,7 +76,7 @@ macro_rules! details {
                 match self { $(Self::$detail => details!(@is_list $($list)?)),+ }
             }
 
-            /// Returns the English phrase, in which `{}` stands for the values.
+            /// Returns the English phrase, in which `{}` is replaced by the values.
             pub(super) const fn phrase(self) -> &'static str {
                 match self { $(Self::$detail => $phrase),+ }
             }
