@@ -208,8 +208,8 @@ impl<'a> Remedy<'a> {
         self
     }
 
-    /// Returns a placeholder, and records what must replace it. The angle brackets are not quoted, so
-    /// that a shell does not pass the placeholder on as a value.
+    /// Returns a placeholder, and records what must replace it. The angle brackets are not quoted,
+    /// so that a shell does not pass the placeholder on as a value.
     fn placeholder(&mut self, name: &str, what: impl fmt::Display) -> String {
         self.missing.push(format!("<{name}>: {what}"));
         format!("<{name}>")
