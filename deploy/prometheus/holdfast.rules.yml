@@ -46,6 +46,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} would be sealed after a restart (holdfast root-key status gives the reason)."
           runbook: "troubleshoot/alerts.html#holdfastrootkeysourcefailing"
+      - alert: HoldfastComponentFailing
+        expr: holdfast_component_failing == 1
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.component }} is failing on {{ $labels.instance }} (holdfast cluster status gives the reason)."
+          runbook: "troubleshoot/alerts.html#holdfastcomponentfailing"
       - alert: HoldfastDiskLow
         expr: holdfast_disk_low == 1
         for: 1m

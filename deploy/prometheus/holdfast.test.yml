@@ -242,6 +242,22 @@ tests:
               runbook: "troubleshoot/alerts.html#holdfastsettingsnotapplied"
       - { eval_time: 11m, alertname: HoldfastSettingsNotApplied }
 
+  - name: the mail server fails for a minute, and the backup location for longer
+    interval: 1m
+    input_series:
+      - { series: 'holdfast_component_failing{job="holdfast", instance="a", component="mail_server"}', values: "0 1 0x18" }
+      - { series: 'holdfast_component_failing{job="holdfast", instance="a", component="backup_location"}', values: "0 1x9 0x9" }
+    alert_rule_test:
+      - { eval_time: 5m, alertname: HoldfastComponentFailing }
+      - eval_time: 6m
+        alertname: HoldfastComponentFailing
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: holdfast, instance: a, component: backup_location }
+            exp_annotations:
+              summary: "backup_location is failing on a (holdfast cluster status gives the reason)."
+              runbook: "troubleshoot/alerts.html#holdfastcomponentfailing"
+      - { eval_time: 11m, alertname: HoldfastComponentFailing }
+
   - name: one of two sync services is denied, and then sees half of the keys
     interval: 1m
     input_series:

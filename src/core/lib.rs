@@ -8,10 +8,12 @@
 
 pub mod backoff;
 pub mod bug_injection;
+pub mod bulkhead;
 pub mod causes;
 pub mod clock;
 pub mod crypto;
 pub mod domain;
+pub mod faults;
 pub mod fs;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;

@@ -59,3 +59,4 @@ pub use restore::{
 };
 pub use root_key::GivenRootKey;
 pub use start::StartError;
+pub use status::encode_report;

@@ -2,6 +2,7 @@
 //! key.
 
 mod changes;
+mod faults;
 mod ports;
 mod renewal;
 mod retention;
@@ -497,6 +498,7 @@ impl Collector for Sources {
         self.disclosure(&mut out)?;
         self.changes(&mut out)?;
         self.settings(&mut out)?;
+        self.faults(&mut out)?;
         self.retention(&mut out)?;
         self.sync(&mut out)?;
         self.enrolment(&mut out)?;

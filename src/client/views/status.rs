@@ -83,6 +83,22 @@ pub struct MemberView {
     copied: Option<bool>,
     /// Whether the member is frozen for a disk copy; `None` if it is unreachable.
     frozen: Option<bool>,
+    /// The member's components and external dependencies that are failing.
+    faults: Vec<FaultView>,
+}
+
+/// The output form of a component or an external dependency that is failing.
+#[derive(Debug, Serialize)]
+struct FaultView {
+    component: String,
+    detail: String,
+    duration_ms: u64,
+}
+
+impl From<v1::Fault> for FaultView {
+    fn from(v1::Fault { component, detail, duration_ms }: v1::Fault) -> Self {
+        Self { component, detail, duration_ms }
+    }
 }
 
 impl From<v1::MemberStatus> for MemberView {
@@ -123,6 +139,7 @@ impl From<v1::MemberStatus> for MemberView {
             disk_low: reachable.then_some(member.disk_low),
             copied: reachable.then_some(member.copied),
             frozen: reachable.then_some(member.frozen),
+            faults: member.faults.into_iter().map(FaultView::from).collect(),
         }
     }
 }
@@ -231,6 +248,12 @@ impl StatusView {
             if !member.settings_error.is_empty() {
                 problems.push(format!("node {id} can't apply {}", member.settings_error));
             }
+            for FaultView { component, detail, duration_ms } in &member.faults {
+                let seconds = duration_ms / 1000;
+                problems.push(format!(
+                    "node {id}: {component} has been failing for {seconds} s: {detail}"
+                ));
+            }
             if member.copied == Some(true) {
                 problems.push(format!(
                     "node {id} was started from a disk copy: it cannot vote until a leader has brought it up to date"
@@ -251,6 +274,7 @@ impl MemberView {
             || self.disk_low == Some(true)
             || self.copied == Some(true)
             || !self.settings_error.is_empty()
+            || !self.faults.is_empty()
     }
 
     /// Returns the member's most important problem for the status table's error column; empty if
@@ -266,6 +290,8 @@ impl MemberView {
             "started from a disk copy"
         } else if !self.settings_error.is_empty() {
             "settings not applied"
+        } else if let Some(fault) = self.faults.first() {
+            &fault.component
         } else {
             &self.error
         }

@@ -161,6 +161,8 @@ pub struct MemberReport {
     pub settings_error: String,
     /// Whether the member is frozen so that its disk can be copied.
     pub frozen: bool,
+    /// The member's components and external dependencies that are failing.
+    pub faults: Vec<holdfast_core::faults::Fault>,
     /// The certificates that the member uses or trusts, and those of the users that it knows.
     pub certificates: Vec<KnownCertificate>,
 }

@@ -61,6 +61,7 @@ impl Node {
             disk_low: self.0.link.disk_low(),
             from_disk_copy: self.0.from_disk_copy.load(Ordering::Relaxed),
             frozen: self.0.freezer.is_frozen(),
+            faults: self.0.faults.current(),
             certificates: self.0.certificates.lock().clone(),
         }
     }

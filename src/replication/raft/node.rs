@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use holdfast_core::faults::Faults;
 use holdfast_proto::peer::v1::KnownCertificate;
 use holdfast_state::{Applied, Command, StateVersion, codec};
 use parking_lot::Mutex;
@@ -50,6 +51,7 @@ pub struct Inner {
     pub(crate) unsealed: AtomicBool,
     pub(crate) root_key_trouble: Mutex<String>,
     pub(crate) certificates: Mutex<Vec<KnownCertificate>>,
+    pub(crate) faults: Faults,
     pub(crate) freezer: Freezer,
     /// Whether the node was started from a disk copy and has not yet caught up with a leader; see
     /// `guard/disk_copy.rs`.
@@ -69,6 +71,11 @@ impl Node {
     /// Returns the identity that this node presents to its peers.
     pub fn identity(&self) -> Identity {
         self.0.identity
+    }
+
+    /// Returns the registry of this server's faults, which its status report includes.
+    pub fn faults(&self) -> &Faults {
+        &self.0.faults
     }
 
     /// Returns the node's data directory.

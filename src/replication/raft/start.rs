@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use futures::future::BoxFuture;
 use holdfast_core::clock::SharedClock;
 use holdfast_core::domain::NodeId;
+use holdfast_core::faults::Faults;
 use holdfast_core::fs::Fs;
 use holdfast_state::StateVersion;
 use parking_lot::Mutex;
@@ -231,6 +232,7 @@ impl Node {
             unsealed: AtomicBool::new(false),
             root_key_trouble: Default::default(),
             certificates: Mutex::default(),
+            faults: Faults::default(),
             freezer,
             from_disk_copy: AtomicBool::new(copied),
         }));

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use holdfast_core::faults::Fault;
 use holdfast_proto::peer::v1 as pb;
 use holdfast_proto::v1 as api;
 use holdfast_state::{AuditPosition, StateVersion};
@@ -28,9 +29,13 @@ pub(crate) async fn query(peers: &Peers, member: &Member) -> Result<MemberReport
     Ok(MemberReport { certificates, ..report })
 }
 
-/// Encodes a report as a holdfast.v1.MemberStatus, without the fields that the requester already
-/// knows.
+/// Serialises a report for the peer port.
 pub(crate) fn encode(report: &MemberReport) -> Bytes {
+    encode_report(report).encode_to_vec().into()
+}
+
+/// Converts a report to the API's message, without the fields of the member's configuration.
+pub fn encode_report(report: &MemberReport) -> api::MemberStatus {
     let role = match report.role {
         MemberRole::Leader => api::MemberRole::Leader,
         MemberRole::Follower => api::MemberRole::Follower,
@@ -38,7 +43,14 @@ pub(crate) fn encode(report: &MemberReport) -> Bytes {
         MemberRole::Learner => api::MemberRole::Learner,
         MemberRole::IsolatedLeader => api::MemberRole::IsolatedLeader,
     };
-    let status = api::MemberStatus {
+    let fault = |fault: &Fault| api::Fault {
+        component: fault.component.clone(),
+        detail: fault.detail.clone(),
+        duration_ms: u64::try_from(fault.duration.as_millis()).unwrap_or(u64::MAX),
+    };
+    api::MemberStatus {
+        reachable: true,
+        faults: report.faults.iter().map(fault).collect(),
         role: role.into(),
         term: report.term,
         last_log_index: report.last_log_index,
@@ -62,8 +74,7 @@ pub(crate) fn encode(report: &MemberReport) -> Bytes {
         copied: report.from_disk_copy,
         frozen: report.frozen,
         ..api::MemberStatus::default()
-    };
-    status.encode_to_vec().into()
+    }
 }
 
 pub(super) fn decode(bytes: &[u8]) -> Result<MemberReport, super::adapter::wire::WireError> {
@@ -74,7 +85,13 @@ pub(super) fn decode(bytes: &[u8]) -> Result<MemberReport, super::adapter::wire:
         <[u8; 32]>::try_from(bytes).map_err(|_| WireError("a hash must have 32 bytes"))
     };
     let audit = status.audit_head.as_ref().ok_or(WireError("audit_head is missing"))?;
+    let fault = |fault: &api::Fault| Fault {
+        component: fault.component.clone(),
+        detail: fault.detail.clone(),
+        duration: Duration::from_millis(fault.duration_ms),
+    };
     Ok(MemberReport {
+        faults: status.faults.iter().map(fault).collect(),
         role: match status.role() {
             api::MemberRole::Leader => MemberRole::Leader,
             api::MemberRole::Candidate => MemberRole::Candidate,

@@ -2,12 +2,11 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use holdfast_auth::Permit;
 use holdfast_core::crypto::{RootKey, Secret, SigningMaterial};
 use holdfast_core::domain::{Actor, FieldError, Fingerprint, NodeId, RequestId, Text, limits};
 use holdfast_proto::v1;
-use holdfast_replication::raft::{Member, MemberRole, MemberStatus};
+use holdfast_replication::raft::{Member, MemberStatus, encode_report};
 use holdfast_state::CommandBody;
 use holdfast_state::query;
 
@@ -276,44 +275,14 @@ fn encode_node(member: &Member) -> v1::NodeSpec {
 
 /// Encodes a member's status for the API.
 pub fn encode_member(status: &MemberStatus) -> v1::MemberStatus {
-    let known = v1::MemberStatus {
+    let reported = match &status.report {
+        Ok(report) => encode_report(report),
+        Err(why) => v1::MemberStatus { error: why.clone(), ..Default::default() },
+    };
+    v1::MemberStatus {
         node: Some(encode_node(&status.member)),
         incarnation: status.member.incarnation.to_string(),
         voter: status.voter,
-        ..Default::default()
-    };
-    let report = match &status.report {
-        Ok(report) => report,
-        Err(why) => return v1::MemberStatus { error: why.clone(), ..known },
-    };
-    let role = match report.role {
-        MemberRole::Leader => v1::MemberRole::Leader,
-        MemberRole::Follower => v1::MemberRole::Follower,
-        MemberRole::Candidate => v1::MemberRole::Candidate,
-        MemberRole::Learner => v1::MemberRole::Learner,
-        MemberRole::IsolatedLeader => v1::MemberRole::IsolatedLeader,
-    };
-    v1::MemberStatus {
-        reachable: true,
-        role: role.into(),
-        term: report.term,
-        last_log_index: report.last_log_index,
-        applied_index: report.applied_index,
-        snapshot_index: report.snapshot_index,
-        unsealed: report.unsealed,
-        root_key_trouble: report.root_key_trouble.clone(),
-        state_digest: Bytes::copy_from_slice(&report.state_digest),
-        record_count: report.record_count,
-        audit_head: Some(encode::audit_head(&report.audit)),
-        log_bytes: report.log_bytes,
-        version: report.version.clone(),
-        newest_state_version: report.supported_version.get(),
-        divergence: report.divergence.clone(),
-        settings_revision: report.settings_revision,
-        settings_error: report.settings_error.clone(),
-        disk_low: report.disk_low,
-        copied: report.from_disk_copy,
-        frozen: report.frozen,
-        ..known
+        ..reported
     }
 }
