@@ -11,6 +11,7 @@ pub mod files;
 mod interrupt;
 mod line;
 mod members;
+pub mod name_servers;
 pub mod network;
 mod pki;
 pub mod proxy;

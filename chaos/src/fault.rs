@@ -21,6 +21,7 @@ mod renewal;
 mod resource;
 mod seal;
 mod settings;
+mod shared;
 mod time;
 mod under;
 

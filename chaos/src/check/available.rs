@@ -1,5 +1,5 @@
-//! Checks availability: while any one server is faulty, escrow and disclosure through the other
-//! servers are never interrupted for longer than the fault's bound.
+//! Checks availability: while any one server or one shared dependency is faulty, escrow and
+//! disclosure through the other servers are never interrupted for longer than the fault's bound.
 //!
 //! The portal is checked separately, using the disclosures of clients that fail over like a
 //! browser.
@@ -85,7 +85,7 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
         }
     }
     let single =
-        windows(history).iter().any(|window| window.installed() && window.nodes.len() == 1);
+        windows(history).iter().any(|window| window.installed() && window.nodes.len() <= 1);
     if !single {
         result.not_applicable("no fault hit exactly one server");
     } else if result.checked == 0 {
@@ -103,11 +103,17 @@ pub(crate) fn gaps(history: &History<'_>) -> Vec<Gap> {
         if bound(&window.kind).is_none() {
             continue;
         }
-        let [faulty] = window.nodes[..] else { continue };
+        let faulty = match window.nodes[..] {
+            // The fault hit a dependency that the servers share.
+            [] => None,
+            [faulty] => Some(faulty),
+            _ => continue,
+        };
         for (from, to) in single_fault_intervals(history, window, &windows, end) {
             for what in CLASSES {
-                let eligible =
-                    |call: &&Record<'_>| is_in_class(call, what) && call.node != Some(faulty);
+                let eligible = |call: &&Record<'_>| {
+                    is_in_class(call, what) && (faulty.is_none() || call.node != faulty)
+                };
                 let calls: Vec<_> = history.calls.iter().filter(eligible).collect();
                 if let Some((from, to)) = longest(&calls, from, to) {
                     let kind = window.kind.clone();

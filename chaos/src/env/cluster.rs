@@ -138,7 +138,7 @@ impl World {
     }
 
     /// Waits until there is a leader and all members are reachable voters that have nearly caught
-    /// up.
+    /// up and report no fault.
     pub async fn wait_healthy(&self, limit: Duration) -> anyhow::Result<()> {
         let deadline = Instant::now() + limit;
         let client = self.administrator()?;
@@ -186,6 +186,8 @@ fn health_problem(status: &v1::GetStatusResponse, ids: &[u64]) -> Option<String>
             Some(m) if m.applied_index + MAX_LAG_ENTRIES < furthest => {
                 return Some(format!("node {id} is at {} of {furthest}", m.applied_index));
             }
+            Some(m) if m.lagging => return Some(format!("node {id} is catching up")),
+            Some(m) if !m.faults.is_empty() => return Some(format!("node {id}: {:?}", m.faults)),
             Some(_) => {}
         }
     }

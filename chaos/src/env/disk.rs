@@ -159,6 +159,9 @@ fn has_loop(image: &Path) -> bool {
     })
 }
 
+/// Name of the directory of a run in which the servers store their scheduled backups.
+pub const SHARE: &str = "share";
+
 fn mounts_below(dir: &Path) -> Vec<String> {
     let Ok(mounts) = std::fs::read_to_string("/proc/self/mountinfo") else { return Vec::new() };
     let points = mounts.lines().filter_map(|line| line.split(' ').nth(4));
@@ -172,7 +175,8 @@ pub fn is_mounted(point: &Path) -> bool {
 
 /// Thaws the frozen file systems of a run.
 pub fn thaw_all_below(out: &Path) {
-    for point in mounts_below(out) {
+    // A FUSE mount cannot be frozen, and `fsfreeze` would hang on one whose process is stopped.
+    for point in mounts_below(out).into_iter().filter(|point| !Path::new(point).ends_with(SHARE)) {
         // `fsfreeze -u` fails if the file system is not frozen, which is the usual case.
         drop(call_blocking("fsfreeze", &["-u", &point], ""));
     }

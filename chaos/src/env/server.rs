@@ -53,6 +53,8 @@ pub struct Server {
     pub network: Option<Network>,
     /// `None` unless hosts are isolated.
     pub disk: Option<Disk>,
+    /// The process id of the host's name server; `None` if the servers use IP addresses.
+    pub name_server: Option<u32>,
     pub(super) dir: PathBuf,
     pub(super) program: PathBuf,
     /// The `cgroup.procs` files to which a process writes its PID to join the host's cgroups.
@@ -73,6 +75,7 @@ impl Server {
             addresses,
             network: None,
             disk: None,
+            name_server: None,
             dir,
             program,
             groups: Vec::new(),

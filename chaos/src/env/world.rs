@@ -10,6 +10,7 @@ use holdfast_devtools::local_cluster::{Claim, choose_one};
 use super::command::find;
 use super::disk::Disk;
 use super::interrupt::Interrupt;
+use super::name_servers;
 use super::network::Switch;
 use super::pki::TestPki;
 use super::proxy::{Proxy, Source};
@@ -143,6 +144,9 @@ impl World {
             };
             servers.push(server);
         }
+        if plan.isolated && name_servers::missing_reason().is_none() {
+            Self::start_name_servers(registry, &mut servers)?;
+        }
         let spare = servers.pop().context("no host")?;
         for server in &servers {
             credentials.provision(server, &settings())?;
@@ -152,6 +156,19 @@ impl World {
             switch.join()?;
         }
         Ok(WorldParts { credentials, servers, spare, proxy })
+    }
+
+    /// Gives each host a name server, and makes the servers reach each other by name.
+    fn start_name_servers(registry: &Registry, servers: &mut [Server]) -> anyhow::Result<()> {
+        let record =
+            |server: &Server| Some((server.host, server.network.as_ref()?.address.clone()));
+        let records: Vec<_> = servers.iter().filter_map(record).collect();
+        for server in servers {
+            let network = server.network.as_ref().context("a host without a network")?;
+            server.name_server = Some(name_servers::start(registry, network, &records)?);
+            server.addresses.peer = format!("{}:7402", name_servers::host_name(server.host));
+        }
+        Ok(())
     }
 
     /// Creates a host with its own network namespace and disk.

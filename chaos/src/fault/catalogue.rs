@@ -16,6 +16,7 @@ use super::renewal::RenewUnderFault;
 use super::resource::{Resource, Starve};
 use super::seal::Seal;
 use super::settings::SettingsUnderFault;
+use super::shared::{HungNameServers, HungShare};
 use super::time::ClockJump;
 use super::under::{ChangeScenario, ChangeUnderFault};
 use super::{Fault, TargetSelector};
@@ -87,6 +88,8 @@ const DELAY: &[Need] = &[Need::Proxy, Need::Hosts, Need::Nft, Need::Queues];
 const DISK: &[Need] = &[Need::Hosts];
 const FREEZE: &[Need] = &[Need::Hosts, Need::Freeze];
 const POWER: &[Need] = &[Need::Hosts, Need::Power];
+const SHARE: &[Need] = &[Need::Hosts, Need::Fuse];
+const NAMES: &[Need] = &[Need::Hosts, Need::NameServers];
 const GROUPS: &[Need] = &[Need::Hosts, Need::Groups];
 const STRACE: &[Need] = &[Need::Strace];
 const CLOCK: &[Need] = &[Need::FakeTime];
@@ -271,6 +274,10 @@ kinds! {
             SettingsUnderFault::new(PowerLoss(TargetSelector::Follower));
         "settings-under-disk-full", "the same while a follower's disk is full", DISK, (0, 100), SLOW,
             SettingsUnderFault::new(DiskFull(TargetSelector::Follower));
+    }
+    "shared" {
+        "share-hung", "the backup location of all servers stops responding", SHARE, (6000, 20_000), BOUND, HungShare::default();
+        "dns-hung", "all name servers stop responding, and a follower restarts", NAMES, (3000, 10_000), BOUND, HungNameServers;
     }
     "starve" {
         "cpu-starved", "a server is limited to 5% of a CPU", GROUPS, (3000, 10_000), BOUND,

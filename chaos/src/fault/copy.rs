@@ -181,12 +181,19 @@ impl Fault for Restore {
             });
             let dir = tempfile::tempdir_in(world.out())?;
             // As in an election, the higher term wins, then the longer log. That log contains every
-            // acknowledged entry.
-            let mut newest = ((0, 0), PathBuf::new());
+            // acknowledged entry, provided that a majority of the disks is usable.
+            let (mut newest, mut unusable) = (((0, 0), PathBuf::new()), Vec::new());
             for server in &hit {
                 server.kill().await?;
                 let to = dir.path().join(server.host.to_string());
-                newest = newest.max((Backup::recover(world, server, &to).await?, to));
+                match Backup::recover(world, server, &to).await {
+                    Ok(last) => newest = newest.max((last, to)),
+                    Err(error) => unusable.push(format!("node {}: {error:#}", server.id())),
+                }
+            }
+            anyhow::ensure!(unusable.len() * 2 < hit.len(), "unusable disks: {unusable:?}");
+            for why in unusable {
+                world.finding("backup", true, format!("a healed server's disk is unusable: {why}"));
             }
             let (first, others) = hit.split_first().context("there is no server")?;
             event.nodes.push(world.restore(first, &newest.1).await?);

@@ -21,6 +21,10 @@ pub enum Need {
     Strace,
     Freeze,
     FakeTime,
+    /// bindfs, for a FUSE mount that stops responding.
+    Fuse,
+    /// dnsmasq, and a resolver that asks it.
+    NameServers,
     /// cgroups v1.
     Groups,
     /// If hosts have no network namespaces, the proxy is sufficient and the other listed needs do
@@ -31,7 +35,7 @@ pub enum Need {
 /// Returns the reason why the machine lacks a capability, or `None` if it has it. Each capability
 /// is probed once.
 pub(super) fn missing_reason(need: Need) -> Option<String> {
-    static FOUND: [OnceLock<Option<String>>; 10] = [const { OnceLock::new() }; 10];
+    static FOUND: [OnceLock<Option<String>>; 12] = [const { OnceLock::new() }; 12];
     let cached = FOUND.get(need as usize)?;
     cached.get_or_init(|| probe(need)).clone()
 }
@@ -90,6 +94,10 @@ fn probe(need: Need) -> Option<String> {
             try_command("strace -p", "sh", &["-c", script], "")
         }),
         Need::Freeze => tool("fsfreeze", "util-linux"),
+        Need::Fuse => tool("bindfs", "bindfs").or_else(|| {
+            (!std::path::Path::new("/dev/fuse").exists()).then(|| "no /dev/fuse".to_owned())
+        }),
+        Need::NameServers => crate::env::name_servers::missing_reason(),
         Need::FakeTime => {
             let script = "LD_PRELOAD='/usr/$LIB/faketime/libfaketimeMT.so.1' FAKETIME=+7200 \
                           date +%s > /dev/null && ls /usr/lib/*/faketime/libfaketimeMT.so.1";

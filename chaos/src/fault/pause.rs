@@ -12,7 +12,7 @@ use crate::env::World;
 pub(crate) struct Pause(pub(crate) TargetSelector);
 
 /// Returns a process's state letter from `/proc`.
-fn state(pid: u32) -> Option<char> {
+pub(super) fn state(pid: u32) -> Option<char> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     stat.rsplit_once(')')?.1.trim_start().chars().next()
 }

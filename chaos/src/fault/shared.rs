@@ -1,0 +1,142 @@
+//! Faults of dependencies that all servers share. The bound on outages applies although every
+//! server is affected.
+
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use rand::Rng as _;
+use rand::rngs::StdRng;
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::process::{Child, Command};
+
+use super::pause::state;
+use super::{
+    EFFECT_TIMEOUT, Fault, Injection, Step, TargetSelector, mark_at_risk, poll_until,
+    restart_stopped, targets,
+};
+use crate::env::command::call;
+use crate::env::disk::{SHARE, is_mounted};
+use crate::env::{Server, World, files};
+
+/// Time allowed for all servers to access the share after a change of the backup settings.
+const ACCESS_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time allowed for a restarted server to verify its data and to catch up.
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(60);
+
+fn signal(pid: u32, signal: Signal) -> anyhow::Result<()> {
+    let pid = Pid::from_raw(i32::try_from(pid)?).context("no process id")?;
+    Ok(kill_process(pid, signal)?)
+}
+
+async fn set(world: &World, key: &str, value: String) -> anyhow::Result<()> {
+    world.administrator()?.set_settings(&[(key.to_owned(), value)], false).await?;
+    Ok(())
+}
+
+/// Returns true if a thread of the server waits for the response of a FUSE file system.
+fn waits_for_fuse(server: &Server) -> bool {
+    let Some(pid) = server.pid() else { return false };
+    files::entries(Path::new(&format!("/proc/{pid}/task"))).iter().any(|task| {
+        let function = std::fs::read_to_string(task.join("wchan")).unwrap_or_default();
+        function == "request_wait_answer" || function.contains("fuse")
+    })
+}
+
+/// Makes the backup location a FUSE mount whose process is stopped, in place of a dead NFS server.
+/// A change of the schedule then makes all servers access the location at once.
+#[derive(Default)]
+pub(crate) struct HungShare(Option<Child>);
+
+impl HungShare {
+    fn path(world: &World) -> anyhow::Result<PathBuf> {
+        Ok(world.out().canonicalize()?.join(SHARE))
+    }
+}
+
+impl Fault for HungShare {
+    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
+        Box::pin(async move {
+            let (share, target) = (Self::path(world)?, "the backup location");
+            std::fs::create_dir_all(&share)?;
+            let mut bindfs = Command::new("bindfs");
+            bindfs.args(["-f", "-o", "nonempty"]).args([&share, &share]);
+            bindfs.stdin(Stdio::null()).process_group(0);
+            let bindfs = self.0.insert(bindfs.spawn().context("running bindfs")?);
+            let pid = bindfs.id().context("bindfs ended at once")?;
+            world.registry().register_process(pid);
+            let mounted = poll_until(EFFECT_TIMEOUT, || async { is_mounted(&share).then_some(()) });
+            mounted.await.context("bindfs did not mount the share")?;
+            set(world, "backup.to", share.display().to_string()).await?;
+            signal(pid, Signal::STOP)?;
+            let time = format!("{:02}:{:02}", rng.random_range(0..24), rng.random_range(0..60));
+            set(world, "backup.at", time).await?;
+            let waiting = poll_until(ACCESS_TIMEOUT, || async {
+                world.servers().iter().all(waits_for_fuse).then_some(())
+            });
+            Ok(match waiting.await {
+                Some(()) => Injection::observed(&[], target, "every server waits for the mount"),
+                None => Injection::unobserved(&[], target, "a server does not wait for the mount"),
+            })
+        })
+    }
+
+    fn heal<'a>(&'a mut self, world: &'a World) -> Step<'a, String> {
+        Box::pin(async move {
+            let share = Self::path(world)?;
+            if let Some(mut bindfs) = self.0.take() {
+                if let Some(pid) = bindfs.id() {
+                    signal(pid, Signal::CONT)?;
+                }
+                // The mount is detached, so that calls in progress finish. bindfs then exits, and
+                // the directory below the mount has the same files.
+                if is_mounted(&share) {
+                    call("umount", &["--lazy", &share.display().to_string()]).await?;
+                }
+                bindfs.wait().await?;
+            }
+            restart_stopped(world).await
+        })
+    }
+}
+
+/// Stops the name servers of all hosts, and restarts a follower, which must then reconnect to the
+/// other servers without resolving their names.
+pub(crate) struct HungNameServers;
+
+impl Fault for HungNameServers {
+    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
+        Box::pin(async move {
+            let (hit, follower) = targets(world, TargetSelector::Follower, rng).await?;
+            let server = *hit.first().context("no target server")?;
+            let target = format!("all name servers, while {follower} restarts");
+            let pids: Vec<_> = world.all().filter_map(|server| server.name_server).collect();
+            pids.iter().try_for_each(|pid| signal(*pid, Signal::STOP))?;
+            mark_at_risk(&hit);
+            server.kill().await?;
+            world.start(server).await?;
+            let rejoined = poll_until(REJOIN_TIMEOUT, || async {
+                let status = world.administrator_of(server).ok()?.status(true).await.ok()?;
+                status.members.iter().all(|one| one.unsealed && !one.lagging).then_some(())
+            });
+            if rejoined.await.is_none() {
+                let what = format!("{follower} did not rejoin while the name servers hung");
+                world.finding("converge", true, what);
+            }
+            Ok(if pids.iter().all(|pid| state(*pid) == Some('T')) {
+                Injection::observed(&hit, target, "the name servers are in state T (stopped)")
+            } else {
+                Injection::unobserved(&hit, target, "a name server is not in state T")
+            })
+        })
+    }
+
+    fn heal<'a>(&'a mut self, world: &'a World) -> Step<'a, String> {
+        Box::pin(async move {
+            let mut pids = world.all().filter_map(|server| server.name_server);
+            pids.try_for_each(|pid| signal(pid, Signal::CONT))?;
+            restart_stopped(world).await
+        })
+    }
+}
