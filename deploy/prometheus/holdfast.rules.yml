@@ -25,6 +25,13 @@ groups:
         annotations:
           summary: "No server has a quorum, so keys can be neither escrowed nor disclosed. Agents keep their keys and wait."
           runbook: "troubleshoot/alerts.html#holdfastnoquorum"
+      - alert: HoldfastNoRedundancy
+        expr: max by (job) (holdfast_raft_voters) < 3
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "The cluster has fewer than three voters, so it does not survive the failure of a server."
+          runbook: "troubleshoot/alerts.html#holdfastnoredundancy"
       - alert: HoldfastNobodyCanOpenKeys
         expr: max by (job) (holdfast_unsealed) == 0
         for: 2m

@@ -41,6 +41,22 @@ tests:
           - exp_labels: { severity: page, job: holdfast-2 }
             exp_annotations: *no_quorum
 
+  - name: one cluster has two voters, and another has an empty server beside its three
+    interval: 1m
+    input_series:
+      - { series: 'holdfast_raft_voters{job="holdfast-1", instance="a"}', values: "2x30" }
+      - { series: 'holdfast_raft_voters{job="holdfast-2", instance="b"}', values: "3x30" }
+      - { series: 'holdfast_raft_voters{job="holdfast-2", instance="c"}', values: "0x30" }
+    alert_rule_test:
+      - { eval_time: 14m, alertname: HoldfastNoRedundancy }
+      - eval_time: 15m
+        alertname: HoldfastNoRedundancy
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: holdfast-1 }
+            exp_annotations:
+              summary: "The cluster has fewer than three voters, so it does not survive the failure of a server."
+              runbook: "troubleshoot/alerts.html#holdfastnoredundancy"
+
   - name: a device enrols again after a server was replaced, whose number begins at 0
     interval: 1m
     input_series:

@@ -31,11 +31,17 @@ pub enum ClusterCommand {
     Init(InitArgs),
     /// Show the status of every server in the cluster
     ///
-    /// The exit code is 7 if a server is unreachable, sealed, low on disk space or catching up
-    /// from a disk copy, 3 if there is no leader, and 1 if the servers' states have diverged.
+    /// The exit code is 7 if anything needs attention, such as an unreachable or sealed server,
+    /// fewer than three voters or a failing backup, 3 if there is no leader, and 1 if the servers'
+    /// states have diverged.
     ///
     /// Example: `holdfast cluster status`
-    Status,
+    Status {
+        /// Exit with 0 if the cluster stays available when any one server is stopped, even if
+        /// something else needs attention
+        #[arg(long)]
+        safe_to_stop: bool,
+    },
     /// Add an empty server as a learner
     ///
     /// A learner receives the log but does not vote. The command can take up to a minute,
@@ -133,7 +139,9 @@ pub async fn run(context: &Context, command: ClusterCommand) -> CommandResult {
     let client = &context.connection.client()?;
     let change = match command {
         ClusterCommand::Init(args) => return init(context, client, args).await,
-        ClusterCommand::Status => return status::run(context, client).await,
+        ClusterCommand::Status { safe_to_stop } => {
+            return status::run(context, client, safe_to_stop).await;
+        }
         ClusterCommand::ConfirmRestore => {
             let changed = client.confirm_restore().await?;
             let what = "the restored cluster can be unsealed (holdfast root-key unseal)".to_owned();

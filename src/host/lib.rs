@@ -244,7 +244,7 @@ fn run_async(mut context: Context, command: Command) -> CommandResult {
     if !has_own_cluster {
         let reads_status = matches!(
             command,
-            Command::Cluster(ClusterCommand::Api(cluster::ClusterCommand::Status))
+            Command::Cluster(ClusterCommand::Api(cluster::ClusterCommand::Status { .. }))
         );
         context.connection = connection_file::complete(&context.connection, reads_status);
     }

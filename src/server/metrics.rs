@@ -117,7 +117,6 @@ impl MetricWriter<'_> {
 impl Sources {
     fn raft(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         let node = self.context.consensus().metrics();
-        let fresh = self.context.consensus().freshness();
         out.gauge("raft_term", "Current Raft term", node.term)?;
         out.gauge(
             "raft_leader",
@@ -139,6 +138,7 @@ impl Sources {
             "Whether this server's clock is far behind the majority's or behind the time recorded in the state",
             node.clock_behind.into(),
         )?;
+        out.gauge("raft_voters", "Number of voters in the cluster", node.voters)?;
         out.gauge(
             "raft_committed_index",
             "Highest log index known to be committed",
@@ -158,10 +158,9 @@ impl Sources {
         out.seconds(
             "quorum_age_seconds",
             "Time since contact with a quorum was last confirmed; infinite if it never was",
-            if fresh.age == std::time::Duration::MAX {
-                f64::INFINITY
-            } else {
-                fresh.age.as_secs_f64()
+            match self.context.consensus().time_since_quorum_contact() {
+                std::time::Duration::MAX => f64::INFINITY,
+                age => age.as_secs_f64(),
             },
         )
     }

@@ -1,14 +1,13 @@
 //! The readiness check: whether the node can serve requests, and if not, why.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use holdfast_client::console::time;
 use holdfast_core::crypto::Leaf;
 use holdfast_core::domain::Expiry;
 use tokio::sync::watch;
 
-use holdfast_service::{Context, QUORUM_FRESHNESS_WINDOW, Sealing};
+use holdfast_service::{Context, QUORUM_FRESHNESS_WINDOW, Sealing, ServiceError};
 
 /// Readiness checker for one node.
 #[derive(Clone)]
@@ -22,8 +21,8 @@ pub(super) struct Readiness {
 }
 
 impl Readiness {
-    /// Checks that the node can accept writes: it is not shutting down, its certificate has not
-    /// expired, and it is in a cluster, knows a leader and has recently confirmed contact with a quorum.
+    /// Checks that the node can serve requests: it is not shutting down, its certificate has not
+    /// expired, it has a leader and recent contact with a quorum, and it has finished starting.
     pub(super) fn check(&self) -> Result<(), String> {
         if self.stopping() {
             return Err("stopping: finishing open requests, accepting no new ones".to_owned());
@@ -47,14 +46,28 @@ impl Readiness {
             let why = node.rejection_reason().map(|why| format!("; {why}")).unwrap_or_default();
             return Err(format!("no leader is known{why}"));
         }
-        let age = node.freshness().age;
-        if age > QUORUM_FRESHNESS_WINDOW {
-            return Err(match age {
-                Duration::MAX => "no contact with a quorum yet".to_owned(),
-                age => format!("no contact with a quorum for {} ms", age.as_millis()),
-            });
+        if node.freshness().age > QUORUM_FRESHNESS_WINDOW {
+            let age = node.time_since_quorum_contact();
+            return Err(ServiceError::NoQuorumContact { age }.to_string());
         }
-        Ok(())
+        self.check_started()
+    }
+
+    /// Checks that the steps between a start and the first disclosure have ended. A node that stays
+    /// sealed is ready afterwards, because it accepts escrows.
+    fn check_started(&self) -> Result<(), String> {
+        let node = self.context.consensus();
+        if node.is_catching_up() {
+            let (applied, last) = (node.freshness().applied_index, node.metrics().last_log_index);
+            Err(format!("catching up: {applied} of {last} received log entries are applied"))
+        } else if self.sealing.is_unsealing() {
+            Err("starting: the root key is not available yet".to_owned())
+        } else if self.context.is_comparing_checkpoints() && self.context.chain_conflict().is_none()
+        {
+            Err("starting: comparing the audit log with the stored checkpoints".to_owned())
+        } else {
+            Ok(())
+        }
     }
 
     fn expiry(&self) -> Expiry {

@@ -8,7 +8,6 @@
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use holdfast_core::domain::{AuditPosition, AuditRecord};
 use holdfast_state::{StoreError, Table, query};
@@ -158,6 +157,11 @@ impl Context {
         self.chain.pending_comparisons.fetch_sub(1, Ordering::Release);
     }
 
+    /// Returns true if a checkpoint from before startup has yet to be compared with the audit log.
+    pub fn is_comparing_checkpoints(&self) -> bool {
+        self.chain.pending_comparisons.load(Ordering::Acquire) > 0
+    }
+
     /// Records that the audit log conflicts with a signed checkpoint, and why. Returns true on the
     /// first call.
     pub fn report_chain_conflict(&self, why: String) -> bool {
@@ -174,13 +178,11 @@ impl Context {
     ///
     /// # Errors
     /// Returns [`ServiceError::ChainConflict`] if the log conflicts with a checkpoint, or
-    /// [`ServiceError::NoQuorumContact`] if a comparison is still pending.
+    /// [`ServiceError::CatchingUp`] if a comparison is still pending.
     pub(super) fn check_chain(&self) -> Result<(), ServiceError> {
         match self.chain_conflict() {
             Some(why) => Err(ServiceError::ChainConflict(why.to_owned())),
-            None if self.chain.pending_comparisons.load(Ordering::Acquire) > 0 => {
-                Err(ServiceError::NoQuorumContact { age: Duration::MAX })
-            }
+            None if self.is_comparing_checkpoints() => Err(ServiceError::CatchingUp),
             None => Ok(()),
         }
     }

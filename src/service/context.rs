@@ -216,11 +216,10 @@ impl Context {
     }
 
     pub(super) fn check_fresh(&self) -> Result<(), ServiceError> {
-        let age = self.consensus.freshness().age;
-        if age <= QUORUM_FRESHNESS_WINDOW {
+        if self.consensus.freshness().age <= QUORUM_FRESHNESS_WINDOW {
             Ok(())
         } else {
-            Err(ServiceError::NoQuorumContact { age })
+            Err(ServiceError::NoQuorumContact { age: self.consensus.time_since_quorum_contact() })
         }
     }
 

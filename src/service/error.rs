@@ -58,9 +58,9 @@ pub enum ServiceError {
         /// startup.
         age: Duration,
     },
-    /// This node's grants do not allow the request, but they may be outdated, because the node has
-    /// not applied the recent log entries yet.
-    #[error("this server is still catching up with the cluster, and cannot check permissions yet")]
+    /// This node has not applied the recent log entries yet. Its grants may be outdated, or it has
+    /// not yet compared its audit log with the stored checkpoints.
+    #[error("this server is still catching up with the cluster")]
     CatchingUp,
     /// This node is sealed: it lacks the unlocked keys that the request needs. Holds the reason.
     #[error("this node is sealed: {0}")]

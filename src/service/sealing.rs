@@ -151,6 +151,14 @@ impl Sealing {
         }
     }
 
+    /// Returns true while the node is on its way to being unsealed after a start, and no step has
+    /// failed yet.
+    pub fn is_unsealing(&self) -> bool {
+        use SealedReason::{Command, Confirming, NotInitialised, Unconfirmed};
+        let state = self.state.read();
+        matches!(&*state, SealState::Sealed(NotInitialised | Confirming | Unconfirmed(_) | Command))
+    }
+
     /// Returns the newest epoch that this node has unlocked and verified with an encryption round
     /// trip, or `None` if the node is sealed.
     pub fn newest_unlocked_epoch(&self) -> Option<Epoch> {

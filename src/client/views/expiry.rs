@@ -35,16 +35,15 @@ impl ExpiryView {
         })
     }
 
-    /// Returns the summary and the remedy if a person has to renew the certificate.
+    /// Returns the summary and the remedy if an administrator has to renew the certificate. A user's
+    /// certificate is not a fault of the cluster: its holder renews it, or has left.
     pub(super) fn fault(&self) -> Option<String> {
         let remedy = match self.kind {
             CertificateKind::EscrowSigner => {
                 "run `holdfast escrow-key renew-signer` with a valid node CA"
             }
             CertificateKind::EnrolmentCa => "run `holdfast cert agent-ca create --replace`",
-            CertificateKind::User => {
-                "the user runs `holdfast cert renew` before that time, or needs a new certificate or no role"
-            }
+            CertificateKind::User => return None,
             CertificateKind::Server => {
                 "it is not renewed automatically (docs/operate/certificates.md)"
             }

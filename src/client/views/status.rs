@@ -7,6 +7,9 @@ use super::expiry::ExpiryView;
 use super::sync::SyncView;
 use crate::console::{Exit, Show, TextOutput, dash, time};
 
+/// Number of voters from which a cluster survives the failure of one.
+const MIN_REDUNDANT_VOTERS: usize = 3;
+
 /// The output form of the cluster status (leader, quorum and members), as the responding node
 /// reports it.
 #[derive(Debug, Serialize)]
@@ -18,6 +21,8 @@ pub struct StatusView {
     pub(crate) leader_id: u64,
     /// Whether a majority of the voters responds.
     pub(crate) quorum: bool,
+    /// Whether a majority of the voters could still serve after any one server is stopped.
+    safe_to_stop: bool,
     /// The cluster's state version. It increases by one once all members support the next version.
     state_version: u32,
     pub members: Vec<MemberView>,
@@ -83,6 +88,9 @@ pub struct MemberView {
     copied: Option<bool>,
     /// Whether the member is frozen for a disk copy; `None` if it is unreachable.
     frozen: Option<bool>,
+    /// Whether the member has no contact with a leader or is still applying the log; `None` if it
+    /// is unreachable.
+    lagging: Option<bool>,
     /// The member's components and external dependencies that are failing.
     faults: Vec<FaultView>,
 }
@@ -139,6 +147,7 @@ impl From<v1::MemberStatus> for MemberView {
             disk_low: reachable.then_some(member.disk_low),
             copied: reachable.then_some(member.copied),
             frozen: reachable.then_some(member.frozen),
+            lagging: reachable.then_some(member.lagging),
             faults: member.faults.into_iter().map(FaultView::from).collect(),
         }
     }
@@ -147,16 +156,16 @@ impl From<v1::MemberStatus> for MemberView {
 impl From<v1::GetStatusResponse> for StatusView {
     fn from(status: v1::GetStatusResponse) -> Self {
         let members: Vec<_> = status.members.into_iter().map(MemberView::from).collect();
-        let voters = members.iter().filter(|member| member.voter);
-        let (all, answering) = voters.fold((0_u32, 0_u32), |(all, answering), member| {
-            let answers = u32::from(member.reachable);
-            (all.saturating_add(1), answering.saturating_add(answers))
-        });
+        let voters = || members.iter().filter(|member| member.voter);
+        let majority = voters().count() / 2 + 1;
+        let serving = voters().filter(|member| member.impairments().is_empty()).count();
+        let has_diverged = members.iter().any(|member| !member.divergence.is_empty());
         Self {
             cluster_id: status.cluster_id,
             answered_by: status.node_id,
             leader_id: status.leader_id,
-            quorum: answering > all / 2,
+            quorum: voters().filter(|member| member.reachable).count() >= majority,
+            safe_to_stop: status.leader_id != 0 && serving > majority && !has_diverged,
             state_version: status.state_version,
             members,
             mass_recovery_until_ms: status.mass_recovery_until_ms,
@@ -176,17 +185,13 @@ impl From<v1::GetStatusResponse> for StatusView {
 
 impl StatusView {
     /// Returns the exit code for this cluster status: failed on divergence, unavailable without a
-    /// leader or quorum, partial if a member or a certificate needs attention, otherwise success.
+    /// leader or quorum, partial if anything needs attention, otherwise success.
     pub fn exit(&self) -> Exit {
         if self.members.iter().any(|member| !member.divergence.is_empty()) {
             Exit::Failed
         } else if self.leader_id == 0 || !self.quorum {
             Exit::Unavailable
-        } else if self.members.iter().any(MemberView::needs_attention)
-            || self.syncs.iter().any(|sync| sync.fault().is_some())
-            || self.unplaced_devices().is_some()
-            || self.certificates.iter().any(|certificate| certificate.fault().is_some())
-        {
+        } else if !self.problems().is_empty() {
             Exit::Partial
         } else {
             Exit::Ok
@@ -225,41 +230,27 @@ impl StatusView {
         ))
     }
 
-    /// Describes each cluster member that is unreachable, sealed, low on disk space or started from
-    /// a disk copy, each sync source that is denied or overdue, and each certificate that is due.
+    /// Describes why no server may be stopped; `None` if any one server may be.
+    pub fn stop_blockers(&self) -> Option<String> {
+        let voters = self.members.iter().filter(|member| member.voter);
+        let blockers = voters.flat_map(MemberView::impairments).chain(self.missing_redundancy());
+        (!self.safe_to_stop).then(|| blockers.collect::<Vec<_>>().join("; "))
+    }
+
+    /// Describes a cluster with fewer than three voters; `None` for a larger cluster.
+    fn missing_redundancy(&self) -> Option<String> {
+        let voters = self.members.iter().filter(|member| member.voter).count();
+        (voters < MIN_REDUNDANT_VOTERS).then(|| {
+            format!(
+                "the cluster has {voters} of the {MIN_REDUNDANT_VOTERS} voters that it needs to survive a failure: add a server with `holdfast cluster invite`"
+            )
+        })
+    }
+
+    /// Describes everything that needs an administrator's attention; empty if nothing does.
     pub fn problems(&self) -> String {
-        let mut problems = Vec::new();
-        for member in &self.members {
-            let id = member.node_id;
-            if !member.reachable {
-                problems.push(member.unreachable());
-            }
-            if member.unsealed == Some(false) {
-                problems.push(format!(
-                    "node {id} is sealed: it cannot decrypt keys; `holdfast root-key status` shows why, and whether it needs \
-                     shares of the root key (`holdfast root-key unseal`) or its file (auto_unseal_key_file)"
-                ));
-            }
-            if member.disk_low == Some(true) {
-                problems.push(format!(
-                    "node {id} is low on disk space and refuses writes: free some space"
-                ));
-            }
-            if !member.settings_error.is_empty() {
-                problems.push(format!("node {id} can't apply {}", member.settings_error));
-            }
-            for FaultView { component, detail, duration_ms } in &member.faults {
-                let seconds = duration_ms / 1000;
-                problems.push(format!(
-                    "node {id}: {component} has been failing for {seconds} s: {detail}"
-                ));
-            }
-            if member.copied == Some(true) {
-                problems.push(format!(
-                    "node {id} was started from a disk copy: it cannot vote until a leader has brought it up to date"
-                ));
-            }
-        }
+        let mut problems: Vec<_> = self.members.iter().flat_map(MemberView::problems).collect();
+        problems.extend(self.missing_redundancy());
         problems.extend(self.unplaced_devices());
         problems.extend(self.syncs.iter().filter_map(SyncView::fault));
         problems.extend(self.certificates.iter().filter_map(ExpiryView::fault));
@@ -268,13 +259,42 @@ impl StatusView {
 }
 
 impl MemberView {
-    fn needs_attention(&self) -> bool {
-        !self.reachable
-            || self.unsealed == Some(false)
-            || self.disk_low == Some(true)
-            || self.copied == Some(true)
-            || !self.settings_error.is_empty()
-            || !self.faults.is_empty()
+    /// Describes each reason why the member could not take over from another server.
+    fn impairments(&self) -> Vec<String> {
+        if !self.reachable {
+            return vec![self.unreachable()];
+        }
+        let conditions = [
+            (
+                self.unsealed.map(|unsealed| !unsealed),
+                "is sealed: it cannot decrypt keys; `holdfast root-key status` shows why, and whether it needs \
+                 shares of the root key (`holdfast root-key unseal`) or its file (auto_unseal_key_file)",
+            ),
+            (self.disk_low, "is low on disk space and refuses writes: free some space"),
+            (
+                self.copied,
+                "was started from a disk copy: it cannot vote until a leader has brought it up to date",
+            ),
+            (self.frozen, "is frozen for a disk copy"),
+            (self.lagging, "is catching up, or has no contact with the leader"),
+        ];
+        let present = conditions.into_iter().filter(|(is_present, _)| *is_present == Some(true));
+        present.map(|(_, what)| format!("node {} {what}", self.node_id)).collect()
+    }
+
+    /// Describes the member's impairments, and the faults with which it still serves.
+    fn problems(&self) -> Vec<String> {
+        let (id, mut problems) = (self.node_id, self.impairments());
+        if !self.settings_error.is_empty() {
+            problems.push(format!("node {id} can't apply {}", self.settings_error));
+        }
+        problems.extend(self.faults.iter().map(|FaultView { component, detail, duration_ms }| {
+            format!(
+                "node {id}: {component} has been failing for {} s: {detail}",
+                duration_ms / 1000
+            )
+        }));
+        problems
     }
 
     /// Returns the member's most important problem for the status table's error column; empty if
@@ -288,6 +308,8 @@ impl MemberView {
             "frozen for a disk copy"
         } else if self.copied == Some(true) && self.error.is_empty() {
             "started from a disk copy"
+        } else if self.lagging == Some(true) {
+            "catching up"
         } else if !self.settings_error.is_empty() {
             "settings not applied"
         } else if let Some(fault) = self.faults.first() {
@@ -350,6 +372,7 @@ impl Show for StatusView {
             ("answered by node", self.answered_by.to_string()),
             ("leader", leader),
             ("majority", if self.quorum { "answers" } else { "DOES NOT ANSWER" }.to_owned()),
+            ("safe to stop a server", if self.safe_to_stop { "yes" } else { "NO" }.to_owned()),
             ("state version", self.state_version.to_string()),
             ("disclosure quotas", lifted),
         ];
@@ -363,8 +386,7 @@ impl Show for StatusView {
         });
         let syncs = self.syncs.iter().map(|sync| ("sync", sync.summary()));
         let due = self.certificates.iter().filter_map(|one| Some(("RENEW", one.summary()?)));
-        let voters = self.members.iter().filter(|member| member.voter).count();
-        let redundancy = (1..3).contains(&voters).then(|| {
+        let redundancy = self.missing_redundancy().map(|_| {
             ("redundancy", "NONE: with fewer than three voters, no server may fail".to_owned())
         });
         let facts = facts.into_iter().chain(redundancy).chain(restored).chain(syncs).chain(due);
@@ -401,8 +423,57 @@ mod tests {
             let voter = |id| v1::MemberStatus { voter: id <= voters, ..member(id, true) };
             let members = (1..=3).map(voter).collect();
             let status = v1::GetStatusResponse { leader_id: 1, members, ..Default::default() };
-            let text = StatusView::from(status).text_output();
-            assert_eq!(text.as_str().contains("no server may fail"), warns, "{voters}");
+            let view = StatusView::from(status);
+            assert_eq!(
+                view.text_output().as_str().contains("no server may fail"),
+                warns,
+                "{voters}"
+            );
+            assert_eq!(view.exit() == Exit::Partial, warns, "{voters}");
+            assert_eq!(view.stop_blockers().is_some(), warns, "{voters}");
+        }
+    }
+
+    #[test]
+    fn only_conditions_that_keep_a_server_from_taking_over_forbid_a_stop() {
+        let fault = v1::Fault { component: "mail_server".to_owned(), ..Default::default() };
+        let healthy = || member(2, true);
+        for (second, is_safe) in [
+            (v1::MemberStatus { faults: vec![fault], ..healthy() }, true),
+            (v1::MemberStatus { settings_error: "mail".to_owned(), ..healthy() }, true),
+            (v1::MemberStatus { unsealed: false, ..healthy() }, false),
+            (v1::MemberStatus { disk_low: true, ..healthy() }, false),
+            (v1::MemberStatus { copied: true, ..healthy() }, false),
+            (v1::MemberStatus { frozen: true, ..healthy() }, false),
+            (v1::MemberStatus { lagging: true, ..healthy() }, false),
+            (member(2, false), false),
+        ] {
+            let members = vec![member(1, true), second, member(3, true)];
+            let status = v1::GetStatusResponse { leader_id: 1, members, ..Default::default() };
+            let view = StatusView::from(status);
+            assert_eq!(view.exit(), Exit::Partial, "{view:?}");
+            let names_node = view.stop_blockers().map(|why| why.starts_with("node 2"));
+            assert_eq!(names_node, (!is_safe).then_some(true), "{view:?}");
+        }
+    }
+
+    #[test]
+    fn a_due_certificate_is_listed_and_needs_attention_unless_it_is_a_users() {
+        use v1::CertificateKind::{Portal, User};
+        for (kind, exit) in [(User, Exit::Ok), (Portal, Exit::Partial)] {
+            let due = v1::CertificateExpiry {
+                kind: kind.into(),
+                renewal_due: true,
+                ..Default::default()
+            };
+            let view = StatusView::from(v1::GetStatusResponse {
+                leader_id: 1,
+                members: (1..=3).map(|id| member(id, true)).collect(),
+                certificates: vec![due],
+                ..Default::default()
+            });
+            assert_eq!((view.exit(), view.stop_blockers()), (exit, None));
+            assert!(view.text_output().as_str().contains("RENEW"));
         }
     }
 

@@ -161,6 +161,8 @@ pub struct MemberReport {
     pub settings_error: String,
     /// Whether the member is frozen so that its disk can be copied.
     pub frozen: bool,
+    /// Whether the member has no contact with a leader, or is still applying the log.
+    pub lagging: bool,
     /// The member's components and external dependencies that are failing.
     pub faults: Vec<holdfast_core::faults::Fault>,
     /// The certificates that the member uses or trusts, and those of the users that it knows.
@@ -289,6 +291,8 @@ pub struct NodeMetrics {
     pub leader: u64,
     /// Whether this node is the leader and a quorum has acknowledged it within the last second.
     pub is_leader: bool,
+    /// Number of voters in the membership that this node knows.
+    pub voters: u64,
     /// Index of the last entry known to be committed.
     pub committed_index: u64,
     /// Index of the last applied entry.

@@ -8,13 +8,14 @@
 //! Contact alone does not make a node's state recent: a new server receives heartbeats while it
 //! replays the log for minutes. The age of the state is therefore tracked separately.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use holdfast_core::domain::NodeId;
 
 use super::adapter::consensus::{self, Metrics, quorum_age};
 use super::api::{Freshness, MemberRole};
+use super::link::READ_TIMEOUT;
 use super::node::Node;
 
 /// A leader that no quorum has acknowledged for longer than this is no longer reported as the
@@ -58,6 +59,12 @@ impl ApplyProgress {
     }
 }
 
+/// Advances `last_ack_ms` to `acked_at`, the time since the node started. The value 0 means never.
+fn record_ack(last_ack_ms: &AtomicU64, acked_at: Duration) {
+    let acked_at = u64::try_from(acked_at.as_millis()).unwrap_or(u64::MAX);
+    last_ack_ms.fetch_max(acked_at.max(1), Ordering::Relaxed);
+}
+
 impl Node {
     /// Records a message from a leader that a quorum had acknowledged `age` earlier, and whose
     /// commit index was `committed`. Does nothing if `age` is `None` (never acknowledged).
@@ -69,8 +76,7 @@ impl Node {
             let (commit, applied) = (ConfirmedCommit { index, at: acked_at }, self.applied_index());
             self.0.apply_progress.lock().record(commit, applied);
         }
-        let acked_at = u64::try_from(acked_at.as_millis()).unwrap_or(u64::MAX);
-        self.0.last_quorum_ack_ms.fetch_max(acked_at.max(1), Ordering::Relaxed);
+        record_ack(&self.0.last_quorum_ack_ms, acked_at);
     }
 
     fn quorum_ack_age(&self, metrics: &Metrics) -> Duration {
@@ -79,12 +85,39 @@ impl Node {
             return age;
         }
         if metrics.current_leader == Some(metrics.id) {
-            return quorum_age(metrics).unwrap_or(Duration::MAX);
+            let age = quorum_age(metrics).unwrap_or(Duration::MAX);
+            if let Some(acked_at) = self.0.started.elapsed().checked_sub(age) {
+                record_ack(&self.0.last_own_quorum_ack_ms, acked_at);
+            }
+            return age;
         }
-        match self.0.last_quorum_ack_ms.load(Ordering::Relaxed) {
+        self.time_since_ack(&self.0.last_quorum_ack_ms)
+    }
+
+    fn time_since_ack(&self, last_ack_ms: &AtomicU64) -> Duration {
+        match last_ack_ms.load(Ordering::Relaxed) {
             0 => Duration::MAX,
             acked_ms => self.0.started.elapsed().saturating_sub(Duration::from_millis(acked_ms)),
         }
+    }
+
+    /// Returns the time since the last contact with a quorum in any term and role, or
+    /// [`Duration::MAX`] if there has been none since the node started. This is the value to show to
+    /// people. Decisions use [`Self::freshness`], which does not count the contact in a former role.
+    pub fn time_since_quorum_contact(&self) -> Duration {
+        #[cfg(any(test, feature = "testing"))]
+        if let Some(age) = *self.0.link.staged.age.lock() {
+            return age;
+        }
+        let in_this_role = self.freshness().age;
+        let as_follower = self.time_since_ack(&self.0.last_quorum_ack_ms);
+        in_this_role.min(as_follower).min(self.time_since_ack(&self.0.last_own_quorum_ack_ms))
+    }
+
+    /// Returns true if the applied state trails the leader's commits by so much that a read or a
+    /// disclosure would time out, as while the log is replayed after a restart.
+    pub fn is_catching_up(&self) -> bool {
+        self.apply_lag() > READ_TIMEOUT
     }
 
     fn applied_index(&self) -> u64 {

@@ -38,10 +38,12 @@ impl Node {
 
     /// Returns this node's own status report.
     pub(crate) fn report(&self) -> MemberReport {
+        let lagging = !self.knows_leader() || self.is_catching_up();
         let meta = self.0.applied.meta();
         let metrics = self.0.link.raft.current_metrics();
         let (settings_revision, settings_error) = self.0.settings.lock().clone();
         MemberReport {
+            lagging,
             settings_revision,
             settings_error,
             root_key_trouble: self.0.root_key_trouble.lock().clone(),
@@ -115,6 +117,7 @@ impl Node {
         NodeMetrics {
             term: metrics.current_term,
             leader: leader.map_or(0, NodeId::get),
+            voters: metrics.membership_config.membership().voter_ids().count() as u64,
             is_leader: leader == Some(self.0.identity.id),
             committed_index: metrics.local_committed.as_ref().map_or(0, |id| id.index),
             applied_index: applied,

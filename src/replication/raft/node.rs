@@ -41,8 +41,11 @@ pub struct Inner {
     /// Number of pending requests to check whether the leader has died; see `lost_leader.rs`.
     pub(crate) pending_leader_checks: AtomicU32,
     pub(crate) started: Instant,
-    /// When a quorum last acknowledged a leader, in milliseconds since `started`. 0 means never.
+    /// When a quorum last acknowledged another node as the leader, in milliseconds since `started`.
+    /// 0 means never.
     pub(crate) last_quorum_ack_ms: AtomicU64,
+    /// When a quorum last acknowledged this node as the leader, in the same form.
+    pub(crate) last_own_quorum_ack_ms: AtomicU64,
     /// How far the applied state trails the commits that leaders have announced.
     pub(crate) apply_progress: Mutex<ApplyProgress>,
     pub(crate) barrier: ReadBarrier,

@@ -49,6 +49,11 @@ pub enum RestoreError {
     /// The data directory does not contain the complete state.
     #[error(transparent)]
     Recovery(#[from] RecoveryError),
+    /// Neither a snapshot nor the state store of a data directory reaches the beginning of its log.
+    #[error(
+        "this data directory has no intact snapshot or state store that fits its log: keep the directory, and use the disk of another server or a backup"
+    )]
+    IncompleteDataDir,
     /// The restored state cannot be read or written, or is newer than this binary supports.
     #[error(transparent)]
     State(#[from] StoreError),
@@ -293,8 +298,8 @@ pub struct Salvaged {
 /// entries before the corruption are used.
 ///
 /// # Errors
-/// Fails if a server is using the directory, or if the log and snapshots do not yield a complete
-/// state.
+/// Fails if a server is using the directory, or if the log yields no complete state with any
+/// snapshot or with the state store.
 pub fn salvage(fs: impl Into<Fs>, from: &Path, work: &Path) -> Result<Salvaged, RestoreError> {
     let fs = fs.into();
     if DataDir::is_in_use(&fs, from)? {
@@ -314,10 +319,23 @@ pub fn salvage(fs: impl Into<Fs>, from: &Path, work: &Path) -> Result<Salvaged, 
         }
         opened => (opened?, None),
     };
-    let snapshots = Snapshots::open(fs, &work.join("snapshots"))?;
+    let snapshots = Snapshots::open(fs.clone(), &work.join("snapshots"))?;
     let (options, bounds) = (StateStoreOptions::default(), bounds_of(&wal));
-    let state_store =
-        Arc::new(recovery::open_state_store(&work.join("state"), options, bounds, &snapshots)?);
+    let open = |name| recovery::open_state_store(&work.join(name), options, bounds, &snapshots);
+    let opened = match open("state") {
+        // The state store is the last resort, because the snapshots are authoritative.
+        Err(RecoveryError::Unrecoverable { .. }) => {
+            copy_tree(&from.join("state"), &work.join("copied-state"))?;
+            open("copied-state")
+        }
+        opened => opened,
+    };
+    let state_store = Arc::new(opened.map_err(|error| match error {
+        RecoveryError::Unrecoverable { .. } | RecoveryError::LogShortened { .. } => {
+            RestoreError::IncompleteDataDir
+        }
+        other => other.into(),
+    })?);
     let mut machine = Machine::open(Arc::clone(&state_store))?;
     loop {
         let next = machine.meta().position.map_or(0, |last| last.index.saturating_add(1));
@@ -335,6 +353,27 @@ pub fn salvage(fs: impl Into<Fs>, from: &Path, work: &Path) -> Result<Salvaged, 
         root_check: keyring.root_check,
         damage,
     })
+}
+
+/// Copies the directory of a state store, which is always on the real file system. A missing
+/// directory counts as empty.
+fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
+    std::fs::create_dir_all(to)?;
+    let entries = match std::fs::read_dir(from) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        entries => entries?,
+    };
+    for entry in entries {
+        let entry = entry?;
+        let (source, target) = (entry.path(), to.join(entry.file_name()));
+        if entry.file_type()?.is_dir() {
+            copy_tree(&source, &target)?;
+        } else {
+            // The copy must be writable even if the source is not, so permissions are not copied.
+            io::copy(&mut std::fs::File::open(source)?, &mut std::fs::File::create(target)?)?;
+        }
+    }
+    Ok(())
 }
 
 fn copy(fs: &Fs, from: &Path, to: &Path) -> io::Result<()> {

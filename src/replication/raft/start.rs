@@ -179,6 +179,7 @@ impl Node {
         let joined = data_dir.joined().is_set()?;
         let (wal_options, store_options) =
             storage_options(&options.sizes, joined, options.supported_version, simulated.is_some());
+        tracing::info!(path = %options.data_dir.display(), "opening the log and the state store");
         let wal = match Wal::open(fs.clone(), &data_dir.wal(), wal_options) {
             Err(WalError::Missing { .. }) => return Err(StartError::LogLost(options.id)),
             opened => opened?,
@@ -227,6 +228,7 @@ impl Node {
             pending_leader_checks: AtomicU32::new(0),
             started: Instant::now(),
             last_quorum_ack_ms: AtomicU64::new(0),
+            last_own_quorum_ack_ms: AtomicU64::new(0),
             apply_progress: Mutex::default(),
             settings: Mutex::default(),
             unsealed: AtomicBool::new(false),

@@ -73,6 +73,7 @@ pub fn encode_report(report: &MemberReport) -> api::MemberStatus {
         disk_low: report.disk_low,
         copied: report.from_disk_copy,
         frozen: report.frozen,
+        lagging: report.lagging,
         ..api::MemberStatus::default()
     }
 }
@@ -117,6 +118,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<MemberReport, super::adapter::wire:
         disk_low: status.disk_low,
         from_disk_copy: status.copied,
         frozen: status.frozen,
+        lagging: status.lagging,
         certificates: Vec::new(),
     })
 }

@@ -31,6 +31,7 @@ use holdfast_core::domain::{ClusterId, Timestamp};
 use holdfast_core::fs::Fs;
 use holdfast_state::{Position, StateVersion, StoreError};
 
+use crate::storage::progress_timer::ProgressTimer;
 use crate::storage::state_store::{StateStore, StateStoreError};
 
 /// Number of snapshots to keep.
@@ -192,6 +193,18 @@ impl Snapshots {
         self.remove_on_error(&path, published)
     }
 
+    /// Verifies a published snapshot at low priority, while requests are being served. Blocks.
+    ///
+    /// # Errors
+    /// Fails if the file is corrupt, unreadable or no longer in the directory.
+    pub fn scrub(&self, file: &SnapshotFile) -> Result<(), SnapshotError> {
+        // An open file stays readable after it has been deleted.
+        if !self.fs.exists(file.path()).map_err(SnapshotError::Io)? {
+            return Err(SnapshotError::damaged(file.path(), "its file was deleted"));
+        }
+        background::run(|| file.verify())
+    }
+
     /// Starts receiving a snapshot from another node, chunk by chunk.
     pub fn receiver(&self) -> Result<SnapshotReceiver, SnapshotError> {
         SnapshotReceiver::new(self.clone(), self.temporary_path("receive"))
@@ -205,7 +218,16 @@ impl Snapshots {
     /// Fails if the file is damaged or the state store fails. The state store then keeps its
     /// records. A file found to be damaged is removed from the list of snapshots.
     pub fn install(&self, file: &SnapshotFile, store: &StateStore) -> Result<(), SnapshotError> {
-        let installed = file.records().and_then(|records| store.reset_from(records));
+        let (total, mut timer, mut loaded) = (file.meta().records, ProgressTimer::start(), 0_u64);
+        tracing::info!(records = total, "loading a snapshot into the state store");
+        let log_progress = |_: &_| {
+            loaded += 1;
+            if timer.is_due() {
+                tracing::info!(loaded, total, "still loading the records of a snapshot");
+            }
+        };
+        let installed =
+            file.records().and_then(|records| store.reset_from(records.inspect(log_progress)));
         if matches!(installed, Err(SnapshotError::Damaged { .. })) {
             self.files.lock().retain(|kept| kept.path() != file.path());
         }
@@ -224,7 +246,10 @@ impl Snapshots {
             files.retain(|kept| !kept.is_same_file(file));
             files.iter().any(|kept| kept.path() == file.path())
         };
-        if !replaced && let Err(error) = self.fs.remove_file(file.path()) {
+        if !replaced
+            && let Err(error) = self.fs.remove_file(file.path())
+            && error.kind() != io::ErrorKind::NotFound
+        {
             tracing::warn!(%error, event = "snapshot.remove_damaged_failed", "a damaged snapshot can't be removed");
         }
     }

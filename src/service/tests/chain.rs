@@ -45,7 +45,7 @@ async fn disclosure_waits_for_all_startup_checkpoint_comparisons() {
     bench.context.expect_comparison();
     for _ in 0..2 {
         let refused = disclose().await;
-        assert!(matches!(refused, Err(ServiceError::NoQuorumContact { .. })));
+        assert!(matches!(refused, Err(ServiceError::CatchingUp)));
         bench.context.chain_compared();
     }
     disclose().await.unwrap();

@@ -57,6 +57,16 @@ fn fingerprint(who: &IssuedPaths) -> String {
     Fingerprint::of(&read_pem_chain(&who.certificate).unwrap()[0]).to_string()
 }
 
+/// Waits until `cluster status` succeeds, and lists or does not list bob's certificate as due.
+async fn wait_until_user_is_listed(harness: &Harness, is_listed: bool) {
+    let listed = wait_for("the status lists the users that are due", WAIT_TIMEOUT, || async {
+        let status = harness.run(&harness.administrator, &["cluster", "status"]).await;
+        let has_user = status.stdout().contains("operator/bob is valid until");
+        if status.code() == 0 && has_user == is_listed { Ok(()) } else { Err(status.stdout()) }
+    });
+    listed.await.unwrap();
+}
+
 /// Waits until `cluster status` exits with `code`, and returns its error output.
 async fn wait_for_status(harness: &Harness, code: i32) -> String {
     let status = wait_for("the status has that code", WAIT_TIMEOUT, || async {
@@ -200,7 +210,7 @@ async fn a_user_is_warned_renews_with_one_command_and_does_not_escape_a_denial()
     let third = harness.cluster.node(3).unwrap().ports().client_address();
     let used = harness.run(&bob, &["key", "reasons", "--addr", &third]).await.assert_code(0);
     assert!(used.stderr().contains("run `holdfast cert renew`"), "{}", used.stderr());
-    assert!(wait_for_status(&harness, 7).await.contains("operator/bob is valid until"));
+    wait_until_user_is_listed(&harness, true).await;
     assert_eq!(harness.metric(3, USERS_DUE).await, 1.0);
     let hidden = harness.run(&harness.reader, &["cluster", "status"]).await.assert_code(0);
     assert!(!hidden.stdout().contains("bob"), "a report reader may not list the users");
@@ -211,7 +221,7 @@ async fn a_user_is_warned_renews_with_one_command_and_does_not_escape_a_denial()
     assert!(harness.run(&bob, &renew).await.assert_code(0).stdout().contains("is renewed"));
     assert!(harness.run(&bob, &renew).await.assert_code(0).stdout().contains("is the newest"));
     assert_eq!(harness.run(&bob, &reasons).await.assert_code(0).stderr(), "");
-    wait_for_status(&harness, 0).await;
+    wait_until_user_is_listed(&harness, false).await;
     let audited = harness
         .run(&harness.auditor, &["audit", "list", "--action=operator-renew", "-ojson"])
         .await;

@@ -3,7 +3,9 @@
 
 use holdfast_devtools::local_cluster::wait_for;
 
-use crate::support::harness::{Harness, WAIT_TIMEOUT, temporary_dir};
+use crate::support::backups::escrow;
+use crate::support::harness::{Harness, WAIT_TIMEOUT, disclosure, temporary_dir};
+use crate::support::load::Load;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn status_exit_code_distinguishes_healthy_degraded_and_no_quorum() {
@@ -47,6 +49,43 @@ async fn status_exit_code_distinguishes_healthy_degraded_and_no_quorum() {
         .run(&harness.help_desk, &["key", "find", "00000000", "--timeout", "2"])
         .await
         .assert_code(3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_voters_need_attention_and_no_server_may_be_stopped() {
+    let harness = Harness::start().await;
+    let (admin, safe_to_stop) = (&harness.administrator, ["cluster", "status", "--safe-to-stop"]);
+    harness.run(admin, &safe_to_stop).await.assert_code(0);
+    let leader = harness.cluster.leader().await.unwrap();
+    let removed = (leader % 3 + 1).to_string();
+    harness.run(admin, &["cluster", "remove-node", &removed]).await.assert_code(0);
+    harness.wait_for_metric(leader, "holdfast_raft_voters", 2.0).await;
+    let address = harness.cluster.node(leader).unwrap().ports().client_address();
+    for command in [&safe_to_stop[..2], &safe_to_stop] {
+        let ran = harness.run(admin, &[command, &["--addr", &address]].concat()).await;
+        let error = ran.assert_code(7).stderr();
+        assert!(error.contains("2 of the 3 voters"), "{error}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restarted_server_is_ready_only_when_it_can_disclose() {
+    let mut harness = Harness::start().await;
+    let (key, _) = escrow(&harness).await;
+    let node = harness.cluster.leader().await.unwrap() % 3 + 1;
+    let load = Load::start(&harness.client(&harness.agent), harness.device, 8);
+    load.wait_for_writes(500).await;
+    load.stop();
+    harness.cluster.kill_node(node).await.unwrap();
+    std::fs::remove_dir_all(harness.cluster.node(node).unwrap().data_dir().join("state")).unwrap();
+    harness.cluster.start_node(node).await.unwrap();
+    let page = wait_for("the server is ready", WAIT_TIMEOUT, || async {
+        let (code, page) = harness.page(node, "/readyz").await;
+        if code == 200 { Ok(page) } else { Err(page) }
+    });
+    assert_eq!(page.await.unwrap(), "ready\n");
+    let help_desk = harness.client_of_node(node, &harness.help_desk);
+    help_desk.disclose(&disclosure(key)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

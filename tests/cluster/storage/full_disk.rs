@@ -8,8 +8,11 @@ use holdfast_core::domain::NodeId;
 use holdfast_devtools::local_cluster::wait_for;
 use holdfast_proto::v1;
 
+use crate::support::backups::{text, with_root_key};
 use crate::support::disk::Mount;
-use crate::support::harness::{Harness, WAIT_TIMEOUT, new_escrow, new_key};
+use crate::support::harness::{
+    Harness, WAIT_TIMEOUT, new_escrow, new_key, temporary_dir, write_file,
+};
 use crate::support::load::Load;
 use crate::support::require;
 
@@ -233,4 +236,55 @@ async fn i9_all_disks_full_rejects_writes_serves_reads_and_recovers() {
     written.assert_all_stored(&agent).await;
     harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
     harness.cluster.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damaged_snapshot_on_a_full_disk_is_reported_until_it_is_replaced() {
+    const SNAPSHOT_FAILING: &str = "holdfast_component_failing{component=\"snapshot\"}";
+    require::root();
+    let storage = toml::toml! {
+        [storage]
+        overlay_age_ms = 200
+        snapshot_floor_bytes = 1048576
+        wal_keep_entries = 10
+    };
+    let mut harness =
+        Harness::start_mounted(storage, |cluster| Mount::tmpfs_each(cluster, 48)).await;
+    let node = harness.cluster.leader().await.unwrap() % 3 + 1;
+    let load = Load::with_package(&harness.client(&harness.agent), harness.device, 1, 16 * 1024);
+    harness.wait_for_log(node, "snapshot taken").await;
+    load.wait_for_writes(load.count() + 10).await;
+    load.stop();
+    wait_until_caught_up(&mut harness, node).await;
+    harness.cluster.stop_node(node).await.unwrap();
+    let data = harness.cluster.node(node).unwrap().data_dir();
+    for snapshot in std::fs::read_dir(data.join("snapshots")).unwrap() {
+        let path = snapshot.unwrap().path();
+        let mut bytes = std::fs::read(&path).unwrap();
+        let middle = bytes.len() / 2;
+        bytes[middle] ^= 4;
+        write_file(&path, &bytes);
+    }
+
+    // The state store is intact, so the disk still yields a backup.
+    let dir = temporary_dir();
+    let backup = dir.path().join("disk.backup");
+    let salvage = ["from-data-dir", text(&data), "--to", text(&backup)];
+    with_root_key(&harness, &salvage).await.assert_code(0);
+    with_root_key(&harness, &["verify", text(&backup)]).await.assert_code(0);
+
+    disk(&harness, node).fill_all_but(512 << 10);
+    harness.cluster.start_node(node).await.unwrap();
+    harness.wait_for_metric(node, SNAPSHOT_FAILING, 1.0).await;
+    let status = harness.run(&harness.administrator, &["cluster", "status"]).await.assert_code(7);
+    assert!(status.stderr().contains("snapshot has been failing"), "{}", status.stderr());
+    free(&harness, node).await;
+    harness.wait_for_metric(node, SNAPSHOT_FAILING, 0.0).await;
+
+    // The new snapshot is sufficient without the state store.
+    harness.cluster.stop_node(node).await.unwrap();
+    std::fs::remove_dir_all(data.join("state")).unwrap();
+    harness.cluster.start_node(node).await.unwrap();
+    wait_until_caught_up(&mut harness, node).await;
+    harness.wait_for_log(node, "loading a snapshot into the state store").await;
 }

@@ -118,5 +118,5 @@ pub(super) async fn report(context: &Context, client: &Client) -> CommandResult 
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    cluster::run(context, ClusterCommand::Status).await
+    cluster::run(context, ClusterCommand::Status { safe_to_stop: false }).await
 }

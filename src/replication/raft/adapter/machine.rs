@@ -22,6 +22,7 @@ use super::types::{
 };
 use super::wire::{decode_stored_membership, encode_stored_membership};
 use crate::raft::applied::{self, AppliedState};
+use crate::storage::progress_timer::ProgressTimer;
 use crate::storage::snapshot::{SnapshotFile, Snapshots};
 use crate::storage::state_store::StateStore;
 use crate::storage::wal::{LogEntry, Wal};
@@ -34,6 +35,8 @@ const MAX_APPLY_BATCH: usize = 256;
 /// the cost of waking another thread.
 const MAX_INLINE_ENTRIES: usize = 8;
 const MAX_INLINE_BYTES: usize = 4096;
+/// Number of entries waiting to be applied from which the progress is logged, as during a rebuild.
+const MIN_LOGGED_BACKLOG_ENTRIES: u64 = 1000;
 
 /// Openraft's state machine, which applies committed entries to the state store in sequential
 /// batches.
@@ -45,6 +48,7 @@ pub(crate) struct StateMachine {
     snapshots: Arc<Snapshots>,
     durable: watch::Receiver<Option<u64>>,
     wal: Wal,
+    progress: ProgressTimer,
 }
 
 impl StateMachine {
@@ -58,7 +62,8 @@ impl StateMachine {
         let applied = Arc::new(AppliedState::new(view, supported_version, machine.meta().clone()));
         let durable = wal.subscribe_durable();
         let (machine, wal) = (Arc::new(Mutex::new(machine)), wal.clone());
-        Ok((Self { machine, applied: applied.clone(), snapshots, durable, wal }, applied))
+        let progress = ProgressTimer::start();
+        Ok((Self { machine, applied: applied.clone(), snapshots, durable, wal, progress }, applied))
     }
 
     async fn apply_batch(&mut self, batch: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
@@ -74,6 +79,10 @@ impl StateMachine {
             .await
             .map_err(|_| io::Error::other("the log has stopped"))?;
         self.wait_for_overlay_capacity().await?;
+        let log_end = self.durable.borrow().unwrap_or(0);
+        if log_end.saturating_sub(last) >= MIN_LOGGED_BACKLOG_ENTRIES && self.progress.is_due() {
+            tracing::info!(index = last, log_end, "still applying the log to the state store");
+        }
         let mut responders = Vec::with_capacity(batch.len());
         let entries: Vec<_> = batch
             .into_iter()

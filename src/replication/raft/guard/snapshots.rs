@@ -2,14 +2,16 @@
 //!
 //! Snapshots are built outside openraft, which treats a failed build as fatal. A temporarily full
 //! disk is no reason to stop a healthy node, but a fault of the disk or the state store is. A
-//! published file can also become corrupt. When a receiver refuses it or it cannot be read, it is
-//! verified, replaced by a new snapshot and discarded.
+//! published file can also become corrupt or be deleted. The state store is then the only copy of the
+//! entries that were purged from the log, so the node reports a fault, and takes a new snapshot as
+//! soon as there is enough disk space.
 
 use std::error::Error;
 use std::io;
 use std::time::Duration;
 
 use holdfast_core::causes::with_causes;
+use holdfast_core::faults::Component;
 use holdfast_proto::peer::v1::SnapshotTurn;
 use holdfast_state::{Position, StoreError};
 use tokio::time::Instant;
@@ -29,8 +31,10 @@ const SCRUB_INTERVAL: Duration = Duration::from_secs(3600);
 /// While other members take their snapshots, the log may grow to this multiple of the snapshot
 /// threshold. Beyond that, the snapshot is taken regardless.
 const MAX_OVERDUE_FACTOR: u64 = 2;
-/// Delay before a failed attempt to take or replace a snapshot is retried.
+/// Delay before a failed attempt to take a snapshot is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
+/// Delay before a failed attempt to take a snapshot is retried while no intact snapshot exists.
+const URGENT_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Takes a snapshot whenever the log has grown by the size of the last snapshot or by the
 /// configured minimum, whichever is larger. Also verifies the published snapshot periodically and
@@ -40,22 +44,26 @@ pub(crate) async fn watch(node: Node) {
     let mut growth = LogGrowth::default();
     let mut not_before = Instant::now();
     let mut scrub_at = Instant::now();
+    let mut damaged = None;
     loop {
         tokio::select! {
             _ = tick.tick() => {}
-            () = node.0.link.peers.snapshot_refused() => {
-                if !replace_if_damaged(&node).await {
-                    not_before = Instant::now() + RETRY_DELAY;
-                }
-            }
+            () = node.0.link.peers.snapshot_refused() => scrub_at = Instant::now(),
         }
         if node.is_stopping() {
             return;
         }
-        if Instant::now() >= scrub_at {
-            let pause = if replace_if_damaged(&node).await { SCRUB_INTERVAL } else { RETRY_DELAY };
-            scrub_at = Instant::now() + pause;
+        if damaged.is_none() && Instant::now() >= scrub_at {
+            damaged = find_damaged(&node).await;
+            scrub_at = Instant::now() + SCRUB_INTERVAL;
         }
+        if damaged.is_some() || !snapshot_reaches_log(&node) {
+            if replace(&node, damaged.clone()).await {
+                damaged = None;
+            }
+            continue;
+        }
+        node.faults().clear(Component::Snapshot);
         let snapshot = node.0.snapshots.current().map(|file| (file.meta().last, file.bytes()));
         let last_bytes = snapshot.map_or(0, |(_, bytes)| bytes);
         let grown = growth.since(snapshot.and_then(|(at, _)| at), node.0.link.wal.disk_bytes());
@@ -147,37 +155,61 @@ async fn build(node: &Node) -> Option<SnapshotFile> {
     Some(file)
 }
 
-/// Verifies this node's published snapshot, and replaces it with a new one if it is corrupt.
-/// Returns false if that failed.
-async fn replace_if_damaged(node: &Node) -> bool {
-    let Some(file) = node.0.snapshots.current() else { return true };
-    let checked = {
-        let file: SnapshotFile = file.clone();
-        holdfast_core::runtime::blocking(move || file.verify_at_low_priority()).await
-    };
-    match checked {
-        Ok(Ok(())) => return true,
+/// Returns true if the newest snapshot includes every entry that was purged from the log.
+fn snapshot_reaches_log(node: &Node) -> bool {
+    // A snapshot is published before the log is purged, so the log must be read first.
+    let purged = node.0.link.wal.purged().map(|last| last.index);
+    purged <= node.0.snapshots.current().and_then(|file| file.meta().last).map(|last| last.index)
+}
+
+/// Verifies this node's published snapshot, and returns it if it is corrupt or was deleted.
+async fn find_damaged(node: &Node) -> Option<SnapshotFile> {
+    let file = node.0.snapshots.current()?;
+    let (snapshots, checked) = (node.0.snapshots.clone(), file.clone());
+    match holdfast_core::runtime::blocking(move || snapshots.scrub(&checked)).await {
+        Ok(Ok(())) => None,
         Ok(Err(error)) => {
             tracing::error!(
                 error = with_causes(&error),
                 event = "snapshot.corrupt",
                 "a published snapshot is damaged"
-            )
+            );
+            Some(file)
         }
         Err(error) => {
             tracing::error!(%error, event = "snapshot.verify_interrupted", "verifying a snapshot was interrupted");
-            return false;
+            None
         }
     }
+}
+
+/// Reports that the node has no intact snapshot, takes one, and then discards the `damaged` one.
+/// Returns false if no snapshot could be taken.
+async fn replace(node: &Node, damaged: Option<SnapshotFile>) -> bool {
+    let report = |remedy: &str| {
+        let what =
+            "the newest snapshot is damaged or missing, so the state store could not be rebuilt";
+        node.faults().report(Component::Snapshot, format!("{what}: {remedy}"));
+    };
+    let needed = damaged.as_ref().map_or(0, SnapshotFile::bytes);
+    if node.0.link.disk_low() || node.0.snapshots.free_bytes().is_ok_and(|free| free <= needed) {
+        report("free some disk space, and the server takes a new snapshot");
+        return false;
+    }
+    report("the server is taking a new snapshot");
     // Build the new snapshot first. Without any snapshot openraft has nothing to send, which it
     // treats as fatal.
-    let replaced = take(node).await.is_some();
-    if replaced {
+    if take(node).await.is_none() {
+        report("taking a new snapshot failed; the server's log has the reason");
+        tokio::time::sleep(URGENT_RETRY_DELAY).await;
+        return false;
+    }
+    if let Some(file) = damaged {
         let node = node.clone();
         // If the server stops in the meantime, it detects the corruption again at its next start.
         drop(holdfast_core::runtime::blocking(move || node.0.snapshots.discard(&file)).await);
     }
-    replaced
+    true
 }
 
 /// Returns true if a snapshot error means that the node can no longer be trusted. Lack of disk

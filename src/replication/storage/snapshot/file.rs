@@ -151,11 +151,6 @@ impl SnapshotFile {
         }
         Ok(())
     }
-
-    /// Runs [`Self::verify`] at low priority, for use while requests are being served.
-    pub fn verify_at_low_priority(&self) -> Result<(), SnapshotError> {
-        super::background::run(|| self.verify())
-    }
 }
 
 /// Reads and verifies a snapshot file's header. Returns the encoded state metadata and all bytes of
