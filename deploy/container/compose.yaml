@@ -16,7 +16,7 @@ services:
     environment:
       HOLDFAST_CLIENT_ADDRESS: "localhost:7401"
       HOLDFAST_PEER_ADDRESS: "keys-1:7402"
-      HOLDFAST_PORTAL_LISTEN: "0.0.0.0:7404"
+      HOLDFAST_PORTAL_LISTEN: "[::]:7404"
     ports: ["7401:7401", "127.0.0.1:7403:7403", "7404:7404"]
     volumes: ["./keys-1:/etc/holdfast:ro,Z", "keys-1:/var/lib/holdfast"]
   keys-2:
@@ -24,7 +24,7 @@ services:
     environment:
       HOLDFAST_CLIENT_ADDRESS: "localhost:7411"
       HOLDFAST_PEER_ADDRESS: "keys-2:7402"
-      HOLDFAST_PORTAL_LISTEN: "0.0.0.0:7404"
+      HOLDFAST_PORTAL_LISTEN: "[::]:7404"
     ports: ["7411:7401", "127.0.0.1:7413:7403", "7414:7404"]
     volumes: ["./keys-2:/etc/holdfast:ro,Z", "keys-2:/var/lib/holdfast"]
   keys-3:
@@ -32,7 +32,7 @@ services:
     environment:
       HOLDFAST_CLIENT_ADDRESS: "localhost:7421"
       HOLDFAST_PEER_ADDRESS: "keys-3:7402"
-      HOLDFAST_PORTAL_LISTEN: "0.0.0.0:7404"
+      HOLDFAST_PORTAL_LISTEN: "[::]:7404"
     ports: ["7421:7401", "127.0.0.1:7423:7403", "7424:7404"]
     volumes: ["./keys-3:/etc/holdfast:ro,Z", "keys-3:/var/lib/holdfast"]
 volumes:

@@ -52,7 +52,7 @@ spec:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: HOLDFAST_CLIENT_ADDRESS, value: "$(POD).keys:7401"}
             - {name: HOLDFAST_PEER_ADDRESS, value: "$(POD).keys:7402"}
-            - {name: HOLDFAST_PORTAL_LISTEN, value: "0.0.0.0:7404"}
+            - {name: HOLDFAST_PORTAL_LISTEN, value: "[::]:7404"}
           resources: {requests: {cpu: 500m, memory: 512Mi}}
           securityContext: *confined
           volumeMounts:

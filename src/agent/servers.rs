@@ -12,6 +12,8 @@ use holdfast_client::{Client, ClientError, ErrorReason, NewEscrow, Receipt, Seal
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::Secret;
 use holdfast_core::domain::{ClusterId, DAY_MS, RecoveryKey, Rules, Timestamp};
+use holdfast_core::fs::StdFs;
+use holdfast_core::net::SavedAddresses;
 use holdfast_proto::v1;
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
@@ -43,6 +45,8 @@ struct Inner {
     /// check-in refers to it.
     last_report: Mutex<Option<(v1::ReportComplianceRequest, u64)>>,
     cache: ServerCache,
+    /// The last good addresses of the servers' names, for a start without name servers.
+    resolved: SavedAddresses,
     /// The reason why calls to the servers are currently deferred; `None` if they are allowed.
     deferral_reason: Mutex<Option<String>>,
     /// The reason why the certificate on disk must not be used.
@@ -86,6 +90,7 @@ impl ServerLink {
     pub fn new(config: Config) -> Self {
         Self(Arc::new(Inner {
             cache: ServerCache::open(&config.state_dir),
+            resolved: SavedAddresses::load(StdFs, &config.state_dir),
             config,
             client: Mutex::default(),
             reusable: Mutex::default(),
@@ -264,6 +269,7 @@ impl ServerLink {
         (*self.0.unreachable_reason.lock(), *self.0.pause.lock()) = (None, None);
         if let Some(client) = self.0.client.lock().take() {
             client.disconnect();
+            self.0.resolved.save();
         }
     }
 }

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use holdfast_core::crypto::CertificateError;
 use holdfast_core::domain::{Grants, Timestamp};
+use holdfast_core::net;
 use holdfast_core::tls::{TlsError, directory};
 use parking_lot::Mutex;
 use rustls::ClientConfig;
@@ -21,8 +22,8 @@ use rustls_pki_types::CertificateDer;
 use zeroize::Zeroizing;
 
 pub use account::{Account, AccountQuery, Lockout};
-use connection::Connection;
 pub use connection::PasswordCheck;
+use connection::{Connection, host_and_port};
 
 /// Timeout for looking up an account at one domain controller, and for checking a password.
 const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(4);
@@ -92,7 +93,7 @@ impl Directory {
         for turn in first..first + controllers.len() {
             let index = turn % controllers.len();
             let Some(controller) = controllers.get(index) else { continue };
-            match within_timeout(self.find_at(controller, query, now)).await {
+            match self.at_controller(controller, self.find_at(controller, query, now)).await {
                 Ok(found) => {
                     self.preferred.store(index, Ordering::Relaxed);
                     *self.failed_at.lock() = None;
@@ -116,10 +117,23 @@ impl Directory {
     pub async fn check_controllers(&self) -> Vec<(String, Option<String>)> {
         let mut checked = Vec::new();
         for controller in &self.rules.controllers {
-            let opened = within_timeout(Connection::open(controller, &self.tls, &self.rules)).await;
+            let opening = Connection::open(controller, &self.tls, &self.rules);
+            let opened = self.at_controller(controller, opening).await;
             checked.push((controller.clone(), opened.err()));
         }
         checked
+    }
+
+    /// Resolves a controller's name, and then runs `work` within the controller's timeout, which
+    /// is too short for slow name servers. The other names are resolved meanwhile.
+    async fn at_controller<T>(
+        &self,
+        controller: &str,
+        work: impl Future<Output = Result<T, String>>,
+    ) -> Result<T, String> {
+        self.rules.controllers.iter().for_each(|url| net::prefetch(&host_and_port(url).0));
+        net::resolve(&host_and_port(controller).0).await.map_err(|error| error.to_string())?;
+        within_timeout(work).await
     }
 
     async fn find_at(

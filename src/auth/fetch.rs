@@ -6,16 +6,22 @@ mod proxy;
 
 use std::error::Error;
 use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use holdfast_core::causes::with_causes;
-use holdfast_core::tls::{TlsError, describe_connect_error, provider_config};
+use holdfast_core::net::{self, Step, describe_connect_error};
+use holdfast_core::proxy::ProxySettings;
+use holdfast_core::tls::{TlsError, provider_config};
 use http::header::{ACCEPT, HeaderValue};
 use http::{Method, Request, Response, StatusCode, Uri};
 use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
 use hyper::body::Body;
+use parking_lot::Mutex;
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use rustls::ClientConfig;
 use rustls_pki_types::CertificateDer;
 
@@ -50,9 +56,9 @@ pub enum FetchError {
 #[derive(Debug, Clone, Copy)]
 pub struct FetchOptions {
     /// Timeout for establishing an HTTP connection, including the proxy tunnel and the TLS
-    /// handshake.
+    /// handshake. Name resolution comes first, and has its own timeout.
     pub connect_timeout: Duration,
-    /// Timeout for a whole HTTP request, including connecting.
+    /// Timeout for a whole HTTP request, including connecting but not name resolution.
     pub request_timeout: Duration,
     /// Whether connections are reused. A request can then fail with [`FetchError::Http`] because
     /// the server has just closed an idle connection.
@@ -67,6 +73,29 @@ pub struct Fetcher {
     /// Whether `HTTPS_PROXY` is invalid. Requests then fail instead of bypassing the proxy, and a
     /// server still starts and serves everything that needs no third party.
     proxy_is_invalid: bool,
+    proxy: Option<ProxySettings>,
+    resolver: SharedResolver,
+}
+
+/// The resolver of the process, in the form that `reqwest` needs.
+#[derive(Clone, Default)]
+struct SharedResolver {
+    /// The address of the last response, unless that was a server error. It is tried first, because
+    /// `reqwest` tries the addresses of one family in turn, and each request would otherwise wait
+    /// for a silent one.
+    preferred: Arc<Mutex<Option<IpAddr>>>,
+}
+
+impl Resolve for SharedResolver {
+    fn resolve(&self, name: Name) -> Resolving {
+        let preferred = *self.preferred.lock();
+        Box::pin(async move {
+            let mut addresses = net::resolve(name.as_str()).await?;
+            addresses.sort_by_key(|address| Some(address.ip()) != preferred);
+            let addresses: Addrs = Box::new(addresses.into_iter());
+            Ok(addresses)
+        })
+    }
 }
 
 impl std::fmt::Debug for Fetcher {
@@ -78,17 +107,19 @@ impl std::fmt::Debug for Fetcher {
 impl Fetcher {
     /// Creates an HTTPS client that trusts the CAs in `roots`. `timeout` covers each whole request.
     pub fn new(roots: &[CertificateDer<'static>], timeout: Duration) -> Result<Self, TlsError> {
-        let options =
-            FetchOptions { connect_timeout: timeout, request_timeout: timeout, keep_alive: false };
+        let connect_timeout = timeout.min(Step::Tcp.timeout());
+        let options = FetchOptions { connect_timeout, request_timeout: timeout, keep_alive: false };
         Self::with_tls(&*provider_config(roots)?, options)
     }
 
     /// Creates a client with the given TLS configuration, which must not offer HTTP/2.
     pub fn with_tls(tls: &ClientConfig, options: FetchOptions) -> Result<Self, TlsError> {
+        let resolver = SharedResolver::default();
         let mut builder = reqwest::Client::builder()
             .tls_backend_preconfigured(tls.clone())
             .redirect(reqwest::redirect::Policy::none())
             .retry(reqwest::retry::never())
+            .dns_resolver(resolver.clone())
             .connect_timeout(options.connect_timeout)
             // The proxy detection of `reqwest` has no exception for loopback addresses, and
             // connects directly if a variable is invalid.
@@ -96,14 +127,15 @@ impl Fetcher {
         if !options.keep_alive {
             builder = builder.pool_max_idle_per_host(0);
         }
-        let proxy = proxy::from_env();
-        let proxy_is_invalid = proxy.is_err();
-        if let Ok(Some(proxy)) = proxy {
-            builder = builder.proxy(proxy);
+        let proxy = ProxySettings::from_env();
+        let parsed = proxy.as_ref().map(proxy::parse).transpose();
+        let proxy_is_invalid = parsed.is_err();
+        if let Ok(Some(parsed)) = parsed {
+            builder = builder.proxy(parsed);
         }
         let client =
             builder.build().map_err(|error| rustls::Error::General(with_causes(&error)))?;
-        Ok(Self { client, timeout: options.request_timeout, proxy_is_invalid })
+        Ok(Self { client, timeout: options.request_timeout, proxy_is_invalid, proxy, resolver })
     }
 
     /// Returns true if `url` is an `https://` URL with a valid port and without user information.
@@ -141,6 +173,7 @@ impl Fetcher {
         }
         let request = request.uri(url).body(Full::new(body));
         let request = request.map_err(|error| FetchError::Http(error.to_string()))?;
+        self.resolve(request.uri()).await?;
         self.with_timeout(async {
             let (head, body) = self.execute(request).await?.into_parts();
             match Limited::new(body, max_bytes).collect().await {
@@ -164,8 +197,22 @@ impl Fetcher {
     where
         B: Body<Data = Bytes, Error: Error + Send + Sync> + Send + Sync + 'static,
     {
+        self.resolve(request.uri()).await?;
         let response = self.with_timeout(self.execute(request)).await?;
         Ok(response.map(|body| body.map_err(|error| FetchError::Http(describe(&error))).boxed()))
+    }
+
+    /// Resolves the host to which a request connects, so that slow name servers do not use up the
+    /// request's timeout. `reqwest` then gets the addresses at once.
+    async fn resolve(&self, url: &Uri) -> Result<(), FetchError> {
+        let host = url.host().unwrap_or_default();
+        if self.proxy_is_invalid && url.scheme_str() == Some("https") && !proxy::is_loopback(host) {
+            return Err(FetchError::Proxy);
+        }
+        let proxy = self.proxy.as_ref().and_then(|settings| settings.proxy_for(url));
+        let host = proxy.as_ref().and_then(|proxy| proxy.uri().host()).unwrap_or(host);
+        let resolved = net::resolve(host).await.map(drop);
+        resolved.map_err(|error| FetchError::Connect(error.context(host).to_string()))
     }
 
     async fn with_timeout<T>(
@@ -184,12 +231,13 @@ impl Fetcher {
         let request = request.map_err(|error| FetchError::Http(describe(&error)))?;
         let url = request.url();
         let host = url.host_str().unwrap_or_default();
-        if self.proxy_is_invalid && url.scheme() == "https" && !proxy::is_loopback(host) {
-            return Err(FetchError::Proxy);
-        }
         let address = format!("{host}:{}", url.port_or_known_default().unwrap_or_default());
         match self.client.execute(request).await {
-            Ok(response) => Ok(response.into()),
+            Ok(response) => {
+                let from = response.remote_addr().filter(|_| !response.status().is_server_error());
+                *self.resolver.preferred.lock() = from.map(|from| from.ip());
+                Ok(response.into())
+            }
             Err(error) if error.is_connect() => {
                 Err(FetchError::Connect(format!("{address}: {}", describe(&error))))
             }

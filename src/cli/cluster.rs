@@ -14,6 +14,7 @@ use holdfast_client::views::ChangedView;
 use holdfast_client::{Address, Client, ErrorKind};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::domain::OperatorName;
+use holdfast_core::net::{host_and_port, parse_host};
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -124,7 +125,10 @@ impl std::str::FromStr for NodeArg {
         let node_id: u64 = id.parse().ok().filter(|id| *id > 0).ok_or_else(bad)?;
         let (client, peer) = match addresses.split_once(',') {
             Some((client, peer)) => (client.to_owned(), peer.to_owned()),
-            None => (format!("{addresses}:7401"), format!("{addresses}:7402")),
+            None => {
+                let host = parse_host(addresses).map_err(|_| bad())?;
+                (host_and_port(&host, 7401), host_and_port(&host, 7402))
+            }
         };
         let address = |text: String| text.parse::<Address>().map_err(|_| bad());
         Ok(Self(v1::NodeSpec {
@@ -230,6 +234,9 @@ mod tests {
         assert_eq!((node.node_id, node.peer_address.as_str()), (4, "[::1]:7901"));
         let NodeArg(node) = "4=db4".parse().unwrap();
         assert_eq!([node.client_address, node.peer_address], ["db4:7401", "db4:7402"]);
+        for text in ["4=fd00::4", "4=[fd00::4]"] {
+            assert_eq!(text.parse::<NodeArg>().unwrap().0.peer_address, "[fd00::4]:7402");
+        }
         for bad in ["4", "4=", "db4", "0=a:1,b:2", "x=a:1,b:2", "4=a:1", "4=a,b:2"] {
             assert!(bad.parse::<NodeArg>().is_err(), "{bad}");
         }

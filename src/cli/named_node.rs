@@ -73,7 +73,7 @@ impl NamedNode {
 
 fn is_name_of(name: &str, address: &str) -> bool {
     let Ok(parsed) = address.parse::<Address>() else { return false };
-    let host = parsed.host();
+    let (name, host) = (holdfast_core::net::without_brackets(name), parsed.host());
     let without_domain = host.split('.').next().filter(|_| host.parse::<IpAddr>().is_err());
     [address, host].into_iter().chain(without_domain).any(|one| one.eq_ignore_ascii_case(name))
 }

@@ -18,7 +18,7 @@ use tonic::{Code, Request, Response, Status};
 
 use self::backoff::RetrySchedule;
 use self::retry_state::{ConnectionState, Failure, LastErrors, RetryState, ServerError};
-use super::endpoint::{Endpoint, LocalFailure, local_failure};
+use super::endpoint::{Connection, Endpoint, LocalFailure, local_failure};
 use super::error::{ClientError, Refusal};
 use crate::reason::ErrorReason;
 
@@ -36,7 +36,7 @@ pub(super) struct Pool {
 /// The server that is called next, and the pool's only connection.
 struct Preferred {
     index: usize,
-    channel: Option<Channel>,
+    connection: Option<Connection>,
 }
 
 /// The overall deadline and the per-attempt timeout of a client call.
@@ -54,7 +54,7 @@ impl Pool {
         endpoints: Vec<Endpoint>,
         bearer: Option<MetadataValue<Ascii>>,
     ) -> Self {
-        let preferred = Mutex::new(Preferred { index: 0, channel: None });
+        let preferred = Mutex::new(Preferred { index: 0, connection: None });
         Self { endpoints, bearer, preferred }
     }
 
@@ -64,16 +64,20 @@ impl Pool {
     }
 
     /// Returns the preferred endpoint with its index and its connection.
-    fn connection(&self) -> Option<(usize, &Endpoint, Channel)> {
+    fn connection(&self) -> Option<(usize, &Endpoint, Connection)> {
         let mut preferred = self.preferred.lock();
         let endpoint = self.endpoints.get(preferred.index)?;
-        let channel = preferred.channel.get_or_insert_with(|| endpoint.channel()).clone();
-        Some((preferred.index, endpoint, channel))
+        let connection = preferred.connection.get_or_insert_with(|| {
+            self.endpoints.iter().for_each(Endpoint::prefetch);
+            endpoint.connection()
+        });
+        let connection = connection.clone();
+        Some((preferred.index, endpoint, connection))
     }
 
     /// Drops the pool's connection, which closes as soon as no call uses it.
     pub(super) fn disconnect(&self) {
-        self.preferred.lock().channel = None;
+        self.preferred.lock().connection = None;
     }
 
     /// Prefers the next endpoint, unless another call has already failed over from `failed`. The
@@ -83,7 +87,7 @@ impl Pool {
         let next = failed.saturating_add(1).checked_rem(self.endpoints.len()).unwrap_or(0);
         let mut preferred = self.preferred.lock();
         if preferred.index == failed && next != failed {
-            *preferred = Preferred { index: next, channel: None };
+            *preferred = Preferred { index: next, connection: None };
         }
     }
 
@@ -125,7 +129,7 @@ impl Pool {
         let mut retry_state = RetryState::new(self.endpoints.len());
         let mut backoff = RetrySchedule::new(self.endpoints.len());
         loop {
-            let Some((index, endpoint, channel)) = self.connection() else {
+            let Some((index, endpoint, connection)) = self.connection() else {
                 return Err(ClientError::BadResponse("there is no endpoint to call".to_owned()));
             };
             let limit = timeouts.attempt.min(end.saturating_duration_since(Instant::now()));
@@ -137,11 +141,12 @@ impl Pool {
             if send_timeout {
                 request.set_timeout(limit);
             }
-            let failure = match attempt_once(endpoint, limit, attempt(channel, request)).await {
+            let sending = attempt(connection.channel.clone(), request);
+            let failure = match attempt_once(endpoint, connection, limit, sending).await {
                 Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };
-            let after = retry_state.record_failure(index, failure, limit < timeouts.attempt)?;
+            let after = retry_state.record_failure(index, failure, Instant::now() >= end)?;
             self.fail_over_from(index);
             let pause = backoff.next(after);
             let rest = end.saturating_duration_since(Instant::now());
@@ -168,6 +173,7 @@ impl Pool {
 
 async fn attempt_once<R>(
     endpoint: &Endpoint,
+    connection: Connection,
     limit: Duration,
     attempt: impl Future<Output = Result<Response<R>, Status>>,
 ) -> Result<R, Failure> {
@@ -175,13 +181,12 @@ async fn attempt_once<R>(
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(failure_of(&status, endpoint)),
         Err(_) => {
-            let what = format!("no answer within {limit:.1?}");
-            Err(Failure::Retry {
-                what,
-                outcome_unknown: true,
-                after: None,
-                connection: ConnectionState::Healthy,
-            })
+            let (what, connection) = match endpoint.unfinished_step(&connection) {
+                Some(step) => (step, ConnectionState::Unreachable),
+                None => (format!("no answer within {limit:.1?}"), ConnectionState::Healthy),
+            };
+            let outcome_unknown = connection == ConnectionState::Healthy;
+            Err(Failure::Retry { what, outcome_unknown, after: None, connection })
         }
     }
 }

@@ -2,17 +2,19 @@
 //! after a failure.
 
 use std::error::Error;
+use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::domain::{FieldError, Timestamp};
+use holdfast_core::net::{self, BackgroundAttempt, ConnectError, Progress, Step};
 use holdfast_core::proxy::ProxySettings;
+use holdfast_core::tls::{self, ClientStream};
 use hyper_util::rt::TokioIo;
 use rustls::CertificateError;
 use rustls_pki_types::ServerName;
-use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
 use tonic::Status;
 use tonic::transport::{Channel, Uri};
 
@@ -21,8 +23,9 @@ use super::evidence::format_time;
 use super::non_vectored::NonVectoredStream;
 use super::tunnel::ProxyRoute;
 
-/// Timeout for the TCP connect and the TLS handshake together.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a call waits for a connection before it fails over. The attempt to connect continues,
+/// and the call finds its result when it returns to this server.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between HTTP/2 pings while calls are open.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// Time to wait for a ping acknowledgement before the connection is considered dead.
@@ -32,28 +35,22 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) struct Endpoint {
     address: Address,
     uri: Uri,
-    name: ServerName<'static>,
     tls: Arc<rustls::ClientConfig>,
     /// The route through a proxy; `None` for a direct connection.
     route: Option<ProxyRoute>,
+    attempt: Arc<BackgroundAttempt<ClientStream>>,
 }
 
-/// A failure to establish the TCP, TLS or HTTP/2 connection to a server.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum ConnectError {
-    #[error("connecting failed: {0}")]
-    Tcp(#[source] std::io::Error),
-    #[error("{0}")]
-    Proxy(String),
-    #[error("{0}")]
-    Untrusted(String),
-    #[error("the TLS handshake failed: {0}")]
-    Tls(#[source] std::io::Error),
-    #[error("no connection within {0:?}")]
-    Timeout(Duration),
-    #[error("the server doesn't speak HTTP/2")]
-    Protocol,
+/// A gRPC channel to one server. Clones share the connection.
+#[derive(Clone)]
+pub(super) struct Connection {
+    pub(super) channel: Channel,
+    /// The furthest stage that the channel has reached: 0, [`CONNECTING`] or [`CONNECTED`].
+    stage: Arc<AtomicU8>,
 }
+
+const CONNECTING: u8 = 1;
+const CONNECTED: u8 = 2;
 
 /// A connection or certificate failure detected by the client, as opposed to a gRPC status returned
 /// by a server.
@@ -75,11 +72,11 @@ impl Endpoint {
         tls: Arc<rustls::ClientConfig>,
     ) -> Result<Self, FieldError> {
         let bad = |what: String| FieldError::new("addr", what);
-        let name = ServerName::try_from(address.host().to_owned())
+        ServerName::try_from(address.host().to_owned())
             .map_err(|_| bad(format!("{address} has no valid host name")))?;
         let uri = Uri::try_from(format!("http://{address}"))
             .map_err(|_| bad(format!("{address} is not an address")))?;
-        Ok(Self { address, uri, name, tls, route: None })
+        Ok(Self { address, uri, tls, route: None, attempt: Arc::default() })
     }
 
     /// Makes the endpoint connect through `proxy`, unless its settings exempt this server.
@@ -92,69 +89,82 @@ impl Endpoint {
         &self.address
     }
 
+    /// Starts to resolve the server's name if its addresses are unknown, so that a failover does not
+    /// have to wait for the name servers, and does not depend on them later.
+    pub(super) fn prefetch(&self) {
+        if self.route.is_none() {
+            net::prefetch(self.address.host());
+        }
+    }
+
+    /// Describes the step that `connection` is waiting for, if it has never been established. No
+    /// request can then have been sent.
+    pub(super) fn unfinished_step(&self, connection: &Connection) -> Option<String> {
+        let is_connecting = connection.stage.load(Ordering::SeqCst) == CONNECTING;
+        is_connecting.then(|| via(self.route.as_ref(), self.attempt.unfinished()).to_string())
+    }
+
     /// Creates a gRPC channel to the server that connects on its first call. Clones share the
     /// connection, which closes once the last clone is dropped and all calls have ended.
-    pub(super) fn channel(&self) -> Channel {
-        let connector = TlsConnector::from(Arc::clone(&self.tls));
-        let (name, target) = (self.name.clone(), self.address.clone());
-        let route = self.route.clone();
+    pub(super) fn connection(&self) -> Connection {
+        let stage = Arc::<AtomicU8>::default();
+        let (tls, target) = (Arc::clone(&self.tls), self.address.clone());
+        let shared = (Arc::clone(&self.attempt), Arc::clone(&stage), self.route.clone());
         let connect = tower::service_fn(move |_: Uri| {
-            let (connector, name, target) = (connector.clone(), name.clone(), target.clone());
-            let connecting = connect(connector, name, target, route.clone());
-            async move { connecting.await.map(NonVectoredStream).map(TokioIo::new) }
+            let (tls, target) = (Arc::clone(&tls), target.clone());
+            let (attempt, stage, route) = shared.clone();
+            async move {
+                stage.fetch_max(CONNECTING, Ordering::SeqCst);
+                let start =
+                    |progress| connect(Arc::clone(&tls), target.clone(), route.clone(), progress);
+                let stream = attempt.connection(FAILOVER_TIMEOUT, start).await;
+                let stream = stream.map_err(|error| via(route.as_ref(), error))?;
+                stage.store(CONNECTED, Ordering::SeqCst);
+                Ok::<_, ConnectError>(TokioIo::new(NonVectoredStream(stream)))
+            }
         });
-        tonic::transport::Endpoint::from(self.uri.clone())
+        let channel = tonic::transport::Endpoint::from(self.uri.clone())
             .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
             .keep_alive_timeout(KEEPALIVE_TIMEOUT)
             .initial_connection_window_size(4 * 1024 * 1024)
             .initial_stream_window_size(1024 * 1024)
-            .connect_with_connector_lazy(connect)
+            .connect_with_connector_lazy(connect);
+        Connection { channel, stage }
     }
 }
 
 async fn connect(
-    connector: TlsConnector,
-    name: ServerName<'static>,
+    config: Arc<rustls::ClientConfig>,
     target: Address,
     route: Option<ProxyRoute>,
-) -> Result<tokio_rustls::client::TlsStream<TcpStream>, ConnectError> {
-    let dial = async {
-        let tcp = match &route {
-            Some(route) => route.connect().await.map_err(ConnectError::Proxy)?,
-            None => {
-                let tcp = TcpStream::connect((target.host(), target.port())).await;
-                tcp.map_err(ConnectError::Tcp)?
-            }
-        };
-        tcp.set_nodelay(true).map_err(ConnectError::Tcp)?;
-        let tls = connector.connect(name, tcp).await.map_err(handshake_error)?;
-        if tls.get_ref().1.alpn_protocol() == Some(b"h2") {
-            Ok(tls)
-        } else {
-            Err(ConnectError::Protocol)
-        }
+    progress: Progress,
+) -> Result<ClientStream, ConnectError> {
+    let handshake = |tcp| tls::handshake(&config, target.host(), tcp, &progress);
+    let stream = match &route {
+        Some(route) => handshake(route.connect(&progress).await?).await?,
+        None => net::connect_with(target.host(), target.port(), &progress, handshake).await?,
     };
-    match tokio::time::timeout(CONNECT_TIMEOUT, dial).await {
-        Ok(result) => result,
-        Err(_) => Err(route.as_ref().map_or(ConnectError::Timeout(CONNECT_TIMEOUT), |route| {
-            let proxy = route.proxy();
-            ConnectError::Proxy(format!(
-                "no connection through the proxy {proxy} within {CONNECT_TIMEOUT:?}"
-            ))
-        })),
+    if stream.get_ref().1.alpn_protocol() == Some(b"h2") {
+        Ok(stream)
+    } else {
+        Err(ConnectError::new(Step::Tls, io::Error::other("the server doesn't speak HTTP/2")))
     }
 }
 
-fn handshake_error(error: std::io::Error) -> ConnectError {
-    let rustls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
-    match rustls {
-        Some(rustls::Error::InvalidCertificate(why)) => {
-            ConnectError::Untrusted(describe_certificate_error(why))
-        }
-        Some(rustls::Error::NoCertificatesPresented) => {
-            ConnectError::Untrusted("it presented no certificate".to_owned())
-        }
-        Some(_) | None => ConnectError::Tls(error),
+/// Names the proxy in the error of a connection that uses one.
+fn via(route: Option<&ProxyRoute>, error: ConnectError) -> ConnectError {
+    match route {
+        Some(route) => error.context(format_args!("through the proxy {}", route.proxy())),
+        None => error,
+    }
+}
+
+/// Describes why the server's certificate is not trusted; `None` if the error has another cause.
+fn distrust(error: &ConnectError) -> Option<String> {
+    match error.io_error()?.get_ref()?.downcast_ref::<rustls::Error>()? {
+        rustls::Error::InvalidCertificate(why) => Some(describe_certificate_error(why)),
+        rustls::Error::NoCertificatesPresented => Some("it presented no certificate".to_owned()),
+        _ => None,
     }
 }
 
@@ -195,8 +205,8 @@ pub(super) fn local_failure(status: &Status) -> Option<LocalFailure> {
     while let Some(error) = cause {
         if let Some(failure) = error.downcast_ref::<ConnectError>() {
             connecting = true;
-            if let ConnectError::Untrusted(what) = failure {
-                return Some(LocalFailure::Untrusted(what.clone()));
+            if let Some(what) = distrust(failure) {
+                return Some(LocalFailure::Untrusted(what));
             }
         }
         let text = error.to_string();

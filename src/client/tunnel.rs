@@ -1,16 +1,23 @@
 //! Connections through an HTTP proxy, with the method CONNECT. TLS stays end to end.
 
+use std::io;
+
+use futures::FutureExt as _;
 use holdfast_core::causes::with_causes;
 use holdfast_core::domain::FieldError;
+use holdfast_core::net::{self, ConnectError, Progress, Step};
 use holdfast_core::proxy::ProxySettings;
 use http::Uri;
-use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
+use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tower::ServiceExt as _;
 
 use super::address::Address;
+
+/// The port of a proxy whose URL has none.
+const HTTP_PORT: u16 = 80;
 
 /// The route to one server through a proxy.
 #[derive(Clone)]
@@ -30,15 +37,13 @@ impl ProxyRoute {
     ) -> Result<Option<Self>, FieldError> {
         let uri = Uri::try_from(format!("https://{server}"))
             .map_err(|_| FieldError::new("addr", format!("{server} is not an address")))?;
-        let matcher = |exceptions: String| {
-            Matcher::builder().https(settings.url.clone()).no(exceptions).build().intercept(&uri)
-        };
         // The matcher ignores a URL that it cannot parse, which would bypass the proxy.
-        let proxy = matcher(String::new()).filter(|it| it.uri().scheme_str() == Some("http"));
+        let proxy = Matcher::builder().https(settings.url.clone()).build().intercept(&uri);
+        let proxy = proxy.filter(|it| it.uri().scheme_str() == Some("http"));
         let proxy = proxy.ok_or_else(|| {
             FieldError::new("HTTPS_PROXY", "must be a URL such as http://proxy.example.org:3128")
         })?;
-        Ok(matcher(settings.exceptions()).map(|_| Self { proxy, server: uri }))
+        Ok(settings.proxy_for(&uri).map(|_| Self { proxy, server: uri }))
     }
 
     /// Returns the proxy's host and port, without credentials.
@@ -46,16 +51,28 @@ impl ProxyRoute {
         self.proxy.uri().authority().map_or("", |authority| authority.as_str())
     }
 
-    /// Opens a tunnel to the server. The error describes the failure and names the proxy.
-    pub(super) async fn connect(&self) -> Result<TcpStream, String> {
-        let mut tunnel = Tunnel::new(self.proxy.uri().clone(), HttpConnector::new());
+    /// Opens a tunnel to the server.
+    pub(super) async fn connect(&self, progress: &Progress) -> Result<TcpStream, ConnectError> {
+        let proxy = self.proxy.uri();
+        let (host, port) = (proxy.host().unwrap_or_default(), proxy.port_u16());
+        let open = |tcp| progress.run(Step::ProxyTunnel, self.request_tunnel(tcp));
+        net::connect_with(host, port.unwrap_or(HTTP_PORT), progress, open).await
+    }
+
+    async fn request_tunnel(&self, tcp: TcpStream) -> io::Result<TcpStream> {
+        let mut connection = Some(TokioIo::new(tcp));
+        let once = tower::service_fn(move |_: Uri| {
+            let closed = || io::Error::from(io::ErrorKind::NotConnected);
+            std::future::ready(connection.take().ok_or_else(closed))
+        });
+        let mut tunnel = Tunnel::new(self.proxy.uri().clone(), once);
         if let Some(credentials) = self.proxy.basic_auth() {
             tunnel = tunnel.with_auth(credentials.clone());
         }
-        let opened = tunnel.oneshot(self.server.clone()).await;
-        opened.map(hyper_util::rt::TokioIo::into_inner).map_err(|error| {
-            let (proxy, why) = (self.proxy(), with_causes(&error));
-            format!("the proxy {proxy} opened no tunnel ({why}): check HTTPS_PROXY, NO_PROXY and the proxy's log")
+        let opening = tunnel.oneshot(self.server.clone()).boxed();
+        opening.await.map(TokioIo::into_inner).map_err(|error| {
+            let why = with_causes(&error);
+            io::Error::other(format!("{why}; check HTTPS_PROXY, NO_PROXY and the proxy's log"))
         })
     }
 }
@@ -111,13 +128,15 @@ mod tests {
                 stream.write_all(format!("HTTP/1.1 {status} X\r\n\r\n").as_bytes()).await.unwrap();
                 request
             };
-            let (request, opened) = tokio::join!(proxy, route.connect());
+            let progress = Progress::default();
+            let (request, opened) = tokio::join!(proxy, route.connect(&progress));
             assert!(request.starts_with("CONNECT keys.example.org:7401 "), "{request}");
             assert!(request.contains("Basic YWxpY2U6cEBzcw=="), "{request}");
             assert_eq!(opened.is_ok(), status == 200);
-            assert!(
-                opened.err().is_none_or(|why| why.contains(&address) && !why.contains("alice"))
-            );
+            assert_eq!(route.proxy(), address);
+            assert!(opened.err().is_none_or(|why| {
+                why.step() == Step::ProxyTunnel && !why.to_string().contains("alice")
+            }));
         }
     }
 }

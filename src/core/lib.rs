@@ -19,6 +19,7 @@ pub mod fs;
 pub mod fuzzing;
 pub mod hardening;
 mod named_enum;
+pub mod net;
 pub mod proxy;
 pub mod report;
 pub mod runtime;

@@ -2,6 +2,9 @@
 
 use std::fmt;
 
+use http::Uri;
+use hyper_util::client::proxy::matcher::{Intercept, Matcher};
+
 /// Destinations that never use a proxy, because the proxy would connect to its own host.
 const LOOPBACK: &str = "localhost,127.0.0.0/8,::1";
 /// A `NO_PROXY` list that matches all IP addresses. In `hyper-util`, and therefore in `reqwest`,
@@ -22,6 +25,13 @@ impl ProxySettings {
     pub fn from_env() -> Option<Self> {
         let url = variable("HTTPS_PROXY")?;
         Some(Self { url, no_proxy: variable("NO_PROXY").unwrap_or_default() })
+    }
+
+    /// Returns the proxy through which `destination` is reached; `None` if it is reached directly,
+    /// or if the proxy's URL is invalid.
+    pub fn proxy_for(&self, destination: &Uri) -> Option<Intercept> {
+        let matcher = Matcher::builder().https(self.url.clone()).no(self.exceptions());
+        matcher.build().intercept(destination)
     }
 
     /// Returns all destinations that are reached directly, including the loopback addresses.

@@ -31,7 +31,7 @@ pub use config::{
 };
 pub use config::{client_config, peer_client_config, renewal_client_config};
 pub use conn::{Conn, PeerCertificates};
-pub use connect::{Connector, describe_connect_error};
+pub use connect::{ClientStream, Connector, connect, handshake};
 pub use error::TlsError;
 pub use identity::Identity;
 pub use incoming::{

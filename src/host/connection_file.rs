@@ -14,8 +14,9 @@ use holdfast_cli::{ConnectionArgs, Context};
 use holdfast_client::console::{CliError, CommandResult, Exit};
 use holdfast_client::views::ChangedView;
 use holdfast_client::with_causes;
-use holdfast_core::fs::parent;
 use holdfast_core::fs::private::{create_private_dir, replace_private};
+use holdfast_core::fs::{StdFs, parent};
+use holdfast_core::net::SavedAddresses;
 use holdfast_core::settings::read_file;
 use holdfast_core::tls::Identity;
 use holdfast_server::config::ConfigSources;
@@ -139,6 +140,8 @@ fn read_server_file(path: &Path, as_server: bool) -> Result<Option<SavedConnecti
     if [&tls.node_ca, &tls.cert, &tls.key, &config.data_dir].iter().any(|path| path.is_relative()) {
         return Err(format!("{} is not used, because it has relative paths", path.display()));
     }
+    // The status must be readable on a server while the name servers are down.
+    SavedAddresses::load(StdFs, &config.data_dir);
     let credentials = match certificate_in(&parent(path).join("pki")) {
         Some(cert) => Some((cert.clone(), cert.with_extension("key"))),
         None => as_server.then(|| (tls.current_cert(&config.data_dir), tls.key.clone())),

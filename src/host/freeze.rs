@@ -1,7 +1,7 @@
 //! The subcommands of `holdfast backup` for third-party tools that copy a server's files or disk
 //! without knowing about Holdfast. See docs/operate/disk-copies.md.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -89,11 +89,8 @@ fn is_running(config: &Config) -> Result<bool, CliError> {
 /// private key is authorised.
 async fn request_freeze(config: &Config, at_most: Option<Duration>) -> Result<bool, CliError> {
     let listen = config.peer_listen;
-    let ip = match listen.ip() {
-        IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
-        IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
-        ip => ip,
-    };
+    // `[::]` includes IPv4, and a host on which IPv6 is disabled has no `::1`.
+    let ip = if listen.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { listen.ip() };
     let address = SocketAddr::new(ip, listen.port()).to_string();
     let options = config.node_options(StateVersion::NEWEST);
     let asked = request_local_freeze(&options, address, Arc::new(SystemClock), at_most).await;

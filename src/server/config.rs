@@ -242,8 +242,7 @@ pub(super) fn is_privileged(address: SocketAddr) -> bool {
 impl Config {
     /// Returns the host of each public address. An IPv6 address has no brackets.
     pub fn public_hosts(&self) -> impl Iterator<Item = &str> {
-        let hosts = self.public_addresses.iter().filter_map(|address| address.rsplit_once(':'));
-        hosts.map(|(host, _)| host.trim_matches(['[', ']']))
+        self.public_addresses.iter().map(|address| holdfast_core::net::host_of(address))
     }
 
     /// Returns the addresses to listen on whose port is below 1024.

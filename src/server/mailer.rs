@@ -3,6 +3,7 @@
 
 mod delivery;
 mod outbox;
+mod transport;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,16 +13,16 @@ use holdfast_core::domain::{
     Actor, AuditAction, AuditOutcome, AuditRecord, Text, User, UserDomains,
 };
 use holdfast_core::settings::{ConfigError, invalid_setting};
+use lettre::Message;
 use lettre::message::Mailbox;
 use lettre::message::header::ContentType;
-use lettre::transport::smtp::authentication::Credentials;
-use lettre::{AsyncSmtpTransport, AsyncTransport as _, Message, Tokio1Executor};
 
 use super::config::mail::{MailConfig, NAME_PLACEHOLDER};
 
 pub(super) use delivery::Delivery;
+use transport::{Transport, TransportError};
 
-/// The timeout of one SMTP session. The transport's own timeout covers only the TCP connection.
+/// The timeout of one SMTP session.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum length of an account name that is sent mail, in bytes: the limit of an address's local
 /// part (RFC 5321).
@@ -32,7 +33,7 @@ const MAX_ACCOUNT_BYTES: usize = 64;
 pub(super) enum MailError {
     /// The SMTP transport failed, or the mail server did not accept the mail.
     #[error("the mail server did not accept the mail")]
-    Server(#[from] lettre::transport::smtp::Error),
+    Server(#[from] TransportError),
     /// The mail message cannot be built.
     #[error("failed to build the mail message")]
     Message(#[from] lettre::error::Error),
@@ -61,7 +62,7 @@ struct Mail {
 
 /// Composes notification mail and sends it over SMTP.
 pub(super) struct Mailer {
-    transport: AsyncSmtpTransport<Tokio1Executor>,
+    transport: Transport,
     from: Mailbox,
     /// The address template for each account domain, keyed by the domain in lower case.
     addresses: BTreeMap<String, String>,
@@ -74,17 +75,10 @@ impl Mailer {
         let from = from.map_err(|error| {
             invalid_setting("mail.from", format!("is not a valid address: {error}"))
         })?;
-        let builder = AsyncSmtpTransport::<Tokio1Executor>::from_url(&config.server);
-        let mut builder = builder
-            .map_err(|error| invalid_setting("mail.server", error.to_string()))?
-            .timeout(Some(SESSION_TIMEOUT));
-        if let Some((user, password)) = &config.credentials {
-            builder = builder.credentials(Credentials::new(user.clone(), password.to_string()));
-        }
         let rules = config.addresses.iter();
         let addresses =
             rules.map(|(domain, rule)| (domain.to_ascii_lowercase(), rule.clone())).collect();
-        Ok(Self { transport: builder.build(), from, addresses })
+        Ok(Self { transport: Transport::new(config)?, from, addresses })
     }
 
     /// Returns the address template of the user's domain under any of its names. A name that
@@ -160,7 +154,7 @@ impl Mailer {
             .map_err(|error| SendError::Rejected(error.into()))?;
         let (is_permanent, error) =
             match tokio::time::timeout(SESSION_TIMEOUT, self.transport.send(message)).await {
-                Ok(Ok(_)) => return Ok(()),
+                Ok(Ok(())) => return Ok(()),
                 Ok(Err(error)) => (error.is_permanent() || error.is_client(), error.into()),
                 Err(elapsed) => (false, elapsed.into()),
             };
@@ -215,6 +209,20 @@ mod tests {
         };
         let (user, domains) = (User::new(domain, name).unwrap(), "corp.example".parse().unwrap());
         Mailer::new(&config).unwrap().address(&user, &domains).map(|address| address.to_string())
+    }
+
+    #[test]
+    fn url_needs_a_known_scheme_and_tls_mode_and_a_valid_port() {
+        let is_valid = |url: &str| {
+            let (server, from, addresses) = (url.to_owned(), String::new(), BTreeMap::new());
+            Transport::new(&MailConfig { server, from, credentials: None, addresses }).is_ok()
+        };
+        for good in ["smtps://h", "smtp://h:25/name", "smtp://h?tls=required", "smtps://[::1]"] {
+            assert!(is_valid(good), "{good}");
+        }
+        for bad in ["h", "http://h", "smtp://h?tls=yes", "smtps://h:99999", "smtps://"] {
+            assert!(!is_valid(bad), "{bad}");
+        }
     }
 
     #[test]

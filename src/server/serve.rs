@@ -72,31 +72,30 @@ impl Listeners {
     /// failure.
     pub async fn bind(config: &Config) -> Result<Self, ServeError> {
         Ok(Self {
-            client: listen("client_listen", config.client_listen).await?,
-            peer: listen("peer_listen", config.peer_listen).await?,
-            http: listen("http_listen", config.http_listen).await?,
-            portal: listen_if("portal_listen", config.portal_listen).await?,
+            client: listen("client_listen", config.client_listen)?,
+            peer: listen("peer_listen", config.peer_listen)?,
+            http: listen("http_listen", config.http_listen)?,
+            portal: listen_if("portal_listen", config.portal_listen)?,
             self_service: listen_if(
                 "portal_self_service_listen",
                 config.portal_self_service_listen,
-            )
-            .await?,
+            )?,
         })
     }
 }
 
-async fn listen_if(
+fn listen_if(
     key: &'static str,
     address: Option<SocketAddr>,
 ) -> Result<Option<TcpListener>, ServeError> {
     match address {
-        Some(address) => listen(key, address).await.map(Some),
+        Some(address) => listen(key, address).map(Some),
         None => Ok(None),
     }
 }
 
-async fn listen(key: &'static str, address: SocketAddr) -> Result<TcpListener, ServeError> {
-    TcpListener::bind(address).await.map_err(|source| {
+fn listen(key: &'static str, address: SocketAddr) -> Result<TcpListener, ServeError> {
+    holdfast_core::net::listen(address).map_err(|source| {
         if source.kind() == std::io::ErrorKind::PermissionDenied
             && super::config::is_privileged(address)
         {

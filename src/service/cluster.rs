@@ -234,9 +234,10 @@ impl ClusterService {
     /// Contacts a node to learn its incarnation. Only an empty node may join. A node that has
     /// already joined is accepted too, because the request is then a retry after a lost response.
     async fn probe_node(&self, node: NodeSpec, known: &[Member]) -> Result<Member, ServiceError> {
+        let fault = |why: String| ServiceError::Member { node: node.id, why };
+        self.context.consensus().resolve(node.id, &node.peer_address).await.map_err(fault)?;
         let hello = self.context.consensus().hello(node.id, &node.peer_address);
         let hello = tokio::time::timeout(self.context.deadlines().read, hello).await;
-        let fault = |why: String| ServiceError::Member { node: node.id, why };
         let hello = match hello {
             Ok(Ok(hello)) => hello,
             Ok(Err(RaftError::Membership(why))) => return Err(fault(why)),

@@ -6,6 +6,7 @@ pub(crate) mod fleet;
 pub(crate) mod install;
 pub(crate) mod local;
 pub(crate) mod logs;
+pub(crate) mod network;
 pub(crate) mod settings;
 pub(crate) mod systemd;
 pub(crate) mod units;

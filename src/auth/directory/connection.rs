@@ -2,13 +2,17 @@
 
 use std::sync::Arc;
 
+use holdfast_core::net;
 use holdfast_core::tls::directory::rejected_certificate;
-use ldap3::{Ldap, LdapConnAsync, LdapConnSettings, LdapError, ResultEntry, Scope};
+use http::Uri;
+use ldap3::{Ldap, LdapConnAsync, LdapConnSettings, LdapError, ResultEntry, Scope, StdStream};
 use rustls::ClientConfig;
 use tokio::task::JoinSet;
 
 use super::DirectoryRules;
 
+/// The port of a controller whose URL has none.
+const LDAPS_PORT: u16 = 636;
 /// The LDAP result code `invalidCredentials`.
 const INVALID_CREDENTIALS: u32 = 49;
 /// The LDAP result code `noSuchObject`, which also hides an object that may not be read.
@@ -76,7 +80,10 @@ impl Connection {
         tls: &Arc<ClientConfig>,
         rules: &DirectoryRules,
     ) -> Result<Self, String> {
-        let settings = LdapConnSettings::new().set_config(Arc::clone(tls));
+        let (host, port) = host_and_port(url);
+        let tcp = net::connect(&host, port).await.map_err(|error| error.to_string())?;
+        let tcp = StdStream::Tcp(tcp.into_std().map_err(|error| error.to_string())?);
+        let settings = LdapConnSettings::new().set_config(Arc::clone(tls)).set_std_stream(tcp);
         let (io, ldap) = LdapConnAsync::with_settings(settings, url).await.map_err(describe)?;
         let mut driver = JoinSet::new();
         // An I/O error also fails the pending operation, which reports it.
@@ -140,6 +147,12 @@ impl Connection {
         let entries = found.success().map_err(describe)?.0.into_iter().map(Entry::parse);
         entries.collect::<Option<_>>().ok_or_else(|| "a search result is malformed".to_owned())
     }
+}
+
+/// Returns the host and the port of a controller's URL, which the settings have validated.
+pub(super) fn host_and_port(url: &str) -> (String, u16) {
+    let url = url.parse::<Uri>().unwrap_or_default();
+    (url.host().unwrap_or_default().to_owned(), url.port_u16().unwrap_or(LDAPS_PORT))
 }
 
 fn describe(error: LdapError) -> String {

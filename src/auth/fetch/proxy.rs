@@ -1,4 +1,4 @@
-//! Reads the proxy settings from `HTTPS_PROXY` and `NO_PROXY`.
+//! Converts the proxy settings from `HTTPS_PROXY` and `NO_PROXY`.
 
 use std::net::IpAddr;
 
@@ -9,12 +9,11 @@ use reqwest::{NoProxy, Proxy, Url};
 /// The error for an `HTTPS_PROXY` that is not an `http://` or `https://` URL.
 pub(super) struct InvalidProxy;
 
-/// Returns the proxy for `https://` URLs, or `None` if the environment specifies none.
-pub(super) fn from_env() -> Result<Option<Proxy>, InvalidProxy> {
-    let Some(settings) = ProxySettings::from_env() else { return Ok(None) };
+/// Returns the proxy for `https://` URLs.
+pub(super) fn parse(settings: &ProxySettings) -> Result<Proxy, InvalidProxy> {
     let url = parse_url(&settings.url).ok_or(InvalidProxy)?;
     let proxy = Proxy::https(url).map_err(|_| InvalidProxy)?;
-    Ok(Some(proxy.no_proxy(NoProxy::from_string(&settings.exceptions()))))
+    Ok(proxy.no_proxy(NoProxy::from_string(&settings.exceptions())))
 }
 
 /// Returns true if the host of a URL is `localhost` or a loopback address.

@@ -250,7 +250,9 @@ impl Pki {
                 return Err(FieldError::new("host", "a node needs at least one").into());
             }
             for host in hosts {
-                params.subject_alt_names.push(host_name(host)?);
+                params
+                    .subject_alt_names
+                    .push(host_name(holdfast_core::net::without_brackets(host))?);
             }
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }

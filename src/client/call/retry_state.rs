@@ -134,7 +134,7 @@ impl RetryState {
                 self.outcome_unknown |= outcome_unknown;
                 // An attempt that the call's own deadline cut short is less informative than this
                 // server's previous error.
-                if !(outcome_unknown && hit_deadline && self.last_errors.contains_key(&index)) {
+                if !(hit_deadline && self.last_errors.contains_key(&index)) {
                     self.last_errors.insert(index, ServerError { what, retry_after: after });
                 }
                 after

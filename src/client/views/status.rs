@@ -1,5 +1,6 @@
 //! Output types for the cluster status.
 
+use holdfast_core::faults::Component;
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -216,8 +217,14 @@ impl StatusView {
         }
         let missing = self.members.iter().filter(|member| !member.reachable);
         let names: Vec<_> = missing.map(MemberView::unreachable).collect();
+        let mut faults = self.members.iter().flat_map(|member| &member.faults);
+        let advice = if faults.any(|fault| fault.component == Component::NameResolution.as_str()) {
+            "name resolution is failing: see docs/troubleshoot/network.md"
+        } else {
+            "start these servers or repair the network (docs/troubleshoot/network.md); only if their disks are permanently lost, see docs/operate/restore.md"
+        };
         format!(
-            "there is no leader: no majority of the voters answers: {}; if these servers are permanently lost, see docs/operate/restore.md",
+            "there is no leader: no majority of the voters answers: {}; {advice}",
             names.join("; ")
         )
     }

@@ -214,7 +214,8 @@ async fn accept_loop(
             }
         };
         let (stream, remote) = match accepted {
-            Ok(accepted) => accepted,
+            // A dual-stack socket shows an IPv4 client as `::ffff:a.b.c.d`.
+            Ok((stream, from)) => (stream, SocketAddr::new(from.ip().to_canonical(), from.port())),
             Err(_) => {
                 count(&options.counters.accept_failed);
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
@@ -223,7 +224,7 @@ async fn accept_loop(
         };
         // Closing immediately makes a client try another node; a full backlog would give it no
         // signal.
-        let is_proxy = options.proxies.contains(&remote.ip().to_canonical());
+        let is_proxy = options.proxies.contains(&remote.ip());
         let slot = match slots.take(origin(remote), is_proxy) {
             Ok(slot) => slot,
             Err(full) => {
@@ -272,7 +273,7 @@ async fn pause(
     drop(listener);
     tokio::time::sleep_until(until).await;
     loop {
-        match TcpListener::bind(address).await {
+        match crate::net::listen(address) {
             Ok(listener) => return listener,
             Err(error) => {
                 count(&counters.accept_failed);

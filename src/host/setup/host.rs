@@ -2,13 +2,13 @@
 //! tools.
 
 use std::io::ErrorKind;
-use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use holdfast_cli::ConnectionArgs;
 use holdfast_client::console::CliError;
-use holdfast_core::fs::text;
+use holdfast_core::fs::{StdFs, text};
+use holdfast_core::net::{self, SavedAddresses, all_addresses};
 use holdfast_devtools::local_cluster::{http_get, wait_for};
 use holdfast_server::config::{Config, ConfigSources};
 
@@ -26,6 +26,8 @@ const PORTS: [u16; 4] = [CLIENT_PORT, 7402, 7403, PORTAL_PORT];
 pub(super) const CLIENT_PORT: u16 = 7401;
 /// The portal's port, unless the configuration that a server receives names another one.
 pub(super) const PORTAL_PORT: u16 = 7404;
+/// Timeout for a connection from this host to itself, after name resolution.
+const SELF_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time to wait for the server's systemd service to answer `/livez` after it is started.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum time to wait until a cluster adds an invited server. `holdfast cluster invite` stops trying
@@ -97,11 +99,31 @@ pub(super) fn check() -> Result<(), CliError> {
         )));
     }
     for port in PORTS {
-        if let Err(error) = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)) {
+        if let Err(error) = net::listen(all_addresses(port)) {
             return Err(CliError::usage(format!("can't listen on port {port}: {error}")));
         }
     }
     run("systemctl", &["--version"])
+}
+
+/// Checks that a connection to `host` arrives at this host, as the setup of a first server needs. A
+/// comparison with the host's own addresses would reject a host behind NAT.
+pub(super) async fn check_reaches_itself(host: &str) -> Result<(), CliError> {
+    let wrong = |why: &dyn std::fmt::Display| {
+        CliError::usage(format!(
+            "--host: {host} does not lead to this host: {why}. Give a name or an address of this host, and permit port {CLIENT_PORT} in its firewall; nothing was changed"
+        ))
+    };
+    let listener = net::listen(all_addresses(CLIENT_PORT))
+        .map_err(|error| CliError::usage(format!("can't listen on port {CLIENT_PORT}: {error}")))?;
+    net::resolve(host).await.map_err(|error| wrong(&error))?;
+    let deadline = tokio::time::Instant::now() + SELF_CONNECT_TIMEOUT;
+    let connected = tokio::time::timeout_at(deadline, net::connect(host, CLIENT_PORT)).await;
+    let connected = connected.map_err(|_| wrong(&"the TCP connection has had no response"))?;
+    let _connection = connected.map_err(|error| wrong(&error))?;
+    let accepted = tokio::time::timeout_at(deadline, listener.accept()).await;
+    let accepted = accepted.map_err(|_| wrong(&"another host has accepted the connection"))?;
+    accepted.map(drop).map_err(|error| wrong(&error))
 }
 
 /// Creates the server's system user and its directories.
@@ -257,6 +279,10 @@ pub(super) fn administrator(
     pki: &Path,
     address: Option<String>,
 ) -> ConnectionArgs {
+    // A command on a server must reach it while the name servers are down.
+    if let Ok(config) = config() {
+        SavedAddresses::load(StdFs, &config.data_dir);
+    }
     let mut all = given.clone();
     all.addr = all.addr.or(address);
     all.cacert.get_or_insert_with(|| pki.join("node-ca.pem"));

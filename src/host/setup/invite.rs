@@ -24,11 +24,11 @@ use holdfast_client::{Client, with_causes};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::{RootKey, RootKeyId, RootKeyTransfer, certificate_pem, system_rng};
 use holdfast_core::domain::{Actor, ClusterId, DenialSubject, Fingerprint, NodeId};
+use holdfast_core::net::{host_and_port, parse_host};
 use holdfast_proto::setup::v1 as pb;
 use holdfast_proto::v1;
 use holdfast_replication::raft::restored_node_id;
 use holdfast_state::Rejection;
-use rustls_pki_types::ServerName;
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 use tonic::Status;
@@ -62,7 +62,7 @@ pub(crate) struct InviteArgs {
     /// DNS name or IP address of a new host (repeat for each host)
     ///
     /// This machine, agents, operators and the other servers use it to reach the host.
-    #[arg(long = "host", value_name = "HOST", value_parser = host_name, required = true)]
+    #[arg(long = "host", value_name = "HOST", value_parser = parse_host, required = true)]
     hosts: Vec<String>,
     /// Rebuild a lost cluster: the first host restores a backup, and the others join it
     ///
@@ -99,11 +99,6 @@ pub(crate) struct InviteArgs {
     id: Option<u64>,
 }
 
-fn host_name(text: &str) -> Result<String, &'static str> {
-    let valid = ServerName::try_from(text).is_ok();
-    valid.then(|| text.to_owned()).ok_or("must be a DNS name or an IP address, without a port")
-}
-
 fn expired() -> CliError {
     CliError::failed("no join was confirmed within an hour: the invitation is void")
 }
@@ -136,7 +131,7 @@ pub(crate) async fn invite(context: &Context, args: InviteArgs) -> CommandResult
     let handover = Handover::load(&args).await?;
     let mut given = context.connection.clone();
     if args.restore {
-        given.addr = args.hosts.first().map(|host| format!("{host}:{}", host::CLIENT_PORT));
+        given.addr = args.hosts.first().map(|host| host_and_port(host, host::CLIENT_PORT));
     }
     let address = handover.template.layer.client_address.clone();
     let connection = host::administrator(&given, &args.pki, address);
@@ -412,8 +407,8 @@ impl Inviter<'_> {
         self.printer.progress(format!("{host} has its certificate; waiting until it runs"));
         let spec = v1::NodeSpec {
             node_id: node.get(),
-            client_address: format!("{host}:7401"),
-            peer_address: format!("{host}:7402"),
+            client_address: host_and_port(host, 7401),
+            peer_address: host_and_port(host, 7402),
         };
         let (begun, mut reported) = (Instant::now(), String::new());
         loop {

@@ -10,6 +10,7 @@ use holdfast_client::console::{CliError, Exit, Show, ShutdownSignal, TextOutput}
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::{RootKey, system_rng};
 use holdfast_core::domain::{ClusterId, NodeId, OperatorName, Role};
+use holdfast_core::net::{all_addresses, host_and_port, parse_host};
 use holdfast_proto::v1;
 use serde::Serialize;
 use zeroize::Zeroizing;
@@ -27,7 +28,7 @@ pub(crate) struct SetupArgs {
     /// DNS name or IP address of this host
     ///
     /// Agents, operators and the other servers use it to reach the host.
-    #[arg(long, value_name = "HOST")]
+    #[arg(long, value_name = "HOST", value_parser = parse_host)]
     host: String,
     /// Join a cluster with an invitation from `holdfast cluster invite`
     ///
@@ -84,6 +85,10 @@ pub(super) async fn run(context: &Context, args: SetupArgs) -> CommandResult {
     }
     host::check()?;
     args.custody.check()?;
+    // A joining host compares its name with the invitation, and the inviter connects to that name.
+    if args.join.is_none() {
+        host::check_reaches_itself(&args.host).await?;
+    }
     let printer = context.printer;
     // Nothing is changed while the host waits, so Ctrl-C leaves nothing to undo.
     let admitted = match &args.join {
@@ -197,14 +202,14 @@ async fn first(steps: &mut Steps, args: &SetupArgs) -> Result<SetupView, CliErro
     let client = host::administrator(&local, &dir, host::address()).client()?;
     let spec = v1::NodeSpec {
         node_id: 1,
-        client_address: format!("{}:7401", args.host),
-        peer_address: format!("{}:7402", args.host),
+        client_address: host_and_port(&args.host, 7401),
+        peer_address: host_and_port(&args.host, 7402),
     };
     client.init_cluster(vec![spec], &args.admin, &pki.signer(now)?).await?;
     host::wait_until_joined().await?;
     grant(&client, &args.admin).await?;
     client.create_agent_ca(1).await?;
-    let portal = format!("https://{}:{}", args.host, host::PORTAL_PORT);
+    let portal = format!("https://{}", host_and_port(&args.host, host::PORTAL_PORT));
     let first = browser.map(|browser| FirstServerView { portal, browser });
     Ok(SetupView { node_id: 1, cluster_id: pki.cluster().to_string(), first })
 }
@@ -263,19 +268,16 @@ fn configuration(
     let mut table: toml::Table = admission.configuration.parse().map_err(|error| {
         CliError::failed(format!("the configuration that came with the admission: {error}"))
     })?;
-    table.entry("portal_listen").or_insert(format!("0.0.0.0:{}", host::PORTAL_PORT).into());
+    table.entry("portal_listen").or_insert(all_addresses(host::PORTAL_PORT).to_string().into());
     let data = Path::new("/var/lib/holdfast/data");
     let mut set = |key: &str, value: toml::Value| drop(table.insert(key.to_owned(), value));
     let text = |value: &str| toml::Value::String(value.to_owned());
     set("node_id", i64::try_from(admission.node.get()).unwrap_or(i64::MAX).into());
     set("data_dir", text(&data.display().to_string()));
-    for (name, port, at) in
-        [("client", 7401, "0.0.0.0"), ("peer", 7402, "0.0.0.0"), ("http", 7403, "127.0.0.1")]
-    {
-        set(&format!("{name}_listen"), text(&format!("{at}:{port}")));
-        if name != "http" {
-            set(&format!("{name}_address"), text(&format!("{host}:{port}")));
-        }
+    set("http_listen", text(host::HEALTH));
+    for (name, port) in [("client", 7401), ("peer", 7402)] {
+        set(&format!("{name}_listen"), text(&all_addresses(port).to_string()));
+        set(&format!("{name}_address"), text(&host_and_port(host, port)));
     }
     if let Some(key_file) = key_file {
         set("auto_unseal_key_file", text(key_file));

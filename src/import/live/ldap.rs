@@ -10,12 +10,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_core::domain::Fingerprint;
+use holdfast_core::net;
 use holdfast_core::tls::directory as tls;
 pub use holdfast_core::tls::directory::Trust;
 use http::Uri;
 use ldap3::adapters::PagedResults;
 use ldap3::controls::RawControl;
-use ldap3::{Ldap, LdapConnAsync, LdapConnSettings, LdapError, ResultEntry, Scope};
+use ldap3::{Ldap, LdapConnAsync, LdapConnSettings, LdapError, ResultEntry, Scope, StdStream};
 use tokio::task::JoinSet;
 use zeroize::Zeroizing;
 
@@ -28,7 +29,7 @@ pub use feed::DirectoryFeed;
 /// Number of entries per page of an LDAP search, which is the most that a domain controller
 /// returns.
 const PAGE_SIZE: i32 = 1000;
-/// Timeout for connecting to a domain controller, including the TLS handshake.
+/// Timeout for StartTLS and the TLS handshake with a domain controller.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// OID of the LDAP control that includes deleted objects in a search
 /// (LDAP_SERVER_SHOW_DELETED_OID).
@@ -269,6 +270,10 @@ impl Session {
             )
             .set_starttls(true)
             .set_conn_timeout(CONNECT_TIMEOUT.min(*timeout));
+        let tcp = connect(address).await;
+        let tcp = tcp
+            .map_err(|error| DirectoryError::Connection(Arc::clone(&server), error.to_string()))?;
+        let settings = settings.set_std_stream(StdStream::Tcp(tcp));
         let (connection, ldap) = LdapConnAsync::with_settings(settings, address)
             .await
             .map_err(|error| directory_error(&server, "connection", error))?;
@@ -372,6 +377,14 @@ fn is_address(address: &str) -> bool {
         && plain
         && matches!(uri.path(), "" | "/")
         && uri.query().is_none()
+}
+
+/// Opens the TCP connection to an LDAP URL, in the form in which `ldap3` accepts it.
+async fn connect(address: &str) -> std::io::Result<std::net::TcpStream> {
+    let url: Uri = address.parse().map_err(std::io::Error::other)?;
+    let default_port = if url.scheme_str() == Some("ldaps") { 636 } else { 389 };
+    let port = url.port_u16().unwrap_or(default_port);
+    net::connect(url.host().unwrap_or_default(), port).await?.into_std()
 }
 
 /// Explains the code that Active Directory adds to "invalid credentials". Windows distinguishes a

@@ -8,9 +8,9 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use holdfast_core::crypto::Authority;
 use holdfast_core::domain::{Actor, ClusterId, NodeId};
+use holdfast_core::net::{self, ConnectError};
 use holdfast_core::tls::{self, TlsError};
 use parking_lot::RwLock;
-use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 
 use super::api::{Identity, PeerTls, RaftError};
@@ -19,7 +19,7 @@ use super::api::{Identity, PeerTls, RaftError};
 /// remote node authenticates the caller by the connection's certificates.
 pub trait Dial: Send + Sync + 'static {
     /// Returns a channel to a node. The channel connects on first use and reconnects after each
-    /// failure.
+    /// failure. A call waits at most `within` for the connection.
     fn channel(
         &self,
         endpoint: &Endpoint,
@@ -29,6 +29,11 @@ pub trait Dial: Send + Sync + 'static {
 
     /// Replaces the certificate and CA used for new connections to other nodes.
     fn renew(&self, _authority: Authority, _certificate: tls::Identity) {}
+
+    /// Waits until the host of `host:port` has an address, which can take longer than a call may.
+    fn resolve<'a>(&'a self, _address: &'a str) -> BoxFuture<'a, Result<(), ConnectError>> {
+        std::future::ready(Ok(())).boxed()
+    }
 
     /// Probes whether a process is listening at `host:port`.
     fn probe<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<()>>;
@@ -70,7 +75,15 @@ impl Dial for TlsDial {
         *self.own.write() = (authority, certificate);
     }
 
+    fn resolve<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Result<(), ConnectError>> {
+        net::resolve(net::host_of(address)).map(|found| found.map(drop)).boxed()
+    }
+
     fn probe<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<()>> {
-        TcpStream::connect(address).map(|stream| stream.map(drop)).boxed()
+        Box::pin(async move {
+            let port = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
+            net::connect(net::host_of(address), port.ok_or(io::ErrorKind::InvalidInput)?).await?;
+            Ok(())
+        })
     }
 }

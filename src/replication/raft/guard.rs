@@ -8,6 +8,7 @@ mod leader_health;
 mod leadership_log;
 pub(crate) mod lost_leader;
 pub(crate) mod moved;
+mod names;
 pub(crate) mod outdated;
 mod replication_stall;
 mod snapshot_turn;
@@ -17,12 +18,18 @@ mod upgrade;
 
 use std::sync::atomic::Ordering;
 
+use holdfast_core::net::SavedAddresses;
+
 use super::adapter::consensus::role;
 use super::api::MemberRole;
 use super::node::Node;
 
-/// Starts the node's background monitors. They run until the node stops.
-pub(crate) fn start(node: &Node) {
+/// Starts the node's background monitors. They run until the node stops. `saved` is `None` in a
+/// simulation, which has no name servers.
+pub(crate) fn start(node: &Node, saved: Option<SavedAddresses>) {
+    if let Some(saved) = saved {
+        tokio::spawn(names::watch(node.clone(), saved));
+    }
     tokio::spawn(watch_raft(node.clone()));
     tokio::spawn(heartbeat::watch(node.clone()));
     tokio::spawn(leader_health::watch(node.clone()));

@@ -68,6 +68,19 @@ impl Node {
         }
     }
 
+    /// Waits until another node's peer address has been resolved. Call it before [`Self::hello`],
+    /// whose timeout is too short for slow name servers.
+    ///
+    /// # Errors
+    /// Returns the address with the reason why it cannot be resolved.
+    pub async fn resolve(&self, node: NodeId, peer_address: &str) -> Result<(), String> {
+        if node == self.0.identity.id {
+            return Ok(());
+        }
+        let resolved = self.0.link.peers.resolve(peer_address).await;
+        resolved.map_err(|error| error.context(peer_address).to_string())
+    }
+
     /// Performs a handshake with a running node, which may be this node, at its peer address.
     ///
     /// # Errors

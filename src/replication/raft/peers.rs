@@ -11,6 +11,7 @@ use std::time::Duration;
 use holdfast_core::clock::SharedClock;
 use holdfast_core::crypto::Authority;
 use holdfast_core::domain::{Incarnation, NodeId, Timestamp};
+use holdfast_core::net::ConnectError;
 use holdfast_proto::peer::v1 as pb;
 use holdfast_proto::peer::v1::peer_service_client::PeerServiceClient;
 use holdfast_proto::peer::v1::unseal_service_client::UnsealServiceClient;
@@ -49,6 +50,8 @@ pub const TO_INCARNATION: &str = "holdfast-to-incarnation";
 pub const MAX_PEER_MESSAGE_BYTES: usize = 4 * 1024 * 1024;
 /// HTTP/2 flow control window, large enough for a whole message to be in flight.
 const PEER_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
+/// How long a call waits for a connection, so that a dead member does not delay it. The attempt to
+/// connect continues, and a later call gets the connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Keepalive ping interval and timeout on connections that carry small messages.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -160,6 +163,11 @@ impl Peers {
         let address =
             self.address(member).map_err(|error| std::io::Error::other(error.into_reason()))?;
         self.dial.probe(&address).await
+    }
+
+    /// Waits until the host of `address` has been resolved.
+    pub(crate) async fn resolve(&self, address: &str) -> Result<(), ConnectError> {
+        self.dial.resolve(address).await
     }
 
     /// Sets the address book. Only the first call has an effect.
@@ -329,7 +337,6 @@ impl Peers {
         // matter.
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(|error| RaftError::Membership(format!("peer address {address}: {error}")))?
-            .connect_timeout(CONNECT_TIMEOUT)
             .http2_keep_alive_interval(ping)
             .keep_alive_timeout(keepalive)
             .keep_alive_while_idle(true)

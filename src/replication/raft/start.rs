@@ -8,6 +8,7 @@ use holdfast_core::clock::SharedClock;
 use holdfast_core::domain::NodeId;
 use holdfast_core::faults::Faults;
 use holdfast_core::fs::Fs;
+use holdfast_core::net::SavedAddresses;
 use holdfast_state::StateVersion;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -204,6 +205,7 @@ impl Node {
         let view = Arc::new(view?);
         let (machine, applied) =
             StateMachine::open(view, snapshots.clone(), &wal, options.supported_version)?;
+        let names = simulated.is_none().then(|| SavedAddresses::load(fs, data_dir.path()));
         let peers = peers(identity, &options, &clock, simulated)?;
         let config = configure(&options.times, &options.sizes).map_err(StartError::Times)?;
         let log = LogStore::new(wal.clone(), data_dir.joined());
@@ -238,7 +240,7 @@ impl Node {
             freezer,
             from_disk_copy: AtomicBool::new(copied),
         }));
-        guard::start(&node);
+        guard::start(&node, names);
         Ok(node)
     }
 }

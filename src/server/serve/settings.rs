@@ -240,8 +240,7 @@ impl<'a> SettingsApplier<'a> {
     }
 
     fn syslog_origin(&self) -> SyslogOrigin {
-        let address = &self.server.config.client_address;
-        let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
+        let host = holdfast_core::net::host_of(&self.server.config.client_address);
         SyslogOrigin { host: host.to_owned(), process: std::process::id() }
     }
 

@@ -6,14 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use holdfast_core::crypto::Authority;
-use holdfast_core::tls::{Connector, Identity, TlsError, syslog_client_config};
+use holdfast_core::net;
+use holdfast_core::tls::{self, Identity, TlsError, syslog_client_config};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 
 use crate::config::syslog::SyslogTarget;
 
-/// Timeout for connecting to the syslog server, including the TLS handshake.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the syslog server to read a batch and close the connection.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for which the syslog server must keep the connection open after the last write; an earlier
@@ -91,14 +89,11 @@ impl SyslogClient {
     ) -> Result<CloseKind, SyslogClientError> {
         let SyslogTarget { host, port, .. } = &self.target;
         let Some(ca) = &self.ca else {
-            let host = host.trim_start_matches('[').trim_end_matches(']');
-            let dialled =
-                tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect((host, *port))).await;
-            let stream = dialled.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
+            let stream = net::connect(host, *port).await.map_err(io::Error::from)?;
             return write_with_timeout(stream, frames).await;
         };
         let config = syslog_client_config(ca, identity)?;
-        let stream = Connector::new(config, CONNECT_TIMEOUT).connect(host, *port).await?;
+        let stream = tls::connect(&config, host, *port).await.map_err(io::Error::from)?;
         write_with_timeout(stream, frames).await
     }
 }

@@ -5,7 +5,7 @@
 //! verifies the inviter against the CA in the invitation.
 
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,11 +14,12 @@ use holdfast_cli::pki::one_time_identity;
 use holdfast_client::console::{CliError, Printer};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::Authority;
+use holdfast_core::net::{self, Progress, Step, all_addresses, host_and_port};
 use holdfast_core::tls::{anonymous_port_config, client_config};
 use holdfast_proto::setup::v1::join_service_server::JoinServiceServer;
 use hyper_util::rt::TokioIo;
 use rustls_pki_types::ServerName;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::server::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -30,8 +31,6 @@ use crate::setup::host::CLIENT_PORT;
 
 /// The name in the inviter's certificate.
 const INVITER_NAME: &str = "inviter.invalid";
-/// Timeout of one attempt to connect, including the TLS handshake.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between the inviter's attempts to connect.
 const DIAL_INTERVAL: Duration = Duration::from_millis(300);
 /// Maximum number of concurrent handshakes on the new host. If it has the name of a lost server,
@@ -62,21 +61,22 @@ impl Dialer {
     ) -> (TlsStream<TcpStream>, IpAddr) {
         let mut reported = String::new();
         loop {
-            let attempt = timeout(CONNECT_TIMEOUT, async {
-                let tcp = TcpStream::connect((host, CLIENT_PORT)).await?;
-                let address = tcp.peer_addr()?.ip().to_canonical();
-                Ok::<_, io::Error>((self.tls.accept(tcp).await?, address))
-            });
-            let why = match attempt.await {
-                Ok(Ok(connected)) => return connected,
+            let progress = &Progress::default();
+            let handshake = |tcp: TcpStream| {
+                progress.run(Step::Tls, async move {
+                    let address = tcp.peer_addr()?.ip().to_canonical();
+                    Ok((self.tls.accept(tcp).await?, address))
+                })
+            };
+            let why = match net::connect_with(host, CLIENT_PORT, progress, handshake).await {
+                Ok(connected) => return connected,
                 // The port is closed until the invitation is pasted.
-                Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => String::new(),
-                Ok(Err(error)) => error.to_string(),
-                Err(_) => "no answer".to_owned(),
+                Err(error) if error.kind() == ErrorKind::ConnectionRefused => String::new(),
+                Err(error) => error.context(host_and_port(host, CLIENT_PORT)).to_string(),
             };
             if !why.is_empty() && why != reported {
                 printer.progress(format!(
-                    "{host}:{CLIENT_PORT}: {why}. Check the name, the firewall and the clock, that no server runs there, and that it has this invitation; retrying"
+                    "{why}. Check the name, the firewall and the clock, that no server runs there, and that it has this invitation; retrying"
                 ));
                 reported = why;
             }
@@ -103,13 +103,13 @@ pub(super) async fn accept_inviter(ca: &[u8], printer: Printer) -> Result<Channe
     let ca = Authority::from_der("invitation", vec![ca.to_vec().into()]).map_err(failed)?;
     let tls = TlsConnector::from(client_config(&ca, None).map_err(failed)?);
     let name = ServerName::try_from(INVITER_NAME).map_err(failed)?;
-    let socket = TcpListener::bind((Ipv4Addr::UNSPECIFIED, CLIENT_PORT)).await.map_err(failed)?;
+    let socket = net::listen(all_addresses(CLIENT_PORT)).map_err(failed)?;
     printer.progress(format!(
         "waiting until `holdfast cluster invite` connects to port {CLIENT_PORT}"
     ));
     let handshakes = stream::repeat(()).then(|()| socket.accept()).map(|accepted| async {
         let handshake = tls.connect(name.clone(), accepted.ok()?.0);
-        timeout(CONNECT_TIMEOUT, handshake).await.ok()?.ok()
+        timeout(Step::Tls.timeout(), handshake).await.ok()?.ok()
     });
     let verified = handshakes.buffer_unordered(MAX_HANDSHAKES).filter_map(std::future::ready);
     let Ok(Some(connection)) = timeout(INVITATION_LIFETIME, Box::pin(verified).next()).await else {

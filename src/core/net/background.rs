@@ -1,0 +1,89 @@
+//! An attempt to connect that outlives the deadlines of the calls that wait for it.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::task::JoinSet;
+
+use super::step::{ConnectError, Progress};
+
+/// How long an established connection is kept for the next call, if no call is waiting for it.
+pub(super) const UNCLAIMED_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// An established connection; `None` once it has been claimed or closed.
+type Unclaimed<T> = Arc<Mutex<Option<T>>>;
+
+/// At most one running attempt to connect to one destination. Dropping it ends the attempt.
+///
+/// A call can wait only briefly, because it must fail over from a dead server. If each call started
+/// from the beginning, a network that needs longer than that would never get a connection.
+pub struct BackgroundAttempt<T> {
+    task: tokio::sync::Mutex<JoinSet<Result<Unclaimed<T>, ConnectError>>>,
+    progress: Progress,
+}
+
+impl<T> Default for BackgroundAttempt<T> {
+    fn default() -> Self {
+        Self { task: tokio::sync::Mutex::default(), progress: Progress::default() }
+    }
+}
+
+impl<T: Send + 'static> BackgroundAttempt<T> {
+    /// Returns the connection of the running attempt, or of a new one that `start` creates.
+    ///
+    /// # Errors
+    /// Fails if the attempt fails, or has not finished after `wait`. It then continues, as it does
+    /// if this future is dropped.
+    pub async fn connection<F>(
+        &self,
+        wait: Duration,
+        start: impl Fn(Progress) -> F,
+    ) -> Result<T, ConnectError>
+    where
+        F: Future<Output = Result<T, ConnectError>> + Send + 'static,
+    {
+        let claimed = tokio::time::timeout(wait, self.claim(start)).await;
+        claimed.unwrap_or_else(|_| Err(self.unfinished()))
+    }
+
+    /// Returns the error that names the step which the attempt has reached.
+    pub fn unfinished(&self) -> ConnectError {
+        self.progress.unfinished()
+    }
+
+    async fn claim<F>(&self, start: impl Fn(Progress) -> F) -> Result<T, ConnectError>
+    where
+        F: Future<Output = Result<T, ConnectError>> + Send + 'static,
+    {
+        let mut task = self.task.lock().await;
+        // A failure for which no call was waiting may be old, so it is replaced by a new attempt.
+        let mut unclaimed = task.try_join_next().and_then(|ended| ended.ok()?.ok());
+        loop {
+            if let Some(connection) = unclaimed.and_then(|unclaimed| unclaimed.lock().take()) {
+                return Ok(connection);
+            }
+            if task.is_empty() {
+                self.progress.restart();
+                let connecting = start(self.progress.clone());
+                task.spawn(async move { connecting.await.map(close_if_unclaimed) });
+            }
+            let interrupted =
+                |error| ConnectError::new(self.unfinished().step(), io::Error::other(error));
+            unclaimed = task.join_next().await.transpose().map_err(interrupted)?.transpose()?;
+        }
+    }
+}
+
+/// Closes the connection unless it is claimed in time, so that a client that has failed over does
+/// not occupy a connection of each server.
+fn close_if_unclaimed<T: Send + 'static>(connection: T) -> Unclaimed<T> {
+    let unclaimed = Arc::new(Mutex::new(Some(connection)));
+    let weak = Arc::downgrade(&unclaimed);
+    tokio::spawn(async move {
+        tokio::time::sleep(UNCLAIMED_TIMEOUT).await;
+        drop(weak.upgrade().and_then(|unclaimed| unclaimed.lock().take()));
+    });
+    unclaimed
+}

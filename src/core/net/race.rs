@@ -1,0 +1,172 @@
+//! Races the addresses of a host against each other ("Happy Eyeballs", RFC 8305).
+
+use std::collections::VecDeque;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::resolver::{Resolver, SYSTEM, literal};
+use super::step::{ConnectError, Progress, Step};
+
+/// Delay before the next address is tried while the earlier ones are silent (RFC 8305, section 5).
+const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
+/// Delay before the next address is tried while one has accepted the TCP connection but has not
+/// finished the handshake, as happens with a frozen process or a path that drops large packets.
+const HANDSHAKE_DELAY: Duration = Duration::from_secs(1);
+/// Interval between further attempts at an address while the race is undecided.
+const REDIAL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Opens a TCP connection to a DNS name or an IP address, with or without brackets.
+///
+/// # Errors
+/// Fails if the name cannot be resolved, or if all of its addresses fail.
+pub async fn connect(host: &str, port: u16) -> Result<TcpStream, ConnectError> {
+    connect_with(host, port, &Progress::default(), |tcp| std::future::ready(Ok(tcp))).await
+}
+
+/// Like [`connect`], but an address wins only when `handshake` has succeeded on its connection.
+///
+/// # Errors
+/// Also fails at once if a handshake fails with [`io::ErrorKind::InvalidData`], as for an untrusted
+/// certificate, so that a silent second address does not hide the reason.
+pub async fn connect_with<T, F>(
+    host: &str,
+    port: u16,
+    progress: &Progress,
+    handshake: impl Fn(TcpStream) -> F,
+) -> Result<T, ConnectError>
+where
+    F: Future<Output = Result<T, ConnectError>>,
+{
+    race(&SYSTEM, (host, port), progress, dial, handshake).await
+}
+
+/// Like [`connect_with`], but notices within half a second that a silent host is back, whereas the
+/// kernel would wait for up to four seconds before it sends the next SYN. It is meant for the few
+/// connections between servers, because a fleet would overload a server with it.
+pub async fn reconnect<T, F>(
+    host: &str,
+    port: u16,
+    progress: &Progress,
+    handshake: impl Fn(TcpStream) -> F,
+) -> Result<T, ConnectError>
+where
+    F: Future<Output = Result<T, ConnectError>>,
+{
+    race(&SYSTEM, (host, port), progress, dial_repeatedly, handshake).await
+}
+
+async fn dial(address: SocketAddr) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect(address).await?;
+    stream.set_nodelay(true)?;
+    Ok(stream)
+}
+
+/// Keeps the first attempt, which a slow link needs, and makes short attempts beside it.
+async fn dial_repeatedly(address: SocketAddr) -> io::Result<TcpStream> {
+    let short_attempts = async {
+        sleep(REDIAL_INTERVAL).await;
+        loop {
+            if let Ok(ended) = timeout(REDIAL_INTERVAL, dial(address)).await {
+                return ended;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        ended = dial(address) => ended,
+        ended = short_attempts => ended,
+    }
+}
+
+pub(super) async fn race<S, T, D, F>(
+    resolver: &Resolver,
+    (host, port): (&str, u16),
+    progress: &Progress,
+    dial: impl Fn(SocketAddr) -> D,
+    handshake: impl Fn(S) -> F,
+) -> Result<T, ConnectError>
+where
+    D: Future<Output = io::Result<S>>,
+    F: Future<Output = Result<T, ConnectError>>,
+{
+    let known = resolver.resolve(host).await?;
+    let mut untried = VecDeque::from(known.clone());
+    // The addresses may be the last good ones, and a slow lookup may yet find that the host moved.
+    let mut newest = pin!(resolver.newest(host).fuse());
+    let (mut dials, mut handshakes) = (FuturesUnordered::new(), FuturesUnordered::new());
+    let (mut failures, mut next) = (Vec::new(), Instant::now());
+    // An address that refuses is tried again while another one is silent. Otherwise a filtered
+    // address would hide for its whole timeout that the server has restarted.
+    let (mut refused, mut redial_at) = (Vec::new(), next);
+    let last_redial = next + Step::Tcp.timeout() - REDIAL_INTERVAL;
+    loop {
+        if next <= Instant::now()
+            && let Some(mut address) = untried.pop_front()
+        {
+            address.set_port(port);
+            dials.push(progress.run(Step::Tcp, dial(address)).map(move |ended| (address, ended)));
+            next = Instant::now() + ATTEMPT_DELAY;
+        }
+        if untried.is_empty() && dials.is_empty() && handshakes.is_empty() {
+            return Err(summarise(host, failures));
+        }
+        let failure: (SocketAddr, ConnectError) = tokio::select! {
+            biased;
+            addresses = &mut newest => {
+                let new = addresses.into_iter().filter(|address| !known.contains(address));
+                untried = new.chain(untried).collect();
+                continue;
+            }
+            Some((address, ended)) = handshakes.next() => match ended {
+                Ok(connection) => return Ok(connection),
+                Err(error) if ConnectError::kind(&error) == io::ErrorKind::InvalidData => {
+                    return Err(error);
+                }
+                Err(error) => (address, error),
+            },
+            Some((address, ended)) = dials.next() => match ended {
+                Ok(stream) => {
+                    handshakes.push(with_address(address, handshake(stream)));
+                    next = Instant::now() + HANDSHAKE_DELAY;
+                    continue;
+                }
+                Err(error) => (address, error),
+            },
+            () = sleep_until(redial_at), if !refused.is_empty() => {
+                untried.extend(refused.drain(..));
+                continue;
+            }
+            () = sleep_until(next), if !untried.is_empty() => continue,
+        };
+        next = Instant::now();
+        if failure.1.kind() == io::ErrorKind::ConnectionRefused && next < last_redial {
+            refused.push(failure.0);
+            redial_at = next + REDIAL_INTERVAL;
+        }
+        failures.push(failure);
+    }
+}
+
+async fn with_address<T>(address: SocketAddr, work: impl Future<Output = T>) -> (SocketAddr, T) {
+    (address, work.await)
+}
+
+/// Returns the error of the address that got furthest. A refusal counts as further than silence or
+/// a missing route, because the host itself has responded.
+fn summarise(host: &str, failures: Vec<(SocketAddr, ConnectError)>) -> ConnectError {
+    let furthest = failures
+        .into_iter()
+        .max_by_key(|(_, error)| (error.step(), error.kind() == io::ErrorKind::ConnectionRefused));
+    match furthest {
+        Some((_, error)) if literal(host).is_some() => error,
+        Some((address, error)) => error.context(address.ip()),
+        None => ConnectError::new(Step::NameResolution, io::ErrorKind::NotFound.into()),
+    }
+}

@@ -1,0 +1,199 @@
+//! SMTP sessions on connections from [`holdfast_core::net`]. The transport of `lettre` would resolve
+//! the name on the runtime's threads, and wait for a silent first address for the whole session.
+
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use holdfast_core::bulkhead::Bulkhead;
+use holdfast_core::net::{self, ConnectError};
+use holdfast_core::settings::{ConfigError, invalid_setting};
+use holdfast_core::tls::{self, ClientStream};
+use lettre::Message;
+use lettre::transport::smtp::authentication::{Credentials, DEFAULT_MECHANISMS};
+use lettre::transport::smtp::client::{AsyncSmtpConnection, AsyncTokioStream, TlsParameters};
+use lettre::transport::smtp::extension::ClientId;
+use lettre::transport::smtp::{self, SMTP_PORT, SUBMISSION_PORT, SUBMISSIONS_PORT};
+use rustls::ClientConfig;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::OnceCell;
+
+use crate::config::mail::MailConfig;
+
+/// Timeout for reading the host's CA certificates.
+const CA_READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The error of an SMTP session.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TransportError {
+    #[error(transparent)]
+    Connect(#[from] ConnectError),
+    #[error(transparent)]
+    Smtp(#[from] smtp::Error),
+    #[error("failed to read the host's CA certificates")]
+    Cas(#[from] io::Error),
+}
+
+impl TransportError {
+    /// Returns true if the mail server has responded with a permanent error (5xx).
+    pub(super) fn is_permanent(&self) -> bool {
+        matches!(self, Self::Smtp(error) if error.is_permanent())
+    }
+
+    /// Returns true if the mail server lacks an extension that the session or the mail needs.
+    pub(super) fn is_client(&self) -> bool {
+        matches!(self, Self::Smtp(error) if error.is_client())
+    }
+}
+
+/// How a session is encrypted. The TLS settings are created on first use, because that reads the
+/// host's CA certificates.
+enum Encryption {
+    None,
+    /// TLS from the start (`smtps://`).
+    Implicit(OnceCell<Arc<ClientConfig>>),
+    /// STARTTLS. Unless it is required, a server that does not offer it gets an unencrypted session.
+    StartTls {
+        parameters: OnceCell<TlsParameters>,
+        is_required: bool,
+    },
+}
+
+/// The client of one mail server. Each call opens its own session.
+pub(super) struct Transport {
+    host: String,
+    port: u16,
+    encryption: Encryption,
+    /// The name with which the client greets the server.
+    hello: ClientId,
+    credentials: Option<Credentials>,
+    /// The thread that reads the host's CA certificates.
+    thread: Bulkhead,
+}
+
+impl Transport {
+    /// Parses `mail.server`, without any I/O. The URL's path is the name for the greeting.
+    pub(super) fn new(config: &MailConfig) -> Result<Self, ConfigError> {
+        let malformed = || {
+            let what = "must be smtps://HOST, or smtp://HOST with ?tls=required if it has STARTTLS";
+            invalid_setting("mail.server", what)
+        };
+        let url: http::Uri = config.server.parse().map_err(|_| malformed())?;
+        let authority = url.authority().ok_or_else(malformed)?;
+        // An invalid port is parsed as part of neither the port nor the host.
+        if authority.port().is_none() && authority.as_str() != authority.host() {
+            return Err(malformed());
+        }
+        let host = net::parse_host(authority.host()).map_err(|_| malformed())?;
+        let mut query = form_urlencoded::parse(url.query().unwrap_or_default().as_bytes());
+        let mode = query.find(|(name, _)| name == "tls").map(|(_, mode)| mode);
+        let (encryption, port) = match (url.scheme_str(), mode.as_deref()) {
+            (Some("smtp"), None) => (Encryption::None, SMTP_PORT),
+            (Some("smtp"), Some(mode @ ("required" | "opportunistic"))) => {
+                let is_required = mode == "required";
+                (Encryption::StartTls { parameters: OnceCell::new(), is_required }, SUBMISSION_PORT)
+            }
+            (Some("smtps"), _) => (Encryption::Implicit(OnceCell::new()), SUBMISSIONS_PORT),
+            _ => return Err(malformed()),
+        };
+        let hello = match url.path().trim_matches('/') {
+            "" => ClientId::default(),
+            name => ClientId::Domain(name.to_owned()),
+        };
+        let credentials = config.credentials.as_ref();
+        let credentials = credentials
+            .map(|(user, password)| Credentials::new(user.clone(), password.to_string()));
+        let (port, thread) = (url.port_u16().unwrap_or(port), Bulkhead::new("mail-client", 1));
+        Ok(Self { host, port, encryption, hello, credentials, thread })
+    }
+
+    /// Sends one mail.
+    pub(super) async fn send(&self, message: Message) -> Result<(), TransportError> {
+        let mut session = self.open().await?;
+        session.send(message.envelope(), &message.formatted()).await?;
+        session.abort().await;
+        Ok(())
+    }
+
+    /// Returns true if the server accepts a session and responds to a command.
+    pub(super) async fn test_connection(&self) -> Result<bool, TransportError> {
+        let mut session = self.open().await?;
+        let is_connected = session.test_connected().await;
+        session.quit().await?;
+        Ok(is_connected)
+    }
+
+    async fn open(&self) -> Result<AsyncSmtpConnection, TransportError> {
+        let Self { host, port, encryption, hello, credentials, thread } = self;
+        let stream: Box<dyn AsyncTokioStream> = match encryption {
+            Encryption::Implicit(config) => {
+                let load = || thread.run(CA_READ_TIMEOUT, implicit_tls_config);
+                let config = config.get_or_try_init(load).await?;
+                Box::new(Encrypted(tls::connect(config, host, *port).await?))
+            }
+            _ => Box::new(net::connect(host, *port).await?),
+        };
+        let mut session = AsyncSmtpConnection::connect_with_transport(stream, hello).await?;
+        if let Encryption::StartTls { parameters, is_required } = encryption
+            && (*is_required || session.can_starttls())
+        {
+            let host = host.clone();
+            let create = move || TlsParameters::new(host).map_err(io::Error::other);
+            let parameters =
+                parameters.get_or_try_init(|| thread.run(CA_READ_TIMEOUT, create)).await?;
+            session.starttls(parameters.clone(), hello).await?;
+        }
+        if let Some(credentials) = credentials {
+            session.auth(DEFAULT_MECHANISMS, credentials).await?;
+        }
+        Ok(session)
+    }
+}
+
+fn implicit_tls_config() -> io::Result<Arc<ClientConfig>> {
+    let roots = rustls_native_certs::load_native_certs().certs;
+    let mut config = tls::provider_config(&roots).map_err(io::Error::other)?;
+    Arc::make_mut(&mut config).alpn_protocols.clear();
+    Ok(config)
+}
+
+/// A TLS connection with the trait that `lettre` requires.
+#[derive(Debug)]
+struct Encrypted(ClientStream);
+
+impl AsyncTokioStream for Encrypted {
+    fn peer_addr(&self) -> io::Result<SocketAddr> {
+        self.0.get_ref().0.peer_addr()
+    }
+}
+
+impl AsyncRead for Encrypted {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        task: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_read(task, buffer)
+    }
+}
+
+impl AsyncWrite for Encrypted {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        task: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write(task, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_flush(task)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_shutdown(task)
+    }
+}

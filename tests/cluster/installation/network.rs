@@ -1,0 +1,49 @@
+//! Tests with faulty name servers, silent addresses and IPv6, on hosts in namespaces. The scenarios
+//! are in `network.py`. See docs/troubleshoot/network.md.
+
+use std::path::Path;
+use std::process::Command;
+
+use crate::support::harness::{binary, temporary_dir};
+use crate::support::require;
+
+fn run(scenario: &str) {
+    require::root();
+    require::tools(&["ip", "nft", "dnsmasq", "curl", "openssl", "python3", "unshare"]);
+    let script =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/installation/network.py");
+    let dir = temporary_dir();
+    let ended = Command::new("unshare")
+        .args(["--mount", "--net", "--pid", "--fork", "--mount-proc", "--kill-child", "python3"])
+        .args([&script, &binary(), Path::new(env!("CARGO_BIN_EXE_holdfast-agent")), dir.path()])
+        .arg(scenario)
+        .output()
+        .unwrap();
+    let output = [ended.stdout, ended.stderr].concat();
+    assert!(ended.status.success(), "{}", String::from_utf8_lossy(&output));
+}
+
+#[test]
+fn commands_agents_and_restarted_servers_connect_if_the_first_name_server_is_silent() {
+    run("silent_first_name_server");
+}
+
+#[test]
+fn a_cluster_can_be_installed_if_the_first_name_server_is_silent() {
+    run("installation_with_a_silent_first_name_server");
+}
+
+#[test]
+fn servers_and_agents_restart_and_work_while_all_name_servers_hang_or_refuse() {
+    run("all_name_servers_fail");
+}
+
+#[test]
+fn a_filtered_ipv6_address_and_a_silent_first_address_do_not_prevent_connections() {
+    run("silent_first_addresses");
+}
+
+#[test]
+fn setup_works_on_ipv6_only_hosts_and_rejects_a_wrong_host_at_once() {
+    run("ipv6_only");
+}
