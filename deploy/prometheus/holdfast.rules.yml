@@ -46,13 +46,6 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot decrypt keys (holdfast root-key status gives the reason)."
           runbook: "troubleshoot/alerts.html#holdfastserversealed"
-      - alert: HoldfastRootKeySourceFailing
-        expr: holdfast_root_key_source_failing == 1
-        for: 15m
-        labels: { severity: ticket }
-        annotations:
-          summary: "{{ $labels.instance }} would be sealed after a restart (holdfast root-key status gives the reason)."
-          runbook: "troubleshoot/alerts.html#holdfastrootkeysourcefailing"
       - alert: HoldfastComponentFailing
         expr: holdfast_component_failing == 1
         for: 5m
@@ -183,11 +176,11 @@ groups:
           summary: "{{ $labels.instance }} cannot apply the cluster's {{ $labels.group }} settings."
           runbook: "troubleshoot/alerts.html#holdfastsettingsnotapplied"
       - alert: HoldfastAuditNotExported
-        expr: holdfast_audit_syslog_failing == 1 or holdfast_audit_checkpoint_failing == 1 or increase(holdfast_audit_syslog_lost_total[1d]) > 0
+        expr: increase(holdfast_audit_syslog_lost_total[1d]) > 0
         for: 15m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.instance }} cannot deliver its audit checkpoints, or has lost some from its spool."
+          summary: "{{ $labels.instance }} has lost audit checkpoints from its spool."
           runbook: "troubleshoot/alerts.html#holdfastauditnotexported"
       - alert: HoldfastAuditNotForwarded
         # All servers report the same lag; only the leader sends.
@@ -251,13 +244,6 @@ groups:
         annotations:
           summary: "A CA ({{ $labels.ca }}) that {{ $labels.instance }} trusts expires in less than half a year. Replace it, or remove it from its file."
           runbook: "troubleshoot/alerts.html#holdfastcaexpires"
-      - alert: HoldfastCertificateReloadFailed
-        expr: holdfast_certificate_reload_failed == 1
-        for: 5m
-        labels: { severity: ticket }
-        annotations:
-          summary: "{{ $labels.instance }} cannot use its new certificate files and keeps using the previous ones."
-          runbook: "troubleshoot/alerts.html#holdfastcertificatereloadfailed"
       - alert: HoldfastRootKeyGiven
         expr: increase(holdfast_root_keys_given_total[10m]) > 0
         labels: { severity: page }
@@ -317,11 +303,3 @@ groups:
         annotations:
           summary: "Audit records are kept beyond their retention period: {{ $labels.reason }}."
           runbook: "troubleshoot/alerts.html#holdfastauditretentionblocked"
-      - alert: HoldfastProviderKeysOld
-        # A server that has fetched no keys since it started reports no age.
-        expr: holdfast_oidc_keys_age_seconds > 900 or (holdfast_oidc_key_failures_total > 0 unless holdfast_oidc_keys_age_seconds)
-        for: 5m
-        labels: { severity: ticket }
-        annotations:
-          summary: "{{ $labels.instance }} cannot fetch the keys of the OIDC provider. Users with access tokens are locked out, or soon will be."
-          runbook: "troubleshoot/alerts.html#holdfastproviderkeysold"

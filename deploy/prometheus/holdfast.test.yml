@@ -88,28 +88,6 @@ tests:
               runbook: "troubleshoot/alerts.html#holdfastdeviceidconflict"
       - { eval_time: 161m, alertname: HoldfastDeviceIdConflict }
 
-  - name: a provider's keys are old, or were never there
-    interval: 1m
-    input_series:
-      - { series: 'holdfast_oidc_keys_age_seconds{job="holdfast", instance="old"}', values: "901+60x9" }
-      - { series: 'holdfast_oidc_key_failures_total{job="holdfast", instance="old"}', values: "1+6x9" }
-      - { series: 'holdfast_oidc_key_failures_total{job="holdfast", instance="none"}', values: "1+6x9" }
-      - { series: 'holdfast_oidc_keys_age_seconds{job="holdfast", instance="well"}', values: "1x9" }
-      - { series: 'holdfast_oidc_key_failures_total{job="holdfast", instance="well"}', values: "3x9" }
-      - { series: 'holdfast_oidc_key_failures_total{job="holdfast", instance="new"}', values: "0x9" }
-    alert_rule_test:
-      - eval_time: 5m
-        alertname: HoldfastProviderKeysOld
-        exp_alerts:
-          - exp_labels: { severity: ticket, job: holdfast, instance: old }
-            exp_annotations:
-              summary: "old cannot fetch the keys of the OIDC provider. Users with access tokens are locked out, or soon will be."
-              runbook: "troubleshoot/alerts.html#holdfastproviderkeysold"
-          - exp_labels: { severity: ticket, job: holdfast, instance: none }
-            exp_annotations:
-              summary: "none cannot fetch the keys of the OIDC provider. Users with access tokens are locked out, or soon will be."
-              runbook: "troubleshoot/alerts.html#holdfastproviderkeysold"
-
   - name: a device has sealed a key wrongly, and escrows another one two hours later
     interval: 1m
     input_series:
@@ -143,7 +121,6 @@ tests:
   - name: checkpoints are lost in the spool or on the way
     interval: 1m
     input_series:
-      - { series: 'holdfast_audit_syslog_failing{job="holdfast", instance="a"}', values: "0x99" }
       - { series: 'holdfast_audit_syslog_lost_total{job="holdfast", instance="a"}', values: "0x9 1x89" }
       - { series: 'holdfast_audit_syslog_unconfirmed_total{job="holdfast", instance="a"}', values: "0x9 64x89" }
       - { series: 'holdfast_audit_syslog_lost_total{job="holdfast", instance="b"}', values: "0x99" }
@@ -154,7 +131,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, job: holdfast, instance: a }
             exp_annotations:
-              summary: "a cannot deliver its audit checkpoints, or has lost some from its spool."
+              summary: "a has lost audit checkpoints from its spool."
               runbook: "troubleshoot/alerts.html#holdfastauditnotexported"
       - eval_time: 30m
         alertname: HoldfastAuditUnconfirmed

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use holdfast_core::crypto::CertificateError;
 use holdfast_core::domain::{Grants, Timestamp};
+use holdfast_core::faults::FaultReporter;
 use holdfast_core::net;
 use holdfast_core::tls::{TlsError, directory};
 use parking_lot::Mutex;
@@ -29,6 +30,11 @@ use connection::{Connection, host_and_port};
 const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long the directory counts as unavailable after all domain controllers have failed.
 const OUTAGE_BACKOFF: Duration = Duration::from_secs(30);
+
+/// Interval between checks of the domain controllers while all of them work.
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// Interval between checks of the domain controllers while one of them fails.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The settings of logins with Active Directory.
 #[derive(Clone)]
@@ -59,6 +65,8 @@ pub struct Directory {
     preferred: AtomicUsize,
     /// When all controllers failed to find a SID; `None` if one has answered since.
     failed_at: Mutex<Option<Instant>>,
+    /// Why the last bind as the service account was refused; `None` if it was accepted.
+    refusal: Mutex<Option<String>>,
 }
 
 /// An account, and the connection to the domain controller that has described it.
@@ -73,11 +81,67 @@ impl Directory {
     pub fn new(rules: DirectoryRules, ca: Vec<CertificateDer<'static>>) -> Result<Self, TlsError> {
         let trust = directory::Trust::Cas(ca);
         let tls = directory::config(&trust).ok_or(CertificateError::NotACa)?;
-        Ok(Self { rules, tls, preferred: AtomicUsize::new(0), failed_at: Mutex::default() })
+        Ok(Self::with_tls(rules, tls))
     }
 
-    /// Returns true if a lookup by SID has failed at all controllers within the last 30 seconds.
-    /// Requests that can do without the directory should then not wait for it.
+    fn with_tls(rules: DirectoryRules, tls: Arc<ClientConfig>) -> Self {
+        let (failed_at, refusal) = Default::default();
+        Self { rules, tls, preferred: AtomicUsize::new(0), failed_at, refusal }
+    }
+
+    /// Checks periodically that every controller answers, and records the result in `fault`. Never
+    /// returns.
+    ///
+    /// The check is anonymous, because regular binds with an outdated password would lock the
+    /// service account. A refusal of that account is therefore known only after a login.
+    pub async fn monitor(&self, fault: FaultReporter) {
+        let mut was_down = false;
+        loop {
+            let mut faults = Vec::new();
+            for controller in &self.rules.controllers {
+                let answer = self.at_controller(controller, async {
+                    let mut connection = Connection::open(controller, &self.tls).await?;
+                    connection.read("", &["defaultNamingContext"]).await
+                });
+                faults.extend(answer.await.err().map(|error| format!("{controller}: {error}")));
+            }
+            // Requests of existing sessions need not find out about an outage by waiting.
+            let is_down = faults.len() == self.rules.controllers.len();
+            if is_down || was_down {
+                *self.failed_at.lock() = is_down.then(Instant::now);
+            }
+            was_down = is_down;
+            faults.extend(self.refusal.lock().clone());
+            let pause = if faults.is_empty() {
+                fault.clear();
+                CHECK_INTERVAL
+            } else {
+                fault.report(faults.join("; "));
+                RECHECK_INTERVAL
+            };
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// Connects to a controller as the service account.
+    async fn connect(&self, controller: &str) -> Result<Connection, String> {
+        let mut connection = Connection::open(controller, &self.tls).await?;
+        let why = match connection.bind(&self.rules.user, &self.rules.password).await? {
+            PasswordCheck::Accepted => None,
+            PasswordCheck::MustChange => Some("its password has expired"),
+            PasswordCheck::Refused => {
+                Some("its name or password is wrong, or it is disabled or locked")
+            }
+        };
+        let user = &self.rules.user;
+        let refusal =
+            why.map(|why| format!("the service account {user} (directory.user) is refused: {why}"));
+        self.refusal.lock().clone_from(&refusal);
+        refusal.map_or(Ok(connection), Err)
+    }
+
+    /// Returns true if a lookup by SID or a check has failed at all controllers within the last 30
+    /// seconds. Requests that can do without the directory should then not wait for it.
     pub fn is_unavailable(&self) -> bool {
         self.failed_at.lock().is_some_and(|at| at.elapsed() < OUTAGE_BACKOFF)
     }
@@ -117,8 +181,7 @@ impl Directory {
     pub async fn check_controllers(&self) -> Vec<(String, Option<String>)> {
         let mut checked = Vec::new();
         for controller in &self.rules.controllers {
-            let opening = Connection::open(controller, &self.tls, &self.rules);
-            let opened = self.at_controller(controller, opening).await;
+            let opened = self.at_controller(controller, self.connect(controller)).await;
             checked.push((controller.clone(), opened.err()));
         }
         checked
@@ -142,7 +205,7 @@ impl Directory {
         query: AccountQuery<'_>,
         now: Timestamp,
     ) -> Result<Option<FoundAccount>, String> {
-        let mut connection = Connection::open(controller, &self.tls, &self.rules).await?;
+        let mut connection = self.connect(controller).await?;
         let found = account::read(&mut connection, &self.rules, query, now).await?;
         let controller = controller.to_owned();
         Ok(found.map(|account| FoundAccount { account, connection, controller }))
@@ -183,8 +246,7 @@ mod tests {
         };
         let trust = directory::Trust::Pinned(Fingerprint::from_slice(&[0; 32]).unwrap());
         let tls = directory::config(&trust).unwrap();
-        let domain =
-            Directory { rules, tls, preferred: AtomicUsize::new(0), failed_at: Mutex::default() };
+        let domain = Directory::with_tls(rules, tls);
         for (query, suspends) in
             [(AccountQuery::Name("hugo"), false), (AccountQuery::Sid("S-1-5-21-1"), true)]
         {

@@ -11,7 +11,11 @@ use std::time::Duration;
 
 use tokio::sync::{Semaphore, oneshot};
 
+use crate::faults::FaultReporter;
 use crate::runtime;
+
+/// Duration from which [`Bulkhead::run_to_end`] reports a call as a fault.
+const SLOW_CALL_THRESHOLD: Duration = Duration::from_secs(10);
 
 /// A limit on the threads that wait for one dependency. Clones share the limit.
 #[derive(Debug, Clone)]
@@ -57,6 +61,28 @@ impl Bulkhead {
         tokio::time::timeout(timeout, finished).await.unwrap_or_else(|_| {
             Err(io::Error::new(io::ErrorKind::TimedOut, format!("no response within {timeout:?}")))
         })
+    }
+
+    /// Runs `call` without a timeout, and reports `subject` to `fault` once that takes longer than
+    /// 10 seconds. The caller records the result, which ends that fault.
+    ///
+    /// A background task uses this instead of a timeout. On a slow file system, it would otherwise
+    /// repeat a write that has had its effect, and never make progress.
+    ///
+    /// # Errors
+    /// Fails if the thread cannot be started, or if `call` panics.
+    pub async fn run_to_end<T: Send + 'static>(
+        &self,
+        fault: &FaultReporter,
+        subject: impl std::fmt::Display,
+        call: impl FnOnce() -> T + Send + 'static,
+    ) -> io::Result<T> {
+        let mut running = std::pin::pin!(self.run(Duration::MAX, move || Ok(call())));
+        if let Ok(result) = tokio::time::timeout(SLOW_CALL_THRESHOLD, &mut running).await {
+            return result;
+        }
+        fault.report(format!("{subject}: no response within {SLOW_CALL_THRESHOLD:?}"));
+        running.await
     }
 }
 

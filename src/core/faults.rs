@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -14,6 +15,9 @@ use tokio::time::Instant;
 
 /// Maximum length of a fault's description, in bytes. A description may quote a remote system.
 const MAX_DETAIL_BYTES: usize = 1024;
+
+/// The id of the next [`FaultReporter`]. The id 0 belongs to the methods of [`Faults`].
+static NEXT_REPORTER: AtomicU64 = AtomicU64::new(1);
 
 /// Defines [`Component`] and the list of its variants from one table.
 macro_rules! components {
@@ -38,6 +42,9 @@ components! {
     /// The files with the server's certificates, private keys and CAs.
     CertificateFiles = "certificate_files",
 
+    /// The file that `audit.checkpoint_file` names.
+    CheckpointFile = "checkpoint_file",
+
     /// The server's wall clock.
     Clock = "clock",
 
@@ -56,6 +63,9 @@ components! {
     /// The name servers.
     NameResolution = "name_resolution",
 
+    /// The file that `audit.records_file` names.
+    RecordsFile = "records_file",
+
     /// The file, the command or the token that provides the root key.
     RootKeySource = "root_key_source",
 
@@ -64,6 +74,9 @@ components! {
 
     /// The syslog server that receives the audit log.
     SyslogServer = "syslog_server",
+
+    /// The directory that `audit.syslog_spool` names.
+    SyslogSpool = "syslog_spool",
 
     /// The webhook that receives the audit log.
     Webhook = "webhook",
@@ -81,9 +94,15 @@ pub struct Fault {
     pub duration: Duration,
 }
 
+/// The start and the description of each fault of a component, by the id of its reporter.
+type Reports = BTreeMap<u64, (Instant, String)>;
+
 /// The registry of one server's faults, with at most one for each component. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub struct Faults(Arc<Mutex<BTreeMap<Component, (Instant, String)>>>);
+pub struct Faults {
+    failing: Arc<Mutex<BTreeMap<Component, Reports>>>,
+    reporter: u64,
+}
 
 impl Faults {
     /// Records that `component` is failing, and logs the fault if the component was working before.
@@ -94,9 +113,10 @@ impl Faults {
         let mut detail = detail.to_string();
         detail.truncate(detail.floor_char_boundary(MAX_DETAIL_BYTES));
         let is_new = {
-            let mut faults = self.0.lock();
-            let since = faults.get(&component).map(|(since, _)| *since);
-            faults.insert(component, (since.unwrap_or_else(Instant::now), detail.clone()));
+            let mut failing = self.failing.lock();
+            let reports = failing.entry(component).or_default();
+            let since = reports.values().map(|(since, _)| *since).min();
+            reports.insert(self.reporter, (since.unwrap_or_else(Instant::now), detail.clone()));
             since.is_none()
         };
         if is_new {
@@ -106,11 +126,28 @@ impl Faults {
 
     /// Records that `component` works, and logs the recovery if it was failing.
     pub fn clear(&self, component: Component) {
-        let removed = self.0.lock().remove(&component);
-        if let Some((since, _)) = removed {
+        if let Some(since) = self.withdraw(component) {
             let failed_for_s = since.elapsed().as_secs();
             tracing::info!(%component, failed_for_s, "a component works again");
         }
+    }
+
+    /// Removes this reporter's fault. Returns its start if the component has no other fault.
+    fn withdraw(&self, component: Component) -> Option<Instant> {
+        let mut failing = self.failing.lock();
+        let reports = failing.get_mut(&component)?;
+        let (since, _) = reports.remove(&self.reporter)?;
+        if !reports.is_empty() {
+            return None;
+        }
+        failing.remove(&component);
+        Some(since)
+    }
+
+    /// Returns a reporter for a task that shares `component` with other tasks, or that may end.
+    pub fn reporter(&self, component: Component) -> FaultReporter {
+        let reporter = NEXT_REPORTER.fetch_add(1, Ordering::Relaxed);
+        FaultReporter { faults: Self { failing: Arc::clone(&self.failing), reporter }, component }
     }
 
     /// Reports the error of `result`, or clears the component's fault if `result` is a success.
@@ -123,18 +160,50 @@ impl Faults {
 
     /// Returns whether `component` is failing.
     pub fn is_failing(&self, component: Component) -> bool {
-        self.0.lock().contains_key(&component)
+        self.failing.lock().contains_key(&component)
     }
 
     /// Returns the current faults, ordered by component.
     pub fn current(&self) -> Vec<Fault> {
-        let faults = self.0.lock();
-        let faults = faults.iter().map(|(component, (since, detail))| Fault {
-            component: component.to_string(),
-            detail: detail.clone(),
-            duration: since.elapsed(),
+        let failing = self.failing.lock();
+        let faults = failing.iter().filter_map(|(component, reports)| {
+            let (since, detail) = reports.values().next()?;
+            let (component, detail) = (component.to_string(), detail.clone());
+            Some(Fault { component, detail, duration: since.elapsed() })
         });
         faults.collect()
+    }
+}
+
+/// One task's report on one component, which fails as long as any of its reporters has a fault.
+///
+/// Dropping the reporter withdraws its fault, so that a removed setting leaves no fault behind.
+#[derive(Debug)]
+pub struct FaultReporter {
+    faults: Faults,
+    component: Component,
+}
+
+impl FaultReporter {
+    /// Records a fault, like [`Faults::report`].
+    pub fn report(&self, detail: impl Display) {
+        self.faults.report(self.component, detail);
+    }
+
+    /// Ends this reporter's fault, like [`Faults::clear`].
+    pub fn clear(&self) {
+        self.faults.clear(self.component);
+    }
+
+    /// Reports the error of `result`, or ends this reporter's fault if `result` is a success.
+    pub fn record<T, E: Display>(&self, result: &Result<T, E>) {
+        self.faults.record(self.component, result);
+    }
+}
+
+impl Drop for FaultReporter {
+    fn drop(&mut self) {
+        self.faults.withdraw(self.component);
     }
 }
 
@@ -155,6 +224,20 @@ mod tests {
         );
         faults.record(Component::Webhook, &Ok::<(), String>(()));
         assert_eq!(faults.current(), []);
+    }
+
+    #[tokio::test]
+    async fn a_component_fails_until_each_reporter_has_recovered_or_ended() {
+        let faults = Faults::default();
+        let [first, second] = [(); 2].map(|()| faults.reporter(Component::SyslogServer));
+        first.report("first");
+        second.report("second");
+        assert_eq!(faults.current().len(), 1);
+        first.clear();
+        faults.clear(Component::SyslogServer);
+        assert_eq!(faults.current()[0].detail, "second");
+        drop(second);
+        assert!(!faults.is_failing(Component::SyslogServer));
     }
 
     #[tokio::test]

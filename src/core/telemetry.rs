@@ -3,16 +3,21 @@
 //! A log line never contains a payload, a secret, or more than the first eight digits of a key id.
 //! These logs are not the audit log.
 
+mod queue;
+
 use std::cell::Cell;
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::str::FromStr;
+use std::sync::LazyLock;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::fmt::MakeWriter;
+
+pub use queue::{LogQueue, LogQueueStatus};
 
 /// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -89,7 +94,19 @@ pub fn check_filter(level: &str) -> Result<(), FilterError> {
 /// Sends the logs of the whole process to stderr. Call this once. `quieter` is a filter for
 /// libraries that applies if `level` is a bare level.
 pub fn init(format: LogFormat, level: &str, quieter: &str) -> Result<(), TelemetryError> {
-    init_to(|| FinalLineWriter(io::stderr()), format, level, quieter)
+    init_to(io::stderr, format, level, quieter)
+}
+
+/// Like [`init`], but sends the logs through [`stderr_queue`], so that logging never blocks. Call
+/// [`LogQueue::flush_before_exit`] before the process ends.
+pub fn init_queued(format: LogFormat, level: &str, quieter: &str) -> Result<(), TelemetryError> {
+    init_to(|| FinalLineWriter(stderr_queue()), format, level, quieter)
+}
+
+/// Returns the process's queue of lines for stderr.
+pub fn stderr_queue() -> &'static LogQueue {
+    static QUEUE: LazyLock<LogQueue> = LazyLock::new(|| LogQueue::new(io::stderr()));
+    &QUEUE
 }
 
 /// Like [`init`], but sends the logs to `writer`.
@@ -116,7 +133,8 @@ thread_local! {
 }
 
 /// Runs `log` to log why the process is exiting. Anything that other threads log from now on, while
-/// they shut down, is dropped, so that the log ends with the reason.
+/// they shut down, is dropped, so that the log ends with the reason. The log must have been set
+/// up with [`init_queued`].
 pub fn log_final_line(log: impl FnOnce()) {
     WRITES_FINAL_LINE.set(true);
     *FINAL_LINE_STARTED.lock() = true;

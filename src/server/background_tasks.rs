@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use holdfast_auth::Authorities;
 use holdfast_core::backoff::Backoff;
+use holdfast_core::faults::Component;
 use holdfast_state::query;
 use rustls_pki_types::CertificateDer;
 use tokio::sync::watch;
@@ -15,7 +16,7 @@ use super::config::Config;
 use super::tls_reload::TlsReloader;
 use holdfast_service::{
     CommandOutcome, Context, PeerUnsealOutcome, PeerUnsealing, ReportService, SealChange, Sealing,
-    ServiceError, apply_seal, check_key_file, refresh_sealing, run_unseal_command,
+    ServiceError, apply_seal, check_root_key_source, refresh_sealing, run_unseal_command,
 };
 
 /// Interval at which background tasks poll the replicated state while no log entries are applied.
@@ -33,6 +34,10 @@ const MAX_ROOT_KEY_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// `MAX_COMMAND_RETRY_DELAY`.
 const FIRST_COMMAND_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_COMMAND_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// Interval between checks whether the root key's source has failed.
+const ROOT_KEY_SOURCE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval between reads of a root key file that worked at the last read.
+const KEY_FILE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Minimum interval between polls of the deny-list. Open calls of a denied caller must end within a
 /// second.
 const DENY_LIST_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -201,15 +206,13 @@ pub(super) async fn unseal_by_command(context: Arc<Context>, sealing: Arc<Sealin
     }
 }
 
-/// Runs the hourly self-test: checks that the root key file is usable and, while this node is
-/// unsealed, decrypts a sample of the stored keys.
+/// Runs the hourly self-test: while this node is unsealed, decrypts a sample of the stored keys.
 pub(super) async fn run_self_tests(context: Arc<Context>, sealing: Arc<Sealing>) {
     let mut tick = tokio::time::interval(SELF_TEST_INTERVAL);
     // Run the first test soon, but give the server time to find its cluster.
     tick.reset_after(FIRST_SELF_TEST_DELAY);
     loop {
         tick.tick().await;
-        tokio::spawn(test_key_file(Arc::clone(&context), Arc::clone(&sealing)));
         match context.self_test(&sealing).await {
             Ok(None) => tracing::debug!("sealed: no stored key is tested"),
             Ok(Some(test)) if test.passed() => {
@@ -241,13 +244,30 @@ pub(super) async fn run_self_tests(context: Arc<Context>, sealing: Arc<Sealing>)
     }
 }
 
-/// Checks that the next startup will be able to load the root key. Runs as a separate task because
-/// the file may be on a file system that hangs.
-async fn test_key_file(context: Arc<Context>, sealing: Arc<Sealing>) {
-    let checked =
-        holdfast_core::runtime::blocking(move || check_key_file(&context, &sealing)).await;
-    if let Ok(Err(error)) = checked {
-        tracing::error!(%error, event = "self_test.key_file_check_failed", "the keyring can't be read");
+/// Reports a file or a command that does not provide the root key, even while this server is
+/// unsealed, because its next start depends on it. Runs until the state store fails.
+pub(super) async fn watch_root_key_source(context: Arc<Context>, sealing: Arc<Sealing>) {
+    let fault = context.consensus().faults().reporter(Component::RootKeySource);
+    let mut checked_at = Instant::now();
+    loop {
+        tokio::time::sleep(ROOT_KEY_SOURCE_POLL_INTERVAL).await;
+        let thorough = checked_at.elapsed() >= KEY_FILE_CHECK_INTERVAL;
+        if thorough {
+            checked_at = Instant::now();
+        }
+        match check_root_key_source(&context, &sealing, thorough).await {
+            Ok(None) => fault.clear(),
+            Ok(Some(why)) if sealing.sealed_because().is_some() => fault.report(why),
+            Ok(Some(why)) => {
+                fault.report(format!(
+                    "do not restart this server, because it would be sealed: {why}"
+                ));
+            }
+            Err(error) => {
+                log_change(&context, Err(error));
+                return;
+            }
+        }
     }
 }
 

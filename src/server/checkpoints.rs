@@ -15,13 +15,14 @@ pub(super) mod tests;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use holdfast_auth::Authorities;
 use holdfast_client::evidence::{Checkpoint, EvidenceError, format_time};
+use holdfast_core::bulkhead::Bulkhead;
 use holdfast_core::crypto::NodeSigner;
 use holdfast_core::domain::{ClusterId, limits};
+use holdfast_core::faults::{Component, FaultReporter};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -70,14 +71,14 @@ pub enum CheckpointFileError {
 
 /// A destination that stores signed audit checkpoints: the checkpoint file or the syslog spool.
 pub(super) trait CheckpointSink: Send + Sync + 'static {
+    /// The component under which the sink's faults are reported.
+    const COMPONENT: Component;
+
     /// Returns the path of the sink's file or directory.
     fn path(&self) -> &Path;
 
     /// Appends a checkpoint and syncs it to disk.
     fn append(&self, checkpoint: &Checkpoint) -> Result<(), CheckpointFileError>;
-
-    /// Returns the flag that is set while the newest checkpoint cannot be appended.
-    fn failing(&self) -> &AtomicBool;
 }
 
 /// Decides when the next audit checkpoint is due: after a number of new audit records, or within a
@@ -103,6 +104,9 @@ pub(super) struct CheckpointWriter<S> {
     signer: watch::Receiver<Arc<NodeSigner>>,
     authorities: Arc<Authorities>,
     sink: Arc<S>,
+    /// The thread that writes to the sink, which may be on a file system that hangs.
+    thread: Bulkhead,
+    fault: FaultReporter,
     /// The newest checkpoint in the sink; `None` if the sink has none yet.
     newest: Option<Checkpoint>,
     /// Whether the audit log has been confirmed, since startup, to contain the record that the
@@ -131,6 +135,8 @@ impl<S: CheckpointSink> CheckpointWriter<S> {
             context.expect_comparison();
         }
         Self {
+            thread: Bulkhead::new("checkpoints", 1),
+            fault: context.consensus().faults().reporter(S::COMPONENT),
             context,
             signer,
             authorities,
@@ -250,11 +256,13 @@ impl<S: CheckpointSink> CheckpointWriter<S> {
         let checkpoint = Checkpoint { cluster, fields: facts, node, signature, signer_chain };
         let (sink, adding) = (Arc::clone(&self.sink), checkpoint.clone());
         let added = match self.check(&checkpoint) {
-            Ok(()) => holdfast_core::runtime::blocking(move || sink.append(&adding)).await,
-            unfit => Ok(unfit),
+            Ok(()) => {
+                let append = move || sink.append(&adding);
+                access(&self.thread, &self.fault, self.sink.path(), append).await
+            }
+            unfit => unfit,
         };
-        let Ok(added) = added else { return };
-        log_sink_status(self.sink.as_ref(), added.as_ref().err());
+        self.fault.record(&added);
         if added.is_ok() {
             self.schedule.last = facts.head.sequence;
             self.schedule.written = now;
@@ -263,16 +271,13 @@ impl<S: CheckpointSink> CheckpointWriter<S> {
     }
 }
 
-/// Logs once when writing checkpoints to the sink starts to fail, and once when it recovers.
-fn log_sink_status(sink: &impl CheckpointSink, error: Option<&CheckpointFileError>) {
-    let failed_before = sink.failing().swap(error.is_some(), Ordering::Relaxed);
-    match error {
-        Some(error) if !failed_before => {
-            tracing::error!(%error, event = "checkpoint.write_failed", "audit checkpoints can't be saved; retrying");
-        }
-        None if failed_before => {
-            tracing::info!(path = %sink.path().display(), "saving audit checkpoints has recovered");
-        }
-        Some(_) | None => {}
-    }
+/// Runs a call that accesses `path` in a bulkhead, like [`Bulkhead::run_to_end`].
+pub(super) async fn access<T: Send + 'static>(
+    threads: &Bulkhead,
+    fault: &FaultReporter,
+    path: &Path,
+    call: impl FnOnce() -> Result<T, CheckpointFileError> + Send + 'static,
+) -> Result<T, CheckpointFileError> {
+    let done = threads.run_to_end(fault, path.display(), call).await;
+    done.map_err(|source| CheckpointFileError::Io { path: path.to_owned(), source })?
 }

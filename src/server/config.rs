@@ -63,8 +63,13 @@ pub struct ConfigSources {
 impl ConfigSources {
     /// Reads the configuration file, if one is specified, and validates all settings.
     pub fn load(self) -> Result<Config, ConfigError> {
+        Config::from_layer(self.merge()?)
+    }
+
+    /// Reads the configuration file, if one is specified, and applies the flags to it.
+    pub(crate) fn merge(self) -> Result<Layer, ConfigError> {
         let file = self.config.as_deref().map(read_layer).transpose()?.unwrap_or_default();
-        Config::from_layer(self.flags.over(file))
+        Ok(self.flags.over(file))
     }
 }
 

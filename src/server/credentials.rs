@@ -3,10 +3,13 @@
 use std::sync::Arc;
 
 use holdfast_auth::Authorities;
-use holdfast_core::crypto::{Authority, Purpose, chain_not_before};
-use holdfast_core::domain::Actor;
+use holdfast_core::crypto::{
+    Authority, Purpose, chain_not_before, read_pem_chain, validity_period,
+};
+use holdfast_core::domain::{Actor, Expiry};
 use holdfast_core::settings::invalid_setting;
 use holdfast_core::tls::{Identity, browser_port_config, client_port_config, peer_port_config};
+use rustls::ServerConfig;
 use rustls::client::verify_server_name;
 use rustls::server::ParsedCertificate;
 use rustls_pki_types::ServerName;
@@ -19,6 +22,36 @@ pub struct Credentials {
     pub identity: Identity,
     /// The node, agent and operator CAs.
     pub authorities: Arc<Authorities>,
+    /// The portal's certificate; `None` if the portal is disabled.
+    pub(crate) portal: Option<PortalTls>,
+}
+
+/// The TLS configuration of the portal's ports.
+pub(crate) struct PortalTls {
+    pub(crate) config: Arc<ServerConfig>,
+    /// The expiry of the portal's certificate; `None` unless the portal has one of its own.
+    pub(crate) expiry: Option<Expiry>,
+}
+
+impl PortalTls {
+    /// Reads the portal's certificate and key. Returns `None` if the portal is disabled.
+    pub(crate) fn load(
+        config: &Config,
+        authorities: &Authorities,
+    ) -> Result<Option<Self>, ServeError> {
+        let Some(own) = &config.portal else { return Ok(None) };
+        // A portal that presents the server's certificate follows its renewals.
+        let is_shared = own.cert == config.tls.cert;
+        let cert =
+            if is_shared { config.tls.current_cert(&config.data_dir) } else { own.cert.clone() };
+        let built = browser_port_config(&authorities.operator(), (&cert, &own.key));
+        let expiry = || {
+            let (begin, end) = validity_period(read_pem_chain(&cert).ok()?.first()?).ok()?;
+            Some(Expiry::of_leaf(begin, end))
+        };
+        let expiry = if is_shared { None } else { expiry() };
+        Ok(Some(Self { config: built.map_err(ServeError::Portal)?, expiry }))
+    }
 }
 
 impl Credentials {
@@ -52,11 +85,8 @@ impl Credentials {
         client_port_config(&authorities.agent(), &authorities.operator(), &identity)
             .map_err(ServeError::Identity)?;
         peer_port_config(&authorities.node(), &identity).map_err(ServeError::Identity)?;
-        let portal = config.portal.as_ref();
-        let portal =
-            portal.map(|own| browser_port_config(&authorities.operator(), (&own.cert, &own.key)));
-        portal.transpose().map_err(ServeError::Portal)?;
-        Ok(Self { identity, authorities: Arc::new(authorities) })
+        let portal = PortalTls::load(config, &authorities)?;
+        Ok(Self { identity, authorities: Arc::new(authorities), portal })
     }
 }
 

@@ -11,9 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_client::evidence::event;
+use holdfast_core::bulkhead::Bulkhead;
 use holdfast_core::causes::with_causes;
 use holdfast_core::domain::{AuditPosition, AuditRecord, limits};
-use parking_lot::Mutex;
+use holdfast_core::faults::{Component, FaultReporter};
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 use tokio::time::MissedTickBehavior;
@@ -47,14 +48,12 @@ enum ForwardError {
     Mail(#[from] Arc<MailError>),
     #[error("a record can't be written as JSON")]
     Format(#[from] serde_json::Error),
-    #[error("the server is stopping")]
-    ShuttingDown(#[from] holdfast_core::runtime::TaskInterrupted),
 }
 
 /// The means by which audit records are forwarded to one destination.
 pub(super) enum ForwardTransport {
-    /// Appends audit records to this file as JSON lines.
-    File(RecordsFile),
+    /// Appends audit records to this file as JSON lines, on a thread of the bulkhead.
+    File(RecordsFile, Bulkhead),
     /// Sends audit records to the syslog server.
     Syslog(Arc<SyslogClient>, SyslogOrigin),
     /// Posts audit records to the webhook as a JSON array.
@@ -95,28 +94,27 @@ struct Batch {
 pub(super) struct Forwarder {
     context: Arc<Context>,
     transport: ForwardTransport,
-    /// The error message of this server's last forwarding attempt; `None` unless it failed.
-    failure: Mutex<Option<String>>,
+    fault: FaultReporter,
 }
 
 impl Forwarder {
     pub(super) fn new(context: Arc<Context>, transport: ForwardTransport) -> Self {
-        Self { context, transport, failure: Mutex::default() }
+        let fault = context.consensus().faults().reporter(match transport {
+            ForwardTransport::File(..) => Component::RecordsFile,
+            ForwardTransport::Syslog(..) => Component::SyslogServer,
+            ForwardTransport::Webhook(_) => Component::Webhook,
+            ForwardTransport::Mail(_) => Component::MailServer,
+        });
+        Self { context, transport, fault }
     }
 
     pub(super) const fn destination(&self) -> Destination {
         match self.transport {
-            ForwardTransport::File(_) => Destination::File,
+            ForwardTransport::File(..) => Destination::File,
             ForwardTransport::Syslog(..) => Destination::Syslog,
             ForwardTransport::Webhook(_) => Destination::Webhook,
             ForwardTransport::Mail(_) => Destination::Mail,
         }
-    }
-
-    /// Returns whether this server's last attempt to forward audit records to this destination
-    /// failed.
-    pub(super) fn failing(&self) -> bool {
-        self.failure.lock().is_some()
     }
 
     /// Returns the age of the oldest audit record that no server has forwarded to this destination
@@ -143,7 +141,7 @@ impl Forwarder {
                 return;
             }
             more = matches!(sent, Ok(ForwardOutcome::Some { more: true }));
-            self.log_status(&sent);
+            self.report(&sent);
             match sent {
                 Ok(_) => backoff.reset(),
                 Err(_) => {
@@ -210,7 +208,7 @@ impl Forwarder {
                 ForwardTransport::Syslog(_, origin) => {
                     origin.record(self.context.cluster(), record, &line)
                 }
-                ForwardTransport::File(_) | ForwardTransport::Mail(_) => {
+                ForwardTransport::File(..) | ForwardTransport::Mail(_) => {
                     [line.as_bytes(), b"\n"].concat()
                 }
                 ForwardTransport::Webhook(_) => {
@@ -231,14 +229,11 @@ impl Forwarder {
 
     async fn send(&self, renewal: &TlsReloader, batch: &Batch) -> Result<(), ForwardError> {
         match &self.transport {
-            ForwardTransport::File(file) => {
-                let (file, lines) = (file.clone(), batch.bytes.clone());
-                let (path, written) = holdfast_core::runtime::blocking(move || {
-                    let written = file.prepare().and_then(|()| append(&file.path, &lines));
-                    (file.path, written)
-                })
-                .await?;
-                written.map_err(|error| ForwardError::File(path, error))
+            ForwardTransport::File(file, threads) => {
+                let (own, lines) = (file.clone(), batch.bytes.clone());
+                let write = move || own.prepare().and_then(|()| append(&own.path, &lines));
+                let written = threads.run_to_end(&self.fault, file.path.display(), write).await;
+                written.flatten().map_err(|error| ForwardError::File(file.path.clone(), error))
             }
             ForwardTransport::Syslog(collector, _) => {
                 collector.deliver(&renewal.identity(), &batch.bytes).await?;
@@ -255,26 +250,19 @@ impl Forwarder {
         }
     }
 
-    /// Logs each new forwarding error once, and logs recovery once. A step with nothing to send,
-    /// for example because another server is now the leader, is logged as neither a failure nor a
-    /// recovery.
-    fn log_status(&self, sent: &Result<ForwardOutcome, ForwardError>) {
-        let (to, failure) =
-            (self.destination().as_str(), sent.as_ref().err().map(|error| with_causes(error)));
-        let before = std::mem::replace(&mut *self.failure.lock(), failure.clone());
-        match (sent, failure) {
-            (_, Some(error)) if before.as_ref() != Some(&error) => {
-                tracing::error!(
-                    error,
-                    to,
-                    event = "audit.forward_failed",
-                    "audit records can't be forwarded; retrying"
-                );
-            }
-            (Ok(ForwardOutcome::Some { .. }), _) if before.is_some() => {
-                tracing::info!(to, "audit records are forwarded again");
-            }
-            _ => {}
+    /// Records the result of an attempt. A server that is no longer the leader has nothing to send,
+    /// which ends its fault.
+    fn report(&self, sent: &Result<ForwardOutcome, ForwardError>) {
+        match sent {
+            Ok(_) => self.fault.clear(),
+            // The cluster has failed, for example by losing its quorum, and not the destination.
+            Err(error @ ForwardError::Service(_)) => tracing::warn!(
+                error = with_causes(error),
+                to = self.destination().as_str(),
+                event = "audit.forward_failed",
+                "audit records can't be forwarded; retrying"
+            ),
+            Err(error) => self.fault.report(with_causes(error)),
         }
     }
 }

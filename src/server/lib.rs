@@ -16,6 +16,7 @@ pub mod fuzzing;
 pub mod grpc;
 mod health;
 mod http;
+mod log_output;
 mod mailer;
 mod metrics;
 mod operator_expiry;
@@ -26,6 +27,7 @@ mod renewal;
 mod retention;
 mod running;
 mod serve;
+mod startup;
 mod syslog;
 #[cfg(test)]
 mod tests;

@@ -12,7 +12,6 @@ mod sync;
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use holdfast_core::domain::limits;
 use holdfast_core::tls::ConnectionCounters;
@@ -25,7 +24,6 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 
-use super::checkpoints::{CheckpointFile, CheckpointSink as _};
 use super::renewal::Renewer;
 use super::retention::Retention;
 use super::running::RunningServices;
@@ -45,7 +43,6 @@ pub(super) struct Sources {
     pub(super) portal_ports: [Arc<PortCounters>; 2],
     pub(super) renewal: Arc<TlsReloader>,
     pub(super) renewer: Arc<Renewer>,
-    pub(super) checkpoint_file: Option<Arc<CheckpointFile>>,
     pub(super) retention: Arc<Retention>,
     pub(super) running: Arc<RunningServices>,
     pub(super) tokens: TokenMetrics,
@@ -219,11 +216,6 @@ impl Sources {
             "Expiry time of this server's certificate, in seconds since the Unix epoch",
             until,
         )?;
-        out.gauge(
-            "certificate_reload_failed",
-            "Whether the last certificate reload failed, so that the previous certificates are still in use",
-            self.renewal.failed().into(),
-        )?;
         out.counter(
             "self_test_keys",
             "Stored keys checked by the decryption self-test",
@@ -281,20 +273,8 @@ impl Sources {
             "Whether this server's audit log conflicts with a signed checkpoint, in which case it discloses no keys",
             self.context.chain_conflict().is_some().into(),
         )?;
-        if let Some(file) = &self.checkpoint_file {
-            out.gauge(
-                "audit_checkpoint_failing",
-                "Whether writing to the audit checkpoint file is failing; absent if no file is configured",
-                file.failing().load(Ordering::Relaxed).into(),
-            )?;
-        }
         self.forwarding(out)?;
         let Some(syslog) = self.running.syslog.lock().clone() else { return Ok(()) };
-        out.gauge(
-            "audit_syslog_failing",
-            "Whether spooling checkpoints or sending them to the syslog server is failing; absent if syslog is not configured",
-            syslog.failing().into(),
-        )?;
         out.gauge(
             "audit_syslog_waiting",
             "Checkpoints waiting in the syslog spool",
@@ -333,12 +313,6 @@ impl Sources {
         if forwarders.is_empty() {
             return Ok(());
         }
-        out.gauges(
-            "audit_forward_failing",
-            "Whether this server's last attempt to forward audit records failed, by destination",
-            "to",
-            forwarders.iter().map(|one| (one.destination().as_str(), one.failing().into())),
-        )?;
         // A state store failure stops the node elsewhere, and is logged there.
         let lags = forwarders.iter().filter_map(|one| Some((one.destination(), one.lag().ok()?)));
         out.gauges(

@@ -1,11 +1,11 @@
 //! The server process: arguments, logging, signals, panics and exit codes.
 
 use std::error::Error;
-use std::io::Write as _;
 use std::mem::ManuallyDrop;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitCode};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt as _;
 use holdfast_core::bug_injection;
@@ -26,6 +26,7 @@ use super::config::{Config, ConfigError, ConfigSources};
 use super::credentials::Credentials;
 use super::error::ServeError;
 use super::serve::{Listeners, Outcome, Server};
+use super::startup::{self, LoadError};
 use super::threads::Threads;
 
 /// Exit code for invalid arguments or configuration.
@@ -34,6 +35,9 @@ const EXIT_USAGE: u8 = 2;
 const EXIT_START_FAILED: u8 = 1;
 /// Exit code for a fatal error in a running server (`EX_SOFTWARE` in sysexits.h).
 const EXIT_FATAL: u8 = 70;
+/// Time for which a start may continue after the request to stop, so that the data directory can
+/// be closed cleanly. Afterwards the process ends as in a crash.
+const START_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// Runs one server of a cluster.
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -55,31 +59,64 @@ pub struct ServerArgs {
 pub fn run(args: ServerArgs, max_state_version: StateVersion) -> ExitCode {
     // The data directory contains host and user names. Group read access is left for log shippers.
     hardening::restrict_umask(0o027);
-    let config = match args.sources.load().and_then(Config::require_credential) {
-        Ok(config) => config,
-        Err(error) => return report_error(&error, EXIT_USAGE),
+    let code = match Threads::start() {
+        Ok(threads) => {
+            let consensus = threads.consensus().clone();
+            threads.run(load_and_serve(args, consensus, max_state_version))
+        }
+        Err(error) => report_error(&error, EXIT_START_FAILED),
     };
-    // An unusable file named in the configuration is a configuration error, as it is for `server
-    // check-config`.
-    let credentials = match Credentials::load(&config) {
-        Ok(credentials) => credentials,
-        Err(error) => return report_error(&error, EXIT_USAGE),
+    telemetry::stderr_queue().flush_before_exit();
+    code
+}
+
+async fn load_and_serve(
+    args: ServerArgs,
+    consensus: Handle,
+    max_state_version: StateVersion,
+) -> ExitCode {
+    // The first process of a container ignores signals until it has installed a handler.
+    let stop = match stop_signal(args.exit_with_stdin) {
+        Ok(stop) => stop.shared(),
+        Err(error) => return report_error(&error, EXIT_START_FAILED),
     };
-    if let Err(error) =
-        telemetry::init(config.log.format, &config.log.level, raft::OPENRAFT_LOG_FILTER)
-    {
-        return report_error(&error, EXIT_USAGE);
+    let files = match unless_stopped(startup::load(args.sources), stop.clone()).await {
+        Some(Ok(files)) => files,
+        Some(Err(LoadError::Invalid(error))) => return report_error(&*error, EXIT_USAGE),
+        Some(Err(LoadError::Unavailable(error))) => return report_error(&error, EXIT_START_FAILED),
+        None => return ExitCode::SUCCESS,
+    };
+    if let Err(error) = set_up_process(&files.0) {
+        return report_error(&*error, EXIT_USAGE);
     }
-    if let Err(error) = bug_injection::announce() {
-        return report_error(&error, EXIT_USAGE);
+    let clock = Arc::new(SystemClock);
+    let ended = serve_node(files, consensus, max_state_version, clock, stop.clone()).await;
+    // A thread may still be using the corrupt state store, or be stuck in a loop on it. Only
+    // replacing the process image stops that thread.
+    if StateStore::needs_rebuild() {
+        if stop.now_or_never().is_some() {
+            tracing::error!(
+                event = "server.state_store_unusable",
+                "the state store is unusable; it will be rebuilt at the next start"
+            );
+            return ExitCode::SUCCESS;
+        }
+        reexec(&ended);
     }
+    report_outcome(ended)
+}
+
+/// Sets up the log, the protection of the memory and the handling of panics.
+fn set_up_process(config: &Config) -> Result<(), Box<dyn Error>> {
+    telemetry::init_queued(config.log.format, &config.log.level, raft::OPENRAFT_LOG_FILTER)?;
+    bug_injection::announce()?;
     if config.lock_memory
         && let Err(error) = hardening::lock_memory()
     {
         let what = format!(
             "{error}; let the server lock all its memory (LimitMEMLOCK=infinity, ulimit -l unlimited)"
         );
-        return report_error(&ConfigError::Key { key: "lock_memory", what }, EXIT_USAGE);
+        return Err(ConfigError::Key { key: "lock_memory", what }.into());
     }
     if hardening::tracing_allowed() {
         tracing::warn!(
@@ -88,30 +125,7 @@ pub fn run(args: ServerArgs, max_state_version: StateVersion) -> ExitCode {
         );
     }
     abort_on_panic();
-    let threads = match Threads::start() {
-        Ok(threads) => threads,
-        Err(error) => return report_error(&error, EXIT_START_FAILED),
-    };
-    let consensus = threads.consensus().clone();
-    let ended = threads.run(async {
-        let stop = stop_signal(args.exit_with_stdin)?.shared();
-        let (files, clock) = ((config, credentials), Arc::new(SystemClock));
-        let ended = serve_node(files, consensus, max_state_version, clock, stop.clone()).await;
-        // A thread may still be using the corrupt state store, or be stuck in a loop on it. Only
-        // replacing the process image stops that thread.
-        if StateStore::needs_rebuild() {
-            if stop.now_or_never().is_some() {
-                tracing::error!(
-                    event = "server.state_store_unusable",
-                    "the state store is unusable; it will be rebuilt at the next start"
-                );
-                return Ok(Outcome::Stopped);
-            }
-            reexec(&ended);
-        }
-        ended
-    });
-    report_outcome(ended)
+    Ok(())
 }
 
 /// Logs why the server ended, unless it was stopped, and returns the exit code.
@@ -155,6 +169,7 @@ fn reexec(ended: &Result<Outcome, Box<dyn Error + Send + Sync>>) {
         event = "server.restarting",
         "restarting the server in the same process"
     );
+    telemetry::stderr_queue().flush_before_exit();
     let failed = Command::new("/proc/self/exe").args(std::env::args_os().skip(1)).exec();
     tracing::error!(error = %failed, event = "server.restart_failed", "restarting the server failed");
 }
@@ -169,8 +184,16 @@ pub async fn serve_node(
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> Result<Outcome, Box<dyn Error + Send + Sync>> {
     let listeners = Listeners::bind(&config).await?;
-    let node = Node::start(StdFs, config.node_options(max_state_version), Arc::clone(&clock));
-    let node = consensus.spawn(node).await??;
+    let (stop, own) = (stop.shared(), config.clone());
+    let started = async {
+        let options = move || own.node_options(max_state_version);
+        let options = startup::wait_for("the certificate files", options).await?;
+        let node = consensus.spawn(Node::start(StdFs, options, Arc::clone(&clock)));
+        Ok::<_, Box<dyn Error + Send + Sync>>(node.await??)
+    };
+    let Some(node) = unless_stopped(started, stop.clone()).await.transpose()? else {
+        return Ok(Outcome::Stopped);
+    };
     // Close nothing after a fatal error. The storage engine syncs its file when it is closed, and
     // panics if the disk has failed.
     let open = ManuallyDrop::new(node.clone());
@@ -179,6 +202,17 @@ pub async fn serve_node(
         drop(ManuallyDrop::into_inner(open));
     }
     Ok(ended?)
+}
+
+/// Runs a step of the start. Returns `None` if the step has not finished soon after `stop`.
+async fn unless_stopped<T>(
+    step: impl Future<Output = T>,
+    stop: impl Future<Output = ()>,
+) -> Option<T> {
+    tokio::select! {
+        done = step => Some(done),
+        () = stop.then(|()| tokio::time::sleep(START_GRACE_PERIOD)) => None,
+    }
 }
 
 /// Returns a future that completes on SIGTERM or SIGINT or, with `with_stdin`, at the end of
@@ -237,11 +271,13 @@ fn abort_on_panic() {
                     "the node cannot continue; exiting immediately"
                 );
             });
+            telemetry::stderr_queue().flush_before_exit();
             std::process::exit(EXIT_FATAL.into());
         }
         telemetry::log_final_line(|| {
             tracing::error!(place, said, event = "server.panic", "panic; the process ends at once");
         });
+        telemetry::stderr_queue().flush_before_exit();
         std::process::abort();
     }));
 }
@@ -266,8 +302,7 @@ fn is_disk_failure_panic(location: &str, payload: &str) -> bool {
 }
 
 fn report_error(error: &dyn Error, code: u8) -> ExitCode {
-    // If standard error is closed, there is no other way to report the error.
-    drop(writeln!(std::io::stderr().lock(), "error: {}", with_causes(error)));
+    telemetry::stderr_queue().push(format!("error: {}\n", with_causes(error)).into_bytes());
     ExitCode::from(code)
 }
 

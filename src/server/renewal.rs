@@ -137,7 +137,7 @@ impl Renewer {
         stored
             .map_err(|error| format!("the new certificate is in use, but not stored: {error}"))?;
         if self.config.portal.as_ref().is_some_and(|portal| portal.cert == self.config.tls.cert) {
-            self.tls.reload_portal(&self.config).map_err(|error| with_causes(&error))?;
+            self.tls.request_reload();
         }
         Ok(())
     }

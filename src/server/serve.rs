@@ -16,6 +16,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use holdfast_core::clock::SharedClock;
 use holdfast_core::domain::limits;
+use holdfast_core::faults::Component;
 use holdfast_core::tls::ConnectionCounters;
 use holdfast_proto::v1::escrow_service_server::SERVICE_NAME as ESCROW_SERVICE;
 use holdfast_replication::raft::Node;
@@ -34,7 +35,9 @@ use super::renewal::Renewer;
 use super::retention::Retention;
 use super::running::RunningServices;
 use super::tls_reload::TlsReloader;
-use super::{background_tasks, expiry, health, http, metrics, operator_expiry, tls_reload};
+use super::{
+    background_tasks, expiry, health, http, log_output, metrics, operator_expiry, tls_reload,
+};
 use crate::grpc::{BearerAuthLayer, RpcMetrics, TokenMetrics, method_names, public_descriptors};
 use crate::portal::PortCounters;
 use holdfast_service::{BackupService, Context, Deadlines, ReportService, Sealing, UnsealCommand};
@@ -175,6 +178,7 @@ impl Server {
             service_names(&descriptors),
             drain.clone(),
         ));
+        self.spawn_checkpoint_file(&mut background, &renewal).await?;
         self.spawn_background_tasks(&mut background);
         let (running, token_metrics) = (Arc::<RunningServices>::default(), TokenMetrics::default());
         let sources = metrics::Sources {
@@ -186,13 +190,10 @@ impl Server {
             renewal: Arc::clone(&renewal),
             renewer,
             retention: self.spawn_retention(&mut background, &running),
-            checkpoint_file: self.spawn_checkpoint_file(&mut background, &renewal)?,
             running: Arc::clone(&running),
             tokens: token_metrics.clone(),
         };
         let registry = metrics::registry(sources, &rpc);
-        background
-            .spawn(http::serve(listeners.http, http::MonitoringEndpoints { registry, readiness }));
         let peer = self.peer_routes(&mut background, &renewal);
         let peer = self.peer_server((listeners.peer, peer), peer_port, &renewal);
         background.spawn_on(peer, self.node.runtime());
@@ -203,7 +204,10 @@ impl Server {
         let (pages, portal) =
             self.portal_server(ports, &renewal, shared, bearer.clone(), drain.clone());
         let mut settings = SettingsApplier::new(&self, Arc::clone(&renewal), running, pages);
-        settings.apply().await;
+        let stop = stop.shared();
+        settings.apply_unless(stop.clone()).await;
+        background
+            .spawn(http::serve(listeners.http, http::MonitoringEndpoints { registry, readiness }));
         let clients = self.client_server(
             (listeners.client, &renewal),
             client_port,
@@ -268,6 +272,11 @@ impl Server {
         let (context, sealing) = (&self.context, &self.sealing);
         background.spawn(background_tasks::keep_unsealed(Arc::clone(context), Arc::clone(sealing)));
         self.spawn_unseal_command(background);
+        background.spawn(background_tasks::watch_root_key_source(
+            Arc::clone(context),
+            Arc::clone(sealing),
+        ));
+        background.spawn(log_output::watch(self.node.faults().reporter(Component::LogOutput)));
         background.spawn(background_tasks::watch_seals(Arc::clone(context), Arc::clone(sealing)));
         background
             .spawn(background_tasks::run_self_tests(Arc::clone(context), Arc::clone(sealing)));

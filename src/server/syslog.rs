@@ -22,15 +22,17 @@ mod spool;
 mod tests;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use holdfast_core::backoff::Backoff;
+use holdfast_core::bulkhead::Bulkhead;
 use holdfast_core::clock::SharedClock;
 use holdfast_core::domain::Timestamp;
+use holdfast_core::faults::{Component, FaultReporter, Faults};
 use holdfast_core::tls::Identity;
 
-use super::checkpoints::{CheckpointFileError, CheckpointSink as _};
+use super::checkpoints::{CheckpointFileError, CheckpointSink as _, access};
 use super::tls_reload::TlsReloader;
 use collector::CloseKind;
 pub(super) use collector::{SyslogClient, SyslogClientError};
@@ -53,8 +55,6 @@ enum CheckpointSendError {
     Collector(#[from] SyslogClientError),
     #[error("failed to serialise a checkpoint: {0}")]
     Format(#[from] serde_json::Error),
-    #[error("the server is stopping")]
-    ShuttingDown(#[from] holdfast_core::runtime::TaskInterrupted),
 }
 
 /// Sends spooled checkpoints to one syslog server.
@@ -63,7 +63,8 @@ pub(super) struct SyslogSender {
     collector: Arc<SyslogClient>,
     origin: SyslogOrigin,
     clock: SharedClock,
-    failing: AtomicBool,
+    /// The threads that access the spool, which may be on a file system that hangs.
+    threads: Bulkhead,
     failures: AtomicU64,
     sent: AtomicU64,
     unconfirmed: AtomicU64,
@@ -75,16 +76,11 @@ impl SyslogSender {
         collector: Arc<SyslogClient>,
         origin: SyslogOrigin,
         clock: SharedClock,
+        threads: Bulkhead,
     ) -> Self {
         let none = || AtomicU64::new(0);
         let (failures, sent, unconfirmed) = (none(), none(), none());
-        let failing = AtomicBool::new(false);
-        Self { spool, collector, origin, clock, failing, failures, sent, unconfirmed }
-    }
-
-    /// Returns whether checkpoints cannot be spooled, or the last attempt to send them failed.
-    pub(super) fn failing(&self) -> bool {
-        self.failing.load(Ordering::Relaxed) || self.spool.failing().load(Ordering::Relaxed)
+        Self { spool, collector, origin, clock, threads, failures, sent, unconfirmed }
     }
 
     /// Returns the number of failed attempts to send checkpoints to the syslog server since
@@ -130,16 +126,26 @@ impl SyslogSender {
     }
 
     /// Sends checkpoints to the syslog server whenever the spool has any, retrying with backoff.
-    pub(super) async fn forward(self: Arc<Self>, renewal: Arc<TlsReloader>) {
+    pub(super) async fn forward(self: Arc<Self>, renewal: Arc<TlsReloader>, faults: Faults) {
+        let server_fault = faults.reporter(Component::SyslogServer);
+        let spool_fault = faults.reporter(Component::SyslogSpool);
         let mut count = self.spool.count();
         let mut backoff = DELIVERY_BACKOFF;
         // The sender lives as long as the spool.
         while count.wait_for(|waiting| *waiting > 0).await.is_ok() {
-            let result = self.send_batch(renewal.identity()).await;
-            self.log_status(result.as_ref().err());
+            let result = self.send_batch(renewal.identity(), &spool_fault).await;
+            match &result {
+                Ok(()) => [&server_fault, &spool_fault].into_iter().for_each(FaultReporter::clear),
+                Err(CheckpointSendError::Collector(error)) => {
+                    spool_fault.clear();
+                    server_fault.report(format!("{}: {error}", self.collector.target()));
+                }
+                Err(error) => spool_fault.report(error),
+            }
             match result {
                 Ok(()) => backoff.reset(),
                 Err(_) => {
+                    self.failures.fetch_add(1, Ordering::Relaxed);
                     let random = holdfast_core::runtime::random_u64();
                     tokio::time::sleep(backoff.next_with_equal_jitter(random)).await;
                 }
@@ -149,11 +155,14 @@ impl SyslogSender {
 
     /// Sends the oldest spooled checkpoints to the syslog server over one connection, and marks
     /// them as sent.
-    async fn send_batch(self: &Arc<Self>, identity: Identity) -> Result<(), CheckpointSendError> {
-        let this = Arc::clone(self);
-        let batch =
-            holdfast_core::runtime::blocking(move || this.spool.oldest(MAX_BATCH_CHECKPOINTS))
-                .await??;
+    async fn send_batch(
+        &self,
+        identity: Identity,
+        spool_fault: &FaultReporter,
+    ) -> Result<(), CheckpointSendError> {
+        let (spool, dir) = (Arc::clone(&self.spool), self.spool.path());
+        let oldest = move || spool.oldest(MAX_BATCH_CHECKPOINTS);
+        let batch = access(&self.threads, spool_fault, dir, oldest).await?;
         let mut frames = Vec::new();
         for (_, checkpoint) in &batch {
             frames.extend(format::framed(&self.origin.message(checkpoint)?));
@@ -164,30 +173,12 @@ impl SyslogSender {
         let end = self.collector.deliver(&identity, &frames).await?;
         let numbers: Vec<u64> = batch.iter().map(|(number, _)| *number).collect();
         let count = u64::try_from(numbers.len()).unwrap_or(u64::MAX);
-        let this = Arc::clone(self);
-        holdfast_core::runtime::blocking(move || this.spool.mark_sent(&numbers)).await??;
+        let spool = Arc::clone(&self.spool);
+        access(&self.threads, spool_fault, dir, move || spool.mark_sent(&numbers)).await?;
         self.sent.fetch_add(count, Ordering::Relaxed);
         if end == CloseKind::WithoutCloseNotify {
             self.unconfirmed.fetch_add(count, Ordering::Relaxed);
         }
         Ok(())
-    }
-
-    /// Counts a failed attempt to send checkpoints to the syslog server. Logs once when sending
-    /// starts to fail, and once when it recovers.
-    fn log_status(&self, error: Option<&CheckpointSendError>) {
-        let failed_before = self.failing.swap(error.is_some(), Ordering::Relaxed);
-        let collector = self.collector.target();
-        if let Some(error) = error {
-            self.failures.fetch_add(1, Ordering::Relaxed);
-            if !failed_before {
-                tracing::error!(
-                    %error, %collector,
-                    event = "syslog.send_failed", "failed to send audit checkpoints to the syslog server; they stay in the spool and will be retried"
-                );
-            }
-        } else if failed_before {
-            tracing::info!(%collector, "sending audit checkpoints to the syslog server has recovered");
-        }
     }
 }

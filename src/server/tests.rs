@@ -167,6 +167,7 @@ impl TestServer {
         let credentials = Credentials {
             identity: identity(bench.ca.issue(&CertificateSpec::node(1))),
             authorities: Arc::clone(&authorities),
+            portal: crate::credentials::PortalTls::load(&config, &authorities).unwrap(),
         };
         let listeners = Listeners::bind(&config).await.unwrap();
         let port = listeners.client.local_addr().unwrap().port();

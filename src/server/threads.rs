@@ -9,6 +9,7 @@ use std::convert::Infallible;
 use std::future::Future;
 use std::io;
 use std::num::NonZero;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
@@ -25,12 +26,18 @@ impl Threads {
     pub(super) fn start() -> io::Result<Self> {
         let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
         let mut callers = Builder::new_multi_thread();
-        let callers = callers.worker_threads(cpus.saturating_sub(1).max(1));
+        let (workers, started) = (cpus.saturating_sub(1).max(1), AtomicUsize::new(0));
+        let callers = callers.worker_threads(workers);
         // With the LIFO slot, a connection writes each response separately as soon as it is ready.
         // Without it, a whole batch is written in one system call.
         #[cfg(tokio_unstable)]
         callers.disable_lifo_slot();
-        let callers = callers.thread_name("callers").enable_all().build()?;
+        // Tokio starts the workers first. The name shows whether a thread is allowed to block.
+        let name = move || {
+            let is_worker = started.fetch_add(1, Ordering::Relaxed) < workers;
+            if is_worker { "callers" } else { "blocking" }.to_owned()
+        };
+        let callers = callers.thread_name_fn(name).enable_all().build()?;
         let runtime = Builder::new_current_thread().thread_name("apply").enable_all().build()?;
         let (consensus, (running, ended)) = (runtime.handle().clone(), oneshot::channel());
         std::thread::Builder::new().name("consensus".to_owned()).spawn(move || {

@@ -5,22 +5,24 @@
 
 use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use holdfast_auth::Authorities;
-use holdfast_core::crypto::{Leaf, NodeSigner, Renewals, read_pem_chain, validity_period};
+use holdfast_core::bulkhead::Bulkhead;
+use holdfast_core::causes::with_causes;
+use holdfast_core::crypto::{Leaf, NodeSigner, Renewals};
 use holdfast_core::domain::Expiry;
-use holdfast_core::tls::{Identity, browser_port_config, client_port_config, peer_port_config};
+use holdfast_core::faults::Component;
+use holdfast_core::tls::{Identity, client_port_config, peer_port_config};
 use holdfast_replication::raft::Node;
 use parking_lot::Mutex;
 use rustls::ServerConfig;
 use rustls_pki_types::CertificateDer;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use super::config::{Config, TlsPaths};
-use super::credentials::Credentials;
+use super::credentials::{Credentials, PortalTls};
 use super::error::ServeError;
 
 /// Interval between checks whether the TLS certificate, key or CA files have changed.
@@ -43,7 +45,8 @@ pub(super) struct TlsReloader {
     renewals: watch::Sender<Arc<Renewals>>,
     /// The expiry of the portal's certificate; `None` unless the portal has one of its own.
     portal_expiry: Mutex<Option<Expiry>>,
-    failed: AtomicBool,
+    /// Notified when the files have to be read although they have not changed.
+    reload_requested: Notify,
 }
 
 /// The TLS configurations and signer that are built from one load of the certificate, key and CA
@@ -76,46 +79,22 @@ impl TlsMaterial {
     }
 }
 
-/// Builds the portal's TLS configuration, or returns `None` without a portal. It is built
-/// separately so that a faulty portal certificate cannot lock out devices.
-fn portal_port(
-    config: &Config,
-    authorities: &Authorities,
-) -> Result<Option<Arc<ServerConfig>>, ServeError> {
-    let operator = authorities.operator();
-    let built = config.portal.as_ref().map(|own| {
-        // A portal that presents the server's certificate follows its renewals.
-        let is_shared = own.cert == config.tls.cert;
-        let renewed = is_shared.then(|| config.tls.current_cert(&config.data_dir));
-        browser_port_config(&operator, (renewed.as_ref().unwrap_or(&own.cert), &own.key))
-    });
-    built.transpose().map_err(ServeError::Portal)
-}
-
-/// Returns the expiry of the portal's own certificate. A file that cannot be read is reported by
-/// [`portal_port`].
-fn portal_expiry(config: &Config) -> Option<Expiry> {
-    let portal = config.portal.as_ref().filter(|own| own.cert != config.tls.cert)?;
-    let (begin, end) = validity_period(read_pem_chain(&portal.cert).ok()?.first()?).ok()?;
-    Some(Expiry::of_leaf(begin, end))
-}
-
 impl TlsReloader {
     /// Creates the reloader from the credentials that were loaded at startup.
     pub(super) fn new(config: &Config, credentials: &Credentials) -> Result<Self, ServeError> {
-        let Credentials { identity, authorities } = credentials;
+        let Credentials { identity, authorities, portal } = credentials;
         let first = TlsMaterial::build(config, identity, authorities)?;
         Ok(Self {
             authorities: Arc::clone(authorities),
             identity: Mutex::new(identity.clone()),
-            portal: portal_port(config, authorities)?.map(watch::Sender::new),
+            portal: portal.as_ref().map(|own| watch::Sender::new(Arc::clone(&own.config))),
             client_port: watch::Sender::new(first.client_port),
             peer_port: watch::Sender::new(first.peer_port),
             signer: watch::Sender::new(first.signer),
             leaf: watch::Sender::new(first.leaf),
             renewals: watch::Sender::new(first.renewals),
-            portal_expiry: Mutex::new(portal_expiry(config)),
-            failed: AtomicBool::new(false),
+            portal_expiry: Mutex::new(portal.as_ref().and_then(|own| own.expiry)),
+            reload_requested: Notify::new(),
         })
     }
 
@@ -165,11 +144,6 @@ impl TlsReloader {
         *self.portal_expiry.lock()
     }
 
-    /// Returns whether the last reload failed, so that older certificates are still in use.
-    pub(super) fn failed(&self) -> bool {
-        self.failed.load(Ordering::Relaxed)
-    }
-
     /// Applies newly loaded credentials, provided that all of them are usable.
     fn apply(
         &self,
@@ -190,6 +164,10 @@ impl TlsReloader {
         self.publish(TlsMaterial::build(config, &read.identity, authorities)?);
         node.renew(authorities.node(), read.identity.clone());
         *identity = read.identity;
+        if let (Some(port), Some(PortalTls { config, expiry })) = (&self.portal, read.portal) {
+            port.send_replace(config);
+            *self.portal_expiry.lock() = expiry;
+        }
         Ok(())
     }
 
@@ -225,13 +203,9 @@ impl TlsReloader {
         Ok(())
     }
 
-    /// Reloads the portal's certificate and key from their files.
-    pub(super) fn reload_portal(&self, config: &Config) -> Result<(), ServeError> {
-        if let (Some(port), Some(new)) = (&self.portal, portal_port(config, &self.authorities)?) {
-            port.send_replace(new);
-            *self.portal_expiry.lock() = portal_expiry(config);
-        }
-        Ok(())
+    /// Makes the task [`watch()`] reload the files, as SIGHUP does.
+    pub(super) fn request_reload(&self) {
+        self.reload_requested.notify_one();
     }
 
     fn publish(&self, new: TlsMaterial) {
@@ -260,45 +234,44 @@ pub(super) async fn watch(
     let mut hangups = signal(SignalKind::hangup())
         .inspect_err(|error| tracing::error!(%error, event = "tls.sighup_unavailable", "SIGHUP can't be received"))
         .ok();
-    let mut tick = tokio::time::interval(POLL_INTERVAL);
-    let mut known = file_stamps(&config);
+    let (thread, fault) =
+        (Bulkhead::new("certificates", 1), node.faults().reporter(Component::CertificateFiles));
+    let (config, subject) = (Arc::new(config), "a file of tls.* or portal.*");
+    let own = Arc::clone(&config);
+    // After a failure the stamps are `None`, because a repair need not change the files.
+    let mut known = thread.run_to_end(&fault, subject, move || file_stamps(&own)).await.ok();
     loop {
-        let signalled = tokio::select! {
-            _ = tick.tick() => false,
-            () = wait_for_sighup(&mut hangups) => true,
-        };
-        let now = file_stamps(&config);
-        if now == known && !signalled {
-            continue;
+        if known.is_some() {
+            fault.clear();
         }
-        known = now;
-        let renewed = reload(&renewal, &config, &authorities, &node);
-        renewal.failed.store(renewed.is_err(), Ordering::Relaxed);
-        match renewed {
-            Ok(()) => {
+        tokio::select! {
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
+            () = wait_for_sighup(&mut hangups) => known = None,
+            () = renewal.reload_requested.notified() => known = None,
+        }
+        let (own, before) = (Arc::clone(&config), known.take());
+        let read = thread.run_to_end(&fault, subject, move || {
+            let stamps = file_stamps(&own);
+            let is_changed = before.as_ref() != Some(&stamps);
+            (stamps, is_changed.then(|| Credentials::load(&own)))
+        });
+        let reloaded = read.await.map_err(|error| error.to_string()).and_then(|(stamps, read)| {
+            if let Some(read) = read {
+                let applied =
+                    read.and_then(|read| renewal.apply(&config, &authorities, &node, read));
+                applied.map_err(|error| with_causes(&error))?;
                 let until = renewal.leaf().not_after;
                 tracing::info!(%until, "certificates reloaded; new connections use them");
             }
-            Err(error) => {
-                let cause = std::error::Error::source(&error).map(ToString::to_string);
-                tracing::error!(
-                    %error,
-                    cause = cause.unwrap_or_default(),
-                    event = "tls.reload_failed", "the certificates can't be reloaded; the previous ones stay in use"
-                );
-            }
+            Ok(stamps)
+        });
+        match reloaded {
+            Ok(stamps) => known = Some(stamps),
+            Err(error) => fault.report(format!(
+                "the certificates can't be reloaded, so the previous ones stay in use: {error}"
+            )),
         }
     }
-}
-
-fn reload(
-    renewal: &TlsReloader,
-    config: &Config,
-    authorities: &Authorities,
-    node: &Node,
-) -> Result<(), ServeError> {
-    renewal.apply(config, authorities, node, Credentials::load(config)?)?;
-    renewal.reload_portal(config)
 }
 
 async fn wait_for_sighup(hangups: &mut Option<Signal>) {

@@ -47,12 +47,24 @@ impl BackupService {
     /// access the key's file. Another node may be able to write the backup.
     pub async fn key(&self) -> Result<BackupKey, ServiceError> {
         let keyring = self.keyring()?;
-        let (context, sealing) = (Arc::clone(&self.context), Arc::clone(&self.sealing));
-        let loaded = holdfast_core::runtime::blocking(move || {
+        let aborted = |_| ServiceError::Unexpected("a read task was aborted");
+        let (context, root_check) = (Arc::clone(&self.context), keyring.root_check);
+        let stored = holdfast_core::runtime::blocking(move || stored_key(&context, root_check));
+        if let Some(key) = stored.await.map_err(aborted)?? {
+            return Ok(key);
+        }
+        let root = self.sealing.root_key_of(&keyring).await.map_err(|error| match error {
+            ServiceError::Sealed(why) => ServiceError::Sealed(format!(
+                "it can write backups only after it has been unsealed once with the current root key: {why}"
+            )),
+            other => other,
+        })?;
+        let context = Arc::clone(&self.context);
+        let issued = holdfast_core::runtime::blocking(move || {
             let _one_at_a_time = context.backup_key_lock.lock();
-            load_or_issue(&context, &sealing, &keyring)
+            load_or_issue(&context, &root, &keyring)
         });
-        loaded.await.map_err(|_| ServiceError::Unexpected("a read task was aborted"))?
+        issued.await.map_err(aborted)?
     }
 
     fn keyring(&self) -> Result<Keyring, ServiceError> {
@@ -113,27 +125,28 @@ impl BackupService {
     }
 }
 
+fn unusable(error: impl std::fmt::Display) -> ServiceError {
+    ServiceError::Sealed(format!("the backup key can't be used: {error}"))
+}
+
+/// Returns the stored backup key, unless it belongs to an earlier root key, which may be
+/// compromised.
+fn stored_key(context: &Context, root_check: [u8; 32]) -> Result<Option<BackupKey>, ServiceError> {
+    let stored = context.consensus().data_dir().backup_key().map_err(unusable)?;
+    Ok(stored.filter(|key| *key.authority().root_check() == root_check))
+}
+
 fn load_or_issue(
     context: &Context,
-    sealing: &Sealing,
+    root: &holdfast_core::crypto::RootKey,
     keyring: &Keyring,
 ) -> Result<BackupKey, ServiceError> {
-    let unusable = |error| ServiceError::Sealed(format!("the backup key can't be used: {error}"));
-    let data_dir = context.consensus().data_dir();
-    let stored = data_dir.backup_key().map_err(unusable)?;
-    // A key of an earlier root key is not used, because that root key may be compromised.
-    if let Some(key) = stored.filter(|key| *key.authority().root_check() == keyring.root_check) {
+    if let Some(key) = stored_key(context, keyring.root_check)? {
         return Ok(key);
     }
-    let root = sealing.root_key_of(keyring).map_err(|error| match error {
-        ServiceError::Sealed(why) => ServiceError::Sealed(format!(
-            "it can write backups only after it has been unsealed once with the current root key: {why}"
-        )),
-        other => other,
-    })?;
-    let key = BackupKey::issue(&root, keyring.cluster, context.node(), &mut system_rng());
+    let key = BackupKey::issue(root, keyring.cluster, context.node(), &mut system_rng());
     let key = key.map_err(|_| ServiceError::Unexpected("a backup key can't be generated"))?;
-    data_dir.store_backup_key(&key).map_err(unusable)?;
+    context.consensus().data_dir().store_backup_key(&key).map_err(unusable)?;
     Ok(key)
 }
 

@@ -125,7 +125,7 @@ impl ClusterService {
             None => self.sealing.initial_root_key().await?,
         };
         // Validate everything before the first irreversible step.
-        let (epoch, body) = self.bootstrap(cluster, &init, kept_root.clone())?;
+        let (epoch, body) = self.bootstrap(cluster, &init, kept_root.clone()).await?;
         if !self.context.consensus().initialized() {
             let members = self.probe_nodes(init.nodes).await?;
             self.context.consensus().initialize(members).await?;
@@ -189,13 +189,16 @@ impl ClusterService {
         Ok(())
     }
 
-    fn bootstrap(
+    async fn bootstrap(
         &self,
         cluster: ClusterId,
         init: &InitCluster,
         root: Option<Arc<RootKey>>,
     ) -> Result<(Epoch, CommandBody), ServiceError> {
-        let root = root.map_or_else(|| self.sealing.root_key(), Ok)?;
+        let root = match root {
+            Some(root) => root,
+            None => self.sealing.root_key().await?,
+        };
         let now = self.context.now();
         let created = KeyringParts::create(
             &root,

@@ -361,7 +361,7 @@ impl EnrolmentService {
     ) -> Result<(AgentCaView, Position), ServiceError> {
         self.context.read_permitted(permit, false).await?;
         self.context.refuse_sealed()?;
-        let root = self.sealing.root_key()?;
+        let root = self.sealing.root_key().await?;
         let keyring = query::keyring(self.context.consensus().state_store())?;
         let keyring = keyring.ok_or(ServiceError::NotInitialised)?;
         let (cluster, now) = (self.context.cluster(), self.context.now());

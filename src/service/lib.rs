@@ -88,7 +88,7 @@ pub use retention::ScheduledDeletion;
 pub use root_key::{RootKeyService, SealStatus, UnsealProgress};
 pub use rotation::{ResealStep, Rotated, next_epoch};
 pub use sealing::{
-    CommandOutcome, KeyDecryptor, SealChange, SealMark, Sealing, apply_seal, check_key_file,
+    CommandOutcome, KeyDecryptor, SealChange, SealMark, Sealing, apply_seal, check_root_key_source,
     refresh_sealing, run_unseal_command,
 };
 pub use self_test::SELF_TEST_SAMPLE_SIZE;

@@ -121,7 +121,7 @@ impl PeerUnsealing {
             return Err(Rejection::Sealed.into());
         }
         // Do not audit a transfer if this node does not have the root key.
-        self.sealing.root_key_of(&self.keyring()?)?;
+        self.sealing.root_key_of(&self.keyring()?).await?;
         let (node, seals) = (self.context.node(), meta.seals);
         let by = UnsealedBy::Peer { node: sender.id, giver: node };
         let body = CommandBody::Unseal(Unseal { seals, by });
@@ -137,7 +137,7 @@ impl PeerUnsealing {
         })?;
         // If the cluster has been sealed in the meantime, this discards the root key.
         refresh_sealing(&self.context, &self.sealing).await?;
-        let root = self.sealing.root_key_of(&self.keyring()?)?;
+        let root = self.sealing.root_key_of(&self.keyring()?).await?;
         let handover =
             RootKeyTransfer { cluster: self.context.cluster(), from: node, to: sender.id, seals };
         let sealed = handover

@@ -47,7 +47,7 @@ impl RootKeyService {
             }
             return Ok(false);
         }
-        let old = self.sealing.root_key()?;
+        let old = self.sealing.root_key().await?;
         if new.current.check(cluster, &keyring.root_check).is_err() {
             let share_error = ShareError::new(
                 ShareErrorKind::OtherRootKey,

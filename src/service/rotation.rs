@@ -88,7 +88,7 @@ impl RootKeyService {
             return Err(FieldError::new("above_epoch", format!("must be {most} or less")).into());
         }
         self.context.refuse_sealed()?;
-        let rotate = self.create_epoch(&keyring, above, choice.suite)?;
+        let rotate = self.create_epoch(&keyring, above, choice.suite).await?;
         let body =
             CommandBody::Rotate(Rotate { allow_downgrade: choice.allow_downgrade, ..rotate });
         self.change(permit, new_request_id(), body).await?;
@@ -104,13 +104,13 @@ impl RootKeyService {
 
     /// Creates the next epoch and tests it in its stored form: it is unwrapped, and a value is
     /// encrypted to it and decrypted again. An epoch that this node cannot use is never proposed.
-    fn create_epoch(
+    async fn create_epoch(
         &self,
         keyring: &Keyring,
         above: Epoch,
         suite: Option<CipherSuite>,
     ) -> Result<Rotate, ServiceError> {
-        let root = self.sealing.root_key()?;
+        let root = self.sealing.root_key().await?;
         next_epoch(keyring, above, suite, &root, self.context.cluster()).map_err(|error| match error {
             // The root key was replaced and this node has not received the new one yet. Another
             // node may have it.

@@ -11,7 +11,10 @@ mod refresh;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
+use holdfast_core::bulkhead::Bulkhead;
 use holdfast_core::causes::with_causes;
 use holdfast_core::crypto::{KeyringParts, RootKey, UnlockedKeyring, system_rng};
 use holdfast_core::domain::{ClusterId, Epoch};
@@ -23,15 +26,23 @@ use self::command::CommandSource;
 pub use self::command::{CommandOutcome, run_unseal_command};
 pub use self::decryptor::KeyDecryptor;
 use self::reason::SealedReason;
-pub use self::refresh::{apply_seal, check_key_file, refresh_sealing};
+pub use self::refresh::{apply_seal, check_root_key_source, refresh_sealing};
 use super::keyring_parts::keyring_parts;
 use super::unsealing::CollectedShares;
 use super::{ServiceError, UnsealCommand};
+
+/// Timeout for reading the root key file, which may be on a file system that hangs.
+const KEY_FILE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of threads that read the root key file.
+const MAX_KEY_FILE_THREADS: usize = 2;
 
 /// The seal state of this node, including the unlocked keyring.
 pub struct Sealing {
     cluster: ClusterId,
     key_file: Option<PathBuf>,
+    key_file_reads: Bulkhead,
+    /// True if the last read of the key file failed.
+    key_file_failed: AtomicBool,
     command: Option<CommandSource>,
     data_dir: PathBuf,
     /// True if the node requests the root key from other members.
@@ -93,9 +104,17 @@ impl Sealing {
     /// Creates the seal state of a node that starts sealed. The node may read the root key from
     /// `key_file`, if one is given.
     pub fn new(cluster: ClusterId, key_file: Option<PathBuf>, data_dir: PathBuf) -> Self {
-        let state = RwLock::new(SealState::Sealed(SealedReason::NotInitialised));
-        let progress = Mutex::new(None);
-        Self { cluster, key_file, command: None, data_dir, asks_peers: false, state, progress }
+        Self {
+            cluster,
+            key_file,
+            key_file_reads: Bulkhead::new("root-key-file", MAX_KEY_FILE_THREADS),
+            key_file_failed: AtomicBool::new(false),
+            command: None,
+            data_dir,
+            asks_peers: false,
+            state: RwLock::new(SealState::Sealed(SealedReason::NotInitialised)),
+            progress: Mutex::new(None),
+        }
     }
 
     /// Sets the command that provides the root key. [`run_unseal_command`] runs it.
@@ -180,7 +199,7 @@ impl Sealing {
 
     /// Returns why the configured file or command would not provide the root key at the next start
     /// of this unsealed node, or `None` if no such problem is known.
-    pub fn root_key_source_problem(&self) -> Option<String> {
+    pub(crate) fn root_key_source_problem(&self) -> Option<String> {
         match &*self.state.read() {
             SealState::Sealed(_) => None,
             SealState::Unsealed(unsealed) => {
@@ -198,6 +217,15 @@ impl Sealing {
             SealState::Unsealed(unsealed) => unsealed.unlock_problem.clone(),
         };
         newer_keyring.or_else(|| self.root_key_source_problem())
+    }
+
+    /// Returns why the configured file or command does not provide the current root key, whether or
+    /// not this node is sealed.
+    fn source_fault(&self) -> Option<String> {
+        if let SealState::Sealed(SealedReason::Other(why)) = &*self.state.read() {
+            return Some(why.clone());
+        }
+        self.unlock_problem()
     }
 
     /// Returns the decryptor for stored keys.
@@ -218,19 +246,19 @@ impl Sealing {
     }
 
     /// Returns the root key from memory, or else from the key file.
-    pub fn root_key(&self) -> Result<Arc<RootKey>, ServiceError> {
+    pub async fn root_key(&self) -> Result<Arc<RootKey>, ServiceError> {
         if let SealState::Unsealed(Unsealed { root: Some(root), .. }) = &*self.state.read() {
             return Ok(Arc::clone(root));
         }
-        self.read_root_key().map(Arc::new)
+        self.read_root_key().await.map(Arc::new)
     }
 
     /// Returns the root key for `parts`: the one in memory, or the one in the key file if the
     /// cluster's root key has been replaced since.
-    fn root_key_for(&self, parts: &KeyringParts) -> Result<Arc<RootKey>, ServiceError> {
-        let kept = self.root_key()?;
+    async fn root_key_for(&self, parts: &KeyringParts) -> Result<Arc<RootKey>, ServiceError> {
+        let kept = self.root_key().await?;
         match kept.check(self.cluster, &parts.root_check) {
-            Err(_) if self.unseals_automatically() => self.read_root_key().map(Arc::new),
+            Err(_) if self.unseals_automatically() => self.read_root_key().await.map(Arc::new),
             Ok(()) | Err(_) => Ok(kept),
         }
     }
@@ -239,14 +267,19 @@ impl Sealing {
     ///
     /// # Errors
     /// Fails if the node is sealed or has an older root key.
-    pub(super) fn root_key_of(&self, keyring: &Keyring) -> Result<Arc<RootKey>, ServiceError> {
+    pub(super) async fn root_key_of(
+        &self,
+        keyring: &Keyring,
+    ) -> Result<Arc<RootKey>, ServiceError> {
         self.decryptor()?;
-        let root = self.root_key_for(&keyring_parts(keyring))?;
+        let root = self.root_key_for(&keyring_parts(keyring)).await?;
+        // The cluster may have been sealed while the file was read.
+        self.decryptor()?;
         let right = root.check(self.cluster, &keyring.root_check);
         right.map_err(|error| ServiceError::Sealed(error.to_string())).map(|()| root)
     }
 
-    fn read_root_key(&self) -> Result<RootKey, ServiceError> {
+    async fn read_root_key(&self) -> Result<RootKey, ServiceError> {
         if let Some(source) = &self.command {
             let reason = source.problem().unwrap_or_else(|| SealedReason::Command.to_string());
             return Err(ServiceError::Sealed(reason));
@@ -254,8 +287,11 @@ impl Sealing {
         let Some(path) = self.key_file.as_deref() else {
             return Err(ServiceError::Sealed("no auto_unseal_key_file is configured".to_owned()));
         };
-        RootKey::load(path, &self.data_dir)
-            .map_err(|error| ServiceError::Sealed(describe(&error, Some(path))))
+        let (file, data_dir) = (path.to_owned(), self.data_dir.clone());
+        let load = move || RootKey::load(&file, &data_dir).map_err(std::io::Error::other);
+        let root = self.key_file_reads.run(KEY_FILE_TIMEOUT, load).await;
+        self.key_file_failed.store(root.is_err(), Ordering::Relaxed);
+        root.map_err(|error| ServiceError::Sealed(describe(&error, Some(path))))
     }
 
     /// Discards what `mark` invalidates: the unlocked keys if the cluster is sealed or has been
@@ -304,14 +340,19 @@ impl Sealing {
         }
     }
 
-    /// Unlocks `keyring` if it is new. A quorum must have confirmed both `keyring` and `mark`,
-    /// because this may read the root key file.
-    fn unlock(&self, keyring: &Keyring, mark: SealMark) -> SealChange {
+    /// Unlocks `keyring` with `root` if it is new. A quorum must have confirmed both `keyring` and
+    /// `mark`.
+    fn unlock(
+        &self,
+        keyring: &Keyring,
+        mark: SealMark,
+        root: Result<Arc<RootKey>, ServiceError>,
+    ) -> SealChange {
         let parts = keyring_parts(keyring);
         if mark.sealed || self.has_unlocked_parts(&parts) {
             return SealChange::None;
         }
-        let unlocked = self.root_key_for(&parts).and_then(|root| {
+        let unlocked = root.and_then(|root| {
             UnlockedKeyring::unlock(&root, self.cluster, &parts, &mut system_rng())
                 .map_err(|error| ServiceError::Sealed(describe(&error, self.key_file.as_deref())))
         });
@@ -386,12 +427,13 @@ impl Sealing {
     /// another source: another server, or `holdfast root-key rekey --key-file`, which runs before
     /// the new file is installed. If the file is valid, the copy in memory is dropped. If not, the
     /// next start may find no source for the root key. A file that the key was read from is
-    /// re-checked only if `thorough` is set.
-    pub(super) fn verify_key_file(&self, keyring: &Keyring, thorough: bool) {
+    /// re-checked only if `thorough` is set or its last read failed.
+    async fn verify_key_file(&self, keyring: &Keyring, thorough: bool) {
         // A key file is of no use if the root key is split.
         if self.key_file.is_none() || keyring.shares.is_some() {
             return;
         }
+        let thorough = thorough || self.key_file_failed.load(Ordering::Relaxed);
         let kept = match &*self.state.read() {
             SealState::Unsealed(Unsealed { root, key_file_problem: useless_file, .. })
                 if thorough || root.is_some() || useless_file.is_some() =>
@@ -400,7 +442,7 @@ impl Sealing {
             }
             SealState::Unsealed(_) | SealState::Sealed(_) => return,
         };
-        let problem = self.read_root_key().and_then(|file_key| {
+        let problem = self.read_root_key().await.and_then(|file_key| {
             file_key
                 .check(self.cluster, &keyring.root_check)
                 .map_err(|error| ServiceError::Sealed(describe(&error, self.key_file.as_deref())))
@@ -410,14 +452,12 @@ impl Sealing {
             other => other.to_string(),
         });
         let SealState::Unsealed(unsealed) = &mut *self.state.write() else { return };
+        // The result does not apply to a keyring that was unlocked while the file was read.
+        if unsealed.parts.as_ref().is_some_and(|parts| parts.root_check != keyring.root_check) {
+            return;
+        }
         if problem.is_none() {
             drop(unsealed.root.take_if(|root| kept.is_some_and(|kept| Arc::ptr_eq(root, &kept))));
-        } else if problem != unsealed.key_file_problem {
-            tracing::warn!(
-                why = problem,
-                event = "unseal.key_file_invalid",
-                "the root key file is not valid: after a restart this server will be sealed, or need the root key from another server"
-            );
         }
         unsealed.key_file_problem = problem;
     }

@@ -4,17 +4,28 @@
 //! cannot affect the server. Errors never contain the program's arguments or its standard output.
 
 use std::io;
+use std::pin::pin;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
+use holdfast_core::bulkhead::Bulkhead;
 use holdfast_core::crypto::{RootKey, RootKeyFault};
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::io::retry_on_intr;
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::process::{Child, Command};
+use tokio::runtime::Handle;
 use zeroize::Zeroizing;
 
 /// Maximum duration of one run.
 const RUN_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for starting the program, which may be on a file system that hangs.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for which the output is still read after the program has exited. A process that the program
+/// has left behind may keep the pipes open indefinitely.
+const OUTPUT_GRACE_PERIOD: Duration = Duration::from_secs(1);
+/// Maximum number of runs that exist at a time, including killed ones that the kernel cannot end.
+const MAX_RUNS: usize = 4;
 /// Maximum size of the standard output and of the standard error that is read, in bytes.
 const MAX_OUTPUT_BYTES: usize = 16 * 1024;
 /// Maximum number of characters of the standard error that are quoted in an error.
@@ -29,6 +40,8 @@ pub struct UnsealCommand {
     program: String,
     args: Vec<String>,
     timeout: Duration,
+    /// Each run occupies a thread until its process has exited.
+    runs: Bulkhead,
 }
 
 /// The reason why `auto_unseal_command` did not provide a root key.
@@ -55,11 +68,12 @@ impl UnsealCommand {
     /// Creates a command from a program and its arguments. Returns `None` if `words` is empty.
     pub fn new(words: &[String]) -> Option<Self> {
         let (program, args) = words.split_first()?;
-        Some(Self { program: program.clone(), args: args.to_vec(), timeout: RUN_TIMEOUT })
+        let runs = Bulkhead::new("unseal-command", MAX_RUNS);
+        Some(Self { program: program.clone(), args: args.to_vec(), timeout: RUN_TIMEOUT, runs })
     }
 
-    /// Runs the command once, and returns the root key that it has printed. If the timeout expires
-    /// or the future is dropped, the command is killed together with its child processes.
+    /// Runs the command once, and returns the root key that it has printed. The command's process
+    /// group is killed when the command exits, the timeout expires or the future is dropped.
     ///
     /// # Errors
     /// Fails if the command cannot be started, fails, takes more than 30 seconds, or prints
@@ -70,21 +84,58 @@ impl UnsealCommand {
         ended.map_err(|fault| UnsealCommandError { program: self.program.clone(), fault })
     }
 
-    async fn run_to_end(&self) -> Result<RootKey, Fault> {
+    async fn start(&self) -> io::Result<ProcessGroup> {
         let mut command = Command::new(&self.program);
         command.args(&self.args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut group = ProcessGroup(command.process_group(0).spawn()?);
-        let (stdout, stderr) = (group.0.stdout.take(), group.0.stderr.take());
-        let (stdout, stderr) = tokio::try_join!(read_bounded(stdout), read_bounded(stderr))?;
+        let (program, runtime) = (self.program.clone(), Handle::current());
+        let spawn = move || {
+            // A child that hangs in `exec` keeps the server's ports and locks, even after the
+            // server has exited. This call hangs in its place. Any error is left to `exec`.
+            drop(std::fs::File::open(program));
+            let _runtime = runtime.enter();
+            command.process_group(0).spawn().map(ProcessGroup)
+        };
+        self.runs.run(START_TIMEOUT, spawn).await
+    }
+
+    /// Waits until a child has exited, without reaping it, so that its group can still be killed.
+    async fn wait_for_exit(&self, child: Option<Pid>) -> io::Result<()> {
+        let Some(child) = child else { return Ok(()) };
+        let wait = move || {
+            let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+            retry_on_intr(|| waitid(WaitId::Pid(child), options))?;
+            Ok(())
+        };
+        self.runs.run(Duration::MAX, wait).await
+    }
+
+    async fn run_to_end(&self) -> Result<RootKey, Fault> {
+        let mut group = self.start().await?;
+        let (mut stdout, mut stderr) = (Output::new(), Output::new());
+        {
+            let (out, err) =
+                (stdout.read(group.0.stdout.take()), stderr.read(group.0.stderr.take()));
+            let mut reading = pin!(async { tokio::try_join!(out, err).map(drop) });
+            let mut exit = pin!(self.wait_for_exit(group.leader()));
+            tokio::select! {
+                read = &mut reading => read.and(exit.await)?,
+                exited = &mut exit => {
+                    exited?;
+                    tokio::time::timeout(OUTPUT_GRACE_PERIOD, reading).await.unwrap_or(Ok(()))?;
+                }
+            }
+        }
+        group.kill();
         let status = group.0.wait().await?;
+        let (stdout, stderr) = (stdout.complete(), stderr.complete());
         if !status.success() {
             // A part of the output might end in the middle of a secret, which is then too short to
             // be redacted.
             let too_long = || format!("its error output exceeds {MAX_OUTPUT_BYTES} bytes");
-            let stderr = stderr.map_or_else(too_long, |stderr| quote(&stderr));
+            let stderr = stderr.map_or_else(too_long, quote);
             return Err(Fault::Failed { status, stderr });
         }
-        let text = stdout.as_deref().and_then(|stdout| str::from_utf8(stdout).ok());
+        let text = stdout.and_then(|stdout| str::from_utf8(stdout).ok());
         RootKey::parse(text.unwrap_or_default()).map_err(Fault::Output)
     }
 }
@@ -93,25 +144,46 @@ impl UnsealCommand {
 /// reaped, after which its id may belong to another process.
 struct ProcessGroup(Child);
 
-impl Drop for ProcessGroup {
-    fn drop(&mut self) {
-        let leader = self.0.id().and_then(|id| Pid::from_raw(id.cast_signed()));
-        if let Some(Err(error)) = leader.map(|leader| kill_process_group(leader, Signal::KILL)) {
+impl ProcessGroup {
+    fn leader(&self) -> Option<Pid> {
+        self.0.id().and_then(|id| Pid::from_raw(id.cast_signed()))
+    }
+
+    fn kill(&self) {
+        let killed = self.leader().map(|leader| kill_process_group(leader, Signal::KILL));
+        if let Some(Err(error)) = killed {
             tracing::debug!(%error, "the processes of auto_unseal_command were not killed");
         }
     }
 }
 
-/// Reads a pipe to its end. Returns `None` if it delivers more than [`MAX_OUTPUT_BYTES`].
-async fn read_bounded(
-    pipe: Option<impl AsyncRead + Unpin>,
-) -> io::Result<Option<Zeroizing<Vec<u8>>>> {
-    let mut pipe = pipe.ok_or_else(|| io::Error::other("the pipe is missing"))?;
-    // The buffer never grows, because a reallocation would leave a copy of the key in memory.
-    let mut bytes = Zeroizing::new(Vec::with_capacity(2 * MAX_OUTPUT_BYTES));
-    (&mut pipe).take(MAX_OUTPUT_BYTES as u64).read_to_end(&mut bytes).await?;
-    let excess = tokio::io::copy(&mut pipe, &mut tokio::io::sink()).await?;
-    Ok((excess == 0).then_some(bytes))
+impl Drop for ProcessGroup {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
+/// The beginning of a program's standard output or standard error.
+struct Output(Zeroizing<Vec<u8>>);
+
+impl Output {
+    fn new() -> Self {
+        // The buffer never grows, because a reallocation would leave a copy of the key in memory.
+        Self(Zeroizing::new(Vec::with_capacity(2 * MAX_OUTPUT_BYTES)))
+    }
+
+    /// Reads a pipe to its end. If the future is dropped, the bytes that were read are kept.
+    async fn read(&mut self, pipe: Option<impl AsyncRead + Unpin>) -> io::Result<()> {
+        let mut pipe = pipe.ok_or_else(|| io::Error::other("the pipe is missing"))?;
+        let mut start = (&mut pipe).take(MAX_OUTPUT_BYTES as u64 + 1);
+        while start.read_buf(&mut *self.0).await? > 0 {}
+        tokio::io::copy(&mut pipe, &mut tokio::io::sink()).await.map(drop)
+    }
+
+    /// Returns the output, or `None` if it exceeds [`MAX_OUTPUT_BYTES`].
+    fn complete(&self) -> Option<&[u8]> {
+        (self.0.len() <= MAX_OUTPUT_BYTES).then_some(self.0.as_slice())
+    }
 }
 
 /// Returns the end of a program's error output on one line, without anything that looks like a key
@@ -179,6 +251,32 @@ mod tests {
         command.timeout = Duration::from_secs(2);
         let error = command.run().await.unwrap_err().to_string();
         assert!(error.contains("did not finish within 2 seconds"), "{error}");
+        wait_until_killed(&file).await;
+    }
+
+    #[tokio::test]
+    async fn a_left_over_process_that_holds_the_pipes_delays_no_result_and_is_killed() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("pid");
+        let leave = format!("sleep 600 & echo $! > {}", file.display());
+        shell(&format!("{leave}; echo {ROOT_KEY_PREFIX}{DIGITS}")).run().await.unwrap();
+        wait_until_killed(&file).await;
+        let error = shell(&format!("{leave}; echo no token >&2; false")).run().await.unwrap_err();
+        assert!(error.to_string().ends_with("no token"), "{error}");
+        wait_until_killed(&file).await;
+    }
+
+    #[tokio::test]
+    async fn a_command_that_trickles_or_closes_its_pipes_times_out() {
+        for script in ["while :; do printf x; sleep 0.1; done", "exec sleep 600 >&- 2>&-"] {
+            let command = UnsealCommand { timeout: Duration::from_secs(1), ..shell(script) };
+            let error = command.run().await.unwrap_err().to_string();
+            assert!(error.contains("did not finish"), "{error}");
+        }
+    }
+
+    /// Waits until the process whose id is in `file` has ended.
+    async fn wait_until_killed(file: &std::path::Path) {
         let stat = format!("/proc/{}/stat", std::fs::read_to_string(file).unwrap().trim());
         let killed = async {
             while std::fs::read_to_string(&stat).is_ok_and(|stat| !stat.contains(") Z ")) {

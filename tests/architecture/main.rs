@@ -13,6 +13,7 @@
 
 mod alarms;
 mod audit_actions;
+mod blocking;
 mod build_graph;
 mod cycles;
 mod manual;

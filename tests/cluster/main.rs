@@ -19,6 +19,7 @@ mod audit;
 mod backups;
 mod certificates;
 mod consensus;
+mod dependencies;
 mod devices;
 mod disclosure;
 mod installation;

@@ -9,8 +9,6 @@ use ldap3::{Ldap, LdapConnAsync, LdapConnSettings, LdapError, ResultEntry, Scope
 use rustls::ClientConfig;
 use tokio::task::JoinSet;
 
-use super::DirectoryRules;
-
 /// The port of a controller whose URL has none.
 const LDAPS_PORT: u16 = 636;
 /// The LDAP result code `invalidCredentials`.
@@ -67,7 +65,7 @@ impl Entry {
     }
 }
 
-/// A connection that is bound as the service account until [`Connection::bind`] is called again.
+/// A connection, which is anonymous until [`Connection::bind`] is called.
 pub(super) struct Connection {
     ldap: Ldap,
     /// The task that drives the connection's I/O. It ends when the connection is dropped.
@@ -75,11 +73,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub(super) async fn open(
-        url: &str,
-        tls: &Arc<ClientConfig>,
-        rules: &DirectoryRules,
-    ) -> Result<Self, String> {
+    pub(super) async fn open(url: &str, tls: &Arc<ClientConfig>) -> Result<Self, String> {
         let (host, port) = host_and_port(url);
         let tcp = net::connect(&host, port).await.map_err(|error| error.to_string())?;
         let tcp = StdStream::Tcp(tcp.into_std().map_err(|error| error.to_string())?);
@@ -88,13 +82,7 @@ impl Connection {
         let mut driver = JoinSet::new();
         // An I/O error also fails the pending operation, which reports it.
         driver.spawn(async move { drop(io.drive().await) });
-        let mut connection = Self { ldap, _driver: driver };
-        let fault = match connection.bind(&rules.user, &rules.password).await? {
-            PasswordCheck::Accepted => return Ok(connection),
-            PasswordCheck::MustChange => "its password has expired",
-            PasswordCheck::Refused => "its name or password is wrong, or it is disabled or locked",
-        };
-        Err(format!("the service account {} (directory.user) is refused: {fault}", rules.user))
+        Ok(Self { ldap, _driver: driver })
     }
 
     pub(super) async fn bind(

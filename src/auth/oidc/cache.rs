@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use holdfast_core::domain::{Fingerprint, Timestamp};
+use holdfast_core::faults::FaultReporter;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, Semaphore, watch};
 
@@ -190,15 +191,15 @@ impl TokenVerifier {
         true
     }
 
-    /// Refreshes the OIDC provider's keys periodically and on request. Never returns.
-    pub async fn refresh_loop(self: Arc<Self>) {
+    /// Refreshes the OIDC provider's keys periodically and on request, and records each result in
+    /// `fault`. Never returns.
+    pub async fn refresh_loop(self: Arc<Self>, fault: FaultReporter) {
         loop {
-            let pause = match self.refresh().await {
+            let refreshed = self.refresh().await;
+            fault.record(&refreshed);
+            let pause = match refreshed {
                 Ok(()) => self.times.refresh,
-                Err(error) => {
-                    tracing::warn!(%error, event = "oidc.key_refresh_failed", "failed to fetch the OIDC provider's keys");
-                    self.times.min_interval.min(self.times.refresh)
-                }
+                Err(_) => self.times.min_interval.min(self.times.refresh),
             };
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}

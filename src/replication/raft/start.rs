@@ -108,14 +108,18 @@ fn storage_options(
     (wal, view)
 }
 
-fn peers(
+async fn peers(
     identity: Identity,
     options: &NodeOptions,
     clock: &SharedClock,
     simulated: Option<Arc<dyn Dial>>,
 ) -> Result<Arc<Peers>, StartError> {
     let dial = match simulated {
-        None => Arc::new(TlsDial::new(identity, &options.tls)?),
+        None => {
+            let files = options.tls.clone();
+            let dial = holdfast_core::runtime::blocking(move || TlsDial::new(identity, &files));
+            Arc::new(dial.await.map_err(|error| StartError::Raft(error.to_string()))??)
+        }
         Some(dial) => dial,
     };
     Ok(Arc::new(Peers::new(identity, dial, clock.clone())))
@@ -206,7 +210,7 @@ impl Node {
         let (machine, applied) =
             StateMachine::open(view, snapshots.clone(), &wal, options.supported_version)?;
         let names = simulated.is_none().then(|| SavedAddresses::load(fs, data_dir.path()));
-        let peers = peers(identity, &options, &clock, simulated)?;
+        let peers = peers(identity, &options, &clock, simulated).await?;
         let config = configure(&options.times, &options.sizes).map_err(StartError::Times)?;
         let log = LogStore::new(wal.clone(), data_dir.joined());
         let raft = Consensus::start(options.id, config, Network::new(peers.clone()), log, machine);

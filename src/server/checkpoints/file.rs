@@ -4,10 +4,10 @@ use std::fs::{File, OpenOptions};
 use std::io::{Read as _, Seek as _, SeekFrom, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicBool;
 
 use holdfast_client::evidence::{Checkpoint, EvidenceError};
 use holdfast_core::domain::ClusterId;
+use holdfast_core::faults::Component;
 use holdfast_core::fs::parent;
 
 use super::{CheckpointFileError, CheckpointSink};
@@ -24,7 +24,6 @@ const LINE_PREFIX: &[u8] = b"{\"format\":\"holdfast audit checkpoint ";
 pub(in super::super) struct CheckpointFile {
     path: PathBuf,
     cluster: ClusterId,
-    failing: AtomicBool,
 }
 
 impl CheckpointFile {
@@ -34,7 +33,7 @@ impl CheckpointFile {
         path: &Path,
         cluster: ClusterId,
     ) -> Result<(Self, Option<Checkpoint>), CheckpointFileError> {
-        let file = Self { path: path.to_owned(), cluster, failing: AtomicBool::new(false) };
+        let file = Self { path: path.to_owned(), cluster };
         let (_, last) = file.open()?;
         Ok((file, last))
     }
@@ -88,6 +87,8 @@ impl CheckpointFile {
 }
 
 impl CheckpointSink for CheckpointFile {
+    const COMPONENT: Component = Component::CheckpointFile;
+
     fn path(&self) -> &Path {
         &self.path
     }
@@ -100,10 +101,6 @@ impl CheckpointSink for CheckpointFile {
         file.write_all(line.as_bytes())
             .and_then(|()| file.sync_all())
             .map_err(|source| self.io(source))
-    }
-
-    fn failing(&self) -> &AtomicBool {
-        &self.failing
     }
 }
 

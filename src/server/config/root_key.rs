@@ -20,7 +20,7 @@ pub(super) fn source(
 ) -> Result<(Option<PathBuf>, Vec<String>), ConfigError> {
     match (file, command) {
         (None, None) => Ok((None, Vec::new())),
-        (Some(file), None) => Ok((Some(key_file(file, data_dir)?), Vec::new())),
+        (Some(file), None) => Ok((Some(expand(file)), Vec::new())),
         (None, Some(command)) => check_command(&command, data_dir).map(|()| (None, command)),
         (Some(_), Some(_)) => Err(invalid_setting(
             COMMAND_KEY,
@@ -29,17 +29,12 @@ pub(super) fn source(
     }
 }
 
-/// Expands a leading `$CREDENTIALS_DIRECTORY`, and checks the file's mode, location and format, so
-/// that an unusable key is rejected now rather than on first use.
-fn key_file(mut path: PathBuf, data_dir: &Path) -> Result<PathBuf, ConfigError> {
-    if let Some(name) = credential_name(&path) {
-        // The variable is set only for the service. Other commands need the remaining settings.
-        let dir = std::env::var_os(CREDENTIALS_ENV).filter(|dir| !dir.is_empty());
-        let Some(dir) = dir else { return Ok(path) };
-        path = Path::new(&dir).join(name);
-    }
-    let loaded = RootKey::load(&path, data_dir);
-    loaded.map(|_| path).map_err(|error| invalid_setting(FILE_KEY, error.to_string()))
+/// Expands a leading `$CREDENTIALS_DIRECTORY`. The variable is set only for the service. Without it
+/// the path is left unchanged, because other commands need the remaining settings.
+fn expand(path: PathBuf) -> PathBuf {
+    let dir = std::env::var_os(CREDENTIALS_ENV).filter(|dir| !dir.is_empty());
+    let expanded = credential_name(&path).zip(dir).map(|(name, dir)| Path::new(&dir).join(name));
+    expanded.unwrap_or(path)
 }
 
 fn credential_name(path: &Path) -> Option<&Path> {
@@ -76,6 +71,15 @@ pub(super) fn copy_check(value: Option<String>) -> Result<Option<String>, Config
 }
 
 impl Config {
+    /// Checks the root key file's mode, location and format, so that an unusable key is rejected
+    /// now rather than on first use.
+    pub(super) fn check_key_file(&self) -> Result<(), ConfigError> {
+        let path = self.auto_unseal_key_file.as_deref();
+        let path = path.filter(|path| credential_name(path).is_none());
+        let loaded = path.map(|path| RootKey::load(path, &self.data_dir)).transpose();
+        loaded.map(drop).map_err(|error| invalid_setting(FILE_KEY, error.to_string()))
+    }
+
     /// Returns the name of the systemd credential that holds the root key, if this process runs
     /// outside the service and therefore cannot read it as a file.
     pub fn inaccessible_credential(&self) -> Option<&Path> {

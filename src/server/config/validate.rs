@@ -79,6 +79,13 @@ impl Config {
     /// Builds the server configuration from a merged layer by applying the defaults and validating
     /// every setting.
     pub fn from_layer(layer: Layer) -> Result<Self, ConfigError> {
+        let config = Self::without_key_file_check(layer)?;
+        config.check_key_file()?;
+        Ok(config)
+    }
+
+    /// Like [`Config::from_layer`], but does not access the root key file.
+    pub(crate) fn without_key_file_check(layer: Layer) -> Result<Self, ConfigError> {
         let node_id = required("node_id", layer.node_id)?;
         if node_id == 0 {
             return Err(invalid_setting("node_id", "must be 1 or more"));

@@ -1,4 +1,4 @@
-//! The metric of the server's failing components and external dependencies.
+//! The metrics of the server's failing components and external dependencies.
 
 use std::fmt;
 
@@ -9,6 +9,11 @@ use super::{MetricWriter, Sources};
 impl Sources {
     pub(super) fn faults(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         let faults = self.context.consensus().faults();
+        out.counter(
+            "log_lines_dropped",
+            "Log lines that were dropped because standard error did not accept them",
+            holdfast_core::telemetry::stderr_queue().status().dropped,
+        )?;
         out.gauges(
             "component_failing",
             "Whether a component or an external dependency of this server is failing",

@@ -1,40 +1,75 @@
 //! Starts the tasks that write signed checkpoints of the audit log.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures::FutureExt as _;
 use holdfast_client::evidence::Checkpoint;
+use holdfast_core::bulkhead::Bulkhead;
+use holdfast_core::faults::Component;
 use tokio::task::JoinSet;
 
 use super::Server;
-use crate::checkpoints::{CheckpointFile, CheckpointSink, CheckpointWriter};
+use crate::checkpoints::{
+    CheckpointFile, CheckpointFileError, CheckpointSink, CheckpointWriter, access,
+};
 use crate::error::ServeError;
 use crate::tls_reload::TlsReloader;
+
+/// Time for which the start waits for the checkpoint file.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval between attempts to open the checkpoint file.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Server {
     /// Spawns the writer of `audit.checkpoint_file`, if that is configured. It is not a replicated
     /// setting, because the file is this server's evidence against a rewrite of the replicated state.
-    pub(super) fn spawn_checkpoint_file(
+    ///
+    /// A file with foreign content prevents the start. A file that cannot be read does not, because
+    /// it may be on a file system that all servers share. It is compared with the audit log later.
+    pub(super) async fn spawn_checkpoint_file(
         &self,
         background: &mut JoinSet<()>,
         renewal: &TlsReloader,
-    ) -> Result<Option<Arc<CheckpointFile>>, ServeError> {
-        let Some(path) = &self.config.audit.checkpoint_file else { return Ok(None) };
-        let (file, newest) =
-            CheckpointFile::load(path, self.config.cluster_id).map_err(ServeError::Checkpoints)?;
-        let file = Arc::new(file);
-        background.spawn(self.checkpoint_writer(renewal, Arc::clone(&file), newest).run());
-        Ok(Some(file))
+    ) -> Result<(), ServeError> {
+        let Some(path) = self.config.audit.checkpoint_file.clone() else { return Ok(()) };
+        let (cluster, file) = (self.config.cluster_id, path.clone());
+        let load = move || CheckpointFile::load(&file, cluster);
+        let (thread, first) = (Bulkhead::new("checkpoints", 1), load.clone());
+        let writer = self.checkpoint_writer(renewal);
+        match thread.run(OPEN_TIMEOUT, move || Ok(first())).await {
+            Ok(Ok((file, newest))) => {
+                background.spawn(writer(Arc::new(file), newest).run());
+            }
+            Err(_) | Ok(Err(CheckpointFileError::Io { .. })) => {
+                let fault = self.node.faults().reporter(Component::CheckpointFile);
+                let opened = async move {
+                    loop {
+                        let opened = access(&thread, &fault, &path, load.clone()).await;
+                        fault.record(&opened);
+                        if let Ok((file, newest)) = opened {
+                            return writer(Arc::new(file), newest);
+                        }
+                        tokio::time::sleep(RETRY_INTERVAL).await;
+                    }
+                };
+                background.spawn(opened.then(CheckpointWriter::run));
+            }
+            Ok(Err(error)) => return Err(ServeError::Checkpoints(error)),
+        }
+        Ok(())
     }
 
+    /// Returns a function that creates the writer for a sink and its newest checkpoint.
     pub(super) fn checkpoint_writer<S: CheckpointSink>(
         &self,
         renewal: &TlsReloader,
-        sink: Arc<S>,
-        newest: Option<Checkpoint>,
-    ) -> CheckpointWriter<S> {
+    ) -> impl FnOnce(Arc<S>, Option<Checkpoint>) -> CheckpointWriter<S> + Send + use<S> {
+        let (context, signer) = (Arc::clone(&self.context), renewal.signer());
         let authorities = Arc::clone(&self.credentials.authorities);
         let records = self.config.audit.checkpoint_records;
-        let context = Arc::clone(&self.context);
-        CheckpointWriter::new(context, renewal.signer(), authorities, (sink, newest), records)
+        move |sink, newest| {
+            CheckpointWriter::new(context, signer, authorities, (sink, newest), records)
+        }
     }
 }

@@ -8,8 +8,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
+use holdfast_client::evidence::Checkpoint;
+use holdfast_core::bulkhead::Bulkhead;
 use holdfast_core::causes::with_causes;
 use holdfast_core::domain::{SettingEdit, SettingGroup, Settings};
+use holdfast_core::faults::{Component, FaultReporter};
 use holdfast_core::settings::ConfigError;
 use holdfast_service::{BackupService, SettingSecrets};
 use holdfast_state::{StoreError, query};
@@ -21,6 +25,7 @@ use super::portal::{PortalLogins, PortalPages};
 use super::secrets::SecretStore;
 use crate::background_tasks::StatePoller;
 use crate::backups::BackupScheduler;
+use crate::checkpoints::{CheckpointFileError, access};
 use crate::config::backup::BackupConfig;
 use crate::config::feeds::{RecordsFile, SyslogConfig, WebhookConfig};
 use crate::config::mail::MailConfig;
@@ -39,13 +44,21 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a check of a file or a directory may delay the other groups.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the opening of the spool may delay the other groups. It continues afterwards.
+const SPOOL_OPEN_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum number of threads that wait for the records file, and for the spool. Each change of the
+/// setting during a hang leaves up to two of them behind.
+const MAX_FILE_THREADS: usize = 8;
+
+/// An attempt to open the spool, which also returns its newest checkpoint.
+type SpoolOpening = BoxFuture<'static, Result<(Spool, Option<Checkpoint>), CheckpointFileError>>;
 
 /// Something on this host that a started group needs, and that may become available later.
 #[derive(Clone)]
 enum Prerequisite {
     WritableFile(RecordsFile),
     BackupLocation(Box<BackupConfig>),
-    Spool(Arc<SyslogClient>),
+    Spool(Arc<SyslogClient>, Arc<FaultReporter>),
     /// A problem that only a restart with another configuration file solves.
     Missing(&'static str),
 }
@@ -76,6 +89,10 @@ pub(super) struct SettingsApplier<'a> {
     /// The spool and the task that fills it. Once opened, they outlast changes of the syslog server,
     /// so that no change can skip the comparison of the audit log with the spool's checkpoint.
     spool: Option<(Arc<Spool>, Option<SpoolLock>, JoinSet<()>)>,
+    /// The attempt to open the spool that has not finished yet.
+    spool_opening: Option<SpoolOpening>,
+    spool_threads: Bulkhead,
+    records_threads: Bulkhead,
     retry_at: Instant,
 }
 
@@ -100,6 +117,9 @@ impl<'a> SettingsApplier<'a> {
             revision: None,
             units: BTreeMap::new(),
             spool: None,
+            spool_opening: None,
+            spool_threads: Bulkhead::new("syslog-spool", MAX_FILE_THREADS),
+            records_threads: Bulkhead::new("records-file", MAX_FILE_THREADS),
             retry_at: Instant::now(),
         }
     }
@@ -113,8 +133,17 @@ impl<'a> SettingsApplier<'a> {
         }
     }
 
+    /// Applies the settings once, unless `stop` completes while that waits for a file system.
+    pub(super) async fn apply_unless(&mut self, stop: impl Future<Output = ()>) {
+        tokio::select! {
+            biased;
+            () = self.apply() => {}
+            () = stop => {}
+        }
+    }
+
     /// Applies the settings in the local state. A fault of the state store stops the server.
-    pub(super) async fn apply(&mut self) {
+    async fn apply(&mut self) {
         let is_first = self.revision.is_none();
         if let Err(fault) = self.read_settings() {
             return self.server.context.report_fault(&fault);
@@ -209,14 +238,20 @@ impl<'a> SettingsApplier<'a> {
             SettingGroup::Device | SettingGroup::Retention | SettingGroup::User => return Ok(None),
             SettingGroup::RecordsFile => {
                 let file = RecordsFile::read(reader, &ReservedPaths::of(&self.server.config))?;
-                (file.clone().map(ForwardTransport::File), file.map(Prerequisite::WritableFile))
+                let transport = |file| ForwardTransport::File(file, self.records_threads.clone());
+                (file.clone().map(transport), file.map(Prerequisite::WritableFile))
             }
             SettingGroup::Syslog => {
                 *self.running.syslog.lock() = None;
+                self.spool_opening = None;
                 let config = SyslogConfig::read(reader)?;
                 let client = config.map(|own| Arc::new(SyslogClient::new(own.target, own.ca)));
+                let fault = Arc::new(self.server.node.faults().reporter(Component::SyslogSpool));
                 let transport = |client| ForwardTransport::Syslog(client, self.syslog_origin());
-                (client.clone().map(transport), client.map(Prerequisite::Spool))
+                (
+                    client.clone().map(transport),
+                    client.map(|client| Prerequisite::Spool(client, fault)),
+                )
             }
             SettingGroup::Webhook => {
                 let webhook =
@@ -273,13 +308,18 @@ impl<'a> SettingsApplier<'a> {
             Err(error) => (LoginConfig::default(), Err(error)),
         };
         let tokens = config.tokens.map(Arc::new);
+        let directory = config.directory.map(|directory| Arc::new(PasswordLogin::new(directory)));
+        let faults = self.server.node.faults();
         if let Some(tokens) = &tokens {
-            tasks.spawn(Arc::clone(tokens).refresh_loop());
+            tasks.spawn(Arc::clone(tokens).refresh_loop(faults.reporter(Component::LoginProvider)));
+        }
+        if let Some(login) = &directory {
+            tasks.spawn(Arc::clone(login).monitor(faults.reporter(Component::Directory)));
         }
         self.running.tokens.send_replace(tokens.clone());
         self.logins = PortalLogins {
             provider: tokens.zip(config.client).map(|(tokens, client)| Provider { tokens, client }),
-            directory: config.directory.map(|directory| Arc::new(PasswordLogin::new(directory))),
+            directory,
         };
         result
     }
@@ -307,14 +347,22 @@ impl<'a> SettingsApplier<'a> {
     async fn meet(&mut self, unmet: Prerequisite, tasks: &mut JoinSet<()>) -> Result<(), String> {
         match unmet {
             Prerequisite::Missing(what) => Err(what.to_owned()),
-            Prerequisite::Spool(client) => self.send_checkpoints(client, tasks),
+            Prerequisite::Spool(client, fault) => {
+                let opened = self.open_spool(fault).await;
+                let spool =
+                    opened.map_err(|why| format!("audit.syslog: audit.syslog_spool: {why}"))?;
+                self.send_checkpoints(spool, client, tasks);
+                Ok(())
+            }
             Prerequisite::WritableFile(file) => {
-                probe(move || {
-                    let path = file.path.display();
-                    let failed = |error| format!("audit.records_file: {path}: {error}");
-                    file.prepare().map_err(failed)
-                })
-                .await
+                let path = file.path.clone();
+                match self.records_threads.run(PROBE_TIMEOUT, move || Ok(file.prepare())).await {
+                    Ok(Err(error)) => {
+                        Err(format!("audit.records_file: {}: {error}", path.display()))
+                    }
+                    // A retry would occupy another thread. The leader reports a file that hangs.
+                    Ok(Ok(())) | Err(_) => Ok(()),
+                }
             }
             Prerequisite::BackupLocation(config) => {
                 probe(move || {
@@ -326,32 +374,49 @@ impl<'a> SettingsApplier<'a> {
         }
     }
 
-    /// Opens the spool unless it is open, and starts sending its checkpoints.
+    /// Opens the spool unless it is open, and starts the task that fills it.
+    async fn open_spool(&mut self, fault: Arc<FaultReporter>) -> Result<Arc<Spool>, String> {
+        if let Some((spool, ..)) = &self.spool {
+            return Ok(Arc::clone(spool));
+        }
+        let config = &self.server.config;
+        let (dir, cluster) = (config.audit.syslog_spool.clone(), config.cluster_id);
+        let late = format!("{} has not responded yet", dir.display());
+        let timeout =
+            if self.spool_opening.is_some() { Duration::ZERO } else { SPOOL_OPEN_TIMEOUT };
+        let threads = self.spool_threads.clone();
+        let opening = self.spool_opening.get_or_insert_with(|| {
+            Box::pin(async move {
+                let own = dir.clone();
+                let opened =
+                    access(&threads, &fault, &dir, move || Spool::open(&own, cluster)).await;
+                fault.record(&opened);
+                opened
+            })
+        });
+        let opened = tokio::time::timeout(timeout, opening).await.map_err(|_| late)?;
+        self.spool_opening = None;
+        let (spool, newest) = opened.map_err(|error| error.to_string())?;
+        let (spool, mut tasks) = (Arc::new(spool), JoinSet::new());
+        let writer = self.server.checkpoint_writer(&self.renewal);
+        tasks.spawn(writer(Arc::clone(&spool), newest).run());
+        self.spool = Some((Arc::clone(&spool), spool.take_lock(), tasks));
+        Ok(spool)
+    }
+
+    /// Starts sending the spool's checkpoints.
     fn send_checkpoints(
-        &mut self,
+        &self,
+        spool: Arc<Spool>,
         client: Arc<SyslogClient>,
         tasks: &mut JoinSet<()>,
-    ) -> Result<(), String> {
-        let Server { config, clock, .. } = self.server;
-        let (spool, ..) = match &mut self.spool {
-            Some(open) => open,
-            closed => {
-                let opened = Spool::open(&config.audit.syslog_spool, config.cluster_id);
-                let (spool, newest) =
-                    opened.map_err(|error| format!("audit.syslog: audit.syslog_spool: {error}"))?;
-                let (spool, mut writer) = (Arc::new(spool), JoinSet::new());
-                let sink = Arc::clone(&spool);
-                writer.spawn(self.server.checkpoint_writer(&self.renewal, sink, newest).run());
-                let lock = spool.take_lock();
-                closed.insert((spool, lock, writer))
-            }
-        };
-        let spool = Arc::clone(spool);
-        let sender = SyslogSender::new(spool, client, self.syslog_origin(), Arc::clone(clock));
-        let sender = Arc::new(sender);
-        tasks.spawn(Arc::clone(&sender).forward(Arc::clone(&self.renewal)));
+    ) {
+        let (clock, threads) = (Arc::clone(&self.server.clock), self.spool_threads.clone());
+        let sender =
+            Arc::new(SyslogSender::new(spool, client, self.syslog_origin(), clock, threads));
+        let faults = self.server.node.faults().clone();
+        tasks.spawn(Arc::clone(&sender).forward(Arc::clone(&self.renewal), faults));
         *self.running.syslog.lock() = Some(sender);
-        Ok(())
     }
 }
 

@@ -9,14 +9,15 @@
 //! truncate that file at any time, which would lose the checkpoints that have not been sent yet.
 
 use std::collections::VecDeque;
-use std::fs::{DirBuilder, File, OpenOptions};
+use std::fs::{DirBuilder, File};
 use std::io::{ErrorKind, Read as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use holdfast_client::evidence::Checkpoint;
 use holdfast_core::domain::{ClusterId, Timestamp};
+use holdfast_core::faults::Component;
 use holdfast_core::fs::{FileSystem as _, StdFs, parent};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -28,7 +29,6 @@ const MAX_WAITING: usize = 10_000;
 /// Maximum length of the checkpoint line in a spool file, in bytes.
 const MAX_LINE_BYTES: u64 = 64 * 1024;
 
-const LOCK: &str = "lock";
 const WAITING: &str = "waiting";
 const SENT: &str = "sent";
 const DAMAGED: &str = "damaged";
@@ -67,7 +67,6 @@ pub(in super::super) struct Spool {
     queue: Mutex<Queue>,
     /// Watch channel that publishes the number of checkpoints waiting in the spool.
     count: watch::Sender<usize>,
-    failing: AtomicBool,
     replaced: AtomicU64,
     lost: AtomicU64,
     lock: Mutex<Option<Lock>>,
@@ -81,14 +80,13 @@ impl Spool {
         cluster: ClusterId,
     ) -> Result<(Self, Option<Checkpoint>), CheckpointFileError> {
         create_dir(dir).map_err(|source| io(dir, source))?;
-        let lock = lock(&dir.join(LOCK))?;
+        let lock = lock(dir)?;
         let spool = Self {
             dir: dir.to_owned(),
             cluster,
             limit: MAX_WAITING,
             queue: Mutex::default(),
             count: watch::Sender::new(0),
-            failing: AtomicBool::new(false),
             replaced: AtomicU64::new(0),
             lost: AtomicU64::new(0),
             lock: Mutex::new(Some(lock)),
@@ -127,7 +125,6 @@ impl Spool {
                 (Some(number), WAITING) => waiting.push(number),
                 (Some(number), SENT) => sent.push((number, path)),
                 (Some(_), DAMAGED) => {}
-                (None, "") if stem == LOCK => {}
                 (None, "tmp") => std::fs::remove_file(&path).map_err(|source| io(&path, source))?,
                 _ => {
                     let what = "not a spool file: give the spool a directory of its own";
@@ -260,6 +257,8 @@ impl Spool {
 }
 
 impl CheckpointSink for Spool {
+    const COMPONENT: Component = Component::SyslogSpool;
+
     fn path(&self) -> &Path {
         &self.dir
     }
@@ -291,10 +290,6 @@ impl CheckpointSink for Spool {
         }
         Ok(())
     }
-
-    fn failing(&self) -> &AtomicBool {
-        &self.failing
-    }
 }
 
 /// Creates the directory if it is missing. Its parent must exist.
@@ -306,11 +301,12 @@ fn create_dir(dir: &Path) -> std::io::Result<()> {
     }
 }
 
-fn lock(path: &Path) -> Result<Lock, CheckpointFileError> {
-    let mut options = OpenOptions::new();
-    let file = options.write(true).create(true).truncate(false).open(path);
-    let file = file.map_err(|source| io(path, source))?;
-    file.try_lock().map_err(|error| io(path, error.into()))?;
+/// Locks the directory itself. A lock file would stay open, and closing a file on a mount that
+/// hangs blocks the exit of the process and the start of its children. Closing a directory does
+/// not.
+fn lock(dir: &Path) -> Result<Lock, CheckpointFileError> {
+    let file = File::open(dir).map_err(|source| io(dir, source))?;
+    file.try_lock().map_err(|error| io(dir, error.into()))?;
     Ok(Lock(file))
 }
 

@@ -47,7 +47,7 @@ fn waiting_checkpoints_survive_a_restart_and_sent_ones_are_not_resent() {
     spool.append(&checkpoint(&ca, 16)).unwrap();
     assert_eq!(sequences(&spool.oldest(9).unwrap()), [16]);
     let files = std::fs::read_dir(&dir).unwrap().count();
-    assert_eq!(files, 3, "the lock, one that was handed over and one that waits");
+    assert_eq!(files, 2, "one that was handed over and one that waits");
 }
 
 #[test]
@@ -80,7 +80,10 @@ fn spool_counts_lost_checkpoints_and_rejects_foreign_files() {
     assert_eq!((spool.waiting(), spool.lost()), (1, 2), "and it is known that two are lost");
     assert!(dir.join("00000000000000000002.damaged").exists(), "it is kept for whoever looks");
     let second = Spool::open(&dir, CLUSTER).unwrap_err();
-    assert!(second.to_string().contains("/lock"), "one server at a time: {second}");
+    assert!(
+        second.to_string().contains("spool: operation would block"),
+        "one server at a time: {second}"
+    );
     drop(spool);
     let foreign = Spool::open(&dir, ClusterId::from_bytes([1; 16])).unwrap_err();
     assert!(matches!(foreign, CheckpointFileError::WrongCluster { .. }), "{foreign}");

@@ -41,7 +41,7 @@ async fn started() -> TestServer {
 }
 
 async fn failing(running: &TestServer, value: u8) {
-    metric(running, "audit_checkpoint_failing", value).await;
+    metric(running, r#"component_failing{component="checkpoint_file"}"#, value).await;
 }
 
 /// Waits until the metric has this value.

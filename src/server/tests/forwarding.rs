@@ -131,9 +131,9 @@ async fn records_reach_file_and_webhook_in_order_despite_failures_and_restarts()
     };
     AdminServiceClient::new(running.alice().await).grant_role(request).await.unwrap();
     drop(refused);
-    let failing = r#"audit_forward_failing{to="webhook"}"#;
+    let failing = r#"component_failing{component="webhook"}"#;
     metric(&running, failing, 1).await;
-    metric(&running, r#"audit_forward_failing{to="file"}"#, 0).await;
+    metric(&running, r#"component_failing{component="records_file"}"#, 0).await;
     let running =
         TestServer::start_with(running.stop().await.0.started_again().await, config).await;
     metric(&running, failing, 1).await;

@@ -73,9 +73,8 @@ async fn metrics_reference_is_current() {
     let text = all_metrics().await;
     let rows: BTreeMap<_, _> = text.split("# HELP ").skip(1).map(describe).collect();
     for optional in [
-        "audit_checkpoint_failing",
         "audit_forward_lag_seconds",
-        "audit_syslog_failing",
+        "audit_syslog_waiting",
         "backup_overdue_seconds",
         "oidc_keys_age_seconds",
         "oidc_tokens_total",

@@ -92,7 +92,7 @@ async fn paths_among_the_settings_reach_no_file_of_the_server_and_no_archive() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         // The forwarder runs regardless, and must refuse the file itself.
-        metric(&running, "audit_forward_failing{to=\"file\"}", 1).await;
+        metric(&running, r#"component_failing{component="records_file"}"#, 1).await;
     }
     metric(&running, "backup_failing", 1).await;
     assert_eq!(std::fs::read(&archive).unwrap(), header);

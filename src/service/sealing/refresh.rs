@@ -4,6 +4,7 @@
 use holdfast_state::query;
 
 use super::{SealChange, SealMark, Sealing};
+use crate::keyring_parts::keyring_parts;
 use crate::{Context, ServiceError};
 
 /// Discards the unlocked keys if the local state shows that the cluster is sealed. Does not wait
@@ -27,10 +28,7 @@ pub async fn refresh_sealing(
     let keyring = query::keyring(context.consensus().state_store())?;
     let waits = match &keyring {
         _ if context.state_meta()?.sealed => return Ok(seal_change),
-        Some(keyring) if sealing.has_unlocked(keyring) => {
-            sealing.verify_key_file(keyring, false);
-            return Ok(seal_change);
-        }
+        Some(keyring) if sealing.has_unlocked(keyring) => return Ok(seal_change),
         Some(keyring) => sealing.may_unlock(keyring),
         // A member with an empty state: the entries in its log take effect only once a quorum has
         // confirmed them.
@@ -43,28 +41,54 @@ pub async fn refresh_sealing(
             return Ok(sealing.stay_unconfirmed(keyring.as_ref()));
         }
     }
-    unlock_confirmed(context, sealing)
+    unlock_confirmed(context, sealing).await
 }
 
-/// Checks whether the root key file, if there is one, would unseal this node at its next start. If
-/// not, `Sealing::unlock_problem` returns the reason.
-pub fn check_key_file(context: &Context, sealing: &Sealing) -> Result<(), ServiceError> {
+/// Returns why this node's file or command does not provide the current root key. Returns `None` if
+/// it does, or if the node needs neither.
+///
+/// Unless `thorough` is set, the file is read only if it is not known to have the current key. A
+/// read may take seconds, so no request should wait for this function.
+///
+/// # Errors
+/// Fails if the state store cannot be read.
+pub async fn check_root_key_source(
+    context: &Context,
+    sealing: &Sealing,
+    thorough: bool,
+) -> Result<Option<String>, ServiceError> {
     let keyring = query::keyring(context.consensus().state_store())?;
-    if let Some(keyring) = keyring.filter(|keyring| sealing.has_unlocked(keyring)) {
-        sealing.verify_key_file(&keyring, true);
+    let keyring = keyring.filter(|keyring| keyring.shares.is_none());
+    let Some(keyring) = keyring.filter(|_| sealing.unseals_automatically()) else {
+        return Ok(None);
+    };
+    if sealing.has_unlocked(&keyring) {
+        sealing.verify_key_file(&keyring, thorough).await;
     }
-    Ok(())
+    Ok(sealing.source_fault())
 }
 
 /// Unlocks the keyring from the current state, which may have changed while the quorum was
 /// consulted.
-fn unlock_confirmed(context: &Context, sealing: &Sealing) -> Result<SealChange, ServiceError> {
+async fn unlock_confirmed(
+    context: &Context,
+    sealing: &Sealing,
+) -> Result<SealChange, ServiceError> {
     // The order matters: a seal applied between these two reads is detected by the next refresh,
     // which discards what this one unlocked.
     let mark = SealMark::from(&context.state_meta()?);
     let keyring = query::keyring(context.consensus().state_store())?;
     let change = match (sealing.apply_seal_mark(mark), keyring) {
-        (SealChange::None, Some(keyring)) => sealing.unlock(&keyring, mark),
+        (SealChange::None, Some(keyring)) if !mark.sealed && !sealing.has_unlocked(&keyring) => {
+            let parts = keyring_parts(&keyring);
+            let root = sealing.root_key_for(&parts).await;
+            // The file may take seconds. After a change in that time, the next refresh starts
+            // again.
+            let newest = query::keyring(context.consensus().state_store())?;
+            let is_current = SealMark::from(&context.state_meta()?) == mark
+                && newest.is_some_and(|newest| keyring_parts(&newest) == parts);
+            if is_current { sealing.unlock(&keyring, mark, root) } else { SealChange::None }
+        }
         (seal_change, _) => seal_change,
     };
     context

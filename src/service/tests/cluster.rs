@@ -23,11 +23,16 @@ async fn init_succeeds_once_and_unseals_the_node() {
     assert!(matches!(bench.init().await, Err(ServiceError::AlreadyInitialised)));
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn init_that_may_still_commit_reports_an_unknown_outcome() {
     let bench = Bench::empty(true).await;
     *bench.staged().log.lock() = Log::Stalls;
     let lose_leader = async {
+        // With a paused clock, the read of the root key file would time out.
+        while bench.staged().proposed.lock().is_empty() {
+            tokio::task::yield_now().await;
+        }
+        tokio::time::pause();
         tokio::time::sleep(Duration::from_secs(1)).await;
         *bench.staged().log.lock() = Log::NoLeader;
     };

@@ -108,7 +108,7 @@ async fn restarted_member_gets_the_root_key_after_auditing_and_decrypts_keys() {
     assert_eq!(asker.request_root_key().await.unwrap(), PeerUnsealOutcome::NotNeeded);
     // The node now has the root key itself, for the next epoch and for the next member that
     // requests it.
-    assert_eq!(sealing.root_key().unwrap().expose_secret(), bench.root_key().expose_secret());
+    assert_eq!(sealing.root_key().await.unwrap().expose_secret(), bench.root_key().expose_secret());
 }
 
 #[tokio::test]

@@ -83,9 +83,10 @@ async fn only_rejected_reports_are_charged_as_records() {
     assert!(matches!(error, ServiceError::TooManyRecords { .. }), "{error:?}");
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn cancelled_and_timed_out_calls_are_still_charged() {
     let bench = Bench::ready().await;
+    tokio::time::pause();
     *bench.staged().log.lock() = Log::Stalls;
     for n in 0..DEFAULT_RECORDS_PER_DEVICE {
         if n % 2 == 0 {
@@ -100,9 +101,10 @@ async fn cancelled_and_timed_out_calls_are_still_charged() {
     assert!(matches!(error, ServiceError::TooManyRecords { .. }), "{error:?}");
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn report_flood_cannot_evict_other_requests_from_deduplication() {
     let bench = Bench::ready().await;
+    tokio::time::pause();
     for n in 0..DEFAULT_RECORDS_PER_DEVICE {
         report(&bench, RequestId::from_bytes(id_after(other_device(), n))).await.unwrap();
     }
@@ -117,9 +119,10 @@ async fn report_flood_cannot_evict_other_requests_from_deduplication() {
     report(&bench, request(50)).await.unwrap();
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn repeated_escrows_cannot_evict_other_requests_from_deduplication() {
     let bench = Bench::ready().await;
+    tokio::time::pause();
     escrow(&bench, DEVICE, 0).await.unwrap();
     let permit = bench.permit(&agent(), Operation::EscrowRecoveryKey).unwrap();
     let again = async |n| {

@@ -14,7 +14,7 @@ use holdfast_state::{
 use crate::keyring_parts::{epoch_record, keyring_parts};
 use crate::rotation::binding_of;
 use crate::testing::*;
-use crate::{NewRootKey, ServiceError, ShareErrorKind, check_key_file, refresh_sealing};
+use crate::{NewRootKey, ServiceError, ShareErrorKind, check_root_key_source, refresh_sealing};
 
 struct GeneratedRootKey {
     root: Arc<RootKey>,
@@ -289,19 +289,23 @@ async fn root_key_stays_in_memory_until_the_key_file_has_it() {
     let new = new_root();
     assert!(rekey(&bench, &new, false).await.unwrap());
     refresh_sealing(&bench.context, &bench.sealing).await.unwrap();
+    let check = |thorough| check_root_key_source(&bench.context, &bench.sealing, thorough);
+    assert!(check(false).await.unwrap().is_some());
     assert!(
         bench.sealing.unlock_problem().unwrap().contains("root.key"),
         "its next start would be sealed"
     );
-    assert!(bench.sealing.root_key().unwrap().check(CLUSTER, &keyring(&bench).root_check).is_ok());
+    assert!(
+        bench.sealing.root_key().await.unwrap().check(CLUSTER, &keyring(&bench).root_check).is_ok()
+    );
     put_into_file(&bench, &new);
-    refresh_sealing(&bench.context, &bench.sealing).await.unwrap();
+    assert_eq!(check(false).await.unwrap(), None);
     assert_eq!(bench.sealing.unlock_problem(), None);
     std::fs::remove_file(bench.dir.path().join("root.key")).unwrap();
-    // The hourly check detects the missing file before the next start.
-    check_key_file(&bench.context, &bench.sealing).unwrap();
+    // The periodic check detects the missing file before the next start.
+    assert!(check(true).await.unwrap().is_some());
     assert!(bench.sealing.unlock_problem().unwrap().contains("root.key"));
-    assert!(bench.sealing.root_key().is_err(), "it is in memory no more");
+    assert!(bench.sealing.root_key().await.is_err(), "it is in memory no more");
     assert_eq!(bench.sealing.sealed_because(), None);
 }
 

@@ -285,7 +285,7 @@ async fn seal_discards_the_keys_and_the_submitted_shares() {
     split.seal(20).await;
     let why = split.bench.sealing.sealed_because().unwrap();
     assert!(why.contains("an operator sealed the cluster"), "{why}");
-    assert!(split.bench.sealing.root_key().is_err(), "the root key is forgotten");
+    assert!(split.bench.sealing.root_key().await.is_err(), "the root key is forgotten");
     let sealing = Arc::clone(&split.bench.sealing);
     let context = Arc::clone(&split.bench.context);
     let recovery = crate::KeyDisclosureService::new(context, sealing);
@@ -379,5 +379,5 @@ async fn cluster_with_a_key_file_rejects_shares_with_an_explanation() {
 #[tokio::test]
 async fn root_key_fails_on_a_node_that_has_none() {
     let sealing = Sealing::new(CLUSTER, None, "/data".into());
-    assert!(matches!(sealing.root_key(), Err(ServiceError::Sealed(_))));
+    assert!(matches!(sealing.root_key().await, Err(ServiceError::Sealed(_))));
 }

@@ -110,14 +110,14 @@ async fn command_does_not_unseal_a_sealed_cluster_even_if_it_was_started_before(
     };
     assert_eq!(tokio::join!(node.run(false), seal_meanwhile).0, CommandOutcome::NotNeeded);
     assert_eq!(node.run(true).await, CommandOutcome::NotNeeded);
-    assert!(!node.remove("ran") && node.sealing.root_key().is_err());
+    assert!(!node.remove("ran") && node.sealing.root_key().await.is_err());
 
     for number in [21, 23] {
         node.unseal(number).await;
         assert_eq!(node.run(false).await, CommandOutcome::Provided);
         node.seal(number + 1).await;
         node.refresh().await;
-        assert!(node.sealing.root_key().is_err(), "the root key is discarded");
+        assert!(node.sealing.root_key().await.is_err(), "the root key is discarded");
     }
 }
 
@@ -136,5 +136,5 @@ async fn after_a_rekey_the_command_is_run_until_it_prints_the_new_root_key() {
     node.print(&root);
     assert_eq!(node.run(false).await, CommandOutcome::Provided);
     assert_eq!(node.sealing.unlock_problem(), None);
-    assert_eq!(node.sealing.root_key().unwrap().expose_secret(), root.expose_secret());
+    assert_eq!(node.sealing.root_key().await.unwrap().expose_secret(), root.expose_secret());
 }

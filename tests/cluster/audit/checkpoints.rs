@@ -148,7 +148,8 @@ async fn every_checkpoint_is_delivered_despite_syslog_and_leader_failures() {
     let (port, mut received) = syslog_server.kill().await;
     escrow().await;
     for node in harness.cluster.nodes() {
-        wait_for_metric_line(node, "holdfast_audit_syslog_failing 1.0").await;
+        wait_for_metric_line(node, "holdfast_component_failing{component=\"syslog_server\"} 1.0")
+            .await;
     }
     let leader = harness.cluster.leader().await.unwrap();
     harness.cluster.kill_node(leader).await.unwrap();
@@ -162,7 +163,8 @@ async fn every_checkpoint_is_delivered_despite_syslog_and_leader_failures() {
     syslog_server.wait_for_checkpoints(&[1, 2, 3], missed).await;
     for node in harness.cluster.nodes() {
         wait_for_metric_line(node, "holdfast_audit_syslog_waiting 0.0").await;
-        wait_for_metric_line(node, "holdfast_audit_syslog_failing 0.0").await;
+        wait_for_metric_line(node, "holdfast_component_failing{component=\"syslog_server\"} 0.0")
+            .await;
     }
 
     // The checkpoints on the syslog server are all that an auditor needs.

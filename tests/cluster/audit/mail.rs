@@ -48,7 +48,7 @@ async fn deferred_recipients_block_no_others_and_get_mail_from_the_next_leader()
         disclose(&harness, &["early".to_owned()]).await;
         let leader = harness.cluster.leader().await.unwrap();
         let failing = wait_for("a failure", Duration::from_secs(2), || async {
-            let failing = "holdfast_audit_forward_failing{to=\"mail\"}";
+            let failing = "holdfast_component_failing{component=\"mail_server\"}";
             if harness.metric(leader, failing).await > 0.0 { Ok(()) } else { Err(String::new()) }
         });
         failing.await.map_err(|error| error.to_string())

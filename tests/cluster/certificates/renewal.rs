@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use crate::support::harness::{Harness, WAIT_TIMEOUT, new_escrow, new_key};
 
 const NOT_AFTER_METRIC: &str = "holdfast_certificate_not_after_seconds";
-const RELOAD_FAILED_METRIC: &str = "holdfast_certificate_reload_failed";
+const RELOAD_FAILED_METRIC: &str = "holdfast_component_failing{component=\"certificate_files\"}";
 
 /// Returns the serial number of the certificate that a server presents to a new connection.
 pub(crate) async fn presented_serial(harness: &Harness, node: u64) -> String {

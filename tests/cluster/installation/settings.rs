@@ -16,7 +16,7 @@ const MAIL: &str = "[mail]\nserver = 'smtps://localhost:1'\nfrom = 'holdfast@exa
     user = 'holdfast'\npassword_file = 'password'\naddresses.CORP = '{name}@example.org'\n";
 const MAIL_FAILING: &str = "holdfast_settings_not_applied{group=\"mail\"}";
 /// A metric that a server has only while it runs the mailer.
-const MAILER: &str = "holdfast_audit_forward_failing{to=\"mail\"}";
+const MAILER: &str = "holdfast_audit_forward_lag_seconds{to=\"mail\"}";
 
 fn assert_no_password_in(path: &Path) {
     if path.is_dir() {

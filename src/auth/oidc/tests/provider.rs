@@ -2,10 +2,16 @@
 
 use std::time::{Duration, Instant};
 
+use holdfast_core::faults::{Component, FaultReporter, Faults};
+
 use super::*;
 use crate::fetch::Fetcher;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
+
+fn reporter() -> FaultReporter {
+    Faults::default().reporter(Component::LoginProvider)
+}
 
 fn millis(n: u64) -> Duration {
     Duration::from_millis(n)
@@ -39,7 +45,7 @@ async fn the_keys_come_from_the_provider_and_the_first_call_waits_for_them() {
     let provider = TestProvider::start(&[&key]).await;
     let tokens = provider.tokens(long_times());
     let token = key.token(&provider.claims("alice", &["auditor"]));
-    let refresher = tokio::spawn(std::sync::Arc::clone(&tokens).refresh_loop());
+    let refresher = tokio::spawn(std::sync::Arc::clone(&tokens).refresh_loop(reporter()));
     let caller = tokens.caller(&token, None, now()).await.unwrap();
     assert_eq!(caller.roles(), [Role::Auditor].into());
     assert!(tokens.keys_age().unwrap() < TEST_TIMEOUT);
@@ -51,7 +57,7 @@ async fn unknown_key_triggers_a_refresh_that_is_rate_limited() {
     let (old, new) = (TestKey::ed("old"), TestKey::ed("new"));
     let provider = TestProvider::start(&[&old]).await;
     let tokens = provider.tokens(KeyRefreshTimes { min_interval: millis(200), ..long_times() });
-    let refresher = tokio::spawn(std::sync::Arc::clone(&tokens).refresh_loop());
+    let refresher = tokio::spawn(std::sync::Arc::clone(&tokens).refresh_loop(reporter()));
     let token = |key: &TestKey| key.token(&provider.claims("alice", &["auditor"]));
     until("the first keys", async || tokens.keys_age().is_some()).await;
     provider.publish_keys(&[&new]);
@@ -89,7 +95,7 @@ async fn cached_keys_outlast_an_outage_until_their_maximum_age() {
         wait_timeout: millis(100),
     };
     let tokens = provider.tokens(times);
-    let refresher = tokio::spawn(std::sync::Arc::clone(&tokens).refresh_loop());
+    let refresher = tokio::spawn(std::sync::Arc::clone(&tokens).refresh_loop(reporter()));
     let token = key.token(&provider.claims("alice", &["auditor"]));
     until("the first keys", async || tokens.keys_age().is_some()).await;
     provider.set(Behaviour::Fails);
@@ -117,7 +123,7 @@ async fn hung_provider_delays_only_unknown_keys_and_only_briefly() {
     let times =
         KeyRefreshTimes { min_interval: millis(1), wait_timeout: millis(100), ..long_times() };
     let tokens = std::sync::Arc::new(TokenVerifier::new(rules(&provider.issuer), fetcher, times));
-    let refresher = tokio::spawn(std::sync::Arc::clone(&tokens).refresh_loop());
+    let refresher = tokio::spawn(std::sync::Arc::clone(&tokens).refresh_loop(reporter()));
     until("the first keys", async || tokens.keys_age().is_some()).await;
     provider.set(Behaviour::Hangs);
     let invented = TestKey::ed("invented").token(&provider.claims("alice", &["auditor"]));

@@ -3,6 +3,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use askama::Template;
 use axum::Extension;
@@ -11,6 +12,7 @@ use axum::response::{Redirect, Response};
 use holdfast_auth::Caller;
 use holdfast_auth::directory::{AccountQuery, Directory, FoundAccount, PasswordCheck};
 use holdfast_core::domain::Actor;
+use holdfast_core::faults::FaultReporter;
 use holdfast_core::tls::PeerCertificates;
 use holdfast_service::{ServiceError, SessionKey};
 use http::{HeaderMap, StatusCode};
@@ -28,6 +30,8 @@ use crate::portal::words::words;
 /// Maximum number of logins that one port sends to the domain controllers at a time. Further logins
 /// wait.
 const MAX_CONCURRENT_LOGINS: usize = 16;
+/// Timeout for that wait. While the controllers hang, logins arrive faster than they fail.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Age of a session's roles from which a request reads the account again, in milliseconds.
 const REFRESH_INTERVAL_MS: u64 = 60_000;
 
@@ -177,6 +181,12 @@ impl PasswordLogin {
         Self { directory, logins: Semaphore::new(MAX_CONCURRENT_LOGINS) }
     }
 
+    /// Checks the domain controllers periodically, and records the result in `fault`. Never
+    /// returns.
+    pub(crate) async fn monitor(self: Arc<Self>, fault: FaultReporter) {
+        self.directory.monitor(fault).await;
+    }
+
     /// Returns the person whose name and password these are. A refusal is audited.
     async fn log_in(
         &self,
@@ -192,7 +202,9 @@ impl PasswordLogin {
         if password.is_empty() {
             return Ok(Err(Fault::Refused));
         }
-        let _permit = self.logins.acquire().await;
+        let Ok(_permit) = tokio::time::timeout(QUEUE_TIMEOUT, self.logins.acquire()).await else {
+            return Ok(refuse(None, (Fault::Unavailable, Fault::Unavailable.reason())));
+        };
         let mut found =
             match self.directory.find(AccountQuery::Name(name), portal.context.now()).await {
                 Ok(Some(found)) => found,
