@@ -44,6 +44,7 @@ const BLOCKING_CALLS: &[&str] = &[
 const EXCEPTIONS: &[(&str, &str)] = &[
     ("replication/raft/dial", "the start runs it on the blocking pool"),
     ("replication/raft/freeze", "only a command reads a file, and not a server"),
+    ("replication/raft/restore", "only commands call it, and not a server"),
     ("server/backups", "runs in the bulkhead of the backup location"),
     ("server/checkpoints/file", "runs in the bulkhead of the checkpoint writer"),
     ("server/config/certificate", "runs in the bulkheads of the start and of the reload"),
