@@ -48,12 +48,12 @@ use holdfast_core::domain::{
     KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, Requirement, Rules, VolumeKind,
 };
 
-use super::VolumeError;
 use super::spool::EscrowedKey;
 use super::volume::{
     Demands, EncryptionBlocker, EncryptionPlan, Enforcement, Fingerprint, KeyName, KeyVerification,
     NewKey, Progress, RecoveryOutcome, UnlockSecret, Volume, VolumeProvider, VolumeState,
 };
+use super::{VolumeError, dependencies};
 
 /// Options of the BitLocker provider.
 #[derive(Debug, Clone)]
@@ -93,7 +93,14 @@ impl<W: EncryptableVolumes> BitLocker<W> {
         operation: impl FnOnce(&W) -> Result<T, VolumeError> + Send + 'static,
     ) -> Result<T, VolumeError> {
         let deadline = self.options.deadline;
-        let hung = |_| volume_error(path, "query the volume", BitLockerError::TimedOut(deadline));
+        let timed_out =
+            || volume_error(path, "query the volume", BitLockerError::TimedOut(deadline));
+        let name = "the BitLocker provider of WMI";
+        dependencies::check(name).map_err(|_| timed_out())?;
+        let hung = |_| {
+            dependencies::timed_out(name, deadline);
+            timed_out()
+        };
         let call_lock =
             timeout(deadline, Arc::clone(&self.call_lock).lock_owned()).await.map_err(hung)?;
         let windows = Arc::clone(&self.windows);

@@ -11,7 +11,6 @@ pub mod tests;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use rand::seq::SliceRandom as _;
 use serde::de::IntoDeserializer as _;
 use serde::de::value::Error as ValueError;
 use serde::{Deserialize, Serialize};
@@ -27,6 +26,7 @@ use holdfast_core::settings::{
 use holdfast_core::telemetry::{self, LogFormat};
 
 use super::platform;
+use super::server_addresses::{LearnedAddresses, in_call_order};
 
 /// One day in seconds: the maximum report interval and the maximum jitter.
 const DAY_S: u64 = 24 * 3600;
@@ -34,9 +34,9 @@ const DAY_S: u64 = 24 * 3600;
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout of one attempt of a call on one server.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Number of servers that the agent assumes behind its only address. That address may be a load
-/// balancer, where a new connection is the way to fail over from a sealed or isolated server.
-const CONNECTIONS_PER_ONLY_ADDRESS: usize = 3;
+/// Number of addresses for which [`CALL_TIMEOUT`] suffices. Further addresses extend the timeout,
+/// so that a call also reaches the last address if the others do not respond.
+const ADDRESSES_PER_CALL_TIMEOUT: usize = 3;
 
 /// The sources of the configuration.
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -234,29 +234,33 @@ impl Config {
         toml::to_string(self)
     }
 
-    /// Returns the client options for these addresses. The addresses are shuffled on every call: a
-    /// fleet shares one configuration, and would otherwise send everything to the first server.
+    /// Returns the options of a client for the configured and the learned addresses.
     pub(crate) fn client_options(
         &self,
-        addresses: &[String],
+        learned: Option<&LearnedAddresses>,
         identity: Option<IdentityFiles>,
     ) -> ClientOptions {
-        let addresses = addresses.iter().filter_map(|address| address.parse().ok());
-        let mut endpoints: Vec<Address> = addresses.collect();
-        endpoints.shuffle(&mut rand::rng());
-        if let [only] = endpoints.as_slice() {
-            endpoints = vec![only.clone(); CONNECTIONS_PER_ONLY_ADDRESS];
-        }
+        let endpoints = in_call_order(&self.servers, learned, &mut rand::rng());
+        let timeouts = endpoints.len().div_ceil(ADDRESSES_PER_CALL_TIMEOUT);
+        let proxy = self.proxy_for(&endpoints);
         ClientOptions {
             endpoints,
             ca: self.node_ca.clone(),
             identity,
             access_token: None,
-            deadline: CALL_TIMEOUT,
+            deadline: CALL_TIMEOUT.saturating_mul(u32::try_from(timeouts).unwrap_or(u32::MAX)),
             attempt: ATTEMPT_TIMEOUT,
             escrow_epoch: None,
-            proxy: self.proxy.clone(),
+            proxy,
         }
+    }
+
+    /// Returns the proxy settings for these addresses. The system's bypass list was evaluated only
+    /// for the configured addresses, whose settings apply if the list has become unreadable.
+    fn proxy_for(&self, addresses: &[Address]) -> Option<ProxySettings> {
+        let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+        let of_system = || platform::system_proxy(&addresses).ok().flatten();
+        ProxySettings::from_env().or_else(of_system).or_else(|| self.proxy.clone())
     }
 
     /// Returns the configured users of this device.

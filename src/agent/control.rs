@@ -115,10 +115,16 @@ async fn forward_request(
     let soon = order == ControlRequest::Reconcile;
     let tpm2 = matches!(order, ControlRequest::Protect { tpm2: true, .. });
     let given = UnlockInput { secret, tpm2 };
-    tasks
-        .send(ControlTask { request: order, input: given, reply: answer })
-        .await
-        .map_err(|_| ending())?;
+    // Waiting for the queue would let commands occupy all connections while a round is blocked, and
+    // leave none for the status.
+    match tasks.try_send(ControlTask { request: order, input: given, reply: answer }) {
+        Ok(()) => {}
+        Err(mpsc::error::TrySendError::Closed(_)) => return Err(ending()),
+        Err(mpsc::error::TrySendError::Full(_)) => {
+            let what = "the agent is busy with earlier commands: see holdfast-agent status";
+            return Err(CliError::new(Exit::Unavailable, what));
+        }
+    }
     if soon {
         return Ok(());
     }

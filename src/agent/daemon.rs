@@ -6,6 +6,7 @@
 //! backoff while a delivery is pending.
 
 mod users;
+mod worker;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +20,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use self::users::UserChannel;
+use self::worker::Worker;
 use super::backoff::CALL_BACKOFF;
 use super::config::Config;
 use super::control::{self, ControlTask};
@@ -45,6 +47,13 @@ const LOCAL_RETRY_DELAY: Duration = Duration::from_secs(15 * 60);
 /// The reason reported while the first call is delayed by the startup jitter.
 const STARTUP_DELAY_REASON: &str = "the agent has just started, and delays its first call to the servers, so that machines that boot together do not all call at once";
 
+/// Creates a runtime with a single thread: the agent mostly sleeps, and should have a small
+/// footprint.
+pub(super) fn runtime() -> Result<tokio::runtime::Runtime, CliError> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(|error| CliError::failed(format!("starting the runtime: {error}")))
+}
+
 /// Runs the agent as a service, with its control socket, until a shutdown signal arrives.
 pub(super) async fn run(config: Config) -> CommandResult {
     let mut stop = ShutdownSignal::new()?;
@@ -62,11 +71,15 @@ pub(super) async fn run(config: Config) -> CommandResult {
     notify("READY=1");
     // The work future may be dropped at any point: every step can be interrupted, and cryptsetup is
     // terminated with its caller.
+    let (own_config, own_status) = (config.clone(), Arc::clone(&status));
+    let mut worker =
+        Worker::start(move || async move { work(&own_config, own_status, inbox, users).await })?;
     let ended = tokio::select! {
-        ended = work(&config, status, inbox, users) => ended,
+        ended = worker.supervise(&status) => ended,
         () = stop.wait() => {
             notify("STOPPING=1");
             tracing::info!("stopping");
+            worker.stop().await;
             Ok(Exit::Ok)
         }
     };
@@ -124,7 +137,8 @@ async fn run_rounds(
     agent.defer_calls(schedule.deferral_reason());
     let outcome = agent.round(false).await.map_err(|error| error.to_string());
     schedule.finish_round(false, &outcome);
-    while !agent.is_broken() {
+    // A report needs no disk, so a disk that breaks the spool after each start must not prevent it.
+    while !agent.is_broken() || Instant::now() >= schedule.report_at {
         users.publish(agent, schedule);
         schedule.report_interval = agent.report_interval();
         agent.set_next_round(schedule.next.saturating_duration_since(Instant::now()));
@@ -254,7 +268,6 @@ impl Schedule {
             Ok(outcome) if outcome.encrypting => Some(now + PROGRESS_POLL_INTERVAL),
             Ok(outcome) if outcome.failed => Some(now + LOCAL_RETRY_DELAY),
             Ok(_) => None,
-            // For example, the disk is full.
             Err(_) => Some(now + LOCAL_RETRY_DELAY),
         };
         // A round that called no server has learned nothing about their availability.

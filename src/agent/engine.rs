@@ -17,12 +17,12 @@ use std::time::Duration;
 
 use holdfast_client::console::{CliError, Exit};
 use holdfast_core::clock::{Clock as _, SystemClock};
-use holdfast_core::fs::StdFs;
 use holdfast_core::fs::private::create_private_dir;
 use parking_lot::Mutex;
 
 use super::VolumeError;
 use super::config::Config;
+use super::dependencies;
 use super::duplicates::{self, Duplicate};
 use super::logins::LoginHistory;
 use super::machine::{DeviceProfile, Machine, MachineError};
@@ -33,11 +33,12 @@ use super::reconciler::{
     ReconcileError, Reconciler, ReconcilerOptions, ReconcilerParts, VolumeReport, WaitReason,
 };
 use super::servers::ServerLink;
-use super::spool::{Spool, SpoolError, SpooledEscrow};
+use super::spool::{self, Spool, SpoolError, SpooledEscrow};
+use super::state_fs::{self, StateFs};
 use super::status::{ProtectionStatus, SpoolStatus, SpooledKey, Status, VolumeStatus};
 use super::uploader::DeliveryError;
 use super::volume::{Volume, VolumeProvider as _};
-use super::volume_store::VolumeStateStore;
+use super::volume_store::{self, VolumeStateStore};
 use super::windows::events::EventTracker;
 use crate::status::Component;
 
@@ -45,6 +46,24 @@ pub(super) use request::ControlRequest;
 
 /// The agent's current status, shared so that it can be read while a round is in progress.
 pub(super) type SharedStatus = Arc<Mutex<Status>>;
+
+/// Records or clears a fault of one component, and logs when the fault appears or clears.
+pub(super) fn set_fault(status: &SharedStatus, of: Component, what: Option<String>) {
+    let changed = status.lock().fault(of, what.clone(), SystemClock.now());
+    match (changed, what) {
+        (true, Some(what)) => {
+            tracing::warn!(of = of.as_str(), what, event = "agent.fault", "fault")
+        }
+        (true, None) => tracing::info!(of = of.as_str(), "recovered"),
+        (false, _) => {}
+    }
+}
+
+/// Runs `work` as one round of [`dependencies`], and shows each failure in the status at once.
+fn watch_dependencies<F: Future>(status: SharedStatus, work: F) -> impl Future<Output = F::Output> {
+    let show = move |failures| set_fault(&status, Component::Dependencies, Some(failures));
+    dependencies::in_round(show, work)
+}
 
 /// An error that prevents the agent from starting.
 #[derive(Debug, thiserror::Error)]
@@ -135,14 +154,16 @@ impl Agent {
         let machine = Machine::identify(config, &machine_info)?;
         let profile = DeviceProfile::of(config, machine.device, &machine_info);
         let state = |error: std::io::Error| EngineError::State(error.to_string());
-        create_private_dir(&config.state_dir).map_err(state)?;
-        let spool = Spool::open(StdFs, &config.state_dir.join("spool"), machine.device);
+        let created = state_fs::change(&config.state_dir, create_private_dir);
+        state_fs::unless_unwritable(created).map_err(state)?;
+        let spool = Spool::open(StateFs, &config.state_dir.join(spool::DIRECTORY), machine.device);
         let spool = spool.map_err(|error| match error {
             SpoolError::InUse { .. } => EngineError::InUse(error),
             other => EngineError::State(other.to_string()),
         })?;
         let volume_store =
-            VolumeStateStore::open(StdFs, &config.state_dir.join("volumes")).map_err(state)?;
+            VolumeStateStore::open(StateFs, &config.state_dir.join(volume_store::DIRECTORY))
+                .map_err(state)?;
         let link = ServerLink::new(config.clone());
         let parts = ReconcilerParts {
             provider: platform::provider(config),
@@ -174,10 +195,13 @@ impl Agent {
     /// Recovers from operations that a previous agent left incomplete, and checks the machine's
     /// policies.
     pub(super) async fn recover(&self) {
-        let paths = self.discover(None).await.paths;
-        let paths: Vec<&Path> = paths.iter().map(PathBuf::as_path).collect();
-        self.reconciler.recover(&paths).await;
-        self.update_notice().await;
+        let recover = async {
+            let paths = self.discover(None).await.paths;
+            let paths: Vec<&Path> = paths.iter().map(PathBuf::as_path).collect();
+            self.reconciler.recover(&paths).await;
+            self.update_notice().await;
+        };
+        watch_dependencies(Arc::clone(&self.status), recover).await;
     }
 
     /// Discovers all volumes, including the one that a user named, and the paths of the managed
@@ -212,16 +236,8 @@ impl Agent {
         }
     }
 
-    /// Records or clears a fault of one component, and logs when the fault appears or clears.
     fn fault(&self, of: Component, what: Option<String>) {
-        let changed = self.status.lock().fault(of, what.clone(), SystemClock.now());
-        match (changed, what) {
-            (true, Some(what)) => {
-                tracing::warn!(of = of.as_str(), what, event = "agent.fault", "fault")
-            }
-            (true, None) => tracing::info!(of = of.as_str(), "recovered"),
-            (false, _) => {}
-        }
+        set_fault(&self.status, of, what);
     }
 
     /// Records the notice for administrators about this machine, and logs it when it changes.
@@ -240,6 +256,10 @@ impl Agent {
 
     /// Runs one reconciliation round over all volumes, and returns the work that remains.
     pub(super) async fn round(&mut self, report: bool) -> Result<RoundOutcome, ReconcileError> {
+        watch_dependencies(Arc::clone(&self.status), self.run_round(report)).await
+    }
+
+    async fn run_round(&mut self, report: bool) -> Result<RoundOutcome, ReconcileError> {
         let (mut certificate, mut unanswered) = self.ensure_certificate().await;
         self.publish_certificate(certificate.as_ref());
         let requested = self.link.needs_new_certificate();
@@ -268,6 +288,8 @@ impl Agent {
         }
         self.update_prompts(&reports, &found);
         self.update_status(&reports, &found);
+        self.fault(Component::Dependencies, dependencies::failures());
+        let is_saved = self.save_status();
         let events = self.events.observe(&self.status.lock(), report, outage.as_deref());
         events.iter().for_each(platform::record_event);
         Ok(RoundOutcome {
@@ -278,10 +300,12 @@ impl Agent {
                 (unanswered, _) => unanswered,
             },
             encrypting: is_encrypting(&reports),
-            failed: reports.iter().any(|report| {
-                use WaitReason::{Inspection, Refused, Retry};
-                matches!(report.waiting, Retry(_) | Refused { .. } | Inspection(_))
-            }),
+            failed: !is_saved
+                || dependencies::failures().is_some()
+                || reports.iter().any(|report| {
+                    use WaitReason::{Inspection, Refused, Retry};
+                    matches!(report.waiting, Retry(_) | Refused { .. } | Inspection(_))
+                }),
         })
     }
 
@@ -301,20 +325,35 @@ impl Agent {
     }
 
     fn update_status(&self, reports: &[VolumeReport], found: &[Volume]) {
-        let now = SystemClock.now();
+        // The control socket needs the status, so no file is accessed while the status is locked.
+        let (now, spool) = (SystemClock.now(), spool_status(self.reconciler.spool()));
         let mut status = self.status.lock();
         if let Some(at) = self.link.answered_at() {
             status.served_at_ms = Some(at.as_millis());
         }
-        status.spool = spool_status(self.reconciler.spool());
+        status.server_addresses = self.link.learned_addresses();
+        status.spool = spool;
         status.logins_note = self.logins.note();
-        for volume in status.update_volumes(reports, found, now) {
-            log_change(&volume);
-        }
+        let changed = status.update_volumes(reports, found, now);
         status.add_prompts(&self.prompts);
-        if let Err(error) = status.write(&self.config.state_dir) {
-            tracing::warn!(%error, event = "agent.status_save_failed", "the status can't be saved");
-        }
+        drop(status);
+        changed.iter().for_each(log_change);
+    }
+
+    /// Saves the status, which also tests in every round that the state directory is writable.
+    /// Returns true if it is.
+    fn save_status(&self) -> bool {
+        let mut status = self.status.lock().clone();
+        // A status that has been saved disproves both faults.
+        status
+            .faults
+            .retain(|it| !matches!(it.of, Component::StateDirectory | Component::Watchdog));
+        let fault = status.write(&self.config.state_dir).err().map(|error| {
+            format!("it can't be written ({error}). Reports continue, but until it is writable no key is escrowed or rotated, no encryption starts, and the certificate is not renewed")
+        });
+        let is_saved = fault.is_none();
+        self.fault(Component::StateDirectory, fault);
+        is_saved
     }
 
     /// Sets or clears the reason why the servers may not be called. While it is set, rounds do only

@@ -24,6 +24,10 @@ use holdfast_core::tls::Identity;
 use super::config::Config;
 use super::machine::Machine;
 use super::platform;
+use super::server_cache::ServerCache;
+use super::spool::{self, Spool};
+use super::state_fs::StateFs;
+use super::volume_store::{self, VolumeStateStore};
 
 /// Maximum size of a key file, in bytes.
 const MAX_FILE_BYTES: u64 = 64 * 1024;
@@ -200,6 +204,12 @@ fn certificate_subject(config: &Config) -> Option<(ClusterId, Actor)> {
     Actor::parse_spiffe_uri(&identity.leaf().uri).ok()
 }
 
+/// Opens a client that presents no certificate.
+fn anonymous_client(config: &Config) -> Result<Client, ClientError> {
+    let learned = ServerCache::open(&config.state_dir).addresses(&config.servers);
+    Client::open(config.client_options(learned.as_ref(), None))
+}
+
 /// Enrols this device with a token, and returns its resulting identity, which has a different id if
 /// other machines share the original one. Repeating the call with the same token is safe.
 pub async fn enrol(
@@ -208,8 +218,11 @@ pub async fn enrol(
     token: &EnrolmentToken,
 ) -> Result<(Machine, NewCertificate), EnrolmentError> {
     create_private_dir(&config.state_dir)?;
+    // An enrolled agent must be able to start and report without any free disk space.
+    Spool::create(&StateFs.into(), &config.state_dir.join(spool::DIRECTORY))?;
+    VolumeStateStore::create(&StateFs.into(), &config.state_dir.join(volume_store::DIRECTORY))?;
     let key = next_key(&config.state_dir)?;
-    let client = Client::open(config.client_options(&config.servers, None))?;
+    let client = anonymous_client(config)?;
     let (machine, got) = match client.enrol(token, machine.device, None, &key).await {
         Err(error) if error.has_reason(ErrorReason::DeviceIdShared) => {
             let (shared_id, machine) = (Some(machine.device), machine.with_alternative_id()?);
@@ -252,7 +265,7 @@ pub(crate) async fn renew_expired(
     let path = identity_path(&config.state_dir);
     let old_key = DeviceKey::from_pem(&read_private(&path, MAX_FILE_BYTES)?)?;
     let key = next_key(&config.state_dir)?;
-    let client = Client::open(config.client_options(&config.servers, None))?;
+    let client = anonymous_client(config)?;
     let got = client.renew_expired_certificate(old.device, (&old.der, &old_key), &key).await?;
     install_renewed(config, old, &key, &got)?;
     Ok(got)

@@ -9,6 +9,8 @@
 //! - `prompt` is the channel through which a user without privileges answers the service.
 //! - `logins` records who logs in at the console.
 //! - `state_file` reads and writes the small JSON files in the state directory.
+//! - `dependencies` limits the wait for disks and programs that hang, and `state_fs` applies those
+//!   limits to the state directory.
 //! - `duplicates` ensures that only one volume per id is managed, whatever copies exist.
 //! - `unlocks` provides the secrets other than recovery keys, using systemd.
 //! - `fleet` simulates devices for load tests; it is not part of the agent binary.
@@ -28,6 +30,7 @@ pub mod config;
 mod control;
 mod daemon;
 pub mod deferrals;
+mod dependencies;
 mod duplicates;
 mod engine;
 pub mod enrolment;
@@ -50,10 +53,12 @@ mod prompt;
 pub mod reconciler;
 pub mod report;
 mod run_id;
+mod server_addresses;
 mod server_cache;
 pub mod servers;
 pub mod spool;
 mod state_file;
+mod state_fs;
 pub mod status;
 #[cfg(target_os = "linux")]
 pub mod unlocks;

@@ -15,12 +15,12 @@ use std::time::Duration;
 
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::domain::{DeviceId, Login, Timestamp, User, limits};
-use holdfast_core::fs::StdFs;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::platform;
 use super::state_file::{State, StateFile};
+use super::state_fs::StateFs;
 
 /// Delay before the agent tries again to watch the sessions after a failure.
 const WATCH_RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -80,7 +80,7 @@ impl LoginHistory {
     /// Loads the logins of `device` from the state directory. An unreadable file is logged, and is
     /// replaced at the next login.
     pub(super) fn open(state_dir: &Path, device: DeviceId) -> Self {
-        let file = StateFile::new(StdFs, state_dir.join("logins.json"));
+        let file = StateFile::new(StateFs, state_dir.join("logins.json"));
         let logins = read(&file, device).unwrap_or_else(|error| {
             tracing::warn!(path = %file.path().display(), %error, event = "agent.logins_unreadable", "the saved logins can't be read: users are reported again after their next login");
             Vec::new()

@@ -40,8 +40,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use tokio::time::timeout;
-
 use self::discovery::{kind, luks1};
 pub use self::disks::KernelPaths;
 pub(super) use self::disks::is_encrypted_at_rest;
@@ -55,6 +53,7 @@ use holdfast_core::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey,
 
 use self::tool::Cryptsetup;
 use super::VolumeError;
+use super::dependencies::{self, IO_TIMEOUT};
 use super::volume::{
     EncryptionPlan, Fingerprint, KeyName, KeyVerification, NewKey, Progress, RecoveryOutcome,
     UnlockOrigin, UnlockSecret, Unsupported, Volume, VolumeProvider,
@@ -169,18 +168,32 @@ impl Luks2 {
         Self { tool: Cryptsetup::new(options.clone()), options, snapd_pending: Default::default() }
     }
 
-    /// Runs blocking file or device I/O on a separate thread, with a timeout.
+    /// Runs blocking file or device I/O on a separate thread, with the timeout of a cryptsetup
+    /// call.
     async fn blocking<T: Send + 'static>(
         &self,
         path: &Path,
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> Result<T, VolumeError> {
-        let outcome = match timeout(self.options.deadline, tokio::task::spawn_blocking(work)).await
-        {
-            Ok(Ok(outcome)) => outcome,
-            Ok(Err(panicked)) => Err(io::Error::other(panicked)),
-            Err(_) => Err(io::ErrorKind::TimedOut.into()),
-        };
+        Self::blocking_within(self.options.deadline, path, work).await
+    }
+
+    /// Runs a small read on a separate thread. Its timeout is short, because every report waits for
+    /// such reads of all disks.
+    async fn quick_read<T: Send + 'static>(
+        &self,
+        path: &Path,
+        read: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> Result<T, VolumeError> {
+        Self::blocking_within(self.options.deadline.min(IO_TIMEOUT), path, read).await
+    }
+
+    async fn blocking_within<T: Send + 'static>(
+        timeout: Duration,
+        path: &Path,
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> Result<T, VolumeError> {
+        let outcome = dependencies::call(&path.to_string_lossy(), timeout, work).await;
         outcome.map_err(|error| match error.kind() {
             io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied => {
                 VolumeError::Unreachable { path: path.to_owned() }
@@ -197,13 +210,14 @@ impl Luks2 {
         let (kernel, requested) = (self.options.kernel.clone(), path.to_owned());
         let table = self.options.crypttab.clone();
         let look_up = move || disks::look_up(&kernel, &crypttab::random_keys(&table), &requested);
-        let disk = self.blocking(path, look_up).await?;
+        let disk = self.quick_read(path, look_up).await?;
         self.probe_disk(disk).await
     }
 
     async fn probe_disk(&self, disk: Disk) -> Result<ProbedDisk, VolumeError> {
         let path = disk.path.clone();
-        let content = self.blocking(&disk.path, move || header::probe(&File::open(path)?)).await?;
+        let content =
+            self.quick_read(&disk.path, move || header::probe(&File::open(path)?)).await?;
         let content = match content {
             Content::Ext(_) => content,
             // Not every mkfs erases an earlier header, but the mount proves that it is obsolete.

@@ -13,7 +13,6 @@ use std::io;
 use std::path::Path;
 
 use holdfast_core::domain::{DeviceId, Text, is_firmware_placeholder, limits};
-use holdfast_core::fs::StdFs;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use uuid::Uuid;
@@ -22,6 +21,7 @@ use super::config::Config;
 use super::enrolment::{EnrolmentError, certified_device};
 use super::reconciler::DeviceIdentity;
 use super::state_file::{State, StateFile};
+use super::state_fs::StateFs;
 
 /// Placeholder UUIDs that board manufacturers have left unchanged, matched in either byte order. No
 /// such list is complete, but machines with one of these need not collide on the servers first.
@@ -193,7 +193,7 @@ impl Machine {
 }
 
 fn file(state_dir: &Path) -> StateFile<EnrolledMachine> {
-    StateFile::new(StdFs, state_dir.join("device.json"))
+    StateFile::new(StateFs, state_dir.join("device.json"))
 }
 
 fn firmware_id(uuid: &str) -> Option<DeviceId> {

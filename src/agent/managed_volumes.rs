@@ -6,12 +6,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use holdfast_core::domain::{VolumeId, limits};
-use holdfast_core::fs::StdFs;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::platform;
 use super::state_file::{State, StateFile};
+use super::state_fs::StateFs;
 use super::volume::Volume;
 use super::volume_store::VolumeStateStore;
 
@@ -46,7 +46,7 @@ pub(super) struct ManagedVolumes {
 
 impl ManagedVolumes {
     pub(super) fn open(state_dir: &Path) -> Self {
-        let file = StateFile::new(StdFs, state_dir.join("care.json"));
+        let file = StateFile::new(StateFs, state_dir.join("care.json"));
         let (kept, seen, read_error) = match file.read() {
             Ok(Some(ManagedVolumesFile { paths, volumes })) => (paths, volumes, None),
             Ok(None) => Default::default(),
@@ -149,7 +149,7 @@ mod tests {
     use super::*;
     use crate::volume::VolumeState;
     use crate::volume_store::VolumeRecord;
-    use holdfast_core::fs::FileSystem as _;
+    use holdfast_core::fs::{FileSystem as _, StdFs};
 
     #[test]
     fn file_stays_managed_after_restart_but_unstable_device_name_does_not() {

@@ -26,6 +26,7 @@ use holdfast_client::ProxySettings;
 use holdfast_client::console::CommandResult;
 
 use super::config::{Config, Layer};
+use super::dependencies::access;
 use super::luks2::{Luks2, Luks2Options};
 use super::machine::MachineInfo;
 use super::unlocks::{SystemUnlocks, UnlockOptions};
@@ -70,11 +71,18 @@ pub(super) fn provider(config: &Config) -> Provider {
         program: config.luks2.cryptsetup.clone(),
         work_dir: config.state_dir.join("luks2"),
         run_dir: parent(&config.socket).join("luks2"),
-        files: config.volumes.iter().filter(|path| path.is_file()).cloned().collect(),
+        files: config.volumes.iter().filter(|path| may_be_a_file(path)).cloned().collect(),
         tpm2_device: config.keys.tpm2_device.clone(),
         installer_key: config.state_dir.join("install.key"),
         ..Luks2Options::default()
     })
+}
+
+/// Returns true for a regular file, and for a path on a mount that does not respond. Discovery then
+/// reports the path as a volume in an unknown state.
+fn may_be_a_file(path: &Path) -> bool {
+    access(path, Path::metadata)
+        .map_or_else(|error| error.kind() == io::ErrorKind::TimedOut, |about| about.is_file())
 }
 
 pub(super) fn unlock_provider(config: &Config) -> PlatformUnlocks {
@@ -120,7 +128,11 @@ pub(super) fn persistent_name(path: &Path, _: Option<VolumeId>) -> Option<PathBu
 }
 
 pub(super) fn path_of(name: &Path, _: &[Volume]) -> Option<PathBuf> {
-    name.canonicalize().ok()
+    match access(name, Path::canonicalize) {
+        // A volume on a mount that does not respond has not been detached.
+        Err(error) if error.kind() == io::ErrorKind::TimedOut => Some(name.to_owned()),
+        resolved => resolved.ok(),
+    }
 }
 
 /// Returns the backing file of a loop device.

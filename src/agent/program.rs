@@ -153,19 +153,12 @@ fn run_command(mut cli: Cli, printer: Printer) -> CommandResult {
             event = "agent.memory_lock_failed", "this process has no permission to lock its memory, so secrets may be swapped to disk unless its service forbids that (MemorySwapMax=0)"
         );
     }
-    let runtime = runtime()?;
+    let runtime = daemon::runtime()?;
     let context = Context { config, printer };
     let done = runtime.block_on(dispatch(context, cli.command));
     // Do not wait for a disk read that hangs.
     runtime.shutdown_background();
     done
-}
-
-/// Creates a runtime with a single thread: the agent mostly sleeps, and should have a small
-/// footprint.
-fn runtime() -> Result<tokio::runtime::Runtime, CliError> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| CliError::failed(format!("starting the runtime: {error}")))
 }
 
 async fn dispatch(context: Context, command: Command) -> CommandResult {

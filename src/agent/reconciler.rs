@@ -14,7 +14,7 @@ mod status;
 mod steps;
 #[cfg(test)]
 mod tests;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -181,6 +181,8 @@ pub struct Reconciler<P, S, U> {
     /// Whether the servers accepted the last compliance report or, if not, why; `None` if they have
     /// responded to none since startup.
     report: Option<Result<(), String>>,
+    /// The servers' responses that the volume state store could not save yet, oldest first.
+    unsaved_events: VecDeque<UploadEvent>,
 }
 
 impl<P, S, U> Reconciler<P, S, U>
@@ -212,6 +214,7 @@ where
             postpones_encryption: false,
             delivery_error: None,
             report: None,
+            unsaved_events: VecDeque::new(),
         }
     }
 
@@ -258,24 +261,40 @@ where
     /// [`Reconciler::encryption_finished`] signals when the next round has work to do.
     ///
     /// # Errors
-    /// Fails if the spool or the volume state store cannot persist a result. A failure of a single
-    /// volume is returned in that volume's report instead.
+    /// Fails only because of a bug. Any other failure, such as a full disk, is returned in the
+    /// reports of the volumes that it affects, so that the compliance report can still be sent.
     pub async fn round(&mut self, paths: &[&Path]) -> Result<Vec<VolumeReport>, ReconcileError> {
         let mut deliveries = 0;
         loop {
             deliveries += 1;
-            let delivery_error = self.deliver().await?;
+            let delivered = self.deliver().await;
             let mut progress = false;
             let mut reports = Vec::with_capacity(paths.len());
             for path in paths {
                 let spooled = self.parts.spool.waiting().count();
-                reports.push(self.reconcile_volume(path).await?);
+                reports.push(match &delivered {
+                    // The records lack a response of the servers, so no step may rely on them.
+                    Err(error) => self.report_failure(path, error).await,
+                    Ok(_) => match self.reconcile_volume(path).await {
+                        Ok(report) => report,
+                        Err(bug @ ReconcileError::Bug(_)) => return Err(bug),
+                        Err(error) => self.report_failure(path, &error).await,
+                    },
+                });
                 progress |= self.parts.spool.waiting().count() > spooled;
             }
             // A key that was just spooled is sent immediately if the servers are reachable.
-            if !progress || delivery_error || deliveries == MAX_DELIVERIES {
+            if !progress || !matches!(delivered, Ok(false)) || deliveries == MAX_DELIVERIES {
                 return Ok(reports);
             }
+        }
+    }
+
+    /// Returns the report of a volume on which no step can be taken because of `error`.
+    async fn report_failure(&self, path: &Path, error: &ReconcileError) -> VolumeReport {
+        match self.parts.provider.inspect(path).await {
+            Ok(volume) => self.report(&volume, self.id_of(&volume), WaitReason::after(error)),
+            Err(error) => self.last_known_report(path, &error),
         }
     }
 
@@ -289,12 +308,22 @@ where
     /// server currently accepts anything.
     async fn deliver(&mut self) -> Result<bool, ReconcileError> {
         loop {
-            let round = deliver(&mut self.parts.spool, &self.parts.servers).await?;
+            let round = deliver(&mut self.parts.spool, &self.parts.servers).await;
             let spooled = self.parts.spool.waiting().count();
-            for event in &round.events {
-                self.handle_event(event)?;
-            }
             self.delivery_error = round.delivery_error;
+            if !round.events.is_empty() {
+                // The response to a report describes a state that any later response supersedes.
+                self.unsaved_events.retain(|event| {
+                    matches!(event, UploadEvent::Escrowed { .. } | UploadEvent::Refused { .. })
+                });
+            }
+            self.unsaved_events.extend(round.events);
+            while let Some(event) = self.unsaved_events.pop_front() {
+                if let Err(error) = self.handle_event(&event) {
+                    self.unsaved_events.push_front(event);
+                    return Err(error);
+                }
+            }
             // Only the response to a report spools a key here, and there is one report.
             if self.parts.spool.waiting().count() == spooled {
                 break;

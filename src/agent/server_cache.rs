@@ -7,19 +7,21 @@
 //! - The cluster's policy for this device. The agent's own configuration can only make it stricter.
 //! - The exemptions of this device and its volumes.
 //! - The disclosed keys that wait for a new passphrase.
+//! - The current addresses of the servers.
 
 use std::io;
 use std::path::Path;
 
 use holdfast_client::EscrowEpoch;
 use holdfast_core::domain::{CipherSuite, ClusterId, Epoch, Rules, Timestamp};
-use holdfast_core::fs::StdFs;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::deferrals::Deferrals;
 use super::exemptions::Exemptions;
+use super::server_addresses::LearnedAddresses;
 use super::state_file::{State, StateFile};
+use super::state_fs::StateFs;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -33,6 +35,7 @@ struct ServerState {
     exemptions: Exemptions,
     #[serde(default)]
     deferrals: Deferrals,
+    addresses: Option<LearnedAddresses>,
 }
 
 impl State for ServerState {
@@ -59,7 +62,7 @@ impl ServerCache {
     /// treated as missing: keys can still be escrowed, to whichever escrow key the servers present
     /// next, and no rules apply until a server sends them.
     pub(super) fn open(state_dir: &Path) -> Self {
-        let file = StateFile::<ServerState>::new(StdFs, state_dir.join("servers.json"));
+        let file = StateFile::<ServerState>::new(StateFs, state_dir.join("servers.json"));
         let state = file.read().unwrap_or_else(|error| {
             tracing::error!(path = %file.path().display(), %error, event = "agent.server_cache_unreadable", "the saved escrow key epoch and policy can't be read: the next ones that a server presents are accepted");
             None
@@ -166,6 +169,27 @@ impl ServerCache {
         }
     }
 
+    /// Returns the addresses that a server sent last, unless the `configured` ones have changed
+    /// since.
+    pub(super) fn addresses(&self, configured: &[String]) -> Option<LearnedAddresses> {
+        self.state.lock().addresses.clone().filter(|learned| learned.applies_to(configured))
+    }
+
+    /// Saves the addresses that a server sent. Returns true if they differ from the previous ones.
+    pub(super) fn save_addresses(&self, learned: LearnedAddresses) -> bool {
+        let mut state = self.state.lock();
+        let previous = state.addresses.replace(learned.clone());
+        if previous.as_ref().is_some_and(|previous| previous.addresses != learned.addresses) {
+            let addresses = learned.addresses.join(", ");
+            tracing::info!(addresses, "the addresses of the servers have changed");
+        }
+        let change = |saved: &mut ServerState| saved.addresses = Some(learned);
+        if let Err(error) = self.update_file(state.escrow_key, change) {
+            tracing::warn!(path = %self.file.path().display(), %error, event = "agent.server_addresses_save_failed", "the addresses of the servers can't be saved: they are lost if the agent restarts");
+        }
+        previous != state.addresses
+    }
+
     /// Saves the epoch and one other change, and keeps the other saved values. A policy that is too
     /// large to save therefore cannot prevent the epoch from being saved. An unreadable file is
     /// replaced.
@@ -232,6 +256,18 @@ mod tests {
         cache.save_policy("from_the_future = 1\nescrow_key_packages = false\n");
         let known = Rules { escrow_key_packages: Some(false), ..Rules::default() };
         assert_eq!(cache.rules(), known);
+    }
+
+    #[test]
+    fn learned_addresses_survive_a_restart_but_not_a_change_of_the_configured_ones() {
+        let dir = tempfile::tempdir().unwrap();
+        let [configured, offered] = ["a:1", "b:1"].map(|address| vec![address.to_owned()]);
+        let learned = LearnedAddresses::new(&offered, None, &configured).unwrap();
+        assert!(ServerCache::open(dir.path()).save_addresses(learned.clone()));
+        let cache = ServerCache::open(dir.path());
+        assert!(!cache.save_addresses(learned.clone()));
+        assert_eq!(cache.addresses(&configured), Some(learned));
+        assert_eq!(cache.addresses(&["c:1".to_owned()]), None);
     }
 
     #[test]

@@ -12,7 +12,6 @@ use holdfast_client::{Client, ClientError, ErrorReason, NewEscrow, Receipt, Seal
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::Secret;
 use holdfast_core::domain::{ClusterId, DAY_MS, RecoveryKey, Rules, Timestamp};
-use holdfast_core::fs::StdFs;
 use holdfast_core::net::SavedAddresses;
 use holdfast_proto::v1;
 use parking_lot::Mutex;
@@ -23,7 +22,9 @@ use super::config::Config;
 use super::deferrals::Deferrals;
 use super::enrolment::{cluster, fall_back, identity_files, identity_path};
 use super::exemptions::Exemptions;
+use super::server_addresses::LearnedAddresses;
 use super::server_cache::ServerCache;
+use super::state_fs::StateFs;
 use super::uploader::Servers;
 
 /// Maximum time for which a client is reused, in milliseconds. A resumed TLS session does not check
@@ -90,7 +91,7 @@ impl ServerLink {
     pub fn new(config: Config) -> Self {
         Self(Arc::new(Inner {
             cache: ServerCache::open(&config.state_dir),
-            resolved: SavedAddresses::load(StdFs, &config.state_dir),
+            resolved: SavedAddresses::load(StateFs, &config.state_dir),
             config,
             client: Mutex::default(),
             reusable: Mutex::default(),
@@ -144,7 +145,8 @@ impl ServerLink {
             return Ok(open.insert(earlier.client.clone()).clone());
         }
         let identity = Some(identity_files(&self.0.config));
-        let mut options = self.0.config.client_options(&self.0.config.servers, identity);
+        let learned = self.0.cache.addresses(&self.0.config.servers);
+        let mut options = self.0.config.client_options(learned.as_ref(), identity);
         options.escrow_epoch = cluster(&self.0.config).map(|of| self.0.cache.newest_epoch(of));
         let client = Client::open(options)?;
         *reusable = file_hashes.map(|file_hashes| ReusableClient {
@@ -176,7 +178,19 @@ impl ServerLink {
             None => self.record_outcome(client.report_compliance(request.clone()).await)?,
         };
         *self.0.last_report.lock() = Some((content, response.digest));
+        let (offered, responder) = (&response.server_addresses, client.current_address());
+        let learned = LearnedAddresses::new(offered, responder.as_ref(), &self.0.config.servers);
+        if learned.is_some_and(|learned| self.0.cache.save_addresses(learned)) {
+            // The addresses of a client are fixed.
+            *self.0.reusable.lock() = None;
+        }
         Ok(response)
+    }
+
+    /// Returns the addresses that the servers sent last; empty if they have sent none.
+    pub fn learned_addresses(&self) -> Vec<String> {
+        let learned = self.0.cache.addresses(&self.0.config.servers);
+        learned.map(|learned| learned.addresses).unwrap_or_default()
     }
 
     /// Records the outcome of a call. Once all servers have failed, they are not tried again until

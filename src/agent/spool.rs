@@ -17,7 +17,7 @@
 //!   durable. A rejected key is removed when a later key of its volume has a receipt or is rejected
 //!   too. A full spool refuses new keys instead.
 //! - The keys of a volume are delivered in order of creation: only the oldest is offered.
-//! - Only the newest report is kept.
+//! - Only the newest report is kept. If it cannot be written, it is kept in memory.
 //! - Keys are stored only in encrypted form; the spool contains no plaintext key.
 //! - A key file that is damaged, belongs to another device or has a later format is left in place,
 //!   reported, and never sent. Such a report file is replaced by this device's next report, as
@@ -45,12 +45,16 @@ use holdfast_client::{Receipt, SealedEscrow};
 use holdfast_core::domain::{DeviceId, KeyVersion, Timestamp, VolumeId};
 use holdfast_core::fs::{File, Fs, OpenMode};
 
+use crate::state_fs::{is_unwritable, unless_unwritable};
+
 /// Maximum number of spooled keys, including rejected ones. A device has at most 64 volumes.
 pub const MAX_ESCROWS: usize = 256;
 /// Maximum total size of the spooled keys, in bytes. They are also held in memory, and the agent
 /// should have a small footprint.
 pub const MAX_ESCROW_BYTES: u64 = 4 * 1024 * 1024;
 
+/// The name of the spool's directory in the state directory.
+pub(crate) const DIRECTORY: &str = "spool";
 const LOCK_FILE: &str = "LOCK";
 const ESCROW_DIR: &str = "escrows";
 const REFUSED_DIR: &str = "refused";
@@ -88,6 +92,22 @@ pub struct Spool {
 }
 
 impl Spool {
+    /// Creates the directories and the lock file of a spool, as far as they are missing.
+    pub(crate) fn create(fs: &Fs, dir: &Path) -> io::Result<()> {
+        for name in [ESCROW_DIR, REFUSED_DIR, KEPT_DIR, RECEIPT_DIR] {
+            fs.create_dir_all(&dir.join(name))?;
+        }
+        let lock_file = dir.join(LOCK_FILE);
+        if !fs.exists(&lock_file)?
+            && let Err(error) = fs.open(&lock_file, OpenMode::CreateNew)
+            && error.kind() != io::ErrorKind::AlreadyExists
+        {
+            return Err(error);
+        }
+        unless_unwritable(fs.sync_dir(dir))?;
+        unless_unwritable(fs.sync_dir(holdfast_core::fs::parent(dir)))
+    }
+
     /// Opens the spool of a device, creating it if necessary.
     ///
     /// # Errors
@@ -95,13 +115,8 @@ impl Spool {
     /// [`Spool::damaged`].
     pub fn open(fs: impl Into<Fs>, dir: &Path, device: DeviceId) -> Result<Self, SpoolError> {
         let fs = fs.into();
-        fs.create_dir_all(dir)?;
+        Self::create(&fs, dir)?;
         let lock = lock(&fs, dir)?;
-        for name in [ESCROW_DIR, REFUSED_DIR, KEPT_DIR, RECEIPT_DIR] {
-            fs.create_dir_all(&dir.join(name))?;
-        }
-        fs.sync_dir(dir)?;
-        fs.sync_dir(holdfast_core::fs::parent(dir))?;
         let mut spool = Self {
             fs,
             dir: dir.to_owned(),
@@ -307,11 +322,11 @@ impl Spool {
     }
 
     /// Adds a compliance report to the spool, replacing the pending one, and returns its sequence
-    /// number. The report is durable when this returns.
+    /// number. A report that cannot be written is delivered from memory: no key depends on it, and
+    /// an agent that restarts generates a new one.
     ///
     /// # Errors
-    /// Fails if the report belongs to another device or the write fails. The previous report then
-    /// stays pending.
+    /// Fails if the report belongs to another device. The previous report then stays pending.
     pub fn put_report(
         &mut self,
         request: v1::ReportComplianceRequest,
@@ -324,8 +339,12 @@ impl Spool {
         let number = self.next_report;
         let report = SpooledReport { number, created_at: now, request };
         let path = self.dir.join(REPORT_FILE);
-        self.write(&path, &report.encode())?;
-        self.damaged.retain(|file| file.path != path);
+        match self.write(&path, &report.encode()) {
+            Ok(()) => self.damaged.retain(|file| file.path != path),
+            Err(error) => {
+                tracing::warn!(%error, event = "agent.spool_report_save_failed", "the compliance report can't be saved: sending it from memory");
+            }
+        }
         self.next_report = number.saturating_add(1);
         self.report = Some(report);
         Ok(number)
@@ -338,8 +357,15 @@ impl Spool {
             return;
         }
         let path = self.dir.join(REPORT_FILE);
-        let removed = self.fs.remove_file(&path).and_then(|()| self.fs.sync_dir(&self.dir));
-        if let Err(error) = removed {
+        let remove = || -> io::Result<()> {
+            // There is no file if the report was only in memory.
+            if self.fs.exists(&path)? {
+                self.fs.remove_file(&path)?;
+                self.fs.sync_dir(&self.dir)?;
+            }
+            Ok(())
+        };
+        if let Err(error) = remove() {
             // The report would be delivered again after a restart, which only repeats the same
             // device state.
             tracing::warn!(%error, event = "agent.spool_report_remove_failed", "a report that was delivered can't be removed from the spool");
@@ -368,17 +394,11 @@ impl Spool {
         written.map_err(|error| self.failed(error))
     }
 
-    /// Classifies a write error. A full or read-only disk has written nothing, and may recover.
+    /// Classifies a write error. A full or read-only disk has written nothing, and may recover. A
+    /// write that completes after its timeout leaves the same state as a crash after that write.
     /// After any other error the state on disk is unknown, so the spool is marked as broken.
     fn failed(&mut self, error: io::Error) -> SpoolError {
-        let is_transient = matches!(
-            error.kind(),
-            io::ErrorKind::StorageFull
-                | io::ErrorKind::QuotaExceeded
-                | io::ErrorKind::ReadOnlyFilesystem
-                | io::ErrorKind::PermissionDenied
-        );
-        if !is_transient {
+        if !is_unwritable(&error) && error.kind() != io::ErrorKind::PermissionDenied {
             self.broken = Some(error.to_string());
         }
         SpoolError::Io(error)
@@ -421,10 +441,9 @@ fn length(bytes: &[u8]) -> u64 {
 
 fn lock(fs: &Fs, dir: &Path) -> Result<File, SpoolError> {
     let path = dir.join(LOCK_FILE);
-    let file = match fs.open(&path, OpenMode::CreateNew) {
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-            fs.open(&path, OpenMode::ReadWrite)?
-        }
+    let file = match fs.open(&path, OpenMode::ReadWrite) {
+        // A local file system also locks a file that is open only for reading.
+        Err(error) if is_unwritable(&error) => fs.open(&path, OpenMode::Read)?,
         opened => opened?,
     };
     if file.try_lock_exclusive()? {

@@ -9,13 +9,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use holdfast_core::domain::{DeviceId, ProtectorId, Timestamp, VolumeId, VolumeKind};
-use holdfast_core::fs::StdFs;
 use holdfast_core::named_enum;
 use serde::{Deserialize, Serialize};
 
 use super::platform;
 use super::reconciler::{VolumeReport, WaitReason};
 use super::state_file::{State, StateFile};
+use super::state_fs::StateFs;
 use super::volume::{Volume, VolumeState};
 use super::volume_store::KeyEvent;
 
@@ -126,6 +126,7 @@ named_enum! {
     pub enum Component {
         Certificate = "certificate",
         Delivery = "delivery",
+        Dependencies = "dependencies",
         DuplicateVolumes = "copies",
         Installer = "installer",
         ManagedVolumes = "managed volumes",
@@ -133,7 +134,9 @@ named_enum! {
         Secrets = "secrets",
         Spool = "spool",
         State = "state",
+        StateDirectory = "state directory",
         Volumes = "volumes",
+        Watchdog = "watchdog",
     }
 }
 
@@ -165,6 +168,9 @@ pub struct Status {
     pub certificate: Option<CertificateStatus>,
     /// The time of the last response from a server, in milliseconds since the Unix epoch.
     pub served_at_ms: Option<u64>,
+    /// The addresses of the servers, as of the last response to a report.
+    #[serde(default)]
+    pub server_addresses: Vec<String>,
     /// The time of the next round, if the agent is running, in milliseconds since the Unix epoch.
     pub next_round_ms: Option<u64>,
     /// The pending keys and report.
@@ -288,7 +294,7 @@ impl Status {
 }
 
 fn file(state_dir: &Path) -> StateFile<Status> {
-    StateFile::new(StdFs, state_dir.join("status.json"))
+    StateFile::new(StateFs, state_dir.join("status.json"))
 }
 
 /// Returns false for disks that contain nothing that could be protected (a loop device, a swap

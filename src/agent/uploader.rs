@@ -170,6 +170,11 @@ impl DeliveryError {
         Self { message: what, partial: true, ..Self::for_all_entries(error) }
     }
 
+    fn for_unsaved_response(name: &str, error: &SpoolError) -> Self {
+        let message = format!("{name}: the servers' response can't be saved: {error}");
+        Self { kind: ErrorKind::Internal, message, retry_after: None, partial: true }
+    }
+
     /// Merges the error of another entry into this one.
     fn join(&mut self, other: Self) {
         self.message = format!("{}; {}", self.message, other.message);
@@ -199,42 +204,39 @@ impl UploadRound {
 
 /// Delivers pending entries until none is left or no server accepts anything. The keys of a volume
 /// are delivered in order: a failing key blocks that volume's later keys, but neither other volumes
-/// nor the report.
-///
-/// # Errors
-/// Fails if the spool cannot persist an outcome. Earlier outcomes of the round are then not
-/// returned, but are recorded in the spool.
-pub async fn deliver(
-    spool: &mut Spool,
-    servers: &(impl Servers + Sync),
-) -> Result<UploadRound, SpoolError> {
+/// nor the report. A key also fails if the spool cannot save its outcome, and is then sent again.
+pub async fn deliver(spool: &mut Spool, servers: &(impl Servers + Sync)) -> UploadRound {
     let mut round = UploadRound::default();
     let mut skipped = Vec::new();
     while let Some(entry) = next(spool, &skipped) {
-        match servers.escrow(&entry.sealed).await {
-            Ok(receipt) => {
-                spool.delivered(entry.number, &receipt)?;
-                let number = entry.number;
-                round.events.push(UploadEvent::Escrowed { number, receipt: Box::new(receipt) });
-            }
+        let (number, version, volume) =
+            (entry.number, entry.sealed.version(), entry.sealed.volume());
+        let key = format!("version {version} of the key of volume {volume}");
+        let unsaved = |error| DeliveryError::for_unsaved_response(&key, &error);
+        let outcome = match servers.escrow(&entry.sealed).await {
+            Ok(receipt) => spool
+                .delivered(number, &receipt)
+                .map(|()| UploadEvent::Escrowed { number, receipt: Box::new(receipt) })
+                .map_err(unsaved),
             Err(error) if is_permanent(&error) => {
-                spool.set_aside(entry.number)?;
-                round.events.push(refused(&entry, &error));
+                spool.set_aside(number).map(|()| refused(&entry, &error)).map_err(unsaved)
             }
-            Err(error) if is_entry_specific(&error) => {
-                let (version, volume) = (entry.sealed.version(), entry.sealed.volume());
-                let key = format!("version {version} of the key of volume {volume}");
-                round.record_error(DeliveryError::for_entry(&key, &error));
-                skipped.push(volume);
-            }
+            Err(error) if is_entry_specific(&error) => Err(DeliveryError::for_entry(&key, &error)),
             Err(error) => {
                 round.record_error(DeliveryError::for_all_entries(&error));
-                return Ok(round);
+                return round;
+            }
+        };
+        match outcome {
+            Ok(event) => round.events.push(event),
+            Err(error) => {
+                round.record_error(error);
+                skipped.push(volume);
             }
         }
     }
     report(spool, servers, &mut round).await;
-    Ok(round)
+    round
 }
 
 fn next(spool: &Spool, skipped: &[VolumeId]) -> Option<SpooledEscrow> {

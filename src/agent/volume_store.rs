@@ -13,8 +13,11 @@ use holdfast_core::fs::Fs;
 use serde::{Deserialize, Serialize};
 
 use super::state_file::{State, StateFile};
+use super::state_fs::unless_unwritable;
 use super::volume::{KeyName, ProtectionHistory};
 
+/// The name of the store's directory in the state directory.
+pub(crate) const DIRECTORY: &str = "volumes";
 const SUFFIX: &str = ".json";
 const TEMPORARY: &str = ".tmp";
 
@@ -206,16 +209,21 @@ pub struct VolumeStateStore {
 }
 
 impl VolumeStateStore {
+    /// Creates the store's directory if it is missing.
+    pub(crate) fn create(fs: &Fs, dir: &Path) -> io::Result<()> {
+        fs.create_dir_all(dir)?;
+        unless_unwritable(fs.sync_dir(holdfast_core::fs::parent(dir)))
+    }
+
     /// Loads the records. An unreadable record is logged and treated as lost.
     pub fn open(fs: impl Into<Fs>, dir: &Path) -> io::Result<Self> {
         let fs = fs.into();
-        fs.create_dir_all(dir)?;
-        fs.sync_dir(holdfast_core::fs::parent(dir))?;
+        Self::create(&fs, dir)?;
         let mut records = BTreeMap::new();
         for name in fs.read_dir(dir)? {
             let path = dir.join(&name);
             if name.ends_with(TEMPORARY) {
-                fs.remove_file(&path)?;
+                unless_unwritable(fs.remove_file(&path))?;
                 continue;
             }
             let Some(volume) = name.strip_suffix(SUFFIX).and_then(|id| id.parse().ok()) else {

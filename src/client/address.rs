@@ -29,6 +29,12 @@ impl Address {
         &self.host
     }
 
+    /// Returns true if the host is an IP address or a valid DNS name. Only then can a certificate
+    /// name it, and a client be opened for the address.
+    pub fn has_valid_host(&self) -> bool {
+        rustls_pki_types::ServerName::try_from(self.host.as_str()).is_ok()
+    }
+
     pub const fn port(&self) -> u16 {
         self.port
     }

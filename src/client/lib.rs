@@ -171,6 +171,12 @@ impl Client {
         self.pool().disconnect();
     }
 
+    /// Returns the address that the next call tries first. After a successful call, this is the
+    /// address at which the server responded.
+    pub fn current_address(&self) -> Option<Address> {
+        self.pool().preferred().map(|endpoint| endpoint.address().clone())
+    }
+
     fn pool(&self) -> &Pool {
         &self.inner.pool
     }

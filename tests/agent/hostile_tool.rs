@@ -81,6 +81,20 @@ async fn hung_cryptsetup_is_killed_with_its_children() {
     wait_until("what it started runs on", || !is_running(&child)).await;
 }
 
+#[tokio::test]
+async fn processes_that_outlive_cryptsetup_and_hold_its_pipes_are_not_waited_for() {
+    let fake = FakeCryptsetup::new(METADATA, "");
+    // The second process leaves the process group, and ends when the directory is removed.
+    let behaviour = "sleep 600 & echo $! > \"$here/child\"
+        setsid sh -c 'while [ -e \"$0\" ]; do sleep 0.1; done' \"$here\" &
+        cat \"$here/metadata\"; exit 0";
+    fake.put("behaviour", behaviour.as_bytes());
+    let volume = fake.short_timeout_provider().inspect(&fake.path("volume")).await.unwrap();
+    assert_eq!(volume.state, VolumeState::Locked);
+    let child = fake.read("child");
+    wait_until("the left-over process is killed", || !is_running(&child)).await;
+}
+
 /// Script for an encryption that is slow to exit on SIGTERM, and records how it ended.
 const SLOW_ENCRYPTION: &str = "[ $1 = repair ] && exit 0
     trap 'sleep 1; echo in order >\"$here/ended\"; exit 1' TERM

@@ -2,7 +2,9 @@
 
 pub(crate) mod agent;
 pub(crate) mod agent_absence;
+pub(crate) mod agent_addresses;
 pub(crate) mod agent_clock;
+pub(crate) mod agent_dependencies;
 pub(crate) mod agent_enrolment;
 pub(crate) mod agent_exemption;
 pub(crate) mod agent_footprint;

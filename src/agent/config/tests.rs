@@ -69,11 +69,12 @@ fn minimal_file_gets_documented_defaults_and_flags_override_it() {
 
 #[test]
 fn first_server_is_chosen_at_random() {
-    let (_dir, config) = config();
+    let (_dir, mut config) = config();
     let servers = ["a:1", "b:1", "c:1"].map(str::to_owned);
+    config.servers = servers.to_vec();
     let mut first = [0_u32; 3];
     for _ in 0..300 {
-        let options = config.client_options(&servers, None);
+        let options = config.client_options(None, None);
         assert_eq!(options.endpoints.len(), 3);
         let index = servers.iter().position(|name| *name == options.endpoints[0].to_string());
         first[index.unwrap()] += 1;

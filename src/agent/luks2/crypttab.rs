@@ -8,6 +8,7 @@ use holdfast_core::crypto::Secret;
 use holdfast_core::domain::{VolumeId, VolumeKind};
 use holdfast_core::fs::private::read_secret;
 
+use crate::dependencies::access;
 use crate::volume::{MAX_UNLOCK_SECRET_BYTES, UnlockOrigin, UnlockSecret, Volume, VolumeState};
 
 /// The directories in which systemd looks for `NAME.key` if an entry names no key file.
@@ -50,7 +51,7 @@ impl Entry {
             self.source.strip_prefix(tag).map(|value| Path::new(dir).join(value))
         };
         let source = TAGS.iter().find_map(resolve).unwrap_or_else(|| self.source.clone().into());
-        source.canonicalize().is_ok_and(|source| source == path)
+        access(&source, Path::canonicalize).is_ok_and(|source| source == path)
     }
 
     /// Returns an option's value, which is empty for a flag; `None` if the option is absent.
@@ -73,16 +74,19 @@ impl Entry {
             return Err(io::Error::other("it comes from a keyscript"));
         }
         let Some(path) = self.key_file() else { return Ok(None) };
-        // Opening a FIFO would block, and a device such as /dev/urandom has no end.
-        if !path.metadata()?.is_file() {
-            return Err(io::Error::other("it is not a regular file"));
-        }
         let number = |name| self.option(name).map_or(Ok(0), str::parse::<u64>);
         let number = |name| number(name).map_err(io::Error::other);
-        let mut file = File::open(path)?;
-        file.seek(SeekFrom::Start(number("keyfile-offset")?))?;
+        let offset = number("keyfile-offset")?;
         let size = Some(number("keyfile-size")?).filter(|size| *size > 0).unwrap_or(u64::MAX);
-        read_key_file(file.take(size)).map(Some)
+        access(&path, move |path| {
+            // Opening a FIFO would block, and a device such as /dev/urandom has no end.
+            if !path.metadata()?.is_file() {
+                return Err(io::Error::other("it is not a regular file"));
+            }
+            let mut file = File::open(path)?;
+            file.seek(SeekFrom::Start(offset))?;
+            read_key_file(file.take(size)).map(Some)
+        })
     }
 }
 
@@ -115,10 +119,15 @@ pub(super) fn random_keys(crypttab: &Path) -> Vec<String> {
 /// Returns true if any entry unlocks its volume with this file.
 pub(super) fn names_key_file(crypttab: &Path, file: &Path) -> io::Result<bool> {
     let file = file.canonicalize()?;
-    let is_it = |entry: &Entry| {
-        entry.key_file().is_some_and(|named| named.canonicalize().is_ok_and(|named| named == file))
-    };
-    Ok(read(crypttab)?.iter().any(is_it))
+    for named in read(crypttab)?.iter().filter_map(Entry::key_file) {
+        match access(&named, Path::canonicalize) {
+            Ok(named) if named == file => return Ok(true),
+            // A name that cannot be resolved now may lead to the file.
+            Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(error),
+            Ok(_) | Err(_) => {}
+        }
+    }
+    Ok(false)
 }
 
 /// Returns the entries for one volume.

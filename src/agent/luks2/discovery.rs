@@ -19,7 +19,7 @@ impl Luks2 {
         self.tool.check().await?;
         let (kernel, table) = (self.options.kernel.clone(), self.options.crypttab.clone());
         let list = move || disks::list(&kernel, &crypttab::random_keys(&table));
-        let inventory = self.blocking(&self.options.kernel.sys, list).await?;
+        let inventory = self.quick_read(&self.options.kernel.sys, list).await?;
         let mut volumes = Vec::new();
         for disk in inventory.disks.into_iter().filter(|disk| disk.role != Role::Internal) {
             let (path, kind, mounts) = (disk.path.clone(), kind(&disk), disk.mounts.clone());

@@ -212,7 +212,7 @@ impl Luks2 {
     ) -> Result<Vec<RecoveryOutcome>, VolumeError> {
         let (work_dir, of) = (self.options.work_dir.clone(), path.to_owned());
         let find = move || Ok((attempts(&work_dir)?, of.canonicalize()?));
-        let (attempts, path) = self.blocking(path, find).await?;
+        let (attempts, path) = self.quick_read(path, find).await?;
         let mut recovered = Vec::new();
         for mut attempt in attempts {
             if attempt.intent.path != path {

@@ -185,7 +185,7 @@ impl Luks2 {
         let damaged = || VolumeError::Damaged { path: volume.disk.path.clone() };
         let (at, bytes) = volume.metadata.area(slot).ok_or_else(damaged)?;
         let read = move || header::read(&File::open(path)?, at, bytes);
-        let area = self.blocking(&volume.disk.path, read).await?;
+        let area = self.quick_read(&volume.disk.path, read).await?;
         if area.len() != bytes {
             return Err(damaged());
         }

@@ -14,8 +14,8 @@ use holdfast_core::fs::parent;
 use super::crypttab::{self, Entry, read_key_file};
 use super::program::Program;
 use super::{Luks2, Luks2Volume, own};
-use crate::VolumeError;
 use crate::volume::{ProtectorType, UnlockOrigin, UnlockSecret};
+use crate::{VolumeError, dependencies};
 
 const CLEVIS: &str = "/usr/bin/clevis";
 /// Exists if initramfs-tools unlocks the root volume, which ignores `tpm2-device=` in crypttab.
@@ -51,7 +51,7 @@ impl Luks2 {
         for entry in self.crypttab_entries(volume)? {
             let key = entry.key().map_err(|error| error.to_string());
             if let Some(key) = key.transpose()
-                && let Some(key) = self.tested(volume, "crypttab key file", key).await
+                && let Ok(key) = self.tested(volume, "crypttab key file", key).await
             {
                 return found("crypttab key file", key);
             }
@@ -83,13 +83,28 @@ impl Luks2 {
         volume: &Luks2Volume,
         source: &str,
         secret: Result<UnlockSecret, String>,
-    ) -> Option<UnlockSecret> {
+    ) -> Result<UnlockSecret, String> {
         let test = async {
             let secret = secret?;
             let tested = self.tool.test_unlock(&volume.disk.path, &secret).await;
             tested.map(|()| secret).map_err(|error| error.to_string())
         };
-        test.await.inspect_err(|why: &String| log_unusable(volume, source, why)).ok()
+        test.await.inspect_err(|why: &String| log_unusable(volume, source, why))
+    }
+
+    /// Tests the secret from a source that may be unavailable for a while. Its failure appears in
+    /// the status, and causes an early retry.
+    async fn tested_service(
+        &self,
+        volume: &Luks2Volume,
+        source: &str,
+        secret: Result<UnlockSecret, String>,
+    ) -> Option<UnlockSecret> {
+        let record = |why: &String| {
+            let name = format!("{source} for {}", volume.disk.path.display());
+            dependencies::record_failure(&name, &format!("{name} provides no secret: {why}"));
+        };
+        self.tested(volume, source, secret).await.inspect_err(record).ok()
     }
 
     /// Returns a TPM2 token that unlocks the volume now. Tokens with a PIN are never tried, because
@@ -101,7 +116,7 @@ impl Luks2 {
             if token.kind == "systemd-tpm2" && !has_pin {
                 let secret = UnlockSecret::new(UnlockOrigin::Token, Secret::new(vec![*number]));
                 let secret = secret.map_err(|error| error.to_string());
-                if let Some(secret) = self.tested(volume, "TPM2", secret).await {
+                if let Some(secret) = self.tested_service(volume, "TPM2", secret).await {
                     return Some(secret);
                 }
             }
@@ -120,7 +135,7 @@ impl Luks2 {
             let secret = output.and_then(|output| {
                 read_key_file(output.as_slice()).map_err(|error| error.to_string())
             });
-            if let Some(secret) = self.tested(volume, "Clevis", secret).await {
+            if let Some(secret) = self.tested_service(volume, "Clevis", secret).await {
                 return Some(secret);
             }
         }

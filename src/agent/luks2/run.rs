@@ -1,21 +1,29 @@
 //! Runs a program with a secret on its standard input, a timeout, and bounded output.
 //!
-//! The program leads its own process group. Whatever aborts the call (the timeout, too much output,
-//! or cancellation by the caller) kills the whole group. The one call that must not be killed is in
-//! `detached`.
+//! The call ends when the program exits, and not when its pipes are closed: a process that it has
+//! started may hold them for much longer, as Clevis's curl does with a Tang server that hangs.
+//!
+//! The program leads its own process group. Whatever ends the call (the program's exit, the
+//! timeout, too much output, or cancellation by the caller) kills the whole group. The one call
+//! that must not be killed is in `detached`.
 
+use std::convert::Infallible;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io;
+use std::os::fd::AsFd;
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
+use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 use tokio::time::timeout;
 use zeroize::Zeroizing;
+
+use crate::dependencies::{self, CallInProgress};
 
 /// Maximum number of bytes read from a subprocess's standard output or error output: the largest
 /// LUKS2 metadata area plus a margin.
@@ -73,11 +81,14 @@ pub(super) enum RunError {
     Pipe(#[source] io::Error),
 }
 
-/// Runs a subprocess to completion and returns its exit code and output. Kills its process group on
-/// a timeout or too much output.
+/// Runs a subprocess until it exits, and returns its exit code and output. Kills what is left of
+/// its process group.
 pub(super) async fn run(call: &Call<'_>) -> Result<ProcessOutput, RunError> {
+    let name = command_line(call);
+    dependencies::check(&name).map_err(|_| RunError::TimedOut)?;
     let mut running = Running::start(call)?;
     let Pipes { input, output, errors } = running.pipes()?;
+    let (mut output, mut errors) = (OutputPipe::new(output), OutputPipe::new(errors));
     let talk = async {
         let fed = async {
             match input {
@@ -85,21 +96,28 @@ pub(super) async fn run(call: &Call<'_>) -> Result<ProcessOutput, RunError> {
                 None => Ok(()),
             }
         };
-        let ((), output, errors) = tokio::try_join!(fed, read_all(output), read_all(errors))?;
-        let status = running.child.wait().await.map_err(RunError::Pipe)?;
-        Ok((status, output, errors))
+        tokio::try_join!(fed, output.read_to_end(), errors.read_to_end())?;
+        std::future::pending::<Result<Infallible, RunError>>().await
     };
-    let outcome = timeout(call.deadline, talk).await.unwrap_or(Err(RunError::TimedOut));
-    match outcome {
-        Ok((status, output, errors)) => {
-            running.mark_reaped();
-            Ok(process_output(status, output, &errors))
+    let outcome = tokio::select! {
+        biased;
+        status = running.child.wait() => status.map_err(RunError::Pipe),
+        Err(error) = talk => Err(error),
+        () = tokio::time::sleep(call.deadline) => {
+            dependencies::timed_out(&name, call.deadline);
+            Err(RunError::TimedOut)
         }
-        Err(error) => {
-            running.kill().await;
-            Err(error)
-        }
-    }
+    };
+    running.kill(&name).await;
+    let status = outcome?;
+    Ok(process_output(status, output.finish()?, &errors.finish()?))
+}
+
+/// Returns the command line, which identifies the call in the status. It contains no secret.
+fn command_line(call: &Call<'_>) -> String {
+    let mut words = vec![call.program.to_string_lossy()];
+    words.extend(call.args.iter().map(|arg| arg.to_string_lossy()));
+    format!("`{}`", words.join(" "))
 }
 
 pub(super) fn process_output(
@@ -141,7 +159,7 @@ struct Pipes {
 /// A child process whose process group is killed on drop.
 struct Running {
     child: Child,
-    /// The process group, until its leader has been reaped. After that, the id may be reused.
+    /// The process group, until it has been killed. Its id is not reused while it has a member.
     group: Option<Pid>,
 }
 
@@ -165,16 +183,18 @@ impl Running {
         })
     }
 
-    /// Records that the child process has been reaped, so that its process group is not signalled
-    /// any more.
-    fn mark_reaped(&mut self) {
-        self.group = None;
-    }
-
-    async fn kill(&mut self) {
-        signal(self.group, Signal::KILL);
-        if timeout(REAP_TIMEOUT, self.child.wait()).await.is_ok() {
-            self.mark_reaped();
+    /// Kills the process group. If the child does not exit, the same command is refused until it
+    /// has.
+    async fn kill(mut self, name: &str) {
+        signal(self.group.take(), Signal::KILL);
+        if timeout(REAP_TIMEOUT, self.child.wait()).await.is_err() {
+            let in_progress = CallInProgress::default();
+            in_progress.mark_blocked(name);
+            tokio::spawn(async move {
+                // The call has already failed, so the exit status is irrelevant.
+                drop(self.child.wait().await);
+                drop((in_progress, self));
+            });
         }
     }
 }
@@ -204,20 +224,52 @@ pub(super) async fn feed(mut to: ChildStdin, input: &[u8]) -> Result<(), RunErro
     }
 }
 
-async fn read_all(mut from: impl AsyncRead + Unpin) -> Result<Zeroizing<Vec<u8>>, RunError> {
-    let mut bytes = Zeroizing::new(Vec::with_capacity(INITIAL_BUFFER_BYTES));
-    loop {
-        if bytes.len() == bytes.capacity() {
-            // Growing the buffer in place would leave the old bytes in freed memory.
-            let mut larger = Zeroizing::new(Vec::with_capacity(bytes.len().saturating_mul(2)));
-            larger.extend_from_slice(&bytes);
-            bytes = larger;
+/// A pipe from a program, with the bytes read so far.
+struct OutputPipe<P> {
+    pipe: P,
+    bytes: Zeroizing<Vec<u8>>,
+}
+
+impl<P: AsyncRead + AsFd + Unpin> OutputPipe<P> {
+    fn new(pipe: P) -> Self {
+        Self { pipe, bytes: Zeroizing::new(Vec::with_capacity(INITIAL_BUFFER_BYTES)) }
+    }
+
+    /// Reads until all writers have closed the pipe. This method is cancel-safe.
+    async fn read_to_end(&mut self) -> Result<(), RunError> {
+        loop {
+            self.reserve()?;
+            if self.pipe.read_buf(&mut *self.bytes).await.map_err(RunError::Pipe)? == 0 {
+                return Ok(());
+            }
         }
-        if from.read_buf(&mut *bytes).await.map_err(RunError::Pipe)? == 0 {
-            return Ok(bytes);
+    }
+
+    /// Reads what the pipe contains now, and returns all bytes. The pipe is read directly, because
+    /// the runtime may not have noticed yet that it is readable.
+    fn finish(mut self) -> Result<Zeroizing<Vec<u8>>, RunError> {
+        loop {
+            self.reserve()?;
+            match rustix::io::read(&self.pipe, rustix::buffer::spare_capacity(&mut *self.bytes)) {
+                Ok(0) | Err(Errno::AGAIN) => return Ok(self.bytes),
+                Ok(_) | Err(Errno::INTR) => {}
+                Err(error) => return Err(RunError::Pipe(error.into())),
+            }
         }
-        if bytes.len() > MAX_OUTPUT_BYTES {
+    }
+
+    /// Ensures that the buffer has spare capacity. Fails if the output has exceeded its limit.
+    fn reserve(&mut self) -> Result<(), RunError> {
+        let length = self.bytes.len();
+        if length > MAX_OUTPUT_BYTES {
             return Err(RunError::OutputTooLarge);
         }
+        if length == self.bytes.capacity() {
+            // Growing the buffer in place would leave the old bytes in freed memory.
+            let mut larger = Zeroizing::new(Vec::with_capacity(length.saturating_mul(2)));
+            larger.extend_from_slice(&self.bytes);
+            self.bytes = larger;
+        }
+        Ok(())
     }
 }

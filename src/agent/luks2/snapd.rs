@@ -9,7 +9,6 @@ mod api;
 use std::path::Path;
 
 use holdfast_core::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, VolumeKind};
-use holdfast_core::fs::StdFs;
 use holdfast_core::fs::private::create_private_dir;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -18,11 +17,12 @@ use zeroize::Zeroizing;
 use self::api::SnapdError;
 use super::metadata::{Metadata, Token};
 use super::{Luks2, Luks2Volume};
-use crate::VolumeError;
 use crate::state_file::{State, StateFile};
+use crate::state_fs::StateFs;
 use crate::volume::{
     Fingerprint, KeyName, KeyStatus, KeyVerification, NewKey, ProtectorType, Volume,
 };
+use crate::{VolumeError, dependencies};
 
 /// The type of the token of a slot that the TPM unlocks (secboot, `internal/luksview/tokens.go`).
 pub(super) const PLATFORM_TOKEN: &str = "ubuntu-fde";
@@ -74,7 +74,7 @@ fn snapd_error(path: &Path, why: impl ToString) -> VolumeError {
 
 impl Luks2 {
     fn slot_record(&self) -> StateFile<SlotRecord> {
-        StateFile::new(StdFs, self.options.work_dir.with_file_name("snapd.json"))
+        StateFile::new(StateFs, self.options.work_dir.with_file_name("snapd.json"))
     }
 
     /// Returns the key in the agent's slot, and the slot's number. Returns `None` if there is no
@@ -129,8 +129,11 @@ impl Luks2 {
         &self,
         call: impl Future<Output = Result<T, SnapdError>>,
     ) -> Result<T, SnapdError> {
-        let timed_out = || SnapdError::Other("it did not answer in time".to_owned());
-        tokio::time::timeout(self.options.deadline, call).await.map_err(|_| timed_out())?
+        let (name, deadline) = ("snapd", self.options.deadline);
+        let failed = |error: std::io::Error| SnapdError::Other(error.to_string());
+        dependencies::check(name).map_err(failed)?;
+        let answer = tokio::time::timeout(deadline, call).await;
+        answer.map_err(|_| failed(dependencies::timed_out(name, deadline)))?
     }
 
     /// Has snapd generate the next key. The volume is not modified.

@@ -12,6 +12,7 @@ mod slots;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use holdfast_core::domain::{RecoveryKey, VolumeId};
 use serde::Deserialize;
@@ -23,6 +24,7 @@ use super::metadata::{Metadata, Number};
 use super::run::{self, Call, ProcessOutput, RunError};
 use super::token::PBKDF_HASH;
 use crate::VolumeError;
+use crate::dependencies::IO_TIMEOUT;
 use crate::volume::{Progress, UnlockOrigin, UnlockSecret};
 
 /// Minimum cryptsetup version, which introduced `--new-key-slot` and `--progress-json`.
@@ -93,7 +95,7 @@ impl Cryptsetup {
     /// cached.
     pub(super) async fn check(&self) -> Result<(), VolumeError> {
         let check = || async {
-            let answer = self.call("print its version", &words(["--version"]), &[], None).await?;
+            let answer = self.query("print its version", &words(["--version"])).await?;
             let text = String::from_utf8_lossy(&answer.output).into_owned();
             let Some((found, version)) = version(&text).filter(|_| answer.code == 0) else {
                 let why = "it printed no version".to_owned();
@@ -114,7 +116,8 @@ impl Cryptsetup {
         let what = "read the header";
         let mut args = words(["luksDump", "--dump-json-metadata"]);
         args.push(path.into());
-        let answer = self.call_checked(what, path, args, &[]).await?;
+        let answer = self.query(what, &args).await?;
+        check_exit_code(what, path, &answer)?;
         Metadata::parse(&answer.output)
             .map_err(|why| VolumeError::UnexpectedToolOutput { what, why })
     }
@@ -301,6 +304,19 @@ impl Cryptsetup {
         self.call_checked("restore the header", path, args, &[]).await.map(drop)
     }
 
+    /// Runs an action that derives no key and changes nothing. Its timeout is short, because every
+    /// report waits for such actions.
+    async fn query(
+        &self,
+        what: &'static str,
+        args: &[OsString],
+    ) -> Result<ProcessOutput, VolumeError> {
+        let (program, deadline) = (&self.options.program, self.options.deadline.min(IO_TIMEOUT));
+        let call =
+            Call { program, args, input: &[], file: None, directory: Path::new("/"), deadline };
+        run::run(&call).await.map_err(|error| self.failed(what, deadline, error))
+    }
+
     async fn call_checked(
         &self,
         what: &'static str,
@@ -328,12 +344,7 @@ impl Cryptsetup {
         answer.map_err(|error| self.failed(what, deadline, error))
     }
 
-    fn failed(
-        &self,
-        what: &'static str,
-        after: std::time::Duration,
-        error: RunError,
-    ) -> VolumeError {
+    fn failed(&self, what: &'static str, after: Duration, error: RunError) -> VolumeError {
         match error {
             RunError::Start(source) => {
                 VolumeError::ToolMissing { path: self.options.program.clone(), source }

@@ -1,10 +1,14 @@
-//! Dialogs on the user's desktop, shown by zenity or kdialog. Secrets come back through a pipe.
+//! Dialogs on the user's desktop, shown by zenity or kdialog. Secrets come back through a file
+//! in memory.
 
+use std::fs::File;
+use std::io::{self, Seek as _};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use holdfast_client::console::{CliError, Exit};
 use holdfast_core::fs::private::read_secret;
+use rustix::fs::{MemfdFlags, memfd_create};
 
 use crate::prompt::{Interface, Typed, wrap};
 use crate::volume::without_line_end;
@@ -50,12 +54,19 @@ impl Desktop {
         let mut command = Command::new(program);
         let text = if args == ["--msgbox"] { text.to_owned() } else { wrap(text) };
         command.args(["--title", TITLE]).args(args).arg(text);
-        let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
-        let mut child = child.map_err(|error| failed(error.to_string()))?;
-        let output = child.stdout.take().map(|pipe| read_secret(pipe, MAX_OUTPUT_BYTES));
-        let status = child.wait().map_err(|error| failed(error.to_string()))?;
+        let mut run = || -> io::Result<_> {
+            // A pipe would stay open as long as any helper that the dialog has started, such as a
+            // session bus.
+            let mut output = File::from(memfd_create("answer", MemfdFlags::CLOEXEC)?);
+            let status = command.stdin(Stdio::null()).stdout(output.try_clone()?).status()?;
+            output.rewind()?;
+            let answer = read_secret(&output, MAX_OUTPUT_BYTES);
+            output.set_len(0)?;
+            Ok((status, answer?))
+        };
+        let (status, answer) = run().map_err(|error| failed(error.to_string()))?;
         match status.code() {
-            Some(0) => output.transpose().map_err(|error| failed(error.to_string())),
+            Some(0) => Ok(Some(answer)),
             Some(1 | 2) => Ok(None),
             _ => Err(failed(status.to_string())),
         }

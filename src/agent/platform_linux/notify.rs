@@ -3,6 +3,10 @@
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::time::Duration;
+
+/// Timeout for systemd to accept a notification while its queue is full.
+const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Sends a line such as `READY=1` to the socket in `NOTIFY_SOCKET`. A failure is logged, and is not
 /// fatal.
@@ -12,8 +16,11 @@ pub(crate) fn notify(state: &str) {
         Some(name) => SocketAddr::from_abstract_name(name),
         None => SocketAddr::from_pathname(&name),
     };
-    let sent = address
-        .and_then(|address| UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &address));
+    let sent = address.and_then(|address| {
+        let socket = UnixDatagram::unbound()?;
+        socket.set_write_timeout(Some(SEND_TIMEOUT))?;
+        socket.send_to_addr(state.as_bytes(), &address)
+    });
     if let Err(error) = sent {
         tracing::warn!(%error, state, event = "agent.systemd_notify_failed", "systemd can't be notified");
     }

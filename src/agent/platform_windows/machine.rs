@@ -2,16 +2,18 @@
 
 use std::io;
 use std::sync::OnceLock;
-use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use wmi::{WMIConnection, WMIError};
 
+use crate::dependencies;
 use crate::machine::MachineInfo;
 
+/// The name of WMI as a dependency.
+pub(super) const WMI: &str = "WMI";
 /// Timeout of a WMI query. WMI is slow shortly after boot, and is then queried again a minute
-/// later. The agent cannot be stopped during a query.
+/// later.
 pub(super) const WMI_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Deserialize)]
@@ -89,10 +91,7 @@ pub(crate) fn machine() -> io::Result<MachineInfo> {
     if let Some(known) = KNOWN.get() {
         return Ok(known.clone());
     }
-    let (answer, answered) = channel();
-    // WMI blocks, and a hung call cannot be cancelled.
-    std::thread::spawn(move || answer.send(ask()));
-    let info = answered.recv_timeout(WMI_TIMEOUT).map_err(|_| io::ErrorKind::TimedOut);
+    let info = dependencies::call_sync(WMI, WMI_TIMEOUT, || Ok(ask()));
     let info = info?.map_err(|error| {
         io::Error::other(format!("failed to read the machine's identity from Windows: {error}"))
     })?;

@@ -4,7 +4,8 @@ use std::io;
 
 use wmi::{Variant, WMIConnection, WMIError};
 
-use super::machine::WMI_TIMEOUT;
+use super::machine::{WMI, WMI_TIMEOUT};
+use crate::dependencies;
 
 const HKEY_LOCAL_MACHINE: u32 = 0x8000_0002;
 /// The MBAM group policy's registry key below `HKEY_LOCAL_MACHINE`. Configuration Manager stores
@@ -17,7 +18,7 @@ const NO_VALUES_CODES: [u32; 2] = [2, 259];
 /// Returns a notice for administrators if the MBAM group policy is still set on this machine;
 /// `None` otherwise.
 pub(crate) async fn notice() -> io::Result<Option<String>> {
-    let asked = tokio::time::timeout(WMI_TIMEOUT, tokio::task::spawn_blocking(is_set)).await??;
+    let asked = dependencies::call(WMI, WMI_TIMEOUT, || Ok(is_set())).await?;
     Ok(asked.map_err(io::Error::other)?.then(|| {
         format!(
             r"MBAM's policy is still set on this machine (HKLM\{POLICY}): a client of MBAM or Configuration Manager sends keys to the server that it names, and to no other. Once you do without that server, remove the policy (docs/operate/migrate-from-mbam.md)"

@@ -7,8 +7,9 @@ use holdfast_core::domain::User;
 use serde::Deserialize;
 use wmi::{WMIConnection, WMIError};
 
-use super::machine::WMI_TIMEOUT;
+use super::machine::{WMI, WMI_TIMEOUT};
 use super::service::session_changed;
+use crate::dependencies;
 use crate::logins::{ConsoleSession, is_windows_system_account};
 
 /// Interval between observations after a session has changed. WMI names the user only some time
@@ -28,7 +29,7 @@ struct ComputerSystem {
 
 /// Returns the session of the person at the console, if there is one.
 pub(crate) async fn console_sessions() -> io::Result<Vec<ConsoleSession>> {
-    let asked = tokio::time::timeout(WMI_TIMEOUT, tokio::task::spawn_blocking(ask)).await??;
+    let asked = dependencies::call(WMI, WMI_TIMEOUT, || Ok(ask())).await?;
     let systems = asked.map_err(|error| {
         io::Error::other(format!("failed to read the console user from Windows: {error}"))
     })?;

@@ -33,7 +33,7 @@ pub(super) fn run(sources: &Sources) -> CommandResult {
     started.map_err(|error| CliError::failed(error.to_string()))?;
     loop {
         // Ending the runtime also ends the tasks that hold the pipes.
-        let runtime = super::runtime()?;
+        let runtime = daemon::runtime()?;
         let changed = runtime.block_on(async {
             tokio::select! {
                 ended = work(config.clone()) => Err(ended),

@@ -28,13 +28,14 @@ where
             .filter(|verification| verification.version > on_servers.get());
         let Some(key) = lost.map(|verification| verification.protector) else { return Ok(false) };
         // After a rejection, the next attempt follows a restart: a later restore may have the epoch.
-        if newest.is_some_and(|newest| newest.id == key) || !self.resend_attempts.insert(key) {
+        if newest.is_some_and(|newest| newest.id == key) || self.resend_attempts.contains(&key) {
             return Ok(false);
         }
         let kept = self.parts.spool.kept(volume, key);
         // Another cluster would store a key that it can never decrypt.
         let Some(sealed) = kept.filter(|sealed| self.parts.servers.is_cluster(sealed.cluster()))
         else {
+            self.resend_attempts.insert(key);
             return Ok(false);
         };
         let now = self.parts.clock.now();
@@ -42,10 +43,8 @@ where
         record.lose_receipt(newest.map(|newest| newest.id));
         record.resent = Some(key);
         self.parts.volume_store.put(record)?;
-        if let Err(error) = self.parts.spool.put_escrow(&sealed, now) {
-            self.resend_attempts.remove(&key);
-            return Err(error.into());
-        }
+        self.parts.spool.put_escrow(&sealed, now)?;
+        self.resend_attempts.insert(key);
         tracing::warn!(%volume, key = %key.prefix(), version = %sealed.version(), event = "agent.key_resent", "the servers lack the key that opens the volume: sending it again");
         Ok(true)
     }

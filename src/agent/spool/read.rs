@@ -8,6 +8,7 @@ use super::{
     Damage, DamagedFile, REPORT_FILE, SEALED, Spool, SpoolError, SpooledEscrow, SpooledReport,
     length,
 };
+use crate::state_fs::unless_unwritable;
 
 /// Maximum size in bytes of a spool file that is read. A request is at most 1 MiB.
 const MAX_FILE_BYTES: u64 = 2 * 1024 * 1024;
@@ -33,7 +34,7 @@ impl Spool {
         let mut kept = Vec::new();
         for name in self.fs.read_dir(dir)? {
             if name.ends_with(TEMPORARY) {
-                self.fs.remove_file(&dir.join(&name))?;
+                unless_unwritable(self.fs.remove_file(&dir.join(&name)))?;
             } else {
                 kept.push(name);
             }

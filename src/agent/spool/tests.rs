@@ -261,12 +261,14 @@ fn spool_rejects_writes_on_a_full_disk_and_recovers() {
     for _ in 0..3 {
         let refused = spool.put_escrow(&sealed(1, 1), NOW).unwrap_err();
         assert!(matches!(&refused, SpoolError::Io(e) if e.kind() == io::ErrorKind::StorageFull));
-        assert!(spool.put_report(report("after"), NOW).is_err());
+        spool.put_report(report("after"), NOW).unwrap();
     }
-    assert_eq!(spool.report().unwrap().request.host_name, "before");
+    assert_eq!(spool.report().unwrap().request.host_name, "after", "it is sent from memory");
     fs.set_capacity(None);
     spool.put_escrow(&sealed(1, 1), NOW).unwrap();
     assert_eq!(spool.broken(), None);
+    drop(spool);
+    assert_eq!(open(&fs).report().unwrap().request.host_name, "before");
 }
 
 #[test]

@@ -33,6 +33,7 @@ impl Show for StatusView {
             ("device", format!("{device} ({})", dash(&status.host_name))),
             ("enrolled", enrolled),
             ("servers", self.servers()),
+            ("addresses", dash(&status.server_addresses.join(", "))),
             ("waiting", self.spool()),
         ]);
         for fault in &status.faults {

@@ -8,12 +8,10 @@ use std::time::Duration;
 
 use holdfast_core::domain::VolumeId;
 use serde::{Deserialize, Serialize};
-use tokio::task::spawn_blocking;
-use tokio::time::timeout;
 
-use crate::VolumeError;
 use crate::luks2::file_system_at;
 use crate::volume::{UnlockSecret, Volume};
+use crate::{VolumeError, dependencies};
 
 /// The identity of a volume's content, which distinguishes it from another volume that later
 /// appears at its path.
@@ -35,11 +33,8 @@ impl ContentId {
             return Ok(Self::Luks2(id));
         }
         let path = volume.path.clone();
-        let read = match timeout(deadline, spawn_blocking(move || file_system(&path))).await {
-            Ok(Ok(read)) => read,
-            Ok(Err(panicked)) => Err(io::Error::other(panicked)),
-            Err(_) => Err(io::ErrorKind::TimedOut.into()),
-        };
+        let name = volume.path.to_string_lossy();
+        let read = dependencies::call(&name, deadline, move || file_system(&path)).await;
         let found = read.map_err(|e| VolumeError::io(volume.path.display().to_string(), e))?;
         Ok(found.map_or(Self::Other, Self::FileSystem))
     }

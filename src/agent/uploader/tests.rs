@@ -90,13 +90,13 @@ async fn pending_entries_are_delivered_once_and_in_order() {
     }
     spool.put_report(report("fd-0007"), NOW).unwrap();
     let servers = ScriptedServers::default();
-    let round = deliver(&mut spool, &servers).await.unwrap();
+    let round = deliver(&mut spool, &servers).await;
     assert_eq!(round.delivery_error, None);
     assert_eq!(round.events.len(), 4);
     let (one, two) = (volume(1).to_string(), volume(2).to_string());
     assert_eq!(servers.sent(), [(one.clone(), 1), (one, 2), (two, 1)]);
     assert_eq!(*servers.reported.lock(), ["fd-0007"]);
-    let again = deliver(&mut spool, &servers).await.unwrap();
+    let again = deliver(&mut spool, &servers).await;
     assert!(again.events.is_empty() && again.delivery_error.is_none());
     assert_eq!(servers.sent().len(), 3);
 }
@@ -109,14 +109,14 @@ async fn entries_survive_an_outage_and_are_resent_byte_for_byte() {
     spool.put_escrow(&sealed(2, 1), NOW).unwrap();
     spool.put_report(report("fd-0007"), NOW).unwrap();
     let servers = ScriptedServers::answering([Err(unreachable_error())]);
-    let round = deliver(&mut spool, &servers).await.unwrap();
+    let round = deliver(&mut spool, &servers).await;
     assert!(round.events.is_empty());
     assert_eq!(round.delivery_error.unwrap().kind, ErrorKind::Unavailable);
     // The other volume's key and the report are not attempted, because they would fail too.
     assert_eq!((servers.sent().len(), servers.reported.lock().len()), (1, 0));
     drop(spool);
     let mut spool = open(&fs.crash(holdfast_core::fs::sim::Survivors::None));
-    let round = deliver(&mut spool, &servers).await.unwrap();
+    let round = deliver(&mut spool, &servers).await;
     assert_eq!((round.events.len(), round.delivery_error), (3, None));
     let sent = servers.sent.lock();
     assert_eq!(sent[0], sent[1]);
@@ -153,7 +153,7 @@ async fn errors_unrelated_to_the_bytes_leave_the_entry_pending() {
         let error_text = answer.to_string();
         let mut spool = open(&disk());
         spool.put_escrow(&sealed(1, 1), NOW).unwrap();
-        let round = deliver(&mut spool, &ScriptedServers::answering([Err(answer)])).await.unwrap();
+        let round = deliver(&mut spool, &ScriptedServers::answering([Err(answer)])).await;
         assert!(round.events.is_empty(), "{error_text}");
         assert!(round.delivery_error.unwrap().message.contains(&error_text));
         assert_eq!((spool.waiting().count(), spool.refused().count()), (1, 0), "{error_text}");
@@ -173,7 +173,7 @@ async fn permanent_rejection_sets_entry_aside_and_reports_current_version() {
         let mut spool = open(&disk());
         spool.put_escrow(&sealed(1, 1), NOW).unwrap();
         let servers = ScriptedServers::answering([Err(answer)]);
-        let round = deliver(&mut spool, &servers).await.unwrap();
+        let round = deliver(&mut spool, &servers).await;
         let [UploadEvent::Refused { reason, current, volume: of, .. }] = &round.events[..] else {
             panic!("{round:?}");
         };
@@ -193,7 +193,7 @@ async fn volume_over_the_limit_does_not_block_other_volumes() {
     spool.put_escrow(&sealed(2, 1), NOW).unwrap();
     let full = refusal(ErrorKind::Exhausted, "TOO_MANY_VOLUMES", None);
     let servers = ScriptedServers::answering([Err(full)]);
-    let round = deliver(&mut spool, &servers).await.unwrap();
+    let round = deliver(&mut spool, &servers).await;
     let (one, two) = (volume(1).to_string(), volume(2).to_string());
     assert_eq!(servers.sent(), [(one, 1), (two, 1)]);
     assert_eq!(round.events.len(), 1);
@@ -215,7 +215,7 @@ async fn failing_key_blocks_neither_other_volumes_nor_the_report() {
         }
         spool.put_report(report("fd-0007"), NOW).unwrap();
         let servers = ScriptedServers::answering([Err(error)]);
-        let round = deliver(&mut spool, &servers).await.unwrap();
+        let round = deliver(&mut spool, &servers).await;
         let (one, two) = (volume(1).to_string(), volume(2).to_string());
         assert_eq!(servers.sent(), [(one.clone(), 1), (two, 1)], "{error_text}");
         assert_eq!((round.events.len(), spool.waiting().count()), (2, 2), "{error_text}");
@@ -223,7 +223,7 @@ async fn failing_key_blocks_neither_other_volumes_nor_the_report() {
         let error = round.delivery_error.unwrap();
         assert!(error.partial && error.message.contains(&error_text), "{}", error.message);
         assert!(error.message.contains(&one), "{}", error.message);
-        let round = deliver(&mut spool, &servers).await.unwrap();
+        let round = deliver(&mut spool, &servers).await;
         assert_eq!((round.delivery_error, spool.waiting().count()), (None, 0), "{error_text}");
     }
 }
@@ -236,7 +236,7 @@ async fn delivery_error_names_both_the_failed_key_and_the_report() {
     let bug = || refusal(ErrorKind::Internal, "BUG", None);
     let servers = ScriptedServers::answering([Err(bug())]);
     servers.reports.lock().push_back(Err(bug()));
-    let error = deliver(&mut spool, &servers).await.unwrap().delivery_error.unwrap();
+    let error = deliver(&mut spool, &servers).await.delivery_error.unwrap();
     for name in [&volume(1).to_string(), "the compliance report"] {
         assert!(error.partial && error.message.contains(name), "{}", error.message);
     }
@@ -254,7 +254,7 @@ async fn retry_after_of_unavailable_server_is_passed_on() {
     let pause = Some(Duration::from_secs(30));
     let busy =
         ClientError::Unreachable { waited, attempts, answers, outcome_unknown, retry_after: pause };
-    let round = deliver(&mut spool, &ScriptedServers::answering([Err(busy)])).await.unwrap();
+    let round = deliver(&mut spool, &ScriptedServers::answering([Err(busy)])).await;
     assert_eq!(round.delivery_error.unwrap().retry_after, pause);
 }
 
@@ -265,10 +265,13 @@ async fn entry_stays_pending_if_its_receipt_cannot_be_saved() {
     spool.put_escrow(&sealed(1, 1), NOW).unwrap();
     fs.set_capacity(Some(fs.used_bytes()));
     let servers = ScriptedServers::default();
-    assert!(deliver(&mut spool, &servers).await.is_err());
+    spool.put_report(report("fd-0007"), NOW).unwrap();
+    let round = deliver(&mut spool, &servers).await;
+    assert!(round.delivery_error.unwrap().message.contains("can't be saved"));
+    assert!(matches!(round.events[..], [UploadEvent::Reported { .. }]), "the report is sent");
     assert_eq!(spool.waiting().count(), 1);
     fs.set_capacity(None);
-    let round = deliver(&mut spool, &servers).await.unwrap();
+    let round = deliver(&mut spool, &servers).await;
     assert_eq!((round.events.len(), spool.waiting().count()), (1, 0));
 }
 
@@ -281,7 +284,7 @@ async fn rotation_requests_are_returned_and_invalid_ids_are_skipped() {
         rotation_due_volume_ids: vec![volume(3).to_string(), "C:".to_owned()],
         ..Default::default()
     }));
-    let round = deliver(&mut spool, &servers).await.unwrap();
+    let round = deliver(&mut spool, &servers).await;
     assert_eq!(
         round.events,
         [UploadEvent::Reported {
@@ -301,9 +304,9 @@ async fn report_stays_pending_unless_rejected_permanently() {
     servers.reports.lock().push_back(Err(unreachable_error()));
     let invalid = refusal(ErrorKind::Invalid, "BAD_FIELD", None);
     servers.reports.lock().push_back(Err(invalid));
-    let round = deliver(&mut spool, &servers).await.unwrap();
+    let round = deliver(&mut spool, &servers).await;
     assert!(round.delivery_error.is_some() && spool.report().is_some());
-    let round = deliver(&mut spool, &servers).await.unwrap();
+    let round = deliver(&mut spool, &servers).await;
     assert!(matches!(&round.events[..], [UploadEvent::ReportRefused(_)]), "{:?}", round.events);
     assert_eq!((round.delivery_error, spool.report()), (None, None));
 }

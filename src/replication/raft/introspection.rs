@@ -36,6 +36,13 @@ impl Node {
         ClusterView { state_version, leader, members, rejection_reason: self.rejection_reason() }
     }
 
+    /// Returns the client address of every member that this node knows, including learners.
+    pub fn client_addresses(&self) -> Vec<String> {
+        let metrics = self.0.link.raft.current_metrics();
+        let members = metrics.membership_config.membership().nodes();
+        members.map(|(_, member)| member.client_address.clone()).collect()
+    }
+
     /// Returns this node's own status report.
     pub(crate) fn report(&self) -> MemberReport {
         let lagging = !self.knows_leader() || self.is_catching_up();

@@ -42,9 +42,9 @@ layer! {
         /// if that is a wildcard address.
         #[arg(long, env = "HOLDFAST_CLIENT_ADDRESS")]
         client_address: String,
-        /// Addresses (host:port) that set-up files give to devices, such as that of a TCP proxy on
-        /// the internet. The server's certificate must name their hosts. Default: the
-        /// client_address of every server.
+        /// Addresses (host:port) that devices receive in set-up files and at each check-in, such as
+        /// that of a TCP proxy on the internet. The server's certificate must name their hosts.
+        /// Default: the client_address of every server.
         #[arg(long, env = "HOLDFAST_PUBLIC_ADDRESSES", value_delimiter = ',')]
         public_addresses: Vec<String>,
         /// IP addresses of TCP proxies in front of the client port. Connections from these

@@ -35,6 +35,18 @@ pub(super) struct Api {
     pub(super) public_addresses: Vec<String>,
 }
 
+impl Api {
+    /// Returns the addresses at which devices reach the cluster. If there are public addresses,
+    /// devices do not learn those of the members.
+    pub(super) fn device_addresses(&self) -> Vec<String> {
+        if self.public_addresses.is_empty() {
+            self.context.consensus().client_addresses()
+        } else {
+            self.public_addresses.clone()
+        }
+    }
+}
+
 /// Defines `HANDLERS`, the handlers of a gRPC service, with one line per RPC.
 ///
 /// - `OPERATION(REQUEST);` proposes the requested command, and responds with whether it changed

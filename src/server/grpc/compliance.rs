@@ -25,7 +25,8 @@ impl Api {
         permit: Permit,
         (id, report): (RequestId, ReportCompliance),
     ) -> Result<v1::ReportComplianceResponse, ServiceError> {
-        self.context.report(&permit, id, report).await.map(report_response)
+        let response = self.context.report(&permit, id, report).await?;
+        Ok(report_response(response, self.device_addresses()))
     }
 
     async fn store_check_in(
@@ -34,12 +35,17 @@ impl Api {
         (device, digest): (DeviceId, u64),
     ) -> Result<v1::CheckInResponse, ServiceError> {
         let response = self.context.check_in(&permit, device, digest).await?;
-        Ok(v1::CheckInResponse { response: response.map(report_response) })
+        let response = response.map(|response| report_response(response, self.device_addresses()));
+        Ok(v1::CheckInResponse { response })
     }
 }
 
-fn report_response(reported: ReportResponse) -> v1::ReportComplianceResponse {
+fn report_response(
+    reported: ReportResponse,
+    server_addresses: Vec<String>,
+) -> v1::ReportComplianceResponse {
     v1::ReportComplianceResponse {
+        server_addresses,
         rotation_due_volume_ids: reported.rotation_due.iter().map(ToString::to_string).collect(),
         deferred_rotations: reported.deferred.iter().map(deferred_rotation).collect(),
         position: Some(encode::position(reported.position)),

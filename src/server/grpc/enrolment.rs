@@ -121,13 +121,8 @@ impl Api {
         (id, issue): (RequestId, IssueToken),
     ) -> Result<v1::IssueTokenResponse, ServiceError> {
         let issued = self.enrolment.issue_token(&permit, id, issue).await?;
-        let mut servers = self.public_addresses.clone();
-        if servers.is_empty() {
-            let members = self.context.consensus().statuses(false).await.members;
-            servers.extend(members.into_iter().map(|status| status.member.client_address));
-        }
         Ok(v1::IssueTokenResponse {
-            servers,
+            servers: self.device_addresses(),
             expires_at_ms: issued.expires_at.as_millis(),
             position: Some(encode::position(issued.position)),
         })

@@ -42,17 +42,19 @@ impl Mount {
 
     /// Mounts a separate ext4 file system on the data directory of each node.
     pub(crate) fn ext4_each(cluster: &LocalCluster, mebibytes: u64) -> Vec<Self> {
-        let mount = |point: PathBuf| {
-            std::fs::create_dir_all(&point).unwrap();
-            let image = point.with_extension("img");
-            File::create(&image).unwrap().set_len(mebibytes << 20).unwrap();
-            let quick = Path::new("lazy_itable_init=1,lazy_journal_init=1");
-            run("mkfs.ext4", &[Path::new("-q"), Path::new("-E"), quick, &image]);
-            let mount = Self { point, image: Some(image) };
-            mount.mount_image();
-            mount
-        };
-        cluster.nodes().iter().map(|node| mount(node.data_dir())).collect()
+        cluster.nodes().iter().map(|node| Self::ext4(node.data_dir(), mebibytes)).collect()
+    }
+
+    /// Mounts a new ext4 file system at `point`.
+    pub(crate) fn ext4(point: PathBuf, mebibytes: u64) -> Self {
+        std::fs::create_dir_all(&point).unwrap();
+        let image = point.with_extension("img");
+        File::create(&image).unwrap().set_len(mebibytes << 20).unwrap();
+        let quick = Path::new("lazy_itable_init=1,lazy_journal_init=1");
+        run("mkfs.ext4", &[Path::new("-q"), Path::new("-E"), quick, &image]);
+        let mount = Self { point, image: Some(image) };
+        mount.mount_image();
+        mount
     }
 
     fn mount_image(&self) {

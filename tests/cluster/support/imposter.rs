@@ -184,9 +184,11 @@ impl ComplianceService for Api {
         request: Request<v1::ReportComplianceRequest>,
     ) -> Result<Response<v1::ReportComplianceResponse>, Status> {
         self.intercept()?;
-        ComplianceServiceClient::new(self.cluster.clone())
-            .report_compliance(request.into_inner())
-            .await
+        let mut cluster = ComplianceServiceClient::new(self.cluster.clone());
+        let mut response = cluster.report_compliance(request.into_inner()).await?;
+        // The device must not learn how to bypass this server.
+        response.get_mut().server_addresses.clear();
+        Ok(response)
     }
 
     async fn check_in(
@@ -194,6 +196,11 @@ impl ComplianceService for Api {
         request: Request<v1::CheckInRequest>,
     ) -> Result<Response<v1::CheckInResponse>, Status> {
         self.intercept()?;
-        ComplianceServiceClient::new(self.cluster.clone()).check_in(request.into_inner()).await
+        let mut cluster = ComplianceServiceClient::new(self.cluster.clone());
+        let mut response = cluster.check_in(request.into_inner()).await?;
+        if let Some(stored) = &mut response.get_mut().response {
+            stored.server_addresses.clear();
+        }
+        Ok(response)
     }
 }

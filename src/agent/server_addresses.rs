@@ -1,0 +1,134 @@
+//! The addresses at which the agent calls the servers: those that it has learned from the response
+//! to a report, and the configured ones.
+//!
+//! An address is only a hint. A server at any address needs a certificate from the pinned CA that
+//! names the address's host.
+
+use holdfast_client::Address;
+use rand::Rng;
+use rand::seq::SliceRandom as _;
+use serde::{Deserialize, Serialize};
+
+/// Maximum number of addresses that the agent learns.
+const MAX_LEARNED_ADDRESSES: usize = 16;
+/// Number of servers that the agent assumes behind the only address of a list. That address may be
+/// a load balancer, where a new connection is the way to fail over from a sealed or isolated
+/// server.
+const CONNECTIONS_PER_ONLY_ADDRESS: usize = 3;
+/// One in this many clients starts with the configured addresses in any case. A compromised server
+/// could otherwise keep a device permanently, by naming only itself.
+const CONFIGURED_FIRST_ONE_IN: u32 = 10;
+
+/// The addresses that the cluster gives to devices, as of the last report.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct LearnedAddresses {
+    /// The learned addresses, as `host:port`.
+    pub(crate) addresses: Vec<String>,
+    /// True if the server responded at one of the learned addresses. Otherwise the device reaches
+    /// the cluster by another route, such as a load balancer, and may be unable to reach them.
+    is_preferred: bool,
+    /// The configured addresses at that time. If an administrator changes them, the learned
+    /// addresses no longer apply.
+    configured: Vec<String>,
+}
+
+impl LearnedAddresses {
+    /// Returns the usable addresses among those that the server at `responder` has `offered`;
+    /// `None` if there are none.
+    pub(crate) fn new(
+        offered: &[String],
+        responder: Option<&Address>,
+        configured: &[String],
+    ) -> Option<Self> {
+        // A client cannot be opened with an invalid host, so saving one would cut the device off.
+        let usable = parse(offered).filter(Address::has_valid_host);
+        let mut usable: Vec<Address> = usable.take(MAX_LEARNED_ADDRESSES).collect();
+        usable.sort();
+        usable.dedup();
+        (!usable.is_empty()).then(|| Self {
+            is_preferred: responder.is_some_and(|responder| usable.contains(responder)),
+            addresses: usable.iter().map(ToString::to_string).collect(),
+            configured: configured.to_vec(),
+        })
+    }
+
+    /// Returns true if the addresses were learned with these configured addresses.
+    pub(crate) fn applies_to(&self, configured: &[String]) -> bool {
+        self.configured == configured
+    }
+}
+
+fn parse(addresses: &[String]) -> impl Iterator<Item = Address> {
+    addresses.iter().filter_map(|address| address.parse().ok())
+}
+
+/// Returns all addresses in the order in which a new client tries them. Each list is shuffled,
+/// because a fleet would otherwise send everything to the first server.
+pub(crate) fn in_call_order(
+    configured: &[String],
+    learned: Option<&LearnedAddresses>,
+    rng: &mut impl Rng,
+) -> Vec<Address> {
+    let mut lists = vec![configured];
+    if let Some(learned) = learned {
+        let is_first = learned.is_preferred && !rng.random_ratio(1, CONFIGURED_FIRST_ONE_IN);
+        lists.insert(usize::from(!is_first), &learned.addresses);
+    }
+    let mut ordered = Vec::new();
+    for list in lists {
+        let mut addresses: Vec<Address> = parse(list).collect();
+        addresses.shuffle(rng);
+        if let [only] = addresses.as_slice() {
+            addresses = vec![only.clone(); CONNECTIONS_PER_ONLY_ADDRESS];
+        }
+        addresses.retain(|address| !ordered.contains(address));
+        ordered.extend(addresses);
+    }
+    ordered
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn list(hosts: &str) -> Vec<String> {
+        hosts.split(' ').map(|host| format!("{host}:1")).collect()
+    }
+
+    /// Returns 300 call orders, each as the concatenation of its hosts.
+    fn orders(configured: &str, offered: &str, responder: &str) -> Vec<String> {
+        let (configured, responder) = (list(configured), format!("{responder}:1").parse().unwrap());
+        let learned = LearnedAddresses::new(&list(offered), Some(&responder), &configured);
+        let order = |_| {
+            let order = in_call_order(&configured, learned.as_ref(), &mut rand::rng());
+            order.iter().map(Address::host).collect::<String>()
+        };
+        (0..300).map(order).collect()
+    }
+
+    #[test]
+    fn members_usually_come_first_and_the_configured_addresses_remain() {
+        let orders = orders("a b c", "b c d", "b");
+        assert!(orders.iter().all(|order| order.len() == 4 && order.contains('a')));
+        let members_first = orders.iter().filter(|order| order.ends_with('a')).count();
+        assert!((200..300).contains(&members_first), "{members_first}");
+        assert!(orders.iter().filter(|order| order.starts_with('d')).count() > 40);
+    }
+
+    #[test]
+    fn device_behind_a_load_balancer_tries_other_addresses_only_after_it() {
+        assert!(orders("p", "a b c", "p").iter().all(|order| order.starts_with("ppp")));
+        assert!(orders("p", "p", "p").iter().all(|order| order == "ppp"));
+    }
+
+    #[test]
+    fn invalid_addresses_are_dropped_and_the_number_is_limited() {
+        let learn = |offered: &[String]| LearnedAddresses::new(offered, None, &[]);
+        let long = "a".repeat(300);
+        assert_eq!(learn(&list(&format!("a..b - a/b [:::] {long}"))), None);
+        assert_eq!(learn(&list("a..b [::1] a a")).unwrap().addresses, list("[::1] a"));
+        let many: Vec<String> = (1..1000).map(|port| format!("a:{port}")).collect();
+        assert_eq!(learn(&many).unwrap().addresses.len(), 16);
+    }
+}
