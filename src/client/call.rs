@@ -24,6 +24,9 @@ use crate::reason::ErrorReason;
 
 /// gRPC metadata key that carries the bearer access token.
 const AUTHORIZATION: &str = "authorization";
+/// Number of endpoints whose names are resolved in advance. The later ones are an agent's fallback,
+/// which may be internal names that a device outside the office should not send to a name server.
+const PREFETCHED_ENDPOINTS: usize = 3;
 
 /// The client's pool of configured servers, which tracks the server to call next.
 pub(super) struct Pool {
@@ -67,8 +70,9 @@ impl Pool {
     fn connection(&self) -> Option<(usize, &Endpoint, Connection)> {
         let mut preferred = self.preferred.lock();
         let endpoint = self.endpoints.get(preferred.index)?;
+        let next_endpoints = self.endpoints.iter().cycle().skip(preferred.index);
         let connection = preferred.connection.get_or_insert_with(|| {
-            self.endpoints.iter().for_each(Endpoint::prefetch);
+            next_endpoints.take(PREFETCHED_ENDPOINTS).for_each(Endpoint::prefetch);
             endpoint.connection()
         });
         let connection = connection.clone();
