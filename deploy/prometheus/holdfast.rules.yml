@@ -153,8 +153,14 @@ groups:
         annotations:
           summary: "The newest key of a volume, or the escrow key, fails the decryption self-test on {{ $labels.instance }}."
           runbook: "troubleshoot/alerts.html#holdfastselftestfailed"
+      - alert: HoldfastInvalidKeys
+        expr: max by (job) (holdfast_self_test_invalid_keys) > 0
+        labels: { severity: ticket }
+        annotations:
+          summary: "Devices have escrowed keys that cannot be decrypted."
+          runbook: "troubleshoot/alerts.html#holdfastinvalidkeys"
       - alert: HoldfastBackupOverdue
-        # If a server fails to make the backup, another one tries an hour later.
+        # If a server stops during the backup, another one tries an hour later.
         expr: max by (job) (holdfast_backup_overdue_seconds) > 3 * 3600
         labels: { severity: ticket }
         annotations:

@@ -88,7 +88,21 @@ tests:
               runbook: "troubleshoot/alerts.html#holdfastdeviceidconflict"
       - { eval_time: 161m, alertname: HoldfastDeviceIdConflict }
 
-  - name: a device has sealed a key wrongly, and escrows another one two hours later
+  - name: a device has encrypted a key wrongly, and escrows another one two hours later
+    interval: 1m
+    input_series:
+      - { series: 'holdfast_self_test_invalid_keys{job="holdfast", instance="a"}', values: "1x119 0x60" }
+    alert_rule_test:
+      - eval_time: 119m
+        alertname: HoldfastInvalidKeys
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: holdfast }
+            exp_annotations:
+              summary: "Devices have escrowed keys that cannot be decrypted."
+              runbook: "troubleshoot/alerts.html#holdfastinvalidkeys"
+      - { eval_time: 125m, alertname: HoldfastInvalidKeys }
+
+  - name: a stored key is damaged, and its device escrows another one two hours later
     interval: 1m
     input_series:
       - { series: 'holdfast_self_test_failed{job="holdfast", instance="a"}', values: "1x119 0x60" }

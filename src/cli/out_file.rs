@@ -41,11 +41,6 @@ impl OutFile {
         self.file.path()
     }
 
-    /// Returns a writer for the temporary file.
-    pub fn content(&mut self) -> &mut impl std::io::Write {
-        &mut self.file
-    }
-
     /// Syncs the completed file and renames it to its final path.
     pub fn finish(self) -> Result<(), CliError> {
         let path = self.path;

@@ -10,8 +10,9 @@ use serde::Serialize;
 
 use crate::Context;
 
-/// How long `settings set` waits for the servers to apply a change.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long `settings set` waits for the servers to apply a change. A test write to the backup
+/// location may take 10 seconds of it.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Subcommands of `holdfast settings`.
 #[derive(Debug, clap::Subcommand)]
@@ -90,9 +91,14 @@ pub async fn run(context: &Context, command: SettingsCommand) -> CommandResult {
             context.printer.print(&SettingsView::new(settings.collect()))?;
         }
         SettingsCommand::Set(args) => {
-            let done = client.set_settings(&args.changes()?, false).await?;
+            let changes = args.changes()?;
+            let done = client.set_settings(&changes, false).await?;
             context.printer.print(&SetView { changed: done.changed, changes: done.differences })?;
-            let problems = client.wait_for_settings(done.revision, APPLY_TIMEOUT).await;
+            let mut problems = client.wait_for_settings(done.revision, APPLY_TIMEOUT).await;
+            if changes.iter().any(|(key, _)| key.split('.').next() == Some("backup")) {
+                let faults = client.backup_location_faults().await;
+                problems = problems.and_then(|problems| Ok([problems, faults?].concat()));
+            }
             // A change of the logins may have ended the caller's own session.
             let problems = problems
                 .unwrap_or_else(|error| vec![format!("the servers' status is unknown: {error}")]);

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use holdfast_core::faults::Component;
 use holdfast_proto::v1;
 use tokio::time::Instant;
 
@@ -61,6 +62,18 @@ impl Client {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Returns one line for each server that cannot write to the backup location. A server reports
+    /// a revision of the settings as applied only after its test write has ended.
+    pub async fn backup_location_faults(&self) -> Result<Vec<String>, ClientError> {
+        let (component, mut lines) = (Component::BackupLocation.to_string(), Vec::new());
+        for member in self.status(true).await?.members {
+            let id = member.node.map_or(0, |node| node.node_id);
+            let faults = member.faults.iter().filter(|fault| fault.component == component);
+            lines.extend(faults.map(|fault| format!("on node {id}, {}", fault.detail)));
+        }
+        Ok(lines)
     }
 
     /// Returns the most recent changes of settings, oldest first.

@@ -1,6 +1,7 @@
 //! Output types for commands and the portal. They serialise to JSON with the API's field names.
 
 mod approval;
+mod backup;
 mod deletion;
 mod device;
 mod dry_run;
@@ -22,6 +23,7 @@ use serde::Serialize;
 
 use crate::console::{Show, TextOutput, dash, time};
 pub use approval::{ApprovalView, ApprovalsView};
+pub use backup::BackupView;
 pub use deletion::{DeletedKeyView, DeletionView, archived_notice};
 pub use device::{DeviceAnswerView, DeviceView, DevicesView};
 pub use dry_run::{DryRunView, dry_run};

@@ -36,6 +36,9 @@ macro_rules! components {
 }
 
 components! {
+    /// The backups and the audit archives that the cluster has stored at the backup location.
+    BackupFiles = "backup_files",
+
     /// The share or the bucket that `backup.to` names.
     BackupLocation = "backup_location",
 

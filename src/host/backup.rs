@@ -1,21 +1,24 @@
 //! `holdfast backup`: writes the cluster state to a file, and verifies backup files offline.
 
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures::Stream;
+use futures::{Stream, TryStreamExt as _};
 use holdfast_cli::Context;
-use holdfast_cli::out_file::refuse_existing;
 use holdfast_cli::receipt::pinned_ca;
 use holdfast_client::IncomingBackup;
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Show, TextOutput, time};
-use holdfast_server::backups::{BackupLocation, BackupName, ListedBackup};
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_server::backups::{BackupLocation, BackupName, ListedBackup, is_in_future};
 use holdfast_state::{StateMeta, query};
 use serde::Serialize;
 
-use crate::backup_file::{BackupFile, RootKeyArgs};
+use crate::backup_file::{
+    BackupFile, HIDDEN_ADVICE, KeysView, RootKeyArgs, is_directory, new_file,
+};
 use crate::missing::{EvidenceArgs, Missing};
 
 /// Interval between progress messages during a backup.
@@ -40,7 +43,7 @@ pub(crate) enum BackupCommand {
     /// Verify a backup offline
     ///
     /// Checks the signature, decrypts the backup into a temporary directory (TMPDIR), checks every
-    /// record and the audit log's hash chain, and decrypts a sample of the keys. No key is shown.
+    /// record and the audit log's hash chain, and decrypts every key. No key is shown.
     ///
     /// Example: `holdfast backup verify nightly.backup --key-file root.key`
     Verify(VerifyArgs),
@@ -76,7 +79,10 @@ pub(crate) async fn run(context: &Context, command: BackupCommand) -> CommandRes
 }
 
 async fn create(context: &Context, to: &Path) -> CommandResult {
-    let (place, named) = place(to)?;
+    if to == Path::new("-") {
+        return write_to_stdout(context).await;
+    }
+    let (place, named) = place(to).await?;
     let backup = context.connection.client()?.create_backup().await?;
     let manifest = backup.manifest.clone();
     let name = match named {
@@ -86,9 +92,6 @@ async fn create(context: &Context, to: &Path) -> CommandResult {
             .to_string(),
     };
     place.put(&name, received(context, backup)).await?;
-    if matches!(place, BackupLocation::Stdout) {
-        return Ok(Exit::Ok);
-    }
     let directory = if to.ends_with(&name) { None } else { Some(to.join(&name)) };
     context.printer.print(&CreatedView {
         file: directory.as_deref().unwrap_or(to).display().to_string(),
@@ -100,21 +103,28 @@ async fn create(context: &Context, to: &Path) -> CommandResult {
     Ok(Exit::Ok)
 }
 
-/// Parses `--to` into the backup location and, if one is given, the file name.
-fn place(to: &Path) -> Result<(BackupLocation, Option<String>), CliError> {
-    let text = to.to_string_lossy();
-    if text == "-" {
-        return Ok((BackupLocation::Stdout, Some(String::new())));
+async fn write_to_stdout(context: &Context) -> CommandResult {
+    let backup = context.connection.client()?.create_backup().await?;
+    let failed = |error| CliError::failed(format!("standard output: {error}"));
+    let mut chunks = std::pin::pin!(received(context, backup));
+    while let Some(chunk) = chunks.try_next().await? {
+        std::io::stdout().write_all(&chunk).map_err(failed)?;
     }
-    if to.is_dir() || text.starts_with("s3://") {
-        return Ok((BackupLocation::open(&text)?, None));
+    std::io::stdout().flush().map_err(failed)?;
+    Ok(Exit::Ok)
+}
+
+/// Parses `--to` into the backup location and, if one is given, the file name.
+async fn place(to: &Path) -> Result<(BackupLocation, Option<String>), CliError> {
+    let text = to.to_string_lossy();
+    if text.starts_with("s3://") || is_directory(&text).await? {
+        return Ok((BackupLocation::open(&text).await?, None));
     }
     if text.ends_with('/') {
         return Err(CliError::usage(format!("--to: there is no directory {text}")));
     }
-    refuse_existing(to)?;
-    let name = to.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    Ok((BackupLocation::open(&holdfast_core::fs::parent(to).to_string_lossy())?, Some(name)))
+    let (location, name) = new_file(to).await?;
+    Ok((location, Some(name)))
 }
 
 /// Returns the backup data from the server as a stream, and prints progress periodically.
@@ -145,7 +155,7 @@ fn progress(received: u64, all: u64, taken: Duration) -> String {
 }
 
 async fn list(context: &Context, place: &str) -> CommandResult {
-    let kept = BackupLocation::open(place)?.list(None).await?;
+    let kept = BackupLocation::open(place).await?.list().await?;
     let row = |kept: &ListedBackup| KeptView {
         name: kept.name.to_string(),
         cluster_id: kept.name.cluster.to_string(),
@@ -154,8 +164,15 @@ async fn list(context: &Context, place: &str) -> CommandResult {
         size_bytes: kept.bytes,
         root_key_id: kept.name.root_key.to_string(),
         verified: kept.verified,
+        in_future: is_in_future(kept.name.taken_at, SystemClock.now()),
     };
     context.printer.print(&ListView { backups: kept.iter().map(row).collect() })?;
+    if kept.is_empty() {
+        return Err(CliError::new(
+            Exit::NotFound,
+            format!("{place} has no backup. {HIDDEN_ADVICE}"),
+        ));
+    }
     Ok(Exit::Ok)
 }
 
@@ -185,7 +202,7 @@ async fn verify(context: &Context, args: &VerifyArgs) -> CommandResult {
         archived_sequence: meta.audit_start().sequence,
         audit_hash: hex::encode(meta.audit.hash),
         newest_epoch: newest.unwrap_or_default(),
-        keys_opened: trial.keys_opened,
+        decrypted: trial.keys,
         missing,
     })?;
     Ok(Exit::Ok)
@@ -226,16 +243,19 @@ struct KeptView {
     size_bytes: u64,
     root_key_id: String,
     verified: bool,
+    /// Whether the name is dated in the future, so that it is wrong or forged.
+    in_future: bool,
 }
 
 impl Show for ListView {
     fn text_output(&self) -> TextOutput {
         let rows = self.backups.iter().map(|kept| {
-            let verified = if kept.verified { "yes" } else { "never" };
+            let verified = if kept.verified { "yes" } else { "no" };
+            let future = if kept.in_future { " (IN THE FUTURE)" } else { "" };
             let megabytes = kept.size_bytes.div_ceil(1_000_000).to_string();
             [
                 kept.name.clone(),
-                time(kept.taken_at_ms),
+                time(kept.taken_at_ms) + future,
                 megabytes,
                 kept.root_key_id.clone(),
                 verified.to_owned(),
@@ -260,7 +280,8 @@ struct VerifiedView {
     archived_sequence: u64,
     audit_hash: String,
     newest_epoch: u32,
-    keys_opened: u64,
+    #[serde(flatten)]
+    decrypted: KeysView,
     missing: Missing,
 }
 
@@ -270,7 +291,6 @@ impl Show for VerifiedView {
             || "the holder of the root key, with `holdfast backup from-data-dir`".to_owned(),
             |node| format!("node {node}"),
         );
-        let opened = format!("{0} of {0} tried", self.keys_opened);
         let output = TextOutput::new().line("the backup is authentic and intact").key_values([
             ("cluster", self.cluster_id.clone()),
             ("created", time(self.created_at_ms)),
@@ -281,8 +301,9 @@ impl Show for VerifiedView {
             ("records", self.records.to_string()),
             ("audit log", format!("{} records, head {}", self.audit_records, self.audit_hash)),
             ("newest epoch", self.newest_epoch.to_string()),
-            ("decrypted", opened),
+            ("decrypted", self.decrypted.summary()),
         ]);
+        let output = self.decrypted.add_warning(output);
         self.missing
             .add_to(output.lines(holdfast_client::views::archived_notice(self.archived_sequence)))
     }

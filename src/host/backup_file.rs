@@ -6,16 +6,25 @@ use std::path::{Path, PathBuf};
 
 use holdfast_cli::Context;
 use holdfast_cli::root_key::{prompt_root_key, read_share};
-use holdfast_client::console::{CliError, Exit};
+use holdfast_client::console::{CliError, Exit, TextOutput};
 use holdfast_client::with_causes;
+use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::{RootKey, RootKeyId, Share};
 use holdfast_core::domain::{ClusterId, NodeId};
 use holdfast_core::fs::StdFs;
 use holdfast_replication::raft::{PendingRestore, RestoreTarget};
 use holdfast_replication::storage::backup::BackupHeader;
-use holdfast_server::backups::{BackupLocation, BackupName, OpenedBackup, open_backup};
+use holdfast_server::backups::{
+    BackupLocation, BackupLocationError, BackupName, OpenedBackup, is_in_future, open_backup,
+};
 use holdfast_service::{check_chain, check_keys};
+use serde::Serialize;
 use tempfile::TempDir;
+
+/// Advice for a location that lacks a backup.
+pub(crate) const HIDDEN_ADVICE: &str = "If backups were deleted or overwritten in a bucket with Object Lock, their locked versions still exist: see docs/operate/backup-bucket.md";
+/// Maximum number of devices, or of keys, that a message names.
+const MAX_NAMED: usize = 20;
 
 /// The root key of a backup.
 #[derive(Debug, Default, clap::Args)]
@@ -67,10 +76,48 @@ pub(crate) struct BackupFile {
 /// A backup that has been loaded into a temporary directory and checked.
 pub(crate) struct TrialRestore {
     pub(crate) restoring: PendingRestore,
-    /// Number of recovery keys that were decrypted as a test.
-    pub(crate) keys_opened: u64,
+    pub(crate) keys: KeysView,
     /// The directory that holds the decrypted state. It is removed when dropped.
     pub(crate) work: TempDir,
+}
+
+/// The result of decrypting the keys of an intact backup.
+#[derive(Serialize)]
+pub(crate) struct KeysView {
+    keys_opened: u64,
+    /// The devices for which the cluster has received keys that do not decrypt.
+    devices_with_invalid_keys: Vec<InvalidKeysView>,
+}
+
+#[derive(Serialize)]
+struct InvalidKeysView {
+    host_name: String,
+    device_id: String,
+    keys: u64,
+}
+
+impl KeysView {
+    /// Returns how many keys were decrypted, and of how many.
+    pub(crate) fn summary(&self) -> String {
+        let invalid: u64 = self.devices_with_invalid_keys.iter().map(|device| device.keys).sum();
+        format!("{} of {} keys", self.keys_opened, self.keys_opened + invalid)
+    }
+
+    /// Appends a warning with the names of the devices whose keys do not decrypt, if there are any.
+    pub(crate) fn add_warning(&self, output: TextOutput) -> TextOutput {
+        let devices = &self.devices_with_invalid_keys;
+        if devices.is_empty() {
+            return output;
+        }
+        let named = devices.iter().take(MAX_NAMED).map(|device| {
+            format!("  {} ({}): {} keys", device.host_name, device.device_id, device.keys)
+        });
+        let more = devices.len().saturating_sub(MAX_NAMED);
+        output
+            .line("WARNING: keys of these devices were already undecryptable when the cluster received them. The backup is not at fault. Check the agents, and run `holdfast device rotate`:")
+            .lines(named)
+            .lines((more > 0).then(|| format!("  and {more} more, which `-o json` lists")))
+    }
 }
 
 impl BackupFile {
@@ -111,8 +158,8 @@ impl BackupFile {
             .map_err(|error| self.failed(&error))
     }
 
-    /// Loads the backup into a temporary directory, verifies its audit log, and decrypts a sample of
-    /// its recovery keys.
+    /// Loads the backup into a temporary directory, verifies its audit log, and decrypts its
+    /// recovery keys.
     pub(crate) fn trial_restore(&self, root: &RootKey) -> Result<TrialRestore, CliError> {
         let work = work_directory()?;
         let target = RestoreTarget {
@@ -125,14 +172,26 @@ impl BackupFile {
         let restoring = self.load(root, target)?;
         check_chain(restoring.state_store()).map_err(|error| self.failed(&error))?;
         let checked = check_keys(restoring.state_store(), root);
-        let (keys_opened, failed) = checked.map_err(|error| self.failed(&error))?;
-        if !failed.is_empty() {
-            let (source, keys) = (&self.source, failed.join(", "));
+        let checked = checked.map_err(|error| self.failed(&error))?;
+        let mut damaged = checked.damaged();
+        if !damaged.is_empty() {
+            let (source, count) = (&self.source, damaged.len());
+            damaged.truncate(MAX_NAMED);
             return Err(CliError::failed(format!(
-                "{source}: keys that can't be decrypted: {keys}"
+                "{source}: {count} keys can't be decrypted, such as {}",
+                damaged.join(", ")
             )));
         }
-        Ok(TrialRestore { restoring, keys_opened, work })
+        let devices = checked.faulty_devices(restoring.state_store());
+        let devices = devices.map_err(|error| self.failed(&error))?.into_iter();
+        let devices = devices.map(|(host_name, id, keys)| InvalidKeysView {
+            host_name,
+            device_id: id.to_string(),
+            keys: keys as u64,
+        });
+        let keys =
+            KeysView { keys_opened: checked.opened, devices_with_invalid_keys: devices.collect() };
+        Ok(TrialRestore { restoring, keys, work })
     }
 
     fn failed(&self, error: &dyn std::error::Error) -> CliError {
@@ -140,27 +199,90 @@ impl BackupFile {
     }
 }
 
-/// Returns the cluster's newest backup in a directory or under an S3 prefix, with its path or URL.
-pub(crate) async fn newest_backup(
-    location: &str,
-    cluster: ClusterId,
-) -> Result<(BackupName, String), CliError> {
-    let location = Some(location.trim_end_matches('/')).filter(|rest| !rest.is_empty());
-    let location = location.unwrap_or("/");
-    let Some(newest) = BackupLocation::open(location)?.list(Some(cluster)).await?.pop() else {
-        let what = format!("{location} has no backup of cluster {cluster}");
-        return Err(CliError::new(Exit::NotFound, what));
-    };
-    let source = format!("{location}/{}", newest.name);
-    Ok((newest.name, source))
+/// A cluster's backups in a directory or under an S3 prefix. Anyone who can write there can add a
+/// file with any name, so a name alone does not make a file the newest backup.
+pub(crate) struct Candidates {
+    location: BackupLocation,
+    /// The directory or URL, without a trailing slash.
+    path: String,
+    /// The names that have not been considered yet, oldest first.
+    pub(crate) names: Vec<BackupName>,
+}
+
+impl Candidates {
+    /// Lists a cluster's backups.
+    pub(crate) async fn list(location: &str, cluster: ClusterId) -> Result<Self, CliError> {
+        let path = location.trim_end_matches('/').to_owned();
+        let location = BackupLocation::open(if path.is_empty() { "/" } else { &path }).await?;
+        Ok(Self { names: location.names(cluster).await?, location, path })
+    }
+
+    /// Returns the path or URL and the unverified header of the newest remaining backup. Files that
+    /// are dated in the future, or are not what their name states, are skipped with a warning.
+    pub(crate) async fn next(
+        &mut self,
+        context: &Context,
+    ) -> Result<Option<(String, BackupHeader)>, CliError> {
+        while let Some(name) = self.names.pop() {
+            let source = format!("{}/{name}", self.path);
+            if is_in_future(name.taken_at, SystemClock.now()) {
+                warn_skipped(context, &source, &"it is dated in the future, by this host's clock");
+                continue;
+            }
+            match self.location.header(&name).await? {
+                Ok(header) => return Ok(Some((source, header))),
+                Err(error) => warn_skipped(context, &source, &error),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the error for a location in which no candidate remains.
+    pub(crate) fn none_left(&self, cluster: ClusterId) -> CliError {
+        let path = &self.path;
+        let what = format!("{path} has no usable backup of cluster {cluster}. {HIDDEN_ADVICE}");
+        CliError::new(Exit::NotFound, what)
+    }
+}
+
+/// Warns that a file is not taken as the newest backup.
+pub(crate) fn warn_skipped(context: &Context, source: &str, why: &dyn std::fmt::Display) {
+    context.printer.progress(format!("WARNING: skipping {source}: {why}"));
 }
 
 /// Returns `source` if it names one backup, and the cluster's newest one if it names a location.
-pub(crate) async fn choose_backup(source: &str, cluster: ClusterId) -> Result<String, CliError> {
-    if source.ends_with('/') || Path::new(source).is_dir() {
-        return Ok(newest_backup(source, cluster).await?.1);
+pub(crate) async fn choose_backup(
+    context: &Context,
+    source: &str,
+    cluster: ClusterId,
+) -> Result<String, CliError> {
+    if !source.ends_with('/') && (source.starts_with("s3://") || !is_directory(source).await?) {
+        return Ok(source.to_owned());
     }
-    Ok(source.to_owned())
+    let mut candidates = Candidates::list(source, cluster).await?;
+    let newest = candidates.next(context).await?;
+    newest.map(|(source, _)| source).ok_or_else(|| candidates.none_left(cluster))
+}
+
+/// Returns whether a path is a directory. Fails if its file system does not respond.
+pub(crate) async fn is_directory(path: &str) -> Result<bool, CliError> {
+    match BackupLocation::open(path).await {
+        Ok(_) => Ok(true),
+        Err(BackupLocationError::Malformed(_)) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Returns the directory and the name of a backup file that must not exist yet.
+pub(crate) async fn new_file(path: &Path) -> Result<(BackupLocation, String), CliError> {
+    let directory = holdfast_core::fs::parent(path).to_string_lossy();
+    let location = BackupLocation::open(&directory).await?;
+    let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    if location.has_file(&name).await? {
+        let what = format!("{} exists; nothing is overwritten", path.display());
+        return Err(CliError::new(Exit::Conflict, what));
+    }
+    Ok((location, name))
 }
 
 /// Creates a temporary directory for decrypted state, which no other user can read.

@@ -220,9 +220,6 @@ pub fn run() -> ExitCode {
 
 fn run_command(context: Context, command: Command) -> CommandResult {
     match command {
-        Command::Backup(BackupCommand::FromDataDir(args)) => {
-            restore::from_data_dir(&context, &args)
-        }
         Command::Logout => login::log_out(&context),
         Command::Setup(SetupCommand::Completions { shell }) => completions(shell, context.printer),
         Command::Setup(SetupCommand::Man { dir }) => manual(&dir),
@@ -269,6 +266,9 @@ async fn dispatch(context: Context, command: Command) -> CommandResult {
         Command::Backup(BackupCommand::Routine(command)) => backup::run(&context, command).await,
         Command::Backup(BackupCommand::Rehearse(args)) => rehearse::run(&context, &args).await,
         Command::Backup(BackupCommand::Restore(args)) => restore::restore(&context, *args).await,
+        Command::Backup(BackupCommand::FromDataDir(args)) => {
+            restore::from_data_dir(&context, &args).await
+        }
         Command::Backup(BackupCommand::Freeze(command)) => freeze::run(&context, command).await,
         Command::Cluster(ClusterCommand::Api(command)) => cluster::run(&context, command).await,
         Command::Cluster(ClusterCommand::Invite(args)) => setup::invite(&context, args).await,
@@ -285,10 +285,9 @@ async fn dispatch(context: Context, command: Command) -> CommandResult {
         Command::Dev(args) => dev::run(&context, args).await,
         Command::Demo(args) => demo::run(&context, args).await,
         Command::Bench(args) => bench::run(&context, args).await,
-        Command::Server(_)
-        | Command::Backup(BackupCommand::FromDataDir(_))
-        | Command::Logout
-        | Command::Setup(_) => Err(CliError::failed("this command runs elsewhere")),
+        Command::Server(_) | Command::Logout | Command::Setup(_) => {
+            Err(CliError::failed("this command runs elsewhere"))
+        }
     }
 }
 

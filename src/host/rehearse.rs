@@ -8,10 +8,15 @@ use std::time::Instant;
 use holdfast_cli::Context;
 use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput, time};
 use holdfast_client::with_causes;
+use holdfast_core::crypto::RootKey;
 use holdfast_core::domain::{Actor, ClusterId, PresentedCertificate};
+use holdfast_replication::storage::backup::BackupError;
+use holdfast_server::backups::BackupName;
 use serde::Serialize;
 
-use crate::backup_file::{BackupFile, RootKeyArgs, TrialRestore, newest_backup};
+use crate::backup_file::{
+    BackupFile, Candidates, HIDDEN_ADVICE, KeysView, RootKeyArgs, TrialRestore, warn_skipped,
+};
 use crate::restore::{complete, own_identity};
 
 /// Arguments of `holdfast backup rehearse`.
@@ -27,11 +32,12 @@ pub(crate) struct RehearseArgs {
 pub(crate) async fn run(context: &Context, args: &RehearseArgs) -> CommandResult {
     let (cluster, actor, certificate) = administrator(context)?;
     let client = context.connection.client()?;
-    let (name, source) = newest_backup(&args.location, cluster).await?;
-    let root = args.root_key.load(context, name.root_key)?;
+    let recorded = client.status(false).await?.backups.unwrap_or_default().newest_name;
+    let (source, root) = newest_backup(context, args, cluster, recorded.parse().ok()).await?;
     let started = Instant::now();
     let file = BackupFile::open(&source).await?;
-    let TrialRestore { restoring, keys_opened, work } = file.trial_restore(&root)?;
+    let name = file.name()?;
+    let TrialRestore { restoring, keys: decrypted, work } = file.trial_restore(&root)?;
     let restored = complete(restoring, &file, &root, BackupFile::TRIAL_NODE, (actor, certificate))?;
     let directory = work.path().display().to_string();
     work.close().map_err(|error| {
@@ -46,10 +52,45 @@ pub(crate) async fn run(context: &Context, args: &RehearseArgs) -> CommandResult
         created_at_ms: file.header.manifest().created_at_ms,
         devices: restored.devices,
         keys: restored.keys,
-        keys_opened,
+        decrypted,
         seconds,
     })?;
     Ok(Exit::Ok)
+}
+
+/// Returns the path or URL of the newest authentic backup, and its root key. The backup must not be
+/// older than `recorded`, the newest scheduled backup that the cluster knows.
+async fn newest_backup(
+    context: &Context,
+    args: &RehearseArgs,
+    cluster: ClusterId,
+    recorded: Option<BackupName>,
+) -> Result<(String, RootKey), CliError> {
+    let mut candidates = Candidates::list(&args.location, cluster).await?;
+    if let Some(recorded) = recorded {
+        candidates.names.retain(|name| name.audit_sequence >= recorded.audit_sequence);
+    }
+    let mut loaded = None;
+    while let Some((source, header)) = candidates.next(context).await? {
+        let root = match loaded.take() {
+            Some(root) => root,
+            None => args.root_key.load(context, header.root_key())?,
+        };
+        let has_recorded = recorded.is_some_and(|recorded| candidates.names.contains(&recorded));
+        match header.open(&root, std::io::empty()).map(drop) {
+            Ok(()) => return Ok((source, root)),
+            Err(error @ BackupError::NotAuthentic) => warn_skipped(context, &source, &error),
+            // A forged file can name any root key.
+            Err(error) if has_recorded => warn_skipped(context, &source, &error),
+            Err(error) => return Err(CliError::failed(format!("{source}: {error}"))),
+        }
+        loaded = Some(root);
+    }
+    let Some(recorded) = recorded else { return Err(candidates.none_left(cluster)) };
+    Err(CliError::failed(format!(
+        "the cluster's newest backup is {recorded}, but {} has no usable backup that is as new. {HIDDEN_ADVICE}",
+        args.location
+    )))
 }
 
 /// Returns the cluster and the identity that `--cert` names. The certificate is not verified here:
@@ -70,21 +111,23 @@ struct RehearsedView {
     created_at_ms: u64,
     devices: u64,
     keys: u64,
-    keys_opened: u64,
+    #[serde(flatten)]
+    decrypted: KeysView,
     /// Time from opening the backup until the data directory was complete.
     seconds: f64,
 }
 
 impl Show for RehearsedView {
     fn text_output(&self) -> TextOutput {
-        TextOutput::new()
+        let output = TextOutput::new()
             .line("the rehearsal succeeded, and the cluster has recorded it")
             .key_values([
                 ("backup", self.backup.clone()),
                 ("created", time(self.created_at_ms)),
                 ("restored", format!("{} devices and {} recovery keys", self.devices, self.keys)),
-                ("decrypted", format!("{0} of {0} tried", self.keys_opened)),
+                ("decrypted", self.decrypted.summary()),
                 ("duration", format!("{:.1} s", self.seconds)),
-            ])
+            ]);
+        self.decrypted.add_warning(output)
     }
 }

@@ -1,13 +1,11 @@
 //! `holdfast backup restore` and `holdfast backup from-data-dir`: disaster recovery after the
 //! permanent loss of a majority of the servers.
 
-use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use holdfast_auth::{Caller, identify};
 use holdfast_cli::Context;
-use holdfast_cli::out_file::OutFile;
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Show, TextOutput, time};
 use holdfast_client::with_causes;
@@ -30,7 +28,7 @@ use holdfast_state::{Command, CommandBody, StateMeta, StateVersion, query};
 use serde::Serialize;
 use uuid::Uuid;
 
-use crate::backup_file::{BackupFile, RootKeyArgs, work_directory};
+use crate::backup_file::{BackupFile, RootKeyArgs, new_file, work_directory};
 use crate::custody::configured_root_key;
 use crate::missing::{EvidenceArgs, Missing};
 use crate::server::check_user;
@@ -289,8 +287,8 @@ fn text(text: String) -> Result<Text, CliError> {
     Text::free("reason", text).map_err(|error| CliError::failed(error.to_string()))
 }
 
-pub(crate) fn from_data_dir(context: &Context, args: &FromDataDirArgs) -> CommandResult {
-    let (mut out, work) = (OutFile::create(&args.to)?, work_directory()?);
+pub(crate) async fn from_data_dir(context: &Context, args: &FromDataDirArgs) -> CommandResult {
+    let ((location, name), work) = (new_file(&args.to).await?, work_directory()?);
     let Salvaged { snapshot, meta, cluster, root_check, damage } =
         salvage(StdFs, &args.data_dir, work.path()).map_err(failed)?;
     // The server's own backup key is not used: the disk may lack it, or have that of an earlier root
@@ -304,10 +302,10 @@ pub(crate) fn from_data_dir(context: &Context, args: &FromDataDirArgs) -> Comman
     }
     let key =
         BackupKey::issue(&root, cluster, NodeId::new(0), &mut system_rng()).map_err(failed)?;
-    for piece in BackupStream::new(&key, snapshot, meta.audit, SystemClock.now()).map_err(failed)? {
-        out.content().write_all(&piece.map_err(failed)?).map_err(failed)?;
-    }
-    out.finish()?;
+    let pieces =
+        BackupStream::new(&key, snapshot, meta.audit, SystemClock.now()).map_err(failed)?;
+    let pieces = pieces.map(|piece| piece.map(bytes::Bytes::from).map_err(failed));
+    location.put(&name, futures::stream::iter(pieces)).await?;
     if let Some(damage) = damage {
         context
             .printer

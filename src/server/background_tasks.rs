@@ -215,6 +215,14 @@ pub(super) async fn run_self_tests(context: Arc<Context>, sealing: Arc<Sealing>)
         tick.tick().await;
         match context.self_test(&sealing).await {
             Ok(None) => tracing::debug!("sealed: no stored key is tested"),
+            Ok(Some(test)) if test.passed() && !test.failed.is_empty() => {
+                tracing::warn!(
+                    failed = test.failed.join(" "),
+                    devices = test.devices.join(", "),
+                    event = "self_test.invalid_keys",
+                    "self-test passed, but devices have escrowed keys that can't be decrypted"
+                );
+            }
             Ok(Some(test)) if test.passed() => {
                 tracing::info!(
                     keys = test.tested,
@@ -224,7 +232,7 @@ pub(super) async fn run_self_tests(context: Arc<Context>, sealing: Arc<Sealing>)
             Ok(Some(test)) => {
                 tracing::error!(
                     keys = test.tested,
-                    failed = test.failed.join(" "),
+                    failed = test.damaged.join(" "),
                     escrow_key_opens = test.escrow_key_opens,
                     event = "self_test.decryption_failed",
                     "self-test failed: stored keys can't be decrypted"

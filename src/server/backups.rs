@@ -1,16 +1,22 @@
 //! Backup locations and scheduled backups.
 
 pub(crate) mod bucket;
+mod directory;
 mod http;
+mod inventory;
 mod key;
 mod location;
 mod name;
 mod pieces;
 mod retention;
 mod schedule;
+mod status;
+mod storage;
 
 pub(super) use key::keep_backup_key;
-pub use location::{BackupLocation, BackupLocationError, ListedBackup, OpenedBackup, open_backup};
-pub use name::BackupName;
+pub use location::{BackupLocation, ListedBackup, OpenedBackup, open_backup};
+pub use name::{BackupName, is_in_future};
 pub(crate) use pieces::pieces;
 pub(super) use schedule::BackupScheduler;
+pub(crate) use status::backup_status;
+pub use storage::{BackupLocationError, Checksum};

@@ -223,8 +223,13 @@ impl Sources {
         )?;
         out.gauge(
             "self_test_failed",
-            "Whether the last self-test failed to decrypt a volume's newest key or the escrow key",
+            "Whether the last self-test found a volume's newest key damaged, or the escrow key unusable",
             counters.self_test_failed().into(),
+        )?;
+        out.gauge(
+            "self_test_invalid_keys",
+            "Newest keys of volumes in the last self-test that were already undecryptable when they were received",
+            counters.invalid_keys(),
         )?;
         out.gauge(
             "self_test_replaced_keys_failed",
@@ -338,23 +343,20 @@ impl Sources {
             "Devices whose enrolment a restore has lost, and whose keys need an approval until they are added to a group",
             meta.restored.map_or(0, |restored| restored.unplaced),
         )?;
-        let scheduler = self.running.backups.lock().clone();
-        out.gauge(
-            "backup_failing",
-            "Whether this server's last scheduled backup attempt failed",
-            scheduler.is_some_and(|scheduler| scheduler.failing()).into(),
-        )?;
-        // A state store failure stops the node elsewhere, and is logged there.
-        let Ok((newest, late)) = self.backup_age() else { return Ok(()) };
+        let status = crate::backups::backup_status(
+            self.context.consensus().state_store(),
+            self.context.now(),
+        );
+        let Ok(status) = status.map(Option::unwrap_or_default) else { return Ok(()) };
         out.gauge(
             "backup_newest_seconds",
             "Time of the cluster's newest scheduled backup, in seconds since the Unix epoch; 0 if there is none",
-            newest.as_millis() / 1000,
+            status.newest_ms / 1000,
         )?;
         out.seconds(
             "backup_overdue_seconds",
             "Time for which the cluster's scheduled backup has been overdue; 0 if it is up to date. Without a schedule, a backup is due a day after the last one",
-            late.as_secs_f64(),
+            std::time::Duration::from_millis(status.late_ms).as_secs_f64(),
         )
     }
 

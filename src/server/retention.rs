@@ -140,7 +140,7 @@ impl Retention {
             match archive::store(&self.context, location, &prefix.records, &feeds).await {
                 Ok(None) => {}
                 Ok(Some(archive)) => {
-                    let name = archive.name.to_string();
+                    let name = archive.file.name.to_string();
                     self.context.drop_archived_records(archive).await?;
                     tracing::info!(
                         name,

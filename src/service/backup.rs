@@ -5,18 +5,18 @@ use std::sync::Arc;
 use holdfast_auth::Permit;
 use holdfast_core::crypto::{BackupKey, CryptoError, RootKey, UnlockedKeyring, system_rng};
 use holdfast_core::domain::{
-    AuditCode, AuditDetails, Detail, ErasureVerifier, RequestId, limits, verify_chain,
+    AuditCode, AuditDetails, Detail, ErasureVerifier, RequestId, Text, limits, verify_chain,
 };
 use holdfast_replication::raft::{RaftError, Refusal};
 use holdfast_replication::storage::backup::BackupStream;
 use holdfast_state::{
-    Accepted, AuditPosition, CommandBody, Keyring, Rejection, StateMeta, Store, StoredBackup,
-    Table, query,
+    Accepted, AuditPosition, CommandBody, Keyring, Rejection, StateMeta, Store, StoredFile, Table,
+    query,
 };
 
 use super::context::new_request_id;
 use super::keyring_parts::keyring_parts;
-use super::self_test::decrypt_sample;
+use super::self_test::{KeyCheck, decrypt_all};
 use super::{Context, Sealing, ServiceError};
 
 /// The service that audits, encrypts and signs backups of the replicated state.
@@ -89,18 +89,37 @@ impl BackupService {
 
     /// Asks the cluster whether this node may create the scheduled backup that is due. If the
     /// result is true, the backup has been audited and this node has applied every previously
-    /// acknowledged write.
-    pub async fn begin_scheduled(&self) -> Result<bool, ServiceError> {
+    /// acknowledged write. `newest` is the audit sequence number of the newest known backup.
+    pub async fn begin_scheduled(&self, newest: u64) -> Result<bool, ServiceError> {
         let (own, id) = (self.context.node_proposer(), new_request_id());
-        let answer = self.context.propose_as(own, id, CommandBody::BeginBackup).await?;
+        let answer = self.context.propose_as(own, id, CommandBody::BeginBackup(newest)).await?;
         self.context.wait_applied(answer.position).await?;
         Ok(matches!(answer.accepted, Accepted::Done { changed: true }))
     }
 
     /// Records in the replicated state that the scheduled backup has been stored.
-    pub async fn finish_scheduled(&self, stored: StoredBackup) -> Result<(), ServiceError> {
+    pub async fn finish_scheduled(&self, stored: StoredFile) -> Result<(), ServiceError> {
+        self.apply(CommandBody::FinishBackup(stored)).await
+    }
+
+    /// Records in the replicated state that the scheduled backup has failed. The error is truncated
+    /// to 1,024 bytes.
+    pub async fn fail_scheduled(&self, error: &str) -> Result<(), ServiceError> {
+        let mut error = error.replace(char::is_control, " ");
+        error.truncate(error.floor_char_boundary(limits::MAX_TEXT_BYTES));
+        self.apply(CommandBody::FailBackup(Text::free("error", error)?)).await
+    }
+
+    /// Removes a backup or an audit archive from the inventory, so that it may be deleted.
+    pub async fn forget(&self, name: Text) -> Result<(), ServiceError> {
+        self.apply(CommandBody::ForgetFile(name)).await
+    }
+
+    /// Proposes a command in this node's name, and waits until this node has applied it.
+    async fn apply(&self, body: CommandBody) -> Result<(), ServiceError> {
         let (own, id) = (self.context.node_proposer(), new_request_id());
-        self.context.propose_as(own, id, CommandBody::FinishBackup(stored)).await.map(drop)
+        let answer = self.context.propose_as(own, id, body).await?;
+        self.context.wait_applied(answer.position).await
     }
 
     /// Takes a snapshot of the current state, and returns it as a backup that `key` encrypts and
@@ -190,16 +209,12 @@ pub fn check_chain(store: &impl Store) -> Result<AuditPosition, BackupCheckError
     if is_complete { Ok(head) } else { Err(BackupCheckError::ChainEnd) }
 }
 
-/// Decrypts a sample of the keys in an offline state. Returns the number of keys tested and the id
-/// prefixes of those that failed.
-pub fn check_keys(
-    store: &impl Store,
-    root: &RootKey,
-) -> Result<(u64, Vec<String>), BackupCheckError> {
+/// Decrypts every key in an offline state. A sample would make the result a matter of chance.
+pub fn check_keys(store: &impl Store, root: &RootKey) -> Result<KeyCheck, BackupCheckError> {
     let keyring = query::keyring(store)?.ok_or(BackupCheckError::Empty)?;
     let parts = keyring_parts(&keyring);
     let opener = UnlockedKeyring::unlock(root, keyring.cluster, &parts, &mut system_rng())?;
-    Ok(decrypt_sample(store, &opener, keyring.cluster)?)
+    Ok(decrypt_all(store, &opener, keyring.cluster)?)
 }
 
 /// Returns the numbers of devices and key versions in an offline state.

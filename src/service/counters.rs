@@ -14,6 +14,7 @@ pub struct Counters {
     refusals: AtomicU64,
     self_tested: AtomicU64,
     self_test_failed: AtomicBool,
+    invalid_keys: AtomicU64,
     replaced_keys_failed: AtomicU64,
     enrolments: AtomicU64,
     reenrolments: AtomicU64,
@@ -69,9 +70,15 @@ impl Counters {
         self.self_tested.load(Ordering::Relaxed)
     }
 
-    /// Returns true if a volume's newest key or the escrow key failed the last self-test.
+    /// Returns true if the last self-test found a damaged key, or the escrow key failed it.
     pub fn self_test_failed(&self) -> bool {
         self.self_test_failed.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of volumes' newest keys in the last self-test that were already
+    /// undecryptable when they were received.
+    pub fn invalid_keys(&self) -> u64 {
+        self.invalid_keys.load(Ordering::Relaxed)
     }
 
     /// Returns the number of superseded keys that failed the last self-test.
@@ -82,6 +89,8 @@ impl Counters {
     pub(super) fn self_tested(&self, test: &SelfTest) {
         self.self_tested.fetch_add(test.tested, Ordering::Relaxed);
         self.self_test_failed.store(!test.passed(), Ordering::Relaxed);
+        let invalid = test.failed.len().saturating_sub(test.damaged.len());
+        self.invalid_keys.store(u64::try_from(invalid).unwrap_or(u64::MAX), Ordering::Relaxed);
         let replaced = u64::try_from(test.replaced_failed.len()).unwrap_or(u64::MAX);
         self.replaced_keys_failed.store(replaced, Ordering::Relaxed);
     }
@@ -147,6 +156,10 @@ pub struct SelfTest {
     /// The first eight digits of the id of each volume's newest key that failed to decrypt in the
     /// self-test.
     pub failed: Vec<String>,
+    /// Those of `failed` whose failure cannot be attributed to their device.
+    pub damaged: Vec<String>,
+    /// The host name and the id of each device whose newest key was received undecryptable.
+    pub devices: Vec<String>,
     /// The first eight digits of the id of each superseded key that failed to decrypt in the
     /// self-test.
     pub replaced_failed: Vec<String>,
@@ -155,9 +168,9 @@ pub struct SelfTest {
 }
 
 impl SelfTest {
-    /// Returns true if the self-test passed: the escrow key works and every tested newest key was
-    /// decrypted. Superseded keys do not count.
+    /// Returns true if the self-test passed: the escrow key works and no tested newest key is
+    /// damaged. Superseded keys, and keys that were received undecryptable, do not count.
     pub fn passed(&self) -> bool {
-        self.failed.is_empty() && self.escrow_key_opens
+        self.damaged.is_empty() && self.escrow_key_opens
     }
 }

@@ -91,7 +91,7 @@ pub use sealing::{
     CommandOutcome, KeyDecryptor, SealChange, SealMark, Sealing, apply_seal, check_root_key_source,
     refresh_sealing, run_unseal_command,
 };
-pub use self_test::SELF_TEST_SAMPLE_SIZE;
+pub use self_test::{KeyCheck, SELF_TEST_SAMPLE_SIZE};
 pub use sessions::{LoggedIn, SessionKey};
 pub use settings::{SettingSecrets, SettingsChange};
 pub use unseal_command::{UnsealCommand, UnsealCommandError};

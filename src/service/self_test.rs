@@ -4,11 +4,14 @@
 //! retested each time until it decrypts or is superseded, because random sampling alone would lose
 //! track of it. Only a volume's newest key is needed to unlock it, so superseded keys are sampled
 //! and counted separately.
+//!
+//! A server cannot check a ciphertext when it accepts it, so a faulty or hostile agent can escrow a
+//! key that never decrypts. Such a key is a fault of its device, and not damage to the stored data.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_core::crypto::{EscrowPublicKey, Part};
-use holdfast_core::domain::{ClusterId, KeyVersion, ProtectorId};
+use holdfast_core::domain::{ClusterId, DeviceId, KeyVersion, ProtectorId, limits, sealed_digest};
 use holdfast_state::{KeyRef, SealedKey, Store, StoreError, query};
 
 use super::counters::SelfTest;
@@ -23,6 +26,58 @@ pub const SELF_TEST_SAMPLE_SIZE: usize = 20;
 const MAX_SCANNED_KEYS: usize = 40 * SELF_TEST_SAMPLE_SIZE;
 /// Maximum number of failed keys that are retested each time.
 const MAX_RETESTED_KEYS: usize = 10 * SELF_TEST_SAMPLE_SIZE;
+/// Number of devices from which failures have a common cause, if no key at all decrypts.
+const MIN_DEVICES_OF_COMMON_FAULT: usize = 3;
+
+/// The result of decrypting stored keys, with the failures sorted by their cause.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct KeyCheck {
+    /// Number of keys that were decrypted.
+    pub opened: u64,
+    /// The keys that fail and differ from what was received.
+    altered: Vec<KeyRef>,
+    /// The keys of each device that fail although they are stored exactly as they were received.
+    invalid: BTreeMap<DeviceId, Vec<KeyRef>>,
+}
+
+impl KeyCheck {
+    fn test(&mut self, keys: &[SealedKey], decryptor: &dyn KeyDecryptor, cluster: ClusterId) {
+        for key in keys {
+            if decrypts(key, decryptor, cluster) {
+                self.opened += 1;
+            } else if sealed_digest(&key.sealed, key.package.as_ref()) == key.received_digest {
+                self.invalid.entry(key.device).or_default().push(key.at);
+            } else {
+                self.altered.push(key.at);
+            }
+        }
+    }
+
+    fn failed(&self) -> Vec<KeyRef> {
+        self.altered.iter().chain(self.invalid.values().flatten()).copied().collect()
+    }
+
+    /// Returns the id prefixes of the keys whose failure cannot be attributed to their device.
+    pub fn damaged(&self) -> Vec<String> {
+        if self.opened == 0 && self.invalid.len() >= MIN_DEVICES_OF_COMMON_FAULT {
+            return id_prefixes(&self.failed());
+        }
+        id_prefixes(&self.altered)
+    }
+
+    /// Returns the host name, the id and the number of keys of each device for which keys were
+    /// received that do not decrypt. The host name is empty if the device's record is gone.
+    pub fn faulty_devices(
+        &self,
+        store: &impl Store,
+    ) -> Result<Vec<(String, DeviceId, usize)>, StoreError> {
+        let named = self.invalid.iter().map(|(id, keys)| {
+            let name = query::device(store, *id)?.map(|device| device.host_name.to_string());
+            Ok((name.unwrap_or_default(), *id, keys.len()))
+        });
+        named.collect()
+    }
+}
 
 impl Context {
     /// Decrypts a random sample of the stored keys, the keys that failed last time, and a test
@@ -45,20 +100,24 @@ impl Context {
             });
             let mut sample = Sample::from_previous_failures(view, &before)?;
             sample.draw(view, from, &before)?;
-            let undecryptable = |keys: Vec<SealedKey>| -> Vec<KeyRef> {
-                let failed = keys.iter().filter(|key| !decrypts(key, decryptor.as_ref(), cluster));
-                failed.map(|key| key.at).collect()
+            let check = |keys: &[SealedKey]| {
+                let mut check = KeyCheck::default();
+                check.test(keys, decryptor.as_ref(), cluster);
+                check
             };
             // Keys of an epoch that this node has not unlocked yet reveal nothing about the stored
             // data. The missing epoch is reported elsewhere.
             sample.newest.retain(|key| decryptor.has_epoch(key.sealed.epoch));
             sample.replaced.retain(|key| decryptor.has_epoch(key.sealed.epoch));
             let tested = u64::try_from(sample.newest.len()).unwrap_or(u64::MAX);
-            let failed = undecryptable(sample.newest);
+            let newest = check(&sample.newest);
+            let (failed, devices) = (newest.failed(), newest.faulty_devices(view)?);
             let test = SelfTest {
                 tested,
                 failed: id_prefixes(&failed),
-                replaced_failed: id_prefixes(&undecryptable(sample.replaced)),
+                damaged: newest.damaged(),
+                devices: devices.iter().map(|(name, id, _)| format!("{name} ({id})")).collect(),
+                replaced_failed: id_prefixes(&check(&sample.replaced).failed()),
                 escrow_key_opens: public.is_some_and(|public| decryptor.opens_to(&public)),
             };
             Ok((test, failed))
@@ -70,23 +129,19 @@ impl Context {
     }
 }
 
-/// Decrypts a random sample of the stored keys. Returns the sample size and the id prefixes of the
-/// keys that failed.
-pub(super) fn decrypt_sample(
+/// Decrypts every stored key.
+pub(super) fn decrypt_all(
     store: &impl Store,
     decryptor: &dyn KeyDecryptor,
     cluster: ClusterId,
-) -> Result<(u64, Vec<String>), StoreError> {
-    let mut sample = Sample::default();
-    sample.draw(
-        store,
-        ProtectorId::new(holdfast_core::runtime::random_uuid()),
-        &BTreeSet::new(),
-    )?;
-    let keys: Vec<_> = sample.newest.into_iter().chain(sample.replaced).collect();
-    let failed = keys.iter().filter(|key| !decrypts(key, decryptor, cluster)).map(|key| key.at);
-    let failed: Vec<_> = failed.collect();
-    Ok((u64::try_from(keys.len()).unwrap_or(u64::MAX), id_prefixes(&failed)))
+) -> Result<KeyCheck, StoreError> {
+    let (mut check, mut after) = (KeyCheck::default(), None);
+    loop {
+        let page = query::sealed_keys(store, after, limits::MAX_PAGE_ITEMS)?;
+        let Some(last) = page.last() else { return Ok(check) };
+        after = Some(last.at);
+        check.test(&page, decryptor, cluster);
+    }
 }
 
 /// The keys to test.

@@ -277,8 +277,10 @@ impl<'a, S: Store> Batch<'a, S> {
                 self.admit_node(context, *node, host, *certificate)
             }
             CommandBody::RaiseVersion(to) => self.raise_version(context, *to),
-            CommandBody::BeginBackup => self.begin_backup(context),
+            CommandBody::BeginBackup(newest) => self.begin_backup(context, *newest),
             CommandBody::FinishBackup(stored) => self.finish_backup(context, stored),
+            CommandBody::FailBackup(error) => self.fail_backup(context, error),
+            CommandBody::ForgetFile(name) => self.forget_file(context, name),
             CommandBody::Restore { state_time, devices, .. } => {
                 self.restore(context, *state_time, *devices)
             }

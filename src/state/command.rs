@@ -142,10 +142,15 @@ pub enum CommandBody {
     /// that all members support the version.
     RaiseVersion(StateVersion),
     /// Requests permission for a node to create the backup that is due. Only one node does so at a
-    /// time.
-    BeginBackup,
+    /// time. The value is [`crate::BackupRecord::newest_sequence`] as the node knows it, so that a
+    /// node that lags does not repeat a backup.
+    BeginBackup(u64),
     /// Records that a node has stored a scheduled backup.
-    FinishBackup(StoredBackup),
+    FinishBackup(StoredFile),
+    /// Records the error of a node's scheduled backup, and lets another node take over at once.
+    FailBackup(Text),
+    /// Removes the backup or the audit archive with this name from the inventory.
+    ForgetFile(Text),
     /// Records that the state was restored from a backup, and keeps the cluster sealed until
     /// [`CommandBody::ConfirmRestore`].
     Restore {
@@ -355,14 +360,23 @@ pub struct Bootstrap {
     pub version: StateVersion,
 }
 
-/// A scheduled backup that has been stored.
+/// A scheduled backup or an audit archive that a node has stored at the backup location.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StoredBackup {
-    /// The time at which the backed-up state was current, by the clock of the node that created the
-    /// backup.
+pub struct StoredFile {
+    /// When the file was created, by the clock of its node, which may have been wrong.
     pub taken_at: Timestamp,
-    /// The backup's name at the configured destination.
+    /// The file name.
     pub name: Text,
+    /// The sequence number of the newest audit record in the file. It orders files without a clock.
+    pub sequence: u64,
+    /// The node that stored the file.
+    pub node: NodeId,
+    /// A hash of the settings that name the location; 0 for a backup from before a restore.
+    pub location: u64,
+    /// The size of the file in bytes.
+    pub size_bytes: u64,
+    /// The SHA-256 of the file.
+    pub sha256: [u8; 32],
 }
 
 /// A private key encrypted with the root key (AES-256-GCM). It is opaque to the state machine.

@@ -35,15 +35,15 @@ pub use command::{
     NewAgentCa, Outcome, Position, ProposeMassRecovery, ReceiptBody, RefusalCount, Rekey, Renew,
     RenewSigner, ReportCompliance, RequestApproval, RequestExemption, Reseal, ResealedKey,
     RetentionStep, Rotate, SetCompliancePolicy, SetDisclosurePolicy, Signer, StateChange,
-    StoredBackup, Transition, Unseal, UnsealedBy, UserChange, Wrapped,
+    StoredFile, Transition, Unseal, UnsealedBy, UserChange, Wrapped,
 };
 pub use command::{EraseUser, Person};
 pub use digest::Digest;
 pub use machine::{Entry, Machine};
 pub use meta::{ArchivedAudit, RestoreStatus, StateMeta};
 pub use records::{
-    AgentRun, Approval, ApprovalState, BackupRecord, Decision, DeletedKey, Deletion, Denial,
-    Device, DeviceState, Enrolment, ExemptionRecord, ExemptionState, Grant, Identity,
+    AgentRun, Approval, ApprovalState, BackupFailure, BackupRecord, Decision, DeletedKey, Deletion,
+    Denial, Device, DeviceState, Enrolment, ExemptionRecord, ExemptionState, Grant, Identity,
     InstallationId, InstallationUser, KeyRef, Keyring, Mark, MassRecovery, Membership,
     PendingChange, PolicyRecord, PolicyVersion, Seal, SealedKey, Session, StoredKey, Token, Volume,
 };

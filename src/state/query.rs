@@ -45,8 +45,8 @@ pub(super) use archive::droppable_prefix_from;
 pub use archive::{ArchiveBlocker, DroppablePrefix, droppable_prefix};
 pub(super) use audit::forwarded_from;
 pub use audit::{audit_records, first_audit_record_since, forwarded};
-pub use backups::backups;
 pub(super) use backups::backups_from;
+pub use backups::{archive_files, backups};
 pub use compliance::{
     DeviceEvaluation, compliance_policies, compliance_policy, disclosed_key_hours, exemption_of,
     exemptions, parsed_policy, totals, verdict,

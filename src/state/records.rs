@@ -30,9 +30,9 @@ use sha2::{Digest as _, Sha256};
 
 use super::{
     Accepted, AgentCa, AuditPosition, EpochRecord, Held, KeySummary, Position, ReceiptBody, Signer,
-    StoredBackup,
+    StoredFile,
 };
-pub use backups::BackupRecord;
+pub use backups::{BackupFailure, BackupRecord};
 pub use compliance::{ExemptionRecord, ExemptionState, PolicyVersion};
 pub use controls::{Approval, ApprovalState, Decision, MassRecovery, PolicyRecord};
 pub(super) use controls::{QuotaWindow, Tallies, Tally};
@@ -321,6 +321,8 @@ pub struct SealedKey {
     pub sealed: Sealed,
     /// The encrypted key package, if any.
     pub package: Option<Sealed>,
+    /// The digest of the ciphertexts as they were first received, before any re-encryption.
+    pub received_digest: [u8; 32],
 }
 
 /// The record of a key version. A newer version does not modify it: whether a key is superseded is

@@ -94,6 +94,19 @@ pub fn name(text: &str) -> Text {
     Text::name("name", text).unwrap()
 }
 
+/// Returns a file that node 1 has stored at location 1, and whose time equals its sequence number.
+pub fn stored_file(file_name: &str, sequence: u64) -> crate::StoredFile {
+    crate::StoredFile {
+        taken_at: holdfast_core::domain::Timestamp::from_millis(sequence),
+        name: name(file_name),
+        sequence,
+        node: holdfast_core::domain::NodeId::new(1),
+        location: 1,
+        size_bytes: 9,
+        sha256: [7; 32],
+    }
+}
+
 pub fn term(text: &str) -> SearchTerm {
     SearchTerm::new("term", text).unwrap()
 }

@@ -4,3 +4,4 @@ pub(crate) mod backup;
 pub(crate) mod backup_histories;
 pub(crate) mod backup_security;
 pub(crate) mod freeze;
+pub(crate) mod stores;

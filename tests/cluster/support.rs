@@ -8,3 +8,4 @@ pub(crate) mod load;
 pub(crate) mod logs;
 pub(crate) mod machine;
 pub(crate) mod require;
+pub(crate) mod stores;

@@ -4,6 +4,7 @@ use holdfast_core::faults::Component;
 use holdfast_proto::v1;
 use serde::Serialize;
 
+use super::backup::BackupView;
 use super::expiry::ExpiryView;
 use super::sync::SyncView;
 use crate::console::{Exit, Show, TextOutput, dash, time};
@@ -33,6 +34,8 @@ pub struct StatusView {
     restored: Option<RestoredView>,
     /// The status of each `holdfast key sync` service for each of its sources.
     syncs: Vec<SyncView>,
+    /// The scheduled backups; `None` before the cluster is initialised.
+    pub backups: Option<BackupView>,
     /// The certificates that the cluster depends on.
     certificates: Vec<ExpiryView>,
 }
@@ -170,6 +173,7 @@ impl From<v1::GetStatusResponse> for StatusView {
             state_version: status.state_version,
             members,
             mass_recovery_until_ms: status.mass_recovery_until_ms,
+            backups: status.backups.map(BackupView::from),
             syncs: status.syncs.into_iter().map(SyncView::from).collect(),
             certificates: status.certificates.into_iter().map(ExpiryView::from).collect(),
             restored: status.restored.map(|last| RestoredView {
@@ -259,6 +263,7 @@ impl StatusView {
         let mut problems: Vec<_> = self.members.iter().flat_map(MemberView::problems).collect();
         problems.extend(self.missing_redundancy());
         problems.extend(self.unplaced_devices());
+        problems.extend(self.backups.iter().filter_map(BackupView::fault));
         problems.extend(self.syncs.iter().filter_map(SyncView::fault));
         problems.extend(self.certificates.iter().filter_map(ExpiryView::fault));
         problems.join("; ")
@@ -397,6 +402,7 @@ impl Show for StatusView {
             ("redundancy", "NONE: with fewer than three voters, no server may fail".to_owned())
         });
         let facts = facts.into_iter().chain(redundancy).chain(restored).chain(syncs).chain(due);
+        let facts = facts.chain(self.backups.iter().map(|backups| ("backups", backups.summary())));
         TextOutput::new().key_values(facts).line("").table(header, rows)
     }
 }

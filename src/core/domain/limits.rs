@@ -160,6 +160,8 @@ pub const MAX_CLUSTER_PER_HOUR: u32 = 10_000;
 pub const APPROVAL_TTL_MS: std::ops::RangeInclusive<u64> = 60_000..=24 * 3_600_000;
 /// Time after which another node may take over an unfinished scheduled backup, in milliseconds.
 pub const BACKUP_TIMEOUT_MS: u64 = 3_600_000;
+/// Maximum number of scheduled backups in the inventory. Older ones are no longer checked.
+pub const MAX_RECORDED_BACKUPS: usize = 1000;
 /// Maximum number of attempts by one leader to deliver a notification that the mail server defers.
 pub const MAX_NOTIFICATION_ATTEMPTS: u32 = 100;
 /// Maximum number of disclosures whose notification mail is queued.

@@ -151,7 +151,7 @@ async fn restored(
 ) -> Result<RestoredView, CliError> {
     host::user(steps)?;
     server_files(steps, args, &admission)?;
-    let backup = choose_backup(backup, host::config()?.cluster_id).await?;
+    let backup = choose_backup(context, backup, host::config()?.cluster_id).await?;
     steps.announce(format!("restoring the state from {backup}"));
     host::data(steps)?;
     let config = host::etc("server.toml");

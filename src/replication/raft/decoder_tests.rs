@@ -212,7 +212,7 @@ fn command_and_answer() -> (bytes::Bytes, bytes::Bytes) {
         claims: Default::default(),
         request_id: RequestId::from_bytes([7; 16]),
         time: Timestamp::from_millis(5),
-        body: CommandBody::BeginBackup,
+        body: CommandBody::BeginBackup(0),
     });
     let mut machine = Machine::open(std::sync::Arc::new(MemoryStore::default())).unwrap();
     let entry = (Position { term: 1, index: 1 }, Entry::Command(command.clone()));

@@ -46,6 +46,9 @@ pub enum BackupError {
     /// The file does not begin with a well-formed header.
     #[error("it is not a Holdfast backup, or its header is damaged")]
     Malformed,
+    /// The file has the generated name of another backup.
+    #[error("it is another backup than its name states")]
+    Renamed,
     /// The backup names another root key than the given one.
     #[error(
         "it needs root key {needed}, and the given one is {given}: use the root key that was current when the backup was created"

@@ -1,39 +1,43 @@
-//! Opens the S3 bucket for backups. A server takes the endpoint and the credentials from the
+//! A backup location in an S3 bucket. A server takes the endpoint and the credentials from the
 //! replicated settings, and a command from the standard `AWS_*` environment variables.
 
-use std::sync::Arc;
+use std::io::{self, Write};
+use std::pin::pin;
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures::{Stream, TryStreamExt as _};
 use holdfast_core::crypto::read_pem_certificates;
 use holdfast_core::tls::TlsError;
-use http::Uri;
-use object_store::aws::AmazonS3Builder;
+use http::{Method, Request, Uri};
+use object_store::aws::{AmazonS3, AmazonS3Builder, Checksum};
+use object_store::client::{HttpRequestBody, HttpService as _};
 use object_store::path::Path as Key;
-use object_store::{BackoffConfig, ObjectStore, RetryConfig};
+use object_store::signer::{SignedUrlOptions, Signer as _};
+use object_store::{
+    BackoffConfig, ObjectMeta, ObjectStore as _, ObjectStoreExt as _, RetryConfig, WriteMultipart,
+};
 use rustls_pki_types::CertificateDer;
 use zeroize::Zeroizing;
 
-use super::BackupLocationError;
 use super::http::Http;
+use super::storage::{BackupLocationError, FileInfo, Listing, TEST_WRITE_BYTES, add_file};
 
 /// Initial backoff before a failed S3 request is retried. It grows up to `MAX_RETRY_DELAY`, because
 /// an object store that restarts is unavailable for several seconds.
 const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(500);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(15);
-/// S3 error codes, each with the advice that is appended to the error message.
-const ADVICE: [(&str, &str); 5] = [
-    ("NoSuchBucket", ": the bucket does not exist; create it first"),
-    (
-        "InvalidAccessKeyId",
-        ": the object store does not recognise AWS_ACCESS_KEY_ID or backup.access_key_id",
-    ),
-    (
-        "SignatureDoesNotMatch",
-        ": AWS_SECRET_ACCESS_KEY or backup.secret_access_key does not match the access key id",
-    ),
-    ("QuotaExceeded", ": its quota is used up"),
-    ("AccessDenied", ": the access key has no permission for this"),
-];
+/// Time after the first attempt of a request from which it is no longer retried.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(55);
+/// Size of one part of a multipart upload, in bytes. S3 allows 10,000 parts, so this is enough for
+/// 160 GB.
+const PART_BYTES: usize = 16 * 1024 * 1024;
+/// Maximum number of parts that are uploaded concurrently. A failed part is retried individually.
+const MAX_CONCURRENT_PARTS: usize = 4;
+/// Maximum number of versions of one object that one removal deletes.
+const MAX_DELETED_VERSIONS: usize = 100;
+/// Validity of a presigned request. It equals the clock skew that S3 allows for other requests.
+const SIGNATURE_LIFETIME: Duration = Duration::from_secs(15 * 60);
 
 /// The endpoint of an object store, and the credentials for it.
 #[derive(Clone)]
@@ -49,7 +53,7 @@ pub(crate) struct BucketAccess {
 
 impl BucketAccess {
     /// Reads and validates the standard environment variables.
-    pub(super) fn from_env() -> Result<Self, BackupLocationError> {
+    fn from_env() -> Result<Self, BackupLocationError> {
         let names =
             ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_REGION", "AWS_ENDPOINT_URL"];
         let [id, secret, region, endpoint] = names;
@@ -101,39 +105,182 @@ pub(crate) fn split(location: &str) -> Option<(&str, Key)> {
     Some((bucket, key?))
 }
 
-/// Creates the S3 client for `BUCKET/PREFIX`, and returns it with the key prefix. Without `access`,
-/// the environment variables are used.
-pub(super) fn open(
-    location: &str,
-    access: Option<&BucketAccess>,
-) -> Result<(Arc<dyn ObjectStore>, Key), BackupLocationError> {
-    let malformed = || BackupLocationError::Malformed(format!("s3://{location}"));
-    let (bucket, key) = split(location).ok_or_else(malformed)?;
-    let access = access.cloned().map_or_else(BucketAccess::from_env, Ok)?;
-    let backoff = BackoffConfig {
-        init_backoff: INITIAL_RETRY_DELAY,
-        max_backoff: MAX_RETRY_DELAY,
-        base: 2.0,
-    };
-    let mut store = AmazonS3Builder::new()
-        .with_bucket_name(bucket)
-        .with_access_key_id(access.key_id)
-        .with_secret_access_key(access.secret.as_str())
-        .with_allow_http(true)
-        .with_retry(RetryConfig { backoff, ..RetryConfig::default() })
-        .with_http_connector(Http::new(access.ca)?);
-    if let Some(region) = access.region {
-        store = store.with_region(region);
-    }
-    if let Some(endpoint) = access.endpoint {
-        store = store.with_endpoint(endpoint);
-    }
-    Ok((Arc::new(store.build()?), key))
+/// The objects under a key prefix in an S3 bucket.
+#[derive(Debug, Clone)]
+pub(super) struct Bucket {
+    store: AmazonS3,
+    /// A client for test writes, which report the first error instead of a timeout of the retries.
+    without_retries: AmazonS3,
+    http: Http,
+    prefix: Key,
 }
 
-/// Returns advice for an object store error as a message suffix, or an empty string if the error is
-/// not recognised.
-pub(super) fn advice(error: &object_store::Error) -> &'static str {
-    let message = holdfast_core::causes::with_causes(error);
-    ADVICE.iter().find(|(code, _)| message.contains(code)).map_or("", |(_, advice)| advice)
+impl Bucket {
+    /// Creates the S3 client for `BUCKET/PREFIX`. Without `access`, the environment variables are
+    /// used.
+    pub(super) fn open(
+        location: &str,
+        access: Option<BucketAccess>,
+    ) -> Result<Self, BackupLocationError> {
+        let malformed = || BackupLocationError::Malformed(format!("s3://{location}"));
+        let (bucket, prefix) = split(location).ok_or_else(malformed)?;
+        let access = access.map_or_else(BucketAccess::from_env, Ok)?;
+        let backoff = BackoffConfig {
+            init_backoff: INITIAL_RETRY_DELAY,
+            max_backoff: MAX_RETRY_DELAY,
+            base: 2.0,
+        };
+        let http = Http::new(access.ca)?;
+        let mut builder = AmazonS3Builder::new()
+            .with_bucket_name(bucket)
+            .with_access_key_id(access.key_id)
+            .with_secret_access_key(access.secret.as_str())
+            .with_allow_http(true)
+            // Amazon S3 refuses an upload without a checksum to a bucket with Object Lock.
+            .with_checksum_algorithm(Checksum::SHA256)
+            .with_http_connector(http.clone());
+        if let Some(region) = access.region {
+            builder = builder.with_region(region);
+        }
+        if let Some(endpoint) = access.endpoint {
+            builder = builder.with_endpoint(endpoint);
+        }
+        let retry = RetryConfig { backoff, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
+        let store = builder.clone().with_retry(retry.clone()).build()?;
+        let without_retries =
+            builder.with_retry(RetryConfig { max_retries: 0, ..retry }).build()?;
+        Ok(Self { store, without_retries, http, prefix })
+    }
+
+    fn key(&self, name: &str) -> Key {
+        self.prefix.clone().join(name)
+    }
+
+    /// Lists the objects directly under the key prefix whose names begin with `prefix`.
+    pub(super) async fn list(&self, prefix: &str) -> Result<Listing, BackupLocationError> {
+        let (mut objects, mut listing) = (self.store.list(Some(&self.prefix)), Listing::new());
+        while let Some(object) = objects.try_next().await? {
+            let name = object.location.filename().unwrap_or_default();
+            if name.starts_with(prefix) && self.key(name) == object.location {
+                add_file(&mut listing, name.to_owned(), file_info(&object))
+                    .map_err(|error| BackupLocationError::io(self.prefix.to_string(), error))?;
+            }
+        }
+        Ok(listing)
+    }
+
+    async fn head(&self, key: &Key) -> Result<Option<ObjectMeta>, BackupLocationError> {
+        match self.store.head(key).await {
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            found => Ok(Some(found?)),
+        }
+    }
+
+    /// Returns the metadata of an object, or `None` if there is none with this name.
+    pub(super) async fn find(&self, name: &str) -> Result<Option<FileInfo>, BackupLocationError> {
+        Ok(self.head(&self.key(name)).await?.as_ref().map(file_info))
+    }
+
+    /// Copies at most `limit` bytes from the start of an object to `sink`. The rest of the response
+    /// is discarded, because stores disagree about ranges, especially of empty objects.
+    pub(super) async fn read<W: Write>(
+        &self,
+        name: &str,
+        mut limit: u64,
+        mut sink: W,
+    ) -> Result<W, BackupLocationError> {
+        let mut content = self.store.get(&self.key(name)).await?.into_stream();
+        while limit > 0
+            && let Some(mut chunk) = content.try_next().await?
+        {
+            chunk.truncate(usize::try_from(limit).unwrap_or(usize::MAX));
+            limit -= chunk.len() as u64;
+            sink.write_all(&chunk)
+                .map_err(|error| BackupLocationError::io(std::env::temp_dir(), error))?;
+        }
+        Ok(sink)
+    }
+
+    /// Uploads an object in parts. It appears only when it is complete.
+    pub(super) async fn put<E: From<BackupLocationError>>(
+        &self,
+        name: &str,
+        chunks: impl Stream<Item = Result<Bytes, E>>,
+    ) -> Result<(), E> {
+        let failed = |error| E::from(BackupLocationError::Store(error));
+        let upload = self.store.put_multipart(&self.key(name)).await.map_err(failed)?;
+        let mut parts = WriteMultipart::new_with_chunk_size(upload, PART_BYTES);
+        let filled = async {
+            let mut chunks = pin!(chunks);
+            while let Some(chunk) = chunks.try_next().await? {
+                parts.wait_for_capacity(MAX_CONCURRENT_PARTS).await.map_err(failed)?;
+                parts.put(chunk);
+            }
+            Ok::<(), E>(())
+        };
+        if let Err(error) = filled.await {
+            log_failed_abort(parts.abort().await);
+            return Err(error);
+        }
+        parts.finish().await.map(drop).map_err(failed)
+    }
+
+    /// Uploads one part and aborts the upload. A complete object could not be removed from a locked
+    /// bucket, or with credentials that cannot delete.
+    pub(super) async fn test_write(&self) -> Result<(), BackupLocationError> {
+        let mut upload = self.without_retries.put_multipart(&self.key(".holdfast-test")).await?;
+        let written = upload.put_part(vec![0_u8; TEST_WRITE_BYTES].into()).await;
+        log_failed_abort(upload.abort().await);
+        Ok(written?)
+    }
+
+    /// Permanently deletes an object. In a versioned bucket, a deletion without a version id would
+    /// only hide the object behind a delete marker.
+    pub(super) async fn remove(&self, name: &str) -> Result<(), BackupLocationError> {
+        let key = self.key(name);
+        let failed = |error| BackupLocationError::io(name, error);
+        for _ in 0..MAX_DELETED_VERSIONS {
+            let Some(object) = self.head(&key).await? else { return Ok(()) };
+            let version = object.version.as_deref();
+            let is_marker = self.delete(&key, version).await.map_err(failed)?;
+            // An object from before versioning was enabled may have no version id in the response.
+            if is_marker && version.is_none() {
+                self.delete(&key, Some("null")).await.map_err(failed)?;
+            }
+        }
+        Err(failed(io::Error::other(format!("it has {MAX_DELETED_VERSIONS} or more versions"))))
+    }
+
+    /// Sends one DELETE request, and returns whether it concerned a delete marker. `object_store`
+    /// can sign a request with a version id, but has no method that sends it.
+    async fn delete(&self, key: &Key, version: Option<&str>) -> io::Result<bool> {
+        let options = SignedUrlOptions::new().with_query(version.map(|id| ("versionId", id)));
+        let url = self.store.signed_url_opts(Method::DELETE, key, SIGNATURE_LIFETIME, &options);
+        let url = url.await.map_err(io::Error::other)?;
+        let request = Request::delete(url.as_str()).body(HttpRequestBody::empty());
+        let response = self.http.call(request.map_err(io::Error::other)?).await;
+        let (response, body) = response.map_err(io::Error::other)?.into_parts();
+        if response.status.is_success() {
+            return Ok(response.headers.get("x-amz-delete-marker").is_some_and(|is| is == "true"));
+        }
+        // The rest of the document may repeat the signed request.
+        let body = body.bytes().await.map_err(io::Error::other)?;
+        let body = String::from_utf8_lossy(&body);
+        let message = body.split_once("<Message>").and_then(|(_, rest)| rest.split_once('<'));
+        let (status, message) = (response.status, message.unwrap_or_default().0);
+        Err(io::Error::other(format!("the object store responded with {status}: {message}")))
+    }
+}
+
+fn file_info(object: &ObjectMeta) -> FileInfo {
+    // A listing and a HEAD response differ in the quotes of the tag and the precision of the time.
+    let tag = object.e_tag.as_deref().unwrap_or_default().trim_matches('"');
+    let revision = format!("{} {} {tag}", object.size, object.last_modified.timestamp());
+    FileInfo { bytes: object.size, revision }
+}
+
+fn log_failed_abort(aborted: object_store::Result<()>) {
+    if let Err(error) = aborted {
+        tracing::warn!(%error, event = "backup.upload_abort_failed", "parts of an upload may be left in the bucket");
+    }
 }

@@ -4,19 +4,25 @@ use std::time::Duration;
 
 use holdfast_auth::fetch::{FetchError, FetchOptions, Fetcher};
 use holdfast_core::tls::{TlsError, provider_config};
-use http_body_util::BodyExt as _;
+use http_body_util::{BodyStream, StreamBody};
 use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse,
     HttpResponseBody, HttpService,
 };
 use rustls_pki_types::CertificateDer;
+use tokio_stream::StreamExt as _;
+
+use super::storage::STALL_TIMEOUT;
 
 /// Timeout for connecting to the S3 object store.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for one S3 request and its response. Includes the time to upload a whole part of a
 /// backup.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
+/// Size of a request body from which the request may take `REQUEST_TIMEOUT`, in bytes. A smaller
+/// request must be answered within [`STALL_TIMEOUT`].
+const LARGE_BODY_BYTES: usize = 64 * 1024;
 
 /// HTTP client for S3 that opens one connection per request. Each request sends megabytes, so
 /// pooling would gain nothing.
@@ -54,8 +60,16 @@ fn http_error(error: FetchError) -> HttpError {
 #[tonic::async_trait]
 impl HttpService for Http {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let response = self.0.stream(request).await.map_err(http_error)?;
-        Ok(response.map(|body| HttpResponseBody::new(body.map_err(http_error))))
+        let is_large = request.body().content_length() >= LARGE_BODY_BYTES;
+        let timeout = if is_large { REQUEST_TIMEOUT } else { STALL_TIMEOUT };
+        let response = tokio::time::timeout(timeout, self.0.stream(request)).await;
+        let response = response.unwrap_or(Err(FetchError::Timeout(timeout))).map_err(http_error)?;
+        Ok(response.map(|body| {
+            let frames = BodyStream::new(body).timeout(STALL_TIMEOUT).map(|frame| {
+                frame.unwrap_or(Err(FetchError::Timeout(STALL_TIMEOUT))).map_err(http_error)
+            });
+            HttpResponseBody::new(StreamBody::new(frames))
+        }))
     }
 }
 

@@ -1,76 +1,41 @@
 //! Backup locations: a directory, which may be a mounted share, or an S3 bucket.
+//!
+//! No method blocks the calling thread on the location, and each one fails if the location stops
+//! responding.
 
 use std::fs::File;
-use std::io::{self, Seek as _, Write as _};
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::io::{self, Seek as _, Write};
+use std::path::Path;
 
 use bytes::Bytes;
-use futures::{Stream, StreamExt as _, TryStreamExt as _};
+use futures::{Stream, TryStreamExt as _};
 use holdfast_core::domain::ClusterId;
-use holdfast_core::tls::TlsError;
-use holdfast_replication::storage::backup::{BackupHeader, MAX_HEADER_BYTES};
-use object_store::path::Path as Key;
-use object_store::{ObjectStore, ObjectStoreExt as _, WriteMultipart};
-use tempfile::NamedTempFile;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use holdfast_replication::storage::backup::{BackupError, BackupHeader, MAX_HEADER_BYTES};
 
-use super::{BackupName, bucket};
+use super::bucket::{Bucket, BucketAccess};
+use super::directory::{Directory, PARTIAL_PREFIX};
+use super::name::BackupName;
+use super::storage::{BackupLocationError, Checksum, FileInfo, Listing};
 
 const S3_SCHEME: &str = "s3://";
-/// Size of one part of a multipart upload, in bytes. S3 allows 10,000 parts, so this is enough for
-/// 160 GB.
-const PART_BYTES: usize = 16 * 1024 * 1024;
-/// Maximum number of parts that are uploaded concurrently. A failed part is retried individually.
-const MAX_CONCURRENT_PARTS: usize = 4;
-/// File name prefix of a backup that is still being written.
-const PARTIAL_PREFIX: &str = ".holdfast-partial-";
-/// File name suffix of the marker that is stored beside a verified backup.
+/// Prefix of the generated names of backups and audit archives.
+const NAME_PREFIX: &str = "holdfast-";
+/// File name suffix of the marker that is stored beside a verified backup. The marker contains the
+/// revision of the file that was verified.
 const VERIFIED_SUFFIX: &str = ".verified";
-
-/// Error from accessing a backup location.
-#[derive(Debug, thiserror::Error)]
-pub enum BackupLocationError {
-    /// A file or directory cannot be read or written.
-    #[error("{}: {source}", path.display())]
-    Io { path: PathBuf, source: io::Error },
-    /// The backup location is neither an existing directory nor a valid `s3://` URL.
-    #[error("{0} is not a directory; specify an existing directory or s3://BUCKET/PREFIX")]
-    Malformed(String),
-    /// The object store rejected the request or is unreachable.
-    #[error("the bucket can't be used{}", bucket::advice(.0))]
-    Store(#[from] object_store::Error),
-    /// An `AWS_*` environment variable is missing or invalid. Holds its name and the problem.
-    #[error("{0} {1}")]
-    Setting(&'static str, &'static str),
-    /// The CA certificates for verifying the object store cannot be loaded.
-    #[error(
-        "failed to load the object store's CA certificates (AWS_CA_BUNDLE, backup.ca or the system's)"
-    )]
-    Trust(#[from] TlsError),
-}
-
-impl From<BackupLocationError> for holdfast_client::console::CliError {
-    fn from(error: BackupLocationError) -> Self {
-        Self::failed(holdfast_core::causes::with_causes(&error))
-    }
-}
-
-impl BackupLocationError {
-    fn io(path: &Path) -> impl Fn(io::Error) -> Self + use<> {
-        let path = path.to_owned();
-        move |source| Self::Io { path: path.clone(), source }
-    }
-}
+/// Maximum number of bytes that are read of a marker.
+const MAX_MARKER_BYTES: u64 = 1024;
+/// Number of bytes by which an existing archive may be longer than a new one with the same records.
+const MAX_EXCESS_BYTES: u64 = 64 * 1024;
 
 /// A location where backups are stored.
 #[derive(Debug, Clone)]
-pub enum BackupLocation {
-    Directory(PathBuf),
-    /// The objects under a key prefix in an S3 bucket.
-    Bucket(Arc<dyn ObjectStore>, Key),
-    /// Standard output as a backup destination. Write-only: it never lists any backups.
-    Stdout,
+pub struct BackupLocation(Backend);
+
+#[derive(Debug, Clone)]
+enum Backend {
+    Directory(Directory),
+    Bucket(Box<Bucket>),
 }
 
 /// A backup in the listing of a location.
@@ -78,7 +43,7 @@ pub enum BackupLocation {
 pub struct ListedBackup {
     pub name: BackupName,
     pub bytes: u64,
-    /// Whether the backup has a verification marker.
+    /// Whether the backup has been verified, and has not been written since.
     pub verified: bool,
 }
 
@@ -88,42 +53,50 @@ impl BackupLocation {
     /// `AWS_REGION`, `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, `AWS_CA_BUNDLE`.
     ///
     /// # Errors
-    /// Fails if `text` is neither, or if one of the variables is missing or invalid.
-    pub fn open(text: &str) -> Result<Self, BackupLocationError> {
-        Self::open_with(text, None)
+    /// Returns [`BackupLocationError::Malformed`] if `text` is neither. Also fails if the directory
+    /// does not respond, or if one of the variables is missing or invalid.
+    pub async fn open(text: &str) -> Result<Self, BackupLocationError> {
+        Self::open_with(text, None, |_| Ok(())).await
     }
 
     /// Opens a location like [`BackupLocation::open`], with `access` in place of the environment.
-    pub(crate) fn open_with(
+    /// `check` may refuse the path of a directory, and runs on a thread that may block.
+    pub(crate) async fn open_with(
         text: &str,
-        access: Option<&bucket::BucketAccess>,
+        access: Option<BucketAccess>,
+        check: impl FnOnce(&Path) -> io::Result<()> + Send + 'static,
     ) -> Result<Self, BackupLocationError> {
-        let Some(rest) = text.strip_prefix(S3_SCHEME) else {
-            let path = Path::new(text);
-            return if path.is_dir() {
-                Ok(Self::Directory(path.to_owned()))
-            } else {
-                Err(BackupLocationError::Malformed(text.to_owned()))
-            };
+        let Some(rest) = text.strip_prefix(S3_SCHEME).map(str::to_owned) else {
+            return Ok(Self(Backend::Directory(Directory::open(Path::new(text), check).await?)));
         };
-        let (store, prefix) = bucket::open(rest, access)?;
-        Ok(Self::Bucket(store, prefix))
+        // The system's CAs are read from the local disk.
+        let opened = holdfast_core::runtime::blocking(move || Bucket::open(&rest, access)).await;
+        let bucket = opened.map_err(|error| BackupLocationError::io(text, io::Error::other(error)));
+        Ok(Self(Backend::Bucket(Box::new(bucket??))))
     }
 
-    /// Stores a backup atomically under `name`, which must not be in use at this location.
+    /// Returns true for a bucket, and false for a directory.
+    pub(super) const fn is_bucket(&self) -> bool {
+        matches!(self.0, Backend::Bucket(_))
+    }
+
+    /// Stores a file atomically under `name`, which must not be in use at this location.
     pub async fn put<E: From<BackupLocationError>>(
         &self,
         name: &str,
         chunks: impl Stream<Item = Result<Bytes, E>>,
-    ) -> Result<(), E> {
-        let mut sink = BackupSink::begin(self, name).await?;
-        match sink.fill(chunks).await {
-            Ok(()) => Ok(sink.finish().await?),
-            Err(error) => {
-                sink.abort().await;
-                Err(error)
-            }
+    ) -> Result<Checksum, E> {
+        let mut checksum = Checksum::default();
+        let chunks = chunks.inspect_ok(|chunk: &Bytes| checksum.update(chunk));
+        match &self.0 {
+            Backend::Directory(directory) => directory.put(name, chunks).await?,
+            Backend::Bucket(bucket) => bucket.put(name, chunks).await?,
         }
+        Ok(checksum)
+    }
+
+    async fn put_bytes(&self, name: &str, content: Bytes) -> Result<(), BackupLocationError> {
+        self.put(name, futures::stream::iter([Ok(content)])).await.map(drop)
     }
 
     /// Stores `content` atomically under `name` unless that name exists, and returns what the
@@ -132,153 +105,130 @@ impl BackupLocation {
         &self,
         name: &str,
         content: Vec<u8>,
-    ) -> Result<Bytes, BackupLocationError> {
-        if let Some(stored) = self.read_file(name).await? {
-            return Ok(stored);
+    ) -> Result<Vec<u8>, BackupLocationError> {
+        let limit = content.len() as u64 + MAX_EXCESS_BYTES;
+        if !self.has_file(name).await? {
+            self.put_bytes(name, content.into()).await?;
         }
-        let mut sink = BackupSink::begin(self, name).await?;
-        if let Err(error) = sink.write(content).await {
-            sink.abort().await;
-            return Err(error);
-        }
-        sink.finish().await?;
-        let missing = || BackupLocationError::io(Path::new(name))(io::ErrorKind::NotFound.into());
-        self.read_file(name).await?.ok_or_else(missing)
+        self.read(name, limit, Vec::new()).await
     }
 
-    async fn read_file(&self, name: &str) -> Result<Option<Bytes>, BackupLocationError> {
-        match self {
-            Self::Stdout => Ok(None),
-            Self::Directory(directory) => {
-                let path = directory.join(name);
-                match tokio::fs::read(&path).await {
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-                    read => Ok(Some(read.map_err(BackupLocationError::io(&path))?.into())),
-                }
-            }
-            Self::Bucket(store, prefix) => match store.get(&prefix.clone().join(name)).await {
-                Err(object_store::Error::NotFound { .. }) => Ok(None),
-                found => Ok(Some(found?.bytes().await?)),
-            },
+    /// Checks that a backup could be stored, and leaves no file behind.
+    pub(super) async fn test_write(&self) -> Result<(), BackupLocationError> {
+        match &self.0 {
+            Backend::Directory(directory) => directory.test_write().await,
+            Backend::Bucket(bucket) => bucket.test_write().await,
         }
     }
 
-    /// Reads the start of a listed backup, which contains its header.
-    pub(super) async fn read_start(
+    /// Returns whether the location has a regular file or an object with this name.
+    pub async fn has_file(&self, name: &str) -> Result<bool, BackupLocationError> {
+        Ok(self.find(name).await?.is_some())
+    }
+
+    async fn find(&self, name: &str) -> Result<Option<FileInfo>, BackupLocationError> {
+        match &self.0 {
+            Backend::Directory(directory) => directory.find(name).await,
+            Backend::Bucket(bucket) => bucket.find(name).await,
+        }
+    }
+
+    /// Copies at most `limit` bytes from the start of a file to `sink`.
+    pub(super) async fn read<W: Write + Send + 'static>(
         &self,
-        listed: &ListedBackup,
-    ) -> Result<Bytes, BackupLocationError> {
-        let (name, length) = (listed.name.to_string(), listed.bytes.min(MAX_HEADER_BYTES as u64));
-        match self {
-            // Opening a named pipe would block.
-            Self::Directory(directory) if directory.join(&name).is_file() => {
-                let (path, mut start) = (directory.join(name), Vec::new());
-                let failed = BackupLocationError::io(&path);
-                let file = tokio::fs::File::open(&path).await.map_err(&failed)?;
-                file.take(length).read_to_end(&mut start).await.map_err(&failed)?;
-                Ok(start.into())
-            }
-            Self::Bucket(store, prefix) if length > 0 => {
-                Ok(store.get_range(&prefix.clone().join(name.as_str()), 0..length).await?)
-            }
-            Self::Directory(_) | Self::Bucket(..) | Self::Stdout => Ok(Bytes::new()),
+        name: &str,
+        limit: u64,
+        sink: W,
+    ) -> Result<W, BackupLocationError> {
+        match &self.0 {
+            Backend::Directory(directory) => directory.read(name, limit, sink).await,
+            Backend::Bucket(bucket) => bucket.read(name, limit, sink).await,
         }
     }
 
-    /// Lists the backups of `cluster`, or of all clusters for `None`, sorted by name.
-    pub async fn list(
+    /// Reads the header of a backup. The outer error means that the file cannot be read, and the
+    /// inner one that it is not the backup that `name` describes. The signature is not verified.
+    pub async fn header(
         &self,
-        cluster: Option<ClusterId>,
-    ) -> Result<Vec<ListedBackup>, BackupLocationError> {
-        let mut found: Vec<(String, u64)> = match self {
-            Self::Stdout => Vec::new(),
-            Self::Directory(path) => {
-                let failed = BackupLocationError::io(path);
-                let mut names = Vec::new();
-                for entry in std::fs::read_dir(path).map_err(&failed)? {
-                    let entry = entry.map_err(&failed)?;
-                    let Ok(name) = entry.file_name().into_string() else { continue };
-                    match entry.metadata() {
-                        // Another server renamed or removed the file in the meantime.
-                        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                        metadata => names.push((name, metadata.map_err(&failed)?.len())),
+        name: &BackupName,
+    ) -> Result<Result<BackupHeader, BackupError>, BackupLocationError> {
+        let start = self.read(&name.to_string(), MAX_HEADER_BYTES as u64, Vec::new()).await?;
+        Ok(BackupHeader::read(&mut start.as_slice()).and_then(|header| {
+            let is_named = BackupName::from_manifest(header.manifest()) == Some(*name);
+            if is_named { Ok(header) } else { Err(BackupError::Renamed) }
+        }))
+    }
+
+    /// Lists the files with generated names.
+    pub(super) async fn files(&self) -> Result<Listing, BackupLocationError> {
+        match &self.0 {
+            Backend::Directory(directory) => directory.list(NAME_PREFIX).await,
+            Backend::Bucket(bucket) => bucket.list(NAME_PREFIX).await,
+        }
+    }
+
+    /// Returns the names of a cluster's backups, oldest first.
+    pub async fn names(&self, cluster: ClusterId) -> Result<Vec<BackupName>, BackupLocationError> {
+        let mut names = backups_in(&self.files().await?);
+        names.retain(|name| name.cluster == cluster);
+        Ok(names)
+    }
+
+    /// Lists the backups of all clusters, each cluster's oldest first.
+    pub async fn list(&self) -> Result<Vec<ListedBackup>, BackupLocationError> {
+        let (files, mut listed) = (self.files().await?, Vec::new());
+        for name in backups_in(&files) {
+            let Some(file) = files.get(&name.to_string()) else { continue };
+            let marker = format!("{name}{VERIFIED_SUFFIX}");
+            // A marker that this user cannot read is no evidence, and does not prevent the listing.
+            let verified = files.contains_key(&marker)
+                && match self.read(&marker, MAX_MARKER_BYTES, Vec::new()).await {
+                    Err(BackupLocationError::Io { source, .. })
+                        if source.kind() == io::ErrorKind::PermissionDenied =>
+                    {
+                        false
                     }
-                }
-                names
-            }
-            Self::Bucket(store, prefix) => {
-                let objects: Vec<_> = store.list(Some(prefix)).try_collect().await?;
-                let own = objects.iter().filter_map(|object| {
-                    let mut rest = object.location.prefix_match(prefix)?;
-                    let name = rest.next()?.as_ref().to_owned();
-                    rest.next().is_none().then_some((name, object.size))
-                });
-                own.collect()
-            }
-        };
-        // Not every object store lists objects in sorted order.
-        found.sort_unstable();
-        let verified = |name: &str| {
-            let mark = format!("{name}{VERIFIED_SUFFIX}");
-            found.binary_search_by(|(other, _)| other.as_str().cmp(&mark)).is_ok()
-        };
-        let kept = found.iter().filter_map(|(file, bytes)| {
-            let name: BackupName = file.parse().ok()?;
-            let matches_cluster = cluster.is_none_or(|cluster| cluster == name.cluster);
-            matches_cluster.then(|| ListedBackup { name, bytes: *bytes, verified: verified(file) })
-        });
-        let mut kept: Vec<_> = kept.collect();
-        // Within one second, the lexical order of the names differs from the order of their audit
-        // sequence numbers.
-        kept.sort_by_key(|kept| kept.name);
-        Ok(kept)
+                    read => read? == file.revision.as_bytes(),
+                };
+            listed.push(ListedBackup { name, bytes: file.bytes, verified });
+        }
+        Ok(listed)
     }
 
-    /// Removes a backup and its verification marker.
-    pub async fn remove(&self, kept: &ListedBackup) -> Result<(), BackupLocationError> {
-        let name = kept.name.to_string();
-        self.remove_file(&name).await?;
-        if kept.verified {
-            self.remove_file(&format!("{name}{VERIFIED_SUFFIX}")).await
-        } else {
-            Ok(())
+    /// Permanently deletes a backup and its verification marker, if `files` has one.
+    pub(super) async fn remove(
+        &self,
+        name: &BackupName,
+        files: &Listing,
+    ) -> Result<(), BackupLocationError> {
+        for file in [name.to_string(), format!("{name}{VERIFIED_SUFFIX}")] {
+            match &self.0 {
+                _ if !files.contains_key(&file) => {}
+                Backend::Directory(directory) => directory.remove(&file).await?,
+                Backend::Bucket(bucket) => bucket.remove(&file).await?,
+            }
         }
+        Ok(())
     }
+}
 
-    async fn remove_file(&self, name: &str) -> Result<(), BackupLocationError> {
-        match self {
-            Self::Stdout => Ok(()),
-            Self::Directory(path) => {
-                let path = path.join(name);
-                std::fs::remove_file(&path).map_err(BackupLocationError::io(&path))
-            }
-            Self::Bucket(store, prefix) => Ok(store.delete(&prefix.clone().join(name)).await?),
-        }
-    }
-
-    /// Writes the verification marker of the backup `name`.
-    async fn mark_verified(&self, name: &str) -> Result<(), BackupLocationError> {
-        let mark = format!("{name}{VERIFIED_SUFFIX}");
-        match self {
-            Self::Stdout => Ok(()),
-            Self::Directory(path) => {
-                let path = path.join(mark);
-                File::create(&path).map(drop).map_err(BackupLocationError::io(&path))
-            }
-            Self::Bucket(store, prefix) => {
-                store.put(&prefix.clone().join(mark), Bytes::new().into()).await?;
-                Ok(())
-            }
-        }
-    }
+/// Returns the backups in a listing, each cluster's oldest first.
+pub(super) fn backups_in(files: &Listing) -> Vec<BackupName> {
+    let mut names: Vec<BackupName> = files.keys().filter_map(|file| file.parse().ok()).collect();
+    // Within one second, the lexical order of the names differs from the order of their audit
+    // sequence numbers.
+    names.sort_unstable();
+    names
 }
 
 /// A backup that is open for reading, together with its location.
 pub struct OpenedBackup {
-    /// The backup file, or a temporary copy if the backup is in a bucket.
+    /// A temporary copy of the backup, whose reads cannot hang on the location.
     pub file: File,
     location: BackupLocation,
     name: String,
+    /// The revision of the file before it was copied; empty if it is not a regular file.
+    revision: String,
 }
 
 impl OpenedBackup {
@@ -289,27 +239,36 @@ impl OpenedBackup {
 
     /// Writes the verification marker beside this backup.
     pub async fn mark_verified(&self) -> Result<(), BackupLocationError> {
-        self.location.mark_verified(&self.name).await
+        let marker = format!("{}{VERIFIED_SUFFIX}", self.name);
+        if let Backend::Directory(directory) = &self.location.0 {
+            directory.remove(&marker).await?;
+        }
+        self.location.put_bytes(&marker, self.revision.clone().into()).await
     }
 
     /// Returns all backups at the same location, each with its file name. In a directory, this
     /// includes readable backups that were named manually.
     pub async fn siblings(&self) -> Result<Vec<(BackupName, String)>, BackupLocationError> {
-        let BackupLocation::Directory(directory) = &self.location else {
-            let kept = self.location.list(None).await?;
-            return Ok(kept.iter().map(|kept| (kept.name, kept.name.to_string())).collect());
+        let files = match &self.location.0 {
+            Backend::Directory(directory) => directory.list("").await?,
+            Backend::Bucket(bucket) => bucket.list(NAME_PREFIX).await?,
         };
-        let by_manifest = |path: PathBuf| {
-            // Opening a named pipe would block.
-            let file = path.is_file().then(|| File::open(path))?;
-            BackupName::from_manifest(BackupHeader::read(&mut file.ok()?).ok()?.manifest())
-        };
-        let (failed, mut found) = (BackupLocationError::io(directory), Vec::new());
-        for entry in std::fs::read_dir(directory).map_err(&failed)? {
-            let entry = entry.map_err(&failed)?;
-            let file = entry.file_name().to_string_lossy().into_owned();
-            if !file.starts_with(PARTIAL_PREFIX) {
-                let name = file.parse().ok().or_else(|| by_manifest(entry.path()));
+        let mut found = Vec::new();
+        for file in files.into_keys() {
+            if let Ok(name) = file.parse() {
+                found.push((name, file));
+            } else if !self.location.is_bucket() && !file.starts_with(PARTIAL_PREFIX) {
+                let start = match self.location.read(&file, MAX_HEADER_BYTES as u64, vec![]).await {
+                    // The directory may be shared with the files of other users.
+                    Err(BackupLocationError::Io { source, .. })
+                        if source.kind() != io::ErrorKind::TimedOut =>
+                    {
+                        continue;
+                    }
+                    read => read?,
+                };
+                let header = BackupHeader::read(&mut start.as_slice()).ok();
+                let name = header.and_then(|header| BackupName::from_manifest(header.manifest()));
                 found.extend(name.map(|name| (name, file)));
             }
         }
@@ -317,7 +276,7 @@ impl OpenedBackup {
     }
 }
 
-/// Opens a backup: a file, or `s3://BUCKET/PREFIX/NAME`, which is downloaded into a temporary file.
+/// Opens a backup, a file or `s3://BUCKET/PREFIX/NAME`, and copies it into a temporary file.
 pub async fn open_backup(text: &str) -> Result<OpenedBackup, BackupLocationError> {
     let path = Path::new(text);
     let parent = if text.starts_with(S3_SCHEME) {
@@ -326,146 +285,10 @@ pub async fn open_backup(text: &str) -> Result<OpenedBackup, BackupLocationError
         holdfast_core::fs::parent(path).to_string_lossy().into_owned()
     };
     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let location = BackupLocation::open(&parent)?;
-    let file = match &location {
-        BackupLocation::Bucket(store, prefix) => {
-            let failed = BackupLocationError::io(&std::env::temp_dir());
-            let mut file = tempfile::tempfile().map_err(&failed)?;
-            let mut content = store.get(&prefix.clone().join(name.as_str())).await?.into_stream();
-            while let Some(chunk) = content.next().await {
-                file.write_all(&chunk?).map_err(&failed)?;
-            }
-            file.rewind().map_err(&failed)?;
-            file
-        }
-        BackupLocation::Directory(_) | BackupLocation::Stdout => {
-            File::open(path).map_err(BackupLocationError::io(path))?
-        }
-    };
-    Ok(OpenedBackup { file, location, name })
-}
-
-/// The destination of a backup that is being written.
-enum BackupSink {
-    File { temporary: NamedTempFile, content: tokio::fs::File, path: PathBuf },
-    Parts(WriteMultipart),
-    Stdout,
-}
-
-impl BackupSink {
-    async fn begin(location: &BackupLocation, name: &str) -> Result<Self, BackupLocationError> {
-        Ok(match location {
-            BackupLocation::Stdout => Self::Stdout,
-            BackupLocation::Directory(directory) => {
-                let path = directory.join(name);
-                let failed = BackupLocationError::io(&path);
-                if path.symlink_metadata().is_ok() {
-                    return Err(failed(io::ErrorKind::AlreadyExists.into()));
-                }
-                remove_abandoned(directory).map_err(&failed)?;
-                let temporary =
-                    tempfile::Builder::new().prefix(PARTIAL_PREFIX).tempfile_in(directory);
-                let temporary = temporary.map_err(&failed)?;
-                // A failure to lock is harmless: on a file system without locks, `remove_abandoned`
-                // cannot lock the file either and leaves it alone.
-                drop(temporary.as_file().try_lock());
-                let content = temporary.reopen().map_err(&failed)?.into();
-                Self::File { temporary, content, path }
-            }
-            BackupLocation::Bucket(store, prefix) => {
-                let upload = store.put_multipart(&prefix.clone().join(name)).await?;
-                Self::Parts(WriteMultipart::new_with_chunk_size(upload, PART_BYTES))
-            }
-        })
-    }
-
-    async fn fill<E: From<BackupLocationError>>(
-        &mut self,
-        chunks: impl Stream<Item = Result<Bytes, E>>,
-    ) -> Result<(), E> {
-        let mut chunks = std::pin::pin!(chunks);
-        while let Some(chunk) = chunks.next().await {
-            self.write(chunk?.into()).await?;
-        }
-        Ok(())
-    }
-
-    async fn write(&mut self, bytes: Vec<u8>) -> Result<(), BackupLocationError> {
-        match self {
-            _ if bytes.is_empty() => Ok(()),
-            Self::File { content, path, .. } => {
-                content.write_all(&bytes).await.map_err(BackupLocationError::io(path))
-            }
-            Self::Stdout => io::stdout().write_all(&bytes).map_err(output_error),
-            Self::Parts(parts) => {
-                parts.wait_for_capacity(MAX_CONCURRENT_PARTS).await?;
-                parts.put(bytes.into());
-                Ok(())
-            }
-        }
-    }
-
-    /// Publishes the completed backup under its final name.
-    async fn finish(self) -> Result<(), BackupLocationError> {
-        match self {
-            Self::File { temporary, mut content, path } => {
-                let failed = BackupLocationError::io(&path);
-                // Only `flush` reports a failure of the last write.
-                content.flush().await.map_err(&failed)?;
-                content.sync_all().await.map_err(&failed)?;
-                temporary.persist_noclobber(&path).map_err(|error| failed(error.error))?;
-                let directory = File::open(holdfast_core::fs::parent(&path)).map_err(&failed)?;
-                directory.sync_all().map_err(&failed)
-            }
-            Self::Parts(parts) => Ok(parts.finish().await.map(drop)?),
-            Self::Stdout => io::stdout().flush().map_err(output_error),
-        }
-    }
-
-    /// Discards the incomplete backup.
-    async fn abort(self) {
-        if let Self::Parts(parts) = self
-            && let Err(error) = parts.abort().await
-        {
-            tracing::warn!(%error, event = "backup.upload_abort_failed", "parts of an upload that failed may be left in the bucket");
-        }
-    }
-}
-
-/// Removes the partial files of processes that were killed while writing a backup. Such files are
-/// no longer locked.
-fn remove_abandoned(directory: &Path) -> io::Result<()> {
-    for entry in std::fs::read_dir(directory)? {
-        let entry = entry?;
-        if entry.file_name().to_string_lossy().starts_with(PARTIAL_PREFIX)
-            && File::open(entry.path()).is_ok_and(|file| file.try_lock().is_ok())
-        {
-            std::fs::remove_file(entry.path())?;
-        }
-    }
-    Ok(())
-}
-
-fn output_error(source: io::Error) -> BackupLocationError {
-    BackupLocationError::Io { path: "standard output".into(), source }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn abandoned_partial_file_is_removed_and_locked_one_is_kept() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = |name: &str| dir.path().join(name);
-        let left = format!("{PARTIAL_PREFIX}a");
-        let written = File::create(path(&format!("{PARTIAL_PREFIX}b"))).unwrap();
-        written.lock().unwrap();
-        for name in [left.as_str(), "other"] {
-            File::create(path(name)).unwrap();
-        }
-        remove_abandoned(dir.path()).unwrap();
-        assert!(!path(&left).exists());
-        assert!(path(&format!("{PARTIAL_PREFIX}b")).exists() && path("other").exists());
-    }
+    let location = BackupLocation::open(&parent).await?;
+    let revision = location.find(&name).await?.map(|file| file.revision).unwrap_or_default();
+    let failed = |error| BackupLocationError::io(std::env::temp_dir(), error);
+    let mut file = location.read(&name, u64::MAX, tempfile::tempfile().map_err(failed)?).await?;
+    file.rewind().map_err(failed)?;
+    Ok(OpenedBackup { file, location, name, revision })
 }

@@ -9,6 +9,14 @@ use holdfast_proto::v1::BackupManifest;
 use holdfast_state::{StateMeta, Store, StoreError, query};
 
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
+/// Time by which a backup may be dated ahead of a correct clock, in milliseconds.
+const MAX_CLOCK_SKEW_MS: u64 = 5 * 60_000;
+
+/// Returns whether the time of a backup is in the future, so that it is wrong or forged. Such a
+/// backup never counts as the newest one.
+pub const fn is_in_future(time: Timestamp, now: Timestamp) -> bool {
+    time.as_millis() > now.as_millis().saturating_add(MAX_CLOCK_SKEW_MS)
+}
 
 /// A backup's file name: `holdfast-CLUSTER-TIME-NODE-SEQUENCE-HASH-ROOTKEY.backup`. Sorting by name puts a
 /// cluster's backups in chronological order.
@@ -21,7 +29,7 @@ pub struct BackupName {
     /// Time at which the backup's state was captured, truncated to seconds.
     pub taken_at: Timestamp,
     /// Sequence number of the newest audit record when the backup was taken.
-    audit_sequence: u64,
+    pub audit_sequence: u64,
     /// The first 8 bytes of the hash of the newest audit record when the backup was taken.
     audit_hash: [u8; 8],
     /// The node that created the backup.

@@ -1,6 +1,12 @@
 //! Retention policy for scheduled backups.
 
-use holdfast_core::domain::Timestamp;
+use holdfast_core::domain::{DAY_MS, Timestamp};
+
+use super::name::{BackupName, is_in_future};
+
+/// Longest time between two backups that is not a possible jump of the clock, in milliseconds.
+/// Every schedule has a backup each day.
+const MAX_GAP_MS: u64 = 2 * DAY_MS;
 
 /// Retention policy: the number of most recent days, weeks and months whose last backup is kept.
 /// Only periods that have a backup count.
@@ -12,9 +18,33 @@ pub(super) struct RetentionPolicy {
 }
 
 impl RetentionPolicy {
-    /// Returns, for each backup time, whether that backup is retained. `times` must be in ascending
-    /// order. The newest backup is always retained. Days are in UTC, and weeks start on Monday.
-    pub(super) fn retained(self, times: &[Timestamp]) -> Vec<bool> {
+    /// Returns the backups that the policy does not retain, oldest first.
+    ///
+    /// A wrong clock must not shorten the retention. A backup that is dated in the future, and the
+    /// newest backup if it follows a gap, are therefore kept without taking the place of another.
+    pub(super) fn expired(self, mut backups: Vec<BackupName>, now: Timestamp) -> Vec<BackupName> {
+        backups.retain(|name| !is_in_future(name.taken_at, now));
+        // Within a day, the audit log tells the newer state even if a clock was wrong.
+        backups.sort_by_key(|name| (name.taken_at.as_millis() / DAY_MS, name.audit_sequence));
+        if let [.., previous, newest] = backups.as_slice()
+            && newest.taken_at.as_millis().abs_diff(previous.taken_at.as_millis()) > MAX_GAP_MS
+        {
+            backups.pop();
+        }
+        let times: Vec<_> = backups.iter().map(|name| name.taken_at).collect();
+        let all = backups.into_iter().zip(self.retained(&times));
+        all.filter_map(|(name, is_kept)| (!is_kept).then_some(name)).collect()
+    }
+
+    /// Returns the time that the policy covers if no backup fails, in milliseconds.
+    pub(super) fn span_ms(self) -> u64 {
+        self.days.max(7 * self.weeks).max(31 * self.months).max(1) * DAY_MS
+    }
+
+    /// Returns, for each backup time, whether that backup is retained. The days must be in
+    /// ascending order. The newest backup is always retained. Days are in UTC, and weeks start on
+    /// Monday.
+    fn retained(self, times: &[Timestamp]) -> Vec<bool> {
         let mut kept = vec![false; times.len()];
         if let Some(newest) = kept.last_mut() {
             *newest = true;
@@ -61,6 +91,28 @@ mod tests {
         let kept = keep.retained(&times.iter().map(at).collect::<Vec<_>>());
         let kept = times.iter().zip(kept).filter(|(_, kept)| *kept);
         kept.map(|(time, _)| (*time).to_owned()).collect()
+    }
+
+    #[test]
+    fn wrong_clock_makes_no_backup_expire_early() {
+        let name = |(day, sequence): (u32, u64)| -> BackupName {
+            let (cluster, hash) = (uuid::Uuid::max(), "ab".repeat(8));
+            let time = format!("202612{day:02}T020000Z");
+            format!("holdfast-{cluster}-{time}-1-{sequence}-{hash}-0123cdef.backup")
+                .parse()
+                .unwrap()
+        };
+        let expired = |backups: &[(u32, u64)], today| {
+            let policy = RetentionPolicy { days: 2, weeks: 0, months: 0 };
+            let backups = backups.iter().copied().map(name).collect();
+            let expired = policy.expired(backups, name((today, 0)).taken_at);
+            expired.iter().map(|name| name.audit_sequence).collect::<Vec<_>>()
+        };
+        assert_eq!(expired(&[(10, 1), (11, 2), (12, 3)], 12), [1]);
+        assert_eq!(expired(&[(10, 1), (11, 2), (30, 3)], 30), [0; 0], "the clock is ahead");
+        assert_eq!(expired(&[(10, 1), (11, 2), (30, 3), (12, 4)], 12), [1], "it is corrected");
+        assert_eq!(expired(&[(29, 8), (30, 3), (30, 9)], 30), [3], "the wrong date has come");
+        assert_eq!(expired(&[(10, 1), (11, 2), (1, 3)], 1), [0; 0], "the clock is behind");
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! Scheduled backups. Each backup is created by one server: the servers take turns, and the first
-//! one that is able to creates it.
+//! one that is able to creates it. Every server also tests the location and checks its files.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,267 +7,319 @@ use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use holdfast_core::causes::with_causes;
-use holdfast_core::crypto::{BackupAuthority, BackupKey, RootKeyId};
+use holdfast_core::crypto::BackupKey;
 use holdfast_core::domain::{NodeId, Text, Timestamp, limits};
-use holdfast_replication::storage::backup::BackupHeader;
-use holdfast_state::{BackupRecord, StateMeta, StoredBackup, query};
-use tokio::time::Instant;
-
-use super::retention::RetentionPolicy;
-use super::{BackupLocation, BackupLocationError, BackupName, ListedBackup, pieces};
-use crate::config::backup::BackupConfig;
+use holdfast_core::faults::{Component, Faults};
 use holdfast_service::{BackupService, Context, ServiceError};
+use holdfast_state::{BackupRecord, StateMeta, StoreError, StoredFile, query};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
 
-/// Interval at which the scheduler checks whether a backup is due.
-const POLL_INTERVAL: Duration = Duration::from_secs(5);
+use super::inventory::{Inventory, InventoryError};
+use super::name::{BackupName, is_in_future};
+use super::pieces::pieces;
+use super::storage::BackupLocationError;
+use crate::config::backup::BackupConfig;
+
+/// Interval at which the scheduler checks whether a backup or a check of the files is due.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay between consecutive servers' turns to start a due backup, in milliseconds. The previous
 /// server may be down or unable to apply the settings.
 const TURN_DELAY_MS: u64 = 60_000;
-/// Delay before a server retries a scheduled backup that failed.
-const RETRY_DELAY: Duration = Duration::from_secs(10 * 60);
+/// Interval between test writes, and between checks of the files, while they succeed.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5 * 60);
+/// Timeout of a test write. `holdfast settings set` waits for the first one.
+const TEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay before a failed test write or check is repeated: the first and the longest.
+const CHECK_BACKOFF: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(30));
+/// Delay before a failed backup is repeated: the first and the longest. Each attempt takes a
+/// snapshot and writes audit records.
+const BACKUP_BACKOFF: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(600));
 
 /// Error from a scheduled backup.
 #[derive(Debug, thiserror::Error)]
 enum ScheduledBackupError {
     #[error("failed to access the cluster state")]
     Service(#[from] ServiceError),
-    #[error("failed to store the backup")]
+    #[error(transparent)]
     Location(#[from] BackupLocationError),
 }
 
-/// The backup scheduler: its configuration and the result of its last attempt.
+/// The errors that make up the fault of the backup location.
+#[derive(Default)]
+struct Problems {
+    /// The error of the last test write.
+    test: Option<String>,
+    /// The error of this server's last attempt, until any server has stored the backup.
+    attempt: Option<String>,
+}
+
+/// One server's tasks for one set of backup settings.
 pub(crate) struct BackupScheduler {
     context: Arc<Context>,
     service: BackupService,
     config: BackupConfig,
-    failing: AtomicBool,
+    problems: Mutex<Problems>,
+    is_tested: AtomicBool,
+    /// Whether a test write has ended a fault, so that a failed backup is repeated without delay.
+    has_recovered: AtomicBool,
 }
 
 impl BackupScheduler {
     pub(crate) fn new(context: Arc<Context>, service: BackupService, config: BackupConfig) -> Self {
-        Self { context, service, config, failing: AtomicBool::new(false) }
+        let (is_tested, has_recovered) = Default::default();
+        Self { context, service, config, problems: Mutex::default(), is_tested, has_recovered }
     }
 
-    /// Returns whether this server's last attempt at a scheduled backup failed, or the backup
-    /// location was unusable at startup.
-    pub(crate) fn failing(&self) -> bool {
-        self.failing.load(Ordering::Relaxed)
+    /// Returns whether the first test write has ended, and its result is among the server's faults.
+    pub(crate) fn is_tested(&self) -> bool {
+        self.is_tested.load(Ordering::Acquire)
     }
 
-    /// Returns when the newest scheduled backup was taken (the Unix epoch if there is none), and
-    /// for how long the next one has been overdue.
-    pub(crate) fn age(&self) -> Result<(Timestamp, Duration), ServiceError> {
-        let record = query::backups(self.context.consensus().state_store())?;
-        let newest_backup_time = newest_backup_time(record.as_ref());
-        let now = self.context.now();
-        let due = self.config.due(now);
-        let late = if newest_backup_time < due {
-            now.as_millis().saturating_sub(due.as_millis())
-        } else {
-            0
-        };
-        Ok((newest_backup_time, Duration::from_millis(late)))
+    /// Clears the faults of an earlier scheduler, when there is no longer one.
+    pub(crate) fn clear_faults(faults: &Faults) {
+        faults.clear(Component::BackupLocation);
+        faults.clear(Component::BackupFiles);
     }
 
-    /// Creates backups when they are due. Runs until the state store fails.
+    /// Tests the location, creates backups when they are due, and checks the stored files. Runs
+    /// until the state store fails.
     pub(crate) async fn run(self: Arc<Self>) {
-        let mut tick = tokio::time::interval(POLL_INTERVAL);
-        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let (mut not_before, mut lacked_key) = (Instant::now(), false);
-        if let Err(error) = self.config.open() {
-            let error = with_causes(&error);
-            tracing::error!(
-                error,
-                to = self.config.to,
-                event = "backup.location_unusable",
-                "scheduled backups can't be stored"
-            );
-            self.failing.store(true, Ordering::Relaxed);
+        let mut delay = self.test_location(Duration::ZERO).await;
+        self.is_tested.store(true, Ordering::Release);
+        let tests = async {
+            loop {
+                sleep(if delay.is_zero() { CHECK_INTERVAL } else { delay }).await;
+                delay = self.test_location(delay).await;
+            }
+        };
+        let fault: StoreError = tokio::select! {
+            never = tests => never,
+            fault = self.create_backups() => fault,
+            fault = self.check_files() => fault,
+        };
+        self.context.report_fault(&fault);
+    }
+
+    fn update_problems(&self, update: impl FnOnce(&mut Problems)) {
+        let (mut problems, faults) = (self.problems.lock(), self.context.consensus().faults());
+        update(&mut problems);
+        match problems.test.as_ref().or(problems.attempt.as_ref()) {
+            Some(problem) => faults.report(Component::BackupLocation, problem),
+            None => faults.clear(Component::BackupLocation),
         }
+    }
+
+    /// Makes a test write. Returns zero if it succeeded, and otherwise the delay after `delay`.
+    async fn test_location(&self, delay: Duration) -> Duration {
+        let written = async { self.config.open().await?.test_write().await };
+        let error = match tokio::time::timeout(TEST_TIMEOUT, written).await {
+            Ok(written) => written.err().map(|error| with_causes(&error)),
+            Err(_) => Some(format!("{} hangs, or took more than {TEST_TIMEOUT:?}", self.config.to)),
+        };
+        let next = if error.is_some() { backoff(delay, CHECK_BACKOFF) } else { Duration::ZERO };
+        let problem = error.map(|error| format!("the test write to backup.to failed: {error}"));
+        self.update_problems(|problems| problems.test = problem);
+        if next.is_zero() && !delay.is_zero() {
+            self.has_recovered.store(true, Ordering::Relaxed);
+        }
+        next
+    }
+
+    /// Checks the stored files after each backup, and periodically.
+    async fn check_files(&self) -> StoreError {
+        let mut inventory = Inventory::new(&self.context, &self.service, &self.config);
+        let faults = self.context.consensus().faults();
+        let (mut next_at, mut delay, mut checked_for) = (Instant::now(), Duration::ZERO, 0);
         loop {
-            tick.tick().await;
-            if Instant::now() < not_before {
+            let newest = match query::backups(self.context.consensus().state_store()) {
+                Ok(record) => record.map_or(0, |record| record.newest_sequence()),
+                Err(fault) => return fault,
+            };
+            if newest == checked_for && Instant::now() < next_at {
+                sleep(POLL_INTERVAL).await;
                 continue;
             }
-            let result = match self.is_turn() {
-                Ok(true) => match self.service.key().await {
-                    Ok(key) => self.create_backup(&key).await,
-                    // The backup is left to the other servers until this one has been unsealed.
-                    Err(error @ (ServiceError::Sealed(_) | ServiceError::Raft(_))) => {
-                        if !std::mem::replace(&mut lacked_key, true) {
-                            tracing::warn!(%error, event = "backup.key_missing", "a backup is due, but this server has no backup key");
-                        }
-                        continue;
-                    }
-                    Err(error) => Err(error.into()),
-                },
-                Ok(false) => continue,
-                Err(error) => Err(error.into()),
-            };
-            if let Err(ScheduledBackupError::Service(ServiceError::Store(fault))) = &result {
-                self.context.report_fault(fault);
-                return;
-            }
-            lacked_key = false;
-            self.failing.store(result.is_err(), Ordering::Relaxed);
-            if let Err(error) = result {
-                let error = with_causes(&error);
-                tracing::error!(
-                    error,
-                    to = self.config.to,
-                    event = "backup.scheduled_failed",
-                    "the scheduled backup failed"
-                );
-                not_before = Instant::now() + RETRY_DELAY;
+            let checked = inventory.check().await;
+            delay = if checked.is_ok() { Duration::ZERO } else { backoff(delay, CHECK_BACKOFF) };
+            next_at = Instant::now() + if delay.is_zero() { CHECK_INTERVAL } else { delay };
+            checked_for = newest;
+            match checked {
+                Ok(()) => faults.clear(Component::BackupFiles),
+                Err(InventoryError::Service(ServiceError::Store(fault))) => return fault,
+                // The outage is reported already, and must not replace the report of a loss.
+                Err(InventoryError::Unreadable(_))
+                    if faults.is_failing(Component::BackupLocation) => {}
+                Err(error) => faults.report(Component::BackupFiles, with_causes(&error)),
             }
         }
     }
 
-    /// Returns whether a backup is due and it is this server's turn to create it.
-    fn is_turn(&self) -> Result<bool, ServiceError> {
+    async fn create_backups(&self) -> StoreError {
+        let (mut not_before, mut delay) = (Instant::now(), Duration::ZERO);
+        // Two servers whose clocks disagree must not answer each other's backups endlessly.
+        let mut done_for = None;
+        loop {
+            let due = self.config.schedule.due(self.context.now());
+            let turn = match self.turn(due) {
+                Ok(turn) => turn,
+                Err(fault) => return fault,
+            };
+            if self.has_recovered.swap(false, Ordering::Relaxed) {
+                not_before = Instant::now();
+            }
+            match turn {
+                Turn::Own { newest } if done_for != Some(due) && Instant::now() >= not_before => {
+                    match self.attempt(newest).await {
+                        Ok(is_stored) => done_for = is_stored.then_some(due),
+                        Err(ScheduledBackupError::Service(ServiceError::Store(fault))) => {
+                            return fault;
+                        }
+                        Err(error) => {
+                            self.report_failure(&error);
+                            delay = backoff(delay, BACKUP_BACKOFF);
+                            not_before = Instant::now() + delay;
+                        }
+                    }
+                }
+                Turn::NotDue if !delay.is_zero() => {
+                    (not_before, delay) = (Instant::now(), Duration::ZERO);
+                    self.update_problems(|problems| problems.attempt = None);
+                }
+                Turn::Own { .. } | Turn::Waiting | Turn::NotDue => {}
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn report_failure(&self, error: &ScheduledBackupError) {
+        let (error, to) = (with_causes(error), &self.config.to);
+        tracing::error!(
+            error,
+            to,
+            event = "backup.scheduled_failed",
+            "the scheduled backup failed"
+        );
+        let problem = format!("the scheduled backup failed: {error}");
+        self.update_problems(|problems| problems.attempt = Some(problem));
+    }
+
+    /// Returns whether the backup of the time `due` is missing, and whose turn it is to create it.
+    fn turn(&self, due: Timestamp) -> Result<Turn, StoreError> {
         let view = self.context.consensus().state_store();
         let (meta, record) = (StateMeta::load(view)?, query::backups(view)?);
         let leader = NodeId::new(self.context.consensus().metrics().leader);
         let (own, now) = (self.context.node(), self.context.now());
-        let start_time = start_time(record.as_ref(), self.config.due(now), own, |node| {
+        if is_stored(record.as_ref(), self.config.location_id, due, now) {
+            return Ok(Turn::NotDue);
+        }
+        let start_time = start_time(record.as_ref(), (due, now), own, |node| {
             let before = |other: &&NodeId| (**other == leader, **other) < (node == leader, node);
             meta.members.iter().filter(before).count() as u64
         });
-        // An attempt before the first election would fail and delay the next attempt by minutes.
-        let has_leader = leader.get() != 0;
-        Ok(meta.cluster.is_some()
-            && has_leader
-            && start_time.is_some_and(|start_time| now >= start_time))
+        // An attempt before the first election would fail and delay the next attempt.
+        let is_ready = meta.cluster.is_some() && leader.get() != 0 && now >= start_time;
+        let newest = record.map_or(0, |record| record.newest_sequence());
+        Ok(if is_ready { Turn::Own { newest } } else { Turn::Waiting })
     }
 
-    async fn create_backup(&self, key: &BackupKey) -> Result<(), ScheduledBackupError> {
-        if !self.service.begin_scheduled().await? {
-            return Ok(());
+    /// Creates the backup and records the result. Returns false if another server was faster.
+    async fn attempt(&self, newest: u64) -> Result<bool, ScheduledBackupError> {
+        let key = self.service.key().await?;
+        if !self.service.begin_scheduled(newest).await? {
+            return Ok(false);
         }
-        let started = Instant::now();
-        let place = self.config.open()?;
+        let (started, stored) = (Instant::now(), self.store_backup(&key).await);
+        let file = match stored {
+            Ok(file) => file,
+            Err(error) => {
+                // If the cluster is unavailable too, the other servers take over after a timeout.
+                if let Err(error) = self.service.fail_scheduled(&with_causes(&error)).await {
+                    tracing::info!(%error, "the failure of the scheduled backup was not recorded");
+                }
+                return Err(error);
+            }
+        };
+        let name = file.name.to_string();
+        self.service.finish_scheduled(file).await?;
+        let seconds = started.elapsed().as_secs_f32();
+        tracing::info!(name, to = self.config.to, seconds, "a scheduled backup is stored");
+        Ok(true)
+    }
+
+    async fn store_backup(&self, key: &BackupKey) -> Result<StoredFile, ScheduledBackupError> {
+        let location = self.config.open().await?;
         let taken = self.service.take(key).await?;
         let taken_at = Timestamp::from_millis(taken.manifest().created_at_ms);
         let name = BackupName::from_manifest(taken.manifest());
-        let name = name.ok_or(ServiceError::Unexpected("a manifest is malformed"))?.to_string();
-        place.put(&name, pieces(taken).map_err(ScheduledBackupError::from)).await?;
-        let stored = Text::name("name", name.clone()).map_err(ServiceError::from)?;
-        self.service.finish_scheduled(StoredBackup { taken_at, name: stored }).await?;
-        let seconds = started.elapsed().as_secs_f32();
-        tracing::info!(name, to = self.config.to, seconds, "a scheduled backup is stored");
-        self.apply_retention(&place, key.authority()).await
-    }
-
-    /// Removes the backups that the retention policy no longer covers. Backups of another history
-    /// of this cluster, such as those from before a restore, are never removed.
-    ///
-    /// A file that an attacker has added must not take the place of a backup. Files that name the
-    /// current root key therefore count only if they are authentic. Those that name another root
-    /// key cannot be checked, and never cause the removal of a backup with the current one.
-    async fn apply_retention(
-        &self,
-        place: &BackupLocation,
-        authority: &BackupAuthority,
-    ) -> Result<(), ScheduledBackupError> {
-        let BackupConfig { keep_days, keep_weeks, keep_months, .. } = self.config;
-        let keep = RetentionPolicy { days: keep_days, weeks: keep_weeks, months: keep_months };
-        let root_key = RootKeyId::of(authority.root_check());
-        let is_current = |listed: &ListedBackup| listed.name.root_key == root_key;
-        let (mut own, mut others) = (Vec::new(), 0_u64);
-        for kept in place.list(Some(self.context.cluster())).await? {
-            if !self.is_own(&kept.name)? {
-                others += 1;
-            } else if is_current(&kept)
-                && let Err(why) = authenticate(place, &kept, authority).await
-            {
-                tracing::warn!(name = %kept.name, why, event = "backup.not_authentic", "a file is named like a backup but can't be authenticated; retention ignores it");
-            } else {
-                own.push(kept);
-            }
-        }
-        let expired = |all: Vec<ListedBackup>| {
-            let times: Vec<_> = all.iter().map(|kept| kept.name.taken_at).collect();
-            let all = all.into_iter().zip(keep.retained(&times));
-            all.filter_map(|(backup, is_kept)| (!is_kept).then_some(backup)).collect::<Vec<_>>()
-        };
-        let current = expired(own.iter().copied().filter(is_current).collect());
-        let mut all = expired(own);
-        all.retain(|old| !is_current(old));
-        all.extend(current);
-        for old in &all {
-            place.remove(old).await?;
-            tracing::info!(name = %old.name, "an old backup was removed");
-        }
-        if others > 0 {
-            tracing::info!(
-                count = others,
-                to = self.config.to,
-                "backups of another history of this cluster are exempt from retention"
-            );
-        }
-        Ok(())
-    }
-
-    /// Returns whether a backup was taken from this state since its last restore. Backups from
-    /// before the restore belong to the original cluster, which still runs during a rehearsal.
-    fn is_own(&self, name: &BackupName) -> Result<bool, ServiceError> {
-        let view = self.context.consensus().state_store();
-        let meta = StateMeta::load(view)?;
-        // A restore replaces all members, so the server tells the history once the record is gone.
-        if name.is_before_log(&meta) {
-            return Ok(meta.members.contains(&name.node));
-        }
-        let since = meta.restored.map_or(0, |restored| restored.index);
-        Ok(name.record_in(view)?.is_some_and(|record| record.log_index >= since))
+        let name = name.ok_or(ServiceError::Unexpected("a manifest is malformed"))?;
+        let (sequence, name) = (name.audit_sequence, name.to_string());
+        let chunks = pieces(taken).err_into::<ScheduledBackupError>();
+        let (size_bytes, sha256) = location.put(&name, chunks).await?.finish();
+        Ok(StoredFile {
+            taken_at,
+            name: Text::name("name", name).map_err(ServiceError::from)?,
+            sequence,
+            node: self.context.node(),
+            location: self.config.location_id,
+            size_bytes,
+            sha256,
+        })
     }
 }
 
-fn newest_backup_time(record: Option<&BackupRecord>) -> Timestamp {
-    let stored = record.and_then(|record| record.stored.as_ref());
-    stored.map(|stored| stored.taken_at).unwrap_or_default()
+/// What a server has to do about the backup that was due last.
+enum Turn {
+    /// The backup is stored.
+    NotDue,
+    /// Another server may create the backup first.
+    Waiting,
+    /// This server creates the backup. `newest` is the audit sequence number of the previous one.
+    Own { newest: u64 },
 }
 
-/// Returns when `node` should start the backup that became due at `due`, or `None` if that backup
-/// exists. `place` returns a node's position in the turn order.
+/// Returns twice the previous delay, within the bounds.
+fn backoff(previous: Duration, (first, longest): (Duration, Duration)) -> Duration {
+    previous.saturating_mul(2).clamp(first, longest)
+}
+
+/// Returns whether the location has a backup that was taken since `due`.
+fn is_stored(record: Option<&BackupRecord>, location: u64, due: Timestamp, now: Timestamp) -> bool {
+    let stored = record.map_or(&[][..], |record| record.stored.as_slice());
+    let counts =
+        |file: &&StoredFile| file.location == location && !is_in_future(file.taken_at, now);
+    stored.iter().rfind(counts).is_some_and(|newest| newest.taken_at >= due)
+}
+
+/// Returns when `node` should start the backup that became due at `due`. `place` returns a node's
+/// position in the turn order.
 ///
-/// A node that has started the backup retries for as long as it has the exclusive right to. After
-/// that the other nodes take precedence, because that node appears unable to finish.
+/// A node that has started the backup and was interrupted retries for as long as it has the
+/// exclusive right to. After that the other nodes take precedence, because that node appears unable
+/// to finish.
 fn start_time(
     record: Option<&BackupRecord>,
-    due: Timestamp,
+    (due, now): (Timestamp, Timestamp),
     node: NodeId,
     place: impl Fn(NodeId) -> u64,
-) -> Option<Timestamp> {
-    if newest_backup_time(record) >= due {
-        return None;
-    }
+) -> Timestamp {
     let later = |from: Timestamp, ms: u64| Timestamp::from_millis(from.as_millis() + ms);
-    let begun = record.filter(|record| record.running && record.begun_at >= due);
-    Some(match begun {
+    let begun = record.filter(|record| {
+        record.is_running(now) || record.running && (due..=now).contains(&record.begun_at)
+    });
+    match begun {
         None => later(due, place(node) * TURN_DELAY_MS),
-        Some(begun) if begun.node == node => begun.begun_at,
+        Some(begun) if begun.node == node => due,
         Some(begun) => {
             later(begun.begun_at, limits::BACKUP_TIMEOUT_MS + place(node) * TURN_DELAY_MS)
         }
-    })
-}
-
-/// Checks that a listed file is the authentic backup that its name describes. The error is the
-/// reason why that is not established.
-async fn authenticate(
-    place: &BackupLocation,
-    listed: &ListedBackup,
-    authority: &BackupAuthority,
-) -> Result<(), String> {
-    let start = place.read_start(listed).await.map_err(|error| with_causes(&error))?;
-    let header = BackupHeader::read(&mut start.as_ref()).map_err(|error| error.to_string())?;
-    header.verify(authority).map_err(|error| error.to_string())?;
-    let is_named = BackupName::from_manifest(header.manifest()) == Some(listed.name);
-    is_named.then_some(()).ok_or_else(|| "it is another backup than its name states".to_owned())
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use holdfast_state::testing::stored_file;
+
     use super::*;
 
     const DUE: u64 = 1_000_000_000;
@@ -277,18 +329,34 @@ mod tests {
     }
 
     fn record(node: u64, begun: u64, running: bool, stored: Option<u64>) -> BackupRecord {
-        let name = Text::name("name", "x").unwrap();
-        let stored = stored.map(|ms| StoredBackup { taken_at: Timestamp::from_millis(ms), name });
-        BackupRecord { node: NodeId::new(node), begun_at: at(begun), running, stored }
+        let stored = stored.into_iter().map(|ms| stored_file("x", ms)).collect();
+        BackupRecord {
+            node: NodeId::new(node),
+            begun_at: at(begun),
+            running,
+            stored,
+            failure: None,
+        }
     }
 
     /// Returns the start time of each of three servers. The first server is the leader.
     fn turns(record: Option<&BackupRecord>) -> [Option<u64>; 3] {
-        let place = |node: NodeId| (node.get() + 1) % 3;
+        let (place, now) = (|node: NodeId| (node.get() + 1) % 3, at(10));
         [1, 2, 3].map(|node| {
-            let start_time = start_time(record, at(0), NodeId::new(node), place);
-            start_time.map(|start_time| start_time.as_millis() - DUE)
+            let start_time = start_time(record, (at(0), now), NodeId::new(node), place);
+            (!is_stored(record, 1, at(0), now)).then(|| start_time.as_millis() - DUE)
         })
+    }
+
+    #[test]
+    fn backup_in_the_future_or_at_another_location_suppresses_none() {
+        let month = 30 * 86_400_000;
+        let mut future = record(2, month, true, Some(DUE + month));
+        assert_eq!(turns(Some(&future)), turns(None));
+        future.stored.push(stored_file("y", DUE));
+        assert_eq!(turns(Some(&future)), [None; 3]);
+        assert!(!is_stored(Some(&future), 2, at(0), at(10)));
+        assert!(!is_stored(Some(&future), 1, at(month), at(month)), "the wrong date has come");
     }
 
     #[test]
@@ -304,7 +372,7 @@ mod tests {
     fn another_server_takes_over_an_unfinished_backup() {
         let hour = limits::BACKUP_TIMEOUT_MS;
         let begun = record(2, 7, true, Some(DUE - 1));
-        let others = [Some(hour + 7 + 2 * TURN_DELAY_MS), Some(7), Some(hour + 7 + TURN_DELAY_MS)];
+        let others = [Some(hour + 7 + 2 * TURN_DELAY_MS), Some(0), Some(hour + 7 + TURN_DELAY_MS)];
         assert_eq!(turns(Some(&begun)), others);
     }
 }

@@ -3,8 +3,10 @@
 use std::path::Path;
 use std::str::FromStr;
 
-use holdfast_core::domain::{DAY_MS, SettingGroup, Timestamp};
+use holdfast_client::console::parse_time;
+use holdfast_core::domain::{DAY_MS, SettingGroup, Settings, Timestamp};
 use holdfast_core::settings::{ConfigError, invalid_setting, required};
+use sha2::{Digest as _, Sha256};
 
 use super::reader::SettingsReader;
 use super::reserved::ReservedPaths;
@@ -29,8 +31,13 @@ pub(crate) struct BackupConfig {
     /// The endpoint and the credentials of a bucket; `None` for a directory.
     access: Option<BucketAccess>,
     reserved: ReservedPaths,
-    /// Times of day, in UTC, at which a backup is due.
-    at: Vec<TimeOfDay>,
+    /// A hash of the settings that name the location, with which each stored file is recorded.
+    pub(crate) location_id: u64,
+    pub(crate) schedule: Schedule,
+    /// Whether the store deletes expired backups, so that the servers never do.
+    pub(crate) store_deletes: bool,
+    /// The time before which the loss of a stored file is not a fault.
+    pub(crate) accept_loss_before: Timestamp,
     /// Number of most recent days whose last backup is kept.
     pub(crate) keep_days: u64,
     /// Number of most recent weeks whose last backup is kept.
@@ -63,15 +70,22 @@ impl BackupConfig {
                 None
             }
         };
-        let at = reader.settings.list("backup.at").into_iter().map(str::parse);
-        let at = at.collect::<Result<_, ()>>().map_err(|()| {
-            invalid_setting("backup.at", "must be times of the day in UTC, such as 02:00")
-        })?;
+        let endpoint = reader.text("backup.endpoint").unwrap_or_default();
+        let named = [to.trim_end_matches('/'), endpoint.trim_end_matches('/')].join("\n");
+        let hash = Sha256::digest(named);
+        let accepted = reader.text("backup.accept_loss_before").map(|text| parse_time(&text));
+        let accepted = accepted.transpose();
+        let accepted =
+            accepted.map_err(|what| invalid_setting("backup.accept_loss_before", what))?;
+        let accepted_ms = accepted.and_then(|time| time.as_millisecond().try_into().ok());
         Ok(Some(Self {
             to,
             access,
             reserved: reserved.clone(),
-            at,
+            location_id: hash.first_chunk().copied().map_or(0, u64::from_be_bytes),
+            schedule: Schedule::read(reader.settings)?,
+            store_deletes: reader.settings.get("backup.deleted_by") == Some("store"),
+            accept_loss_before: Timestamp::from_millis(accepted_ms.unwrap_or(0)),
             keep_days: reader.number("backup.keep_days", 0..=10_000)?,
             keep_weeks: reader.number("backup.keep_weeks", 0..=1000)?,
             keep_months: reader.number("backup.keep_months", 0..=1000)?,
@@ -79,13 +93,35 @@ impl BackupConfig {
     }
 
     /// Opens the location, unless a link leads it into the server's own files.
-    pub(crate) fn open(&self) -> Result<BackupLocation, BackupLocationError> {
-        if self.access.is_none() {
-            let path = Path::new(&self.to);
-            let refused = |source| BackupLocationError::Io { path: path.to_owned(), source };
-            self.reserved.check_target(path).map_err(refused)?;
-        }
-        BackupLocation::open_with(&self.to, self.access.as_ref())
+    pub(crate) async fn open(&self) -> Result<BackupLocation, BackupLocationError> {
+        let reserved = self.reserved.clone();
+        let check = move |path: &Path| reserved.check_target(path);
+        BackupLocation::open_with(&self.to, self.access.clone(), check).await
+    }
+}
+
+/// The times of day, in UTC, at which a backup is due.
+#[derive(Debug, Clone)]
+pub(crate) struct Schedule(Vec<TimeOfDay>);
+
+impl Schedule {
+    /// Validates `backup.at`. Unlike the location, it can be read on a sealed server.
+    pub(crate) fn read(settings: &Settings) -> Result<Self, ConfigError> {
+        let times = settings.list("backup.at").into_iter().map(str::parse);
+        times.collect::<Result<_, ()>>().map(Self).map_err(|()| {
+            invalid_setting("backup.at", "must be times of the day in UTC, such as 02:00")
+        })
+    }
+
+    /// Returns the first scheduled backup time after `time`.
+    pub(crate) fn next_after(&self, time: Timestamp) -> Timestamp {
+        let time = time.as_millis();
+        let today = time - time % DAY_MS;
+        let next = |at: &TimeOfDay| {
+            let at = today.saturating_add(u64::from(at.0) * MINUTE_MS);
+            if at > time { at } else { at.saturating_add(DAY_MS) }
+        };
+        Timestamp::from_millis(self.0.iter().map(next).min().unwrap_or_default())
     }
 
     /// Returns the latest scheduled backup time that is not after `now`.
@@ -96,7 +132,7 @@ impl BackupConfig {
             let at = today + u64::from(at.0) * MINUTE_MS;
             if at <= now { at } else { at.saturating_sub(DAY_MS) }
         };
-        Timestamp::from_millis(self.at.iter().map(last).max().unwrap_or_default())
+        Timestamp::from_millis(self.0.iter().map(last).max().unwrap_or_default())
     }
 }
 
@@ -136,7 +172,7 @@ fn bucket_access(reader: SettingsReader<'_>) -> Result<BucketAccess, ConfigError
 
 #[cfg(test)]
 mod tests {
-    use holdfast_core::domain::{SettingEdit, Settings};
+    use holdfast_core::domain::SettingEdit;
 
     use super::*;
 
@@ -156,11 +192,13 @@ mod tests {
     fn backup_is_due_at_the_latest_scheduled_time_that_has_passed() {
         let config = config(&["02:30", "14:00"]).unwrap();
         let hour = 3_600_000;
-        let due = |ms| config.due(Timestamp::from_millis(100 * DAY_MS + ms)).as_millis();
+        let due = |ms| config.schedule.due(Timestamp::from_millis(100 * DAY_MS + ms)).as_millis();
         assert_eq!(due(0), 99 * DAY_MS + 14 * hour);
         assert_eq!(due(2 * hour + hour / 2), 100 * DAY_MS + 2 * hour + hour / 2);
         assert_eq!(due(13 * hour), 100 * DAY_MS + 2 * hour + hour / 2);
         assert_eq!(due(23 * hour), 100 * DAY_MS + 14 * hour);
+        let next = |ms| config.schedule.next_after(Timestamp::from_millis(ms)).as_millis();
+        assert_eq!((next(3 * hour), next(14 * hour)), (14 * hour, DAY_MS + 2 * hour + hour / 2));
     }
 
     #[test]

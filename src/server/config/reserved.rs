@@ -44,7 +44,8 @@ impl ReservedPaths {
     }
 
     /// Checks that no symbolic link, such as `/proc/self/root`, leads `path` into a reserved path.
-    /// Call this before each write, because a link's target may appear later.
+    /// Call this before each write, because a link's target may appear later. It blocks for as long
+    /// as the file system of `path` hangs, so never call it on an async thread.
     pub(super) fn check_target(&self, path: &Path) -> io::Result<()> {
         let target = resolve(path);
         match self.0.iter().find(|(_, reserved)| target.starts_with(resolve(reserved))) {

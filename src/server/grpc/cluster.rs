@@ -8,11 +8,11 @@ use holdfast_core::domain::{Actor, FieldError, Fingerprint, NodeId, RequestId, T
 use holdfast_proto::v1;
 use holdfast_replication::raft::{Member, MemberStatus, encode_report};
 use holdfast_state::CommandBody;
-use holdfast_state::query;
 
 use super::api::{Api, handlers};
 use super::authorizer::{ApiRequest, ChangeRequest, parser};
 use super::{decode, encode, root_key};
+use crate::backups::backup_status;
 use crate::validity::{self, LongLivedCertificates};
 use holdfast_service::{
     self as service, InitCluster, MAX_INITIAL_NODES, NodeSpec, ServiceError, SplitRootKey,
@@ -53,8 +53,6 @@ impl Api {
         all: bool,
     ) -> Result<v1::GetStatusResponse, ServiceError> {
         let status = self.cluster.status(&permit, all).await?;
-        let backups = query::backups(self.context.consensus().state_store())?;
-        let stored = backups.and_then(|backups| backups.stored);
         let (members, now) = (&status.view.members, self.context.now());
         let long_lived = LongLivedCertificates::load(&self.context, &self.authorities)?;
         let mut certificates = long_lived.status(members, now);
@@ -68,7 +66,7 @@ impl Api {
             ));
         }
         Ok(v1::GetStatusResponse {
-            last_backup_ms: encode::millis(stored.map(|stored| stored.taken_at)),
+            backups: backup_status(self.context.consensus().state_store(), now)?,
             certificates,
             ..encode_status(&status)
         })

@@ -6,7 +6,7 @@ use axum::Json;
 use axum::extract::{Query, State};
 use axum::response::IntoResponse as _;
 use holdfast_client::console::Exit;
-use holdfast_client::views::StatusView;
+use holdfast_client::views::{BackupView, StatusView};
 use holdfast_core::domain::{SettingDefinition, SettingKind};
 use holdfast_proto::v1;
 
@@ -187,6 +187,25 @@ pub(super) fn cluster_problems(status: &StatusView) -> String {
     }
 }
 
+/// Adds the location, the newest backup and the last failure of the scheduled backups to a page.
+fn show_backups(page: &mut Page, backups: v1::BackupStatus) {
+    let mut facts = Vec::new();
+    if backups.location.is_empty() {
+        let advice = "No backups are scheduled. Choose a location with the setting backup.to.";
+        page.notice(Tone::Warning, advice);
+    } else {
+        facts.push(("Location", Cell::text(&backups.location)));
+    }
+    let newest = match backups.newest_ms {
+        0 => Cell::badge("None stored", Tone::Warning),
+        at => page.frame.ago(at),
+    };
+    facts.push(("Last scheduled backup", newest));
+    let failure = BackupView::from(backups).last_failure();
+    facts.extend(failure.map(|failure| ("Last failure", Cell::text(failure))));
+    page.facts(facts);
+}
+
 /// Shows the servers, the last backup and the certificates.
 pub(super) async fn cluster(
     State(portal): State<Arc<Portal>>,
@@ -220,13 +239,7 @@ pub(super) async fn cluster(
     });
     page.table(Table::new("Members", ["Server", "Health", "Role", "Version", "Problem"], rows));
     page.heading("Backup", None);
-    match raw.last_backup_ms {
-        0 => page.notice(
-            Tone::Warning,
-            "No scheduled backup has been stored. Choose a location with the setting backup.to.",
-        ),
-        at => page.facts([("Last scheduled backup", page.frame.ago(at))]),
-    }
+    show_backups(&mut page, raw.backups.clone().unwrap_or_default());
     page.heading(&format!("Certificates, as server {} has them", raw.node_id), None);
     let row = |certificate: &v1::CertificateExpiry| {
         let status = match certificate {

@@ -7,7 +7,7 @@ use axum::extract::State;
 use holdfast_auth::Operation;
 use holdfast_client::console::Exit;
 use holdfast_client::views::{ApprovalState, Compliance, DeviceState, StatusView};
-use holdfast_core::domain::{ComplianceStatus, DAY_MS};
+use holdfast_core::domain::ComplianceStatus;
 use holdfast_core::report::Report;
 use holdfast_proto::v1;
 
@@ -25,8 +25,6 @@ use super::response::{Failure, HandlerResult, page};
 const SILENT_DAYS: u32 = 30;
 /// The reason for non-compliance that means that the escrowed key is no longer on its volume.
 const DEAD_KEY: u32 = 17;
-/// The age of the last backup, in milliseconds, from which it is shown as a warning.
-const MAX_BACKUP_AGE_MS: u64 = 2 * DAY_MS;
 
 /// A number with the link to its list.
 struct Count {
@@ -224,11 +222,11 @@ fn health(
         members.filter(|one| one.unsealed == Some(true) && one.fault().is_empty()).count();
     let tone = if healthy == status.members.len() { Tone::Good } else { Tone::Bad };
     let servers = Cell::badge(format!("{healthy} of {} healthy", status.members.len()), tone);
-    let backup = match raw.last_backup_ms {
+    let backups = raw.backups.clone().unwrap_or_default();
+    let backup = match backups.newest_ms {
+        _ if backups.location.is_empty() => Cell::badge("Not scheduled", Tone::Warning),
         0 => Cell::badge("None stored", Tone::Warning),
-        at if now_ms.saturating_sub(at) > MAX_BACKUP_AGE_MS => {
-            Cell::badge(Cell::ago(at, now_ms).text, Tone::Warning)
-        }
+        at if backups.overdue => Cell::badge(Cell::ago(at, now_ms).text, Tone::Warning),
         at => Cell::badge(Cell::ago(at, now_ms).text, Tone::Good),
     };
     let certificates = match raw.certificates.iter().filter(|one| one.renewal_due).count() {

@@ -6,9 +6,9 @@ use holdfast_client::encode_record;
 use holdfast_client::evidence::{Anchor, EvidenceError, ExportHead, ExportWriter, verify_export};
 use holdfast_core::domain::{AuditRecord, Text};
 use holdfast_service::{Context, Destination, ServiceError};
-use holdfast_state::{AuditArchive, StateMeta};
+use holdfast_state::{AuditArchive, StateMeta, StoredFile};
 
-use crate::backups::BackupLocationError;
+use crate::backups::{BackupLocationError, Checksum};
 use crate::config::backup::BackupConfig;
 
 /// Error from storing an archive of audit records.
@@ -52,14 +52,25 @@ pub(super) async fn store(
         first.sequence, end.sequence
     );
     let content = writer.finish()?.0;
-    let stored = location.open()?.put_and_read_back(&name, content).await?;
+    let stored = location.open().await?.put_and_read_back(&name, content).await?;
     let source = "the audit log".to_owned();
     let anchor = Anchor { position: end, cluster: Some(cluster), time: None, source };
-    let verified = verify_export(stored.as_ref(), &[anchor]);
+    let verified = verify_export(stored.as_slice(), &[anchor]);
     let verified = verified.map_err(|error| ArchiveError::Damaged(name.clone(), error))?;
     if (verified.head.first, verified.end) != (first.sequence, end) {
         return Err(ArchiveError::OtherRecords(name));
     }
-    let name = Text::name("name", name).map_err(ServiceError::from)?;
-    Ok(Some(AuditArchive { first: first.sequence, last: end, name, feeds: feeds.clone() }))
+    let mut checksum = Checksum::default();
+    checksum.update(&stored);
+    let (size_bytes, sha256) = checksum.finish();
+    let file = StoredFile {
+        taken_at: context.now(),
+        name: Text::name("name", name).map_err(ServiceError::from)?,
+        sequence: end.sequence,
+        node: context.node(),
+        location: location.location_id,
+        size_bytes,
+        sha256,
+    };
+    Ok(Some(AuditArchive { first: first.sequence, last: end, file, feeds: feeds.clone() }))
 }

@@ -11,7 +11,6 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use holdfast_client::evidence::Checkpoint;
 use holdfast_core::bulkhead::Bulkhead;
-use holdfast_core::causes::with_causes;
 use holdfast_core::domain::{SettingEdit, SettingGroup, Settings};
 use holdfast_core::faults::{Component, FaultReporter};
 use holdfast_core::settings::ConfigError;
@@ -57,7 +56,6 @@ type SpoolOpening = BoxFuture<'static, Result<(Spool, Option<Checkpoint>), Check
 #[derive(Clone)]
 enum Prerequisite {
     WritableFile(RecordsFile),
-    BackupLocation(Box<BackupConfig>),
     Spool(Arc<SyslogClient>, Arc<FaultReporter>),
     /// A problem that only a restart with another configuration file solves.
     Missing(&'static str),
@@ -178,6 +176,10 @@ impl<'a> SettingsApplier<'a> {
         }
         // A revision is reported only once its secrets would outlast a restart.
         self.secrets.store(&self.server.context, self.renewal.identity()).await;
+        // `settings set` reports the result of the test write, once the revision is reported.
+        if self.running.backups.lock().as_ref().is_some_and(|backups| !backups.is_tested()) {
+            return;
+        }
         let problems: Vec<_> = self.running.problems.lock().values().cloned().collect();
         let revision = self.revision.unwrap_or_default();
         self.server.node.set_settings_status(revision, problems.join("; "));
@@ -262,7 +264,7 @@ impl<'a> SettingsApplier<'a> {
                 let mailer = MailConfig::read(reader)?.as_ref().map(Mailer::new).transpose()?;
                 (mailer.map(|mailer| ForwardTransport::Mail(Arc::new(mailer))), None)
             }
-            SettingGroup::Backup => return self.start_backups(reader, tasks),
+            SettingGroup::Backup => return self.start_backups(reader, tasks).map(|()| None),
             SettingGroup::Login => return self.start_logins(reader, tasks).map(|()| None),
             SettingGroup::Portal => return self.start_portal(reader),
         };
@@ -283,18 +285,20 @@ impl<'a> SettingsApplier<'a> {
         &self,
         reader: SettingsReader<'_>,
         tasks: &mut JoinSet<()>,
-    ) -> Result<Option<Prerequisite>, ConfigError> {
+    ) -> Result<(), ConfigError> {
         let Server { context, sealing, config, .. } = self.server;
         let config = BackupConfig::read(reader, &ReservedPaths::of(config));
         *self.running.backups.lock() = None;
         self.running.backup_location.send_replace(config.as_ref().ok().cloned().flatten());
-        let Some(config) = config? else { return Ok(None) };
+        let Ok(Some(config)) = config else {
+            BackupScheduler::clear_faults(context.consensus().faults());
+            return config.map(drop);
+        };
         let service = BackupService::new(Arc::clone(context), Arc::clone(sealing));
-        let scheduler =
-            Arc::new(BackupScheduler::new(Arc::clone(context), service, config.clone()));
+        let scheduler = Arc::new(BackupScheduler::new(Arc::clone(context), service, config));
         tasks.spawn(Arc::clone(&scheduler).run());
         *self.running.backups.lock() = Some(scheduler);
-        Ok(Some(Prerequisite::BackupLocation(Box::new(config))))
+        Ok(())
     }
 
     /// Replaces the logins. If the new ones are invalid, only certificates are accepted.
@@ -364,13 +368,6 @@ impl<'a> SettingsApplier<'a> {
                     Ok(Ok(())) | Err(_) => Ok(()),
                 }
             }
-            Prerequisite::BackupLocation(config) => {
-                probe(move || {
-                    let opened = config.open().map(drop);
-                    opened.map_err(|error| format!("backup.to: {}", with_causes(&error)))
-                })
-                .await
-            }
         }
     }
 
@@ -417,15 +414,5 @@ impl<'a> SettingsApplier<'a> {
         let faults = self.server.node.faults().clone();
         tasks.spawn(Arc::clone(&sender).forward(Arc::clone(&self.renewal), faults));
         *self.running.syslog.lock() = Some(sender);
-    }
-}
-
-/// Runs a check of a path that may be on a share that hangs. A check that hangs counts as passed, so
-/// that it is not repeated on further threads; the metrics of the group's own task show the outage.
-async fn probe(check: impl FnOnce() -> Result<(), String> + Send + 'static) -> Result<(), String> {
-    match tokio::time::timeout(PROBE_TIMEOUT, holdfast_core::runtime::blocking(check)).await {
-        Ok(Ok(checked)) => checked,
-        Ok(Err(error)) => Err(format!("the check of the path ended unexpectedly: {error}")),
-        Err(_) => Ok(()),
     }
 }

@@ -31,7 +31,7 @@ pub(super) async fn configure(bench: &Bench, text: &str) {
 #[tokio::test]
 async fn invalid_settings_are_reported_stop_nothing_and_can_be_undone_with_a_certificate() {
     let bench = Bench::ready().await;
-    configure(&bench, "oidc.issuer = 'x'\nmail.server = 'x'\nbackup.to = '/nowhere'").await;
+    configure(&bench, "oidc.issuer = 'x'\nmail.server = 'x'\nbackup.to = 'nowhere'").await;
     let config = config(&bench, 8);
     let running = TestServer::start_with(bench, config).await;
     let failing = |group| format!("settings_not_applied{{group=\"{group}\"}}");
@@ -84,7 +84,8 @@ async fn paths_among_the_settings_reach_no_file_of_the_server_and_no_archive() {
         let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             let status = client.get_status(v1::GetStatusRequest::default()).await.unwrap();
-            let error = status.into_inner().members.remove(0).settings_error;
+            let member = status.into_inner().members.remove(0);
+            let error = format!("{} {:?}", member.settings_error, member.faults);
             if error.contains(expected) {
                 break;
             }
@@ -94,7 +95,7 @@ async fn paths_among_the_settings_reach_no_file_of_the_server_and_no_archive() {
         // The forwarder runs regardless, and must refuse the file itself.
         metric(&running, r#"component_failing{component="records_file"}"#, 1).await;
     }
-    metric(&running, "backup_failing", 1).await;
+    metric(&running, "component_failing{component=\"backup_location\"}", 1).await;
     assert_eq!(std::fs::read(&archive).unwrap(), header);
     assert_eq!(std::fs::read_dir(&spool).unwrap().count(), 0);
 }

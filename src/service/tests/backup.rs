@@ -8,7 +8,7 @@ use crate::testing::*;
 async fn new_cluster_can_begin_a_scheduled_backup() {
     let bench = Bench::empty(true).await;
     bench.init().await.unwrap();
-    assert!(bench.backup.begin_scheduled().await.unwrap());
+    assert!(bench.backup.begin_scheduled(0).await.unwrap());
 }
 
 #[tokio::test(flavor = "multi_thread")]

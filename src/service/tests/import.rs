@@ -84,7 +84,7 @@ async fn imported_key_is_decrypted_with_its_original_binding() {
 }
 
 #[tokio::test]
-async fn undecryptable_import_fails_self_test_until_superseded_or_denied() {
+async fn undecryptable_import_is_reported_until_superseded_or_denied() {
     let (bench, permit) = ready().await;
     let gone = DeviceId::of_name("pc-1");
     let key =
@@ -101,5 +101,18 @@ async fn undecryptable_import_fails_self_test_until_superseded_or_denied() {
     let deny = CommandBody::Deny { subject, reason: Text::name("reason", "scrapped").unwrap() };
     let permit = bench.permit(&alice(), Operation::DenyCertificate).unwrap();
     bench.context.change(&permit, request(91), deny).await.unwrap();
-    assert!(tested().await.passed());
+    assert!(tested().await.failed.is_empty());
+}
+
+#[tokio::test]
+async fn self_test_fails_if_the_keys_of_three_devices_fail_and_none_decrypts() {
+    let (bench, permit) = ready().await;
+    for n in 2..=4 {
+        let device = DeviceId::of_name(&format!("pc-{n}"));
+        let key = |n| sealed_import(&bench, device, ProtectorId::from_bytes([n; 16]), &luks2_key());
+        let wrong = ImportedKey { key: key(1).key, ..key(n) };
+        bench.escrow.import(&permit, vec![wrong], false).await.unwrap();
+        let test = bench.context.self_test(&bench.sealing).await.unwrap().unwrap();
+        assert_eq!(test.passed(), n < 4, "{test:?}");
+    }
 }

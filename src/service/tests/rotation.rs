@@ -204,12 +204,30 @@ async fn undecryptable_key_is_left_unchanged_and_counted() {
     assert_eq!(stored[0].sealed, damaged.key);
     let test = bench.context.self_test(&bench.sealing).await.unwrap().unwrap();
     assert_eq!(test.failed, [PROTECTOR.prefix().to_string()]);
-    assert!(test.escrow_key_opens && !test.passed());
-    assert!(bench.context.counters().self_test_failed());
+    assert!(test.passed() && test.devices.len() == 1, "{test:?}");
+    let counters = bench.context.counters();
+    assert_eq!((counters.self_test_failed(), counters.invalid_keys()), (false, 1));
 }
 
 #[tokio::test]
-async fn wrongly_bound_key_fails_the_self_test_until_it_is_superseded() {
+async fn key_that_was_damaged_after_its_receipt_fails_the_self_test() {
+    let bench = Bench::ready().await;
+    bench.escrow(luks2_key().as_bytes()).await;
+    let key = query::sealed_keys(bench.node.state_store(), None, 1).unwrap().remove(0);
+    let (epoch, mut sealed) = (ONE, key.sealed.clone());
+    sealed.ciphertext = sealed.ciphertext.iter().map(|byte| byte ^ 1).collect();
+    let (replaces, package) = (key.received_digest, key.package);
+    let keys = vec![holdfast_state::ResealedKey { at: key.at, replaces, sealed, package }];
+    let body = holdfast_state::CommandBody::Reseal(holdfast_state::Reseal { epoch, keys });
+    let permit = bench.permit(&alice(), Operation::ResealKeys).unwrap();
+    bench.context.propose(&permit, request(77), body).await.unwrap();
+    let test = tested(&bench).await;
+    assert_eq!(test.damaged, [PROTECTOR.prefix().to_string()]);
+    assert!(!test.passed() && bench.context.counters().self_test_failed());
+}
+
+#[tokio::test]
+async fn wrongly_bound_key_is_reported_by_the_self_test_until_it_is_superseded() {
     let bench = Bench::ready().await;
     let wrong = Escrow { volume: VolumeId::from_bytes([9; 16]), ..bench.sealed(b"x") };
     let permit = bench.permit(&agent(), Operation::EscrowRecoveryKey).unwrap();
@@ -220,20 +238,20 @@ async fn wrongly_bound_key_fails_the_self_test_until_it_is_superseded() {
     }
     let is_wrong = |keys: &[String]| *keys == [PROTECTOR.prefix().to_string()];
     let mut tests = 0;
-    while tested(&bench).await.passed() {
+    while tested(&bench).await.failed.is_empty() {
         tests += 1;
         assert!(tests < 200, "it is never found");
     }
     for _ in 0..9 {
         assert!(
-            is_wrong(&tested(&bench).await.failed) && bench.context.counters().self_test_failed()
+            is_wrong(&tested(&bench).await.failed) && bench.context.counters().invalid_keys() == 1
         );
     }
     escrow_one(&bench, wrong.volume, 2, 61).await;
     let mut seen = false;
     for _ in 0..200 {
         let test = tested(&bench).await;
-        assert!(test.passed() && !bench.context.counters().self_test_failed(), "{test:?}");
+        assert!(test.passed() && test.failed.is_empty(), "{test:?}");
         assert_eq!(
             bench.context.counters().replaced_keys_failed(),
             test.replaced_failed.len() as u64

@@ -174,7 +174,7 @@ pub(super) fn retention(step: &RetentionStep) -> AuditFields {
         RetentionStep::CountDay => AuditFields::default(),
         RetentionStep::DropAudit(archive) => AuditDetails::of(Detail::FirstRecord, archive.first)
             .with(Detail::LastRecord, archive.last.sequence)
-            .with(Detail::File, &archive.name)
+            .with(Detail::File, &archive.file.name)
             .into(),
     }
 }

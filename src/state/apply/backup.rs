@@ -1,32 +1,38 @@
 //! Scheduled backups and restore tracking. Only one node creates a backup at a time, and every node
-//! knows the age of the newest backup.
+//! knows which files are expected at the backup location.
 
-use holdfast_core::domain::{AuditOutcome, Right, Timestamp, limits};
+use holdfast_core::domain::{AuditOutcome, Right, Text, Timestamp, limits};
 
 use super::{Batch, Context, RuleResult, require_node};
 use crate::query::{backups_from, key_record};
-use crate::records::{BackupRecord, Device, keys};
-use crate::{Accepted, RestoreStatus, Store, StoreError, StoredBackup, Table, codec};
+use crate::records::{BackupFailure, BackupRecord, Device, keys};
+use crate::{Accepted, RestoreStatus, Store, StoreError, StoredFile, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
-    /// Lets a node start the backup that is due, unless another node is running one. The export of
-    /// the state is audited.
-    pub(super) fn begin_backup(&mut self, context: &Context<'_>) -> RuleResult<Accepted> {
+    /// Lets a node start the backup that is due, unless another node is running one, or has stored
+    /// one after `newest`. The export of the state is audited.
+    pub(super) fn begin_backup(
+        &mut self,
+        context: &Context<'_>,
+        newest: u64,
+    ) -> RuleResult<Accepted> {
         let node = require_node(context)?;
         let last = backups_from(&self.txn)?;
-        let now = self.meta.time;
-        if last.as_ref().is_some_and(|last| last.node != node && last.is_running(now)) {
+        // The proposer's clock counts, because the state's clock may have been ahead once.
+        let now = context.command.time;
+        if last.as_ref().is_some_and(|last| {
+            last.node != node && last.is_running(now) || last.newest_sequence() > newest
+        }) {
             return Ok(Accepted::Done { changed: false });
         }
         // A retry does not extend the node's time limit, so that another node gets its turn
         // afterwards.
         let again = last.as_ref().filter(|last| {
-            let late = last.begun_at.as_millis().saturating_add(2 * limits::BACKUP_TIMEOUT_MS);
-            last.running && last.node == node && now.as_millis() < late
+            last.running && last.node == node && last.age_ms(now) < 2 * limits::BACKUP_TIMEOUT_MS
         });
         let begun_at = again.map_or(now, |last| last.begun_at);
-        let stored = last.and_then(|last| last.stored);
-        let record = BackupRecord { node, begun_at, running: true, stored };
+        let (stored, failure) = last.map(|last| (last.stored, last.failure)).unwrap_or_default();
+        let record = BackupRecord { node, begun_at, running: true, stored, failure };
         self.record_backup(context, &record)
     }
 
@@ -35,16 +41,57 @@ impl<S: Store> Batch<'_, S> {
     pub(super) fn finish_backup(
         &mut self,
         context: &Context<'_>,
-        stored: &StoredBackup,
+        file: &StoredFile,
     ) -> RuleResult<Accepted> {
         let node = require_node(context)?;
-        let Some(last) = backups_from(&self.txn)? else {
+        let Some(mut record) = backups_from(&self.txn)? else {
             return Ok(Accepted::Done { changed: false });
         };
-        let newest = last.stored.filter(|newest| newest.taken_at > stored.taken_at);
-        let stored = Some(newest.unwrap_or_else(|| stored.clone()));
-        let running = last.running && last.node != node;
-        self.record_backup(context, &BackupRecord { running, stored, ..last })
+        record.running &= record.node != node;
+        let stored = &mut record.stored;
+        stored.retain(|other| other.location == file.location && other.name != file.name);
+        stored.push(file.clone());
+        stored.sort_by_key(|one| one.sequence);
+        stored.drain(..stored.len().saturating_sub(limits::MAX_RECORDED_BACKUPS));
+        self.record_backup(context, &record)
+    }
+
+    /// Records the error of a node's scheduled backup, and ends the node's exclusive right to it.
+    pub(super) fn fail_backup(
+        &mut self,
+        context: &Context<'_>,
+        error: &Text,
+    ) -> RuleResult<Accepted> {
+        let node = require_node(context)?;
+        let Some(mut record) = backups_from(&self.txn)? else {
+            return Ok(Accepted::Done { changed: false });
+        };
+        record.running &= record.node != node;
+        record.failure =
+            Some(BackupFailure { node, at: context.command.time, error: error.clone() });
+        self.record_backup(context, &record)
+    }
+
+    /// Removes a backup or an audit archive from the inventory.
+    pub(super) fn forget_file(
+        &mut self,
+        context: &Context<'_>,
+        name: &Text,
+    ) -> RuleResult<Accepted> {
+        require_node(context)?;
+        let has_file = |record: &BackupRecord| record.stored.iter().any(|file| file.name == *name);
+        if let Some(mut record) = backups_from(&self.txn)?.filter(has_file) {
+            record.stored.retain(|file| file.name != *name);
+            return self.record_backup(context, &record);
+        }
+        let key = keys::archive_file(name.as_str());
+        let changed = self.txn.get(Table::Controls, &key)?.is_some();
+        if changed {
+            self.txn.remove(Table::Controls, &key)?;
+            let body = &context.command.body;
+            self.record(context, body.audit_action(), AuditOutcome::Ok, body.audit_fields());
+        }
+        Ok(Accepted::Done { changed })
     }
 
     /// Records that the state was restored from a backup. The restore undoes all denials,
@@ -59,8 +106,10 @@ impl<S: Store> Batch<'_, S> {
         let accepted = self.audit_external_action(context, Right::ChangeCluster)?;
         self.void_all_changes(context)?;
         self.revoke_all_tokens(context)?;
-        // A scheduled backup records itself as running, on a node that no longer exists.
-        if let Some(last) = backups_from(&self.txn)?.filter(|last| last.running) {
+        // A scheduled backup records itself as running, on a node that no longer exists. The
+        // original cluster may have deleted the earlier backups since, so they are not expected.
+        if let Some(mut last) = backups_from(&self.txn)? {
+            last.stored.iter_mut().for_each(|file| file.location = 0);
             self.put_backups(&BackupRecord { running: false, ..last })?;
         }
         self.meta.restored = Some(match self.meta.unconfirmed_restore() {

@@ -88,9 +88,13 @@ table! {
     ClusterChange { details } | Restore { details, .. } => V1, Action::ClusterChange,
         details.clone();
     RaiseVersion(to) => *to, Action::ClusterChange, AuditDetails::of(Detail::StateVersion, to);
-    BeginBackup => V1, Action::ClusterChange, of::event(Code::BackupBegun);
+    BeginBackup(_) => V1, Action::ClusterChange, of::event(Code::BackupBegun);
     FinishBackup(stored) => V1, Action::ClusterChange,
         of::event(Code::BackupStored).with(Detail::File, &stored.name);
+    FailBackup(error) => V1, Action::ClusterChange,
+        of::event(Code::BackupFailed).with_reason(error);
+    ForgetFile(name) => V1, Action::ClusterChange,
+        of::event(Code::FileForgotten).with(Detail::File, name);
     RecordRehearsal(backup) => V1, Action::ClusterChange,
         of::event(Code::RestoreRehearsed).with(Detail::File, backup);
     ConfirmRestore => V1, Action::ClusterChange, of::event(Code::RestoreConfirmed);

@@ -45,6 +45,8 @@ impl<S: Store> Batch<'_, S> {
         for sequence in archive.first..=last.sequence {
             self.txn.remove(Table::Audit, &keys::sequence(sequence))?;
         }
+        let key = keys::archive_file(archive.file.name.as_str());
+        self.txn.put(Table::Controls, &key, crate::codec::encode(&archive.file))?;
         self.meta.archived = Some(ArchivedAudit { last: archive.last, time: last.time });
         let audit_fields = context.command.body.audit_fields();
         self.record(context, AuditAction::AuditArchive, AuditOutcome::Ok, audit_fields);

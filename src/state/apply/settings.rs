@@ -85,7 +85,7 @@ impl<S: Store> Batch<'_, S> {
             return Ok(is_loosened.then(summary));
         }
         let forwarded = forwarded_from(&self.txn)?;
-        let has_backup = backups_from(&self.txn)?.is_some_and(|last| last.stored.is_some());
+        let has_backup = backups_from(&self.txn)?.is_some_and(|last| !last.stored.is_empty());
         let has_received = |group| match group {
             SettingGroup::RecordsFile => forwarded.last(Destination::File) > 0,
             SettingGroup::Syslog => forwarded.last(Destination::Syslog) > 0,

@@ -16,7 +16,7 @@ use crate::{
     FindQuery, Forwarded, ImportedKey, IssueToken, KeepSession, LoginAttempt, NewAgentCa,
     ProposeMassRecovery, RefusalCount, Rekey, Renew, RenewSigner, ReportCompliance,
     RequestApproval, RequestExemption, Reseal, ResealedKey, Rotate, SetCompliancePolicy,
-    SetDisclosurePolicy, Signer, StateChange, StateVersion, StoredBackup, Unseal, UnsealedBy,
+    SetDisclosurePolicy, Signer, StateChange, StateVersion, StoredFile, Unseal, UnsealedBy,
 };
 
 /// Encodes a command as a log entry.
@@ -106,8 +106,10 @@ choice! { CommandBody = command_body::Body in CommandBody.body {
     ClusterChange { details: details } as Note = ClusterChange,
     AdmitNode { node: node_id, host: host, certificate: certificate } as AdmitNode = AdmitNode,
     RaiseVersion(version) = RaiseVersion,
-    BeginBackup = BeginBackup,
+    BeginBackup(newest) = BeginBackup,
     FinishBackup(stored) = FinishBackup,
+    FailBackup(problem) = FailBackup,
+    ForgetFile(name) = ForgetFile,
     Restore { details: details, state_time: state_time_ms, devices: devices } as Restore = Restore,
     ConfirmRestore = ConfirmRestore,
     RecordRehearsal(backup) = RecordRehearsal,
@@ -189,7 +191,9 @@ message! {
         administrator, root_check, signer, epoch, disclosure_policy, version;
         cluster: cluster_id, shares: share_set,
     };
-    StoredBackup = StoredBackup { name; taken_at: taken_at_ms };
+    StoredFile = StoredFile {
+        name, sequence, location, size_bytes, sha256; taken_at: taken_at_ms, node: node_id,
+    };
     Signer = Signer { chain; private_key: wrapped_private_key };
     EpochRecord = EpochRecord {
         epoch, signature;

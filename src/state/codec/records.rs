@@ -12,12 +12,14 @@ use holdfast_proto::store::v1 as pb;
 use super::CodecError;
 use super::fields::*;
 use crate::records::{
-    AgentRun, Approval, ApprovalState, BackupRecord, Decision, Denial, Device, Enrolment,
-    ExemptionRecord, Grant, Inheritance, Installation, KeyRecord, KeyRef, LoginAttempts, Mark,
-    MassRecovery, Membership, PendingChange, PolicyRecord, PolicyVersion, RememberedResponse,
+    AgentRun, Approval, ApprovalState, BackupFailure, BackupRecord, Decision, Denial, Device,
+    Enrolment, ExemptionRecord, Grant, Inheritance, Installation, KeyRecord, KeyRef, LoginAttempts,
+    Mark, MassRecovery, Membership, PendingChange, PolicyRecord, PolicyVersion, RememberedResponse,
     Replaced, RequestRecord, Seal, Session, Tallies, Tally, Token, Volume, keys,
 };
-use crate::{AgentCa, DayTotal, EpochRecord, Forwarded, RestoreStatus, Signer, StateMeta};
+use crate::{
+    AgentCa, DayTotal, EpochRecord, Forwarded, RestoreStatus, Signer, StateMeta, StoredFile,
+};
 
 keyless! {
     StateMeta = StateMeta;
@@ -33,6 +35,7 @@ keyless! {
     PolicyRecord = PolicyRecord;
     MassRecovery = MassRecovery;
     BackupRecord = BackupRecord;
+    StoredFile = StoredFile;
     ExemptionRecord = ExemptionRecord;
     DayTotal = DayTotal;
     Forwarded = Forwarded;
@@ -134,7 +137,8 @@ message! {
         proposed_at: proposed_at_ms, confirmed: (confirmed_by, confirmed_at_ms),
         ended: (ended_by, ended_at_ms),
     };
-    BackupRecord = BackupRecord { running, stored; node: node_id, begun_at: begun_at_ms };
+    BackupRecord = BackupRecord { running, stored, failure; node: node_id, begun_at: begun_at_ms };
+    BackupFailure = BackupFailure { ; node: node_id, at: at_ms, error: problem };
     LoginAttempts = LoginAttempts { count; until: until_ms };
     Tallies = Tallies { minutes, hours };
     ExemptionRecord = ExemptionRecord {

@@ -33,7 +33,7 @@ message! {
     GroupSettings = Settings { values };
     SettingHistory = SettingHistory { sequences };
     ArchivedAudit = ArchivedAudit { last; time: time_ms };
-    AuditArchive = AuditArchive { first, last, name, feeds };
+    AuditArchive = AuditArchive { first, last, file, feeds };
 }
 
 choice! { RetentionStep = retention_step::Step in RetentionStep.step {

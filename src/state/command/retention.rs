@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{AuditAction, AuditPosition, DeviceId, Text};
+use holdfast_core::domain::{AuditAction, AuditPosition, DeviceId};
 
 /// A bounded step of retention. The actor is the leader, and the state machine checks each step
 /// again.
@@ -38,8 +38,8 @@ pub struct AuditArchive {
     pub first: u64,
     /// The sequence number and hash of the archive's last record.
     pub last: AuditPosition,
-    /// The archive's file name at the backup location.
-    pub name: Text,
+    /// The archive's file at the backup location.
+    pub file: super::StoredFile,
     /// The destinations that the leader forwards to, which must have received the records.
     pub feeds: BTreeSet<Destination>,
 }

@@ -46,6 +46,7 @@ fn with_package(store: &impl Store, key: KeyRecord) -> Result<SealedKey, StoreEr
         protector_kind: key.protector_kind,
         sealed: key.sealed,
         package,
+        received_digest: key.sealed_digest,
     })
 }
 

@@ -20,6 +20,7 @@ pub(crate) const AGENT_CA_PREFIX: &[u8] = b"agent-ca";
 pub(crate) const POLICY: &[u8] = b"policy";
 pub(crate) const MASS_RECOVERY: &[u8] = b"mass-recovery";
 pub(crate) const BACKUPS: &[u8] = b"backups";
+pub(crate) const ARCHIVE_FILE_PREFIX: &[u8] = b"archive-file";
 pub(crate) const SYNCS: &[u8] = b"syncs";
 pub(crate) const FORWARDED: &[u8] = b"forwarded";
 pub(crate) const SETTING_HISTORY: &[u8] = b"setting-history";
@@ -206,6 +207,11 @@ pub(crate) fn approval(id: ApprovalId) -> Bytes {
 
 pub(crate) fn pending_change(id: u64) -> Bytes {
     [CHANGE_PREFIX, id.to_be_bytes().as_slice()].concat().into()
+}
+
+/// Returns the key of an audit archive's inventory record in `Table::Controls`.
+pub(crate) fn archive_file(name: &str) -> Bytes {
+    [ARCHIVE_FILE_PREFIX, name.as_bytes()].concat().into()
 }
 
 pub(crate) fn erasure(number: u64) -> Bytes {

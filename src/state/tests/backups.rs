@@ -6,17 +6,62 @@ use crate::testing::*;
 use crate::*;
 
 fn begin(rig: &mut Rig, by: u64) -> bool {
-    let accepted = rig.accept(node(by), CommandBody::BeginBackup);
+    let newest = newest(rig).map_or(0, |newest| newest.sequence);
+    let accepted = rig.accept(node(by), CommandBody::BeginBackup(newest));
     let Accepted::Done { changed } = accepted else { panic!("{accepted:?}") };
     changed
 }
 
-fn stored(ms: u64) -> StoredBackup {
-    StoredBackup { taken_at: at(ms), name: name(&format!("backup of {ms}")) }
+fn stored(sequence: u64) -> StoredFile {
+    stored_file(&format!("backup of {sequence}"), sequence)
 }
 
-fn newest(rig: &Rig) -> Option<StoredBackup> {
-    query::backups(rig.store()).unwrap().unwrap().stored
+fn newest(rig: &Rig) -> Option<StoredFile> {
+    query::backups(rig.store()).unwrap()?.stored.pop()
+}
+
+#[test]
+fn failure_is_recorded_and_lets_another_node_begin_at_once() {
+    let mut rig = Rig::ready();
+    assert!(begin(&mut rig, 2));
+    let error = holdfast_core::domain::Text::free("error", "x".repeat(1024)).unwrap();
+    rig.accept(node(2), CommandBody::FailBackup(error.clone()));
+    assert!(begin(&mut rig, 3));
+    rig.accept(node(3), CommandBody::FinishBackup(stored(5)));
+    let failure = query::backups(rig.store()).unwrap().unwrap().failure.unwrap();
+    assert_eq!((failure.node.get(), failure.error), (2, error));
+    let lagging = rig.accept(node(1), CommandBody::BeginBackup(0));
+    assert_eq!(lagging, Accepted::Done { changed: false });
+}
+
+#[test]
+fn times_in_the_future_block_no_backup_and_do_not_decide_which_is_newest() {
+    let mut rig = Rig::ready();
+    let jump = 1000 * limits::BACKUP_TIMEOUT_MS;
+    rig.now += jump;
+    assert!(begin(&mut rig, 2));
+    rig.accept(node(2), CommandBody::FinishBackup(StoredFile { taken_at: at(jump), ..stored(5) }));
+    assert!(begin(&mut rig, 2));
+    rig.now -= jump;
+    assert!(begin(&mut rig, 3));
+    rig.accept(node(3), CommandBody::FinishBackup(stored(6)));
+    assert_eq!(newest(&rig), Some(stored(6)));
+}
+
+#[test]
+fn inventory_has_at_most_1000_backups_of_one_location_until_they_are_forgotten() {
+    let mut rig = Rig::ready();
+    assert!(begin(&mut rig, 2));
+    for sequence in 1..=1001 {
+        rig.accept(node(2), CommandBody::FinishBackup(stored(sequence)));
+    }
+    let all = |rig: &Rig| query::backups(rig.store()).unwrap().unwrap().stored;
+    assert_eq!((all(&rig).len(), all(&rig)[0].sequence), (1000, 2));
+    rig.accept(node(1), CommandBody::ForgetFile(stored(2).name));
+    assert_eq!(all(&rig)[0].sequence, 3);
+    let elsewhere = StoredFile { location: 2, ..stored(2000) };
+    rig.accept(node(2), CommandBody::FinishBackup(elsewhere.clone()));
+    assert_eq!(all(&rig), [elsewhere]);
 }
 
 #[test]
@@ -56,7 +101,12 @@ fn restored_cluster_does_not_wait_for_the_backup_that_it_came_from() {
 #[test]
 fn only_nodes_may_begin_or_finish_a_backup() {
     let mut rig = Rig::ready();
-    for body in [CommandBody::BeginBackup, CommandBody::FinishBackup(stored(5))] {
+    for body in [
+        CommandBody::BeginBackup(0),
+        CommandBody::FinishBackup(stored(5)),
+        CommandBody::FailBackup(name("full")),
+        CommandBody::ForgetFile(name("backup")),
+    ] {
         let refused = rig.run(operator(ROOT), body).outcome;
         assert!(matches!(refused, Err(Rejection::NotGranted { .. })), "{refused:?}");
     }

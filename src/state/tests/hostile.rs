@@ -90,7 +90,7 @@ fn commands() -> Vec<Command> {
         CommandBody::Retention(RetentionStep::DropAudit(AuditArchive {
             first: 1,
             last: AuditPosition { sequence: 2, hash: [7; 32] },
-            name: name("archive"),
+            file: stored_file("archive", 2),
             feeds: [Destination::Syslog].into(),
         })),
     ];
@@ -137,6 +137,7 @@ fn arbitrary_response_bytes_are_decoded_or_rejected() {
 
 /// Returns an actor that may send the command, so that the responses include accepted as well as
 /// rejected ones.
+#[expect(clippy::too_many_lines, reason = "an exhaustive match with one line for each command")]
 fn permitted_actor(body: &CommandBody) -> Actor {
     match body {
         CommandBody::Escrow(_) | CommandBody::ReportCompliance(_) => agent(1),
@@ -149,7 +150,9 @@ fn permitted_actor(body: &CommandBody) -> Actor {
         | CommandBody::Enrol(_)
         | CommandBody::DisclosureFailed(_)
         | CommandBody::RaiseVersion(_)
-        | CommandBody::BeginBackup
+        | CommandBody::BeginBackup(_)
+        | CommandBody::FailBackup(_)
+        | CommandBody::ForgetFile(_)
         | CommandBody::ApplyDueChanges
         | CommandBody::ContinueErasure { .. }
         | CommandBody::RetireSilentDevices(_)

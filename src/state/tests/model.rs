@@ -187,7 +187,9 @@ impl Model {
                 CommandBody::AdmitNode { .. } => unreachable!("see tests/admission"),
                 CommandBody::RenewOperator { .. } => unreachable!("see tests/operator_renewal"),
                 CommandBody::RaiseVersion(_) => unreachable!("see tests/version"),
-                CommandBody::BeginBackup
+                CommandBody::BeginBackup(_)
+                | CommandBody::FailBackup(_)
+                | CommandBody::ForgetFile(_)
                 | CommandBody::FinishBackup(_)
                 | CommandBody::Restore { .. }
                 | CommandBody::RecordRehearsal(_)

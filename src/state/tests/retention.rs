@@ -72,8 +72,12 @@ pub(super) fn history() -> Vec<(u64, Actor, CommandBody)> {
     ]);
     history.extend((1..=30).map(|day| retention(day, RetentionStep::CountDay)));
     let last = AuditPosition { sequence: 1, hash: [7; 32] };
-    let archive =
-        AuditArchive { first: 1, last, name: name("a"), feeds: [Destination::File].into() };
+    let archive = AuditArchive {
+        first: 1,
+        last,
+        file: stored_file("a", 1),
+        feeds: [Destination::File].into(),
+    };
     history.extend([
         retention(30, RetentionStep::AdvanceDeletion(device(1))),
         retention(30, RetentionStep::ScheduleDeletion(device(2))),

@@ -80,6 +80,20 @@ async fn a_device_is_deleted_after_thirty_days_and_old_audit_records_are_archive
     restart_all(&mut harness).await;
     check_archives(&harness, dir.path()).await;
     check_readers_of_the_log(&harness).await;
+    check_lost_archive_is_reported(&harness, dir.path()).await;
+}
+
+async fn check_lost_archive_is_reported(harness: &Harness, dir: &Path) {
+    let names = crate::support::backups::names(dir);
+    let archive = names.iter().find(|name| name.ends_with(".jsonl")).unwrap();
+    std::fs::remove_file(dir.join(archive)).unwrap();
+    // A change of the settings starts a check, like the next backup.
+    harness.set_settings("backup.keep_days = 8").await;
+    let is_reported = || async {
+        let status = harness.run(&harness.administrator, &["cluster", "status"]).await.stderr();
+        if status.contains(&format!("{archive} is missing")) { Ok(()) } else { Err(status) }
+    };
+    wait_for("the report of the lost archive", WAIT_TIMEOUT, is_reported).await.unwrap();
 }
 
 async fn restart_all(harness: &mut Harness) {

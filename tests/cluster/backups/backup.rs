@@ -1,15 +1,14 @@
 //! Tests of scheduled backups, in a directory and in a bucket. See docs/operate/backup.md.
 
-use std::process::Stdio;
-
-use holdfast_devtools::local_cluster::{choose_one, wait_for};
+use holdfast_devtools::local_cluster::wait_for;
 use tokio::process::Command;
 
+use crate::disclosure::refusals::{sealed, send};
 use crate::support::backups::{escrow, names, text, with_root_key};
 use crate::support::harness::{
-    CommandOutput, Harness, WAIT_TIMEOUT, binary, temporary_dir, write_file,
+    Harness, WAIT_TIMEOUT, binary, new_escrow, temporary_dir, write_file,
 };
-use crate::support::require::python_with;
+use crate::support::stores::{CREDENTIALS, S3Server};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_server_takes_the_scheduled_backup_and_prunes_only_this_cluster() {
@@ -64,54 +63,34 @@ async fn one_server_takes_the_scheduled_backup_and_prunes_only_this_cluster() {
     assert_eq!(listed["backups"][1]["verified"], true);
 }
 
-pub(crate) const CREDENTIALS: [(&str, &str); 3] = [
-    ("AWS_ACCESS_KEY_ID", "holdfast"),
-    ("AWS_SECRET_ACCESS_KEY", "not-a-secret"),
-    ("AWS_REGION", "us-east-1"),
-];
-
-/// An S3-compatible server that uses TLS. It is killed on drop.
-pub(crate) struct S3Server {
-    _server: tokio::process::Child,
-    pub(crate) endpoint: String,
-}
-
-impl S3Server {
-    pub(crate) async fn start(harness: &Harness) -> Self {
-        let python = python_with("moto");
-        let server = harness.node_identity(1);
-        let (port, _claim) = choose_one().unwrap();
-        let started = Command::new(&python)
-            .args(["-m", "moto.server", "-H", "127.0.0.1", "-p", &port.to_string()])
-            .args(["-c", text(&server.certificate), "-k", text(&server.private_key)])
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .kill_on_drop(true)
-            .spawn()
-            .unwrap();
-        wait_for("the store answers", WAIT_TIMEOUT, || async {
-            let tried = tokio::net::TcpStream::connect(("127.0.0.1", port)).await;
-            tried.map(drop).map_err(|error| error.to_string())
-        })
-        .await
-        .unwrap();
-        let endpoint = format!("https://localhost:{port}");
-        let make = "import boto3, sys; boto3.client('s3', endpoint_url=sys.argv[1], verify=sys.argv[2]).create_bucket(Bucket='keys')";
-        let mut command = Command::new(&python);
-        command.args(["-c", make, &endpoint, text(&harness.cluster.client_ca())]);
-        let created = command.envs(CREDENTIALS).output().await.unwrap();
-        assert!(created.status.success(), "{}", String::from_utf8_lossy(&created.stderr));
-        Self { _server: started, endpoint }
+#[tokio::test(flavor = "multi_thread")]
+async fn keys_that_an_agent_escrowed_undecryptable_are_a_warning_and_planted_files_are_skipped() {
+    let (harness, dir) = (Harness::start().await, temporary_dir());
+    escrow(&harness).await;
+    let agent = harness.client(&harness.agent);
+    for _ in 0..3 {
+        let mut message = sealed(&agent, &new_escrow(harness.device)).await.message().clone();
+        message.sealed_key.as_mut().unwrap().ciphertext = vec![7; 64].into();
+        send(&agent, &message).await.unwrap();
     }
-
-    async fn run(&self, harness: &Harness, args: &[&str]) -> CommandOutput {
-        let mut command = Command::new(binary());
-        command
-            .envs(CREDENTIALS)
-            .env("AWS_ENDPOINT_URL", &self.endpoint)
-            .env("AWS_CA_BUNDLE", harness.cluster.client_ca());
-        harness.run_as(&mut command, &harness.administrator, args, "").await
+    let create = ["backup", "create", "--to", text(dir.path())];
+    harness.run(&harness.administrator, &create).await.assert_code(0);
+    let own = names(dir.path()).remove(0);
+    let cluster = harness.cluster.pki().cluster().to_string();
+    let (start, node) = own.split_at(own.find(&cluster).unwrap() + cluster.len() + 18);
+    // The first name is from next year. The second is newer only by its audit sequence number.
+    let next_year = format!("holdfast-{cluster}-29990101T000000Z-{node}");
+    for planted in [next_year, format!("{start}{}", node.replacen('-', "-9", 1))] {
+        write_file(&dir.path().join(planted), b"planted");
+    }
+    let file = dir.path().join(&own);
+    for args in [["verify", text(&file)], ["rehearse", text(dir.path())]] {
+        let output = with_root_key(&harness, &args).await.assert_code(0);
+        let (result, skipped) = (output.json(), output.stderr().matches("skipping").count());
+        let device = &result["devices_with_invalid_keys"][0];
+        assert!(device["host_name"] == "laptop-0042" && device["keys"] == 3, "{result}");
+        assert_eq!(result["keys_opened"], 1);
+        assert_eq!(skipped, if args[0] == "verify" { 0 } else { 2 });
     }
 }
 

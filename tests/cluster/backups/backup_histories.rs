@@ -8,9 +8,9 @@ use holdfast_core::settings::assignment;
 use holdfast_devtools::local_cluster::wait_for;
 use tokio::process::Command;
 
-use crate::backups::backup::{CREDENTIALS, S3Server};
 use crate::support::backups::{confirm_and_unseal, copy_dir, escrow, text};
 use crate::support::harness::{CommandOutput, Harness, WAIT_TIMEOUT, binary, temporary_dir};
+use crate::support::stores::{CREDENTIALS, S3Server};
 
 /// A backup directory or bucket, and the environment variables needed to access it.
 struct BackupLocation {

@@ -13,14 +13,14 @@ use uuid::Uuid;
 
 use crate::support::harness::{Harness, disclosure, new_escrow, new_key};
 
-async fn send(
+pub(crate) async fn send(
     client: &Client,
     message: &v1::EscrowRecoveryKeyRequest,
 ) -> Result<Bytes, ClientError> {
     client.exchange(Method::EscrowRecoveryKey, message.encode_to_vec().into()).await
 }
 
-async fn sealed(client: &Client, escrow: &NewEscrow) -> SealedEscrow {
+pub(crate) async fn sealed(client: &Client, escrow: &NewEscrow) -> SealedEscrow {
     client.seal(escrow, &new_key(), None).await.unwrap()
 }
 

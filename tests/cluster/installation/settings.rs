@@ -93,12 +93,14 @@ async fn settings_apply_at_once_and_redirecting_a_secret_needs_a_second_administ
     // A server that lacks something on its host is reported until the host has it.
     let share = dir.path().join("share");
     let stored = harness.run(admin, &["settings", "set", "backup.to", text(&share)]).await;
-    assert!(stored.assert_code(7).stderr().contains("node 2 can't apply backup.to"));
+    assert!(stored.assert_code(7).stderr().contains("on node 2, the test write to backup.to"));
     let status = harness.run(admin, &["cluster", "status"]).await.assert_code(7);
-    assert!(status.stderr().contains("node 3 can't apply backup.to"), "{}", status.stderr());
+    assert!(status.stderr().contains("node 3: backup_location"), "{}", status.stderr());
     std::fs::create_dir(&share).unwrap();
     for node in 1..=3 {
-        harness.wait_for_metric(node, "holdfast_settings_not_applied{group=\"backup\"}", 0.0).await;
+        harness
+            .wait_for_metric(node, "holdfast_component_failing{component=\"backup_location\"}", 0.0)
+            .await;
     }
     harness.run(admin, &["cluster", "status"]).await.assert_code(0);
 }

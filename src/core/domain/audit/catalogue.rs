@@ -289,6 +289,8 @@ codes! {
     Backup = "backup", "a backup was requested";
     BackupBegun = "backup-begun", "a scheduled backup was begun";
     BackupStored = "backup-stored", "a scheduled backup was stored";
+    BackupFailed = "backup-failed", "a scheduled backup failed";
+    FileForgotten = "file-forgotten", "a backup or an archive has expired, or its loss was accepted";
     Restore = "restore", "the cluster was restored from a backup";
     RestoreConfirmed = "restore-confirmed", "the changes that the restore had undone were repeated";
     RestoreRehearsed = "restore-rehearsed", "a restore was rehearsed";

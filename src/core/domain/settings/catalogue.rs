@@ -211,6 +211,10 @@ catalogue! {
             "Number of recent weeks whose last backup is kept";
         "backup.keep_months": Text = "12", Shorter,
             "Number of recent months whose last backup is kept";
+        "backup.deleted_by": Choice(&["holdfast", "store"]) = "holdfast", Any,
+            "Who deletes expired backups: the servers, or a lifecycle rule of the store";
+        "backup.accept_loss_before": Text = "", Any,
+            "Date or time before which a missing or altered backup or audit archive is no fault";
         "backup.access_key_id": Text = "", Any, "Access key id; required for s3://";
         "backup.secret_access_key": Secret = "", Any, "Secret access key; required for s3://";
         "backup.region": Text = "", Any, "Region of the bucket";

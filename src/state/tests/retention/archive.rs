@@ -16,7 +16,7 @@ fn drop_up_to(rig: &Rig, last: u64, feeds: &[Destination]) -> AuditArchive {
     AuditArchive {
         first: rig.machine.meta().audit_start().sequence + 1,
         last: query::audit_records(rig.store(), last, last, 1).unwrap()[0].head(),
-        name: name("archive"),
+        file: stored_file("archive", last),
         feeds: feeds.iter().copied().collect(),
     }
 }
