@@ -4,7 +4,7 @@
 use holdfast_client::Client;
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Show, TextOutput};
-use holdfast_core::domain::GroupName;
+use holdfast_core::domain::{Fingerprint, GroupName};
 use serde::Serialize;
 
 use crate::Context;
@@ -15,8 +15,17 @@ use crate::named::{self, NamedDevice};
 pub enum GroupCommand {
     /// Add devices to a group
     ///
-    /// This also works for devices that have not checked in yet.
-    Add(GroupArgs),
+    /// This also works for devices that have not checked in yet. After a restore, it places an
+    /// unplaced device, and lets the device's only installation renew its certificate.
+    Add {
+        #[command(flatten)]
+        args: GroupArgs,
+        /// Installation that may renew its certificate after a restore (for one device)
+        ///
+        /// Take the id from `holdfast report unknown-certificates`.
+        #[arg(long, value_name = "sha256:HEX")]
+        installation: Option<Fingerprint>,
+    },
     /// Remove devices from a group
     ///
     /// This works whether an administrator or an enrolment added them.
@@ -44,8 +53,13 @@ pub struct GroupArgs {
 pub(crate) async fn run(context: &Context, command: GroupCommand) -> CommandResult {
     let client = context.connection.client()?;
     match command {
-        GroupCommand::Add(args) => return change(context, &client, args, true).await,
-        GroupCommand::Remove(args) => return change(context, &client, args, false).await,
+        GroupCommand::Add { args, installation } => {
+            if installation.is_some() && args.devices.len() > 1 {
+                return Err(CliError::usage("--installation: give only one device"));
+            }
+            return change(context, &client, args, true, installation).await;
+        }
+        GroupCommand::Remove(args) => return change(context, &client, args, false, None).await,
         GroupCommand::List { device } => {
             let device = device.id_to_read(context, &client).await?;
             let groups = client.device_groups(device).await?;
@@ -61,6 +75,7 @@ async fn change(
     client: &Client,
     GroupArgs { group, devices }: GroupArgs,
     into: bool,
+    installation: Option<Fingerprint>,
 ) -> CommandResult {
     let mut done = ChangesView { group: group.to_string(), into, devices: Vec::new() };
     let all = devices.len();
@@ -71,7 +86,7 @@ async fn change(
     }
     for device in ids {
         let changed = if into {
-            client.add_to_group(device, &group).await
+            client.place(device, &group, installation).await
         } else {
             client.remove_from_group(device, &group).await
         };

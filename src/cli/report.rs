@@ -49,6 +49,10 @@ pub enum ReportCommand {
     /// device.expired_renewal_days is the period in which a device still renews its certificate
     /// automatically.
     ExpiredCertificates(DeviceArgs),
+    /// List devices that enrolled or renewed after the backup that was restored
+    ///
+    /// Each can renew its certificate only after `holdfast device group add --installation`.
+    UnknownCertificates(DeviceArgs),
     /// List key searches and disclosures, including denied ones (for auditors)
     RecoveryAudit(recovery_audit::AuditArgs),
     /// Export all report data to a SQLite database or to CSV files
@@ -171,6 +175,7 @@ pub async fn run(context: &Context, command: ReportCommand) -> CommandResult {
         ReportCommand::EncryptedWithoutKey(args) => (Report::NoKeyHere, args),
         ReportCommand::DisclosedNotRotated(args) => (Report::NotRotated, args),
         ReportCommand::ExpiredCertificates(args) => (Report::ExpiredCertificates, args),
+        ReportCommand::UnknownCertificates(args) => (Report::UnknownCertificates, args),
         ReportCommand::IdConflicts(args) => (Report::IdConflicts, args),
         ReportCommand::KeyHealth(args) => (Report::KeyHealth, args),
         ReportCommand::ComplianceOverTime(StaleArgs { stale }) => {

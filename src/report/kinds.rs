@@ -32,7 +32,13 @@ pub(crate) const fn covers(which: Report, row: &Row) -> bool {
 
 /// Returns true if only a device's stored records decide whether it has a line in the report.
 pub(super) const fn needs_record(which: Report) -> bool {
-    matches!(which, Report::NotRotated | Report::KeyHealth | Report::ExpiredCertificates)
+    matches!(
+        which,
+        Report::NotRotated
+            | Report::KeyHealth
+            | Report::ExpiredCertificates
+            | Report::UnknownCertificates
+    )
 }
 
 /// Returns the line of the compliance summary report: the number of active devices, their
@@ -113,6 +119,7 @@ pub fn device_lines(
             out.cell(status);
         }),
         Report::ExpiredCertificates => expired_certificate(row, store, now, out)?,
+        Report::UnknownCertificates => unknown_certificates(row, store, out)?,
         Report::ComputerCompliance => line(row, out, |out| {
             computer(row, fleet.policy_of(&row).map(|policy| &policy.rules), out);
         }),
@@ -272,6 +279,29 @@ fn expired_certificate(
             out.cell(expired.into());
             out.cell(until.into());
             out.text(&row.user_list());
+        });
+    }
+    Ok(())
+}
+
+/// Writes a line for each certificate of a device whose record a restore has lost.
+fn unknown_certificates(
+    row: Entry<'_>,
+    store: &impl Store,
+    out: &mut impl LineSink,
+) -> Result<(), StoreError> {
+    for unknown in query::unknown_certificates(store, row.id)? {
+        let problems = [
+            (true, "cannot renew"),
+            (unknown.is_unplaced, "unplaced"),
+            (unknown.has_other_installation, "the device id has another installation"),
+        ];
+        let problems: Vec<_> =
+            problems.into_iter().filter_map(|(applies, text)| applies.then_some(text)).collect();
+        line(row, out, |out| {
+            out.text(&unknown.installation.to_string());
+            out.text(unknown.host_name.as_str());
+            out.text(&problems.join("; "));
         });
     }
     Ok(())

@@ -303,7 +303,9 @@ impl<'a, S: Store> Batch<'a, S> {
             CommandBody::Renew(renew) => self.renew(context, renew),
             CommandBody::AssignUser(change) => self.assign_user(context, change),
             CommandBody::RemoveUser(change) => self.remove_user(context, change),
-            CommandBody::AddToGroup { device, group } => self.add_to_group(context, *device, group),
+            CommandBody::AddToGroup { device, group, installation } => {
+                self.add_to_group(context, *device, group, *installation)
+            }
             CommandBody::RemoveFromGroup { device, group } => {
                 self.remove_from_group(context, *device, group)
             }

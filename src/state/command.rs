@@ -204,6 +204,8 @@ pub enum CommandBody {
         /// The device to add to the group, which need not have a record yet.
         device: DeviceId,
         group: GroupName,
+        /// The installation whose certificate is adopted, because a restore has lost its record.
+        installation: Option<Fingerprint>,
     },
     /// Removes a device from a group.
     RemoveFromGroup {

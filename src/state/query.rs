@@ -20,6 +20,7 @@ mod keyring;
 mod links;
 mod merged;
 mod ownership;
+mod placement;
 mod renewal;
 mod restrictions;
 mod sealed;
@@ -88,8 +89,13 @@ pub(super) use merged::summaries_of_records;
 pub use merged::{devices_named, key_history};
 pub use ownership::covers_key;
 pub(super) use ownership::{installation_from, is_in_scope, key_scope, summary_of};
-pub use renewal::expired_renewal_refusal;
+pub(super) use placement::{
+    MAX_UNKNOWN_CERTIFICATES, adopted_certificate_from, has_known_installation,
+    unknown_certificates_from,
+};
+pub use placement::{UnknownCertificate, adopted_certificate, unknown_certificates};
 pub(super) use renewal::expired_renewal_refusal_from;
+pub use renewal::{ExpiredCertificate, expired_renewal_refusal};
 pub use restrictions::{
     RestrictionSource, RestrictionSources, Restrictions, lost_mark, restriction_sources,
 };

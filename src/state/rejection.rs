@@ -320,9 +320,19 @@ rejections! {
     UnknownApproval(id: ApprovalId) => "UNKNOWN_APPROVAL", NotFound;
     /// The cluster did not issue to this device the certificate that it wants to renew.
     #[error(
-        "the cluster did not issue the certificate that this device uses; enrol the device again"
+        "the cluster has no record of the certificate that this device uses; enrol the device again, or after a restore have an administrator place it"
     )]
     UnknownCertificate => "UNKNOWN_CERTIFICATE", Permission;
+    /// Several installations use the id of an unplaced device, and the command names none of them.
+    #[error(
+        "several installations use this device id, and one may be an impostor: name the genuine one with `holdfast device group add --installation`; `holdfast report unknown-certificates` lists them"
+    )]
+    InstallationRequired => "INSTALLATION_REQUIRED", Precondition("installation_id");
+    /// The certificate of the installation that is to be placed cannot be adopted.
+    #[error(
+        "the certificate of this installation cannot be adopted, because it is denied, a later certificate has replaced it, or the cluster was never restored: see `holdfast report unknown-certificates`"
+    )]
+    InstallationNotAdoptable => "INSTALLATION_NOT_ADOPTABLE", Precondition("installation_id");
     /// Several machines share the device id, so no further certificate is issued for it.
     #[error(
         "several machines use this device id, because their firmware has the same UUID: this one needs an id of its own"

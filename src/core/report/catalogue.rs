@@ -25,6 +25,7 @@ named_enum! {
         Epoch = "Epoch",
         Exempt = "Exempt",
         Exemption = "Exemption",
+        Installation = "Installation",
         KeptUntil = "Kept Until",
         KeyStatus = "Key Status",
         LastContact = "Last Contact",
@@ -55,6 +56,7 @@ named_enum! {
         RecoveryKeyIds = "Recovery Key IDs",
         RenewableUntil = "Renewable Until",
         Replacement = "Replacement",
+        ReportedName = "Reported Name",
         Retired = "Retired",
         SerialNumber = "Serial Number",
         Unknown = "Unknown",
@@ -129,6 +131,11 @@ reports! {
     /// retired devices.
     ExpiredCertificates: "expired-certificates" [
         ComputerName, CertificateExpired, RenewableUntil, DeviceUsers, LastContact, DeviceId,
+    ];
+    /// The report that lists the certificates that devices use and cannot renew, because a restore
+    /// has lost their records.
+    UnknownCertificates: "unknown-certificates" [
+        ComputerName, Installation, ReportedName, Problem, LastContact, DeviceId,
     ];
     /// The report of how many devices complied with their policy on each day.
     OverTime: "compliance-over-time" [

@@ -74,10 +74,7 @@ impl<'a> Remedy<'a> {
                 .options("--group", details.get(Detail::Group))
                 .options("--count", details.get(Detail::Devices))
                 .duration("--ttl", Detail::Seconds),
-            Enrol | EnrolAgain if !details.has(Detail::Group) => run("device group add")
-                .lacks_argument("GROUP", "the device's group, which its enrolment did not name")
-                .device(),
-            Enrol | EnrolAgain | GroupAdd => run("device group add").detail(Detail::Group).device(),
+            Enrol | EnrolAgain | GroupAdd => run("device group add").placement(),
             GroupRemove => run("device group remove").detail(Detail::Group).device(),
             UserAssign => run("device user add").installation_user(),
             UserRemove => run("device user remove").installation_user(),
@@ -277,6 +274,21 @@ impl<'a> Remedy<'a> {
             (None, Some(certificate)) => self.argument(certificate),
             (None, None) => self.detail(Detail::Identity),
         }
+    }
+
+    /// Adds the group, the device and the installation whose certificate is adopted. A further
+    /// enrolment under the same id may be an impostor's, so its certificate is not named.
+    fn placement(self) -> Self {
+        let record = self.record;
+        let is_enrolment = record.action != AuditAction::GroupAdd;
+        let with_group = if is_enrolment && !record.details.has(Detail::Group) {
+            self.lacks_argument("GROUP", "the device's group, which its enrolment did not name")
+        } else {
+            self.detail(Detail::Group)
+        };
+        let is_first = record.action == AuditAction::Enrol;
+        let installation = if is_first { Detail::Certificate } else { Detail::Installation };
+        with_group.device().options("--installation", record.details.get(installation))
     }
 
     fn installation_user(self) -> Self {

@@ -54,10 +54,11 @@ fn busy_day(rig: &mut Rig) {
 fn changes_are_listed_once_from_the_overlapping_feeds_of_several_servers() {
     let lines = feed(busy_day);
     let found = find(&backup(), &[&lines[lines.len() - 5..], &lines[..lines.len() - 3]]);
+    let enrolled = |fill| holdfast_core::domain::Fingerprint::of(&[fill; 10]);
     let expected = [
         "holdfast token create --group berlin --count 5 --ttl 1h".to_owned(),
-        format!("holdfast device group add vip {}", device(1)),
-        format!("holdfast device group add berlin {}", device(2)),
+        format!("holdfast device group add vip {} --installation {}", device(1), enrolled(1)),
+        format!("holdfast device group add berlin {} --installation {}", device(2), enrolled(2)),
         format!("holdfast device rotate {} --volume {}", device(1), volume(1)),
         "holdfast user grant rita auditor".to_owned(),
     ];

@@ -205,7 +205,8 @@ impl ApiRequest for v1::ListDevicesRequest {
 
 parser!(v1::AddDeviceToGroupRequest, ChangeRequest, |request| {
     let (id, device, group) = membership(&request.request_id, &request.device_id, &request.group)?;
-    Ok((id, CommandBody::AddToGroup { device, group }))
+    let installation = decode::optional_id("installation_id", &request.installation_id)?;
+    Ok((id, CommandBody::AddToGroup { device, group, installation }))
 });
 
 parser!(v1::RemoveDeviceFromGroupRequest, ChangeRequest, |request| {
@@ -257,6 +258,7 @@ fn encode_denial(denial: &Denial) -> v1::Denial {
         denied_by: denial.denied_by.to_string(),
         denied_at_ms: denial.denied_at.as_millis(),
         reason: denial.reason.to_string(),
+        joining_node_id: denial.joining_node.map_or(0, |node| node.get()),
     }
 }
 

@@ -62,7 +62,8 @@ impl Call<'_> {
 
     pub(super) async fn add_to_group(&self) -> Result<bool, Failure> {
         let (device_id, group) = (self.device_id(), self.form.text("group"));
-        Ok(send!(self, AddDeviceToGroupRequest { device_id, group }).changed)
+        let installation_id = String::new();
+        Ok(send!(self, AddDeviceToGroupRequest { device_id, group, installation_id }).changed)
     }
 
     pub(super) async fn remove_from_group(&self) -> Result<bool, Failure> {

@@ -26,7 +26,7 @@ use super::response::{Failure, HandlerResult};
 use super::table::{PAGE_ROWS, Row, Table};
 
 /// The title of each report, and the question that it answers.
-const TITLES: [(Report, &str, &str); 11] = [
+const TITLES: [(Report, &str, &str); 12] = [
     (
         Report::NoKeyHere,
         "Encrypted without a key",
@@ -47,6 +47,11 @@ const TITLES: [(Report, &str, &str); 11] = [
         Report::ExpiredCertificates,
         "Expired device certificates",
         "Devices that were away for so long that they have to enrol again.",
+    ),
+    (
+        Report::UnknownCertificates,
+        "Unknown device certificates",
+        "Devices that enrolled or renewed after the restored backup, and must be placed.",
     ),
     (
         Report::IdConflicts,

@@ -37,6 +37,7 @@ async fn running() -> (TestServer, Channel) {
         request_id: new_id(),
         device_id: DEVICE.to_string(),
         group: "berlin".to_owned(),
+        installation_id: String::new(),
     };
     assert!(admin.add_device_to_group(add).await.unwrap().into_inner().changed);
     for device in [DEVICE, OTHER] {
@@ -203,8 +204,12 @@ async fn group_listing_pages_through_its_devices_among_many() {
     }
     let mut admin = AdminServiceClient::new(running.alice().await);
     for device_id in members.clone() {
-        let add =
-            v1::AddDeviceToGroupRequest { request_id: new_id(), device_id, group: "x".into() };
+        let add = v1::AddDeviceToGroupRequest {
+            request_id: new_id(),
+            device_id,
+            group: "x".into(),
+            installation_id: String::new(),
+        };
         admin.add_device_to_group(add).await.unwrap();
     }
     let mut message =

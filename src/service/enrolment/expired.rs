@@ -2,16 +2,18 @@
 //!
 //! TLS rejects an expired certificate everywhere, so it never yields a caller or a permit. The
 //! device signs its request instead. The certificate is compared with the one that the cluster
-//! recorded when it issued it, so the CA that signed it may have been replaced or have expired.
+//! recorded when it issued it, so the CA that signed it may have been replaced or have expired. If
+//! a restore has lost that record, an administrator must have adopted the certificate.
 
 use std::net::IpAddr;
 
 use bytes::Bytes;
-use holdfast_core::crypto::{Leaf, verify_renewal};
+use holdfast_core::crypto::{Authority, Leaf, Purpose, verify_renewal};
 use holdfast_core::domain::{
     Actor, DenialSubject, DeviceId, Fingerprint, PresentedCertificate, RequestId,
 };
-use holdfast_state::{CommandBody, Enrolment, Rejection, Renew, query};
+use holdfast_state::query::ExpiredCertificate;
+use holdfast_state::{CommandBody, Rejection, Renew, query};
 
 use super::{EnrolmentService, IssuedCertificate};
 use crate::ServiceError;
@@ -31,6 +33,15 @@ pub struct ExpiredRenewal {
     pub csr: Bytes,
     /// The signature of the renewal by the expired certificate's private key.
     pub signature: Bytes,
+}
+
+/// An expired certificate that the cluster knows, and whose private key has signed the request.
+struct Authenticated {
+    leaf: Leaf,
+    presented: PresentedCertificate,
+    expired: ExpiredCertificate,
+    /// Whether the request has already obtained the device's newest certificate.
+    is_retry: bool,
 }
 
 impl EnrolmentService {
@@ -69,15 +80,17 @@ impl EnrolmentService {
             return Err(ServiceError::NotInitialised);
         }
         self.context.read(false).await?;
-        let (device, fingerprint) = (request.device, Fingerprint::of(&request.certificate));
-        let (known, leaf) = self.authenticate(request, fingerprint, address)?;
-        let presented =
-            PresentedCertificate { fingerprint, agent_ca: Some(known.certificate.agent_ca) };
+        let device = request.device;
+        let known = self.authenticate(request)?.ok_or_else(|| {
+            let refusal = Rejection::UnknownCertificate;
+            self.context.count_unauthenticated(address, OPERATION, refusal.reason());
+            refusal
+        })?;
         let count = |reason| {
             self.context.count_denied((&Actor::Agent(device), address), OPERATION, reason);
         };
         // A device that cannot renew asks again in every round, and must not add a record each time.
-        if let Some(refusal) = self.predict_refusal(&known, presented, request.request_id)? {
+        if let Some(refusal) = self.predict_refusal(&known)? {
             count(refusal.reason());
             return Err(refusal.into());
         }
@@ -90,54 +103,71 @@ impl EnrolmentService {
         let body = CommandBody::Renew(Renew {
             device,
             certificate,
-            old_not_before: leaf.not_before,
-            old_not_after: leaf.not_after,
+            old_not_before: known.leaf.not_before,
+            old_not_after: known.leaf.not_after,
             expired: true,
         });
-        let proposer = Proposer::for_device(device, presented, address, OPERATION);
+        let proposer = Proposer::for_device(device, known.presented, address, OPERATION);
         self.commit_certificate(proposer, request.request_id, body).await
     }
 
-    /// Returns the device's enrolment and the fields of the presented certificate, if the enrolment
-    /// lists the certificate and its private key has signed the request. A certificate is parsed
-    /// only if it is listed, and all failures look alike to the unauthenticated caller.
+    /// Returns the presented certificate if the device's enrolment lists it or an administrator has
+    /// adopted it, and its private key has signed the request. Only such a certificate is parsed,
+    /// and all failures look alike to the unauthenticated caller.
     fn authenticate(
         &self,
         request: &ExpiredRenewal,
-        fingerprint: Fingerprint,
-        address: Option<IpAddr>,
-    ) -> Result<(Enrolment, Leaf), ServiceError> {
-        let known = query::enrolment(self.context.consensus().state_store(), request.device)?;
-        let verified = known.filter(|known| known.lists(&fingerprint)).and_then(|known| {
-            let leaf = verify_renewal(&request.certificate, &request.csr, &request.signature)?;
-            Some((known, leaf))
-        });
-        verified.ok_or_else(|| {
-            let refusal = Rejection::UnknownCertificate;
-            self.context.count_unauthenticated(address, OPERATION, refusal.reason());
-            refusal.into()
-        })
+    ) -> Result<Option<Authenticated>, ServiceError> {
+        let (store, device) = (self.context.consensus().state_store(), request.device);
+        let fingerprint = Fingerprint::of(&request.certificate);
+        let verify = || verify_renewal(&request.certificate, &request.csr, &request.signature);
+        let presented = |number| PresentedCertificate { fingerprint, agent_ca: Some(number) };
+        if query::adopted_certificate(store, device)? == Some(fingerprint) {
+            // The administrator has named only a fingerprint, so the subject and the issuer are
+            // still unverified.
+            let uri = Actor::Agent(device).spiffe_uri(self.context.cluster());
+            let Some(leaf) = verify().filter(|leaf| leaf.uri == uri) else { return Ok(None) };
+            let issuer = query::agent_cas(store)?.into_iter().find(|ca| {
+                Authority::from_der("agent", vec![ca.certificate.to_vec().into()])
+                    .and_then(|ca| {
+                        ca.verify(&[&request.certificate], Purpose::Client, leaf.not_before)
+                    })
+                    .is_ok()
+            });
+            let expired = ExpiredCertificate { device, is_newest: true, not_after: leaf.not_after };
+            return Ok(issuer.map(|issuer| Authenticated {
+                leaf,
+                presented: presented(issuer.number),
+                expired,
+                is_retry: false,
+            }));
+        }
+        let known = query::enrolment(store, device)?.filter(|known| known.lists(&fingerprint));
+        Ok(known.and_then(|known| {
+            Some(Authenticated {
+                leaf: verify()?,
+                presented: presented(known.certificate.agent_ca),
+                expired: ExpiredCertificate::of(&known, fingerprint),
+                is_retry: known.request_id == request.request_id,
+            })
+        }))
     }
 
     /// Returns the reason why the state machine will reject the renewal, if the local state shows
     /// one. A retry of the request that obtained the newest certificate is left to the state
     /// machine, which repeats its response.
-    fn predict_refusal(
-        &self,
-        known: &Enrolment,
-        presented: PresentedCertificate,
-        request_id: RequestId,
-    ) -> Result<Option<Rejection>, ServiceError> {
-        let (store, actor) = (self.context.consensus().state_store(), Actor::Agent(known.device));
-        match query::denial_of(store, &actor, Some(presented))? {
+    fn predict_refusal(&self, known: &Authenticated) -> Result<Option<Rejection>, ServiceError> {
+        let store = self.context.consensus().state_store();
+        let actor = Actor::Agent(known.expired.device);
+        match query::denial_of(store, &actor, Some(known.presented))? {
             Some(DenialSubject::AgentCa(number)) => Ok(Some(Rejection::AgentCaWithdrawn(number))),
             Some(DenialSubject::Identity(_) | DenialSubject::Certificate(_)) => {
                 Ok(Some(Rejection::CertificateDenied(actor)))
             }
-            None if known.request_id == request_id => Ok(None),
+            None if known.is_retry => Ok(None),
             None => {
                 let now = self.context.now().max(self.context.state_meta()?.time);
-                Ok(query::expired_renewal_refusal(store, known, presented.fingerprint, now)?)
+                Ok(query::expired_renewal_refusal(store, known.expired, now)?)
             }
         }
     }

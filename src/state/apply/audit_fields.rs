@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use holdfast_core::domain::{
     AuditCode, AuditDetails, DenialSubject, Detail, DeviceId, DisclosurePolicy, ErasedParts,
-    ExemptionSubject, KeyVersion, OperatorName, ProtectorId, ProtectorKind, Reason, Role,
-    SettingEdit, Text, TokenBinding, User, VolumeId, VolumeKind,
+    ExemptionSubject, Fingerprint, GroupName, KeyVersion, OperatorName, ProtectorId, ProtectorKind,
+    Reason, Role, SettingEdit, Text, TokenBinding, User, VolumeId, VolumeKind,
 };
 use sha2::{Digest as _, Sha256};
 
@@ -30,6 +30,11 @@ pub(super) struct AuditFields {
     /// The host name that the command itself gives the device; `None` for the stored one.
     pub(super) host_name: Option<Text>,
     pub(super) erased: ErasedParts,
+}
+
+/// Returns the audit details of adding a device to a group, and of the installation that is placed.
+pub(super) fn group_addition(group: &GroupName, installation: Option<Fingerprint>) -> AuditDetails {
+    AuditDetails::of(Detail::Group, group).with_all(Detail::Installation, installation)
 }
 
 impl From<AuditDetails> for AuditFields {

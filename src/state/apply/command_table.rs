@@ -127,8 +127,8 @@ table! {
 
     AssignUser(change) => V1, Action::UserAssign, of::user_change(change);
     RemoveUser(change) => V1, Action::UserRemove, of::user_change(change);
-    AddToGroup { device, group } => V1, Action::GroupAdd,
-        (*device, AuditDetails::of(Detail::Group, group));
+    AddToGroup { device, group, installation } => V1, Action::GroupAdd,
+        (*device, of::group_addition(group, *installation));
     RemoveFromGroup { device, group } => V1, Action::GroupRemove,
         (*device, AuditDetails::of(Detail::Group, group));
     OrderRotation { device, volume } => V1, Action::RotationOrder,

@@ -11,6 +11,7 @@ use holdfast_core::domain::{
 
 use super::audit_fields::cause;
 use super::groups::check_group_limit;
+use super::placement::cluster_issued_certificate;
 use super::{Batch, Context, RuleResult, require_own_device};
 use crate::query::{
     SCAN_RECORDS, agent_ca_count, agent_ca_withdrawn, enrolment_from, groups_from,
@@ -194,6 +195,7 @@ impl<S: Store> Batch<'_, S> {
             .with_all(Detail::PreviousCertificate, previous);
         self.put_token(&Token { used: token.used.saturating_add(1), ..token })?;
         self.put_enrolment(&enrolment)?;
+        self.end_adoption(enrol.device)?;
         let again = !enrolment.replaced.is_empty();
         let action = if again { AuditAction::EnrolAgain } else { AuditAction::Enrol };
         if again {
@@ -222,7 +224,7 @@ impl<S: Store> Batch<'_, S> {
             return Ok(self.repeat_enrolment(context, AuditAction::Renew, known));
         }
         self.refuse_shared(renew.device)?;
-        if !may_renew(context, known.as_ref()) {
+        if !may_renew(context, known.as_ref()) && !self.is_adopted(context, renew.device)? {
             return Err(Rejection::UnknownCertificate.into());
         }
         let from = renew.old_not_before.two_thirds_to(renew.old_not_after);
@@ -231,6 +233,17 @@ impl<S: Store> Batch<'_, S> {
         {
             return Err(Rejection::RenewalTooEarly(from).into());
         }
+        self.store_renewal(context, renew, known)
+    }
+
+    /// Stores the certificate of a permitted renewal. A presented certificate that the device's
+    /// enrolment does not list starts a new enrolment for its own installation.
+    pub(super) fn store_renewal(
+        &mut self,
+        context: &Context<'_>,
+        renew: &Renew,
+        known: Option<Enrolment>,
+    ) -> RuleResult<Accepted> {
         self.check_agent_ca(&renew.certificate)?;
         let newest = known.as_ref().map(|known| Fingerprint::of(&known.certificate.der));
         if known.is_none() {
@@ -243,7 +256,7 @@ impl<S: Store> Batch<'_, S> {
         let continues =
             |known: &&Enrolment| presented.is_none() || known.installation == installation;
         let again = known.is_some() && known.as_ref().filter(continues).is_none();
-        let enrolment = match known.as_ref().filter(continues) {
+        let mut enrolment = match known.as_ref().filter(continues) {
             Some(known) => Enrolment {
                 certificate,
                 issued_at,
@@ -251,8 +264,8 @@ impl<S: Store> Batch<'_, S> {
                 earlier: earlier_certificates(known),
                 ..known.clone()
             },
-            // A certificate of the configured CA remains a separate installation. It must not merge
-            // with an installation that enrolled under the same id with a token.
+            // An adopted certificate, or one of the configured CA, remains a separate installation.
+            // It must not merge with an installation that enrolled under the same id with a token.
             None => Enrolment {
                 device: renew.device,
                 certificate,
@@ -268,13 +281,22 @@ impl<S: Store> Batch<'_, S> {
                 replaced: known.as_ref().map(Replaced::all_replaced_by_next).unwrap_or_default(),
             },
         };
+        let details = if self.is_adopted(context, renew.device)? {
+            self.end_adoption(renew.device)?;
+            enrolment.replaced.retain(|one| one.installation != installation);
+            issued(&renew.certificate)
+                .with_all(Detail::PresentedCertificate, presented)
+                .with(Detail::Cause, AuditCode::Restore)
+        } else {
+            renewal_details(&renew.certificate, newest, presented)
+        };
         self.put_enrolment(&enrolment)?;
-        let details = renewal_details(&renew.certificate, newest, presented);
         if again {
             self.mark_re_enrolled(renew.device)?;
             self.meta.enrolled_again += 1;
         }
-        let action = if again { AuditAction::EnrolAgain } else { AuditAction::Renew };
+        let action =
+            if again { AuditAction::EnrolAgain } else { context.command.body.audit_action() };
         self.record(context, action, AuditOutcome::Ok, (renew.device, details).into());
         Ok(Accepted::Enrolled(enrolment_response(&enrolment, false, false)))
     }
@@ -376,7 +398,7 @@ impl<S: Store> Batch<'_, S> {
 
 /// Returns true if a device may renew with the certificate that it presents: one of the newest
 /// installation, or one of the configured CA that no enrolment has replaced. An unlisted
-/// certificate of the cluster's own CA was signed with a stolen CA key.
+/// certificate of the cluster's own CA was signed with a stolen CA key, or lost by a restore.
 fn may_renew(context: &Context<'_>, known: Option<&Enrolment>) -> bool {
     if let Some(presented) = cluster_issued_certificate(context) {
         return known.is_some_and(|known| known.is_current(&presented));
@@ -393,14 +415,6 @@ fn ensure_membership(memberships: &mut Vec<Membership>, group: &GroupName, index
     }
     memberships.push(Membership { group: group.clone(), since: index });
     index
-}
-
-/// Returns the fingerprint of the device's certificate, if one of the cluster's own CAs signed it.
-pub(super) fn cluster_issued_certificate(context: &Context<'_>) -> Option<Fingerprint> {
-    let presented = context.command.certificate;
-    presented
-        .filter(|presented| presented.agent_ca.is_some_and(|ca| ca > 0))
-        .map(|presented| presented.fingerprint)
 }
 
 /// Returns the certificates with which the device can still renew after its next certificate is

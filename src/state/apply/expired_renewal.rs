@@ -3,16 +3,16 @@
 
 use holdfast_core::domain::{AuditAction, AuditOutcome, DAY_MS, Detail};
 
-use super::enrolment::{
-    cluster_issued_certificate, earlier_certificates, enrolment_response, issued,
-};
+use super::enrolment::{earlier_certificates, enrolment_response, issued};
+use super::placement::cluster_issued_certificate;
 use super::{Batch, Context, RuleResult, require_own_device};
-use crate::query::{enrolment_from, expired_renewal_refusal_from};
+use crate::query::{ExpiredCertificate, enrolment_from, expired_renewal_refusal_from};
 use crate::records::Enrolment;
 use crate::{Accepted, Rejection, Renew, Store};
 
 impl<S: Store> Batch<'_, S> {
-    /// Renews a device's newest certificate after it has expired. The installation continues.
+    /// Renews a device's newest or adopted certificate after it has expired. The installation
+    /// continues.
     pub(super) fn renew_expired(
         &mut self,
         context: &Context<'_>,
@@ -20,6 +20,16 @@ impl<S: Store> Batch<'_, S> {
     ) -> RuleResult<Accepted> {
         require_own_device(context, renew.device)?;
         let known = enrolment_from(&self.txn, renew.device)?;
+        let now = self.meta.time;
+        if self.is_adopted(context, renew.device)? {
+            self.refuse_shared(renew.device)?;
+            let (device, not_after) = (renew.device, renew.old_not_after);
+            let adopted = ExpiredCertificate { device, is_newest: true, not_after };
+            return match expired_renewal_refusal_from(&self.txn, adopted, now)? {
+                Some(refusal) => Err(refusal.into()),
+                None => self.store_renewal(context, renew, known),
+            };
+        }
         let (Some(known), Some(presented)) = (known, cluster_issued_certificate(context)) else {
             return Err(Rejection::UnknownCertificate.into());
         };
@@ -28,8 +38,8 @@ impl<S: Store> Batch<'_, S> {
             return Ok(self.repeat_enrolment(context, AuditAction::RenewExpired, &known));
         }
         self.refuse_shared(renew.device)?;
-        let now = self.meta.time;
-        if let Some(refusal) = expired_renewal_refusal_from(&self.txn, &known, presented, now)? {
+        let expired = ExpiredCertificate::of(&known, presented);
+        if let Some(refusal) = expired_renewal_refusal_from(&self.txn, expired, now)? {
             return Err(refusal.into());
         }
         self.check_agent_ca(&renew.certificate)?;

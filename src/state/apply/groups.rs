@@ -7,28 +7,32 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{DeviceId, GroupName, Right, limits};
+use holdfast_core::domain::{DeviceId, Fingerprint, GroupName, Right, limits};
 
 use super::access::Authorization;
+use super::audit_fields::group_addition;
 use super::{Batch, Context, RuleError, RuleResult};
 use crate::query::{assigned_groups_from, enrolment_from, groups_from, is_in_scope, is_unplaced};
 use crate::records::{KeyRecord, keys};
 use crate::{Accepted, Rejection, Store, StoreError, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
-    /// Adds a device to a group, which also places an unplaced device. The device need not have a
-    /// record yet.
+    /// Adds a device to a group, which also places an unplaced device and adopts the certificate
+    /// of one installation. The device need not have a record yet.
     pub(super) fn add_to_group(
         &mut self,
         context: &Context<'_>,
         device: DeviceId,
         group: &GroupName,
+        installation: Option<Fingerprint>,
     ) -> RuleResult<Accepted> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGroups)? {
             return Ok(accepted);
         }
+        let installation = self.installation_to_place(device, installation)?;
         let changed = !assigned_groups_from(&self.txn, device)?.contains(group)
-            || is_unplaced(&self.txn, device)?;
+            || is_unplaced(&self.txn, device)?
+            || self.changes_adoption(device, installation)?;
         if changed {
             check_group_limit(&groups_from(&self.txn, device)?, group)?;
             if let Some(held) = self.hold_if_loosening(context)? {
@@ -37,7 +41,11 @@ impl<S: Store> Batch<'_, S> {
             self.assign_group(device, group)?;
         }
         self.place(device)?;
-        self.finish_change(context, changed)
+        if let Some(installation) = installation {
+            self.adopt(device, installation)?;
+        }
+        let fields = (device, group_addition(group, installation)).into();
+        self.finish_change_with(context, changed, fields)
     }
 
     /// Removes a device from a group, whether an administrator or a token added it.

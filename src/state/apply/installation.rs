@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use holdfast_core::domain::{DeviceId, Fingerprint};
 
-use super::enrolment::cluster_issued_certificate;
+use super::placement::cluster_issued_certificate;
 use super::{Batch, Context};
 use crate::query::{enrolment_from, installation_from, key_record};
 use crate::records::{Device, Installation, InstallationId, keys};

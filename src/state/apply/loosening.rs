@@ -51,7 +51,7 @@ impl CommandBody {
             }
             Self::Deny { subject, .. } | Self::Allow { subject } => Some(Setting::Denial(subject)),
             Self::AssignUser(change) | Self::RemoveUser(change) => Some(Setting::User(change)),
-            Self::AddToGroup { device, group } | Self::RemoveFromGroup { device, group } => {
+            Self::AddToGroup { device, group, .. } | Self::RemoveFromGroup { device, group } => {
                 Some(Setting::GroupMembership(*device, group))
             }
             Self::MergeDevice { old, .. } | Self::UnmergeDevice { old } => {
@@ -94,7 +94,7 @@ impl<S: Store> Batch<'_, S> {
             CommandBody::ChangeDeviceState(change) => state_loosening(change),
             CommandBody::Grant { .. } | CommandBody::Allow { .. } => self.mark_loosening(body)?,
             // Grants that are limited to the new group could then request and approve its keys.
-            CommandBody::AddToGroup { device, group } => {
+            CommandBody::AddToGroup { device, group, .. } => {
                 (device_restrictions(&self.txn, *device)?.lost.is_some()
                     && !assigned_groups_from(&self.txn, *device)?.contains(group))
                 .then(|| format!("add lost device {device} to group {group}"))
@@ -144,14 +144,14 @@ impl<S: Store> Batch<'_, S> {
                 && groups_from(&self.txn, *device)?.contains(group))
             .then(|| format!("remove device {device} from dual-control group {group}")),
             // The device may have been under dual control before the restore.
-            CommandBody::AddToGroup { device, group }
+            CommandBody::AddToGroup { device, group, .. }
                 if !policy.requires_dual_control(group) && is_unplaced(&self.txn, *device)? =>
             {
                 Some(format!("place device {device} in group {group}, without dual control"))
             }
             // Grants that are limited to the new group could then request and approve its keys.
             // Assigning a marked group that a token gave only extends it to the earlier keys.
-            CommandBody::AddToGroup { device, group } => {
+            CommandBody::AddToGroup { device, group, .. } => {
                 let groups = groups_from(&self.txn, *device)?;
                 (is_marked(&device_restrictions(&self.txn, *device)?.groups)
                     && !(policy.requires_dual_control(group) && groups.contains(group)))

@@ -127,7 +127,8 @@ choice! { CommandBody = command_body::Body in CommandBody.body {
     RevokeToken(token) = RevokeToken,
     Enrol(enrol) = Enrol,
     Renew(renew) = Renew,
-    AddToGroup { device: device_id, group: group } as GroupChange = AddToGroup,
+    AddToGroup { device: device_id, group: group, installation: installation }
+        as GroupAddition = AddToGroup,
     RemoveFromGroup { device: device_id, group: group } as GroupChange = RemoveFromGroup,
     AssignUser(change) = AssignUser,
     RemoveUser(change) = RemoveUser,

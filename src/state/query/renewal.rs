@@ -1,6 +1,6 @@
 //! The rule for renewing a device certificate that has expired.
 
-use holdfast_core::domain::{Actor, DAY_MS, Fingerprint, Timestamp};
+use holdfast_core::domain::{Actor, DAY_MS, DeviceId, Fingerprint, Timestamp};
 
 use super::{Source, keys, read_record, setting_days_from};
 use crate::records::{Device, Enrolment};
@@ -10,8 +10,7 @@ impl Enrolment {
     /// Returns the last moment at which the device's newest certificate can be renewed, if an
     /// expired certificate can be renewed for `days` days, or not at all if `days` is `None`.
     pub fn renewable_until(&self, days: Option<u32>) -> Timestamp {
-        let period = u64::from(days.unwrap_or(0)).saturating_mul(DAY_MS);
-        Timestamp::from_millis(self.certificate.not_after.as_millis().saturating_add(period))
+        renewable_until(self.certificate.not_after, days)
     }
 
     /// Returns true if the enrolment lists the certificate, for the current installation or for a
@@ -21,35 +20,57 @@ impl Enrolment {
     }
 }
 
-/// Returns the reason why a device cannot renew with the expired certificate `presented` at `now`,
-/// or `None` if it can. The deny-list is checked separately, as for every command.
+/// An expired certificate that a device presents for renewal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ExpiredCertificate {
+    /// The device that the certificate identifies.
+    pub device: DeviceId,
+    /// Whether it is the device's newest certificate, or the one that an administrator adopted.
+    pub is_newest: bool,
+    /// The expiry of that newest or adopted certificate.
+    pub not_after: Timestamp,
+}
+
+impl ExpiredCertificate {
+    /// Describes a certificate of a device that has an enrolment.
+    pub fn of(enrolment: &Enrolment, presented: Fingerprint) -> Self {
+        let is_newest = presented == Fingerprint::of(&enrolment.certificate.der);
+        Self { device: enrolment.device, is_newest, not_after: enrolment.certificate.not_after }
+    }
+}
+
+fn renewable_until(not_after: Timestamp, days: Option<u32>) -> Timestamp {
+    let period = u64::from(days.unwrap_or(0)).saturating_mul(DAY_MS);
+    Timestamp::from_millis(not_after.as_millis().saturating_add(period))
+}
+
+/// Returns the reason why a device cannot renew with an expired certificate at `now`, or `None` if
+/// it can. The deny-list is checked separately, as for every command.
 pub fn expired_renewal_refusal(
     store: &impl Store,
-    enrolment: &Enrolment,
-    presented: Fingerprint,
+    presented: ExpiredCertificate,
     now: Timestamp,
 ) -> Result<Option<Rejection>, StoreError> {
-    expired_renewal_refusal_from(store, enrolment, presented, now)
+    expired_renewal_refusal_from(store, presented, now)
 }
 
 pub(crate) fn expired_renewal_refusal_from(
     source: &impl Source,
-    enrolment: &Enrolment,
-    presented: Fingerprint,
+    presented: ExpiredCertificate,
     now: Timestamp,
 ) -> Result<Option<Rejection>, StoreError> {
     let device: Option<Device> =
-        read_record(source, Table::Devices, &keys::device(enrolment.device))?;
-    let expired = enrolment.certificate.not_after;
+        read_record(source, Table::Devices, &keys::device(presented.device))?;
+    let expired = presented.not_after;
     Ok(if device.is_some_and(|device| device.lost.is_some()) {
-        Some(Rejection::CertificateDenied(Actor::Agent(enrolment.device)))
-    } else if presented != Fingerprint::of(&enrolment.certificate.der) {
+        Some(Rejection::CertificateDenied(Actor::Agent(presented.device)))
+    } else if !presented.is_newest {
         // An earlier certificate may be a copy, from a backup or from a disk that was discarded.
         Some(Rejection::CertificateSuperseded)
     } else if now <= expired {
         Some(Rejection::CertificateNotExpired(expired))
     } else if now
-        > enrolment.renewable_until(setting_days_from(source, "device.expired_renewal_days")?)
+        > renewable_until(expired, setting_days_from(source, "device.expired_renewal_days")?)
     {
         Some(Rejection::RenewalTooLate(expired))
     } else {

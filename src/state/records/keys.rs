@@ -134,6 +134,23 @@ pub(crate) fn placed_device(device: DeviceId) -> Bytes {
     [b"p".as_slice(), device.as_bytes()].concat().into()
 }
 
+/// Returns the prefix in `Table::MarkedDevices` of the certificates that a device has used since a
+/// restore, and that the state does not list. The fingerprint follows.
+pub(crate) fn unknown_certificates(device: DeviceId) -> Bytes {
+    [b"c".as_slice(), device.as_bytes()].concat().into()
+}
+
+/// Returns the record key of one of a device's [`unknown_certificates`].
+pub(crate) fn unknown_certificate(device: DeviceId, certificate: &Fingerprint) -> Bytes {
+    [&*unknown_certificates(device), certificate.as_bytes().as_slice()].concat().into()
+}
+
+/// Returns the record key in `Table::MarkedDevices` whose value is the fingerprint of the
+/// certificate that an administrator has adopted for a device.
+pub(crate) fn adopted_certificate(device: DeviceId) -> Bytes {
+    [b"a".as_slice(), device.as_bytes()].concat().into()
+}
+
 pub(crate) fn sequence(sequence: u64) -> Bytes {
     Bytes::copy_from_slice(&sequence.to_be_bytes())
 }

@@ -7,7 +7,7 @@ pub fn group_name(name: &str) -> GroupName {
 }
 
 pub fn add_to_group(d: u8, group: &str) -> CommandBody {
-    CommandBody::AddToGroup { device: device(d), group: group_name(group) }
+    CommandBody::AddToGroup { device: device(d), group: group_name(group), installation: None }
 }
 
 pub fn remove_from_group(d: u8, group: &str) -> CommandBody {

@@ -63,7 +63,8 @@ fn period_begins_at_the_expiry_and_lasts_365_days() {
         let rig = absent();
         let known = query::enrolment(rig.store(), device(1)).unwrap().unwrap();
         let shown = Fingerprint::of(&known.certificate.der);
-        let found = query::expired_renewal_refusal(rig.store(), &known, shown, at(now));
+        let shown = query::ExpiredCertificate::of(&known, shown);
+        let found = query::expired_renewal_refusal(rig.store(), shown, at(now));
         assert_eq!(found.unwrap(), refusal);
     }
 }

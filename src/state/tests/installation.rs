@@ -337,7 +337,11 @@ fn a_merge_that_gives_dual_control_keys_to_another_group_is_pending() {
     let (mut site, _) = with_alice();
     site.import(6);
     let imported = DeviceId::of_name("pc-1");
-    let mark = CommandBody::AddToGroup { device: imported, group: group_name("board") };
+    let mark = CommandBody::AddToGroup {
+        device: imported,
+        group: group_name("board"),
+        installation: None,
+    };
     site.rig.accept(operator(ROOT), mark);
     let merge = CommandBody::MergeDevice { old: imported, new: device(1) };
     assert!(matches!(site.rig.accept(operator(ROOT), merge), Accepted::Held(_)));

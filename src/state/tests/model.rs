@@ -389,7 +389,7 @@ impl Model {
             CommandBody::RevokeToken(token) => self.revoke_token(position, command, *token),
             CommandBody::Enrol(enrol) => self.enrol(position, command, enrol),
             CommandBody::Renew(renew) => self.renew(position, command, renew),
-            CommandBody::AddToGroup { device, group } => {
+            CommandBody::AddToGroup { device, group, .. } => {
                 self.regroup(position, command, (*device, group), true)
             }
             CommandBody::RemoveFromGroup { device, group } => {

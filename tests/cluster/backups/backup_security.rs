@@ -3,8 +3,9 @@
 
 use std::path::Path;
 
-use holdfast_core::crypto::{BackupKey, RootKey, system_rng};
-use holdfast_core::domain::{NodeId, Timestamp};
+use holdfast_client::{Client, ClientOptions};
+use holdfast_core::crypto::{BackupKey, DeviceKey, RootKey, read_pem_chain, system_rng};
+use holdfast_core::domain::{Fingerprint, NodeId, Timestamp};
 use holdfast_core::fs::StdFs;
 use holdfast_devtools::local_cluster::wait_for;
 use holdfast_replication::raft::salvage;
@@ -18,7 +19,7 @@ use crate::support::backups::{
 use crate::support::harness::{
     CommandOutput, Harness, WAIT_TIMEOUT, new_escrow, new_key, temporary_dir, write_file,
 };
-use crate::support::require::python_with;
+use crate::support::require::{faketime, python_with};
 
 /// Runs a command as the administrator on one server.
 async fn run_on(harness: &Harness, node: u64, args: &[&str]) -> CommandOutput {
@@ -204,4 +205,64 @@ async fn backup_opens_only_with_its_root_key_and_a_rehearsal_changes_only_the_me
     let args = [&[text(&new)], shares.as_slice()].concat();
     let printed = restore(&harness, 4, &harness.administrator, &args).await.assert_code(0).stdout();
     assert!(printed.contains("Unseal with enough shares"), "{printed}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn placed_installation_renews_after_its_certificate_has_expired_and_an_impostor_does_not() {
+    faketime();
+    let mut fleet = Fleet::begin(Harness::not_started_with_clocks()).await;
+    let (dir, known, device) = (temporary_dir(), escrow(&fleet.harness).await, new_device());
+    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
+    let (token, _) = fleet.token("token", &["--group", "vip", "--count", "2"]).await;
+    let backup = create(&fleet.harness, 1, dir.path()).await;
+    let mut installations = Vec::new();
+    for name in ["laptop", "impostor"] {
+        fleet.enrol(&token, device, &fleet.dir(name)).await.assert_code(0);
+        installations.push(paths(&fleet.dir(name), device));
+    }
+    let harness = &mut fleet.harness;
+    harness.cluster.stop().await.unwrap();
+    harness.cluster.add_node(4).unwrap();
+    harness.set_clock(4, "+0");
+    restore(harness, 4, &harness.administrator, &[&backup]).await.assert_code(0);
+    start_restored_node(harness, 4, known.0).await;
+    for files in &installations {
+        let (new, key) = (new_escrow(device), new_key());
+        wait_for("the device is served", WAIT_TIMEOUT, || async {
+            let escrowed = harness.client_of_node(4, files).escrow(&new, &key, None).await;
+            escrowed.map_err(|error| error.to_string())
+        })
+        .await
+        .unwrap();
+    }
+    let certificates: Vec<_> =
+        installations.iter().map(|files| read_pem_chain(&files.certificate).unwrap()).collect();
+    let ids: Vec<_> = certificates.iter().map(|der| Fingerprint::of(&der[0]).to_string()).collect();
+    let report =
+        async || admin_at(harness, 4, &["report", "unknown-certificates"]).await.to_string();
+    let listed = report().await;
+    assert!(ids.iter().all(|id| listed.contains(id)), "{listed}");
+    let device_id = device.to_string();
+    let place = ["device", "group", "add", "vip", &device_id, "--installation", &ids[0]];
+    let refused = run_on(harness, 4, &place[..5]).await.assert_code(6).stderr();
+    assert!(refused.contains("--installation"), "{refused}");
+    admin_at(harness, 4, &place).await;
+    assert!(!report().await.contains(&ids[0]));
+
+    harness.set_clock(4, "+100d");
+    let address = harness.cluster.node(4).unwrap().ports().client_address();
+    let options = ClientOptions::new(&address, &harness.cluster.client_ca()).unwrap();
+    let anonymous = Client::open(options).unwrap();
+    let renew = async |n: usize| {
+        let pem = std::fs::read(&installations[n].private_key).unwrap();
+        let (old, new) = (DeviceKey::from_pem(&pem).unwrap(), DeviceKey::generate().unwrap());
+        anonymous.renew_expired_certificate(device, (&certificates[n][0], &old), &new).await
+    };
+    assert_eq!(renew(1).await.unwrap_err().reason(), "UNKNOWN_CERTIFICATE");
+    wait_for("the certificate has expired and is renewed", WAIT_TIMEOUT, || async {
+        renew(0).await.map(drop).map_err(|error| error.to_string())
+    })
+    .await
+    .unwrap();
+    assert_eq!(renew(1).await.unwrap_err().reason(), "UNKNOWN_CERTIFICATE");
 }

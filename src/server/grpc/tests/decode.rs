@@ -359,6 +359,7 @@ fn a_change_of_a_group_names_a_device_and_a_group() {
         request_id: ID.into(),
         device_id: ID.into(),
         group: "g".repeat(limits::MAX_GROUP_NAME_BYTES),
+        installation_id: String::new(),
     };
     read(add.clone()).unwrap();
     let with = |change: fn(&mut v1::AddDeviceToGroupRequest)| {

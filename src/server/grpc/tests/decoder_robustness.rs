@@ -97,6 +97,7 @@ fn administration_decoders_survive_arbitrary_bytes() {
         request_id: valid::ID.into(),
         device_id: valid::ID.into(),
         group: "berlin".into(),
+        installation_id: String::new(),
     };
     survives(vec![add.encode_to_vec()], is_valid::<v1::AddDeviceToGroupRequest>);
     let assign = v1::AssignUserRequest {
@@ -258,8 +259,12 @@ pub(super) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
         subject: format!("sha256:{}", "0f".repeat(32)),
         reason: "stolen".into(),
     };
-    let group =
-        v1::AddDeviceToGroupRequest { request_id: id(), device_id: id(), group: "berlin".into() };
+    let group = v1::AddDeviceToGroupRequest {
+        request_id: id(),
+        device_id: id(),
+        group: "berlin".into(),
+        installation_id: String::new(),
+    };
     let allow = v1::AllowCertificateRequest { request_id: id(), subject: "operator/bob".into() };
     let device = v1::GetDeviceRequest { device_id: id(), stale: true };
     let list = |page_token| {
