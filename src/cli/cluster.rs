@@ -1,5 +1,6 @@
 //! `holdfast cluster`: initialises the cluster, shows its status, and changes its membership.
 
+pub mod catch_up;
 mod change;
 mod replace;
 mod startup;
@@ -51,9 +52,9 @@ pub enum ClusterCommand {
         /// Server to add, as ID=HOST or ID=CLIENT_HOST:PORT,PEER_HOST:PORT
         node: NodeArg,
     },
-    /// Promote a learner that has caught up to a voter
+    /// Wait until a learner has caught up, and promote it to a voter
     ///
-    /// The command can take up to a minute, regardless of --timeout.
+    /// The command shows the progress, and fails after ten minutes without any.
     Promote {
         /// Host name or node id of the learner
         node: NamedNode,
@@ -66,11 +67,11 @@ pub enum ClusterCommand {
         /// Host name or node id of the server
         node: NamedNode,
     },
-    /// Replace a failed server with a new one
+    /// Replace a failed server with one that you have installed by hand
     ///
-    /// Adds the new server under a new node id, promotes it to a voter, and removes the old server.
-    /// Waits up to an hour for the new server to catch up. The command can be run again after an
-    /// interruption.
+    /// The usual way to replace a server is `holdfast cluster invite --replace`. This command adds
+    /// a running server under a new node id, promotes it once it has caught up, and removes the old
+    /// server. It can be run again after an interruption.
     ///
     /// Example: `holdfast cluster replace keys2 4=keys4.corp.example`
     Replace {
@@ -163,7 +164,7 @@ pub async fn run(context: &Context, command: ClusterCommand) -> CommandResult {
             Change::Transfer(Some(node.id(client).await?.get()))
         }
     };
-    context.printer.print(&change.apply(client).await?)?;
+    context.printer.print(&change.apply(context.printer, client).await?)?;
     Ok(Exit::Ok)
 }
 

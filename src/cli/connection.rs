@@ -69,7 +69,7 @@ pub struct ConnectionArgs {
     pub access_token_file: Option<PathBuf>,
     /// Seconds to keep retrying a request, across all servers
     ///
-    /// Membership changes can take up to a minute regardless.
+    /// Membership changes can take longer regardless.
     #[arg(
         id = "client-timeout",
         long = "timeout",

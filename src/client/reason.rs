@@ -37,6 +37,7 @@ reasons! {
     IntegrityCheckFailed = "INTEGRITY_CHECK_FAILED",
     LearnerNotCaughtUp = "LEARNER_NOT_CAUGHT_UP",
     LocalFault = "LOCAL_FAULT",
+    NodeIdRemoved = "NODE_ID_REMOVED",
     NodeNotReady = "NODE_NOT_READY",
     NodeStopped = "NODE_STOPPED",
     NotBootstrapped = "NOT_BOOTSTRAPPED",

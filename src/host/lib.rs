@@ -183,11 +183,12 @@ enum BackupCommand {
 enum ClusterCommand {
     #[command(flatten)]
     Api(cluster::ClusterCommand),
-    /// Admit new hosts as servers, or rebuild a lost cluster on them
+    /// Admit new hosts as servers, replace a server, or rebuild a lost cluster
     ///
     /// Run this on the machine that has the CAs. For each host, the command prints the invitation
     /// for `holdfast setup server --join`, asks you to confirm a code that both machines show, and
-    /// waits until the host is a server.
+    /// waits until the host is a server with a vote. After an interruption, run the same command
+    /// again, and it continues.
     ///
     /// Example: `holdfast cluster invite --host keys2.example.org --host keys3.example.org`
     Invite(setup::InviteArgs),

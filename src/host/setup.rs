@@ -8,6 +8,7 @@ mod invite;
 mod protect;
 mod server;
 mod steps;
+mod vote;
 
 use holdfast_cli::Context;
 use holdfast_client::console::CommandResult;

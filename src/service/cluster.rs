@@ -14,7 +14,7 @@ use holdfast_core::domain::{
     AuditCode, AuditDetails, ClusterId, Detail, DisclosurePolicy, Epoch, FieldError, NodeId,
     OperatorName, RequestId, ShareSet, Timestamp,
 };
-use holdfast_replication::raft::{ClusterView, Member, RaftError};
+use holdfast_replication::raft::{ClusterView, Member, MemberReport, RaftError};
 use holdfast_state::{
     Accepted, Bootstrap, CommandBody, Position, Rejection, Signer, Wrapped, query,
 };
@@ -72,6 +72,10 @@ pub struct Status {
     pub node: NodeId,
     /// The cluster's leader and members, as known to the responding node.
     pub view: ClusterView,
+    /// This node's own report, if it is not among the members in `view`.
+    pub joining: Option<MemberReport>,
+    /// A node id above those of all present and former members.
+    pub unused_node: NodeId,
     /// The time until which a mass recovery lifts the disclosure quotas; `None` if they apply.
     pub mass_recovery_until: Option<Timestamp>,
     /// The cluster's most recent restore from a backup; `None` if it was never restored.
@@ -324,7 +328,20 @@ impl ClusterService {
         let (cluster, node) = (meta.cluster, self.context.node());
         let restored = meta.restored;
         let syncs = holdfast_state::query::syncs(self.context.consensus().state_store())?;
-        Ok(Status { cluster, node, view, mass_recovery_until: lifted, restored, syncs, now })
+        let is_member = view.members.iter().any(|status| status.member.id == node);
+        let joining = (!is_member).then(|| self.context.consensus().report());
+        let unused_node = meta.free_node_id();
+        Ok(Status {
+            cluster,
+            node,
+            view,
+            joining,
+            unused_node,
+            mass_recovery_until: lifted,
+            restored,
+            syncs,
+            now,
+        })
     }
 
     /// Adds a learner (a non-voting member).

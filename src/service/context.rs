@@ -174,8 +174,15 @@ impl Context {
         stale: bool,
     ) -> Result<Permit, ServiceError> {
         // Before initialisation no caller has a role, and initialising is the only meaningful
-        // operation.
-        if operation != Operation::InitCluster && !self.consensus.initialized() {
+        // operation. A new server also reports the progress of its first snapshot to its own host.
+        let is_progress_query = || {
+            matches!((operation, caller.actor()), (Operation::GetStatus, Actor::Node(_)))
+                && self.consensus.incoming_snapshot().is_some()
+        };
+        if operation != Operation::InitCluster
+            && !self.consensus.initialized()
+            && !is_progress_query()
+        {
             return Err(ServiceError::NotInitialised);
         }
         // The deny-list is checked first: a known denial applies however stale the local state is.

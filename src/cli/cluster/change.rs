@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
+use holdfast_client::console::{CliError, Printer};
 use holdfast_client::views::ChangedView;
 use holdfast_client::{Client, ClientError};
 use holdfast_core::domain::NodeId;
 use holdfast_proto::v1;
+
+use super::catch_up::{member, promote_when_caught_up};
 
 /// Maximum number of times the cluster status is read again while the responding server sees no
 /// leader.
@@ -21,8 +24,7 @@ pub(super) enum MemberState {
 }
 
 pub(super) fn member_state(status: &v1::GetStatusResponse, id: u64) -> MemberState {
-    let is_it = |member: &&v1::MemberStatus| member.node.as_ref().is_some_and(|n| n.node_id == id);
-    match status.members.iter().find(is_it) {
+    match member(status, NodeId::new(id)) {
         None => MemberState::Absent,
         Some(member) if member.voter => MemberState::Voter,
         Some(_) => MemberState::Learner,
@@ -89,7 +91,11 @@ async fn status_with_leader(client: &Client) -> Result<v1::GetStatusResponse, Cl
 impl Change {
     /// Sends the membership or leadership change to the cluster, and reports whether this call
     /// changed anything.
-    pub(super) async fn apply(self, client: &Client) -> Result<ChangedView, ClientError> {
+    pub(super) async fn apply(
+        self,
+        printer: Printer,
+        client: &Client,
+    ) -> Result<ChangedView, CliError> {
         let status = status_with_leader(client).await?;
         let before = Baseline::of(&status);
         let (what, changed) = match self {
@@ -105,7 +111,8 @@ impl Change {
                 (what, before.is_before(entry))
             }
             Self::Promote(id) => {
-                let entry = client.promote(NodeId::new(id)).await?.position;
+                let entry =
+                    promote_when_caught_up(printer, client, NodeId::new(id)).await?.position;
                 (format!("node {id} is a voter"), before.is_before(entry))
             }
             Self::Remove(id) => {

@@ -4,16 +4,13 @@
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit};
 use holdfast_client::views::ChangedView;
-use holdfast_client::{Client, ClientError, ErrorReason};
+use holdfast_client::{Client, ClientError};
 use holdfast_core::domain::NodeId;
 use holdfast_proto::v1;
 
+use super::catch_up::promote_when_caught_up;
 use super::change::{MemberState, member_state};
 use crate::Context;
-
-/// Maximum time to wait for a replacement server to catch up with the log before its promotion
-/// fails.
-const CATCH_UP_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3600);
 
 pub(super) async fn run(
     context: &Context,
@@ -74,11 +71,12 @@ async fn steps(
         context.printer.progress(format!("node {new} is already a voter"));
     } else {
         context.printer.progress(format!("node {new} is a learner and is catching up"));
-        promote_when_caught_up(context, client, NodeId::new(new)).await.map_err(|error| {
-            let then =
-                format!("it stays a learner: continue with `holdfast cluster promote {new}`");
-            step("promoting the new server failed", &then, error)
-        })?;
+        if let Err(mut error) =
+            promote_when_caught_up(context.printer, client, NodeId::new(new)).await
+        {
+            error.add_advice(format!("node {new} stays a learner: run this command again"));
+            return Err(error);
+        }
         context.printer.progress(format!("node {new} is a voter"));
     }
     client.remove_node(NodeId::new(old)).await.map_err(|error| {
@@ -86,26 +84,4 @@ async fn steps(
         step("removing the old server failed", &then, error)
     })?;
     Ok(())
-}
-
-/// Retries the promotion while the new server catches up. No delay is needed, because each call
-/// already waits a few seconds.
-async fn promote_when_caught_up(
-    context: &Context,
-    client: &Client,
-    node: NodeId,
-) -> Result<(), ClientError> {
-    let deadline = tokio::time::Instant::now() + CATCH_UP_TIMEOUT;
-    loop {
-        match client.promote(node).await {
-            Ok(_) => return Ok(()),
-            Err(error) => {
-                let late = tokio::time::Instant::now() >= deadline;
-                if late || !error.has_reason(ErrorReason::LearnerNotCaughtUp) {
-                    return Err(error);
-                }
-                context.printer.progress(error.to_string());
-            }
-        }
-    }
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use holdfast_cli::ConnectionArgs;
-use holdfast_client::console::CliError;
+use holdfast_client::console::{CliError, Printer};
 use holdfast_core::fs::{StdFs, text};
 use holdfast_core::net::{self, SavedAddresses, all_addresses};
 use holdfast_devtools::local_cluster::{http_get, wait_for};
@@ -28,13 +28,11 @@ pub(super) const CLIENT_PORT: u16 = 7401;
 pub(super) const PORTAL_PORT: u16 = 7404;
 /// Timeout for a connection from this host to itself, after name resolution.
 const SELF_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum time to wait for the server's systemd service to answer `/livez` after it is started.
+/// Maximum time for which the monitoring port of a started server may be closed, and for a member
+/// that has the state to become ready.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum time to wait until a cluster adds an invited server. `holdfast cluster invite` stops trying
-/// after 10 minutes, so there is no reason to wait much longer.
-const ADMISSION_TIMEOUT: Duration = Duration::from_secs(660);
-/// Maximum time to wait for a newly set up server to receive the cluster state and become ready.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Interval between checks of a server that is starting.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const UNIT: &str = include_str!("../../../deploy/systemd/holdfast.service");
 /// The addition to the unit that permits ports below 1024, as in docs/install/portal.md.
@@ -190,23 +188,41 @@ pub(super) async fn service(steps: &mut Steps) -> Result<(), CliError> {
         }
     });
     run("systemctl", &["enable", "--now", USER])?;
-    wait_until_live(HEALTH).await
+    wait_until_live(HEALTH, steps.printer()).await
 }
 
-/// Waits until the server answers on its monitoring port at `address`.
-pub(super) async fn wait_until_live(address: &str) -> Result<(), CliError> {
-    let why = "the server does not start: see journalctl -u holdfast";
-    wait_for_health(address, "/livez", START_TIMEOUT, why).await
+/// Returns true if a process accepts connections at `address`.
+pub(super) async fn is_listening(address: &str) -> bool {
+    tokio::net::TcpStream::connect(address).await.is_ok()
 }
 
-/// Waits until the server is a member, has the state and accepts requests.
-pub(super) async fn wait_until_joined() -> Result<(), CliError> {
-    let added = wait_for("a cluster adds this server", ADMISSION_TIMEOUT, || async {
-        let why = "`holdfast cluster invite` has ended, or the other servers can't reach this host";
-        has_joined().then_some(()).ok_or_else(|| why.to_owned())
-    });
-    added.await.map_err(|error| CliError::failed(error.to_string()))?;
-    wait_for_health(HEALTH, "/readyz", JOIN_TIMEOUT, "the server is in no cluster").await
+/// Waits until the server answers on its monitoring port at `address`. A server binds that port
+/// before it opens its state, which takes longer as the state grows and has its own watchdog. Only
+/// the time with a closed port is therefore limited.
+pub(super) async fn wait_until_live(address: &str, printer: Printer) -> Result<(), CliError> {
+    let mut closed_for = Duration::ZERO;
+    loop {
+        let why = match http_get(address, "/livez").await {
+            Ok((200, _)) => return Ok(()),
+            Err(error) if error.kind() == ErrorKind::TimedOut => {
+                printer.progress("the server is opening its state");
+                continue;
+            }
+            Ok((_, text)) => text,
+            Err(error) => error.to_string(),
+        };
+        if closed_for >= START_TIMEOUT {
+            let what = format!("the server does not start: see journalctl -u holdfast: {why}");
+            return Err(CliError::failed(what));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+        closed_for += POLL_INTERVAL;
+    }
+}
+
+/// Waits until a server that has the state accepts requests.
+pub(super) async fn wait_until_ready() -> Result<(), CliError> {
+    wait_for_health(HEALTH, "/readyz", START_TIMEOUT, "the server is not ready").await
 }
 
 async fn wait_for_health(

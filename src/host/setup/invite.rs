@@ -2,12 +2,14 @@
 //!
 //! The order is: the administrator confirms the code; the cluster commits the audit record and
 //! denies the new certificate; the new server receives the certificate and the root key; it becomes
-//! a member; its certificate is allowed. If this process ends early, the certificate stays denied.
+//! a member; its certificate is allowed; it catches up and gets a vote. If this process ends before
+//! the server is a member, the certificate stays denied. Another run continues with the next step.
 
 mod joiner;
 mod listener;
 mod protocol;
 mod rebuild;
+mod survey;
 mod template;
 mod transport;
 
@@ -16,13 +18,17 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use holdfast_cli::Context;
+use holdfast_cli::cluster::catch_up::{member, promote_when_caught_up};
 use holdfast_cli::pki::Pki;
+use holdfast_cli::{Context, NamedNode};
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Printer, TextOutput};
-use holdfast_client::{Client, with_causes};
+use holdfast_client::views::ChangedView;
+use holdfast_client::{Client, ErrorReason, with_causes};
 use holdfast_core::clock::{Clock as _, SystemClock};
-use holdfast_core::crypto::{RootKey, RootKeyId, RootKeyTransfer, certificate_pem, system_rng};
+use holdfast_core::crypto::{
+    Authority, RootKey, RootKeyId, RootKeyTransfer, certificate_pem, system_rng,
+};
 use holdfast_core::domain::{Actor, ClusterId, DenialSubject, Fingerprint, NodeId};
 use holdfast_core::net::{host_and_port, parse_host};
 use holdfast_proto::setup::v1 as pb;
@@ -40,6 +46,7 @@ use crate::custody::{configured_root_key, offline_copy};
 pub(super) use joiner::{Admission, request_admission};
 use listener::{Candidate, JoinListener};
 pub(super) use protocol::Invitation;
+use survey::{HostState, Replaced, Running, Survey};
 pub(super) use template::PortalFiles;
 use template::Template;
 use transport::Dialer;
@@ -62,13 +69,20 @@ pub(crate) struct InviteArgs {
     /// DNS name or IP address of a new host (repeat for each host)
     ///
     /// This machine, agents, operators and the other servers use it to reach the host.
-    #[arg(long = "host", value_name = "HOST", value_parser = parse_host, required = true)]
+    #[arg(long = "host", value_name = "HOST", value_parser = parse_host)]
+    #[arg(required_unless_present = "replace")]
     hosts: Vec<String>,
+    /// Host name or node id of a server that the new host replaces
+    ///
+    /// Without --host, the new host has the name of the old one. The old server is removed from the
+    /// cluster, and the new one gets a node id that has never been used.
+    #[arg(long, value_name = "HOST", conflicts_with = "restore")]
+    replace: Option<NamedNode>,
     /// Rebuild a lost cluster: the first host restores a backup, and the others join it
     ///
     /// In between, the command waits for `holdfast cluster confirm-restore`, and then unseals the
     /// cluster. The servers get random node ids.
-    #[arg(long, conflicts_with = "id")]
+    #[arg(long)]
     restore: bool,
     /// Do not ask to confirm the code (for automation)
     ///
@@ -92,11 +106,6 @@ pub(crate) struct InviteArgs {
     /// Not needed on a server, or if the servers get the root key from shares or a command.
     #[arg(long, value_name = "FILE")]
     root_key: Option<PathBuf>,
-    /// Node id of the first new server (default: the next id)
-    ///
-    /// Never reuse the id of a removed server.
-    #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
-    id: Option<u64>,
 }
 
 fn expired() -> CliError {
@@ -107,9 +116,18 @@ fn failed(error: impl std::error::Error) -> CliError {
     CliError::failed(with_causes(&error))
 }
 
+/// Returns a function that adds `advice` to an error.
+fn advise(advice: String) -> impl FnOnce(CliError) -> CliError {
+    move |mut error| {
+        error.add_advice(advice);
+        error
+    }
+}
+
 /// What `holdfast cluster invite` hands to every new server.
 struct Handover {
     pki: Pki,
+    node_ca: Authority,
     template: Template,
     root: Option<RootKey>,
 }
@@ -120,14 +138,23 @@ struct Inviter<'a> {
     client: &'a Client,
     handover: &'a Handover,
     host: &'a str,
-    /// Node id assigned to the invited server.
-    node: NodeId,
     /// If the host restores the cluster, the certificate chain of the administrator who orders it.
     restorer: Option<Vec<Bytes>>,
     skip_confirmation: bool,
 }
 
+/// How an open invitation has ended.
+enum Invited<T> {
+    /// The host has received the certificate with this fingerprint.
+    Admitted(Fingerprint),
+    /// The invitation was not needed, because a server of an earlier invitation runs on the host.
+    Resumed(T),
+}
+
 pub(crate) async fn invite(context: &Context, args: InviteArgs) -> CommandResult {
+    if args.replace.is_some() && args.hosts.len() > 1 {
+        return Err(CliError::usage("--replace: give at most one --host"));
+    }
     let handover = Handover::load(&args).await?;
     let mut given = context.connection.clone();
     if args.restore {
@@ -139,32 +166,28 @@ pub(crate) async fn invite(context: &Context, args: InviteArgs) -> CommandResult
     let mut restorer =
         args.restore.then(|| rebuild::administrator(context, &handover.pki)).transpose()?;
     let client = &context.connection.client()?;
-    let mut node = if args.restore {
-        restored_node_id()
-    } else {
-        handover.check_root_key(client).await?;
-        let members = client.status(true).await?.members;
-        let ids = members.iter().filter_map(|member| member.node.as_ref()).map(|node| node.node_id);
-        NodeId::new(args.id.unwrap_or_else(|| ids.max().unwrap_or(0).saturating_add(1)))
-    };
-    for host in &args.hosts {
+    let (mut hosts, mut replaced) = (args.hosts.clone(), None);
+    if let Some(old) = &args.replace {
+        let new = args.hosts.first().map(String::as_str);
+        let (host, old) = survey::resolve_replacement(client, old, new).await?;
+        (hosts, replaced) = (vec![host], Some(old));
+    }
+    for host in &hosts {
         let inviter = Inviter {
             printer: context.printer,
             client,
             handover: &handover,
             host,
-            node,
             restorer: restorer.take(),
             skip_confirmation: args.skip_confirmation,
         };
         if inviter.restorer.is_some() {
-            inviter.run().await?;
-            rebuild::await_confirmation(context, client, node).await?;
+            inviter.restore(context).await?;
         } else {
+            handover.check_root_key(client).await?;
             refuse_sealed(client).await?;
-            inviter.run().await?;
+            inviter.join(replaced.as_ref()).await?;
         }
-        node = NodeId::new(node.get().saturating_add(1));
     }
     if args.restore { rebuild::report(context, client).await } else { Ok(Exit::Ok) }
 }
@@ -193,7 +216,8 @@ impl Handover {
             }
             None => None,
         };
-        Ok(Self { pki, template, root })
+        let node_ca = Authority::from_pem_file("node", &args.pki.join("node-ca.pem"));
+        Ok(Self { pki, node_ca: node_ca.map_err(failed)?, template, root })
     }
 
     /// Fails if the root key is not the one that the running cluster uses.
@@ -243,9 +267,106 @@ async fn refuse_sealed(client: &Client) -> Result<(), CliError> {
 }
 
 impl Inviter<'_> {
-    /// Prints the invitation, and serves it until the join has ended.
-    async fn run(&self) -> Result<(), CliError> {
-        let (node, host, dialer) = (self.node, self.host, Dialer::new()?);
+    /// Has the host restore the cluster unless it has done so, and waits until the restored cluster
+    /// is unsealed.
+    async fn restore(&self, context: &Context) -> Result<(), CliError> {
+        let is_running = || async {
+            transport::server_certificate(self.host, &self.handover.node_ca).await.is_some()
+        };
+        if !is_running().await {
+            let started = async {
+                while !is_running().await {
+                    tokio::time::sleep(survey::SURVEY_INTERVAL).await;
+                }
+                Ok(())
+            };
+            let node = restored_node_id();
+            if let Invited::Admitted(_) = self.invite(node, started).await? {
+                return rebuild::await_confirmation(context, self.client, node).await;
+            }
+        }
+        rebuild::resume(context, self.client).await
+    }
+
+    /// Makes the host a voter, from whichever step it has reached, and removes the `replaced`
+    /// server.
+    async fn join(&self, replaced: Option<&Replaced>) -> Result<(), CliError> {
+        let Self { client, host, .. } = *self;
+        let replaces_host = matches!(replaced, Some(Replaced::SameHost));
+        let survey = Survey { client, node_ca: &self.handover.node_ca, host, replaces_host };
+        let (running, is_confirmed) = match survey.state().await? {
+            HostState::Running(running) => (running, false),
+            HostState::Empty(node) => match self.invite(node, survey.until_running()).await? {
+                Invited::Admitted(certificate) => (Running::Admitted { node, certificate }, true),
+                Invited::Resumed(running) => (running, false),
+            },
+        };
+        let (node, is_voter, denied) = match running {
+            Running::Admitted { node, certificate } => {
+                // The administrator may have ended the earlier run because an attacker had the
+                // code.
+                if !is_confirmed {
+                    self.printer.progress(format!(
+                        "{host} runs as server {node} of an earlier invitation, with certificate {certificate}"
+                    ));
+                    self.confirm("certificate").await?;
+                }
+                let added = self.add_learner(node).await;
+                added.map_err(advise(format!("its certificate {certificate} stays denied")))?;
+                (node, false, Some(certificate))
+            }
+            Running::Member { node, is_voter, denied } => (node, is_voter, denied),
+        };
+        let finished = self.finish(node, denied, replaced).await;
+        finished.map_err(advise(format!("server {node} is a member: run this command again")))?;
+        let what = format!("server {node} ({host}) is a member and has a vote");
+        self.printer.print(&ChangedView { what, changed: !is_voter })
+    }
+
+    /// Takes the steps after the addition of a member. Each of them can be repeated.
+    async fn finish(
+        &self,
+        node: NodeId,
+        denied: Option<Fingerprint>,
+        replaced: Option<&Replaced>,
+    ) -> Result<(), CliError> {
+        if let Some(certificate) = denied {
+            self.client.allow(&DenialSubject::Certificate(certificate)).await?;
+        }
+        // A server whose address the new one has taken cannot return. A server elsewhere keeps its
+        // vote until the new one has one.
+        let status = self.client.status(false).await?;
+        for (old, member) in survey::members_at(&status, self.host) {
+            if old != node && (!member.voter || matches!(replaced, Some(Replaced::SameHost))) {
+                self.remove(old).await?;
+            }
+        }
+        if member(&status, node).is_none_or(|member| !member.voter) {
+            self.printer.progress(format!(
+                "server {node} is catching up. If this command is interrupted, run it again"
+            ));
+        }
+        promote_when_caught_up(self.printer, self.client, node).await?;
+        match replaced {
+            Some(Replaced::Other(old)) => self.remove(*old).await,
+            Some(Replaced::SameHost) | None => Ok(()),
+        }
+    }
+
+    async fn remove(&self, old: NodeId) -> Result<(), CliError> {
+        self.client.remove_node(old).await?;
+        self.printer.progress(format!("the old server {old} is removed"));
+        Ok(())
+    }
+
+    /// Prints the invitation for server `node`, and serves it until the host is admitted, or until
+    /// `resumed` finds a running server there.
+    async fn invite<T>(
+        &self,
+        node: NodeId,
+        resumed: impl Future<Output = Result<T, CliError>>,
+    ) -> Result<Invited<T>, CliError> {
+        let (host, dialer) = (self.host, Dialer::new()?);
         let invitation = Invitation(pb::Invitation {
             restore: self.restorer.is_some(),
             token: protocol::random_bytes(),
@@ -265,32 +386,42 @@ impl Inviter<'_> {
         )?;
         self.printer.progress("waiting for it; Ctrl-C cancels the invitation");
         let deadline = tokio::time::Instant::now() + INVITATION_LIFETIME;
-        let dialled = timeout_at(deadline, dialer.dial(host, self.printer)).await;
+        let dialled = tokio::select! {
+            dialled = timeout_at(deadline, dialer.dial(host, self.printer)) => dialled,
+            resumed = resumed => {
+                let resumed = resumed?;
+                self.printer.progress(format!("a server runs on {host}: the invitation is void"));
+                return Ok(Invited::Resumed(resumed));
+            }
+        };
         let (connection, address) = dialled.map_err(|_| expired())?;
         let uri = Actor::Node(node).spiffe_uri(self.handover.pki.cluster());
         let (listener, candidate) = JoinListener::new(invitation, uri);
         let serving = tokio::spawn(transport::serve(connection, listener));
-        let joined = self.join(candidate, address, deadline).await;
+        let admitted = self.answer(node, candidate, address, deadline).await;
         // The outcome is decided. A caller that keeps its connection open must not delay the exit.
         drop(tokio::time::timeout(SHUTDOWN_TIMEOUT, serving).await);
-        joined
+        admitted.map(Invited::Admitted)
     }
 
-    async fn join(
+    /// Admits or refuses the machine that has presented the invitation, and returns the fingerprint
+    /// of its certificate.
+    async fn answer(
         &self,
+        node: NodeId,
         candidate: oneshot::Receiver<Candidate>,
         address: IpAddr,
         deadline: tokio::time::Instant,
-    ) -> Result<(), CliError> {
-        let (node, host) = (self.node, self.host);
+    ) -> Result<Fingerprint, CliError> {
+        let host = self.host;
         let closed = || CliError::failed(format!("{host} has closed the connection"));
         let candidate = timeout_at(deadline, candidate).await.map_err(|_| expired())?;
         let candidate = candidate.map_err(|_| closed())?;
         let admitted = async {
-            timeout_at(deadline, self.confirm(&candidate, address))
-                .await
-                .map_err(|_| expired())??;
-            self.admit(&candidate).await
+            self.printer.progress(format!("a machine at {address} has presented the invitation"));
+            self.printer.progress(format!("confirmation code: {}", candidate.code));
+            timeout_at(deadline, self.confirm("code")).await.map_err(|_| expired())??;
+            self.admit(node, &candidate).await
         };
         let (answer, certificate) = match admitted.await {
             Ok(admitted) => admitted,
@@ -302,46 +433,17 @@ impl Inviter<'_> {
                 return Err(error);
             }
         };
-        let sent = candidate.reply.send(Ok(answer)).map_err(|_| closed());
-        if self.restorer.is_some() {
-            return sent;
-        }
-        let then = |mut error: CliError, next: String| {
-            error.add_advice(next);
-            error
-        };
-        let added = match sent {
-            Ok(()) => self.add_learner().await,
-            Err(error) => Err(error),
-        };
-        added
-            .map_err(|error| then(error, format!("its certificate {certificate} stays denied")))?;
-        let promote = format!("`holdfast cluster promote {node}`");
-        self.client.allow(&DenialSubject::Certificate(certificate)).await.map_err(|error| {
-            let allow = format!("`holdfast cert allow {certificate}`");
-            then(
-                error.into(),
-                format!("server {node} is a learner: continue with {allow} and {promote}"),
-            )
-        })?;
-        self.client.promote(node).await.map_err(|error| {
-            then(error.into(), format!("server {node} is a learner: continue with {promote}"))
-        })?;
-        self.printer.print(&holdfast_client::views::ChangedView {
-            what: format!("server {node} ({host}) is a member and has a vote"),
-            changed: true,
-        })
+        candidate.reply.send(Ok(answer)).map_err(|_| closed())?;
+        Ok(certificate)
     }
 
-    /// Shows the confirmation code, and fails unless the administrator answers "yes".
-    async fn confirm(&self, candidate: &Candidate, address: IpAddr) -> Result<(), CliError> {
-        self.printer.progress(format!("a machine at {address} has presented the invitation"));
-        self.printer.progress(format!("confirmation code: {}", candidate.code));
+    /// Fails unless the administrator confirms that the host shows the same `evidence`.
+    async fn confirm(&self, evidence: &str) -> Result<(), CliError> {
         if self.skip_confirmation {
             return Ok(());
         }
         self.printer.progress(format!(
-            "Does {} show the same code? Type yes to make that machine a server, with access to all keys:",
+            "Does {} show the same {evidence}? Type yes to make that machine a server, with access to all keys:",
             self.host
         ));
         // The runtime waits for its own blocking tasks when it ends, and this read may never
@@ -350,12 +452,12 @@ impl Inviter<'_> {
         std::thread::spawn(move || drop(sender.send(std::io::stdin().lines().next())));
         match answer.await.map_err(failed)?.transpose().map_err(failed)? {
             Some(line) if line.trim().eq_ignore_ascii_case("yes") => Ok(()),
-            Some(_) => Err(CliError::failed(
-                "the code was not confirmed: nothing was handed over, and the invitation is void",
-            )),
-            None => Err(CliError::usage(
-                "standard input is closed, so the code can't be confirmed: nothing was handed over. For automation, use --skip-confirmation",
-            )),
+            Some(_) => Err(CliError::failed(format!(
+                "the {evidence} was not confirmed: nothing was handed over, and the invitation is void"
+            ))),
+            None => Err(CliError::usage(format!(
+                "standard input is closed, so the {evidence} can't be confirmed: nothing was handed over. For automation, use --skip-confirmation"
+            ))),
         }
     }
 
@@ -365,9 +467,10 @@ impl Inviter<'_> {
     /// cluster writes the first record itself.
     async fn admit(
         &self,
+        node: NodeId,
         candidate: &Candidate,
     ) -> Result<(pb::JoinResponse, Fingerprint), CliError> {
-        let (Handover { pki, template, root }, node, host) = (self.handover, self.node, self.host);
+        let (Handover { pki, template, root, .. }, host) = (self.handover, self.host);
         let hosts = template.public_hosts.iter().filter(|public| *public != host).cloned();
         let hosts = std::iter::once(host.to_owned()).chain(hosts).collect();
         let (certificate, renewals) =
@@ -402,8 +505,8 @@ impl Inviter<'_> {
 
     /// Adds the invited server as a learner as soon as it runs. Fails if the cluster is sealed
     /// first, or the server does not start in time.
-    async fn add_learner(&self) -> Result<(), CliError> {
-        let (node, host) = (self.node, self.host);
+    async fn add_learner(&self, node: NodeId) -> Result<(), CliError> {
+        let host = self.host;
         self.printer.progress(format!("{host} has its certificate; waiting until it runs"));
         let spec = v1::NodeSpec {
             node_id: node.get(),
@@ -419,6 +522,7 @@ impl Inviter<'_> {
             let why = match attempt.await {
                 Ok(_) => return Ok(()),
                 Err(error) if error.reason() == Rejection::Sealed.reason() => return Err(error),
+                Err(error) if error.has_reason(ErrorReason::NodeIdRemoved) => return Err(error),
                 Err(error) => error.to_string(),
             };
             if begun.elapsed() > START_TIMEOUT {

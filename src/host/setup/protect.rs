@@ -126,14 +126,14 @@ async fn install(
     store(encrypted)?;
     set_key(config, "auto_unseal_key_file", credential::SETTING)?;
     printer.progress("restarting the server");
-    let Err(mut error) = restart(monitoring).await else { return Ok(()) };
+    let Err(mut error) = restart(monitoring, printer).await else { return Ok(()) };
     let undone = async {
         replace_config(config, &old_config).map_err(failed(config))?;
         match old_credential {
             Some(old) => store(&old)?,
             None => std::fs::remove_file(&path).map_err(failed(&path))?,
         }
-        restart(monitoring).await
+        restart(monitoring, printer).await
     };
     error.add_advice(match undone.await {
         Ok(()) => "the server runs as before".to_owned(),
@@ -143,9 +143,9 @@ async fn install(
 }
 
 /// Restarts the server, which opens its monitoring port only after it has read the root key.
-async fn restart(monitoring: &str) -> Result<(), CliError> {
+async fn restart(monitoring: &str, printer: Printer) -> Result<(), CliError> {
     run("systemctl", &["restart", "holdfast"])?;
-    host::wait_until_live(monitoring).await
+    host::wait_until_live(monitoring, printer).await
 }
 
 /// Sets a top-level key of the configuration, and keeps all comments.

@@ -6,7 +6,7 @@ use holdfast_cli::pki::{BrowserView, CaKind, Pki, Subject, Term};
 use holdfast_cli::{ConnectionArgs, Context};
 use holdfast_client::Client;
 use holdfast_client::console::CommandResult;
-use holdfast_client::console::{CliError, Exit, Show, ShutdownSignal, TextOutput};
+use holdfast_client::console::{CliError, Exit, Printer, Show, ShutdownSignal, TextOutput};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::{RootKey, system_rng};
 use holdfast_core::domain::{ClusterId, NodeId, OperatorName, Role};
@@ -19,6 +19,7 @@ use super::custody::CustodyArgs;
 use super::host;
 use super::invite::{Admission, Invitation, PortalFiles, request_admission};
 use super::steps::Steps;
+use super::vote;
 use crate::backup_file::choose_backup;
 use crate::restore::{RestoreArgs, RestoredView, restore_here};
 
@@ -72,6 +73,15 @@ const ALREADY_A_SERVER: &str = "this host is a server already. If that server is
                      /var/lib/holdfast away. To continue an interrupted restore, see docs/operate/restore.md";
 
 pub(super) async fn run(context: &Context, args: SetupArgs) -> CommandResult {
+    let is_join = args.join.is_some() && args.restored.restore.is_none();
+    if is_join && host::is_set_up() && vote::is_awaited(Steps::has_journal()).await? {
+        context
+            .printer
+            .progress("this host has accepted an invitation already; continuing with it");
+        context.printer.print(&joined(context.printer).await?)?;
+        Steps::discard_journal();
+        return Ok(Exit::Ok);
+    }
     if host::has_joined() {
         Steps::discard_journal();
     }
@@ -115,9 +125,9 @@ pub(super) async fn run(context: &Context, args: SetupArgs) -> CommandResult {
         return steps.complete().and_then(|()| args.custody.report(printer)).map(|()| Exit::Ok);
     };
     printer.progress(format!("failed: {error}"));
-    if args.join.is_some() && args.restored.restore.is_none() && host::stop_unless_joined()? {
+    if is_join && host::stop_unless_joined()? {
         steps.complete()?;
-        let advice = "the cluster has already added this server, so it keeps running: see `holdfast cluster status`";
+        let advice = "the cluster has already added this server, so it keeps running: run this command again to wait for its vote, and `holdfast cluster invite` if that has ended";
         error.add_advice(advice.to_owned());
     } else {
         steps.undo_all();
@@ -206,7 +216,7 @@ async fn first(steps: &mut Steps, args: &SetupArgs) -> Result<SetupView, CliErro
         peer_address: host_and_port(&args.host, 7402),
     };
     client.init_cluster(vec![spec], &args.admin, &pki.signer(now)?).await?;
-    host::wait_until_joined().await?;
+    host::wait_until_ready().await?;
     grant(&client, &args.admin).await?;
     client.create_agent_ca(1).await?;
     let portal = format!("https://{}", host_and_port(&args.host, host::PORTAL_PORT));
@@ -227,12 +237,18 @@ async fn join_cluster(
 ) -> Result<SetupView, CliError> {
     host::user(steps)?;
     server_files(steps, args, admission)?;
-    host::service(steps).await?;
+    // The service comes last, so that only the wait remains once the cluster can add the server.
     host::backup_writer(steps)?;
-    steps.announce("waiting until this server has the state and a vote. `cluster invite` reports if this server is unreachable; if that command has ended, press Ctrl-C to undo the setup");
-    host::wait_until_joined().await?;
-    let cluster_id = host::config()?.cluster_id.to_string();
-    Ok(SetupView { node_id: admission.node.get(), cluster_id, first: None })
+    host::service(steps).await?;
+    joined(steps.printer()).await
+}
+
+/// Waits until this host's server is a voter.
+async fn joined(printer: Printer) -> Result<SetupView, CliError> {
+    vote::wait(printer).await?;
+    let config = host::config()?;
+    let (node_id, cluster_id) = (config.node_id.get(), config.cluster_id.to_string());
+    Ok(SetupView { node_id, cluster_id, first: None })
 }
 
 /// Writes a server's certificates, keys and configuration, regardless of which host issued the

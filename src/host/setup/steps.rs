@@ -42,6 +42,11 @@ impl Steps {
         )))
     }
 
+    /// Returns true if another setup is running, or was killed.
+    pub(super) fn has_journal() -> bool {
+        Path::new(JOURNAL).exists()
+    }
+
     /// Discards the journal of an interrupted setup that no longer needs undoing.
     pub(super) fn discard_journal() {
         drop(std::fs::remove_file(JOURNAL));
@@ -50,6 +55,11 @@ impl Steps {
     /// Removes the journal when the setup has finished.
     pub(super) fn complete(self) -> Result<(), CliError> {
         std::fs::remove_file(JOURNAL).map_err(failed(Path::new(JOURNAL)))
+    }
+
+    /// Returns the printer of the setup's progress messages.
+    pub(super) const fn printer(&self) -> Printer {
+        self.printer
     }
 
     /// Prints a progress message about the current setup step.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use holdfast_core::domain::{ClusterId, Incarnation, NodeId};
 use holdfast_proto::peer::v1::KnownCertificate;
+use holdfast_proto::v1::IncomingSnapshot;
 use holdfast_state::{AuditPosition, Position, StateVersion};
 use uuid::Uuid;
 
@@ -131,6 +132,8 @@ pub struct MemberReport {
     pub applied_index: u64,
     /// Index of the last entry in the newest snapshot, or 0 if there is no snapshot.
     pub snapshot_index: u64,
+    /// The snapshot that the member is receiving from the leader, if any.
+    pub incoming_snapshot: Option<IncomingSnapshot>,
     /// Whether the member is unsealed, that is, has the root key in memory.
     pub unsealed: bool,
     /// Why the member, although unsealed, lacks the current root key; empty if it does not.

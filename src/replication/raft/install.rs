@@ -70,6 +70,7 @@ impl PeerHandle {
         mut chunk: pb::SnapshotChunk,
         mut chunks: Streaming<pb::SnapshotChunk>,
     ) -> Result<SnapshotFile, Status> {
+        let size_bytes = chunk.header.as_ref().map_or(0, |header| header.size_bytes);
         let node = self.0.clone();
         let begun = blocking(move || node.0.snapshots.receiver()).await;
         let mut receiver =
@@ -79,6 +80,7 @@ impl PeerHandle {
             let write = move || receiver.write_chunk(chunk.offset, &chunk.data).map(|()| receiver);
             let written = blocking(write).await.map_err(|error| unavailable(&error))?;
             receiver = written.map_err(|error| self.on_receive_error(&error))?;
+            receiver.publish_progress(size_bytes);
             if done {
                 let file = blocking(move || receiver.finish()).await;
                 let file = file.map_err(|error| unavailable(&error))?;

@@ -3,9 +3,11 @@
 use std::sync::atomic::Ordering;
 
 use holdfast_core::domain::{NodeId, Timestamp};
+use holdfast_proto::v1::{IncomingSnapshot, SnapshotPhase};
 
 use super::api::{ClusterView, Hello, Member, MemberReport, MemberStatus, NodeMetrics, RaftError};
 use super::node::Node;
+use crate::storage::snapshot::{IncomingPhase, IncomingProgress};
 
 impl Node {
     /// Returns the cluster status as known to this node. If `all` is true, every other member is
@@ -44,7 +46,7 @@ impl Node {
     }
 
     /// Returns this node's own status report.
-    pub(crate) fn report(&self) -> MemberReport {
+    pub fn report(&self) -> MemberReport {
         let lagging = !self.knows_leader() || self.is_catching_up();
         let meta = self.0.applied.meta();
         let metrics = self.0.link.raft.current_metrics();
@@ -59,6 +61,7 @@ impl Node {
             last_log_index: metrics.last_log_index.unwrap_or(0),
             applied_index: meta.position.map_or(0, |position| position.index),
             snapshot_index: metrics.snapshot.as_ref().map_or(0, |id| id.index),
+            incoming_snapshot: self.incoming_snapshot(),
             unsealed: self.0.unsealed.load(Ordering::Relaxed),
             state_digest: meta.state_digest(),
             record_count: meta.records,
@@ -86,6 +89,17 @@ impl Node {
         }
         let resolved = self.0.link.peers.resolve(peer_address).await;
         resolved.map_err(|error| error.context(peer_address).to_string())
+    }
+
+    /// Returns the progress of the snapshot that this node is receiving from the leader, if any.
+    pub fn incoming_snapshot(&self) -> Option<IncomingSnapshot> {
+        let IncomingProgress { phase, done_bytes, size_bytes } = self.0.snapshots.incoming()?;
+        let phase = match phase {
+            IncomingPhase::Receiving => SnapshotPhase::Receiving,
+            IncomingPhase::Verifying => SnapshotPhase::Verifying,
+            IncomingPhase::Installing => SnapshotPhase::Installing,
+        };
+        Some(IncomingSnapshot { phase: phase.into(), done_bytes, size_bytes })
     }
 
     /// Performs a handshake with a running node, which may be this node, at its peer address.

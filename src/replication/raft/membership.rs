@@ -22,10 +22,11 @@ use crate::storage::wal::MAX_ENTRY_BYTES;
 
 /// A learner within this many entries of the leader's last one counts as caught up.
 const MAX_PROMOTION_LAG: u64 = 1000;
-/// Timeout for a membership change. A learner may first have to fetch a snapshot's worth of log.
+/// Timeout for a membership change, which transfers no state.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a promotion waits for the learner to catch up before it fails and reports the learner's
-/// lag.
+/// Time in which a learner must store all entries that existed when its promotion was requested.
+/// This bounds how long writes can wait for the new voter. Callers wait for the bulk of the state
+/// before they request the promotion.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between checks of a learner's progress while a promotion waits for it to catch up.
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -219,7 +220,8 @@ impl LeaderLink {
     async fn wait_for_catch_up(&self, id: NodeId) -> Result<(), RaftError> {
         let mut metrics_watch = self.raft.watch_metrics();
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
-        while let Some(why) = self.promotion_blocker(id).await? {
+        let required = self.raft.current_metrics().last_log_index.unwrap_or(0);
+        while let Some(why) = self.promotion_blocker(id, required).await? {
             if Instant::now() >= deadline {
                 return Err(RaftError::NotCaughtUp { node: id, why });
             }
@@ -231,14 +233,22 @@ impl LeaderLink {
 
     /// Returns the reason why a learner must not be promoted yet, if any. A learner that has the
     /// log but is still busy applying it responds late, and commits might have to wait for it.
-    async fn promotion_blocker(&self, id: NodeId) -> Result<Option<String>, RaftError> {
-        let (member, entries) = self.learner_lag(id)?;
-        match entries {
-            None => return Ok(Some("has not acknowledged any entries yet".to_owned())),
-            Some(entries) if entries > MAX_PROMOTION_LAG => {
-                return Ok(Some(format!("is {entries} entries behind")));
-            }
-            Some(_) => {}
+    ///
+    /// The learner must have the log up to the index `required`. A limit on the number of missing
+    /// entries is not enough, because each entry of an import can take seconds on a slow link.
+    async fn promotion_blocker(
+        &self,
+        id: NodeId,
+        required: u64,
+    ) -> Result<Option<String>, RaftError> {
+        let (member, matched) = self.matched_index(id)?;
+        let Some(matched) = matched else {
+            return Ok(Some("has not acknowledged any entries yet".to_owned()));
+        };
+        let entries =
+            self.raft.current_metrics().last_log_index.unwrap_or(0).saturating_sub(matched);
+        if matched < required || entries > MAX_PROMOTION_LAG {
+            return Ok(Some(format!("is {entries} entries behind")));
         }
         let own = self.applied.meta().position.map_or(0, |position| position.index);
         Ok(match super::status::query(&self.peers, &member).await {
@@ -303,10 +313,10 @@ impl LeaderLink {
         }
     }
 
-    /// Returns a learner and its lag in entries. The lag is `None` if the learner has not
-    /// acknowledged any entry to this leader. Its disk may be unable to accept writes, and as a
+    /// Returns a learner and the index of the last entry that it has acknowledged to this leader,
+    /// or `None` if there is none. Its disk may be unable to accept writes, and as a
     /// voter it would count towards the majority and hold up every write.
-    fn learner_lag(&self, id: NodeId) -> Result<(Member, Option<u64>), RaftError> {
+    fn matched_index(&self, id: NodeId) -> Result<(Member, Option<u64>), RaftError> {
         let metrics = self.raft.current_metrics();
         let member = metrics.membership_config.membership().get_node(&id.get());
         let Some(member) = member else {
@@ -314,8 +324,7 @@ impl LeaderLink {
         };
         let matched =
             metrics.replication.as_ref().and_then(|all| all.get(&id.get()).copied()).flatten();
-        let last = metrics.last_log_index.unwrap_or(0);
-        Ok((member.clone(), matched.map(|matched| last.saturating_sub(matched.index))))
+        Ok((member.clone(), matched.map(|matched| matched.index)))
     }
 
     async fn remove(&self, id: NodeId) -> Result<LogId, RaftError> {

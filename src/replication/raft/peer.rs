@@ -33,6 +33,9 @@ pub enum Call {
     Handshake,
     /// A Raft message. A new leader may not yet be in this node's membership.
     Consensus,
+    /// A status query. Only members may make it, but a new node does not know them until it has
+    /// received the entry that added it.
+    Status,
     /// A call that only members may make.
     MembersOnly,
 }
@@ -90,11 +93,14 @@ impl PeerHandle {
         if !leads && self.0.0.applied.was_removed(sender.id) {
             return Err(PeerRefusal::Removed(sender.id));
         }
+        let knows_members = metrics.membership_config.get_node(&own.id.get()).is_some();
         match metrics.membership_config.get_node(&sender.id.get()) {
             Some(member) if member.incarnation != sender.incarnation => {
                 Err(PeerRefusal::SenderIncarnation(sender.id))
             }
-            None if call == Call::MembersOnly => Err(PeerRefusal::NotMember(sender.id)),
+            None if call == Call::MembersOnly || call == Call::Status && knows_members => {
+                Err(PeerRefusal::NotMember(sender.id))
+            }
             _ => Ok(()),
         }
     }

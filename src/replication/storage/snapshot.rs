@@ -32,7 +32,7 @@ use holdfast_core::fs::Fs;
 use holdfast_state::{Position, StateVersion, StoreError};
 
 use crate::storage::progress_timer::ProgressTimer;
-use crate::storage::state_store::{StateStore, StateStoreError};
+use crate::storage::state_store::{StateStore, StateStoreError, TableRecord};
 
 /// Number of snapshots to keep.
 const MAX_SNAPSHOTS: usize = 2;
@@ -100,6 +100,28 @@ impl From<StoreError> for SnapshotError {
     }
 }
 
+/// The phases in which a node processes a snapshot from another node, in order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum IncomingPhase {
+    /// The chunks are being written to a file.
+    Receiving,
+    /// The file is being read back.
+    Verifying,
+    /// The state store is being built from the file.
+    Installing,
+}
+
+/// The progress of a snapshot from another node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct IncomingProgress {
+    /// The current phase.
+    pub phase: IncomingPhase,
+    /// Number of bytes that the phase has processed.
+    pub done_bytes: u64,
+    /// Size of the snapshot, in bytes.
+    pub size_bytes: u64,
+}
+
 /// Handle to a node's snapshot directory, which builds, receives and lists its snapshots.
 #[derive(Debug)]
 pub struct Snapshots {
@@ -108,6 +130,7 @@ pub struct Snapshots {
     /// The published snapshots, newest first.
     files: Arc<Mutex<Vec<SnapshotFile>>>,
     temporary: Arc<AtomicU64>,
+    incoming: Arc<Mutex<Option<IncomingProgress>>>,
 }
 
 impl Clone for Snapshots {
@@ -117,6 +140,7 @@ impl Clone for Snapshots {
             dir: self.dir.clone(),
             files: Arc::clone(&self.files),
             temporary: Arc::clone(&self.temporary),
+            incoming: Arc::clone(&self.incoming),
         }
     }
 }
@@ -147,12 +171,39 @@ impl Snapshots {
         }
         files.sort_by_key(|file| std::cmp::Reverse(sort_key(file.meta().last)));
         let dir = dir.to_owned();
-        Ok(Self { fs, dir, files: Arc::new(Mutex::new(files)), temporary: Arc::default() })
+        Ok(Self {
+            fs,
+            dir,
+            files: Arc::new(Mutex::new(files)),
+            temporary: Arc::default(),
+            incoming: Arc::default(),
+        })
     }
 
     /// Returns the newest published snapshot, or `None` if there is none.
     pub fn current(&self) -> Option<SnapshotFile> {
         self.files.lock().first().cloned()
+    }
+
+    /// Returns the progress of the snapshot that is being received or installed, if any.
+    pub fn incoming(&self) -> Option<IncomingProgress> {
+        *self.incoming.lock()
+    }
+
+    /// Returns the records of `file`, and publishes how many of its bytes have been read.
+    fn records_with_progress(
+        &self,
+        file: &SnapshotFile,
+        phase: IncomingPhase,
+    ) -> Result<impl Iterator<Item = Result<TableRecord, SnapshotError>> + use<>, SnapshotError>
+    {
+        let (mut records, size_bytes) = (file.records()?, file.bytes());
+        let incoming = Arc::clone(&self.incoming);
+        Ok(std::iter::from_fn(move || {
+            let done_bytes = records.offset();
+            *incoming.lock() = Some(IncomingProgress { phase, done_bytes, size_bytes });
+            records.next()
+        }))
     }
 
     /// Returns the free space, in bytes, on the file system that holds the snapshots.
@@ -226,8 +277,9 @@ impl Snapshots {
                 tracing::info!(loaded, total, "still loading the records of a snapshot");
             }
         };
-        let installed =
-            file.records().and_then(|records| store.reset_from(records.inspect(log_progress)));
+        let records = self.records_with_progress(file, IncomingPhase::Installing);
+        let installed = records.and_then(|records| store.reset_from(records.inspect(log_progress)));
+        *self.incoming.lock() = None;
         if matches!(installed, Err(SnapshotError::Damaged { .. })) {
             self.files.lock().retain(|kept| kept.path() != file.path());
         }
@@ -262,7 +314,8 @@ impl Snapshots {
     /// Reads a completely received snapshot file back and verifies it.
     fn open_verified(&self, path: &Path) -> Result<SnapshotFile, SnapshotError> {
         let file = SnapshotFile::open(&self.fs, path)?;
-        file.verify()?;
+        self.records_with_progress(&file, IncomingPhase::Verifying)?
+            .try_for_each(|record| record.map(drop))?;
         Ok(file)
     }
 

@@ -246,6 +246,8 @@ fn encode_status(status: &service::Status) -> v1::GetStatusResponse {
     v1::GetStatusResponse {
         cluster_id: status.cluster.map(|cluster| cluster.to_string()).unwrap_or_default(),
         node_id: status.node.get(),
+        unused_node_id: status.unused_node.get(),
+        joining: status.joining.as_ref().map(encode_report),
         leader_id: status.view.leader.map_or(0, NodeId::get),
         members: status.view.members.iter().map(encode_member).collect(),
         mass_recovery_until_ms: encode::millis(status.mass_recovery_until),

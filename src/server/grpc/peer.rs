@@ -245,7 +245,7 @@ impl PeerService for PeerApi {
         &self,
         request: Request<pb::StatusRequest>,
     ) -> Result<Response<pb::StatusResponse>, Status> {
-        self.check(&request, Call::MembersOnly)?;
+        self.check(&request, Call::Status)?;
         Ok(Response::new(self.node.status()))
     }
 

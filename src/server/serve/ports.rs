@@ -26,6 +26,10 @@ const MAX_PEER_CONNECTIONS: usize = 256;
 /// cannot use up the limit. A node has four connections, plus as many that are being replaced, and
 /// several nodes may share an address.
 const MAX_PEER_CONNECTIONS_PER_ADDRESS: usize = 64;
+/// HTTP/2 flow control window of each call on the peer port. It limits how much of a snapshot or a
+/// log can queue in front of the heartbeats on a slow link: 26 ms at 20 Mbit/s. With a window that
+/// fills the link's buffer, heartbeats time out, and the leader loses its majority.
+const PEER_STREAM_WINDOW_BYTES: u32 = 64 * 1024;
 /// Maximum number of concurrent client port connections whose client has not authenticated.
 /// `ANONYMOUS_CONNECTION_DIVISOR` also limits them to a fraction of all connections. This reserves
 /// capacity for authenticated clients.
@@ -53,7 +57,7 @@ impl Server {
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEPALIVE_INTERVAL))
             .max_concurrent_streams(Some(limits::MAX_CONNECTION_STREAMS))
-            .initial_stream_window_size(Some(4 * 1024 * 1024))
+            .initial_stream_window_size(Some(PEER_STREAM_WINDOW_BYTES))
             .initial_connection_window_size(Some(16 * 1024 * 1024))
             .layer(self.guard())
             .add_routes(peer);

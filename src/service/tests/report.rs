@@ -246,7 +246,11 @@ async fn new_policy_or_exemption_applies_to_all_devices_immediately() {
     let set = SetCompliancePolicy { replaces: 0, text: text.unwrap() };
     fixture.change(Operation::SetCompliancePolicy, CommandBody::SetCompliancePolicy(set)).await;
     assert_eq!(fixture.status_of("pc-b").await, Cell::Compliance(ComplianceStatus::Compliant));
-    let lab = CommandBody::AddToGroup { device: id(1), group: "lab".parse().unwrap() };
+    let lab = CommandBody::AddToGroup {
+        device: id(1),
+        group: "lab".parse().unwrap(),
+        installation: None,
+    };
     fixture.change(Operation::AddDeviceToGroup, lab).await;
     assert_eq!(fixture.status_of("PC-A").await, Cell::Compliance(ComplianceStatus::NonCompliant));
     let summary = fixture.lines(Report::EnterpriseCompliance, all(Filter::default())).await;
@@ -300,7 +304,11 @@ async fn a_wrong_clock_neither_hides_a_key_from_key_health_nor_makes_it_old() {
 #[tokio::test]
 async fn group_scoped_caller_sees_no_other_devices() {
     let mut fixture = fleet().await;
-    let lab = CommandBody::AddToGroup { device: id(3), group: "lab".parse().unwrap() };
+    let lab = CommandBody::AddToGroup {
+        device: id(3),
+        group: "lab".parse().unwrap(),
+        installation: None,
+    };
     fixture.change(Operation::AddDeviceToGroup, lab).await;
     let reach = DeviceScope::of(["lab".parse().unwrap()]).unwrap();
     fixture.bench.grant_for(119, "rita", Role::ReportReader, reach).await;

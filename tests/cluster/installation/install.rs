@@ -311,17 +311,27 @@ async fn destroy_and_restore(hosts: &Hosts) {
 /// Extracts the commands from the manual's pages, counts them, and runs them on hosts with systemd.
 #[test]
 fn the_manual_installs_in_12_commands_and_restores_in_8() {
-    let tools = "systemd ip nsenter pgrep apt scp cryptsetup chromedriver pk12util openssl python3";
-    require::root();
+    let tools = "cryptsetup chromedriver pk12util openssl";
     tools.split(' ').for_each(require::tool);
-    let script =
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/installation/install/manual.py");
+    run_on_hosts_with_systemd("manual.py", &[]);
+}
+
+/// Each transfer of the state takes several times as long as one promotion request waits.
+#[test]
+fn the_manual_installs_replaces_and_restores_over_a_slow_link_despite_interruptions() {
+    require::tool("tc");
+    run_on_hosts_with_systemd("slow_link.py", &["3000", "1", "2mbit", "10ms"]);
+}
+
+fn run_on_hosts_with_systemd(script: &str, args: &[&str]) {
+    require::root();
+    "systemd ip nsenter pgrep apt scp python3".split(' ').for_each(require::tool);
+    let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/installation/install");
     let dir = temporary_dir();
     let mut command = std::process::Command::new("unshare");
-    command.args(["--mount", "--net", "python3", "-B"]).arg(script);
-    let output =
-        command.arg(binary()).arg(crate::support::machine::agent_binary()).arg(dir.path()).output();
-    let Output { status, stdout, stderr } = output.unwrap();
+    command.args(["--mount", "--net", "python3", "-B"]).arg(scripts.join(script));
+    command.arg(binary()).arg(crate::support::machine::agent_binary()).arg(dir.path());
+    let Output { status, stdout, stderr } = command.args(args).output().unwrap();
     let transcript = String::from_utf8_lossy(&[stdout, stderr].concat()).into_owned();
     assert!(status.success(), "{transcript}");
     println!("{transcript}");

@@ -118,7 +118,7 @@ contain() {
     logins) installed+=-agent ;;
     custody) cp "$(dirname "$0")"/{custody.sh,../../../docs/operate/root-key-pkcs11.md} "$root/test/" ;;
     idle)
-        limit=900 installed=$root/test/program
+        limit=${HOLDFAST_TEST_HOST_SECONDS:-900} installed=$root/test/program
         for shared in /media/safe /mnt/backup /mnt/packages; do
             mkdir -p "$root$shared" && mount --rbind "$shared" "$root$shared"
         done

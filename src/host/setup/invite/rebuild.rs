@@ -6,7 +6,7 @@ use bytes::Bytes;
 use holdfast_cli::cluster::{self, ClusterCommand};
 use holdfast_cli::pki::{OperatorFiles, Pki};
 use holdfast_cli::{ConnectionArgs, Context};
-use holdfast_client::console::{CliError, CommandResult};
+use holdfast_client::console::{CliError, CommandResult, Exit, time};
 use holdfast_client::{Client, ErrorKind};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::domain::NodeId;
@@ -14,11 +14,14 @@ use holdfast_core::domain::NodeId;
 use super::POLL_INTERVAL;
 use crate::restore::own_identity;
 
-/// Maximum time for the first host to restore the backup and start its server.
-const RESTORE_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Interval between the messages that the first host is still restoring the backup. Its duration
+/// depends on the size of the backup, and only that host sees its progress, so it is not limited.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
+/// Number of voters with which a cluster survives the failure of one server.
+const FULL_CLUSTER_VOTERS: usize = 3;
 /// Maximum time for the last server to load the root key and apply the settings, before the status
 /// is shown anyway.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the administrator's certificate chain. An expired certificate is renewed in place with
 /// the CA's key first, because no server is left that could renew it.
@@ -36,6 +39,22 @@ pub(super) fn administrator(context: &Context, pki: &Pki) -> Result<Vec<Bytes>, 
     Ok(own_identity(context)?.chain().iter().map(|der| Bytes::copy_from_slice(der)).collect())
 }
 
+/// Continues a restore whose first server is already running.
+pub(super) async fn resume(context: &Context, client: &Client) -> Result<(), CliError> {
+    let status = client.status(false).await?;
+    let (node, is_alone) = (status.node_id, status.members.len() == 1);
+    let Some(restored) = status.restored.filter(|_| is_alone || status.leader_id != 0) else {
+        let what = format!("the old server {node} runs on the first host: stop all old servers");
+        return Err(CliError::new(Exit::Conflict, what));
+    };
+    context.printer.progress(format!(
+        "server {node} already runs with the restored state of {}, so no backup is restored now. To restore another backup, first stop all servers",
+        time(restored.state_time_ms)
+    ));
+    // A cluster that has grown was unsealed before, so it can only have been sealed deliberately.
+    if is_alone { await_confirmation(context, client, NodeId::new(node)).await } else { Ok(()) }
+}
+
 /// Waits until the restored server `node` runs and an administrator has confirmed the restore, and
 /// then until the cluster is unsealed. This command never confirms a restore itself.
 pub(super) async fn await_confirmation(
@@ -44,13 +63,13 @@ pub(super) async fn await_confirmation(
     node: NodeId,
 ) -> Result<(), CliError> {
     let printer = context.printer;
-    printer.progress(
-        "waiting until the backup is restored. If that fails, press Ctrl-C and start again",
-    );
-    let begun = Instant::now();
+    let mut reminded: Option<Instant> = None;
     while is_confirmed(client, node).await?.is_none() {
-        if begun.elapsed() > RESTORE_TIMEOUT {
-            return Err(CliError::failed(format!("server {node} did not start within an hour")));
+        if reminded.is_none_or(|at| at.elapsed() > REMINDER_INTERVAL) {
+            printer.progress(
+                "waiting until the backup is restored. If that fails, press Ctrl-C and start again",
+            );
+            reminded = Some(Instant::now());
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -103,14 +122,24 @@ fn flags(connection: &ConnectionArgs) -> String {
     flags
 }
 
-/// Prints the status of the rebuilt cluster, with the exit code of `holdfast cluster status`.
+/// Prints the status of the rebuilt cluster, with the exit code of `holdfast cluster status`. A
+/// cluster that was rebuilt on fewer than three hosts only gets a note.
 pub(super) async fn report(context: &Context, client: &Client) -> CommandResult {
+    let voters = client.status(false).await?.members.iter().filter(|member| member.voter).count();
+    if voters < FULL_CLUSTER_VOTERS {
+        context.printer.progress(format!(
+            "the cluster has {voters} of {FULL_CLUSTER_VOTERS} servers: add the others with `holdfast cluster invite --host`"
+        ));
+        return Ok(Exit::Ok);
+    }
+    let needs_shares = client.seal_status(true).await?.share_set.is_some();
     let begun = Instant::now();
     while begun.elapsed() < SETTLE_TIMEOUT {
         let members = client.status(true).await?.members;
         let revision = members.iter().map(|member| member.settings_revision).max();
         if members.iter().all(|member| {
-            member.unsealed
+            (member.unsealed || needs_shares)
+                && !member.lagging
                 && member.settings_error.is_empty()
                 && Some(member.settings_revision) == revision
         }) {

@@ -14,6 +14,7 @@ use holdfast_cli::pki::one_time_identity;
 use holdfast_client::console::{CliError, Printer};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::Authority;
+use holdfast_core::domain::Fingerprint;
 use holdfast_core::net::{self, Progress, Step, all_addresses, host_and_port};
 use holdfast_core::tls::{anonymous_port_config, client_config};
 use holdfast_proto::setup::v1::join_service_server::JoinServiceServer;
@@ -83,6 +84,17 @@ impl Dialer {
             tokio::time::sleep(DIAL_INTERVAL).await;
         }
     }
+}
+
+/// Returns the fingerprint of the certificate of the server that runs on `host`, or `None` if no
+/// server of this cluster responds there.
+pub(super) async fn server_certificate(host: &str, node_ca: &Authority) -> Option<Fingerprint> {
+    let tls = TlsConnector::from(client_config(node_ca, None).ok()?);
+    let name = ServerName::try_from(host.to_owned()).ok()?;
+    let progress = &Progress::default();
+    let handshake = |tcp: TcpStream| progress.run(Step::Tls, tls.connect(name.clone(), tcp));
+    let connection = net::connect_with(host, CLIENT_PORT, progress, handshake).await.ok()?;
+    connection.get_ref().1.peer_certificates()?.first().map(|der| Fingerprint::of(der))
 }
 
 /// Serves the join service on one connection until that ends. The outcome of the join shows a

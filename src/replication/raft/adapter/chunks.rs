@@ -14,8 +14,11 @@ const CHUNK_BYTES: usize = 256 * 1024;
 /// Timeout for the connection to accept one chunk. A connection can stay open without accepting any
 /// data.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
-/// Timeout for a member to verify and install a snapshot after the last chunk was sent.
+/// Timeout for a member to verify and install a small snapshot after the last chunk was sent.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
+/// Minimum supported speed of verifying and installing, from which a large snapshot gets extra
+/// time.
+const MIN_INSTALL_BYTES_PER_SECOND: u64 = 1024 * 1024;
 
 /// Reads a snapshot file and sends it in chunks. Stops early if the receiver is put on the
 /// deny-list.
@@ -71,10 +74,12 @@ async fn send_chunk<T>(sender: &tokio::sync::mpsc::Sender<T>, piece: T) -> io::R
 /// out. Stays pending while the transfer makes progress.
 pub(super) async fn wait_for_send_error(
     sending: tokio::task::JoinHandle<io::Result<()>>,
+    size_bytes: u64,
 ) -> io::Error {
+    let extra = Duration::from_secs(size_bytes / MIN_INSTALL_BYTES_PER_SECOND);
     match sending.await {
         Ok(Err(error)) => return error,
-        Ok(Ok(())) => tokio::time::sleep(INSTALL_TIMEOUT).await,
+        Ok(Ok(())) => tokio::time::sleep(INSTALL_TIMEOUT.saturating_add(extra)).await,
         Err(error) => return io::Error::other(error),
     }
     let what = "timed out waiting for the member to install the snapshot";
@@ -101,11 +106,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn install_times_out_if_member_never_responds_after_last_chunk() {
         let began = tokio::time::Instant::now();
-        let late = wait_for_send_error(tokio::spawn(async { Ok(()) })).await;
+        let late = wait_for_send_error(tokio::spawn(async { Ok(()) }), 0).await;
         assert_eq!((late.kind(), began.elapsed()), (io::ErrorKind::TimedOut, INSTALL_TIMEOUT));
+        let began = tokio::time::Instant::now();
+        wait_for_send_error(tokio::spawn(async { Ok(()) }), 5 << 30).await;
+        assert_eq!(began.elapsed(), INSTALL_TIMEOUT + Duration::from_secs(5 * 1024));
         let broken = async { Err(io::Error::from(io::ErrorKind::InvalidData)) };
         assert_eq!(
-            wait_for_send_error(tokio::spawn(broken)).await.kind(),
+            wait_for_send_error(tokio::spawn(broken), 0).await.kind(),
             io::ErrorKind::InvalidData
         );
     }

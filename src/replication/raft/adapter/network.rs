@@ -88,11 +88,19 @@ struct HeartbeatStream {
 }
 
 impl HeartbeatStream {
-    async fn open(address: String, mut client: PeerClient) -> Result<Self, Status> {
+    /// Opens a stream and exchanges its first heartbeat in one round trip. With two, a link whose
+    /// delay has made one heartbeat time out would make all further ones time out too.
+    async fn open(
+        address: String,
+        mut client: PeerClient,
+        first: pb::AppendRequest,
+    ) -> Result<(Self, pb::AppendResponse), Status> {
         let (requests, outgoing) = tokio::sync::mpsc::channel(1);
         let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
-        let answers = client.append(outgoing).await?.into_inner();
-        Ok(Self { address, requests, answers })
+        let outgoing = futures::stream::iter([first]).chain(outgoing);
+        let mut answers = client.append(outgoing).await?.into_inner();
+        let answer = answers.message().await?.ok_or_else(|| Status::unavailable("no answer"))?;
+        Ok((Self { address, requests, answers }, answer))
     }
 
     async fn exchange(&mut self, request: pb::AppendRequest) -> Result<pb::AppendResponse, Status> {
@@ -172,19 +180,17 @@ impl Connection {
         request: AppendEntriesRequest<TypeConfig>,
     ) -> Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let heartbeats = self.heartbeats.take();
-        let mut heartbeats = match heartbeats
-            .filter(|heartbeats| self.peers.is_valid_at(&self.member, &heartbeats.address))
-        {
-            Some(heartbeats) => heartbeats,
-            None => HeartbeatStream::open(self.address()?, self.control()?)
-                .await
-                .map_err(unreachable)?,
-        };
+        let heartbeats =
+            heartbeats.filter(|open| self.peers.is_valid_at(&self.member, &open.address));
         let (term, matching) = (request.vote.leader_id.term, request.prev_log_id.as_ref());
         let matching = matching.map(position);
         let (request, sent) =
             (encode_with_quorum_age(&self.peers, request), Some(LogicalTime::now()));
-        let answer = heartbeats.exchange(request).await.map_err(unreachable)?;
+        let exchanged = match heartbeats {
+            Some(mut open) => open.exchange(request).await.map(|answer| (open, answer)),
+            None => HeartbeatStream::open(self.address()?, self.control()?, request).await,
+        };
+        let (heartbeats, answer) = exchanged.map_err(unreachable)?;
         let result = decode_append_response(&self.peers, (self.member.id, term), sent, answer)?;
         if let (Err(StreamAppendError::Conflict(_)), Some(matching)) = (&result, matching)
             && !self.peers.is_reverted(self.member.id)
@@ -432,7 +438,9 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         let (sender, chunks) = tokio::sync::mpsc::channel(MAX_READ_AHEAD_CHUNKS);
         let (peers, to) = (self.peers.clone(), self.member.id);
         let denied = move || peers.is_denied(to);
-        let unsent = wait_for_send_error(tokio::spawn(send_chunks(file, header, sender, denied)));
+        let size_bytes = file.bytes();
+        let sending = tokio::spawn(send_chunks(file, header, sender, denied));
+        let unsent = wait_for_send_error(sending, size_bytes);
         let call = client.install_snapshot(tokio_stream::wrappers::ReceiverStream::new(chunks));
         let response = tokio::select! {
             biased;

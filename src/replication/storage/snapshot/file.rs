@@ -200,6 +200,11 @@ pub(super) struct Records {
 }
 
 impl Records {
+    /// Returns the number of bytes of the file that have been read.
+    pub(super) const fn offset(&self) -> u64 {
+        self.offset
+    }
+
     fn damaged(&self, what: &'static str) -> SnapshotError {
         SnapshotError::damaged(&self.file.0.path, what)
     }

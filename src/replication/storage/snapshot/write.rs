@@ -9,7 +9,7 @@ use holdfast_core::fs::{File, Fs, OpenMode};
 use holdfast_state::{Digest, StateMeta, Table};
 use sha2::{Digest as _, Sha256};
 
-use super::{SnapshotError, SnapshotFile, Snapshots, format};
+use super::{IncomingPhase, IncomingProgress, SnapshotError, SnapshotFile, Snapshots, format};
 use crate::storage::state_store::FrozenState;
 
 /// Number of bytes buffered before a write to the snapshot file.
@@ -176,6 +176,13 @@ impl SnapshotReceiver {
         Ok(())
     }
 
+    /// Publishes how much of a snapshot of `size_bytes` has arrived, until this receiver is
+    /// dropped.
+    pub fn publish_progress(&self, size_bytes: u64) {
+        let (phase, done_bytes) = (IncomingPhase::Receiving, self.offset);
+        *self.snapshots.incoming.lock() = Some(IncomingProgress { phase, done_bytes, size_bytes });
+    }
+
     /// Syncs the received snapshot file, reads it back, verifies it in full and publishes it.
     /// Blocks.
     ///
@@ -193,6 +200,7 @@ impl SnapshotReceiver {
 impl Drop for SnapshotReceiver {
     fn drop(&mut self) {
         drop(self.file.take());
+        *self.snapshots.incoming.lock() = None;
         let fs = &self.snapshots.fs;
         // After the rename there is nothing to delete. A file that cannot be deleted now is deleted
         // at the next open.

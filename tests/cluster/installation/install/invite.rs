@@ -249,3 +249,62 @@ async fn an_unfinished_join_leaves_its_certificate_denied(hosts: &Hosts) {
         std::fs::remove_file(&hung).unwrap();
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn invitation_resumes_replaces_a_server_and_never_reuses_an_id() {
+    let hosts = Hosts::up();
+    hosts.ok(1, "holdfast setup server --host keys1 --admin alice").await;
+    resume_before_the_server_is_added(&hosts).await;
+    assert!(hosts.ok(1, INVITE).await.contains("server 2 (keys2) is a member"));
+    for (replaced, code, why) in [("keys2", 6, "stop it first"), ("keys9", 4, "the members are")] {
+        let (found, output) =
+            hosts.run(1, &format!("holdfast cluster invite --replace {replaced}")).await;
+        assert!(found == code && output.contains(why), "{output}");
+        assert!(!output.contains("holdfast-invitation:"), "{output}");
+    }
+    hosts.invite(1, "holdfast cluster invite --replace keys2 --host keys3", 3).await;
+    assert_eq!(voters(&hosts).await, [1, 3]);
+
+    hosts.admin("cluster remove-node keys3").await;
+    hosts.ok(3, "systemctl disable --now holdfast").await;
+    hosts.ok(3, "rm -r /etc/holdfast /var/lib/holdfast").await;
+    hosts.invite(1, "holdfast cluster invite --host keys3", 3).await;
+    assert_eq!(voters(&hosts).await, [1, 4]);
+    assert!(!hosts.admin("cert list").await.contains("sha256:"));
+}
+
+/// Returns the ids of the members, all of which must be voters.
+async fn voters(hosts: &Hosts) -> Vec<u64> {
+    let status = hosts.command(1, "holdfast cluster status -o json").output().await.unwrap();
+    let status: serde_json::Value = serde_json::from_slice(&status.stdout).unwrap();
+    let members = status["members"].as_array().unwrap();
+    assert!(members.iter().all(|member| member["voter"] == true), "{status}");
+    members.iter().map(|member| member["node_id"].as_u64().unwrap()).collect()
+}
+
+/// Kills the inviter after the new host has received its certificate, and runs it again.
+async fn resume_before_the_server_is_added(hosts: &Hosts) {
+    let [hangs, hung] = ["hangs", "hung"].map(|name| hosts.path(2, &format!("/run/test/{name}")));
+    write_file(&hangs, b"systemctl daemon-reload\n");
+    let (mut inviter, invitation) = Terminal::invite(hosts, 1, INVITE).await;
+    let mut joiner = Terminal::join(hosts, 2, "keys2", &invitation).await;
+    inviter.code().await;
+    inviter.enter("yes").await;
+    let installed = wait_for("the new host has its files", COMMAND_TIMEOUT, || async {
+        hung.exists().then_some(()).ok_or_else(String::new)
+    });
+    installed.await.unwrap();
+    inviter.child.kill().await.unwrap();
+    std::fs::remove_file(&hangs).unwrap();
+    let shown = line_with(&mut joiner.stderr, "this server's certificate: ").await;
+    for (answer, code) in [("no", 1), ("yes", 0)] {
+        let mut inviter = Terminal::start(hosts, 1, INVITE);
+        let asked = line_with(&mut inviter.stderr, "keys2 runs as server 2 ").await;
+        assert_eq!(asked.rsplit(' ').next(), shown.rsplit(' ').next());
+        assert_eq!(voters(hosts).await, [1]);
+        assert!(joiner.child.try_wait().unwrap().is_none());
+        inviter.enter(answer).await;
+        inviter.assert_exit(code, "").await;
+    }
+    joiner.assert_exit(0, "").await;
+}

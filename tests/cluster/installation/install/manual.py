@@ -33,8 +33,10 @@ ADDRESSES = {"keys1": 1, "keys2": 2, "keys3": 3, "keys4": 4, "the laptop": 9}
 PASSPHRASE = "correct horse battery staple"
 BACKUPS, FEED = Path("/mnt/backup/holdfast"), "/var/log/holdfast/audit.jsonl"
 PATH = "/usr/local/bin:/usr/bin:/usr/sbin:/bin:/sbin"
-PROGRAM, AGENT, WORK = map(Path, sys.argv[1:])
+PROGRAM, AGENT, WORK = map(Path, sys.argv[1:4])
 hosts = {}
+# Seconds without output after which a command counts as hung.
+SILENCE_TIMEOUT = 180
 
 
 def sh(script):
@@ -92,7 +94,7 @@ class Terminal:
 
     def read(self):
         """Returns false once the command has closed the terminal."""
-        assert select.select([self.fd], [], [], 180)[0], f"{self.title} hangs:\n{self.shown}"
+        assert select.select([self.fd], [], [], SILENCE_TIMEOUT)[0], f"{self.title} hangs:\n{self.shown}"
         try:
             self.shown += os.read(self.fd, 65536).decode(errors="replace").replace("\r", "")
         except OSError:
@@ -133,6 +135,16 @@ def commands(page, *headings):
     return found
 
 
+def admit(inviter, joiner):
+    """Pastes the invitation, compares the codes and confirms."""
+    joiner.expect("paste the invitation")
+    joiner.type(inviter.expect(r"holdfast-invitation:\S+\n"))
+    code = r"confirmation code: \S+\n"
+    assert inviter.expect(code) == joiner.expect(code)
+    inviter.expect("Type yes")
+    inviter.type("yes\n")
+
+
 def follow(steps, disk=""):
     """Runs the commands, answers their prompts as the manual says, and returns all their output."""
     inviter, output, previous = None, "", ""
@@ -146,12 +158,7 @@ def follow(steps, disk=""):
             inviter = terminal
             continue
         if "--join" in line:
-            terminal.expect("paste the invitation")
-            terminal.type(inviter.expect(r"holdfast-invitation:\S+\n"))
-            code = r"confirmation code: \S+\n"
-            assert inviter.expect(code) == terminal.expect(code)
-            inviter.expect("Type yes")
-            inviter.type("yes\n")
+            admit(inviter, terminal)
         elif line.endswith("enrol -"):
             terminal.type(previous + "\x04")
         elif " protect " in line:
@@ -282,14 +289,14 @@ def add_server():
     sh("curl --silent --retry 20 --retry-delay 1 --fail --cacert portal.pem https://keys.example.org/healthz")
 
 
-def main():
+@contextlib.contextmanager
+def network():
+    """Prepares the network, prints the servers' logs after a failure, and ends all processes."""
+    # The clean-up must not reach the processes of the machine itself.
+    assert "UP" not in sh("ip link show lo"), __doc__
     prepare()
-    sh(f"truncate -s 20M {WORK}/disk; printf %s '{PASSPHRASE}' | cryptsetup luksFormat -q --pbkdf pbkdf2 --pbkdf-force-iterations 1000 {WORK}/disk -")
-    disk = sh(f"losetup --find --show {WORK}/disk").strip()
     try:
-        browser = install(disk)
-        restore(browser, disk)
-        add_server()
+        yield
     except BaseException:
         for name, host in hosts.items():
             print(f"== Log of {name}", host.run("journalctl --lines 15 --unit 'holdfast*' || :"), sep="\n")
@@ -303,9 +310,19 @@ def main():
             with contextlib.suppress(OSError):
                 if int(process.name) != os.getpid() and os.readlink(process / "ns/net") == own:
                     os.kill(int(process.name), signal.SIGKILL)
+
+
+def main():
+    sh(f"truncate -s 20M {WORK}/disk; printf %s '{PASSPHRASE}' | cryptsetup luksFormat -q --pbkdf pbkdf2 --pbkdf-force-iterations 1000 {WORK}/disk -")
+    disk = sh(f"losetup --find --show {WORK}/disk").strip()
+    try:
+        with network():
+            browser = install(disk)
+            restore(browser, disk)
+            add_server()
+    finally:
         subprocess.run(["losetup", "--detach", disk], check=True)
 
 
-# The clean-up must not reach the processes of the machine itself.
-assert "UP" not in sh("ip link show lo"), __doc__
-main()
+if __name__ == "__main__":
+    main()

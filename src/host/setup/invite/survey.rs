@@ -1,0 +1,174 @@
+//! Determines how far a host has joined. The cluster and the host hold all state of a join, so
+//! `holdfast cluster invite` resumes when it is run again, on any machine.
+
+use std::time::Duration;
+
+use holdfast_cli::NamedNode;
+use holdfast_client::console::{CliError, Exit};
+use holdfast_client::{Address, Client};
+use holdfast_core::crypto::Authority;
+use holdfast_core::domain::{DenialSubject, Fingerprint, NodeId};
+use holdfast_proto::v1;
+
+use super::transport::server_certificate;
+use crate::setup::host::CLIENT_PORT;
+
+/// Interval at which a host is checked for a running server while its invitation is open.
+pub(super) const SURVEY_INTERVAL: Duration = Duration::from_secs(3);
+
+/// A server that runs on an invited host.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Running {
+    /// The server has a certificate from an earlier invitation, and is not a member.
+    Admitted { node: NodeId, certificate: Fingerprint },
+    /// The server is a member. `denied` is its certificate if that has yet to be allowed.
+    Member { node: NodeId, is_voter: bool, denied: Option<Fingerprint> },
+}
+
+/// The state of an invited host.
+pub(super) enum HostState {
+    /// The host needs an invitation, for a server with this id.
+    Empty(NodeId),
+    Running(Running),
+}
+
+/// The examination of one invited host.
+pub(super) struct Survey<'a> {
+    pub(super) client: &'a Client,
+    pub(super) node_ca: &'a Authority,
+    pub(super) host: &'a str,
+    /// Whether the administrator has ordered the replacement of the server at this host.
+    pub(super) replaces_host: bool,
+}
+
+impl Survey<'_> {
+    /// Returns the state of the host.
+    ///
+    /// # Errors
+    /// Fails if a voter has the host's address, and either responds although it is to be replaced,
+    /// or does not respond and is not to be replaced.
+    pub(super) async fn state(&self) -> Result<HostState, CliError> {
+        let host = self.host;
+        // This read is linearizable, so the status that follows it has every removal.
+        let mut joining = self.client.denials().await?;
+        joining.retain(|denial| denial.joining_node_id != 0);
+        let status = self.client.status(true).await?;
+        let presented =
+            if joining.is_empty() { None } else { server_certificate(host, self.node_ca).await };
+        let admitted = presented.and_then(|certificate| {
+            let subject = DenialSubject::Certificate(certificate).to_string();
+            let denial = joining.iter().find(|denial| denial.subject == subject)?;
+            Some((NodeId::new(denial.joining_node_id), certificate))
+        });
+        let here = members_at(&status, host);
+        if let Some((node, member)) = here.iter().copied().find(|(_, member)| member.reachable) {
+            if member.voter && self.replaces_host {
+                return Err(conflict(format!(
+                    "server {node} ({host}) is running and has a vote, so nothing was changed. If it is the old server, stop it first"
+                )));
+            }
+            let denied = admitted.filter(|(id, _)| *id == node).map(|(_, denied)| denied);
+            let is_denied = joining.iter().any(|denial| denial.joining_node_id == node.get());
+            if member.voter || denied.is_some() || !is_denied {
+                let is_voter = member.voter;
+                return Ok(HostState::Running(Running::Member { node, is_voter, denied }));
+            }
+        }
+        if let Some((node, member)) = here.iter().find(|(_, member)| member.voter)
+            && !self.replaces_host
+        {
+            return Err(conflict(format!(
+                "server {node} ({host}) has a vote and does not respond ({}). If it is lost, run `holdfast cluster invite --replace {host}`",
+                member.error
+            )));
+        }
+        if let Some((node, certificate)) = admitted {
+            return Ok(HostState::Running(Running::Admitted { node, certificate }));
+        }
+        // The id of an unfinished join is not reused either, so that one id has one certificate.
+        let members = status.members.iter().filter_map(|member| member.node.as_ref());
+        let used = members.map(|spec| spec.node_id);
+        let used = used.chain(joining.iter().map(|denial| denial.joining_node_id));
+        let next = used.map(|id| id.saturating_add(1)).fold(status.unused_node_id, u64::max);
+        Ok(HostState::Empty(NodeId::new(next)))
+    }
+
+    /// Waits until a server runs on the host, as it does again after a reboot.
+    pub(super) async fn until_running(&self) -> Result<Running, CliError> {
+        loop {
+            tokio::time::sleep(SURVEY_INTERVAL).await;
+            match self.state().await {
+                Ok(HostState::Running(running)) => return Ok(running),
+                Err(error) if error.exit() != Exit::Unavailable => return Err(error),
+                Ok(HostState::Empty(_)) | Err(_) => {}
+            }
+        }
+    }
+}
+
+fn conflict(what: String) -> CliError {
+    CliError::new(Exit::Conflict, what)
+}
+
+fn is_at(address: &str, host: &str) -> bool {
+    let is_own = |at: Address| at.host().eq_ignore_ascii_case(host) && at.port() == CLIENT_PORT;
+    address.parse().is_ok_and(is_own)
+}
+
+/// Returns the members that have the address of an invited host.
+pub(super) fn members_at<'a>(
+    status: &'a v1::GetStatusResponse,
+    host: &str,
+) -> Vec<(NodeId, &'a v1::MemberStatus)> {
+    let at_host = |member: &'a v1::MemberStatus| {
+        let spec = member.node.as_ref().filter(|spec| is_at(&spec.client_address, host))?;
+        Some((NodeId::new(spec.node_id), member))
+    };
+    status.members.iter().filter_map(at_host).collect()
+}
+
+/// What `--replace` refers to.
+pub(super) enum Replaced {
+    /// The server at the address of the new host.
+    SameHost,
+    /// A server at another address.
+    Other(NodeId),
+}
+
+/// Returns the new host and the server that it replaces. Without `host`, the new host has the name
+/// of the old one.
+///
+/// # Errors
+/// Fails unless `old` names exactly one server.
+pub(super) async fn resolve_replacement(
+    client: &Client,
+    old: &NamedNode,
+    host: Option<&str>,
+) -> Result<(String, Replaced), CliError> {
+    let status = client.status(false).await.map_err(|error| {
+        let mut error = CliError::from(error);
+        error.add_advice("if --config is from the lost server, give the --addr of another".into());
+        error
+    })?;
+    let specs = status.members.into_iter().filter_map(|member| member.node);
+    let mut addresses: Vec<_> =
+        specs.map(|spec| (NodeId::new(spec.node_id), spec.client_address)).collect();
+    if matches!(old, NamedNode::Host(_)) {
+        // After an interruption, the old and the new server can have the same address.
+        let mut seen = std::collections::BTreeSet::new();
+        addresses.retain(|(_, address)| seen.insert(address.to_ascii_lowercase()));
+    }
+    let node = old.id_among(&addresses).map_err(|mut error| {
+        error.add_advice("if the server was removed already, use --host without --replace".into());
+        error
+    })?;
+    let (_, address) = addresses.iter().find(|(id, _)| *id == node).ok_or_else(|| {
+        CliError::new(Exit::NotFound, format!("--replace: server {node} is not a member"))
+    })?;
+    let host = match host {
+        Some(host) => host.to_owned(),
+        None => address.parse::<Address>()?.host().to_owned(),
+    };
+    let replaced = if is_at(address, &host) { Replaced::SameHost } else { Replaced::Other(node) };
+    Ok((host, replaced))
+}

@@ -1,0 +1,84 @@
+//! The wait of an invited host until its server is a voter.
+
+use std::time::Duration;
+
+use holdfast_cli::ConnectionArgs;
+use holdfast_cli::cluster::catch_up::{CatchUp, member};
+use holdfast_client::Client;
+use holdfast_client::console::{CliError, Printer};
+use holdfast_core::crypto::read_pem_chain;
+use holdfast_core::domain::Fingerprint;
+use holdfast_server::config::Config;
+
+use super::host;
+
+/// Timeout in seconds of each status call to this host's server. It outlasts a silent name server.
+const CALL_TIMEOUT_SECS: u64 = 8;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Returns a client with which this host's server reads its own status.
+fn own_client(config: &Config) -> Result<Client, CliError> {
+    let own = ConnectionArgs {
+        addr: Some(config.client_address.clone()),
+        cacert: Some(config.tls.node_ca.clone()),
+        cert: Some(config.tls.current_cert(&config.data_dir)),
+        key: Some(config.tls.key.clone()),
+        timeout: CALL_TIMEOUT_SECS,
+        ..ConnectionArgs::default()
+    };
+    own.client()
+}
+
+/// Returns true if this host's server is running, and an interrupted setup has not seen it become
+/// a voter. `has_journal` is true if that setup was killed.
+pub(super) async fn is_awaited(has_journal: bool) -> Result<bool, CliError> {
+    let config = host::config()?;
+    // The first server of a cluster is not invited.
+    if config.node_id.get() == 1 || !host::is_listening(host::HEALTH).await {
+        return Ok(false);
+    }
+    if has_journal {
+        return Ok(true);
+    }
+    Ok(own_client(&config)?.status(false).await.is_ok_and(|status| {
+        member(&status, config.node_id).is_none_or(|own| !own.voter) && host::has_joined()
+    }))
+}
+
+/// Waits until this host's server is a voter and accepts requests, and prints its progress.
+///
+/// # Errors
+/// Fails if the server makes no progress for ten minutes.
+pub(super) async fn wait(printer: Printer) -> Result<(), CliError> {
+    let config = host::config()?;
+    let chain = read_pem_chain(&config.tls.cert).map_err(|e| CliError::failed(e.to_string()))?;
+    if let Some(certificate) = chain.first() {
+        printer.progress(format!("this server's certificate: {}", Fingerprint::of(certificate)));
+    }
+    printer.progress(
+        "waiting until this server has the state and a vote. If `holdfast cluster invite` has ended, run it again",
+    );
+    let (client, mut catch_up) = (own_client(&config)?, CatchUp::new(printer, config.node_id));
+    let (mut has_state, mut promoted_by) = (false, None);
+    loop {
+        let status = client.status(true).await;
+        let own = status.as_ref().ok().and_then(|status| member(status, config.node_id));
+        // A membership takes effect before it is committed, and a new leader may discard it.
+        if let Some(own) = own.filter(|own| own.voter)
+            && own.applied_index >= *promoted_by.get_or_insert(own.last_log_index)
+        {
+            return host::wait_until_ready().await;
+        }
+        if status.is_ok() && own.is_none_or(|own| !own.voter) {
+            promoted_by = None;
+        }
+        if has_state {
+            catch_up.report(
+                "has the state, and waits for `holdfast cluster invite` to give it a vote",
+            )?;
+        } else {
+            has_state = catch_up.observe(status.as_ref())?;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
