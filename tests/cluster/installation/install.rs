@@ -300,7 +300,7 @@ async fn destroy_and_restore(hosts: &Hosts) {
     let (code, output) = hosts.run(1, &format!("{invite} --restore --host keys2")).await;
     assert!(code == 2 && output.contains("--root-key: is missing"), "{output}");
     let invite = format!("{invite} --root-key {kept}/root.key");
-    let output = hosts.restore(1, &invite, &format!("{kept}/a.backup"), &[2, 3]).await;
+    let output = hosts.restore(1, &invite, &format!("{kept}/a.backup"), &[2, 3, 1]).await;
     assert!(output.contains("001 has the state"), "{output}");
     hosts.healthy(1, &format!("holdfast cluster status --addr keys3:7401 {who}")).await;
     for host in [2, 3] {
