@@ -180,7 +180,8 @@ async fn assert_stolen_invitation_is_useless(hosts: &Hosts) {
     // A host accepts only the inviter whose invitation it was given.
     let (mut inviter, second) = Terminal::invite(hosts, 1, INVITE).await;
     let mut outdated = Terminal::join(hosts, 3, "keys2", &invitation).await;
-    line_with(&mut inviter.stderr, "keys2:7401: received fatal alert").await;
+    line_with(&mut inviter.stderr, "keys2:7401: the TLS handshake failed: received fatal alert")
+        .await;
     outdated.child.kill().await.unwrap();
 
     // A script that does not pass the flag confirms nothing.
