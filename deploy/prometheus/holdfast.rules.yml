@@ -85,7 +85,7 @@ groups:
         for: 1m
         labels: { severity: ticket }
         annotations:
-          summary: "The clock of {{ $labels.instance }} is far ahead. The server proposes no writes until it is corrected."
+          summary: "The clock of {{ $labels.instance }} is far ahead of the other servers' clocks, or of the time that the cluster has counted."
           runbook: "troubleshoot/alerts.html#holdfastclockahead"
       - alert: HoldfastClockBehind
         expr: holdfast_clock_behind == 1

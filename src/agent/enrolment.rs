@@ -16,7 +16,10 @@ use holdfast_client::setup_file::SetupFile;
 use holdfast_client::{
     Client, ClientError, ErrorReason, IdentityFiles, NewCertificate, with_causes,
 };
-use holdfast_core::crypto::{CryptoError, DeviceKey, EnrolmentToken, certificate_pem};
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::crypto::{
+    CryptoError, DeviceKey, EnrolmentToken, certificate_pem, chain_not_before,
+};
 use holdfast_core::domain::{Actor, ClusterId, DeviceId, Fingerprint, Timestamp};
 use holdfast_core::fs::private::{create_private_dir, read_private, replace_private};
 use holdfast_core::tls::Identity;
@@ -298,7 +301,9 @@ pub(crate) fn install_renewed(
     key: &DeviceKey,
     got: &NewCertificate,
 ) -> Result<(), EnrolmentError> {
-    if got.not_after_ms < old.not_after.as_millis() {
+    // A certificate from servers whose clocks were ahead is not valid yet, and ends too late.
+    let is_premature = chain_not_before(&[&old.der]).is_ok_and(|begins| SystemClock.now() < begins);
+    if got.not_after_ms < old.not_after.as_millis() && !is_premature {
         let what = "the new certificate ends before the one that it is to follow".to_owned();
         return Err(ClientError::BadResponse(what).into());
     }

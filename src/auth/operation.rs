@@ -109,6 +109,7 @@ operations! {
     OrderRotation: Has(OrderRotations);
     ListHostNameMatches: Has(ChangeGroups);
     ConfirmRestore: Has(ChangeCluster);
+    AcceptClock: Has(ChangeCluster);
     ListGrants: Has(ReadGrants);
     GrantRole: Has(ChangeGrants);
     RevokeRole: Has(ChangeGrants);

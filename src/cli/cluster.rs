@@ -85,6 +85,12 @@ pub enum ClusterCommand {
     /// This confirms that you have repeated the changes made since the backup, which `holdfast
     /// backup verify --audit-file` lists. Until then, no server can be unsealed.
     ConfirmRestore,
+    /// Accept the servers' clocks as correct, with a second administrator
+    ///
+    /// Use this if `holdfast cluster status` reports that the clocks disagree with the counted
+    /// time, and you have verified that they are right. Nothing that has expired becomes valid
+    /// again, and no delay ends sooner.
+    AcceptClock,
     /// Transfer leadership to another server
     Transfer {
         /// Host name or node id of the new leader (default: the server with the newest log)
@@ -146,6 +152,12 @@ pub async fn run(context: &Context, command: ClusterCommand) -> CommandResult {
         ClusterCommand::Init(args) => return init(context, client, args).await,
         ClusterCommand::Status { safe_to_stop } => {
             return status::run(context, client, safe_to_stop).await;
+        }
+        ClusterCommand::AcceptClock => {
+            let changed = client.accept_clock().await?;
+            let what = "the servers' clocks are not in doubt".to_owned();
+            context.printer.print(&ChangedView { what, changed })?;
+            return Ok(Exit::Ok);
         }
         ClusterCommand::ConfirmRestore => {
             let changed = client.confirm_restore().await?;

@@ -57,6 +57,15 @@ impl Client {
         .await
     }
 
+    /// Proposes to accept the servers' clocks as correct. Returns false if they are not in doubt.
+    ///
+    /// # Errors
+    /// Otherwise fails with `CHANGE_PENDING`, because a second administrator must approve.
+    pub async fn accept_clock(&self) -> Result<bool, ClientError> {
+        let message = v1::AcceptClockRequest { request_id: new_request_id() };
+        Ok(self.call(message).await?.changed)
+    }
+
     /// Confirms that the deny-list entries, role revocations and seals that a restore undid have
     /// been repeated. Returns whether the confirmation was still outstanding.
     pub async fn confirm_restore(&self) -> Result<bool, ClientError> {

@@ -4,7 +4,7 @@
 //! parameter: the state machine never reads the clock, and tests and simulations control it.
 
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::domain::Timestamp;
 
@@ -13,6 +13,12 @@ pub trait Clock: Send + Sync + 'static {
     /// Returns the time in milliseconds since the Unix epoch, or 0 if the clock is set earlier than
     /// that.
     fn now(&self) -> Timestamp;
+
+    /// Returns the time that a simulated clock has let pass in addition to the monotonic clock's.
+    /// It counts as elapsed time, so that a test does not have to wait for a delay of days.
+    fn skipped(&self) -> Duration {
+        Duration::ZERO
+    }
 }
 
 pub type SharedClock = Arc<dyn Clock>;
@@ -26,5 +32,17 @@ impl Clock for SystemClock {
     fn now(&self) -> Timestamp {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Timestamp::from_millis(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+    }
+
+    /// Returns the number of seconds in the file that `FAKETIME_SKIPPED_FILE` names. System tests
+    /// need this, because libfaketime cannot advance the monotonic clock without firing every
+    /// timeout. Shipped builds do not have the feature.
+    #[cfg(feature = "testing")]
+    #[allow(clippy::disallowed_methods, reason = "a test reads a small file of its own")]
+    fn skipped(&self) -> Duration {
+        static FILE: std::sync::LazyLock<Option<std::ffi::OsString>> =
+            std::sync::LazyLock::new(|| std::env::var_os("FAKETIME_SKIPPED_FILE"));
+        let text = FILE.as_ref().and_then(|file| std::fs::read_to_string(file).ok());
+        Duration::from_secs(text.and_then(|text| text.trim().parse().ok()).unwrap_or(0))
     }
 }

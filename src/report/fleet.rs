@@ -128,7 +128,7 @@ impl Fleet {
             }
         }
         self.rows.compact();
-        let age = now.as_millis().saturating_sub(self.evaluated_at.as_millis());
+        let age = now.as_millis().abs_diff(self.evaluated_at.as_millis());
         if new_rules || age > VERDICT_TTL_MS {
             self.evaluate_all(now);
         }

@@ -126,6 +126,11 @@ impl RecoveryAuditFilter {
         };
         let reason =
             record.reason.as_ref().map(|reason| format!("{} {}", reason.code(), reason.text()));
+        // The report has MBAM's columns, so the mark shares the one with free text.
+        let reason = match record.details.has(Detail::ClockInDoubt) {
+            true => Some(format!("(clock in doubt) {}", reason.unwrap_or_default())),
+            false => reason,
+        };
         Some(vec![
             record.time.into(),
             if record.is_self_service() { "Self-Service Portal" } else { "Helpdesk" }.into(),

@@ -339,10 +339,10 @@ pub(super) async fn refresh_reports(context: Arc<Context>, reports: Arc<ReportSe
                 return;
             }
         }
-        if let Err(error) = reports.record_daily_total(context.now()).await {
+        if let Err(error) = reports.record_daily_total(context.cluster_time()).await {
             tracing::warn!(%error, event = "reports.daily_count_failed", "the daily count of compliant devices can't be recorded yet; retrying");
         }
-        if let Err(error) = reports.retire_silent_devices(context.now()).await {
+        if let Err(error) = reports.retire_silent_devices(context.cluster_time()).await {
             tracing::warn!(%error, event = "devices.retirement_failed", "silent devices can't be retired yet; retrying");
         }
     }

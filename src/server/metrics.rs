@@ -127,12 +127,12 @@ impl Sources {
         )?;
         out.gauge(
             "clock_ahead",
-            "Whether this server's clock is far ahead of the majority's, in which case it proposes no writes",
+            "Whether this server's clock is far ahead of the majority's or of the time that the cluster has counted",
             node.clock_ahead.into(),
         )?;
         out.gauge(
             "clock_behind",
-            "Whether this server's clock is far behind the majority's or behind the time recorded in the state",
+            "Whether this server's clock is far behind the majority's or the time that the cluster has counted",
             node.clock_behind.into(),
         )?;
         out.gauge("raft_voters", "Number of voters in the cluster", node.voters)?;
@@ -380,7 +380,7 @@ impl Sources {
         let view = self.context.consensus().state_store();
         // A state store failure stops the node elsewhere, and is logged there.
         let Ok(meta) = StateMeta::load(view) else { return Ok(()) };
-        let now = self.context.now().max(meta.time);
+        let now = self.context.cluster_time();
         let until = meta.mass_recovery_until;
         out.gauge(
             "mass_recovery",

@@ -114,7 +114,10 @@ impl Retention {
         self.context.advance_deletions().await?;
         self.context.schedule_deletions().await?;
         let blocked = match settings.days("retention.audit_days") {
-            Some(_) => self.archive_old_records(now).await?,
+            Some(days) => {
+                let verified = self.context.consensus().current_meta().verified_days(now, days);
+                self.archive_old_records(verified).await?
+            }
             None => None,
         };
         (*last_pass, *self.blocked.lock()) = (Some((now, settings)), blocked);

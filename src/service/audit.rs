@@ -158,9 +158,9 @@ impl SignedCheckpoint {
 
 /// Returns the time with which a statement about the state is signed.
 pub(super) fn signing_time(meta: &StateMeta, now: Timestamp) -> Timestamp {
-    // A statement should not be older than the state that it attests. But a clock that was once far
-    // ahead has advanced the state's time permanently, and verifiers reject statements dated in the
-    // future, so the time is capped.
+    // A statement should not be older than the state that it attests. But the state's time may be
+    // far ahead while the clocks are in doubt, and verifiers reject statements dated in the future,
+    // so the time is capped.
     let soon = Timestamp::from_millis(now.as_millis().saturating_add(MAX_CHECKPOINT_SKEW_MS));
     now.max(meta.time.min(soon))
 }
@@ -245,11 +245,14 @@ impl AuditService {
         // Convert the time bounds to sequence numbers, so that listing the last hour of a long log
         // does not read it from the start.
         let (since, until) = (filter.since, filter.until);
-        let between = self.context.scan(move |view| {
-            let first = |time| query::first_audit_record_since(view, time, newest);
-            Ok((since.map(first).transpose()?, until.map(first).transpose()?))
-        });
-        let (since, until) = between.await?;
+        let period = since.unwrap_or_default()..until.unwrap_or(Timestamp::from_millis(u64::MAX));
+        let span = match since.or(until) {
+            Some(_) => {
+                self.context.scan(move |view| query::audit_span(view, period, newest)).await?
+            }
+            None => 0..0,
+        };
+        let (since, until) = (since.map(|_| span.start), until.map(|_| span.end));
         let next = filter.first.max(1).max(since.unwrap_or_default());
         let last = until.map_or(last, |end| last.min(end.saturating_sub(1)));
         let page_size = filter.limit.unwrap_or(usize::MAX).clamp(1, limits::MAX_PAGE_ITEMS);
@@ -265,7 +268,12 @@ impl Context {
             return Ok(String::new());
         }
         let (view, newest) = (self.consensus().state_store(), self.state_meta()?.audit.sequence);
-        let first = query::first_audit_record_since(view, at, newest)?;
+        let first = query::audit_span(
+            view,
+            at..Timestamp::from_millis(at.as_millis().saturating_add(1)),
+            newest,
+        )?
+        .start;
         let records = query::audit_records(view, first, newest, MAX_SIMULTANEOUS_RECORDS)?;
         let own = records.into_iter().find(|record| record.actor.as_ref() == Some(actor));
         Ok(own.map(|record| record.actor_name.to_string()).unwrap_or_default())

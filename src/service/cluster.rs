@@ -323,7 +323,7 @@ impl ClusterService {
             return Err(ServiceError::ShutOut(why.clone()));
         }
         let meta = self.context.state_meta()?;
-        let now = self.context.now().max(meta.time);
+        let now = self.context.cluster_time();
         let lifted = Some(meta.mass_recovery_until).filter(|until| now < *until);
         let (cluster, node) = (meta.cluster, self.context.node());
         let restored = meta.restored;

@@ -137,7 +137,7 @@ impl Context {
             permit.caller().certificate(),
         )?;
         let exemptions = query::device_exemptions(self.consensus().state_store(), device)?;
-        let now = self.now();
+        let now = self.cluster_time();
         let (policy, grace_remaining_ms) = self.policy_of(device, now)?;
         Ok(ReportResponse {
             grace_remaining_ms,

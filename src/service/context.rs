@@ -139,8 +139,15 @@ impl Context {
         self.node
     }
 
+    /// Returns this server's wall clock, by which certificates are checked and statements dated.
     pub fn now(&self) -> Timestamp {
         self.clock.now()
+    }
+
+    /// Returns the time by which stored records expire. Unlike [`Self::now`], it continues normally
+    /// if the clocks are set back.
+    pub fn cluster_time(&self) -> Timestamp {
+        self.consensus.current_meta().time
     }
 
     pub const fn deadlines(&self) -> Deadlines {

@@ -111,7 +111,7 @@ impl Context {
         let groups = query::groups_of(view, device)?;
         let device = query::device(view, device)?.ok_or(ServiceError::NoSuchDevice)?;
         let (_, policy) = query::compliance_policy(view)?;
-        Ok((KnownDevice::evaluate(view, &policy, (device, groups), self.now())?, read))
+        Ok((KnownDevice::evaluate(view, &policy, (device, groups), self.cluster_time())?, read))
     }
 
     /// Lists at most `limit` devices in the caller's scope, ordered by id and starting after
@@ -137,7 +137,7 @@ impl Context {
             Some(group) => groups.contains(group),
             None => scope.covers(groups),
         };
-        let now = self.now();
+        let now = self.cluster_time();
         let found = self.scan(move |view| {
             let max_scanned = if all { limit } else { MAX_SCANNED_DEVICES.max(limit) };
             let wanted = (search.as_ref(), state);

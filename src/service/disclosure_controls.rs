@@ -67,7 +67,7 @@ impl Context {
         Ok(DisclosureStatus {
             policy: PolicyRecord { policy: record.policy.within(&self.scope(permit)?), ..record },
             mass_recovery: query::mass_recovery(view)?,
-            time: self.now().max(self.state_meta()?.time),
+            time: self.cluster_time(),
         })
     }
 
@@ -96,7 +96,7 @@ impl Context {
             return Ok(());
         }
         let oldest = query::pending_changes(self.consensus().state_store(), 0, 1)?.pop();
-        if oldest.is_some_and(|change| change.effective_at() <= self.now()) {
+        if oldest.is_some_and(|change| change.is_due(&self.consensus().current_meta())) {
             self.propose_as(self.node_proposer(), new_request_id(), CommandBody::ApplyDueChanges)
                 .await?;
         }

@@ -159,7 +159,7 @@ impl EnrolmentService {
         let repeated = known.is_some_and(|known| {
             known.token == Some(token.id) && known.was_issued_for(request_id, new)
         });
-        let now = self.context.now().max(self.context.state_meta()?.time);
+        let now = self.context.cluster_time();
         if repeated {
             return Ok(None);
         }
@@ -262,7 +262,7 @@ impl EnrolmentService {
     /// and those attempts must not add records.
     fn refuse_early(&self, caller: &Caller) -> Result<(), ServiceError> {
         let from = caller.not_before().two_thirds_to(caller.not_after());
-        let now = self.context.now().max(self.context.state_meta()?.time);
+        let now = self.context.cluster_time();
         if now < from
             && !query::needs_ca_migration(
                 self.context.consensus().state_store(),
@@ -364,7 +364,9 @@ impl EnrolmentService {
         let root = self.sealing.root_key().await?;
         let keyring = query::keyring(self.context.consensus().state_store())?;
         let keyring = keyring.ok_or(ServiceError::NotInitialised)?;
-        let (cluster, now) = (self.context.cluster(), self.context.now());
+        // The CA must also be valid if a clock that is ahead is corrected.
+        let now = self.context.now().min(self.context.consensus().current_meta().accepted_time());
+        let cluster = self.context.cluster();
         // No node could unwrap a key that was wrapped with the wrong root key.
         root.check(cluster, &keyring.root_check)
             .map_err(|error| ServiceError::Sealed(error.to_string()))?;

@@ -134,7 +134,7 @@ impl From<StoreError> for ServiceError {
 fn pending_message(held: &Held) -> String {
     let (id, at) = (held.id, utc(held.effective_at));
     let (why, otherwise) = match held.needs_approval {
-        true => ("leads to the deletion of keys", format!("and expires at {at} otherwise")),
+        true => ("needs two administrators", format!("and expires at {at} otherwise")),
         false => (
             "loosens a control",
             format!(

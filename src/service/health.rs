@@ -35,7 +35,7 @@ impl Context {
         if node.disk_low {
             return Err(RaftError::Refused(Refusal::DiskLow).into());
         }
-        if node.clock_ahead {
+        if node.clock_refuses_writes {
             return Err(RaftError::Refused(Refusal::ClockAhead).into());
         }
         self.check_caught_up().await?;

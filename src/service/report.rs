@@ -104,7 +104,7 @@ impl ReportService {
     /// Loads the in-memory device table if necessary and updates it, so that reports have little
     /// catching up to do.
     pub async fn refresh(self: &Arc<Self>) -> Result<(), ServiceError> {
-        let (service, now) = (Arc::clone(self), self.context.now());
+        let (service, now) = (Arc::clone(self), self.context.cluster_time());
         self.context
             .scan(move |view| {
                 let _guard = service.update_lock.lock();
@@ -130,6 +130,11 @@ impl ReportService {
         let day = today.saturating_sub(1);
         let consensus = self.context.consensus();
         if *self.counted.lock().get_or_insert(today) == today {
+            return Ok(());
+        }
+        // A total with a wrong date would displace the oldest totals.
+        if matches!(consensus.current_meta().clock_status(), holdfast_state::ClockStatus::Ahead(_))
+        {
             return Ok(());
         }
         if !query::totals(consensus.state_store(), day)?.is_empty() {
@@ -166,7 +171,7 @@ impl ReportService {
     ) -> Result<Vec<HostNameMatch>, ServiceError> {
         self.context.read_permitted(permit, false).await?;
         self.context.check_unlimited(permit)?;
-        let (service, now) = (Arc::clone(self), self.context.now());
+        let (service, now) = (Arc::clone(self), self.context.cluster_time());
         let found = self.context.scan(move |view| {
             let ready = service.catch_up(view, now)?;
             let fleet = service.fleet.read();
@@ -192,6 +197,7 @@ impl ReportService {
         let consensus = self.context.consensus();
         let days = query::setting_days(consensus.state_store(), "device.retire_after_days")?;
         let Some(days) = days.filter(|_| consensus.is_leader()) else { return Ok(()) };
+        let now = consensus.current_meta().verified_days(now, days);
         let is_recent = |(searched_days, at): (u32, Timestamp)| {
             searched_days == days
                 && now.as_millis().abs_diff(at.as_millis()) < RETIREMENT_SEARCH_INTERVAL_MS
@@ -274,7 +280,7 @@ impl ReportService {
         if report == Report::OverTime {
             self.context.check_unlimited(permit)?;
         }
-        let (service, time) = (Arc::clone(self), self.context.now());
+        let (service, time) = (Arc::clone(self), self.context.cluster_time());
         let (within, order) = (scope.clone(), selection.order);
         let begun = self.context.scan(move |view| {
             if !service.catch_up(view, time)? {

@@ -85,7 +85,7 @@ impl Context {
     /// true if so.
     pub async fn count_waiting_day(&self) -> Result<bool, ServiceError> {
         let meta = self.state_meta()?;
-        if meta.deletions == 0 || self.now() < meta.waiting_day_began.plus_days(1) {
+        if meta.deletions == 0 || self.cluster_time() < meta.waiting_day_began.plus_days(1) {
             return Ok(false);
         }
         self.propose_step(RetentionStep::CountDay).await
@@ -93,13 +93,13 @@ impl Context {
 
     /// Cancels the deletions that are no longer permitted, and carries out those that are due.
     pub async fn advance_deletions(&self) -> Result<(), ServiceError> {
-        let now = self.now();
+        let (now, meta) = (self.now(), self.consensus().current_meta());
         let ready = self.scan(move |view| {
             let limit = usize::try_from(limits::MAX_SCHEDULED_DELETIONS).unwrap_or(usize::MAX);
-            let (meta, mut ready) = (StateMeta::load(view)?, Vec::new());
+            let mut ready = Vec::new();
             for deletion in query::deletions(view, None, limit)? {
                 if deletion.is_due(&meta, now)
-                    || query::cancellation_cause(view, &deletion, now)?.is_some()
+                    || query::cancellation_cause(view, &meta, &deletion)?.is_some()
                 {
                     ready.push(deletion.device);
                 }
@@ -117,8 +117,9 @@ impl Context {
     pub async fn schedule_deletions(&self) -> Result<(), ServiceError> {
         let mut from = None;
         loop {
-            let now = self.now();
-            let (wanted, next) = self.scan(move |view| wanted_deletions(view, from, now)).await?;
+            let (now, meta) = (self.now(), self.consensus().current_meta());
+            let (wanted, next) =
+                self.scan(move |view| wanted_deletions(view, &meta, from, now)).await?;
             for device in wanted {
                 if self.state_meta()?.deletions >= limits::MAX_SCHEDULED_DELETIONS {
                     return Ok(());
@@ -163,6 +164,7 @@ impl Context {
 /// scheduled, and the start of the next page.
 fn wanted_deletions(
     view: &impl Store,
+    meta: &StateMeta,
     from: Option<DeviceId>,
     now: Timestamp,
 ) -> Result<(Vec<DeviceId>, Option<DeviceId>), StoreError> {
@@ -172,7 +174,7 @@ fn wanted_deletions(
     };
     let page = query::devices(view, from, limits::MAX_PAGE_ITEMS + 1)?;
     for device in page.iter().take(limits::MAX_PAGE_ITEMS) {
-        if query::is_deletion_wanted(view, days, device, now)? {
+        if query::is_deletion_wanted(view, days, device, meta.verified_days(now, days))? {
             wanted.push(device.id);
         }
     }

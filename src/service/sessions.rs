@@ -165,7 +165,8 @@ impl Context {
     ) -> Result<bool, ServiceError> {
         let (login, Lockout { limit, window_ms, .. }) = (account.actor().clone(), lockout);
         // Anybody can send passwords, so attempts beyond the limit must not fill the log.
-        let counted = query::login_attempts(self.consensus().state_store(), &login, self.now())?;
+        let counted =
+            query::login_attempts(self.consensus().state_store(), &login, self.cluster_time())?;
         if lockout.is_exhausted || counted >= limit {
             return Ok(false);
         }
@@ -205,7 +206,7 @@ impl Context {
     ) -> Result<Option<u64>, ServiceError> {
         let accounts = caller.accounts().to_vec();
         let keep = KeepSession { number, digest, accounts };
-        let now = self.now().as_millis();
+        let now = self.cluster_time().as_millis();
         if let Some(session) = self.unchanged_session(caller.actor(), caller.claims(), &keep)?
             && now.saturating_sub(session.renewed_at.as_millis()) < MIN_RENEWAL_INTERVAL_MS
         {
@@ -233,7 +234,7 @@ impl Context {
                 && session.person == *person
                 && session.claims == *claims
                 && session.accounts == keep.accounts
-                && self.now() < session.ends_at()
+                && self.cluster_time() < session.ends_at()
         }))
     }
 
@@ -254,7 +255,7 @@ impl Context {
     /// Returns the user of the session `key`, or `None` if there is no valid session.
     pub async fn session(&self, key: &SessionKey) -> Result<Option<LoggedIn>, ServiceError> {
         let found = self.stored_session(key).await?;
-        let now = self.now();
+        let now = self.cluster_time();
         Ok(found.filter(|session| now < session.ends_at()).and_then(|session| {
             let Actor::Oidc(person) = session.person.clone() else { return None };
             let is_short = key.is_command_line || session.claims.grants.is_empty();
@@ -293,6 +294,6 @@ impl Context {
     /// local state, or `None` if they are not lifted.
     pub fn mass_recovery_until(&self) -> Result<Option<Timestamp>, ServiceError> {
         let until = self.state_meta()?.mass_recovery_until;
-        Ok((until > self.now()).then_some(until))
+        Ok((until > self.cluster_time()).then_some(until))
     }
 }

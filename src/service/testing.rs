@@ -88,18 +88,31 @@ impl KeyDecryptor for Spy {
 
 /// The system clock, with an offset that a test can advance.
 #[derive(Default)]
-pub struct TestClock(AtomicU64);
+pub struct TestClock {
+    passed_ms: AtomicU64,
+    behind_ms: AtomicU64,
+}
 
 impl TestClock {
+    /// Lets time pass, both on the wall clock and as elapsed time.
     pub fn forward(&self, time: Duration) {
-        self.0.fetch_add(time.as_millis().try_into().unwrap(), Ordering::Relaxed);
+        self.passed_ms.fetch_add(time.as_millis().try_into().unwrap(), Ordering::Relaxed);
+    }
+
+    /// Sets the wall clock back, as a wrong time source does.
+    pub fn set_back(&self, time: Duration) {
+        self.behind_ms.fetch_add(time.as_millis().try_into().unwrap(), Ordering::Relaxed);
     }
 }
 
 impl Clock for TestClock {
     fn now(&self) -> Timestamp {
-        let forward = self.0.load(Ordering::Relaxed);
-        Timestamp::from_millis(SystemClock.now().as_millis() + forward)
+        let right = SystemClock.now().as_millis() + self.passed_ms.load(Ordering::Relaxed);
+        Timestamp::from_millis(right - self.behind_ms.load(Ordering::Relaxed))
+    }
+
+    fn skipped(&self) -> Duration {
+        Duration::from_millis(self.passed_ms.load(Ordering::Relaxed))
     }
 }
 

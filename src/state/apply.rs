@@ -12,6 +12,7 @@ mod audit;
 mod audit_fields;
 mod backup;
 mod check_in;
+mod clock;
 mod command_table;
 mod compliance;
 mod deletion;
@@ -66,8 +67,8 @@ use super::machine::{Entry, RequestIndex};
 use super::records::{Device, keys};
 use super::txn::Txn;
 use super::{
-    Accepted, Applied, Command, CommandBody, Outcome, Position, Rejection, StateMeta, StateVersion,
-    Store, StoreError, Table,
+    Accepted, Applied, ClockReading, Command, CommandBody, Outcome, Position, Rejection, StateMeta,
+    StateVersion, Store, StoreError, Table,
 };
 use audit::{AuditState, DeviceName};
 use audit_fields::AuditFields;
@@ -183,8 +184,8 @@ impl<'a, S: Store> Batch<'a, S> {
                 Ok(Accepted::Nothing)
             }
             Entry::Command(bytes) => match self.decode_command(&bytes) {
-                Ok((command, body_digest)) => {
-                    self.apply_command(position, &command, body_digest)?
+                Ok((command, body_digest, reading)) => {
+                    self.apply_command(position, &command, body_digest, reading)?
                 }
                 Err(error) => {
                     tracing::debug!(index = position.index, %error, "unreadable command");
@@ -205,11 +206,12 @@ impl<'a, S: Store> Batch<'a, S> {
         position: Position,
         command: &Command,
         body_digest: [u8; 32],
+        reading: Option<ClockReading>,
     ) -> Result<Outcome, StoreError> {
-        self.meta.time = self.meta.time.max(command.time);
         self.auditing.salt = command.salt;
         let context =
             Context { position, command, body_digest, is_released: false, approver: None };
+        self.advance_clock(&context, reading)?;
         match self.run_rule(&context) {
             Ok(accepted) => Ok(Ok(accepted)),
             Err(RuleError::Refused(rejection)) => {
@@ -285,6 +287,7 @@ impl<'a, S: Store> Batch<'a, S> {
                 self.restore(context, *state_time, *devices)
             }
             CommandBody::ConfirmRestore => self.confirm_restore(context),
+            CommandBody::AcceptClock => self.accept_clock(context),
             CommandBody::RecordRehearsal(_) => self.record_rehearsal(context),
             CommandBody::Deny { subject, reason } => self.deny(context, subject, reason),
             CommandBody::Allow { subject } => self.allow(context, subject),
@@ -378,7 +381,8 @@ impl<'a, S: Store> Batch<'a, S> {
         Arc::unwrap_or_clone(device)
     }
 
-    fn put_device(&mut self, device: Device) -> Arc<Device> {
+    fn put_device(&mut self, mut device: Device) -> Arc<Device> {
+        self.correct_device(&mut device);
         let device = Arc::new(device);
         let cached = CachedDevice { device: Arc::clone(&device), changed: true };
         self.devices.insert(device.id, cached);

@@ -28,9 +28,11 @@ use holdfast_core::domain::FieldError;
 use super::StateVersion;
 
 pub use applied::{decode_applied, encode_applied};
-pub use command::{command_time, command_version, decode_command, encode_command};
+pub use command::{
+    command_time, command_version, decode_command, encode_command, with_clock_reading,
+};
 
-pub(super) use command::decode_entry;
+pub(super) use command::{DecodedEntry, decode_entry};
 pub(super) use fields::TableValue;
 pub(super) use records::{grant_key, sequence_from};
 

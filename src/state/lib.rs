@@ -8,6 +8,7 @@
 #![deny(clippy::wildcard_enum_match_arm)]
 
 mod apply;
+mod clock;
 pub mod codec;
 mod command;
 mod digest;
@@ -26,6 +27,7 @@ mod tests;
 mod txn;
 mod version;
 
+pub use clock::{ClockReading, ClockStatus, ClusterClock, MAX_CLOCK_SKEW_MS};
 pub use codec::CodecError;
 pub use command::{
     Accepted, AgentCa, Applied, AuditArchive, AuditPosition, Bootstrap, CheckIn, Command,

@@ -9,7 +9,8 @@ use sha2::{Digest as _, Sha256};
 
 use super::records::keys;
 use super::{
-    AuditPosition, CodecError, Digest, Position, StateVersion, Store, StoreError, Table, codec,
+    AuditPosition, ClusterClock, CodecError, Digest, Position, StateVersion, Store, StoreError,
+    Table, codec,
 };
 
 /// The state metadata: the applied position, the clock and the counters. It is stored under the key
@@ -23,8 +24,11 @@ pub struct StateMeta {
     /// The last Raft membership with its log position, as opaque bytes; empty before the first
     /// membership.
     pub membership: Bytes,
-    /// The state machine's monotonic clock: the latest time of any applied command.
+    /// The time by which records are dated and expire. It goes back only when a wrong clock is
+    /// corrected. Check the end of a delay against [`StateMeta::verified`] instead.
     pub time: Timestamp,
+    /// The clock from which `time` is derived; `None` until a leader has proposed a command.
+    pub clock: Option<ClusterClock>,
     /// The head of the audit log.
     pub audit: AuditPosition,
     /// The sequence numbers of the remembered requests in [`Table::Requests`].

@@ -45,7 +45,7 @@ use super::{KeySummary, Record, Store, StoreError, Table};
 pub(super) use archive::droppable_prefix_from;
 pub use archive::{ArchiveBlocker, DroppablePrefix, droppable_prefix};
 pub(super) use audit::forwarded_from;
-pub use audit::{audit_records, first_audit_record_since, forwarded};
+pub use audit::{audit_records, audit_span, forwarded};
 pub(super) use backups::backups_from;
 pub use backups::{archive_files, backups};
 pub use compliance::{

@@ -17,7 +17,7 @@ use super::resource::{Resource, Starve};
 use super::seal::Seal;
 use super::settings::SettingsUnderFault;
 use super::shared::{HungNameServers, HungShare};
-use super::time::ClockJump;
+use super::time::{AllClocksJump, ClockJump};
 use super::under::{ChangeScenario, ChangeUnderFault};
 use super::{Fault, TargetSelector};
 
@@ -264,6 +264,10 @@ kinds! {
             ClockJump { selector: TargetSelector::Follower, offset: "+3600" };
         "clock-behind", "a follower's clock jumps back by an hour", CLOCK, (3000, 8000), BOUND,
             ClockJump { selector: TargetSelector::Follower, offset: "-3600" };
+        "all-clocks-ahead", "all clocks jump ahead by an hour, and are corrected", CLOCK, (3000, 8000), BOUND,
+            AllClocksJump { offset: "+3600", alarm: "holdfast_clock_ahead" };
+        "all-clocks-behind", "all clocks jump back to before the certificates, and are corrected", CLOCK, (3000, 8000), FREE,
+            AllClocksJump { offset: "-3600", alarm: "holdfast_clock_behind" };
     }
     "settings" {
         "settings-under-kill", "a setting changes while the leader is killed", &[], (0, 100), BOUND,

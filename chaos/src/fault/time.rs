@@ -1,4 +1,5 @@
-//! Makes a running server's wall clock jump by an hour. The monotonic clock is not affected.
+//! Makes the wall clock of one running server, or of all, jump. The monotonic clock is not
+//! affected.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -106,6 +107,71 @@ impl Fault for ClockJump {
                 }
             }
             restart_stopped(world).await
+        })
+    }
+}
+
+/// Makes the clocks of all servers jump, as a bad time source does, and corrects them while the
+/// servers run.
+pub(crate) struct AllClocksJump {
+    /// The offset in libfaketime's format.
+    pub(crate) offset: &'static str,
+    /// The metric with which every server must report the jump.
+    pub(crate) alarm: &'static str,
+}
+
+impl AllClocksJump {
+    /// Sets all clocks, and returns whether every server's alarm then takes the value `expected`.
+    async fn set_all(&self, world: &World, offset: &str, expected: bool) -> anyhow::Result<bool> {
+        for server in world.servers() {
+            set(&clock_file(server), offset)?;
+        }
+        let seen = poll_until(Duration::from_secs(20), || async {
+            for server in world.servers() {
+                metric(server, self.alarm).await.filter(|value| (*value > 0.0) == expected)?;
+            }
+            Some(())
+        });
+        Ok(seen.await.is_some())
+    }
+}
+
+/// Restarts the servers one at a time, with or without libfaketime.
+async fn restart_each(world: &World, is_faked: bool) -> anyhow::Result<()> {
+    for server in world.servers() {
+        server.set_at_risk(true);
+        server.stop().await?;
+        if is_faked {
+            set(&clock_file(server), "+0")?;
+        } else if clock_file(server).exists() {
+            std::fs::remove_file(clock_file(server))?;
+        }
+        server.set_clock(is_faked.then(|| clock_file(server)));
+        world.start(server).await?;
+        world.wait_healthy(Duration::from_secs(60)).await?;
+        server.set_at_risk(false);
+    }
+    Ok(())
+}
+
+impl Fault for AllClocksJump {
+    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
+        Box::pin(async move {
+            restart_each(world, true).await?;
+            let (hit, target) = targets(world, TargetSelector::All, rng).await?;
+            Ok(match self.set_all(world, self.offset, true).await? {
+                true => Injection::observed(&hit, target, format!("{} is 1 on all", self.alarm)),
+                false => Injection::unobserved(&hit, target, "not every server reports the jump"),
+            })
+        })
+    }
+
+    fn heal<'a>(&'a mut self, world: &'a World) -> Step<'a, String> {
+        Box::pin(async move {
+            let has_ended = self.set_all(world, "+0", false).await?;
+            anyhow::ensure!(has_ended, "{} stays 1 after the correction", self.alarm);
+            restart_each(world, false).await?;
+            Ok("the alarms ended when the clocks were corrected".to_owned())
         })
     }
 }

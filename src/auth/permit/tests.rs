@@ -54,6 +54,7 @@ const ADMINISTRATOR: [&str; 68] = [
     "RunReport",
     "ExportReports",
     "ConfirmRestore",
+    "AcceptClock",
     "DenyCertificate",
     "AllowCertificate",
     "ListDenials",

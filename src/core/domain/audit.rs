@@ -45,7 +45,8 @@ pub struct AuditPosition {
 pub struct AuditRecord {
     /// The record's sequence number in the audit log, starting at 1, without gaps.
     pub sequence: u64,
-    /// Time of the event; never earlier than the previous record's.
+    /// Time of the event by the servers' clock. It is earlier than the previous record's only if
+    /// the record has [`Detail::ClockSetBack`].
     pub time: Timestamp,
     /// Term of the Raft log entry that wrote the record.
     pub log_term: u64,

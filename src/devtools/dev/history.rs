@@ -35,6 +35,10 @@ impl Clock for PastClock {
     fn now(&self) -> Timestamp {
         ago(self.0.load(Ordering::Relaxed))
     }
+
+    fn skipped(&self) -> Duration {
+        Duration::from_millis(DURATION_MS.saturating_sub(self.0.load(Ordering::Relaxed)))
+    }
 }
 
 /// Initialises the cluster, sets a policy, and adds `count` devices with their history. No server

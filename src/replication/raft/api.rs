@@ -319,10 +319,12 @@ pub struct NodeMetrics {
     pub snapshot_age_ms: Option<u64>,
     /// Whether the state was found to differ from another member's at the same log index.
     pub divergence: bool,
-    /// Whether this node's clock is far ahead of a majority's.
+    /// Whether this node's clock is far ahead of a majority's, or of the cluster's counted time.
     pub clock_ahead: bool,
-    /// Whether this node's clock is far behind a majority's.
+    /// Whether this node's clock is far behind a majority's, or the cluster's counted time.
     pub clock_behind: bool,
+    /// Whether this node proposes no writes, because its clock is far ahead of a majority's.
+    pub clock_refuses_writes: bool,
     /// Whether too little disk space is left for proposals.
     pub disk_low: bool,
 }

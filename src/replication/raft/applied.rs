@@ -67,6 +67,11 @@ impl AppliedState {
         self.meta.read().clone()
     }
 
+    /// Returns the cluster's elapsed time at the last applied command, in milliseconds.
+    pub(crate) fn elapsed_ms(&self) -> u64 {
+        self.meta.read().elapsed_ms()
+    }
+
     pub(crate) fn version(&self) -> StateVersion {
         self.meta.read().version
     }

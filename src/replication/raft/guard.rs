@@ -1,5 +1,6 @@
 //! The background monitors of a node, one module per failure mode.
 
+mod clock;
 pub(crate) mod compare;
 mod disk_copy;
 mod disk_stall;
@@ -36,6 +37,7 @@ pub(crate) fn start(node: &Node, saved: Option<SavedAddresses>) {
     tokio::spawn(disk_stall::watch(node.clone()));
     tokio::spawn(snapshots::watch(node.clone()));
     tokio::spawn(compare::watch(node.clone()));
+    tokio::spawn(clock::watch(node.clone()));
     tokio::spawn(leadership_log::watch(node.clone()));
     tokio::spawn(replication_stall::watch(node.clone()));
     tokio::spawn(moved::watch(node.clone()));

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 
 use holdfast_core::domain::{NodeId, Timestamp};
 use holdfast_proto::v1::{IncomingSnapshot, SnapshotPhase};
+use holdfast_state::{ClockStatus, StateMeta};
 
 use super::api::{ClusterView, Hello, Member, MemberReport, MemberStatus, NodeMetrics, RaftError};
 use super::node::Node;
@@ -131,6 +132,14 @@ impl Node {
         self.0.link.peers.rejections.reason()
     }
 
+    /// Returns the applied state's metadata, with its clock advanced to the present. Its time is
+    /// the one by which the state machine would decide now.
+    pub fn current_meta(&self) -> StateMeta {
+        let mut meta = self.0.applied.meta();
+        meta.advance_clock(self.0.link.time.reading(meta.elapsed_ms()));
+        meta
+    }
+
     /// Returns the node's current Raft, WAL and state store values for export as metrics.
     pub fn metrics(&self) -> NodeMetrics {
         let metrics = self.0.link.raft.current_metrics();
@@ -144,7 +153,9 @@ impl Node {
             .flatten()
             .map_or(0, |position| position.index);
         let time = &self.0.link.time;
-        let (clock_ahead, clock_behind) = (time.clock_is_ahead(), time.clock_is_behind());
+        let status = self.current_meta().clock_status();
+        let clock_ahead = time.clock_is_ahead() || matches!(status, ClockStatus::Ahead(_));
+        let clock_behind = time.clock_is_behind() || matches!(status, ClockStatus::Behind(_));
         #[cfg(any(test, feature = "testing"))]
         let (clock_ahead, clock_behind) =
             self.0.link.staged.clock_off.lock().unwrap_or((clock_ahead, clock_behind));
@@ -170,6 +181,7 @@ impl Node {
             divergence: self.0.divergence.lock().is_some(),
             clock_ahead,
             clock_behind,
+            clock_refuses_writes: time.clock_is_ahead(),
             disk_low: self.0.link.disk_low(),
         }
     }

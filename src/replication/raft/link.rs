@@ -9,7 +9,7 @@ use bytes::Bytes;
 use holdfast_core::bug_injection::{self, InjectedBug};
 use holdfast_core::domain::NodeId;
 use holdfast_proto::peer::v1 as pb;
-use holdfast_state::{Applied, Position};
+use holdfast_state::{Applied, Position, codec};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -139,15 +139,17 @@ impl LeaderLink {
         if self.disk_low() {
             return Err(AttemptError::Final(RaftError::Refused(Refusal::DiskLow)));
         }
+        self.time.wait_for_comparison_after_jump().await;
+        self.time
+            .check(&command)
+            .map_err(|refusal| AttemptError::Final(RaftError::Refused(refusal)))?;
+        let reading = self.time.reading(self.applied.elapsed_ms());
+        let command = codec::with_clock_reading(&command, reading);
         // Openraft treats a failed append as fatal, and another node may forward a command of any
         // size.
         if command.len() > MAX_ENTRY_BYTES {
             return Err(AttemptError::Final(RaftError::Refused(Refusal::TooLarge)));
         }
-        self.time.wait_for_comparison_after_jump().await;
-        self.time
-            .check(&command)
-            .map_err(|refusal| AttemptError::Final(RaftError::Refused(refusal)))?;
         #[cfg(any(test, feature = "testing"))]
         if let Some(answer) = Box::pin(self.staged.write(self, &command)).await {
             return answer;

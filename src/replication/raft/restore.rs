@@ -201,7 +201,11 @@ impl PendingRestore {
         let mut machine = Machine::open(Arc::clone(&self.state_store))?;
         let last = machine.meta().position.ok_or(RestoreError::Empty)?;
         let first = Position { term: last.term, index: last.index.saturating_add(1) };
-        let commands = commands.iter().map(|one| Entry::Command(codec::encode_command(one)));
+        let commands = commands.iter().map(|one| {
+            // The time since the backup was not measured, so it does not count as elapsed.
+            let reading = holdfast_state::ClockReading { wall: one.time, elapsed_ms: 0 };
+            Entry::Command(codec::with_clock_reading(&codec::encode_command(one), reading))
+        });
         let entries = std::iter::once(self.membership(first)?).chain(commands);
         let positions = (first.index..).map(|index| Position { index, ..first });
         for applied in machine.apply(positions.zip(entries))? {

@@ -1,8 +1,8 @@
-//! Guards replicated time against clock skew. Replicated time never runs backwards, so a single
-//! clock that is far ahead would advance it permanently.
+//! Guards replicated time against the wrong clock of one node, and measures the elapsed time
+//! against which the state machine checks the clocks of all nodes (`holdfast_state::ClusterClock`).
 //!
-//! The state machine stays pure: the leader checks a command's timestamp against its own clock, and
-//! refuses a command that is far ahead before proposing it. A node whose clock is far ahead of a
+//! The state machine stays pure: the leader refuses a command whose timestamp is far ahead of its
+//! own clock, and adds its clocks to every other command. A node whose clock is far ahead of a
 //! majority's proposes nothing at all, so it does no harm as the leader either.
 //!
 //! Clocks are compared only every few seconds (`guard/compare.rs`). A leader whose clock has jumped
@@ -14,15 +14,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_core::clock::SharedClock;
 use holdfast_core::domain::Timestamp;
-use holdfast_state::codec;
+use holdfast_state::{MAX_CLOCK_SKEW_MS, codec};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::api::Refusal;
 
-/// Maximum tolerated skew between two members' clocks, or between a command's timestamp and the
-/// leader's clock.
-const MAX_CLOCK_SKEW: Duration = Duration::from_secs(600);
 /// Largest difference between the progress of the wall clock and that of the monotonic clock that
 /// does not count as a jump. Gradual corrections by NTP stay far below it.
 const MAX_CLOCK_STEP: Duration = Duration::from_secs(10);
@@ -56,6 +54,13 @@ pub(crate) struct TimeGuard {
     /// How far this node's clock was found to be behind, in milliseconds. 0 if it is within the
     /// tolerance.
     behind_ms: AtomicU64,
+    /// The part of `behind_ms` that a majority of the clocks confirms.
+    correction_ms: AtomicU64,
+    /// The origin of this node's monotonic clock.
+    started: Instant,
+    /// The cluster's elapsed time minus this node's monotonic clock, in milliseconds; `None` before
+    /// the first reading.
+    elapsed_offset_ms: Mutex<Option<i128>>,
     /// This node's clocks at the last comparison, or at startup.
     last_compared: watch::Sender<ClockReading>,
     /// Wakes the task that compares clocks.
@@ -69,12 +74,35 @@ impl TimeGuard {
             clock,
             clock_is_ahead: AtomicBool::new(false),
             behind_ms: AtomicU64::new(0),
+            correction_ms: AtomicU64::new(0),
+            started: Instant::now(),
+            elapsed_offset_ms: Mutex::default(),
             comparison_requested: Notify::new(),
         }
     }
 
     pub(crate) fn now(&self) -> Timestamp {
         self.clock.now()
+    }
+
+    /// Returns the wall clock, or the majority's if this node's is far behind, and the cluster's
+    /// elapsed time. `applied_ms` is the elapsed time in the applied state.
+    ///
+    /// The elapsed time continues from the highest value that this node has seen. It therefore
+    /// survives a change of leader, and is never more than the time that has really passed.
+    pub(crate) fn reading(&self, applied_ms: u64) -> holdfast_state::ClockReading {
+        let monotonic = self.started.elapsed().saturating_add(self.clock.skipped());
+        let monotonic_ms = i128::try_from(monotonic.as_millis()).unwrap_or_default();
+        let seen_ms = i128::from(applied_ms) - monotonic_ms;
+        let mut known_ms = self.elapsed_offset_ms.lock();
+        let offset_ms = known_ms.map_or(seen_ms, |known| known.max(seen_ms));
+        *known_ms = Some(offset_ms);
+        let wall =
+            self.now().as_millis().saturating_add(self.correction_ms.load(Ordering::Relaxed));
+        holdfast_state::ClockReading {
+            wall: Timestamp::from_millis(wall),
+            elapsed_ms: u64::try_from(offset_ms + monotonic_ms).unwrap_or(applied_ms),
+        }
     }
 
     /// Returns true if this node's clock was found to be far ahead.
@@ -91,8 +119,8 @@ impl TimeGuard {
     /// Otherwise returns immediately. A node that is stopping compares no more clocks, so the
     /// wait then lasts until the caller's timeout or the end of the process.
     ///
-    /// Without this wait, a leader whose clock jumped ahead would advance the replicated time
-    /// permanently, and one whose clock jumped back would refuse the commands of all other nodes.
+    /// Without this wait, a leader whose clock jumped ahead would end tokens and sessions
+    /// early, and one whose clock jumped back would refuse the commands of all other nodes.
     pub(crate) async fn wait_for_comparison_after_jump(&self) {
         while ClockReading::take(&self.clock).has_jumped_since(*self.last_compared.borrow()) {
             let mut compared = self.last_compared.subscribe();
@@ -127,36 +155,28 @@ impl TimeGuard {
     /// records whether it is far ahead or behind. A majority is more than half of `members`, which
     /// includes this node.
     ///
-    /// `recorded` is the state's replicated time. It lets a node whose clock is years behind detect
+    /// `recorded` is the state's accepted time. It lets a node whose clock is years behind detect
     /// the skew, although it cannot reach any peer because it considers every certificate not yet
-    /// valid. It is ignored if another clock agrees with this node's, because a clock that was once
-    /// ahead for an hour has advanced it permanently.
+    /// valid. It is ignored if another clock agrees with this node's, because no other leader would
+    /// be better then.
     pub(crate) fn compare(&self, others: &[Timestamp], members: usize, recorded: Timestamp) {
         let reading = ClockReading::take(&self.clock);
         let now = reading.wall;
         let later: Vec<_> =
             others.iter().copied().filter(|other| is_far_ahead(*other, now)).collect();
         // The replicated time may itself be ahead by up to the tolerated skew.
-        let least = Timestamp::from_millis(recorded.as_millis().saturating_sub(max_skew_ms()));
+        let least = Timestamp::from_millis(recorded.as_millis().saturating_sub(MAX_CLOCK_SKEW_MS));
         let agree =
             others.iter().any(|other| !is_far_ahead(*other, now) && !is_far_ahead(now, *other));
-        let right = if later.len() > members / 2 {
+        let is_outvoted = later.len() > members / 2;
+        let right = if is_outvoted {
             later.into_iter().min()
         } else {
             Some(least).filter(|least| !agree && is_far_ahead(*least, now))
         };
         let behind = right.map_or(0, |right| right.as_millis().saturating_sub(now.as_millis()));
-        let was_behind = self.behind_ms.swap(behind, Ordering::Relaxed) > 0;
-        if was_behind != (behind > 0) {
-            if behind > 0 {
-                tracing::error!(
-                    event = "clock.behind",
-                    "the clock is far behind a majority's: set it"
-                );
-            } else {
-                tracing::info!("the clock is no longer behind");
-            }
-        }
+        self.behind_ms.store(behind, Ordering::Relaxed);
+        self.correction_ms.store(if is_outvoted { behind } else { 0 }, Ordering::Relaxed);
         let behind = others.iter().filter(|other| is_far_ahead(now, **other)).count();
         // A missing answer does not show that the clock was corrected, so the alarm continues while
         // all answers disagree. A clock that is far behind the replicated time is not believed: its
@@ -165,16 +185,7 @@ impl TimeGuard {
             |other: &Timestamp| is_far_ahead(now, *other) && !is_far_ahead(least, *other);
         let is_still_ahead = self.clock_is_ahead() && members > 1 && others.iter().all(disagrees);
         let is_ahead = behind > members / 2 || is_still_ahead;
-        if self.clock_is_ahead.swap(is_ahead, Ordering::Relaxed) != is_ahead {
-            if is_ahead {
-                tracing::error!(
-                    event = "clock.ahead",
-                    "the clock is far ahead of a majority's: set it; nothing is proposed"
-                );
-            } else {
-                tracing::info!("the clock is no longer ahead");
-            }
-        }
+        self.clock_is_ahead.store(is_ahead, Ordering::Relaxed);
         // This wakes the waiting proposals, so it must follow the updates above.
         self.last_compared.send_replace(reading);
     }
@@ -182,11 +193,7 @@ impl TimeGuard {
 
 /// Returns true if `time` is ahead of `now` by more than the tolerated skew.
 fn is_far_ahead(time: Timestamp, now: Timestamp) -> bool {
-    time.as_millis() > now.as_millis().saturating_add(max_skew_ms())
-}
-
-fn max_skew_ms() -> u64 {
-    u64::try_from(MAX_CLOCK_SKEW.as_millis()).unwrap_or(u64::MAX)
+    time.as_millis() > now.as_millis().saturating_add(MAX_CLOCK_SKEW_MS)
 }
 
 #[cfg(test)]
@@ -254,6 +261,26 @@ mod tests {
         let expected = NOW + MINUTE;
         assert!(!a_minute_later(expected + 10_000) && !a_minute_later(expected - 10_000));
         assert!(a_minute_later(expected + 10_001) && a_minute_later(expected - 10_001));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn elapsed_time_continues_from_the_highest_applied_value() {
+        let guard = guard();
+        assert_eq!(guard.reading(5 * MINUTE).elapsed_ms, 5 * MINUTE);
+        tokio::time::advance(Duration::from_millis(MINUTE)).await;
+        assert_eq!(guard.reading(5 * MINUTE).elapsed_ms, 6 * MINUTE);
+        assert_eq!(guard.reading(9 * MINUTE).elapsed_ms, 9 * MINUTE);
+        tokio::time::advance(Duration::from_millis(MINUTE)).await;
+        assert_eq!(guard.reading(0).elapsed_ms, 10 * MINUTE);
+    }
+
+    #[test]
+    fn only_a_majority_corrects_the_reading_of_a_clock_that_is_behind() {
+        let (guard, right) = (guard(), Timestamp::from_millis(NOW + 60 * MINUTE));
+        guard.compare(&[], 1, right);
+        assert_eq!(guard.reading(0).wall.as_millis(), NOW);
+        guard.compare(&[right, right], 3, right);
+        assert_eq!(guard.reading(0).wall, right);
     }
 
     const HUGO: &str = "hugo";

@@ -29,6 +29,7 @@ handlers! {
     OrderRotation(OrderRotationRequest);
     ListHostNameMatches(ListHostNameMatchesRequest) => host_name_matches;
     ConfirmRestore(ConfirmRestoreRequest);
+    AcceptClock(AcceptClockRequest);
     ListDeviceGroups(ListDeviceGroupsRequest) => groups;
 }
 
@@ -232,6 +233,10 @@ parser!(v1::OrderRotationRequest, ChangeRequest, |request| {
 
 parser!(v1::ListHostNameMatchesRequest, Page<DeviceId>, |request| {
     Ok(Page::read(request.page_size, &request.page_token)?)
+});
+
+parser!(v1::AcceptClockRequest, ChangeRequest, |request| {
+    Ok((decode::request_id(&request.request_id)?, CommandBody::AcceptClock))
 });
 
 parser!(v1::ConfirmRestoreRequest, ChangeRequest, |request| {

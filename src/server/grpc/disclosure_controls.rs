@@ -63,7 +63,7 @@ impl Api {
         page: Page<ApprovalId>,
     ) -> Result<v1::ListApprovalsResponse, ServiceError> {
         let found = self.context.approvals(&permit, page.after, page.limit()).await?;
-        let (now, mut named) = (self.context.now(), Vec::new());
+        let (now, mut named) = (self.context.cluster_time(), Vec::new());
         for one @ (approval, ..) in &found {
             let mut message = encode_approval(one);
             if now < approval.expires_at {

@@ -20,7 +20,7 @@ impl Api {
         permit: Permit,
         device: DeviceId,
     ) -> Result<v1::ListDeviceUsersResponse, ServiceError> {
-        let (domains, now) = (self.context.self_service_rules()?.1, self.context.now());
+        let (domains, now) = (self.context.self_service_rules()?.1, self.context.cluster_time());
         let found = self
             .context
             .read_device(&permit, device, move |view| {

@@ -16,7 +16,7 @@ impl Sources {
         let Ok(statuses) = query::syncs(self.context.consensus().state_store()) else {
             return Ok(());
         };
-        let now = self.context.now();
+        let now = self.context.cluster_time();
         let mut gauge = |name, help, value: &dyn Fn(&SyncStatus) -> u64| {
             let mut family = out.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
             statuses.iter().try_for_each(|status| {

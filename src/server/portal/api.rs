@@ -117,7 +117,7 @@ impl Portal {
         &self,
         person: &PortalUser,
     ) -> Result<Vec<ApprovalView>, Failure> {
-        let (all, now) = (self.approvals(person).await?, self.context.now().as_millis());
+        let (all, now) = (self.approvals(person).await?, self.context.cluster_time().as_millis());
         Ok(all
             .into_iter()
             .map(|one| ApprovalView::new(one, now))

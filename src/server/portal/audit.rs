@@ -236,7 +236,12 @@ fn request_row(record: &v1::AuditRecord, frame: &Frame) -> Row {
         result,
         computer(frame, &subject(&record.host_name), &record.device_id),
         Cell::text(subject(&record.user.as_ref().map(user_text).unwrap_or_default())),
-        Cell::prose(shortened(&joined([error_code, reason_title(&reason.code), &reason.text]))),
+        Cell::prose(shortened(&joined([
+            clock_mark(record),
+            error_code,
+            reason_title(&reason.code),
+            &reason.text,
+        ]))),
         Cell::text(&record.ticket),
     ])
 }
@@ -365,7 +370,18 @@ fn result_and_details(record: &v1::AuditRecord, is_page: bool) -> (Cell, String)
         &labelled("key", record.protector_id.get(..8).unwrap_or_default()),
         &labelled("from", &record.address),
     ]);
-    (result, if is_page { shortened(&details) } else { details })
+    if !is_page {
+        return (result, details);
+    }
+    // The mark is the last detail, so it is the first to be cut off.
+    let is_cut = details.chars().count() > MAX_DETAIL_CHARS;
+    (result, joined([&shortened(&details), if is_cut { clock_mark(record) } else { "" }]))
+}
+
+/// Returns the mark of a record whose time is in doubt, or the empty string.
+fn clock_mark(record: &v1::AuditRecord) -> &'static str {
+    let is_in_doubt = record.details.iter().any(|one| one.name == Detail::ClockInDoubt.name());
+    if is_in_doubt { "clock in doubt" } else { "" }
 }
 
 fn is_erased(part: &Option<v1::Commitment>) -> bool {

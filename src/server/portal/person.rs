@@ -185,7 +185,8 @@ impl Portal {
         let Some(found) = found.map_err(|error| self.bearer.status(&error))? else {
             return Ok(None);
         };
-        let age = self.context.now().as_millis().saturating_sub(found.renewed_at.as_millis());
+        let age =
+            self.context.cluster_time().as_millis().saturating_sub(found.renewed_at.as_millis());
         if let Some(login) = &self.directory {
             let caller = login.refresh(self, key, (found.caller, age), peer.remote()).await?;
             return Ok(caller.map(Arc::new));

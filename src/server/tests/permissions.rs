@@ -29,6 +29,7 @@ const REFUSALS: [&str; 5] =
 /// role, the device's agent, and another agent. A dot is a refusal. A dash is an RPC that this port
 /// does not serve at all.
 const MATRIX: &str = "\
+AdminService/AcceptClock              . . . . X . . . .
 AdminService/AddDeviceToGroup         . . . . X . . . .
 AdminService/AllowCertificate         . . . . X . . . .
 AdminService/ConfirmRestore           . . . . X . . . .

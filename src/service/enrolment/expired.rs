@@ -134,7 +134,12 @@ impl EnrolmentService {
                     })
                     .is_ok()
             });
-            let expired = ExpiredCertificate { device, is_newest: true, not_after: leaf.not_after };
+            let expired = ExpiredCertificate {
+                device,
+                is_newest: true,
+                not_before: leaf.not_before,
+                not_after: leaf.not_after,
+            };
             return Ok(issuer.map(|issuer| Authenticated {
                 leaf,
                 presented: presented(issuer.number),
@@ -166,7 +171,7 @@ impl EnrolmentService {
             }
             None if known.is_retry => Ok(None),
             None => {
-                let now = self.context.now().max(self.context.state_meta()?.time);
+                let now = self.context.cluster_time();
                 Ok(query::expired_renewal_refusal(store, known.expired, now)?)
             }
         }

@@ -7,7 +7,7 @@ use holdfast_core::crypto::testing::{CLUSTER, DEVICE, days_from_now, rng};
 use holdfast_core::crypto::{CsrError, DeviceKey, EnrolmentToken, Leaf};
 use holdfast_core::domain::limits::DEFAULT_RECORDS_PER_DEVICE;
 use holdfast_core::domain::{Actor, Fingerprint, Text, TokenBinding};
-use holdfast_state::{Command, CommandBody, IssueToken, Rejection, query};
+use holdfast_state::{CommandBody, IssueToken, Rejection, query};
 
 use crate::testing::*;
 use crate::{EnrolmentService, ExpiredRenewal, IssuedCertificate, ServiceError};
@@ -201,18 +201,9 @@ async fn agent_ca_creation_is_refused_while_the_cluster_is_sealed() {
 #[tokio::test]
 async fn token_expires_by_the_replicated_clock() {
     let fixture = EnrolmentFixture::ready().await;
-    let later = fixture.bench.context.now().as_millis() + 3_600_001;
-    let command = Command {
-        salt: Default::default(),
-        address: None,
-        actor: alice().actor().clone(),
-        certificate: None,
-        claims: Default::default(),
-        request_id: request(60),
-        time: holdfast_core::domain::Timestamp::from_millis(later),
-        body: CommandBody::RevokeToken(holdfast_core::domain::TokenId::from_bytes([9; 16])),
-    };
-    fixture.bench.node.commit_directly(&command).await;
+    let later = std::time::Duration::from_secs(3601);
+    fixture.bench.clock.forward(later);
+    fixture.bench.clock.set_back(later);
     // This node's clock is behind, and by that clock the token is still valid, so using it would
     // charge the attempts to the device.
     for _ in 0..=DEFAULT_RECORDS_PER_DEVICE {

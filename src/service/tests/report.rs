@@ -369,5 +369,8 @@ async fn the_leader_retires_silent_devices_only_if_a_period_is_set() {
     fixture.reports.retire_silent_devices(fixture.bench.context.now()).await.unwrap();
     assert_eq!(index(&fixture), before, "no device is silent yet");
     fixture.reports.retire_silent_devices(later).await.unwrap();
+    assert_eq!(index(&fixture), before, "a clock that is ahead retires no device");
+    fixture.bench.clock.forward(std::time::Duration::from_secs(90 * 86_400 + 1));
+    fixture.reports.retire_silent_devices(later).await.unwrap();
     assert_ne!(index(&fixture), before);
 }

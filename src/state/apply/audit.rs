@@ -231,9 +231,10 @@ impl<S: Store> Batch<'_, S> {
         let sequence = self.meta.audit.sequence + 1;
         let [caller, subject] = PersonalPart::ALL
             .map(|part| Commitment::Salted(self.auditing.salt.derive(sequence, part)));
+        let (time, details) = self.date_record(audit_fields.details);
         let record = AuditRecord {
             sequence,
-            time: self.meta.time,
+            time,
             log_term: position.term,
             log_index: position.index,
             count,
@@ -251,7 +252,7 @@ impl<S: Store> Batch<'_, S> {
             reason: audit_fields.reason,
             user: audit_fields.user,
             ticket: audit_fields.ticket,
-            details: audit_fields.details,
+            details,
             address,
             caller,
             subject,

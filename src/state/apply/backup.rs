@@ -104,6 +104,10 @@ impl<S: Store> Batch<'_, S> {
     ) -> RuleResult<Accepted> {
         let index = context.position.index;
         let accepted = self.audit_external_action(context, Right::ChangeCluster)?;
+        // The age of the backup explains why the clock is ahead of the counted time.
+        if matches!(self.meta.clock_status(), crate::ClockStatus::Ahead(_)) {
+            self.meta.accept_clock();
+        }
         self.void_all_changes(context)?;
         self.revoke_all_tokens(context)?;
         // A scheduled backup records itself as running, on a node that no longer exists. The

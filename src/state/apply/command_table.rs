@@ -98,6 +98,7 @@ table! {
     RecordRehearsal(backup) => V1, Action::ClusterChange,
         of::event(Code::RestoreRehearsed).with(Detail::File, backup);
     ConfirmRestore => V1, Action::ClusterChange, of::event(Code::RestoreConfirmed);
+    AcceptClock => V1, Action::ClusterChange, of::event(Code::ClockAccepted);
     AdmitNode { node, host, certificate } => V1, Action::NodeAdmit,
         AuditDetails::of(Detail::Node, node)
             .with(Detail::Host, host)

@@ -67,9 +67,10 @@ impl<S: Store> Batch<'_, S> {
         let Actor::Operator(name) = actor else { return Ok(()) };
         let key = codec::grant_key(name, Role::Administrator);
         let grant: Option<Grant> = self.txn.record(Table::Grants, &key)?;
+        let now = self.meta.verified_days(self.meta.time, limits::MIN_ADMINISTRATOR_DAYS);
         let is_established = grant.is_some_and(|grant| {
             grant.before_first_key
-                || self.meta.time >= grant.granted_at.plus_days(limits::MIN_ADMINISTRATOR_DAYS)
+                || now >= grant.granted_at.plus_days(limits::MIN_ADMINISTRATOR_DAYS)
         });
         if is_established {
             Ok(())
@@ -88,9 +89,9 @@ impl<S: Store> Batch<'_, S> {
         let Some(days) = setting_days_from(&self.txn, "retention.retired_device_days")? else {
             return Ok(false);
         };
-        // The leader's clock counts, because the state's clock may have been ahead once.
+        let now = self.meta.verified_days(context.command.time, days);
         let is_wanted = self.meta.deletions < limits::MAX_SCHEDULED_DELETIONS
-            && is_deletion_wanted_from(&self.txn, days, &device, context.command.time)?;
+            && is_deletion_wanted_from(&self.txn, days, &device, now)?;
         if is_wanted {
             let reason =
                 generated_text(format!("retired for {days} days (retention.retired_device_days)"));
@@ -140,7 +141,7 @@ impl<S: Store> Batch<'_, S> {
     ) -> RuleResult<bool> {
         let Some(deletion) = deletion_from(&self.txn, device)? else { return Ok(false) };
         let now = context.command.time;
-        if let Some(cause) = cancellation_cause_from(&self.txn, &deletion, now)? {
+        if let Some(cause) = cancellation_cause_from(&self.txn, &self.meta, &deletion)? {
             self.cancel(context, device, cause)?;
         } else if !deletion.is_due(&self.meta, now) {
             return Ok(false);

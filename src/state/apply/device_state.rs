@@ -109,11 +109,11 @@ impl<S: Store> Batch<'_, S> {
             return Ok(Accepted::Done { changed: false });
         };
         let reason = generated_text(format!("no contact for {days} days"));
+        let now = self.meta.verified_days(self.meta.time, days);
         let mut changed = false;
         for id in devices.iter().filter(|id| **id != DeviceId::SETUP_CHECK) {
             let Some(known) = self.device(*id)? else { continue };
-            let silent_ms =
-                self.meta.time.as_millis().saturating_sub(known.last_contact.as_millis());
+            let silent_ms = now.as_millis().saturating_sub(known.last_contact.as_millis());
             if known.state() != DeviceState::Active || silent_ms / DAY_MS < u64::from(days) {
                 continue;
             }

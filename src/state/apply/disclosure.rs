@@ -72,8 +72,9 @@ impl<S: Store> Batch<'_, S> {
         (mut key, mut device): (KeyRecord, Arc<Device>),
         audit_fields: AuditFields,
     ) -> RuleResult<Accepted> {
-        key.first_disclosed_at.get_or_insert(self.meta.time);
-        key.disclosed_at = Some(self.meta.time);
+        // The audit records of a key's disclosures are found by these times.
+        key.first_disclosed_at.get_or_insert(self.meta.audit_time());
+        key.disclosed_at = Some(self.meta.audit_time());
         if key.is_newest(&device) {
             // Only with LUKS2 does the user need the disclosed key to set a new passphrase.
             let is_deferrable =
@@ -188,7 +189,7 @@ impl<S: Store> Batch<'_, S> {
 
     /// Returns the key that was disclosed for `request`, unless the retry window has passed.
     pub(super) fn previously_disclosed_key(&self, request: &RequestRecord) -> RuleResult<KeyRef> {
-        let age = self.meta.time.as_millis().saturating_sub(request.time.as_millis());
+        let age = self.meta.time.as_millis().abs_diff(request.time.as_millis());
         if age > limits::DISCLOSURE_RETRY_WINDOW_MS {
             return Err(Rejection::RepeatTooLate.into());
         }

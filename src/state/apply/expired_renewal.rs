@@ -24,7 +24,8 @@ impl<S: Store> Batch<'_, S> {
         if self.is_adopted(context, renew.device)? {
             self.refuse_shared(renew.device)?;
             let (device, not_after) = (renew.device, renew.old_not_after);
-            let adopted = ExpiredCertificate { device, is_newest: true, not_after };
+            let not_before = renew.old_not_before;
+            let adopted = ExpiredCertificate { device, is_newest: true, not_before, not_after };
             return match expired_renewal_refusal_from(&self.txn, adopted, now)? {
                 Some(refusal) => Err(refusal.into()),
                 None => self.store_renewal(context, renew, known),

@@ -39,6 +39,7 @@ pub(crate) enum Setting<'a> {
     Erasure(&'a Person),
     Edits(&'a [SettingEdit]),
     Deletion(DeviceId),
+    Clock,
 }
 
 impl CommandBody {
@@ -67,6 +68,7 @@ impl CommandBody {
             Self::EraseUser(erase) => Some(Setting::Erasure(&erase.person)),
             Self::EditSettings(edits) => Some(Setting::Edits(edits.as_slice())),
             Self::DeleteDevice { device, .. } => Some(Setting::Deletion(*device)),
+            Self::AcceptClock => Some(Setting::Clock),
             _ => None,
         }
     }
@@ -117,6 +119,7 @@ impl<S: Store> Batch<'_, S> {
             CommandBody::EditSettings(edits) => self.edits_loosening(edits)?,
             CommandBody::EraseUser(erase) => Some(format!("erase the personal data of {erase}")),
             CommandBody::DeleteDevice { device, .. } => Some(self.deletion_summary(*device)?),
+            CommandBody::AcceptClock => self.clock_summary(),
             _ => None,
         })
     }

@@ -89,12 +89,12 @@ impl<S: Store> Batch<'_, S> {
         Ok(Accepted::Done { changed: true })
     }
 
-    /// Applies every pending change whose delay has passed by the state's clock. A change that
-    /// needs an approval, or that its rule now refuses, is discarded, and the audit record has the reason.
+    /// Applies every pending change whose delay has passed. A change that needs an approval, or
+    /// that its rule now refuses, is discarded, and the audit record has the reason.
     pub(super) fn apply_due_changes(&mut self, context: &Context<'_>) -> RuleResult<Accepted> {
         require_node(context)?;
         let mut due = self.pending_changes()?;
-        due.retain(|change| change.effective_at() <= self.meta.time);
+        due.retain(|change| change.is_due(&self.meta));
         for change in &due {
             let refused = |why: Rejection| AuditOutcome::Refused(Cow::Borrowed(why.reason()));
             let applied = match change.needs_approval() {

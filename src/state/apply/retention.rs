@@ -35,7 +35,6 @@ impl<S: Store> Batch<'_, S> {
         if archive.last == start {
             return Ok(false);
         }
-        // The leader's clock counts, because the state's clock may have been ahead once.
         let now = context.command.time;
         let prefix = droppable_prefix_from(&self.txn, &self.meta, &archive.feeds, now)?;
         let last = prefix.records.iter().find(|record| record.sequence == archive.last.sequence);

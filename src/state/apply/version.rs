@@ -4,20 +4,21 @@ use bytes::Bytes;
 use holdfast_core::domain::AuditOutcome;
 
 use super::{Batch, Context, RuleResult, require_node};
-use crate::{Accepted, CodecError, Command, CommandBody, StateVersion, Store, codec};
+use crate::codec::DecodedEntry;
+use crate::{Accepted, CodecError, CommandBody, StateVersion, Store, codec};
 
 impl<S: Store> Batch<'_, S> {
-    /// Decodes the command of a log entry and returns it with the digest of its body. A command
+    /// Decodes the command of a log entry, with the digest of its body and the clocks. A command
     /// that requires a newer state version is treated as unreadable even by a program that could
     /// decode it, because all members must reach the same state.
-    pub(super) fn decode_command(&self, entry: &Bytes) -> Result<(Command, [u8; 32]), CodecError> {
-        let (command, body_digest) = codec::decode_entry(entry)?;
+    pub(super) fn decode_command(&self, entry: &Bytes) -> Result<DecodedEntry, CodecError> {
+        let (command, body_digest, reading) = codec::decode_entry(entry)?;
         let (has, needs) = (self.meta.version, command.body.required_version());
         let raises = matches!(command.body, CommandBody::RaiseVersion(_)) && needs == has.next();
         if needs > has && !raises {
             return Err(CodecError::NewerState { needs, has });
         }
-        Ok((command, body_digest))
+        Ok((command, body_digest, reading))
     }
 
     /// Raises the state version. If two leaders both proposed this, the second command changes

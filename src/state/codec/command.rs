@@ -11,10 +11,10 @@ use sha2::{Digest as _, Sha256};
 use super::CodecError;
 use super::fields::*;
 use crate::{
-    AgentCa, Bootstrap, CheckIn, Command, CommandBody, DayTotal, DecideApproval, DecideExemption,
-    DeviceCertificate, Disclose, DiscloseOwn, DisclosureFailed, Enrol, EpochRecord, Escrow,
-    FindQuery, Forwarded, ImportedKey, IssueToken, KeepSession, LoginAttempt, NewAgentCa,
-    ProposeMassRecovery, RefusalCount, Rekey, Renew, RenewSigner, ReportCompliance,
+    AgentCa, Bootstrap, CheckIn, ClockReading, Command, CommandBody, DayTotal, DecideApproval,
+    DecideExemption, DeviceCertificate, Disclose, DiscloseOwn, DisclosureFailed, Enrol,
+    EpochRecord, Escrow, FindQuery, Forwarded, ImportedKey, IssueToken, KeepSession, LoginAttempt,
+    NewAgentCa, ProposeMassRecovery, RefusalCount, Rekey, Renew, RenewSigner, ReportCompliance,
     RequestApproval, RequestExemption, Reseal, ResealedKey, Rotate, SetCompliancePolicy,
     SetDisclosurePolicy, Signer, StateChange, StateVersion, StoredFile, Unseal, UnsealedBy,
 };
@@ -33,12 +33,39 @@ pub fn encode_command(command: &Command) -> Bytes {
         claims: command.claims.to_stored(),
         salt: command.salt.to_stored(),
         state_version: command.body.required_version().to_stored(),
+        leader_clock: None,
     })
 }
 
 /// Decodes the command of a log entry. Its byte fields share the entry's memory.
 pub fn decode_command(bytes: &Bytes) -> Result<Command, CodecError> {
-    decode_entry(bytes).map(|(command, _)| command)
+    decode_entry(bytes).map(|(command, ..)| command)
+}
+
+/// Adds the leader's clocks to an encoded command. A protobuf decoder merges concatenated messages,
+/// so the command is not decoded, and these values replace any that it already has.
+pub fn with_clock_reading(command: &Bytes, reading: ClockReading) -> Bytes {
+    let reading = ExplicitReading {
+        wall_ms: Some(reading.wall.as_millis()),
+        elapsed_ms: Some(reading.elapsed_ms),
+    };
+    [command.clone(), to_bytes(&CommandTrailer { leader_clock: Some(reading) })].concat().into()
+}
+
+/// The part of a command that the leader appends.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+struct CommandTrailer {
+    #[prost(message, optional, tag = "780")]
+    leader_clock: Option<ExplicitReading>,
+}
+
+/// A clock reading that also encodes zeros, which would otherwise not replace earlier values.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+struct ExplicitReading {
+    #[prost(uint64, optional, tag = "1")]
+    wall_ms: Option<u64>,
+    #[prost(uint64, optional, tag = "2")]
+    elapsed_ms: Option<u64>,
 }
 
 /// The fields that the leader checks in a command that it may not be able to decode fully. All
@@ -62,9 +89,13 @@ pub fn command_version(bytes: &Bytes) -> Option<StateVersion> {
     from_bytes::<CommandHeader>(bytes).ok().map(|stamp| StateVersion::new(stamp.state_version))
 }
 
-/// Decodes a command and returns it with the SHA-256 of its body as encoded in the entry.
-pub(crate) fn decode_entry(bytes: &Bytes) -> Result<(Command, [u8; 32]), CodecError> {
+/// A command, the SHA-256 of its body as encoded in the log entry, and the leader's clocks.
+pub(crate) type DecodedEntry = (Command, [u8; 32], Option<ClockReading>);
+
+/// Decodes a log entry that holds a command.
+pub(crate) fn decode_entry(bytes: &Bytes) -> Result<DecodedEntry, CodecError> {
     let command: pb::Command = from_bytes(bytes)?;
+    let reading = Codec::from_stored(command.leader_clock, "leader_clock")?;
     let digest = Sha256::digest(&command.body).into();
     let state_version = StateVersion::new(command.state_version);
     let command = Command {
@@ -86,9 +117,9 @@ pub(crate) fn decode_entry(bytes: &Bytes) -> Result<(Command, [u8; 32]), CodecEr
     {
         let key_only = CommandBody::Disclose(Disclose { with_package: false, ..disclose.clone() });
         let digest = Sha256::digest(to_bytes::<pb::CommandBody>(&key_only.to_stored()));
-        return Ok((command, digest.into()));
+        return Ok((command, digest.into(), reading));
     }
-    Ok((command, digest))
+    Ok((command, digest, reading))
 }
 
 choice! { CommandBody = command_body::Body in CommandBody.body {
@@ -112,6 +143,7 @@ choice! { CommandBody = command_body::Body in CommandBody.body {
     ForgetFile(name) = ForgetFile,
     Restore { details: details, state_time: state_time_ms, devices: devices } as Restore = Restore,
     ConfirmRestore = ConfirmRestore,
+    AcceptClock = AcceptClock,
     RecordRehearsal(backup) = RecordRehearsal,
     Deny { subject: subject, reason: reason } as Deny = Deny,
     Allow[subject] = Allow,

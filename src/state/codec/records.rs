@@ -11,6 +11,7 @@ use holdfast_proto::store::v1 as pb;
 
 use super::CodecError;
 use super::fields::*;
+use crate::clock::{ClockReading, ClockStep, ClusterClock, MAX_CLOCK_STEPS};
 use crate::records::{
     AgentRun, Approval, ApprovalState, BackupFailure, BackupRecord, Decision, Denial, Device,
     Enrolment, ExemptionRecord, Grant, Inheritance, Installation, KeyRecord, KeyRef, LoginAttempts,
@@ -103,7 +104,7 @@ keyed! {
 
 message! {
     StateMeta = StateMeta {
-        deletions, keys_deleted, waiting_days, archived,
+        clock, deletions, keys_deleted, waiting_days, archived,
         position, membership, audit, sum, records, members, removed, denials, denial_changes, seals,
         sealed, tokens, enrolled, enrolled_again, id_conflicts, approvals, approvals_kept, mass_recoveries,
         version, restored, compliance_policy, exemptions, changes_proposed;
@@ -111,6 +112,13 @@ message! {
         time: time_ms, requests: (requests_start, requests_end), cluster: cluster_id,
         mass_recovery_until: mass_recovery_until_ms,
     } check check_counter_bounds;
+    ClusterClock = ClusterClock {
+        elapsed_ms, steady_since, max_lag_ms, steps;
+        wall: wall_ms, counted: counted_ms, last_audited: last_audited_ms,
+        trusted_until: trusted_until_ms,
+    } check |clock| ensure(clock.steps.len() <= MAX_CLOCK_STEPS, "steps", "has too many entries");
+    ClockReading = ClockReading { elapsed_ms; wall: wall_ms };
+    ClockStep = ClockStep { elapsed_ms, size_ms };
     RestoreStatus = Restored {
         index, devices, called, newer, confirmed, unplaced;
         state_time: state_time_ms,

@@ -48,6 +48,7 @@ pub(crate) fn droppable_prefix_from(
 ) -> Result<DroppablePrefix, StoreError> {
     let mut prefix = DroppablePrefix::default();
     let Some(days) = setting_days_from(source, "retention.audit_days")? else { return Ok(prefix) };
+    let now = meta.verified_days(now, days);
     // An archive would preserve what a running erasure is about to remove.
     if erasures_from(source)?.iter().any(|erasure| erasure.stage != ErasureStage::Finished) {
         return Ok(prefix);

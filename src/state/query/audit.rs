@@ -1,19 +1,47 @@
 //! Queries of the audit log.
 
+use std::ops::Range;
+
 use holdfast_core::domain::{AuditRecord, Timestamp};
 
 use super::{Source, codec, corruption_error, keys, read_record};
 use crate::{Forwarded, StateMeta, Store, StoreError, Table};
 
-/// Returns the sequence number of the first stored audit record, among the first `last`, whose time
-/// is not before `time`, or `last + 1` if there is none. The binary search relies on record times
-/// being monotonic.
-pub fn first_audit_record_since(
+/// Returns a range of sequence numbers that contains every stored audit record, among the first
+/// `last`, whose time is in `period`. If the clock was ever set back, it may contain others too.
+pub fn audit_span(
+    store: &impl Store,
+    period: Range<Timestamp>,
+    last: u64,
+) -> Result<Range<u64>, StoreError> {
+    // Times do not decrease within a run, so each run is searched separately.
+    let mut bounds = vec![1];
+    for (_, value) in store.range(Table::Controls, keys::AUDIT_RUN_PREFIX, &[], usize::MAX)? {
+        bounds.push(codec::sequence_from(&value).map_err(corruption_error(Table::Controls))?);
+    }
+    bounds.retain(|start| *start <= last.max(1));
+    bounds.push(last.saturating_add(1));
+    let mut span = 0..0;
+    for (start, end) in bounds.iter().zip(bounds.iter().skip(1)) {
+        let first = |time| first_record_since(store, time, *start..*end);
+        let found = first(period.start)?..first(period.end)?;
+        if span.is_empty() {
+            span = found;
+        } else if !found.is_empty() {
+            span.end = found.end;
+        }
+    }
+    Ok(span)
+}
+
+/// Returns the sequence number of the first stored audit record of `run` whose time is not before
+/// `time`, or the end of `run` if there is none.
+fn first_record_since(
     store: &impl Store,
     time: Timestamp,
-    last: u64,
+    run: Range<u64>,
 ) -> Result<u64, StoreError> {
-    let (mut low, mut high) = (1, last.saturating_add(1));
+    let (mut low, mut high) = (run.start, run.end);
     while low < high {
         let middle = low.midpoint(high);
         match audit_records(store, middle, middle, 1)?.first() {

@@ -26,10 +26,12 @@ impl Deletion {
         counted.max(self.scheduled_at.plus_days(limits::DELETION_WAIT_DAYS))
     }
 
-    /// Returns whether the waiting period has ended, both by the clock and by the counted days.
+    /// Returns whether the waiting period has ended, by the clock, in elapsed time and in counted
+    /// days.
     pub fn is_due(&self, meta: &StateMeta, now: Timestamp) -> bool {
         meta.waiting_days >= self.due_day
-            && now >= self.scheduled_at.plus_days(limits::DELETION_WAIT_DAYS)
+            && meta.verified_days(now, limits::DELETION_WAIT_DAYS)
+                >= self.scheduled_at.plus_days(limits::DELETION_WAIT_DAYS)
     }
 }
 
@@ -187,7 +189,7 @@ fn has_outlived_retention(
 
 /// Returns whether the retention period of a retired device has ended at `now`, and its deletion is
 /// permitted and not yet scheduled. The record of a lost device is evidence, so only administrators
-/// delete it.
+/// delete it. `now` must be from [`StateMeta::verified_days`].
 pub fn is_deletion_wanted(
     store: &impl Store,
     days: u32,
@@ -209,19 +211,19 @@ pub(crate) fn is_deletion_wanted_from(
         && deletion_blocker(source, device.id)?.is_none())
 }
 
-/// Returns why a scheduled deletion must be cancelled at `now`, or `None` if it stands.
+/// Returns why a scheduled deletion must be cancelled, or `None` if it remains valid.
 pub fn cancellation_cause(
     store: &impl Store,
+    meta: &StateMeta,
     deletion: &Deletion,
-    now: Timestamp,
 ) -> Result<Option<AuditDetails>, StoreError> {
-    cancellation_cause_from(store, deletion, now)
+    cancellation_cause_from(store, meta, deletion)
 }
 
 pub(crate) fn cancellation_cause_from(
     source: &impl Source,
+    meta: &StateMeta,
     deletion: &Deletion,
-    now: Timestamp,
 ) -> Result<Option<AuditDetails>, StoreError> {
     let cause = |code| AuditDetails::of(Detail::Cause, code);
     if let Some(blocker) = deletion_blocker(source, deletion.device)? {
@@ -243,7 +245,10 @@ pub(crate) fn cancellation_cause_from(
         && let Some(device) = device_from(source, deletion.device)?
     {
         let days = setting_days_from(source, "retention.retired_device_days")?;
-        if !days.map_or(Ok(false), |days| has_outlived_retention(source, days, &device, now))? {
+        let has_outlived = |days| {
+            has_outlived_retention(source, days, &device, meta.verified_days(meta.time, days))
+        };
+        if !days.map_or(Ok(false), has_outlived)? {
             return Ok(Some(cause(AuditCode::RetentionExtended)));
         }
     }

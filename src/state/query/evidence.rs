@@ -8,8 +8,8 @@ use holdfast_core::domain::{
 };
 
 use super::{
-    SCAN_RECORDS, audit_records, device_from, device_restrictions, first_audit_record_since,
-    key_history, key_record, merge_family, referenced_key, summary_of,
+    SCAN_RECORDS, audit_records, audit_span, device_from, device_restrictions, key_history,
+    key_record, merge_family, referenced_key, summary_of,
 };
 use crate::records::{Device, KeyRecord, KeyRef, Mark};
 use crate::{KeySummary, StateMeta, Store, StoreError};
@@ -109,9 +109,9 @@ fn disclosures_of(
     let Some((first, newest)) = key.first_disclosed_at.zip(key.disclosed_at) else {
         return Ok(found);
     };
-    let end = newest.as_millis().saturating_add(limits::DISCLOSURE_RETRY_WINDOW_MS + 1);
-    let end = first_audit_record_since(store, Timestamp::from_millis(end), last)?;
-    let mut next = first_audit_record_since(store, first, last)?;
+    let end = newest.max(first).as_millis().saturating_add(limits::DISCLOSURE_RETRY_WINDOW_MS + 1);
+    let span = audit_span(store, first.min(newest)..Timestamp::from_millis(end), last)?;
+    let (mut next, end) = (span.start, span.end);
     loop {
         let page = audit_records(store, next, end.saturating_sub(1), SCAN_RECORDS)?;
         let Some(newest) = page.last() else { return Ok(found) };

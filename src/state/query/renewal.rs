@@ -27,6 +27,8 @@ pub struct ExpiredCertificate {
     pub device: DeviceId,
     /// Whether it is the device's newest certificate, or the one that an administrator adopted.
     pub is_newest: bool,
+    /// The start of the validity of that newest or adopted certificate.
+    pub not_before: Timestamp,
     /// The expiry of that newest or adopted certificate.
     pub not_after: Timestamp,
 }
@@ -35,7 +37,9 @@ impl ExpiredCertificate {
     /// Describes a certificate of a device that has an enrolment.
     pub fn of(enrolment: &Enrolment, presented: Fingerprint) -> Self {
         let is_newest = presented == Fingerprint::of(&enrolment.certificate.der);
-        Self { device: enrolment.device, is_newest, not_after: enrolment.certificate.not_after }
+        let (not_before, not_after) =
+            (enrolment.certificate.not_before, enrolment.certificate.not_after);
+        Self { device: enrolment.device, is_newest, not_before, not_after }
     }
 }
 
@@ -45,7 +49,8 @@ fn renewable_until(not_after: Timestamp, days: Option<u32>) -> Timestamp {
 }
 
 /// Returns the reason why a device cannot renew with an expired certificate at `now`, or `None` if
-/// it can. The deny-list is checked separately, as for every command.
+/// it can. A certificate that was issued while the clocks were ahead, and is not valid yet, counts
+/// as expired. The deny-list is checked separately, as for every command.
 pub fn expired_renewal_refusal(
     store: &impl Store,
     presented: ExpiredCertificate,
@@ -67,7 +72,7 @@ pub(crate) fn expired_renewal_refusal_from(
     } else if !presented.is_newest {
         // An earlier certificate may be a copy, from a backup or from a disk that was discarded.
         Some(Rejection::CertificateSuperseded)
-    } else if now <= expired {
+    } else if (presented.not_before..=expired).contains(&now) {
         Some(Rejection::CertificateNotExpired(expired))
     } else if now
         > renewable_until(expired, setting_days_from(source, "device.expired_renewal_days")?)

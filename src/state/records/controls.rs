@@ -157,9 +157,30 @@ impl Tally {
         let span = window.span(now);
         self.0.retain(|(old, _)| old.saturating_add(window.spans) >= span);
         match self.0.last_mut() {
-            Some((last, count)) if *last == span => *count = count.saturating_add(1),
+            Some((last, count)) if *last >= span => *count = count.saturating_add(1),
             _ => self.0.push((span, 1)),
         }
+    }
+
+    /// Moves each bucket back by the milliseconds that `shift_ms` returns for its start, after the
+    /// state's time has gone back to `now`.
+    pub(crate) fn shift(
+        &mut self,
+        window: QuotaWindow,
+        now: Timestamp,
+        shift_ms: impl Fn(Timestamp) -> u64,
+    ) {
+        let mut moved = std::collections::BTreeMap::<u64, u32>::new();
+        for (span, count) in &self.0 {
+            let start = Timestamp::from_millis(span.saturating_mul(window.span_ms));
+            let span = span.saturating_sub(shift_ms(start) / window.span_ms).min(window.span(now));
+            let sum = moved.entry(span).or_default();
+            *sum = sum.saturating_add(*count);
+        }
+        // A clock that is set back repeatedly must not make the record grow.
+        let newest = moved.keys().next_back().copied().unwrap_or_default();
+        moved.retain(|span, _| span.saturating_add(window.spans) >= newest);
+        self.0 = moved.into_iter().collect();
     }
 
     /// Returns the time at which another disclosure fits within the quota `limit`, or `None` if it

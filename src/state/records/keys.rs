@@ -27,6 +27,9 @@ pub(crate) const SETTING_HISTORY: &[u8] = b"setting-history";
 pub(crate) const ERASURE_PREFIX: &[u8] = b"erasure";
 pub(crate) const OBSERVED_DOMAINS: &[u8] = b"observed-domains";
 pub(crate) const USER_ERASURE_CURSOR: &[u8] = b"user-erasure-cursor";
+/// The prefix of the records that mark where the audit log's time goes back.
+pub(crate) const AUDIT_RUN_PREFIX: &[u8] = b"audit-run";
+pub(crate) const LOGIN_ATTEMPTS_PREFIX: &[u8] = b"login/";
 pub(crate) const CHANGE_PREFIX: &[u8] = b"change";
 /// The record key of the cluster-wide help-desk disclosure counters. No actor's display form equals
 /// it.
@@ -231,6 +234,11 @@ pub(crate) fn archive_file(name: &str) -> Bytes {
     [ARCHIVE_FILE_PREFIX, name.as_bytes()].concat().into()
 }
 
+/// Returns the record key that marks an audit record which is older than its predecessor.
+pub(crate) fn audit_run(sequence: u64) -> Bytes {
+    [AUDIT_RUN_PREFIX, sequence.to_be_bytes().as_slice()].concat().into()
+}
+
 pub(crate) fn erasure(number: u64) -> Bytes {
     [ERASURE_PREFIX, number.to_be_bytes().as_slice()].concat().into()
 }
@@ -291,7 +299,7 @@ pub(crate) fn quota(actor: &Actor) -> Bytes {
 
 /// Returns the record key of an account's login attempts in `Table::Tallies`.
 pub(crate) fn login_attempts(login: &Actor) -> Bytes {
-    Bytes::from(format!("login/{login}").into_bytes())
+    [LOGIN_ATTEMPTS_PREFIX, login.to_string().as_bytes()].concat().into()
 }
 
 /// The first byte of the record keys of scheduled deletions.

@@ -2,7 +2,7 @@
 
 use holdfast_core::domain::{SettingEdit, Text, Timestamp, limits};
 
-use crate::{Command, CommandBody};
+use crate::{Command, CommandBody, StateMeta};
 
 /// A command that loosens a control and is held until a second administrator approves it or its
 /// delay has passed.
@@ -21,16 +21,21 @@ pub struct PendingChange {
 
 impl PendingChange {
     /// Returns whether only a second administrator can apply the change, because it leads to the
-    /// deletion of keys.
+    /// deletion of keys or changes the clock.
     pub fn needs_approval(&self) -> bool {
         if let CommandBody::EditSettings(edits) = &self.command.body {
             return edits.iter().any(SettingEdit::needs_approval);
         }
-        matches!(self.command.body, CommandBody::DeleteDevice { .. })
+        matches!(self.command.body, CommandBody::DeleteDevice { .. } | CommandBody::AcceptClock)
     }
 
-    /// Returns when the change takes effect, or expires if it needs an approval, unless it is
-    /// approved or cancelled first.
+    /// Returns whether the delay has passed, both on the clock and in elapsed time.
+    pub fn is_due(&self, meta: &StateMeta) -> bool {
+        self.effective_at() <= meta.verified(meta.time, limits::CHANGE_DELAY_MS)
+    }
+
+    /// Returns the earliest time at which the change takes effect, or expires if it needs an
+    /// approval, unless it is approved or cancelled first.
     pub const fn effective_at(&self) -> Timestamp {
         Timestamp::from_millis(self.proposed_at.as_millis().saturating_add(limits::CHANGE_DELAY_MS))
     }

@@ -71,7 +71,8 @@ impl InstallationUser {
         if self.last_login.is_none_or(|last| day(last) < day(at)) {
             self.login_days = self.login_days.saturating_add(1);
         }
-        self.last_login = self.last_login.max(Some(at));
+        // A login that was recorded while the clocks were ahead must not stay the newest.
+        self.last_login = self.last_login.filter(|last| *last <= now).max(Some(at));
     }
 }
 

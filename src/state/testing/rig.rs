@@ -8,13 +8,21 @@ pub struct Rig {
     next_index: u64,
     next_request: u64,
     pub now: u64,
+    /// The elapsed time that the leader adds to each command, with `now`; `None` adds no reading.
+    pub elapsed_ms: Option<u64>,
 }
 
 impl Rig {
     /// Creates an empty state machine.
     pub fn empty() -> Self {
         let machine = Machine::open(Arc::new(MemoryStore::default())).unwrap();
-        Self { machine, next_index: 1, next_request: 1_000_000, now: 1_700_000_000_000 }
+        Self {
+            machine,
+            next_index: 1,
+            next_request: 1_000_000,
+            now: 1_700_000_000_000,
+            elapsed_ms: None,
+        }
     }
 
     /// Creates a state machine with a keyring and one operator for each role except report reader.
@@ -68,7 +76,17 @@ impl Rig {
             time: at(self.now),
             body,
         };
-        self.entry(Entry::Command(codec::encode_command(&command)))
+        self.entry(self.command_entry(&command))
+    }
+
+    fn command_entry(&self, command: &Command) -> Entry {
+        let bytes = codec::encode_command(command);
+        Entry::Command(match self.elapsed_ms {
+            Some(elapsed_ms) => {
+                codec::with_clock_reading(&bytes, ClockReading { wall: at(self.now), elapsed_ms })
+            }
+            None => bytes,
+        })
     }
 
     /// Applies commands in one batch, each with a new request id.
@@ -92,7 +110,7 @@ impl Rig {
                 time: at(self.now),
                 body,
             };
-            batch.push((position, Entry::Command(codec::encode_command(&command))));
+            batch.push((position, self.command_entry(&command)));
         }
         let applied = self.machine.apply(batch).unwrap();
         applied.into_iter().map(|applied| applied.outcome).collect()

@@ -35,7 +35,7 @@ fn first_record_since_a_time_is_found() {
     let last = rig.machine.meta().audit.sequence;
     for time in times.iter().flat_map(|time| [*time, at(time.as_millis() + 1)]).chain([at(0)]) {
         let expected = times.iter().filter(|other| **other < time).count() as u64 + 1;
-        let found = query::first_audit_record_since(rig.store(), time, last).unwrap();
+        let found = query::audit_span(rig.store(), time..at(u64::MAX), last).unwrap().start;
         assert_eq!(found, expected, "{time}");
     }
 }

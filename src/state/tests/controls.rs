@@ -1,6 +1,7 @@
 //! Tests of the disclosure controls: quotas, approval by a second person, and mass recovery.
 
 mod approval;
+mod clock;
 mod loosening;
 mod mass_recovery;
 mod model;

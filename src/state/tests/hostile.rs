@@ -175,6 +175,7 @@ fn permitted_actor(body: &CommandBody) -> Actor {
         | CommandBody::Restore { .. }
         | CommandBody::RecordRehearsal(_)
         | CommandBody::ConfirmRestore
+        | CommandBody::AcceptClock
         | CommandBody::EraseUser(_)
         | CommandBody::Deny { .. }
         | CommandBody::Allow { .. }

@@ -186,6 +186,7 @@ impl Model {
                 CommandBody::ClusterChange { .. } => ("cluster-change", None, None),
                 CommandBody::AdmitNode { .. } => unreachable!("see tests/admission"),
                 CommandBody::RenewOperator { .. } => unreachable!("see tests/operator_renewal"),
+                CommandBody::AcceptClock => unreachable!("see tests/controls/clock"),
                 CommandBody::RaiseVersion(_) => unreachable!("see tests/version"),
                 CommandBody::BeginBackup(_)
                 | CommandBody::FailBackup(_)

@@ -10,9 +10,7 @@ use crate::support::require;
 impl Machine {
     /// Sets the clocks of the servers and of this machine to numbers of days after the enrolment.
     fn set_days(&self, servers: u32, own: u32) {
-        for node in 1..=3 {
-            self.fleet.harness.set_clock(node, &format!("+{servers}d"));
-        }
+        self.fleet.harness.pass_time_until(u64::from(servers) * 86_400);
         set_clock(&self.dir.join("clock"), &format!("+{own}d"));
     }
 
@@ -31,6 +29,23 @@ impl Machine {
         let report = self.fleet.admin(&["report", "expired-certificates"]).await;
         report.assert_code(0).stdout().contains(&self.device.to_string())
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn certificate_from_a_clock_that_was_ahead_is_replaced_once_it_is_corrected() {
+    require_encryption();
+    require::faketime();
+    let fleet = Fleet::begin(Harness::not_started_with_clocks()).await;
+    let machine = machine_of(fleet, "[report]\njitter_s = 0\n").await;
+    let set_clocks =
+        |offset| (1..=3).for_each(|node| machine.fleet.harness.set_clock(node, offset));
+    set_clocks("+30d");
+    machine.enrol().await;
+    set_clocks("+0");
+    let agent = machine.start().await;
+    machine.wait_for_expired_renewals(1).await;
+    machine.run(&["report"], "").await.assert_code(0);
+    stop(agent).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -20,7 +20,7 @@ async fn due_at(harness: &Harness) -> Option<u64> {
 /// Advances all clocks to `hours` from now, and waits until the leader has counted a day.
 async fn count_day(harness: &Harness, hours: u64) {
     let before = due_at(harness).await;
-    (1..=3).for_each(|node| harness.set_clock(node, &format!("+{hours}h")));
+    harness.pass_time_until(hours * 3600);
     let is_counted =
         || async { (due_at(harness).await != before).then_some(()).ok_or(format!("{before:?}")) };
     wait_for("a counted day", WAIT_TIMEOUT, is_counted).await.unwrap();
@@ -58,7 +58,7 @@ async fn a_device_is_deleted_after_thirty_days_and_old_audit_records_are_archive
     let shown = harness.run(&harness.help_desk, &["device", "show", &device]).await.stdout();
     assert!(shown.contains("will be deleted on"), "{shown}");
 
-    // A jump of 100 days counts as one day, but it ends the retention of the first audit records.
+    // The first 100 days count as one, but they end the retention of the first audit records.
     let key = escrow.protector.to_string();
     count_day(&harness, 2400).await;
     harness.run(&harness.help_desk, &["key", "find", &key]).await.assert_code(0);

@@ -136,9 +136,7 @@ impl Decade {
     fn advance(&mut self, days: u32) {
         self.day += days;
         set_clock(&self.machine.dir.join("clock"), &self.offset());
-        for node in 1..=3 {
-            self.harness().set_clock(node, &self.offset());
-        }
+        self.harness().pass_time_until(u64::from(self.day) * 86_400);
     }
 
     /// Makes the servers check their files and their expiry now, instead of within five seconds.
@@ -236,6 +234,11 @@ impl Decade {
             self.machine.fleet.harness.cluster.start_node(*node).await.unwrap();
         }
         self.running = vec![1, 2, 3];
+        if is_total {
+            // No server has measured the pause, so the clocks are in doubt for a day.
+            self.report().await;
+            self.advance(2);
+        }
         self.settle().await;
     }
 

@@ -1,13 +1,16 @@
 //! Tests of servers whose clocks are set with libfaketime: expiry, and the effects of a clock that
-//! is wrong by ten years.
+//! is wrong on one server or on all.
 
 use std::time::Duration;
 
 use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::domain::{ProtectorId, Role};
 use holdfast_devtools::local_cluster::wait_for;
 
 use crate::certificates::enrolment::{Fleet, new_device};
-use crate::support::harness::{Harness, WAIT_TIMEOUT, new_escrow, new_key};
+use crate::support::harness::{
+    Harness, WAIT_TIMEOUT, disclosure, new_escrow, new_key, operator, temporary_dir,
+};
 use crate::support::require;
 
 /// A few days less than ten years, so that the certificates of a local cluster are still valid.
@@ -125,4 +128,189 @@ async fn client_with_clock_ten_years_off_gets_a_validity_error() {
     let ran = tokio::time::timeout(Duration::from_secs(50), back).await.unwrap();
     assert_ne!(ran.code(), 0);
     assert!(ran.stderr().contains("not valid yet"), "{}", ran.stderr());
+}
+
+const HOUR_S: i64 = 3600;
+const DAY_S: i64 = 24 * HOUR_S;
+
+/// A cluster with two administrators, one key, and a quota of one disclosure an hour.
+struct Site {
+    fleet: Fleet,
+    key: ProtectorId,
+}
+
+impl Site {
+    /// Starts the servers with clocks that are `offset_s` ahead of the real time.
+    async fn begin(offset_s: i64) -> Self {
+        require::faketime();
+        let harness = Harness::not_started_with_clocks();
+        (1..=3).for_each(|node| harness.set_clock(node, &format!("{offset_s:+}")));
+        let fleet = Fleet::begin(harness).await;
+        let harness = &fleet.harness;
+        harness.cluster.grant(&operator("ruth"), &[Role::Administrator]).await.unwrap();
+        fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
+        fleet.admin(&["key", "controls", "set", "--per-hour", "1"]).await.assert_code(0);
+        let escrow = new_escrow(harness.device);
+        harness.client(&harness.agent).escrow(&escrow, &new_key(), None).await.unwrap();
+        Self { key: escrow.protector, fleet }
+    }
+
+    /// Sets all clocks, and waits until every server reports them as `[ahead, behind]`.
+    async fn set_clocks(&self, offset_s: i64, expected: [f64; 2]) {
+        (1..=3).for_each(|node| self.fleet.harness.set_clock(node, &format!("{offset_s:+}")));
+        self.wait_for_alarms(expected).await;
+    }
+
+    async fn wait_for_alarms(&self, [ahead, behind]: [f64; 2]) {
+        let harness = &self.fleet.harness;
+        let failing = r#"holdfast_component_failing{component="clock"}"#;
+        for node in 1..=3 {
+            harness.wait_for_metric(node, "holdfast_clock_ahead", ahead).await;
+            harness.wait_for_metric(node, "holdfast_clock_behind", behind).await;
+            harness.wait_for_metric(node, failing, ahead + behind).await;
+        }
+    }
+
+    async fn restart(&mut self) {
+        for node in 1..=3 {
+            self.fleet.harness.cluster.kill_node(node).await.unwrap();
+        }
+        for node in 1..=3 {
+            self.fleet.harness.cluster.start_node(node).await.unwrap();
+        }
+    }
+
+    async fn by_ruth(&self, args: &[&str]) {
+        let ruth = self.fleet.harness.cluster.operator(&operator("ruth")).unwrap();
+        self.fleet.harness.run(&ruth, args).await.assert_code(0);
+    }
+
+    async fn wait_for_status(&self, code: i32) -> String {
+        let status = wait_for("the exit code of the status", WAIT_TIMEOUT, || async {
+            let status = self.fleet.admin(&["cluster", "status"]).await;
+            let text = status.stdout() + &status.stderr();
+            if status.code() == code { Ok(text) } else { Err(text) }
+        });
+        status.await.unwrap()
+    }
+
+    /// Discloses the key, and returns the reason of a refusal.
+    async fn disclose(&self) -> Result<(), String> {
+        let harness = &self.fleet.harness;
+        let disclosed = harness.client(&harness.help_desk).disclose(&disclosure(self.key)).await;
+        disclosed.map(drop).map_err(|error| error.reason().to_owned())
+    }
+
+    /// Escrows a key, and checks the time and the mark of the audit record.
+    async fn assert_escrow_is_dated(&self, offset_s: i64, is_in_doubt: bool) {
+        let harness = &self.fleet.harness;
+        let escrow = new_escrow(harness.device);
+        harness.client(&harness.agent).escrow(&escrow, &new_key(), None).await.unwrap();
+        let list = ["audit", "list", "--protector", &escrow.protector.to_string()];
+        let text = harness.run(&harness.auditor, &list).await.assert_code(0).stdout();
+        assert_eq!(text.contains("clock in doubt"), is_in_doubt, "{text}");
+        let expected = SystemClock.now().as_millis().saturating_add_signed(offset_s * 1000);
+        let recorded = last_recorded(harness).await;
+        assert!(recorded.abs_diff(expected) < 120_000, "{recorded} is not {expected}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn all_clocks_thirty_days_ahead_have_no_effect_once_corrected() {
+    let (mut site, backups) = (Site::begin(0).await, temporary_dir());
+    let settings = format!("[backup]\nto = {:?}\nat = [\"02:00\"]", backups.path());
+    site.fleet.harness.set_settings(&settings).await;
+    site.fleet.admin(&["key", "controls", "set", "--dual-control", "vip"]).await.assert_code(0);
+    site.fleet.admin(&["key", "controls", "set", "--no-dual-control"]).await.assert_code(8);
+
+    site.set_clocks(30 * DAY_S, [1.0, 0.0]).await;
+    assert!(site.wait_for_status(7).await.contains("30 days ahead"));
+    site.assert_escrow_is_dated(30 * DAY_S, true).await;
+    site.disclose().await.unwrap();
+    let report =
+        site.fleet.harness.run(&site.fleet.harness.auditor, &["report", "recovery-audit"]).await;
+    assert!(report.assert_code(0).stdout().contains("clock in doubt"));
+    let (token, _) =
+        site.fleet.token("token", &["--group", "staff", "--count", "9", "--ttl", "1h"]).await;
+    site.restart().await;
+    site.wait_for_alarms([1.0, 0.0]).await;
+    let propose = ["key", "mass-recovery", "propose", "--for", "1h", "--reason", "an update"];
+    site.fleet.admin(&propose).await.assert_code(0);
+    site.by_ruth(&["key", "mass-recovery", "confirm", "1"]).await;
+
+    site.set_clocks(0, [0.0; 2]).await;
+    site.assert_escrow_is_dated(0, false).await;
+    let (fleet, harness) = (&site.fleet, &site.fleet.harness);
+    harness.wait_for_metric(1, "holdfast_changes_pending", 1.0).await;
+    harness.pass_time_until(45 * 60);
+    site.wait_for_alarms([0.0; 2]).await;
+    fleet.enrol(&token, new_device(), &fleet.dir("early")).await.assert_code(0);
+    harness.wait_for_metric(1, "holdfast_mass_recovery", 1.0).await;
+
+    harness.pass_time_until(62 * 60);
+    site.wait_for_alarms([0.0; 2]).await;
+    fleet.assert_enrolment_refused(&token, new_device(), "late", "TOKEN_EXPIRED").await;
+    harness.wait_for_metric(1, "holdfast_mass_recovery", 0.0).await;
+    site.disclose().await.unwrap();
+    assert_eq!(site.disclose().await.unwrap_err(), "QUOTA_EXCEEDED");
+    harness.run(&harness.auditor, &["audit", "verify"]).await.assert_code(0);
+
+    let two_days = 2 * DAY_S.unsigned_abs();
+    harness.pass_time_until(two_days);
+    harness.wait_for_metric(1, "holdfast_changes_pending", 0.0).await;
+    site.assert_escrow_is_dated(2 * DAY_S, false).await;
+    let due = (SystemClock.now().as_millis() / 1000 + two_days) as f64;
+    wait_for("a backup of the third day", WAIT_TIMEOUT, || async {
+        let newest = harness.metric(1, "holdfast_backup_newest_seconds").await;
+        if (newest - due).abs() < 3600.0 { Ok(()) } else { Err(format!("{newest} is not {due}")) }
+    })
+    .await
+    .unwrap();
+    harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clocks_that_were_wrong_for_a_day_come_back_with_two_administrators() {
+    let mut site = Site::begin(0).await;
+    let week = ["--group", "staff", "--count", "9", "--ttl", "7d"];
+    let (token, _) = site.fleet.token("token", &week).await;
+    // The servers cannot tell this from a month in which they were stopped.
+    (1..=3).for_each(|node| site.fleet.harness.set_clock(node, "+30d"));
+    site.restart().await;
+    site.wait_for_alarms([1.0, 0.0]).await;
+    site.assert_escrow_is_dated(30 * DAY_S, true).await;
+    site.fleet.harness.set_elapsed(2 * DAY_S.unsigned_abs());
+    site.set_clocks(32 * DAY_S, [0.0; 2]).await;
+    site.assert_escrow_is_dated(32 * DAY_S, false).await;
+
+    site.set_clocks(2 * DAY_S, [0.0, 1.0]).await;
+    assert!(site.wait_for_status(7).await.contains("cluster accept-clock"));
+    site.assert_escrow_is_dated(2 * DAY_S, true).await;
+    site.disclose().await.unwrap();
+    site.fleet.admin(&["cluster", "accept-clock"]).await.assert_code(8);
+    site.fleet.admin(&["approval", "change", "approve", "1"]).await.assert_code(5);
+    site.by_ruth(&["approval", "change", "approve", "1"]).await;
+    site.wait_for_alarms([0.0; 2]).await;
+    site.wait_for_status(0).await;
+    site.assert_escrow_is_dated(2 * DAY_S, false).await;
+    assert!(site.fleet.audit_records("cluster-change").await.contains("clock-accepted"));
+    site.fleet.assert_enrolment_refused(&token, new_device(), "late", "TOKEN_EXPIRED").await;
+    assert_eq!(site.disclose().await.unwrap_err(), "QUOTA_EXCEEDED");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn all_clocks_behind_or_beyond_every_certificate_have_no_effect_once_corrected() {
+    // The certificates were just issued, so the clocks start ahead in order to fall behind.
+    let right = 31 * DAY_S;
+    let mut site = Site::begin(right).await;
+    site.set_clocks(DAY_S, [0.0, 1.0]).await;
+    site.assert_escrow_is_dated(DAY_S, true).await;
+    site.disclose().await.unwrap();
+    site.restart().await;
+    site.wait_for_alarms([0.0, 1.0]).await;
+    site.set_clocks(right + 4000 * DAY_S, [1.0, 0.0]).await;
+    site.set_clocks(right, [0.0; 2]).await;
+    site.wait_for_status(0).await;
+    site.assert_escrow_is_dated(right, false).await;
+    assert_eq!(site.disclose().await.unwrap_err(), "QUOTA_EXCEEDED");
 }

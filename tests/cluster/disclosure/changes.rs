@@ -46,9 +46,7 @@ async fn loosening_dual_control_takes_a_second_administrator_or_a_day() {
     // leader.
     let leader = harness.cluster.leader().await.unwrap();
     harness.cluster.kill_node(leader).await.unwrap();
-    for node in 1..=3 {
-        harness.set_clock(node, "+86400");
-    }
+    harness.pass_time_until(86_400);
     harness.cluster.start_node(leader).await.unwrap();
     for node in 1..=3 {
         harness.wait_for_metric(node, "holdfast_changes_pending", 0.0).await;

@@ -137,7 +137,7 @@ impl Harness {
     /// [`Harness::set_clock`].
     pub(crate) fn not_started_with_clocks() -> Self {
         let harness = Self::not_started_with(&format!(
-            "export LD_PRELOAD='{FAKETIME}' FAKETIME_TIMESTAMP_FILE=\"$own/clock\" FAKETIME_NO_CACHE=1 FAKETIME_DONT_FAKE_MONOTONIC=1"
+            "export LD_PRELOAD='{FAKETIME}' FAKETIME_TIMESTAMP_FILE=\"$own/clock\" FAKETIME_NO_CACHE=1 FAKETIME_DONT_FAKE_MONOTONIC=1 FAKETIME_SKIPPED_FILE=\"$own/../skipped\""
         ));
         for node in 1..=3 {
             harness.set_clock(node, "+0");
@@ -162,6 +162,18 @@ impl Harness {
     /// Sets a server's clock offset, such as `+120` (seconds) or `-3650d`.
     pub(crate) fn set_clock(&self, node: u64, offset: &str) {
         set_clock(&self.cluster.node(node).unwrap().config_path().with_file_name("clock"), offset);
+    }
+
+    /// Lets time pass until `seconds` after the real time: all wall clocks advance, and the running
+    /// servers count the difference as elapsed. After [`Harness::set_clock`] alone they do not.
+    pub(crate) fn pass_time_until(&self, seconds: u64) {
+        (1..=3).for_each(|node| self.set_clock(node, &format!("+{seconds}")));
+        self.set_elapsed(seconds);
+    }
+
+    /// Adds `seconds` in total to the elapsed time that the running servers measure.
+    pub(crate) fn set_elapsed(&self, seconds: u64) {
+        set_clock(&self.cluster.dir().join("nodes/skipped"), &seconds.to_string());
     }
 
     /// Changes the configuration of all servers. The change takes effect at their next start.

@@ -254,6 +254,10 @@ details! {
     Seconds = "seconds", Number, " for {} seconds";
     /// The reason that a person typed.
     Reason = "reason", Text, ": {}";
+    /// Set if the record's time is from a clock that disagrees with the elapsed time.
+    ClockInDoubt = "clock_in_doubt", Flag, "clock in doubt";
+    /// Set if the record's time is earlier than the previous record's.
+    ClockSetBack = "clock_set_back", Flag, "clock set back";
     /// The number of values that did not fit into the record.
     Omitted = "omitted", Number, "{} values omitted";
 }
@@ -293,6 +297,7 @@ codes! {
     FileForgotten = "file-forgotten", "a backup or an archive has expired, or its loss was accepted";
     Restore = "restore", "the cluster was restored from a backup";
     RestoreConfirmed = "restore-confirmed", "the changes that the restore had undone were repeated";
+    ClockAccepted = "clock-accepted", "the servers' clocks were accepted as correct";
     RestoreRehearsed = "restore-rehearsed", "a restore was rehearsed";
     AutoUnseal = "auto-unseal", "nodes may read the root key again";
     RootKeyInFile = "root-key-in-file", "root key in a file";

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{AuditAction, AuditPosition, AuditRecord, Commitment, PersonalPart};
+use super::{AuditAction, AuditPosition, AuditRecord, Commitment, Detail, PersonalPart};
 use crate::domain::Timestamp;
 
 /// The error for a break in the audit log's hash chain: the record at which it occurs, and why.
@@ -24,7 +24,8 @@ pub enum ChainFault {
     /// modified.
     #[error("its previous hash is not the hash of the record before")]
     PreviousHash,
-    /// The record is older than the preceding record.
+    /// The record is older than the preceding record, and does not state that the clock was set
+    /// back.
     #[error("it is older than the record before")]
     Time,
     /// The record's content does not match a hash known from elsewhere (a receipt or a chain head).
@@ -143,7 +144,7 @@ fn verify_link(
         ChainFault::Sequence(record.sequence)
     } else if record.previous_hash != head.hash {
         ChainFault::PreviousHash
-    } else if record.time < previous_time {
+    } else if record.time < previous_time && !record.details.has(Detail::ClockSetBack) {
         ChainFault::Time
     } else if record.has_unhashed_fields() {
         ChainFault::ErasedField

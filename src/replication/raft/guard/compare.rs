@@ -107,7 +107,7 @@ pub(crate) async fn watch(node: Node) {
         members.insert(node.0.identity.id.get());
         let clocks: Vec<_> =
             answers.iter().map(|(_, answer)| Timestamp::from_millis(answer.now_ms)).collect();
-        time.compare(&clocks, members.len(), node.0.applied.meta().time);
+        time.compare(&clocks, members.len(), node.0.applied.meta().accepted_time());
         if time.clock_is_ahead() || time.clock_is_behind() {
             tick.reset_after(CLOCK_RECHECK_INTERVAL);
         }

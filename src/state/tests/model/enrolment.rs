@@ -406,7 +406,9 @@ impl Model {
             return Err(Rejection::CertificateSuperseded);
         }
         match self.time.saturating_sub(old.not_after.as_millis()) {
-            0 => return Err(Rejection::CertificateNotExpired(old.not_after)),
+            0 if self.time >= old.not_before.as_millis() => {
+                return Err(Rejection::CertificateNotExpired(old.not_after));
+            }
             ago if ago > 365 * 86_400_000 => return Err(Rejection::RenewalTooLate(old.not_after)),
             _ => self.check_agent_ca(r.certificate.agent_ca)?,
         }

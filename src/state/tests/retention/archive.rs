@@ -49,7 +49,8 @@ fn only_an_old_prefix_with_the_right_hash_is_dropped_and_the_rest_verifies() {
     assert_eq!((meta.audit_start(), rest[0].sequence), (archive.last, old + 1));
     assert_eq!(verify_chain(meta.audit_start(), &rest).unwrap(), meta.audit);
     assert_eq!(query::audit_records(rig.store(), 2, old, 99).unwrap(), []);
-    let first = query::first_audit_record_since(rig.store(), at(1), meta.audit.sequence);
+    let first = query::audit_span(rig.store(), at(1)..at(u64::MAX), meta.audit.sequence);
+    let first = first.map(|span| span.start);
     assert_eq!(first.unwrap(), old + 1);
     assert_eq!(Digest::recount(rig.store().records()), (meta.sum, meta.records));
     rig.disclose(2, 0);

@@ -92,9 +92,7 @@ impl Laptop {
             stop(agent).await;
         }
         self.day = day;
-        for node in 1..=3 {
-            self.harness().set_clock(node, &self.offset());
-        }
+        self.harness().pass_time_until(day * 86_400);
     }
 
     pub(super) fn install_mainboard(&mut self, serial_number: &str) {

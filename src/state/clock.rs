@@ -1,0 +1,242 @@
+//! The cluster's clock: the servers' wall clock, checked against the elapsed time.
+//!
+//! The leader adds both to every command. The last accepted wall-clock time plus the elapsed time
+//! is the *counted time*, which no time source can move. Three rules follow from it:
+//!
+//! - Whatever expires does so by [`StateMeta::time`]: the wall clock, unless that is far behind the
+//!   counted time. A clock that is set back therefore extends nothing.
+//! - Whatever must wait does so by [`StateMeta::verified`], which contains only elapsed time. A
+//!   wrong clock therefore shortens nothing.
+//! - A wall clock that is ahead is accepted only after it has been steady for a while. Until then,
+//!   a correction takes the state's time back with it (`apply/clock.rs`).
+
+use std::time::Duration;
+
+use holdfast_core::domain::{DAY_MS, Timestamp};
+
+use crate::StateMeta;
+
+/// Maximum tolerated difference between two clocks, in milliseconds.
+pub const MAX_CLOCK_SKEW_MS: u64 = 600_000;
+/// Maximum time for which a clock that is ahead stays in doubt, and the interval at which a
+/// tolerated difference is accepted, in milliseconds of elapsed time.
+const ACCEPTANCE_DELAY_MS: u64 = DAY_MS;
+/// Maximum number of accepted forward steps that are stored separately.
+pub(crate) const MAX_CLOCK_STEPS: usize = 8;
+
+/// Simultaneous readings of a server's wall clock and of the cluster's elapsed time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ClockReading {
+    pub wall: Timestamp,
+    /// The time for which the cluster has run, by the servers' monotonic clocks. It omits the time
+    /// in which all servers were stopped or suspended.
+    pub elapsed_ms: u64,
+}
+
+/// The result of comparing the servers' wall clock with the counted time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ClockStatus {
+    /// The two agree to within ten minutes.
+    Trusted,
+    /// The wall clock is ahead by this much: it is wrong, or all servers were stopped.
+    Ahead(Duration),
+    /// The wall clock is behind by this much: it is wrong, or it was wrong when it was accepted.
+    Behind(Duration),
+}
+
+impl ClockStatus {
+    /// Returns true if both values are the same variant, whatever their amounts.
+    pub fn is_same_kind(self, other: Self) -> bool {
+        std::mem::discriminant(&self) == std::mem::discriminant(&other)
+    }
+}
+
+/// A forward step of the wall clock that was accepted, but not measured as elapsed time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ClockStep {
+    /// The elapsed time at the acceptance.
+    pub(crate) elapsed_ms: u64,
+    pub(crate) size_ms: u64,
+}
+
+/// The servers' wall clock, and the evidence against which it is checked.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ClusterClock {
+    /// The leader's wall clock at the last command.
+    pub(crate) wall: Timestamp,
+    pub(crate) elapsed_ms: u64,
+    /// The last accepted wall-clock time, plus the elapsed time since then.
+    pub(crate) counted: Timestamp,
+    /// The clocks at the last step, change of status or acceptance.
+    pub(crate) steady_since: ClockReading,
+    /// The largest amount by which the state's time has trailed `counted`, within the tolerance.
+    /// The start of a delay may have been recorded that much too early.
+    pub(crate) max_lag_ms: u64,
+    /// The accepted forward steps, oldest first.
+    pub(crate) steps: Vec<ClockStep>,
+    /// The time of the newest audit record.
+    pub(crate) last_audited: Timestamp,
+    /// The state's time when the wall clock was last not ahead. Every later date is in doubt.
+    pub(crate) trusted_until: Timestamp,
+}
+
+impl ClusterClock {
+    const fn new(reading: ClockReading, last_audited: Timestamp) -> Self {
+        Self {
+            wall: reading.wall,
+            elapsed_ms: reading.elapsed_ms,
+            counted: reading.wall,
+            steady_since: reading,
+            max_lag_ms: 0,
+            steps: Vec::new(),
+            last_audited,
+            trusted_until: reading.wall,
+        }
+    }
+
+    const fn status(&self) -> ClockStatus {
+        let (wall, counted) = (self.wall.as_millis(), self.counted.as_millis());
+        match wall.abs_diff(counted) {
+            0..=MAX_CLOCK_SKEW_MS => ClockStatus::Trusted,
+            ms if wall > counted => ClockStatus::Ahead(Duration::from_millis(ms)),
+            ms => ClockStatus::Behind(Duration::from_millis(ms)),
+        }
+    }
+
+    const fn reading(&self) -> ClockReading {
+        ClockReading { wall: self.wall, elapsed_ms: self.elapsed_ms }
+    }
+
+    /// Applies a reading. Returns true if the wall clock has stepped or its status has changed.
+    fn advance(&mut self, reading: ClockReading) -> bool {
+        let before = self.status();
+        self.counted = later(self.counted, reading.elapsed_ms.saturating_sub(self.elapsed_ms));
+        self.elapsed_ms = self.elapsed_ms.max(reading.elapsed_ms);
+        self.wall = follow(self.wall, reading.wall);
+        let steady_ms = self.elapsed_ms.saturating_sub(self.steady_since.elapsed_ms);
+        let expected = later(self.steady_since.wall, steady_ms);
+        if self.wall.as_millis().abs_diff(expected.as_millis()) > MAX_CLOCK_SKEW_MS
+            || !self.status().is_same_kind(before)
+        {
+            self.steady_since = self.reading();
+            return true;
+        }
+        let (steady, limit) =
+            (Duration::from_millis(steady_ms), Duration::from_millis(ACCEPTANCE_DELAY_MS));
+        let is_accepted = match self.status() {
+            ClockStatus::Trusted => steady >= limit,
+            ClockStatus::Ahead(by) => steady >= by.min(limit),
+            ClockStatus::Behind(_) => false,
+        };
+        if is_accepted {
+            self.accept();
+        }
+        false
+    }
+
+    /// Sets the counted time to the wall clock, without letting any delay end sooner.
+    fn accept(&mut self) {
+        let (wall, counted) = (self.wall.as_millis(), self.counted.as_millis());
+        if wall > counted {
+            self.steps.push(ClockStep { elapsed_ms: self.elapsed_ms, size_ms: wall - counted });
+        }
+        // A step back undoes the newest forward steps, so that they lengthen no delay any more.
+        let mut back_ms = counted.saturating_sub(wall);
+        for step in self.steps.iter_mut().rev() {
+            let undone_ms = step.size_ms.min(back_ms);
+            (step.size_ms, back_ms) = (step.size_ms - undone_ms, back_ms - undone_ms);
+        }
+        self.steps.retain(|step| step.size_ms > 0);
+        if self.steps.len() > MAX_CLOCK_STEPS {
+            self.merge_smallest_step();
+        }
+        (self.counted, self.steady_since) = (self.wall, self.reading());
+    }
+
+    /// Adds the smallest step to its successor. A later date can only lengthen a delay.
+    fn merge_smallest_step(&mut self) {
+        let older = self.steps.iter().enumerate().rev().skip(1);
+        let Some((index, _)) = older.min_by_key(|(_, step)| step.size_ms) else { return };
+        let smallest = self.steps.remove(index);
+        if let Some(next) = self.steps.get_mut(index) {
+            next.size_ms = next.size_ms.saturating_add(smallest.size_ms);
+        }
+    }
+}
+
+impl StateMeta {
+    /// Advances the clock and [`Self::time`] by a reading. Returns true if the wall clock has
+    /// stepped or its status has changed. A server calls this on a copy to learn the current time.
+    pub fn advance_clock(&mut self, reading: ClockReading) -> bool {
+        let clock = self.clock.get_or_insert_with(|| ClusterClock::new(reading, self.time));
+        let has_changed = clock.advance(reading);
+        let is_behind = matches!(clock.status(), ClockStatus::Behind(_));
+        self.time = follow(self.time, if is_behind { clock.counted } else { clock.wall });
+        let lag_ms = clock.counted.as_millis().saturating_sub(self.time.as_millis());
+        clock.max_lag_ms = clock.max_lag_ms.max(lag_ms);
+        if !matches!(clock.status(), ClockStatus::Ahead(_)) {
+            clock.trusted_until = self.time;
+        }
+        has_changed
+    }
+
+    /// Accepts the wall clock as correct, and sets [`Self::time`] to it.
+    pub(crate) fn accept_clock(&mut self) {
+        if let Some(clock) = &mut self.clock {
+            clock.accept();
+            (self.time, clock.trusted_until) = (clock.wall, clock.wall);
+        }
+    }
+
+    /// Returns whether the wall clock agreed with the counted time at the last command.
+    pub fn clock_status(&self) -> ClockStatus {
+        self.clock.as_ref().map_or(ClockStatus::Trusted, ClusterClock::status)
+    }
+
+    /// Returns the time for which the cluster had run at the last command, in milliseconds.
+    pub fn elapsed_ms(&self) -> u64 {
+        self.clock.as_ref().map_or(0, |clock| clock.elapsed_ms)
+    }
+
+    /// Returns the state's time without any lead that has not been accepted.
+    pub fn accepted_time(&self) -> Timestamp {
+        self.clock.as_ref().map_or(self.time, |clock| clock.counted.min(self.time))
+    }
+
+    /// Returns the time for audit records: the servers' clock, even if it is in doubt.
+    pub(crate) fn audit_time(&self) -> Timestamp {
+        let behind = |clock: &&ClusterClock| matches!(clock.status(), ClockStatus::Behind(_));
+        self.clock.as_ref().filter(behind).map_or(self.time, |clock| clock.wall)
+    }
+
+    /// Returns the time, at most `now`, against which the end of a delay or a retention period of
+    /// `period_ms` is checked. If the period began at a [`Self::time`] and has ended by the result,
+    /// the cluster has run for the whole period, whatever the wall clock did.
+    pub fn verified(&self, now: Timestamp, period_ms: u64) -> Timestamp {
+        let Some(clock) = &self.clock else { return now };
+        // Everything from before an older step has already waited for the whole period.
+        let is_recent =
+            |step: &&ClockStep| clock.elapsed_ms.saturating_sub(step.elapsed_ms) < period_ms;
+        let sizes = clock.steps.iter().filter(is_recent).map(|step| step.size_ms);
+        now.min(earlier(clock.counted, sizes.fold(clock.max_lag_ms, u64::saturating_add)))
+    }
+
+    /// Returns [`Self::verified`] for a period of `days`.
+    pub fn verified_days(&self, now: Timestamp, days: u32) -> Timestamp {
+        self.verified(now, u64::from(days).saturating_mul(DAY_MS))
+    }
+}
+
+/// Returns `new`, unless it is earlier than `old` by no more than the tolerance. A change of leader
+/// therefore does not take the time back.
+fn follow(old: Timestamp, new: Timestamp) -> Timestamp {
+    if later(new, MAX_CLOCK_SKEW_MS) < old { new } else { old.max(new) }
+}
+
+const fn later(time: Timestamp, ms: u64) -> Timestamp {
+    Timestamp::from_millis(time.as_millis().saturating_add(ms))
+}
+
+pub(crate) const fn earlier(time: Timestamp, ms: u64) -> Timestamp {
+    Timestamp::from_millis(time.as_millis().saturating_sub(ms))
+}
