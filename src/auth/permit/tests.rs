@@ -21,7 +21,7 @@ fn allowed(caller: &Caller, roles: &[Role]) -> Vec<&'static str> {
 }
 
 /// The operations that an administrator may perform.
-const ADMINISTRATOR: [&str; 68] = [
+const ADMINISTRATOR: [&str; 69] = [
     "ListHostNameMatches",
     "MergeDevice",
     "UnmergeDevice",

@@ -196,14 +196,9 @@ impl Node {
         if let Some(newest) = snapshots.current() {
             newest.meta().version.check(options.supported_version)?;
         }
-        let bounds = bounds_of(&wal);
+        let (bounds, dir) = (bounds_of(&wal), data_dir.state_store());
         let view = match &simulated {
-            None => recovery::open_state_store(
-                &data_dir.state_store(),
-                store_options,
-                bounds,
-                &snapshots,
-            ),
+            None => recovery::open_state_store(&dir, store_options, bounds, &snapshots),
             Some(_) => recovery::open_state_store_in_memory(store_options, bounds, &snapshots),
         };
         let view = Arc::new(view?);

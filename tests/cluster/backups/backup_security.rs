@@ -251,7 +251,7 @@ async fn placed_installation_renews_after_its_certificate_has_expired_and_an_imp
 
     harness.set_clock(4, "+100d");
     let address = harness.cluster.node(4).unwrap().ports().client_address();
-    let options = ClientOptions::new(&address, &harness.cluster.client_ca()).unwrap();
+    let options = ClientOptions::new(&address, harness.cluster.client_ca()).unwrap();
     let anonymous = Client::open(options).unwrap();
     let renew = async |n: usize| {
         let pem = std::fs::read(&installations[n].private_key).unwrap();

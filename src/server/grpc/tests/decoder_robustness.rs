@@ -270,11 +270,6 @@ pub(super) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
     let list = |page_token| {
         v1::ListDevicesRequest { page_size: 7, page_token, ..Default::default() }.encode_to_vec()
     };
-    let init = v1::InitClusterRequest {
-        signer_chain: vec![b"leaf"[..].into(), b"ca"[..].into()],
-        signer_private_key: b"private"[..].into(),
-        ..valid::init()
-    };
     let alice: OperatorName = "alice".parse().unwrap();
     let subject: DenialSubject = "operator/alice".parse().unwrap();
     [
@@ -294,7 +289,7 @@ pub(super) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
         ("rpc_admin", "devices", list(token_after(&DeviceId::from_bytes([7; 16])))),
         ("rpc_admin", "grants", list(token_after(&(alice, Role::Auditor)))),
         ("rpc_admin", "denials", list(token_after(&subject))),
-        ("rpc_cluster", "init", init.encode_to_vec()),
+        ("rpc_cluster", "init", init_seed()),
     ]
     .into_iter()
     .chain(enrolment_seeds())
@@ -303,6 +298,15 @@ pub(super) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
     .chain(member_seeds())
     .chain(disclosure_seeds())
     .collect()
+}
+
+fn init_seed() -> Vec<u8> {
+    let init = v1::InitClusterRequest {
+        signer_chain: vec![b"leaf"[..].into(), b"ca"[..].into()],
+        signer_private_key: b"private"[..].into(),
+        ..valid::init()
+    };
+    init.encode_to_vec()
 }
 
 type RawSeed = (&'static str, &'static str, Vec<u8>);
