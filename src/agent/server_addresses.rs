@@ -28,6 +28,10 @@ pub(crate) struct LearnedAddresses {
     /// True if the server responded at one of the learned addresses. Otherwise the device reaches
     /// the cluster by another route, such as a load balancer, and may be unable to reach them.
     is_preferred: bool,
+    /// The earlier learned addresses at which the cluster last responded; empty once it has
+    /// responded at the current ones. A mistyped public address would otherwise cut off every device
+    /// whose configured servers have been replaced.
+    last_working: Vec<String>,
     /// The configured addresses at that time. If an administrator changes them, the learned
     /// addresses no longer apply.
     configured: Vec<String>,
@@ -35,19 +39,30 @@ pub(crate) struct LearnedAddresses {
 
 impl LearnedAddresses {
     /// Returns the usable addresses among those that the server at `responder` has `offered`;
-    /// `None` if there are none.
+    /// `None` if there are none. `previous` has the addresses that were learned before.
     pub(crate) fn new(
         offered: &[String],
         responder: Option<&Address>,
         configured: &[String],
+        previous: Option<Self>,
     ) -> Option<Self> {
         // A client cannot be opened with an invalid host, so saving one would cut the device off.
         let usable = parse(offered).filter(Address::has_valid_host);
         let mut usable: Vec<Address> = usable.take(MAX_LEARNED_ADDRESSES).collect();
         usable.sort();
         usable.dedup();
+        let is_preferred = responder.is_some_and(|responder| usable.contains(responder));
+        let last_working = previous.filter(|_| !is_preferred).map(|previous| {
+            let has_responded = parse(&previous.addresses).any(|one| Some(&one) == responder);
+            if previous.is_preferred || has_responded {
+                previous.addresses
+            } else {
+                previous.last_working
+            }
+        });
         (!usable.is_empty()).then(|| Self {
-            is_preferred: responder.is_some_and(|responder| usable.contains(responder)),
+            is_preferred,
+            last_working: last_working.unwrap_or_default(),
             addresses: usable.iter().map(ToString::to_string).collect(),
             configured: configured.to_vec(),
         })
@@ -72,8 +87,9 @@ pub(crate) fn in_call_order(
 ) -> Vec<Address> {
     let mut lists = vec![configured];
     if let Some(learned) = learned {
-        let is_first = learned.is_preferred && !rng.random_ratio(1, CONFIGURED_FIRST_ONE_IN);
-        lists.insert(usize::from(!is_first), &learned.addresses);
+        let working = if learned.is_preferred { &learned.addresses } else { &learned.last_working };
+        lists.insert(usize::from(rng.random_ratio(1, CONFIGURED_FIRST_ONE_IN)), working);
+        lists.push(&learned.addresses);
     }
     let mut ordered = Vec::new();
     for list in lists {
@@ -99,7 +115,7 @@ mod tests {
     /// Returns 300 call orders, each as the concatenation of its hosts.
     fn orders(configured: &str, offered: &str, responder: &str) -> Vec<String> {
         let (configured, responder) = (list(configured), format!("{responder}:1").parse().unwrap());
-        let learned = LearnedAddresses::new(&list(offered), Some(&responder), &configured);
+        let learned = LearnedAddresses::new(&list(offered), Some(&responder), &configured, None);
         let order = |_| {
             let order = in_call_order(&configured, learned.as_ref(), &mut rand::rng());
             order.iter().map(Address::host).collect::<String>()
@@ -123,8 +139,22 @@ mod tests {
     }
 
     #[test]
+    fn addresses_that_worked_are_kept_until_the_new_ones_respond() {
+        let (configured, mut learned) = (list("a"), None);
+        for (offered, responder, known) in
+            [("b c", "b", "abc"), ("x", "b", "abcx"), ("y", "c", "abcy"), ("y", "y", "ay")]
+        {
+            let responder = format!("{responder}:1").parse().unwrap();
+            learned = LearnedAddresses::new(&list(offered), Some(&responder), &configured, learned);
+            let order = in_call_order(&configured, learned.as_ref(), &mut rand::rng());
+            let hosts: std::collections::BTreeSet<_> = order.iter().map(Address::host).collect();
+            assert_eq!(hosts.into_iter().collect::<String>(), known);
+        }
+    }
+
+    #[test]
     fn invalid_addresses_are_dropped_and_the_number_is_limited() {
-        let learn = |offered: &[String]| LearnedAddresses::new(offered, None, &[]);
+        let learn = |offered: &[String]| LearnedAddresses::new(offered, None, &[], None);
         let long = "a".repeat(300);
         assert_eq!(learn(&list(&format!("a..b - a/b [:::] {long}"))), None);
         assert_eq!(learn(&list("a..b [::1] a a")).unwrap().addresses, list("[::1] a"));

@@ -262,7 +262,7 @@ mod tests {
     fn learned_addresses_survive_a_restart_but_not_a_change_of_the_configured_ones() {
         let dir = tempfile::tempdir().unwrap();
         let [configured, offered] = ["a:1", "b:1"].map(|address| vec![address.to_owned()]);
-        let learned = LearnedAddresses::new(&offered, None, &configured).unwrap();
+        let learned = LearnedAddresses::new(&offered, None, &configured, None).unwrap();
         assert!(ServerCache::open(dir.path()).save_addresses(learned.clone()));
         let cache = ServerCache::open(dir.path());
         assert!(!cache.save_addresses(learned.clone()));

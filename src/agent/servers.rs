@@ -179,7 +179,9 @@ impl ServerLink {
         };
         *self.0.last_report.lock() = Some((content, response.digest));
         let (offered, responder) = (&response.server_addresses, client.current_address());
-        let learned = LearnedAddresses::new(offered, responder.as_ref(), &self.0.config.servers);
+        let configured = &self.0.config.servers;
+        let previous = self.0.cache.addresses(configured);
+        let learned = LearnedAddresses::new(offered, responder.as_ref(), configured, previous);
         if learned.is_some_and(|learned| self.0.cache.save_addresses(learned)) {
             // The addresses of a client are fixed.
             *self.0.reusable.lock() = None;
