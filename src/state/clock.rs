@@ -113,6 +113,12 @@ impl ClusterClock {
         self.counted = later(self.counted, reading.elapsed_ms.saturating_sub(self.elapsed_ms));
         self.elapsed_ms = self.elapsed_ms.max(reading.elapsed_ms);
         self.wall = follow(self.wall, reading.wall);
+        if let ClockStatus::Behind(by) = self.status()
+            && self.is_undoing_recent_steps(by)
+        {
+            self.accept();
+            return true;
+        }
         let steady_ms = self.elapsed_ms.saturating_sub(self.steady_since.elapsed_ms);
         let expected = later(self.steady_since.wall, steady_ms);
         if self.wall.as_millis().abs_diff(expected.as_millis()) > MAX_CLOCK_SKEW_MS
@@ -132,6 +138,24 @@ impl ClusterClock {
             self.accept();
         }
         false
+    }
+
+    /// Returns true if a clock that is behind `by` this much only takes back forward steps of the
+    /// last day. Small steps are accepted early, and that must not make their correction harder.
+    fn is_undoing_recent_steps(&self, by: Duration) -> bool {
+        let is_recent = |step: &&ClockStep| {
+            // A step is accepted as long after the jump as its size.
+            let age_ms =
+                self.elapsed_ms.saturating_sub(step.elapsed_ms).saturating_add(step.size_ms);
+            step.size_ms > MAX_CLOCK_SKEW_MS && age_ms < ACCEPTANCE_DELAY_MS
+        };
+        let recent_ms: u64 = self.steps.iter().filter(is_recent).map(|step| step.size_ms).sum();
+        by <= Duration::from_millis(recent_ms.saturating_add(MAX_CLOCK_SKEW_MS))
+    }
+
+    /// Returns the sum of the accepted forward steps, which only an accepted step back reduces.
+    pub(crate) fn accepted_steps_ms(&self) -> u64 {
+        self.steps.iter().map(|step| step.size_ms).fold(0, u64::saturating_add)
     }
 
     /// Sets the counted time to the wall clock, without letting any delay end sooner.

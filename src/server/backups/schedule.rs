@@ -11,7 +11,7 @@ use holdfast_core::crypto::BackupKey;
 use holdfast_core::domain::{NodeId, Text, Timestamp, limits};
 use holdfast_core::faults::{Component, Faults};
 use holdfast_service::{BackupService, Context, ServiceError};
-use holdfast_state::{BackupRecord, StateMeta, StoreError, StoredFile, query};
+use holdfast_state::{BackupRecord, ClockStatus, StateMeta, StoreError, StoredFile, query};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
@@ -217,8 +217,11 @@ impl BackupScheduler {
             let before = |other: &&NodeId| (**other == leader, **other) < (node == leader, node);
             meta.members.iter().filter(before).count() as u64
         });
+        // A backup with a date in the future would pass for the newest one when that date comes.
+        let clock = self.context.consensus().current_meta().clock_status();
+        let is_due = now >= start_time && !matches!(clock, ClockStatus::Ahead(_));
         // An attempt before the first election would fail and delay the next attempt.
-        let is_ready = meta.cluster.is_some() && leader.get() != 0 && now >= start_time;
+        let is_ready = meta.cluster.is_some() && leader.get() != 0 && is_due;
         let newest = record.map_or(0, |record| record.newest_sequence());
         Ok(if is_ready { Turn::Own { newest } } else { Turn::Waiting })
     }

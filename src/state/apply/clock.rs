@@ -7,7 +7,7 @@ use bytes::Bytes;
 use holdfast_core::domain::{AuditCode, AuditDetails, DAY_MS, Detail, Right, Timestamp};
 
 use super::{Batch, Context, RuleResult};
-use crate::clock::earlier;
+use crate::clock::{ClusterClock, earlier};
 use crate::codec::TableValue;
 use crate::query::{SCAN_RECORDS, Source as _, corruption_error, key_successor};
 use crate::records::{
@@ -60,6 +60,7 @@ impl<S: Store> Batch<'_, S> {
             return Ok(());
         };
         let trusted_until = self.meta.clock.as_ref().map_or(before, |clock| clock.trusted_until);
+        let steps_before = self.meta.clock.as_ref().map(ClusterClock::accepted_steps_ms);
         if self.meta.advance_clock(reading) {
             // The second administrator must approve the clock that the first one has seen.
             for change in self.pending_changes()? {
@@ -67,6 +68,10 @@ impl<S: Store> Batch<'_, S> {
                     self.void_change(context, &change, AuditCode::Superseded)?;
                 }
             }
+        }
+        if self.meta.clock.as_ref().map(ClusterClock::accepted_steps_ms) < steps_before {
+            // The wrong time had been accepted, so every expiry is final, and all records move.
+            return self.correct_dates(before, Timestamp::default());
         }
         self.correct_dates(before, trusted_until.min(self.meta.time))
     }

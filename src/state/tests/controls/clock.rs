@@ -208,6 +208,24 @@ fn short_stop_is_in_doubt_for_as_long_as_it_lasted_and_a_restore_not_at_all() {
     assert_eq!((status(&rig), rig.machine.meta().time), (ClockStatus::Trusted, at(rig.now)));
 }
 
+#[test]
+fn small_error_that_was_accepted_is_undone_if_it_is_corrected_within_a_day() {
+    for (lasts_ms, is_undone) in [(DAY - 1, true), (DAY, false)] {
+        let mut rig = running();
+        jump(&mut rig, 3_600_000);
+        issue(&mut rig, 10);
+        pass(&mut rig, HOUR);
+        assert_eq!(status(&rig), ClockStatus::Trusted);
+        pass(&mut rig, lasts_ms - HOUR);
+        issue(&mut rig, 11);
+        jump(&mut rig, -3_600_000);
+        assert_eq!(status(&rig) == ClockStatus::Trusted, is_undone);
+        assert_eq!([10, 11].map(|token| is_valid(&rig, token)), [false, true]);
+        pass(&mut rig, TTL_MS + 1);
+        assert!(!is_valid(&rig, 11));
+    }
+}
+
 /// Returns a state machine whose clocks were 30 days ahead for so long that they were accepted.
 fn accepted_ahead() -> Rig {
     let mut rig = running();
