@@ -330,7 +330,7 @@ rejections! {
     InstallationRequired => "INSTALLATION_REQUIRED", Precondition("installation_id");
     /// The certificate of the installation that is to be placed cannot be adopted.
     #[error(
-        "the certificate of this installation cannot be adopted, because it is denied, a later certificate has replaced it, or the cluster was never restored: see `holdfast report unknown-certificates`"
+        "the certificate of this installation cannot be adopted, because the device has not used it, it is denied, a later certificate has replaced it, or the cluster was never restored: see `holdfast report unknown-certificates`"
     )]
     InstallationNotAdoptable => "INSTALLATION_NOT_ADOPTABLE", Precondition("installation_id");
     /// Several machines share the device id, so no further certificate is issued for it.

@@ -24,6 +24,7 @@ use holdfast_cli::{Context, NamedNode};
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Printer, TextOutput};
 use holdfast_client::views::ChangedView;
+use holdfast_client::views::MIN_REDUNDANT_VOTERS;
 use holdfast_client::{Client, ErrorReason, with_causes};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::{
@@ -317,10 +318,28 @@ impl Inviter<'_> {
             }
             Running::Member { node, is_voter, denied } => (node, is_voter, denied),
         };
+        let removes_other = matches!(replaced, Some(Replaced::Other(_)));
+        if is_voter && removes_other {
+            self.check_interrupted_replacement().await?;
+        }
         let finished = self.finish(node, denied, replaced).await;
         finished.map_err(advise(format!("server {node} is a member: run this command again")))?;
         let what = format!("server {node} ({host}) is a member and has a vote");
-        self.printer.print(&ChangedView { what, changed: !is_voter })
+        self.printer.print(&ChangedView { what, changed: !is_voter || removes_other })
+    }
+
+    /// Checks that a new host that already votes stems from an interrupted replacement, which leaves
+    /// a surplus voter. Otherwise a mistyped `--host` would remove a server without replacing it.
+    async fn check_interrupted_replacement(&self) -> Result<(), CliError> {
+        let status = self.client.status(false).await?;
+        if status.members.iter().filter(|member| member.voter).count() > MIN_REDUNDANT_VOTERS {
+            return Ok(());
+        }
+        let what = format!(
+            "--host: {} is already a voter, so nothing would replace the old server: name a new host, or use `holdfast cluster remove-node`",
+            self.host
+        );
+        Err(CliError::new(Exit::Conflict, what))
     }
 
     /// Takes the steps after the addition of a member. Each of them can be repeated.

@@ -103,11 +103,19 @@ impl<S: Store> Batch<'_, S> {
                 _ => Err(Rejection::InstallationRequired.into()),
             };
         };
-        let is_replaced = !unknown.contains(&named)
-            && enrolment_from(&self.txn, device)?.is_some_and(|known| {
-                known.holder_of(&named).is_some_and(|(holder, _)| holder != known.installation)
-            });
-        if self.meta.restored.is_none() || is_replaced || is_denied(named)? {
+        let enrolment = enrolment_from(&self.txn, device)?;
+        let holder = enrolment.as_ref().and_then(|known| Some((known.holder_of(&named)?.0, known)));
+        let is_wrong = match holder {
+            _ if unknown.contains(&named) => false,
+            // A later installation has replaced the named one.
+            Some((holder, known)) => holder != known.installation,
+            None if enrolment.as_ref().is_some_and(|known| known.installation == named) => false,
+            None if adopted_certificate_from(&self.txn, device)? == Some(named) => false,
+            // A device that has not checked in, or whose list is full, can have any certificate.
+            // Otherwise a mistyped fingerprint would remove the device from the report.
+            None => (1..MAX_UNKNOWN_CERTIFICATES).contains(&unknown.len()),
+        };
+        if self.meta.restored.is_none() || is_wrong || is_denied(named)? {
             return Err(Rejection::InstallationNotAdoptable.into());
         }
         Ok(Some(named))

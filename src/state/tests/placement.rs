@@ -96,6 +96,14 @@ fn only_the_named_one_of_several_installations_is_adopted() {
 }
 
 #[test]
+fn certificate_that_the_device_has_not_used_is_not_adopted() {
+    let mut rig = restored();
+    report(&mut rig, 2, IMPOSTOR);
+    assert_eq!(rig.refuse(operator(ROOT), place(2, 0xee)), Rejection::InstallationNotAdoptable);
+    assert_eq!(listed(&rig, 2), [id(IMPOSTOR)]);
+}
+
+#[test]
 fn denied_or_replaced_certificate_is_not_adopted() {
     let mut rig = restored();
     report(&mut rig, 2, IMPOSTOR);

@@ -263,6 +263,8 @@ async fn invitation_resumes_replaces_a_server_and_never_reuses_an_id() {
         assert!(found == code && output.contains(why), "{output}");
         assert!(!output.contains("holdfast-invitation:"), "{output}");
     }
+    let (code, output) = hosts.run(1, "holdfast cluster invite --replace keys2 --host keys1").await;
+    assert!(code == 6 && output.contains("is already a voter"), "{output}");
     hosts.invite(1, "holdfast cluster invite --replace keys2 --host keys3", 3).await;
     assert_eq!(voters(&hosts).await, [1, 3]);
 
