@@ -240,7 +240,14 @@ impl Bucket {
         let key = self.key(name);
         let failed = |error| BackupLocationError::io(name, error);
         for _ in 0..MAX_DELETED_VERSIONS {
-            let Some(object) = self.head(&key).await? else { return Ok(()) };
+            let Some(object) = self.head(&key).await? else {
+                // Older versions may lie below a delete marker, as after the recovery from an attack.
+                let Some(marker) = self.delete_marker(&key).await.map_err(failed)? else {
+                    return Ok(());
+                };
+                self.delete(&key, Some(&marker)).await.map_err(failed)?;
+                continue;
+            };
             let version = object.version.as_deref();
             let is_marker = self.delete(&key, version).await.map_err(failed)?;
             // An object from before versioning was enabled may have no version id in the response.
@@ -249,6 +256,17 @@ impl Bucket {
             }
         }
         Err(failed(io::Error::other(format!("it has {MAX_DELETED_VERSIONS} or more versions"))))
+    }
+
+    /// Returns the version id of the delete marker that hides an object, if there is one.
+    async fn delete_marker(&self, key: &Key) -> io::Result<Option<String>> {
+        let url = self.store.signed_url(Method::HEAD, key, SIGNATURE_LIFETIME).await;
+        let request = Request::head(url.map_err(io::Error::other)?.as_str());
+        let request = request.body(HttpRequestBody::empty()).map_err(io::Error::other)?;
+        let response = self.http.call(request).await.map_err(io::Error::other)?;
+        let header = |name| response.headers().get(name)?.to_str().ok();
+        let is_marker = header("x-amz-delete-marker") == Some("true");
+        Ok(header("x-amz-version-id").filter(|_| is_marker).map(str::to_owned))
     }
 
     /// Sends one DELETE request, and returns whether it concerned a delete marker. `object_store`

@@ -159,7 +159,9 @@ impl<'a> Inventory<'a> {
             // After days without backups, retention covers older ones than a lifecycle rule keeps.
             let has_expired =
                 is_backup && self.config.store_deletes && age_ms > self.policy().span_ms();
-            if has_expired || file.taken_at < self.config.accept_loss_before {
+            // A time in the future would accept losses that have not happened yet.
+            let before = self.config.accept_loss_before;
+            if has_expired || (file.taken_at < before && before <= self.context.now()) {
                 self.service.forget(file.name).await?;
             } else {
                 unexpected.push(format!("{} is {how}", file.name));
@@ -232,10 +234,21 @@ impl<'a> Inventory<'a> {
                 continue;
             }
             if name.root_key == root_key {
-                let header = location.header(&name).await?;
-                if let Err(error) = header.and_then(|header| header.verify(key.authority())) {
-                    let why = with_causes(&error);
-                    tracing::warn!(%name, why, event = "backup.not_authentic", "a file is named like a backup but is not authentic; retention ignores it");
+                let why = match location.header(&name).await {
+                    Ok(header) => {
+                        let verified = header.and_then(|header| header.verify(key.authority()));
+                        verified.err().map(|error| with_causes(&error))
+                    }
+                    // Another user has written the file, for example with `backup create`.
+                    Err(BackupLocationError::Io { source, .. })
+                        if source.kind() == std::io::ErrorKind::PermissionDenied =>
+                    {
+                        Some(source.to_string())
+                    }
+                    Err(error) => return Err(error.into()),
+                };
+                if let Some(why) = why {
+                    tracing::warn!(%name, why, event = "backup.not_authentic", "a file is named like a backup but cannot be authenticated; retention ignores it");
                     continue;
                 }
                 current.push(name);

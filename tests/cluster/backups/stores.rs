@@ -52,7 +52,7 @@ async fn wait_for_backup(harness: &Harness, previous: &str) -> String {
     wait_for("a scheduled backup", WAIT_TIMEOUT, is_stored).await.unwrap()
 }
 
-/// Advances the clocks of all servers to a number of days from now.
+/// Sets the clocks of all servers to a number of days from now.
 fn set_day(harness: &Harness, day: u32) {
     (1..=3).for_each(|node| harness.set_clock(node, &format!("+{day}d")));
 }
@@ -180,9 +180,10 @@ async fn full_share_is_reported_until_it_has_space_and_a_wrong_clock_suppresses_
     let full = harness.run(&harness.administrator, &settings).await.assert_code(7).stderr();
     assert_eq!(full.matches("No space left").count(), 3, "{full}");
     wait_for_status(&harness, 7, "none stored yet; last failure").await;
-    set_day(&harness, 1);
+    harness.pass_time_until(86_400);
     wait_for_status(&harness, 7, "a backup has been overdue for").await;
-    set_day(&harness, 30);
+    // The cluster has accepted this time, so it stores a backup that is later in the future.
+    harness.pass_time_until(30 * 86_400);
     std::fs::remove_file(filler).unwrap();
     let future = wait_for_backup(&harness, "").await;
     set_day(&harness, 0);
@@ -266,9 +267,9 @@ async fn retention_deletes_versions_and_a_refused_deletion_fails_no_backup() {
     let unversioned = create("s3://keys/a").await;
     store.shell("mc version enable store/keys").await;
     let versioned = create("s3://keys/a").await;
-    store
-        .shell(&format!("mc cat store/keys/a/{versioned} | mc pipe store/keys/a/{versioned}"))
-        .await;
+    // The recovery of a hidden backup leaves a delete marker between two versions.
+    let (object, copy) = (format!("store/keys/a/{versioned}"), "store/keys/copy");
+    store.shell(&format!("mc cp {object} {copy}; mc rm {object}; mc cp {copy} {object}")).await;
     let access = store.access(CREDENTIALS[0].1, CREDENTIALS[1].1);
     let at = long_due();
     harness

@@ -213,7 +213,7 @@ catalogue! {
             "Number of recent months whose last backup is kept";
         "backup.deleted_by": Choice(&["holdfast", "store"]) = "holdfast", Any,
             "Who deletes expired backups: the servers, or a lifecycle rule of the store";
-        "backup.accept_loss_before": Text = "", Any,
+        "backup.accept_loss_before": Text = "", UnlessRemoved,
             "Date or time before which a missing or altered backup or audit archive is no fault";
         "backup.access_key_id": Text = "", Any, "Access key id; required for s3://";
         "backup.secret_access_key": Secret = "", Any, "Secret access key; required for s3://";
