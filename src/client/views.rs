@@ -37,7 +37,7 @@ pub use states::{
     ApprovalState, Compliance, DeviceState, Encryption, KeyStatus, ProtectorKind, SyncOutcome,
     VolumeKind,
 };
-pub use status::StatusView;
+pub use status::{MIN_REDUNDANT_VOTERS, StatusView};
 
 /// Converts a kebab-case name to words for display.
 pub fn spaced(name: &str) -> String {

@@ -50,6 +50,9 @@ impl Readiness {
             let age = node.time_since_quorum_contact();
             return Err(ServiceError::NoQuorumContact { age }.to_string());
         }
+        if node.metrics().clock_refuses_writes {
+            return Err("this server's clock is far ahead of the other servers' clocks".to_owned());
+        }
         self.check_started()
     }
 

@@ -406,8 +406,10 @@ fn escrow_request(bench: &Bench) -> v1::EscrowRecoveryKeyRequest {
 #[tokio::test]
 async fn calls_over_the_limit_are_shed_but_health_checks_are_answered() {
     let running = TestServer::start(1).await;
-    *running.bench.staged().log.lock() = Log::Stalls;
     let channel = running.agent().await;
+    let mut client = HealthClient::new(channel.clone());
+    health(&mut client, "holdfast.v1.EscrowService", ServingStatus::Serving).await;
+    *running.bench.staged().log.lock() = Log::Stalls;
     let request = escrow_request(&running.bench);
     let before = running.bench.staged().proposed.lock().len();
     let first = tokio::spawn({
@@ -422,7 +424,6 @@ async fn calls_over_the_limit_are_shed_but_health_checks_are_answered() {
     let mut escrow = EscrowServiceClient::new(channel.clone());
     let shed = escrow.get_escrow_key(v1::GetEscrowKeyRequest {}).await.unwrap_err();
     assert_eq!((shed.code(), reason(&shed).as_str()), (Code::ResourceExhausted, "OVERLOADED"));
-    let mut client = HealthClient::new(channel);
     health(&mut client, "holdfast.v1.EscrowService", ServingStatus::Serving).await;
     first.abort();
     // Once its caller cancels it, the first call releases its slot.

@@ -123,21 +123,19 @@ fn unreachable_cluster_exits_with_3() {
 }
 
 #[test]
-fn only_an_unanswered_write_is_reported_as_possibly_applied() {
+fn a_request_that_was_never_sent_is_not_reported_as_possibly_applied() {
     let files = Files::new();
-    // This listener accepts the connection and never responds.
+    // This listener accepts the connection and never completes the TLS handshake.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = silent.local_addr().unwrap().to_string();
-    for (args, is_change) in
-        [(&["cluster", "status"][..], false), (&["user", "grant", "bob", "help-desk"], true)]
-    {
+    for args in [&["cluster", "status"][..], &["user", "grant", "bob", "help-desk"]] {
         let args = files.unreachable(args).into_iter();
         let args: Vec<_> =
             args.map(|arg| if arg == "127.0.0.1:1" { address.clone() } else { arg }).collect();
         let args: Vec<_> = args.iter().map(String::as_str).collect();
         let (_, err) = run_expecting(&args, 3);
-        assert!(err.contains(&address), "{err}");
-        assert_eq!(err.contains("carried out anyway"), is_change, "{err}");
+        assert!(err.contains(&address) && err.contains("the TLS handshake"), "{err}");
+        assert!(!err.contains("carried out anyway"), "{err}");
     }
 }
 

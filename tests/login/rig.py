@@ -81,7 +81,7 @@ class Cluster:
         self.settings = self.directory.with_name("settings.toml")
         self.settings.write_text(f'[portal]\nurl = "{self.url}"\n{login}')
         self.servers = [spawn(one.with_name("server.log"), self.program, "server", "--config", one) for one in self.configs]
-        wait_for("the cluster", lambda: self.command("admin", "cluster", "status").returncode == 0)
+        wait_for("the cluster", lambda: self.command("admin", "cluster", "status", "--safe-to-stop").returncode == 0)
         change = "settings", "set", "--unset=oidc", "--unset=portal", "--unset=self_service", "--file", self.settings
         proposed = self.command("admin", *change)
         assert proposed.returncode == 8, proposed

@@ -185,7 +185,8 @@ async fn assert_status_counts_newer_keys(harness: &Harness) {
     agent.escrow(&next, &new_key(), None).await.unwrap();
     let address = harness.cluster.node(5).unwrap().ports().client_address();
     let status = ["cluster", "status", "--addr", &address];
-    let status = harness.run(&harness.administrator, &status).await.assert_code(0);
+    // The restored server is the only voter.
+    let status = harness.run(&harness.administrator, &status).await.assert_code(7);
     assert!(
         status
             .stdout()

@@ -10,7 +10,7 @@ use super::sync::SyncView;
 use crate::console::{Exit, Show, TextOutput, dash, time};
 
 /// Number of voters from which a cluster survives the failure of one.
-const MIN_REDUNDANT_VOTERS: usize = 3;
+pub const MIN_REDUNDANT_VOTERS: usize = 3;
 
 /// The output form of the cluster status (leader, quorum and members), as the responding node
 /// reports it.
@@ -95,6 +95,8 @@ pub struct MemberView {
     /// Whether the member has no contact with a leader or is still applying the log; `None` if it
     /// is unreachable.
     lagging: Option<bool>,
+    /// The voters that the member cannot reach, although the responding node can.
+    unreachable_voters: Vec<u64>,
     /// The member's components and external dependencies that are failing.
     faults: Vec<FaultView>,
 }
@@ -152,6 +154,7 @@ impl From<v1::MemberStatus> for MemberView {
             copied: reachable.then_some(member.copied),
             frozen: reachable.then_some(member.frozen),
             lagging: reachable.then_some(member.lagging),
+            unreachable_voters: member.unreachable_voters,
             faults: member.faults.into_iter().map(FaultView::from).collect(),
         }
     }
@@ -159,10 +162,16 @@ impl From<v1::MemberStatus> for MemberView {
 
 impl From<v1::GetStatusResponse> for StatusView {
     fn from(status: v1::GetStatusResponse) -> Self {
-        let members: Vec<_> = status.members.into_iter().map(MemberView::from).collect();
+        let mut members: Vec<_> = status.members.into_iter().map(MemberView::from).collect();
+        // A server that is down is listed once, and not again for each other server.
+        let reachable: Vec<_> =
+            members.iter().filter(|member| member.reachable).map(|member| member.node_id).collect();
+        for member in &mut members {
+            member.unreachable_voters.retain(|id| reachable.contains(id));
+        }
         let voters = || members.iter().filter(|member| member.voter);
         let majority = voters().count() / 2 + 1;
-        let serving = voters().filter(|member| member.impairments().is_empty()).count();
+        let serving = voters().filter(|member| member.is_serving()).count();
         let has_diverged = members.iter().any(|member| !member.divergence.is_empty());
         Self {
             cluster_id: status.cluster_id,
@@ -271,6 +280,11 @@ impl StatusView {
 }
 
 impl MemberView {
+    /// Returns true if the member could take over from another server, even if a dependency fails.
+    pub fn is_serving(&self) -> bool {
+        self.impairments().is_empty()
+    }
+
     /// Describes each reason why the member could not take over from another server.
     fn impairments(&self) -> Vec<String> {
         if !self.reachable {
@@ -291,7 +305,11 @@ impl MemberView {
             (self.lagging, "is catching up, or has no contact with the leader"),
         ];
         let present = conditions.into_iter().filter(|(is_present, _)| *is_present == Some(true));
-        present.map(|(_, what)| format!("node {} {what}", self.node_id)).collect()
+        let id = self.node_id;
+        let cut_off = self.unreachable_voters.iter().map(|other| {
+            format!("node {id} cannot reach node {other}: check the firewalls and the names for the peer port")
+        });
+        present.map(|(_, what)| format!("node {id} {what}")).chain(cut_off).collect()
     }
 
     /// Describes the member's impairments, and the faults with which it still serves.
@@ -322,6 +340,8 @@ impl MemberView {
             "started from a disk copy"
         } else if self.lagging == Some(true) {
             "catching up"
+        } else if !self.unreachable_voters.is_empty() {
+            "cannot reach another server"
         } else if !self.settings_error.is_empty() {
             "settings not applied"
         } else if let Some(fault) = self.faults.first() {
@@ -459,6 +479,7 @@ mod tests {
             (v1::MemberStatus { copied: true, ..healthy() }, false),
             (v1::MemberStatus { frozen: true, ..healthy() }, false),
             (v1::MemberStatus { lagging: true, ..healthy() }, false),
+            (v1::MemberStatus { unreachable_voters: vec![3], ..healthy() }, false),
             (member(2, false), false),
         ] {
             let members = vec![member(1, true), second, member(3, true)];

@@ -166,6 +166,8 @@ pub struct MemberReport {
     pub frozen: bool,
     /// Whether the member has no contact with a leader, or is still applying the log.
     pub lagging: bool,
+    /// The ids of the voters that the member cannot reach.
+    pub unreachable_voters: Vec<u64>,
     /// The member's components and external dependencies that are failing.
     pub faults: Vec<holdfast_core::faults::Fault>,
     /// The certificates that the member uses or trusts, and those of the users that it knows.

@@ -54,6 +54,7 @@ impl Node {
         let (settings_revision, settings_error) = self.0.settings.lock().clone();
         MemberReport {
             lagging,
+            unreachable_voters: self.0.unreachable_voters.lock().clone(),
             settings_revision,
             settings_error,
             root_key_trouble: self.0.root_key_trouble.lock().clone(),

@@ -54,6 +54,8 @@ pub struct Inner {
     pub(crate) unsealed: AtomicBool,
     pub(crate) root_key_trouble: Mutex<String>,
     pub(crate) certificates: Mutex<Vec<KnownCertificate>>,
+    /// The ids of the voters that have not responded to this node twice in a row.
+    pub(crate) unreachable_voters: Mutex<Vec<u64>>,
     pub(crate) faults: Faults,
     pub(crate) freezer: Freezer,
     /// Whether the node was started from a disk copy and has not yet caught up with a leader; see

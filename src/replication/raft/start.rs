@@ -235,6 +235,7 @@ impl Node {
             unsealed: AtomicBool::new(false),
             root_key_trouble: Default::default(),
             certificates: Mutex::default(),
+            unreachable_voters: Mutex::default(),
             faults: Faults::default(),
             freezer,
             from_disk_copy: AtomicBool::new(copied),

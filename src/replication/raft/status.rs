@@ -75,6 +75,7 @@ pub fn encode_report(report: &MemberReport) -> api::MemberStatus {
         copied: report.from_disk_copy,
         frozen: report.frozen,
         lagging: report.lagging,
+        unreachable_voters: report.unreachable_voters.clone(),
         ..api::MemberStatus::default()
     }
 }
@@ -121,6 +122,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<MemberReport, super::adapter::wire:
         from_disk_copy: status.copied,
         frozen: status.frozen,
         lagging: status.lagging,
+        unreachable_voters: status.unreachable_voters,
         certificates: Vec::new(),
     })
 }

@@ -217,11 +217,15 @@ fn health(
     status: &StatusView,
     now_ms: u64,
 ) -> Vec<(&'static str, Cell)> {
-    let members = status.members.iter();
-    let healthy =
-        members.filter(|one| one.unsealed == Some(true) && one.fault().is_empty()).count();
-    let tone = if healthy == status.members.len() { Tone::Good } else { Tone::Bad };
-    let servers = Cell::badge(format!("{healthy} of {} healthy", status.members.len()), tone);
+    let (all, serving) =
+        (&status.members, status.members.iter().filter(|one| one.is_serving()).count());
+    let servers = if serving < all.len() {
+        Cell::badge(format!("{serving} of {} healthy", all.len()), Tone::Bad)
+    } else if all.iter().any(|one| !one.fault().is_empty()) {
+        Cell::badge("Need attention", Tone::Warning)
+    } else {
+        Cell::badge(format!("{serving} of {serving} healthy"), Tone::Good)
+    };
     let backups = raw.backups.clone().unwrap_or_default();
     let backup = match backups.newest_ms {
         _ if backups.location.is_empty() => Cell::badge("Not scheduled", Tone::Warning),

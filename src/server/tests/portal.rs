@@ -388,7 +388,7 @@ async fn report_access_and_cluster_pages_render_and_reports_export_as_csv() {
         ("/access", "<td>alice</td>"),
         ("/policies", "encrypt_operating_system"),
         ("/limits", "2,000"),
-        ("/cluster", "All servers are healthy"),
+        ("/cluster", "1 of the 3 voters"),
     ] {
         let page = rita.get(path).await;
         assert!(page.status == 200 && page.body.contains(expected), "{path}: {}", page.body);

@@ -107,7 +107,8 @@ async fn restore_revokes_tokens_restricts_unknown_devices_and_lists_the_changes(
     assert_eq!(listed["devices"].as_array().unwrap().len(), 1, "{listed}");
     admin_at(harness, 5, &place.split(' ').collect::<Vec<_>>()).await;
     try_disclose_key(harness, 5, &key).await.unwrap();
-    admin_at(harness, 5, &["cluster", "status"]).await;
+    let left = run_on(harness, 5, &["cluster", "status"]).await.assert_code(7).stderr();
+    assert!(left.contains("1 of the 3 voters") && !left.contains("unplaced"), "{left}");
 }
 
 /// Writes a well-formed backup of a stopped server's state, as an attacker without the root key

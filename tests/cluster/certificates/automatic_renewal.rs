@@ -298,7 +298,8 @@ async fn a_portal_follows_the_servers_renewal_or_is_reported_and_users_are_remem
     let deny = ["cert", "deny", &lost, "--reason=lost"];
     harness.run(&harness.administrator, &deny).await.assert_code(0);
     wait_for("the status names the portal and the user", WAIT_TIMEOUT, || async {
-        let status = wait_for_status(&harness, 7).await;
+        wait_for_status(&harness, 7).await;
+        let status = harness.run(&harness.administrator, &["cluster", "status"]).await.stdout();
         let named = ["portal of server 2", "operator/helen"].map(|name| status.contains(name));
         if named == [true; 2] && !status.contains("nobody") { Ok(()) } else { Err(status) }
     })

@@ -89,6 +89,21 @@ async fn a_restarted_server_is_ready_only_when_it_can_disclose() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn only_an_unanswered_write_is_reported_as_possibly_applied() {
+    let harness = Harness::start().await;
+    let address = harness.cluster.node(1).unwrap().ports().client_address();
+    let ca = harness.cluster.client_ca();
+    let client = harness.short_deadline_client(&address, &ca, &harness.administrator);
+    client.status(false).await.unwrap();
+    harness.signal(1, rustix::process::Signal::STOP);
+    let (read, write) = tokio::join!(client.status(false), client.seal_cluster("a test"));
+    harness.signal(1, rustix::process::Signal::CONT);
+    let is_unknown =
+        |error: holdfast_client::ClientError| error.to_string().contains("carried out anyway");
+    assert_eq!([read.unwrap_err(), write.unwrap_err()].map(is_unknown), [false, true]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn commands_fail_immediately_on_an_uninitialised_cluster() {
     let harness = Harness::not_initialised().await;
     for args in [&["cluster", "status"][..], &["user", "list"]] {

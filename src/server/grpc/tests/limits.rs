@@ -235,6 +235,7 @@ fn of_retention() -> Vec<(&'static str, String)> {
         ("Scheduled deletions", count(MAX_SCHEDULED_DELETIONS)),
         ("Keys and installations deleted in one step", MAX_DELETED_RECORDS.to_string()),
         ("Audit records in one archive", MAX_ARCHIVED_RECORDS.to_string()),
+        ("Scheduled backups whose files are checked", MAX_RECORDED_BACKUPS.to_string()),
     ]
 }
 
