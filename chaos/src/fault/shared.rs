@@ -22,6 +22,8 @@ use crate::env::{Server, World, files};
 
 /// Time allowed for all servers to access the share after a change of the backup settings.
 const ACCESS_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time allowed for the backup that is due once the share responds again.
+const BACKUP_TIMEOUT: Duration = Duration::from_secs(90);
 /// Time allowed for a restarted server to verify its data and to catch up.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -95,6 +97,14 @@ impl Fault for HungShare {
                     call("umount", &["--lazy", &share.display().to_string()]).await?;
                 }
                 bindfs.wait().await?;
+                let stored = poll_until(BACKUP_TIMEOUT, || async {
+                    let backups = world.administrator().ok()?.status(false).await.ok()?.backups?;
+                    (backups.newest_ms > 0 && backups.late_ms == 0).then_some(())
+                });
+                if stored.await.is_none() {
+                    let what = "no backup was stored after the share had recovered".to_owned();
+                    world.finding("backup", true, what);
+                }
             }
             restart_stopped(world).await
         })

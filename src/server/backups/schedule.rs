@@ -193,6 +193,12 @@ impl BackupScheduler {
     }
 
     fn report_failure(&self, error: &ScheduledBackupError) {
+        use ServiceError::{CatchingUp, NoQuorumContact, Raft};
+        // An election is no fault of the location. If the backup stays missing, it becomes overdue.
+        let is_fault = !matches!(
+            error,
+            ScheduledBackupError::Service(Raft(_) | NoQuorumContact { .. } | CatchingUp)
+        );
         let (error, to) = (with_causes(error), &self.config.to);
         tracing::error!(
             error,
@@ -200,8 +206,10 @@ impl BackupScheduler {
             event = "backup.scheduled_failed",
             "the scheduled backup failed"
         );
-        let problem = format!("the scheduled backup failed: {error}");
-        self.update_problems(|problems| problems.attempt = Some(problem));
+        if is_fault {
+            let problem = format!("the scheduled backup failed: {error}");
+            self.update_problems(|problems| problems.attempt = Some(problem));
+        }
     }
 
     /// Returns whether the backup of the time `due` is missing, and whose turn it is to create it.
