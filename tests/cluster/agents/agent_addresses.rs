@@ -9,7 +9,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::certificates::enrolment::Fleet;
 use crate::support::harness::{Harness, WAIT_TIMEOUT};
-use crate::support::machine::{PASSPHRASE, machine, machine_of, require_encryption, stop};
+use crate::support::machine::{Machine, PASSPHRASE, machine, machine_of, require_encryption, stop};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn agent_reports_and_escrows_after_all_three_servers_were_replaced() {
@@ -48,6 +48,25 @@ async fn agent_reports_and_escrows_after_all_three_servers_were_replaced() {
     let learned = machine.status().await["server_addresses"].to_string();
     assert!(learned.matches("localhost").count() == 3 && !learned.contains("127."), "{learned}");
     stop(agent).await;
+    assert_wrong_public_address_is_survived(&mut machine).await;
+}
+
+/// Gives the servers 4 to 6 a public address at which nothing listens, and asserts that the agent
+/// still reports after it has learned that address.
+async fn assert_wrong_public_address_is_survived(machine: &mut Machine) {
+    let harness = &mut machine.fleet.harness;
+    harness.reconfigure(|config| {
+        config.insert("public_addresses".to_owned(), vec!["localhost:1"].into());
+    });
+    for node in 4..=6 {
+        harness.cluster.stop_node(node).await.unwrap();
+        harness.cluster.start_node(node).await.unwrap();
+        harness.cluster.wait_caught_up(node, WAIT_TIMEOUT).await.unwrap();
+    }
+    for _ in 0..2 {
+        machine.run(&["report"], "").await.assert_code(0);
+        assert_eq!(machine.status().await["server_addresses"], json!(["localhost:1"]));
+    }
 }
 
 /// Forwards all connections to `server`, and counts them.
