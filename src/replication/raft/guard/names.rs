@@ -40,8 +40,9 @@ pub(crate) async fn watch(node: Node, saved: SavedAddresses) {
 /// Returns the addresses at which this node calls the other members. A member that is moving has
 /// none.
 fn peer_addresses(node: &Node) -> Vec<String> {
-    let metrics = node.0.link.raft.current_metrics();
-    let members = metrics.membership_config.nodes().map(|(_, member)| member);
+    // `Peers::address` locks the metrics too. A second read lock deadlocks if a writer waits.
+    let membership = Arc::clone(&node.0.link.raft.current_metrics().membership_config);
+    let members = membership.nodes().map(|(_, member)| member);
     let others = members.filter(|member| member.id != node.0.identity.id);
     others.filter_map(|member| node.0.link.peers.address(member).ok()).collect()
 }
