@@ -114,7 +114,11 @@ impl Hypervisor {
         let hook = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/backup/holdfast-freeze");
         let socket = dir.path().join("agent");
         let programs = binary().parent().unwrap().display().to_string();
-        let agent = Command::new("qemu-ga")
+        // The agent thaws every file system that it sees, so the disks of other tests are hidden.
+        let isolated = "findmnt -rn -t ext4 -o TARGET | grep /holdfast-test- | xargs -r umount -lc; \
+                        exec qemu-ga \"$@\"";
+        let agent = Command::new("unshare")
+            .args(["--mount", "sh", "-c", isolated, "sh"])
             .args(["--method", "unix-listen", "--path", text(&socket)])
             .args(["--statedir", text(dir.path()), "--pidfile", text(&dir.path().join("pid"))])
             .arg(format!("--fsfreeze-hook={}", hook.display()))
