@@ -217,8 +217,8 @@ mod tests {
             let (server, from, addresses) = (url.to_owned(), String::new(), BTreeMap::new());
             Transport::new(&MailConfig { server, from, credentials: None, addresses }).is_ok()
         };
-        for good in ["smtps://h", "smtp://h:25/name", "smtp://h?tls=required", "smtps://[::1]"] {
-            assert!(is_valid(good), "{good}");
+        for valid in ["smtps://h", "smtp://h:25/name", "smtp://h?tls=required", "smtps://[::1]"] {
+            assert!(is_valid(valid), "{valid}");
         }
         for bad in ["h", "http://h", "smtp://h?tls=yes", "smtps://h:99999", "smtps://"] {
             assert!(!is_valid(bad), "{bad}");
