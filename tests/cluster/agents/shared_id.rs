@@ -13,11 +13,11 @@ use crate::support::require;
 
 const UUID: &str = "4c4c4544-0042-3510-8058-b9c04f4e5232";
 /// Shell script that runs its remaining arguments with a different firmware UUID and machine id,
-/// which it reads from the directory in its first argument.
+/// which it reads from the directory in its first argument. The machine has no block devices: it
+/// would otherwise report the loop devices of concurrent tests, and inherit restrictions by them.
 pub(crate) const FAKE_IDS_SCRIPT: &str = r#"
-    set -e; dir=$0; mkdir -p "$dir/class"
-    mount --bind /sys/class "$dir/class"; mount -t tmpfs none /sys/class
-    mkdir -p /sys/class/block /sys/class/dmi/id; mount --bind "$dir/class/block" /sys/class/block
+    set -e; dir=$0
+    mount -t tmpfs none /sys/class; mkdir -p /sys/class/block /sys/class/dmi/id
     cp "$dir/product_uuid" /sys/class/dmi/id/; mount --bind "$dir/machine-id" /etc/machine-id
     # systemd-creds replaces a host key of another machine id, and other tests use the real one.
     mkdir -p "$dir/systemd" /var/lib/systemd; mount --bind "$dir/systemd" /var/lib/systemd
