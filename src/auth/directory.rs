@@ -7,13 +7,12 @@
 mod account;
 mod connection;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use holdfast_core::crypto::CertificateError;
-use holdfast_core::domain::{Grants, Timestamp};
+use holdfast_core::domain::Timestamp;
 use holdfast_core::faults::FaultReporter;
 use holdfast_core::net;
 use holdfast_core::tls::{TlsError, directory};
@@ -45,8 +44,6 @@ pub struct DirectoryRules {
     pub user: String,
     /// The password of the service account.
     pub password: Zeroizing<String>,
-    /// The roles that each group grants, by the group's `sAMAccountName` or SID.
-    pub roles: BTreeMap<String, Grants>,
     /// The names under which devices report this domain, for self-service.
     pub account_domains: Vec<String>,
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use holdfast_core::crypto::{Authority, CertificateError, Leaf, Purpose};
 use holdfast_core::domain::{
-    Actor, ClusterId, Fingerprint, LoginClaims, OidcSubject, PresentedCertificate, Role,
+    Actor, ClusterId, Fingerprint, LoginClaims, OidcSubject, PresentedCertificate, ProviderGroup,
     SpiffeError, Text, Timestamp, User,
 };
 use holdfast_core::tls::PeerCertificates;
@@ -173,6 +173,10 @@ pub struct Caller {
     address: Option<IpAddr>,
     claims: LoginClaims,
     accounts: Vec<User>,
+    /// Whether the person who has logged in had a role when their groups were last asserted.
+    has_role: bool,
+    /// The description of the groups in a verified token, for a person who turns out to have no role.
+    no_role_error: Option<Arc<TokenError>>,
 }
 
 /// What the audit record of a refused call states about its caller.
@@ -209,6 +213,8 @@ impl Caller {
             address,
             claims,
             accounts,
+            has_role: false,
+            no_role_error: None,
         }
     }
 
@@ -232,6 +238,19 @@ impl Caller {
     #[must_use]
     pub fn with_accounts(self, accounts: Vec<User>) -> Self {
         Self { accounts, ..self }
+    }
+
+    /// Sets the error that explains why the token's groups give no role.
+    #[must_use]
+    pub(crate) fn with_no_role_error(self, error: TokenError) -> Self {
+        Self { no_role_error: Some(Arc::new(error)), ..self }
+    }
+
+    /// Replaces the asserted groups by those that have a grant, and records whether the person has
+    /// a role.
+    #[must_use]
+    pub fn with_granted_groups(self, groups: BTreeSet<ProviderGroup>, has_role: bool) -> Self {
+        Self { claims: LoginClaims { groups, ..self.claims }, has_role, ..self }
     }
 
     /// Creates a caller like [`Caller::authenticated`], with a start of validity.
@@ -302,10 +321,21 @@ impl Caller {
         &self.claims
     }
 
-    /// Returns the roles that the caller's access token grants. Empty for a caller with a
-    /// certificate, whose roles come from grants.
-    pub fn roles(&self) -> BTreeSet<Role> {
-        self.claims.grants.roles()
+    /// Returns whether a person who has logged in had a role when their groups were last asserted.
+    /// It selects the lifetime of a session and the concurrency limit, and authorises nothing.
+    pub const fn has_role(&self) -> bool {
+        self.has_role
+    }
+
+    /// Returns whether a person who has logged in has a role or may use self-service.
+    pub const fn has_access(&self) -> bool {
+        self.has_role || !self.accounts.is_empty()
+    }
+
+    /// Returns why the groups of the caller's token give no role, or `None` if the caller did not
+    /// come with a token of the OIDC provider.
+    pub fn no_role_error(&self) -> Option<&TokenError> {
+        self.no_role_error.as_deref()
     }
 
     /// Returns the device accounts that the OIDC provider attributes to the user. Empty for a
@@ -354,6 +384,8 @@ pub fn identify(
         address: None,
         claims: LoginClaims::default(),
         accounts: Vec::new(),
+        has_role: false,
+        no_role_error: None,
     };
     Ok(caller.with_address(peer.remote()))
 }

@@ -89,6 +89,7 @@ operations! {
     ApproveChange: Has(DecidePendingChanges);
     CancelChange: Has(DecidePendingChanges);
     EraseUser: Has(EraseUsers);
+    PreviewErasure: Has(ReadPendingChanges);
     ListErasures: Has(ReadPendingChanges);
     ListSettings: Has(ReadStatus);
     SetSettings: Has(ChangeSettings);
@@ -111,6 +112,8 @@ operations! {
     ConfirmRestore: Has(ChangeCluster);
     AcceptClock: Has(ChangeCluster);
     ListGrants: Has(ReadGrants);
+    ListCredentials: Has(ReadGrants);
+    LinkCredentials: Has(ChangeGrants);
     GrantRole: Has(ChangeGrants);
     RevokeRole: Has(ChangeGrants);
     ListDenials: Has(ReadDenials);
@@ -159,6 +162,17 @@ operations! {
 }
 
 impl Operation {
+    /// Returns whether the operation needs the second factor, if the settings require one: whether
+    /// it discloses a key, approves something or changes the cluster.
+    pub fn needs_second_factor(self) -> bool {
+        match self {
+            Self::DiscloseOwnKey => true,
+            // These are reads, although only those who may change their subject may call them.
+            Self::ListSettingHistory | Self::ListHostNameMatches => false,
+            _ => self.right().is_some_and(Right::is_sensitive),
+        }
+    }
+
     /// Returns the permission that a user needs, or `None` if the operation does not depend on a
     /// permission.
     pub const fn right(self) -> Option<Right> {

@@ -114,9 +114,8 @@ pub fn authorize(
     roles: &BTreeSet<Role>,
 ) -> Result<Permit, Denied> {
     decide(caller.actor(), (operation, device), roles)?;
-    let discloses = matches!(operation, Operation::DiscloseKey | Operation::DiscloseOwnKey);
-    if discloses && caller.claims().lacks_second_factor {
-        let message = "a recovery key is shown only after a login with a second factor: log out, and log in again with your second factor";
+    if caller.claims().lacks_second_factor && operation.needs_second_factor() {
+        let message = "recovery keys, approvals and changes need a login with a second factor: log out, and log in again with your second factor";
         return Err(Denied::new("SECOND_FACTOR_REQUIRED", message.to_owned()));
     }
     Ok(Permit { caller: caller.clone(), operation, device })

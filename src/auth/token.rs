@@ -68,8 +68,10 @@ pub enum TokenError {
     /// server's certificate.
     #[error("access tokens are for people: this connection's certificate is not an operator's")]
     ForeignCertificate,
-    /// None of the token's groups maps to a role.
-    #[error("none of your groups has a role here: {0}")]
+    /// Neither the person nor one of the token's groups has a role.
+    #[error(
+        "neither you nor one of your groups has a role here: {0}. An administrator can grant one with `holdfast user grant`"
+    )]
     NoRole(String),
     /// The provider omitted the groups from the token.
     #[error(

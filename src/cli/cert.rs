@@ -69,12 +69,12 @@ pub enum CertCommand {
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = false)]
 pub struct SubjectArgs {
-    /// Identity or certificate, such as operator/NAME or sha256:FINGERPRINT
+    /// Name of a person, identity or certificate, such as helen or sha256:FINGERPRINT
     ///
-    /// agent/DEVICE and node/SERVER (each an id or a host name) and operator/NAME select all
+    /// A name as in `holdfast user list`, operator/NAME and login/NAME select all credentials of
+    /// that person. agent/DEVICE and node/SERVER (each an id or a host name) select all
     /// certificates of that identity. agent-ca/NUMBER selects all certificates signed by that CA.
-    /// oidc/ISSUER#SUBJECT selects all access tokens of that user. sha256:FINGERPRINT selects one
-    /// certificate.
+    /// sha256:FINGERPRINT selects one certificate.
     #[arg(value_parser = named::subject)]
     subject: Option<NamedSubject>,
     /// Select the certificate in this PEM file (the first one of a chain) and all its renewals

@@ -82,14 +82,14 @@ pub(crate) async fn unknown_subject(
 /// Returns a warning text if no grant names the operator, or `None` if one does. Names are
 /// case-sensitive.
 fn unknown_operator(grants: &[v1::Grant], name: &str) -> Option<String> {
-    if grants.iter().any(|grant| grant.operator == name) {
+    if grants.iter().any(|grant| grant.grantee == name) {
         return None;
     }
-    let similar = grants.iter().find(|grant| grant.operator.eq_ignore_ascii_case(name));
+    let similar = grants.iter().find(|grant| grant.grantee.eq_ignore_ascii_case(name));
     Some(similar.map_or_else(
         || "no operator of this name has a role; `holdfast user list` lists the roles".to_owned(),
         |grant| {
-            let other = &grant.operator;
+            let other = &grant.grantee;
             format!("the operator with a role is operator/{other}, who is NOT denied by this")
         },
     ))
@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn note_for_unknown_operator_names_a_match_that_differs_in_case() {
-        let grants = [v1::Grant { operator: "bob".to_owned(), ..Default::default() }];
+        let grants = [v1::Grant { grantee: "bob".to_owned(), ..Default::default() }];
         assert_eq!(unknown_operator(&grants, "bob"), None);
         assert!(unknown_operator(&grants, "Bob").unwrap().contains("operator/bob, who is NOT"));
         assert!(unknown_operator(&grants, "eve").unwrap().contains("has a role"));

@@ -4,6 +4,7 @@
 use std::str::FromStr as _;
 
 use holdfast_client::console::{CliError, Exit};
+use holdfast_client::people::PersonName;
 use holdfast_client::views::DeviceMatchView;
 use holdfast_client::{Client, ClientError};
 use holdfast_core::domain::{Actor, DenialSubject, DeviceId, SearchTerm};
@@ -144,27 +145,33 @@ fn describe(found: &[v1::Device]) -> String {
 pub(crate) enum NamedSubject {
     /// A subject that is already in the deny-list's format and needs no lookup.
     Known(DenialSubject),
+    /// A person given by name.
+    Person(String),
     /// A device given by host name.
     Device(NamedDevice),
     /// A server given by host name.
     Node(NamedNode),
 }
 
-/// Parses a deny-list subject, or `agent/` or `node/` followed by a host name.
+/// Parses a deny-list subject, `agent/` or `node/` followed by a host name, or a person's name.
 pub(crate) fn subject(text: &str) -> Result<NamedSubject, String> {
     DenialSubject::from_str(text).map(NamedSubject::Known).or_else(|error| {
         let device = text.strip_prefix(AGENT_PREFIX).map(device);
         let device = device.and_then(Result::ok).map(NamedSubject::Device);
         let node = text.strip_prefix(NODE_PREFIX).and_then(|name| name.parse().ok());
-        device.or(node.map(NamedSubject::Node)).ok_or_else(|| error.to_string())
+        let person = PersonName(text).is_name().then(|| NamedSubject::Person(text.to_owned()));
+        device.or(node.map(NamedSubject::Node)).or(person).ok_or_else(|| error.to_string())
     })
 }
 
 impl NamedSubject {
-    /// Resolves a host name, if any, and returns the deny-list subject.
+    /// Resolves a name, if any, and returns the deny-list subject.
     pub(crate) async fn resolve(self, client: &Client) -> Result<DenialSubject, CliError> {
         match self {
             Self::Known(subject) => Ok(subject),
+            Self::Person(name) => {
+                Ok(client.credential(PersonName(&name)).await?.identity.parse()?)
+            }
             Self::Node(node) => Ok(DenialSubject::Identity(Actor::Node(node.id(client).await?))),
             Self::Device(device) => {
                 Ok(DenialSubject::Identity(Actor::Agent(device.id(client).await?)))

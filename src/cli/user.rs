@@ -27,9 +27,10 @@ pub enum UserCommand {
     Role(grant::GrantCommand),
     /// Erase the personal data of a user who has left
     ///
-    /// The request waits for a second administrator or for 24 hours. The user is then removed from
-    /// devices and from the audit log, except under a legal hold. This cannot be undone. Backups,
-    /// exports and forwarded audit records are not changed.
+    /// The request needs the approval of a second administrator. The user is then removed from
+    /// devices and from the audit log, except under a legal hold and as the caller or approver of a
+    /// recent privileged action. This cannot be undone. Backups, exports and forwarded audit records
+    /// are not changed.
     ///
     /// Example: `holdfast user erase ivan@corp.example --reason DSR-17`
     Erase {
@@ -110,6 +111,8 @@ struct ErasureView {
     read: u64,
     erased_records: u64,
     held_records: u64,
+    /// The records of privileged actions that still name the person.
+    privileged_records: u64,
     begun_at_ms: u64,
     finished_at_ms: Option<u64>,
     #[serde(skip)]
@@ -126,7 +129,6 @@ impl From<&v1::Erasure> for ErasureView {
             Stage::AwaitingDelivery => {
                 ("awaiting-delivery", "waiting until the audit log is forwarded".to_owned())
             }
-            Stage::Logins => ("logins", format!("searching for logins: {position}")),
             Stage::Devices => ("devices", "removing the user from devices".to_owned()),
             Stage::AuditLog => ("audit-log", format!("erasing the audit log: {position}")),
             Stage::Finished => ("finished", format!("finished {}", time(erasure.finished_at_ms))),
@@ -138,6 +140,7 @@ impl From<&v1::Erasure> for ErasureView {
             read: erasure.read,
             erased_records: erasure.erased_records,
             held_records: erasure.held_records,
+            privileged_records: erasure.privileged_records,
             begun_at_ms: erasure.begun_at_ms,
             finished_at_ms: Some(erasure.finished_at_ms).filter(|at| *at > 0),
             progress,
@@ -160,13 +163,24 @@ impl Show for ErasuresView {
                 erasure.progress.clone(),
                 erasure.erased_records.to_string(),
                 erasure.held_records.to_string(),
+                erasure.privileged_records.to_string(),
             ]
         });
-        let columns = ["erasure", "user", "begun", "state", "records erased", "under legal hold"];
-        let table = TextOutput::new().table(columns, rows);
-        match self.erasures.iter().any(|erasure| erasure.held_records > 0) {
-            true => table.line("data under a legal hold was kept: erase again once it is lifted"),
-            false => table,
-        }
+        let columns = [
+            "erasure",
+            "user",
+            "begun",
+            "state",
+            "records erased",
+            "under legal hold",
+            "privileged",
+        ];
+        let held = self.erasures.iter().any(|erasure| erasure.held_records > 0);
+        let privileged = self.erasures.iter().any(|erasure| erasure.privileged_records > 0);
+        let notes = [
+            held.then_some("data under a legal hold was kept: erase again once it is lifted"),
+            privileged.then_some("the names in recent privileged actions were kept: erase again after retention.privileged_caller_days"),
+        ];
+        TextOutput::new().table(columns, rows).lines(notes.into_iter().flatten().map(str::to_owned))
     }
 }

@@ -1,62 +1,13 @@
-//! Grants and the deny-list.
+//! The deny-list, and confirmations that concern the whole cluster.
 
-use holdfast_core::domain::{DenialSubject, DeviceScope, OperatorName, Role};
+use holdfast_core::domain::DenialSubject;
 use holdfast_proto::v1;
 
 use super::error::ClientError;
 use super::pages::{self, PAGE_SIZE};
-use super::wire;
 use super::{Client, new_request_id};
 
 impl Client {
-    /// Grants a user a role for all devices. Returns whether the grant changed.
-    pub async fn grant(&self, operator: &OperatorName, role: Role) -> Result<bool, ClientError> {
-        self.grant_for(operator, role, &DeviceScope::ALL).await
-    }
-
-    /// Grants a user a role within a scope of devices, replacing the scope of any earlier grant of
-    /// that role. Returns whether the grant changed.
-    ///
-    /// # Errors
-    /// Fails if the role cannot be limited to devices.
-    pub async fn grant_for(
-        &self,
-        operator: &OperatorName,
-        role: Role,
-        reach: &DeviceScope,
-    ) -> Result<bool, ClientError> {
-        let message = v1::GrantRoleRequest {
-            request_id: new_request_id(),
-            operator: operator.to_string(),
-            role: wire::role(role).into(),
-            groups: reach.groups().map(ToString::to_string).collect(),
-        };
-        Ok(self.call(message).await?.changed)
-    }
-
-    /// Revokes a role. Returns whether the user had the role.
-    ///
-    /// # Errors
-    /// Fails if the grant is the last administrator's.
-    pub async fn revoke(&self, operator: &OperatorName, role: Role) -> Result<bool, ClientError> {
-        let message = v1::RevokeRoleRequest {
-            request_id: new_request_id(),
-            operator: operator.to_string(),
-            role: wire::role(role).into(),
-        };
-        Ok(self.call(message).await?.changed)
-    }
-
-    /// Returns all role grants, following pagination.
-    pub async fn grants(&self) -> Result<Vec<v1::Grant>, ClientError> {
-        pages::all(|page_token| async move {
-            let message = v1::ListGrantsRequest { page_size: PAGE_SIZE, page_token };
-            let page = self.read(message).await?;
-            Ok((page.grants, page.next_page_token))
-        })
-        .await
-    }
-
     /// Proposes to accept the servers' clocks as correct. Returns false if they are not in doubt.
     ///
     /// # Errors

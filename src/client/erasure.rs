@@ -27,6 +27,14 @@ impl Client {
         self.call(message).await.map(drop)
     }
 
+    /// Counts, by action, the audit records that the pending erasure `change_id` would change.
+    pub async fn preview_erasure(
+        &self,
+        change_id: u64,
+    ) -> Result<Vec<v1::ErasureCount>, ClientError> {
+        Ok(self.read(v1::PreviewErasureRequest { change_id }).await?.counts)
+    }
+
     /// Returns the last 100 erasures with their progress, oldest first.
     pub async fn erasures(&self) -> Result<Vec<v1::Erasure>, ClientError> {
         Ok(self.read(v1::ListErasuresRequest {}).await?.erasures)

@@ -35,6 +35,7 @@ mod links;
 mod non_vectored;
 mod options;
 mod pages;
+pub mod people;
 mod raw;
 mod reason;
 mod receipt;

@@ -9,6 +9,7 @@ mod expiry;
 mod key_status;
 mod links;
 mod mark;
+mod people;
 mod report;
 mod search;
 mod states;
@@ -22,6 +23,7 @@ use holdfast_proto::v1;
 use serde::Serialize;
 
 use crate::console::{Show, TextOutput, dash, time};
+use crate::people::named_identity;
 pub use approval::{ApprovalView, ApprovalsView};
 pub use backup::BackupView;
 pub use deletion::{DeletedKeyView, DeletionView, archived_notice};
@@ -31,6 +33,7 @@ pub use key_status::MissingKeyView;
 use key_status::status_in_words;
 pub use links::LinksView;
 pub use mark::MarkView;
+pub use people::{CredentialView, GrantView, PeopleView};
 pub use report::{ReportView, cell_text, compliance_counts, describe_freshness, report_heading};
 pub use search::DeviceMatchView;
 pub use states::{
@@ -262,49 +265,6 @@ impl Show for FoundView {
 }
 
 #[derive(Debug, Serialize)]
-pub struct GrantsView {
-    pub grants: Vec<GrantView>,
-}
-
-#[derive(Debug, Serialize)]
-pub struct GrantView {
-    pub operator: String,
-    pub role: &'static str,
-    pub granted_by: String,
-    pub granted_at_ms: u64,
-    /// The device groups that the role grant is limited to; empty if it covers all devices.
-    pub groups: Vec<String>,
-}
-
-impl From<Vec<v1::Grant>> for GrantsView {
-    fn from(grants: Vec<v1::Grant>) -> Self {
-        let view = |grant: v1::Grant| GrantView {
-            role: role(grant.role),
-            operator: grant.operator,
-            granted_by: grant.granted_by,
-            granted_at_ms: grant.granted_at_ms,
-            groups: grant.groups,
-        };
-        Self { grants: grants.into_iter().map(view).collect() }
-    }
-}
-
-impl Show for GrantsView {
-    fn text_output(&self) -> TextOutput {
-        let rows = self.grants.iter().map(|grant| {
-            [
-                grant.operator.clone(),
-                grant.role.to_owned(),
-                if grant.groups.is_empty() { "all".to_owned() } else { grant.groups.join(", ") },
-                dash(&grant.granted_by),
-                time(grant.granted_at_ms),
-            ]
-        });
-        TextOutput::new().table(["operator", "role", "devices", "granted by", "granted"], rows)
-    }
-}
-
-#[derive(Debug, Serialize)]
 pub struct DenialsView {
     pub denials: Vec<DenialView>,
 }
@@ -312,6 +272,8 @@ pub struct DenialsView {
 #[derive(Debug, Serialize)]
 pub struct DenialView {
     pub subject: String,
+    /// The display name of a denied login; empty for other subjects.
+    pub name: String,
     pub denied_by: String,
     pub denied_at_ms: u64,
     pub reason: String,
@@ -321,6 +283,7 @@ impl From<Vec<v1::Denial>> for DenialsView {
     fn from(denials: Vec<v1::Denial>) -> Self {
         let view = |denial: v1::Denial| DenialView {
             subject: denial.subject,
+            name: denial.name,
             denied_by: denial.denied_by,
             denied_at_ms: denial.denied_at_ms,
             reason: denial.reason,
@@ -333,7 +296,7 @@ impl Show for DenialsView {
     fn text_output(&self) -> TextOutput {
         let rows = self.denials.iter().map(|denial| {
             [
-                denial.subject.clone(),
+                named_identity(&denial.name, &denial.subject),
                 dash(&denial.denied_by),
                 time(denial.denied_at_ms),
                 denial.reason.clone(),

@@ -14,6 +14,7 @@ mod enrolment;
 mod error;
 mod exemption;
 mod expiry;
+mod grantee;
 mod groups;
 mod host_name;
 mod ids;
@@ -52,6 +53,7 @@ pub use enrolment::{CertificateKey, TokenBinding};
 pub use error::FieldError;
 pub use exemption::ExemptionSubject;
 pub use expiry::Expiry;
+pub use grantee::{Grantee, ProviderGroup};
 pub use groups::{DeviceScope, Grants, GroupName};
 pub use ids::{
     ClusterId, DAY_MS, DeviceId, Epoch, Incarnation, KeyIdPrefix, KeyVersion, NodeId, ProtectorId,

@@ -288,7 +288,7 @@ impl LocalCluster {
         let client = self.administrator()?;
         let known = client.grants().await?;
         let has = |role: Role| {
-            let same = |grant: &v1::Grant| grant.operator == operator.as_str();
+            let same = |grant: &v1::Grant| grant.grantee == operator.as_str();
             known.iter().any(|grant| same(grant) && grant.role() == wire::role(role))
         };
         for role in roles.iter().filter(|role| !has(**role)) {

@@ -18,7 +18,6 @@ mod oidc;
 mod portal;
 mod reader;
 mod reserved;
-mod roles;
 mod root_key;
 mod self_service;
 mod settings;

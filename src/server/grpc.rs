@@ -33,6 +33,7 @@ mod links;
 mod observe;
 mod page;
 mod peer;
+mod people;
 mod policy;
 mod recovery;
 mod renewal;
@@ -47,7 +48,7 @@ mod tests;
 mod unseal;
 mod users;
 
-pub use bearer::{BearerAuth, BearerAuthLayer, TokenMetrics, on_behalf_of};
+pub use bearer::{BearerAuth, BearerAuthLayer, TokenMetrics, check_access, on_behalf_of};
 pub use caller_limits::CallerLimits;
 pub use cluster::encode_member;
 pub use disclosure_controls::approvals_from;

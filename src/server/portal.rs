@@ -187,6 +187,7 @@ fn console() -> Router<Arc<Portal>> {
         ("/devices", get(reports::devices)),
         ("/enrolment", get(lists::enrolment)),
         ("/exemptions", get(lists::exemptions)),
+        ("/people", get(lists::people)),
         ("/deny-list", get(lists::denials)),
         ("/limits", get(controls::limits)),
         ("/changes", get(controls::changes)),

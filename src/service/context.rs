@@ -197,7 +197,7 @@ impl Context {
         if !stale {
             self.check_fresh()?;
         }
-        let roles = self.roles_of(caller.actor(), &caller.roles())?;
+        let roles = self.roles(caller)?;
         if !roles.is_empty() {
             self.operator_certificates.observe(caller);
         }

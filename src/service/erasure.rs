@@ -1,8 +1,11 @@
 //! Use cases that erase a user's personal data.
 
+use std::collections::BTreeMap;
+
 use holdfast_auth::Permit;
-use holdfast_core::domain::RequestId;
-use holdfast_state::{CommandBody, EraseUser, Erasure, ErasureStage, query};
+use holdfast_core::domain::{AuditAction, RequestId};
+use holdfast_state::query::ErasureCount;
+use holdfast_state::{CommandBody, EraseUser, Erasure, ErasureStage, Rejection, query};
 
 use super::context::new_request_id;
 use super::{Changed, Context, ServiceError};
@@ -19,7 +22,8 @@ pub struct ErasureStatus {
 }
 
 impl Context {
-    /// Requests the erasure of a user's personal data.
+    /// Requests the erasure of a user's personal data. The logins that have the user's account are
+    /// added to the request, so that the approver sees them.
     ///
     /// # Errors
     /// Returns [`ServiceError::ChangePending`] for an accepted request. An unknown user is refused
@@ -30,10 +34,39 @@ impl Context {
         request_id: RequestId,
         erase: EraseUser,
     ) -> Result<Changed, ServiceError> {
-        let person = erase.person.clone();
-        self.read_linearizable(permit, move |view| query::check_person_is_known(view, &person))
-            .await??;
+        let EraseUser { person: named, reason } = erase;
+        let read = self.read_linearizable(permit, move |view| {
+            let person = query::with_known_logins(view, named.clone())?;
+            // A login that has the account is evidence enough that the account exists.
+            let is_known = named.logins.is_empty() && !person.logins.is_empty();
+            let known = if is_known { Ok(()) } else { query::check_person_is_known(view, &named)? };
+            Ok(known.map(|()| person))
+        });
+        let erase = EraseUser { person: read.await??, reason };
+        erase.check()?;
         self.change(permit, request_id, CommandBody::EraseUser(erase)).await
+    }
+
+    /// Counts, by action, the audit records that the pending erasure with the number `change`
+    /// would change or keep.
+    ///
+    /// # Errors
+    /// Fails with [`Rejection::UnknownChange`] unless that change is a pending erasure.
+    pub async fn preview_erasure(
+        &self,
+        permit: &Permit,
+        change: u64,
+    ) -> Result<BTreeMap<AuditAction, ErasureCount>, ServiceError> {
+        let read = self.read_linearizable(permit, move |view| {
+            let next = query::pending_changes(view, change.saturating_sub(1), 1)?.pop();
+            match next.filter(|next| next.id == change).map(|found| found.command.body) {
+                Some(CommandBody::EraseUser(erase)) => {
+                    query::preview_erasure(view, &erase.person).map(Some)
+                }
+                _ => Ok(None),
+            }
+        });
+        Ok(read.await?.ok_or(Rejection::UnknownChange(change))?)
     }
 
     /// Returns the stored erasures, oldest first.

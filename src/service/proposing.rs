@@ -108,6 +108,7 @@ impl Context {
             {
                 RateLimitKey::Logins(person.clone())
             }
+            (person, CommandBody::RecordLogin) => RateLimitKey::Logins(person.clone()),
             _ => return Ok(Reservations::default()),
         };
         let is_report = matches!(body, CommandBody::ReportCompliance(_));

@@ -6,25 +6,20 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_auth::{Denied, Permit};
-use holdfast_core::domain::{Actor, DeviceId, DeviceScope, Role};
+use holdfast_auth::{Caller, Denied, Permit};
+use holdfast_core::domain::{DeviceId, DeviceScope, Grants, Role};
 use holdfast_state::query;
 
 use super::{Context, ServiceError};
 
 impl Context {
-    /// Returns an actor's roles: the granted roles for an operator, or those in this call's token
-    /// for an OIDC user.
-    pub(super) fn roles_of(
-        &self,
-        actor: &Actor,
-        token_roles: &BTreeSet<Role>,
-    ) -> Result<BTreeSet<Role>, ServiceError> {
-        Ok(match actor {
-            Actor::Operator(name) => query::roles_of(self.consensus().state_store(), name)?,
-            Actor::Oidc(_) => token_roles.clone(),
-            Actor::Agent(_) | Actor::Node(_) => BTreeSet::new(),
-        })
+    /// Returns the caller's roles according to the local state.
+    pub fn roles(&self, caller: &Caller) -> Result<BTreeSet<Role>, ServiceError> {
+        Ok(self.grants(caller)?.roles())
+    }
+
+    fn grants(&self, caller: &Caller) -> Result<Grants, ServiceError> {
+        Ok(query::granted(self.consensus().state_store(), caller.actor(), caller.claims())?)
     }
 
     /// Re-checks `permit` against the current deny-list and grants. A refusal is counted and
@@ -35,7 +30,7 @@ impl Context {
             query::denial_of(self.consensus().state_store(), actor, permit.caller().certificate())?;
         let checked = match entry {
             Some(entry) => Err(Denied::by_deny_list(actor, &entry)),
-            None => permit.check(&self.roles_of(actor, &permit.caller().roles())?),
+            None => permit.check(&self.roles(permit.caller())?),
         };
         checked.map_err(|denied| {
             self.count_denied(permit.caller().origin(), permit.operation().name(), denied.reason);
@@ -46,17 +41,8 @@ impl Context {
     /// Returns the devices for which the caller holds the permitted right. Fails if the right has
     /// been revoked since.
     pub fn scope(&self, permit: &Permit) -> Result<DeviceScope, ServiceError> {
-        let granted = match permit.actor() {
-            Actor::Operator(name) => match permit.operation().right() {
-                Some(right) => query::granted(self.consensus().state_store(), name)?.scope(right),
-                None => None,
-            },
-            Actor::Oidc(_) => {
-                let grants = &permit.caller().claims().grants;
-                permit.operation().right().and_then(|right| grants.scope(right))
-            }
-            Actor::Agent(_) | Actor::Node(_) => None,
-        };
+        let grants = self.grants(permit.caller())?;
+        let granted = permit.operation().right().and_then(|right| grants.scope(right));
         granted.ok_or_else(|| self.out_of_scope(permit))
     }
 

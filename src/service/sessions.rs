@@ -1,9 +1,8 @@
 //! Portal sessions. They are replicated, so a login at one server is valid at all of them.
 //!
-//! Calls in a session are authorised like any other, with the roles that the identity provider last
+//! Calls in a session are authorised like any other, with the groups that the identity provider last
 //! returned. A denial takes effect immediately.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -11,7 +10,7 @@ use std::str::FromStr;
 use holdfast_auth::Caller;
 use holdfast_auth::directory::Lockout;
 use holdfast_core::crypto::system_rng;
-use holdfast_core::domain::{Actor, FieldError, LoginClaims, Role, Timestamp, limits};
+use holdfast_core::domain::{Actor, FieldError, LoginClaims, Timestamp, limits};
 use holdfast_state::{Accepted, CommandBody, KeepSession, LoginAttempt, Session, query};
 use rand::Rng as _;
 use sha2::{Digest as _, Sha256};
@@ -32,7 +31,7 @@ const CODE_BYTES: usize = 16;
 /// Shortest interval between two log entries that only renew a session, in milliseconds.
 const MIN_RENEWAL_INTERVAL_MS: u64 = 60_000;
 /// The operation name in audit records of refused portal logins and logouts.
-const LOGIN_OPERATION: &str = "Login";
+pub(super) const LOGIN_OPERATION: &str = "Login";
 
 /// The credential that a browser presents to continue a session: the session number and its secret.
 /// Only [`SessionKey::expose_text`] reveals the secret.
@@ -258,11 +257,13 @@ impl Context {
         let now = self.cluster_time();
         Ok(found.filter(|session| now < session.ends_at()).and_then(|session| {
             let Actor::Oidc(person) = session.person.clone() else { return None };
-            let is_short = key.is_command_line || session.claims.grants.is_empty();
+            let is_short = key.is_command_line || !session.has_role;
             let ttl = if is_short { SHORT_SESSION_MS } else { ROLES_TTL_MS };
             let roles_end = session.renewed_at.as_millis().saturating_add(ttl);
             let end = session.ends_at().min(Timestamp::from_millis(roles_end));
+            let groups = session.claims.groups.clone();
             let caller = Caller::from_token(person, end, session.claims, None);
+            let caller = caller.with_granted_groups(groups, session.has_role);
             let caller = caller.with_accounts(session.accounts);
             caller.check_valid(now).ok()?;
             Some(LoggedIn { caller, renewed_at: session.renewed_at })
@@ -282,12 +283,6 @@ impl Context {
         self.propose_as(Proposer::for_caller(&caller, LOGIN_OPERATION), new_request_id(), body)
             .await
             .map(drop)
-    }
-
-    /// Returns the caller's roles from the local state. Use this only to decide what a page offers,
-    /// never for authorisation.
-    pub fn roles(&self, caller: &Caller) -> Result<BTreeSet<Role>, ServiceError> {
-        self.roles_of(caller.actor(), &caller.roles())
     }
 
     /// Returns the time until which a mass recovery lifts the disclosure quotas according to the

@@ -310,7 +310,7 @@ impl Bench {
 
     pub async fn grant_for(&self, n: u8, operator: &str, role: Role, reach: DeviceScope) {
         let permit = self.permit(&alice(), Operation::GrantRole).unwrap();
-        let grant = CommandBody::Grant { operator: operator.parse().unwrap(), role, reach };
+        let grant = CommandBody::Grant { grantee: operator.parse().unwrap(), role, reach };
         self.context.change(&permit, request(n), grant).await.unwrap();
     }
 

@@ -25,6 +25,7 @@ mod erasure;
 mod escrow;
 mod expired_renewal;
 mod find;
+mod grants;
 mod groups;
 mod id_conflict;
 mod identity;
@@ -36,6 +37,7 @@ mod loosening;
 mod mass_recovery;
 mod merge;
 mod pending;
+mod people;
 mod placement;
 mod quota;
 mod removal;
@@ -46,6 +48,7 @@ mod retention;
 mod rotation;
 mod seal;
 mod search;
+mod second_person;
 mod self_service;
 mod session;
 mod settings;
@@ -252,6 +255,7 @@ impl<'a, S: Store> Batch<'a, S> {
             self.flush_devices()?;
         }
         let accepted = self.dispatch(context)?;
+        self.record_login(context)?;
         self.cancel_interrupted_deletions(context, &accepted)?;
         Ok(accepted)
     }
@@ -267,10 +271,13 @@ impl<'a, S: Store> Batch<'a, S> {
             CommandBody::FindKeys(query) => self.find(context, query),
             CommandBody::Disclose(disclose) => self.disclose(context, disclose),
             CommandBody::DisclosureFailed(failed) => self.disclosure_failed(context, failed),
-            CommandBody::Grant { operator, role, reach } => {
-                self.grant(context, operator, *role, reach)
+            CommandBody::Grant { grantee, role, reach } => {
+                self.grant(context, grantee, *role, reach)
             }
-            CommandBody::Revoke { operator, role } => self.revoke(context, operator, *role),
+            CommandBody::Revoke { grantee, role } => self.revoke(context, grantee, *role),
+            CommandBody::LinkCredentials { credentials } => self.link(context, credentials),
+            // Every accepted command records its login.
+            CommandBody::RecordLogin => Ok(Accepted::Recorded),
             CommandBody::AuditRead { .. } => self.audit_external_action(context, Right::ReadAudit),
             CommandBody::ClusterChange { .. } => {
                 self.audit_external_action(context, Right::ChangeCluster)
@@ -468,8 +475,10 @@ fn require_own_device(context: &Context<'_>, device: DeviceId) -> RuleResult<()>
 }
 
 /// Converts a sentence that the state machine shows to people, outside the audit log, to a text.
-/// Its parts must be bounded and have no control characters; an invalid string yields empty text.
-fn generated_text(text: String) -> Text {
+/// A sentence that is too long is shortened. Its parts must have no control characters; an invalid
+/// string yields empty text.
+fn generated_text(mut text: String) -> Text {
+    text.truncate(text.floor_char_boundary(limits::MAX_TEXT_BYTES));
     Text::free("text", text).unwrap_or_default()
 }
 

@@ -29,15 +29,15 @@ pub use disclosure::{
     DecideApproval, Disclose, DisclosureFailed, ProposeMassRecovery, RequestApproval,
     SetDisclosurePolicy,
 };
-pub use erasure::{EraseUser, Person};
+pub use erasure::{DataSubject, EraseUser};
 pub(crate) use erasure::{has_login, has_login_in_details};
 pub use holdfast_core::domain::AuditPosition;
 use holdfast_core::domain::{
     Actor, AuditDetails, CertificateKey, ClusterId, DenialSubject, DeviceId, DeviceScope,
-    DisclosurePolicy, Epoch, Fingerprint, GroupName, KemPublicKey, KeyIdPrefix, KeyVersion,
-    LoginClaims, NodeId, OperatorName, PresentedCertificate, ProtectorId, ProtectorKind, RequestId,
-    Role, Salt, Sealed, SearchTerm, SettingEdit, ShareSet, Text, Timestamp, TokenBinding, TokenId,
-    User, VolumeCompliance, VolumeId, VolumeKind,
+    DisclosurePolicy, Epoch, Fingerprint, Grantee, GroupName, KemPublicKey, KeyIdPrefix,
+    KeyVersion, LoginClaims, NodeId, OperatorName, PresentedCertificate, ProtectorId,
+    ProtectorKind, RequestId, Role, Salt, Sealed, SearchTerm, SettingEdit, ShareSet, Text,
+    Timestamp, TokenBinding, TokenId, User, VolumeCompliance, VolumeId, VolumeKind,
 };
 pub use import::ImportedKey;
 pub use keyring::{Rekey, RenewSigner, Reseal, ResealedKey, Rotate, Unseal, UnsealedBy};
@@ -101,16 +101,24 @@ pub enum CommandBody {
     /// Records that a key was not delivered although its disclosure was audited. The actor is the
     /// node that could not decrypt the key.
     DisclosureFailed(DisclosureFailed),
+    /// Grants a role. As a released pending change, it confirms the grant.
     Grant {
-        operator: OperatorName,
+        grantee: Grantee,
         role: Role,
         /// The devices to which the grant applies.
         reach: DeviceScope,
     },
     Revoke {
-        operator: OperatorName,
+        grantee: Grantee,
         role: Role,
     },
+    /// Declares that these are all credentials of one person, and ends their earlier links.
+    LinkCredentials {
+        credentials: BTreeSet<Actor>,
+    },
+    /// Records the names of the actor, who has logged in and has no role, so that an administrator
+    /// can grant one by name.
+    RecordLogin,
     /// Records that the actor read the audit log.
     AuditRead {
         /// The filter of the query, for the audit record.

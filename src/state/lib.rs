@@ -39,7 +39,7 @@ pub use command::{
     RetentionStep, Rotate, SetCompliancePolicy, SetDisclosurePolicy, Signer, StateChange,
     StoredFile, Transition, Unseal, UnsealedBy, UserChange, Wrapped,
 };
-pub use command::{EraseUser, Person};
+pub use command::{DataSubject, EraseUser};
 pub use digest::Digest;
 pub use machine::{Entry, Machine};
 pub use meta::{ArchivedAudit, RestoreStatus, StateMeta};
@@ -50,6 +50,7 @@ pub use records::{
     PendingChange, PolicyRecord, PolicyVersion, Seal, SealedKey, Session, StoredKey, Token, Volume,
 };
 pub use records::{Erasure, ErasureStage, SyncOutcome, SyncReport, SyncStatus};
+pub use records::{KnownLogin, Person};
 pub use rejection::{Rejection, RejectionKind, Unusable};
 pub use store::{MemoryStore, Record, Store, StoreError, Table, WriteSet};
 pub use version::StateVersion;

@@ -6,6 +6,7 @@ mod audit;
 mod backups;
 mod compliance;
 mod controls;
+mod credentials;
 mod deletion;
 mod denials;
 mod device_exemptions;
@@ -20,6 +21,7 @@ mod keyring;
 mod links;
 mod merged;
 mod ownership;
+mod people;
 mod placement;
 mod renewal;
 mod restrictions;
@@ -57,6 +59,7 @@ pub(super) use controls::{
     all_approvals, approval_from, mass_recovery_from, pending_changes_from, policy_from,
 };
 pub use controls::{approval, approvals, disclosure_policy, mass_recovery, pending_changes};
+pub use credentials::{CredentialFilter, CredentialStatus, credentials, has_login};
 use deletion::missing_record_error;
 pub use deletion::{cancellation_cause, deleted_keys, deletion, deletions, is_deletion_wanted};
 pub(super) use deletion::{
@@ -71,12 +74,19 @@ pub(super) use enrolment::{
     tokens_from,
 };
 pub use enrolment::{agent_cas, enrolment, needs_ca_migration, token, tokens};
-pub use erasure::{check_person_is_known, due_erasure, erasures};
-pub(super) use erasure::{due_erasure_from, erasures_from, stored_audit_records_after};
+pub use erasure::{
+    ErasureCount, check_person_is_known, due_erasure, erasures, preview_erasure, with_known_logins,
+};
+pub(super) use erasure::{
+    ErasureRules, KeptBecause, credential_with_role, due_erasure_from, erasures_from,
+    stored_audit_records_after,
+};
 pub use evidence::{DeviceEvidence, device_evidence};
 pub use export::{ExportedKey, ExportedRecord, exported};
-pub use grants::{granted, grants, roles_of};
-pub(super) use grants::{granted_from, grants_from};
+pub(super) use grants::{
+    applicable_grants, granted_from, grants_from, is_still_administrator, last_known_grants,
+};
+pub use grants::{granted, granted_groups, grants, roles_of};
 pub(super) use groups::{assigned_groups_from, groups_from};
 pub use groups::{devices_in, groups_of};
 pub use imports::{MissingImports, keys_of_device, missing_imports, reports_import, syncs};
@@ -89,6 +99,10 @@ pub(super) use merged::summaries_of_records;
 pub use merged::{devices_named, key_history};
 pub use ownership::covers_key;
 pub(super) use ownership::{installation_from, is_in_scope, key_scope, summary_of};
+pub(super) use people::{
+    credentials_from, is_linked_from, known_login_from, person_from, provider_digest_from,
+};
+pub use people::{credentials_of, known_login};
 pub(super) use placement::{
     MAX_UNKNOWN_CERTIFICATES, adopted_certificate_from, has_known_installation,
     unknown_certificates_from,

@@ -12,6 +12,7 @@ mod key_status;
 pub(super) mod keys;
 mod mark;
 mod pending;
+mod people;
 mod runs;
 mod session;
 mod settings;
@@ -22,9 +23,9 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use holdfast_core::domain::{
-    Actor, ApprovalId, ClusterId, DenialSubject, DeviceId, DeviceScope, KeyVersion, NodeId,
-    OperatorName, ProtectorId, ProtectorKind, RequestId, Role, Sealed, ShareSet, Text, Timestamp,
-    User, VolumeCompliance, VolumeId, VolumeKind,
+    Actor, ApprovalId, ClusterId, DenialSubject, DeviceId, KeyVersion, NodeId, OperatorName,
+    ProtectorId, ProtectorKind, RequestId, Sealed, ShareSet, Text, Timestamp, User,
+    VolumeCompliance, VolumeId, VolumeKind,
 };
 use sha2::{Digest as _, Sha256};
 
@@ -46,6 +47,7 @@ pub use installation::InstallationId;
 pub(super) use installation::{Claim, Installation};
 pub use mark::{DeviceState, Mark};
 pub use pending::PendingChange;
+pub use people::{Grant, KnownLogin, Person};
 pub use runs::AgentRun;
 pub(super) use runs::record_run;
 pub(crate) use session::LoginAttempts;
@@ -454,19 +456,6 @@ pub(super) enum RememberedResponse {
     MassRecovery(u64),
     /// The pending change that the request was stored as.
     Held(Held),
-}
-
-/// A role granted to an operator.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Grant {
-    pub operator: OperatorName,
-    pub role: Role,
-    /// The devices to which the grant applies.
-    pub reach: DeviceScope,
-    pub granted_by: Actor,
-    pub granted_at: Timestamp,
-    /// Whether the role was granted during the initial setup, before the first key was stored.
-    pub before_first_key: bool,
 }
 
 /// An entry of the deny-list.

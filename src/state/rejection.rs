@@ -171,7 +171,7 @@ rejections! {
         "scope": scope.as_str(), "limit": limit, "until_ms": until;
     /// The command would revoke or deny the last administrator.
     #[error("the last administrator can't be removed")]
-    LastAdministrator => "LAST_ADMINISTRATOR", Precondition("operator");
+    LastAdministrator => "LAST_ADMINISTRATOR", Precondition("grantee");
     /// The actor or its certificate is on the deny-list.
     #[error(fmt = fmt_denied)]
     CertificateDenied(actor: Actor) => "CERTIFICATE_DENIED", Permission;
@@ -358,8 +358,23 @@ rejections! {
     TooManyApprovals(count: u64) => "TOO_MANY_APPROVALS", Limit("approvals");
     /// The action must be done by a second person: an actor cannot approve or confirm their own
     /// request, nor remove their own administrator access.
-    #[error("a second person has to do this, not the requester")]
+    #[error("a second person has to do this, not the requester with the same or another credential")]
     SecondPersonRequired => "SECOND_PERSON_REQUIRED", Permission;
+    /// One of the two people of an approval has a role that is too new to count for approvals.
+    #[error("the role of {0} is new, and does not count for approvals or restricted keys until its pending change is approved or 24 hours old (`holdfast approval change list`); if no such change is pending, grant the role again")]
+    GrantNotConfirmed(actor: Actor) => "GRANT_NOT_CONFIRMED", Permission;
+    /// A certificate and a login may belong to the same person.
+    #[error("{0} and a login do not count as two people until the certificate is linked to its holder's login or marked as having none (`holdfast user link`); until then, use two certificates or two logins")]
+    CertificateNotLinked(certificate: Actor) => "CERTIFICATE_NOT_LINKED", Permission;
+    /// The settings require a second factor that the actor's login did not use.
+    #[error("this needs a login with a second factor: log out, and log in again with your second factor")]
+    SecondFactorRequired => "SECOND_FACTOR_REQUIRED", Permission;
+    /// A link would extend a denial to the other credentials.
+    #[error("{0} is on the deny-list, so it cannot be linked: allow it first, or deny the other credentials too")]
+    LinkDenied(credential: Actor) => "LINK_DENIED", Precondition("credentials");
+    /// The approver of an erasure is, or has the name of, the person who would be erased.
+    #[error("you may be the person whose data would be erased: another administrator has to approve this erasure")]
+    ErasureOfApprover => "ERASURE_OF_APPROVER", Permission;
     /// The disclosure or compliance policy was changed concurrently, and no longer has the revision
     /// that the command expects.
     #[error("the policy was changed at the same time; check it, and set it again")]
@@ -386,7 +401,7 @@ rejections! {
     #[error("no audit record names {0}: write the login as `holdfast audit list` shows it")]
     UnknownLogin(login: Actor) => "UNKNOWN_LOGIN", Field("logins");
     /// A login whose erasure was requested is the requester's own, or still has a role.
-    #[error("{0} is your own login or still has a role: revoke its roles, and let another administrator request the erasure of your own")]
+    #[error("{0} is your own credential or still has a role: revoke its roles, or deny it (`holdfast cert deny`) if it had them through a group; another administrator has to request your own erasure")]
     LoginInUse(login: Actor) => "LOGIN_IN_USE", Precondition("logins");
     /// The maximum number of erasures have begun and not finished.
     #[error("{0} erasures have not finished, the maximum: wait for them (`holdfast user erasures`)")]
@@ -469,8 +484,8 @@ rejections! {
     /// The maximum number of deletions is scheduled.
     #[error("{0} deletions are scheduled, the maximum: wait until some are done, or cancel some")]
     TooManyDeletions(count: u64) => "TOO_MANY_DELETIONS", Limit("deletions");
-    /// One of the two administrators of a deletion may be a second identity of the other.
-    #[error("{0} has been an administrator for less than 7 days, and can't take part in deleting keys yet: ask another administrator")]
+    /// One of the two administrators of a change that only an approval applies may be a second identity of the other.
+    #[error("{0} has been an administrator, or has had a link without an approval, for less than 7 days, and cannot take part in a change that needs an approval yet: ask another administrator")]
     AdministratorTooNew(actor: Actor) => "ADMINISTRATOR_TOO_NEW", Permission;
     /// The key was deleted deliberately, together with its device.
     #[error("the key was deleted deliberately with its retired device (audit record {0})")]

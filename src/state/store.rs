@@ -30,7 +30,7 @@ pub enum Table {
     Audit = 4,
     /// Remembered requests; key: sequence from 0 (8 bytes, big-endian).
     Requests = 5,
-    /// Role grants; key: operator, a zero byte, the role's number in store.proto (1 byte).
+    /// Role grants; key: grantee, a zero byte, the role's number in store.proto (1 byte).
     Grants = 6,
     /// The keyring; keys: `root`, `signer`, `epoch` and `agent-ca` (the last two followed by a
     /// number, 4 bytes, big-endian), `shares` if the root key is split, and `seal` while the
@@ -57,6 +57,7 @@ pub enum Table {
     /// Disclosure controls and other single records; keys: `policy`, `mass-recovery` once one was
     /// proposed, `backups` once a scheduled backup was started, and `forwarded` once audit records
     /// were forwarded. Pending changes use `change` and their number (8 bytes, big-endian).
+    /// Linked credentials use `person/` and an actor's display form.
     /// `syncs` holds the statuses of the sync services.
     /// Erasures use `erasure` and their number in the same way; see also [`Table::PURGE_MARKER`].
     Controls = 16,
@@ -73,6 +74,8 @@ pub enum Table {
     /// Index of each device's imported keys; key: device id, protector id (16 bytes each). The
     /// values are empty.
     Imports = 21,
+    /// The logins that were used, with their names; key: the actor's display form.
+    Logins = 22,
     /// What each installation last reported; key: device id (16 bytes), installation id (32 bytes).
     Installations = 30,
     /// Index of [`Table::Installations`] by user, host name and key id; key: a hash of the claim
@@ -100,7 +103,7 @@ pub enum Table {
 
 impl Table {
     /// All tables, in the order of their tags.
-    pub const ALL: [Self; 29] = [
+    pub const ALL: [Self; 30] = [
         Self::Meta,
         Self::Devices,
         Self::Keys,
@@ -122,6 +125,7 @@ impl Table {
         Self::Totals,
         Self::Sessions,
         Self::Imports,
+        Self::Logins,
         Self::Installations,
         Self::Claims,
         Self::VolumeHolders,

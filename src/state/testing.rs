@@ -13,6 +13,7 @@ mod controls;
 mod enrolment;
 mod groups;
 mod keyring;
+mod people;
 mod rig;
 
 use std::sync::Arc;
@@ -26,6 +27,7 @@ pub use controls::*;
 pub use enrolment::*;
 pub use groups::*;
 pub use keyring::*;
+pub use people::*;
 pub use rig::*;
 
 pub const CLUSTER: ClusterId = ClusterId::from_bytes([0xcc; 16]);
@@ -232,11 +234,11 @@ pub fn failed_disclosure() -> CommandBody {
 }
 
 pub fn grant(to: &str, role: Role) -> CommandBody {
-    CommandBody::Grant { operator: to.parse().unwrap(), role, reach: DeviceScope::ALL }
+    CommandBody::Grant { grantee: to.parse().unwrap(), role, reach: DeviceScope::ALL }
 }
 
 pub fn revoke(from: &str, role: Role) -> CommandBody {
-    CommandBody::Revoke { operator: from.parse().unwrap(), role }
+    CommandBody::Revoke { grantee: from.parse().unwrap(), role }
 }
 
 pub fn deny(subject: &str) -> CommandBody {

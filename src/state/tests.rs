@@ -37,6 +37,7 @@ mod model;
 mod oidc;
 mod operator_renewal;
 mod peer_unseal;
+mod people;
 mod placement;
 mod property;
 mod rekey;

@@ -229,7 +229,7 @@ fn settings_in_code_spans_exist() {
 }
 
 /// Returns the keys that a TOML text sets, as `key` or `section.key`. Deeper levels are dropped,
-/// because the user chooses the keys of a map such as `oidc.roles`.
+/// because the user chooses the keys of a map such as `mail.addresses`.
 fn keys(toml: &str) -> Vec<String> {
     let mut table = String::new();
     let mut keys = Vec::new();

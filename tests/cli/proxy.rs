@@ -62,7 +62,7 @@ fn requests_use_https_proxy_except_for_no_proxy_and_loopback() {
     let tls = server_tls(&ca);
     let settings = format!(
         "portal = {{ url = 'https://keys.example', client_id = 'portal' }}\n\
-         [oidc]\nca_file = {ca:?}\nroles.desk = ['help-desk']\n"
+         [oidc]\nca_file = {ca:?}\n"
     );
     let (sender, tunnels) = mpsc::channel();
     let tunnel_tls = Arc::clone(&tls);

@@ -109,8 +109,7 @@ impl Site {
              webhook_secret_file = {secret:?}\n\
              [mail]\nserver = 'smtp://127.0.0.1:{smtp}'\nfrom = 'holdfast@example.org'\n\
              addresses.CORP = '{{name}}@example.org'\n\
-             [oidc]\nissuer = 'https://localhost:{https}'\nca_file = {ca:?}\nkeys_refresh_s = 1\n\
-             roles.desk = ['help-desk']"
+             [oidc]\nissuer = 'https://localhost:{https}'\nca_file = {ca:?}\nkeys_refresh_s = 1"
         );
         // On a busy machine, a server may report for a moment that its spool is not open yet.
         self.harness.cluster.set_settings(&settings.parse().unwrap()).await.unwrap();
@@ -133,7 +132,7 @@ impl Site {
         let settings = format!(
             "{unset}audit.records_file = {records:?}\nportal.url = 'https://localhost'\n\
              [directory]\ncontrollers = ['ldaps://localhost:{port}']\nca_file = {ca:?}\n\
-             user = 'holdfast@corp.example'\npassword_file = {secret:?}\nroles.desk = ['help-desk']"
+             user = 'holdfast@corp.example'\npassword_file = {secret:?}"
         );
         let problems = self.harness.cluster.set_settings(&settings.parse().unwrap()).await.unwrap();
         assert!(problems.iter().all(|one| one.contains("can't apply")), "{problems:?}");

@@ -127,7 +127,7 @@ def sized(data):
 
 
 PERSONAL_DETAILS = {
-    "approver", "filter_actor", "grantee", "identity", "kept_value", "logins", "new_value",
+    "approver", "credentials", "filter_actor", "grantee", "grantee_login", "identity", "kept_value", "logins", "new_value",
     "old_value", "proposer", "reason", "requester", "search_term", "setting",
 }
 

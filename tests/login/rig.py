@@ -17,12 +17,12 @@ PEOPLE = json.loads((HERE / "people.json").read_text())
 SECRET = "secret-of-the-portal-at-the-provider-0123456789-0123456789-0123456789"
 DOMAIN_PASSWORD = "Passw0rd-12"
 LOCKOUT_THRESHOLD = 4
-ROLES = """
-help-desk = ["help-desk", "report-reader"]
-berlin-desk = ["help-desk:berlin", "report-reader:berlin"]
-auditors = ["auditor"]
-admins = ["administrator"]
-"""
+# The grants that the groups of these tests need besides those of `holdfast dev`.
+GRANTS = [
+    ("group/berlin-desk", "help-desk", "--group=berlin"),
+    ("group/berlin-desk", "report-reader", "--group=berlin"),
+    ("group/admins", "administrator"),
+]
 children = []
 
 
@@ -89,6 +89,11 @@ class Cluster:
         # Repeating the change waits until every server has applied it.
         for done in self.command("admin2", "approval", "change", "approve", pending[-1]["change_id"]), self.command("admin", *change):
             assert done.returncode == 0, done
+        for grant in GRANTS:
+            done = self.command("admin", "user", "grant", *grant, "-o", "json")
+            assert done.returncode == 0, done
+            if change_id := json.loads(done.stdout).get("change_id"):
+                assert self.command("admin2", "approval", "change", "approve", change_id).returncode == 0
 
     def command(self, operator, *words):
         """Runs `holdfast` with the certificate of one of the operators of `holdfast dev`."""
@@ -125,7 +130,7 @@ CORP = "preferred_username"
 [oidc]
 issuer = "{self.issuer}"
 ca_file = "{cluster.ca}"
-[oidc.roles]{ROLES}"""
+"""
 
     def configure_lemonldap(self, directory, redirect):
         """Copies Debian's configuration, and adds the issuer, the client and its claims."""
@@ -177,7 +182,7 @@ controllers = {json.dumps([f"ldaps://{address}" for address in self.addresses])}
 ca_file = "{directory}/controllers.pem"
 user = "holdfast@corp.example"
 password_file = "{directory}/password"
-[directory.roles]{ROLES}"""
+"""
 
     @staticmethod
     def copy(source, target):

@@ -142,7 +142,7 @@ pub(crate) async fn init_cluster(desk: &mut Caller) {
     for (number, _) in Role::ALL.iter().enumerate() {
         let grant = v1::GrantRoleRequest {
             request_id: desk.request_id(),
-            operator: "desk".to_owned(),
+            grantee: "desk".to_owned(),
             role: i32::try_from(number + 1).unwrap(),
             groups: Vec::new(),
         };

@@ -248,7 +248,7 @@ async fn try_all(
     }
     let grant = v1::GrantRoleRequest {
         request_id: stranger.request_id(),
-        operator: "stranger".to_owned(),
+        grantee: "stranger".to_owned(),
         role: v1::Role::HelpDesk.into(),
         groups: Vec::new(),
     };

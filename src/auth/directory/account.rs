@@ -2,9 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{
-    Grants, LoginClaims, OidcSubject, Timestamp, User, display_name, limits,
-};
+use holdfast_core::domain::{LoginClaims, OidcSubject, Timestamp, User, limits};
 use ldap3::ldap_escape;
 
 use super::DirectoryRules;
@@ -22,6 +20,9 @@ const DEFAULT_WINDOW_MS: u64 = 15 * 60_000;
 const WINDOW_MARGIN_MS: u64 = 60_000;
 /// Milliseconds from 1601, where the times of Active Directory begin, to the Unix epoch.
 const WINDOWS_EPOCH_OFFSET_MS: u64 = 11_644_473_600_000;
+/// Maximum number of groups in one search. A controller returns at most 1000 entries by default,
+/// and an account can be in slightly more groups.
+const GROUPS_PER_SEARCH: usize = 200;
 /// Selects people, and excludes computers, trusts and contacts.
 const IS_PERSON: &str = "(sAMAccountType=805306368)";
 /// The flag of `userAccountControl` for a disabled account.
@@ -58,22 +59,12 @@ pub enum AccountQuery<'a> {
 #[derive(Debug, Clone)]
 pub struct Account {
     pub(super) dn: String,
-    /// The identity, roles and accounts that the person has after a login.
+    /// The identity and the accounts that the person has after a login, and the names and SIDs of
+    /// all groups that the account is in, directly or through other groups.
     pub caller: Caller,
     /// Whether the account is neither disabled nor expired.
     pub is_enabled: bool,
     pub lockout: Lockout,
-    /// The groups of `directory.roles` that the account is in, directly or through other groups.
-    pub groups: Vec<String>,
-    /// The group names of `directory.roles` that the domain does not have.
-    pub unknown_groups: Vec<String>,
-}
-
-impl Account {
-    /// Returns true if the person has a role or may use self-service.
-    pub fn has_access(&self) -> bool {
-        !self.caller.claims().grants.is_empty() || !self.caller.accounts().is_empty()
-    }
 }
 
 /// The limit on wrong passwords that keeps an account below the domain's lockout threshold.
@@ -134,13 +125,9 @@ pub(super) async fn read(
     if member_of.is_empty() {
         return Err(hidden("tokenGroups"));
     }
-    let (groups, unknown_groups) = configured_groups(connection, base, rules, &member_of).await?;
-    let granted = groups.iter().filter_map(|group| rules.roles.get(group)).flat_map(Grants::iter);
-    let claims = LoginClaims {
-        grants: granted.map(|(role, scope)| (role, scope.clone())).collect(),
-        display_name: display_name(entry.text("displayName").unwrap_or_default(), name),
-        lacks_second_factor: false,
-    };
+    let names = group_names(connection, base, &member_of).await?;
+    let groups = member_of.iter().chain(&names).map(String::as_str);
+    let claims = LoginClaims::new(entry.text("displayName").unwrap_or_default(), name, groups);
     let accounts = rules.account_domains.iter().map(|domain| User::new(domain.as_str(), name));
     let accounts = accounts.collect::<Result<_, _>>().map_err(|error| error.to_string())?;
     let subject = OidcSubject::of_directory(&sid).map_err(|error| error.to_string())?;
@@ -152,8 +139,6 @@ pub(super) async fn read(
         caller: caller.with_accounts(accounts),
         is_enabled: flags & DISABLED == 0 && !has_expired,
         lockout: lockout(connection, base, &entry, now).await?,
-        groups,
-        unknown_groups,
     }))
 }
 
@@ -176,38 +161,22 @@ fn filters(query: AccountQuery<'_>, base: &str) -> Vec<String> {
     by_principal_name.into_iter().chain(is_own_domain.then_some(by_account_name)).collect()
 }
 
-/// Returns the configured groups whose SID is in `member_of`, and those that do not exist.
-async fn configured_groups(
+/// Returns the account names of the groups with these SIDs.
+async fn group_names(
     connection: &mut Connection,
     base: &str,
-    rules: &DirectoryRules,
-    member_of: &BTreeSet<String>,
-) -> Result<(Vec<String>, Vec<String>), String> {
-    let any_name: String =
-        rules.roles.keys().map(|name| format!("(sAMAccountName={})", ldap_escape(name))).collect();
-    let filter = format!("(&(objectClass=group)(|{any_name}))");
-    let found = connection.search(base, &filter, &["sAMAccountName", "objectSid"]).await?;
-    let (mut groups, mut unknown) = (Vec::new(), Vec::new());
-    for name in rules.roles.keys() {
-        let is_named = |group: &&Entry| {
-            group
-                .text("sAMAccountName")
-                .is_some_and(|own| own.to_lowercase() == name.to_lowercase())
-        };
-        // A group must not be able to take the place of a SID by having it as its name.
-        let sid = match OidcSubject::of_directory(name) {
-            Ok(_) => Some(name.clone()),
-            Err(_) => {
-                found.iter().find(is_named).and_then(|one| one.all("objectSid").find_map(sid_text))
-            }
-        };
-        match sid {
-            Some(sid) if member_of.contains(&sid) => groups.push(name.clone()),
-            Some(_) => {}
-            None => unknown.push(name.clone()),
-        }
+    sids: &BTreeSet<String>,
+) -> Result<Vec<String>, String> {
+    let mut names = Vec::new();
+    for some in Vec::from_iter(sids).chunks(GROUPS_PER_SEARCH) {
+        let any_sid: String = some.iter().map(|sid| format!("(objectSid={sid})")).collect();
+        let filter = format!("(&(objectClass=group)(|{any_sid}))");
+        let found = connection.search(base, &filter, &["sAMAccountName"]).await?;
+        names.extend(found.iter().filter_map(|one| one.text("sAMAccountName")).map(str::to_owned));
     }
-    Ok((groups, unknown))
+    // A group must not be able to take the place of a SID by having it as its name.
+    names.retain(|name| OidcSubject::of_directory(&name.to_uppercase()).is_err());
+    Ok(names)
 }
 
 /// Reads the lockout policy that applies to an account.

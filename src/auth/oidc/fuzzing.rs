@@ -2,7 +2,7 @@
 
 use std::sync::OnceLock;
 
-use holdfast_core::domain::{Actor, Fingerprint, Role};
+use holdfast_core::domain::{Actor, Fingerprint};
 use holdfast_core::fuzzing::NOW;
 use serde_json::Value;
 
@@ -25,7 +25,6 @@ fn fixed() -> &'static (TokenRules, Signer) {
             algorithms: SigningAlgorithm::ALL.iter().copied().collect(),
             subject_claim: "sub".to_owned(),
             group_claim: "groups".to_owned(),
-            roles: [("desk".to_owned(), Role::HelpDesk.into())].into(),
             second_factor_acr: Vec::new(),
             second_factor_amr: Vec::new(),
             accounts: Default::default(),
@@ -37,14 +36,14 @@ fn fixed() -> &'static (TokenRules, Signer) {
     })
 }
 
-/// Checks that an authenticated caller has a name that round-trips, and only the configured roles.
+/// Checks that an authenticated caller has a name that round-trips, and no role of its own.
 fn check_caller(checked: ValidatedToken) -> bool {
     let caller = checked.caller(Some(Fingerprint::from_bytes([7; 32])));
     caller.is_ok_and(|caller| {
         let actor = caller.actor();
         assert!(matches!(actor, Actor::Oidc(_)));
         assert_eq!(actor.to_string().parse().as_ref(), Ok(actor));
-        assert_eq!(caller.roles(), [Role::HelpDesk].into());
+        assert!(!caller.has_role(), "only the state gives roles");
         true
     })
 }

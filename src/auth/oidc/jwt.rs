@@ -9,8 +9,7 @@ use std::str::FromStr;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use holdfast_core::domain::{
-    FieldError, Fingerprint, Grants, Issuer, LoginClaims, OidcSubject, Timestamp, User,
-    display_name, limits,
+    FieldError, Fingerprint, Issuer, LoginClaims, OidcSubject, Timestamp, User, limits,
 };
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, Validation};
@@ -74,7 +73,7 @@ impl FromStr for SigningAlgorithm {
     }
 }
 
-/// The rules that decide which tokens are accepted and what they grant.
+/// The rules that decide which tokens are accepted and what they assert.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TokenRules {
     pub issuer: Issuer,
@@ -87,8 +86,6 @@ pub struct TokenRules {
     pub subject_claim: String,
     /// Name of the token claim that lists the user's groups.
     pub group_claim: String,
-    /// The roles that each of the OIDC provider's groups grants, by group name.
-    pub roles: BTreeMap<String, Grants>,
     /// For each account domain, the claim that holds the user's account name in it.
     pub accounts: BTreeMap<String, String>,
     /// The `acr` values that prove a second factor.
@@ -116,7 +113,7 @@ impl From<TokenError> for TokenRejection {
     }
 }
 
-/// The identity, roles and expiry from an access token whose signature and claims are valid.
+/// The identity, groups and expiry from an access token whose signature and claims are valid.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ValidatedToken {
     subject: OidcSubject,
@@ -132,17 +129,15 @@ pub(super) struct ValidatedToken {
 
 impl ValidatedToken {
     /// Converts the validated token to a caller. Fails if the token is bound to a certificate other
-    /// than the connection's `certificate`, or grants neither roles nor accounts.
+    /// than the connection's `certificate`.
     pub(super) fn caller(self, certificate: Option<Fingerprint>) -> Result<Caller, TokenRejection> {
         let Self { subject, claims, accounts, no_role_error, not_after, binding } = self;
         let refused = |error| Err(TokenRejection { error, subject: Some(subject.clone()) });
         if binding.is_some() && binding != certificate {
             return refused(TokenError::Binding);
         }
-        if claims.grants.is_empty() && accounts.is_empty() {
-            return refused(no_role_error);
-        }
-        Ok(Caller::from_token(subject, not_after, claims, certificate).with_accounts(accounts))
+        let caller = Caller::from_token(subject, not_after, claims, certificate);
+        Ok(caller.with_accounts(accounts).with_no_role_error(no_role_error))
     }
 }
 
@@ -186,7 +181,7 @@ impl TokenRules {
         Ok(ValidatedToken { binding, ..self.interpret(subject, claims, not_after) })
     }
 
-    /// Derives a person's roles, accounts and display name from verified claims.
+    /// Derives a person's groups, accounts and display name from verified claims.
     pub(super) fn interpret(
         &self,
         subject: OidcSubject,
@@ -206,10 +201,10 @@ impl TokenRules {
         };
         let account = ACCOUNT_NAME_CLAIMS.iter().find_map(|name| claims.text(name));
         let full_name = claims.text("name").unwrap_or_default();
+        let groups = claims.texts(name).unwrap_or_default();
         let asserted = LoginClaims {
-            grants: self.grants_of(claims),
-            display_name: display_name(full_name, account.unwrap_or_default()),
             lacks_second_factor: self.lacks_second_factor(claims),
+            ..LoginClaims::new(full_name, account.unwrap_or_default(), groups)
         };
         let accounts = self.accounts_of(claims);
         ValidatedToken {
@@ -336,12 +331,6 @@ impl TokenRules {
             User::new(domain, value.name()).ok().filter(|_| is_plain && is_own)
         };
         self.accounts.iter().filter_map(account).collect()
-    }
-
-    fn grants_of(&self, claims: &Claims) -> Grants {
-        let groups = claims.texts(&self.group_claim).unwrap_or_default();
-        let granted = groups.into_iter().filter_map(|group| self.roles.get(group));
-        granted.flat_map(Grants::iter).map(|(role, scope)| (role, scope.clone())).collect()
     }
 }
 

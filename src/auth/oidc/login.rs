@@ -242,7 +242,7 @@ impl Login<'_> {
     /// Returns the person who has logged in.
     ///
     /// # Errors
-    /// Fails if the claims have no usable subject, or grant neither a role nor an account.
+    /// Fails if the claims have no usable subject.
     pub fn caller(&self, login: &ProviderLogin, now: Timestamp) -> Result<Caller, TokenRejection> {
         let subject = self.rules.subject(&login.claims)?;
         let end = now.as_millis().saturating_add(limits::MAX_ACCESS_TOKEN_AGE_S * 1000);

@@ -20,7 +20,6 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use holdfast_core::crypto::certificate_pem;
 use holdfast_core::crypto::testing::{CertificateSpec, TestCa, now};
-use holdfast_core::domain::Role;
 use http::{Request, Response};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
@@ -129,7 +128,7 @@ pub fn claims(issuer: &str, subject: &str, groups: &[&str]) -> Value {
     })
 }
 
-/// Returns rules that map each role to the group of the same name.
+/// Returns the rules for the tokens of a test provider.
 pub fn rules(issuer: &str) -> TokenRules {
     TokenRules {
         issuer: issuer.parse().unwrap(),
@@ -137,7 +136,6 @@ pub fn rules(issuer: &str) -> TokenRules {
         algorithms: [SigningAlgorithm::EdDsa, SigningAlgorithm::Es256].into(),
         subject_claim: "sub".to_owned(),
         group_claim: "groups".to_owned(),
-        roles: Role::ALL.map(|role| (role.as_str().to_owned(), role.into())).into(),
         second_factor_acr: Vec::new(),
         second_factor_amr: Vec::new(),
         accounts: [("CORP".to_owned(), "account".to_owned())].into(),

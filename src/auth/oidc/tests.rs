@@ -6,7 +6,7 @@ mod provider;
 use base64::Engine as _;
 use base64::engine::general_purpose::{URL_SAFE, URL_SAFE_NO_PAD};
 use holdfast_core::crypto::testing::now;
-use holdfast_core::domain::{Actor, Fingerprint, Role, Timestamp};
+use holdfast_core::domain::{Actor, Fingerprint, Timestamp};
 use jsonwebtoken::EncodingKey;
 use serde_json::{Value, json};
 
@@ -65,6 +65,10 @@ fn algorithm(name: &str) -> TokenError {
     TokenError::Algorithm(format!("{name:?}"))
 }
 
+fn groups_of(caller: &Caller) -> Vec<&str> {
+    caller.claims().groups.iter().map(|group| group.as_str()).collect()
+}
+
 fn good() -> Value {
     claims(ISSUER, "alice", &["help-desk", "strangers"])
 }
@@ -87,17 +91,17 @@ fn with(changed: Value) -> Value {
 }
 
 #[test]
-fn valid_token_yields_its_subject_and_the_roles_of_its_groups() {
+fn valid_token_yields_its_subject_and_its_groups() {
     let bench = Bench::new();
     let caller = bench.check(&bench.key.token(&good())).unwrap();
     assert_eq!(caller.actor().to_string(), "oidc/https://idp.example#alice");
     assert!(matches!(caller.actor(), Actor::Oidc(_)));
-    assert_eq!(caller.roles(), [Role::HelpDesk].into());
+    assert_eq!(groups_of(&caller), ["help-desk", "strangers"]);
     assert_eq!(caller.certificate(), None);
     // A single group may be a string, and the audience may be a list.
     let other = with(json!({ "groups": "auditor", "aud": ["x", AUDIENCE] }));
     let caller = bench.check(&bench.key.token(&other)).unwrap();
-    assert_eq!(caller.roles(), [Role::Auditor].into());
+    assert_eq!(groups_of(&caller), ["auditor"]);
 }
 
 #[test]
@@ -275,13 +279,13 @@ fn a_token_needs_a_subject_that_can_be_recorded() {
 }
 
 #[test]
-fn token_without_a_role_is_rejected_but_identifies_its_subject() {
+fn token_gives_no_role_by_its_own_claims_and_describes_its_groups() {
     let bench = Bench::new();
     for groups in [json!(["strangers"]), json!([]), json!(null), json!(7), json!(["HELP-DESK"])] {
         let token = bench.key.token(&with(json!({ "groups": groups })));
-        let refused = bench.check(&token).unwrap_err();
-        assert_eq!(refused.error.reason(), "OIDC_NO_ROLE");
-        assert_eq!(refused.subject.unwrap().subject(), "alice");
+        let caller = bench.check(&token).unwrap();
+        assert!(!caller.has_access());
+        assert_eq!(caller.no_role_error().unwrap().reason(), "OIDC_NO_ROLE");
     }
 }
 

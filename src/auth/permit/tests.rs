@@ -1,4 +1,4 @@
-use holdfast_core::domain::{NodeId, Timestamp};
+use holdfast_core::domain::{LoginClaims, NodeId, Timestamp};
 
 use super::*;
 
@@ -21,7 +21,7 @@ fn allowed(caller: &Caller, roles: &[Role]) -> Vec<&'static str> {
 }
 
 /// The operations that an administrator may perform.
-const ADMINISTRATOR: [&str; 69] = [
+const ADMINISTRATOR: [&str; 72] = [
     "ListHostNameMatches",
     "MergeDevice",
     "UnmergeDevice",
@@ -31,6 +31,9 @@ const ADMINISTRATOR: [&str; 69] = [
     "GrantRole",
     "RevokeRole",
     "ListGrants",
+    "ListCredentials",
+    "LinkCredentials",
+    "PreviewErasure",
     "GetDevice",
     "ListDevices",
     "AddDeviceToGroup",
@@ -127,6 +130,8 @@ fn each_role_permits_exactly_its_operations() {
         "GetHead",
         "GetDeviceEvidence",
         "ListGrants",
+        "ListCredentials",
+        "PreviewErasure",
         "ListDenials",
         "ListAgentCas",
         "ListTokens",
@@ -165,12 +170,8 @@ fn data_migration_role_escrows_for_any_device_and_reads_nothing() {
     // Importing with an access token is refused: a key records its importer by the name in a
     // certificate.
     let Ok(Actor::Oidc(subject)) = "oidc/https://idp.example/realm#alice".parse() else { panic!() };
-    let person = Caller::from_token(
-        subject,
-        Timestamp::from_millis(u64::MAX),
-        roles.iter().copied().collect(),
-        None,
-    );
+    let person =
+        Caller::from_token(subject, Timestamp::from_millis(u64::MAX), Default::default(), None);
     for request in [(Operation::GetEscrowKey, None), (Operation::EscrowRecoveryKey, Some(DEVICE))] {
         assert_eq!(authorize(&person, request, &roles).unwrap_err().reason, "NOT_AN_AGENT");
     }
@@ -229,4 +230,15 @@ fn a_permit_names_what_it_permits() {
     let roles = BTreeSet::from([Role::Auditor]);
     let permit = authorize(&alice(), (Operation::ListRecords, None), &roles).unwrap();
     assert_eq!((permit.actor(), permit.operation()), (alice().actor(), Operation::ListRecords));
+}
+
+#[test]
+fn without_the_second_factor_only_operations_that_read_are_permitted() {
+    let Ok(Actor::Oidc(subject)) = "oidc/https://idp.example#alice".parse() else { panic!() };
+    let claims = LoginClaims { lacks_second_factor: true, ..LoginClaims::default() };
+    let person = Caller::from_token(subject, Timestamp::from_millis(u64::MAX), claims, None);
+    let mut others = allowed(&person, &Role::ALL);
+    others.retain(|name| !["List", "Get", "Run"].iter().any(|verb| name.starts_with(verb)));
+    // A cluster that is not initialised has no settings, and so no logins.
+    assert_eq!(others, ["ExportReports", "FindKeys", "PreviewErasure", "InitCluster"]);
 }

@@ -33,14 +33,38 @@ pub(super) async fn run(context: &Context, command: ChangeCommand) -> CommandRes
     let client = context.connection.client()?;
     let changes = match command {
         ChangeCommand::List => {
-            let pending = client.pending_changes().await?.into_iter();
-            pending.map(|change| ChangeView::new(change, ChangeState::Pending)).collect()
+            let mut changes = Vec::new();
+            for change in client.pending_changes().await? {
+                changes.push(ChangeView::new(
+                    with_preview(&client, change).await,
+                    ChangeState::Pending,
+                ));
+            }
+            changes
         }
         ChangeCommand::Approve(args) => decide(&client, &args.numbers, true).await?,
         ChangeCommand::Cancel(args) => decide(&client, &args.numbers, false).await?,
     };
     context.printer.print(&ChangesView { changes })?;
     Ok(Exit::Ok)
+}
+
+/// Adds the audit records that an erasure would change to the details of its pending change. A
+/// failure is shown in their place, so that the other changes can still be reviewed.
+async fn with_preview(client: &Client, mut change: v1::PendingChange) -> v1::PendingChange {
+    if change.is_erasure {
+        let line = |count: v1::ErasureCount| {
+            let v1::ErasureCount { action, callers, subjects, kept } = count;
+            format!(
+                "{action} records: erases the caller of {callers} and the subject of {subjects}, keeps the name in {kept}"
+            )
+        };
+        match client.preview_erasure(change.change_id).await {
+            Ok(counts) => change.details.extend(counts.into_iter().map(line)),
+            Err(error) => change.details.push(format!("THE RECORDS COULD NOT BE COUNTED: {error}")),
+        }
+    }
+    change
 }
 
 /// Approves or cancels the given pending changes in order. The output repeats each change's
@@ -94,7 +118,8 @@ struct ChangeView {
     change_id: u64,
     state: ChangeState,
     summary: String,
-    /// Each value that a change of settings replaces or puts into effect.
+    /// Each value that a change of settings replaces or puts into effect, each person whom the
+    /// change concerns, and the audit records that an erasure changes.
     details: Vec<String>,
     proposed_by: String,
     proposed_at_ms: u64,

@@ -1,40 +1,67 @@
-//! The subcommands of `holdfast user` that manage roles.
+//! The subcommands of `holdfast user` that manage roles and link credentials.
 
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
-use holdfast_client::console::CommandResult;
-use holdfast_client::console::Exit;
-use holdfast_client::views::{ChangedView, GrantsView};
-use holdfast_core::domain::{DeviceScope, GroupName, OperatorName, Role};
+use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput, time};
+use holdfast_client::people::{PersonName, credential_text, sources_of_role};
+use holdfast_client::views::{ChangedView, PeopleView};
+use holdfast_client::{Client, wire};
+use holdfast_core::domain::{Actor, DeviceScope, Grantee, GroupName, Role};
+use serde::Serialize;
 
 use crate::Context;
 
-/// The subcommands of `holdfast user` that manage roles.
+/// The subcommands of `holdfast user` that manage roles and link credentials.
 #[derive(Debug, clap::Subcommand)]
 pub enum GrantCommand {
-    /// Grant a role to a user, for all devices or for device groups
+    /// Grant a role to a person or to a group of the identity provider
+    ///
+    /// The role applies at once. It counts for approvals, and for keys that need one, after a second
+    /// administrator has approved the grant, or after 24 hours.
     ///
     /// Example: `holdfast user grant helen help-desk --group finance`
     Grant(AddArgs),
-    /// Revoke a role from a user
+    /// Revoke a role from a person or from a group of the identity provider
     ///
     /// Example: `holdfast user revoke helen help-desk`
     Revoke(GrantArgs),
-    /// List the users who have roles, and their roles
-    List,
+    /// Declare which certificates and logins belong to one person
+    ///
+    /// A certificate and a login count as two people only after the certificate is linked to its
+    /// holder's logins, or marked with --no-login. Name all credentials of the person: their earlier
+    /// links end. The credentials then share their roles, their quota and any denial. The change
+    /// waits for a second administrator or for 24 hours.
+    ///
+    /// Example: `holdfast user link operator/helen login/helen`
+    Link {
+        /// Credentials, each as a name, operator/NAME, login/NAME or the identity of a login
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
+        /// State that the holder of the certificates has no login
+        #[arg(long)]
+        no_login: bool,
+    },
+    /// List the grants and the people who have roles, or find a person
+    List {
+        /// Show the people whose name or identity contains this text, with or without a role
+        #[arg(value_name = "TEXT")]
+        search: Option<String>,
+    },
 }
 
-/// An operator and a role.
+/// A grantee and a role.
 #[derive(Debug, clap::Args)]
 pub struct GrantArgs {
-    /// User name, as in the certificate
-    #[arg(value_name = "NAME")]
-    operator: OperatorName,
+    /// Person, or group/NAME for a group of the identity provider
+    ///
+    /// A person is the name in a certificate, or the account name or full name of a login that was
+    /// used at least once. operator/NAME selects a certificate, and login/NAME a login.
+    name: String,
     /// Role to grant or revoke
     #[arg(value_parser = PossibleValuesParser::new(Role::ALL.map(Role::as_str)).try_map(|role| role.parse::<Role>()))]
     role: Role,
 }
 
-/// An operator, a role, and the scope of the grant.
+/// A grantee, a role, and the scope of the grant.
 #[derive(Debug, clap::Args)]
 pub struct AddArgs {
     #[command(flatten)]
@@ -47,24 +74,120 @@ pub struct AddArgs {
     groups: Vec<GroupName>,
 }
 
+/// The result of a grant or a revocation.
+#[derive(Debug, Serialize)]
+struct RoleChangeView {
+    #[serde(flatten)]
+    changed: ChangedView,
+    /// The pending change after which the grant counts for approvals.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    change_id: Option<u64>,
+    /// What limits the effect of the command.
+    notes: Vec<String>,
+}
+
+impl Show for RoleChangeView {
+    fn text_output(&self) -> TextOutput {
+        self.changed.text_output().lines(self.notes.iter().cloned())
+    }
+}
+
+/// The grantees that a name stands for with respect to one role.
+struct Target {
+    /// How the output names the person or the group.
+    shown: String,
+    /// The person's credentials that have the role or, if none has, the named one; or the group.
+    grantees: Vec<Grantee>,
+    /// What the person also has the role through, as notes for the output.
+    notes: Vec<String>,
+}
+
+impl GrantArgs {
+    async fn target(&self, client: &Client) -> Result<Target, CliError> {
+        if self.name.starts_with(Grantee::GROUP_PREFIX) {
+            let grantees = vec![self.name.parse()?];
+            return Ok(Target { shown: self.name.clone(), grantees, notes: Vec::new() });
+        }
+        let credential = client.credential(PersonName(&self.name)).await?;
+        let (mut own, groups) = sources_of_role(&credential, wire::role(self.role));
+        if own.is_empty() {
+            own.push(&credential.identity);
+        }
+        let shown = match credential.identity.parse() {
+            Ok(Actor::Operator(name)) => name.to_string(),
+            _ => credential_text(&credential),
+        };
+        let note = |group| format!("BUT at the last login, {shown} had this role through {group}");
+        Ok(Target {
+            grantees: own.into_iter().map(str::parse).collect::<Result<_, _>>()?,
+            notes: groups.into_iter().map(note).collect(),
+            shown,
+        })
+    }
+}
+
 pub(super) async fn run(context: &Context, command: GrantCommand) -> CommandResult {
     let client = context.connection.client()?;
     match command {
-        GrantCommand::Grant(AddArgs { grant: GrantArgs { operator, role }, groups }) => {
-            let reach = DeviceScope::of(groups)?;
-            reach.check(role)?;
-            let changed = client.grant_for(&operator, role, &reach).await?;
-            let what = format!("{operator} has the role {role} for {reach}");
-            context.printer.print(&ChangedView { what, changed })?;
+        GrantCommand::Grant(args) => context.printer.print(&grant(&client, args).await?)?,
+        GrantCommand::Revoke(args) => {
+            let Target { shown, grantees, notes } = args.target(&client).await?;
+            let mut changed = false;
+            for grantee in &grantees {
+                changed |= client.revoke(grantee, args.role).await?;
+            }
+            let what = format!("role {} revoked from {shown}", args.role);
+            let changed = ChangedView { what, changed };
+            context.printer.print(&RoleChangeView { changed, change_id: None, notes })?;
         }
-        GrantCommand::Revoke(GrantArgs { operator, role }) => {
-            let changed = client.revoke(&operator, role).await?;
-            let what = format!("role {role} revoked from {operator}");
-            context.printer.print(&ChangedView { what, changed })?;
+        GrantCommand::Link { names, no_login } => {
+            context.printer.print(&link(&client, &names, no_login).await?)?;
         }
-        GrantCommand::List => {
-            context.printer.print(&GrantsView::from(client.grants().await?))?;
+        GrantCommand::List { search } => {
+            let search = search.unwrap_or_default();
+            let grants = if search.is_empty() { client.grants().await? } else { Vec::new() };
+            context.printer.print(&PeopleView::new(grants, client.credentials(&search).await?))?;
         }
     }
     Ok(Exit::Ok)
+}
+
+async fn grant(client: &Client, args: AddArgs) -> Result<RoleChangeView, CliError> {
+    let (role, reach) = (args.grant.role, DeviceScope::of(args.groups)?);
+    reach.check(role)?;
+    let Target { shown, grantees, mut notes } = args.grant.target(client).await?;
+    let (mut changed, mut change_id) = (false, None);
+    for grantee in &grantees {
+        let granted = client.grant_for(grantee, role, &reach).await?;
+        changed |= granted.changed;
+        if granted.change_id != 0 {
+            change_id = Some(granted.change_id);
+            notes.push(format!(
+                "it counts for approvals and restricted keys when another administrator runs \
+                 `holdfast approval change approve {}`, or at {}",
+                granted.change_id,
+                time(granted.effective_at_ms)
+            ));
+        }
+    }
+    let what = format!("{shown} has the role {role} for {reach}");
+    Ok(RoleChangeView { changed: ChangedView { what, changed }, change_id, notes })
+}
+
+async fn link(client: &Client, names: &[String], no_login: bool) -> Result<ChangedView, CliError> {
+    let mut identities = Vec::new();
+    for name in names {
+        identities.push(client.credential(PersonName(name)).await?.identity);
+    }
+    // A forgotten login would make its owner count as two people.
+    let has_login = identities.iter().any(|one| matches!(one.parse(), Ok(Actor::Oidc(_))));
+    if has_login == no_login {
+        return Err(CliError::usage(match has_login {
+            true => "--no-login cannot be combined with a login",
+            false => "name the person's login too, as login/NAME, or give --no-login",
+        }));
+    }
+    let what = format!("one person has exactly {}", identities.join(", "));
+    client.link_credentials(identities).await?;
+    Ok(ChangedView { what, changed: false })
 }

@@ -132,6 +132,23 @@ impl Right {
         }
     }
 
+    /// Returns whether the permission discloses a key, approves something or changes the cluster.
+    /// Such a permission needs the second factor, if the settings require one.
+    pub const fn is_sensitive(self) -> bool {
+        !matches!(
+            self,
+            Self::FindKeys
+                | Self::ReadAudit
+                | Self::ReadGrants
+                | Self::ReadDevices
+                | Self::ReadDenials
+                | Self::ReadEnrolment
+                | Self::ReadStatus
+                | Self::ReadApprovals
+                | Self::ReadPendingChanges
+        )
+    }
+
     /// Returns the roles that hold this permission. Roles follow least privilege: an administrator
     /// runs the cluster and can appoint an auditor (which is audited), but the role itself can read
     /// neither keys nor the audit log.
@@ -171,6 +188,15 @@ impl Right {
                 &[HelpDesk, AdvancedHelpDesk, ReportReader, Auditor, Administrator]
             }
         }
+    }
+}
+
+impl Role {
+    /// Returns whether the role lets a person be one of the two people of an approval. A new grant
+    /// of such a role counts for approvals only after it is confirmed.
+    pub fn takes_part_in_approvals(self) -> bool {
+        let rights = [Right::DiscloseKeys, Right::ApproveDisclosures, Right::DecidePendingChanges];
+        rights.iter().any(|right| right.roles().contains(&self))
     }
 }
 

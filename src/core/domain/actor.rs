@@ -15,8 +15,8 @@ pub enum Actor {
     Agent(DeviceId),
     /// A user with an operator certificate.
     Operator(OperatorName),
-    /// A user who has logged in at an OIDC provider or with Active Directory. Never equal to a user
-    /// with a certificate, whatever name the provider gives them.
+    /// A user who has logged in at an OIDC provider or with Active Directory. Only a link makes
+    /// this the same person as the holder of a certificate, whatever name the provider asserts.
     Oidc(OidcSubject),
 }
 

@@ -1,25 +1,38 @@
 //! What an identity provider or a directory asserts about a person who has logged in.
 
-use super::{DeviceScope, Grants, Role, Text, limits};
+use std::collections::BTreeSet;
+
+use super::{ProviderGroup, Text, limits};
 
 /// The assertions about a person who has logged in. The server that receives a call verifies them,
 /// and the command carries them. They are empty for every caller with a certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LoginClaims {
-    /// The roles that the person's groups grant, each with its device scope.
-    pub grants: Grants,
+    /// The person's groups. A server keeps only those that have a grant.
+    pub groups: BTreeSet<ProviderGroup>,
+    /// The name with which the person logs in; may be empty. Like the display name, it is a label.
+    pub account_name: Text,
     /// The person's name for readers of the audit log; may be empty. Many providers let people
     /// change their own name, so no rule may depend on it.
     pub display_name: Text,
-    /// Whether disclosures require a second factor that this login did not use.
+    /// Whether the settings require a second factor that this login did not use.
     pub lacks_second_factor: bool,
 }
 
-/// Collects roles that cover all devices.
-impl FromIterator<Role> for LoginClaims {
-    fn from_iter<I: IntoIterator<Item = Role>>(roles: I) -> Self {
-        let grants = roles.into_iter().map(|role| (role, DeviceScope::ALL)).collect();
-        Self { grants, ..Self::default() }
+impl LoginClaims {
+    /// Creates the claims of a login with these names and groups. Groups whose names no grant can
+    /// have are left out.
+    pub fn new<'a>(
+        full_name: &str,
+        account_name: &str,
+        groups: impl IntoIterator<Item = &'a str>,
+    ) -> Self {
+        Self {
+            groups: groups.into_iter().filter_map(|group| group.parse().ok()).collect(),
+            account_name: display_name("", account_name),
+            display_name: display_name(full_name, account_name),
+            ..Self::default()
+        }
     }
 }
 

@@ -220,7 +220,10 @@ pub const MAX_EXEMPTION_DAYS: u32 = 3650;
 pub const MIN_AUDIT_RETENTION_DAYS: u32 = 90;
 /// Waiting period between the approval of a device's deletion and the deletion, in days.
 pub const DELETION_WAIT_DAYS: u32 = 30;
-/// Time for which an administrator must have held the role to take part in a deletion, in days.
+/// Maximum number of certificate names and logins that can be linked as one person.
+pub const MAX_PERSON_CREDENTIALS: usize = 8;
+/// Time for which an administrator must have held the role to take part in a change that only an
+/// approval applies, such as a deletion or an erasure, in days.
 pub const MIN_ADMINISTRATOR_DAYS: u32 = 7;
 /// Maximum number of scheduled deletions. A restore cancels them all in one Raft log entry.
 pub const MAX_SCHEDULED_DELETIONS: u64 = 10_000;

@@ -125,7 +125,7 @@ fn canonical(kind: SettingKind, value: &str) -> Result<String, String> {
 }
 
 /// Returns whether a character could hide or reorder a part of a change from its approver.
-fn is_invisible(c: char) -> bool {
+pub(super) fn is_invisible(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}')
         || matches!(c, '\u{ad}' | '\u{61c}' | '\u{feff}')

@@ -60,7 +60,7 @@ pub fn assignment(key: &str, value: &str, dir: &Path) -> Result<(String, String)
 }
 
 /// Returns the assignments in a TOML table, whose paths are relative to `dir`. A table such as
-/// `[oidc.roles]` replaces all earlier entries, so that a deleted line removes its entry.
+/// `[mail.addresses]` replaces all earlier entries, so that a deleted line removes its entry.
 pub fn assignments(table: &Table, dir: &Path) -> Result<Vec<(String, String)>, FieldError> {
     let mut all = Vec::new();
     for (name, value) in table {
@@ -119,12 +119,12 @@ mod tests {
         replace_private(&dir.path().join("empty"), b"\n").unwrap();
         let read = |text: &str| assignments(&text.parse().unwrap(), dir.path());
         let found = read(
-            "[directory]\nca_file = 'abc'\npassword_file = 'abc'\nroles.'a.b' = ['x', 'y']\n\
+            "[directory]\nca_file = 'abc'\npassword_file = 'abc'\n[mail]\naddresses.'a.b' = ['x', 'y']\n\
              [oidc]\nleeway_s = 5",
         );
         let found: Vec<_> = found.unwrap().iter().map(|(key, v)| format!("{key}={v}")).collect();
-        let expected = "directory.ca=YWJjDQo= directory.password=abc directory.roles= \
-                        directory.roles.a.b=x,y oidc.leeway_s=5";
+        let expected = "directory.ca=YWJjDQo= directory.password=abc mail.addresses= \
+                        mail.addresses.a.b=x,y oidc.leeway_s=5";
         assert_eq!(found.join(" "), expected);
         for (key, value) in [
             ("mail.password", "'hunter2'"),

@@ -73,6 +73,7 @@ async fn measure(
     let mut pages = JoinSet::new();
     portal.serve(cluster, addresses.to_vec(), &mut pages).await?;
     cluster.start().await?;
+    DevPortal::grant_groups(cluster).await?;
     let pids: Vec<_> =
         cluster.nodes().iter().filter_map(|node| Some((node.id(), node.pid()?))).collect();
     let target = Target::local(cluster, args);

@@ -66,8 +66,7 @@ enum Story {
 }
 
 /// The stories, each with the interval at which it recurs. Every story occurs among the first
-/// devices, so that a small fleet has them all. No device is lost, because grants would then wait
-/// for a second administrator.
+/// devices, so that a small fleet has them all.
 const STORIES: [(Story, usize); 10] = [
     (Story::NotEncrypted, 31),
     (Story::Suspended, 67),

@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use holdfast_cli::pki::CaKind;
 use holdfast_client::console::CliError;
+use holdfast_client::wire;
 use holdfast_core::crypto::Authority;
+use holdfast_core::domain::{DeviceScope, Role};
 use holdfast_core::fs::private::replace_private;
 use holdfast_core::tls::{IncomingOptions, browser_port_config, incoming};
 use holdfast_server::{HttpLimits, serve_pages};
@@ -84,26 +86,36 @@ impl DevPortal {
             ("key", path("portal.key")),
             ("client_id", CLIENT.into()),
         ]);
-        let mut oidc = texts([
+        let oidc = texts([
             ("issuer", issuer.into()),
             ("audience", AUDIENCE.into()),
             ("ca_file", path("ca.pem")),
             ("algorithms", vec!["EdDSA"].into()),
         ]);
-        let roles = [
-            ("help-desk", vec!["help-desk", "report-reader"]),
-            ("auditors", vec!["auditor"]),
-            ("administrators", vec!["administrator"]),
-        ];
-        let roles: toml::Table =
-            roles.into_iter().map(|(group, roles)| (group.to_owned(), roles.into())).collect();
-        oidc.insert("roles".to_owned(), roles.into());
         let claims: toml::Table = [("CORP".to_owned(), ACCOUNT.into())].into_iter().collect();
         let own = [("claims".to_owned(), claims.into())].into_iter().collect();
         [("portal", portal), ("oidc", oidc), ("self_service", own)]
             .map(|(name, table)| (name.to_owned(), table.into()))
             .into_iter()
             .collect()
+    }
+
+    /// Grants roles to the groups of the identity provider. Existing grants are skipped, so that
+    /// they create no second audit record.
+    pub(crate) async fn grant_groups(cluster: &LocalCluster) -> Result<(), CliError> {
+        let client = cluster.administrator()?;
+        let known = client.grants().await?;
+        for (group, role) in [
+            ("group/help-desk", Role::HelpDesk),
+            ("group/help-desk", Role::ReportReader),
+            ("group/auditors", Role::Auditor),
+            ("group/administrators", Role::Administrator),
+        ] {
+            if !known.iter().any(|one| one.grantee == group && one.role() == wire::role(role)) {
+                client.grant_for(&group.parse()?, role, &DeviceScope::ALL).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Starts the identity provider, and the proxy that forwards to the first reachable server.

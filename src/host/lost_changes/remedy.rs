@@ -4,8 +4,8 @@ use std::fmt;
 
 use holdfast_client::console::shell_quoted;
 use holdfast_core::domain::{
-    AuditAction, AuditCode, AuditOutcome, AuditRecord, CallerKind, Detail, KeyVersion,
-    SettingDefinition, SettingKind,
+    Actor, AuditAction, AuditCode, AuditOutcome, AuditRecord, CallerKind, Detail, Grantee,
+    KeyVersion, SettingDefinition, SettingKind,
 };
 
 /// A command line that repeats a change, or that makes up for its loss.
@@ -40,16 +40,17 @@ impl<'a> Remedy<'a> {
             Find | AuditRead | DeviceEvidence | Login | Logout | ClusterChange | NodeAdmit
             | Unseal | TokenRevoke | ApprovalRequest | ApprovalGrant | MassRecoveryPropose
             | ChangePropose | ChangeApprove | ChangeCancel | ChangeDue | DeletionCancel
-            | OperatorRenew
+            | OperatorRenew | GrantConfirm
             // These precede every backup, are refusals, or are consequences of another record.
             | Bootstrap | Refuse | Report | Unreadable | Renew | RenewExpired | IdConflict
             | IdConflictEnd | InheritanceBegin | DeviceReturn | DeviceUnplaced | Erasure
             | KeyDelete | DeviceDelete | AuditArchive => return None,
             Grant => run("user grant")
-                .detail(Detail::Grantee)
+                .grantee()
                 .detail(Detail::Role)
                 .options("--group", details.all(Detail::Groups)),
-            Revoke => run("user revoke").detail(Detail::Grantee).detail(Detail::Role),
+            Revoke => run("user revoke").grantee().detail(Detail::Role),
+            UserLink => run("user link").credentials(),
             Deny => run("cert deny").denial_subject().reason(),
             Allow => run("cert allow").denial_subject(),
             Seal => run("root-key seal").reason(),
@@ -265,6 +266,25 @@ impl<'a> Remedy<'a> {
     fn current_root_key(self) -> Self {
         let what = "the file with the backup's root key; omit the option if that key is in shares";
         self.lacks("--current-key-file", "CURRENT_FILE", what)
+    }
+
+    /// Adds the grantee in a form that cannot be taken for the name of a login.
+    fn grantee(self) -> Self {
+        let details = &self.record.details;
+        match (details.get(Detail::Grantee), details.get(Detail::GranteeGroup)) {
+            (Some(name), _) => self.argument(format!("operator/{name}")),
+            (None, Some(group)) => self.argument(format!("{}{group}", Grantee::GROUP_PREFIX)),
+            (None, None) => self.detail(Detail::GranteeLogin),
+        }
+    }
+
+    fn credentials(self) -> Self {
+        let credentials = self.record.details.all(Detail::Credentials);
+        if credentials.is_empty() {
+            return self.detail(Detail::Credentials);
+        }
+        let has_login = credentials.iter().any(|one| matches!(one.parse(), Ok(Actor::Oidc(_))));
+        credentials.iter().fold(self, Self::argument).flag("--no-login", !has_login)
     }
 
     fn denial_subject(self) -> Self {

@@ -140,7 +140,7 @@ fn repeatable_records() -> Vec<AuditRecord> {
     let (reason, eve) = (|| name(HOSTILE), User::new("CORP", "o'eve").unwrap());
     let fingerprint = Fingerprint::of(b"certificate");
     let assignment = UserChange { device: device(1), installation: fingerprint, user: eve.clone() };
-    let person = Person { user: eve.clone(), logins: [operator("eve")].into() };
+    let person = DataSubject { user: eve.clone(), logins: [operator("eve")].into() };
     let Body::Rekey(split) = rekey(1, 2, 1) else { unreachable!() };
     let mut bodies = vec![
         Body::Rekey(Rekey { shares: None, ..split }),

@@ -24,7 +24,7 @@ pub(crate) enum ConfigCommand {
     /// Flags override the environment, which overrides the file, which overrides the defaults.
     /// Secrets appear only as file paths.
     ShowConfig(Box<ConfigSources>),
-    /// Perform a login with the settings in a file, and print the claims and roles
+    /// Perform a login with the settings in a file, and print the claims and groups
     ///
     /// With an OIDC provider, the command prints an address to open in any browser, and asks for
     /// the address at which the login ends. With Active Directory, it checks every controller and

@@ -4,8 +4,7 @@ use holdfast_auth::directory::{Directory, DirectoryRules};
 use holdfast_core::causes::with_causes;
 use holdfast_core::settings::{ConfigError, invalid_setting, is_host_and_port, required};
 
-use super::reader::SettingsReader;
-use super::roles::{self, name};
+use super::reader::{SettingsReader, name};
 
 /// Maximum number of domain controllers. If all of them hang, the portal must still answer within
 /// its request timeout.
@@ -35,12 +34,21 @@ pub(super) fn directory(
                     approve their own requests: add `--unset oidc` or `--unset directory`";
         return Err(invalid_setting(key, what));
     }
+    // The requirement outlasts the other `oidc.*` settings, and a password cannot meet it.
+    for factor in ["oidc.second_factor_acr", "oidc.second_factor_amr"] {
+        if reader.text(factor).is_some() {
+            let what = format!(
+                "cannot be combined with {factor}, because a login with Active Directory has no \
+                 second factor: add `--unset {factor}`, or use an OIDC provider"
+            );
+            return Err(invalid_setting(key, what));
+        }
+    }
     let ca = required("directory.ca", reader.certificates("directory.ca")?)?;
     let rules = DirectoryRules {
         controllers,
         user: name("directory.user", required("directory.user", reader.text("directory.user"))?)?,
         password: required("directory.password", reader.secret("directory.password")?)?,
-        roles: roles::roles("directory.roles", reader.settings)?,
         account_domains,
     };
     let client = Directory::new(rules, ca);

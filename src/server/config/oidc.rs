@@ -10,8 +10,7 @@ use holdfast_core::domain::FieldError;
 use holdfast_core::domain::limits::MAX_ACCESS_TOKEN_AGE_S;
 use holdfast_core::settings::{ConfigError, invalid_setting, required};
 
-use super::reader::SettingsReader;
-use super::roles::{self, name};
+use super::reader::{SettingsReader, name};
 
 /// Timeout for a request to the OIDC provider.
 const PROVIDER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,7 +42,6 @@ pub(super) fn oidc(
         algorithms: algorithms.map_err(invalid("oidc.algorithms"))?,
         subject_claim: claim("oidc.subject_claim")?,
         group_claim: claim("oidc.group_claim")?,
-        roles: roles::roles("oidc.roles", reader.settings)?,
         accounts,
         second_factor_acr,
         second_factor_amr,

@@ -58,3 +58,13 @@ impl SettingsReader<'_> {
         self.settings.get(key).map(opened).transpose()
     }
 }
+
+/// Validates a name that a provider or a directory defines, such as an audience or a claim.
+pub(super) fn name(key: &'static str, text: String) -> Result<String, ConfigError> {
+    let fits = (1..=holdfast_core::domain::limits::MAX_NAME_BYTES).contains(&text.len());
+    if fits && !text.chars().any(char::is_control) {
+        Ok(text)
+    } else {
+        Err(invalid_setting(key, "must be 1 to 256 bytes without control characters"))
+    }
+}

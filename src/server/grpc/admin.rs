@@ -1,13 +1,14 @@
-//! `holdfast.v1.AdminService`: grants, the deny-list, devices and their groups.
+//! `holdfast.v1.AdminService`: the deny-list, devices and their groups. Its RPCs for grants and
+//! credentials are in `people.rs`.
 
 use holdfast_auth::Permit;
 use holdfast_core::domain::{
-    DenialSubject, DeviceId, FieldError, GroupName, OperatorName, RequestId, Role, SearchTerm, Text,
+    DenialSubject, DeviceId, FieldError, GroupName, RequestId, SearchTerm, Text,
 };
 use holdfast_proto::v1;
 use holdfast_report::HostNameMatch;
 use holdfast_state::query::{self, DeviceEvaluation};
-use holdfast_state::{CommandBody, Denial, Device, Grant, Identity, Volume};
+use holdfast_state::{CommandBody, Denial, Device, Identity, Volume};
 
 use super::api::{Api, handlers};
 use super::authorizer::{ApiRequest, ChangeRequest, parser};
@@ -16,9 +17,6 @@ use super::{decode, encode};
 use holdfast_service::{Changed, DeviceFilter, KnownDevice, ServiceError};
 
 handlers! {
-    GrantRole(GrantRoleRequest);
-    RevokeRole(RevokeRoleRequest);
-    ListGrants(ListGrantsRequest) => grants;
     DenyCertificate(DenyCertificateRequest) => deny;
     AllowCertificate(AllowCertificateRequest);
     ListDenials(ListDenialsRequest) => denials;
@@ -34,21 +32,6 @@ handlers! {
 }
 
 impl Api {
-    async fn grants(
-        &self,
-        permit: Permit,
-        page: Page<(OperatorName, Role)>,
-    ) -> Result<v1::ListGrantsResponse, ServiceError> {
-        let (after, limit) = (page.after.clone(), page.limit());
-        let found = self
-            .context
-            .read_linearizable(&permit, move |view| query::grants(view, after, limit))
-            .await?;
-        let cursor = |grant: &Grant| (grant.operator.clone(), grant.role);
-        let (grants, next_page_token) = page.cut(&found, encode_grant, cursor);
-        Ok(v1::ListGrantsResponse { grants, next_page_token })
-    }
-
     async fn deny(
         &self,
         permit: Permit,
@@ -69,8 +52,16 @@ impl Api {
             .context
             .read_linearizable(&permit, move |view| query::denials(view, after.as_ref(), limit))
             .await?;
+        let mut named = Vec::new();
+        for denial in &found {
+            let name = match &denial.subject {
+                DenialSubject::Identity(actor) => self.context.login_name(actor)?,
+                DenialSubject::Certificate(_) | DenialSubject::AgentCa(_) => String::new(),
+            };
+            named.push((&denial.subject, encode_denial(denial, name)));
+        }
         let (denials, next_page_token) =
-            page.cut(&found, encode_denial, |denial| denial.subject.clone());
+            page.cut(&named, |(_, denial)| denial.clone(), |(subject, _)| (*subject).clone());
         Ok(v1::ListDenialsResponse { denials, next_page_token })
     }
 
@@ -142,24 +133,6 @@ impl Api {
         })
     }
 }
-
-parser!(v1::GrantRoleRequest, ChangeRequest, |request| {
-    let id = decode::request_id(&request.request_id)?;
-    let operator = decode::operator("operator", &request.operator)?;
-    let role = decode::role("role", request.role)?;
-    let reach = decode::scope("groups", &request.groups, role)?;
-    Ok((id, CommandBody::Grant { operator, role, reach }))
-});
-
-parser!(v1::RevokeRoleRequest, ChangeRequest, |request| {
-    let id = decode::request_id(&request.request_id)?;
-    let operator = decode::operator("operator", &request.operator)?;
-    Ok((id, CommandBody::Revoke { operator, role: decode::role("role", request.role)? }))
-});
-
-parser!(v1::ListGrantsRequest, Page<(OperatorName, Role)>, |request| {
-    Ok(Page::read(request.page_size, &request.page_token)?)
-});
 
 parser!(v1::DenyCertificateRequest, (RequestId, DenialSubject, Text), |request| {
     let id = decode::request_id(&request.request_id)?;
@@ -247,18 +220,9 @@ parser!(v1::ListDeviceGroupsRequest, DeviceId, |request| {
     Ok(decode::id("device_id", &request.device_id)?)
 });
 
-fn encode_grant(grant: &Grant) -> v1::Grant {
-    v1::Grant {
-        operator: grant.operator.to_string(),
-        role: encode::role(grant.role).into(),
-        granted_by: grant.granted_by.to_string(),
-        granted_at_ms: grant.granted_at.as_millis(),
-        groups: encode::names(grant.reach.groups()),
-    }
-}
-
-fn encode_denial(denial: &Denial) -> v1::Denial {
+fn encode_denial(denial: &Denial, name: String) -> v1::Denial {
     v1::Denial {
+        name,
         subject: denial.subject.to_string(),
         denied_by: denial.denied_by.to_string(),
         denied_at_ms: denial.denied_at.as_millis(),

@@ -179,7 +179,9 @@ impl BearerAuthLayer {
             }
             None => {
                 let tokens = self.tokens.borrow().clone().ok_or(TokenError::Off)?;
-                tokens.caller(&token, certificate, now).await.map_err(AuthFailure::Token)?
+                let caller = tokens.caller(&token, certificate, now).await;
+                let caller = self.context.resolve_groups(caller.map_err(AuthFailure::Token)?);
+                check_access(caller.map_err(AuthFailure::Other)?).map_err(AuthFailure::Token)?
             }
         };
         Ok(match peer {
@@ -213,6 +215,17 @@ impl BearerAuthLayer {
     fn missing_credentials(&self) -> Status {
         let missing = IdentityError::Certificate(CertificateError::Missing);
         self.status(&ServiceError::Unauthenticated(missing))
+    }
+}
+
+/// Returns a caller with a token of the OIDC provider, unless the caller has neither a role nor an
+/// account for self-service. The caller's groups must have been resolved.
+pub fn check_access(caller: Caller) -> Result<Caller, TokenRejection> {
+    match (caller.no_role_error(), caller.actor()) {
+        (Some(error), Actor::Oidc(subject)) if !caller.has_access() => {
+            Err(TokenRejection { error: error.clone(), subject: Some(subject.clone()) })
+        }
+        _ => Ok(caller),
     }
 }
 

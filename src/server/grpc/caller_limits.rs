@@ -67,7 +67,7 @@ impl CallerLimits {
 fn is_unprivileged(caller: &Caller) -> bool {
     match caller.actor() {
         Actor::Agent(_) => true,
-        Actor::Oidc(_) => caller.roles().is_empty(),
+        Actor::Oidc(_) => !caller.has_role(),
         Actor::Operator(_) | Actor::Node(_) => false,
     }
 }
@@ -82,12 +82,8 @@ mod tests {
     fn oidc_user(name: &str, roles: &[Role]) -> Caller {
         let actor = format!("oidc/https://login.example.org#{name}").parse().unwrap();
         let Actor::Oidc(subject) = actor else { panic!("{actor:?}") };
-        Caller::from_token(
-            subject,
-            Timestamp::from_millis(1),
-            roles.iter().copied().collect(),
-            None,
-        )
+        Caller::from_token(subject, Timestamp::from_millis(1), Default::default(), None)
+            .with_granted_groups(Default::default(), !roles.is_empty())
     }
 
     #[test]

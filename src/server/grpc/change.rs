@@ -1,7 +1,9 @@
 //! `holdfast.v1.ChangeService`: pending changes.
 
+use std::collections::BTreeSet;
+
 use holdfast_auth::Permit;
-use holdfast_core::domain::{DeviceId, FieldError, SettingGroup, Settings};
+use holdfast_core::domain::{Actor, DenialSubject, DeviceId, FieldError, SettingGroup, Settings};
 use holdfast_proto::v1;
 use holdfast_state::{CommandBody, PendingChange, query};
 
@@ -31,14 +33,42 @@ impl Api {
         let (found, settings) = read.await?;
         let mut named = Vec::new();
         for change in &found {
-            named.push(encode_change(
-                change,
-                &settings,
-                self.context.display_name(&change.command.actor, change.proposed_at)?,
-            ));
+            let proposer = self.context.display_name(&change.command.actor, change.proposed_at)?;
+            let mut encoded = encode_change(change, &settings, proposer);
+            encoded.details.extend(self.describe_people(&change.command.body)?);
+            named.push(encoded);
         }
         let (changes, next_page_token) = page.cut(&named, Clone::clone, |change| change.change_id);
         Ok(v1::ListChangesResponse { changes, next_page_token })
+    }
+
+    /// Describes the logins that a pending change concerns by their names, and the links that it
+    /// ends. An identity alone tells the approver nothing.
+    fn describe_people(&self, body: &CommandBody) -> Result<Vec<String>, ServiceError> {
+        let named: BTreeSet<Actor> = match body {
+            CommandBody::Grant { grantee, .. } => grantee.credential().into_iter().collect(),
+            CommandBody::Allow { subject: DenialSubject::Identity(actor) } => {
+                [actor.clone()].into()
+            }
+            CommandBody::LinkCredentials { credentials } => credentials.clone(),
+            CommandBody::EraseUser(erase) => erase.person.logins.clone(),
+            _ => BTreeSet::new(),
+        };
+        let (mut lines, mut linked) = (Vec::new(), BTreeSet::new());
+        for actor in &named {
+            linked.extend(query::credentials_of(self.context.consensus().state_store(), actor)?);
+            match (actor, self.context.login_name(actor)?.as_str()) {
+                (Actor::Oidc(_), "") => lines.push(format!("{actor} has no known name")),
+                (Actor::Oidc(_), name) => lines.push(format!("{actor} has the name {name}")),
+                _ => {}
+            }
+        }
+        let effect = match body {
+            CommandBody::LinkCredentials { .. } => "no longer counts as this person",
+            _ => "is the same person",
+        };
+        lines.extend(linked.difference(&named).map(|other| format!("{other} {effect}")));
+        Ok(lines)
     }
 }
 
@@ -56,7 +86,7 @@ parser!(v1::CancelChangeRequest, ChangeRequest, |request| {
     Ok((id, CommandBody::CancelChange(change_id(request.change_id)?)))
 });
 
-fn change_id(id: u64) -> Result<u64, FieldError> {
+pub(super) fn change_id(id: u64) -> Result<u64, FieldError> {
     if id == 0 { Err(FieldError::new("change_id", "must be 1 or more")) } else { Ok(id) }
 }
 
@@ -95,6 +125,7 @@ fn encode_change(
         proposed_by: change.command.actor.to_string(),
         proposed_at_ms: change.proposed_at.as_millis(),
         effective_at_ms: change.effective_at().as_millis(),
+        is_erasure: matches!(change.command.body, CommandBody::EraseUser(_)),
         needs_approval: change.needs_approval(),
     }
 }

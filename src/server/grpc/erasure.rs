@@ -4,14 +4,16 @@ use holdfast_auth::Permit;
 use holdfast_core::domain::{FieldError, RequestId};
 use holdfast_proto::v1;
 use holdfast_service::{ErasureStatus, ServiceError};
-use holdfast_state::{EraseUser, ErasureStage, Person};
+use holdfast_state::{DataSubject, EraseUser, ErasureStage};
 
 use super::api::{Api, handlers};
 use super::authorizer::parser;
+use super::change::change_id;
 use super::{decode, encode};
 
 handlers! {
     EraseUser(EraseUserRequest) => request_erasure;
+    PreviewErasure(PreviewErasureRequest) => preview_erasure;
     ListErasures(ListErasuresRequest) => erasures;
 }
 
@@ -24,6 +26,21 @@ impl Api {
         let done = self.context.erase_user(&permit, request_id, erase).await?;
         let position = Some(encode::position(done.position));
         Ok(v1::EraseUserResponse { changed: done.changed, position })
+    }
+
+    async fn preview_erasure(
+        &self,
+        permit: Permit,
+        change: u64,
+    ) -> Result<v1::PreviewErasureResponse, ServiceError> {
+        let found = self.context.preview_erasure(&permit, change).await?;
+        let counts = found.into_iter().map(|(action, count)| v1::ErasureCount {
+            action: action.to_string(),
+            callers: count.callers,
+            subjects: count.subjects,
+            kept: count.kept,
+        });
+        Ok(v1::PreviewErasureResponse { counts: counts.collect() })
     }
 
     async fn erasures(
@@ -44,10 +61,12 @@ parser!(v1::EraseUserRequest, (RequestId, EraseUser), |request| {
         FieldError::new("logins", "must be operator/NAME or oidc/ISSUER#SUBJECT")
     })?;
     let reason = decode::required_reason(request.reason)?;
-    let erase = EraseUser { person: Person { user, logins }, reason };
+    let erase = EraseUser { person: DataSubject { user, logins }, reason };
     erase.check()?;
     Ok((id, erase))
 });
+
+parser!(v1::PreviewErasureRequest, u64, |request| Ok(change_id(request.change_id)?));
 
 parser!(v1::ListErasuresRequest, (), |_request| Ok(()));
 
@@ -57,7 +76,6 @@ fn encode_erasure(status: &ErasureStatus) -> v1::Erasure {
         ErasureStage::Finished => v1::ErasureStage::Finished,
         _ if status.is_queued => v1::ErasureStage::Queued,
         _ if !status.is_running => v1::ErasureStage::AwaitingDelivery,
-        ErasureStage::Logins => v1::ErasureStage::Logins,
         ErasureStage::Devices => v1::ErasureStage::Devices,
         ErasureStage::AuditLog => v1::ErasureStage::AuditLog,
     };
@@ -68,6 +86,7 @@ fn encode_erasure(status: &ErasureStatus) -> v1::Erasure {
         read: erasure.read,
         erased_records: erasure.erased,
         held_records: erasure.held,
+        privileged_records: erasure.privileged,
         begun_at_ms: erasure.begun_at.as_millis(),
         finished_at_ms: erasure.finished_at.as_millis(),
     }

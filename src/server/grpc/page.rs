@@ -3,8 +3,8 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use holdfast_core::domain::{
-    ApprovalId, ComplianceStatus, DenialSubject, DeviceId, ExemptionSubject, FieldError,
-    KeyVersion, OperatorName, ProtectorId, Role, Timestamp, TokenId, User, limits,
+    Actor, ApprovalId, ComplianceStatus, DenialSubject, DeviceId, ExemptionSubject, FieldError,
+    Grantee, KeyVersion, ProtectorId, Role, Timestamp, TokenId, User, limits,
 };
 use holdfast_report::{DeviceCursor, Order};
 use holdfast_state::KeyRef;
@@ -69,14 +69,14 @@ impl PageCursor for DeviceId {
     }
 }
 
-impl PageCursor for (OperatorName, Role) {
+impl PageCursor for (Grantee, Role) {
     const KIND: u8 = 2;
 
     fn write(&self) -> Vec<u8> {
         // Role numbers are small. One that did not fit in a byte would be rejected when the token
         // is decoded.
         let role = u8::try_from(i32::from(encode::role(self.1))).unwrap_or(0);
-        [&[role], self.0.as_str().as_bytes()].concat()
+        [&[role], self.0.to_string().as_bytes()].concat()
     }
 
     fn read(bytes: &[u8]) -> Option<Self> {
@@ -88,6 +88,18 @@ impl PageCursor for (OperatorName, Role) {
 
 impl PageCursor for DenialSubject {
     const KIND: u8 = 3;
+
+    fn write(&self) -> Vec<u8> {
+        self.to_string().into_bytes()
+    }
+
+    fn read(bytes: &[u8]) -> Option<Self> {
+        std::str::from_utf8(bytes).ok()?.parse().ok()
+    }
+}
+
+impl PageCursor for Actor {
+    const KIND: u8 = 20;
 
     fn write(&self) -> Vec<u8> {
         self.to_string().into_bytes()
@@ -280,7 +292,7 @@ mod tests {
         let encode = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
         let device = DeviceId::from_bytes([7; 16]);
         let of_devices = token_after(&device);
-        let longest: OperatorName = "o".repeat(limits::MAX_NAME_BYTES).parse().unwrap();
+        let longest: Grantee = "o".repeat(limits::MAX_NAME_BYTES).parse().unwrap();
         let grants = Role::ALL.map(|role| (longest.clone(), role));
         let of_grants = token_after(&grants[0]);
         assert_round_trip(&[device], &["x", "AAAA", &encode(&[1; 16]), &of_grants]);
@@ -316,14 +328,14 @@ mod tests {
 
     #[test]
     fn page_fits_in_a_message_and_the_next_page_resumes_after_it() {
-        let name = |n: usize| format!("{n:0>200}").parse::<OperatorName>().unwrap();
+        let name = |n: usize| format!("{n:0>200}").parse::<Grantee>().unwrap();
         let found: Vec<_> = (0..10_000).map(name).collect();
-        let page = Page::<(OperatorName, Role)> { after: None, size: found.len() };
-        let encode = |name: &OperatorName| holdfast_proto::v1::Grant {
-            operator: name.as_str().repeat(5),
+        let page = Page::<(Grantee, Role)> { after: None, size: found.len() };
+        let encode = |name: &Grantee| holdfast_proto::v1::Grant {
+            grantee: name.to_string().repeat(5),
             ..Default::default()
         };
-        let cursor = |name: &OperatorName| (name.clone(), Role::Auditor);
+        let cursor = |name: &Grantee| (name.clone(), Role::Auditor);
         let (grants, next_page_token) = page.cut(&found, encode, cursor);
         let last = (found[grants.len() - 1].clone(), Role::Auditor);
         assert_eq!(decode_page_token(&next_page_token), Ok(Some(last)));

@@ -37,6 +37,7 @@ const HANDLERS: &[&[Handler<Api>]] = &[
     super::erasure::HANDLERS,
     super::escrow::HANDLERS,
     super::root_key::HANDLERS,
+    super::people::HANDLERS,
     super::policy::HANDLERS,
     super::recovery::HANDLERS,
     super::report::HANDLERS,

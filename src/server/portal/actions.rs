@@ -137,6 +137,35 @@ impl<'a> Request<'a> {
         Ok(())
     }
 
+    /// Adds the pending change with this number. The approver of an erasure also sees the audit
+    /// records that it would change.
+    async fn describe_change(&self, page: &mut Page, number: &str) -> Result<(), Failure> {
+        let changes = self.portal.described_changes(self.person).await?;
+        let change = changes.into_iter().find(|change| change.change_id.to_string() == number);
+        let change = change.ok_or_else(|| gone("This change is no longer pending."))?;
+        page.facts([
+            ("Change", Cell::text(change.summary)),
+            ("Proposed by", Cell::person(&change.proposer_name, &change.proposed_by)),
+            ("Proposed", page.frame.ago(change.proposed_at_ms)),
+        ]);
+        if !change.details.is_empty() {
+            let rows = change.details.into_iter().map(|line| Row::new([Cell::prose(line)]));
+            page.table(Table::new("Details", ["Details"], rows));
+        }
+        if change.is_erasure && self.action.operation == Operation::ApproveChange {
+            let request = v1::PreviewErasureRequest { change_id: change.change_id };
+            let counts = self.portal.call(self.person, request).await?.counts;
+            let row = |one: v1::ErasureCount| {
+                let [callers, subjects, kept] =
+                    [one.callers, one.subjects, one.kept].map(Cell::number);
+                Row::new([Cell::text(super::cell::sentence(&one.action)), callers, subjects, kept])
+            };
+            let columns = ["Audit records", "Caller erased", "Subject erased", "Name kept"];
+            page.table(Table::new("Audit records", columns, counts.into_iter().map(row)));
+        }
+        Ok(())
+    }
+
     /// Adds what the action's number or name refers to. It is read from the servers, so that a
     /// link cannot present one change as another.
     async fn describe_subject(&self, page: &mut Page) -> Result<(), Failure> {
@@ -144,19 +173,7 @@ impl<'a> Request<'a> {
         let number = self.values.get("number");
         match self.action.operation {
             Operation::ApproveChange | Operation::CancelChange => {
-                let changes = portal.described_changes(person).await?;
-                let change =
-                    changes.into_iter().find(|change| change.change_id.to_string() == number);
-                let change = change.ok_or_else(|| gone("This change is no longer pending."))?;
-                page.facts([
-                    ("Change", Cell::text(change.summary)),
-                    ("Proposed by", Cell::person(&change.proposer_name, &change.proposed_by)),
-                    ("Proposed", page.frame.ago(change.proposed_at_ms)),
-                ]);
-                if !change.details.is_empty() {
-                    let rows = change.details.into_iter().map(|line| Row::new([Cell::prose(line)]));
-                    page.table(Table::new("Settings", ["Setting and value"], rows));
-                }
+                self.describe_change(page, number).await?;
             }
             Operation::ConfirmMassRecovery | Operation::EndMassRecovery => {
                 let status = portal.named_disclosure_status(person, &mut page.frame).await?;

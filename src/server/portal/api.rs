@@ -72,6 +72,24 @@ impl Portal {
         approvals: ListApprovalsRequest.approvals -> Approval,
     }
 
+    /// Returns the credentials of the people who have a role or a link.
+    pub(super) async fn credentials(
+        &self,
+        person: &PortalUser,
+    ) -> Result<Vec<v1::Credential>, Failure> {
+        let mut request =
+            v1::ListCredentialsRequest { page_size: LISTING_PAGE_SIZE, ..Default::default() };
+        let mut all = Vec::new();
+        loop {
+            let page = self.call(person, request.clone()).await?;
+            all.extend(page.credentials);
+            if page.next_page_token.is_empty() {
+                return Ok(all);
+            }
+            request.page_token = page.next_page_token;
+        }
+    }
+
     /// Applies the API's authorisation of an operation to a page that only leads to it, such as an
     /// empty form. Returns the same audited refusal as the call would.
     pub(super) fn require(&self, person: &PortalUser, operation: Operation) -> Result<(), Failure> {

@@ -249,21 +249,33 @@ actions! {
     "/access" => {
         GRANT "grant" GrantRole grant_role dangerous,
             "Grant a role" / "Grant the role",
-            [Field::text("operator", "Operator").hint("The name in the operator's certificate.").required(),
+            [Field::text("grantee", "Person or group").hint("The account name or full name of a person who has logged in once, operator/NAME for a certificate, or group/NAME for a group of the identity provider.").required(),
              Field::select("role", "Role", ROLES),
              Field::text("groups", "Only for these groups").hint("Separated by commas. Leave it empty for all devices.")],
-            "The role applies at once and replaces an earlier grant of the same role. Under dual \
-             control, the change may wait for a second administrator.",
+            "The role applies at once and replaces an earlier grant of the same role. It counts \
+             for approvals, and for keys that need one, after a second administrator has approved \
+             it or after 24 hours.",
             "The role is granted.";
         REVOKE "revoke" RevokeRole revoke_role dangerous,
-            "Revoke" / "Revoke the role", [fixed("operator", "Operator"), fixed("role", "Role")],
-            "The operator loses the role at once. The last administrator cannot be removed.",
+            "Revoke" / "Revoke the role", [fixed("grantee", "Person or group"), fixed("role", "Role")],
+            "This grant ends at once. A role that a person also has through a group remains. The \
+             last administrator cannot be removed.",
             "The role is revoked.";
+    }
+    "/people" => {
+        LINK "link" LinkCredentials link_credentials dangerous,
+            "Link credentials" / "Link the credentials of one person",
+            [Field::text("certificates", "Certificates").hint("The names in all certificates of the person, separated by commas."),
+             Field::text("logins", "Logins").hint("The account names of all logins of the person, separated by commas. Leave it empty only if the person has no login.")],
+            "The credentials count as one person in approvals, and share their roles, their quota \
+             and any denial. Their earlier links end. The change waits for a second administrator \
+             or for 24 hours.",
+            "The credentials are linked.";
     }
     "/deny-list" => {
         DENY "deny" DenyCertificate deny_certificate dangerous,
             "Add an entry" / "Deny access",
-            [Field::text("subject", "Identity or certificate").hint("operator/NAME, agent/DEVICE-ID or sha256:FINGERPRINT").required(), REASON],
+            [Field::text("subject", "Identity or certificate").hint("The name of a person, operator/NAME, agent/DEVICE-ID or sha256:FINGERPRINT").required(), REASON],
             "All servers refuse the identity or certificate within a second.",
             "The entry is on the deny-list.";
         ALLOW "allow" AllowCertificate allow_certificate dangerous,

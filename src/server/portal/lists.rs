@@ -1,4 +1,4 @@
-//! The lists of roles, denied identities, enrolment tokens and exemptions.
+//! The lists of roles, people, denied identities, enrolment tokens and exemptions.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -6,7 +6,8 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::{Query, State};
 use axum::response::IntoResponse as _;
-use holdfast_client::views::{DenialsView, GrantsView, role, user_text};
+use holdfast_client::views::{CredentialView, DenialsView, PeopleView, role, user_text};
+use holdfast_core::domain::{Actor, Grantee};
 use holdfast_core::named_enum;
 use holdfast_proto::v1;
 
@@ -57,7 +58,7 @@ impl Status for ExemptionStatus {
     }
 }
 
-/// Shows the role grants. A program also receives the deny-list.
+/// Shows the role grants. A program also receives the credentials and the deny-list.
 pub(super) async fn access(
     State(portal): State<Arc<Portal>>,
     person: PortalUser,
@@ -66,34 +67,80 @@ pub(super) async fn access(
     let grants = portal.grants(&person).await?;
     if person.json {
         let denials = DenialsView::from(portal.denials(&person).await?).denials;
-        let grants = GrantsView::from(grants).grants;
-        return Ok(
-            Json(serde_json::json!({ "grants": grants, "denials": denials })).into_response()
-        );
+        let PeopleView { grants, credentials } =
+            PeopleView::new(grants, portal.credentials(&person).await?);
+        let all =
+            serde_json::json!({ "grants": grants, "credentials": credentials, "denials": denials });
+        return Ok(Json(all).into_response());
     }
-    let intro = "The roles of operators with a certificate. People who log in get their roles from their groups in the directory.";
+    let intro = "The roles of people, and of groups of the identity provider. A new role counts for approvals once its pending change has taken effect.";
     let mut page = Page::new(portal.frame(&person)?, "Roles", intro);
     page.buttons(page.frame.action(Action::GRANT, []));
     let people = grants.iter().map(|one| (&one.granted_by, one.granted_at_ms));
     portal.add_names(&mut page.frame, people)?;
-    let row =
-        |grant: &v1::Grant| {
-            let groups =
-                if grant.groups.is_empty() { "All".to_owned() } else { grant.groups.join(", ") };
-            Row::new([
-                Cell::text(&grant.operator),
-                Cell::text(sentence(role(grant.role))),
-                Cell::text(groups),
-                Cell::text(page.frame.name(&grant.granted_by)),
-                page.frame.ago(grant.granted_at_ms),
-            ])
-            .action(page.frame.action(
-                Action::REVOKE,
-                [("operator", &grant.operator), ("role", role(grant.role))],
-            ))
-        };
-    let columns = ["Operator", "Role", "Devices", "Granted by", "Granted"];
+    let row = |grant: &v1::Grant| {
+        let groups =
+            if grant.groups.is_empty() { "All".to_owned() } else { grant.groups.join(", ") };
+        // The name in a certificate could also be the name of a login.
+        let credential = grant.grantee.parse().ok().as_ref().and_then(Grantee::credential);
+        let grantee = credential.map_or_else(|| grant.grantee.clone(), |one| one.to_string());
+        let values = [("grantee", grantee.as_str()), ("role", role(grant.role))];
+        Row::new([
+            Cell::person(&grant.grantee_name, &grantee),
+            Cell::text(sentence(role(grant.role))),
+            Cell::text(groups),
+            match grant.confirmed {
+                true => Cell::text("Yes"),
+                false => Cell::badge("Not yet", Tone::Warning),
+            },
+            Cell::text(page.frame.name(&grant.granted_by)),
+            page.frame.ago(grant.granted_at_ms),
+        ])
+        .action(page.frame.action(Action::REVOKE, values))
+    };
+    let columns = ["Person or group", "Role", "Devices", "Confirmed", "Granted by", "Granted"];
     let table = Table::new("Role grants", columns, grants.iter().map(row));
+    page.list(table, &params)
+}
+
+/// Shows the credentials of the people who have a role or a link.
+pub(super) async fn people(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+    Query(params): Query<Params>,
+) -> HandlerResult {
+    let found = PeopleView::new(Vec::new(), portal.credentials(&person).await?);
+    let intro = "The certificates and logins that have a role. A certificate that is not linked and a login cannot approve each other's requests.";
+    let mut page = Page::new(portal.frame(&person)?, "People", intro);
+    page.buttons(page.frame.action(Action::LINK, []));
+    let name_of = |identity: &String| {
+        let other = found.credentials.iter().find(|other| other.identity == *identity);
+        other.map_or(identity, |other| &other.name).clone()
+    };
+    let row = |one: &CredentialView| {
+        let is_certificate = matches!(one.identity.parse(), Ok(Actor::Operator(_)));
+        let roles: Vec<_> = one.roles.iter().map(|role| sentence(role)).collect();
+        let deny = page.frame.action(Action::DENY, [("subject", &one.identity)]);
+        Row::new([
+            Cell::person(&one.name, &one.identity),
+            Cell::text(if is_certificate { "Certificate" } else { "Login" }),
+            if one.denied {
+                Cell::badge("Denied", Tone::Bad)
+            } else {
+                Cell::text(roles.join(", "))
+            },
+            match one.needs_link {
+                true => Cell::badge("Not linked", Tone::Warning),
+                false => {
+                    Cell::text(one.linked_to.iter().map(name_of).collect::<Vec<_>>().join(", "))
+                }
+            },
+            page.frame.ago(one.seen_at_ms),
+        ])
+        .action(deny.filter(|_| !one.denied))
+    };
+    let columns = ["Name", "Credential", "Roles", "Same person as", "Last login"];
+    let table = Table::new("Credentials", columns, found.credentials.iter().map(row));
     page.list(table, &params)
 }
 
@@ -111,7 +158,10 @@ pub(super) async fn denials(
     portal.add_names(&mut page.frame, people)?;
     let row = |denial: &v1::Denial| {
         Row::new([
-            Cell::code(&denial.subject),
+            match denial.name.as_str() {
+                "" => Cell::code(&denial.subject),
+                name => Cell::person(name, &denial.subject),
+            },
             Cell::text(&denial.reason),
             Cell::text(page.frame.name(&denial.denied_by)),
             page.frame.ago(denial.denied_at_ms),

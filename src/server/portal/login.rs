@@ -25,6 +25,7 @@ use super::person::{Cookie, CsrfToken, PortalUser, Submitted, cookie, session_ke
 use super::response::{Failure, HandlerResult, NextAction};
 use super::words::words;
 use super::{Portal, Provider};
+use crate::grpc::check_access;
 pub(crate) use password::PasswordLogin;
 use shared::{StepPage, local_path, with_cookies};
 
@@ -78,7 +79,7 @@ impl Portal {
         let Some(key) = key else { return Ok(None) };
         let session =
             self.context.session(key).await.map_err(|error| self.bearer.status(&error))?;
-        Ok(session.map(|session| session.caller).filter(|caller| !caller.roles().is_empty()))
+        Ok(session.map(|session| session.caller).filter(Caller::has_role))
     }
 
     /// Starts or renews the session of a login. The inner error means that the person's
@@ -91,8 +92,17 @@ impl Portal {
     ) -> Result<Result<SessionKey, LoginError>, Failure> {
         let failed = |error| Failure::from(self.bearer.status(&error));
         let (now, previous) = (self.context.now(), self.renewable(known.as_ref()).await?);
-        let caller = match login.caller(found, now) {
-            Ok(caller) => caller.with_address(remote),
+        let mut checked = login.caller(found, now);
+        if let Ok(caller) = checked {
+            let caller =
+                self.context.resolve_groups(caller.with_address(remote)).map_err(failed)?;
+            if !caller.has_access() {
+                self.context.record_login(&caller).await.map_err(failed)?;
+            }
+            checked = check_access(caller);
+        }
+        let caller = match checked {
+            Ok(caller) => caller,
             Err(rejection) => {
                 // A person who has lost all roles must not keep them in the old session.
                 let actor = rejection.subject.clone().map(Actor::Oidc);

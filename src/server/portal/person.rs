@@ -199,8 +199,7 @@ impl Portal {
             MAX_ROLE_AGE_FOR_FORM_MS
         };
         // A session without a role is never renewed.
-        let provider =
-            self.provider.as_ref().filter(|_| age > most && !found.caller.roles().is_empty());
+        let provider = self.provider.as_ref().filter(|_| age > most && found.caller.has_role());
         if let Some(provider) = provider
             && provider.tokens.provider().await.is_some()
         {

@@ -203,11 +203,8 @@ impl Failure {
         };
         let who_grants = match actor {
             _ if !self.has_reason(ErrorReason::RoleMissing) => "",
-            Actor::Oidc(person) if person.issuer().is_none() => {
-                ". Your roles come from your groups in Active Directory. Ask the administrator of those groups."
-            }
             Actor::Oidc(_) => {
-                ". Your roles come from your groups at your identity provider. Ask the administrator of those groups, then log out and in again."
+                ". An administrator can grant it to you, or to one of your groups. After a change of your groups, log out and in again."
             }
             _ => ". An administrator can grant it: holdfast user grant NAME ROLE.",
         };

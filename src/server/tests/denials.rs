@@ -105,7 +105,7 @@ async fn command_carries_the_caller_certificate_so_apply_can_refuse_it() {
     let mut admin = AdminServiceClient::new(channel);
     let request = v1::GrantRoleRequest {
         request_id: uuid::Uuid::new_v4().to_string(),
-        operator: "zoe".to_owned(),
+        grantee: "zoe".to_owned(),
         role: v1::Role::Auditor.into(),
         groups: Vec::new(),
     };

@@ -125,7 +125,7 @@ async fn records_reach_file_and_webhook_in_order_despite_failures_and_restarts()
     receiver.received.lock().answers = StatusCode::FOUND;
     let request = v1::GrantRoleRequest {
         request_id: DEVICE.to_string(),
-        operator: "bob".to_owned(),
+        grantee: "bob".to_owned(),
         role: v1::Role::HelpDesk.into(),
         ..Default::default()
     };

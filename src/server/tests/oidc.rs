@@ -33,17 +33,22 @@ pub(super) async fn running() -> (TestServer, Provider) {
 
 /// Returns the settings for a provider, in TOML.
 pub(super) fn settings(shown: &TestProvider) -> String {
-    let roles = Role::ALL.into_iter().filter(|role| *role != Role::DataMigration);
-    let roles: Vec<_> = roles.map(|role| format!("roles.{role} = '{role}'")).collect();
     let TestProvider { issuer, ca_file, .. } = shown;
     format!(
-        "[oidc]\nissuer = {issuer:?}\naudience = '{AUDIENCE}'\nalgorithms = 'EdDSA'\nca_file = {ca_file:?}\n{}",
-        roles.join("\n")
+        "[oidc]\nissuer = {issuer:?}\naudience = '{AUDIENCE}'\nalgorithms = 'EdDSA'\nca_file = {ca_file:?}"
     )
+}
+
+/// Grants each role to the group of the same name.
+pub(super) async fn grant_groups(bench: &Bench) {
+    for (role, request) in holdfast_state::testing::group_roles().zip(240..) {
+        bench.grant(request, &format!("group/{role}"), role).await;
+    }
 }
 
 async fn start(settings: &[&str]) -> TestServer {
     let bench = Bench::ready().await;
+    grant_groups(&bench).await;
     for text in settings {
         configure(&bench, text).await;
     }
@@ -96,9 +101,10 @@ async fn search_as(shape: impl Fn(&str) -> ProviderProfile) -> (Status, Option<S
     shown.imitate(&shape);
     let ProviderProfile { audience, subject_claim, group, .. } = &shape;
     let own = format!(
-        "[oidc]\nalgorithms = 'RS256'\naudience = {audience:?}\nsubject_claim = {subject_claim:?}\nroles.{group:?} = 'help-desk'"
+        "[oidc]\nalgorithms = 'RS256'\naudience = {audience:?}\nsubject_claim = {subject_claim:?}"
     );
     let running = start(&[&settings(&shown), &own]).await;
+    running.bench.grant(239, &format!("group/{group}"), Role::HelpDesk).await;
     let channel = running.connect_anonymously(running.port).await.unwrap();
     let query = Some(v1::find_keys_request::Query::DeviceId(DEVICE.to_string()));
     let request = v1::FindKeysRequest { request_id: uuid::Uuid::new_v4().to_string(), query };
@@ -224,7 +230,7 @@ async fn token_takes_precedence_and_the_certificate_is_checked_too() {
     let proposed = running.bench.staged().proposed.lock().last().unwrap().clone();
     assert_eq!(proposed.actor.to_string(), format!("oidc/{}#alice", provider.shown.issuer));
     assert_eq!(proposed.certificate, Some(fingerprint.into()));
-    assert_eq!(proposed.claims.grants.roles(), [Role::HelpDesk].into());
+    assert_eq!(proposed.claims.groups, ["help-desk".parse().unwrap()].into());
     // An invalid token does not fall back to the certificate.
     assert_eq!(reason(&call(Some("a.b.c")).await), "OIDC_MALFORMED");
     // A user's token is rejected on a device's connection.

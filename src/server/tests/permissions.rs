@@ -39,6 +39,8 @@ AdminService/GrantRole                . . . . X . . . .
 AdminService/ListDenials              . . . U X . . . .
 AdminService/ListDeviceGroups         H A R . X . . . .
 AdminService/ListDevices              H A R . X . . . .
+AdminService/ListCredentials          . . . U X . . . .
+AdminService/LinkCredentials          . . . . X . . . .
 AdminService/ListGrants               . . . U X . . . .
 AdminService/ListHostNameMatches      . . . . X . . . .
 AdminService/OrderRotation            . . . . X . . . .
@@ -95,6 +97,7 @@ DisclosureControlService/SetDisclosurePolicy . . . . X . . . .
 EnrolmentService/Enrol                - - - - - - - - -
 EnrolmentService/RenewExpiredCertificate - - - - - - - - -
 ErasureService/EraseUser              . . . . X . . . .
+ErasureService/PreviewErasure         . . . U X . . . .
 ErasureService/ListErasures           . . . U X . . . .
 EscrowService/EscrowRecoveryKey       . . . . . M . a .
 EscrowService/GetEscrowKey            . . . . . M . a o

@@ -6,6 +6,7 @@ mod console;
 mod documented;
 mod key_status;
 mod login;
+mod people;
 mod ports;
 mod rights;
 mod sessions;
@@ -79,6 +80,7 @@ impl Portal {
         {
             configure(&bench, text).await;
         }
+        super::oidc::grant_groups(&bench).await;
         let secret = luks2_key();
         bench.escrow(secret.as_bytes()).await;
         let (ca, [cert, private]) = certificate(bench.dir.path());

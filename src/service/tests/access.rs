@@ -51,9 +51,9 @@ async fn node_permits_match_the_state_machines_authorisation() {
     bench.escrow(luks2_key().as_bytes()).await;
     let grant = |role| {
         let reach = DeviceScope::ALL;
-        CommandBody::Grant { operator: "zoe".parse().unwrap(), role, reach }
+        CommandBody::Grant { grantee: "zoe".parse().unwrap(), role, reach }
     };
-    let revoke = |role| CommandBody::Revoke { operator: "zoe".parse().unwrap(), role };
+    let revoke = |role| CommandBody::Revoke { grantee: "zoe".parse().unwrap(), role };
     let unseal = |by| CommandBody::Unseal(Unseal { seals: 0, by });
     let bodies = [
         (Operation::FindKeys, CommandBody::FindKeys(FindQuery::Protector(PROTECTOR))),
@@ -125,7 +125,7 @@ async fn revoked_role_is_no_longer_permitted() {
     let bob = caller(operator("bob"));
     assert!(bench.permit(&bob, Operation::FindKeys).is_ok());
     let permit = bench.permit(&alice(), Operation::RevokeRole).unwrap();
-    let revoke = CommandBody::Revoke { operator: "bob".parse().unwrap(), role: Role::HelpDesk };
+    let revoke = CommandBody::Revoke { grantee: "bob".parse().unwrap(), role: Role::HelpDesk };
     bench.context.change(&permit, request(51), revoke).await.unwrap();
     assert!(matches!(bench.permit(&bob, Operation::FindKeys), Err(ServiceError::Denied(_))));
 }
@@ -185,8 +185,7 @@ async fn lagging_node_rechecks_permits_after_catching_up() {
         subject: DenialSubject::Certificate(shown),
         reason: Text::name("reason", "stolen").unwrap(),
     };
-    let revoke =
-        CommandBody::Revoke { operator: "zoe".parse().unwrap(), role: Role::Administrator };
+    let revoke = CommandBody::Revoke { grantee: "zoe".parse().unwrap(), role: Role::Administrator };
     for (zoe, missed, reason) in
         [(caller(operator("zoe")), revoke, "ROLE_MISSING"), (by_token, deny, "CERTIFICATE_DENIED")]
     {

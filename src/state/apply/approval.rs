@@ -1,19 +1,22 @@
 //! Dual control: one person requests a key, a second person approves the request, and the requester
 //! uses the approval for one disclosure.
 //!
-//! People are distinguished by their authenticated identity, never by a name that a caller
-//! supplies.
+//! People are distinguished by their authenticated credentials and the links between them
+//! (`second_person.rs`), never by a name that a caller supplies.
+
+use std::collections::BTreeSet;
 
 use holdfast_core::domain::{
-    Actor, ApprovalId, AuditAction, AuditDetails, AuditOutcome, Detail, DeviceScope,
+    Actor, ApprovalId, AuditAction, AuditDetails, AuditOutcome, Detail, GroupName,
     PresentedCertificate, Right, Text, Timestamp, limits,
 };
 
 use super::audit_fields::AuditFields;
 use super::disclosure::check_user_named;
+use super::second_person::has_confirmed_right;
 use super::{Batch, Context, RuleResult};
 use crate::query::{
-    all_approvals, approval_from, granted_from, key_scope, referenced_key, restrictions,
+    all_approvals, approval_from, key_scope, last_known_grants, referenced_key, restrictions,
 };
 use crate::records::{Approval, ApprovalState, Decision, KeyRef, RememberedResponse, keys};
 use crate::{
@@ -44,6 +47,7 @@ impl<S: Store> Batch<'_, S> {
         let at =
             KeyRef { protector: approval_request.protector, version: approval_request.version };
         let (key, _) = self.disclosable_key(&permitted, user, at)?;
+        self.check_confirmed(context.command, Right::DiscloseKeys, &key_scope(&self.txn, &key)?)?;
         self.ensure_approval_capacity(&context.command.actor)?;
         let id = ApprovalId::after(self.meta.approvals);
         let now = self.meta.time;
@@ -93,10 +97,13 @@ impl<S: Store> Batch<'_, S> {
             true => Rejection::OutsideGroups,
             false => Rejection::UnknownApproval(decide.approval),
         })?;
-        self.check_key_scope(&permitted, &referenced_key(&self.txn, approval.key)?)?;
+        let key = referenced_key(&self.txn, approval.key)?;
+        self.check_key_scope(&permitted, &key)?;
         let actor = &context.command.actor;
-        if decide.approve && approval.requester == *actor {
-            return Err(Rejection::SecondPersonRequired.into());
+        if decide.approve {
+            self.check_two_people(&approval.requester, actor)?;
+            let groups = key_scope(&self.txn, &key)?;
+            self.check_confirmed(context.command, Right::ApproveDisclosures, &groups)?;
         }
         let now = self.meta.time;
         let open = match approval.state {
@@ -158,8 +165,12 @@ impl<S: Store> Batch<'_, S> {
             return Err(Rejection::ApprovalExpired(approval.expires_at).into());
         }
         self.check_loss_known(&approval)?;
+        // Grants and links may have changed since the request and the decision.
+        let groups = key_scope(&self.txn, &referenced_key(&self.txn, key)?)?;
+        self.check_confirmed(context.command, Right::DiscloseKeys, &groups)?;
         if let Some(decision) = &approval.decision {
-            self.check_approver(decision, approval.key)?;
+            self.check_approver(decision, &groups)?;
+            self.check_two_people(&approval.requester, &decision.by)?;
         }
         Ok(Approval { state: ApprovalState::Used { at: now }, ..approval })
     }
@@ -177,19 +188,10 @@ impl<S: Store> Batch<'_, S> {
     /// Rejects a stale approval: the approver has since lost the role, no longer has the device in
     /// scope, or is on the deny-list. An approval given with a certificate that is now denied is
     /// also invalid, because another person may have held the certificate.
-    fn check_approver(&self, decision: &Decision, key: KeyRef) -> RuleResult<()> {
+    fn check_approver(&self, decision: &Decision, groups: &BTreeSet<GroupName>) -> RuleResult<()> {
         let approver = &decision.by;
-        let scope = match approver {
-            Actor::Operator(name) => {
-                granted_from(&self.txn, name)?.scope(Right::ApproveDisclosures)
-            }
-            // The identity provider asserted the role and its scope at the decision. The state
-            // machine cannot know the current roles, so only a denial invalidates the approval.
-            Actor::Oidc(_) => Some(DeviceScope::ALL),
-            Actor::Agent(_) | Actor::Node(_) => None,
-        };
-        let groups = key_scope(&self.txn, &referenced_key(&self.txn, key)?)?;
-        let may = scope.is_some_and(|scope| scope.covers(&groups));
+        let grants = last_known_grants(&self.txn, approver)?;
+        let may = has_confirmed_right(&grants, Right::ApproveDisclosures, groups);
         let shown = decision.certificate.map(PresentedCertificate::from);
         if may && self.denial_of(approver, shown)?.is_none() {
             Ok(())

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use holdfast_core::domain::{
     AuditCode, AuditDetails, DenialSubject, Detail, DeviceId, DisclosurePolicy, ErasedParts,
-    ExemptionSubject, Fingerprint, GroupName, KeyVersion, OperatorName, ProtectorId, ProtectorKind,
+    ExemptionSubject, Fingerprint, Grantee, GroupName, KeyVersion, ProtectorId, ProtectorKind,
     Reason, Role, SettingEdit, Text, TokenBinding, User, VolumeId, VolumeKind,
 };
 use sha2::{Digest as _, Sha256};
@@ -67,8 +67,13 @@ pub(super) fn period(milliseconds: u64) -> AuditDetails {
     AuditDetails::of(Detail::Seconds, milliseconds.div_ceil(1000))
 }
 
-pub(super) fn grant(grantee: &OperatorName, role: Role) -> AuditDetails {
-    AuditDetails::of(Detail::Grantee, grantee).with(Detail::Role, role)
+pub(super) fn grant(grantee: &Grantee, role: Role) -> AuditDetails {
+    let details = match grantee {
+        Grantee::Operator(name) => AuditDetails::of(Detail::Grantee, name),
+        Grantee::Login(_) => AuditDetails::of(Detail::GranteeLogin, grantee),
+        Grantee::Group(group) => AuditDetails::of(Detail::GranteeGroup, group),
+    };
+    details.with(Detail::Role, role)
 }
 
 pub(super) fn denial(subject: &DenialSubject) -> AuditDetails {

@@ -12,7 +12,7 @@ use crate::codec::TableValue;
 use crate::query::{SCAN_RECORDS, Source as _, corruption_error, key_successor};
 use crate::records::{
     Approval, Deletion, Device, ExemptionRecord, Grant, LoginAttempts, MassRecovery, PendingChange,
-    QuotaWindow, Session, Syncs, Tallies, Token, keys,
+    Person, QuotaWindow, Session, Syncs, Tallies, Token, keys,
 };
 use crate::{Accepted, ClockReading, ClockStatus, CommandBody, Store, StoreError, Table, codec};
 
@@ -211,6 +211,9 @@ impl<S: Store> Batch<'_, S> {
             step.clamp(&mut change.proposed_at);
         })?;
         self.update_all(Table::Grants, &[], |grant: &mut Grant| step.clamp(&mut grant.granted_at))?;
+        self.update_all(Table::Controls, keys::PERSON_PREFIX, |person: &mut Person| {
+            step.clamp(&mut person.linked_at);
+        })?;
         self.update_all(Table::Deletions, keys::DELETION_PREFIX, |deletion: &mut Deletion| {
             step.clamp(&mut deletion.scheduled_at);
         })?;

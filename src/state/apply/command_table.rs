@@ -42,7 +42,7 @@ macro_rules! table {
 table! {
     // This command must stay at the first version, because it specifies the initial version.
     Bootstrap(bootstrap) => V1, Action::Bootstrap,
-        of::grant(&bootstrap.administrator, Role::Administrator);
+        of::grant(&bootstrap.administrator.clone().into(), Role::Administrator);
     Escrow(escrow) => V1, Action::Escrow, of::escrow(escrow);
     ReportCompliance(report) => V1, Action::Report, report.device;
     CheckIns(_) => V1, Action::Report, AuditFields::default();
@@ -65,9 +65,12 @@ table! {
     EndMassRecovery(number) => V1, Action::MassRecoveryEnd,
         AuditDetails::of(Detail::MassRecovery, number);
 
-    Grant { operator, role, reach } => V1, Action::Grant,
-        of::grant(operator, *role).with_all(Detail::Groups, reach.groups());
-    Revoke { operator, role } => V1, Action::Revoke, of::grant(operator, *role);
+    Grant { grantee, role, reach } => V1, Action::Grant,
+        of::grant(grantee, *role).with_all(Detail::Groups, reach.groups());
+    Revoke { grantee, role } => V1, Action::Revoke, of::grant(grantee, *role);
+    LinkCredentials { credentials } => V1, Action::UserLink,
+        AuditDetails::default().with_all(Detail::Credentials, credentials);
+    RecordLogin => V1, Action::Login, AuditFields::default();
     Deny { subject, reason } => V1, Action::Deny, of::denial(subject).with_reason(reason);
     Allow { subject } => V1, Action::Allow, of::denial(subject);
     RenewOperator { details } => V1, Action::OperatorRenew, details.clone();

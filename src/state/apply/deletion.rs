@@ -4,7 +4,7 @@
 //! counted in days, one command for each.
 
 use holdfast_core::domain::{
-    Actor, AuditAction, AuditCode, AuditDetails, AuditOutcome, Detail, DeviceId, Right, Role, Text,
+    Actor, AuditAction, AuditCode, AuditDetails, AuditOutcome, Detail, DeviceId, Right, Text,
     limits,
 };
 
@@ -15,7 +15,7 @@ use crate::query::{
     cancellation_cause_from, deletion_blocker, deletion_from, deletions_from, device_from,
     is_deletion_wanted_from, setting_days_from, with_merged,
 };
-use crate::records::{CancelledDeletion, Deletion, Grant, RememberedResponse, keys};
+use crate::records::{CancelledDeletion, Deletion, RememberedResponse, keys};
 use crate::{Accepted, CommandBody, Rejection, Store, StoreError, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
@@ -59,24 +59,6 @@ impl<S: Store> Batch<'_, S> {
                 format!("delete {lost}device {id}, {count} merged into it, and all their keys")
             }
         })
-    }
-
-    /// Rejects an administrator whose role is so new that another administrator may have granted it
-    /// to a second identity for this purpose. The roles of OIDC users are not granted here.
-    pub(super) fn check_established(&mut self, actor: &Actor) -> RuleResult<()> {
-        let Actor::Operator(name) = actor else { return Ok(()) };
-        let key = codec::grant_key(name, Role::Administrator);
-        let grant: Option<Grant> = self.txn.record(Table::Grants, &key)?;
-        let now = self.meta.verified_days(self.meta.time, limits::MIN_ADMINISTRATOR_DAYS);
-        let is_established = grant.is_some_and(|grant| {
-            grant.before_first_key
-                || now >= grant.granted_at.plus_days(limits::MIN_ADMINISTRATOR_DAYS)
-        });
-        if is_established {
-            Ok(())
-        } else {
-            Err(Rejection::AdministratorTooNew(actor.clone()).into())
-        }
     }
 
     /// Schedules the deletion of a device if its retention period has ended. Returns true if so.

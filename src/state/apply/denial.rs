@@ -7,7 +7,7 @@ use holdfast_core::domain::{
 };
 
 use super::{Batch, Context, RuleResult};
-use crate::query::{agent_ca_count, denied_by};
+use crate::query::{agent_ca_count, credentials_from, denied_by};
 use crate::records::{Denial, MarkKind, keys};
 use crate::{Accepted, CommandBody, Rejection, Store, StoreError, Table, codec};
 
@@ -107,8 +107,10 @@ impl<S: Store> Batch<'_, S> {
             joining_node,
         };
         self.txn.put(Table::Denials, &key, codec::encode(&denial))?;
-        if let DenialSubject::Identity(person) = subject {
-            self.end_sessions_of(person)?;
+        if let DenialSubject::Identity(actor) = subject {
+            for credential in credentials_from(&self.txn, actor)? {
+                self.end_sessions_of(&credential)?;
+            }
         }
         self.meta.denials += u64::from(is_new);
         self.meta.denial_changes += 1;
@@ -159,28 +161,21 @@ impl<S: Store> Batch<'_, S> {
         }
         let command = context.command;
         match subject {
-            DenialSubject::Identity(Actor::Operator(operator)) => {
-                if !self.has_other_administrator(operator)? {
-                    return Err(Rejection::LastAdministrator.into());
-                }
-                // The same rule as for revoking one's own administrator role. An administrator who
-                // has lost a private key denies the certificate instead.
-                if command.actor == Actor::Operator(operator.clone()) {
-                    return Err(Rejection::SecondPersonRequired.into());
-                }
+            // The denial blocks all credentials of the person. An administrator who has lost a
+            // private key denies the certificate instead.
+            DenialSubject::Identity(actor @ (Actor::Operator(_) | Actor::Oidc(_))) => {
+                self.check_lockout(context, &credentials_from(&self.txn, actor)?)?;
             }
             DenialSubject::Identity(Actor::Node(node)) => self.check_quorum_left(*node)?,
-            // An administrator whose role comes from an identity provider does not count: the last
-            // administrator must have a stored grant.
-            DenialSubject::Identity(Actor::Agent(_) | Actor::Oidc(_)) => {}
+            DenialSubject::Identity(Actor::Agent(_)) => {}
             // Only the owner of the certificate that came with this command is known. The operator
             // CA can issue a new certificate, so the denial does not lock an administrator out
             // permanently, but the last administrator must not do this by accident.
             DenialSubject::Certificate(denied)
                 if command.certificate.is_some_and(|shown| shown.fingerprint == *denied) =>
             {
-                if let Actor::Operator(own) = &command.actor
-                    && !self.has_other_administrator(own)?
+                if matches!(command.actor, Actor::Operator(_))
+                    && !self.has_other_administrator(&[command.actor.clone()].into())?
                 {
                     return Err(Rejection::LastAdministrator.into());
                 }

@@ -6,23 +6,23 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use holdfast_core::domain::{
     Actor, AuditAction, AuditCode, AuditDetails, AuditOutcome, AuditRecord, Detail, ErasedParts,
-    PersonalPart, Right, Settings, Timestamp, limits,
+    PersonalPart, Right, Settings, Timestamp, User, limits,
 };
 
 use super::audit_fields::AuditFields;
 use super::{Batch, Context, RuleResult, require_node};
 use crate::query::{
-    device_restrictions, due_erasure_from, erasures_from, granted_from, stored_audit_records_after,
-    user_domains_from,
+    ErasureRules, KeptBecause, credential_with_role, credentials_from, due_erasure_from,
+    erasures_from, known_login_from, stored_audit_records_after, user_domains_from,
 };
 use crate::records::{Erasure, ErasureStage, keys};
 use crate::{
-    Accepted, CommandBody, Destination, EraseUser, Person, Rejection, Store, StoreError, Table,
-    codec,
+    Accepted, CommandBody, DataSubject, Destination, EraseUser, Rejection, Store, StoreError,
+    Table, codec,
 };
 
 impl<S: Store> Batch<'_, S> {
-    /// Begins an erasure, once a second administrator has approved it or its delay has passed.
+    /// Begins an erasure, once a second administrator who is not its subject has approved it.
     pub(super) fn erase_user(
         &mut self,
         context: &Context<'_>,
@@ -37,14 +37,10 @@ impl<S: Store> Batch<'_, S> {
             return Err(Rejection::AmbiguousUser.into());
         }
         // An erasure is for people who have left. It must not hide what current staff have done.
-        for login in &erase.person.logins {
-            let has_role = match login {
-                Actor::Operator(name) => granted_from(&self.txn, name)? != Default::default(),
-                Actor::Oidc(_) | Actor::Node(_) | Actor::Agent(_) => false,
-            };
-            if has_role || *login == context.command.actor {
-                return Err(Rejection::LoginInUse(login.clone()).into());
-            }
+        let requester = credentials_from(&self.txn, &context.command.actor)?;
+        let own = erase.person.logins.iter().find(|login| requester.contains(login));
+        if let Some(login) = own.or(credential_with_role(&self.txn, &erase.person)?) {
+            return Err(Rejection::LoginInUse(login.clone()).into());
         }
         let stored = erasures_from(&self.txn)?;
         // Erasures finish in order, so if the oldest has not finished, none has.
@@ -55,21 +51,47 @@ impl<S: Store> Batch<'_, S> {
         if let Some(held) = self.hold_if_loosening(context)? {
             return Ok(held);
         }
+        let approver = context.approver.ok_or(Rejection::SecondPersonRequired)?;
+        self.check_not_subject(approver, &erase.person)?;
         if let Some(oldest) = displaced {
             self.txn.remove(Table::Controls, &keys::erasure(oldest.number))?;
         }
         self.put_erasure(&Erasure {
             number: self.meta.audit.sequence + 1,
             person: Some(erase.person.clone()),
-            requested_by: Some(context.command.actor.clone()),
-            stage: ErasureStage::Logins,
+            stage: ErasureStage::Devices,
             read: 0,
             erased: 0,
             held: 0,
+            privileged: 0,
             begun_at: self.meta.time,
             finished_at: Timestamp::default(),
         })?;
         self.finish_change(context, true)
+    }
+
+    /// Checks that the approver of an erasure is not the person who would be erased. A name proves
+    /// nothing, but an equal name is reason enough to require another approver.
+    fn check_not_subject(&self, approver: &Actor, person: &DataSubject) -> RuleResult<()> {
+        let domains = user_domains_from(&self.txn)?;
+        let has_name = |name: &str| {
+            name.parse()
+                .is_ok_and(|user: User| user.name().eq_ignore_ascii_case(person.user.name()))
+        };
+        for credential in credentials_from(&self.txn, approver)? {
+            let login = known_login_from(&self.txn, &credential)?.unwrap_or_default();
+            if person.logins.contains(&credential)
+                || matches!(&credential, Actor::Operator(name) if has_name(name.as_str()))
+                || has_name(login.account_name.as_str())
+                || login.accounts.iter().any(|account| person.has_account(account, &domains))
+            {
+                return Err(Rejection::ErasureOfApprover.into());
+            }
+        }
+        // Whether a login holds a certificate of the subject follows from that certificate's link,
+        // which a person who has left may never have had. Only the approver's link is required.
+        let mut logins = person.logins.iter().filter(|one| matches!(one, Actor::Oidc(_)));
+        logins.try_for_each(|login| self.check_two_people(approver, login))
     }
 
     /// Takes one step of the oldest unfinished erasure, unless one of `feeds` has yet to receive a
@@ -86,7 +108,6 @@ impl<S: Store> Batch<'_, S> {
             return Ok(Accepted::Done { changed: false });
         };
         match erasure.stage {
-            ErasureStage::Logins => self.find_logins(&mut erasure, person)?,
             ErasureStage::Devices => {
                 if self.erase_user_outside_audit_log(&person.user)? {
                     self.erase_controls(context, &person)?;
@@ -101,29 +122,13 @@ impl<S: Store> Batch<'_, S> {
         Ok(Accepted::Done { changed: true })
     }
 
-    /// Adds the logins that the next page of the audit log links to the person's account.
-    fn find_logins(&self, erasure: &mut Erasure, mut person: Person) -> Result<(), StoreError> {
-        let domains = user_domains_from(&self.txn)?;
-        let page = self.next_page(erasure)?;
-        for record in &page {
-            if let Some(login) = person.linked_login(record, &domains)
-                && Some(login) != erasure.requested_by.as_ref()
-                && person.logins.len() < limits::MAX_ERASURE_LOGINS
-            {
-                person.logins.insert(login.clone());
-            }
-        }
-        erasure.person = Some(person);
-        match page.last().filter(|last| last.sequence < erasure.number) {
-            Some(last) => erasure.read = last.sequence,
-            None => (erasure.stage, erasure.read) = (ErasureStage::Devices, 0),
-        }
-        Ok(())
-    }
-
     /// Removes the counters and sessions of the person's logins, and the pending changes that name
     /// the person, which would otherwise bring the name back.
-    fn erase_controls(&mut self, context: &Context<'_>, person: &Person) -> Result<(), StoreError> {
+    fn erase_controls(
+        &mut self,
+        context: &Context<'_>,
+        person: &DataSubject,
+    ) -> Result<(), StoreError> {
         for login in &person.logins {
             self.txn.remove(Table::Tallies, &keys::quota(login))?;
             self.txn.remove(Table::Tallies, &keys::self_service_quota(login))?;
@@ -151,9 +156,10 @@ impl<S: Store> Batch<'_, S> {
         &mut self,
         context: &Context<'_>,
         erasure: &mut Erasure,
-        person: &Person,
+        person: &DataSubject,
     ) -> Result<(), StoreError> {
-        let (domains, by) = (user_domains_from(&self.txn)?, self.meta.audit.sequence + 1);
+        let rules = ErasureRules::read(&self.txn, &self.meta, person)?;
+        let by = self.meta.audit.sequence + 1;
         let (mut parts, mut matched) = (ErasedParts::default(), 0);
         let page = self.next_page(erasure)?;
         if page.is_empty() {
@@ -164,21 +170,18 @@ impl<S: Store> Batch<'_, S> {
                 break;
             }
             erasure.read = record.sequence;
-            let is_caller = person.is_caller(&record);
-            let is_subject = !record.subject.is_erased() && person.is_subject(&record, &domains);
-            if !is_caller && !is_subject {
-                continue;
-            }
+            let Some(effect) = rules.decide(&self.txn, &record)? else { continue };
             matched += 1;
-            if self.is_under_hold(&record)? {
-                erasure.held = erasure.held.saturating_add(1);
+            erasure.held += u64::from(effect.kept == Some(KeptBecause::LegalHold));
+            erasure.privileged += u64::from(effect.kept == Some(KeptBecause::PrivilegedAction));
+            if !effect.erases_caller && !effect.erases_subject {
                 continue;
             }
-            if is_caller {
+            if effect.erases_caller {
                 record.erase(PersonalPart::Caller, by);
                 parts.callers.push(record.sequence);
             }
-            if is_subject {
+            if effect.erases_subject {
                 record.erase(PersonalPart::Subject, by);
                 parts.subjects.push(record.sequence);
             }
@@ -186,7 +189,7 @@ impl<S: Store> Batch<'_, S> {
             erasure.erased = erasure.erased.saturating_add(1);
         }
         let details = if erasure.read >= erasure.number {
-            self.finish_erasure(erasure)?
+            self.finish_erasure(erasure, person)?
         } else if parts == ErasedParts::default() {
             return Ok(());
         } else {
@@ -197,21 +200,33 @@ impl<S: Store> Batch<'_, S> {
         Ok(())
     }
 
-    /// Marks an erasure as finished, forgets whom it concerned, and returns its audit details.
-    fn finish_erasure(&mut self, erasure: &mut Erasure) -> Result<AuditDetails, StoreError> {
-        (erasure.person, erasure.requested_by) = (None, None);
+    /// Marks an erasure as finished, forgets whom it concerned, and returns its audit details. The
+    /// person's logins and links remain if a later erasure needs them to find the kept records.
+    fn finish_erasure(
+        &mut self,
+        erasure: &mut Erasure,
+        person: &DataSubject,
+    ) -> Result<AuditDetails, StoreError> {
+        let is_complete = erasure.held == 0 && erasure.privileged == 0;
+        if is_complete && credential_with_role(&self.txn, person)?.is_none() {
+            for login in &person.logins {
+                self.txn.remove(Table::Logins, &keys::login(login))?;
+                // The other credentials may rely on their link, for example to stay denied.
+                let linked = credentials_from(&self.txn, login)?;
+                if linked.is_subset(&person.logins) && !self.is_denied(login)? {
+                    self.txn.remove(Table::Controls, &keys::person(login))?;
+                }
+            }
+        }
+        erasure.person = None;
         (erasure.stage, erasure.finished_at) = (ErasureStage::Finished, self.meta.time);
         let (table, key) = Table::PURGE_MARKER;
         self.txn.put(table, &Bytes::from_static(key), keys::sequence(erasure.number))?;
-        let Erasure { number, erased, held, .. } = erasure;
+        let Erasure { number, erased, held, privileged, .. } = *erasure;
         Ok(AuditDetails::of(Detail::Erasure, number)
             .with(Detail::ErasedRecords, erased)
-            .with(Detail::HeldRecords, held))
-    }
-
-    fn is_under_hold(&self, record: &AuditRecord) -> Result<bool, StoreError> {
-        let Some(device) = record.device else { return Ok(false) };
-        Ok(device_restrictions(&self.txn, device)?.hold.is_some())
+            .with(Detail::HeldRecords, held)
+            .with_all(Detail::PrivilegedRecords, (privileged > 0).then_some(privileged)))
     }
 
     /// Returns the audit records that the next step of the erasure reads.

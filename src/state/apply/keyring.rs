@@ -4,7 +4,7 @@ use holdfast_core::domain::{
     AuditAction, AuditOutcome, ClusterId, DeviceScope, Fingerprint, Right, Role, Sealed,
 };
 
-use super::access::put_grant;
+use super::grants::put_grant;
 use super::{Batch, Context, RuleError, RuleResult};
 use crate::query::keyring_from;
 use crate::records::{Grant, PolicyRecord, RememberedResponse, keys};
@@ -55,7 +55,8 @@ impl<S: Store> Batch<'_, S> {
             set_at: self.meta.time,
         })?;
         let grant = Grant {
-            operator: bootstrap.administrator.clone(),
+            grantee: bootstrap.administrator.clone().into(),
+            confirmed: Some(DeviceScope::ALL),
             role: Role::Administrator,
             reach: DeviceScope::ALL,
             granted_by: actor.clone(),

@@ -7,27 +7,27 @@
 use std::collections::BTreeSet;
 
 use holdfast_core::domain::{
-    Actor, DenialSubject, DeviceId, GroupName, OperatorName, Right, Role, SettingEdit, VolumeId,
+    Actor, DenialSubject, DeviceId, Grantee, GroupName, Role, SettingEdit, VolumeId,
 };
 
+use super::people::link_summary;
 use super::users::assignment_summary;
 use super::{Batch, RuleResult};
 use crate::query::{
-    Source as _, assigned_groups_from, device_restrictions, granted_from, groups_from, is_unplaced,
+    Source as _, assigned_groups_from, device_restrictions, groups_from, is_unplaced,
+    last_known_grants,
 };
 use crate::records::{MarkKind, moves_imports};
-use crate::{CommandBody, Person, StateChange, Store, StoreError, Table, Transition, UserChange};
-
-/// Rights that let an identity be one of the two people that dual control asks for. An
-/// administrator who gives one of them to a second identity of their own is both people.
-const DUAL_CONTROL_RIGHTS: [Right; 3] =
-    [Right::DiscloseKeys, Right::ApproveDisclosures, Right::DecidePendingChanges];
+use crate::{
+    CommandBody, DataSubject, StateChange, Store, StoreError, Table, Transition, UserChange,
+};
 
 /// A setting whose change can loosen dual control: a grant, a denial, a group membership, a device
 /// merge or the disclosure policy. Each setting has at most one pending change.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Setting<'a> {
-    Grant(&'a OperatorName, Role),
+    Grant(&'a Grantee, Role),
+    Link(&'a BTreeSet<Actor>),
     Denial(&'a DenialSubject),
     GroupMembership(DeviceId, &'a GroupName),
     User(&'a UserChange),
@@ -36,7 +36,7 @@ pub(crate) enum Setting<'a> {
     Merge(DeviceId),
     Inheritance(VolumeId, Option<DeviceId>),
     DisclosurePolicy,
-    Erasure(&'a Person),
+    Erasure(&'a DataSubject),
     Edits(&'a [SettingEdit]),
     Deletion(DeviceId),
     Clock,
@@ -47,9 +47,10 @@ impl CommandBody {
     #[expect(clippy::wildcard_enum_match_arm, reason = "most commands change no such setting")]
     pub(crate) const fn setting(&self) -> Option<Setting<'_>> {
         match self {
-            Self::Grant { operator, role, .. } | Self::Revoke { operator, role } => {
-                Some(Setting::Grant(operator, *role))
+            Self::Grant { grantee, role, .. } | Self::Revoke { grantee, role } => {
+                Some(Setting::Grant(grantee, *role))
             }
+            Self::LinkCredentials { credentials } => Some(Setting::Link(credentials)),
             Self::Deny { subject, .. } | Self::Allow { subject } => Some(Setting::Denial(subject)),
             Self::AssignUser(change) | Self::RemoveUser(change) => Some(Setting::User(change)),
             Self::AddToGroup { device, group, .. } | Self::RemoveFromGroup { device, group } => {
@@ -94,7 +95,10 @@ impl<S: Store> Batch<'_, S> {
     fn unconditional_loosening(&self, body: &CommandBody) -> RuleResult<Option<String>> {
         Ok(match body {
             CommandBody::ChangeDeviceState(change) => state_loosening(change),
-            CommandBody::Grant { .. } | CommandBody::Allow { .. } => self.mark_loosening(body)?,
+            CommandBody::LinkCredentials { credentials } => Some(link_summary(credentials)),
+            CommandBody::Allow { subject } => self
+                .could_become_second_person(subject)?
+                .then(|| format!("lift the denial of {subject}")),
             // Grants that are limited to the new group could then request and approve its keys.
             CommandBody::AddToGroup { device, group, .. } => {
                 (device_restrictions(&self.txn, *device)?.lost.is_some()
@@ -182,39 +186,26 @@ impl<S: Store> Batch<'_, S> {
                     format!("add dual-control device {device} to the groups of {imported}")
                 })
             }
-            _ => self.new_identity(body, &DUAL_CONTROL_RIGHTS)?,
-        })
-    }
-
-    /// Returns a summary of a command that could make one administrator the second person whom a
-    /// lost mark or a legal hold requires, or `None` for any other command.
-    fn mark_loosening(&self, body: &CommandBody) -> RuleResult<Option<String>> {
-        let (rights, cause): (&[Right], _) = if self.count_marked(MarkKind::Lost, 1)? > 0 {
-            (&DUAL_CONTROL_RIGHTS, "a device is lost")
-        } else if self.count_marked(MarkKind::Hold, 1)? > 0 {
-            (&[Right::DecidePendingChanges], "a device is under a legal hold")
-        } else {
-            return Ok(None);
-        };
-        Ok(self.new_identity(body, rights)?.map(|summary| format!("{summary} while {cause}")))
-    }
-
-    /// Returns a summary of a command that may give another identity one of `rights`, or `None` for
-    /// any other command.
-    #[expect(clippy::wildcard_enum_match_arm, reason = "most commands give no rights")]
-    fn new_identity(&self, body: &CommandBody, rights: &[Right]) -> RuleResult<Option<String>> {
-        Ok(match body {
-            CommandBody::Grant { operator, role, reach } => {
-                let granted = granted_from(&self.txn, operator)?;
-                let widens = granted.scope_of(*role).is_none_or(|old| !old.contains(reach));
-                (widens && rights.iter().any(|right| right.roles().contains(role)))
-                    .then(|| format!("grant {role} to {operator} for {reach}"))
-            }
-            CommandBody::Allow { subject } => {
-                can_act_as_operator(subject).then(|| format!("lift the denial of {subject}"))
-            }
             _ => None,
         })
+    }
+
+    /// Returns whether lifting a denial could give one administrator the second person whom an
+    /// approval requires, because the grants of a denied credential stay confirmed.
+    fn could_become_second_person(&self, subject: &DenialSubject) -> RuleResult<bool> {
+        if !can_act_as_operator(subject) {
+            return Ok(false);
+        }
+        let is_administrator = match subject {
+            DenialSubject::Identity(actor) => last_known_grants(&self.txn, actor)?
+                .iter()
+                .any(|grant| grant.role == Role::Administrator),
+            DenialSubject::Certificate(_) | DenialSubject::AgentCa(_) => false,
+        };
+        let is_guarded = is_administrator || self.policy()?.policy.has_dual_control();
+        Ok(is_guarded && !self.is_before_first_key()?
+            || self.count_marked(MarkKind::Lost, 1)? > 0
+            || self.count_marked(MarkKind::Hold, 1)? > 0)
     }
 }
 

@@ -6,11 +6,13 @@
 //! of an attacker who hides among the many disclosures of a mass recovery, and an approved
 //! disclosure is not charged to any quota.
 
+use std::collections::BTreeSet;
+
 use holdfast_core::domain::{AuditAction, AuditOutcome, Detail, Right, Timestamp, limits};
 
 use super::audit_fields::period;
 use super::{Batch, Context, RuleResult};
-use crate::query::{mass_recovery_from, policy_from};
+use crate::query::{is_still_administrator, mass_recovery_from, policy_from};
 use crate::records::{MassRecovery, PolicyRecord, RememberedResponse, keys};
 use crate::{
     Accepted, ProposeMassRecovery, Rejection, SetDisclosurePolicy, Store, StoreError, Table, codec,
@@ -81,6 +83,7 @@ impl<S: Store> Batch<'_, S> {
             };
             return Ok(Accepted::MassRecoveryProposed { number });
         }
+        self.check_confirmed(context.command, Right::ChangeDisclosureControls, &BTreeSet::new())?;
         if self.active_mass_recovery().is_some() {
             return Err(Rejection::MassRecoveryOn(self.meta.mass_recovery_until).into());
         }
@@ -118,12 +121,14 @@ impl<S: Store> Batch<'_, S> {
         }
         let proposal = self.mass_recovery(number)?;
         let actor = &context.command.actor;
-        if proposal.proposed_by == *actor {
-            return Err(Rejection::SecondPersonRequired.into());
-        }
+        self.check_two_people(&proposal.proposed_by, actor)?;
+        self.check_confirmed(context.command, Right::ChangeDisclosureControls, &BTreeSet::new())?;
         let now = self.meta.time;
         let waited = now.as_millis().saturating_sub(proposal.proposed_at.as_millis());
-        if proposal.confirmed.is_some() || waited >= limits::MASS_RECOVERY_PROPOSAL_TTL_MS {
+        if proposal.confirmed.is_some()
+            || waited >= limits::MASS_RECOVERY_PROPOSAL_TTL_MS
+            || !is_still_administrator(&self.txn, &proposal.proposed_by)?
+        {
             return Err(Rejection::NoMassRecovery.into());
         }
         let recovery = MassRecovery { confirmed: Some((actor.clone(), now)), ..proposal };

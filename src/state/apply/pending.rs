@@ -6,7 +6,8 @@
 use std::borrow::Cow;
 
 use holdfast_core::domain::{
-    AuditAction, AuditCode, AuditDetails, AuditOutcome, Detail, Right, Salt, SettingEdit, limits,
+    Actor, AuditAction, AuditCode, AuditDetails, AuditOutcome, Detail, Right, Salt, SettingEdit,
+    limits,
 };
 
 use super::audit_fields::AuditFields;
@@ -28,15 +29,34 @@ impl<S: Store> Batch<'_, S> {
         }
         let body = &context.command.body;
         let Some(summary) = self.loosening(body)? else { return Ok(None) };
+        self.check_change_capacity(body)?;
+        let held = self.propose_change(context, summary)?;
+        self.remember(context, RememberedResponse::Held(held))?;
+        Ok(Some(Accepted::Held(held)))
+    }
+
+    /// Checks that the command can be stored as a pending change.
+    pub(super) fn check_change_capacity(&self, body: &CommandBody) -> RuleResult<()> {
         let pending = self.pending_changes()?;
+        let staying = pending.iter().filter(|change| !supersedes(body, change)).count();
+        if staying >= limits::MAX_PENDING_CHANGES {
+            return Err(Rejection::TooManyChanges(staying).into());
+        }
+        Ok(())
+    }
+
+    /// Stores the command as a pending change, and audits the proposal. The caller has checked the
+    /// capacity.
+    pub(super) fn propose_change(
+        &mut self,
+        context: &Context<'_>,
+        summary: String,
+    ) -> Result<Held, StoreError> {
+        let (body, pending) = (&context.command.body, self.pending_changes()?);
         // A script that repeats its command must neither restart the delay nor fill the table.
-        let (change, outcome) = match pending.iter().find(|change| change.command.body == *body) {
-            Some(change) => (change.clone(), AuditOutcome::Repeated),
+        let (change, outcome) = match pending.into_iter().find(|one| one.command.body == *body) {
+            Some(change) => (change, AuditOutcome::Repeated),
             None => {
-                let staying = pending.iter().filter(|change| !supersedes(body, change)).count();
-                if staying >= limits::MAX_PENDING_CHANGES {
-                    return Err(Rejection::TooManyChanges(staying).into());
-                }
                 self.void_outdated_changes(context)?;
                 (self.add_change(context, summary)?, AuditOutcome::Ok)
             }
@@ -49,9 +69,7 @@ impl<S: Store> Batch<'_, S> {
         let audit_fields = AuditFields { details, ..proposed };
         self.record(context, AuditAction::ChangePropose, outcome, audit_fields);
         let (effective_at, needs_approval) = (change.effective_at(), change.needs_approval());
-        let held = Held { id: change.id, effective_at, needs_approval };
-        self.remember(context, RememberedResponse::Held(held))?;
-        Ok(Some(Accepted::Held(held)))
+        Ok(Held { id: change.id, effective_at, needs_approval })
     }
 
     /// Applies a pending change that a second administrator approves.
@@ -64,12 +82,10 @@ impl<S: Store> Batch<'_, S> {
             return Ok(accepted);
         }
         let change = self.pending_change(id)?;
-        if change.command.actor == context.command.actor {
-            return Err(Rejection::SecondPersonRequired.into());
-        }
+        self.check_two_administrators(&change.command, context.command)?;
         if change.needs_approval() {
-            self.check_established(&change.command.actor)?;
-            self.check_established(&context.command.actor)?;
+            self.check_established(&change.command, &context.command.actor)?;
+            self.check_established(context.command, &change.command.actor)?;
         }
         let approver = Some(&context.command.actor);
         self.run_rule(&Context { approver, ..released_context(context, &change) })?;
@@ -96,6 +112,10 @@ impl<S: Store> Batch<'_, S> {
         let mut due = self.pending_changes()?;
         due.retain(|change| change.is_due(&self.meta));
         for change in &due {
+            // An earlier change of the same pass may have made this one void.
+            if self.txn.get(Table::Controls, &keys::pending_change(change.id))?.is_none() {
+                continue;
+            }
             let refused = |why: Rejection| AuditOutcome::Refused(Cow::Borrowed(why.reason()));
             let applied = match change.needs_approval() {
                 true => Err(Rejection::SecondPersonRequired.into()),
@@ -140,6 +160,24 @@ impl<S: Store> Batch<'_, S> {
     pub(super) fn void_all_changes(&mut self, context: &Context<'_>) -> Result<(), StoreError> {
         for change in self.pending_changes()? {
             self.void_change(context, &change, AuditCode::Restore)?;
+        }
+        Ok(())
+    }
+
+    /// Discards the pending changes that refer to the identities of the previous identity provider:
+    /// the links, and the changes of logins, whose proposers could now approve them.
+    pub(super) fn void_changes_of_provider(
+        &mut self,
+        context: &Context<'_>,
+    ) -> Result<(), StoreError> {
+        for change in self.pending_changes()? {
+            let Command { actor, body, request_id, .. } = &change.command;
+            let is_running =
+                (actor, request_id) == (&context.command.actor, &context.command.request_id);
+            let is_link = matches!(body, CommandBody::LinkCredentials { .. });
+            if !is_running && (is_link || matches!(actor, Actor::Oidc(_))) {
+                self.void_change(context, &change, AuditCode::ProviderChanged)?;
+            }
         }
         Ok(())
     }
@@ -223,6 +261,10 @@ fn supersedes(body: &CommandBody, change: &PendingChange) -> bool {
         (CommandBody::EditSettings(new), CommandBody::EditSettings(old)) => {
             SettingEdit::overlap(new, old)
         }
+        (
+            CommandBody::LinkCredentials { credentials: new },
+            CommandBody::LinkCredentials { credentials: old },
+        ) => !new.is_disjoint(old),
         (new, old) => new.setting() == old.setting(),
     }
 }

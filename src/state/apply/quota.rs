@@ -3,9 +3,10 @@
 //! single node can open a new quota window.
 
 use bytes::Bytes;
-use holdfast_core::domain::{QuotaScope, limits};
+use holdfast_core::domain::{Actor, QuotaScope, limits};
 
 use super::{Batch, Context, RuleResult};
+use crate::query::credentials_from;
 use crate::records::{QuotaWindow, Tallies, keys};
 use crate::{Rejection, Store, StoreError, Table, codec};
 
@@ -24,7 +25,8 @@ impl<S: Store> Batch<'_, S> {
     /// rejects the disclosure if a quota is exhausted.
     pub(super) fn charge(&mut self, context: &Context<'_>) -> RuleResult<QuotaCharge> {
         let policy = self.policy()?.policy;
-        let keys = [keys::quota(&context.command.actor), Bytes::from_static(keys::CLUSTER_TALLIES)];
+        let keys =
+            [keys::quota(&self.quota_holder(context)?), Bytes::from_static(keys::CLUSTER_TALLIES)];
         self.counted(keys, |scope| policy.quota(scope))
     }
 
@@ -33,7 +35,7 @@ impl<S: Store> Batch<'_, S> {
     /// it cannot use up the help desk's quota.
     pub(super) fn charge_self_service(&mut self, context: &Context<'_>) -> RuleResult<QuotaCharge> {
         let keys = [
-            keys::self_service_quota(&context.command.actor),
+            keys::self_service_quota(&self.quota_holder(context)?),
             Bytes::from_static(keys::SELF_SERVICE_TALLIES),
         ];
         self.counted(keys, |scope| match scope {
@@ -41,6 +43,12 @@ impl<S: Store> Batch<'_, S> {
             QuotaScope::RequesterDay => limits::MAX_SELF_SERVICE_PER_DAY,
             QuotaScope::ClusterHour => limits::MAX_CLUSTER_PER_HOUR,
         })
+    }
+
+    /// Returns the credential under which all disclosures of the command's person are counted.
+    fn quota_holder(&self, context: &Context<'_>) -> Result<Actor, StoreError> {
+        let actor = &context.command.actor;
+        Ok(credentials_from(&self.txn, actor)?.pop_first().unwrap_or_else(|| actor.clone()))
     }
 
     fn counted(

@@ -1,5 +1,5 @@
 //! Portal login sessions. As for every command of a portal user, the node that received the request
-//! has verified the user's identity and roles.
+//! has verified the user's identity and groups.
 
 use holdfast_core::domain::{
     Actor, AuditAction, AuditDetails, AuditOutcome, Detail, Grants, Text, Timestamp,
@@ -7,7 +7,9 @@ use holdfast_core::domain::{
 
 use super::audit_fields::AuditFields;
 use super::{Batch, Context, RuleResult, require_node};
-use crate::query::{SCAN_RECORDS, Source as _, key_successor, login_attempts_from, session_from};
+use crate::query::{
+    SCAN_RECORDS, Source as _, granted_from, key_successor, login_attempts_from, session_from,
+};
 use crate::records::{LoginAttempts, Session, keys};
 use crate::{Accepted, KeepSession, LoginAttempt, Rejection, Store, StoreError, Table, codec};
 
@@ -29,8 +31,9 @@ impl<S: Store> Batch<'_, S> {
             let action = context.command.body.audit_action();
             return Err(Rejection::NotGranted { actor: person.clone(), action }.into());
         }
-        let now = self.meta.time;
-        let (session, previous_roles) = if keep.number == 0 {
+        let (now, grants) = (self.meta.time, granted_from(&self.txn, person, claims)?);
+        let has_role = !grants.is_empty();
+        let (session, previous) = if keep.number == 0 {
             self.sweep_sessions()?;
             self.observe_domains(&keep.accounts, &Text::default())?;
             let session = Session {
@@ -39,6 +42,7 @@ impl<S: Store> Batch<'_, S> {
                 person: person.clone(),
                 claims: claims.clone(),
                 accounts: keep.accounts.clone(),
+                has_role,
                 begun_at: now,
                 renewed_at: now,
             };
@@ -50,17 +54,17 @@ impl<S: Store> Batch<'_, S> {
                     && now < session.ends_at()
             });
             let Some(found) = found else { return Ok(Accepted::Done { changed: false }) };
-            let previous_roles = Some(found.claims.grants.clone());
+            let previous = Some((found.claims.groups.clone(), found.has_role));
             let accounts = keep.accounts.clone();
-            (Session { claims: claims.clone(), accounts, renewed_at: now, ..found }, previous_roles)
+            let claims = claims.clone();
+            (Session { claims, accounts, has_role, renewed_at: now, ..found }, previous)
         };
         let key = keys::sequence(session.number);
         self.txn.put(Table::Sessions, &key, codec::encode(&session))?;
-        if previous_roles.as_ref() != Some(&claims.grants) {
-            // The account links the login to the user, so that an erasure finds the login.
+        if previous != Some((claims.groups.clone(), has_role)) {
             let audit_fields = AuditFields {
                 user: session.accounts.first().cloned(),
-                details: role_details(&claims.grants),
+                details: role_details(&grants),
                 ..AuditFields::default()
             };
             self.record(context, AuditAction::Login, AuditOutcome::Ok, audit_fields);

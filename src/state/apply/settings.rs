@@ -49,6 +49,9 @@ impl<S: Store> Batch<'_, S> {
         if changes_who_logs_in(&old, &new) {
             self.end_sessions(|_| true)?;
         }
+        if old.provider_digest() != new.provider_digest() {
+            self.void_changes_of_provider(context)?;
+        }
         let first = self.meta.audit.sequence + 1;
         for details in changes {
             self.record(context, AuditAction::SettingChange, AuditOutcome::Ok, details.into());
@@ -117,7 +120,7 @@ fn describe_groups(groups: BTreeSet<SettingGroup>) -> String {
     format!("{} settings", names.join(", "))
 }
 
-/// Returns whether the identities, roles or accounts that sessions have stored may be outdated.
+/// Returns whether the identities, groups or accounts that sessions have stored may be outdated.
 fn changes_who_logs_in(old: &Settings, new: &Settings) -> bool {
     let prefixes = ["oidc.", "directory.", "self_service.claims", "portal.client_id"];
     old.changed_keys(new).any(|key| {

@@ -10,6 +10,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::CodecError;
 use super::fields::*;
+use crate::records::{Grant, Person};
 use crate::{
     AgentCa, Bootstrap, CheckIn, ClockReading, Command, CommandBody, DayTotal, DecideApproval,
     DecideExemption, DeviceCertificate, Disclose, DiscloseOwn, DisclosureFailed, Enrol,
@@ -130,8 +131,10 @@ choice! { CommandBody = command_body::Body in CommandBody.body {
     FindKeys(query) = FindKeys,
     Disclose(disclose) = Disclose,
     DisclosureFailed(failed) = DisclosureFailed,
-    Grant { operator: operator, role: role, reach: groups } as NewGrant = Grant,
-    Revoke { operator: operator, role: role } as Revocation = Revoke,
+    Grant { grantee: grantee, role: role, reach: groups } as NewGrant = Grant,
+    Revoke { grantee: grantee, role: role } as Revocation = Revoke,
+    LinkCredentials { credentials: credentials } as LinkCredentials = LinkCredentials,
+    RecordLogin = RecordLogin,
     AuditRead { details: details } as Note = AuditRead,
     Refusals(counts) = Refusals,
     ClusterChange { details: details } as Note = ClusterChange,
@@ -200,7 +203,11 @@ choice! { CommandBody = command_body::Body in CommandBody.body {
     UnmergeDevice { old: old_id } as UnmergeDevice = UnmergeDevice,
     EndInheritance { volume: volume_id, device: device_id } as EndInheritance = EndInheritance,
 } check |body| {
-    if let CommandBody::Grant { role, reach, .. } = body { reach.check(*role) } else { Ok(()) }
+    if let CommandBody::LinkCredentials { credentials } = body {
+        return Person::check(credentials);
+    }
+    let CommandBody::Grant { grantee, role, reach } = body else { return Ok(()) };
+    Grant::check(grantee, *role, reach)
 } }
 
 choice! { FindQuery = find_keys::Query in FindKeys.query {

@@ -7,16 +7,16 @@ use holdfast_proto::store::v1 as pb;
 use super::fields::*;
 use super::{CodecError, sequence_from};
 use crate::records::{Erasure, ErasureStage, keys};
-use crate::{EraseUser, Person};
+use crate::{DataSubject, EraseUser};
 
 message! {
-    Person = Person { user, logins };
+    DataSubject = DataSubject { user, logins };
     EraseUser = EraseUser { person, reason } check EraseUser::check;
 }
 
 keyed! {
     Erasure[number: erasure_number] = Erasure {
-        person, requested_by, stage, read, erased, held;
+        person, stage, read, erased, held, privileged;
         begun_at: begun_at_ms, finished_at: finished_at_ms,
     } check |erasure| {
         let fits = erasure.person.is_none() == (erasure.stage == ErasureStage::Finished);

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use holdfast_core::domain::{
-    ApprovalId, AuditRecord, ClusterId, DenialSubject, DeviceId, FieldError, GroupName,
-    OperatorName, Role, Sealed, ShareSet, Text, Timestamp, TokenBinding, TokenId, limits,
+    ApprovalId, AuditRecord, ClusterId, DenialSubject, DeviceId, FieldError, Grantee, GroupName,
+    Role, Sealed, ShareSet, Text, Timestamp, TokenBinding, TokenId, limits,
 };
 use holdfast_proto::store::v1 as pb;
 
@@ -18,6 +18,7 @@ use crate::records::{
     Mark, MassRecovery, Membership, PendingChange, PolicyRecord, PolicyVersion, RememberedResponse,
     Replaced, RequestRecord, Seal, Session, Tallies, Tally, Token, Volume, keys,
 };
+use crate::records::{KnownLogin, Person};
 use crate::{
     AgentCa, DayTotal, EpochRecord, Forwarded, RestoreStatus, Signer, StateMeta, StoredFile,
 };
@@ -45,6 +46,8 @@ keyless! {
     Installation = Installation;
     Volume = Volume;
     Inheritance = Inheritance;
+    Person = Person;
+    KnownLogin = KnownLogin;
 }
 
 keyed! {
@@ -72,10 +75,10 @@ keyed! {
         time: time_ms, device: device_id, volume: volume_id, protector: protector_id,
         (log_term, log_index): position,
     };
-    Grant[operator, role: parse_grant_key] = Grant {
+    Grant[grantee, role: parse_grant_key] = Grant {
         granted_by, before_first_key;
-        reach: groups, granted_at: granted_at_ms,
-    } check |grant| grant.reach.check(grant.role);
+        reach: groups, granted_at: granted_at_ms, confirmed: (is_confirmed, confirmed_groups),
+    } check |grant| Grant::check(&grant.grantee, grant.role, &grant.reach);
     Denial[subject: parse_denial_key] = Denial { denied_by, reason, joining_node; denied_at: denied_at_ms };
     Token[id: TokenId::from_slice] = Token {
         digest, used, issued_by, revoked;
@@ -86,7 +89,7 @@ keyed! {
         token: token_id, enrolled_at: enrolled_at_ms, issued_at: issued_at_ms,
     };
     Session[number: sequence_from] = Session {
-        digest, person, claims, accounts;
+        digest, person, claims, accounts, has_role;
         begun_at: begun_at_ms, renewed_at: renewed_at_ms,
     };
     PolicyVersion[version: sequence_from] = CompliancePolicy { text, set_by; set_at: set_at_ms };
@@ -132,6 +135,9 @@ message! {
     RequestRecord = Request { actor, request_id, body_digest, answer; time: time_ms };
     Seal = SealRecord { sealed_by, reason; sealed_at: sealed_at_ms };
     Replaced = ReplacedEnrolment { installation, membership, certificates, reported, became };
+    Person = Person { credentials, provider, is_approved; linked_at: linked_at_ms }
+        check |person| Person::check(&person.credentials);
+    KnownLogin = KnownLogin { display_name, account_name, groups, accounts; seen_at: seen_at_ms };
     Mark = Mark { by, reason; at: at_ms };
     Inheritance = Inheritance { ; holders: holder_ids };
     AgentRun = AgentRun { id, alternations; reported_at: reported_at_ms };
@@ -293,20 +299,20 @@ pub(crate) fn sequence_from(key: &[u8]) -> Result<u64, CodecError> {
     Ok(u64::from_be_bytes(eight))
 }
 
-/// Returns the record key of a grant: the operator, a zero byte and the role's number.
-pub(crate) fn grant_key(operator: &OperatorName, role: Role) -> Bytes {
-    let mut key = keys::grants_of(operator);
+/// Returns the record key of a grant: the grantee, a zero byte and the role's number.
+pub(crate) fn grant_key(grantee: &Grantee, role: Role) -> Bytes {
+    let mut key = keys::grants_of(grantee);
     // Role numbers are small. One that did not fit would be rejected on decoding.
     key.push(u8::try_from(Codec::<i32>::to_stored(&role)).unwrap_or(0));
     key.into()
 }
 
 /// Parses a key that [`grant_key`] created.
-fn parse_grant_key(key: &[u8]) -> Result<(OperatorName, Role), CodecError> {
-    let Some((role, [operator @ .., 0])) = key.split_last() else {
-        return Err(CodecError::Missing("operator and role"));
+fn parse_grant_key(key: &[u8]) -> Result<(Grantee, Role), CodecError> {
+    let Some((role, [grantee @ .., 0])) = key.split_last() else {
+        return Err(CodecError::Missing("grantee and role"));
     };
-    let operator =
-        std::str::from_utf8(operator).map_err(|_| FieldError::new("operator", "must be UTF-8"))?;
-    Ok((operator.parse()?, Role::from_stored(i32::from(*role), "role")?))
+    let grantee =
+        std::str::from_utf8(grantee).map_err(|_| FieldError::new("grantee", "must be UTF-8"))?;
+    Ok((grantee.parse()?, Role::from_stored(i32::from(*role), "role")?))
 }

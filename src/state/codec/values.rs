@@ -7,10 +7,10 @@ use bytes::Bytes;
 use holdfast_core::domain::{
     Actor, ApprovalId, AuditAction, AuditDetails, AuditOutcome, CallerKind, CipherStrength,
     CipherSuite, ClusterId, DenialSubject, DeviceId, DeviceScope, DisclosurePolicy,
-    EncryptionState, Epoch, ExemptionSubject, FieldError, Fingerprint, GroupName, Issuer,
+    EncryptionState, Epoch, ExemptionSubject, FieldError, Fingerprint, Grantee, GroupName, Issuer,
     KemPublicKey, KeyStatus, KeyVersion, Login, LoginClaims, MatchKind, NodeId, OidcSubject,
-    OperatorName, PolicyParts, PolicyText, ProtectorId, ProtectorKind, QuotaScope, Reason,
-    RequestId, Role, Sealed, SearchTerm, ShareSet, ShareSetId, Text, Timestamp, TokenId,
+    OperatorName, PolicyParts, PolicyText, ProtectorId, ProtectorKind, ProviderGroup, QuotaScope,
+    Reason, RequestId, Role, Sealed, SearchTerm, ShareSet, ShareSetId, Text, Timestamp, TokenId,
     UnlockMethod, User, VerifiedKey, VolumeCompliance, VolumeFailure, VolumeId, VolumeKind,
     address_bytes, limits,
 };
@@ -56,10 +56,10 @@ enums! {
     SyncOutcome { Succeeded, Failed, Denied }
     Role { HelpDesk, AdvancedHelpDesk, ReportReader, Auditor, Administrator, DataMigration }
     CallerKind { Unknown, Node, Agent, Operator, Oidc, Directory, SelfService }
-    ErasureStage { Logins, Devices, AuditLog, Finished }
+    ErasureStage { Devices, AuditLog, Finished }
     AuditAction {
         Bootstrap, Escrow, Find, Disclose, Grant, Revoke, AuditRead, Refuse, Report, ClusterChange,
-        NodeAdmit, OperatorRenew,
+        NodeAdmit, OperatorRenew, GrantConfirm, UserLink,
         Deny, Allow, Seal, Unseal, Rotate, Reseal, Rekey, SignerRenew, AgentCa, TokenIssue,
         TokenRevoke, Enrol, EnrolAgain, Renew, RenewExpired, IdConflict, IdConflictEnd, GroupAdd, GroupRemove,
         UserAssign, UserRemove, ApprovalRequest,
@@ -123,7 +123,7 @@ macro_rules! names {
 }
 
 bytes!(ClusterId, DeviceId, Fingerprint, ProtectorId, RequestId, ShareSetId, TokenId, VolumeId);
-names!(AuditAction, GroupName, Issuer, OperatorName);
+names!(AuditAction, Grantee, GroupName, Issuer, OperatorName, ProviderGroup);
 
 by_hand! {
     // Stored as the status and the time of the verification.
@@ -191,6 +191,13 @@ by_hand! {
     DeviceScope = Vec<String> {
         to |reach| reach.groups().map(ToString::to_string).collect(),
         from |groups, field| Ok(Self::of(Vec::<GroupName>::from_stored(groups, field)?)?),
+    }
+    // Stored as whether there is a scope, and its groups.
+    Option<DeviceScope> = (bool, Vec<String>) {
+        to |scope| (scope.is_some(), scope.as_ref().map(Codec::to_stored).unwrap_or_default()),
+        from |(is_some, groups), field| {
+            is_some.then(|| DeviceScope::from_stored(groups, field)).transpose()
+        },
     }
     SearchTerm = String {
         to |term| term.to_string(),
@@ -267,30 +274,16 @@ by_hand! {
     // The field is absent from the commands of devices, so that their reports stay small.
     LoginClaims = Option<pb::LoginClaims> {
         to |claims| (*claims != Self::default()).then(|| pb::LoginClaims {
-            grants: claims.grants.iter().map(|(role, scope)| pb::ScopedRole {
-                role: role.to_stored(),
-                groups: scope.to_stored(),
-            }).collect(),
+            groups: claims.groups.to_stored(),
+            account_name: claims.account_name.to_string(),
             display_name: claims.display_name.to_string(),
             lacks_second_factor: claims.lacks_second_factor,
         }),
         from |claims, field| {
             let claims = claims.unwrap_or_default();
-            let mut grants = Vec::new();
-            for pb::ScopedRole { role, groups } in claims.grants {
-                let role = <Role as Codec<i32>>::from_stored(role, field)?;
-                if groups.is_empty() {
-                    grants.push((role, DeviceScope::ALL));
-                }
-                // A person in several groups may have more device groups than one grant can have.
-                for group in groups {
-                    let scope = DeviceScope::of([group.parse::<GroupName>()?])?;
-                    scope.check(role)?;
-                    grants.push((role, scope));
-                }
-            }
             Ok(Self {
-                grants: grants.into_iter().collect(),
+                groups: Codec::from_stored(claims.groups, field)?,
+                account_name: Text::name(field, claims.account_name)?,
                 display_name: Text::name(field, claims.display_name)?,
                 lacks_second_factor: claims.lacks_second_factor,
             })

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use holdfast_core::domain::{
-    Actor, AuditAction, AuditDetails, AuditRecord, Detail, DetailKind, FieldError, Reason,
-    SettingDefinition, SettingKind, Text, User, UserDomains, limits,
+    Actor, AuditDetails, AuditRecord, Detail, DetailKind, FieldError, Reason, SettingDefinition,
+    SettingKind, Text, User, UserDomains, limits,
 };
 
 /// A command that begins the erasure of a user's personal data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EraseUser {
-    pub person: Person,
+    pub person: DataSubject,
     pub reason: Text,
 }
 
@@ -48,26 +48,14 @@ impl fmt::Display for EraseUser {
 
 /// The identities of a person whose data is erased.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Person {
+pub struct DataSubject {
     /// The account that devices report and that the help desk names.
     pub user: User,
     /// The operator names and OIDC subjects under which the person made requests.
     pub logins: BTreeSet<Actor>,
 }
 
-impl Person {
-    /// Returns the login that `record` proves to be the person's. Only for self-service and for a
-    /// login at the portal has the identity provider confirmed that the caller is the named user.
-    pub(crate) fn linked_login<'a>(
-        &self,
-        record: &'a AuditRecord,
-        domains: &UserDomains,
-    ) -> Option<&'a Actor> {
-        let is_own = record.is_self_service() || record.action == AuditAction::Login;
-        let is_named = record.user.as_ref().is_some_and(|user| self.has_account(user, domains));
-        record.actor.as_ref().filter(|_| is_own && is_named)
-    }
-
+impl DataSubject {
     /// Returns true if the person made the request of `record`.
     pub(crate) fn is_caller(&self, record: &AuditRecord) -> bool {
         record.actor.as_ref().is_some_and(|actor| self.logins.contains(actor))
@@ -79,6 +67,17 @@ impl Person {
         self.is_named_by(record.user.as_ref(), &record.details, domains)
             || record.is_self_service() && self.is_caller(record)
             || [reason, record.ticket.as_str()].iter().any(|text| self.is_named_in(text, domains))
+    }
+
+    /// Returns true if the person is the user whom `record` concerns, or is named in its typed
+    /// text. A person who only took part in the action, as an approver or a grantee, is not.
+    pub(crate) fn is_concerned(&self, record: &AuditRecord, domains: &UserDomains) -> bool {
+        let reason = record.reason.as_ref().map_or("", Reason::text);
+        let typed =
+            searched_values(&record.details).filter(|(one, _)| one.kind() == DetailKind::Text);
+        let mut texts = typed.map(|(_, text)| text).chain([reason, record.ticket.as_str()]);
+        record.user.as_ref().is_some_and(|user| self.has_account(user, domains))
+            || texts.any(|text| self.is_named_in(text, domains))
     }
 
     /// Returns true if the user or a personal detail of a record names the person. A name must
@@ -117,7 +116,7 @@ impl Person {
     }
 
     /// Returns true if `user` is a spelling of the person's account.
-    fn has_account(&self, user: &User, domains: &UserDomains) -> bool {
+    pub(crate) fn has_account(&self, user: &User, domains: &UserDomains) -> bool {
         domains.is_same_person(&self.user, user)
     }
 
@@ -161,9 +160,7 @@ fn searched_values(details: &AuditDetails) -> impl Iterator<Item = (Detail, &str
 fn has_free_text(setting: &SettingDefinition) -> bool {
     use SettingKind::*;
     match setting.kind {
-        Text | List => true,
-        // A role mapping holds only roles and groups, and an account may be called `administrator`.
-        Table => !matches!(setting.name, "oidc.roles" | "directory.roles"),
+        Text | List | Table => true,
         File | Secret | Days(..) | Choice(_) | Domains => false,
     }
 }

@@ -4,15 +4,13 @@
 use std::collections::BTreeSet;
 
 use holdfast_core::domain::{
-    Actor, AuditCode, AuditDetails, Detail, DeviceId, DeviceScope, ProtectorId, Right, Timestamp,
-    limits,
+    AuditCode, AuditDetails, Detail, DeviceId, DeviceScope, ProtectorId, Timestamp, limits,
 };
 
-use super::denials::denied_by;
 use super::{
-    Source, decode_records, device_from, device_restrictions, granted_from, groups_from, is_cloned,
-    key_successor, keys, merge_family, policy_from, read_record, setting_days_from, volume_holders,
-    with_merged,
+    Source, decode_records, device_from, device_restrictions, groups_from, is_cloned,
+    is_still_administrator, key_successor, keys, merge_family, policy_from, read_record,
+    setting_days_from, volume_holders, with_merged,
 };
 use crate::records::{CancelledDeletion, DeletedKey, Deletion, Device, Extent, Inheritance};
 use crate::{Rejection, StateMeta, Store, StoreError, Table};
@@ -230,14 +228,7 @@ pub(crate) fn cancellation_cause_from(
         return Ok(Some(cause(AuditCode::Undeletable).with(Detail::Blocker, blocker.reason())));
     }
     for actor in &deletion.administrators {
-        // Only the identity provider knows the current roles of its users.
-        let has_role = match actor {
-            Actor::Operator(name) => {
-                granted_from(source, name)?.scope(Right::ManageDevices).is_some()
-            }
-            Actor::Oidc(_) | Actor::Agent(_) | Actor::Node(_) => true,
-        };
-        if !has_role || denied_by(source, actor, None)?.is_some() {
+        if !is_still_administrator(source, actor)? {
             return Ok(Some(cause(AuditCode::AdministratorRevoked).with(Detail::Identity, actor)));
         }
     }

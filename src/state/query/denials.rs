@@ -2,13 +2,14 @@
 
 use holdfast_core::domain::{Actor, DenialSubject, PresentedCertificate};
 
+use super::people::credentials_from;
 use super::{Source, decode_records, key_successor, keys};
 use crate::records::Denial;
 use crate::{Store, StoreError, Table};
 
 /// Returns the subject of the deny-list entry that blocks a caller, or `None` if the caller is not
-/// denied. The actor is checked first, then its certificate, then the agent CA that issued the
-/// certificate.
+/// denied. All credentials of the actor's person are checked first, then its certificate, then the
+/// agent CA that issued the certificate.
 pub fn denial_of(
     store: &impl Store,
     actor: &Actor,
@@ -22,8 +23,10 @@ pub(crate) fn denied_by(
     actor: &Actor,
     certificate: Option<PresentedCertificate>,
 ) -> Result<Option<DenialSubject>, StoreError> {
-    if source.value(Table::Denials, &keys::denied_identity(actor))?.is_some() {
-        return Ok(Some(DenialSubject::Identity(actor.clone())));
+    for credential in credentials_from(source, actor)? {
+        if source.value(Table::Denials, &keys::denied_identity(&credential))?.is_some() {
+            return Ok(Some(DenialSubject::Identity(credential)));
+        }
     }
     let Some(PresentedCertificate { fingerprint, agent_ca }) = certificate else { return Ok(None) };
     if source.value(Table::Denials, &keys::denied_certificate(&fingerprint))?.is_some() {

@@ -1,16 +1,167 @@
 //! Queries of erasures.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use holdfast_core::domain::{AuditRecord, Reason, limits};
+use holdfast_core::domain::{
+    Actor, AuditAction, AuditRecord, CallerKind, Detail, Reason, Timestamp, UserDomains, limits,
+};
 
+use super::people::select_logins;
 use super::{
-    SCAN_RECORDS, Source, decode_records, forwarded_from, has_user_outside_audit_log, keys,
+    SCAN_RECORDS, Source, credentials_from, decode_records, denied_by, device_restrictions,
+    forwarded_from, has_user_outside_audit_log, keys, last_known_grants, setting_days_from,
     user_domains_from,
 };
 use crate::command::{has_login, has_login_in_details};
 use crate::records::{Erasure, ErasureStage};
-use crate::{Destination, Person, Rejection, Store, StoreError, Table};
+use crate::{DataSubject, Destination, Rejection, StateMeta, Store, StoreError, Table};
+
+/// The reason why an erasure keeps a name in an audit record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum KeptBecause {
+    /// The record's device is under a legal hold.
+    LegalHold,
+    /// The person took part in a privileged action that is too recent, or has a role again.
+    PrivilegedAction,
+}
+
+/// The effect of an erasure on one audit record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct RecordErasure {
+    pub(crate) erases_caller: bool,
+    pub(crate) erases_subject: bool,
+    /// Why the record still names the person afterwards; `None` if it does not.
+    pub(crate) kept: Option<KeptBecause>,
+}
+
+/// The rule by which an erasure and its preview decide about each audit record.
+pub(crate) struct ErasureRules<'a> {
+    person: &'a DataSubject,
+    domains: UserDomains,
+    /// The minimum age of a privileged action whose participants can be erased, in days, and the
+    /// time against which it is checked; `None` if none can be erased.
+    minimum_age: Option<(u32, Timestamp)>,
+}
+
+impl<'a> ErasureRules<'a> {
+    pub(crate) fn read(
+        source: &impl Source,
+        meta: &StateMeta,
+        person: &'a DataSubject,
+    ) -> Result<Self, StoreError> {
+        // An erasure can wait in its queue while the person is given a role again.
+        let has_role = credential_with_role(source, person)?.is_some();
+        let days = setting_days_from(source, "retention.privileged_caller_days")?;
+        let with_time = |days| (days, meta.verified_days(meta.time, days));
+        let minimum_age = days.filter(|_| !has_role).map(with_time);
+        Ok(Self { person, domains: user_domains_from(source)?, minimum_age })
+    }
+
+    /// Returns what happens to `record`, or `None` if it does not name the person.
+    pub(crate) fn decide(
+        &self,
+        source: &impl Source,
+        record: &AuditRecord,
+    ) -> Result<Option<RecordErasure>, StoreError> {
+        let Self { person, domains, minimum_age } = self;
+        let is_caller = person.is_caller(record);
+        let is_subject = !record.subject.is_erased() && person.is_subject(record, domains);
+        if !is_caller && !is_subject {
+            return Ok(None);
+        }
+        let restrictions = record.device.map(|device| device_restrictions(source, device));
+        let is_held = restrictions.transpose()?.is_some_and(|all| all.hold.is_some());
+        let is_old = minimum_age.is_some_and(|(days, now)| now >= record.time.plus_days(days));
+        let (erases_caller, erases_subject, cause) = if is_held {
+            (false, false, KeptBecause::LegalHold)
+        } else if is_privileged(record) && !is_old {
+            // What a person did in a role stays whole, even if it names their own account.
+            let is_concerned = is_subject && !is_caller && person.is_concerned(record, domains);
+            (false, is_concerned, KeptBecause::PrivilegedAction)
+        } else {
+            (is_caller, is_subject, KeptBecause::PrivilegedAction)
+        };
+        let kept = ((erases_caller, erases_subject) != (is_caller, is_subject)).then_some(cause);
+        Ok(Some(RecordErasure { erases_caller, erases_subject, kept }))
+    }
+}
+
+/// Returns whether a person used a role for the record's action, or logged in with one.
+fn is_privileged(record: &AuditRecord) -> bool {
+    let is_staff = matches!(
+        record.caller_kind,
+        CallerKind::Operator | CallerKind::Oidc | CallerKind::Directory
+    );
+    let is_routine = matches!(record.action, AuditAction::Refuse | AuditAction::Logout)
+        || record.action == AuditAction::Login && !record.details.has(Detail::Roles);
+    is_staff && !is_routine
+}
+
+/// Returns a credential of the person that still has a role. The groups of a login are known only
+/// as of its last use, so they no longer count once the login is denied.
+pub(crate) fn credential_with_role<'a>(
+    source: &impl Source,
+    person: &'a DataSubject,
+) -> Result<Option<&'a Actor>, StoreError> {
+    for login in &person.logins {
+        let is_denied = denied_by(source, login, None)?.is_some();
+        let grants = last_known_grants(source, login)?;
+        if grants.iter().any(|grant| !is_denied || grant.grantee.credential().is_some()) {
+            return Ok(Some(login));
+        }
+    }
+    Ok(None)
+}
+
+/// Adds the logins for which the person's account was asserted, and all linked credentials. This
+/// reads all logins, so it is not a rule of the state machine.
+pub fn with_known_logins(
+    store: &impl Store,
+    mut person: DataSubject,
+) -> Result<DataSubject, StoreError> {
+    let domains = user_domains_from(store)?;
+    let mut logins = select_logins(store, |_, login| {
+        login.accounts.iter().any(|account| person.has_account(account, &domains))
+    })?;
+    logins.append(&mut person.logins);
+    for login in logins {
+        person.logins.extend(credentials_from(store, &login)?);
+    }
+    Ok(person)
+}
+
+/// The number of audit records of one action that an erasure would change or keep.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ErasureCount {
+    /// Records whose caller would be erased.
+    pub callers: u64,
+    /// Records whose subject would be erased.
+    pub subjects: u64,
+    /// Records that would still name the person.
+    pub kept: u64,
+}
+
+/// Counts the audit records that name the person, by action. This reads the whole audit log.
+pub fn preview_erasure(
+    store: &impl Store,
+    person: &DataSubject,
+) -> Result<BTreeMap<AuditAction, ErasureCount>, StoreError> {
+    let rules = ErasureRules::read(store, &StateMeta::load(store)?, person)?;
+    let (mut counts, mut read) = (BTreeMap::<_, ErasureCount>::new(), 0);
+    loop {
+        let page = stored_audit_records_after(store, read, SCAN_RECORDS)?;
+        let Some(last) = page.last() else { return Ok(counts) };
+        read = last.sequence;
+        for record in &page {
+            if let Some(effect) = rules.decide(store, record)? {
+                let count = counts.entry(record.action).or_default();
+                count.callers += u64::from(effect.erases_caller);
+                count.subjects += u64::from(effect.erases_subject);
+                count.kept += u64::from(effect.kept.is_some());
+            }
+        }
+    }
+}
 
 /// Returns the stored erasures, oldest first.
 pub fn erasures(store: &impl Store) -> Result<Vec<Erasure>, StoreError> {
@@ -61,7 +212,7 @@ pub(crate) fn stored_audit_records_after(
 /// which is why it is not a rule of the state machine.
 pub fn check_person_is_known(
     store: &impl Store,
-    person: &Person,
+    person: &DataSubject,
 ) -> Result<Result<(), Rejection>, StoreError> {
     let domains = user_domains_from(store)?;
     if person.logins.is_empty() {

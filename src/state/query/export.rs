@@ -81,6 +81,7 @@ pub fn exported(
             | Table::Deletions
             | Table::DeletedKeys
             | Table::Imports
+            | Table::Logins
             | Table::Installations
             | Table::VolumeHolders
             | Table::Inheritances

@@ -48,7 +48,7 @@ pub(crate) fn setting_from<T: FromStr<Err = FieldError>>(
 }
 
 /// Reads only the record of the setting's own group. Frequent commands therefore never decode the
-/// certificates and the role tables of the other groups.
+/// certificates of the other groups.
 fn group_of(source: &impl Source, name: &'static str) -> Result<Settings, StoreError> {
     let unknown = || invalid_setting(FieldError::new(name, "is not in the catalogue of settings"));
     settings_from(source, &[SettingDefinition::of(name).ok_or_else(unknown)?.group])

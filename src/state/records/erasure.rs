@@ -1,8 +1,8 @@
 //! Stored records of erasures.
 
-use holdfast_core::domain::{Actor, Timestamp};
+use holdfast_core::domain::Timestamp;
 
-use crate::Person;
+use crate::DataSubject;
 
 /// The progress of the erasure of one user's personal data.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -11,9 +11,7 @@ pub struct Erasure {
     /// including that record.
     pub number: u64,
     /// Whose data is erased; `None` once the erasure has finished.
-    pub person: Option<Person>,
-    /// The administrator who requested the erasure; `None` once it has finished.
-    pub requested_by: Option<Actor>,
+    pub person: Option<DataSubject>,
     pub stage: ErasureStage,
     /// Sequence number of the last audit record that the current stage has read.
     pub read: u64,
@@ -21,6 +19,8 @@ pub struct Erasure {
     pub erased: u64,
     /// The number of audit records that were kept because their device is under a legal hold.
     pub held: u64,
+    /// The number of records of privileged actions in which the person's name was kept.
+    pub privileged: u64,
     pub begun_at: Timestamp,
     /// When the erasure finished; zero until then.
     pub finished_at: Timestamp,
@@ -29,9 +29,6 @@ pub struct Erasure {
 /// The stages of an erasure, in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErasureStage {
-    /// The audit log is searched for the person's logins. This is a pass of its own, because the
-    /// record that links a login to the user may be younger than other records of that login.
-    Logins,
     /// The user is removed from the tables other than the audit log.
     Devices,
     /// The audit records are erased.

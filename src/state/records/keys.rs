@@ -1,13 +1,12 @@
 //! The record keys of the tables. Like the messages, they are part of the stored format.
 
 use holdfast_core::domain::{
-    Actor, ApprovalId, DenialSubject, Epoch, ExemptionSubject, Fingerprint, KeyVersion, TokenId,
-    User,
+    Actor, ApprovalId, DenialSubject, Epoch, ExemptionSubject, Fingerprint, Grantee, KeyVersion,
+    TokenId, User,
 };
 
 use super::{
-    Bytes, Claim, DeviceId, Extent, InstallationId, KeyRef, MarkKind, OperatorName, ProtectorId,
-    VolumeId,
+    Bytes, Claim, DeviceId, Extent, InstallationId, KeyRef, MarkKind, ProtectorId, VolumeId,
 };
 
 pub(crate) const STATE_META: &[u8] = b"heads";
@@ -158,11 +157,26 @@ pub(crate) fn sequence(sequence: u64) -> Bytes {
     Bytes::copy_from_slice(&sequence.to_be_bytes())
 }
 
-pub(crate) fn grants_of(operator: &OperatorName) -> Vec<u8> {
-    let mut key = Vec::with_capacity(operator.as_str().len() + 2);
-    key.extend_from_slice(operator.as_str().as_bytes());
-    key.push(0);
-    key
+/// Returns the common prefix of the record keys of a grantee's grants.
+pub(crate) fn grants_of(grantee: &Grantee) -> Vec<u8> {
+    format!("{grantee}\0").into_bytes()
+}
+
+/// The prefix of the records of linked credentials in `Table::Controls`.
+pub(crate) const PERSON_PREFIX: &[u8] = b"person/";
+
+pub(crate) fn person(credential: &Actor) -> Bytes {
+    [PERSON_PREFIX, credential.to_string().as_bytes()].concat().into()
+}
+
+/// Returns the record key of a login in `Table::Logins`.
+pub(crate) fn login(login: &Actor) -> Bytes {
+    login.to_string().into()
+}
+
+/// Parses a record key that [`login`] created. Returns `None` for any other bytes.
+pub(crate) fn parse_login(key: &[u8]) -> Option<Actor> {
+    std::str::from_utf8(key).ok()?.parse().ok()
 }
 
 pub(crate) fn epoch(epoch: Epoch) -> Bytes {

@@ -21,12 +21,15 @@ pub struct PendingChange {
 
 impl PendingChange {
     /// Returns whether only a second administrator can apply the change, because it leads to the
-    /// deletion of keys or changes the clock.
+    /// deletion of keys or of evidence, or changes the clock.
     pub fn needs_approval(&self) -> bool {
         if let CommandBody::EditSettings(edits) = &self.command.body {
             return edits.iter().any(SettingEdit::needs_approval);
         }
-        matches!(self.command.body, CommandBody::DeleteDevice { .. } | CommandBody::AcceptClock)
+        matches!(
+            self.command.body,
+            CommandBody::DeleteDevice { .. } | CommandBody::EraseUser(_) | CommandBody::AcceptClock
+        )
     }
 
     /// Returns whether the delay has passed, both on the clock and in elapsed time.

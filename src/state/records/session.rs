@@ -11,10 +11,13 @@ pub struct Session {
     pub digest: [u8; 32],
     /// The logged-in user.
     pub person: Actor,
-    /// The user's roles and display name at the last check with the identity provider.
+    /// The user's groups and names at the last check with the identity provider.
     pub claims: LoginClaims,
     /// The user's accounts, as asserted by the identity provider.
     pub accounts: Vec<User>,
+    /// Whether the user had a role at the last check. A session without one is short, and a later
+    /// grant does not revive it.
+    pub has_role: bool,
     /// The time of login.
     pub begun_at: Timestamp,
     /// The time of the last check with the identity provider.

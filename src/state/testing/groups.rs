@@ -20,5 +20,5 @@ pub fn reach(groups: &[&str]) -> DeviceScope {
 
 /// Returns a grant that is limited to these groups.
 pub fn grant_for(to: &str, role: Role, groups: &[&str]) -> CommandBody {
-    CommandBody::Grant { operator: to.parse().unwrap(), role, reach: reach(groups) }
+    CommandBody::Grant { grantee: to.parse().unwrap(), role, reach: reach(groups) }
 }

@@ -79,6 +79,27 @@ impl Rig {
         self.entry(self.command_entry(&command))
     }
 
+    /// Applies a command of a login with these claims, under a new request id.
+    pub fn run_with_claims(
+        &mut self,
+        actor: Actor,
+        claims: LoginClaims,
+        body: CommandBody,
+    ) -> Outcome {
+        self.next_request += 1;
+        let command = Command {
+            salt: Default::default(),
+            address: None,
+            actor,
+            certificate: None,
+            claims,
+            request_id: request(self.next_request),
+            time: at(self.now),
+            body,
+        };
+        self.entry(self.command_entry(&command)).outcome
+    }
+
     fn command_entry(&self, command: &Command) -> Entry {
         let bytes = codec::encode_command(command);
         Entry::Command(match self.elapsed_ms {

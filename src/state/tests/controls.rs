@@ -61,10 +61,12 @@ fn held(rig: &mut Rig, who: &str, body: CommandBody) -> u64 {
     }
 }
 
-/// Applies a command that loosens dual control: one administrator proposes, the other approves.
+/// Applies a command that loosens dual control, or confirms a grant: one administrator proposes,
+/// and the other approves.
 fn loosen(rig: &mut Rig, body: CommandBody) {
-    let id = held(rig, ROOT, body);
-    rig.accept(operator(RUTH), CommandBody::ApproveChange(id));
+    let before = rig.machine.meta().changes_proposed;
+    rig.accept(operator(ROOT), body);
+    rig.accept(operator(RUTH), CommandBody::ApproveChange(before + 1));
 }
 
 fn by_hugo(p: u8) -> CommandBody {

@@ -140,12 +140,12 @@ fn one_administrator_cannot_become_the_second_person() {
     let mut rig = rig();
     rig.accept(operator(ROOT), deny("operator/twin"));
     rig.accept(operator(ROOT), change_state(1, PlaceHold));
-    held(&mut rig, grant("twin", Role::Administrator));
     held(&mut rig, allow("operator/twin"));
     let done = Accepted::Done { changed: true };
     assert_eq!(rig.accept(operator(ROOT), grant("new", Role::HelpDesk)), done);
     rig.accept(operator(ROOT), change_state(1, MarkLost));
-    held(&mut rig, grant("twin", Role::HelpDesk));
+    let too_new = Rejection::GrantNotConfirmed(operator("new"));
+    assert_eq!(rig.refuse(operator("new"), request_approval(1)), too_new);
     held(&mut rig, add_to_group(1, "berlin"));
     assert_eq!(rig.accept(operator(ROOT), add_to_group(2, "berlin")), done);
     assert_eq!(rig.accept(operator(ROOT), grant("new", Role::Auditor)), done);

@@ -14,7 +14,7 @@ use crate::*;
 const SECOND: &str = "ruth";
 
 pub(super) fn erase(account: &str, logins: &[Actor]) -> CommandBody {
-    let person = Person { user: user(account), logins: logins.iter().cloned().collect() };
+    let person = DataSubject { user: user(account), logins: logins.iter().cloned().collect() };
     CommandBody::EraseUser(EraseUser { person, reason: name("DSR-17") })
 }
 
@@ -33,6 +33,9 @@ fn set_up() -> Vec<(Actor, CommandBody)> {
         (operator(ROOT), grant(SECOND, Role::Administrator)),
         (operator(ROOT), grant(HUGO, Role::HelpDesk)),
         (operator(ROOT), grant(ADA, Role::AdvancedHelpDesk)),
+        // The approver of the erasure of a login must be known not to have that login.
+        (operator(SECOND), link(&[operator(SECOND)])),
+        (operator(ROOT), CommandBody::ApproveChange(1)),
     ];
     for d in [1, 2] {
         let report = report_of(d, vec![compliance(d, EncryptionState::Encrypted)]);
@@ -48,8 +51,8 @@ pub(super) fn history() -> Vec<(Actor, CommandBody)> {
     commands.extend([
         (operator(HUGO), disclose_of(1, 0, Some("eve"))),
         (person("s-1"), self_service_request(1, "eve", &[])),
-        (operator(ROOT), erase("eve", &[])),
-        (operator(SECOND), CommandBody::ApproveChange(1)),
+        (operator(ROOT), erase("eve", &[person("s-1")])),
+        (operator(SECOND), CommandBody::ApproveChange(2)),
     ]);
     commands.extend(std::iter::repeat_n((node(1), step()), 20));
     commands
@@ -61,9 +64,18 @@ fn rig() -> Rig {
     rig
 }
 
+/// Requests and approves an erasure, with the logins that a server adds to the request.
 fn begin(rig: &mut Rig, body: CommandBody) {
+    let CommandBody::EraseUser(EraseUser { person, reason }) = body else { panic!("{body:?}") };
+    let person = query::with_known_logins(rig.store(), person).unwrap();
+    let body = CommandBody::EraseUser(EraseUser { person, reason });
     let Accepted::Held(held) = rig.accept(operator(ROOT), body) else { panic!("not held") };
     rig.accept(operator(SECOND), CommandBody::ApproveChange(held.id));
+}
+
+/// Lets the minimum age of privileged actions pass.
+fn wait_two_years(rig: &mut Rig) {
+    rig.now += 730 * DAY_MS;
 }
 
 fn finish(rig: &mut Rig) -> Erasure {
@@ -91,16 +103,15 @@ fn tables_with(rig: &Rig, text: &str) -> BTreeSet<Table> {
 #[test]
 fn an_erasure_removes_the_user_and_her_login_but_not_who_helped_her() {
     let mut rig = rig();
-    rig.refuse(person("s-1"), CommandBody::FindKeys(FindQuery::Device(device(1))));
     let helped = rig.run(operator(HUGO), disclose_of(1, 0, Some("eve"))).audit;
     rig.accept(person("s-1"), self_service_request(2, "eve", &[]));
     let own = rig.last_audit().sequence;
     rig.accept(operator(ADA), disclose_of(2, 0, Some("bob")));
     let unrelated = rig.last_audit();
     begin(&mut rig, erase("eve", &[]));
-    assert_eq!(query::erasures(rig.store()).unwrap()[0].stage, ErasureStage::Logins);
+    assert_eq!(query::erasures(rig.store()).unwrap()[0].stage, ErasureStage::Devices);
     let done = finish(&mut rig);
-    assert_eq!((done.stage, done.erased, done.held), (ErasureStage::Finished, 5, 0));
+    assert_eq!((done.stage, done.erased, done.held), (ErasureStage::Finished, 4, 0));
 
     let log = verified_log(&rig);
     let record = |sequence: u64| &log[sequence as usize - 1];
@@ -115,8 +126,80 @@ fn an_erasure_removes_the_user_and_her_login_but_not_who_helped_her() {
     assert_eq!(unknown, Err(Rejection::NothingToErase));
 }
 
-fn person_of(account: &str) -> Person {
-    Person { user: user(account), logins: BTreeSet::new() }
+#[test]
+fn a_member_of_the_help_desk_is_not_erased_while_in_the_role_nor_for_two_years() {
+    let mut rig = rig();
+    let (hugo, desk) = (person("s-7"), || in_groups([Role::HelpDesk]));
+    rig.accept(operator(ROOT), grant_to_group(Role::HelpDesk));
+    let keep = KeepSession { number: 0, digest: [1; 32], accounts: vec![user("hugo")] };
+    rig.run_with_claims(hugo.clone(), desk(), CommandBody::KeepSession(keep)).unwrap();
+    // He names his own account, which must not make the record erasable either.
+    rig.run_with_claims(hugo.clone(), desk(), disclose_of(1, 0, Some("hugo"))).unwrap();
+    let disclosure = rig.last_audit();
+    let subject = query::with_known_logins(rig.store(), person_of("hugo")).unwrap();
+    assert_eq!(subject.logins, [hugo.clone()].into());
+    let refused = rig.refuse(operator(ROOT), erase("hugo", std::slice::from_ref(&hugo)));
+    assert_eq!(refused, Rejection::LoginInUse(hugo.clone()));
+
+    rig.accept(operator(ROOT), deny(&hugo.to_string()));
+    rig.now += 730 * DAY_MS - 1;
+    begin(&mut rig, erase("hugo", &[]));
+    assert!(finish(&mut rig).privileged >= 2 && verified_log(&rig).contains(&disclosure));
+    let counts = query::preview_erasure(rig.store(), &subject).unwrap();
+    assert_eq!(
+        counts[&AuditAction::Disclose],
+        query::ErasureCount { callers: 0, subjects: 0, kept: 1 }
+    );
+
+    // The first erasure has kept the login's record, by which the second finds it.
+    rig.now += 1;
+    begin(&mut rig, erase("hugo", &[]));
+    finish(&mut rig);
+    assert_eq!(verified_log(&rig)[disclosure.sequence as usize - 1].actor, None);
+}
+
+#[test]
+fn erasing_an_approver_keeps_recent_approvals_and_the_disclosures_that_used_them() {
+    let mut rig = rig_with_details();
+    rig.accept(operator(ROOT), revoke(ADA, Role::AdvancedHelpDesk));
+    let before = verified_log(&rig);
+    begin(&mut rig, erase(ADA, &[operator(ADA)]));
+    finish(&mut rig);
+    assert_eq!(verified_log(&rig)[..before.len()], before);
+}
+
+#[test]
+fn an_erasure_and_a_shorter_minimum_age_never_take_effect_without_a_second_person() {
+    let mut rig = rig();
+    rig.accept(operator(ROOT), erase("eve", &[]));
+    rig.accept(operator(ROOT), edit("retention.privileged_caller_days", "90"));
+    rig.now += limits::CHANGE_DELAY_MS;
+    rig.accept(node(1), CommandBody::ApplyDueChanges);
+    assert_eq!(query::pending_changes(rig.store(), 0, 9).unwrap(), []);
+    assert_eq!(query::erasures(rig.store()).unwrap(), []);
+    assert_eq!(
+        query::setting_days(rig.store(), "retention.privileged_caller_days").unwrap(),
+        Some(730)
+    );
+}
+
+#[test]
+fn the_subject_of_an_erasure_cannot_approve_it() {
+    let mut rig = rig();
+    let mut approval = |requester, body, approver| {
+        let Accepted::Held(held) = rig.accept(operator(requester), body) else {
+            panic!("not held")
+        };
+        rig.refuse(operator(approver), CommandBody::ApproveChange(held.id))
+    };
+    assert_eq!(approval(ROOT, erase(SECOND, &[]), SECOND), Rejection::ErasureOfApprover);
+    // Without a link, the login may be the approver's own.
+    let unlinked = Rejection::CertificateNotLinked(operator(ROOT));
+    assert_eq!(approval(SECOND, erase("eve", &[person("s-1")]), ROOT), unlinked);
+}
+
+fn person_of(account: &str) -> DataSubject {
+    DataSubject { user: user(account), logins: BTreeSet::new() }
 }
 
 #[test]
@@ -124,7 +207,7 @@ fn a_login_is_erased_only_if_it_is_known_has_no_role_and_is_not_the_requester() 
     let mut rig = rig();
     rig.accept(operator(HUGO), disclose_of(1, 0, Some("eve")));
     let sequence = rig.last_audit().sequence as usize;
-    let typo = Person { logins: [operator("hugp")].into(), ..person_of(HUGO) };
+    let typo = DataSubject { logins: [operator("hugp")].into(), ..person_of(HUGO) };
     let unknown = query::check_person_is_known(rig.store(), &typo).unwrap();
     assert_eq!(unknown, Err(Rejection::UnknownLogin(operator("hugp"))));
     for login in [operator(HUGO), operator(ROOT)] {
@@ -134,6 +217,7 @@ fn a_login_is_erased_only_if_it_is_known_has_no_role_and_is_not_the_requester() 
     assert!(matches!(rig.refuse(operator(ADA), erase("eve", &[])), Rejection::NotGranted { .. }));
     assert!(matches!(rig.refuse(operator(ROOT), step()), Rejection::NotGranted { .. }));
     rig.accept(operator(ROOT), revoke(HUGO, Role::HelpDesk));
+    wait_two_years(&mut rig);
     begin(&mut rig, erase(HUGO, &[operator(HUGO)]));
     finish(&mut rig);
     let record = &verified_log(&rig)[sequence - 1];
@@ -168,8 +252,6 @@ fn steps_are_bounded_and_the_number_of_erasures_is_limited() {
     let refused = (operator("nobody"), disclose_of(1, 0, Some("eve")));
     rig.batch(std::iter::repeat_n(refused, limits::MAX_RECORDS_READ_PER_ERASURE_STEP));
     begin(&mut rig, erase("eve", &[]));
-    rig.accept(node(1), step());
-    assert_eq!(query::erasures(rig.store()).unwrap()[0].read, 1000);
     for n in 1..limits::MAX_ERASURES {
         begin(&mut rig, erase(&format!("u{n}"), &[]));
     }
@@ -187,7 +269,7 @@ fn steps_are_bounded_and_the_number_of_erasures_is_limited() {
 #[test]
 fn a_name_in_text_counts_only_as_a_whole_word_of_the_same_domain() {
     let domains: UserDomains = "corp.example=CORP".parse().unwrap();
-    let ivan = Person { logins: [operator("ip"), person("s-1")].into(), ..person_of("ivan") };
+    let ivan = DataSubject { logins: [operator("ip"), person("s-1")].into(), ..person_of("ivan") };
     let login = format!("approval 3 by {}", person("s-1"));
     for text in ["user CORP\\Ivan", "for ivan@corp.example.", "IVAN called", "to ip", &login] {
         assert!(ivan.is_named_in(text, &domains), "{text}");
@@ -204,7 +286,7 @@ fn edit(key: &str, value: &str) -> CommandBody {
 /// Returns a state whose audit log has many kinds of details, and few words that a person typed.
 fn rig_with_details() -> Rig {
     let mut rig = rig();
-    let mapping = SettingEdit::new("oidc.roles.desk", "administrator").unwrap();
+
     for body in [
         grant_for("beatrice", Role::HelpDesk, &["berlin"]),
         grant("bea.k", Role::Auditor),
@@ -213,8 +295,7 @@ fn rig_with_details() -> Rig {
         issue_for(1, group("berlin", 5)),
         add_to_group(1, "berlin"),
         edit("device.retire_after_days", "400"),
-        edit("mail.password", "sealed"),
-        CommandBody::EditSettings(vec![mapping]),
+        edit("portal.client_secret", "sealed"),
     ] {
         rig.accept(operator(ROOT), body);
     }
@@ -229,6 +310,8 @@ fn rig_with_details() -> Rig {
 /// Erases a person, and returns the earlier records that have changed, as they were.
 fn erased_by(rig: &mut Rig, account: &str, logins: &[Actor]) -> Vec<AuditRecord> {
     let mut before = verified_log(rig);
+    // Even the names in privileged actions can then be erased.
+    wait_two_years(rig);
     begin(rig, erase(account, logins));
     finish(rig);
     let after = verified_log(rig);
@@ -256,7 +339,7 @@ fn a_name_that_is_a_word_a_role_a_group_or_a_prefix_erases_no_unrelated_record()
         "off",
         "400",
         "secret",
-        "mail.password",
+        "portal.client_secret",
     ] {
         assert_eq!(erased_by(&mut rig_with_details(), account, &[]), [], "{account}");
     }
@@ -266,10 +349,11 @@ fn a_name_that_is_a_word_a_role_a_group_or_a_prefix_erases_no_unrelated_record()
 #[test]
 fn a_name_is_erased_from_every_personal_detail_and_the_other_details_stay() {
     let (login, typed) = (operator("ivan"), || name("Ivan has left"));
-    let from = SettingEdit::new("mail.from", "ivan@corp").unwrap();
+    let from = SettingEdit::new("portal.help_desk", "ivan@corp").unwrap();
     let mut rig = rig();
+    rig.accept(operator(ROOT), grant("ivan", Role::AdvancedHelpDesk));
+    rig.accept(operator(SECOND), CommandBody::ApproveChange(2));
     for body in [
-        grant("ivan", Role::AdvancedHelpDesk),
         CommandBody::EditSettings(vec![from]),
         CommandBody::ChangeDeviceState(StateChange {
             device: device(2),
@@ -289,7 +373,7 @@ fn a_name_is_erased_from_every_personal_detail_and_the_other_details_stay() {
     rig.accept(operator(ROOT), CommandBody::Deny { subject, reason: name("left") });
 
     let erased = erased_by(&mut rig, "ivan", &[login]);
-    assert_eq!(erased.len(), 9, "{erased:?}");
+    assert_eq!(erased.len(), 11, "{erased:?}");
     let log = verified_log(&rig);
     assert!(!format!("{log:?}").to_lowercase().contains("ivan"), "{log:?}");
     let grant = &log[erased[0].sequence as usize - 1];
@@ -380,17 +464,16 @@ proptest! {
         };
         let before = log(&applied(&commands, 1));
         let has_hold = before.iter().any(|record| record.action == AuditAction::HoldPlace);
-        let is_linked =
-            before.iter().any(|record| record.is_self_service() && record.user == Some(user("eve")));
-        commands.push((operator(ROOT), erase("eve", &[])));
-        commands.push((operator(SECOND), CommandBody::ApproveChange(1)));
+        commands.push((operator(ROOT), erase("eve", &[person("s-1")])));
+        commands.push((operator(SECOND), CommandBody::ApproveChange(2)));
         commands.extend(std::iter::repeat_n((node(1), step()), 20));
         let (single, batched) = (applied(&commands, 1), applied(&commands, size));
         prop_assert_eq!(single.store().records(), batched.store().records());
         for (old, new) in before.iter().zip(log(&single)) {
             let may_erase = !(has_hold && old.device == Some(device(1)));
-            let caller = is_linked && old.actor == Some(person("s-1"));
-            let subject = old.user == Some(user("eve")) || caller && old.is_self_service();
+            // Her attempts to search for keys are privileged actions, although they were refused.
+            let caller = old.actor == Some(person("s-1")) && old.is_self_service();
+            let subject = old.user == Some(user("eve")) || caller;
             let erased = (new.caller.is_erased(), new.subject.is_erased());
             prop_assert_eq!(erased, (may_erase && caller, may_erase && subject));
             prop_assert_eq!(new.hash(), old.hash());

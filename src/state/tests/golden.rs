@@ -300,7 +300,7 @@ fn groups_match_the_golden_file() {
     assert_matches_golden(&mut rig, &group_history(), GROUPS);
     let groups = |d| query::groups_of(rig.store(), device(d)).unwrap().len();
     assert_eq!([1, 2, 3].map(groups), [1, 1, 0]);
-    let mia = query::granted(rig.store(), &MIA.parse().unwrap()).unwrap();
+    let mia = query::granted(rig.store(), &operator(MIA), &LoginClaims::default()).unwrap();
     assert_eq!(mia.scope(Right::ImportKeys), Some(reach(&["berlin"])));
 }
 

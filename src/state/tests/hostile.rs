@@ -36,6 +36,9 @@ fn commands() -> Vec<Command> {
         failed_disclosure(),
         grant(HUGO, Role::HelpDesk),
         revoke(HUGO, Role::HelpDesk),
+        grant_to_group(Role::HelpDesk),
+        link(&[operator(HUGO), person("hugo")]),
+        CommandBody::RecordLogin,
         CommandBody::AuditRead { details: note("all") },
         CommandBody::Refusals(vec![refusal]),
         CommandBody::ClusterChange { details: note("add node/4") },
@@ -83,7 +86,7 @@ fn commands() -> Vec<Command> {
         change_state(1, Transition::PlaceHold),
         CommandBody::AuditEvidence(device(1)),
         super::settings::edit("device.retire_after_days=90"),
-        super::settings::edit("mail.server=a oidc.roles.desk=auditor"),
+        super::settings::edit("mail.server=a mail.addresses.corp=b"),
         CommandBody::DeleteDevice { device: device(1), reason: name("scrapped") },
         CommandBody::CancelDeletion(device(1)),
         CommandBody::Retention(RetentionStep::AdvanceDeletion(device(1))),
@@ -170,6 +173,8 @@ fn permitted_actor(body: &CommandBody) -> Actor {
         | CommandBody::Bootstrap(_)
         | CommandBody::Grant { .. }
         | CommandBody::Revoke { .. }
+        | CommandBody::LinkCredentials { .. }
+        | CommandBody::RecordLogin
         | CommandBody::ClusterChange { .. }
         | CommandBody::AdmitNode { .. }
         | CommandBody::Restore { .. }

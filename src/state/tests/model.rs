@@ -12,6 +12,7 @@ mod enrolment;
 mod groups;
 mod inheritance;
 mod keys;
+mod pending;
 mod reseal;
 mod seal;
 mod search;
@@ -94,6 +95,8 @@ struct Request {
     time: u64,
     key: Option<(ProtectorId, u32)>,
     changed: bool,
+    /// The response if the request became a pending change.
+    held: Option<Held>,
 }
 
 #[derive(Debug, Default)]
@@ -101,6 +104,13 @@ pub(super) struct Model {
     bootstrapped: bool,
     time: u64,
     pub(super) grants: BTreeMap<(String, Role), DeviceScope>,
+    /// The part of each grant that counts for approvals.
+    confirmed: BTreeMap<(String, Role), DeviceScope>,
+    /// The pending changes with their responses, oldest first, and the number of the last one.
+    pending: Vec<(Command, Held)>,
+    changes: u64,
+    /// The last accepted command of each actor, which has the last known groups of a login.
+    last_commands: BTreeMap<Actor, Command>,
     pub(super) keys: Vec<ModelKey>,
     pub(super) devices: BTreeMap<DeviceId, ModelDevice>,
     pub(super) audit: Vec<ModelRecord>,
@@ -253,12 +263,16 @@ impl Model {
                 | CommandBody::DecideApproval(_)
                 | CommandBody::ProposeMassRecovery(_)
                 | CommandBody::ConfirmMassRecovery(_)
+                | CommandBody::LinkCredentials { .. }
+                | CommandBody::RecordLogin
                 | CommandBody::ApproveChange(_)
                 | CommandBody::CancelChange(_)
                 | CommandBody::ApplyDueChanges
                 | CommandBody::EndMassRecovery(_) => unreachable!("see tests/controls"),
             };
             self.log(position, command, action, why.reason(), key, user);
+        } else {
+            self.last_commands.insert(command.actor.clone(), command.clone());
         }
         outcome
     }
@@ -301,18 +315,28 @@ impl Model {
             time: self.time,
             key,
             changed,
+            held: None,
         });
         if self.requests.len() > self.memory {
             self.requests.pop_front();
         }
     }
 
+    /// Returns the scopes of the actor's grants of `role`: those of a certificate's name, or those
+    /// of a login's groups.
+    fn scopes(&self, command: &Command, role: Role) -> Vec<&DeviceScope> {
+        let grantees = match &command.actor {
+            Actor::Operator(name) => vec![name.to_string()],
+            Actor::Oidc(_) => {
+                command.claims.groups.iter().map(|one| format!("group/{one}")).collect()
+            }
+            Actor::Agent(_) | Actor::Node(_) => Vec::new(),
+        };
+        grantees.into_iter().filter_map(|grantee| self.grants.get(&(grantee, role))).collect()
+    }
+
     fn has(&self, command: &Command, role: Role) -> bool {
-        match &command.actor {
-            Actor::Operator(name) => self.grants.contains_key(&(name.as_str().to_owned(), role)),
-            Actor::Oidc(_) => command.claims.grants.scope_of(role).is_some(),
-            Actor::Agent(_) | Actor::Node(_) => false,
-        }
+        !self.scopes(command, role).is_empty()
     }
 
     fn require_role(
@@ -361,13 +385,13 @@ impl Model {
                 self.require_role(command, &desk, AuditAction::Disclose)?;
                 self.disclose(position, command, disclose)
             }
-            CommandBody::Grant { operator, role, reach } => {
+            CommandBody::Grant { grantee, role, reach } => {
                 self.require_administrator(command, AuditAction::Grant)?;
-                self.change(position, command, (operator.as_str().to_owned(), *role), Some(reach))
+                self.change(position, command, (grantee.to_string(), *role), Some(reach))
             }
-            CommandBody::Revoke { operator, role } => {
+            CommandBody::Revoke { grantee, role } => {
                 self.require_administrator(command, AuditAction::Revoke)?;
-                self.change(position, command, (operator.as_str().to_owned(), *role), None)
+                self.change(position, command, (grantee.to_string(), *role), None)
             }
             CommandBody::AuditRead { .. } => {
                 self.note(position, command, Role::Auditor, AuditAction::AuditRead)
@@ -414,6 +438,7 @@ impl Model {
         self.bootstrapped = true;
         self.signer.clone_from(&b.signer.chain);
         let first = (b.administrator.as_str().to_owned(), Role::Administrator);
+        self.confirmed.insert(first.clone(), DeviceScope::ALL);
         self.grants.insert(first, DeviceScope::ALL);
         self.log(position, command, "bootstrap", "ok", None, None);
         self.remember(command, None, false);
@@ -480,23 +505,28 @@ impl Model {
             }
             RequestMatch::New => {}
         }
-        let own = (Actor::Operator(grant.0.parse().unwrap()), grant.1);
+        let is_own = command.actor.to_string() == format!("operator/{}", grant.0);
         let mut after = self.grants.clone();
         let before = match reach {
-            Some(reach) => after.insert(grant, reach.clone()),
+            Some(reach) => after.insert(grant.clone(), reach.clone()),
             None => after.remove(&grant),
         };
         let changed = before.as_ref() != reach;
         if !self.has_administrator(&after, None) {
             return Err(Rejection::LastAdministrator);
         }
-        if changed && reach.is_none() && own == (command.actor.clone(), Role::Administrator) {
+        if changed && reach.is_none() && is_own && grant.1 == Role::Administrator {
             return Err(Rejection::SecondPersonRequired);
         }
         self.grants = after;
         let what = if reach.is_some() { "grant" } else { "revoke" };
         self.log(position, command, what, "ok", None, None);
         self.remember(command, None, changed);
+        if self.confirm(grant, reach) {
+            self.void_changes(position, command);
+        } else {
+            self.propose(position, command);
+        }
         Ok(Accepted::Done { changed })
     }
 }

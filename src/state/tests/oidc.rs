@@ -12,7 +12,8 @@ pub(super) fn person(subject: &str) -> Actor {
     Actor::Oidc(OidcSubject::new(issuer, subject).unwrap())
 }
 
-/// Applies a command of an actor whose token carries these roles.
+/// Applies a command of an actor whose token has a group for each of these roles. For a login, the
+/// groups are first granted their roles if necessary.
 pub(super) fn send_with_roles(
     rig: &mut Rig,
     actor: Actor,
@@ -20,12 +21,19 @@ pub(super) fn send_with_roles(
     id: u64,
     body: CommandBody,
 ) -> Outcome {
+    let known = query::granted_groups(rig.store()).unwrap();
+    for role in group_roles().filter(|role| roles.contains(role) && matches!(actor, Actor::Oidc(_)))
+    {
+        if !known.iter().any(|group| group.as_str() == role.as_str()) {
+            rig.accept(operator(ROOT), grant_to_group(role));
+        }
+    }
     let command = Command {
         salt: Default::default(),
         address: None,
         actor,
         certificate: None,
-        claims: roles.iter().copied().collect(),
+        claims: in_groups(roles.iter().copied()),
         request_id: request(id),
         time: at(rig.now),
         body,
@@ -40,6 +48,7 @@ fn not_granted(outcome: &Outcome) -> bool {
 #[test]
 fn token_roles_apply_only_to_the_command_that_carries_them() {
     let mut rig = Rig::ready();
+    rig.batch(group_roles().map(|role| (operator(ROOT), grant_to_group(role))));
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
     let alice = person("alice");
     let granted = query::grants(rig.store(), None, 99).unwrap().len();
@@ -122,7 +131,7 @@ fn oidc_administrator_does_not_count_as_the_last_administrator() {
         send_with_roles(&mut rig, admin.clone(), &role, 3, grant("second", Role::Administrator));
     assert_eq!(granted, Ok(Accepted::Done { changed: true }));
     let grants = query::grants(rig.store(), None, 99).unwrap();
-    let second = grants.iter().find(|grant| grant.operator.as_str() == "second").unwrap();
+    let second = grants.iter().find(|grant| grant.grantee.to_string() == "second").unwrap();
     assert_eq!(second.granted_by, admin);
     assert!(send_with_roles(&mut rig, admin, &role, 4, deny("operator/root")).is_ok());
 }
@@ -161,6 +170,12 @@ pub(super) fn history() -> Vec<Command> {
     };
     let bodies = [
         (operator(ROOT), 0, BTreeSet::new(), bootstrap()),
+        (operator(ROOT), 0, BTreeSet::new(), grant_to_group(Role::HelpDesk)),
+        (operator(ROOT), 0, BTreeSet::new(), grant_to_group(Role::Administrator)),
+        (operator(ROOT), 0, BTreeSet::new(), grant(RUTH, Role::Administrator)),
+        (operator(ROOT), 0, BTreeSet::new(), link(&[operator(HUGO), alice()])),
+        (operator(RUTH), 0, BTreeSet::new(), CommandBody::ApproveChange(1)),
+        (person("bob"), 0, BTreeSet::new(), CommandBody::RecordLogin),
         (agent(1), 0, BTreeSet::new(), CommandBody::Escrow(escrow_of(1, 1, 1, 0, 0x11))),
         (alice(), 0, [Role::HelpDesk].into(), disclose_of(1, 0, Some("eve"))),
         (alice(), 7, [Role::Auditor, Role::ReportReader].into(), disclose_of(1, 0, Some("eve"))),
@@ -180,7 +195,7 @@ pub(super) fn history() -> Vec<Command> {
         certificate: certificate(shown),
         claims: holdfast_core::domain::LoginClaims {
             display_name: name(if roles.is_empty() { "" } else { "Alice Adler (alice)" }),
-            ..roles.into_iter().collect()
+            ..in_groups(roles)
         },
         request_id: request(id),
         time: at(1_700_000_000_000 + id),

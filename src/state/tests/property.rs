@@ -34,7 +34,7 @@ fn set_up() -> Vec<Command> {
         enrol_of(5, 0, 1, 0x11),
         enrol_of(5, 0, 2, 0x22),
     ];
-    let numbered = bodies.into_iter().zip(1_000_000_000..);
+    let numbered = bodies.into_iter().chain(group_roles().map(grant_to_group)).zip(1_000_000_000..);
     numbered
         .map(|(body, id)| Command {
             salt: Default::default(),
@@ -100,7 +100,10 @@ fn run_model(steps: &[(Step, i64)], ready: bool) -> (Model, Vec<(Position, Entry
     if ready {
         for command in set_up() {
             submit(&mut model, &mut log, &command);
-            sent.push(command);
+            // Retries of these grants would crowd out the retries of the random steps.
+            if !matches!(command.body, CommandBody::Grant { grantee: Grantee::Group(_), .. }) {
+                sent.push(command);
+            }
         }
     }
     let mut others = BTreeMap::new();
@@ -120,7 +123,7 @@ fn run_model(steps: &[(Step, i64)], ready: bool) -> (Model, Vec<(Position, Entry
                     actor,
                     certificate,
                     address,
-                    claims: roles.into_iter().collect(),
+                    claims: in_groups(roles),
                     request_id,
                     time,
                     body,
@@ -271,9 +274,8 @@ fn check_queries(store: &MemoryStore, model: &Model) {
         );
     }
     let grants = query::grants(store, None, usize::MAX).unwrap();
-    let pairs = grants
-        .into_iter()
-        .map(|grant| ((grant.operator.as_str().to_owned(), grant.role), grant.reach));
+    let pairs =
+        grants.into_iter().map(|grant| ((grant.grantee.to_string(), grant.role), grant.reach));
     assert_eq!(pairs.collect::<BTreeMap<_, _>>(), model.grants);
     let denials = query::denials(store, None, usize::MAX).unwrap();
     assert_eq!(StateMeta::load(store).unwrap().denials, denials.len() as u64);

@@ -153,14 +153,15 @@ fn scopes_of_two_roles_are_combined() {
 fn new_grant_replaces_the_scope_of_the_same_role() {
     let mut rig = rig();
     let changed = |rig: &mut Rig, body| rig.run(operator(ROOT), body).outcome;
-    let granted = |rig: &Rig| query::granted(rig.store(), &BEA.parse().unwrap()).unwrap();
+    let granted =
+        |rig: &Rig| query::granted(rig.store(), &operator(BEA), &LoginClaims::default()).unwrap();
     let same = grant_for(BEA, Role::HelpDesk, &["berlin"]);
     assert_eq!(changed(&mut rig, same), Ok(Accepted::Done { changed: false }));
     let other = grant_for(BEA, Role::HelpDesk, &["munich", "berlin"]);
     assert_eq!(changed(&mut rig, other), Ok(Accepted::Done { changed: true }));
     assert_eq!(
         rig.last_audit().details.to_string(),
-        "role help-desk of bea for devices of berlin, munich"
+        "change 1: grant, role help-desk of bea for devices of berlin, munich"
     );
     assert_eq!(granted(&rig).scope(Right::FindKeys), Some(reach(&["berlin", "munich"])));
     assert!(disclosed(&mut rig, BEA, 3, Some("eve")).is_ok());
@@ -195,7 +196,7 @@ fn scoped_grant_of_a_non_device_role_is_unreadable() {
         request_id: request(1),
         time: at(rig.now),
         body: CommandBody::Grant {
-            operator: BEA.parse().unwrap(),
+            grantee: BEA.parse().unwrap(),
             role: Role::Auditor,
             reach: reach(&["berlin"]),
         },

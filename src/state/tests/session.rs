@@ -59,7 +59,7 @@ fn session_has_the_latest_roles_and_only_role_changes_are_audited() {
     let mut rig = Rig::ready();
     let alice = person("alice");
     let session = begun(&mut rig, &alice, 7);
-    assert_eq!((&session.person, session.claims.grants.roles().len()), (&alice, 1));
+    assert_eq!((&session.person, session.claims.groups.len()), (&alice, 1));
     let record = rig.last_audit();
     assert_eq!(
         (record.action, record.details.to_string().as_str()),

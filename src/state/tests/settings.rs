@@ -22,7 +22,7 @@ pub(super) fn history() -> Vec<(Actor, CommandBody)> {
         (operator(ROOT), grant(RUTH, Role::Administrator)),
         (operator(ROOT), edit("mail.server=a mail.password=1.a.b portal.url=u portal.logo=YWJj")),
         (agent(1), CommandBody::Escrow(escrow_of(1, 1, 1, 0, 0x11))),
-        (operator(ROOT), edit("portal.logo= oidc.issuer=a oidc.roles.desk=help-desk,auditor")),
+        (operator(ROOT), edit("portal.logo= oidc.issuer=a self_service.claims.CORP=account")),
         (operator(RUTH), ApproveChange(1)),
         (operator(ROOT), edit("mail.server=b")),
     ]
@@ -49,38 +49,38 @@ fn value(rig: &Rig, key: &str) -> String {
 }
 
 #[test]
-fn role_change_waits_for_a_second_administrator_and_is_audited_completely() {
+fn login_change_waits_for_a_second_administrator_and_is_audited_completely() {
     let mut rig = rig_with("oidc.issuer=a");
     let refused = rig.refuse(operator(ADA), edit("portal.notice=x"));
     assert!(matches!(refused, Rejection::NotGranted { .. }));
     let long = "é".repeat(limits::MAX_TEXT_BYTES / 2);
-    let words = format!("oidc.group_claim={long} oidc.roles.mine=administrator");
+    let words = format!("oidc.group_claim={long} self_service.claims.mine=account");
     let id = held(&mut rig, &words);
     assert_eq!(held(&mut rig, &words), id);
     let records = query::audit_records(rig.store(), 1, u64::MAX, 100).unwrap();
     let proposed = records.iter().filter(|record| record.action == AuditAction::ChangePropose);
     let details: Vec<_> = proposed.map(|record| record.details.to_string()).collect();
-    let summary = "change 1: setting-change, settings oidc.group_claim, oidc.roles";
+    let summary = "change 1: setting-change, settings oidc.group_claim, self_service.claims";
     let expected = format!(
         "{summary}|change 1, oidc.group_claim from \"groups\" to \"{long}\"|\
-         change 1, oidc.roles.mine from \"\" to \"administrator\"|{summary}"
+         change 1, self_service.claims.mine from \"\" to \"account\"|{summary}"
     );
     assert_eq!(details.join("|"), expected);
     assert_eq!(rig.refuse(operator(ROOT), ApproveChange(id)), Rejection::SecondPersonRequired);
-    assert_eq!(value(&rig, "oidc.roles.mine"), "");
+    assert_eq!(value(&rig, "self_service.claims.mine"), "");
     rig.accept(operator(RUTH), ApproveChange(id));
-    assert_eq!(value(&rig, "oidc.roles.mine"), "administrator");
+    assert_eq!(value(&rig, "self_service.claims.mine"), "account");
     let last = query::setting_history(rig.store()).unwrap().pop().unwrap();
-    assert_eq!(last.details.to_string(), r#"oidc.roles.mine from "" to "administrator""#);
+    assert_eq!(last.details.to_string(), r#"self_service.claims.mine from "" to "account""#);
     assert_eq!(query::settings_revision(rig.store()).unwrap(), last.sequence);
 }
 
 #[test]
 fn pending_change_is_void_once_its_group_changes_and_outlasts_other_groups() {
-    let mut rig = rig_with("oidc.issuer=a oidc.roles.desk=auditor mail.server=a");
+    let mut rig = rig_with("oidc.issuer=a oidc.audience=a mail.server=a");
     let login = held(&mut rig, "oidc.issuer=b");
     held(&mut rig, "mail.server=b");
-    rig.accept(operator(ROOT), edit("oidc.roles.desk= portal.notice=x"));
+    rig.accept(operator(ROOT), edit("oidc.audience= portal.notice=x"));
     assert_eq!(rig.refuse(operator(RUTH), ApproveChange(login)), Rejection::UnknownChange(login));
     rig.now += limits::CHANGE_DELAY_MS + 1000;
     rig.accept(node(1), ApplyDueChanges);
@@ -113,10 +113,17 @@ fn stored_secret_is_not_redirected_at_once_even_before_the_first_key_and_backup(
 }
 
 #[test]
-fn destination_can_be_corrected_at_once_until_it_has_received_a_record() {
+fn new_destination_waits_and_one_that_never_worked_is_removed_at_once() {
     let mut rig = rig_with("audit.syslog=typo");
-    rig.accept(operator(ROOT), edit("audit.syslog=siem"));
-    assert_eq!(value(&rig, "audit.syslog"), "siem");
+    for words in ["audit.syslog=other", "audit.webhook=a", "audit.records_file=a", "mail.server=a"]
+    {
+        let id = held(&mut rig, words);
+        rig.accept(operator(RUTH), CommandBody::CancelChange(id));
+    }
+    rig.accept(operator(ROOT), edit("audit.syslog="));
+    assert_eq!(query::feeds(rig.store()).unwrap(), [].into());
+    let id = held(&mut rig, "audit.syslog=siem");
+    rig.accept(operator(RUTH), ApproveChange(id));
     rig.accept(node(1), CommandBody::NoteForwarded(Forwarded { syslog: 1, ..Default::default() }));
     let id = held(&mut rig, "audit.syslog=");
     assert_eq!(query::feeds(rig.store()).unwrap(), [Destination::Syslog].into());
@@ -125,13 +132,13 @@ fn destination_can_be_corrected_at_once_until_it_has_received_a_record() {
 }
 
 #[test]
-fn change_of_the_roles_ends_all_sessions() {
-    let mut rig = rig_with("oidc.issuer=a oidc.roles.desk=help-desk");
+fn change_of_the_login_ends_all_sessions() {
+    let mut rig = rig_with("oidc.issuer=a oidc.audience=a");
     let keep = KeepSession { number: 0, digest: [1; 32], accounts: Vec::new() };
     send_with_roles(&mut rig, person("1"), &[Role::HelpDesk], 1, CommandBody::KeepSession(keep))
         .unwrap();
     let number = rig.last_audit().log_index;
-    for (words, lasts) in [("portal.notice=x", true), ("oidc.roles.desk=", false)] {
+    for (words, lasts) in [("portal.notice=x", true), ("oidc.audience=", false)] {
         rig.accept(operator(ROOT), edit(words));
         assert_eq!(query::session(rig.store(), number).unwrap().is_some(), lasts, "{words}");
     }
@@ -140,12 +147,12 @@ fn change_of_the_roles_ends_all_sessions() {
 #[test]
 fn history_is_bounded() {
     let words: String =
-        (0..limits::MAX_SETTING_HISTORY).map(|n| format!("oidc.roles.{n:03}=x ")).collect();
+        (0..limits::MAX_SETTING_HISTORY).map(|n| format!("mail.addresses.{n:03}=x ")).collect();
     let mut rig = rig_with(&words);
     rig.accept(operator(ROOT), edit("portal.notice=x"));
     let history = query::setting_history(rig.store()).unwrap();
     assert_eq!(history.len(), limits::MAX_SETTING_HISTORY);
-    assert!(history[0].details.to_string().starts_with("oidc.roles.001 "));
+    assert!(history[0].details.to_string().starts_with("mail.addresses.001 "));
 }
 
 #[test]

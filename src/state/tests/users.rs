@@ -232,7 +232,7 @@ fn bare_name_is_ambiguous_among_several_domains() {
         assert!(!has_key_among(&rig, account, &["CORP", "OTHER"]));
     }
     assert_eq!(rig.refuse(operator(ROOT), assign("ivan")), Rejection::AmbiguousUser);
-    let person = Person { user: "ivan".parse().unwrap(), logins: Default::default() };
+    let person = DataSubject { user: "ivan".parse().unwrap(), logins: Default::default() };
     let bare = CommandBody::EraseUser(EraseUser { person, reason: name("DSR-17") });
     assert_eq!(rig.refuse(operator(ROOT), bare), Rejection::AmbiguousUser);
     run_erasure(&mut rig, "ivan");

@@ -58,7 +58,7 @@ async fn refuses_all_but_stale_reads(harness: &Harness, node: u64) {
     let mut admin = AdminServiceClient::new(connect(harness, node, &harness.administrator).await);
     let write = v1::GrantRoleRequest {
         request_id: Uuid::new_v4().to_string(),
-        operator: "nobody".to_owned(),
+        grantee: "nobody".to_owned(),
         role: v1::Role::Auditor.into(),
         groups: Vec::new(),
     };

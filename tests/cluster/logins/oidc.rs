@@ -80,10 +80,6 @@ impl Provider {
             algorithms = ["RS256"]
             keys_refresh_s = 1
             keys_max_age_s = {KEYS_MAX_AGE_S}
-            [oidc.roles]
-            desk = ["help-desk"]
-            audit = ["auditor"]
-            admins = ["administrator"]
             "#,
             self.issuer, self.ca_file
         );
@@ -97,6 +93,18 @@ impl Provider {
 
     fn token(&self, subject: &str) -> String {
         std::fs::read_to_string(self.token_file(subject)).unwrap()
+    }
+}
+
+/// Grants roles to the groups of the provider.
+pub(crate) async fn grant_groups(harness: &Harness) {
+    for (group, role) in [
+        ("group/desk", "help-desk"),
+        ("group/reports", "report-reader"),
+        ("group/audit", "auditor"),
+        ("group/admins", "administrator"),
+    ] {
+        harness.run(&harness.administrator, &["user", "grant", group, role]).await.assert_code(0);
     }
 }
 
@@ -177,6 +185,7 @@ async fn holder_of_a_jwt_works_without_a_certificate_despite_a_leader_kill() {
     let people = ["alice=desk,and:199", "bob=others", "ada=audit", "root=admins"];
     let mut provider = Provider::start(python, &people).await;
     let mut harness = Harness::start_with(provider.settings()).await;
+    grant_groups(&harness).await;
     let (escrow, key) = (new_escrow(harness.device), new_key());
     harness.client(&harness.agent).escrow(&escrow, &key, None).await.unwrap();
 

@@ -107,10 +107,10 @@ async fn code_is_accepted_only_with_the_state_of_this_login() {
 async fn groups_and_name_come_from_userinfo_unless_the_id_token_has_them() {
     for key in [TestKey::ed("k1"), TestKey::ec("k1"), TestKey::rsa("k1")] {
         let bench = LoginBench::start(key).await;
-        for (groups, role) in [(json!(null), Role::HelpDesk), (json!("auditor"), Role::Auditor)] {
+        for (groups, group) in [(json!(null), "help-desk"), (json!("auditor"), "auditor")] {
             let found = bench.redeem(json!({ "groups": groups }), userinfo()).await.unwrap();
             let caller = bench.login().caller(&found, now()).unwrap();
-            assert_eq!(caller.roles(), [role].into());
+            assert_eq!(groups_of(&caller), [group]);
             assert_eq!(caller.claims().display_name.as_str(), "Hugo Müller (hugo@corp)");
         }
     }

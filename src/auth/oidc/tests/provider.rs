@@ -47,7 +47,7 @@ async fn the_keys_come_from_the_provider_and_the_first_call_waits_for_them() {
     let token = key.token(&provider.claims("alice", &["auditor"]));
     let refresher = tokio::spawn(std::sync::Arc::clone(&tokens).refresh_loop(reporter()));
     let caller = tokens.caller(&token, None, now()).await.unwrap();
-    assert_eq!(caller.roles(), [Role::Auditor].into());
+    assert_eq!(groups_of(&caller), ["auditor"]);
     assert!(tokens.keys_age().unwrap() < TEST_TIMEOUT);
     refresher.abort();
 }

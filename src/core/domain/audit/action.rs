@@ -19,6 +19,10 @@ pub enum AuditAction {
     Disclose,
     /// A role was granted.
     Grant,
+    /// A new grant was confirmed, so that it counts for approvals.
+    GrantConfirm,
+    /// Credentials were linked as one person, or a certificate was marked as having no login.
+    UserLink,
     /// A role was revoked.
     Revoke,
     /// The audit log was read.
@@ -161,12 +165,14 @@ pub enum AuditAction {
 }
 
 impl AuditAction {
-    pub const ALL: [Self; 73] = [
+    pub const ALL: [Self; 75] = [
         Self::Bootstrap,
         Self::Escrow,
         Self::Find,
         Self::Disclose,
         Self::Grant,
+        Self::GrantConfirm,
+        Self::UserLink,
         Self::Revoke,
         Self::AuditRead,
         Self::Refuse,
@@ -246,6 +252,8 @@ impl AuditAction {
             Self::Find => "find",
             Self::Disclose => "disclose",
             Self::Grant => "grant",
+            Self::GrantConfirm => "grant-confirm",
+            Self::UserLink => "user-link",
             Self::Revoke => "revoke",
             Self::AuditRead => "audit-read",
             Self::Refuse => "refuse",

@@ -112,8 +112,14 @@ details! {
         "the key of record {} could not be decrypted and was not disclosed";
     /// The role that was granted or revoked.
     Role = "role", Name, "role {}";
-    /// The user whose role was granted or revoked.
+    /// The name in the certificate whose role was granted or revoked.
     Grantee = "grantee", Operator, " of {}";
+    /// The login whose role was granted or revoked.
+    GranteeLogin = "grantee_login", Login, " of {}";
+    /// The group of the identity provider whose role was granted or revoked.
+    GranteeGroup = "grantee_group", Name, " of group/{}";
+    /// The certificate names and logins that were linked as one person.
+    Credentials = "credentials", Login list, "one person has exactly {}";
     /// The groups to which a grant is limited.
     Groups = "groups", Name list, " for devices of {}";
     /// The roles of a login, each as `ROLE` or `ROLE:GROUP`.
@@ -238,6 +244,8 @@ details! {
     ErasedRecords = "erased_records", Number, " finished: {} records erased";
     /// The number of records that the finished erasure kept for a legal hold.
     HeldRecords = "held_records", Number, "{} under legal hold";
+    /// The number of records of privileged actions in which the finished erasure kept a name.
+    PrivilegedRecords = "privileged_records", Number, "{} of privileged actions kept";
     /// The number of tokens that were revoked together.
     Tokens = "tokens", Number, "all tokens ({})";
     /// The number of entries in a refused batch of refusals.
@@ -307,6 +315,7 @@ codes! {
     ReportExport = "report-export", "all records, for an export of reports";
     Superseded = "superseded", "superseded by a later command";
     AdministratorRevoked = "administrator-revoked", "the administrator was revoked or denied";
+    ProviderChanged = "provider-changed", "the identity provider was changed";
     UserErased = "user-erased", "the change named a user who was erased";
     DeviceMerged = "device-merged", "the device was merged with another record";
     Cancelled = "cancelled", "cancelled by an administrator";

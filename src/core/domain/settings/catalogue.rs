@@ -108,12 +108,11 @@ pub(super) enum Loosening {
     Longer,
     /// A shorter period for which something is kept. `off` is the longest.
     Shorter,
-    /// The same as `Shorter`, but the delay never replaces the approval, because keys are deleted.
+    /// The same as `Shorter`, but the delay never replaces the approval, because keys or
+    /// evidence are deleted.
     ShorterOnApproval,
     /// A change to this value.
     To(&'static str),
-    /// A new item in the list.
-    NewItem,
     /// Every change except the removal of the setting, or of all entries of the table.
     UnlessRemoved,
     /// A change that lifts a restriction of logins, even while they are off. The setting stays when
@@ -163,6 +162,9 @@ catalogue! {
     Retention {
         "retention.audit_days": Days(limits::MIN_AUDIT_RETENTION_DAYS, 36_500) = "off", Shorter,
             "Days until audit records are archived and dropped";
+        "retention.privileged_caller_days": Days(limits::MIN_AUDIT_RETENTION_DAYS, 36_500) = "730",
+            ShorterOnApproval,
+            "Days until the caller and the approver of a privileged action can be erased";
         "retention.retired_device_days": Days(30, 36_500) = "off", ShorterOnApproval,
             "Days until a retired device is scheduled for deletion";
     }
@@ -225,8 +227,6 @@ catalogue! {
         "oidc.issuer": Text = "", Any,
             "Issuer URL of the OIDC provider, exactly as in the iss claim";
         "oidc.ca": File = "", Any, "The only CAs (PEM) that verify the provider; required";
-        "oidc.roles": Table = "", NewItem,
-            "Roles of each group; ROLE:GROUP limits a role to a device group; required";
         "oidc.audience": Text = "", UnlessRemoved,
             "The provider's identifier for this cluster in access tokens, never that of a client; \
              without it, the API accepts none of the provider's tokens";
@@ -236,7 +236,8 @@ catalogue! {
             "Claim that permanently identifies a user; a change gives every user a new identity";
         "oidc.group_claim": Text = "groups", Any, "Claim that lists a user's groups";
         "oidc.second_factor_acr": List = "", Lifted,
-            "Values of acr that prove a second factor, which a login then needs to obtain a key";
+            "Values of acr that prove a second factor, which a login then needs to obtain a key, to \
+             approve and to change anything";
         "oidc.second_factor_amr": List = "", Lifted,
             "Values of amr that prove a second factor, such as mfa,otp";
         "oidc.max_age_s": Text = "900", Any,
@@ -255,8 +256,6 @@ catalogue! {
             "Unprivileged account that looks up people and groups, as NAME@DOMAIN; required";
         // Like portal.client_secret, this proves the server's identity to an unchanged provider.
         "directory.password": Secret = "", Never, "Password of directory.user; required";
-        "directory.roles": Table = "", NewItem,
-            "Roles of each security group, by account name or SID; required";
         // The remaining domains decide whom a user name without a domain belongs to.
         "self_service.claims": Table = "", UnlessRemoved,
             "Claim with the account name in each account domain, or sAMAccountName with Active \

@@ -5,8 +5,10 @@
 
 use std::collections::BTreeSet;
 
+use sha2::{Digest as _, Sha256};
+
 use super::{Loosening, SettingDefinition, SettingEdit, SettingGroup, SettingKind, Settings};
-use crate::domain::{AuditDetails, Detail};
+use crate::domain::{AuditDetails, Detail, User};
 
 const SECOND_FACTOR: [&str; 2] = ["oidc.second_factor_acr", "oidc.second_factor_amr"];
 const EXCLUDED_GROUPS: &str = "self_service.without";
@@ -90,18 +92,21 @@ impl Settings {
     }
 
     /// Returns whether replacing these settings with `new` could give a person another identity or
-    /// more access, remove data sooner, or stop or redirect the audit records, the mail or the
-    /// backups. `has_received` reports whether a group's destination has ever worked: until then a
-    /// mistake in it can be corrected at once.
+    /// more access, remove data sooner, send audit records or mail to another recipient, or stop or
+    /// redirect the backups. `has_received` reports whether a group's destination has ever worked:
+    /// until then it can be removed at once, and the location of the backups can be corrected.
     pub fn is_loosened_by(&self, new: &Self, has_received: impl Fn(SettingGroup) -> bool) -> bool {
+        let has_worked = |group| self.has_group(group) && has_received(group);
         let is_in_use = |group| match group {
             SettingGroup::Device | SettingGroup::Retention | SettingGroup::User => true,
-            SettingGroup::RecordsFile
-            | SettingGroup::Syslog
-            | SettingGroup::Webhook
-            | SettingGroup::Backup => self.has_group(group) && has_received(group),
+            // A new destination receives the audit log without the role of an auditor.
+            SettingGroup::RecordsFile | SettingGroup::Syslog | SettingGroup::Webhook => {
+                new.has_group(group) || has_worked(group)
+            }
+            // Only the root key opens a backup, and a cluster must not wait for its first one.
+            SettingGroup::Backup => has_worked(group),
             // The state does not record whether the mail server has ever accepted a mail.
-            SettingGroup::Mail => self.has_group(group),
+            SettingGroup::Mail => new.has_group(group) || self.has_group(group),
             SettingGroup::Login | SettingGroup::Portal => new.has_login(),
         };
         self.lifts_restriction(new) || self.is_loosened_in(new, is_in_use)
@@ -130,13 +135,23 @@ impl Settings {
                 period(new) < period(self)
             }
             Loosening::To(value) => new.get_or_default(key) == value,
-            Loosening::NewItem => !new.set_of(key).is_subset(&self.set_of(key)),
             Loosening::UnlessRemoved => new.entries().any(|set| set.definition.name == row.name),
         }
     }
 
-    fn has_login(&self) -> bool {
+    /// Returns whether people can log in with an OIDC provider or with Active Directory.
+    pub fn has_login(&self) -> bool {
         self.get("oidc.issuer").or(self.get("directory.controllers")).is_some()
+    }
+
+    /// Returns a SHA-256 of the settings of the group [`SettingGroup::Login`] that determine the
+    /// identity of a login. If it changes, every person may have another identity.
+    pub fn provider_digest(&self) -> [u8; 32] {
+        let account = self.get("directory.user").and_then(|user| user.parse::<User>().ok());
+        let domain = account.map(|user| user.domain().to_ascii_lowercase()).unwrap_or_default();
+        let issuer = self.get_or_default("oidc.issuer");
+        let claim = if issuer.is_empty() { "" } else { self.get_or_default("oidc.subject_claim") };
+        Sha256::digest([issuer, claim, &domain].join("\0")).into()
     }
 
     fn set_of(&self, key: &str) -> BTreeSet<&str> {

@@ -19,17 +19,17 @@ fn of(words: &str) -> Settings {
 fn names_and_sizes_are_checked() {
     let field = |key: &str, value: &str| SettingEdit::new(key, value).err().map(|e| e.field);
     let file = |bytes| STANDARD.encode(vec![0; bytes]);
-    let entry = |bytes| format!("oidc.roles.{}", "g".repeat(bytes));
+    let entry = |bytes| format!("self_service.claims.{}", "g".repeat(bytes));
     for (key, value, at_fault) in [
         ("portal.notice", "x".repeat(1024), None),
         ("portal.notice", "x".repeat(1025), Some("portal.notice")),
         ("portal.notice", "a\nb".into(), Some("portal.notice")),
         ("portal.notice.x", "a".into(), Some("key")),
         ("portal.cert", "a".into(), Some("key")),
-        ("oidc.roles", "auditor".into(), Some("oidc.roles")),
-        ("oidc.roles.desk\u{202e}", "auditor".into(), Some("oidc.roles")),
+        ("self_service.claims", "auditor".into(), Some("self_service.claims")),
+        ("self_service.claims.desk\u{202e}", "auditor".into(), Some("self_service.claims")),
         (&entry(256), "auditor".into(), None),
-        (&entry(257), "auditor".into(), Some("oidc.roles")),
+        (&entry(257), "auditor".into(), Some("self_service.claims")),
         ("oidc.ca", file(limits::MAX_SETTING_FILE_BYTES), None),
         ("oidc.ca", file(limits::MAX_SETTING_FILE_BYTES + 1), Some("oidc.ca")),
         ("oidc.ca", "/etc/ca.pem".into(), Some("oidc.ca")),
@@ -37,7 +37,7 @@ fn names_and_sizes_are_checked() {
         assert_eq!(field(key, &value).as_deref(), at_fault, "{key}");
     }
     let groups = |count| {
-        let words = (0..count).map(|n| format!("oidc.roles.{n:0>94}=auditor "));
+        let words = (0..count).map(|n| format!("self_service.claims.{n:0>85}=auditor "));
         of(&words.collect::<String>()).check_size(SettingGroup::Login)
     };
     let fitting = limits::MAX_SETTING_GROUP_BYTES / 128;
@@ -46,21 +46,27 @@ fn names_and_sizes_are_checked() {
 
 #[test]
 fn entries_and_tables_are_removed_separately() {
-    let all = of("oidc.roles.a=auditor oidc.roles.a.b=help-desk oidc.issuer=x");
-    assert_eq!(Vec::from_iter(edited(&all, "oidc.roles.a=").table("oidc.roles").keys()), ["a.b"]);
-    assert_eq!(edited(&all, "oidc.roles="), of("oidc.issuer=x"));
+    let all = of("self_service.claims.a=auditor self_service.claims.a.b=help-desk oidc.issuer=x");
+    assert_eq!(
+        Vec::from_iter(edited(&all, "self_service.claims.a=").table("self_service.claims").keys()),
+        ["a.b"]
+    );
+    assert_eq!(edited(&all, "self_service.claims="), of("oidc.issuer=x"));
 }
 
 #[test]
 fn description_has_every_change_and_no_secret() {
-    let old = of("mail.password=one oidc.roles.a=auditor portal.notice=same");
-    let new = edited(&old, "mail.password=two oidc.roles= oidc.roles.b=administrator oidc.ca=YWJj");
+    let old = of("mail.password=one self_service.claims.a=auditor portal.notice=same");
+    let new = edited(
+        &old,
+        "mail.password=two self_service.claims= self_service.claims.b=administrator oidc.ca=YWJj",
+    );
     let digest = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
     let expected = [
         r#"mail.password from "(secret)" to "(secret)""#,
         &format!(r#"oidc.ca from "" to "sha256:{digest}""#),
-        r#"oidc.roles.a from "auditor" to """#,
-        r#"oidc.roles.b from "" to "administrator""#,
+        r#"self_service.claims.a from "auditor" to """#,
+        r#"self_service.claims.b from "" to "administrator""#,
     ];
     assert_eq!(
         old.describe_changes(&new).iter().map(ToString::to_string).collect::<Vec<_>>(),
@@ -70,25 +76,30 @@ fn description_has_every_change_and_no_secret() {
 
 #[test]
 fn only_changes_that_are_known_to_be_harmless_apply_at_once() {
-    let all = of("oidc.issuer=a oidc.audience=a oidc.roles.desk=help-desk,auditor portal.url=a \
+    let all = of("oidc.issuer=a oidc.audience=a portal.url=a \
          oidc.second_factor_amr=otp,hwk self_service.claims.A=a self_service.claims.B=b \
          self_service.without=vip mail.server=a audit.syslog=a audit.webhook=a backup.to=a");
-    let harmless = "oidc oidc.audience= oidc.roles.desk=auditor oidc.roles.desk= self_service \
+    let harmless = "oidc oidc.audience= self_service \
         oidc.second_factor_amr=hwk self_service.without=vip,lab portal.client_secret=b \
-        portal.notice=b backup.at=03:00 backup.keep_days=8 audit.records_file=a mail.server=a";
+        portal.notice=b backup.at=03:00 backup.keep_days=8 mail.server=a";
     let loosening = "oidc.issuer=b oidc.ca=YWJj oidc.subject_claim=b oidc.group_claim=b \
-        oidc.audience=b oidc.roles.desk=administrator oidc.roles.new=auditor portal.client_id=b \
+        oidc.audience=b portal.client_id=b \
         oidc.second_factor_amr= oidc.second_factor_amr=pwd oidc.second_factor_acr=0 \
         self_service.without= self_service.claims.A=b self_service.claims.B= portal.url=b \
         directory.controllers=b mail mail.server=b mail.password=b mail.addresses.A=b audit \
         audit.syslog=b audit.syslog_ca=YWJj audit.webhook= backup backup.endpoint=b \
-        backup.keep_days=6";
+        backup.keep_days=6 audit.records_file=a";
     for (words, expected) in [(harmless, false), (loosening, true)] {
         for word in words.split_whitespace() {
             assert_eq!(all.is_loosened_by(&edited(&all, word), |_| true), expected, "{word}");
         }
     }
-    for (word, expected) in [("audit", false), ("backup.to=b", false), ("mail.server=b", true)] {
+    for (word, expected) in [
+        ("audit", false),
+        ("backup.to=b", false),
+        ("mail.server=b", true),
+        ("audit.syslog=b", true),
+    ] {
         assert_eq!(all.is_loosened_by(&edited(&all, word), |_| false), expected, "unused {word}");
     }
 }

@@ -37,7 +37,8 @@ struct LoginView {
     /// The identity in the audit log; empty if the claims do not allow a login.
     actor: String,
     display_name: String,
-    roles: String,
+    /// The groups to which `holdfast user grant group/NAME ROLE` can give a role.
+    groups: Vec<String>,
     /// The accounts whose devices the person may unlock through self-service.
     accounts: Vec<String>,
     /// Faults that do not prevent the login.
@@ -48,10 +49,15 @@ impl LoginView {
     fn describe(&mut self, caller: &Caller) {
         self.actor = caller.actor().to_string();
         self.display_name = caller.claims().display_name.to_string();
-        self.roles = caller.claims().grants.to_string();
+        self.groups = caller.claims().groups.iter().map(ToString::to_string).collect();
+        if let Some(error) = caller.no_role_error().filter(|_| self.groups.is_empty()) {
+            self.warnings.push(format!(
+                "without groups, the person needs a grant of their own, or is told: {error}"
+            ));
+        }
         self.accounts = caller.accounts().iter().map(ToString::to_string).collect();
         if caller.claims().lacks_second_factor {
-            self.warnings.push("this login may not disclose keys: neither acr nor amr has a value of oidc.second_factor_acr or oidc.second_factor_amr".to_owned());
+            self.warnings.push("this login may not disclose keys, approve or change anything: neither acr nor amr has a value of oidc.second_factor_acr or oidc.second_factor_amr".to_owned());
         }
     }
 }
@@ -69,7 +75,7 @@ impl Show for LoginView {
             .key_values([
                 ("actor", or_none(&self.actor)),
                 ("display name", or_none(&self.display_name)),
-                ("roles", or_none(&self.roles)),
+                ("groups", or_none(&self.groups.join(", "))),
                 ("self-service", or_none(&self.accounts.join(", "))),
             ])
             .lines(self.warnings.iter().map(|warning| format!("warning: {warning}")))
@@ -182,16 +188,12 @@ async fn with_directory(directory: &Directory, name: &str, printer: Printer) -> 
     let lockout = account.lockout;
     view.describe(&account.caller);
     view.claims = [
-        ("groups with a role", json!(account.groups)),
         ("lockout threshold", json!(lockout.threshold)),
         ("attempts at the portal", json!(lockout.limit)),
         ("minutes until they are counted anew", json!(lockout.window_ms / 60_000)),
     ]
     .map(|(name, value)| (name.to_owned(), value))
     .into();
-    let unknown = account.unknown_groups.iter();
-    view.warnings
-        .extend(unknown.map(|group| format!("directory.roles: the domain has no group {group:?}")));
     if lockout.threshold.is_none() {
         view.warnings.push("directory.user may not read this account's fine-grained password policy, so the portal may lock the account".to_owned());
     }
@@ -205,10 +207,7 @@ async fn with_directory(directory: &Directory, name: &str, printer: Printer) -> 
         ));
     }
     match found.check_password(password.expose_secret()).await.map_err(unavailable)? {
-        PasswordCheck::Accepted if account.has_access() => Ok(Exit::Ok),
-        PasswordCheck::Accepted => Err(denied(
-            "the account is in no security group of directory.roles, and self-service is off",
-        )),
+        PasswordCheck::Accepted => Ok(Exit::Ok),
         PasswordCheck::MustChange => Err(denied("the password must be changed first")),
         PasswordCheck::Refused => {
             Err(denied("the password is wrong, or the account may not log in from here"))

@@ -10,7 +10,7 @@ use holdfast_service::SettingSecrets;
 use super::*;
 
 const OIDC: &str = "[oidc]\nissuer = \"https://idp.example/realm\"\naudience = \"holdfast\"\n\
-    ca_file = 'ca.pem'\nroles.desk = [\"help-desk\", \"report-reader\"]\n";
+    ca_file = 'ca.pem'\n";
 
 /// Validates the settings in a TOML text, in which `ca.pem` is a CA and `secret` a webhook's secret.
 fn check(text: &str) -> Result<Settings, FieldError> {
@@ -120,14 +120,13 @@ fn oidc_is_off_by_default_and_has_the_documented_defaults() {
     assert_eq!((oidc.subject_claim.as_str(), oidc.group_claim.as_str()), ("sub", "groups"));
     let algorithms: Vec<_> = oidc.algorithms.iter().map(|one| one.as_str()).collect();
     assert_eq!(algorithms, ["ES256", "RS256"]);
-    assert_eq!(oidc.roles["desk"].roles().len(), 2);
 }
 
 #[test]
 fn invalid_directory_setting_is_reported_with_its_key() {
     let text = "[portal]\nurl = 'https://keys.example'\n[self_service.claims]\nCORP = 'sAMAccountName'\n\
          [directory]\ncontrollers = ['ldaps://dc1']\nca_file = 'ca.pem'\nuser = 'svc@corp'\n\
-         password_file = 'secret'\nroles.Desk = ['help-desk:berlin', 'help-desk:potsdam']\n";
+         password_file = 'secret'\n";
     check(text).unwrap();
     let (five, both) = (["'ldaps://dc1'"; 5].join(", "), format!("{OIDC}[portal]"));
     for (from, to, key) in [
@@ -138,7 +137,7 @@ fn invalid_directory_setting_is_reported_with_its_key() {
         ("[portal]", "[portal]\nmax_login_age_s = 299", "portal.max_login_age_s"),
         ("url = ", "#", "portal.url"),
         ("user = 'svc@corp'", "", "directory.user"),
-        ("help-desk:berlin", "auditor:berlin", "directory.roles"),
+        ("[portal]", "[oidc]\nsecond_factor_amr = ['otp']\n[portal]", "directory.controllers"),
         ("sAMAccountName", "mail", "self_service.claims"),
     ] {
         assert_invalid(&text.replace(from, to), key);
@@ -172,10 +171,6 @@ fn invalid_oidc_setting_is_reported_with_its_key() {
         ("ca_file = ", "#", "oidc.ca"),
         ("ca.pem", "secret", "oidc.ca"),
         ("ca.pem", "nothing.pem", "oidc.ca_file"),
-        ("desk = [\"help-desk\"", "desk = [\"helper\"", "oidc.roles"),
-        ("desk = [\"help-desk\", \"report-reader\"]", "desk = []", "oidc.roles"),
-        ("desk = [\"help-desk\"", "desk = [\"data-migration\"", "oidc.roles"),
-        ("roles.desk = ", "#", "oidc.roles"),
     ] {
         assert_invalid(&OIDC.replacen(from, to, 1), key);
     }

@@ -317,13 +317,13 @@ fn a_new_cluster_beyond_a_limit_is_refused() {
 fn grants_and_pages_are_checked() {
     let revoke = |operator: &str, role| {
         let request_id = ID.to_owned();
-        read(v1::RevokeRoleRequest { request_id, operator: operator.to_owned(), role })
+        read(v1::RevokeRoleRequest { request_id, grantee: operator.to_owned(), role })
     };
-    let (operator, role) = ("alice".parse().unwrap(), Role::Auditor);
-    assert_eq!(revoke("alice", 4).unwrap().1, CommandBody::Revoke { operator, role });
+    let (grantee, role) = ("alice".parse().unwrap(), Role::Auditor);
+    assert_eq!(revoke("alice", 4).unwrap().1, CommandBody::Revoke { grantee, role });
     assert_eq!(field(revoke("alice", 0)), "role");
-    assert_eq!(field(revoke("", 1)), "operator");
-    assert_eq!(field(revoke(&"o".repeat(limits::MAX_NAME_BYTES + 1), 1)), "operator");
+    assert_eq!(field(revoke("", 1)), "grantee");
+    assert_eq!(field(revoke(&"o".repeat(limits::MAX_NAME_BYTES + 1), 1)), "grantee");
     assert_eq!(decode::page_size(0), Ok(100));
     assert_eq!(decode::page_size(1000), Ok(limits::MAX_PAGE_ITEMS));
     assert_eq!(field(decode::page_size(1001)), "page_size");

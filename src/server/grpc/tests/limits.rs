@@ -212,6 +212,7 @@ fn of_disclosures() -> Vec<(&'static str, String)> {
         ("Lifetime of a mass recovery proposal", time(MASS_RECOVERY_PROPOSAL_TTL_MS)),
         ("Pending changes", MAX_PENDING_CHANGES.to_string()),
         ("Delay of a pending change", time(CHANGE_DELAY_MS)),
+        ("Credentials of one person", MAX_PERSON_CREDENTIALS.to_string()),
         ("Logins of one erasure", MAX_ERASURE_LOGINS.to_string()),
         ("User, logins and reason of an erasure", size(MAX_ERASURE_REQUEST_BYTES)),
         ("Erasures that are kept", MAX_ERASURES.to_string()),

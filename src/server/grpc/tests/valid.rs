@@ -183,7 +183,7 @@ pub(super) fn share() -> v1::GiveShareRequest {
 pub(super) fn grant() -> v1::GrantRoleRequest {
     v1::GrantRoleRequest {
         request_id: ID.into(),
-        operator: "bob".into(),
+        grantee: "bob".into(),
         role: v1::Role::HelpDesk.into(),
         groups: (0..limits::MAX_GRANT_GROUPS).map(|n| format!("site-{n}")).collect(),
     }

@@ -79,7 +79,7 @@ impl Fault {
                 "Your password must be changed first. Change it on another computer, or ask the help desk."
             }
             Self::NoRole => {
-                "None of your groups has a role here. Ask the administrator of those groups."
+                "Neither you nor one of your groups has a role here. Ask an administrator for one."
             }
             Self::Unavailable => {
                 "No domain controller answers: nothing is wrong with your account. Try again in a minute. Existing sessions continue, and an operator's certificate still works."
@@ -215,8 +215,13 @@ impl PasswordLogin {
                 }
             };
         let caller = found.account.caller.clone().with_address(remote);
+        let caller = portal.context.resolve_groups(caller)?;
         Ok(match authenticate(portal, &mut found, password).await? {
-            Ok(()) => Ok(caller),
+            Ok(()) if caller.has_access() => Ok(caller),
+            Ok(()) => {
+                portal.context.record_login(&caller).await?;
+                refuse(Some(&caller), (Fault::NoRole, Fault::NoRole.reason()))
+            }
             Err(refusal) => refuse(Some(&caller), refusal),
         })
     }
@@ -238,16 +243,18 @@ impl PasswordLogin {
         let found = self.directory.find(AccountQuery::Sid(person.subject()), context.now()).await;
         // The directory has logged the fault, and the session limits how long its roles are used.
         let Ok(found) = found else { return Ok(Some(stored)) };
-        let account = found.map(|found| found.account);
-        let Some(account) = account.filter(|account| account.is_enabled && account.has_access())
+        let account = found.map(|found| found.account).filter(|account| account.is_enabled);
+        let caller = account.map(|account| context.resolve_groups(account.caller)).transpose();
+        let Some(caller) =
+            caller.map_err(|error| portal.bearer.status(&error))?.filter(Caller::has_access)
         else {
             context.end_session(key).await.map_err(|error| portal.bearer.status(&error))?;
             return Ok(None);
         };
-        let caller = account.caller.with_address(remote);
+        let caller = caller.with_address(remote);
         // A session without a role is never renewed. Some pages work without a majority, so a
         // renewal that cannot be stored is repeated by the next request.
-        if !stored.roles().is_empty() && context.check_caught_up().await.is_ok() {
+        if stored.has_role() && context.check_caught_up().await.is_ok() {
             match context.renew_session(&caller, key).await {
                 Ok(true) => {}
                 Ok(false) => return Ok(None),
@@ -276,7 +283,7 @@ async fn authenticate(
     Ok(match found.check_password(password).await {
         Ok(PasswordCheck::Accepted) => {
             context.clear_login_attempts(&found.account.caller).await?;
-            if found.account.has_access() { Ok(()) } else { told(Fault::NoRole) }
+            Ok(())
         }
         Ok(PasswordCheck::MustChange) => told(Fault::PasswordExpired),
         Ok(PasswordCheck::Refused) => Err((Fault::Refused, "WRONG_PASSWORD")),

@@ -10,7 +10,7 @@ const ADMINISTRATOR: &[&str] = &["administrator"];
 
 impl Browser {
     /// Opens the form of an action, and submits it with these values.
-    async fn act(&mut self, name: &str, values: &[(&str, &str)]) -> Page {
+    pub(super) async fn act(&mut self, name: &str, values: &[(&str, &str)]) -> Page {
         let (token, id) = (self.cookies["__Host-form"].clone(), uuid::Uuid::new_v4().to_string());
         let own = [("token", token.as_str()), ("request_id", &id)];
         self.post(&format!("/actions/{name}"), &[&own[..], values].concat()).await
@@ -19,7 +19,7 @@ impl Browser {
 
 impl Page {
     #[track_caller]
-    fn shows(&self, text: &str) -> &Self {
+    pub(super) fn shows(&self, text: &str) -> &Self {
         assert!(self.body.contains(text), "{text} is not in {} {}", self.status, self.body);
         self
     }

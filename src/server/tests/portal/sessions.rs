@@ -106,11 +106,10 @@ async fn disclosure_needs_the_second_factor_and_is_audited_with_the_display_name
 
 #[tokio::test]
 async fn role_of_a_login_can_be_limited_to_device_groups() {
-    let portal = Portal::start_with(
-        "oidc.roles = { berlin-desk = 'help-desk:berlin', help-desk = 'help-desk' }",
-        |_| (),
-    )
-    .await;
+    let portal = Portal::start().await;
+    let berlin = holdfast_state::testing::reach(&["berlin"]);
+    let role = holdfast_core::domain::Role::HelpDesk;
+    portal.running.bench.grant_for(239, "group/berlin-desk", role, berlin).await;
     let mut bea = portal.logged_in("bea", &["berlin-desk"]).await;
     assert!(!bea.get(SEARCH).await.body.contains("pc-1"));
     // The form of a colleague who covers all devices does not help.

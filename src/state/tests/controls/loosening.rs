@@ -39,7 +39,7 @@ fn an_administrator_cannot_make_a_second_identity_into_the_second_person() {
     let number = requested(&mut rig, HUGO, 4);
     for body in [request_approval(4), decide_approval(number, true), propose_mass_recovery(60)] {
         let refused = rig.refuse(operator("puppet"), body);
-        assert!(matches!(refused, Rejection::NotGranted { .. }), "{refused:?}");
+        assert_eq!(refused, Rejection::GrantNotConfirmed(operator("puppet")));
     }
 }
 
@@ -104,21 +104,6 @@ fn a_merge_is_held_if_it_adds_a_device_under_dual_control_to_a_group() {
 }
 
 #[test]
-fn a_grant_is_held_if_it_widens_who_can_request_or_approve() {
-    let mut rig = rig_with_controls(with_dual_control);
-    for role in [Role::ReportReader, Role::Auditor, Role::DataMigration] {
-        assert_eq!(rig.accept(operator(ROOT), grant("rita", role)), APPLIED);
-    }
-    let desk = |groups| grant_for(HUGO, Role::HelpDesk, groups);
-    for narrower in [desk(&["berlin", "munich"]), desk(&["berlin"])] {
-        assert_eq!(rig.accept(operator(ROOT), narrower), APPLIED);
-    }
-    assert_eq!(summary(&mut rig, desk(&["vip"])), "grant help-desk to hugo for devices of vip");
-    assert_eq!(summary(&mut rig, desk(&[])), "grant help-desk to hugo for all devices");
-    assert_eq!(rig.accept(operator(ROOT), revoke(HUGO, Role::HelpDesk)), APPLIED);
-}
-
-#[test]
 fn lifting_a_denial_is_held_unless_it_is_of_a_device() {
     let mut rig = rig_with_controls(with_dual_control);
     let certificate = DenialSubject::Certificate(fingerprint(7)).to_string();
@@ -165,10 +150,11 @@ fn the_longest_summaries_fit_a_pending_change_and_its_audit_record() {
     });
     let groups: Vec<_> = groups.iter().take(limits::MAX_GRANT_GROUPS).map(String::as_str).collect();
     let grant = grant_for(&"x".repeat(limits::MAX_NAME_BYTES), Role::AdvancedHelpDesk, &groups);
-    for body in [policy, grant] {
-        let detail = format!("change {}: {}", u64::MAX, summary(&mut rig, body));
-        assert!((900..=limits::MAX_TEXT_BYTES).contains(&detail.len()), "{}", detail.len());
-    }
+    let detail = format!("change {}: {}", u64::MAX, summary(&mut rig, policy));
+    assert!((900..=limits::MAX_TEXT_BYTES).contains(&detail.len()), "{}", detail.len());
+    rig.accept(operator(ROOT), grant);
+    let summary = query::pending_changes(rig.store(), 0, 1).unwrap().remove(0).summary;
+    assert!(summary.as_str().ends_with(groups[9]), "{summary}");
 }
 
 #[test]

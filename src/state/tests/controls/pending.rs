@@ -55,7 +55,7 @@ fn a_change_takes_effect_after_24_hours_and_not_before() {
     let mut rig = rig_with_controls(with_dual_control);
     held(&mut rig, ROOT, remove_from_group(2, "vip"));
     rig.now += 1;
-    let later = held(&mut rig, ROOT, grant("rita", Role::HelpDesk));
+    let later = held(&mut rig, ROOT, add_to_group(2, "berlin"));
     rig.now += 24 * HOUR - 2;
     assert_eq!(rig.accept(node(1), ApplyDueChanges), Accepted::Done { changed: false });
     rig.now += 1;
@@ -101,7 +101,7 @@ fn change_is_voided_once_its_proposer_is_revoked_or_denied() {
     let certificate_denial = deny(&DenialSubject::Certificate(fingerprint(7)).to_string());
     for removal in [revoke(ROOT, Role::Administrator), deny("operator/root"), certificate_denial] {
         let mut rig = rig_with_controls(with_dual_control);
-        let other = held(&mut rig, RUTH, grant("rita", Role::HelpDesk));
+        let other = held(&mut rig, RUTH, add_to_group(2, "berlin"));
         let body = remove_from_group(2, "vip");
         rig.send_with(operator(ROOT), certificate(7), 7, body).outcome.unwrap();
         rig.accept(operator(RUTH), removal);
@@ -115,16 +115,15 @@ fn change_is_voided_once_its_proposer_is_revoked_or_denied() {
 fn an_administrator_by_access_token_is_under_the_same_rule() {
     let mut rig = rig_with_controls(with_dual_control);
     for (id, subject) in [(1, "1"), (2, "2")] {
-        let body = grant(&format!("desk-{subject}"), Role::HelpDesk);
+        let body = add_to_group(2, &format!("site-{subject}"));
         let outcome = send_with_roles(&mut rig, person(subject), &[Role::Administrator], id, body);
         assert!(matches!(outcome, Ok(Accepted::Held(_))), "{outcome:?}");
     }
     rig.accept(operator(ROOT), deny(&person("1").to_string()));
     rig.now += 24 * HOUR;
     rig.accept(node(1), ApplyDueChanges);
-    let has_role =
-        |name: &str| !query::roles_of(rig.store(), &name.parse().unwrap()).unwrap().is_empty();
-    assert_eq!((has_role("desk-1"), has_role("desk-2")), (false, true));
+    let groups = query::groups_of(rig.store(), device(2)).unwrap();
+    assert_eq!(groups, ["site-2", "vip"].map(group_name).into());
 }
 
 #[test]
@@ -136,7 +135,6 @@ fn a_later_command_for_the_same_setting_supersedes_a_pending_change() {
         parts.requester_hour = 1;
     });
     for (proposed, later) in [
-        (grant("rita", Role::HelpDesk), revoke("rita", Role::HelpDesk)),
         (allow("operator/ada"), deny("operator/ada")),
         (remove_from_group(2, "vip"), add_to_group(2, "vip")),
         (set_policy(1, |_| {}), stricter),
@@ -147,10 +145,14 @@ fn a_later_command_for_the_same_setting_supersedes_a_pending_change() {
     }
     // A replacement gets a new number, so that an administrator cannot approve it by mistake for
     // the old change.
-    let narrow = held(&mut rig, ROOT, grant_for("rita", Role::HelpDesk, &["berlin"]));
-    let wide = held(&mut rig, ROOT, grant("rita", Role::HelpDesk));
+    rig.accept(operator(ROOT), grant_for("rita", Role::HelpDesk, &["berlin"]));
+    rig.accept(operator(ROOT), grant("rita", Role::HelpDesk));
+    let wide = rig.machine.meta().changes_proposed;
+    let narrow = wide - 1;
     assert_eq!(pending(&rig), [wide]);
     assert_eq!(rig.refuse(operator(RUTH), ApproveChange(narrow)), Rejection::UnknownChange(narrow));
+    rig.accept(operator(RUTH), revoke("rita", Role::HelpDesk));
+    assert!(pending(&rig).is_empty());
 }
 
 #[test]
@@ -185,10 +187,10 @@ fn a_restore_discards_pending_changes() {
 fn at_most_250_changes_are_pending() {
     let mut rig = rig_with_controls(with_dual_control);
     for n in 0..limits::MAX_PENDING_CHANGES {
-        held(&mut rig, ROOT, grant(&format!("desk-{n}"), Role::HelpDesk));
+        rig.accept(operator(ROOT), grant(&format!("desk-{n}"), Role::HelpDesk));
     }
     let refused = rig.refuse(operator(RUTH), grant("rita", Role::HelpDesk));
     assert_eq!(refused, Rejection::TooManyChanges(250));
     rig.accept(operator(RUTH), deny("operator/root"));
-    assert_eq!(held(&mut rig, RUTH, grant("rita", Role::HelpDesk)), 251);
+    assert_eq!(held(&mut rig, RUTH, add_to_group(2, "berlin")), 251);
 }

@@ -24,6 +24,7 @@ impl Model {
     ) -> bool {
         grants.keys().any(|(name, role)| {
             *role == Role::Administrator
+                && !name.starts_with("group/")
                 && Some(name.as_str()) != except
                 && !self.is_denied(&Actor::Operator(name.parse().unwrap()), None)
         })
@@ -56,7 +57,8 @@ impl Model {
         };
         match self.seen(command) {
             RequestMatch::Same(n) => {
-                return Ok(Accepted::Done { changed: self.requests[n].changed });
+                let Request { changed, held, .. } = self.requests[n];
+                return Ok(held.map_or(Accepted::Done { changed }, Accepted::Held));
             }
             RequestMatch::Other => {
                 self.require_role(command, &[Role::Administrator], action)?;
@@ -69,11 +71,17 @@ impl Model {
         if changed && let Some(reason) = reason {
             self.may_be_denied(command, subject)?;
             self.denied.insert(subject.clone(), reason.clone());
+        } else if changed && self.is_allowing_held(subject) {
+            let held = self.propose(position, command);
+            self.remember(command, None, changed);
+            self.requests.back_mut().unwrap().held = Some(held);
+            return Ok(Accepted::Held(held));
         } else if changed {
             self.denied.remove(subject);
         }
         self.log(position, command, what, "ok", None, None);
         self.remember(command, None, changed);
+        self.void_changes(position, command);
         Ok(Accepted::Done { changed })
     }
 

@@ -83,21 +83,10 @@ impl Model {
         roles: &[Role],
         groups: &BTreeSet<GroupName>,
     ) -> bool {
-        let name = match &command.actor {
-            Actor::Operator(name) => name,
-            Actor::Oidc(_) => {
-                let mut scopes =
-                    roles.iter().filter_map(|role| command.claims.grants.scope_of(*role));
-                return scopes.any(|scope| scope.covers(groups));
-            }
-            Actor::Agent(_) | Actor::Node(_) => return false,
-        };
-        roles.iter().any(|role| {
-            let grant = self.grants.get(&(name.as_str().to_owned(), *role));
-            grant.is_some_and(|reach| {
-                !reach.is_limited() || reach.groups().any(|group| groups.contains(group))
-            })
-        })
+        roles
+            .iter()
+            .flat_map(|role| self.scopes(command, *role))
+            .any(|reach| !reach.is_limited() || reach.groups().any(|group| groups.contains(group)))
     }
 
     /// Returns true if all of the actor's grants of these roles are limited to groups.

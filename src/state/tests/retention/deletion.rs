@@ -103,6 +103,8 @@ fn a_deletion_needs_a_retired_device_and_two_established_administrators() {
     rig.accept(operator(ROOT), mark(1, Transition::Retire));
     assert!(matches!(rig.refuse(operator(ADA), delete(1)), Rejection::NotGranted { .. }));
     rig.accept(operator(ROOT), grant("puppet", Role::Administrator));
+    rig.now += limits::CHANGE_DELAY_MS;
+    rig.accept(node(1), ApplyDueChanges);
     let id = held(&mut rig, delete(1)).id;
     assert_eq!(rig.refuse(operator(ROOT), ApproveChange(id)), Rejection::SecondPersonRequired);
     let too_new = Rejection::AdministratorTooNew(operator("puppet"));

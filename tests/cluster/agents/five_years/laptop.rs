@@ -53,13 +53,13 @@ impl Laptop {
         let provider = TestProvider::start(&[&token_key]).await;
         let settings = format!(
             "self_service.claims.CORP = 'account'\n\
-             [oidc]\nissuer = '{}'\naudience = '{AUDIENCE}'\nca_file = {:?}\n\
-             roles.desk = ['help-desk']\n",
+             [oidc]\nissuer = '{}'\naudience = '{AUDIENCE}'\nca_file = {:?}",
             provider.issuer, provider.ca_file
         );
         let harness = Harness::not_started_with_clocks();
         let fleet = Fleet::begin(harness).await;
         fleet.harness.set_settings(&settings).await;
+        fleet.admin(&["user", "grant", "group/desk", "help-desk"]).await.assert_code(0);
         let machine = machine_of(fleet, "").await;
         let cluster = &machine.fleet.harness.cluster;
         let second_administrator = cluster.operator(&operator("ruth")).unwrap();

@@ -299,8 +299,6 @@ async fn browser_gets_the_key_whichever_way_one_server_fails() {
     let portal = format!("[portal]\nurl = {url:?}\nclient_id = 'portal'");
     let host = format!("[portal]\ncert = {cert:?}\nkey = {key:?}\nproxies = [{source:?}]");
     let mut settings = provider.settings();
-    let roles = settings["oidc"]["roles"].as_table_mut().unwrap();
-    roles.insert("reports".to_owned(), vec!["report-reader"].into());
     settings.extend(portal.parse::<toml::Table>().unwrap());
     let mut harness = Harness::not_started_with(&format!(
         "exec setpriv --keep-groups --regid \"$(sed -n 's/^peer_listen.*:\\([0-9]*\\).$/\\1/p' \"$3\")\" '{}' \"$@\"",
@@ -313,6 +311,7 @@ async fn browser_gets_the_key_whichever_way_one_server_fails() {
     }
     harness.begin().await;
     harness.set_settings(&settings.to_string()).await;
+    crate::logins::oidc::grant_groups(&harness).await;
     let (escrow, recovery_key) = (new_escrow(harness.device), new_key());
     harness.client(&harness.agent).escrow(&escrow, &recovery_key, None).await.unwrap();
     let _proxies = proxies::start(dir.path(), [&ca, &cert, &key], port).await;

@@ -1,0 +1,225 @@
+//! Grants, credentials, and the lookup of people by name.
+
+use std::collections::BTreeSet;
+
+use holdfast_core::domain::{Actor, DeviceScope, FieldError, Grantee, OperatorName, Role};
+use holdfast_proto::v1;
+
+use super::error::ClientError;
+use super::pages::{self, PAGE_SIZE};
+use super::wire;
+use super::{Client, new_request_id};
+
+/// The text before a name that selects only logins, for a person whose certificate has that name too.
+pub const LOGIN_PREFIX: &str = "login/";
+/// Maximum number of matches that an error message lists.
+const MAX_LISTED_MATCHES: usize = 5;
+
+/// The name of a person as an administrator types it: an identity, the name in a certificate, or
+/// the account name or full name of a login, optionally after `login/`.
+#[derive(Debug, Clone, Copy)]
+pub struct PersonName<'a>(pub &'a str);
+
+impl PersonName<'_> {
+    /// Returns whether the text has the form of a name, and not that of an identity or a
+    /// fingerprint. A mistyped identity must not be reported as an unknown person.
+    pub fn is_name(self) -> bool {
+        self.0.starts_with(LOGIN_PREFIX) || !self.0.contains(['/', ':'])
+    }
+
+    /// Returns the request for the credentials that have the name.
+    pub fn request(self) -> v1::ListCredentialsRequest {
+        let search = self.0.strip_prefix(LOGIN_PREFIX).unwrap_or(self.0).to_owned();
+        v1::ListCredentialsRequest {
+            page_size: PAGE_SIZE,
+            search,
+            exact: true,
+            ..Default::default()
+        }
+    }
+
+    /// Returns the named credential from the response to [`Self::request`]. If several credentials
+    /// of one person have the name, a denied one is preferred, and then a certificate.
+    ///
+    /// # Errors
+    /// The error names `field`. A name that fits several people is refused, because people can
+    /// choose the name of their login. An unknown name is taken for a certificate's only while
+    /// nobody can log in.
+    pub fn choose(
+        self,
+        field: &'static str,
+        found: v1::ListCredentialsResponse,
+    ) -> Result<v1::Credential, FieldError> {
+        let (name, mut matches) = (self.0, found.credentials);
+        if name.starts_with(LOGIN_PREFIX) {
+            matches.retain(|one| matches!(one.identity.parse(), Ok(Actor::Oidc(_))));
+        }
+        let people: BTreeSet<_> = matches.iter().map(|one| &one.person).collect();
+        if people.len() > 1 || !found.next_page_token.is_empty() {
+            let listed = matches.iter().take(MAX_LISTED_MATCHES).map(credential_text);
+            let what = format!(
+                "{name:?} fits credentials that are not linked as one person: {}. Write \
+                 operator/NAME, login/NAME or the whole identity",
+                listed.collect::<Vec<_>>().join("; ")
+            );
+            return Err(FieldError::new(field, what));
+        }
+        if let Some(chosen) = matches.into_iter().min_by_key(|one| !one.denied) {
+            return Ok(chosen);
+        }
+        let certificate = name.parse().ok().filter(|_| !found.has_login).map(Actor::Operator);
+        let Some(identity) = name.parse().ok().filter(Actor::is_operator).or(certificate) else {
+            let what = format!(
+                "no login and no certificate with a role is named {name:?}. Let the person log in \
+                 to the portal once, even without a role, or write operator/NAME for a certificate"
+            );
+            return Err(FieldError::new(field, what));
+        };
+        let identity = identity.to_string();
+        Ok(v1::Credential { person: vec![identity.clone()], identity, ..Default::default() })
+    }
+}
+
+/// Describes a credential by its identity and, for a login, by its name too.
+pub fn credential_text(credential: &v1::Credential) -> String {
+    match credential.identity.parse() {
+        Ok(Actor::Operator(_)) => credential.identity.clone(),
+        _ => named_identity(&credential.name, &credential.identity),
+    }
+}
+
+/// Returns `NAME <IDENTITY>`, or only the identity if the name is empty.
+pub fn named_identity(name: &str, identity: &str) -> String {
+    if name.is_empty() { identity.to_owned() } else { format!("{name} <{identity}>") }
+}
+
+/// Returns the grantees under which the person of `credential` has `role`: first the person's own
+/// credentials, and then the groups.
+pub fn sources_of_role(credential: &v1::Credential, role: v1::Role) -> (Vec<&str>, Vec<&str>) {
+    let of_role = credential.grants.iter().filter(|grant| grant.role() == role);
+    let grantees = of_role.map(|grant| grant.grantee.as_str());
+    grantees.partition(|grantee| !matches!(grantee.parse(), Ok(Grantee::Group(_))))
+}
+
+impl Client {
+    /// Grants the holder of a certificate a role for all devices. Returns whether the grant changed.
+    pub async fn grant(&self, operator: &OperatorName, role: Role) -> Result<bool, ClientError> {
+        Ok(self.grant_for(&operator.clone().into(), role, &DeviceScope::ALL).await?.changed)
+    }
+
+    /// Grants a role within a scope of devices, replacing the scope of any earlier grant of that
+    /// role.
+    ///
+    /// # Errors
+    /// Fails if the role cannot be limited to devices.
+    pub async fn grant_for(
+        &self,
+        grantee: &Grantee,
+        role: Role,
+        reach: &DeviceScope,
+    ) -> Result<v1::GrantRoleResponse, ClientError> {
+        let message = v1::GrantRoleRequest {
+            request_id: new_request_id(),
+            grantee: grantee.to_string(),
+            role: wire::role(role).into(),
+            groups: reach.groups().map(ToString::to_string).collect(),
+        };
+        self.call(message).await
+    }
+
+    /// Revokes a role. Returns whether the grantee had the role.
+    ///
+    /// # Errors
+    /// Fails if the grant is the last administrator's.
+    pub async fn revoke(&self, grantee: &Grantee, role: Role) -> Result<bool, ClientError> {
+        let message = v1::RevokeRoleRequest {
+            request_id: new_request_id(),
+            grantee: grantee.to_string(),
+            role: wire::role(role).into(),
+        };
+        Ok(self.call(message).await?.changed)
+    }
+
+    /// Returns all role grants, following pagination.
+    pub async fn grants(&self) -> Result<Vec<v1::Grant>, ClientError> {
+        pages::all(|page_token| async move {
+            let message = v1::ListGrantsRequest { page_size: PAGE_SIZE, page_token };
+            let page = self.read(message).await?;
+            Ok((page.grants, page.next_page_token))
+        })
+        .await
+    }
+
+    /// Returns the credentials whose name contains `search` or, if it is empty, those of the people
+    /// who have a role or a link.
+    pub async fn credentials(&self, search: &str) -> Result<Vec<v1::Credential>, ClientError> {
+        pages::all(|page_token| async move {
+            let (page_size, search) = (PAGE_SIZE, search.to_owned());
+            let message =
+                v1::ListCredentialsRequest { page_size, page_token, search, exact: false };
+            let page = self.read(message).await?;
+            Ok((page.credentials, page.next_page_token))
+        })
+        .await
+    }
+
+    /// Returns the credential with this name.
+    ///
+    /// # Errors
+    /// Fails as [`PersonName::choose`] does.
+    pub async fn credential(&self, name: PersonName<'_>) -> Result<v1::Credential, ClientError> {
+        Ok(name.choose("name", self.read(name.request()).await?)?)
+    }
+
+    /// Declares that these identities are all credentials of one person.
+    ///
+    /// # Errors
+    /// Succeeds only if this is the case already. An accepted change fails with
+    /// [`ClientError::is_pending`], because it always becomes a pending change.
+    pub async fn link_credentials(&self, credentials: Vec<String>) -> Result<(), ClientError> {
+        let message = v1::LinkCredentialsRequest { request_id: new_request_id(), credentials };
+        self.call(message).await.map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LOGIN: &str = "ad/S-1-5-7";
+
+    fn choose(name: &str, people: &[&[&str]], has_login: bool) -> Result<String, String> {
+        let credential = |identity: &&str, person: &[&str]| v1::Credential {
+            identity: (*identity).to_owned(),
+            person: person.iter().map(|one| (*one).to_owned()).collect(),
+            ..Default::default()
+        };
+        let all = people.iter().flat_map(|person| person.iter().map(|one| credential(one, person)));
+        let found = v1::ListCredentialsResponse {
+            credentials: all.collect(),
+            has_login,
+            ..Default::default()
+        };
+        PersonName(name)
+            .choose("name", found)
+            .map(|one| one.identity)
+            .map_err(|error| error.what.into())
+    }
+
+    #[test]
+    fn name_selects_one_person_or_is_refused() {
+        assert_eq!(choose("ada", &[&["operator/ada", LOGIN]], true).unwrap(), "operator/ada");
+        let unlinked: [&[&str]; 2] = [&["operator/ada"], &[LOGIN]];
+        assert!(choose("ada", &unlinked, true).unwrap_err().contains("operator/ada; ad/S-1-5-7"));
+        assert_eq!(choose("login/ada", &unlinked, true).unwrap(), LOGIN);
+    }
+
+    #[test]
+    fn unknown_name_is_a_certificate_only_while_nobody_can_log_in() {
+        assert_eq!(choose("ada", &[], false).unwrap(), "operator/ada");
+        assert_eq!(choose("operator/ada", &[], true).unwrap(), "operator/ada");
+        for name in ["ada", "login/ada", "node/1"] {
+            assert!(choose(name, &[], true).unwrap_err().contains("log in"), "{name}");
+        }
+    }
+}

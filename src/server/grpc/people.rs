@@ -1,0 +1,145 @@
+//! The RPCs of `holdfast.v1.AdminService` for grants and credentials.
+
+use std::collections::BTreeSet;
+
+use holdfast_auth::Permit;
+use holdfast_core::domain::{Actor, FieldError, Grantee, Role, Text};
+use holdfast_proto::v1;
+use holdfast_service::ServiceError;
+use holdfast_state::query::{self, CredentialFilter, CredentialStatus};
+use holdfast_state::{CommandBody, Grant, Person};
+
+use super::api::{Api, handlers};
+use super::authorizer::{ChangeRequest, parser};
+use super::page::Page;
+use super::{decode, encode};
+
+handlers! {
+    GrantRole(GrantRoleRequest) => grant;
+    RevokeRole(RevokeRoleRequest);
+    ListGrants(ListGrantsRequest) => grants;
+    ListCredentials(ListCredentialsRequest) => credentials;
+    LinkCredentials(LinkCredentialsRequest);
+}
+
+impl Api {
+    async fn grant(
+        &self,
+        permit: Permit,
+        (request_id, grant): ChangeRequest,
+    ) -> Result<v1::GrantRoleResponse, ServiceError> {
+        let (done, confirmation) = self.context.grant(&permit, request_id, grant).await?;
+        Ok(v1::GrantRoleResponse {
+            changed: done.changed,
+            position: Some(encode::position(done.position)),
+            change_id: confirmation.map_or(0, |pending| pending.change),
+            effective_at_ms: encode::millis(confirmation.map(|pending| pending.effective_at)),
+        })
+    }
+
+    async fn grants(
+        &self,
+        permit: Permit,
+        page: Page<(Grantee, Role)>,
+    ) -> Result<v1::ListGrantsResponse, ServiceError> {
+        let (after, limit) = (page.after.clone(), page.limit());
+        let found = self
+            .context
+            .read_linearizable(&permit, move |view| query::grants(view, after, limit))
+            .await?;
+        let mut named = Vec::new();
+        for grant in found {
+            let name = grant.grantee.credential().map(|actor| self.context.login_name(&actor));
+            named.push((grant, name.transpose()?.unwrap_or_default()));
+        }
+        let (grants, next_page_token) = page.cut(
+            &named,
+            |(grant, name)| v1::Grant { grantee_name: name.clone(), ..encode_grant(grant) },
+            |(grant, _)| (grant.grantee.clone(), grant.role),
+        );
+        Ok(v1::ListGrantsResponse { grants, next_page_token })
+    }
+
+    async fn credentials(
+        &self,
+        permit: Permit,
+        (page, filter): (Page<Actor>, CredentialFilter),
+    ) -> Result<v1::ListCredentialsResponse, ServiceError> {
+        let (after, limit) = (page.after.clone(), page.limit());
+        let read = self.context.read_linearizable(&permit, move |view| {
+            Ok((query::credentials(view, &filter, after.as_ref(), limit)?, query::has_login(view)?))
+        });
+        let (found, has_login) = read.await?;
+        let (credentials, next_page_token) =
+            page.cut(&found, encode_credential, |one| one.identity.clone());
+        Ok(v1::ListCredentialsResponse { credentials, next_page_token, has_login })
+    }
+}
+
+parser!(v1::GrantRoleRequest, ChangeRequest, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let grantee = decode::id("grantee", &request.grantee)?;
+    let role = decode::role("role", request.role)?;
+    let reach = decode::scope("groups", &request.groups, role)?;
+    Grant::check(&grantee, role, &reach)?;
+    Ok((id, CommandBody::Grant { grantee, role, reach }))
+});
+
+parser!(v1::RevokeRoleRequest, ChangeRequest, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let grantee = decode::id("grantee", &request.grantee)?;
+    Ok((id, CommandBody::Revoke { grantee, role: decode::role("role", request.role)? }))
+});
+
+parser!(v1::ListGrantsRequest, Page<(Grantee, Role)>, |request| {
+    Ok(Page::read(request.page_size, &request.page_token)?)
+});
+
+parser!(v1::ListCredentialsRequest, (Page<Actor>, CredentialFilter), |request| {
+    let page = Page::read(request.page_size, &request.page_token)?;
+    let search = Text::free("search", request.search)?.to_string();
+    let filter = match (search.is_empty(), request.exact) {
+        (true, true) => return Err(FieldError::new("search", "must not be empty").into()),
+        (true, false) => CredentialFilter::Staff,
+        (false, true) => CredentialFilter::Named(search),
+        (false, false) => CredentialFilter::Containing(search),
+    };
+    Ok((page, filter))
+});
+
+parser!(v1::LinkCredentialsRequest, ChangeRequest, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let credentials = request.credentials.iter().map(|one| decode::id("credentials", one));
+    let credentials = credentials.collect::<Result<BTreeSet<Actor>, _>>()?;
+    Person::check(&credentials)?;
+    Ok((id, CommandBody::LinkCredentials { credentials }))
+});
+
+fn encode_grant(grant: &Grant) -> v1::Grant {
+    v1::Grant {
+        grantee: grant.grantee.to_string(),
+        grantee_name: String::new(),
+        role: encode::role(grant.role).into(),
+        granted_by: grant.granted_by.to_string(),
+        granted_at_ms: grant.granted_at.as_millis(),
+        groups: encode::names(grant.reach.groups()),
+        confirmed: grant.is_confirmed(),
+    }
+}
+
+fn encode_credential(status: &CredentialStatus) -> v1::Credential {
+    let name = match (&status.identity, &status.login) {
+        (Actor::Operator(name), _) => name.to_string(),
+        (_, Some(login)) => login.display_name.to_string(),
+        (_, None) => String::new(),
+    };
+    v1::Credential {
+        identity: status.identity.to_string(),
+        name,
+        person: status.person.iter().map(Actor::to_string).collect(),
+        needs_link: status.needs_link,
+        seen_at_ms: encode::millis(status.login.as_ref().map(|login| login.seen_at)),
+        grants: status.grants.iter().map(encode_grant).collect(),
+        denied: status.is_denied,
+    }
+}

@@ -1,0 +1,97 @@
+//! Tests of people in the console: grants and denials by name, links, and the approval of an erasure.
+
+use holdfast_auth::Operation;
+use holdfast_core::domain::RequestId;
+use holdfast_service::ServiceError;
+use holdfast_service::testing::alice;
+use holdfast_state::{DataSubject, EraseUser};
+
+use super::browser::Page;
+use super::*;
+
+const ADMINISTRATOR: &[&str] = &["administrator"];
+
+impl Portal {
+    /// Logs in under a subject that is not the account name, and returns the page after the login.
+    async fn log_in_as(&self, account: &str, groups: &[&str]) -> (Browser, Page) {
+        let mut browser = self.browser();
+        let names = serde_json::json!({ "preferred_username": account, "account": account });
+        let subject = format!("s-{}", hex::encode(account));
+        let answer = self.begin_login_with(&mut browser, &subject, groups, names).await;
+        let page = browser.get(&answer).await;
+        (browser, page)
+    }
+
+    /// Returns a browser with the certificate of the first administrator.
+    async fn with_certificate(&self) -> Browser {
+        let certificate = self.running.operators.issue(&CertificateSpec::actor(alice().actor()));
+        let mut browser = self.browser_with(Some(certificate));
+        browser.get("/home").await;
+        browser
+    }
+}
+
+#[tokio::test]
+async fn person_who_logs_in_is_granted_a_role_listed_and_denied_by_name() {
+    let portal = Portal::start_with("self_service.claims = {}", |_| ()).await;
+    let mut root = portal.logged_in("root", ADMINISTRATOR).await;
+    let grant = [("grantee", "nina"), ("role", "help-desk")];
+    assert_eq!(root.act("grant", &grant).await.shows("Let the person log in").status, 400);
+    portal.log_in_as("nina", &["staff"]).await.1.shows("OIDC_NO_ROLE");
+    assert_eq!(root.act("grant", &grant).await.location(), "/access?done=grant");
+    root.get("/access").await.shows("nina").shows("Not yet");
+    root.get("/people").await.shows("nina").shows("Not linked");
+
+    let (mut nina, _) = portal.log_in_as("nina", &["staff"]).await;
+    let page = nina.get("/?q=03030303").await;
+    nina.disclose(&page, &[("user", "CORP\\bob")]).await;
+    assert_eq!(disclosures(&portal), ["ok"]);
+    assert_eq!(root.act("deny", &[("subject", "nina"), ("reason", "left")]).await.status, 303);
+    root.get("/deny-list").await.shows("nina");
+    assert!(!nina.get("/?q=03030303").await.body.contains("pc-1"));
+}
+
+#[tokio::test]
+async fn administrator_with_a_certificate_and_a_login_is_one_person() {
+    let portal = Portal::start().await;
+    let mut certificate = portal.with_certificate().await;
+    let (mut login, _) = portal.log_in_as("alice", ADMINISTRATOR).await;
+    let (mut bea, _) = portal.log_in_as("bea", ADMINISTRATOR).await;
+    certificate.act("grant", &[("grantee", "operator/puppet"), ("role", "help-desk")]).await;
+    let first = [("number", "1")];
+    for approver in [&mut login, &mut bea] {
+        approver.act("change-approve", &first).await.shows("do not count as two people");
+    }
+    let ambiguous = login.act("grant", &[("grantee", "alice"), ("role", "auditor")]).await;
+    ambiguous.shows("not linked as one person");
+
+    let link = login.act("link", &[("certificates", "alice"), ("logins", "alice")]).await;
+    assert_eq!(link.location(), "/changes?done=pending");
+    let form = bea.get("/actions/change-approve?number=2").await;
+    bea.submit(form.shows("has the name alice"), "/actions/change-approve").await;
+    login.act("change-approve", &first).await.shows("second person has to do this");
+    assert_eq!(bea.act("change-approve", &first).await.location(), "/changes?done=change-approve");
+}
+
+#[tokio::test]
+async fn erasure_finds_the_login_refuses_staff_and_shows_its_records_to_the_approver() {
+    let portal = Portal::start().await;
+    let (mut hugo, _) = portal.log_in_as("hugo", DESK).await;
+    let page = hugo.get("/?q=03030303").await;
+    hugo.disclose(&page, &[("user", "CORP\\bob")]).await;
+    let bench = &portal.running.bench;
+    let erase = async |account: &str| {
+        let person = DataSubject { user: account.parse().unwrap(), logins: Default::default() };
+        let erase = EraseUser { person, reason: holdfast_state::testing::name("DSR-17") };
+        let permit = bench.permit(&alice(), Operation::EraseUser).unwrap();
+        let id = RequestId::new(uuid::Uuid::new_v4());
+        bench.context.erase_user(&permit, id, erase).await.unwrap_err()
+    };
+    let refused = erase("CORP\\hugo").await;
+    assert!(matches!(&refused, ServiceError::Rejected(why) if why.reason() == "LOGIN_IN_USE"));
+    let pending = erase("CORP\\bob").await;
+    assert!(matches!(pending, ServiceError::ChangePending(held) if held.needs_approval));
+    let mut root = portal.logged_in("root", ADMINISTRATOR).await;
+    let form = root.get("/actions/change-approve?number=1").await;
+    form.shows("Subject erased").shows(">Disclose</td>");
+}

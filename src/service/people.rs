@@ -1,0 +1,80 @@
+//! Use cases that concern people: their groups at a login, and their grants.
+
+use holdfast_auth::{Caller, Permit};
+use holdfast_core::domain::{Actor, LoginClaims, ProviderGroup, RequestId, Timestamp, limits};
+use holdfast_state::{CommandBody, query};
+
+use super::context::new_request_id;
+use super::proposing::Proposer;
+use super::sessions::LOGIN_OPERATION;
+use super::{Changed, Context, ServiceError};
+
+/// The pending change after which a new grant counts for approvals.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Confirmation {
+    pub change: u64,
+    /// When the change takes effect without an approval.
+    pub effective_at: Timestamp,
+}
+
+impl Context {
+    /// Completes the authentication of a person who has logged in: keeps only the groups that have
+    /// a grant, so that sessions and commands stay small, and determines whether the person has a
+    /// role.
+    ///
+    /// # Errors
+    /// Fails with [`ServiceError::CatchingUp`] instead of finding no role in outdated grants.
+    pub fn resolve_groups(&self, caller: Caller) -> Result<Caller, ServiceError> {
+        let (store, asserted) = (self.consensus().state_store(), &caller.claims().groups);
+        // Active Directory ignores the case of names.
+        let ignores_case = matches!(caller.actor(), Actor::Oidc(login) if login.issuer().is_none());
+        let lower = |group: &ProviderGroup| group.as_str().to_lowercase();
+        let mut groups = query::granted_groups(store)?;
+        groups.retain(|granted| {
+            asserted.contains(granted)
+                || ignores_case && asserted.iter().any(|own| lower(own) == lower(granted))
+        });
+        let claims = LoginClaims { groups, ..caller.claims().clone() };
+        let has_role = !query::granted(store, caller.actor(), &claims)?.is_empty();
+        if !has_role {
+            self.check_can_deny()?;
+        }
+        Ok(caller.with_granted_groups(claims.groups, has_role))
+    }
+
+    /// Records the names of a person who has authenticated and has no access, so that an
+    /// administrator can find them by name, and so that their former groups no longer count.
+    ///
+    /// # Errors
+    /// Fails if the person is on the deny-list or has reached the login rate limit.
+    pub async fn record_login(&self, caller: &Caller) -> Result<(), ServiceError> {
+        self.refuse_denied(caller, LOGIN_OPERATION)?;
+        let proposer = Proposer::for_caller(caller, LOGIN_OPERATION);
+        self.propose_as(proposer, new_request_id(), CommandBody::RecordLogin).await.map(drop)
+    }
+
+    /// Proposes the command `grant`, and also returns the pending change that confirms the grant,
+    /// if it needs one.
+    pub async fn grant(
+        &self,
+        permit: &Permit,
+        request_id: RequestId,
+        grant: CommandBody,
+    ) -> Result<(Changed, Option<Confirmation>), ServiceError> {
+        let changed = self.change(permit, request_id, grant.clone()).await?;
+        self.wait_applied(changed.position).await?;
+        let store = self.consensus().state_store();
+        let pending = query::pending_changes(store, 0, limits::MAX_PENDING_CHANGES)?;
+        let own = pending.into_iter().find(|change| change.command.body == grant);
+        let confirmation =
+            own.map(|own| Confirmation { change: own.id, effective_at: own.effective_at() });
+        Ok((changed, confirmation))
+    }
+
+    /// Returns the display name with which a login was last used, from the local state. The name is
+    /// empty for any other actor, and for a login that was never used.
+    pub fn login_name(&self, actor: &Actor) -> Result<String, ServiceError> {
+        let login = query::known_login(self.consensus().state_store(), actor)?;
+        Ok(login.map(|login| login.display_name.to_string()).unwrap_or_default())
+    }
+}

@@ -1,0 +1,103 @@
+//! The links between the credentials of a person, and the records of the logins that were used.
+
+use std::collections::BTreeSet;
+
+use holdfast_core::domain::{Actor, DAY_MS, Right, limits};
+
+use super::{Batch, Context, RuleResult};
+use crate::query::{credentials_from, known_login_from, person_from, provider_digest_from};
+use crate::records::{KnownLogin, Person, keys};
+use crate::{Accepted, Command, CommandBody, Rejection, Store, StoreError, Table, codec};
+
+impl<S: Store> Batch<'_, S> {
+    /// Declares that `credentials` are all credentials of one person, once a second administrator
+    /// has approved it or its delay has passed. The earlier links of these credentials end, so that
+    /// a certificate that is left over does not appear to have no login.
+    pub(super) fn link(
+        &mut self,
+        context: &Context<'_>,
+        credentials: &BTreeSet<Actor>,
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGrants)? {
+            return Ok(accepted);
+        }
+        let provider = provider_digest_from(&self.txn)?;
+        let (mut earlier, mut changed) = (BTreeSet::new(), false);
+        for credential in credentials {
+            let person = person_from(&self.txn, credential)?;
+            changed |= person.is_none_or(|person| {
+                person.credentials != *credentials || person.provider != provider
+            });
+            earlier.extend(credentials_from(&self.txn, credential)?);
+        }
+        if !changed {
+            return self.finish_change(context, false);
+        }
+        // A link would extend the denial, possibly to the last administrator, and the end of a link
+        // would lift it for a part of the person.
+        for credential in credentials {
+            if self.is_denied(credential)? {
+                return Err(Rejection::LinkDenied(credential.clone()).into());
+            }
+        }
+        if let Some(held) = self.hold_if_loosening(context)? {
+            return Ok(held);
+        }
+        for credential in earlier.difference(credentials) {
+            self.txn.remove(Table::Controls, &keys::person(credential))?;
+        }
+        let person = codec::encode(&Person {
+            credentials: credentials.clone(),
+            provider,
+            linked_at: self.meta.time,
+            is_approved: context.approver.is_some(),
+        });
+        for credential in credentials {
+            self.txn.put(Table::Controls, &keys::person(credential), person.clone())?;
+        }
+        self.finish_change(context, true)
+    }
+
+    /// Stores the names, groups and accounts with which the login of an accepted command was used.
+    /// An unchanged record is written at most once a day.
+    pub(super) fn record_login(&mut self, context: &Context<'_>) -> Result<(), StoreError> {
+        let Command { actor, claims, body, .. } = context.command;
+        // The claims of a released change, and those of a session that is ended, may be outdated.
+        let is_outdated = context.is_released || matches!(body, CommandBody::EndSession(_));
+        if !matches!(actor, Actor::Oidc(_)) || is_outdated {
+            return Ok(());
+        }
+        let old = known_login_from(&self.txn, actor)?.unwrap_or_default();
+        let mut new = KnownLogin {
+            display_name: claims.display_name.clone(),
+            account_name: claims.account_name.clone(),
+            groups: claims.groups.clone(),
+            ..old.clone()
+        };
+        let accounts = if let CommandBody::KeepSession(keep) = body {
+            keep.accounts.as_slice()
+        } else if let CommandBody::DiscloseOwn(own) = body {
+            own.accounts.as_slice()
+        } else {
+            &[]
+        };
+        for account in accounts.iter().filter(|account| !old.accounts.contains(account)) {
+            new.accounts.insert(0, account.clone());
+        }
+        new.accounts.truncate(limits::MAX_DEVICE_USERS);
+        if new != old || self.meta.time.as_millis().abs_diff(old.seen_at.as_millis()) >= DAY_MS {
+            new.seen_at = self.meta.time;
+            self.txn.put(Table::Logins, &keys::login(actor), codec::encode(&new))?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the summary of a proposed link. The identities can exceed the length of a summary, so
+/// the API lists them with their names as details of the change.
+pub(super) fn link_summary(credentials: &BTreeSet<Actor>) -> String {
+    let has_login = credentials.iter().any(|one| matches!(one, Actor::Oidc(_)));
+    let listed: Vec<_> = credentials.iter().map(Actor::to_string).collect();
+    let person = if has_login { "one person" } else { "one person without a login" };
+    format!("count as {person}: {}", listed.join(", "))
+}

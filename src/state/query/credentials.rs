@@ -1,0 +1,113 @@
+//! The list of credentials, in which administrators find people by name.
+
+use std::collections::BTreeSet;
+
+use holdfast_core::domain::{Actor, Grantee, SettingGroup};
+
+use super::grants::{granted_groups, grants_from, last_known_grants};
+use super::people::{credentials_from, is_linked_from, known_login_from, select_logins};
+use super::{SCAN_RECORDS, decode_records, key_successor, keys, settings_from};
+use crate::records::{Grant, KnownLogin, Person};
+use crate::{Store, StoreError, Table};
+
+/// The selection of a list of credentials.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CredentialFilter {
+    /// The credentials that have a grant or a link, and the logins in a group with a grant.
+    Staff,
+    /// The credentials whose name or identity contains this text, in any case.
+    Containing(String),
+    /// The credentials that have exactly this name or identity.
+    Named(String),
+}
+
+/// A certificate name or a login, with what the state knows about its person.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CredentialStatus {
+    pub identity: Actor,
+    /// All credentials of the same person.
+    pub person: BTreeSet<Actor>,
+    /// What was asserted at the last use; `None` for a certificate and for an unused login.
+    pub login: Option<KnownLogin>,
+    /// Whether this is a certificate that needs a link to count as another person than a login.
+    pub needs_link: bool,
+    pub grants: Vec<Grant>,
+    /// Whether this identity itself is on the deny-list.
+    pub is_denied: bool,
+}
+
+/// Returns whether people can log in with an identity provider or a directory.
+pub fn has_login(store: &impl Store) -> Result<bool, StoreError> {
+    Ok(settings_from(store, &[SettingGroup::Login])?.has_login())
+}
+
+/// Returns at most `limit` credentials that `filter` selects, in the order of their identities,
+/// starting after `after` if given. This reads all logins.
+pub fn credentials(
+    store: &impl Store,
+    filter: &CredentialFilter,
+    after: Option<&Actor>,
+    limit: usize,
+) -> Result<Vec<CredentialStatus>, StoreError> {
+    let mut found = configured_credentials(store)?;
+    match filter {
+        CredentialFilter::Staff => {
+            let groups = granted_groups(store)?;
+            found.extend(select_logins(store, |_, login| !login.groups.is_disjoint(&groups))?);
+        }
+        CredentialFilter::Containing(text) => {
+            let text = text.to_lowercase();
+            let has_text = |name: &str| name.to_lowercase().contains(&text);
+            found.retain(|actor| has_text(&actor.to_string()));
+            found.extend(select_logins(store, |actor, login| {
+                has_text(login.display_name.as_str()) || has_text(&actor.to_string())
+            })?);
+        }
+        CredentialFilter::Named(name) => {
+            let named = name.parse::<Grantee>().ok().and_then(|grantee| grantee.credential());
+            found.retain(|actor| Some(actor) == named.as_ref());
+            if let Some(actor) = named
+                && (is_listed_as_denied(store, &actor)?
+                    || known_login_from(store, &actor)?.is_some())
+            {
+                found.insert(actor);
+            }
+            // A login must not become a match for an identity by choosing it as its name.
+            if name.parse::<Actor>().is_err() {
+                found.extend(select_logins(store, |_, login| login.is_named(name))?);
+            }
+        }
+    }
+    let has_login = has_login(store)?;
+    let page = found.into_iter().filter(|actor| Some(actor) > after).take(limit);
+    page.map(|identity| {
+        let is_certificate = matches!(identity, Actor::Operator(_));
+        Ok(CredentialStatus {
+            person: credentials_from(store, &identity)?,
+            login: known_login_from(store, &identity)?,
+            needs_link: has_login && is_certificate && !is_linked_from(store, &identity)?,
+            grants: last_known_grants(store, &identity)?,
+            is_denied: is_listed_as_denied(store, &identity)?,
+            identity,
+        })
+    })
+    .collect()
+}
+
+fn is_listed_as_denied(store: &impl Store, actor: &Actor) -> Result<bool, StoreError> {
+    Ok(store.get(Table::Denials, &keys::denied_identity(actor))?.is_some())
+}
+
+/// Returns the credentials that have a grant of their own or a link.
+fn configured_credentials(store: &impl Store) -> Result<BTreeSet<Actor>, StoreError> {
+    let grants = grants_from(store, &[])?;
+    let mut found: BTreeSet<_> = grants.iter().filter_map(|one| one.grantee.credential()).collect();
+    let mut from = Vec::new();
+    loop {
+        let records = store.scan(Table::Controls, keys::PERSON_PREFIX, &from, SCAN_RECORDS)?;
+        let Some((last, _)) = records.last() else { return Ok(found) };
+        from = key_successor(last);
+        let people: Vec<Person> = decode_records(Table::Controls, &records)?;
+        found.extend(people.into_iter().flat_map(|person| person.credentials));
+    }
+}

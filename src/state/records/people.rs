@@ -1,0 +1,101 @@
+//! Stored records of people: their grants, their linked credentials and their logins.
+
+use std::collections::BTreeSet;
+
+use holdfast_core::domain::{
+    Actor, DeviceScope, FieldError, Grantee, ProviderGroup, Role, Text, Timestamp, User,
+    display_name, limits,
+};
+
+/// A role that was granted to a person or to a group of the identity provider.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Grant {
+    pub grantee: Grantee,
+    pub role: Role,
+    /// The devices to which the grant applies.
+    pub reach: DeviceScope,
+    /// The part of `reach` for which the grant counts for approvals; `None` if there is none.
+    pub confirmed: Option<DeviceScope>,
+    pub granted_by: Actor,
+    pub granted_at: Timestamp,
+    /// Whether the role was granted during the initial setup, before the first key was stored.
+    pub before_first_key: bool,
+}
+
+impl Grant {
+    /// Returns whether the whole grant counts for approvals.
+    pub fn is_confirmed(&self) -> bool {
+        self.confirmed.as_ref() == Some(&self.reach)
+    }
+
+    /// Checks that `grantee` can have `role` for the devices of `scope`.
+    ///
+    /// # Errors
+    /// Fails if the role cannot be limited to groups, or needs a certificate.
+    pub fn check(grantee: &Grantee, role: Role, scope: &DeviceScope) -> Result<(), FieldError> {
+        // An imported key records its importer by the name in a certificate.
+        if role == Role::DataMigration && !matches!(grantee, Grantee::Operator(_)) {
+            return Err(FieldError::new("role", "data-migration requires a certificate"));
+        }
+        scope.check(role)
+    }
+}
+
+/// All credentials of one person. The record is stored once for each of them. A credential without
+/// a record is a person of its own.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Person {
+    /// The certificate names and logins. A set without a login states that the person has none.
+    pub credentials: BTreeSet<Actor>,
+    /// The result of `Settings::provider_digest` when the link took effect. With another provider,
+    /// the person may have a login that the link does not list.
+    pub provider: [u8; 32],
+    pub linked_at: Timestamp,
+    /// Whether a second administrator approved the link; otherwise its delay applied it.
+    pub is_approved: bool,
+}
+
+impl Person {
+    /// Checks the kind and the number of credentials that are to be linked.
+    ///
+    /// # Errors
+    /// Fails for a device, a server, an empty set and more than
+    /// [`limits::MAX_PERSON_CREDENTIALS`] credentials.
+    pub fn check(credentials: &BTreeSet<Actor>) -> Result<(), FieldError> {
+        let max = limits::MAX_PERSON_CREDENTIALS;
+        if (1..=max).contains(&credentials.len()) && credentials.iter().all(Actor::is_operator) {
+            return Ok(());
+        }
+        let what = format!("must be 1 to {max} of operator/NAME, oidc/ISSUER#SUBJECT and ad/SID");
+        Err(FieldError::new("credentials", what))
+    }
+}
+
+/// What the identity provider asserted when a login was last used. Administrators find the login by
+/// these names, and an erasure finds it by these accounts.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct KnownLogin {
+    pub display_name: Text,
+    pub account_name: Text,
+    /// The person's groups that had a grant.
+    pub groups: BTreeSet<ProviderGroup>,
+    /// The device accounts that were ever asserted, most recent first; at most
+    /// [`limits::MAX_DEVICE_USERS`].
+    pub accounts: Vec<User>,
+    /// When the login was last used, to within a day.
+    pub seen_at: Timestamp,
+}
+
+impl KnownLogin {
+    /// Returns whether `name` is the login's display name, full name, account name with or without
+    /// its domain, or one of its device accounts. Case is ignored.
+    pub fn is_named(&self, name: &str) -> bool {
+        let (account, wanted) = (self.account_name.as_str(), name.to_lowercase());
+        let shown = self.display_name.as_str().to_lowercase();
+        let without_domain = account.split('@').next().unwrap_or_default();
+        let is_account = |user: User| self.accounts.iter().any(|own| own.is_same(&user));
+        [account, without_domain, &shown].iter().any(|own| own.to_lowercase() == wanted)
+            || display_name(name, account).as_str().to_lowercase() == shown
+            || name.parse().is_ok_and(is_account)
+    }
+}
