@@ -19,7 +19,7 @@ use holdfast_core::net::{host_and_port, parse_host};
 use holdfast_proto::v1;
 use serde::Serialize;
 
-use crate::pki::Pki;
+use crate::pki::{CaKind, PassphraseArgs, Pki, PkiError};
 use crate::{Context, NamedNode};
 use change::Change;
 pub(crate) use startup::retry_while_servers_start;
@@ -103,13 +103,22 @@ pub enum ClusterCommand {
 pub struct InitArgs {
     /// PKI directory created by `holdfast cert init-pki`
     #[arg(long, value_name = "DIR")]
-    pub(crate) pki: PathBuf,
+    pki: PathBuf,
+    #[command(flatten)]
+    passphrase: PassphraseArgs,
     /// Server, as ID=HOST or ID=CLIENT_HOST:PORT,PEER_HOST:PORT (repeat for each server)
     #[arg(long = "node", value_name = "ID=HOST", required = true)]
     pub(crate) nodes: Vec<NodeArg>,
     /// Operator who becomes the first administrator
     #[arg(long, value_name = "NAME")]
     pub(crate) admin: OperatorName,
+}
+
+impl InitArgs {
+    /// Opens the PKI with the key of the node CA, which certifies the escrow signer.
+    pub(crate) fn pki(&self) -> Result<Pki, PkiError> {
+        Pki::open(&self.pki)?.unlock(&[CaKind::Node], &mut self.passphrase.unlocker())
+    }
 }
 
 /// Maximum wait for the servers of a new cluster to unseal. `cluster status` reports any server
@@ -181,7 +190,7 @@ pub async fn run(context: &Context, command: ClusterCommand) -> CommandResult {
 }
 
 async fn init(context: &Context, client: &Client, args: InitArgs) -> CommandResult {
-    let signer = Pki::open(&args.pki)?.signer(SystemClock.now())?;
+    let signer = args.pki()?.signer(SystemClock.now())?;
     let nodes: Vec<_> = args.nodes.into_iter().map(|NodeArg(node)| node).collect();
     let initialise = || client.init_cluster(nodes.clone(), &args.admin, &signer);
     let created = retry_while_servers_start(context.printer, initialise).await?;

@@ -36,6 +36,20 @@ pub enum RootKeyCommand {
         #[arg(long)]
         out: PathBuf,
     },
+    /// Decrypt the copy of the root key that `holdfast setup server` has put beside the CAs
+    ///
+    /// Write the result to a removable medium, or to memory for a command that needs the file.
+    ///
+    /// Example: `holdfast root-key decrypt pki/encrypted-root.key --out /media/safe/root.key`
+    Decrypt {
+        /// The encrypted copy
+        copy: PathBuf,
+        /// Output file (mode 0400)
+        #[arg(long)]
+        out: PathBuf,
+        #[command(flatten)]
+        passphrase: pki::PassphraseArgs,
+    },
     /// Initialise a cluster whose root key is split into key shares
     ///
     /// The shares are shown only once. To have the servers read the root key from a file instead,
@@ -81,6 +95,10 @@ pub async fn run(context: &Context, command: RootKeyCommand) -> CommandResult {
     match command {
         RootKeyCommand::Generate { out } => {
             context.printer.print(&pki::generate_root_key(out)?)?;
+            Ok(Exit::Ok)
+        }
+        RootKeyCommand::Decrypt { copy, out, passphrase } => {
+            context.printer.print(&pki::decrypt_root_key(&copy, out, &passphrase)?)?;
             Ok(Exit::Ok)
         }
         RootKeyCommand::Init(args) => init::run(context, args).await,

@@ -57,6 +57,8 @@ pub struct BenchArgs {
     /// needs.
     #[arg(long, value_name = "DIR", conflicts_with = "local")]
     pki: Option<PathBuf>,
+    #[command(flatten)]
+    passphrase: holdfast_cli::pki::PassphraseArgs,
     /// Administrator who grants the required roles (with --pki)
     #[arg(long, default_value = ADMINISTRATOR)]
     admin: OperatorName,

@@ -142,6 +142,7 @@ impl Server {
         let context = Context::new(node.clone(), own, cluster, id, deadlines)
             .with_records_per_device(config.limits.records_per_device);
         let context = Arc::new(context);
+        node.set_root_key_source(config.root_key_source());
         let key_file = config.auto_unseal_key_file.clone();
         let sealing = Sealing::new(cluster, key_file, config.data_dir.clone());
         let sealing = sealing.with_command(UnsealCommand::new(&config.auto_unseal_command));

@@ -82,6 +82,10 @@ pub struct Status {
     pub restored: Option<holdfast_state::RestoreStatus>,
     /// The statuses of the sync services.
     pub syncs: Vec<holdfast_state::SyncStatus>,
+    /// Whether any group is under dual control.
+    pub dual_control: bool,
+    /// Whether the root key is split into key shares.
+    pub root_key_split: bool,
     /// The time at which the status was taken.
     pub now: Timestamp,
 }
@@ -327,7 +331,10 @@ impl ClusterService {
         let lifted = Some(meta.mass_recovery_until).filter(|until| now < *until);
         let (cluster, node) = (meta.cluster, self.context.node());
         let restored = meta.restored;
-        let syncs = holdfast_state::query::syncs(self.context.consensus().state_store())?;
+        let store = self.context.consensus().state_store();
+        let syncs = holdfast_state::query::syncs(store)?;
+        let policy = holdfast_state::query::disclosure_policy(store)?;
+        let keyring = holdfast_state::query::keyring(store)?;
         let is_member = view.members.iter().any(|status| status.member.id == node);
         let joining = (!is_member).then(|| self.context.consensus().report());
         let unused_node = meta.free_node_id();
@@ -340,6 +347,8 @@ impl ClusterService {
             mass_recovery_until: lifted,
             restored,
             syncs,
+            dual_control: policy.is_some_and(|one| !one.policy.parts().dual_control.is_empty()),
+            root_key_split: keyring.is_some_and(|keyring| keyring.shares.is_some()),
             now,
         })
     }

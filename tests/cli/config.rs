@@ -17,7 +17,10 @@ impl Host {
     fn new() -> Self {
         let host = Self(tempfile::tempdir().unwrap());
         let (pki, out) = (host.path("pki"), host.path("out"));
-        run_expecting(&["cert", "init-pki", "--dir", &pki, "--cluster", CLUSTER], 0);
+        run_expecting(
+            &["cert", "init-pki", "--no-ca-passphrase", "--dir", &pki, "--cluster", CLUSTER],
+            0,
+        );
         let issue = ["cert", "issue", "--dir", &pki, "--out", &out, "node", "--id", "1"];
         run_expecting(&[&issue[..], &["--host", "localhost"]].concat(), 0);
         for name in ["node-ca.pem", "agent-ca.pem", "operator-ca.pem"] {

@@ -9,7 +9,7 @@ fn example_agent_configuration_is_valid_once_its_files_exist() {
     let text = std::fs::read_to_string(example).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let output = Command::new(env!("CARGO_BIN_EXE_holdfast"))
-        .args(["cert", "init-pki", "--dir"])
+        .args(["cert", "init-pki", "--no-ca-passphrase", "--dir"])
         .arg(dir.path().join("pki"))
         .output();
     let output = output.unwrap();

@@ -49,7 +49,7 @@ impl Files {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let pki = dir.path().join("pki").display().to_string();
-        run_expecting(&["cert", "init-pki", "--dir", &pki], 0);
+        run_expecting(&["cert", "init-pki", "--no-ca-passphrase", "--dir", &pki], 0);
         let out = dir.path().display().to_string();
         run_expecting(&["user", "create", "helen", "--dir", &pki, "--out", &out], 0);
         Self(dir)
@@ -228,7 +228,7 @@ fn pki_commands_answer_in_json_too() {
         serde_json::from_str(&run_expecting(args, 0).0).unwrap()
     };
     let (pki, out, root) = (files.path("more"), files.path("out"), files.path("root.key"));
-    let created = json(&["cert", "init-pki", "--dir", &pki, "-o", "json"]);
+    let created = json(&["cert", "init-pki", "--no-ca-passphrase", "--dir", &pki, "-o", "json"]);
     let cluster = created["cluster_id"].as_str().unwrap().to_owned();
     let node = ["cert", "issue", "--dir", &pki, "--out", &out, "node", "--id", "1", "--host", "a"];
     let issued = json(&[&node[..], &["-o", "json"]].concat());

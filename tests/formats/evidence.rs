@@ -33,7 +33,7 @@ impl Files {
             assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         };
         let (pki, out) = (path("pki").display().to_string(), dir.path().display().to_string());
-        run(&["cert", "init-pki", "--dir", &pki]);
+        run(&["cert", "init-pki", "--no-ca-passphrase", "--dir", &pki]);
         let node = ["cert", "issue", "node", "--dir", &pki, "--id", "2", "--host", "localhost"];
         run(&[&node[..], &["--out", &out]].concat());
         let identity = Identity::load(&path("node-2.pem"), &path("node-2.key")).unwrap();

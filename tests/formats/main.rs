@@ -9,6 +9,7 @@
     reason = "a panic fails the test"
 )]
 
+mod ca_keys;
 mod evidence;
 mod msi;
 #[path = "../cluster/support/require.rs"]
@@ -28,7 +29,7 @@ fn other_libraries_read_operator_keys() {
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).unwrap()
     };
-    run(&["cert", "init-pki"]);
+    run(&["cert", "init-pki", "--no-ca-passphrase"]);
     let text = run(&["user", "create", "alice"]);
     let password = text.lines().find_map(|line| line.split_once("this once: ")).unwrap().1;
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats/keys.py");

@@ -78,7 +78,10 @@ async fn receipts_exports_and_checkpoints_are_verified_offline() {
 
     // None of the evidence verifies against the CA of another cluster.
     let foreign = path("pki");
-    harness.run(&auditor, &["cert", "init-pki", "--dir", &foreign]).await.assert_code(0);
+    harness
+        .run(&auditor, &["cert", "init-pki", "--no-ca-passphrase", "--dir", &foreign])
+        .await
+        .assert_code(0);
     let ca = path("pki/node-ca.pem");
     for args in [&["key", "verify-receipt", &receipt][..], &all[..5]] {
         let refused = harness.run(&auditor, &[args, &["--ca", &ca]].concat()).await.assert_code(1);

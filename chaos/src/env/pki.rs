@@ -34,7 +34,7 @@ impl TestPki {
         let credentials = Self { program: program.display().to_string(), dir };
         std::fs::create_dir_all(&credentials.dir).context("a directory for certificates")?;
         let (pki, root_key) = (text(&credentials.pki()), text(&credentials.root_key()));
-        credentials.holdfast(&["cert", "init-pki", "--dir", &pki])?;
+        credentials.holdfast(&["cert", "init-pki", "--no-ca-passphrase", "--dir", &pki])?;
         credentials.holdfast(&["root-key", "generate", "--out", &root_key])?;
         for name in [ADMINISTRATOR, HELP_DESK, AUDITOR, READER] {
             credentials.issue_operator(name)?;

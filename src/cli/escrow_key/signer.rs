@@ -10,7 +10,7 @@ use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::{CertificateError, escrow_signer_uri, not_after};
 
 use crate::Context;
-use crate::pki::{Pki, PkiError};
+use crate::pki::{CaKind, PassphraseArgs, Pki, PkiError};
 
 /// Arguments of `holdfast escrow-key renew-signer`.
 #[derive(Debug, clap::Args)]
@@ -21,10 +21,12 @@ pub struct RenewSignerArgs {
     /// CA.
     #[arg(long, value_name = "DIR")]
     pki: PathBuf,
+    #[command(flatten)]
+    passphrase: PassphraseArgs,
 }
 
 pub(super) async fn renew(context: &Context, args: &RenewSignerArgs) -> CommandResult {
-    let pki = Pki::open(&args.pki)?;
+    let pki = Pki::open(&args.pki)?.unlock(&[CaKind::Node], &mut args.passphrase.unlocker())?;
     let client = context.connection.client()?;
     let signer = client.escrow_signer().await.map_err(|error| {
         let forged = error.kind() == ErrorKind::Integrity;

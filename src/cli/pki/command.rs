@@ -10,14 +10,16 @@ use serde::Serialize;
 use uuid::Uuid;
 
 use super::{
-    CaKind, CertificateSummary, IssuedPaths, Pki, PkiError, Subject, Term, browser, summaries,
-    write_private, write_root_key,
+    CaKind, CertificateSummary, IssuedPaths, NewPassphraseArgs, PassphraseArgs, Pki, PkiError,
+    Subject, Term, browser, root_key_copy, summaries, write_private, write_root_key,
 };
 
 /// The subcommands of `holdfast cert` that need no cluster.
 #[derive(Debug, Clone, Subcommand)]
 pub enum PkiCommand {
     /// Create the three CAs (node, agent, operator) of a new cluster
+    ///
+    /// Their keys are encrypted with a passphrase that you choose.
     InitPki {
         /// New directory for the CAs and their private keys
         ///
@@ -27,6 +29,9 @@ pub enum PkiCommand {
         /// Cluster id as a UUID (default: generate one)
         #[arg(long)]
         cluster: Option<ClusterId>,
+        /// The passphrase of the new keys.
+        #[command(flatten)]
+        passphrase: NewPassphraseArgs,
     },
     /// Issue a certificate for a server or a device
     ///
@@ -81,6 +86,8 @@ pub struct IssueArgs {
     /// until its CA expires. An agent's is valid for 90 days.
     #[arg(long, global = true)]
     days: Option<u32>,
+    #[command(flatten)]
+    passphrase: PassphraseArgs,
 }
 
 /// The output of a command that needs no cluster.
@@ -110,7 +117,7 @@ pub enum PkiView {
         #[serde(flatten)]
         browser: Option<BrowserView>,
     },
-    /// The result of `holdfast root-key generate`: the path of the new root key file.
+    /// The result of `holdfast root-key generate` and `decrypt`: the path of the root key file.
     RootKey {
         /// Path of the root key file.
         root_key: PathBuf,
@@ -221,9 +228,9 @@ impl Show for PkiView {
 /// Runs a subcommand of `holdfast cert` that needs no cluster.
 pub fn run(command: PkiCommand, now: Timestamp) -> Result<PkiView, PkiError> {
     match command {
-        PkiCommand::InitPki { dir, cluster } => {
+        PkiCommand::InitPki { dir, cluster, passphrase } => {
             let cluster_id = cluster.unwrap_or_else(|| ClusterId::new(Uuid::new_v4()));
-            let pki = Pki::init(&dir, cluster_id, now)?;
+            let pki = Pki::create(&dir, cluster_id, passphrase.choose()?.as_ref(), now)?;
             Ok(PkiView::Authorities {
                 cluster_id,
                 node_ca: pki.ca_path(CaKind::Node),
@@ -252,6 +259,16 @@ pub(crate) fn generate_root_key(out: PathBuf) -> Result<PkiView, PkiError> {
     Ok(PkiView::RootKey { root_key: out })
 }
 
+/// Decrypts the encrypted copy of a root key to the file `out`.
+pub(crate) fn decrypt_root_key(
+    copy: &Path,
+    out: PathBuf,
+    passphrase: &PassphraseArgs,
+) -> Result<PkiView, PkiError> {
+    root_key_copy::decrypt(copy, &out, passphrase.unlocker())?;
+    Ok(PkiView::RootKey { root_key: out })
+}
+
 /// Issues a certificate for `subject`, and writes its files.
 pub(crate) fn issue(
     subject: &Subject,
@@ -259,8 +276,10 @@ pub(crate) fn issue(
     now: Timestamp,
 ) -> Result<PkiView, PkiError> {
     let term = args.days.map_or(Term::Default, Term::Days);
+    let pki =
+        Pki::open(&args.dir)?.unlock(subject.needed_cas(), &mut args.passphrase.unlocker())?;
     let (IssuedPaths { certificate, private_key }, browser) =
-        Pki::open(&args.dir)?.issue_with_browser_file(subject, term, &args.out, now)?;
+        pki.issue_with_browser_file(subject, term, &args.out, now)?;
     Ok(PkiView::Issued { certificate, private_key, browser })
 }
 

@@ -61,6 +61,54 @@ pub enum PkiError {
     /// A CA's key file does not contain its private key.
     #[error("{} does not hold the CA's private key", .0.display())]
     KeyContent(PathBuf),
+    /// An encrypted key file is damaged, or its encryption is not supported.
+    #[error(
+        "{} is damaged, or is not encrypted PKCS #8 with PBES2 and AES: convert it with `openssl pkcs8 -topk8 -scrypt`",
+        .0.display()
+    )]
+    KeyEncryption(PathBuf),
+    /// A key could not be encrypted.
+    #[error("the key can't be encrypted")]
+    Encrypt(#[from] pkcs5::Error),
+    /// A key file is encrypted, and there is neither a passphrase file nor a terminal.
+    #[error(
+        "{} is encrypted: give --ca-passphrase-file, because the passphrase can't be asked for on a terminal",
+        path.display()
+    )]
+    NoPassphrase {
+        /// Path of the encrypted key file.
+        path: PathBuf,
+        /// The error of the terminal.
+        #[source]
+        source: std::io::Error,
+    },
+    /// There is neither a passphrase file nor a terminal for the passphrase of new CA keys.
+    #[error(
+        "the CA keys need a passphrase: give --ca-passphrase-file or --no-ca-passphrase, because none can be asked for on a terminal"
+    )]
+    NoNewPassphrase(#[source] std::io::Error),
+    /// The passphrase does not decrypt this key file.
+    #[error("the passphrase does not decrypt {}", .0.display())]
+    WrongPassphrase(PathBuf),
+    /// The passphrase for new CA keys is too short or too long.
+    #[error(
+        "--ca-passphrase-file: the first line must have at least {min_chars} characters and at most {max_bytes} bytes"
+    )]
+    PassphraseLength {
+        /// The minimum length in characters.
+        min_chars: usize,
+        /// The maximum length in bytes.
+        max_bytes: usize,
+    },
+    /// No attempt to type a new passphrase twice has succeeded.
+    #[error("no passphrase was chosen for the CA keys; nothing was changed")]
+    PassphraseNotChosen,
+    /// An encrypted CA key was used without `Pki::unlock`.
+    #[error("{} is encrypted, and has not been decrypted", .0.display())]
+    Locked(PathBuf),
+    /// A file is not the encrypted copy of a root key.
+    #[error("{} is not an encrypted copy of a root key", .0.display())]
+    NotARootKeyCopy(PathBuf),
     /// A certificate can't be read.
     #[error(transparent)]
     Certificate(#[from] CertificateError),
@@ -96,7 +144,13 @@ pub enum PkiError {
 impl From<PkiError> for CliError {
     fn from(error: PkiError) -> Self {
         let exit = match &error {
-            PkiError::Field(_) => Exit::Usage,
+            PkiError::Field(_)
+            | PkiError::NoPassphrase { .. }
+            | PkiError::NoNewPassphrase(_)
+            | PkiError::WrongPassphrase(_)
+            | PkiError::PassphraseLength { .. }
+            | PkiError::PassphraseNotChosen
+            | PkiError::NotARootKeyCopy(_) => Exit::Usage,
             PkiError::Exists(_) | PkiError::NotEmpty(_) | PkiError::NotRenewable(_) => {
                 Exit::Conflict
             }
@@ -106,6 +160,9 @@ impl From<PkiError> for CliError {
             | PkiError::NewerFormat { .. }
             | PkiError::KeyMode { .. }
             | PkiError::KeyContent(_)
+            | PkiError::KeyEncryption(_)
+            | PkiError::Encrypt(_)
+            | PkiError::Locked(_)
             | PkiError::Certificate(_)
             | PkiError::Authorities(_)
             | PkiError::CaExpired(_)

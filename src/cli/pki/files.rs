@@ -18,7 +18,7 @@ pub(super) const PRIVATE: u32 = 0o600;
 /// Maximum size of a secret file in bytes.
 const MAX_SECRET_BYTES: u64 = 64 * 1024;
 /// Mode of the root key file, which is never written again.
-const READ_ONLY: u32 = 0o400;
+pub(super) const READ_ONLY: u32 = 0o400;
 
 /// Generates a root key and writes it to a file that only its owner can read.
 ///

@@ -82,6 +82,15 @@ impl Subject {
         }
     }
 
+    /// Returns the CAs whose keys are needed for the subject's certificate and key file.
+    pub(super) const fn needed_cas(&self) -> &'static [CaKind] {
+        match self {
+            Self::Node { .. } => &CaKind::FOR_SERVERS,
+            Self::Agent(_) => &[CaKind::Agent],
+            Self::Operator(_) => &[CaKind::Operator],
+        }
+    }
+
     const fn ca(&self) -> CaKind {
         match self {
             Self::Node { .. } => CaKind::Node,

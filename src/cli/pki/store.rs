@@ -1,8 +1,11 @@
 //! The directory of a PKI: `cluster.json` and three CAs.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use der::SecretDocument;
+use der::pem::LineEnding;
 use holdfast_auth::Authorities;
 use holdfast_core::crypto::{
     Authority, CertificateError, IssuerKey, RenewalSecret, certificate_pem,
@@ -13,10 +16,13 @@ use rcgen::{
     SerialNumber,
 };
 use rustls_pki_types::CertificateDer;
+use secrecy::{ExposeSecret as _, SecretString};
 use serde::{Deserialize, Serialize};
 
 use super::PkiError;
+use super::encrypted_key::{encrypt, is_encrypted};
 use super::files::{PRIVATE, PUBLIC, create_private_dir, io, read_private, write_new};
+use super::passphrase::Unlocker;
 
 const CLUSTER_FILE: &str = "cluster.json";
 const FORMAT: u32 = 1;
@@ -39,6 +45,9 @@ pub enum CaKind {
 impl CaKind {
     /// All three kinds of CA.
     pub const ALL: [Self; 3] = [Self::Node, Self::Agent, Self::Operator];
+    /// The CAs whose keys are needed to issue a server's certificate. The server also receives the
+    /// secret with which it renews the certificates of users.
+    pub const FOR_SERVERS: [Self; 2] = [Self::Node, Self::Operator];
 
     /// Returns the name of the CA kind, as used in file names and errors.
     pub const fn as_str(self) -> &'static str {
@@ -62,19 +71,32 @@ struct ClusterFile {
 pub struct Pki {
     directory: PathBuf,
     cluster: ClusterId,
+    /// The decrypted keys, in PEM, of the CAs whose files are encrypted.
+    unlocked: BTreeMap<CaKind, SecretString>,
 }
 
 impl Pki {
-    /// Creates a PKI in a new or empty directory.
+    /// Creates a PKI with unencrypted keys, for a cluster that holds no real recovery keys.
     pub fn init(directory: &Path, cluster: ClusterId, now: Timestamp) -> Result<Self, PkiError> {
+        Self::create(directory, cluster, None, now)
+    }
+
+    /// Creates a PKI in a new or empty directory. If there is a passphrase, the keys are encrypted
+    /// before they are written. The returned PKI is unlocked.
+    pub fn create(
+        directory: &Path,
+        cluster: ClusterId,
+        passphrase: Option<&SecretString>,
+        now: Timestamp,
+    ) -> Result<Self, PkiError> {
         create_private_dir(directory)?;
         let mut entries = std::fs::read_dir(directory).map_err(io(directory, "can't be read"))?;
         if entries.next().is_some() {
             return Err(PkiError::NotEmpty(directory.to_owned()));
         }
-        let pki = Self { directory: directory.to_owned(), cluster };
+        let mut pki = Self { directory: directory.to_owned(), cluster, unlocked: BTreeMap::new() };
         for kind in CaKind::ALL {
-            pki.create_ca(kind, now)?;
+            pki.create_ca(kind, passphrase, now)?;
         }
         // Write this file last, so that an interrupted initialisation is not mistaken for a
         // complete PKI.
@@ -87,7 +109,7 @@ impl Pki {
         Ok(pki)
     }
 
-    /// Opens a PKI created by [`Pki::init`].
+    /// Opens a PKI created by [`Pki::create`]. Encrypted keys need [`Pki::unlock`] before their use.
     pub fn open(directory: &Path) -> Result<Self, PkiError> {
         let path = directory.join(CLUSTER_FILE);
         let text = std::fs::read(&path).map_err(|error| match error.kind() {
@@ -99,7 +121,25 @@ impl Pki {
         if file.format != FORMAT {
             return Err(PkiError::NewerFormat { path, format: file.format });
         }
-        Ok(Self { directory: directory.to_owned(), cluster: file.cluster_id })
+        let unlocked = BTreeMap::new();
+        Ok(Self { directory: directory.to_owned(), cluster: file.cluster_id, unlocked })
+    }
+
+    /// Decrypts the keys of these CAs into memory, if they are encrypted.
+    ///
+    /// # Errors
+    /// Fails if a key cannot be read, or if its passphrase is missing or wrong.
+    pub fn unlock(mut self, kinds: &[CaKind], unlocker: &mut Unlocker) -> Result<Self, PkiError> {
+        for kind in kinds {
+            let path = self.ca_key_path(*kind);
+            let text = read_private(&path)?;
+            if is_encrypted(&text) {
+                let key = unlocker.decrypt(&path, &text)?.to_pem("PRIVATE KEY", LineEnding::LF);
+                let key = key.map_err(|_| PkiError::KeyContent(path))?;
+                self.unlocked.insert(*kind, key.as_str().into());
+            }
+        }
+        Ok(self)
     }
 
     pub const fn cluster(&self) -> ClusterId {
@@ -141,11 +181,24 @@ impl Pki {
         Ok(Authorities::new(node?, agent?, operator?)?)
     }
 
-    fn create_ca(&self, kind: CaKind, now: Timestamp) -> Result<(), PkiError> {
+    fn create_ca(
+        &mut self,
+        kind: CaKind,
+        passphrase: Option<&SecretString>,
+        now: Timestamp,
+    ) -> Result<(), PkiError> {
         let key = IssuerKey::generate()?;
         let name = format!("Holdfast {} CA {}", kind.as_str(), self.cluster);
         let certificate = ca_params(name, now, CA_DAYS).self_signed(&key)?;
-        write_new(&self.ca_key_path(kind), key.expose_pem().as_bytes(), PRIVATE)?;
+        let (path, key) = (self.ca_key_path(kind), key.expose_pem());
+        if let Some(passphrase) = passphrase {
+            let (_, der) =
+                SecretDocument::from_pem(&key).map_err(|_| PkiError::KeyContent(path.clone()))?;
+            write_new(&path, encrypt(der.as_bytes(), passphrase)?.as_bytes(), PRIVATE)?;
+            self.unlocked.insert(kind, key.as_str().into());
+        } else {
+            write_new(&path, key.as_bytes(), PRIVATE)?;
+        }
         write_new(&self.ca_path(kind), certificate.pem().as_bytes(), PUBLIC)
     }
 
@@ -171,7 +224,14 @@ impl Pki {
 
     fn ca_key(&self, kind: CaKind) -> Result<IssuerKey, PkiError> {
         let path = self.ca_key_path(kind);
-        IssuerKey::from_pem(&read_private(&path)?).map_err(|_| PkiError::KeyContent(path))
+        let key = match self.unlocked.get(&kind) {
+            Some(key) => IssuerKey::from_pem(key.expose_secret()),
+            None => match read_private(&path)? {
+                text if is_encrypted(&text) => return Err(PkiError::Locked(path)),
+                text => IssuerKey::from_pem(&text),
+            },
+        };
+        key.map_err(|_| PkiError::KeyContent(path))
     }
 }
 

@@ -316,7 +316,7 @@ fn cli_creates_a_pki_and_issues_and_shows_certificates() {
     let directory = tempfile::tempdir().unwrap();
     let path_of = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
     let (pki, out, root) = (path_of("pki"), path_of("out"), path_of("root.key"));
-    let made = holdfast_pki(&["init-pki", "--dir", &pki], now()).unwrap();
+    let made = holdfast_pki(&["init-pki", "--no-ca-passphrase", "--dir", &pki], now()).unwrap();
     let cluster = made.lines().next().unwrap().strip_prefix("cluster ").unwrap();
     assert!(cluster.parse::<ClusterId>().is_ok(), "{made}");
     let device = DEVICE.to_string();

@@ -10,7 +10,6 @@ use serde::Serialize;
 use super::shares::{ShareArgs, SharesView};
 use crate::Context;
 use crate::cluster::{InitArgs as ClusterArgs, NodeArg, note_caller, retry_while_servers_start};
-use crate::pki::Pki;
 
 /// Arguments of `holdfast root-key init`.
 #[derive(Debug, clap::Args)]
@@ -29,7 +28,7 @@ pub struct SplitInitArgs {
 
 pub(super) async fn run(context: &Context, args: SplitInitArgs) -> CommandResult {
     let SplitInitArgs { cluster: args, key_shares, key_threshold, output } = args;
-    let pki = Pki::open(&args.pki)?;
+    let pki = args.pki()?;
     let signer = pki.signer(SystemClock.now())?;
     let root = RootKey::generate(&mut system_rng());
     let splitting = (key_shares, key_threshold);

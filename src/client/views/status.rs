@@ -1,11 +1,13 @@
 //! Output types for the cluster status.
 
-use holdfast_core::faults::Component;
+mod custody;
 mod member;
 
+use holdfast_core::faults::Component;
 use holdfast_proto::v1;
 use serde::Serialize;
 
+use self::custody::NoticeView;
 use self::member::MemberView;
 use super::backup::BackupView;
 use super::expiry::ExpiryView;
@@ -41,6 +43,8 @@ pub struct StatusView {
     pub backups: Option<BackupView>,
     /// The certificates that the cluster depends on.
     certificates: Vec<ExpiryView>,
+    /// Who can obtain recovery keys without the cluster's controls. Notices are not problems.
+    pub notices: Vec<NoticeView>,
 }
 
 /// The status of the cluster's last restore from a backup: the backup's time and how many devices
@@ -63,6 +67,7 @@ struct RestoredView {
 
 impl From<v1::GetStatusResponse> for StatusView {
     fn from(status: v1::GetStatusResponse) -> Self {
+        let notices = custody::notices(&status);
         let mut members: Vec<_> = status.members.into_iter().map(MemberView::from).collect();
         // A server that is down is listed once, and not again for each other server.
         let reachable: Vec<_> =
@@ -82,6 +87,7 @@ impl From<v1::GetStatusResponse> for StatusView {
             safe_to_stop: status.leader_id != 0 && serving > majority && !has_diverged,
             state_version: status.state_version,
             members,
+            notices,
             mass_recovery_until_ms: status.mass_recovery_until_ms,
             backups: status.backups.map(BackupView::from),
             syncs: status.syncs.into_iter().map(SyncView::from).collect(),
@@ -168,6 +174,14 @@ impl StatusView {
         })
     }
 
+    /// Returns the lines about the sources of the root key, and the notices.
+    fn custody_facts(&self) -> impl Iterator<Item = (&'static str, String)> {
+        let source = |one: &MemberView| format!("node {}: {}", one.node_id, one.root_key_source);
+        let sources: Vec<_> = self.members.iter().map(source).collect();
+        let notices = self.notices.iter().map(|notice| ("NOTICE", notice.message.clone()));
+        std::iter::once(("root key", dash(&sources.join(", ")))).chain(notices)
+    }
+
     /// Describes everything that needs an administrator's attention; empty if nothing does.
     pub fn problems(&self) -> String {
         let mut problems: Vec<_> = self.members.iter().flat_map(MemberView::problems).collect();
@@ -247,7 +261,7 @@ impl Show for StatusView {
         });
         let facts = facts.into_iter().chain(redundancy).chain(restored).chain(syncs).chain(due);
         let facts = facts.chain(self.backups.iter().map(|backups| ("backups", backups.summary())));
-        TextOutput::new().key_values(facts).line("").table(header, rows)
+        TextOutput::new().key_values(facts.chain(self.custody_facts())).line("").table(header, rows)
     }
 }
 

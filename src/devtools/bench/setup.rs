@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use holdfast_cli::Context;
-use holdfast_cli::pki::{IssuedPaths, Pki, Subject};
+use holdfast_cli::pki::{CaKind, IssuedPaths, Pki, Subject};
 use holdfast_client::console::CliError;
 use holdfast_client::{Address, Client, ClientError, ClientOptions, IdentityFiles};
 use holdfast_core::clock::{Clock as _, SystemClock};
@@ -36,7 +36,7 @@ pub(super) struct Leadership {
 pub(super) struct Target {
     endpoints: Vec<Address>,
     ca: PathBuf,
-    pki: Option<PathBuf>,
+    pki: Option<Pki>,
     admin: OperatorName,
     identity: Option<IdentityFiles>,
     spread: Spread,
@@ -76,10 +76,12 @@ impl Target {
             }
             _ => None,
         };
+        let cas = [CaKind::Agent, CaKind::Operator];
+        let open = |dir: &PathBuf| Pki::open(dir)?.unlock(&cas, &mut args.passphrase.unlocker());
         Ok(Self {
             endpoints: Address::parse_list(addr)?,
             ca,
-            pki: args.pki.clone(),
+            pki: args.pki.as_ref().map(open).transpose()?,
             admin: args.admin.clone(),
             identity,
             spread: args.spread,
@@ -91,18 +93,18 @@ impl Target {
         Self {
             endpoints: Address::parse_list(&cluster.endpoints()).unwrap_or_default(),
             ca: cluster.client_ca(),
-            pki: Some(cluster.pki().directory().to_owned()),
+            pki: Some(cluster.pki().clone()),
             admin: args.admin.clone(),
             identity: None,
             spread: args.spread,
         }
     }
 
-    /// Returns the factory for the benchmark's clients. Opens the PKI, if any, and determines the
-    /// leader for `--spread leader`.
+    /// Returns the factory for the benchmark's clients. Determines the leader for
+    /// `--spread leader`.
     pub(super) async fn identities(&self) -> Result<Identities<'_>, CliError> {
         let issuer = match &self.pki {
-            Some(dir) => Some((Pki::open(dir)?, temporary_dir()?)),
+            Some(pki) => Some((pki.clone(), temporary_dir()?)),
             None => None,
         };
         let endpoints = self.endpoints.clone();

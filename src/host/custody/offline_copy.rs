@@ -5,11 +5,13 @@ use std::io::IsTerminal as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use holdfast_cli::pki::{Unlocker, is_encrypted};
 use holdfast_client::console::CliError;
 use holdfast_core::crypto::RootKey;
 use holdfast_core::domain::ClusterId;
 use holdfast_core::fs::{parent, text};
 use rustix::fs::{Advice, FsWord};
+use zeroize::Zeroizing;
 
 /// Maximum size of a root key file, in bytes.
 const MAX_FILE_BYTES: u64 = 1024;
@@ -80,30 +82,69 @@ pub(crate) fn check_location(path: &Path) -> Result<(), CliError> {
     ))
 }
 
-/// Reads a copy from its medium, bypassing the page cache. Any mode is accepted, because the file
-/// systems of removable media often have none.
-pub(crate) fn read(path: &Path) -> Result<RootKey, CliError> {
-    let read = || {
-        let file = File::open(path)?;
-        if file.metadata()?.is_file() {
-            rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?;
-        }
-        text::read_from(file, MAX_FILE_BYTES)
-    };
-    let text = read().map_err(|error: std::io::Error| unusable(path, error))?;
-    RootKey::parse(&text).map_err(|fault| unusable(path, fault))
+/// The content of a copy of the root key, which may be encrypted with a passphrase.
+pub(crate) struct RootKeyCopy {
+    path: PathBuf,
+    text: Zeroizing<String>,
 }
 
-/// Reads a copy from standard input. On a terminal, prompts for it without echo.
+impl RootKeyCopy {
+    /// Reads a copy from its medium, bypassing the page cache. Any mode is accepted, because the
+    /// file systems of removable media often have none.
+    pub(crate) fn read(path: &Path) -> Result<Self, CliError> {
+        let read = || {
+            let file = File::open(path)?;
+            if file.metadata()?.is_file() {
+                rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?;
+            }
+            text::read_from(file, MAX_FILE_BYTES)
+        };
+        let text = read().map_err(|error: std::io::Error| unusable(path, error))?;
+        Ok(Self { path: path.to_owned(), text })
+    }
+
+    /// Reads a copy from standard input. On a terminal, prompts for it without echo.
+    pub(crate) fn read_stdin() -> Result<Self, CliError> {
+        let name = Path::new("standard input");
+        let text = if std::io::stdin().is_terminal() {
+            rpassword::prompt_password("Root key (the line in root.key): ").map(Into::into)
+        } else {
+            text::read_from(std::io::stdin().lock(), MAX_FILE_BYTES)
+        };
+        Ok(Self { path: name.to_owned(), text: text.map_err(|error| unusable(name, error))? })
+    }
+
+    /// Returns true if the copy needs a passphrase. It may then be kept on a server's own disk.
+    pub(crate) fn is_encrypted(&self) -> bool {
+        is_encrypted(&self.text)
+    }
+
+    /// Returns the root key of an unencrypted copy.
+    pub(crate) fn parse(&self) -> Result<RootKey, CliError> {
+        if self.is_encrypted() {
+            return Err(unusable(&self.path, "is encrypted: run `holdfast root-key decrypt`"));
+        }
+        RootKey::parse(&self.text).map_err(|fault| unusable(&self.path, fault))
+    }
+
+    /// Returns the root key, which `unlocker` decrypts if necessary.
+    pub(crate) fn open(&self, unlocker: &mut Unlocker) -> Result<RootKey, CliError> {
+        if self.is_encrypted() {
+            Ok(unlocker.root_key(&self.path, &self.text)?)
+        } else {
+            self.parse()
+        }
+    }
+}
+
+/// Reads an unencrypted copy from its medium.
+pub(crate) fn read(path: &Path) -> Result<RootKey, CliError> {
+    RootKeyCopy::read(path)?.parse()
+}
+
+/// Reads an unencrypted copy from standard input.
 pub(crate) fn read_stdin() -> Result<RootKey, CliError> {
-    let name = Path::new("standard input");
-    let text = if std::io::stdin().is_terminal() {
-        rpassword::prompt_password("Root key (the line in root.key): ").map(Into::into)
-    } else {
-        text::read_from(std::io::stdin().lock(), MAX_FILE_BYTES)
-    };
-    let text = text.map_err(|error| unusable(name, error))?;
-    RootKey::parse(&text).map_err(|fault| unusable(name, fault))
+    RootKeyCopy::read_stdin()?.parse()
 }
 
 /// Returns the check value of a root key, in the form of `root_key_copy_check`.

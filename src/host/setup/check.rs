@@ -7,7 +7,7 @@
 use std::path::PathBuf;
 
 use holdfast_cli::Context;
-use holdfast_cli::pki::{Pki, Subject};
+use holdfast_cli::pki::{CaKind, PassphraseArgs, Pki, Subject};
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Show, TextOutput};
 use holdfast_client::{ClientError, DisclosureRequest, NewEscrow};
@@ -32,11 +32,13 @@ pub(crate) struct CheckArgs {
     /// PKI directory with the CAs
     #[arg(long, value_name = "DIR", default_value = "/etc/holdfast/pki")]
     pki: PathBuf,
+    #[command(flatten)]
+    passphrase: PassphraseArgs,
 }
 
 pub(super) async fn run(context: &Context, args: &CheckArgs) -> CommandResult {
     let connection = host::administrator(&context.connection, &args.pki, host::address());
-    let pki = Pki::open(&args.pki)?;
+    let pki = Pki::open(&args.pki)?.unlock(&[CaKind::Agent], &mut args.passphrase.unlocker())?;
     let dir = tempfile::tempdir().map_err(|error| CliError::failed(error.to_string()))?;
     let device = DeviceId::SETUP_CHECK;
     // The certificate is valid for one day only.

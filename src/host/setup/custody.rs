@@ -1,20 +1,24 @@
 //! Decides where `holdfast setup server` stores the root key.
 //!
-//! The key is encrypted with the TPM only if an offline copy of that key has been verified, because
-//! one firmware update can clear the TPMs of all servers.
+//! The key is encrypted with the TPM only if a copy that needs no TPM has been verified, because one
+//! firmware update can clear the TPMs of all servers. That copy is on a removable medium, or else in
+//! the PKI directory, encrypted with the passphrase of the CA keys.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
+use holdfast_cli::pki::Pki;
 use holdfast_client::console::{CliError, Printer};
 use holdfast_core::crypto::{RootKey, system_rng};
 use holdfast_core::domain::ClusterId;
 use holdfast_core::fs::parent;
 use holdfast_server::config::Layer;
+use secrecy::SecretString;
 
 use super::host;
 use super::steps::{Steps, failed};
-use crate::custody::{credential, offline_copy};
+use crate::custody::credential;
+use crate::custody::offline_copy::{self, RootKeyCopy};
 
 /// Path of the root key on a host that does not encrypt it.
 pub(super) const PLAIN_FILE: &str = "/etc/holdfast/root.key";
@@ -28,8 +32,9 @@ pub(super) const ALTERNATIVES: &str = "A virtual TPM, a hardware module, Vault o
 pub(super) struct CustodyArgs {
     /// Write the offline copy of the new root key to this file on a removable medium
     ///
-    /// The copy is read back and verified. This server and those that join later then encrypt the
-    /// root key with their TPMs. Otherwise it is stored unencrypted in /etc/holdfast/root.key.
+    /// By default, the copy is /etc/holdfast/pki/encrypted-root.key, encrypted with the passphrase
+    /// of the CA keys. Once a copy is verified, this server and those that join later encrypt the
+    /// root key with their TPMs. A host without a TPM stores it unencrypted.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["join", "restore"])]
     root_key_copy: Option<PathBuf>,
     /// Store the root key unencrypted, even if this host has a TPM
@@ -63,23 +68,36 @@ impl CustodyArgs {
         Ok(())
     }
 
-    /// Writes and verifies the offline copy of a new root key, if one was requested. Returns the
-    /// line of configuration that records the verification, or an empty text.
+    /// Writes and verifies the copy of a new root key, if there is a medium or a passphrase. Returns
+    /// the line of configuration that records the verification, or an empty text.
     pub(super) fn write_copy(
         &self,
         steps: &mut Steps,
         root: &RootKey,
-        cluster: ClusterId,
+        pki: &Pki,
+        passphrase: Option<&SecretString>,
     ) -> Result<String, CliError> {
-        let Some(path) = &self.root_key_copy else { return Ok(String::new()) };
-        steps.announce(format!("offline copy of the root key in {}", path.display()));
-        steps.file(path, root.expose_file_text().as_bytes(), 0o400)?;
-        sync_parent(path)?;
-        if offline_copy::read(path)?.expose_secret() != root.expose_secret() {
+        let (path, read_back) = match (&self.root_key_copy, passphrase) {
+            (Some(path), _) => {
+                steps.announce(format!("offline copy of the root key in {}", path.display()));
+                steps.file(path, root.expose_file_text().as_bytes(), 0o400)?;
+                sync_parent(path)?;
+                (path.clone(), offline_copy::read(path)?)
+            }
+            (None, Some(passphrase)) => {
+                let path = pki.root_key_copy();
+                steps.announce(format!("encrypted copy of the root key in {}", path.display()));
+                pki.write_root_key_copy(root, passphrase)?;
+                let read_back = RootKeyCopy::read(&path)?.open(&mut passphrase.clone().into())?;
+                (path, read_back)
+            }
+            (None, None) => return Ok(String::new()),
+        };
+        if read_back.expose_secret() != root.expose_secret() {
             let what = "the medium returns another key than was written: use another medium";
             return Err(CliError::failed(what).about(&path.display().to_string()));
         }
-        verification_line(root, cluster)
+        verification_line(root, pki.cluster())
     }
 
     /// Stores the root key on this host, and returns the value of `auto_unseal_key_file`.
@@ -111,6 +129,13 @@ impl CustodyArgs {
         if let Some(copy) = &self.root_key_copy {
             printer.progress(format!(
                 "the offline copy {} is verified: unmount the medium, and put it into a safe",
+                copy.display()
+            ));
+        }
+        let encrypted = Pki::open(&host::etc("pki")).ok().map(|pki| pki.root_key_copy());
+        if let Some(copy) = encrypted.filter(|copy| copy.exists()) {
+            printer.progress(format!(
+                "copy {} to another machine now, and put its passphrase into a safe: if the servers or their TPMs are lost, no key can be decrypted without both",
                 copy.display()
             ));
         }

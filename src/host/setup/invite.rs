@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use holdfast_cli::cluster::catch_up::{member, promote_when_caught_up};
-use holdfast_cli::pki::Pki;
+use holdfast_cli::pki::{CaKind, PassphraseArgs, Pki};
 use holdfast_cli::{Context, NamedNode};
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Printer, TextOutput};
@@ -42,7 +42,8 @@ use tonic::Status;
 
 use super::custody::cluster_of;
 use super::host;
-use crate::custody::{configured_root_key, offline_copy};
+use crate::custody::configured_root_key;
+use crate::custody::offline_copy::{self, RootKeyCopy};
 
 pub(super) use joiner::{Admission, request_admission};
 use listener::{Candidate, JoinListener};
@@ -96,6 +97,8 @@ pub(crate) struct InviteArgs {
     /// Unless you give --cert, the command uses the first administrator's certificate in it.
     #[arg(long, value_name = "DIR", default_value = "/etc/holdfast/pki")]
     pki: PathBuf,
+    #[command(flatten)]
+    passphrase: PassphraseArgs,
     /// A server's configuration file, or a copy, as the model for the new servers
     ///
     /// Unless you give --addr, the command calls that server. If the portal has its own certificate,
@@ -104,7 +107,8 @@ pub(crate) struct InviteArgs {
     config: PathBuf,
     /// File with the root key for the new servers, such as the offline copy
     ///
-    /// Not needed on a server, or if the servers get the root key from shares or a command.
+    /// Not needed on a server, if the PKI directory has encrypted-root.key, or if the servers get
+    /// the root key from shares or a command.
     #[arg(long, value_name = "FILE")]
     root_key: Option<PathBuf>,
 }
@@ -203,20 +207,26 @@ impl Handover {
                 pki.cluster()
             )));
         }
-        let root = match &args.root_key {
-            Some(file) => {
-                let root = offline_copy::read(file)?;
-                if !offline_copy::is_on_this_host(file)? {
-                    let check = offline_copy::check_value(&root, cluster)?;
-                    template.shared.insert("root_key_copy_check".to_owned(), check.into());
-                }
-                Some(root)
+        let (mut root, mut file) = (None, args.root_key.clone());
+        if file.is_none() && template.layer.auto_unseal_key_file.is_some() {
+            root = local_root_key(cluster).await?;
+            if root.is_none() {
+                let missing = "--root-key: is missing. The servers keep the root key, so give its offline copy";
+                let copy = Some(pki.root_key_copy()).filter(|copy| copy.exists());
+                file = Some(copy.ok_or_else(|| CliError::usage(missing))?);
             }
-            None if template.layer.auto_unseal_key_file.is_some() => {
-                Some(local_root_key(cluster).await?)
+        }
+        // The passphrase is asked for now, so that no prompt appears while a host is waiting.
+        let mut unlocker = args.passphrase.unlocker();
+        let pki = pki.unlock(&CaKind::FOR_SERVERS, &mut unlocker)?;
+        if let Some(file) = file {
+            let copy = RootKeyCopy::read(&file)?;
+            let root = root.insert(copy.open(&mut unlocker)?);
+            if copy.is_encrypted() || !offline_copy::is_on_this_host(&file)? {
+                let check = offline_copy::check_value(root, cluster)?;
+                template.shared.insert("root_key_copy_check".to_owned(), check.into());
             }
-            None => None,
-        };
+        }
         let node_ca = Authority::from_pem_file("node", &args.pki.join("node-ca.pem"));
         Ok(Self { pki, node_ca: node_ca.map_err(failed)?, template, root })
     }
@@ -230,25 +240,20 @@ impl Handover {
             return Ok(());
         }
         Err(CliError::usage(format!(
-            "--root-key: the cluster's root key is {current}, and this one is {given}"
+            "--root-key: the cluster's root key is {current}, and the copy holds {given}: give a copy of the current root key"
         )))
     }
 }
 
-/// Returns the root key of this host's server, for an invitation without `--root-key`.
-async fn local_root_key(cluster: ClusterId) -> Result<RootKey, CliError> {
+/// Returns the root key of this host's server, if there is one whose key may be handed over.
+async fn local_root_key(cluster: ClusterId) -> Result<Option<RootKey>, CliError> {
     let own = if host::is_set_up() { Some(host::config()?) } else { None };
     // A root key that a module protects here must not end up on the new host's disk.
     let own = own.filter(|own| own.cluster_id == cluster && own.auto_unseal_command.is_empty());
-    let root = match own {
-        Some(own) => configured_root_key(&own).await?,
-        None => None,
-    };
-    root.ok_or_else(|| {
-        CliError::usage(
-            "--root-key: is missing. The servers keep the root key, so give its offline copy",
-        )
-    })
+    match own {
+        Some(own) => configured_root_key(&own).await,
+        None => Ok(None),
+    }
 }
 
 /// Fails if a quorum read shows that the cluster is sealed.

@@ -9,6 +9,7 @@ use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::{Path, PathBuf};
 
+use holdfast_cli::pki::PassphraseArgs;
 use holdfast_client::console::{CliError, CommandResult, Exit, Printer};
 use holdfast_client::views::ChangedView;
 use holdfast_core::crypto::RootKey;
@@ -21,7 +22,8 @@ use holdfast_server::config::Layer;
 use super::custody::{ALTERNATIVES, EXPOSURE, PLAIN_FILE, cluster_of};
 use super::host;
 use super::steps::{failed, run};
-use crate::custody::{credential, offline_copy};
+use crate::custody::credential;
+use crate::custody::offline_copy::{self, RootKeyCopy};
 
 /// Maximum size of the configuration file, in bytes.
 const MAX_CONFIG_BYTES: u64 = 1024 * 1024;
@@ -29,9 +31,13 @@ const MAX_CONFIG_BYTES: u64 = 1024 * 1024;
 /// Arguments of `holdfast root-key protect`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ProtectArgs {
-    /// Offline copy of the root key: a file on a removable medium, or - for standard input
+    /// Copy of the root key: a file on a removable medium, or - for standard input
+    ///
+    /// The encrypted copy from the PKI directory, encrypted-root.key, may be anywhere.
     #[arg(long, value_name = "FILE")]
     copy: PathBuf,
+    #[command(flatten)]
+    passphrase: PassphraseArgs,
 }
 
 pub(crate) async fn protect(args: &ProtectArgs, printer: Printer) -> CommandResult {
@@ -47,7 +53,7 @@ pub(crate) async fn protect(args: &ProtectArgs, printer: Printer) -> CommandResu
         ));
     }
     let monitoring = layer.http_listen.map_or_else(|| host::HEALTH.to_owned(), |at| at.to_string());
-    let root = read_copy(&args.copy)?;
+    let root = read_copy(args)?;
     let check = offline_copy::check_value(&root, cluster_of(&layer)?)?;
     verify(&check, &monitoring, &layer).await?;
     printer.progress("the copy holds the cluster's root key");
@@ -71,20 +77,20 @@ pub(crate) async fn protect(args: &ProtectArgs, printer: Printer) -> CommandResu
     Ok(if left.is_empty() { Exit::Ok } else { Exit::Partial })
 }
 
-fn read_copy(copy: &Path) -> Result<RootKey, CliError> {
-    if copy == Path::new("-") {
-        // A redirection from a file gets the same check as its path.
-        let stdin = Path::new("/dev/stdin");
-        if stdin.is_file() {
-            offline_copy::check_location(stdin)?;
-        }
-        return offline_copy::read_stdin();
+fn read_copy(args: &ProtectArgs) -> Result<RootKey, CliError> {
+    let is_stdin = args.copy == Path::new("-");
+    // A redirection from a file gets the same check as its path.
+    let (path, copy) = match is_stdin {
+        true => (Path::new("/dev/stdin"), RootKeyCopy::read_stdin()),
+        false => (args.copy.as_path(), RootKeyCopy::read(&args.copy)),
+    };
+    if !copy.as_ref().is_ok_and(RootKeyCopy::is_encrypted) && (!is_stdin || path.is_file()) {
+        offline_copy::check_location(path).map_err(|mut error| {
+            error.add_advice("or send the copy from another machine with --copy -".to_owned());
+            error
+        })?;
     }
-    offline_copy::check_location(copy).map_err(|mut error| {
-        error.add_advice("or send the copy from another machine with --copy -".to_owned());
-        error
-    })?;
-    offline_copy::read(copy)
+    copy?.open(&mut args.passphrase.unlocker())
 }
 
 /// Compares the check value of the copy with the replicated one. If the server cannot report that,

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use holdfast_cli::pki::{BrowserView, CaKind, Pki, Subject, Term};
+use holdfast_cli::pki::{BrowserView, CaKind, NewPassphraseArgs, Pki, Subject, Term};
 use holdfast_cli::{ConnectionArgs, Context};
 use holdfast_client::Client;
 use holdfast_client::console::CommandResult;
@@ -12,6 +12,7 @@ use holdfast_core::crypto::{RootKey, system_rng};
 use holdfast_core::domain::{ClusterId, NodeId, OperatorName, Role};
 use holdfast_core::net::{all_addresses, host_and_port, parse_host};
 use holdfast_proto::v1;
+use secrecy::SecretString;
 use serde::Serialize;
 use zeroize::Zeroizing;
 
@@ -42,6 +43,8 @@ pub(crate) struct SetupArgs {
     #[arg(long, value_name = "NAME", default_value = "admin", conflicts_with = "join")]
     admin: OperatorName,
     #[command(flatten)]
+    passphrase: NewPassphraseArgs,
+    #[command(flatten)]
     custody: CustodyArgs,
     #[command(flatten)]
     restored: RestoredArgs,
@@ -65,6 +68,13 @@ struct RestoredArgs {
     /// Audit export or feed file; lists the changes that the restore undoes (repeatable)
     #[arg(long = "audit-file", value_name = "FILE", requires = "restore")]
     audit_files: Vec<PathBuf>,
+}
+
+/// Where a new server's certificates and keys come from.
+enum Origin {
+    /// The setup creates them, and encrypts the CA keys with this passphrase, if there is one.
+    NewCluster(Option<SecretString>),
+    Invitation(Box<Admission>),
 }
 
 /// Timeout in seconds of each call to the server that has just been started.
@@ -101,13 +111,13 @@ pub(super) async fn run(context: &Context, args: SetupArgs) -> CommandResult {
     }
     let printer = context.printer;
     // Nothing is changed while the host waits, so Ctrl-C leaves nothing to undo.
-    let admitted = match &args.join {
+    let origin = match &args.join {
         Some(file) => {
             let invitation = Invitation::read(context, file)?;
             invitation.check(&args.host, args.restored.restore.is_some())?;
-            Some(request_admission(&invitation, printer).await?)
+            Origin::Invitation(Box::new(request_admission(&invitation, printer).await?))
         }
-        None => None,
+        None => Origin::NewCluster(args.passphrase.choose()?),
     };
     let mut signal = ShutdownSignal::new()?;
     // A separate task responds at once, although some steps block and cannot be cancelled.
@@ -119,7 +129,7 @@ pub(super) async fn run(context: &Context, args: SetupArgs) -> CommandResult {
     let done = tokio::select! {
         biased;
         _ = interrupted => Err(CliError::failed("the setup was interrupted")),
-        done = install(&mut steps, context, &args, admitted) => done,
+        done = install(&mut steps, context, &args, origin) => done,
     };
     let Err(mut error) = done else {
         return steps.complete().and_then(|()| args.custody.report(printer)).map(|()| Exit::Ok);
@@ -140,15 +150,19 @@ async fn install(
     steps: &mut Steps,
     context: &Context,
     args: &SetupArgs,
-    admitted: Option<Admission>,
+    origin: Origin,
 ) -> Result<(), CliError> {
     let printer = context.printer;
-    match (admitted, &args.restored.restore) {
-        (Some(admission), None) => printer.print(&join_cluster(steps, args, &admission).await?),
-        (Some(admission), Some(backup)) => {
-            printer.print(&restored(steps, context, args, admission, backup).await?)
+    match (origin, &args.restored.restore) {
+        (Origin::Invitation(admission), None) => {
+            printer.print(&join_cluster(steps, args, &admission).await?)
         }
-        (None, _) => printer.print(&first(steps, args).await?),
+        (Origin::Invitation(admission), Some(backup)) => {
+            printer.print(&restored(steps, context, args, *admission, backup).await?)
+        }
+        (Origin::NewCluster(passphrase), _) => {
+            printer.print(&first(steps, args, passphrase.as_ref()).await?)
+        }
     }
 }
 
@@ -176,12 +190,16 @@ async fn restored(
     Ok(view)
 }
 
-async fn first(steps: &mut Steps, args: &SetupArgs) -> Result<SetupView, CliError> {
+async fn first(
+    steps: &mut Steps,
+    args: &SetupArgs,
+    passphrase: Option<&SecretString>,
+) -> Result<SetupView, CliError> {
     host::user(steps)?;
     steps.announce("certificates and the root key");
     let (dir, now) = (host::etc("pki"), SystemClock.now());
     steps.directory(&dir, 0o700)?;
-    let pki = Pki::init(&dir, ClusterId::new(uuid::Uuid::new_v4()), now)?;
+    let pki = Pki::create(&dir, ClusterId::new(uuid::Uuid::new_v4()), passphrase, now)?;
     let node = Subject::Node { id: NodeId::new(1), hosts: vec![args.host.clone()] };
     let issued = pki.issue_in_memory(&node, Term::Default, now)?;
     let administrator = Subject::Operator(args.admin.clone());
@@ -192,7 +210,7 @@ async fn first(steps: &mut Steps, args: &SetupArgs) -> Result<SetupView, CliErro
         now,
     )?;
     let root = RootKey::generate(&mut system_rng());
-    let copy = args.custody.write_copy(steps, &root, pki.cluster())?;
+    let copy = args.custody.write_copy(steps, &root, &pki, passphrase)?;
     let admission = Admission {
         node: NodeId::new(1),
         certificate: issued.certificate_pem.clone(),

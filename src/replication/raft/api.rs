@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use holdfast_core::domain::{ClusterId, Incarnation, NodeId};
 use holdfast_proto::peer::v1::KnownCertificate;
-use holdfast_proto::v1::IncomingSnapshot;
+use holdfast_proto::v1::{IncomingSnapshot, RootKeySource};
 use holdfast_state::{AuditPosition, Position, StateVersion};
 use uuid::Uuid;
 
@@ -138,6 +138,8 @@ pub struct MemberReport {
     pub unsealed: bool,
     /// Why the member, although unsealed, lacks the current root key; empty if it does not.
     pub root_key_trouble: String,
+    /// Where the member obtains the root key when it starts.
+    pub root_key_source: RootKeySource,
     /// Digest of the state at `applied_index`.
     pub state_digest: [u8; 32],
     /// Number of records in the state.

@@ -58,6 +58,7 @@ impl Node {
             settings_revision,
             settings_error,
             root_key_trouble: self.0.root_key_trouble.lock().clone(),
+            root_key_source: *self.0.root_key_source.lock(),
             role: self.role(&metrics),
             term: metrics.current_term,
             last_log_index: metrics.last_log_index.unwrap_or(0),

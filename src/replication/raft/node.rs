@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use holdfast_core::faults::Faults;
 use holdfast_proto::peer::v1::KnownCertificate;
+use holdfast_proto::v1::RootKeySource;
 use holdfast_state::{Applied, Command, StateVersion, codec};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -53,6 +54,7 @@ pub struct Inner {
     pub(crate) settings: Mutex<(u64, String)>,
     pub(crate) unsealed: AtomicBool,
     pub(crate) root_key_trouble: Mutex<String>,
+    pub(crate) root_key_source: Mutex<RootKeySource>,
     pub(crate) certificates: Mutex<Vec<KnownCertificate>>,
     /// The ids of the voters that have not responded to this node twice in a row.
     pub(crate) unreachable_voters: Mutex<Vec<u64>>,
@@ -219,6 +221,11 @@ impl Node {
     pub fn set_unsealed(&self, unsealed: bool, root_key_trouble: Option<String>) {
         *self.0.root_key_trouble.lock() = root_key_trouble.unwrap_or_default();
         self.0.unsealed.store(unsealed, Ordering::Relaxed);
+    }
+
+    /// Sets the source of the root key that this node names in its status reports.
+    pub fn set_root_key_source(&self, source: RootKeySource) {
+        *self.0.root_key_source.lock() = source;
     }
 
     /// Sets the certificates that this node lists in its status reports.

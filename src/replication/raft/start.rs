@@ -197,11 +197,10 @@ impl Node {
             newest.meta().version.check(options.supported_version)?;
         }
         let (bounds, dir) = (bounds_of(&wal), data_dir.state_store());
-        let view = match &simulated {
+        let view = Arc::new(match &simulated {
             None => recovery::open_state_store(&dir, store_options, bounds, &snapshots),
             Some(_) => recovery::open_state_store_in_memory(store_options, bounds, &snapshots),
-        };
-        let view = Arc::new(view?);
+        }?);
         let (machine, applied) =
             StateMachine::open(view, snapshots.clone(), &wal, options.supported_version)?;
         let names = simulated.is_none().then(|| SavedAddresses::load(fs, data_dir.path()));
@@ -234,6 +233,7 @@ impl Node {
             settings: Mutex::default(),
             unsealed: AtomicBool::new(false),
             root_key_trouble: Default::default(),
+            root_key_source: Default::default(),
             certificates: Mutex::default(),
             unreachable_voters: Mutex::default(),
             faults: Faults::default(),

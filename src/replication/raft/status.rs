@@ -59,6 +59,7 @@ pub fn encode_report(report: &MemberReport) -> api::MemberStatus {
         incoming_snapshot: report.incoming_snapshot,
         unsealed: report.unsealed,
         root_key_trouble: report.root_key_trouble.clone(),
+        root_key_source: report.root_key_source.into(),
         state_digest: Bytes::copy_from_slice(&report.state_digest),
         record_count: report.record_count,
         audit_head: Some(api::AuditHead {
@@ -108,6 +109,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<MemberReport, super::adapter::wire:
         snapshot_index: status.snapshot_index,
         incoming_snapshot: status.incoming_snapshot,
         unsealed: status.unsealed,
+        root_key_source: status.root_key_source(),
         root_key_trouble: status.root_key_trouble,
         state_digest: hash(&status.state_digest)?,
         record_count: status.record_count,

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use holdfast_core::crypto::RootKey;
 use holdfast_core::settings::invalid_setting;
+use holdfast_proto::v1::RootKeySource;
 
 use super::{Config, ConfigError};
 
@@ -32,9 +33,12 @@ pub(super) fn source(
 /// Expands a leading `$CREDENTIALS_DIRECTORY`. The variable is set only for the service. Without it
 /// the path is left unchanged, because other commands need the remaining settings.
 fn expand(path: PathBuf) -> PathBuf {
-    let dir = std::env::var_os(CREDENTIALS_ENV).filter(|dir| !dir.is_empty());
-    let expanded = credential_name(&path).zip(dir).map(|(name, dir)| Path::new(&dir).join(name));
+    let expanded = credential_name(&path).zip(credentials_dir()).map(|(name, dir)| dir.join(name));
     expanded.unwrap_or(path)
+}
+
+fn credentials_dir() -> Option<PathBuf> {
+    std::env::var_os(CREDENTIALS_ENV).filter(|dir| !dir.is_empty()).map(PathBuf::from)
 }
 
 fn credential_name(path: &Path) -> Option<&Path> {
@@ -84,6 +88,18 @@ impl Config {
     /// outside the service and therefore cannot read it as a file.
     pub fn inaccessible_credential(&self) -> Option<&Path> {
         credential_name(self.auto_unseal_key_file.as_deref()?)
+    }
+
+    /// Returns where the running server obtains the root key.
+    pub(crate) fn root_key_source(&self) -> RootKeySource {
+        match &self.auto_unseal_key_file {
+            Some(file) if credentials_dir().is_some_and(|dir| file.starts_with(dir)) => {
+                RootKeySource::Credential
+            }
+            Some(_) => RootKeySource::File,
+            None if self.auto_unseal_command.is_empty() => RootKeySource::Memory,
+            None => RootKeySource::Command,
+        }
     }
 
     /// Fails if the root key is a systemd credential that was not passed to this process.

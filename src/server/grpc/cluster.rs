@@ -251,6 +251,8 @@ fn encode_status(status: &service::Status) -> v1::GetStatusResponse {
         leader_id: status.view.leader.map_or(0, NodeId::get),
         members: status.view.members.iter().map(encode_member).collect(),
         mass_recovery_until_ms: encode::millis(status.mass_recovery_until),
+        dual_control: status.dual_control,
+        root_key_split: status.root_key_split,
         state_version: status.view.state_version.get(),
         syncs: status.syncs.iter().map(|one| super::sync::encode_status(one, status.now)).collect(),
         restored: status.restored.map(|last| v1::Restored {

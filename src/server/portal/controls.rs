@@ -206,6 +206,19 @@ fn show_backups(page: &mut Page, backups: v1::BackupStatus) {
     page.facts(facts);
 }
 
+/// Adds the source of each server's root key, and the notices about the holders of keys, to a page.
+fn show_custody(page: &mut Page, status: &StatusView) {
+    page.heading("Root key and CA keys", None);
+    for notice in &status.notices {
+        page.notice(Tone::Warning, format!("Notice: {}.", notice.message));
+    }
+    let rows = status.members.iter().map(|member| {
+        let server = Cell::text(format!("Server {}", member.node_id));
+        Row::new([server, Cell::text(sentence(member.root_key_source))])
+    });
+    page.table(Table::new("Sources of the root key", ["Server", "Source of the root key"], rows));
+}
+
 /// Shows the servers, the last backup and the certificates.
 pub(super) async fn cluster(
     State(portal): State<Arc<Portal>>,
@@ -238,6 +251,7 @@ pub(super) async fn cluster(
         ])
     });
     page.table(Table::new("Members", ["Server", "Health", "Role", "Version", "Problem"], rows));
+    show_custody(&mut page, &status);
     page.heading("Backup", None);
     show_backups(&mut page, raw.backups.clone().unwrap_or_default());
     page.heading(&format!("Certificates, as server {} has them", raw.node_id), None);

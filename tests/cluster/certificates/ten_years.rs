@@ -247,7 +247,8 @@ impl Decade {
     async fn replace_cas(&mut self) {
         let next = self.machine.fleet.dir("next");
         let cluster = self.safe.cluster();
-        self.admin(&format!("cert init-pki --dir {} --cluster {cluster}", text(&next))).await;
+        let init = format!("cert init-pki --no-ca-passphrase --cluster {cluster}");
+        self.admin(&format!("{init} --dir {}", text(&next))).await;
         let next = Pki::open(&next).unwrap();
         self.trust(&[&self.safe, &next]).await;
         issue_all(self.harness(), &next, self.now());

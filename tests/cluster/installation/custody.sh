@@ -2,7 +2,8 @@
 # software TPM, and then to SoftHSM.
 trap 'echo "failed in line $LINENO"; journalctl --unit holdfast --lines 20' ERR
 cd /test
-export SYSTEMD_TPM2_DEVICE=$TPM
+export SYSTEMD_TPM2_DEVICE=$TPM HOLDFAST_CA_PASSPHRASE_FILE=/test/passphrase
+(umask 077 && echo 'correct horse battery staple' >passphrase)
 credential=/etc/credstore.encrypted/holdfast.root-key
 
 # The kernel's resource manager would release the session that each decryption leaves in the TPM.
@@ -34,8 +35,8 @@ mkdir -p /run/medium/{lower,upper,work} /media/safe
 mount -t overlay overlay -o lowerdir=/run/medium/lower,upperdir=/run/medium/upper,workdir=/run/medium/work /media/safe
 new_tpm
 
-# Without a verified copy, the TPM is not used.
-expect 0 'unencrypted in /etc/holdfast/root.key' holdfast setup server --host localhost
+expect 0 'unencrypted in /etc/holdfast/root.key' holdfast setup server --host localhost --no-tpm
+expect 7 'the root key is unencrypted on node 1' holdfast cluster status
 expect 2 'not an offline copy' holdfast root-key protect --copy /etc/holdfast/root.key
 expect 2 'not an offline copy' holdfast root-key protect --copy - </etc/holdfast/root.key
 echo 'disk /media/safe ext4 defaults' >/etc/fstab
@@ -60,6 +61,7 @@ systemctl daemon-reload
 
 expect 0 "encrypted with this host's TPM" holdfast root-key protect --copy /media/safe/root.key
 discloses
+expect 7 'node 1: systemd credential' holdfast cluster status
 expect 1 '' grep -rF "$(cut -d: -f2 /media/safe/root.key)" /etc/holdfast /etc/credstore.encrypted /var/lib/holdfast
 expect 0 'is valid' runuser -u holdfast -- holdfast server check-config --config /etc/holdfast/server.toml
 expect 0 $credential holdfast backup paths --config /etc/holdfast/server.toml
@@ -70,6 +72,8 @@ new_tpm
 expect 1 '' systemctl start holdfast
 wait_for has_logged 243/CREDENTIALS >/dev/null
 expect 1 'not the one that was last verified' holdfast root-key protect --copy /media/safe/other.key
+expect 0 "encrypted with this host's TPM" holdfast root-key protect --copy /etc/holdfast/pki/encrypted-root.key
+discloses
 expect 0 "encrypted with this host's TPM" holdfast root-key protect --copy - </media/safe/root.key
 discloses
 
@@ -93,6 +97,7 @@ cat server.toml >/etc/holdfast/server.toml
 rm $credential
 systemctl restart holdfast
 discloses
+expect 7 'node 1: command' holdfast cluster status
 
 # A refused PIN is not tried again after a restart by systemd: not even the right PIN is.
 echo wrong-pin >/etc/holdfast/pkcs11.pin

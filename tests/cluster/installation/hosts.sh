@@ -23,6 +23,7 @@ up)
         [ -e "$root$3" ] || install -D /dev/null "$root$3"
         mount --bind "$3" "$root$3"
         mkdir -p "$root/etc/qemu/fsfreeze-hook.d" "$root/run/test"
+        (umask 077 && echo 'correct horse battery staple' > "$root/run/test/passphrase")
         # A second overlay stands in for a removable medium.
         mkdir -p "$host/medium/lower" "$host/medium/upper" "$host/medium/work" "$root/media/safe"
         mount -t overlay overlay -o "lowerdir=$host/medium/lower,upperdir=$host/medium/upper,workdir=$host/medium/work" "$root/media/safe"

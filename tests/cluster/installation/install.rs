@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
-use holdfast_cli::pki::{IssuedPaths, Pki, Subject, Term};
+use holdfast_cli::pki::{CaKind, IssuedPaths, Pki, Subject, Term, Unlocker};
 use holdfast_core::tls::Identity;
 use holdfast_devtools::local_cluster::wait_for;
 use tempfile::TempDir;
@@ -71,6 +71,7 @@ impl Hosts {
             .args(["netns", "exec", &format!("{}{host}", self.network), "chroot"])
             .arg(self.path(host, ""))
             .args(["env", "-i", "PATH=/usr/local/bin:/usr/bin:/usr/sbin:/bin:/sbin", "HOME=/root"])
+            .arg("HOLDFAST_CA_PASSPHRASE_FILE=/run/test/passphrase")
             .args(self.path(host, TPM_SOCKET).exists().then_some(tpm))
             .arg(program.unwrap_or_else(binary))
             .args(words)
@@ -173,6 +174,11 @@ async fn six_commands_install_a_cluster_and_a_failed_setup_leaves_nothing() {
     for host in 1..=3 {
         let output = hosts.healthy(host, "holdfast cluster status -o json").await;
         assert_eq!(output.matches("\"voter\": true").count(), 3, "{output}");
+        // The status has succeeded despite its notices.
+        for notice in ["unencrypted on node 1, node 2, node 3", "root-key-holder", "ca-key-holder"]
+        {
+            assert!(output.contains(notice), "{output}");
+        }
     }
     let (code, output) = hosts.run(2, "holdfast user list").await;
     assert!(code == 2 && output.contains("holdfast setup client"), "{output}");
@@ -284,6 +290,9 @@ async fn destroy_and_restore(hosts: &Hosts) {
     std::fs::copy(from, to).unwrap();
     // The administrator's certificate in the safe has expired.
     let pki = Pki::open(&hosts.path(1, &format!("{kept}/pki"))).unwrap();
+    let passphrase = std::fs::read_to_string(hosts.path(1, "/run/test/passphrase")).unwrap();
+    let mut unlocker = Unlocker::from(secrecy::SecretString::from(passphrase.trim_end()));
+    let pki = pki.unlock(&[CaKind::Operator], &mut unlocker).unwrap();
     let [certificate, private_key] =
         ["pem", "key"].map(|end| hosts.path(1, &format!("{admin}.{end}")));
     let (alice, files) =
@@ -297,6 +306,7 @@ async fn destroy_and_restore(hosts: &Hosts) {
         shell(host, "systemctl disable --now holdfast; rm -rf /etc/holdfast /var/lib/holdfast");
     }
     let invite = format!("holdfast cluster invite --pki {kept}/pki --config {kept}/server.toml");
+    hosts.ok(1, &format!("rm {kept}/pki/encrypted-root.key")).await;
     let (code, output) = hosts.run(1, &format!("{invite} --restore --host keys2")).await;
     assert!(code == 2 && output.contains("--root-key: is missing"), "{output}");
     let invite = format!("{invite} --root-key {kept}/root.key");

@@ -117,7 +117,7 @@ def boot(records, name_servers, ipv4=True):
 
 def install(hosts=NAMES):
     """Installs three servers, and returns the output of the first setup."""
-    output = run(1, f"holdfast setup server --host {hosts[1]}")
+    output = run(1, f"holdfast setup server --host {hosts[1]} --no-ca-passphrase")
     invite = f"holdfast cluster invite --skip-confirmation --host {hosts[2]} --host {hosts[3]}"
     inviter = subprocess.Popen(command(1, invite), stdout=subprocess.PIPE, text=True)
     for host in (2, 3):

@@ -43,7 +43,7 @@ printf '%s\n' 'Package: holdfast-agent' 'Version: 1' 'Architecture: all' 'Mainta
 dpkg-deb -Znone --build package medium/holdfast-agent.deb >/dev/null
 
 say "setup server, a set-up file and Ansible, with no edit and no restart"
-holdfast setup server --host keys1.example.org >/dev/null
+holdfast setup server --host keys1.example.org --no-ca-passphrase >/dev/null
 export HOLDFAST_ADDR=keys1.example.org:7401 HOLDFAST_CACERT=/etc/holdfast/node-ca.pem
 export HOLDFAST_CERT=/etc/holdfast/pki/administrator/operator-admin.pem HOLDFAST_KEY=/etc/holdfast/pki/administrator/operator-admin.key
 token setup.toml
@@ -130,7 +130,7 @@ holdfast-agent report >/dev/null
 systemctl stop holdfast
 
 say "three servers behind a public address"
-cluster=$(holdfast cert init-pki --dir pki -o json | json 'it["cluster_id"]')
+cluster=$(holdfast cert init-pki --no-ca-passphrase --dir pki -o json | json 'it["cluster_id"]')
 holdfast user create alice --dir pki --out alice >/dev/null
 holdfast root-key generate --out root.key >/dev/null
 for n in 1 2 3; do

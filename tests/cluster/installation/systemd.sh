@@ -28,7 +28,7 @@ portal() {
     trap 'journalctl --unit holdfast --lines 20' ERR
     umask 027
     cd /test
-    holdfast setup server --host localhost
+    holdfast setup server --host localhost --no-ca-passphrase
     openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout portal.key -out portal.pem \
         -subj /CN=keys.example.org -addext subjectAltName=DNS:keys.example.org 2>/dev/null
     from_manual toml >portal.toml

@@ -20,6 +20,8 @@ pub struct MemberView {
     pub(super) applied_index: Option<u64>,
     snapshot_index: Option<u64>,
     pub unsealed: Option<bool>,
+    /// Where the member obtains the root key when it starts.
+    pub root_key_source: &'static str,
     pub(super) state_digest: String,
     record_count: Option<u64>,
     audit_sequence: Option<u64>,
@@ -70,6 +72,7 @@ impl From<v1::MemberStatus> for MemberView {
             Ok(v1::MemberRole::IsolatedLeader) => "isolated leader",
             Ok(v1::MemberRole::Unspecified) | Err(_) => "unknown",
         };
+        let root_key_source = super::custody::source_name(member.root_key_source());
         let node = member.node.unwrap_or_default();
         let reachable = member.reachable;
         let number = |value: u64| reachable.then_some(value);
@@ -87,6 +90,7 @@ impl From<v1::MemberStatus> for MemberView {
             applied_index: number(member.applied_index),
             snapshot_index: number(member.snapshot_index),
             unsealed: reachable.then_some(member.unsealed),
+            root_key_source,
             state_digest: hex::encode(&member.state_digest),
             record_count: number(member.record_count),
             audit_sequence: number(member.audit_head.map_or(0, |head| head.sequence)),

@@ -6,6 +6,7 @@ use holdfast_devtools::local_cluster::wait_for;
 use tokio::process::Child;
 
 use super::{COMMAND_TIMEOUT, Hosts, TPM_SOCKET};
+use crate::support::harness::binary;
 use crate::support::require;
 
 const CREDENTIAL: &str = "/etc/credstore.encrypted/holdfast.root-key";
@@ -103,4 +104,57 @@ async fn hosts_with_a_tpm_store_no_plaintext_once_an_offline_copy_is_verified() 
     hosts.ok(3, "rm -r /etc/holdfast /var/lib/holdfast").await;
     hosts.invite_and_interrupt(2, "holdfast cluster invite --host keys3", 3).await;
     assert_eq!(hosts.custody(3), [false, false]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_a_medium_the_tpms_are_used_and_the_passphrase_recovers_from_their_loss() {
+    require::tools(&["swtpm", "systemd-creds", "curl"]);
+    let hosts = Hosts::up();
+    let (first, second, _third) =
+        tokio::join!(hosts.add_tpm(1), hosts.add_tpm(2), hosts.add_tpm(3));
+    let without_file = format!("env -u HOLDFAST_CA_PASSPHRASE_FILE {}", binary().display());
+    let (code, output) =
+        hosts.run(1, &format!("setsid --wait {without_file} setup server --host keys1")).await;
+    assert!(code == 2 && output.contains("the CA keys need a passphrase"), "{output}");
+    assert_eq!(hosts.installed_items(1), [""; 0]);
+    let output = hosts.ok(1, "holdfast setup server --host keys1 --admin alice").await;
+    assert!(output.contains("encrypted-root.key to another machine"), "{output}");
+    hosts.invite(1, "holdfast cluster invite --host keys2", 2).await;
+    assert_eq!([1, 2].map(|host| hosts.custody(host)), [[true, false]; 2]);
+    let search = "grep -rlE holdfast-root-key-v1|BEGIN.PRIVATE /etc/holdfast /var/lib/holdfast";
+    let found = hosts.command(1, search).output().await.unwrap().stdout;
+    let found = String::from_utf8(found).unwrap();
+    let is_leaf = |file: &str| file.ends_with("/node.key") || file.ends_with("/operator-alice.key");
+    assert!(found.lines().count() == 2 && found.lines().all(is_leaf), "{found}");
+
+    let output = hosts.run(2, "holdfast cluster status").await.1;
+    let sources = "node 1: systemd credential, node 2: systemd credential";
+    assert!(output.contains(sources) && !output.contains("NOTICE"), "{output}");
+    hosts.admin("key controls set --dual-control vip").await;
+    let admin = "/etc/holdfast/pki/administrator/operator-alice";
+    let who = format!("--cacert /etc/holdfast/node-ca.pem --cert {admin}.pem --key {admin}.key");
+    let page = format!("curl --silent {who} https://keys1:7404/cluster");
+    for line in ["holdfast cluster status", "holdfast cluster status -o json", &page] {
+        let output = hosts.run(1, line).await.1;
+        assert_eq!(output.matches("dual control does not bind").count(), 2, "{output}");
+    }
+
+    // Without a passphrase or a medium, no copy would survive the TPM, so the TPM is not used.
+    hosts.ok(3, &format!("{without_file} setup server --host keys3 --no-ca-passphrase")).await;
+    assert_eq!(hosts.custody(3), [false, true]);
+    let output = hosts.run(3, "holdfast cluster status").await.1;
+    assert!(output.contains("the root key is unencrypted on node 1"), "{output}");
+
+    // Both servers and their TPMs are lost. The PKI directory and its passphrase are left.
+    hosts.admin("backup create --to /srv/a.backup").await;
+    std::fs::copy(hosts.path(1, "/srv/a.backup"), hosts.path(3, "/srv/a.backup")).unwrap();
+    for host in 1..=3 {
+        hosts.ok(host, "systemctl disable --now holdfast").await;
+        hosts.ok(host, "mv /etc/holdfast /srv/etc").await;
+        hosts.ok(host, &format!("rm -rf /var/lib/holdfast {CREDENTIAL}")).await;
+    }
+    drop((first, second));
+    let invite = "holdfast cluster invite --pki /srv/etc/pki --config /srv/etc/server.toml";
+    hosts.restore(1, invite, "/srv/a.backup", &[3]).await;
+    assert_eq!(hosts.custody(3), [true, false]);
 }

@@ -30,7 +30,7 @@ from chromium import Chromium
 MAX_INSTALL_COMMANDS, MAX_RESTORE_COMMANDS = 12, 8
 ADMINISTRATOR = "your machine"
 ADDRESSES = {"keys1": 1, "keys2": 2, "keys3": 3, "keys4": 4, "the laptop": 9}
-PASSPHRASE = "correct horse battery staple"
+PASSPHRASE, CA_PASSPHRASE = "correct horse battery staple", "five random words are enough"
 BACKUPS, FEED = Path("/mnt/backup/holdfast"), "/var/log/holdfast/audit.jsonl"
 PATH = "/usr/local/bin:/usr/bin:/usr/sbin:/bin:/sbin"
 PROGRAM, AGENT, WORK = map(Path, sys.argv[1:4])
@@ -91,6 +91,12 @@ class Terminal:
         if self.pid == 0:
             command = [*enter, "bash", "-c", line]
             os.execvp(command[0], command)
+        if "setup server" in line and "--join" not in line:
+            for prompt, text in ("New", "short"), ("New", CA_PASSPHRASE), ("Repeat", "mistyped"), ("New", CA_PASSPHRASE), ("Repeat", CA_PASSPHRASE):
+                self.type_secret(f"{prompt} .*: ", text)
+        elif "cluster invite" in line:
+            self.type_secret("Passphrase of .*: ", "mistyped")
+            self.type_secret("is wrong. Passphrase of .*: ", CA_PASSPHRASE)
 
     def read(self):
         """Returns false once the command has closed the terminal."""
@@ -110,10 +116,16 @@ class Terminal:
     def type(self, text):
         os.write(self.fd, text.encode())
 
+    def type_secret(self, prompt, text):
+        self.expect(prompt)
+        rig.wait_for("the echo is off", lambda: not termios.tcgetattr(self.fd)[3] & termios.ECHO)
+        self.type(text + "\n")
+
     def finish(self):
         while self.read():
             pass
         assert os.waitpid(self.pid, 0)[1] == 0, f"{self.title} has failed:\n{self.shown}"
+        assert CA_PASSPHRASE not in self.shown, self.shown
         shown = self.shown if "$ holdfast" in self.title else ""
         print(self.title, re.sub(r"(invitation:|enrol-v1:)\S+", r"\1...", shown), sep="\n", flush=True)
         return self.shown
@@ -162,9 +174,7 @@ def follow(steps, disk=""):
         elif line.endswith("enrol -"):
             terminal.type(previous + "\x04")
         elif " protect " in line:
-            terminal.expect("(?i)passphrase.*: ")
-            rig.wait_for("the echo is off", lambda: not termios.tcgetattr(terminal.fd)[3] & termios.ECHO)
-            terminal.type(PASSPHRASE + "\n")
+            terminal.type_secret("(?i)passphrase.*: ", PASSPHRASE)
         shown = terminal.finish()
         output += shown
         previous = shown if "token create" in line else previous
