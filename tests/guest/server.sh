@@ -9,6 +9,8 @@
 # systemd starts the scenario without HOME, which `holdfast setup client` needs.
 export HOME=~root
 admin=~root/admin
+export HOLDFAST_CA_PASSPHRASE_FILE=$HOME/passphrase
+(umask 077 && echo 'correct horse battery staple' >"$HOLDFAST_CA_PASSPHRASE_FILE")
 key=471207-278498-422125-177177-561902-537405-468006-693451
 
 # from_docs STEP N: prints the Nth code block of a step of that page (3A uses a root key file).

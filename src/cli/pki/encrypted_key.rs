@@ -14,8 +14,8 @@ use zeroize::Zeroizing;
 const LABEL: &str = "ENCRYPTED PRIVATE KEY";
 /// The header of OpenSSL's traditional encryption, which is recognised only to name the remedy.
 const TRADITIONAL_HEADER: &str = "Proc-Type: 4,ENCRYPTED";
-/// The scrypt parameters log2(N), r and p. Of the sets that OWASP recommends as equally strong, this
-/// one needs the most memory (16 MiB) that OpenSSL grants when it reads a key.
+/// The scrypt parameters log2(N), r and p. Of the sets that OWASP recommends as equally strong,
+/// this one needs the most memory (16 MiB) that OpenSSL grants when it reads a key.
 const SCRYPT_COST: (u8, u32, u32) = (14, 8, 5);
 /// Maximum memory that the key derivation of a file may need, in bytes.
 const MAX_SCRYPT_BYTES: u64 = 1 << 30;
@@ -49,8 +49,8 @@ pub(super) fn encrypt(key: &[u8], passphrase: &SecretString) -> Result<String, p
 }
 
 impl EncryptedKey {
-    /// Parses PEM. Returns `None` if the text is damaged, or if its algorithms or their cost are not
-    /// supported.
+    /// Parses PEM. Returns `None` if the text is damaged, or if its algorithms or their cost are
+    /// not supported.
     pub(super) fn parse(text: &str) -> Option<Self> {
         let (label, document) = Document::from_pem(text.trim()).ok()?;
         let key: Self = document.decode_msg().ok()?;

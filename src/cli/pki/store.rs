@@ -109,7 +109,8 @@ impl Pki {
         Ok(pki)
     }
 
-    /// Opens a PKI created by [`Pki::create`]. Encrypted keys need [`Pki::unlock`] before their use.
+    /// Opens a PKI created by [`Pki::create`]. Encrypted keys need [`Pki::unlock`] before their
+    /// use.
     pub fn open(directory: &Path) -> Result<Self, PkiError> {
         let path = directory.join(CLUSTER_FILE);
         let text = std::fs::read(&path).map_err(|error| match error.kind() {

@@ -1,8 +1,8 @@
 //! Decides where `holdfast setup server` stores the root key.
 //!
-//! The key is encrypted with the TPM only if a copy that needs no TPM has been verified, because one
-//! firmware update can clear the TPMs of all servers. That copy is on a removable medium, or else in
-//! the PKI directory, encrypted with the passphrase of the CA keys.
+//! The key is encrypted with the TPM only if a copy that needs no TPM has been verified, because
+//! one firmware update can clear the TPMs of all servers. That copy is on a removable medium, or
+//! else in the PKI directory, encrypted with the passphrase of the CA keys.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -68,8 +68,8 @@ impl CustodyArgs {
         Ok(())
     }
 
-    /// Writes and verifies the copy of a new root key, if there is a medium or a passphrase. Returns
-    /// the line of configuration that records the verification, or an empty text.
+    /// Writes and verifies the copy of a new root key, if there is a medium or a passphrase.
+    /// Returns the line of configuration that records the verification, or an empty text.
     pub(super) fn write_copy(
         &self,
         steps: &mut Steps,
