@@ -380,7 +380,7 @@ proptest! {
                 }
                 Event::Propose if proposed_at.is_none() => {
                     let user = format!("user{}", rig.machine.meta().changes_proposed);
-                    held(&mut rig, ROOT, grant(&user, Role::HelpDesk));
+                    rig.accept(operator(ROOT), grant(&user, Role::HelpDesk));
                     proposed_at = Some(before);
                 }
                 Event::Accept | Event::Propose => {}
