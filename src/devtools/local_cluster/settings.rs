@@ -32,6 +32,7 @@ pub(super) fn split_off(config: &mut toml::Table) -> toml::Table {
 impl LocalCluster {
     /// Changes replicated settings, with a second administrator's approval if they need one, and
     /// waits until the running servers have applied them. Returns the servers' problems with them.
+    /// Once the cluster has a key, [`SECOND_ADMINISTRATOR`] must have been appointed before it.
     pub async fn set_settings(&self, settings: &toml::Table) -> Result<Vec<String>, LocalError> {
         let changes = assignments(settings, Path::new("")).map_err(ClientError::from)?;
         let client = self.administrator()?;

@@ -60,7 +60,7 @@ fn changes_are_listed_once_from_the_overlapping_feeds_of_several_servers() {
         format!("holdfast device group add vip {} --installation {}", device(1), enrolled(1)),
         format!("holdfast device group add berlin {} --installation {}", device(2), enrolled(2)),
         format!("holdfast device rotate {} --volume {}", device(1), volume(1)),
-        "holdfast user grant rita auditor".to_owned(),
+        "holdfast user grant operator/rita auditor".to_owned(),
     ];
     assert_eq!(commands(&found), expected);
     assert_eq!(found.records, 8);

@@ -220,8 +220,12 @@ async fn first_user_erased(laptop: &mut Laptop, ivans_key: &str) {
     let [checkpoint, export, evidence] =
         ["checkpoint", "export.jsonl", "evidence.txt"].map(|name| laptop.file(name));
     laptop.auditor(&format!("audit checkpoint --out {checkpoint}")).await.assert_code(0);
-    laptop.admin("user erase ivan@corp.example --reason DSR-17").await.assert_code(8);
+    // Ivan has a login, so the approver's certificate must be known not to be his.
+    laptop.admin("user link ruth --no-login").await.assert_code(8);
     laptop.second_admin("approval change approve 2").await.assert_code(0);
+    laptop.admin("user erase ivan@corp.example --reason DSR-17").await.assert_code(8);
+    assert_prints(laptop.second_admin("approval change list").await, &["disclose records: erases"]);
+    laptop.second_admin("approval change approve 3").await.assert_code(0);
     wait_for("the erasure has finished", WAIT_TIMEOUT, || async {
         let listed = laptop.admin("user erasures -o json").await.assert_code(0).json();
         if listed["erasures"][0]["stage"] == "finished" { Ok(()) } else { Err(listed.to_string()) }

@@ -171,6 +171,8 @@ async fn denied_device_cannot_escrow_and_last_administrator_cannot_be_denied() {
     let refused = agent.escrow(&new_escrow(harness.device), &new_key(), None).await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::Denied, "{refused}");
     assert!(refused.to_string().contains("CERTIFICATE_DENIED"), "{refused}");
+    let revoke = ["user", "revoke", "admin2", "administrator"];
+    harness.run(&harness.administrator, &revoke).await.assert_code(0);
     let own = ["cert", "deny", "operator/admin", "--reason", "let us see"];
     let last = harness.run(&harness.administrator, &own).await;
     assert!(last.stderr().contains("LAST_ADMINISTRATOR"), "{}", last.stderr());

@@ -19,9 +19,12 @@ async fn loosening_dual_control_takes_a_second_administrator_or_a_day() {
     harness.run(&admin, &["device", "group", "add", "vip", &device]).await.assert_code(0);
     harness.run(&admin, &["key", "controls", "set", "--dual-control", "vip"]).await.assert_code(0);
 
-    let grant = harness.run(&admin, &["user", "grant", "admin", "help-desk"]).await.assert_code(8);
-    assert!(grant.stdout().is_empty(), "{}", grant.stdout());
-    assert!(grant.stderr().contains("NOT APPLIED YET"), "{}", grant.stderr());
+    let grant = harness.run(&admin, &["user", "grant", "admin", "help-desk"]).await.assert_code(0);
+    assert!(grant.stdout().contains("`holdfast approval change approve 1`"), "{}", grant.stdout());
+    let key = escrow.protector.to_string();
+    let ask = ["approval", "key", "request", &key, "--reason", "LOST_PIN", "--user", "CORP\\eve"];
+    let early = harness.run(&admin, &ask).await.assert_code(5).stderr();
+    assert!(early.contains("GRANT_NOT_CONFIRMED"), "{early}");
     let remove = harness.run(&admin, &["device", "group", "remove", "vip", &device]).await;
     let remove = remove.assert_code(8).stdout();
     assert!(remove.contains("NOT APPLIED YET") && remove.contains("approve 2"), "{remove}");
@@ -38,7 +41,7 @@ async fn loosening_dual_control_takes_a_second_administrator_or_a_day() {
     let alone = harness.run(&admin, &["approval", "change", "approve", "1"]).await.assert_code(5);
     assert!(alone.stderr().contains("SECOND_PERSON_REQUIRED"), "{}", alone.stderr());
     harness.run(&ruth, &["approval", "change", "approve", "1"]).await.assert_code(0);
-    harness.run(&admin, &["user", "grant", "admin", "help-desk"]).await.assert_code(0);
+    harness.run(&admin, &ask).await.assert_code(0);
     harness.run(&ruth, &["approval", "change", "cancel", "3"]).await.assert_code(0);
     harness.run(&ruth, &["approval", "change", "approve", "3"]).await.assert_code(4);
 

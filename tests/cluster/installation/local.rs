@@ -101,7 +101,7 @@ async fn dev_prints_working_commands_and_keeps_data_across_a_restart() {
     assert_eq!(code, Some(0), "{commands}\n{out}\n{err}");
     assert!(out.contains("471207-278498-422125-177177-561902-537405-468006-693451"), "{out}");
     assert!(out.contains("audit log verified"), "{out}");
-    assert_eq!(grants(&out), 4, "{out}");
+    assert_eq!(grants(&out), 8, "{out}");
 
     signal(&dev, Signal::INT);
     let (code, _, err) = wait_for_output(dev).await;
@@ -118,7 +118,7 @@ async fn dev_prints_working_commands_and_keeps_data_across_a_restart() {
     let again = printed_commands(&mut dev).await;
     let (code, out, err) = paste(&again).await;
     assert_eq!(code, Some(0), "{again}\n{out}\n{err}");
-    assert_eq!(grants(&out), 4, "a second start grants what is granted already: {out}");
+    assert_eq!(grants(&out), 8, "a second start grants what is granted already: {out}");
     let escrows = |line: &&str| line.contains("key escrow") || line.trim().starts_with("--device");
     let find: Vec<&str> = commands.lines().filter(|line| !escrows(line)).collect();
     let (code, out, err) = paste(&find.join("\n")).await;

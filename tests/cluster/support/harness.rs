@@ -131,6 +131,9 @@ impl Harness {
         cluster.grant(&operator("helen"), &[Role::HelpDesk]).await.unwrap();
         cluster.grant(&operator("arthur"), &[Role::Auditor]).await.unwrap();
         cluster.grant(&operator("rita"), &[Role::ReportReader]).await.unwrap();
+        // After the first key, this administrator could not approve a change of settings for a day.
+        let second = operator(holdfast_devtools::local_cluster::SECOND_ADMINISTRATOR);
+        cluster.grant(&second, &[Role::Administrator]).await.unwrap();
     }
 
     /// Prepares, without starting them, three servers whose clocks are set with
