@@ -24,5 +24,7 @@ mod tests;
 pub use cache::{KeyRefreshTimes, TokenVerifier};
 pub use jwt::{SigningAlgorithm, TokenRejection, TokenRules};
 pub use keys::{KeySet, KeySetError};
-pub use login::{Login, LoginClient, LoginError, LoginKind, LoginSecret, ProviderLogin};
+pub use login::{
+    Login, LoginClient, LoginError, LoginKind, LoginSecret, ProviderLogin, Reauthentication,
+};
 pub use provider::{Metadata, ProviderError, Signer};

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use holdfast_client::with_causes;
 use holdfast_core::domain::{Expiry, Fingerprint, OperatorName, Timestamp};
-use holdfast_service::Context;
+use holdfast_service::{Context, Usage};
 
 use super::tls_reload::TlsReloader;
 use super::validity::{learn_operators, own_certificates};
@@ -20,54 +20,85 @@ use super::validity::{learn_operators, own_certificates};
 const FILE: &str = "operators.json";
 /// Interval between updates of the list in this server's status reports.
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(5);
-/// Interval at which the other servers' lists are merged, and the result is stored.
-const MERGE_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval at which the other servers' lists are merged. A certificate that only one server has
+/// seen is forgotten if that server is lost within this time.
+const MERGE_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval between attempts to store the list after a failure.
+const STORE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The content of the file: for each certificate, the user, the first fingerprint, and the expiry
-/// and the start of the warnings in milliseconds since the Unix epoch.
-type Stored = Vec<(String, String, u64, u64)>;
+/// The content of the file: for each certificate, the user, the first fingerprint, whether it was
+/// seen in a browser, and the expiry and the start of the warnings in milliseconds since the Unix
+/// epoch.
+type Stored = Vec<(String, String, bool, u64, u64)>;
 
 /// Keeps the certificates in this server's status reports up to date.
 pub(super) async fn publish(context: Arc<Context>, tls: Arc<TlsReloader>) {
     let mut reloads = tls.watch_leaf();
+    let mut users = context.operator_certificates().subscribe();
     loop {
         let known = own_certificates(&context, &tls.leaf(), tls.portal_expiry(), tls.authorities());
         context.consensus().set_certificates(known);
-        // The timeout is the usual way to continue, and the sender outlives this task.
-        drop(tokio::time::timeout(PUBLISH_INTERVAL, reloads.changed()).await);
+        tokio::select! {
+            Ok(()) = reloads.changed() => {}
+            Ok(()) = users.changed() => {}
+            () = tokio::time::sleep(PUBLISH_INTERVAL) => {}
+        }
     }
 }
 
-/// Loads the stored list, and then periodically merges the other servers' lists and stores it.
-/// Runs until the state store fails.
+/// Loads the stored list, and then merges the other servers' lists and stores every change. Runs
+/// until the state store fails.
 pub(super) async fn keep(context: Arc<Context>, data_dir: PathBuf) {
-    let mut stored = load(&data_dir.join(FILE)).unwrap_or_else(|error| {
+    let stored = load(&data_dir.join(FILE)).unwrap_or_else(|error| {
         log_fault(&error);
         Stored::new()
     });
-    for (name, first, not_after, due_from) in &stored {
+    for (name, first, in_browser, not_after, due_from) in &stored {
         let [not_after, due_from] = [*not_after, *due_from].map(Timestamp::from_millis);
+        let usage = if *in_browser { Usage::Browser } else { Usage::Any };
         if let (Ok(name), Ok(first)) = (name.parse::<OperatorName>(), first.parse::<Fingerprint>())
         {
-            context.operator_certificates().record(name, first, Expiry { not_after, due_from });
+            let expiry = Expiry { not_after, due_from };
+            context.operator_certificates().record((name, first, usage), expiry);
         }
     }
+    // A server that does not answer must not delay the storing.
+    tokio::select! {
+        () = merge(&context) => {}
+        () = store_changes(&context, stored) => {}
+    }
+}
+
+async fn merge(context: &Context) {
     loop {
         tokio::time::sleep(MERGE_INTERVAL).await;
-        learn_operators(&context, &context.consensus().statuses(true).await.members);
+        learn_operators(context, &context.consensus().statuses(true).await.members);
         if let Err(fault) = context.forget_former_operators() {
             return context.report_fault(&fault);
         }
-        let known = context.operator_certificates().all().into_iter().map(|((name, first), of)| {
-            (name.to_string(), first.to_string(), of.not_after.as_millis(), of.due_from.as_millis())
-        });
-        let known: Stored = known.collect();
+    }
+}
+
+/// Stores the list whenever it differs from `stored`. A user who is seen once may not return before
+/// their certificate expires, so a restart must not lose the entry.
+async fn store_changes(context: &Context, mut stored: Stored) {
+    let mut changes = context.operator_certificates().subscribe();
+    loop {
+        let known = context.operator_certificates().all().into_iter();
+        let known: Stored = known
+            .map(|((name, first, usage), of)| {
+                let (not_after, due_from) = (of.not_after.as_millis(), of.due_from.as_millis());
+                (name.to_string(), first.to_string(), usage == Usage::Browser, not_after, due_from)
+            })
+            .collect();
         if known != stored {
-            match store(&context, &known).await {
+            match store(context, &known).await {
                 Ok(()) => stored = known,
                 Err(error) => log_fault(&error),
             }
         }
+        // The timeout repeats a failed write, and the sender outlives this task.
+        drop(tokio::time::timeout(STORE_RETRY_INTERVAL, changes.changed()).await);
     }
 }
 

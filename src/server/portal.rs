@@ -43,7 +43,7 @@ use std::sync::atomic::AtomicU64;
 
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
-use axum::middleware::from_fn_with_state;
+use axum::middleware::{from_fn_with_state, map_response};
 use axum::routing::{MethodRouter, get, post};
 use holdfast_auth::Authorities;
 use holdfast_auth::oidc::{LoginClient, TokenVerifier};
@@ -210,7 +210,7 @@ fn common() -> Router<Arc<Portal>> {
         .route("/me", get(own::list))
         .route("/me/keys/{id}", post(own::disclose))
         .route("/login", get(login::begin))
-        .route(login::CALLBACK_PATH, get(login::finish))
+        .route(login::CALLBACK_PATH, get(login::finish).layer(map_response(login::unfinished::end)))
         .route("/login/password", post(login::password::submit))
         .route("/login/done", get(login::done))
         .route("/logout", post(login::logout))

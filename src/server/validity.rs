@@ -10,7 +10,7 @@ use holdfast_core::domain::{Actor, DAY_MS, Expiry, Fingerprint, Timestamp};
 use holdfast_proto::peer::v1::KnownCertificate;
 use holdfast_proto::v1::{self, CertificateKind};
 use holdfast_replication::raft::MemberStatus;
-use holdfast_service::Context;
+use holdfast_service::{Context, Usage};
 use holdfast_state::{Keyring, StoreError, query};
 use rustls_pki_types::CertificateDer;
 
@@ -105,7 +105,7 @@ impl LongLivedCertificates {
             let (id, name, kind) = (status.member.id, known.name.as_str(), known.kind());
             if kind == CertificateKind::Server {
                 listed.push(encode(kind, format!("server {id}"), expiry_of(known), now));
-            } else if kind != CertificateKind::User && !cas.contains(known) {
+            } else if usage_of(kind).is_none() && !cas.contains(known) {
                 listed.push(encode(kind, format!("{name} of server {id}"), expiry_of(known), now));
             }
         }
@@ -156,9 +156,9 @@ pub(super) fn own_certificates(
     let portal = portal.map(|expiry| known(CertificateKind::Portal, "portal".to_owned(), expiry));
     let cas = LongLivedCertificates::from_keyring(None, trusted, context.now()).cas;
     let users = context.operator_certificates().all().into_iter();
-    let users = users.map(|((name, first), expiry)| KnownCertificate {
+    let users = users.map(|((name, first, usage), expiry)| KnownCertificate {
         fingerprint: Bytes::copy_from_slice(first.as_bytes()),
-        ..known(CertificateKind::User, Actor::Operator(name).to_string(), expiry)
+        ..known(user_kind(usage), Actor::Operator(name).to_string(), expiry)
     });
     [own].into_iter().chain(portal).chain(cas.into_iter().map(known_ca)).chain(users).collect()
 }
@@ -168,10 +168,24 @@ pub(super) fn learn_operators(context: &Context, members: &[MemberStatus]) {
     for (_, known) in reported(members) {
         if let Ok(Actor::Operator(name)) = known.name.parse::<Actor>()
             && let Ok(first) = Fingerprint::from_slice(&known.fingerprint)
+            && let Some(usage) = usage_of(known.kind())
         {
-            context.operator_certificates().record(name, first, expiry_of(known));
+            context.operator_certificates().record((name, first, usage), expiry_of(known));
         }
     }
+}
+
+/// Returns the kind under which a user's certificate is reported.
+pub(super) const fn user_kind(usage: Usage) -> CertificateKind {
+    match usage {
+        Usage::Any => CertificateKind::User,
+        Usage::Browser => CertificateKind::UserInBrowser,
+    }
+}
+
+/// Returns the inverse of [`user_kind`], or `None` if the certificate is not a user's.
+fn usage_of(kind: CertificateKind) -> Option<Usage> {
+    [Usage::Any, Usage::Browser].into_iter().find(|usage| user_kind(*usage) == kind)
 }
 
 /// Encodes a certificate's expiry for the cluster status.

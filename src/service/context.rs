@@ -20,7 +20,7 @@ use tokio::sync::{Semaphore, oneshot, watch};
 
 use super::chain::ChainConflict;
 use super::rate_limit::RateLimiter;
-use super::{Counters, OperatorCertificates, Refusals, ServiceError};
+use super::{Counters, OperatorCertificates, Refusals, ServiceError, Usage};
 
 /// The state machine's result for one check-in with the position of its log entry, or `None` if
 /// the check-in was not stored.
@@ -199,7 +199,7 @@ impl Context {
         }
         let roles = self.roles_of(caller.actor(), &caller.roles())?;
         if !roles.is_empty() {
-            self.operator_certificates.observe(caller);
+            self.operator_certificates.observe(caller, Usage::Any);
         }
         let permit = match authorize(caller, (operation, device), &roles) {
             Ok(permit) => permit,

@@ -77,7 +77,7 @@ pub use holdfast_state::Destination;
 pub use import::ImportOutcome;
 pub use key_disclosure::{Disclosure, KeyDisclosureService};
 pub use links::{DeviceLinks, InheritedRestrictions, LinkedDevice};
-pub use operator_certificates::OperatorCertificates;
+pub use operator_certificates::{OperatorCertificates, SeenCertificate, Usage};
 pub use peer_unseal::{PeerUnsealOutcome, PeerUnsealing};
 pub use proposing::{Changed, ProposalResult};
 pub use rate_limit::TOO_MANY_RECORDS;

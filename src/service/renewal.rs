@@ -9,7 +9,7 @@ use holdfast_core::domain::{
 };
 use holdfast_state::{CommandBody, StoreError, query};
 
-use super::{Context, ServiceError};
+use super::{Context, ServiceError, Usage};
 
 /// The operation name in the audit record of a server's refused request.
 const NODE_OPERATION: &str = "GetRenewalKey";
@@ -60,22 +60,28 @@ impl Context {
         Ok(secret.key(first, period))
     }
 
-    /// Returns the users with a role whose last certificate to expire is due. Denied certificates
-    /// do not count.
-    pub fn due_operators(&self) -> Result<Vec<(OperatorName, Expiry)>, ServiceError> {
+    /// Returns the users with a role whose last certificate to expire is due, or whose last one in a
+    /// browser is. Denied certificates do not count. An expired certificate in a browser does not
+    /// count either if the user has a later one, so that a user who has stopped using a browser is
+    /// not listed permanently.
+    pub fn due_operators(&self) -> Result<Vec<(OperatorName, Usage, Expiry)>, ServiceError> {
         let (store, now) = (self.consensus().state_store(), self.now());
-        let mut latest = BTreeMap::new();
-        for ((name, first), expiry) in self.operator_certificates().all() {
+        let mut by_user = BTreeMap::<_, (Expiry, Option<Expiry>)>::new();
+        for ((name, first, usage), expiry) in self.operator_certificates().all() {
             let actor = Actor::Operator(name.clone());
             if query::denial_of(store, &actor, Some(first.into()))?.is_none() {
-                let latest = latest.entry(name).or_insert(expiry);
+                let (latest, in_browser) = by_user.entry(name).or_insert((expiry, None));
                 *latest = expiry.max(*latest);
+                *in_browser = (usage == Usage::Browser).then_some(expiry).max(*in_browser);
             }
         }
         let mut due = Vec::new();
-        for (name, expiry) in latest {
+        for (name, (latest, in_browser)) in by_user {
+            let counts = |one: &Expiry| one.is_due(now) && (now <= one.not_after || *one == latest);
+            let (usage, expiry) =
+                in_browser.filter(counts).map_or((Usage::Any, latest), |one| (Usage::Browser, one));
             if expiry.is_due(now) && !query::roles_of(store, &name)?.is_empty() {
-                due.push((name, expiry));
+                due.push((name, usage, expiry));
             }
         }
         Ok(due)
@@ -86,17 +92,21 @@ impl Context {
     pub fn due_operators_for(
         &self,
         permit: &Permit,
-    ) -> Result<Vec<(OperatorName, Expiry)>, ServiceError> {
+    ) -> Result<Vec<(OperatorName, Usage, Expiry)>, ServiceError> {
         let roles = self.roles_of(permit.actor(), &permit.caller().roles())?;
         let may_list = Right::ReadGrants.roles().iter().any(|role| roles.contains(role));
         if may_list { self.due_operators() } else { Ok(Vec::new()) }
     }
 
-    /// Discards the certificates of users who have no role any more.
+    /// Discards the certificates of users who have no role any more. Does nothing while the local
+    /// state is outdated, because it may then lack a grant.
     pub fn forget_former_operators(&self) -> Result<(), StoreError> {
-        for (name, first) in self.operator_certificates().all().into_keys() {
-            if query::roles_of(self.consensus().state_store(), &name)?.is_empty() {
-                self.operator_certificates().remove(name, first);
+        if self.check_fresh().is_err() {
+            return Ok(());
+        }
+        for seen in self.operator_certificates().all().into_keys() {
+            if query::roles_of(self.consensus().state_store(), &seen.0)?.is_empty() {
+                self.operator_certificates().remove(&seen);
             }
         }
         Ok(())

@@ -11,6 +11,8 @@ import sys
 import time
 from pathlib import Path
 
+import glewlwyd
+
 HERE = Path(__file__).resolve().parent
 TOOLS = HERE.parent.parent / "target/tools"
 PEOPLE = json.loads((HERE / "people.json").read_text())
@@ -82,6 +84,10 @@ class Cluster:
         self.settings.write_text(f'[portal]\nurl = "{self.url}"\n{login}')
         self.servers = [spawn(one.with_name("server.log"), self.program, "server", "--config", one) for one in self.configs]
         wait_for("the cluster", lambda: self.command("admin", "cluster", "status", "--safe-to-stop").returncode == 0)
+        self.apply_settings()
+
+    def apply_settings(self):
+        """Proposes the file of the settings, which has to wait, and has it approved."""
         change = "settings", "set", "--unset=oidc", "--unset=portal", "--unset=self_service", "--file", self.settings
         proposed = self.command("admin", *change)
         assert proposed.returncode == 8, proposed
@@ -112,11 +118,19 @@ class Provider:
             run("openssl", "genrsa", "-out", directory / "signing.key", 2048)
             self.issuer += "/o"
             self.process = spawn(log, sys.executable, HERE / "django_provider.py", directory, *arguments)
+        elif kind == "canaille":
+            self.process = spawn(log, sys.executable, HERE / "canaille_provider.py", directory, *arguments, cwd=directory)
+        elif kind == "glewlwyd":
+            self.process = spawn(log, *glewlwyd.install(directory, port, cluster))
         else:
             environment = {**os.environ, "LLNG_DEFAULTCONFFILE": self.configure_lemonldap(directory, redirect), "PEOPLE": str(HERE / "people.json")}
             listen = "--listen", f"127.0.0.1:{port}:ssl", "--ssl-cert", cluster.certificate, "--ssl-key", cluster.key
             self.process = spawn(log, "starman", *listen, "--disable-keepalive", "--preload-app", HERE / "lemonldap.psgi", env=environment)
         wait_for_port("127.0.0.1", port)
+        if kind == "glewlwyd":
+            self.administrator = glewlwyd.Administrator(self.issuer, cluster)
+            self.administrator.register(PEOPLE, redirect, SECRET)
+            self.issuer += "/api/oidc"
         (directory / "secret").write_text(SECRET)
         self.settings = f"""client_id = "holdfast"
 client_secret_file = "{directory}/secret"

@@ -2,6 +2,7 @@
 //! The `openidconnect` crate implements the protocol, and sends its requests through [`Fetcher`].
 
 mod exchange;
+mod reauthentication;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,6 +29,7 @@ use super::jwt::{TokenRejection, TokenRules};
 use super::provider::Metadata;
 use crate::Caller;
 use crate::fetch::{FetchError, Fetcher};
+pub use reauthentication::Reauthentication;
 
 /// Maximum number of characters of text from the OIDC provider that is displayed to the user.
 const MAX_DISPLAYED_CHARS: usize = 400;
@@ -70,6 +72,8 @@ pub struct LoginClient {
     /// How long after an authentication at the provider a session may be renewed without another
     /// one, in seconds.
     pub max_login_age_s: u64,
+    /// How the provider is made to authenticate the person again.
+    pub reauthentication: Reauthentication,
 }
 
 /// Whether a login may rely on the person's session at the provider.
@@ -145,8 +149,6 @@ pub struct Login<'a> {
 /// What the provider asserted in a login whose ID token is valid.
 pub struct ProviderLogin {
     claims: Claims,
-    /// The time of the authentication at the provider, in seconds since the Unix epoch.
-    auth_time_s: u64,
     /// The ID token, which identifies the provider's session at logout.
     pub id_token: Zeroizing<String>,
     /// The signature algorithm of the ID token.
@@ -174,9 +176,11 @@ impl Login<'_> {
             .add_scopes(self.scopes().into_iter().map(|scope| Scope::new(scope.to_owned())))
             .set_pkce_challenge(PkceCodeChallenge::from_code_verifier_sha256(
                 &self.secret.verifier(),
-            ))
-            .set_max_age(Duration::from_secs(self.max_age_s(kind)));
-        if kind == LoginKind::New {
+            ));
+        if self.client.reauthentication.sends_max_age() {
+            request = request.set_max_age(Duration::from_secs(self.max_age_s(kind)));
+        }
+        if kind == LoginKind::New && self.client.reauthentication.sends_prompt() {
             request = request.add_prompt(CoreAuthPrompt::Login);
         }
         for value in &self.rules.second_factor_acr {
@@ -209,34 +213,54 @@ impl Login<'_> {
             return Err(LoginError::Foreign("another issuer"));
         }
         if let Some(error) = fields.get("error") {
-            let description = fields.get("error_description").map(|text| format!(": {text}"));
-            return Err(LoginError::Refused(plain(
-                &(plain(error) + &description.unwrap_or_default()),
-            )));
+            let description = fields.get("error_description");
+            let advice = self.client.reauthentication.advice_for_refusal(
+                self.metadata,
+                error,
+                description.map_or("", String::as_str),
+            );
+            let description = description.map(|text| format!(": {text}")).unwrap_or_default();
+            return Err(refused(&(plain(error) + &description), advice));
         }
         let code = fields.remove("code").filter(|code| !code.is_empty());
         code.map(Zeroizing::new).ok_or(LoginError::Foreign("no code"))
     }
 
-    /// Checks that the person authenticated recently enough. A provider may ignore `max_age`, and
-    /// the browser's user can remove it from the authorization URL.
+    /// Checks that the person authenticated recently enough, unless `portal.reauthentication` waives
+    /// that. A provider may ignore `max_age`, and the browser's user can remove it from the
+    /// authorization URL.
     ///
     /// # Errors
-    /// Fails with the age of the authentication if it is too old for a login of this kind.
+    /// Fails with the remedy if `auth_time` is missing, is in the future, or is too old for a login
+    /// of this kind.
     pub fn check_age(
         &self,
         login: &ProviderLogin,
         kind: LoginKind,
         now: Timestamp,
     ) -> Result<(), LoginError> {
-        let age = (now.as_millis() / 1000).saturating_sub(login.auth_time_s);
-        let allowed = self.max_age_s(kind);
-        if age <= allowed.saturating_add(self.rules.leeway_s) {
+        let reauthentication = self.client.reauthentication;
+        if !reauthentication.sends_max_age() {
             return Ok(());
         }
-        Err(LoginError::Answer(format!(
-            "you authenticated at the provider {age} seconds ago (auth_time), and at most {allowed} are allowed. Log out at the provider, and log in again"
-        )))
+        let (now_s, leeway_s) = (now.as_millis() / 1000, self.rules.leeway_s);
+        let allowed = self.max_age_s(kind);
+        let fault = match login.claims.seconds("auth_time") {
+            Err(_) | Ok(None) => "the ID token has no auth_time, although max_age was sent. If the provider cannot add that claim".to_owned(),
+            Ok(Some(0)) => "the ID token's auth_time is 0, so the provider does not report when you authenticated. To log in with this provider".to_owned(),
+            // A time in the future, such as one in milliseconds, would count as recent permanently.
+            Ok(Some(time)) if time > now_s.saturating_add(leeway_s) => format!(
+                "the ID token's auth_time is {} seconds in the future. Synchronise the clocks of the provider and the servers. If they are correct",
+                time - now_s
+            ),
+            Ok(Some(time)) if now_s.saturating_sub(time) > allowed.saturating_add(leeway_s) => format!(
+                "you authenticated at the provider {} seconds ago (auth_time), and at most {allowed} are allowed. Log out at the provider, and log in again. If this happens at every login although the clocks are correct",
+                now_s - time
+            ),
+            Ok(Some(_)) => return Ok(()),
+        };
+        let remedy = reauthentication.remedy_for_auth_time();
+        Err(LoginError::Answer(format!("{fault}, an administrator can {remedy}")))
     }
 
     /// Returns the person who has logged in.
@@ -302,6 +326,15 @@ fn parse_url<T>(
 ) -> Result<T, LoginError> {
     let is_usable = Fetcher::accepts_url(text) && !text.contains('#');
     parse(text.to_owned()).ok().filter(|_| is_usable).ok_or(LoginError::Endpoint(name))
+}
+
+/// Creates the error for the provider's own text of a refusal, followed by the advice.
+fn refused(text: &str, advice: Option<String>) -> LoginError {
+    let text = plain(text);
+    LoginError::Refused(match advice {
+        Some(advice) => format!("{}. {advice}", text.trim_end_matches('.')),
+        None => text,
+    })
 }
 
 /// Sanitises untrusted text for display on a terminal.

@@ -49,6 +49,7 @@ pub struct Metadata {
     pub(super) token_endpoint: String,
     pub(super) userinfo_endpoint: Option<String>,
     pub(super) end_session_endpoint: Option<String>,
+    pub(super) code_challenge_methods_supported: Option<Vec<String>>,
     pub(super) scopes_supported: Option<Vec<String>>,
     pub(super) token_endpoint_auth_methods_supported: Option<Vec<String>>,
 }

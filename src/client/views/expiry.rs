@@ -14,6 +14,8 @@ pub(super) struct ExpiryView {
     not_after_ms: u64,
     /// Whether a person has to renew the certificate now.
     renewal_due: bool,
+    /// Whether this is a user's certificate that is installed in a browser.
+    in_browser: bool,
     #[serde(skip)]
     kind: CertificateKind,
 }
@@ -22,7 +24,8 @@ impl From<v1::CertificateExpiry> for ExpiryView {
     fn from(expiry: v1::CertificateExpiry) -> Self {
         let kind = expiry.kind();
         let v1::CertificateExpiry { name, not_after_ms, renewal_due, .. } = expiry;
-        Self { name, not_after_ms, renewal_due, kind }
+        let in_browser = kind == CertificateKind::UserInBrowser;
+        Self { name, not_after_ms, renewal_due, in_browser, kind }
     }
 }
 
@@ -31,6 +34,11 @@ impl ExpiryView {
     pub(super) fn summary(&self) -> Option<String> {
         self.renewal_due.then(|| match self.not_after_ms {
             0 => format!("{} is not valid", self.name),
+            until if self.in_browser => format!(
+                "{} in a browser is valid until {}: issue a new .p12 file with `holdfast user create NAME --out DIR`",
+                self.name,
+                time(until)
+            ),
             until => format!("{} is valid until {}", self.name, time(until)),
         })
     }
@@ -43,7 +51,7 @@ impl ExpiryView {
                 "run `holdfast escrow-key renew-signer` with a valid node CA"
             }
             CertificateKind::EnrolmentCa => "run `holdfast cert agent-ca create --replace`",
-            CertificateKind::User => return None,
+            CertificateKind::User | CertificateKind::UserInBrowser => return None,
             CertificateKind::Server => {
                 "it is not renewed automatically (docs/operate/certificates.md)"
             }

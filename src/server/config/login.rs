@@ -1,7 +1,7 @@
 //! Validated settings of the logins: an OIDC provider or Active Directory, and self-service.
 
 use holdfast_auth::directory::Directory;
-use holdfast_auth::oidc::{LoginClient, TokenVerifier};
+use holdfast_auth::oidc::{LoginClient, Reauthentication, TokenVerifier};
 use holdfast_core::settings::{ConfigError, invalid_setting};
 
 use super::directory::directory;
@@ -28,12 +28,18 @@ impl LoginConfig {
         let tokens = oidc(reader, claims)?;
         let secret = reader.secret("portal.client_secret")?;
         let max_login_age_s = reader.number("portal.max_login_age_s", 300..=28_800)?;
+        let key = "portal.reauthentication";
+        let reauthentication = Reauthentication::ALL
+            .into_iter()
+            .find(|one| one.as_str() == reader.settings.get_or_default(key))
+            .ok_or_else(|| invalid_setting(key, "must be strict, max-age, prompt or off"))?;
         let client = reader.text("portal.client_id").map(|client_id| LoginClient {
             client_id,
             secret,
             scope: reader.text("portal.scope"),
             resource: reader.text("portal.resource"),
             max_login_age_s,
+            reauthentication,
         });
         if client.is_some() && tokens.is_none() {
             let what = "requires oidc.issuer: set that, or add `--unset portal.client_id`";

@@ -57,9 +57,9 @@ impl Api {
         let long_lived = LongLivedCertificates::load(&self.context, &self.authorities)?;
         let mut certificates = long_lived.status(members, now);
         validity::learn_operators(&self.context, members);
-        for (name, expiry) in self.context.due_operators_for(&permit)? {
+        for (name, usage, expiry) in self.context.due_operators_for(&permit)? {
             certificates.push(validity::encode(
-                v1::CertificateKind::User,
+                validity::user_kind(usage),
                 Actor::Operator(name).to_string(),
                 expiry,
                 now,

@@ -21,7 +21,7 @@ impl Sources {
         let Ok(due) = self.context.due_operators() else { return Ok(()) };
         out.gauge(
             "operator_certificates_due",
-            "Users with a role whose newest known certificate has expired, or expires within 30 days and is in the last quarter of its lifetime",
+            "Users with a role whose newest known certificate, or the newest in a browser, has expired, or expires within 30 days and is in the last quarter of its lifetime",
             u64::try_from(due.len()).unwrap_or(u64::MAX),
         )
     }

@@ -12,7 +12,7 @@ use holdfast_proto::v1;
 
 use super::Portal;
 use super::catalogue::Action;
-use super::cell::{Cell, Tone, sentence};
+use super::cell::{Cell, Tone, person_name, sentence};
 use super::frame::Frame;
 use super::layout::Page;
 use super::params::Params;
@@ -254,7 +254,17 @@ pub(super) async fn cluster(
     show_custody(&mut page, &status);
     page.heading("Backup", None);
     show_backups(&mut page, raw.backups.clone().unwrap_or_default());
+    show_certificates(&mut page, &raw);
+    Ok(page.into_response())
+}
+
+fn show_certificates(page: &mut Page, raw: &v1::GetStatusResponse) {
     page.heading(&format!("Certificates, as server {} has them", raw.node_id), None);
+    let in_browser = |one: &v1::CertificateExpiry| one.kind() == v1::CertificateKind::UserInBrowser;
+    if raw.certificates.iter().any(in_browser) {
+        let remedy = "A certificate in a browser cannot be renewed there. On the machine with the CAs, run holdfast user create NAME --out DIR, and give the user the new .p12 file and its password. Their roles stay the same.";
+        page.notice(Tone::Warning, remedy);
+    }
     let row = |certificate: &v1::CertificateExpiry| {
         let status = match certificate {
             _ if certificate.not_after_ms <= page.frame.now_ms => {
@@ -264,7 +274,7 @@ pub(super) async fn cluster(
             _ => Cell::badge("Valid", Tone::Good),
         };
         Row::new([
-            Cell::text(sentence(&certificate.name)),
+            Cell::text(certificate_label(certificate)),
             status,
             page.frame.ago(certificate.not_after_ms),
         ])
@@ -275,5 +285,14 @@ pub(super) async fn cluster(
         raw.certificates.iter().map(row),
     );
     page.table(table);
-    Ok(page.into_response())
+}
+
+/// Returns the name of a certificate. A user's name is kept exact, because commands need it.
+fn certificate_label(certificate: &v1::CertificateExpiry) -> String {
+    let user = person_name(&certificate.name);
+    match certificate.kind() {
+        v1::CertificateKind::User => format!("User {user}"),
+        v1::CertificateKind::UserInBrowser => format!("User {user}, in a browser"),
+        _ => sentence(&certificate.name),
+    }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use holdfast_auth::Operation;
 use holdfast_core::domain::{Actor, Right, Role, Timestamp};
+use holdfast_service::Usage;
 
 use super::Portal;
 use super::cell::{Cell, Link, Status, person_name};
@@ -73,6 +74,9 @@ pub(super) struct Frame {
     /// The time until which mass recovery lifts the disclosure quotas, in milliseconds; 0 if it is
     /// not active, or if the user has no role.
     pub(super) mass_recovery_until_ms: u64,
+    /// The expiry of the certificate in the user's browser, in milliseconds since the Unix epoch;
+    /// 0 unless the user has to replace it.
+    pub(super) certificate_due_ms: u64,
     /// The user's permissions. They decide only what a page offers; the API enforces them.
     rights: Vec<Right>,
     /// The path of the page.
@@ -165,7 +169,11 @@ impl Portal {
         let until = self.context.mass_recovery_until().map_err(failed)?;
         // Lifted quotas would tell an attacker when to call the help desk.
         let until = until.filter(|_| !roles.is_empty());
+        let certificate = (person.has_browser_certificate && !roles.is_empty())
+            .then(|| self.context.operator_certificates().observe(&person.caller, Usage::Browser));
+        let due = certificate.flatten().filter(|expiry| expiry.is_due(self.context.now()));
         Ok(Frame {
+            certificate_due_ms: due.map_or(0, |expiry| expiry.not_after.as_millis()),
             who: match person.caller.actor() {
                 _ if !person.caller.claims().display_name.is_empty() => {
                     person.caller.claims().display_name.to_string()

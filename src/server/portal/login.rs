@@ -4,6 +4,7 @@
 pub(super) mod command;
 pub(super) mod password;
 mod shared;
+pub(super) mod unfinished;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -82,7 +83,7 @@ impl Portal {
     }
 
     /// Starts or renews the session of a login. The inner error means that the person's
-    /// authentication at the provider is too old for either.
+    /// authentication at the provider is not proven to be recent enough for either.
     async fn store_session(
         &self,
         (login, found): (&Login<'_>, &ProviderLogin),
@@ -156,11 +157,15 @@ pub(super) async fn begin(
     }
     let (provider, metadata) = portal.provider(to).await?;
     let renews = !again && portal.renewable(session_key(&headers).as_ref()).await?.is_some();
+    let (reauthentication, now) = (provider.client.reauthentication, portal.context.now());
+    if !renews && let Some(page) = unfinished::advice(&headers, reauthentication, now, to) {
+        return Ok(page);
+    }
     let login = portal.login(LoginSecret::generate(), provider, &metadata);
     let url = login.url(if renews { LoginKind::Renewal } else { LoginKind::New });
     let url = url.map_err(|error| failed(&error, to))?;
     let kept = format!("{}.{renews}.{}", login.secret.as_text(), hex::encode(to));
-    Ok(with_cookies(Redirect::to(&url), [Cookie::Login.set(&kept)]))
+    Ok(with_cookies(Redirect::to(&url), [Cookie::Login.set(&kept), unfinished::start(now)]))
 }
 
 /// Handles the provider's redirect at the end of a login.

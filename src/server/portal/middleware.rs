@@ -103,7 +103,11 @@ pub(super) async fn with_menu(
 /// Renders any error response, whether a handler or the router produced it.
 fn shown(mut response: Response, json: bool) -> Response {
     if let Some(failure) = response.extensions_mut().remove::<Failure>() {
-        return failure.show(json, response.extensions_mut().remove().unwrap_or_default());
+        let mut shown = failure.show(json, response.extensions_mut().remove().unwrap_or_default());
+        for cookie in response.headers().get_all(SET_COOKIE) {
+            shown.headers_mut().append(SET_COOKIE, cookie.clone());
+        }
+        return shown;
     }
     let status = response.status();
     // Only the router's own errors are replaced. A handler's response has a body of its own.

@@ -33,6 +33,8 @@ pub(super) enum Cookie {
     Session,
     /// The cookie that holds the secret and return path of an OIDC login in progress.
     Login,
+    /// The cookie that holds the start time of an OIDC login until the provider returns from it.
+    LoginStart,
     /// The cookie that holds the CSRF token, which every portal form must also carry.
     Form,
     /// The cookie that holds the ID token of the last login, for the logout at the provider.
@@ -44,6 +46,7 @@ impl Cookie {
         match self {
             Self::Session => "__Host-session",
             Self::Login => "__Host-login",
+            Self::LoginStart => "__Host-login-start",
             Self::Form => "__Host-form",
             Self::IdToken => "__Host-id",
         }
@@ -105,6 +108,8 @@ pub(super) struct PortalUser {
     pub(super) uri: http::Uri,
     /// The tag of the language that the browser prefers among those of the portal.
     pub(super) language: &'static str,
+    /// Whether the user is authenticated by a certificate that is installed in their browser.
+    pub(super) has_browser_certificate: bool,
     /// The `X-Request-Id` header, which a proxy keeps unchanged when it retries the request.
     proxy_request_id: Option<Uuid>,
 }
@@ -136,7 +141,9 @@ impl FromRequestParts<Arc<Portal>> for PortalUser {
         let id = parts.headers.get("x-request-id");
         let proxy_request_id = id.and_then(|id| Uuid::try_parse_ascii(id.as_bytes()).ok());
         let (uri, language) = (parts.uri.clone(), super::words::words(&parts.headers).0);
+        let has_browser_certificate = !json && portal.is_connection_certificate(parts, &caller);
         let person = Self {
+            has_browser_certificate,
             caller,
             uri,
             language,
@@ -170,6 +177,18 @@ impl Portal {
             return caller.map_err(|error| self.bearer.status(&error.into()).into());
         }
         Err(Failure::log_in(back_to(parts), "You are not logged in."))
+    }
+
+    /// Returns whether `caller` is the holder of the connection's certificate, and not the user of
+    /// a session or of a token.
+    fn is_connection_certificate(&self, parts: &Parts, caller: &Caller) -> bool {
+        let peer = parts.extensions.get::<PeerCertificates>();
+        peer.filter(|peer| !peer.chain().is_empty()).is_some_and(|peer| {
+            identify_cached(peer, &self.authorities, self.context.cluster(), self.context.now())
+                .is_ok_and(|holder| {
+                    holder.actor() == caller.actor() && holder.not_after() == caller.not_after()
+                })
+        })
     }
 
     /// Returns the user of the session with this key. If the session's roles are old, they are

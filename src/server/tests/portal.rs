@@ -2,11 +2,13 @@
 //! follow redirects.
 
 mod browser;
+mod certificate_expiry;
 mod console;
 mod documented;
 mod key_status;
 mod login;
 mod ports;
+mod providers;
 mod rights;
 mod sessions;
 

@@ -61,7 +61,7 @@ fn fingerprint(who: &IssuedPaths) -> String {
 async fn wait_until_user_is_listed(harness: &Harness, is_listed: bool) {
     let listed = wait_for("the status lists the users that are due", WAIT_TIMEOUT, || async {
         let status = harness.run(&harness.administrator, &["cluster", "status"]).await;
-        let has_user = status.stdout().contains("operator/bob is valid until");
+        let has_user = status.stdout().contains("operator/bob ");
         if status.code() == 0 && has_user == is_listed { Ok(()) } else { Err(status.stdout()) }
     });
     listed.await.unwrap();
@@ -278,7 +278,8 @@ async fn a_portal_follows_the_servers_renewal_or_is_reported_and_users_are_remem
     // Helen's later certificate is denied below, and "nobody" has no role.
     let [used, lost] = [b"used", b"lost"].map(|name| Fingerprint::of(name).to_string());
     let far = SystemClock.now().plus_days(300).as_millis();
-    let known = [("helen", &used, 2000, 1000), ("helen", &lost, far, far), ("nobody", &used, 2, 1)];
+    let known = [("helen", &used, 2000, 1000), ("helen", &lost, far, far), ("nobody", &used, 2, 1)]
+        .map(|(name, first, not_after, due_from)| (name, first, false, not_after, due_from));
     write_file(&remembered, &serde_json::to_vec(&known).unwrap());
     harness.cluster.start().await.unwrap();
 
@@ -305,4 +306,54 @@ async fn a_portal_follows_the_servers_renewal_or_is_reported_and_users_are_remem
     })
     .await
     .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_old_certificate_in_a_browser_is_listed_everywhere_after_a_renewal_and_a_restart() {
+    require::tool("curl");
+    let mut harness = Harness::not_started();
+    let (port, _reserved) = choose_one().unwrap();
+    harness.set(3, "portal_listen", &format!("127.0.0.1:{port}"));
+    let (path, own) = (harness.cluster.node(3).unwrap().config_path(), harness.node_identity(3));
+    let config = std::fs::read_to_string(&path).unwrap();
+    let (cert, key) = (own.certificate, own.private_key);
+    write_file(&path, format!("{config}\n[portal]\ncert = {cert:?}\nkey = {key:?}\n").as_bytes());
+    harness.begin().await;
+    let (name, out) = (Subject::Operator(operator("bob")), harness.cluster.dir().join("bob"));
+    let bob = harness.cluster.pki().issue(&name, Term::Default, &out, days_ago(340)).unwrap();
+    harness.cluster.grant(&operator("bob"), &[Role::HelpDesk]).await.unwrap();
+    let imported = out.join("imported.pem");
+    std::fs::copy(&bob.certificate, &imported).unwrap();
+    harness.run(&bob, &["cert", "renew"]).await.assert_code(0);
+    harness.run(&bob, &["key", "reasons"]).await.assert_code(0);
+    harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
+
+    let ca = harness.cluster.client_ca();
+    let is_warned = async |certificate: &std::path::Path| {
+        let mut curl = tokio::process::Command::new("curl");
+        curl.args(["-sSf", "--noproxy", "*", "--retry", "20", "--retry-all-errors"]);
+        curl.args(["--cacert", text(&ca), "--cert", text(certificate)]);
+        curl.args(["--key", text(&bob.private_key), &format!("https://127.0.0.1:{port}/")]);
+        let output = curl.output().await.unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap().contains("certificate-due")
+    };
+    assert!(is_warned(&imported).await);
+    let file = harness.cluster.node(3).unwrap().data_dir().join("operators.json");
+    wait_for("the certificate is stored", WAIT_TIMEOUT, || async {
+        let stored = std::fs::read_to_string(&file).unwrap_or_default();
+        if stored.contains("true") { Ok(()) } else { Err(stored) }
+    })
+    .await
+    .unwrap();
+    harness.cluster.stop().await.unwrap();
+    harness.cluster.start().await.unwrap();
+    wait_until_user_is_listed(&harness, true).await;
+    for node in 1..=3 {
+        harness.wait_for_metric(node, USERS_DUE, 1.0).await;
+    }
+    let status = harness.run(&harness.administrator, &["cluster", "status"]).await.stdout();
+    assert!(status.contains("operator/bob in a browser"), "{status}");
+    assert!(!is_warned(&bob.certificate).await);
+    wait_until_user_is_listed(&harness, false).await;
 }

@@ -17,7 +17,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use zeroize::Zeroizing;
 
-use super::{Login, LoginError, ProviderLogin, parse_url, plain};
+use super::reauthentication::advice_if_pkce_is_named;
+use super::{Login, LoginError, ProviderLogin, parse_url, plain, refused};
 use crate::fetch::{FetchError, Fetcher};
 use crate::oidc::claims::{ACCOUNT_NAME_CLAIMS, Claims, quoted};
 use crate::oidc::jwt::header_of;
@@ -81,9 +82,6 @@ impl Login<'_> {
             unusable(&format!("the ID token (algorithm {}): {what}", quoted([algorithm.as_str()])))
         })?;
         let mut claims = payload(&text).ok_or_else(|| unusable("the ID token is malformed"))?;
-        let auth_time_s = claims.seconds("auth_time").ok().flatten().ok_or_else(|| {
-            unusable("the ID token has no auth_time, although max_age was sent: add that claim")
-        })?;
         let mut userinfo_error = None;
         if let Some(endpoint) = &self.metadata.userinfo_endpoint
             && self.lacks_claims(&claims)
@@ -103,7 +101,7 @@ impl Login<'_> {
             }
         }
         self.check_one_identity(&claims, tokens.access_token().secret())?;
-        Ok(ProviderLogin { claims, auth_time_s, id_token: text, algorithm, userinfo_error })
+        Ok(ProviderLogin { claims, id_token: text, algorithm, userinfo_error })
     }
 
     /// Refuses a login whose access token the API would attribute to another identity. The person
@@ -157,7 +155,8 @@ impl Login<'_> {
             };
             let error: &str = refusal.error().as_ref();
             if !uses_basic || !matches!(error, "invalid_client" | "unauthorized_client") {
-                return Err(LoginError::Refused(plain(&refusal.to_string())));
+                let text = refusal.to_string();
+                return Err(refused(&text, advice_if_pkce_is_named(&text)));
             }
             uses_basic = false;
         }

@@ -27,6 +27,7 @@ impl LoginBench {
             scope: None,
             resource: Some("https://holdfast.example".to_owned()),
             max_login_age_s: 3600,
+            reauthentication: Reauthentication::Strict,
         };
         Self { key, provider, fetcher, rules, client, metadata }
     }
@@ -126,7 +127,6 @@ async fn invalid_id_token_is_refused_with_what_it_contained() {
         (json!({ "aud": ["portal", "x"] }), "\"portal\", \"x\""),
         (json!({ "azp": "x" }), "azp"),
         (json!({ "exp": now_s() - 60 }), "expired"),
-        (json!({ "auth_time": null }), "auth_time"),
         (json!({ "sub": "s-2" }), "userinfo"),
     ] {
         let error = bench.redeem(changed, userinfo()).await.err().unwrap().to_string();
@@ -200,5 +200,85 @@ async fn login_is_refused_if_its_access_token_gives_the_person_a_second_identity
         let error = bench.login().redeem(&bench.fetcher, &code, now()).await.err();
         assert_eq!(error.is_none(), is_accepted, "{audience} {subject}: {error:?}");
         assert!(error.is_none_or(|error| error.to_string().contains("two identities")));
+    }
+}
+
+/// Returns the values of `portal.reauthentication` that a message recommends.
+fn recommended(message: &str) -> Vec<&str> {
+    let settings = message.split("portal.reauthentication = \"").skip(1);
+    settings.map(|rest| rest.split('"').next().unwrap()).collect()
+}
+
+#[tokio::test]
+async fn reauthentication_selects_the_parameters_and_never_drops_pkce() {
+    let mut bench = LoginBench::start(TestKey::ed("k1")).await;
+    let sent = [(true, true), (false, true), (true, false), (false, false)];
+    let after_loop = [Some("max-age"), Some("off"), Some("off"), None];
+    for ((value, sent), after_loop) in Reauthentication::ALL.into_iter().zip(sent).zip(after_loop) {
+        bench.client.reauthentication = value;
+        let new = bench.request(LoginKind::New);
+        assert_eq!((new.contains_key("prompt"), new.contains_key("max_age")), sent, "{value:?}");
+        assert_eq!(new["code_challenge_method"], "S256");
+        assert!(!bench.request(LoginKind::Renewal).contains_key("prompt"));
+        let advice = value.advice_without_callback().unwrap_or_default();
+        assert_eq!(recommended(&advice), Vec::from_iter(after_loop), "{value:?}");
+    }
+}
+
+#[tokio::test]
+async fn unusable_auth_time_is_refused_with_the_setting_that_accepts_it() {
+    let mut bench = LoginBench::start(TestKey::ed("k1")).await;
+    let start = now_s();
+    let at = Timestamp::from_millis(start * 1000);
+    for (auth_time, named) in [
+        (json!(null), "no auth_time"),
+        (json!(-1), "no auth_time"),
+        (json!(0), "auth_time is 0"),
+        (json!(start - 3631), "3631 seconds ago"),
+        (json!(start + 31), "31 seconds in the future"),
+        (json!(start * 1000), "in the future"),
+    ] {
+        let found = bench.redeem(json!({ "auth_time": auth_time }), userinfo()).await.unwrap();
+        let remedies = [Some("prompt"), Some("off"), None, None];
+        for (value, remedy) in Reauthentication::ALL.into_iter().zip(remedies) {
+            bench.client.reauthentication = value;
+            for kind in [LoginKind::New, LoginKind::Renewal] {
+                let error = bench.login().check_age(&found, kind, at).err();
+                let error = error.map(|error| error.to_string()).unwrap_or_default();
+                assert_eq!(recommended(&error), Vec::from_iter(remedy), "{auth_time}: {error}");
+                assert_eq!(error.contains(named) && error.contains("The cost"), remedy.is_some());
+            }
+        }
+    }
+    bench.client.reauthentication = Reauthentication::Strict;
+    let found = bench.redeem(json!({ "auth_time": start + 30 }), userinfo()).await.unwrap();
+    bench.login().check_age(&found, LoginKind::New, at).unwrap();
+}
+
+#[tokio::test]
+async fn refused_parameter_is_answered_with_its_remedy() {
+    use Reauthentication::{MaxAge, Off, Prompt, Strict};
+    let mut bench = LoginBench::start(TestKey::ed("k1")).await;
+    let state = bench.request(LoginKind::New)["state"].clone();
+    let invalid = "invalid_request&error_description=";
+    for (value, lists_pkce, error, names_pkce, remedies) in [
+        (Strict, false, "invalid_request".to_owned(), true, &["max-age", "prompt"][..]),
+        (Strict, true, "invalid_request".to_owned(), false, &["max-age", "prompt"]),
+        (Strict, true, format!("{invalid}unknown+code_challenge_method"), true, &[]),
+        (Strict, false, format!("{invalid}Unsupported+Prompt"), false, &["max-age"]),
+        (Strict, false, format!("{invalid}max_age+invalid"), false, &["prompt"]),
+        (Strict, false, "login_required".to_owned(), false, &["max-age", "prompt"]),
+        (Strict, false, "access_denied".to_owned(), false, &[]),
+        (MaxAge, true, "invalid_request".to_owned(), false, &["off"]),
+        (Prompt, true, "interaction_required".to_owned(), false, &["off"]),
+        (Off, false, "invalid_request".to_owned(), true, &[]),
+    ] {
+        bench.client.reauthentication = value;
+        bench.metadata.code_challenge_methods_supported =
+            lists_pkce.then(|| vec!["S256".to_owned()]);
+        let message = bench.login().code(&format!("state={state}&error={error}")).unwrap_err();
+        let message = message.to_string();
+        assert_eq!(recommended(&message), remedies, "{value:?} {error}: {message}");
+        assert_eq!(message.contains("enable PKCE"), names_pkce, "{value:?} {error}: {message}");
     }
 }

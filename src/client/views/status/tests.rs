@@ -60,8 +60,8 @@ fn only_conditions_that_keep_a_server_from_taking_over_forbid_a_stop() {
 
 #[test]
 fn a_due_certificate_is_listed_and_needs_attention_unless_it_is_a_users() {
-    use v1::CertificateKind::{Portal, User};
-    for (kind, exit) in [(User, Exit::Ok), (Portal, Exit::Partial)] {
+    use v1::CertificateKind::{Portal, User, UserInBrowser};
+    for (kind, exit) in [(User, Exit::Ok), (UserInBrowser, Exit::Ok), (Portal, Exit::Partial)] {
         let due =
             v1::CertificateExpiry { kind: kind.into(), renewal_due: true, ..Default::default() };
         let view = StatusView::from(v1::GetStatusResponse {

@@ -272,6 +272,11 @@ catalogue! {
             "Resource indicator (RFC 8707), if the provider needs one";
         "portal.max_login_age_s": Text = "3600", Any,
             "Seconds until a person must authenticate at the provider again (300 to 28800)";
+        // A default is not stored, so a return to `strict` is a removal and applies at once.
+        "portal.reauthentication": Choice(&["strict", "max-age", "prompt", "off"]) = "strict",
+            UnlessRemoved,
+            "What a login demands of the provider: prompt=login and max_age, one of them, or \
+             neither; without max_age, a session at the provider is enough to log in";
     }
     Portal {
         "portal.url": Text = "", Any,

@@ -141,6 +141,17 @@ fn proposal_shows_the_values_that_were_prepared_for_it() {
 }
 
 #[test]
+fn every_relaxed_reauthentication_waits_and_a_return_to_strict_does_not() {
+    let strict = of("oidc.issuer=a");
+    for value in ["max-age", "prompt", "off"] {
+        let relaxed = edited(&strict, &format!("portal.reauthentication={value}"));
+        assert!(strict.is_loosened_by(&relaxed, |_| true), "{value}");
+        let restored = edited(&relaxed, "portal.reauthentication=strict");
+        assert!(!relaxed.is_loosened_by(&restored, |_| true), "{value}");
+    }
+}
+
+#[test]
 fn every_default_is_valid_and_is_not_stored() {
     for SettingDefinition { name, default, .. } in SETTINGS {
         let edit = SettingEdit::new(name, default).unwrap();

@@ -130,15 +130,7 @@ async fn with_provider(
         redirect_uri: format!("{url}{CALLBACK_PATH}"),
         secret: LoginSecret::generate_for_test(),
     };
-    printer.progress("open this address in a browser, and log in there:");
-    printer.progress(login.url(LoginKind::New).map_err(login_failed)?);
-    printer.progress(format!(
-        "the browser ends at {}, whether or not that page loads. Paste its whole address here:",
-        login.redirect_uri
-    ));
-    let address = read_line()?;
-    let query = address.split(['?', '#']).nth(1).unwrap_or_default();
-    let code = login.code(query.trim()).map_err(login_failed)?;
+    let code = login.code(&ask_for_callback(&login, printer)?).map_err(login_failed)?;
     let now = SystemClock.now();
     let found = login.redeem(tokens.fetcher(), &code, now).await.map_err(login_failed)?;
     printer.progress(format!("the ID token is valid, and signed with {}", found.algorithm));
@@ -152,14 +144,46 @@ async fn with_provider(
                 .to_owned(),
         );
     }
+    view.warnings.extend(metadata.advice_without_pkce());
+    view.warnings.extend(client.reauthentication.cost().map(|cost| {
+        format!("portal.reauthentication is {:?}: {cost}", client.reauthentication.as_str())
+    }));
     let caller = login.caller(&found, now);
     if let Ok(caller) = &caller {
         view.describe(caller);
     }
     printer.print(&view)?;
-    caller.map_err(|rejection| denied(rejection.error))?;
     login.check_age(&found, LoginKind::New, now).map_err(login_failed)?;
+    caller.map_err(|rejection| denied(rejection.error))?;
     Ok(Exit::Ok)
+}
+
+/// Has the user log in with a browser, and returns the query of the provider's redirect. The advice
+/// is printed beforehand, because a provider that loops never redirects.
+fn ask_for_callback(login: &Login<'_>, printer: Printer) -> Result<String, CliError> {
+    let advice = [
+        login.metadata.advice_without_pkce(),
+        login.client.reauthentication.advice_without_callback(),
+    ];
+    let advice: Vec<_> = advice.into_iter().flatten().collect();
+    printer.progress("open this address in a browser, and log in there:");
+    printer.progress(login.url(LoginKind::New).map_err(login_failed)?);
+    for advice in &advice {
+        printer.progress(format!("note: {advice}."));
+    }
+    let callback = &login.redirect_uri;
+    printer.progress(format!(
+        "the browser ends at {callback}, whether or not that page loads. Paste its whole address here:"
+    ));
+    let address = read_line()?;
+    let mut parts = address.trim().split(['?', '#']);
+    if !parts.next().is_some_and(|page| page.ends_with(CALLBACK_PATH)) {
+        let fault = format!(
+            "the browser did not reach {callback}. Check that this redirect URI is registered at the provider"
+        );
+        return Err(CliError::failed([vec![fault], advice].concat().join(". ")));
+    }
+    Ok(parts.next().unwrap_or_default().to_owned())
 }
 
 async fn with_directory(directory: &Directory, name: &str, printer: Printer) -> CommandResult {
