@@ -151,7 +151,12 @@ mod tests {
             ["/dev/vda", "/dev/vdb"].map(|path| volume((path, VolumeState::Locked)));
         let name = KeyName { id: KEY, version: KeyVersion::new(1) };
         let own = Some((name, KeyStatus::Present));
-        disk.protectors.push(Protector { kind: ProtectorType::RecoveryKey, own, slot: None });
+        disk.protectors.push(Protector {
+            kind: ProtectorType::RecoveryKey,
+            own,
+            slot: None,
+            identity: None,
+        });
         assert_eq!(deduplicate([copy, disk]).0, Path::new("/dev/vda"));
     }
 

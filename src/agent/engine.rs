@@ -9,6 +9,7 @@ mod local_secrets;
 mod prompts;
 mod reporting;
 mod request;
+mod unlock_changes;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -276,11 +277,12 @@ impl Agent {
                 done = self.reconcile(report).await;
             }
         }
+        let unsent = self.send_unlock_changes().await.err();
         let (pause, outage) = (self.link.requested_delay(), self.link.outage());
         self.link.disconnect();
         self.fault(Component::State, done.as_ref().err().map(ToString::to_string));
         let (reports, found) = done?;
-        self.update_delivery_fault(self.reconciler.delivery_error());
+        self.update_delivery_fault(self.reconciler.delivery_error().or(unsent.as_ref()));
         self.update_report_fault(self.reconciler.last_report_outcome());
         self.update_spool_fault();
         if report {
@@ -294,7 +296,7 @@ impl Agent {
         events.iter().for_each(platform::record_event);
         Ok(RoundOutcome {
             delivery_error: match (unanswered, certificate) {
-                (None, Some(_)) => self.delivery_error(&reports, pause),
+                (None, Some(_)) => self.delivery_error(&reports, pause).or(unsent),
                 // This applies even if there is nothing to deliver, because the certificate must be
                 // renewed.
                 (unanswered, _) => unanswered,

@@ -8,6 +8,7 @@
 //! - [`volume_store`] stores the state of the volumes, and [`report`] reports it to the servers.
 //! - `prompt` is the channel through which a user without privileges answers the service.
 //! - `logins` records who logs in at the console.
+//! - `unlock_changes` detects added and removed unlock methods, which the servers audit.
 //! - `state_file` reads and writes the small JSON files in the state directory.
 //! - `dependencies` limits the wait for disks and programs that hang, and `state_fs` applies those
 //!   limits to the state directory.
@@ -60,6 +61,7 @@ pub mod spool;
 mod state_file;
 mod state_fs;
 pub mod status;
+mod unlock_changes;
 #[cfg(target_os = "linux")]
 pub mod unlocks;
 pub mod uploader;

@@ -326,7 +326,7 @@ impl VolumeProvider for Luks2 {
         &self,
         protected: &[&Path],
         waiting: &[&Path],
-    ) -> Result<(), VolumeError> {
+    ) -> Result<Vec<PathBuf>, VolumeError> {
         self.retire_installer_key(protected, waiting).await
     }
 

@@ -4,6 +4,7 @@
 mod boot;
 mod desktop;
 mod notify;
+mod seat;
 mod service;
 mod sessions;
 mod socket;
@@ -16,6 +17,7 @@ use std::path::{Path, PathBuf};
 pub(super) use self::boot::{boot_mount_entry, has_secure_boot};
 pub(super) use self::desktop::Desktop;
 pub(super) use self::notify::notify;
+pub(super) use self::seat::author_at_seat;
 pub(super) use self::service::{enable_service, is_chroot, start_service};
 pub(super) use self::sessions::{SessionMonitor, console_sessions, session_has_ended};
 pub(super) use self::socket::{

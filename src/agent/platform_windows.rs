@@ -24,8 +24,8 @@ pub(super) use self::log::{log_to_files, start_log};
 pub(super) use self::machine::machine;
 pub(super) use self::mbam::notice;
 pub(super) use self::pipe::{
-    Listener, Stream, connect, connect_as_user, is_authorised, listen, listen_for_users, peer,
-    remove,
+    Listener, Stream, author_at_seat, connect, connect_as_user, is_authorised, listen,
+    listen_for_users, peer, remove,
 };
 pub(super) use self::registry::{policy_settings, system_proxy};
 pub(super) use self::service::{host, start_service};

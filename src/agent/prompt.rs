@@ -4,6 +4,8 @@
 //! command in the user's session asks the user and sends the answer. Being logged in authorises
 //! nothing: an answer has an effect only together with a secret that unlocks the volume. The one
 //! exception is a PIN that is required and missing, which the user at the console may choose.
+//! A secret is not enough either where it would become an unlock method: such a request also needs
+//! an administrator or a session at a seat ([`UserRequest::needs_seat`]).
 //!
 //! - `server` accepts requests, and `attempts` limits wrong secrets.
 //! - `client` sends requests, `conversation` asks the user, and `terminal` is the text interface.
@@ -96,6 +98,8 @@ pub(crate) enum UserRequest {
     List,
     /// Returns the prompts that may be shown now. If one needs the servers, a report is sent first.
     Refresh,
+    /// Succeeds if the client may set a passphrase, so that a refusal precedes the questions.
+    CheckSeat,
     /// Answers a pending prompt with [`Answer::secret`].
     Answer { kind: PromptKind, volume: VolumeId },
     /// Finds the volume whose recovery key is [`Answer::secret`], and returns its old passphrases.
@@ -105,6 +109,19 @@ pub(crate) enum UserRequest {
         /// The key slots of the old passphrases whose removal the user has confirmed.
         remove_slots: Vec<u8>,
     },
+}
+
+impl UserRequest {
+    /// Returns true if only an administrator or a user at a seat may send the request, because it
+    /// leads to an unlock method that outlasts the next rotation.
+    pub(crate) const fn needs_seat(&self) -> bool {
+        match self {
+            Self::List | Self::Refresh => false,
+            // This answer only lets the agent add its own keys, also on a server without a seat.
+            Self::Answer { kind, .. } => !matches!(kind, PromptKind::CurrentPassphrase),
+            Self::CheckSeat | Self::CheckRecoveryKey | Self::SetPassphrase { .. } => true,
+        }
+    }
 }
 
 /// The secrets of a request. Each is empty if the request does not need it.

@@ -14,6 +14,7 @@ mod status;
 mod steps;
 #[cfg(test)]
 mod tests;
+mod unlock_changes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::path::Path;
@@ -31,6 +32,7 @@ use self::enforcing::EnforcementState;
 use super::VolumeError;
 use super::planner::Step;
 use super::spool::{Spool, SpoolError};
+use super::unlock_changes::MAX_PENDING_CHANGES;
 use super::uploader::{DeliveryError, Servers, UploadEvent, deliver};
 use super::volume::{KeyName, KeyVerification, Volume, VolumeProvider};
 use super::volume_store::{RotationCause, VolumeRecord, VolumeStateStore};
@@ -120,6 +122,11 @@ pub enum ReconcileError {
         "the secret given does not open it, with or without a line end: give its passphrase or key file again, or its recovery key from the help desk (holdfast-agent protect). If it is right, its key slot is damaged"
     )]
     WrongSecret,
+    /// Too many changes of the volume's unlock methods are waiting for the servers.
+    #[error(
+        "{MAX_PENDING_CHANGES} earlier changes of its unlock methods have not reached the servers: connect this computer to them first"
+    )]
+    TooManyUnlockChanges,
     /// An internal error in the agent, such as a step that needs a key that is not in memory, or a
     /// plan that never ends.
     #[error("this is a bug in the agent: {0}")]
@@ -136,6 +143,7 @@ impl ReconcileError {
             | Self::EncryptKey(_)
             | Self::NoUnlockMethod
             | Self::NoSecret
+            | Self::TooManyUnlockChanges
             | Self::WrongSecret => true,
             Self::VolumeStore(_) | Self::Bug(_) => false,
         }

@@ -14,6 +14,7 @@ use holdfast_proto::v1;
 use super::machine::DeviceProfile;
 use super::reconciler::VolumeReport;
 use super::run_id;
+use super::unlock_changes::unlock_method;
 use super::volume::{
     KeyStatus, Protector, ProtectorType, Unsupported, Volume, VolumeState, plain_id,
 };
@@ -145,28 +146,6 @@ fn strength(volume: &Volume) -> v1::CipherStrength {
     }
 }
 
-const fn unlock_method(kind: &ProtectorType) -> v1::UnlockMethod {
-    match kind {
-        ProtectorType::RecoveryKey | ProtectorType::RecoveryPassword(_) => {
-            v1::UnlockMethod::RecoveryKey
-        }
-        ProtectorType::Tpm | ProtectorType::SnapdTpm { needs_secret: false } => {
-            v1::UnlockMethod::Tpm
-        }
-        ProtectorType::TpmPin | ProtectorType::SnapdTpm { needs_secret: true } => {
-            v1::UnlockMethod::TpmPin
-        }
-        ProtectorType::TpmStartupKey => v1::UnlockMethod::TpmStartupKey,
-        ProtectorType::TpmPinStartupKey => v1::UnlockMethod::TpmPinStartupKey,
-        ProtectorType::Passphrase => v1::UnlockMethod::Password,
-        ProtectorType::ExternalKey => v1::UnlockMethod::ExternalKey,
-        ProtectorType::SmartCard => v1::UnlockMethod::SmartCard,
-        ProtectorType::Fido2 => v1::UnlockMethod::Fido2,
-        ProtectorType::Network => v1::UnlockMethod::Network,
-        ProtectorType::AdminKey | ProtectorType::Other(_) => v1::UnlockMethod::Other,
-    }
-}
-
 /// Returns true for a LUKS2 token of the agent whose key slot does not exist.
 const fn has_lost_its_slot(protector: &Protector) -> bool {
     matches!(protector.own, Some((_, KeyStatus::Incomplete))) && protector.slot.is_none()
@@ -249,6 +228,7 @@ mod tests {
                 kind: ProtectorType::Passphrase,
                 own: None,
                 slot: Some(0),
+                identity: None,
             }],
             slots: Slots::default(),
         }
@@ -338,7 +318,7 @@ mod tests {
     fn the_ids_of_all_recovery_passwords_are_reported() {
         let [ours, theirs] = [1, 2].map(|id| ProtectorId::from_bytes([id; 16]));
         let own = KeyName { id: ours, version: KeyVersion::new(1) };
-        let protector = |kind, own| Protector { kind, own, slot: None };
+        let protector = |kind, own| Protector { kind, own, slot: None, identity: None };
         let protectors = vec![
             protector(ProtectorType::RecoveryKey, Some((own, KeyStatus::Present))),
             protector(ProtectorType::RecoveryPassword(theirs), None),
@@ -356,7 +336,12 @@ mod tests {
         let name = KeyName { id: ProtectorId::from_bytes([1; 16]), version: KeyVersion::new(1) };
         let own = Some((name, KeyStatus::Incomplete));
         let mut emptied = volume(1, VolumeState::Locked);
-        emptied.protectors.push(Protector { kind: ProtectorType::RecoveryKey, own, slot: None });
+        emptied.protectors.push(Protector {
+            kind: ProtectorType::RecoveryKey,
+            own,
+            slot: None,
+            identity: None,
+        });
         let sent = report(std::slice::from_ref(&emptied), &[managed(&emptied, 1, false)]);
         let one = &sent.volumes[0];
         assert!(one.recovery_key_ids.is_empty() && one.recovery_keys_complete, "{one:?}");

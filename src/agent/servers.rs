@@ -189,6 +189,14 @@ impl ServerLink {
         Ok(response)
     }
 
+    /// Sends a change of unlock methods, which the servers audit once however often it is sent.
+    pub(crate) async fn report_unlock_change(
+        &self,
+        change: v1::ReportUnlockChangeRequest,
+    ) -> Result<(), ClientError> {
+        self.record_outcome(self.client()?.report_unlock_change(change).await).map(drop)
+    }
+
     /// Returns the addresses that the servers sent last; empty if they have sent none.
     pub fn learned_addresses(&self) -> Vec<String> {
         let learned = self.0.cache.addresses(&self.0.config.servers);

@@ -409,8 +409,12 @@ mod tests {
         assert!(is_healthy(&volume), "somebody has encrypted it without the agent");
         let name = KeyName { id: ProtectorId::from_bytes([1; 16]), version: KeyVersion::new(1) };
         let own = Some((name, KeyStanding::Present));
-        volume.protectors =
-            vec![Protector { kind: ProtectorType::RecoveryKey, own, slot: Some(1) }];
+        volume.protectors = vec![Protector {
+            kind: ProtectorType::RecoveryKey,
+            own,
+            slot: Some(1),
+            identity: None,
+        }];
         assert!(!is_healthy(&volume));
         volume.kind = VolumeKind::RemovableData;
         assert!(is_healthy(&volume), "whose it is can't be known");

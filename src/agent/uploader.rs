@@ -160,6 +160,15 @@ pub struct DeliveryError {
 }
 
 impl DeliveryError {
+    /// Creates the error for a failed attempt to send the entry `name`.
+    pub(crate) fn of(name: &str, error: &ClientError) -> Self {
+        if is_entry_specific(error) {
+            Self::for_entry(name, error)
+        } else {
+            Self::for_all_entries(error)
+        }
+    }
+
     fn for_all_entries(error: &ClientError) -> Self {
         let (kind, what) = (error.kind(), with_causes(error));
         Self { kind, message: what, retry_after: error.retry_after(), partial: false }
@@ -279,10 +288,7 @@ async fn report(spool: &mut Spool, servers: &(impl Servers + Sync), round: &mut 
             spool.report_delivered(waiting.number);
             round.events.push(UploadEvent::ReportRefused(with_causes(&error)));
         }
-        Err(error) if is_entry_specific(&error) => {
-            round.record_error(DeliveryError::for_entry("the compliance report", &error));
-        }
-        Err(error) => round.record_error(DeliveryError::for_all_entries(&error)),
+        Err(error) => round.record_error(DeliveryError::of("the compliance report", &error)),
     }
 }
 

@@ -145,6 +145,9 @@ pub struct Protector {
     pub own: Option<(KeyName, KeyStatus)>,
     /// The number of the protector's LUKS2 key slot; `None` if it has none, as with BitLocker.
     pub slot: Option<u8>,
+    /// A hash that changes whenever the protector is replaced, even under the same slot number;
+    /// `None` if the protector unlocks nothing.
+    pub identity: Option<Fingerprint>,
 }
 
 /// The progress of an encryption.

@@ -2,7 +2,7 @@
 //! volume's own header.
 //!
 //! Nothing here is secret, and the volume and the servers take precedence over it: a lost or
-//! damaged record only costs one new key.
+//! damaged record costs one new key, and the volume's unlock methods are reported as added.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,7 +14,8 @@ use serde::{Deserialize, Serialize};
 
 use super::state_file::{State, StateFile};
 use super::state_fs::unless_unwritable;
-use super::volume::{KeyName, ProtectionHistory};
+use super::unlock_changes::{Author, UnlockHistory};
+use super::volume::{KeyName, ProtectionHistory, Volume};
 
 /// The name of the store's directory in the state directory.
 pub(crate) const DIRECTORY: &str = "volumes";
@@ -70,6 +71,9 @@ pub struct VolumeRecord {
     pub protection: ProtectionHistory,
     /// The key that was sent again after a restore of the servers, until they accept or reject it.
     pub resent: Option<ProtectorId>,
+    /// The unlock methods that were last seen, and their changes that the servers have not audited.
+    #[serde(default)]
+    pub(crate) unlock_methods: UnlockHistory,
 }
 
 /// A request to rotate a key.
@@ -129,6 +133,7 @@ impl VolumeRecord {
             lost: None,
             protection: ProtectionHistory::default(),
             resent: None,
+            unlock_methods: UnlockHistory::default(),
         }
     }
 
@@ -179,6 +184,16 @@ impl VolumeRecord {
     /// unchanged.
     pub fn restore_receipt(&mut self, newest: KeyName) {
         (self.known, self.receipt, self.lost) = (newest.version.get(), Some(newest.id), None);
+    }
+
+    /// Queues the change of the volume's unlock methods since their last observation, if any.
+    pub(crate) fn observe_unlock_methods(&mut self, volume: &Volume, by: Author, now: Timestamp) {
+        // The first observation precedes the first escrow, unless the record was lost.
+        if self.known > 0 {
+            self.unlock_methods.assume_none_seen();
+        }
+        let verified = self.verification.as_ref().map(|verification| verification.protector);
+        self.unlock_methods.observe(volume, by, verified, now);
     }
 
     /// Records an unusual event concerning the key.

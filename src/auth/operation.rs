@@ -60,6 +60,7 @@ operations! {
     ReportSync: Has(ImportKeys);
     ReportCompliance: OwnAgent;
     CheckIn: OwnAgent;
+    ReportUnlockChange: OwnAgent;
     RenewCertificate: AnyAgent;
     GetRenewalKey: AnyRole;
 

@@ -32,6 +32,15 @@ impl Client {
         Ok(self.call(message).await?.response)
     }
 
+    /// Reports a change of unlock methods of the calling device. Returns false if the servers had
+    /// received it before.
+    pub async fn report_unlock_change(
+        &self,
+        change: v1::ReportUnlockChangeRequest,
+    ) -> Result<bool, ClientError> {
+        Ok(self.call(change).await?.changed)
+    }
+
     /// Sets the compliance policy, replacing version `replaces` (0 if there is none yet). Returns
     /// whether the policy changed.
     ///

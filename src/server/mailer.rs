@@ -4,6 +4,7 @@
 mod delivery;
 mod outbox;
 mod transport;
+mod unlock_change;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -124,15 +125,20 @@ impl Mailer {
         users: &[User],
         domains: &UserDomains,
     ) -> Vec<Mail> {
-        // Only the first label, because mail clients turn a name with dots into a link. Imported
-        // names were never checked as host names.
-        let host_name = Text::host_name_lossy(host_name.as_str());
-        let computer = match host_name.as_str().split('.').next().unwrap_or_default() {
-            "" => "your computer".to_owned(),
-            label => format!("your computer \"{label}\""),
-        };
-        let subject: Arc<str> = format!("The recovery key of {computer} was shown").into();
-        let body: Arc<str> = body(record, &computer).into();
+        let computer = computer(host_name);
+        let subject = format!("The recovery key of {computer} was shown");
+        self.address_to_each(&subject, &body(record, &computer), users, domains)
+    }
+
+    /// Returns a mail with this text for each distinct address of `users`.
+    fn address_to_each(
+        &self,
+        subject: &str,
+        body: &str,
+        users: &[User],
+        domains: &UserDomains,
+    ) -> Vec<Mail> {
+        let (subject, body): (Arc<str>, Arc<str>) = (subject.into(), body.into());
         let mut mails: Vec<Mail> = Vec::new();
         for to in users.iter().filter_map(|user| self.address(user, domains)) {
             let is_other = |mail: &Mail| !mail.to.to_string().eq_ignore_ascii_case(&to.to_string());
@@ -165,6 +171,17 @@ impl Mailer {
             Ok(Ok(true)) => SendError::Deferred(error),
             _ => SendError::Unavailable(error),
         })
+    }
+}
+
+/// Returns how a mail refers to the computer with this host name.
+fn computer(host_name: &Text) -> String {
+    // Only the first label, because mail clients turn a name with dots into a link. Imported
+    // names were never checked as host names.
+    let host_name = Text::host_name_lossy(host_name.as_str());
+    match host_name.as_str().split('.').next().unwrap_or_default() {
+        "" => "your computer".to_owned(),
+        label => format!("your computer \"{label}\""),
     }
 }
 

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use holdfast_core::domain::{AuditRecord, Text, User, UserDomains, limits};
+use holdfast_core::domain::{AuditRecord, Detail, Text, User, UserDomains, limits};
 use holdfast_state::{CommandBody, Destination, Forwarded, StateMeta, query};
 
 use super::context::new_request_id;
@@ -107,6 +107,13 @@ impl Context {
         let key = query::key(view, protector, record.version)?;
         let Some(key) = key else { return Ok(Default::default()) };
         Ok((key.summary.host_name, query::users_to_notify(view, protector, record.version)?))
+    }
+
+    /// Returns the users of the installation that an audit record names; none if it names none.
+    pub fn users_of_installation(&self, record: &AuditRecord) -> Result<Vec<User>, ServiceError> {
+        let installation = record.details.get(Detail::Installation).and_then(|id| id.parse().ok());
+        let Some((device, id)) = record.device.zip(installation) else { return Ok(Vec::new()) };
+        Ok(query::installation_users(self.consensus().state_store(), device, id)?)
     }
 
     /// Returns the rule that decides which user names are one person, from the local state.

@@ -50,6 +50,7 @@ mod self_service;
 mod session;
 mod settings;
 mod sync;
+mod unlock_change;
 mod user_erasure;
 mod users;
 mod version;
@@ -264,6 +265,7 @@ impl<'a, S: Store> Batch<'a, S> {
             CommandBody::Escrow(escrow) => self.escrow(context, escrow),
             CommandBody::ReportCompliance(report) => self.report(context, report),
             CommandBody::CheckIns(check_ins) => self.check_ins(context, check_ins),
+            CommandBody::ReportUnlockChange(change) => self.report_unlock_change(context, change),
             CommandBody::FindKeys(query) => self.find(context, query),
             CommandBody::Disclose(disclose) => self.disclose(context, disclose),
             CommandBody::DisclosureFailed(failed) => self.disclosure_failed(context, failed),

@@ -19,6 +19,7 @@ mod erasure;
 mod records;
 mod retention;
 mod sync;
+mod unlock_change;
 mod users;
 mod values;
 

@@ -12,6 +12,7 @@ mod import;
 mod keyring;
 mod retention;
 mod session;
+mod unlock_change;
 mod users;
 
 use std::collections::BTreeSet;
@@ -43,6 +44,7 @@ pub use import::ImportedKey;
 pub use keyring::{Rekey, RenewSigner, Reseal, ResealedKey, Rotate, Unseal, UnsealedBy};
 pub use retention::{AuditArchive, Destination, RetentionStep};
 pub use session::{DiscloseOwn, KeepSession, LoginAttempt};
+pub use unlock_change::{KeySlot, UnlockChange};
 pub use users::UserChange;
 
 /// The position of an entry in the Raft log: its term and index.
@@ -94,6 +96,8 @@ pub enum CommandBody {
     /// Repeats the last reports of at most 128 devices. The actor is the node that collected the
     /// check-ins.
     CheckIns(Vec<CheckIn>),
+    /// Audits that unlock methods of a volume were added or removed.
+    ReportUnlockChange(UnlockChange),
     /// Searches for stored key versions and writes an audit record of the search.
     FindKeys(FindQuery),
     /// Permits the disclosure of one key; audited.

@@ -40,6 +40,7 @@ pub use command::{
     StoredFile, Transition, Unseal, UnsealedBy, UserChange, Wrapped,
 };
 pub use command::{EraseUser, Person};
+pub use command::{KeySlot, UnlockChange};
 pub use digest::Digest;
 pub use machine::{Entry, Machine};
 pub use meta::{ArchivedAudit, RestoreStatus, StateMeta};

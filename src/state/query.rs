@@ -109,8 +109,8 @@ pub(super) use session::{login_attempts_from, session_from};
 pub use settings::{feeds, setting_days, setting_history, settings, settings_revision};
 pub(crate) use settings::{setting_days_from, setting_from, setting_history_from, settings_from};
 pub use users::{
-    InstallationSummary, UserSummary, installations, trusted_user_domains, user_domains,
-    users_to_notify,
+    InstallationSummary, UserSummary, installation_users, installations, trusted_user_domains,
+    user_domains, users_to_notify,
 };
 pub(super) use users::{
     TABLES_WITH_USERS, has_user_outside_audit_log, installation_key, names_user,

@@ -43,7 +43,7 @@ pub use enrolment::{Enrolment, Membership, Token};
 pub use erasure::{Erasure, ErasureStage};
 pub(super) use inheritance::{Extent, Inheritance, MarkKind};
 pub use installation::InstallationId;
-pub(super) use installation::{Claim, Installation};
+pub(super) use installation::{Claim, Installation, LastUnlockChange};
 pub use mark::{DeviceState, Mark};
 pub use pending::PendingChange;
 pub use runs::AgentRun;

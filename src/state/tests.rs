@@ -54,6 +54,7 @@ mod settings;
 mod signer;
 mod steps;
 mod suites;
+mod unlock_change;
 mod users;
 mod version;
 mod withdrawal;

@@ -1,67 +1,121 @@
 //! Tests of the running service with a user who has no privileges: the first passphrase, a
-//! forgotten passphrase, and an overwritten recovery key.
+//! forgotten passphrase, an overwritten recovery key, and the audit of changed key slots.
 
-use std::fs::{File, Permissions};
+use std::fs::Permissions;
 use std::io::Write as _;
-use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::PermissionsExt as _;
-use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use holdfast_core::domain::VolumeId;
+use holdfast_client::AuditFilter;
+use holdfast_core::domain::{Role, VolumeId};
 use holdfast_core::fs::private::replace_private;
 use serde_json::Value;
 
 use crate::commands::Machine;
-use crate::fixture::{PASSPHRASE, assert_success, cryptsetup, dump, opens, path_str};
+use crate::fixture::{PASSPHRASE, add_key, assert_success, cryptsetup, dump, opens, path_str};
 use crate::require;
 
 const AGENT: &str = env!("CARGO_BIN_EXE_holdfast-agent");
+const LOGINCTL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/agent/fake-loginctl.sh");
 const USER: u32 = 4711;
+/// The user id of a person whose session has no seat (see `fake-loginctl.sh`).
+const REMOTE: u32 = 4800;
 /// The user id of a system account (`daemon`).
 const SERVICE: u32 = 1;
+/// Runs a program under a user id in a control group. The user may have no access to the program's
+/// directory.
+const RUN_AS_SCRIPT: &str = r#"set -e; mkdir -p "$0"; echo $$ >"$0/cgroup.procs"; exec 3<"$2"; id=$1
+    shift 2; exec setpriv --reuid "$id" --regid "$id" --clear-groups /proc/self/fd/3 "$@""#;
 
 /// A machine with one volume, whose agent is running.
 struct Laptop {
     machine: Machine,
-    _service: tokio::process::Child,
+    service: tokio::process::Child,
+    /// The control group that contains the users' sessions.
+    slice: PathBuf,
+}
+
+impl Drop for Laptop {
+    fn drop(&mut self) {
+        let sessions = std::fs::read_dir(&self.slice).into_iter().flatten().flatten();
+        let groups = sessions.map(|entry| entry.path()).filter(|path| path.is_dir());
+        for group in groups.chain([self.slice.clone()]) {
+            drop(std::fs::remove_dir(group));
+        }
+    }
+}
+
+/// Starts the service with a stand-in for loginctl, and waits for its first round. The scenario
+/// `logins` in `tests/cluster/installation/systemd.sh` uses the real systemd-logind.
+async fn start_service(machine: &Machine) -> tokio::process::Child {
+    let status = machine.world.rig.path("machine/state/status.json");
+    drop(std::fs::remove_file(&status));
+    let mut service = tokio::process::Command::new("unshare");
+    let script = r#"mount --bind "$0" /bin/loginctl && exec "$@""#;
+    service.args(["--mount", "sh", "-c", script, LOGINCTL, AGENT, "run", "--config"]);
+    service.arg(&machine.config).args(["--report-jitter-s", "0"]);
+    let service = service.kill_on_drop(true).spawn().unwrap();
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !status.exists() {
+        assert!(Instant::now() < deadline, "the agent has not completed a round");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    service
 }
 
 impl Laptop {
     async fn start() -> Self {
         require::root();
+        require::tools(&["loginctl", "findmnt", "setpriv", "unshare"]);
         let machine = Machine::start(&["volume"]).await;
+        machine.world.cluster.grant(&"odo".parse().unwrap(), &[Role::Auditor]).await.unwrap();
         for dir in ["", "machine"] {
             let dir = machine.world.rig.path(dir);
             std::fs::set_permissions(dir, Permissions::from_mode(0o711)).unwrap();
         }
-        let mut service = tokio::process::Command::new(AGENT);
-        service.arg("run").arg("--config").arg(&machine.config).args(["--report-jitter-s", "0"]);
-        let service = service.kill_on_drop(true).spawn().unwrap();
-        let deadline = Instant::now() + Duration::from_secs(60);
-        while !machine.world.rig.path("machine/state/status.json").exists() {
-            assert!(Instant::now() < deadline, "the agent has not completed a round");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-        Self { machine, _service: service }
+        let mounts = Command::new("findmnt").args(["-nt", "cgroup2", "-o", "TARGET"]).output();
+        let mounts = String::from_utf8(mounts.unwrap().stdout).unwrap();
+        let root = PathBuf::from(mounts.lines().next().expect("cgroup2 must be mounted"));
+        let slice = root.join(format!("holdfast{}.slice", uuid::Uuid::new_v4().simple()));
+        Self { service: start_service(&machine).await, machine, slice }
     }
 
-    /// Runs a command under a user id with one answer per line, asserts its exit code, and returns
-    /// all that it printed.
+    /// Runs a command in the session of a user id with one answer per line, asserts its exit code,
+    /// and returns all that it printed.
     #[track_caller]
     fn run_as(&self, uid: u32, command: &str, answers: &[&[u8]], code: i32) -> String {
-        // The user may have no access to the directory of the program.
-        let program = File::open(AGENT).unwrap();
-        let mut user = Command::new(format!("/proc/self/fd/{}", program.as_raw_fd()));
+        let mut user = Command::new("sh");
+        user.args(["-c", RUN_AS_SCRIPT]).arg(self.slice.join(format!("session-{uid}.scope")));
+        user.args([&uid.to_string(), AGENT]);
         user.args(command.split(' ')).args(["--socket", &self.machine.path("machine/agent.sock")]);
-        user.uid(uid).gid(uid).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        user.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = user.current_dir("/").spawn().unwrap();
         // The command may exit without reading its input.
         drop(child.stdin.take().unwrap().write_all(&answers.join(&b'\n')));
         let output = child.wait_with_output().unwrap();
         assert_eq!(output.status.code(), Some(code), "{command}: {output:?}");
         String::from_utf8([output.stdout, output.stderr].concat()).unwrap().replace('\n', " ")
+    }
+
+    /// Returns the audited changes of unlock methods, each as its account and its details.
+    async fn unlock_changes(&self) -> Vec<String> {
+        let cluster = &self.machine.world.cluster;
+        let auditor = cluster.client(&cluster.operator(&"odo".parse().unwrap()).unwrap()).unwrap();
+        let (mut listing, mut changes) = (auditor.audit_records(&AuditFilter::default()), vec![]);
+        while let Some(page) = listing.next().await.unwrap() {
+            for record in page.into_iter().filter(|record| record.action == "unlock-change") {
+                let mut words = vec![record.user.map_or("unknown".to_owned(), |user| user.name)];
+                for detail in record.details {
+                    if !["detected_ms", "installation"].contains(&detail.name.as_str()) {
+                        words.push(format!("{}={}", detail.name, detail.value));
+                    }
+                }
+                changes.push(words.join(" "));
+            }
+        }
+        changes
     }
 
     /// Sends a report, asserts the exit code, and returns the volume's status.
@@ -94,12 +148,20 @@ async fn user_gives_the_first_passphrase_and_later_replaces_a_forgotten_one() {
     laptop.run_as(USER, "set-passphrase", &[PASSPHRASE, new, new, b"y"], 5);
     laptop.run_as(USER, "set-passphrase", &[&key, new, b"a typing error", b"y"], 2);
     laptop.run_as(USER, "set-passphrase", &[&key, &key, &key, b"y"], 2);
+    // These refusals do not count as wrong attempts.
+    for _ in 0..6 {
+        let refused = laptop.run_as(REMOTE, "set-passphrase", &[&key, new, new, b"y"], 5);
+        assert!(refused.contains("own screen and keyboard"), "{refused}");
+    }
     assert_eq!(dump(&volume), before);
     laptop.run_as(USER, "set-passphrase", &[&key.to_ascii_uppercase(), new, new, b"y"], 0);
     assert_eq!(laptop.report(0)["version"], 2);
     assert_eq!([new, PASSPHRASE, &key].map(|it| opens(&volume, None, it)), [true, false, false]);
     assert_eq!(dump(&volume)["keyslots"]["1"]["kdf"]["type"], "pbkdf2", "as the old one had");
     assert!(laptop.run_as(USER, "prompt", &[], 0).contains("needs nothing"));
+    let replaced = "user4711 added_methods=password added_slots=1 notification=1 \
+        removed_methods=password removed_slots=0";
+    assert_eq!(laptop.unlock_changes().await, [replaced], "a rotation is no change");
 
     // These are the third to fifth wrong attempts.
     for _ in 0..3 {
@@ -132,9 +194,55 @@ async fn overwritten_recovery_key_is_replaced_and_the_passphrase_in_its_slot_sta
         laptop.machine.world.cluster.start_node(node).await.unwrap();
     }
     laptop.report(7);
+    laptop.run_as(REMOTE, "prompt", &[b"a new passphrase"], 5);
     laptop.run_as(USER, "prompt", &[PASSPHRASE], 5);
     laptop.run_as(USER, "prompt", &[b"a new passphrase"], 0);
     assert_eq!(laptop.report(0)["status"], "protected");
     assert!(opens(&volume, Some(31), b"a new passphrase") && !opens(&volume, None, &key));
     assert!(!dump(&volume)["tokens"].to_string().contains(r#"["31"]"#));
+    let overwritten = "unknown added_methods=password added_slots=31 notification=1 \
+        removed_methods=recovery-key removed_slots=31";
+    assert_eq!(laptop.unlock_changes().await, [overwritten]);
+}
+
+#[tokio::test]
+async fn changes_during_an_outage_survive_a_restart_and_are_audited_once() {
+    let mut laptop = Laptop::start().await;
+    let volume = laptop.machine.world.rig.path("volume");
+    // This answer adds no unlock method, so it needs no seat.
+    laptop.run_as(REMOTE, "prompt", &[PASSPHRASE], 0);
+    let key = laptop.disclosed().await;
+    add_key(&volume, 5, b"the first secret", 1000, "sha256");
+    laptop.report(0);
+
+    for node in [1, 2, 3] {
+        laptop.machine.world.cluster.kill_node(node).await.unwrap();
+    }
+    assert_success(&cryptsetup(&["luksKillSlot", "-q", path_str(&volume), "5"], b""));
+    add_key(&volume, 5, b"another secret in the same slot", 1000, "sha256");
+    let new = &b"a new passphrase"[..];
+    laptop.run_as(USER, "set-passphrase", &[&key, new, new, b"n", b"n"], 0);
+    laptop.service.kill().await.unwrap();
+    assert_success(&cryptsetup(&["luksKillSlot", "-q", path_str(&volume), "1"], b""));
+    for node in [1, 2, 3] {
+        laptop.machine.world.cluster.start_node(node).await.unwrap();
+    }
+    // The auditor's call waits for a leader.
+    assert_eq!(laptop.unlock_changes().await.len(), 1);
+    laptop.service = start_service(&laptop.machine).await;
+    replace_private(
+        &laptop.machine.world.rig.path("machine/state/install.key"),
+        b"another secret in the same slot",
+    )
+    .unwrap();
+    laptop.report(0);
+    laptop.report(0);
+    let expected = [
+        "unknown added_methods=password added_slots=5 notification=1",
+        "unknown added_methods=password added_slots=5 notification=2 removed_methods=password removed_slots=5",
+        "user4711 added_methods=password added_slots=1 notification=3",
+        "unknown notification=4 removed_methods=password removed_slots=1",
+        "unknown automatic=true removed_methods=password removed_slots=5",
+    ];
+    assert_eq!(laptop.unlock_changes().await, expected);
 }

@@ -5,10 +5,11 @@
 //! recovery screen shows.
 
 use holdfast_core::domain::{KeyVersion, ProtectorId};
+use sha2::{Digest as _, Sha256};
 
 use super::api::EncryptableVolumes;
 use super::code::{BitLockerError, Code};
-use crate::volume::{KeyName, KeyStatus, Protector, ProtectorType};
+use crate::volume::{Fingerprint, KeyName, KeyStatus, Protector, ProtectorType};
 
 const RECOVERY_KEY_NAME_PREFIX: &str = "Holdfast recovery key, version ";
 /// Friendly name of the regular unlock protectors that the agent adds.
@@ -91,7 +92,9 @@ impl ProtectorInfo {
             kind::SID => ProtectorType::Other("account or group".to_owned()),
             unknown => ProtectorType::Other(format!("type {unknown}")),
         };
-        Protector { kind, own: self.own.map(|name| (name, KeyStatus::Present)), slot: None }
+        let identity = Some(Fingerprint::new(Sha256::digest(&self.id).into()));
+        let own = self.own.map(|name| (name, KeyStatus::Present));
+        Protector { kind, own, slot: None, identity }
     }
 }
 

@@ -53,20 +53,23 @@ impl UserChannel {
         agent: &mut Agent,
         schedule: &mut Schedule,
     ) {
-        let UserTask { request, answer, peer, reply } = task;
-        let has_secret = !matches!(request, UserRequest::List | UserRequest::Refresh);
+        let UserTask { request, answer, peer, author, reply } = task;
+        let has_secret =
+            !matches!(request, UserRequest::List | UserRequest::Refresh | UserRequest::CheckSeat);
         // A new PIN is not a guess at a secret.
         let is_pin = matches!(request, UserRequest::Answer { kind: PromptKind::NewPin, .. });
         let is_limited = has_secret && !is_pin && peer == Peer::User;
         let outcome = match (if is_limited { self.attempts.check() } else { Ok(()) }, request) {
             (Err(error), _) => Err(error),
-            (_, UserRequest::List | UserRequest::Refresh) => {
+            (_, UserRequest::List | UserRequest::Refresh | UserRequest::CheckSeat) => {
                 Ok(self.refresh(agent, schedule).await)
             }
-            (_, UserRequest::Answer { kind, volume }) => agent.answer(kind, volume, answer).await,
+            (_, UserRequest::Answer { kind, volume }) => {
+                agent.answer(kind, volume, answer, author).await
+            }
             (_, UserRequest::CheckRecoveryKey) => agent.check_recovery_key(answer).await,
             (_, UserRequest::SetPassphrase { remove_slots }) => {
-                agent.set_passphrase(answer, &remove_slots).await
+                agent.set_passphrase(answer, &remove_slots, author).await
             }
         };
         // Every failure of the test counts: cryptsetup also fails if it is short of memory, which a

@@ -68,7 +68,11 @@ impl Agent {
     }
 
     /// Removes the secret that an installer left, once no managed volume needs it.
-    pub(super) async fn remove_installer_secret(&self, reports: &[VolumeReport], found: &[Volume]) {
+    pub(super) async fn remove_installer_secret(
+        &mut self,
+        reports: &[VolumeReport],
+        found: &[Volume],
+    ) {
         let (mut protected, mut waiting) = (Vec::new(), Vec::new());
         for report in reports {
             let is_it = |volume: &Volume| volume.path == report.path && is_encrypted(volume);
@@ -82,6 +86,9 @@ impl Agent {
             }
         }
         let removed = self.finder.remove_installer_secret(&protected, &waiting).await;
+        for path in removed.iter().flatten() {
+            self.reconciler.finish_unlock_change(path).await;
+        }
         let describe = |error| format!("the installer's secret can't be removed: {error}");
         self.fault(Component::Installer, removed.err().map(describe));
     }

@@ -9,6 +9,7 @@ use crate::VolumeError;
 use crate::control::secret_of;
 use crate::prompt::{Answer, Prompt, PromptKind, Reply, Typed, check_new_passphrase};
 use crate::reconciler::{ReconcileError, UnlockInput, VolumeReport, WaitReason};
+use crate::unlock_changes::Author;
 use crate::volume::{ProtectorType, UnlockSecret, Volume, VolumeProvider as _};
 
 impl Agent {
@@ -57,6 +58,7 @@ impl Agent {
         kind: PromptKind,
         id: VolumeId,
         answer: Answer,
+        author: Author,
     ) -> Result<Reply, CliError> {
         let gone = || CliError::new(Exit::NotFound, "the agent no longer needs this answer");
         let prompt = self.prompts.iter().find(|one| one.kind == kind && one.volume == id);
@@ -66,7 +68,7 @@ impl Agent {
             return Err(gone());
         }
         if kind == PromptKind::NewPin {
-            return self.set_pin(&volume, answer.secret).await;
+            return self.set_pin(&volume, answer.secret, author).await;
         }
         let secret = typed_secret(answer.secret)?;
         let tested = match kind {
@@ -89,9 +91,16 @@ impl Agent {
 
     /// Sets the PIN. Only an invalid PIN, which fails with [`Exit::Usage`], leaves the prompt
     /// pending until the next round.
-    async fn set_pin(&mut self, volume: &Volume, mut pin: Typed) -> Result<Reply, CliError> {
+    async fn set_pin(
+        &mut self,
+        volume: &Volume,
+        mut pin: Typed,
+        author: Author,
+    ) -> Result<Reply, CliError> {
         let pin = Secret::new(std::mem::take(&mut *pin));
+        self.begin_unlock_change(volume, author)?;
         let set = self.reconciler.set_pin(&volume.path, pin).await;
+        self.reconciler.finish_unlock_change(&volume.path).await;
         if let Err(ReconcileError::Volume(error @ VolumeError::InvalidPin(_))) = &set {
             return Err(CliError::usage(error.to_string()));
         }
@@ -132,11 +141,14 @@ impl Agent {
         &mut self,
         answer: Answer,
         remove: &[u8],
+        author: Author,
     ) -> Result<Reply, CliError> {
         check_new_passphrase(&answer.new_secret)?;
         let (key, new) = (typed_secret(answer.secret)?, secret_of(answer.new_secret)?);
         let (volume, _) = self.volume_of_key(&key).await?;
+        self.begin_unlock_change(&volume, author)?;
         let set = self.finder.set_passphrase(&volume.path, &key, &new, remove).await;
+        self.reconciler.finish_unlock_change(&volume.path).await;
         set.map_err(volume_cli_error)?;
         tracing::info!(path = %volume.path.display(), removed_slots = ?remove, "a user has set a new passphrase with the recovery key: replacing that key");
         self.prompts.retain(|prompt| Some(prompt.volume) != volume.id);
@@ -144,6 +156,14 @@ impl Agent {
         self.supply(&volume, key).await?;
         self.request_rotation(Some(&volume.path)).await?;
         Ok(Reply::Done)
+    }
+
+    /// Saves who is about to change a volume's unlock methods. No change is made without that.
+    fn begin_unlock_change(&mut self, volume: &Volume, author: Author) -> Result<(), CliError> {
+        self.reconciler.begin_unlock_change(volume, author).map_err(|error| {
+            let what = format!("{} was not changed: {error}", volume.path.display());
+            CliError::new(Exit::Unavailable, what)
+        })
     }
 
     /// Returns the managed volume that has this recovery key, and the slots of its old passphrases.

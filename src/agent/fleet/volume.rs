@@ -42,11 +42,13 @@ impl SimulatedVolume {
     }
 
     fn volume(&self) -> Volume {
-        let passphrase = Protector { kind: ProtectorType::Passphrase, own: None, slot: Some(0) };
+        let passphrase =
+            Protector { kind: ProtectorType::Passphrase, own: None, slot: Some(0), identity: None };
         let own = |(name, _): &(KeyName, Fingerprint)| Protector {
             kind: ProtectorType::RecoveryKey,
             own: Some((*name, KeyStatus::Present)),
             slot: Some(31),
+            identity: None,
         };
         let mut protectors = vec![passphrase];
         protectors.extend(self.keys.lock().iter().map(own));

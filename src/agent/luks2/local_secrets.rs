@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use holdfast_core::crypto::Secret;
@@ -190,39 +190,44 @@ impl Luks2 {
     }
 
     /// Removes the installer's slots and then its file, so that an interruption is repeated.
+    /// Returns the volumes that have lost a slot.
     pub(super) async fn retire_installer_key(
         &self,
         protected: &[&Path],
         waiting: &[&Path],
-    ) -> Result<(), VolumeError> {
+    ) -> Result<Vec<PathBuf>, VolumeError> {
+        let mut changed = Vec::new();
         let Some(key) = self.installer_key()?.filter(|_| !protected.is_empty()) else {
-            return Ok(());
+            return Ok(changed);
         };
         for path in waiting {
             if self.opening_variant(&self.read_volume(path).await?, None, &key).await?.is_some() {
-                return Ok(());
+                return Ok(changed);
             }
         }
         let file = &self.options.installer_key;
         for path in protected {
-            self.remove_installer_slots(&self.read_volume(path).await?, &key).await?;
+            if self.remove_installer_slots(&self.read_volume(path).await?, &key).await? {
+                changed.push(path.to_path_buf());
+            }
         }
         // The file may be the only key of a volume that the agent does not manage.
         let table = &self.options.crypttab;
         let is_in_use = crypttab::names_key_file(table, file);
         if is_in_use.map_err(|error| VolumeError::io(table.display().to_string(), error))? {
-            return Ok(());
+            return Ok(changed);
         }
         wipe(file).map_err(|error| VolumeError::io(file.display().to_string(), error))?;
         tracing::info!(file = %file.display(), "removed the installer's file");
-        Ok(())
+        Ok(changed)
     }
 
+    /// Returns true if a slot was removed.
     async fn remove_installer_slots(
         &self,
         volume: &Luks2Volume,
         key: &UnlockSecret,
-    ) -> Result<(), VolumeError> {
+    ) -> Result<bool, VolumeError> {
         let path = &volume.disk.path;
         let (mut slots, mut others) = (BTreeSet::new(), BTreeSet::new());
         for slot in self.slots_without_key_files(volume).await? {
@@ -232,17 +237,17 @@ impl Luks2 {
             };
         }
         if slots.is_empty() {
-            return Ok(());
+            return Ok(false);
         }
         if !self.boots_without(volume, &slots, &others).await? {
             tracing::warn!(path = %path.display(), ?slots, event = "agent.installer_slot_kept", "the installer's passphrase is the only way to boot, so its key slot stays: have the user change it");
-            return Ok(());
+            return Ok(false);
         }
         for slot in slots {
             self.tool.kill_slot_unchecked(path, slot).await?;
             tracing::info!(path = %path.display(), slot, "removed the installer's key slot");
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Returns true if the machine still boots without the installer's `slots`, given the slots of

@@ -134,7 +134,9 @@ pub(super) fn protectors(metadata: &Metadata, header: &Header) -> Vec<Protector>
             |key: &&OwnKey| key.slot() == Some(slot) || key.location == KeyLocation::Changed(slot);
         let own = keys.iter().find(is_match);
         let kind = own.map_or_else(|| kind(metadata, slot), kind_of);
-        Protector { kind, own: own.map(|key| (key.name, key.status())), slot: Some(slot) }
+        // Every new secret gets a new salt, so the slot's area need not be read.
+        let identity = metadata.fingerprint(slot, &[]);
+        Protector { kind, own: own.map(|key| (key.name, key.status())), slot: Some(slot), identity }
     };
     let mut protectors: Vec<Protector> = opening.into_iter().map(of_slot).collect();
     let without = keys.iter().filter(|key| key.location == KeyLocation::NoSlot);
@@ -142,6 +144,7 @@ pub(super) fn protectors(metadata: &Metadata, header: &Header) -> Vec<Protector>
         kind: kind_of(key),
         own: Some((key.name, key.status())),
         slot: None,
+        identity: None,
     }));
     protectors
 }

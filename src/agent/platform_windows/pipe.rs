@@ -18,7 +18,9 @@ use windows_permissions::constants::{SeObjectType, SecurityInformation};
 use windows_permissions::wrappers::SetSecurityInfo;
 use windows_permissions::{LocalBox, SecurityDescriptor};
 
+use super::sessions::console_sessions;
 use crate::prompt::Peer;
+use crate::unlock_changes::Author;
 
 /// The control pipe's ACL in SDDL: full control for SYSTEM and administrators only.
 const ACCESS: &str = "D:P(A;;FA;;;SY)(A;;FA;;;BA)";
@@ -78,6 +80,17 @@ pub(crate) async fn listen_for_users(name: &Path) -> Result<Listener, CliError> 
 #[allow(clippy::unnecessary_wraps, reason = "the Linux version rejects some clients")]
 pub(crate) const fn peer(_: &Stream) -> Option<Peer> {
     Some(Peer::User)
+}
+
+/// Returns the user at the console as the author of a request. The pipe's ACL admits only console
+/// logons and administrators, but the pipe does not identify its client.
+///
+/// # Errors
+/// Fails if Windows cannot be asked who is at the console.
+pub(crate) async fn author_at_seat(_: &Stream) -> Result<Author, CliError> {
+    let sessions = console_sessions().await;
+    let sessions = sessions.map_err(|error| CliError::new(Exit::Unavailable, error.to_string()))?;
+    Ok(sessions.first().map_or(Author::Unknown, |session| Author::from(&session.user)))
 }
 
 async fn listen_with(name: &Path, access: &'static str) -> Result<Listener, CliError> {

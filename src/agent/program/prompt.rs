@@ -52,8 +52,6 @@ pub(super) fn run(socket: &Path, args: Option<PromptArgs>, printer: Printer) -> 
 }
 
 async fn set_passphrase(agent: &PromptClient) -> CommandResult {
-    // Fail before the user has typed a long key if the agent is not running.
-    agent.listed().await?;
     let text = "Enter the recovery key that you got from the help desk or the self-service portal.";
     match (Conversation { agent, user: &mut Terminal }).set_passphrase(text).await? {
         Outcome::Done => Ok(Exit::Ok),

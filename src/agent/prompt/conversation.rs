@@ -130,6 +130,10 @@ impl Conversation<'_> {
         text: &str,
         request: &UserRequest,
     ) -> Result<Option<(Typed, Reply)>, CliError> {
+        // Fail before the user has typed a long key.
+        if request.needs_seat() {
+            self.agent.send(&UserRequest::CheckSeat, &Answer::default()).await?;
+        }
         let mut refusal = None;
         for _ in 0..MAX_TRIES {
             let is_key = *request == UserRequest::CheckRecoveryKey;

@@ -13,6 +13,7 @@ use tokio::time::timeout;
 use super::{Answer, MAX_TYPED_BYTES, Peer, Prompt, Reply, Response, UserRequest};
 use crate::control::{read_frame, write_frame};
 use crate::platform::{self, Listener, Stream};
+use crate::unlock_changes::Author;
 
 /// Maximum size of a request's JSON frame, in bytes.
 const MAX_REQUEST_BYTES: usize = 1024;
@@ -29,6 +30,8 @@ pub(crate) struct UserTask {
     pub(crate) request: UserRequest,
     pub(crate) answer: Answer,
     pub(crate) peer: Peer,
+    /// The account of a client whose request needs a seat.
+    pub(crate) author: Author,
     pub(crate) reply: oneshot::Sender<Result<Reply, CliError>>,
 }
 
@@ -74,14 +77,7 @@ async fn respond(
     let (request, answer) = timeout(TRANSFER_TIMEOUT, read).await??;
     let outcome = match serde_json::from_slice(&request) {
         Ok(UserRequest::List) => Ok(Reply::Prompts(prompts.lock().clone())),
-        Ok(request) => {
-            let ending = || CliError::new(Exit::Unavailable, "the agent is shutting down");
-            let (reply, replied) = oneshot::channel();
-            match tasks.send(UserTask { request, answer, peer, reply }).await {
-                Ok(()) => replied.await.unwrap_or_else(|_| Err(ending())),
-                Err(_) => Err(ending()),
-            }
-        }
+        Ok(request) => forward(&stream, peer, (request, answer), tasks).await,
         Err(error) => {
             Err(CliError::usage(format!("the agent does not support this request: {error}")))
         }
@@ -89,4 +85,26 @@ async fn respond(
     let response: Response = outcome.map_err(|error| (error.exit() as u8, error.to_string()));
     let text = serde_json::to_vec(&response).map_err(io::Error::other)?;
     timeout(TRANSFER_TIMEOUT, write_frame(&mut stream, &text)).await?
+}
+
+/// Passes a request to the agent if the client may send it. A client without a seat is refused
+/// here, so that it can neither test a recovery key nor use up the attempts of the user at the seat.
+async fn forward(
+    stream: &Stream,
+    peer: Peer,
+    (request, answer): (UserRequest, Answer),
+    tasks: &mpsc::Sender<UserTask>,
+) -> Result<Reply, CliError> {
+    let author = if request.needs_seat() {
+        platform::author_at_seat(stream).await?
+    } else {
+        Author::Unknown
+    };
+    if request == UserRequest::CheckSeat {
+        return Ok(Reply::Done);
+    }
+    let ending = || CliError::new(Exit::Unavailable, "the agent is shutting down");
+    let (reply, replied) = oneshot::channel();
+    tasks.send(UserTask { request, answer, peer, author, reply }).await.map_err(|_| ending())?;
+    replied.await.unwrap_or_else(|_| Err(ending()))
 }

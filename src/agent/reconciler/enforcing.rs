@@ -13,6 +13,7 @@ use super::{ReconcileError, Reconciler, UnlockProvider, VolumeReport, WaitReason
 use crate::VolumeError;
 use crate::planner::Step;
 use crate::spool::EscrowedKey;
+use crate::unlock_changes::Author;
 use crate::uploader::Servers;
 use crate::volume::{Demands, Enforcement, Volume, VolumeProvider, VolumeState};
 use crate::volume_store::RotationCause;
@@ -129,6 +130,8 @@ where
         };
         let mut record = self.record(id, None);
         record.protection.observe(&volume, self.parts.clock.now());
+        // Turning protection on may have added a TPM protector, or a key for automatic unlocking.
+        record.observe_unlock_methods(&volume, Author::Agent, self.parts.clock.now());
         self.parts.volume_store.put(record)?;
         Ok(self.report(&volume, id, waiting))
     }

@@ -9,6 +9,7 @@ use super::{
 };
 use crate::VolumeError;
 use crate::planner::{EncryptionPhase, ObservedState};
+use crate::unlock_changes::Author;
 use crate::uploader::Servers;
 use crate::volume::{KeyName, KeyStatus, ProtectorType, Volume, VolumeProvider, VolumeState};
 use crate::volume_store::VolumeRecord;
@@ -43,6 +44,7 @@ where
         {
             record.known = newest.get();
         }
+        record.observe_unlock_methods(volume, Author::Unknown, self.parts.clock.now());
         let mut phase = phase(&volume.state);
         if matches!(phase, EncryptionPhase::Encrypted | EncryptionPhase::Encrypting { begun: true })
         {

@@ -101,6 +101,7 @@ impl WaitReason {
             ReconcileError::Volume(_)
             | ReconcileError::Spool(_)
             | ReconcileError::VolumeStore(_)
+            | ReconcileError::TooManyUnlockChanges
             | ReconcileError::Bug(_) => Self::Retry(error.to_string()),
         }
     }

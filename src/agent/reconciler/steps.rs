@@ -6,6 +6,7 @@ use holdfast_core::domain::{KeyVersion, ProtectorId, VolumeId};
 use super::{PlaintextKey, ReconcileError, Reconciler, RegularUnlock, UnlockProvider, WaitReason};
 use crate::VolumeError;
 use crate::planner::{ObservedState, Step};
+use crate::unlock_changes::Author;
 use crate::uploader::Servers;
 use crate::volume::{
     EncryptionPlan, KeyName, KeyStatus, KeyVerification, NewKey, Progress, ProtectorType,
@@ -69,6 +70,10 @@ where
                 ))?;
                 self.parts.provider.remove_protector(path, old.id, verification, &held.key).await?;
                 self.parts.unlocks.forget_recovery(volume);
+                // The key was a disclosed recovery password that the agent did not create.
+                if old.version == KeyVersion::NONE {
+                    self.finish_unlock_change(path).await;
+                }
                 Ok(())
             }
             Step::Encrypt => {
@@ -410,13 +415,16 @@ where
             .await?
             .ok_or(ReconcileError::NoUnlockMethod)?;
         let by = self.unlock_secret(volume, id).await?;
-        match new {
+        // Only `protect` supplies an unlock method, and only an administrator can run it.
+        self.begin_unlock_change(volume, Author::administrator())?;
+        let added = match new {
             RegularUnlock::Secret(secret) => {
-                self.parts.provider.add_unlock(&volume.path, &by, &secret).await?;
+                self.parts.provider.add_unlock(&volume.path, &by, &secret).await
             }
-            RegularUnlock::Tpm => self.parts.provider.add_tpm(&volume.path, &by).await?,
-        }
-        Ok(())
+            RegularUnlock::Tpm => self.parts.provider.add_tpm(&volume.path, &by).await,
+        };
+        self.finish_unlock_change(&volume.path).await;
+        Ok(added?)
     }
 
     /// Saves the user's input while the volume is waiting for the servers, so that it survives a

@@ -40,7 +40,12 @@ async fn admin_key_survives_a_busy_or_locked_tpm_but_not_a_replaced_one() {
     let mut volume = volume(Path::new("/dev/vdb1"), Some(id));
     let (name, _) = unlocks.admin_key(&volume).await.unwrap().unwrap();
     let own = Some((name, KeyStatus::Present));
-    volume.protectors.push(Protector { kind: ProtectorType::AdminKey, own, slot: Some(1) });
+    volume.protectors.push(Protector {
+        kind: ProtectorType::AdminKey,
+        own,
+        slot: Some(1),
+        identity: None,
+    });
 
     let busy = dir.path().join("busy");
     write(&busy, b"");
@@ -71,7 +76,12 @@ async fn admin_key_cannot_be_decrypted_after_booting_another_system() {
     let mut volume = volume(Path::new("/dev/vdb1"), Some(VolumeId::new(uuid::Uuid::new_v4())));
     let (name, _) = unlocks.admin_key(&volume).await.unwrap().unwrap();
     let own = Some((name, KeyStatus::Present));
-    volume.protectors.push(Protector { kind: ProtectorType::AdminKey, own, slot: Some(1) });
+    volume.protectors.push(Protector {
+        kind: ProtectorType::AdminKey,
+        own,
+        slot: Some(1),
+        identity: None,
+    });
     assert!(unlocks.unlock_secret(&volume).await.unwrap().is_some());
     write(&dir.path().join("pcr7"), b"Secure Boot is off");
     assert!(unlocks.unlock_secret(&volume).await.unwrap().is_none());
@@ -84,7 +94,12 @@ async fn supplied_passphrase_is_tried_on_a_changed_agent_slot() {
     let mut volume = volume(Path::new("/dev/vdb1"), Some(VolumeId::new(uuid::Uuid::new_v4())));
     let name = KeyName { id: ProtectorId::new(uuid::Uuid::new_v4()), version: KeyVersion::new(1) };
     let own = Some((name, KeyStatus::Changed));
-    volume.protectors.push(Protector { kind: ProtectorType::RecoveryKey, own, slot: Some(1) });
+    volume.protectors.push(Protector {
+        kind: ProtectorType::RecoveryKey,
+        own,
+        slot: Some(1),
+        identity: None,
+    });
     let secret = Secret::new(b"correct horse".to_vec());
     let secret = UnlockSecret::new(UnlockOrigin::Passphrase, secret).ok();
     unlocks.supply(&volume, UnlockInput { secret, tpm2: false }).await.unwrap();

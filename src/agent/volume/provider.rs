@@ -178,13 +178,14 @@ pub trait VolumeProvider: Send + Sync {
     }
 
     /// Removes the secret that an installer left for the agent, unless it unlocks one of the
-    /// `waiting` volumes. The `protected` volumes have a verified, escrowed key.
+    /// `waiting` volumes. The `protected` volumes have a verified, escrowed key. Returns those from
+    /// which a key slot was removed.
     fn remove_installer_secret(
         &self,
         _protected: &[&Path],
         _waiting: &[&Path],
-    ) -> impl Future<Output = Result<(), VolumeError>> + Send {
-        async { Ok(()) }
+    ) -> impl Future<Output = Result<Vec<PathBuf>, VolumeError>> + Send {
+        async { Ok(Vec::new()) }
     }
 
     /// Returns the key slots that a user who has the volume's recovery key may remove as forgotten

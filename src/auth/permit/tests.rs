@@ -183,6 +183,7 @@ fn an_agent_acts_for_its_own_device_only_whatever_is_granted() {
         "EscrowRecoveryKey",
         "ReportCompliance",
         "CheckIn",
+        "ReportUnlockChange",
         "RenewCertificate",
         "RequestExemption",
     ];

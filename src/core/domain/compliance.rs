@@ -140,6 +140,23 @@ impl UnlockMethod {
             Self::Other => "other",
         }
     }
+
+    /// Returns the name under which the unlock method is stored in audit records.
+    pub const fn code(self) -> &'static str {
+        match self {
+            Self::RecoveryKey => "recovery-key",
+            Self::Tpm => "tpm",
+            Self::TpmPin => "tpm-pin",
+            Self::TpmStartupKey => "tpm-startup-key",
+            Self::TpmPinStartupKey => "tpm-pin-startup-key",
+            Self::Password => "password",
+            Self::ExternalKey => "external-key",
+            Self::SmartCard => "smart-card",
+            Self::Fido2 => "fido2",
+            Self::Network => "network",
+            Self::Other => "other",
+        }
+    }
 }
 
 /// An escrowed key that was verified to unlock its volume.

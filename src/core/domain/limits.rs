@@ -45,6 +45,11 @@ pub const MAX_RECORDS_ERASED_PER_STEP: usize = 100;
 /// Maximum number of volumes in a report, and of a device's present volumes that have keys. The
 /// device record retains the same number of gone volumes with a key, and of volumes without one.
 pub const MAX_DEVICE_VOLUMES: usize = 64;
+/// Maximum number of added key slots, and of removed ones, in one change of unlock methods.
+pub const MAX_CHANGED_KEY_SLOTS: usize = 32;
+/// Maximum number of changes of unlock methods per installation and day (UTC) of which the users
+/// are notified. A device chooses its users, and could otherwise flood any mailbox.
+pub const MAX_UNLOCK_NOTIFICATIONS_PER_DAY: u32 = 5;
 /// Maximum number of key versions that one escrow may skip in a cluster that was restored.
 pub const MAX_SKIPPED_KEY_VERSIONS: u32 = 1000;
 /// Maximum number of reported but missing keys in the result of a search.

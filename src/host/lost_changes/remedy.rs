@@ -40,7 +40,7 @@ impl<'a> Remedy<'a> {
             Find | AuditRead | DeviceEvidence | Login | Logout | ClusterChange | NodeAdmit
             | Unseal | TokenRevoke | ApprovalRequest | ApprovalGrant | MassRecoveryPropose
             | ChangePropose | ChangeApprove | ChangeCancel | ChangeDue | DeletionCancel
-            | OperatorRenew
+            | OperatorRenew | UnlockChange
             // These precede every backup, are refusals, or are consequences of another record.
             | Bootstrap | Refuse | Report | Unreadable | Renew | RenewExpired | IdConflict
             | IdConflictEnd | InheritanceBegin | DeviceReturn | DeviceUnplaced | Erasure

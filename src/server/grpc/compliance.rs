@@ -4,19 +4,20 @@ use std::collections::BTreeSet;
 
 use holdfast_auth::Permit;
 use holdfast_core::domain::{
-    DeviceId, FieldError, Login, RequestId, Text, Timestamp, VolumeCompliance, VolumeId,
+    DeviceId, FieldError, Login, RequestId, Text, Timestamp, VolumeCompliance, VolumeId, limits,
 };
 use holdfast_proto::v1;
-use holdfast_state::{KeyRef, ReportCompliance};
+use holdfast_state::{CommandBody, KeyRef, KeySlot, ReportCompliance, UnlockChange};
 
 use super::api::{Api, handlers};
-use super::authorizer::ApiRequest;
+use super::authorizer::{ApiRequest, ChangeRequest};
 use super::{decode, encode};
 use holdfast_service::{ReportResponse, ServiceError};
 
 handlers! {
     ReportCompliance(ReportComplianceRequest) => report;
     CheckIn(CheckInRequest) => store_check_in;
+    ReportUnlockChange(ReportUnlockChangeRequest);
 }
 
 impl Api {
@@ -99,6 +100,40 @@ impl ApiRequest for v1::ReportComplianceRequest {
     fn device(&self) -> Result<Option<DeviceId>, FieldError> {
         decode::id("device_id", &self.device_id).map(Some)
     }
+}
+
+impl ApiRequest for v1::ReportUnlockChangeRequest {
+    type Parsed = ChangeRequest;
+
+    fn parse(self) -> Result<Self::Parsed, ServiceError> {
+        let id = decode::request_id(&self.request_id)?;
+        let change = UnlockChange {
+            device: decode::id("device_id", &self.device_id)?,
+            volume: decode::id("volume_id", &self.volume_id)?,
+            added: key_slots("added", &self.added)?,
+            removed: key_slots("removed", &self.removed)?,
+            account: self.account.map(|account| decode::user("account", account)).transpose()?,
+            is_automatic: self.automatic,
+            detected_at: Timestamp::from_millis(self.detected_at_ms),
+        };
+        if change.added.is_empty() && change.removed.is_empty() {
+            return Err(FieldError::new("added", "must not be empty if removed is empty").into());
+        }
+        Ok((id, CommandBody::ReportUnlockChange(change)))
+    }
+
+    fn device(&self) -> Result<Option<DeviceId>, FieldError> {
+        decode::id("device_id", &self.device_id).map(Some)
+    }
+}
+
+fn key_slots(path: &'static str, list: &[v1::KeySlot]) -> Result<Vec<KeySlot>, FieldError> {
+    decode::check_max_len(path, list, limits::MAX_CHANGED_KEY_SLOTS)?;
+    let slot = |(i, slot): (usize, &v1::KeySlot)| {
+        let method = decode::unlock_method(&format!("{path}[{i}].method"), slot.method)?;
+        Ok(KeySlot { method, number: slot.number })
+    };
+    list.iter().enumerate().map(slot).collect()
 }
 
 impl ApiRequest for v1::CheckInRequest {

@@ -114,3 +114,65 @@ async fn new_disclosures_are_mailed_and_a_bad_address_blocks_no_other_mail() {
     }
     assert!(!text.contains("secret") && taken.lock().len() == 2, "the first is no news");
 }
+
+#[tokio::test]
+async fn unlock_changes_are_mailed_unless_they_are_automatic_or_invalid() {
+    let (server, taken) = mail_server().await;
+    let bench = Bench::ready().await;
+    let mail = "from = 'Holdfast <holdfast@example.org>'\naddresses.corp = '{name}@corp.example'";
+    configure(&bench, &format!("[mail]\nserver = {server:?}\n{mail}")).await;
+    let config = config(&bench, 8);
+    let running = TestServer::start_with(bench, config).await;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    let forwarded = || query::forwarded(running.bench.context.consensus().state_store()).unwrap();
+    while forwarded().mail == 0 {
+        assert!(Instant::now() < deadline, "nothing is noted");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    // Bob is a user of another installation under the same device id.
+    running.bench.report(80, &["bob"]).await;
+    let user = |name: &str| v1::User { domain: "CORP".to_owned(), name: name.to_owned() };
+    let report = v1::ReportComplianceRequest {
+        request_id: uuid::Uuid::new_v4().to_string(),
+        device_id: DEVICE.to_string(),
+        host_name: "pc-7.corp.example".to_owned(),
+        users: vec![user("carol")],
+        ..Default::default()
+    };
+    let mut agent =
+        v1::compliance_service_client::ComplianceServiceClient::new(running.agent().await);
+    agent.report_compliance(report).await.unwrap();
+    let change = |slots: usize, automatic| v1::ReportUnlockChangeRequest {
+        request_id: uuid::Uuid::new_v4().to_string(),
+        device_id: DEVICE.to_string(),
+        volume_id: DEVICE.to_string(),
+        added: vec![
+            v1::KeySlot { method: v1::UnlockMethod::Password.into(), number: Some(3) };
+            slots
+        ],
+        account: Some(user("mallory")).filter(|_| !automatic),
+        automatic,
+        ..Default::default()
+    };
+    for slots in [0, 33] {
+        let refused = agent.report_unlock_change(change(slots, false)).await.unwrap_err();
+        assert_eq!(refused.code(), tonic::Code::InvalidArgument, "{refused}");
+    }
+    let requested = change(1, false);
+    for request in [change(32, true), requested.clone(), requested] {
+        agent.report_unlock_change(request).await.unwrap();
+    }
+    let last = holdfast_state::StateMeta::load(running.bench.context.consensus().state_store());
+    let last = last.unwrap().audit.sequence;
+    while forwarded().mail < last || !forwarded().mail_pending.is_empty() {
+        assert!(Instant::now() < deadline, "the mail is not finished");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    let mails = taken.lock().clone();
+    let [(to, text)] = &mails[..] else { panic!("{mails:?}") };
+    assert!(to.contains("<carol@corp.example>"), "{to}");
+    for expected in ["\"pc-7\"", "Account:  mallory", "password (key slot 3)", "Removed:  nothing"]
+    {
+        assert!(text.contains(expected), "{expected}: {text}");
+    }
+}

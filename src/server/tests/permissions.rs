@@ -69,6 +69,7 @@ ClusterService/ReportSync             . . . . . M . . .
 ClusterService/TransferLeadership     . . . . X . . . .
 ComplianceService/CheckIn             . . . . . . . a .
 ComplianceService/ReportCompliance    . . . . . . . a .
+ComplianceService/ReportUnlockChange  . . . . . . . a .
 DeviceService/AssignUser              . . . . X . . . .
 DeviceService/CancelDeletion          . . . . X . . . .
 DeviceService/DeleteDevice            . . . . X . . . .

@@ -12,7 +12,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::{
     Disclose, DiscloseOwn, DisclosureFailed, EraseUser, Escrow, FindQuery, IssueToken, Rekey,
-    RequestApproval, RetentionStep, SetCompliancePolicy, UnsealedBy, UserChange,
+    RequestApproval, RetentionStep, SetCompliancePolicy, UnlockChange, UnsealedBy, UserChange,
 };
 
 /// The command-specific fields of an audit record: the device, volume and key concerned, and the
@@ -102,6 +102,18 @@ pub(super) fn kinds(escrow: &Escrow) -> AuditDetails {
         VolumeKind::RemovableData => "removable-data",
     };
     AuditDetails::of(Detail::KeyKind, key).with(Detail::VolumeKind, volume)
+}
+
+pub(super) fn unlock_change(change: &UnlockChange) -> AuditFields {
+    let (added, removed) = (change.added.iter(), change.removed.iter());
+    let details = AuditDetails::of(Detail::DetectedMs, change.detected_at.as_millis())
+        .with_all(Detail::AddedMethods, added.clone().map(|slot| slot.method.code()))
+        .with_all(Detail::AddedSlots, added.filter_map(|slot| slot.number))
+        .with_all(Detail::RemovedMethods, removed.clone().map(|slot| slot.method.code()))
+        .with_all(Detail::RemovedSlots, removed.filter_map(|slot| slot.number))
+        .with_flag(Detail::Automatic, change.is_automatic);
+    let (volume, user) = (Some(change.volume), change.account.clone());
+    AuditFields { volume, user, details, ..change.device.into() }
 }
 
 pub(super) fn query(find: &FindQuery) -> AuditFields {

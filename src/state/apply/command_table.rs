@@ -46,6 +46,7 @@ table! {
     Escrow(escrow) => V1, Action::Escrow, of::escrow(escrow);
     ReportCompliance(report) => V1, Action::Report, report.device;
     CheckIns(_) => V1, Action::Report, AuditFields::default();
+    ReportUnlockChange(change) => V1, Action::UnlockChange, of::unlock_change(change);
     NoteTotal(total) => V1, Action::Report, AuditDetails::of(Detail::Day, total.day);
     Refusals(counts) => V1, Action::Refuse, AuditDetails::of(Detail::Refusals, counts.len());
 

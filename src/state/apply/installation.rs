@@ -86,6 +86,7 @@ impl<S: Store> Batch<'_, S> {
             host_name: report.host_name.clone(),
             users,
             recovery_keys: recovery_keys.copied().collect(),
+            last_unlock_change: old.as_ref().and_then(|old| old.last_unlock_change),
         };
         let is_unchanged = old.as_ref() == Some(&new);
         if !is_unchanged {

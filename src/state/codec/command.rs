@@ -127,6 +127,7 @@ choice! { CommandBody = command_body::Body in CommandBody.body {
     Escrow(escrow) = Escrow,
     ReportCompliance(report) = ReportCompliance,
     CheckIns(check_ins) = CheckIns,
+    ReportUnlockChange(change) = ReportUnlockChange,
     FindKeys(query) = FindKeys,
     Disclose(disclose) = Disclose,
     DisclosureFailed(failed) = DisclosureFailed,

@@ -136,7 +136,9 @@ message! {
     Inheritance = Inheritance { ; holders: holder_ids };
     AgentRun = AgentRun { id, alternations; reported_at: reported_at_ms };
     Membership = Membership { group, since };
-    Installation = Installation { host_name, users; recovery_keys: recovery_key_ids };
+    Installation = Installation {
+        host_name, users, last_unlock_change; recovery_keys: recovery_key_ids,
+    };
     PolicyRecord = PolicyRecord { revision, policy, set_by; set_at: set_at_ms } check |record| {
         ensure(record.revision < u64::MAX, "revision", "is more than any state comes to")
     };

@@ -67,6 +67,7 @@ enums! {
         ChangePropose, ChangeApprove, ChangeCancel, ChangeDue,
         SettingChange, DeletionSchedule, DeletionCancel, KeyDelete, DeviceDelete, AuditArchive,
         MassRecoveryEnd, RotationOrder, CompliancePolicy, ExemptionRequest, ExemptionGrant,
+        UnlockChange,
         ExemptionDeny, Login, Logout, Import, DeviceMerge, DeviceUnmerge,
         InheritanceBegin, InheritanceEnd, UserErase, Erasure, Unreadable,
         DeviceRetire, DeviceReturn, DeviceLost, DeviceFound, HoldPlace, HoldLift, DeviceEvidence,

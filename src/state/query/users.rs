@@ -142,6 +142,16 @@ pub fn users_to_notify(
     Ok(entries.map(|entry| entry.user).chain(key.users).collect())
 }
 
+/// Returns all users of an installation, including removed ones, as for [`users_to_notify`].
+pub fn installation_users(
+    store: &impl Store,
+    device: DeviceId,
+    installation: InstallationId,
+) -> Result<Vec<User>, StoreError> {
+    let own = installation_from(store, device, installation)?;
+    Ok(own.into_iter().flat_map(|own| own.users.entries).map(|entry| entry.user).collect())
+}
+
 /// The tables other than the audit log whose records hold user names, in the order of an erasure.
 /// Installations come first, because the other tables copy their users.
 pub(crate) const TABLES_WITH_USERS: [Table; 6] = [

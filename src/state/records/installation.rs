@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{Fingerprint, ProtectorId, Text, User};
+use holdfast_core::domain::{Fingerprint, ProtectorId, RequestId, Text, User};
 use sha2::{Digest as _, Sha256};
 
 use super::users::InstallationUsers;
@@ -23,6 +23,21 @@ pub(crate) struct Installation {
     /// The ids of the recovery keys that the installation reported on its volumes, including keys
     /// that it did not escrow.
     pub(crate) recovery_keys: BTreeSet<ProtectorId>,
+    /// The last change of unlock methods that the installation reported.
+    pub(crate) last_unlock_change: Option<LastUnlockChange>,
+}
+
+/// The last change of unlock methods that an installation reported.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct LastUnlockChange {
+    /// The id of the request. A device may repeat it after weeks offline, when the table of
+    /// remembered requests has long forgotten it.
+    pub(crate) request: RequestId,
+    /// The day of the report, counted from the Unix epoch. It is only compared for equality, so a
+    /// clock that was wrong needs no correction.
+    pub(crate) day: u64,
+    /// The number of changes of which the users were notified on that day.
+    pub(crate) notifications: u32,
 }
 
 impl Installation {

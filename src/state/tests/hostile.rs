@@ -30,6 +30,7 @@ fn commands() -> Vec<Command> {
         CommandBody::Escrow(escrow),
         CommandBody::ReportCompliance(report),
         super::check_in::check_ins(&[(1, 5), (2, 7)], certificate(7)),
+        CommandBody::ReportUnlockChange(super::unlock_change::change()),
         CommandBody::FindKeys(FindQuery::Prefix(protector(1).prefix())),
         CommandBody::FindKeys(FindQuery::Volume(device(1), volume(1))),
         disclose_of(1, 0, Some("eve")),
@@ -144,7 +145,7 @@ fn permitted_actor(body: &CommandBody) -> Actor {
         CommandBody::FindKeys(_) | CommandBody::Disclose(_) | CommandBody::RequestApproval(_) => {
             operator(HUGO)
         }
-        CommandBody::Renew(_) => agent(1),
+        CommandBody::Renew(_) | CommandBody::ReportUnlockChange(_) => agent(1),
         CommandBody::Refusals(_)
         | CommandBody::CheckIns(_)
         | CommandBody::Enrol(_)

@@ -241,6 +241,7 @@ impl Model {
                 }
                 CommandBody::NoteForwarded(_) => unreachable!("see tests/forwarded"),
                 CommandBody::CheckIns(_) => unreachable!("see tests/check_in"),
+                CommandBody::ReportUnlockChange(_) => unreachable!("see tests/unlock_change"),
                 CommandBody::KeepSession(_)
                 | CommandBody::EndSession(_)
                 | CommandBody::CountLoginAttempt(_)

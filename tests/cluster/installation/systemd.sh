@@ -58,6 +58,42 @@ log_in() {
 saved_logins() { sed -n 's/.*"\(domain\|name\)": "\(.*\)".*/\2/p' /var/lib/holdfast-agent/logins.json | paste -sd ' '; }
 has_logins() { [ "$(saved_logins)" = "$1" ]; }
 
+# Runs set-passphrase with a wrong key, and expects this text: set_passphrase TEXT [OPTION...] [COMMAND...]
+set_passphrase() {
+    { systemd-run --quiet --wait --pipe "${@:2}" holdfast-agent set-passphrase <<<wrong 2>&1 || :; } | tee /dev/stderr | grep -q "$1"
+}
+has_seat() { [ "$(loginctl show-seat --value -p ActiveSession seat0)" "$1" "" ]; }
+
+# Only root and the active session at a seat get as far as the test of the key.
+seats() {
+    local tested='not a current recovery key' refused='own screen and keyboard' anna=(--uid=anna -p PAMName=test)
+    local desktop=(systemd-run --user --quiet --wait --pipe)
+    wait_for has_seat =
+    set_passphrase "$tested"
+    set_passphrase "$refused" --uid=anna
+    set_passphrase "$refused" "${anna[@]}" "${desktop[@]}"
+    systemd-run --quiet --unit=desktop "${anna[@]}" -p "Environment=$1" sleep infinity
+    wait_for has_seat !=
+    # A desktop's terminals run in the user's service manager. The same user's other sessions do not count.
+    set_passphrase "$tested" "${anna[@]}" "${desktop[@]}"
+    set_passphrase "$refused" "${anna[@]}" -E XDG_SESSION_TYPE=tty -E XDG_SESSION_CLASS=user
+    set_passphrase "$refused" "${anna[@]}" -E XDG_SESSION_CLASS=background
+    set_passphrase "$refused" --uid=anna
+    # The seat belongs to another user.
+    set_passphrase "$refused" --uid=remote -p PAMName=test "${desktop[@]}"
+    loginctl terminate-seat seat0
+    wait_for has_seat =
+    set_passphrase "$tested" --uid=1543201107 -p PAMName=test -p "Environment=$1"
+    # A stopped logind leaves the session's file as it is.
+    systemd-run --quiet --wait --pipe "${anna[@]}" -p "Environment=$1" sh -c \
+        'touch /tmp/in; until [ -e /tmp/stopped ]; do sleep 0.1; done; holdfast-agent set-passphrase' </dev/null >/tmp/hung 2>&1 &
+    wait_for test -e /tmp/in
+    systemctl kill --signal=STOP systemd-logind
+    touch /tmp/stopped
+    wait_for grep 'systemctl restart systemd-logind' /tmp/hung
+    systemctl kill --signal=CONT systemd-logind
+}
+
 # The agent, in the sandbox of its unit, records the console logins that systemd-logind reports.
 logins() {
     trap 'journalctl --lines 40; saved_logins' ERR
@@ -82,6 +118,7 @@ logins() {
     log_in 1543201107 "$console"
     wait_for has_logins 'corp.example ivan  anna'
     holdfast-agent status --output json | grep '"logins_note": *null'
+    seats "$console"
     echo PASSED
 }
 

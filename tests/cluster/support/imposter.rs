@@ -191,6 +191,15 @@ impl ComplianceService for Api {
         Ok(response)
     }
 
+    async fn report_unlock_change(
+        &self,
+        request: Request<v1::ReportUnlockChangeRequest>,
+    ) -> Result<Response<v1::ReportUnlockChangeResponse>, Status> {
+        self.intercept()?;
+        let mut cluster = ComplianceServiceClient::new(self.cluster.clone());
+        cluster.report_unlock_change(request.into_inner()).await
+    }
+
     async fn check_in(
         &self,
         request: Request<v1::CheckInRequest>,

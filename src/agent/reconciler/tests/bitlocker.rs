@@ -127,6 +127,42 @@ async fn foreign_recovery_password_is_removed_once_disclosed() {
 }
 
 #[tokio::test]
+async fn only_protectors_that_another_program_changes_are_reported_as_not_automatic() {
+    use holdfast_proto::v1::UnlockMethod::{RecoveryKey, Tpm};
+    let (fs, windows, servers) = (disk(), FakeWindows::new(), World::new());
+    let mut reconciler = start(&fs, &windows, &servers);
+    let volume = round(&mut reconciler).await.volume_id.unwrap();
+    assert!(reconciler.request_rotation(volume).unwrap());
+    round(&mut reconciler).await;
+    drop(reconciler);
+    let password = "427438-052107-078254-570911-549054-504603-100254-219252";
+    let theirs = FakeProtector::new(NUMERICAL_PASSWORD, "MBAM", password);
+    let id = theirs.id.trim_matches(['{', '}']).parse().unwrap();
+    windows.with(C, |volume| volume.protectors.push(theirs));
+    let mut reconciler = start(&fs, &windows, &servers);
+    round(&mut reconciler).await;
+    let told = UploadEvent::Reported { rotation_due: vec![], newest: vec![], exposed: vec![id] };
+    reconciler.handle_event(&told).unwrap();
+    round(&mut reconciler).await;
+    windows.with(C, |volume| volume.protectors.retain(|one| one.kind != NUMERICAL_PASSWORD));
+    round(&mut reconciler).await;
+    let mut changes = Vec::new();
+    while let Some((volume, change)) = reconciler.next_unlock_change() {
+        reconciler.unlock_change_delivered(volume, &change.request_id).unwrap();
+        let [added, removed] = [change.added, change.removed]
+            .map(|slots| slots.iter().map(|slot| slot.method()).collect::<Vec<_>>());
+        changes.push((added, removed, change.automatic));
+    }
+    let expected = [
+        (vec![Tpm], vec![], true),
+        (vec![RecoveryKey], vec![], false),
+        (vec![], vec![RecoveryKey], true),
+        (vec![], vec![RecoveryKey], false),
+    ];
+    assert_eq!(changes, expected);
+}
+
+#[tokio::test]
 async fn refusal_stays_in_the_report_that_precedes_the_next_attempt() {
     let (fs, windows, servers) = (disk(), FakeWindows::new(), World::new());
     windows.0.lock().has_tpm = false;

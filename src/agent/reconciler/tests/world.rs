@@ -206,13 +206,16 @@ impl VolumeProvider for World {
             kind: ProtectorType::RecoveryKey,
             own: Some((*name, KeyStatus::Present)),
             slot: Some(1),
+            identity: None,
         });
         let incomplete = inner.incomplete.map(|name| Protector {
             kind: ProtectorType::RecoveryKey,
             own: Some((name, KeyStatus::Incomplete)),
             slot: None,
+            identity: None,
         });
-        let other = Protector { kind: ProtectorType::Passphrase, own: None, slot: Some(0) };
+        let other =
+            Protector { kind: ProtectorType::Passphrase, own: None, slot: Some(0), identity: None };
         let state = match inner.disk {
             Disk::Plain => VolumeState::Plain { blocker: None },
             Disk::Encrypting { done } => VolumeState::Encrypting(Progress { done, total: 2 }),

@@ -109,6 +109,8 @@ pub enum AuditAction {
     ExemptionGrant,
     /// An exemption was denied or withdrawn.
     ExemptionDeny,
+    /// A device reported that unlock methods of a volume were added or removed.
+    UnlockChange,
     /// A user logged in to the portal, or their roles changed during the session.
     Login,
     /// A user logged out of the portal.
@@ -161,7 +163,7 @@ pub enum AuditAction {
 }
 
 impl AuditAction {
-    pub const ALL: [Self; 73] = [
+    pub const ALL: [Self; 74] = [
         Self::Bootstrap,
         Self::Escrow,
         Self::Find,
@@ -211,6 +213,7 @@ impl AuditAction {
         Self::ExemptionRequest,
         Self::ExemptionGrant,
         Self::ExemptionDeny,
+        Self::UnlockChange,
         Self::Login,
         Self::Logout,
         Self::Import,
@@ -290,6 +293,7 @@ impl AuditAction {
             Self::ExemptionRequest => "exemption-request",
             Self::ExemptionGrant => "exemption-grant",
             Self::ExemptionDeny => "exemption-deny",
+            Self::UnlockChange => "unlock-change",
             Self::Login => "login",
             Self::Logout => "logout",
             Self::Import => "import",

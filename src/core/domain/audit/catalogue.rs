@@ -152,6 +152,20 @@ details! {
     Installation = "installation", Name, "installation {}";
     /// The id of the second device of a merge, an inheritance or a shared id.
     OtherDevice = "other_device", Name, "other device {}";
+    /// The unlock methods that were added to a volume, such as `password` or `tpm-pin`.
+    AddedMethods = "added_methods", Name list, "added {}";
+    /// The LUKS2 key slots of the added unlock methods.
+    AddedSlots = "added_slots", Number list, " in key slot {}";
+    /// The unlock methods that were removed from a volume.
+    RemovedMethods = "removed_methods", Name list, "removed {}";
+    /// The LUKS2 key slots of the removed unlock methods.
+    RemovedSlots = "removed_slots", Number list, " from key slot {}";
+    /// Set if the agent made the change without a request.
+    Automatic = "automatic", Flag, "by the agent itself";
+    /// The time at which the agent detected the change, by the device's clock.
+    DetectedMs = "detected_ms", Number, "detected at Unix time {} ms";
+    /// The number of this notification of the users among the installation's on that day.
+    Notification = "notification", Number, "notification {} of the day";
     /// The number of keys that were sent.
     Keys = "keys", Number, "{} keys";
     /// An epoch of the escrow key.

@@ -99,6 +99,11 @@ fn of_keys() -> Vec<(&'static str, String)> {
             MAX_MERGED_DEVICES.to_string(),
         ),
         ("Recovery passwords reported per volume", MAX_VOLUME_RECOVERY_KEYS.to_string()),
+        ("Added or removed key slots in one change", MAX_CHANGED_KEY_SLOTS.to_string()),
+        (
+            "Changes of unlock methods that are mailed, per installation and day",
+            MAX_UNLOCK_NOTIFICATIONS_PER_DAY.to_string(),
+        ),
         (
             "Audit records per device, and refusals per enrolment token, per day and server",
             format!(

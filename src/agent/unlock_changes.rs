@@ -1,0 +1,214 @@
+//! Detects added and removed unlock methods, and queues each change until the servers have audited
+//! it.
+//!
+//! Changes are found by comparing a volume with what was last seen on it, so it does not matter
+//! which program made them, or whether the agent was running. What was seen and what remains to be
+//! sent are in one file, the volume's record, so a crash neither loses nor repeats a change.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use holdfast_client::new_request_id;
+use holdfast_core::domain::{DeviceId, ProtectorId, Timestamp, User, VolumeId, limits};
+use holdfast_proto::v1;
+use serde::{Deserialize, Serialize};
+
+use crate::volume::{KeyStatus, Protector, ProtectorType, Volume, VolumeState};
+
+/// Maximum number of undelivered changes of one volume. Later changes are combined into one, which
+/// is queued when there is space again.
+pub(crate) const MAX_PENDING_CHANGES: usize = 32;
+
+/// The party that changed a volume's unlock methods.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Author {
+    /// Another program, or an account that could not be determined.
+    #[default]
+    Unknown,
+    /// The agent, without a request.
+    Agent,
+    /// The account that requested the change from the agent.
+    Account { domain: String, name: String },
+}
+
+impl Author {
+    /// Returns the author of a request that only an administrator may send.
+    pub(crate) fn administrator() -> Self {
+        Self::Account { domain: String::new(), name: "root".to_owned() }
+    }
+}
+
+impl From<&User> for Author {
+    fn from(user: &User) -> Self {
+        Self::Account { domain: user.domain().to_owned(), name: user.name().to_owned() }
+    }
+}
+
+/// A LUKS2 key slot or a BitLocker key protector, as last seen.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Slot {
+    /// A value of [`v1::UnlockMethod`].
+    method: i32,
+    number: Option<u8>,
+    /// The id of the agent's key in the slot; `None` for any other slot.
+    own: Option<ProtectorId>,
+}
+
+impl Slot {
+    fn of(protector: &Protector) -> Self {
+        let (kind, own) = match protector.own {
+            // Another program has stored a secret of its choice in the agent's slot.
+            Some((_, KeyStatus::Changed)) => (&ProtectorType::Passphrase, None),
+            own => (&protector.kind, own.map(|(name, _)| name.id)),
+        };
+        Self { method: unlock_method(kind).into(), number: protector.slot, own }
+    }
+
+    fn encode(&self) -> v1::KeySlot {
+        v1::KeySlot { method: self.method, number: self.number.map(u32::from) }
+    }
+}
+
+/// A change that the servers have not confirmed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct PendingChange {
+    request_id: String,
+    added: Vec<Slot>,
+    removed: Vec<Slot>,
+    author: Author,
+    detected_at_ms: u64,
+}
+
+/// The unlock methods that were last seen on a volume, and their undelivered changes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct UnlockHistory {
+    /// The slots by their identity, in hexadecimal; `None` before the first observation.
+    seen: Option<BTreeMap<String, Slot>>,
+    /// The author of a requested change that has started. It is saved first, so that a power cut
+    /// cannot remove the account from the report.
+    requested_by: Option<Author>,
+    /// The undelivered changes, oldest first.
+    pending: Vec<PendingChange>,
+}
+
+impl UnlockHistory {
+    /// Makes the next observation report every unlock method as added, if there has been none. The
+    /// loss of a volume's record must not hide a change.
+    pub(crate) fn assume_none_seen(&mut self) {
+        self.seen.get_or_insert_default();
+    }
+
+    /// Attributes what the next observation finds to `author`. Returns false if the queue is full,
+    /// in which case the change must not be made.
+    #[must_use]
+    pub(crate) fn expect_change_by(&mut self, author: Author) -> bool {
+        let has_space = self.pending.len() < MAX_PENDING_CHANGES;
+        self.requested_by = has_space.then_some(author);
+        has_space
+    }
+
+    /// Queues the difference between the volume and its last observation as a change by `author`.
+    ///
+    /// The agent's own keys come and go with each rotation, which the escrow audits. Only the loss
+    /// of the `verified` recovery key without a successor is a change, which the agent never makes.
+    pub(crate) fn observe(
+        &mut self,
+        volume: &Volume,
+        author: Author,
+        verified: Option<ProtectorId>,
+        now: Timestamp,
+    ) {
+        let Some(current) = slots(volume).filter(|_| self.pending.len() < MAX_PENDING_CHANGES)
+        else {
+            return;
+        };
+        let author = self.requested_by.take().unwrap_or(author);
+        let Some(seen) = self.seen.replace(current.clone()) else { return };
+        let (mut added, mut removed) =
+            (missing_from(&seen, &current), missing_from(&current, &seen));
+        let has_successor = added.iter().any(|slot| slot.own.is_some());
+        added.retain(|slot| slot.own.is_none());
+        removed.retain(|slot| slot.own.is_none() || slot.own == verified && !has_successor);
+        if !(added.is_empty() && removed.is_empty()) {
+            // Only BitLocker can have more protectors, and the servers would reject the change.
+            added.truncate(limits::MAX_CHANGED_KEY_SLOTS);
+            removed.truncate(limits::MAX_CHANGED_KEY_SLOTS);
+            let (request_id, detected_at_ms) = (new_request_id(), now.as_millis());
+            self.pending.push(PendingChange { request_id, added, removed, author, detected_at_ms });
+        }
+    }
+
+    /// Returns the request for the oldest undelivered change.
+    pub(crate) fn next_request(
+        &self,
+        device: DeviceId,
+        volume: VolumeId,
+    ) -> Option<v1::ReportUnlockChangeRequest> {
+        let change = self.pending.first()?;
+        Some(v1::ReportUnlockChangeRequest {
+            request_id: change.request_id.clone(),
+            device_id: device.to_string(),
+            volume_id: volume.to_string(),
+            added: change.added.iter().map(Slot::encode).collect(),
+            removed: change.removed.iter().map(Slot::encode).collect(),
+            account: match change.author.clone() {
+                Author::Account { domain, name } => Some(v1::User { domain, name }),
+                Author::Unknown | Author::Agent => None,
+            },
+            automatic: change.author == Author::Agent,
+            detected_at_ms: change.detected_at_ms,
+        })
+    }
+
+    /// Removes the change that the servers have accepted under this request id.
+    pub(crate) fn delivered(&mut self, request_id: &str) {
+        self.pending.retain(|change| change.request_id != request_id);
+    }
+}
+
+/// Returns a volume's slots by their identity; `None` if its state does not show them reliably.
+fn slots(volume: &Volume) -> Option<BTreeMap<String, Slot>> {
+    use VolumeState::{Damaged, Unknown, Unsupported};
+    if volume.id.is_none() || matches!(volume.state, Unsupported(_) | Damaged | Unknown(_)) {
+        return None;
+    }
+    let entry = |one: &Protector| Some((hex::encode(one.identity?.as_bytes()), Slot::of(one)));
+    Some(volume.protectors.iter().filter_map(entry).collect())
+}
+
+/// Returns the slots of `all` that `others` lacks, ordered by number.
+fn missing_from(others: &BTreeMap<String, Slot>, all: &BTreeMap<String, Slot>) -> Vec<Slot> {
+    let missing = all.iter().filter(|(identity, _)| !others.contains_key(*identity));
+    let mut missing: Vec<Slot> = missing.map(|(_, slot)| *slot).collect();
+    missing.sort_by_key(|slot| (slot.number, slot.method));
+    missing
+}
+
+/// Returns the name under which the servers know a type of protector.
+pub(crate) const fn unlock_method(kind: &ProtectorType) -> v1::UnlockMethod {
+    match kind {
+        ProtectorType::RecoveryKey | ProtectorType::RecoveryPassword(_) => {
+            v1::UnlockMethod::RecoveryKey
+        }
+        ProtectorType::Tpm | ProtectorType::SnapdTpm { needs_secret: false } => {
+            v1::UnlockMethod::Tpm
+        }
+        ProtectorType::TpmPin | ProtectorType::SnapdTpm { needs_secret: true } => {
+            v1::UnlockMethod::TpmPin
+        }
+        ProtectorType::TpmStartupKey => v1::UnlockMethod::TpmStartupKey,
+        ProtectorType::TpmPinStartupKey => v1::UnlockMethod::TpmPinStartupKey,
+        ProtectorType::Passphrase => v1::UnlockMethod::Password,
+        ProtectorType::ExternalKey => v1::UnlockMethod::ExternalKey,
+        ProtectorType::SmartCard => v1::UnlockMethod::SmartCard,
+        ProtectorType::Fido2 => v1::UnlockMethod::Fido2,
+        ProtectorType::Network => v1::UnlockMethod::Network,
+        ProtectorType::AdminKey | ProtectorType::Other(_) => v1::UnlockMethod::Other,
+    }
+}

@@ -1,0 +1,74 @@
+//! The mail about unlock methods that were added to a volume or removed from it.
+
+use holdfast_client::console::time;
+use holdfast_core::domain::{AuditAction, AuditRecord, Detail, User, limits};
+use holdfast_service::{Context, ServiceError};
+
+use super::{MAX_ACCOUNT_BYTES, Mail, Mailer, computer};
+
+/// Returns true for a change of unlock methods of which the users are to be notified.
+pub(super) fn is_notified(record: &AuditRecord) -> bool {
+    record.action == AuditAction::UnlockChange && record.details.has(Detail::Notification)
+}
+
+/// Returns the mail for each user of the installation that reported the change.
+pub(super) fn compose(
+    mailer: &Mailer,
+    context: &Context,
+    record: &AuditRecord,
+) -> Result<Vec<Mail>, ServiceError> {
+    let computer = computer(&record.host_name);
+    let subject = format!("The ways to unlock {computer} were changed");
+    let (users, domains) = (context.users_of_installation(record)?, context.mail_domains()?);
+    Ok(mailer.address_to_each(&subject, &body(record, &computer), &users, &domains))
+}
+
+fn body(record: &AuditRecord, computer: &str) -> String {
+    let details = &record.details;
+    let list = |methods, slots| match (details.all(methods), details.all(slots)) {
+        ([], _) => "nothing".to_owned(),
+        (methods, []) => methods.join(", "),
+        (methods, slots) => format!("{} (key slot {})", methods.join(", "), slots.join(", ")),
+    };
+    let added = list(Detail::AddedMethods, Detail::AddedSlots);
+    let removed = list(Detail::RemovedMethods, Detail::RemovedSlots);
+    let detected = time(details.number(Detail::DetectedMs).unwrap_or_default());
+    let account = record.user.as_ref().map_or_else(|| "unknown".to_owned(), account_name);
+    let limit = u64::from(limits::MAX_UNLOCK_NOTIFICATIONS_PER_DAY);
+    let last = if details.number(Detail::Notification) == Some(limit) {
+        "\nFurther changes today are recorded for your help desk, but are not mailed.\n"
+    } else {
+        ""
+    };
+    format!(
+        "The ways to unlock a disk of {computer} were changed.\n\n\
+         Detected: {detected}\nAccount:  {account}\nAdded:    {added}\nRemoved:  {removed}\n\n\
+         If you did not expect this, tell your help desk: another person may be\n\
+         able to unlock the disk, even after its recovery key is replaced.\n{last}"
+    )
+}
+
+/// Returns an account's name without its domain. The device chooses the name, so it must contain
+/// neither a sentence nor anything that a mail client turns into a link.
+fn account_name(user: &User) -> String {
+    let is_plain = |c: char| c.is_alphanumeric() || ".-_'&$".contains(c);
+    if user.name().len() <= MAX_ACCOUNT_BYTES && user.name().chars().all(is_plain) {
+        user.name().replace('.', "[.]")
+    } else {
+        "named in the audit log".to_owned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn account_name_is_neither_a_link_nor_a_sentence() {
+        let shown = |name: &str| account_name(&User::new("CORP", name).unwrap());
+        assert_eq!(shown("evil.example"), "evil[.]example");
+        for name in ["call 555 now", "https://evil", &"x".repeat(65)] {
+            assert_eq!(shown(name), "named in the audit log");
+        }
+    }
+}

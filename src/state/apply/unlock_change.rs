@@ -1,0 +1,48 @@
+//! Changes of a volume's unlock methods, which devices report so that they are audited.
+
+use holdfast_core::domain::{AuditAction, AuditOutcome, DAY_MS, Detail, limits};
+
+use super::{Batch, Context, RuleResult, audit_fields, require_own_device};
+use crate::query::installation_from;
+use crate::records::{Installation, LastUnlockChange, RememberedResponse};
+use crate::{Accepted, Store, UnlockChange};
+
+impl<S: Store> Batch<'_, S> {
+    /// Audits a change of unlock methods, once. The record has [`Detail::Notification`] if the
+    /// installation's users are to be notified, so that every leader sends the same mail.
+    pub(super) fn report_unlock_change(
+        &mut self,
+        context: &Context<'_>,
+        change: &UnlockChange,
+    ) -> RuleResult<Accepted> {
+        require_own_device(context, change.device)?;
+        let id = self.sender(context, change.device)?.installation;
+        let own = installation_from(&self.txn, change.device, id)?;
+        let last = own.as_ref().and_then(|own| own.last_unlock_change);
+        let request = context.command.request_id;
+        if self.earlier_request(context)?.is_some()
+            || last.is_some_and(|last| last.request == request)
+        {
+            return Ok(Accepted::Done { changed: false });
+        }
+        let mut fields = audit_fields::unlock_change(change);
+        fields.details = fields.details.with(Detail::Installation, id);
+        // An installation that has never sent a report has no users to notify.
+        if let Some(old) = own {
+            let day = self.meta.time.as_millis() / DAY_MS;
+            let mut notifications =
+                last.filter(|last| last.day == day).map_or(0, |last| last.notifications);
+            if !change.is_automatic && notifications < limits::MAX_UNLOCK_NOTIFICATIONS_PER_DAY {
+                notifications += 1;
+                fields.details = fields.details.with(Detail::Notification, notifications);
+            }
+            fields.host_name = Some(old.host_name.clone());
+            let last_unlock_change = Some(LastUnlockChange { request, day, notifications });
+            let new = Installation { last_unlock_change, ..old.clone() };
+            self.put_installation((change.device, id), Some(&old), &new)?;
+        }
+        self.record(context, AuditAction::UnlockChange, AuditOutcome::Ok, fields);
+        self.remember(context, RememberedResponse::Body)?;
+        Ok(Accepted::Done { changed: true })
+    }
+}
