@@ -88,7 +88,7 @@ async fn respond(
 }
 
 /// Passes a request to the agent if the client may send it. A client without a seat is refused
-/// here, so that it can neither test a recovery key nor use up the attempts of the user at the seat.
+/// here, so that the refusal does not count against the attempts of the user at the seat.
 async fn forward(
     stream: &Stream,
     peer: Peer,

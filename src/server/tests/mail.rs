@@ -142,7 +142,7 @@ async fn unlock_changes_are_mailed_unless_they_are_automatic_or_invalid() {
     let mut agent =
         v1::compliance_service_client::ComplianceServiceClient::new(running.agent().await);
     agent.report_compliance(report).await.unwrap();
-    let change = |slots: usize, automatic| v1::ReportUnlockChangeRequest {
+    let change = |slots: usize, automatic: bool| v1::ReportUnlockChangeRequest {
         request_id: uuid::Uuid::new_v4().to_string(),
         device_id: DEVICE.to_string(),
         volume_id: DEVICE.to_string(),

@@ -60,14 +60,21 @@ has_logins() { [ "$(saved_logins)" = "$1" ]; }
 
 # Runs set-passphrase with a wrong key, and expects this text: set_passphrase TEXT [OPTION...] [COMMAND...]
 set_passphrase() {
-    { systemd-run --quiet --wait --pipe "${@:2}" holdfast-agent set-passphrase <<<wrong 2>&1 || :; } | tee /dev/stderr | grep -q "$1"
+    local printed
+    printed=$(systemd-run --quiet --wait --pipe "${@:2}" holdfast-agent set-passphrase <<<wrong 2>&1 || :)
+    echo "${*:2}: ${printed##*$'\n'}"
+    [[ $printed == *"$1"* ]]
 }
 has_seat() { [ "$(loginctl show-seat --value -p ActiveSession seat0)" "$1" "" ]; }
 
 # Only root and the active session at a seat get as far as the test of the key.
 seats() {
     local tested='not a current recovery key' refused='own screen and keyboard' anna=(--uid=anna -p PAMName=test)
-    local desktop=(systemd-run --user --quiet --wait --pipe)
+    # Runs a command in the user's service manager. Its output comes through a FIFO, because
+    # `systemd-run --user --pipe` needs a session bus.
+    local desktop=(sh -c 'out=$(mktemp -u); mkfifo "$out"
+        systemd-run --user --quiet sh -c "echo wrong | $* >$out 2>&1" && cat "$out"' sh)
+    cp /etc/pam.d/test /etc/pam.d/systemd-user
     wait_for has_seat =
     set_passphrase "$tested"
     set_passphrase "$refused" --uid=anna

@@ -99,11 +99,6 @@ fn of_keys() -> Vec<(&'static str, String)> {
             MAX_MERGED_DEVICES.to_string(),
         ),
         ("Recovery passwords reported per volume", MAX_VOLUME_RECOVERY_KEYS.to_string()),
-        ("Added or removed key slots in one change", MAX_CHANGED_KEY_SLOTS.to_string()),
-        (
-            "Changes of unlock methods that are mailed, per installation and day",
-            MAX_UNLOCK_NOTIFICATIONS_PER_DAY.to_string(),
-        ),
         (
             "Audit records per device, and refusals per enrolment token, per day and server",
             format!(
@@ -260,6 +255,11 @@ fn of_compliance() -> Vec<(&'static str, String)> {
         ("Compliance policy", size(MAX_POLICY_BYTES)),
         ("Compliance policy versions that are kept", MAX_POLICY_VERSIONS.to_string()),
         ("Grace period of the compliance policy, in days", MAX_GRACE_DAYS.to_string()),
+        ("Added or removed key slots in one change", MAX_CHANGED_KEY_SLOTS.to_string()),
+        (
+            "Changes of unlock methods that are mailed, per installation and day",
+            MAX_UNLOCK_NOTIFICATIONS_PER_DAY.to_string(),
+        ),
         ("Exemptions", count(MAX_EXEMPTIONS)),
         (
             "Undecided exemption requests from devices",
