@@ -58,7 +58,8 @@ log_in() {
 saved_logins() { sed -n 's/.*"\(domain\|name\)": "\(.*\)".*/\2/p' /var/lib/holdfast-agent/logins.json | paste -sd ' '; }
 has_logins() { [ "$(saved_logins)" = "$1" ]; }
 
-# Runs set-passphrase with a wrong key, and expects this text: set_passphrase TEXT [OPTION...] [COMMAND...]
+# Runs set-passphrase with a wrong key, and expects this text:
+#   set_passphrase TEXT [OPTION...] [COMMAND...]
 set_passphrase() {
     local printed
     printed=$(systemd-run --quiet --wait --pipe "${@:2}" holdfast-agent set-passphrase <<<wrong 2>&1 || :)
@@ -69,7 +70,8 @@ has_seat() { [ "$(loginctl show-seat --value -p ActiveSession seat0)" "$1" "" ];
 
 # Only root and the active session at a seat get as far as the test of the key.
 seats() {
-    local tested='not a current recovery key' refused='own screen and keyboard' anna=(--uid=anna -p PAMName=test)
+    local tested='not a current recovery key' refused='own screen and keyboard'
+    local anna=(--uid=anna -p PAMName=test)
     # Runs a command in the user's service manager. Its output comes through a FIFO, because
     # `systemd-run --user --pipe` needs a session bus.
     local desktop=(sh -c 'out=$(mktemp -u); mkfifo "$out"
@@ -81,7 +83,7 @@ seats() {
     set_passphrase "$refused" "${anna[@]}" "${desktop[@]}"
     systemd-run --quiet --unit=desktop "${anna[@]}" -p "Environment=$1" sleep infinity
     wait_for has_seat !=
-    # A desktop's terminals run in the user's service manager. The same user's other sessions do not count.
+    # A desktop's terminals run in the user's service manager. Other sessions do not count.
     set_passphrase "$tested" "${anna[@]}" "${desktop[@]}"
     set_passphrase "$refused" "${anna[@]}" -E XDG_SESSION_TYPE=tty -E XDG_SESSION_CLASS=user
     set_passphrase "$refused" "${anna[@]}" -E XDG_SESSION_CLASS=background
