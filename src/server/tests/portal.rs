@@ -2,12 +2,14 @@
 //! follow redirects.
 
 mod browser;
+mod certificate_expiry;
 mod console;
 mod documented;
 mod key_status;
 mod login;
 mod people;
 mod ports;
+mod providers;
 mod rights;
 mod sessions;
 

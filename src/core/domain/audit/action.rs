@@ -113,6 +113,8 @@ pub enum AuditAction {
     ExemptionGrant,
     /// An exemption was denied or withdrawn.
     ExemptionDeny,
+    /// A device reported that unlock methods of a volume were added or removed.
+    UnlockChange,
     /// A user logged in to the portal, or their roles changed during the session.
     Login,
     /// A user logged out of the portal.
@@ -165,7 +167,7 @@ pub enum AuditAction {
 }
 
 impl AuditAction {
-    pub const ALL: [Self; 75] = [
+    pub const ALL: [Self; 76] = [
         Self::Bootstrap,
         Self::Escrow,
         Self::Find,
@@ -217,6 +219,7 @@ impl AuditAction {
         Self::ExemptionRequest,
         Self::ExemptionGrant,
         Self::ExemptionDeny,
+        Self::UnlockChange,
         Self::Login,
         Self::Logout,
         Self::Import,
@@ -298,6 +301,7 @@ impl AuditAction {
             Self::ExemptionRequest => "exemption-request",
             Self::ExemptionGrant => "exemption-grant",
             Self::ExemptionDeny => "exemption-deny",
+            Self::UnlockChange => "unlock-change",
             Self::Login => "login",
             Self::Logout => "logout",
             Self::Import => "import",
