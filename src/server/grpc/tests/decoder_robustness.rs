@@ -192,7 +192,7 @@ fn page_token_decoder_survives_arbitrary_text() {
     survives(tokens.map(String::into_bytes).to_vec(), |bytes| {
         let text = String::from_utf8_lossy(bytes);
         is_cursor::<DeviceId>(&text)
-            | is_cursor::<(OperatorName, Role)>(&text)
+            | is_cursor::<(Grantee, Role)>(&text)
             | is_cursor::<DenialSubject>(&text)
             | is_cursor::<TokenId>(&text)
     });
