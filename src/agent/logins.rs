@@ -1,9 +1,12 @@
-//! The record of who has logged in at this machine's console.
+//! The record of who has logged in at this machine's console, and of their active days.
 //!
 //! The operating system knows only the current sessions. The service therefore observes them
-//! whenever they change, and saves each user's last login, so that neither a short session nor a
-//! restart loses one. A failure here never blocks a report: it becomes a note in the status.
+//! whenever they change, and every few minutes while there are any. It saves each user's last login
+//! and number of active days, so that a restart loses neither. A failure here never blocks a
+//! report: it becomes a note in the status.
 
+#[cfg(any(windows, test))]
+pub(super) mod console_lock;
 #[cfg(test)]
 mod tests;
 
@@ -14,7 +17,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use holdfast_core::clock::{Clock as _, SystemClock};
-use holdfast_core::domain::{DeviceId, Login, Timestamp, User, limits};
+use holdfast_core::domain::{DAY_MS, DeviceId, Login, Timestamp, User, limits};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -24,6 +27,8 @@ use super::state_fs::StateFs;
 
 /// Delay before the agent tries again to watch the sessions after a failure.
 const WATCH_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// Interval between observations while there is a console session.
+const OBSERVE_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
 /// A person's current session at the console.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,6 +36,10 @@ pub(super) struct ConsoleSession {
     pub(super) user: User,
     /// The start of the session; `None` if the operating system does not report it.
     pub(super) started: Option<Timestamp>,
+    /// Whether the session is in the foreground and not locked.
+    pub(super) is_active: bool,
+    /// The reason why it is unknown whether the session is locked. It then counts as not locked.
+    pub(super) lock_error: Option<String>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -48,6 +57,16 @@ struct SavedLogin {
     domain: String,
     name: String,
     last_login_ms: u64,
+    active_days: u32,
+    last_active_day: Option<u64>,
+}
+
+/// The history of one user.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct UserHistory {
+    login: Login,
+    /// The day (UTC, counted from the Unix epoch) that was last added to the active days.
+    last_active_day: Option<u64>,
 }
 
 impl State for LoginsFile {
@@ -65,9 +84,12 @@ pub(super) struct LoginHistory {
 struct History {
     device: DeviceId,
     /// The logins, most recent first.
-    logins: Vec<Login>,
-    /// The users who had a session at the last observation.
-    present: Vec<User>,
+    logins: Vec<UserHistory>,
+    /// The sessions at the last observation.
+    present: Vec<ConsoleSession>,
+    observed_at: Timestamp,
+    /// The milliseconds for which each user has been active on the day of the last observation.
+    active_ms: Vec<(User, u64)>,
     /// True if the file lacks a change.
     is_unsaved: bool,
     /// The reason why the last observation could not be made or saved.
@@ -85,22 +107,32 @@ impl LoginHistory {
             tracing::warn!(path = %file.path().display(), %error, event = "agent.logins_unreadable", "the saved logins can't be read: users are reported again after their next login");
             Vec::new()
         });
-        let (present, observe_error, watch_error) = (Vec::new(), None, None);
-        let history =
-            History { device, logins, present, is_unsaved: false, observe_error, watch_error };
+        let history = History {
+            device,
+            logins,
+            present: Vec::new(),
+            observed_at: Timestamp::default(),
+            active_ms: Vec::new(),
+            is_unsaved: false,
+            observe_error: None,
+            watch_error: None,
+        };
         Self { file, state: Mutex::new(history) }
     }
 
     /// Returns the logins, most recent first.
     pub(super) fn logins(&self) -> Vec<Login> {
-        self.state.lock().logins.clone()
+        self.state.lock().logins.iter().map(|user| user.login.clone()).collect()
     }
 
-    /// Returns a note for the status if logins may be missed.
+    /// Returns a note for the status if logins may be missed, or locked sessions may be counted.
     pub(super) fn note(&self) -> Option<String> {
         let state = self.state.lock();
-        let why = state.observe_error.as_ref().or(state.watch_error.as_ref())?;
-        Some(format!("logins at the console may be missing from the reports: {why}"))
+        if let Some(why) = state.observe_error.as_ref().or(state.watch_error.as_ref()) {
+            return Some(format!("logins at the console may be missing from the reports: {why}"));
+        }
+        let why = state.present.iter().find_map(|session| session.lock_error.as_ref())?;
+        Some(format!("a locked session may be counted as active: {why}"))
     }
 
     /// Keeps the logins when this machine takes another device id.
@@ -131,7 +163,11 @@ impl LoginHistory {
         self.state.lock().watch_error = None;
         loop {
             self.refresh().await;
-            monitor.changed().await?;
+            let has_sessions = !self.state.lock().present.is_empty();
+            tokio::select! {
+                changed = monitor.changed() => changed?,
+                () = tokio::time::sleep(OBSERVE_INTERVAL), if has_sessions => {}
+            }
         }
     }
 
@@ -142,13 +178,19 @@ impl LoginHistory {
         if let Ok(sessions) = sessions {
             state.merge(sessions, now);
         }
+        if state.observe_error.is_some() {
+            // The time until the next observation must not count for sessions that may have ended.
+            state.present.iter_mut().for_each(|session| session.is_active = false);
+        }
         if !state.is_unsaved {
             return;
         }
-        let saved = |login: &Login| SavedLogin {
+        let saved = |UserHistory { login, last_active_day }: &UserHistory| SavedLogin {
             domain: login.user.domain().to_owned(),
             name: login.user.name().to_owned(),
             last_login_ms: login.last_login.as_millis(),
+            active_days: login.active_days,
+            last_active_day: *last_active_day,
         };
         let logins = state.logins.iter().map(saved).collect();
         match self.file.write(&LoginsFile { device: state.device, logins }) {
@@ -164,31 +206,69 @@ impl LoginHistory {
 impl History {
     fn merge(&mut self, sessions: Vec<ConsoleSession>, now: Timestamp) {
         let before = self.logins.clone();
-        for ConsoleSession { user, started } in &sessions {
-            let is_new = !self.present.iter().any(|present| present.is_same(user));
+        for ConsoleSession { user, started, .. } in &sessions {
+            let is_new = !self.present.iter().any(|present| present.user.is_same(user));
             let Some(started) = started.or(is_new.then_some(now)) else { continue };
-            match self.logins.iter_mut().find(|login| login.user.is_same(user)) {
+            let mut known = self.logins.iter_mut().map(|known| &mut known.login);
+            match known.find(|login| login.user.is_same(user)) {
                 // A login in the future was recorded while the clock was wrong.
                 Some(login) if login.last_login > now => login.last_login = started,
                 Some(login) => login.last_login = login.last_login.max(started),
-                None => self.logins.push(Login { user: user.clone(), last_login: started }),
+                None => {
+                    let login = Login { user: user.clone(), last_login: started, active_days: 0 };
+                    self.logins.push(UserHistory { login, last_active_day: None });
+                }
             }
         }
-        self.logins.sort_by_key(|login| Reverse(login.last_login));
+        self.count_activity(&sessions, now);
+        // A user whose session has been open for long must not make room for later logins.
+        let is_present = |user: &User| sessions.iter().any(|session| session.user.is_same(user));
+        self.logins.sort_by_key(|one| Reverse((is_present(&one.login.user), one.login.last_login)));
         self.logins.truncate(limits::MAX_DEVICE_USERS);
-        self.present = sessions.into_iter().map(|session| session.user).collect();
+        self.logins.sort_by_key(|one| Reverse(one.login.last_login));
+        (self.present, self.observed_at) = (sessions, now);
         self.is_unsaved |= self.logins != before;
+    }
+
+    /// Adds the time since the last observation to the users who were active then and are now. A
+    /// user's day is counted once that time reaches [`limits::MIN_ACTIVE_MS_PER_DAY`].
+    fn count_activity(&mut self, sessions: &[ConsoleSession], now: Timestamp) {
+        let today = now.as_millis() / DAY_MS;
+        if self.observed_at.as_millis() / DAY_MS != today {
+            self.active_ms.clear();
+        }
+        let passed_ms = now.as_millis().saturating_sub(self.observed_at.as_millis());
+        for UserHistory { login, last_active_day } in &mut self.logins {
+            let is_active = |all: &[ConsoleSession]| {
+                all.iter().any(|session| session.is_active && session.user.is_same(&login.user))
+            };
+            if *last_active_day == Some(today) || !is_active(&self.present) || !is_active(sessions)
+            {
+                continue;
+            }
+            let earlier = self.active_ms.iter().position(|(user, _)| user.is_same(&login.user));
+            let earlier_ms = earlier.map_or(0, |index| self.active_ms.swap_remove(index).1);
+            let total_ms = earlier_ms.saturating_add(passed_ms);
+            if total_ms < limits::MIN_ACTIVE_MS_PER_DAY {
+                self.active_ms.push((login.user.clone(), total_ms));
+            } else {
+                login.active_days = login.active_days.saturating_add(1);
+                *last_active_day = Some(today);
+            }
+        }
     }
 }
 
-fn read(file: &StateFile<LoginsFile>, device: DeviceId) -> io::Result<Vec<Login>> {
+fn read(file: &StateFile<LoginsFile>, device: DeviceId) -> io::Result<Vec<UserHistory>> {
     let saved = file.read()?.filter(|saved| saved.device == device);
-    let login = |saved: SavedLogin| -> io::Result<Login> {
+    let history = |saved: SavedLogin| -> io::Result<UserHistory> {
         let user = User::new(saved.domain, saved.name).map_err(io::Error::other)?;
-        Ok(Login { user, last_login: Timestamp::from_millis(saved.last_login_ms) })
+        let last_login = Timestamp::from_millis(saved.last_login_ms);
+        let login = Login { user, last_login, active_days: saved.active_days };
+        Ok(UserHistory { login, last_active_day: saved.last_active_day })
     };
     let logins = saved.into_iter().flat_map(|saved| saved.logins);
-    logins.take(limits::MAX_DEVICE_USERS).map(login).collect()
+    logins.take(limits::MAX_DEVICE_USERS).map(history).collect()
 }
 
 /// Returns true for an account that Windows itself logs in with: a service or computer account, or

@@ -71,7 +71,11 @@ pub fn compliance(
 }
 
 fn encode_login(login: &Login) -> v1::Login {
-    v1::Login { user: Some(wire::user(&login.user)), last_login_ms: login.last_login.as_millis() }
+    v1::Login {
+        user: Some(wire::user(&login.user)),
+        last_login_ms: login.last_login.as_millis(),
+        active_days: login.active_days,
+    }
 }
 
 fn compliance_of(

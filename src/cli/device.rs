@@ -111,8 +111,10 @@ pub async fn run(context: &Context, command: DeviceCommand) -> CommandResult {
             let device = answer
                 .device
                 .ok_or_else(|| CliError::failed("the server's answer holds no device"))?;
+            let changes = answer.primary_user_changes.into_iter();
             context.printer.print(&DeviceAnswerView {
                 deletion: answer.deletion.map(Into::into),
+                primary_user_changes: changes.map(Into::into).collect(),
                 device: device.into(),
                 links: answer.links.unwrap_or_default().into(),
                 applied_index: answer.applied_index,

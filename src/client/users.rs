@@ -35,17 +35,12 @@ impl Client {
         self.call(message).await.map(|response| response.changed)
     }
 
-    /// Removes a user from an installation. Returns false if the user was removed already.
-    pub async fn remove_user(
-        &self,
-        device: DeviceId,
-        installation: &str,
-        user: &User,
-    ) -> Result<bool, ClientError> {
+    /// Removes a user from all present and future installations of a device. Returns false if the
+    /// user was removed already.
+    pub async fn remove_user(&self, device: DeviceId, user: &User) -> Result<bool, ClientError> {
         let message = v1::RemoveUserRequest {
             request_id: new_request_id(),
             device_id: device.to_string(),
-            installation_id: installation.to_owned(),
             user: Some(wire::user(user)),
         };
         self.call(message).await.map(|response| response.changed)

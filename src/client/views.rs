@@ -14,6 +14,7 @@ mod search;
 mod states;
 mod status;
 mod sync;
+mod users;
 
 use std::collections::BTreeMap;
 
@@ -38,6 +39,10 @@ pub use states::{
     VolumeKind,
 };
 pub use status::{MIN_REDUNDANT_VOTERS, StatusView};
+pub use users::{
+    PrimaryUserChangeView, SHORT_INSTALLATION_ID_DIGITS, describe_installation,
+    installation_digits, short_installation_id,
+};
 
 /// Converts a kebab-case name to words for display.
 pub fn spaced(name: &str) -> String {

@@ -3,6 +3,7 @@
 
 mod delivery;
 mod outbox;
+mod primary_user;
 mod transport;
 mod unlock_change;
 

@@ -66,6 +66,14 @@ impl Context {
         self.scan(move |view| links_of(view, &scope, &device)).await
     }
 
+    /// Returns the announced changes of the primary user of a device that the caller has just read.
+    pub async fn primary_user_changes(
+        &self,
+        device: DeviceId,
+    ) -> Result<Vec<query::PrimaryUserChange>, ServiceError> {
+        self.scan(move |view| query::primary_user_changes(view, device)).await
+    }
+
     /// Returns the devices with this host name or id, and the records that were merged into them,
     /// from the local state. The caller must have been authorised to read about all devices.
     pub async fn devices_named(&self, name: &str) -> Result<[BTreeSet<DeviceId>; 2], ServiceError> {

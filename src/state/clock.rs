@@ -222,6 +222,13 @@ impl StateMeta {
         self.clock.as_ref().map_or(0, |clock| clock.elapsed_ms)
     }
 
+    /// Returns the verified time in milliseconds: a time that has no relation to the calendar,
+    /// never goes back, and advances only while the cluster runs. Periods that are measured in it
+    /// need no correction. In a test without clock readings, it is the state's time.
+    pub(crate) fn verified_ms(&self) -> u64 {
+        self.clock.as_ref().map_or(self.time.as_millis(), |clock| clock.elapsed_ms)
+    }
+
     /// Returns the state's time without any lead that has not been accepted.
     pub fn accepted_time(&self) -> Timestamp {
         self.clock.as_ref().map_or(self.time, |clock| clock.counted.min(self.time))

@@ -45,7 +45,7 @@ pub use keyring::{Rekey, RenewSigner, Reseal, ResealedKey, Rotate, Unseal, Unsea
 pub use retention::{AuditArchive, Destination, RetentionStep};
 pub use session::{DiscloseOwn, KeepSession, LoginAttempt};
 pub use unlock_change::{KeySlot, UnlockChange};
-pub use users::UserChange;
+pub use users::{UserChange, UserRemoval};
 
 /// The position of an entry in the Raft log: its term and index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -205,8 +205,8 @@ pub enum CommandBody {
     Renew(Renew),
     /// Assigns a user to an installation.
     AssignUser(UserChange),
-    /// Removes a user from an installation.
-    RemoveUser(UserChange),
+    /// Removes a user from all installations of a device.
+    RemoveUser(UserRemoval),
     /// Adds a device to a group.
     AddToGroup {
         /// The device to add to the group, which need not have a record yet.

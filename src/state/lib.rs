@@ -39,7 +39,7 @@ pub use command::{
     RetentionStep, Rotate, SetCompliancePolicy, SetDisclosurePolicy, Signer, StateChange,
     StoredFile, Transition, Unseal, UnsealedBy, UserChange, Wrapped,
 };
-pub use command::{EraseUser, Person};
+pub use command::{EraseUser, Person, UserRemoval};
 pub use command::{KeySlot, UnlockChange};
 pub use digest::Digest;
 pub use machine::{Entry, Machine};

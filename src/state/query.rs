@@ -88,7 +88,9 @@ pub(super) use links::{is_cloned, merge_family, merge_targets_from, volume_holde
 pub(super) use merged::summaries_of_records;
 pub use merged::{devices_named, key_history};
 pub use ownership::covers_key;
-pub(super) use ownership::{installation_from, is_in_scope, key_scope, summary_of};
+pub(super) use ownership::{
+    installation_from, is_in_scope, key_scope, removed_users_from, summary_of,
+};
 pub(super) use placement::{
     MAX_UNKNOWN_CERTIFICATES, adopted_certificate_from, has_known_installation,
     unknown_certificates_from,
@@ -109,8 +111,8 @@ pub(super) use session::{login_attempts_from, session_from};
 pub use settings::{feeds, setting_days, setting_history, settings, settings_revision};
 pub(crate) use settings::{setting_days_from, setting_from, setting_history_from, settings_from};
 pub use users::{
-    InstallationSummary, UserSummary, installation_users, installations, trusted_user_domains,
-    user_domains, users_to_notify,
+    InstallationSummary, PrimaryUserChange, UserSummary, installation_users, installations,
+    primary_user_changes, trusted_user_domains, user_domains, users_to_notify,
 };
 pub(super) use users::{
     TABLES_WITH_USERS, has_user_outside_audit_log, installation_key, names_user,

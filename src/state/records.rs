@@ -12,6 +12,8 @@ mod key_status;
 pub(super) mod keys;
 mod mark;
 mod pending;
+mod primary_user;
+mod removed_users;
 mod runs;
 mod session;
 mod settings;
@@ -46,6 +48,8 @@ pub use installation::InstallationId;
 pub(super) use installation::{Claim, Installation, LastUnlockChange};
 pub use mark::{DeviceState, Mark};
 pub use pending::PendingChange;
+pub(super) use primary_user::ActiveDays;
+pub(super) use removed_users::{RemovedUser, RemovedUsers};
 pub use runs::AgentRun;
 pub(super) use runs::record_run;
 pub(crate) use session::LoginAttempts;
@@ -54,7 +58,7 @@ pub(crate) use settings::{GroupSettings, SettingHistory};
 pub(super) use sync::Syncs;
 pub use sync::{SyncOutcome, SyncReport, SyncStatus};
 pub use users::InstallationUser;
-pub(super) use users::{InstallationUsers, ObservedDomains};
+pub(super) use users::{InstallationUsers, ObservedDomains, ReportInput};
 
 /// The stored record of a device: its reported attributes, its users and its volumes.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -397,15 +397,18 @@ rejections! {
     /// The device has no such installation, or the installation has not reported yet.
     #[error("the device has no such installation that has reported: `holdfast device user list` shows its installations")]
     UnknownInstallation => "UNKNOWN_INSTALLATION", NotFound;
-    /// The user to be removed is not a user of the installation.
-    #[error("the installation has no such user: `holdfast device user list` shows its users")]
+    /// The user to be removed is not a user of any installation of the device.
+    #[error("the device has no such user: `holdfast device user list` shows its users")]
     UnknownInstallationUser => "UNKNOWN_INSTALLATION_USER", NotFound;
     /// A user name has no domain, and the cluster has seen several domains.
     #[error("the user name is ambiguous, because several domains are in use: write it as name@domain, or set `user.domains`")]
     AmbiguousUser => "AMBIGUOUS_USER", Field("user");
-    /// Administrators have assigned or removed as many users of an installation as they may.
-    #[error("{0} users of this installation are already assigned or removed, which is the limit: enrol the device again to start a new installation")]
+    /// Administrators have assigned as many users of an installation as they may.
+    #[error("{0} users of this installation have been assigned, which is the limit: enrol the device again to start a new installation")]
     TooManyUserDecisions(limit: usize) => "TOO_MANY_USER_DECISIONS", Limit("users");
+    /// Administrators have removed as many users of a device as they may.
+    #[error("{0} users have been removed from this device, which is the limit: erase users who have left (`holdfast user erase`)")]
+    TooManyRemovedUsers(limit: usize) => "TOO_MANY_REMOVED_USERS", Limit("users");
     /// This exemption was recently refused.
     #[error("this exemption was refused: only an administrator can approve one now (`holdfast approval exemption approve`)")]
     ExemptionRefused(until: Timestamp) => "EXEMPTION_REFUSED", Precondition("exemption"),

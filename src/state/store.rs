@@ -78,6 +78,8 @@ pub enum Table {
     /// Index of [`Table::Installations`] by user, host name and key id; key: a hash of the claim
     /// (16 bytes), then the installation's key. The values are empty.
     Claims = 31,
+    /// The users that administrators removed from a device; key: device id (16 bytes).
+    RemovedUsers = 90,
     /// Scheduled deletions of devices; key: a zero byte and the device id (16 bytes). The byte 1
     /// and the device id hold the time of the device's last cancelled deletion.
     Deletions = 50,
@@ -100,7 +102,7 @@ pub enum Table {
 
 impl Table {
     /// All tables, in the order of their tags.
-    pub const ALL: [Self; 29] = [
+    pub const ALL: [Self; 30] = [
         Self::Meta,
         Self::Devices,
         Self::Keys,
@@ -130,6 +132,7 @@ impl Table {
         Self::MarkedDevices,
         Self::Deletions,
         Self::DeletedKeys,
+        Self::RemovedUsers,
     ];
 
     /// The record that is written whenever an erasure or a deletion finishes; its value is the

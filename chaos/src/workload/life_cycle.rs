@@ -149,7 +149,7 @@ impl LifeCycleClient {
 async fn send(shared: &Shared, id: u64, client: &Client, command: LifeCycleCommand) -> bool {
     // The installation is read first, because two calls in one operation would look like a stall.
     let mut installation = String::new();
-    if let LifeCycleCommand::AssignUser(device) | LifeCycleCommand::RemoveUser(device) = command {
+    if let LifeCycleCommand::AssignUser(device) = command {
         let Ok(all) = client.device_users(DeviceId::new(device)).await else { return false };
         let Some(current) = all.into_iter().next() else { return false };
         installation = current.installation_id;
@@ -183,9 +183,7 @@ async fn exchange(
         C::AssignUser(device) => {
             client.assign_user(id(device), installation, &user).await.map(drop)
         }
-        C::RemoveUser(device) => {
-            client.remove_user(id(device), installation, &user).await.map(drop)
-        }
+        C::RemoveUser(device) => client.remove_user(id(device), &user).await.map(drop),
         C::EraseUser => client.erase_user(&user, &[], REASON).await,
         C::Delete(device) => client.delete_device(id(device), REASON).await,
         C::CancelDeletion(device) => client.cancel_deletion(id(device)).await,

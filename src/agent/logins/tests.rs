@@ -10,6 +10,8 @@ fn observe(history: &LoginHistory, sessions: &[(&str, Option<u64>)], now: u64) {
     let session = |(user, started): &(&str, Option<u64>)| ConsoleSession {
         user: user.parse().unwrap(),
         started: started.map(Timestamp::from_millis),
+        is_active: true,
+        lock_error: None,
     };
     history.observe(Ok(sessions.iter().map(session).collect()), Timestamp::from_millis(now));
 }
@@ -91,4 +93,78 @@ fn windows_system_accounts_are_recognised() {
     ];
     assert!(system.into_iter().all(is_system));
     assert!(![r"CORP\ivan", r"PC\dwm-lab", r"AzureAD\Ivan Petrov"].into_iter().any(is_system));
+}
+
+const MINUTE_MS: u64 = 60_000;
+
+/// Observes sessions that all began at the Unix epoch, each with whether it is active.
+fn observe_activity(history: &LoginHistory, sessions: &[(&str, bool)], now: u64) {
+    let session = |(user, is_active): &(&str, bool)| ConsoleSession {
+        user: user.parse().unwrap(),
+        started: Some(Timestamp::default()),
+        is_active: *is_active,
+        lock_error: None,
+    };
+    history.observe(Ok(sessions.iter().map(session).collect()), Timestamp::from_millis(now));
+}
+
+fn active_days(history: &LoginHistory, name: &str) -> u32 {
+    history.logins().iter().find(|login| login.user.name() == name).unwrap().active_days
+}
+
+#[test]
+fn open_session_counts_every_day_and_short_or_inactive_sessions_count_none() {
+    let dir = tempfile::tempdir().unwrap();
+    let history = LoginHistory::open(dir.path(), DEVICE);
+    for now in (0..20 * DAY_MS).step_by(5 * 60_000) {
+        observe_activity(&history, &[("ivan", true), ("locked", false)], now);
+        // Eve logs in for one second in every five minutes.
+        observe_activity(&history, &[("ivan", false), ("eve", true)], now + 1);
+        observe_activity(&history, &[("ivan", false), ("eve", true)], now + 1001);
+        observe_activity(&history, &[("ivan", true), ("locked", false)], now + 1002);
+    }
+    let history = LoginHistory::open(dir.path(), DEVICE);
+    assert_eq!(["ivan", "locked", "eve"].map(|name| active_days(&history, name)), [20, 0, 0]);
+    for minute in [60, 30] {
+        observe_activity(&history, &[("ivan", true)], 20 * DAY_MS - minute * MINUTE_MS);
+    }
+    assert_eq!(active_days(&history, "ivan"), 20, "a restart does not count a day again");
+}
+
+#[test]
+fn day_needs_15_observed_minutes_and_a_jump_of_the_clock_adds_one_day() {
+    let dir = tempfile::tempdir().unwrap();
+    let history = LoginHistory::open(dir.path(), DEVICE);
+    let days_at = |is_active, now| {
+        observe_activity(&history, &[("ivan", is_active), ("ivan", is_active)], now);
+        active_days(&history, "ivan")
+    };
+    for (is_active, minute) in [(true, 0), (true, 10), (false, 11), (true, 50)] {
+        assert_eq!(days_at(is_active, minute * MINUTE_MS), 0);
+    }
+    assert_eq!([days_at(true, 55 * MINUTE_MS - 1), days_at(true, 55 * MINUTE_MS)], [0, 1]);
+    assert_eq!([days_at(true, 30 * DAY_MS), days_at(true, DAY_MS)], [2, 2]);
+    history.observe(Err(io::Error::other("no logind")), Timestamp::from_millis(DAY_MS));
+    assert_eq!(days_at(true, 2 * DAY_MS), 2, "the session may have been locked meanwhile");
+}
+
+#[test]
+fn only_the_lock_of_the_session_at_the_windows_console_counts() {
+    use console_lock::SessionEvent::{Attached, Detached, Ended, Locked, Unlocked};
+    let mut console = console_lock::ConsoleLock::new();
+    for (session, event, is_locked) in [
+        (1, Locked, true),
+        // The user is switched, and a third user locks a Remote Desktop session.
+        (1, Detached, false),
+        (2, Attached, false),
+        (3, Detached, false),
+        (3, Locked, false),
+        (2, Locked, true),
+        (2, Ended, false),
+        (1, Attached, true),
+        (1, Unlocked, false),
+    ] {
+        console.apply(session, event);
+        assert_eq!(console.is_locked(), is_locked, "{session} {event:?}");
+    }
 }

@@ -1,20 +1,26 @@
 //! The console sessions of systemd-logind.
 //!
 //! logind publishes one file per session, which is what `sd_get_sessions` and `sd_login_monitor`
-//! read and watch. Using the files directly needs neither libsystemd nor a D-Bus connection, and no
-//! process is started when a session changes.
+//! read and watch. Using the files directly needs neither libsystemd nor a D-Bus connection. Only
+//! whether a session is locked is not in them, and is read with `loginctl`.
 
 use std::io;
 use std::ops::RangeInclusive;
 use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use holdfast_core::domain::Timestamp;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use tokio::net::unix::pipe::Receiver;
 
+use crate::dependencies;
 use crate::logins::ConsoleSession;
 
 const SESSIONS_DIR: &str = "/run/systemd/sessions";
+const LOGINCTL: &str = "loginctl";
+/// Timeout for one run of `loginctl`.
+const LOGINCTL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The files that define `UID_MIN`, in order of precedence.
 const LOGIN_DEFS: [&str; 2] = ["/etc/login.defs", "/usr/etc/login.defs"];
 /// The first UID of a person if login.defs does not define it.
@@ -27,7 +33,34 @@ const USER_CLASSES: [&str; 2] = ["user", "user-light"];
 
 /// Returns the sessions of people at a seat of this machine.
 pub(crate) async fn console_sessions() -> io::Result<Vec<ConsoleSession>> {
-    sessions_in(Path::new(SESSIONS_DIR), uid_min()?).map_err(with_context)
+    let mut sessions = Vec::new();
+    let found = sessions_in(Path::new(SESSIONS_DIR), uid_min()?).map_err(with_context)?;
+    for (id, mut session) in found {
+        if session.is_active {
+            match dependencies::call(LOGINCTL, LOGINCTL_TIMEOUT, move || is_locked(&id)).await {
+                Ok(is_locked) => session.is_active = !is_locked,
+                // Otherwise a broken D-Bus would leave every user without self-service.
+                Err(error) => session.lock_error = Some(format!("{LOGINCTL} failed: {error}")),
+            }
+        }
+        sessions.push(session);
+    }
+    Ok(sessions)
+}
+
+/// Returns a session's `LockedHint`, which the desktop's screen locker sets.
+fn is_locked(id: &str) -> io::Result<bool> {
+    let args = ["show-session", "--property=LockedHint", "--value", id];
+    let mut command = Command::new(LOGINCTL);
+    // loginctl would report its exit status to the service manager, which logs a warning for that.
+    let output = command.args(args).env_remove("NOTIFY_SOCKET").stdin(Stdio::null()).output()?;
+    match output.stdout.trim_ascii() {
+        b"yes" => Ok(true),
+        b"no" => Ok(false),
+        _ => {
+            Err(io::Error::other(String::from_utf8_lossy(output.stderr.trim_ascii()).into_owned()))
+        }
+    }
 }
 
 fn with_context(error: io::Error) -> io::Error {
@@ -73,7 +106,8 @@ fn parse_uid_min(login_defs: &str) -> Option<u32> {
     })
 }
 
-fn sessions_in(dir: &Path, uid_min: u32) -> io::Result<Vec<ConsoleSession>> {
+/// Returns the console sessions with their ids.
+fn sessions_in(dir: &Path, uid_min: u32) -> io::Result<Vec<(String, ConsoleSession)>> {
     let mut sessions = Vec::new();
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
@@ -81,7 +115,9 @@ fn sessions_in(dir: &Path, uid_min: u32) -> io::Result<Vec<ConsoleSession>> {
         if entry.file_name().as_encoded_bytes().iter().all(u8::is_ascii_alphanumeric) {
             // The file is missing if the session has just ended.
             let text = read_text(&entry.path())?;
-            sessions.extend(text.and_then(|text| console_session(&text, uid_min)));
+            let session = text.and_then(|text| console_session(&text, uid_min));
+            let id = entry.file_name().to_string_lossy().into_owned();
+            sessions.extend(session.map(|session| (id, session)));
         }
     }
     Ok(sessions)
@@ -102,7 +138,10 @@ fn console_session(text: &str, uid_min: u32) -> Option<ConsoleSession> {
     }
     let micros = value("REALTIME").and_then(|micros| micros.parse::<u64>().ok());
     let started = micros.map(|micros| Timestamp::from_millis(micros / 1000));
-    Some(ConsoleSession { user: unquote(value("USER")?).parse().ok()?, started })
+    // A session is "closing" after the logout for as long as any of its processes runs.
+    let is_active = value("ACTIVE") != Some("0") && value("STATE") != Some("closing");
+    let user = unquote(value("USER")?).parse().ok()?;
+    Some(ConsoleSession { user, started, is_active, lock_error: None })
 }
 
 /// Removes the quoting that recent versions of logind apply to a value such as `CORP\ivan`.
@@ -173,6 +212,14 @@ mod tests {
             assert_eq!(user(from, to), None, "{from}");
         }
         assert_eq!(parse_uid_min("#UID_MIN 1\nSYS_UID_MIN 2\nUID_MIN\t\t 500\n"), Some(500));
+    }
+
+    #[test]
+    fn session_in_the_background_or_after_the_logout_is_not_active() {
+        let is_active = |text: &str| console_session(text, 1000).unwrap().is_active;
+        assert!(is_active(&format!("{SESSION}STATE=active\n")));
+        assert!(!is_active(&format!("{SESSION}STATE=closing\n")));
+        assert!(!is_active(&SESSION.replace("ACTIVE=1", "ACTIVE=0")));
     }
 
     #[tokio::test]

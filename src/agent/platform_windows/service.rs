@@ -11,7 +11,7 @@ use tokio::sync::{Notify, watch};
 use windows_service::service::{
     Service, ServiceAccess, ServiceAction, ServiceActionType, ServiceControl, ServiceControlAccept,
     ServiceExitCode, ServiceFailureActions, ServiceFailureResetPeriod, ServiceState, ServiceStatus,
-    ServiceType,
+    ServiceType, SessionChangeParam, SessionChangeReason,
 };
 use windows_service::service_control_handler::{
     self, ServiceControlHandlerResult, ServiceStatusHandle,
@@ -20,6 +20,7 @@ use windows_service::service_manager::{ServiceManager, ServiceManagerAccess};
 use windows_service::{Error, define_windows_service, service_dispatcher};
 
 use super::record_event;
+use crate::logins::console_lock::{ConsoleLock, SessionEvent};
 use crate::windows::events::EventKind;
 
 const NAME: &str = "holdfast-agent";
@@ -55,6 +56,7 @@ static AGENT: Mutex<Option<Agent>> = Mutex::new(None);
 static STATE: LazyLock<watch::Sender<State>> = LazyLock::new(|| watch::Sender::new(State::None));
 /// The signal that a user has logged on or off, or that a session has changed in another way.
 static SESSION_CHANGED: Notify = Notify::const_new();
+static CONSOLE_LOCK: Mutex<ConsoleLock> = Mutex::new(ConsoleLock::new());
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
@@ -79,6 +81,27 @@ pub(super) async fn told_to_stop() {
 /// running as a service.
 pub(super) async fn session_changed() {
     SESSION_CHANGED.notified().await;
+}
+
+/// Returns true if the session at the console has been locked since the service started, and has
+/// not been unlocked.
+pub(super) fn is_console_locked() -> bool {
+    CONSOLE_LOCK.lock().is_locked()
+}
+
+fn note_session_change(change: &SessionChangeParam) {
+    use SessionChangeReason as Reason;
+    let event = match change.reason {
+        Reason::SessionLock => SessionEvent::Locked,
+        Reason::SessionUnlock => SessionEvent::Unlocked,
+        Reason::ConsoleConnect => SessionEvent::Attached,
+        Reason::ConsoleDisconnect | Reason::RemoteConnect | Reason::RemoteDisconnect => {
+            SessionEvent::Detached
+        }
+        Reason::SessionLogoff | Reason::SessionTerminate => SessionEvent::Ended,
+        Reason::SessionLogon | Reason::SessionCreate | Reason::SessionRemoteControl => return,
+    };
+    CONSOLE_LOCK.lock().apply(change.notification.session_id, event);
 }
 
 /// Runs the agent under the service control manager, or directly if a user started the program.
@@ -124,7 +147,8 @@ fn serve_until_stopped() -> windows_service::Result<()> {
             STATE.send_replace(State::Ends);
             ServiceControlHandlerResult::NoError
         }
-        ServiceControl::SessionChange(_) => {
+        ServiceControl::SessionChange(change) => {
+            note_session_change(&change);
             SESSION_CHANGED.notify_one();
             ServiceControlHandlerResult::NoError
         }

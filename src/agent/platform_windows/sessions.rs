@@ -8,7 +8,7 @@ use serde::Deserialize;
 use wmi::{WMIConnection, WMIError};
 
 use super::machine::{WMI, WMI_TIMEOUT};
-use super::service::session_changed;
+use super::service::{is_console_locked, session_changed};
 use crate::dependencies;
 use crate::logins::{ConsoleSession, is_windows_system_account};
 
@@ -36,7 +36,9 @@ pub(crate) async fn console_sessions() -> io::Result<Vec<ConsoleSession>> {
     let names = systems.into_iter().filter_map(|system| system.user_name);
     let users = names.filter_map(|name| name.parse::<User>().ok());
     let people = users.filter(|user| !is_windows_system_account(user));
-    Ok(people.map(|user| ConsoleSession { user, started: None }).collect())
+    let is_active = !is_console_locked();
+    let session = |user| ConsoleSession { user, started: None, is_active, lock_error: None };
+    Ok(people.map(session).collect())
 }
 
 fn ask() -> Result<Vec<ComputerSystem>, WMIError> {

@@ -234,6 +234,8 @@ pub struct DeviceAnswerView {
     pub links: super::LinksView,
     /// The scheduled deletion that includes the device, if there is one.
     pub deletion: Option<super::DeletionView>,
+    /// The announced changes of the primary user, at most one for each installation.
+    pub primary_user_changes: Vec<super::PrimaryUserChangeView>,
     pub applied_index: u64,
     pub age_ms: u64,
 }
@@ -309,6 +311,7 @@ impl Show for DeviceAnswerView {
                 warning => warning,
             })
             .lines(self.links.lines())
+            .lines(self.primary_user_changes.iter().map(super::PrimaryUserChangeView::warning))
             .lines(self.deletion.as_ref().map(super::DeletionView::warning))
             .table(header, rows)
     }

@@ -73,8 +73,24 @@ pub const MAX_RELATED_DEVICES: usize = 64;
 pub const MAX_MERGED_DEVICES: usize = 16;
 /// Maximum number of users of a device.
 pub const MAX_DEVICE_USERS: usize = 32;
-/// Number of days after a console login for which `self_service.users = recent` gives self-service.
+/// Maximum number of users that administrators can remove from one device.
+pub const MAX_REMOVED_USERS: usize = 256;
+/// Number of days after an active day for which `self_service.users = recent` gives self-service.
 pub const RECENT_LOGIN_DAYS: u32 = 90;
+/// Minimum time at the console that makes a day an active day of a user, in milliseconds.
+pub const MIN_ACTIVE_MS_PER_DAY: u64 = 15 * 60_000;
+/// Length of the sliding window in which the active days of a user are counted, in days.
+pub const ACTIVITY_WINDOW_DAYS: u32 = 30;
+/// Minimum number of active days of an installation's first primary user.
+pub const MIN_FIRST_PRIMARY_USER_DAYS: u32 = 3;
+/// Minimum number of active days of a user who replaces the primary user.
+pub const MIN_NEXT_PRIMARY_USER_DAYS: u32 = 10;
+/// Minimum ratio between the active days of a new primary user and those of every other user.
+pub const MIN_PRIMARY_USER_LEAD: u32 = 2;
+/// Delay between the announcement of an installation's first primary user and its effect, in days.
+pub const FIRST_PRIMARY_USER_DELAY_DAYS: u32 = 1;
+/// Delay between the announcement that a primary user is replaced and its effect, in days.
+pub const NEXT_PRIMARY_USER_DELAY_DAYS: u32 = 7;
 /// Maximum number of items on a page or in a streamed message.
 pub const MAX_PAGE_ITEMS: usize = 1000;
 /// Maximum number of open streams on one connection.

@@ -11,4 +11,7 @@ pub struct Login {
     /// The start of the user's most recent console session, by the device's clock. It stays the
     /// same for as long as the session lasts.
     pub last_login: Timestamp,
+    /// The number of days on which the user has been active at the console since the agent first
+    /// saw the user. Only an increase has a meaning, so the device's date does not matter.
+    pub active_days: u32,
 }

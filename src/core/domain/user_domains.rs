@@ -13,7 +13,7 @@ pub enum SelfServiceUsers {
     /// user.
     #[default]
     Primary,
-    /// The assigned and the configured users, and everyone who logged in at the console within
+    /// The assigned and the configured users, and everyone who had an active day within
     /// [`limits::RECENT_LOGIN_DAYS`].
     Recent,
 }
@@ -76,6 +76,15 @@ impl UserDomains {
     pub fn finds(&self, named: &User, recorded: &User) -> bool {
         named.domain().is_empty() && named.name().eq_ignore_ascii_case(recorded.name())
             || self.is_same_person(named, recorded)
+    }
+
+    /// Returns true unless the two names are certainly different people. The result depends only
+    /// on the setting, and not on the domains that the cluster has seen.
+    pub fn may_be_same_person(&self, one: &User, other: &User) -> bool {
+        one.name().eq_ignore_ascii_case(other.name())
+            && (one.domain().is_empty()
+                || other.domain().is_empty()
+                || self.is_same_domain(one.domain(), other.domain()))
     }
 
     /// Returns true if a name without a domain identifies nobody, because the setting lists no

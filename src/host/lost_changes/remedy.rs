@@ -44,7 +44,7 @@ impl<'a> Remedy<'a> {
             // These precede every backup, are refusals, or are consequences of another record.
             | Bootstrap | Refuse | Report | Unreadable | Renew | RenewExpired | IdConflict
             | IdConflictEnd | InheritanceBegin | DeviceReturn | DeviceUnplaced | Erasure
-            | KeyDelete | DeviceDelete | AuditArchive => return None,
+            | KeyDelete | DeviceDelete | AuditArchive | PrimaryUser => return None,
             Grant => run("user grant")
                 .detail(Detail::Grantee)
                 .detail(Detail::Role)
@@ -77,7 +77,7 @@ impl<'a> Remedy<'a> {
             Enrol | EnrolAgain | GroupAdd => run("device group add").placement(),
             GroupRemove => run("device group remove").detail(Detail::Group).device(),
             UserAssign => run("device user add").installation_user(),
-            UserRemove => run("device user remove").installation_user(),
+            UserRemove => run("device user remove").device().required("user", record.user.as_ref()),
             // The restored cluster does not know that the key was disclosed. An imported key does
             // not have the id that the agent gives its volume.
             Disclose | RotationOrder => {

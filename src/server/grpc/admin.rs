@@ -110,7 +110,9 @@ impl Api {
         let (device, read) = self.context.device(&permit, device, stale).await?;
         let links = self.context.device_links(&permit, device.device.clone()).await?;
         let deletion = self.context.deletion_of(&device.device)?;
+        let changes = self.context.primary_user_changes(device.device.id).await?;
         Ok(v1::GetDeviceResponse {
+            primary_user_changes: changes.iter().map(super::users::encode_change).collect(),
             deletion: deletion.as_ref().map(super::deletion::encode_deletion),
             links: Some(super::links::encode_links(&links)),
             device: Some(encode_device(&device)),

@@ -153,7 +153,8 @@ fn logins(list: Vec<v1::Login>) -> Result<Vec<Login>, FieldError> {
     let mut logins = Vec::with_capacity(list.len());
     for (i, login) in list.into_iter().enumerate() {
         let user = decode::user(&format!("logins[{i}].user"), login.user.unwrap_or_default())?;
-        logins.push(Login { user, last_login: Timestamp::from_millis(login.last_login_ms) });
+        let last_login = Timestamp::from_millis(login.last_login_ms);
+        logins.push(Login { user, last_login, active_days: login.active_days });
     }
     logins.sort_by_key(|login| std::cmp::Reverse(login.last_login));
     Ok(logins)

@@ -4,8 +4,8 @@ use holdfast_auth::Permit;
 use holdfast_core::domain::{DeviceId, FieldError};
 use holdfast_proto::v1;
 use holdfast_service::ServiceError;
-use holdfast_state::query::{self, InstallationSummary, UserSummary};
-use holdfast_state::{CommandBody, UserChange};
+use holdfast_state::query::{self, InstallationSummary, PrimaryUserChange, UserSummary};
+use holdfast_state::{CommandBody, UserChange, UserRemoval};
 
 use super::api::Api;
 use super::authorizer::{ChangeRequest, parser};
@@ -38,15 +38,20 @@ parser!(v1::ListDeviceUsersRequest, DeviceId, |request| {
 
 parser!(v1::AssignUserRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
-    let change = user_change(&request.device_id, &request.installation_id, request.user)?;
+    let change = UserChange {
+        device: decode::id("device_id", &request.device_id)?,
+        installation: decode::id("installation_id", &request.installation_id)?,
+        user: decode::named_user(request.user.unwrap_or_default())?,
+    };
     check_assignable(&change)?;
     Ok((id, CommandBody::AssignUser(change)))
 });
 
 parser!(v1::RemoveUserRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
-    let change = user_change(&request.device_id, &request.installation_id, request.user)?;
-    Ok((id, CommandBody::RemoveUser(change)))
+    let device = decode::id("device_id", &request.device_id)?;
+    let user = decode::named_user(request.user.unwrap_or_default())?;
+    Ok((id, CommandBody::RemoveUser(UserRemoval { device, user })))
 });
 
 /// Rejects a name that cannot be an account. A removal accepts it, because a device may report it.
@@ -61,16 +66,14 @@ fn check_assignable(change: &UserChange) -> Result<(), FieldError> {
     Ok(())
 }
 
-fn user_change(
-    device: &str,
-    installation: &str,
-    user: Option<v1::User>,
-) -> Result<UserChange, FieldError> {
-    Ok(UserChange {
-        device: decode::id("device_id", device)?,
-        installation: decode::id("installation_id", installation)?,
-        user: decode::named_user(user.unwrap_or_default())?,
-    })
+/// Encodes an announced change of the primary user.
+pub(super) fn encode_change(change: &PrimaryUserChange) -> v1::PrimaryUserChange {
+    v1::PrimaryUserChange {
+        installation_id: change.installation.to_string(),
+        user: Some(encode::user(&change.user)),
+        replaced: change.replaced.as_ref().map(encode::user),
+        due_at_ms: change.due_at.as_millis(),
+    }
 }
 
 fn installation(installation: &InstallationSummary) -> v1::Installation {
@@ -79,6 +82,7 @@ fn installation(installation: &InstallationSummary) -> v1::Installation {
         host_name: installation.host_name.to_string(),
         current: installation.is_current,
         users: installation.users.iter().map(user).collect(),
+        protector_ids: installation.keys.iter().map(ToString::to_string).collect(),
     }
 }
 
@@ -86,12 +90,12 @@ fn user(summary: &UserSummary) -> v1::InstallationUser {
     let entry = &summary.entry;
     v1::InstallationUser {
         user: Some(encode::user(&entry.user)),
-        assigned: entry.is_assigned,
+        assigned: entry.is_assigned(),
         configured: entry.is_configured,
-        primary: summary.is_primary,
+        primary: entry.is_primary,
         removed: entry.is_removed,
         last_login_ms: entry.last_login.unwrap_or_default().as_millis(),
-        login_days: entry.login_days,
+        active_days: summary.active_days,
         self_service: summary.has_self_service,
         ambiguous: summary.is_ambiguous,
     }

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::outbox::{MailId, Outbox};
-use super::{Mail, MailError, Mailer, SendError, is_disclosure, unlock_change};
+use super::{Mail, MailError, Mailer, SendError, is_disclosure, primary_user, unlock_change};
 use holdfast_service::{Context, ServiceError};
 
 /// Maximum time for which one step of mail delivery waits for the mail server.
@@ -55,7 +55,10 @@ impl Delivery {
         let mut taken = 0;
         // Not from the replicated position: another leader may have moved it past undelivered mail.
         for record in context.records_after(self.read).await? {
-            if is_disclosure(&record) || unlock_change::is_notified(&record) {
+            if is_disclosure(&record)
+                || primary_user::is_notified(&record)
+                || unlock_change::is_notified(&record)
+            {
                 let Some(dropped) = self.outbox.reserve() else { break };
                 for (sequence, mail) in dropped {
                     log_undeliverable(sequence, &mail, "too many disclosures have deferred mail");
@@ -71,13 +74,15 @@ impl Delivery {
     }
 
     fn queue(&mut self, context: &Context, record: &AuditRecord) -> Result<(), ServiceError> {
-        if unlock_change::is_notified(record) {
-            let mails = unlock_change::compose(&self.mailer, context, record)?;
-            self.outbox.add(record.sequence, mails, Instant::now());
-            return Ok(());
-        }
-        let (host_name, users) = context.affected_host_and_users(record)?;
-        let mails = self.mailer.compose(record, &host_name, &users, &context.mail_domains()?);
+        let domains = context.mail_domains()?;
+        let mails = if primary_user::is_notified(record) {
+            primary_user::compose(&self.mailer, record, &domains)
+        } else if unlock_change::is_notified(record) {
+            unlock_change::compose(&self.mailer, context, record)?
+        } else {
+            let (host_name, users) = context.affected_host_and_users(record)?;
+            self.mailer.compose(record, &host_name, &users, &domains)
+        };
         self.outbox.add(record.sequence, mails, Instant::now());
         Ok(())
     }

@@ -151,15 +151,14 @@ impl Portal {
         Ok((status.clone(), status.into()))
     }
 
-    /// Returns a device's current installation with its users, or `None` if it has not reported.
-    pub(super) async fn installation(
+    /// Returns a device's installations that have reported, the current one first.
+    pub(super) async fn installations(
         &self,
         person: &PortalUser,
         device_id: &str,
-    ) -> Result<Option<v1::Installation>, Failure> {
+    ) -> Result<Vec<v1::Installation>, Failure> {
         let request = v1::ListDeviceUsersRequest { device_id: device_id.to_owned() };
-        let all = self.call(person, request).await?.installations;
-        Ok(all.into_iter().find(|installation| installation.current))
+        Ok(self.call(person, request).await?.installations)
     }
 
     /// Runs a report, and returns its first message with all rows and the next page's token.

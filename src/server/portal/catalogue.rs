@@ -84,6 +84,8 @@ const REASON: Field =
 const GROUP: Field = Field::text("group", "Group").hint("Letters, digits and . - _").required();
 const USER: Field =
     Field::text("user", "User").hint("With the domain, such as CORP\\alice.").required();
+const INSTALLATION: Field = Field::select("installation_id", "Installation", &[])
+    .hint("Any holder of an enrolment token can add an installation. Compare the key ID.");
 const DAYS: Field = number("days", "Days").hint("1 to 3650.").initially("30");
 const NUMBER: Field = Field::hidden("number");
 const ROLES: &[(&str, &str)] = &[
@@ -198,14 +200,14 @@ actions! {
              administrator or for 24 hours.",
             "The merge is undone.";
         USER_ADD "user-add" AssignUser assign_user,
-            "Assign user" / "Assign a user", [USER],
+            "Assign user" / "Assign a user", [USER, INSTALLATION],
             "An assigned user can get the device's keys through self-service. The change waits for \
              a second administrator or for 24 hours.",
             "The user is assigned.";
         USER_REMOVE "user-remove" RemoveUser remove_user dangerous,
             "Remove" / "Remove the user", [USER],
-            "The user loses self-service for this device at once, even if the device keeps \
-             reporting the user.",
+            "The user loses self-service at once on all present and future installations of this \
+             device, even if the device keeps reporting the user.",
             "The user is removed.";
     }
     "/enrolment" => {

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use askama::Template;
 use axum::extract::{Path, State};
 use holdfast_client::views::{
-    Compliance, DeletionView, DeviceState, DeviceView, KeyView, LinksView, user_text,
+    Compliance, DeletionView, DeviceState, DeviceView, KeyView, LinksView, PrimaryUserChangeView,
+    describe_installation, user_text,
 };
 use holdfast_proto::v1;
 use serde::Serialize;
@@ -41,9 +42,11 @@ struct DevicePage {
     deletion: Option<DeletionView>,
     /// All keys that the device has ever had, grouped by volume, newest first.
     keys: Vec<KeyView>,
-    /// The users of the current installation, except those that were removed.
+    primary_user_changes: Vec<PrimaryUserChangeView>,
+    /// The installations, without their removed users. The users of an earlier installation still
+    /// have self-service for its keys.
     #[serde(skip)]
-    users: Vec<v1::InstallationUser>,
+    installations: Vec<v1::Installation>,
     /// The audit records of the latest disclosures; empty unless the user may read the audit log.
     #[serde(skip)]
     disclosed: Vec<v1::AuditRecord>,
@@ -84,6 +87,11 @@ impl DevicePage {
         keys.sort_by_key(KeyView::is_superseded);
         keys.truncate(MAX_LISTED);
         keys
+    }
+
+    /// Returns the text above an installation's users; `None` if it is the only installation.
+    fn caption(&self, installation: &v1::Installation) -> Option<String> {
+        (self.installations.len() > 1).then(|| describe_installation(installation))
     }
 
     /// Returns a user's name, and how the user came to be linked to the device.
@@ -191,15 +199,16 @@ pub(super) async fn page(
         links: found.links.unwrap_or_default().into(),
         deletion: found.deletion.map(Into::into),
         keys: portal.all_keys(&person, &device_id).await?,
-        users: Vec::new(),
+        primary_user_changes: found.primary_user_changes.into_iter().map(Into::into).collect(),
+        installations: Vec::new(),
         disclosed: Vec::new(),
     };
     if !person.json {
         let marks = [&page.device.lost, &page.device.hold, &page.device.retired];
         let people = marks.into_iter().flatten().map(|mark| (&mark.by, mark.at_ms));
         portal.add_names(&mut page.frame, people)?;
-        page.users = portal.installation(&person, &device_id).await?.unwrap_or_default().users;
-        page.users.retain(|user| !user.removed);
+        page.installations = portal.installations(&person, &device_id).await?;
+        page.installations.iter_mut().for_each(|one| one.users.retain(|user| !user.removed));
         if page.frame.reads_audit {
             let times =
                 page.keys.iter().map(|key| key.disclosed_at_ms).filter(|ms| *ms != 0).collect();

@@ -124,8 +124,7 @@ impl Call<'_> {
 
     pub(super) async fn remove_user(&self) -> Result<bool, Failure> {
         let (device_id, user) = (self.device_id(), self.user()?);
-        let installation_id = self.installation_id().await?;
-        Ok(send!(self, RemoveUserRequest { device_id, installation_id, user }).changed)
+        Ok(send!(self, RemoveUserRequest { device_id, user }).changed)
     }
 
     pub(super) async fn issue_group_token(&self) -> Result<SetupFile, Failure> {
@@ -253,12 +252,18 @@ impl Call<'_> {
         Err(FieldError::new("into", problem).into())
     }
 
-    /// Returns the id of the selected device's current installation.
+    /// Returns the id of the chosen installation, or of the selected device's only one.
     async fn installation_id(&self) -> Result<String, Failure> {
-        let installation = self.portal.installation(self.person, self.device).await?;
-        let none =
-            || FieldError::new("user", "the device has not reported yet, so it has no users");
-        Ok(installation.ok_or_else(none)?.installation_id)
+        let chosen = self.form.text("installation_id");
+        if !chosen.is_empty() {
+            return Ok(chosen);
+        }
+        let error = match self.portal.installations(self.person, self.device).await?.as_slice() {
+            [only] => return Ok(only.installation_id.clone()),
+            [] => FieldError::new("user", "the device has not reported yet, so it has no users"),
+            _ => FieldError::new("installation_id", "the device has several, so choose one"),
+        };
+        Err(error.into())
     }
 
     async fn decide_exemption(

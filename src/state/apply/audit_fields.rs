@@ -13,6 +13,7 @@ use sha2::{Digest as _, Sha256};
 use crate::{
     Disclose, DiscloseOwn, DisclosureFailed, EraseUser, Escrow, FindQuery, IssueToken, Rekey,
     RequestApproval, RetentionStep, SetCompliancePolicy, UnlockChange, UnsealedBy, UserChange,
+    UserRemoval,
 };
 
 /// The command-specific fields of an audit record: the device, volume and key concerned, and the
@@ -234,6 +235,10 @@ pub(super) fn token(issue: &IssueToken) -> AuditFields {
 pub(super) fn user_change(change: &UserChange) -> AuditFields {
     let details = AuditDetails::of(Detail::Installation, change.installation);
     AuditFields { user: Some(change.user.clone()), details, ..change.device.into() }
+}
+
+pub(super) fn user_removal(removal: &UserRemoval) -> AuditFields {
+    AuditFields { user: Some(removal.user.clone()), ..removal.device.into() }
 }
 
 pub(super) fn compliance_policy(set: &SetCompliancePolicy) -> AuditDetails {

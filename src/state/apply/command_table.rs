@@ -128,7 +128,7 @@ table! {
         if renew.expired { Action::RenewExpired } else { Action::Renew }, renew.device;
 
     AssignUser(change) => V1, Action::UserAssign, of::user_change(change);
-    RemoveUser(change) => V1, Action::UserRemove, of::user_change(change);
+    RemoveUser(change) => V1, Action::UserRemove, of::user_removal(change);
     AddToGroup { device, group, installation } => V1, Action::GroupAdd,
         (*device, of::group_addition(group, *installation));
     RemoveFromGroup { device, group } => V1, Action::GroupRemove,

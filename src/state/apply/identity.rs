@@ -171,6 +171,7 @@ impl<S: Store> Batch<'_, S> {
             self.put_enrolment(&known)?;
             self.inherit_assigned_groups(shared, renew.device)?;
             self.meta.enrolled += 1;
+            self.copy_removed_users(shared, renew.device)?;
         }
         self.put_enrolment(&enrolment)?;
         let details = issued(&renew.certificate)

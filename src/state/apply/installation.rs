@@ -69,18 +69,21 @@ impl<S: Store> Batch<'_, S> {
     }
 
     /// Stores the host name, users and recovery key ids of a compliance report for the installation
-    /// that sent it, and updates the claims index.
+    /// that sent it, and updates the claims index. Returns true if a change of the installation's
+    /// primary user is pending.
     pub(super) fn record_installation(
         &mut self,
+        context: &Context<'_>,
         device: &mut Device,
         sender: Sender,
         report: &ReportCompliance,
-    ) -> Result<(), StoreError> {
+    ) -> Result<bool, StoreError> {
         let id = sender.installation;
         let is_shown = device.installation.replace(id) == Some(id);
         let old = installation_from(&self.txn, device.id, id)?;
         let mut users = old.as_ref().map(|old| old.users.clone()).unwrap_or_default();
-        users.update(&report.users, &report.logins, self.meta.time);
+        self.update_users(context, (device, id), &mut users, report)?;
+        let is_change_pending = users.announced().is_some();
         let recovery_keys = report.volumes.iter().flat_map(|volume| &volume.recovery_keys);
         let new = Installation {
             host_name: report.host_name.clone(),
@@ -101,12 +104,13 @@ impl<S: Store> Batch<'_, S> {
             self.show_users(device, &new)?;
         }
         if is_unchanged {
-            return Ok(());
+            return Ok(is_change_pending);
         }
         if old.is_none() && !sender.is_replaced {
             self.rotate_inherited_keys(device, id, report)?;
         }
-        self.put_installation((device.id, id), old.as_ref(), &new)
+        self.put_installation((device.id, id), old.as_ref(), &new)?;
+        Ok(is_change_pending)
     }
 
     /// Replaces the record of an installation, and updates the claims index.

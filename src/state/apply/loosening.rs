@@ -51,7 +51,7 @@ impl CommandBody {
                 Some(Setting::Grant(operator, *role))
             }
             Self::Deny { subject, .. } | Self::Allow { subject } => Some(Setting::Denial(subject)),
-            Self::AssignUser(change) | Self::RemoveUser(change) => Some(Setting::User(change)),
+            Self::AssignUser(change) => Some(Setting::User(change)),
             Self::AddToGroup { device, group, .. } | Self::RemoveFromGroup { device, group } => {
                 Some(Setting::GroupMembership(*device, group))
             }

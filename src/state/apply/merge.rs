@@ -39,6 +39,8 @@ impl<S: Store> Batch<'_, S> {
             (old.merged_into, old.merged_at, old.merged_membership) = (Some(new), now, membership);
         })?;
         self.edit_device(new, |new| new.merged_from.extend([old]))?;
+        self.copy_removed_users(old, new)?;
+        self.copy_removed_users(new, old)?;
         self.void_proposed_deletion(context, new)?;
         self.finish_change(context, true)
     }

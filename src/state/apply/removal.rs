@@ -177,7 +177,7 @@ impl<S: Store> Batch<'_, S> {
         self.txn.remove(Table::Deletions, &keys::cancelled_deletion(id))?;
         update_search_index(&mut self.txn, id, None)?;
         self.devices.remove(&id);
-        [Table::Enrolments, Table::DeviceGroups, Table::Devices]
+        [Table::Enrolments, Table::DeviceGroups, Table::RemovedUsers, Table::Devices]
             .into_iter()
             .try_for_each(|table| self.txn.remove(table, &key))
     }

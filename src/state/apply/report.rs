@@ -20,8 +20,9 @@ pub(super) enum ReportSource {
 impl<S: Store> Batch<'_, S> {
     /// Stores a device's compliance report. A volume that the report omits is marked as gone and
     /// keeps its last state; for a volume listed twice, the last entry wins. An accepted
-    /// report writes no audit record unless it reveals that several machines share the device id. A
-    /// repeated request changes nothing, so an older report never overwrites a newer one.
+    /// report writes no audit record unless it reveals that several machines share the device id,
+    /// or concerns a change of the primary user. A repeated request changes nothing, so an older
+    /// report never overwrites a newer one.
     pub(super) fn report(
         &mut self,
         context: &Context<'_>,
@@ -71,9 +72,8 @@ impl<S: Store> Batch<'_, S> {
         self.track_reporting_certificate(context, &mut device)?;
         let sender = self.sender(context, device.id)?;
         self.update_volumes(&mut device, sender.installation, &report.volumes)?;
-        if source == ReportSource::Device {
-            self.record_installation(&mut device, sender, report)?;
-        }
+        let is_user_change_pending = source == ReportSource::Device
+            && self.record_installation(context, &mut device, sender, report)?;
         self.count_check_in_after_restore(&device);
         self.claim_imports(&mut device, &new_keys)?;
         self.track_run(context, &mut device, report.run);
@@ -88,7 +88,9 @@ impl<S: Store> Batch<'_, S> {
         let device = self.put_device(device);
         self.mark_if_unknown(context, report.device)?;
         let device = self.end_retirement(context, device);
-        let digest = self.is_awaited.then(|| device.digest());
+        // Only a full report completes a change of the primary user, and without a digest the
+        // agent sends no check-in.
+        let digest = (self.is_awaited && !is_user_change_pending).then(|| device.digest());
         Ok(self.report_response(&device, sender.installation, report, digest)?)
     }
 
@@ -123,7 +125,7 @@ impl<S: Store> Batch<'_, S> {
     }
 
     /// Returns true if `sender` itself escrowed the newest key of `volume`.
-    fn escrowed_newest_key(
+    pub(super) fn escrowed_newest_key(
         &self,
         sender: InstallationId,
         volume: &Volume,

@@ -12,7 +12,9 @@ use crate::query::{
     SCAN_RECORDS, Source as _, TABLES_WITH_USERS, corruption_error, device_restrictions,
     installation_key, key_successor, names_user, restrictions, user_domains_from,
 };
-use crate::records::{Approval, Device, ExemptionRecord, Installation, KeyRecord, keys};
+use crate::records::{
+    Approval, Device, ExemptionRecord, Installation, KeyRecord, RemovedUsers, keys,
+};
 use crate::{Record, Store, StoreError, Table};
 
 impl<S: Store> Batch<'_, S> {
@@ -75,6 +77,7 @@ impl<S: Store> Batch<'_, S> {
                     self.txn.put(table, &record.0, codec::encode(&key))?;
                 }
             }
+            Table::RemovedUsers => self.erase_from_removed_users(record, is_other)?,
             Table::Exemptions => {
                 let exemption: ExemptionRecord = decode(table, record)?;
                 if exemption.device.map(|id| self.is_held(id)).transpose()? != Some(true) {
@@ -106,6 +109,22 @@ impl<S: Store> Batch<'_, S> {
             new.users.erased_names.clear();
         }
         self.store_users((device, id), &old, &new)
+    }
+
+    fn erase_from_removed_users(
+        &mut self,
+        record: &Record,
+        is_other: impl Fn(&User) -> bool,
+    ) -> Result<(), StoreError> {
+        let table = Table::RemovedUsers;
+        let device = DeviceId::from_slice(&record.0)
+            .map_err(|error| StoreError::Corrupt { table, what: error.to_string() })?;
+        if self.is_held(device)? {
+            return Ok(());
+        }
+        let mut removed: RemovedUsers = decode(table, record)?;
+        removed.entries.retain(|one| is_other(&one.user));
+        self.txn.put(table, &record.0, codec::encode(&removed))
     }
 
     /// Removes the user from an approval request, and the free text that may describe the user.

@@ -1,11 +1,24 @@
-//! Administrators assign users to an installation and remove them.
+//! The users of installations: what reports change, and what administrators assign and remove.
 
-use holdfast_core::domain::{DeviceId, Right, Text, User, limits};
+use std::collections::BTreeSet;
 
+use holdfast_core::domain::{
+    AuditAction, AuditCode, AuditOutcome, Detail, DeviceId, Right, Text, User, UserDomains, limits,
+};
+
+use super::audit_fields::{AuditFields, event};
 use super::{Batch, Context, RuleResult};
-use crate::query::{installation_from, observed_domains_from, user_domains_from};
-use crate::records::{Device, Installation, InstallationId, keys};
-use crate::{Accepted, Escrow, Rejection, Store, StoreError, Table, UserChange, codec};
+use crate::query::{
+    SCAN_RECORDS, Source as _, enrolment_from, installation_from, installation_key,
+    observed_domains_from, removed_users_from, setting_from, user_domains_from, with_merged,
+};
+use crate::records::{
+    Claim, Device, Installation, InstallationId, InstallationUsers, RemovedUser, ReportInput, keys,
+};
+use crate::{
+    Accepted, CommandBody, Escrow, Rejection, ReportCompliance, Store, StoreError, Table,
+    UserChange, UserRemoval, codec,
+};
 
 /// Maximum length of a computer's NetBIOS name, which Windows uses as the domain of local accounts.
 const NETBIOS_NAME_BYTES: usize = 15;
@@ -29,10 +42,11 @@ impl<S: Store> Batch<'_, S> {
             return Err(Rejection::AmbiguousUser.into());
         }
         let mut new = old.clone();
-        new.users.assign(&change.user, &domains);
-        let changed = new != old;
+        let changed = new.users.assign(&change.user, context.position.index);
         if changed {
-            check_decisions(&new)?;
+            if new.users.assignments() > limits::MAX_DEVICE_USERS {
+                return Err(Rejection::TooManyUserDecisions(limits::MAX_DEVICE_USERS).into());
+            }
             if let Some(held) = self.hold_if_loosening(context)? {
                 return Ok(held);
             }
@@ -41,26 +55,128 @@ impl<S: Store> Batch<'_, S> {
         self.finish_change(context, changed)
     }
 
-    /// Removes a user from an installation at once, even if the device keeps reporting the user.
+    /// Removes a user at once from all present and future installations of a device, and cancels
+    /// the user's pending assignments to them.
     pub(super) fn remove_user(
         &mut self,
         context: &Context<'_>,
-        change: &UserChange,
+        removal: &UserRemoval,
     ) -> RuleResult<Accepted> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ManageDevices)? {
             return Ok(accepted);
         }
-        let old = self.named_installation(change)?;
-        let mut new = old.clone();
-        if !new.users.remove(&change.user, &user_domains_from(&self.txn)?) {
+        let device = self.device(removal.device)?.ok_or(Rejection::UnknownDevice)?;
+        let ids = self.ids_of_machine(&device)?;
+        let (user, domains) = (&removal.user, setting_from(&self.txn, "user.domains")?);
+        let mut pending = self.pending_changes()?;
+        pending.retain(|change| {
+            matches!(&change.command.body, CommandBody::AssignUser(assignment)
+                if ids.contains(&assignment.device)
+                    && UserDomains::may_be_same_person(&domains, user, &assignment.user))
+        });
+        let mut changed = !pending.is_empty();
+        for id in &ids {
+            changed |= self.may_have_user(*id, user, &domains)?;
+        }
+        let known = removed_users_from(&self.txn, device.id)?;
+        // A mistyped name must not appear to have been removed.
+        if !changed && known.index_of(user, &domains).is_none() {
             return Err(Rejection::UnknownInstallationUser.into());
         }
-        let changed = new != old;
-        if changed {
-            check_decisions(&new)?;
-            self.store_users((change.device, change.installation), &old, &new)?;
+        let is_new = known.entries.iter().all(|one| !one.user.is_same(user));
+        if is_new && known.entries.len() >= limits::MAX_REMOVED_USERS {
+            return Err(Rejection::TooManyRemovedUsers(limits::MAX_REMOVED_USERS).into());
         }
-        self.finish_change(context, changed)
+        let removed = [RemovedUser { user: user.clone(), index: context.position.index }];
+        for id in ids {
+            self.add_removed_users(id, &removed)?;
+        }
+        for change in &pending {
+            self.void_change(context, change, AuditCode::Superseded)?;
+        }
+        self.finish_change(context, changed || is_new)
+    }
+
+    /// Returns the ids under which the installations of a device have keys: its own, those of the
+    /// records that were merged into it, and those that its installations took when it was shared.
+    /// Any token holder can make an id shared.
+    fn ids_of_machine(&self, device: &Device) -> Result<BTreeSet<DeviceId>, StoreError> {
+        let merged = with_merged(&self.txn, device.clone())?.into_iter().map(|record| record.id);
+        let replaced = enrolment_from(&self.txn, device.id)?.map(|known| known.replaced);
+        Ok(merged.chain(replaced.into_iter().flatten().filter_map(|one| one.became)).collect())
+    }
+
+    /// Returns true if an installation of the device has the user, who is not removed, or if too
+    /// many installations have the user's name to tell.
+    fn may_have_user(
+        &self,
+        device: DeviceId,
+        user: &User,
+        domains: &UserDomains,
+    ) -> Result<bool, StoreError> {
+        let claim = Claim::user(user).0;
+        let prefix = [claim, *device.as_bytes()].concat();
+        let claims = self.txn.range(Table::Claims, &prefix, &[], SCAN_RECORDS)?;
+        for (key, _) in &claims {
+            let (_, id) = installation_key(key.get(claim.len()..).unwrap_or_default())?;
+            let found = installation_from(&self.txn, device, id)?;
+            let mut entries = found.iter().flat_map(|found| &found.users.entries);
+            if entries.any(|one| !one.is_removed && domains.may_be_same_person(user, &one.user)) {
+                return Ok(true);
+            }
+        }
+        Ok(claims.len() == SCAN_RECORDS)
+    }
+
+    /// Applies the removals of one device id to another id of the same machine.
+    pub(super) fn copy_removed_users(
+        &mut self,
+        from: DeviceId,
+        to: DeviceId,
+    ) -> Result<(), StoreError> {
+        let removed = removed_users_from(&self.txn, from)?.entries;
+        if removed.is_empty() { Ok(()) } else { self.add_removed_users(to, &removed) }
+    }
+
+    fn add_removed_users(&mut self, id: DeviceId, added: &[RemovedUser]) -> Result<(), StoreError> {
+        let mut removed = removed_users_from(&self.txn, id)?;
+        added.iter().for_each(|one| removed.add(one));
+        self.txn.put(Table::RemovedUsers, &keys::device(id), codec::encode(&removed))?;
+        self.refresh_shown_users(id)
+    }
+
+    /// Applies the users of a report to the users of the installation `id` that sent it. Audits a
+    /// change of the primary user, and orders the rotation of that installation's keys if needed.
+    pub(super) fn update_users(
+        &mut self,
+        context: &Context<'_>,
+        (device, id): (&mut Device, InstallationId),
+        users: &mut InstallationUsers,
+        report: &ReportCompliance,
+    ) -> Result<(), StoreError> {
+        let update = users.update(&ReportInput {
+            configured: &report.users,
+            logins: &report.logins,
+            index: context.position.index,
+            now: self.meta.time,
+            verified_ms: self.meta.verified_ms(),
+            who: setting_from(&self.txn, "self_service.users")?,
+            removals: &removed_users_from(&self.txn, device.id)?,
+            domains: &setting_from(&self.txn, "user.domains")?,
+        });
+        for (code, user) in update.events {
+            let details = event(code).with(Detail::Installation, id);
+            let (user, host_name) = (Some(user), Some(report.host_name.clone()));
+            let fields = AuditFields { user, host_name, ..(device.id, details).into() };
+            self.record(context, AuditAction::PrimaryUser, AuditOutcome::Ok, fields);
+        }
+        for volume in device.volumes.iter_mut().filter(|_| update.needs_rotation) {
+            // A rotation that is due already keeps its deferral.
+            if !volume.rotation_due && self.escrowed_newest_key(id, volume)? {
+                volume.set_rotation_due(true);
+            }
+        }
+        Ok(())
     }
 
     fn named_installation(&mut self, change: &UserChange) -> RuleResult<Installation> {
@@ -77,9 +193,16 @@ impl<S: Store> Batch<'_, S> {
         new: &Installation,
     ) -> Result<(), StoreError> {
         self.put_installation((device, id), Some(old), new)?;
-        if let Some(device) = self.device(device)?.filter(|one| one.installation == Some(id)) {
+        self.refresh_shown_users(device)
+    }
+
+    /// Updates the users in a device's record from the installation that wrote last.
+    fn refresh_shown_users(&mut self, id: DeviceId) -> Result<(), StoreError> {
+        let Some(device) = self.device(id)? else { return Ok(()) };
+        let shown = device.installation.map(|shown| installation_from(&self.txn, id, shown));
+        if let Some(shown) = shown.transpose()?.flatten() {
             let mut device = self.take_device(device);
-            self.show_users(&mut device, new)?;
+            self.show_users(&mut device, &shown)?;
             self.put_device(device);
         }
         Ok(())
@@ -140,13 +263,6 @@ impl<S: Store> Batch<'_, S> {
         }
         self.txn.put(Table::Controls, &keys::OBSERVED_DOMAINS.into(), codec::encode(&new))
     }
-}
-
-fn check_decisions(installation: &Installation) -> Result<(), Rejection> {
-    if installation.users.decisions() > limits::MAX_DEVICE_USERS {
-        return Err(Rejection::TooManyUserDecisions(limits::MAX_DEVICE_USERS));
-    }
-    Ok(())
 }
 
 /// Returns the description of an assignment for the administrators who decide on it.

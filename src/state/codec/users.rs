@@ -5,23 +5,32 @@ use holdfast_proto::store::v1 as pb;
 
 use super::CodecError;
 use super::fields::*;
-use crate::UserChange;
-use crate::records::{Claim, InstallationUser, InstallationUsers, ObservedDomains};
+use crate::records::{
+    ActiveDays, Claim, InstallationUser, InstallationUsers, ObservedDomains, RemovedUser,
+    RemovedUsers,
+};
+use crate::{UserChange, UserRemoval};
 
 keyless! {
     ObservedDomains = ObservedDomains;
+    RemovedUsers = RemovedUsers;
 }
 
 message! {
     ObservedDomains = ObservedDomains { domains, has_local_accounts };
     InstallationUsers = InstallationUsers {
-        entries, requires_assignment, erased_names;
+        entries, requires_assignment, erased_names, counted_until_day, has_had_self_service;
         erased_until: erased_until_ms,
     };
     InstallationUser = InstallationUser {
-        user, is_configured, is_assigned, is_removed, login_days;
-        last_login: last_login_ms, reported_login: reported_login_ms,
+        user, is_configured, assigned_index, is_removed, active_days, reported_days, is_primary,
+        primary_due_ms, keys_after_index;
+        last_login: last_login_ms, reported_login: reported_login_ms, last_active: last_active_ms,
     };
+    ActiveDays = ActiveDays { newest, bits };
+    RemovedUsers = RemovedUsers { entries };
+    RemovedUser = RemovedUser { user, index };
+    UserRemoval = UserRemoval { user; device: device_id };
     UserChange = UserChange { installation, user; device: device_id };
 }
 

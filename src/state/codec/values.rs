@@ -62,7 +62,7 @@ enums! {
         NodeAdmit, OperatorRenew,
         Deny, Allow, Seal, Unseal, Rotate, Reseal, Rekey, SignerRenew, AgentCa, TokenIssue,
         TokenRevoke, Enrol, EnrolAgain, Renew, RenewExpired, IdConflict, IdConflictEnd, GroupAdd, GroupRemove,
-        UserAssign, UserRemove, ApprovalRequest,
+        UserAssign, UserRemove, PrimaryUser, ApprovalRequest,
         ApprovalGrant, ApprovalDeny, DisclosurePolicy, MassRecoveryPropose, MassRecoveryConfirm,
         ChangePropose, ChangeApprove, ChangeCancel, ChangeDue,
         SettingChange, DeletionSchedule, DeletionCancel, KeyDelete, DeviceDelete, AuditArchive,
@@ -346,7 +346,7 @@ impl<const N: usize> Codec<Bytes> for [u8; N] {
 message! {
     Position = Position { term, index };
     AuditPosition = AuditHead { sequence, hash };
-    Login = Login { user; last_login: last_login_ms };
+    Login = Login { user, active_days; last_login: last_login_ms };
     KeyRef = KeyRef { version; protector: protector_id };
     PolicyParts = DisclosurePolicy {
         approval_ms;

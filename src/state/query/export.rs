@@ -82,6 +82,7 @@ pub fn exported(
             | Table::DeletedKeys
             | Table::Imports
             | Table::Installations
+            | Table::RemovedUsers
             | Table::VolumeHolders
             | Table::Inheritances
             | Table::ClonedVolumes

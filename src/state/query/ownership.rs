@@ -10,23 +10,40 @@ use holdfast_core::domain::{
 
 use super::{
     Source, assigned_groups_from, enrolment_from, key_record, read_record, referenced_key,
-    restrictions, user_domains_from,
+    restrictions, setting_from, user_domains_from,
 };
 use crate::records::{
-    Claim, Device, Identity, Installation, InstallationId, KeyRecord, KeyRef, Membership, keys,
+    Claim, Device, Identity, Installation, InstallationId, KeyRecord, KeyRef, Membership,
+    RemovedUsers, keys,
 };
 use crate::{KeySummary, Store, StoreError, Table};
 
 /// An installation, with the device id that it uses.
 type Holder = (DeviceId, InstallationId);
 
-/// Returns what an installation last reported; `None` before its first report.
+/// Returns what an installation last reported, with its removed users marked; `None` before its
+/// first report.
 pub(crate) fn installation_from(
     source: &impl Source,
     device: DeviceId,
     id: InstallationId,
 ) -> Result<Option<Installation>, StoreError> {
-    read_record(source, Table::Installations, &keys::installation(device, id))
+    let key = keys::installation(device, id);
+    let Some(mut found) = read_record::<Installation>(source, Table::Installations, &key)? else {
+        return Ok(None);
+    };
+    let removed = removed_users_from(source, device)?;
+    let domains = (!removed.entries.is_empty()).then(|| setting_from(source, "user.domains"));
+    found.users.mark_removed(&removed, &domains.transpose()?.unwrap_or_default());
+    Ok(Some(found))
+}
+
+/// Returns the users that administrators have removed from a device.
+pub(crate) fn removed_users_from(
+    source: &impl Source,
+    device: DeviceId,
+) -> Result<RemovedUsers, StoreError> {
+    Ok(read_record(source, Table::RemovedUsers, &keys::device(device))?.unwrap_or_default())
 }
 
 /// Returns at most `limit` installations whose last report contained `claim`: a user, a host name

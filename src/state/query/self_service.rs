@@ -36,7 +36,7 @@ pub fn self_service_keys(
         let (only, mut count) = (std::slice::from_ref(account), 0);
         for (device, id) in claimants(store, Claim::user(account), MAX_CANDIDATES)? {
             if count < MAX_INSTALLATIONS
-                && entitled_account(store, (device, id), only, &domains, now)?.is_some()
+                && entitled_account(store, (device, id), u64::MAX, only, &domains, now)?.is_some()
             {
                 devices.insert(device);
                 count += 1;
@@ -84,7 +84,8 @@ pub(crate) fn self_service_account<'a>(
     now: Timestamp,
 ) -> Result<Option<&'a User>, StoreError> {
     let Some(id) = key.installation.filter(|_| !key.is_imported()) else { return Ok(None) };
-    let Some(user) = entitled_account(source, (key.device, id), accounts, domains, now)? else {
+    let (owner, index) = ((key.device, id), key.position.index);
+    let Some(user) = entitled_account(source, owner, index, accounts, domains, now)? else {
         return Ok(None);
     };
     let restrictions = restrictions(source, key)?;
@@ -95,17 +96,20 @@ pub(crate) fn self_service_account<'a>(
     Ok((!is_withheld).then_some(user))
 }
 
-/// Returns the first of the accounts that `self_service.users` selects on an installation.
+/// Returns the first of the accounts that `self_service.users` selects on an installation, for a
+/// key that was escrowed at the log index `key_index`.
 fn entitled_account<'a>(
     source: &impl Source,
     (device, id): (DeviceId, InstallationId),
+    key_index: u64,
     accounts: &'a [User],
     domains: &UserDomains,
     now: Timestamp,
 ) -> Result<Option<&'a User>, StoreError> {
     let Some(installation) = installation_from(source, device, id)? else { return Ok(None) };
     let who = setting_from(source, "self_service.users")?;
-    let entitled = installation.users.with_self_service(who, domains, now);
+    let entitled = installation.users.with_self_service(who, now);
+    let entitled: Vec<_> = entitled.filter(|entry| key_index > entry.keys_after_index).collect();
     Ok(accounts
         .iter()
         .find(|account| entitled.iter().any(|entry| domains.is_same_person(account, &entry.user))))

@@ -1,18 +1,20 @@
 //! The users of installations, and the rule that decides which names are one person.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use holdfast_core::domain::{
-    DeviceId, KeyVersion, ProtectorId, Text, Timestamp, User, UserDomains,
+    DAY_MS, DeviceId, KeyVersion, ProtectorId, Text, Timestamp, User, UserDomains,
 };
 
 use super::{
     SCAN_RECORDS, Source, corruption_error, device_from, enrolment_from, installation_from,
-    key_record, key_successor, keys, read_record, setting_from,
+    key_record, key_successor, keys, read_record, referenced_key, setting_from,
 };
 use crate::records::{
     Approval, Device, ExemptionRecord, Installation, InstallationId, InstallationUser, KeyRecord,
-    ObservedDomains, Session,
+    ObservedDomains, RemovedUsers, Session,
 };
-use crate::{Record, Store, StoreError, Table, codec};
+use crate::{Record, StateMeta, Store, StoreError, Table, codec};
 
 /// Returns the rule that decides which user names are one person: the setting `user.domains`
 /// together with the domains that the cluster has seen. Any device can add to those, so access to
@@ -61,15 +63,18 @@ pub struct InstallationSummary {
     pub is_current: bool,
     /// The users, including those that an administrator removed.
     pub users: Vec<UserSummary>,
+    /// The newest key that the installation escrowed for each volume. Unlike a host name or a user,
+    /// another installation cannot copy these ids.
+    pub keys: Vec<ProtectorId>,
 }
 
 /// One user of an installation, with the facts that are derived from the settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UserSummary {
-    /// The stored entry. It counts as removed if any spelling of the person was removed.
+    /// The stored entry.
     pub entry: InstallationUser,
-    /// Whether the user has logged in on more days than the others.
-    pub is_primary: bool,
+    /// The number of the user's active days in the sliding window.
+    pub active_days: u32,
     /// Whether `self_service.users` selects the user. A key may still be withheld, for example
     /// under dual control.
     pub has_self_service: bool,
@@ -89,35 +94,96 @@ pub fn installations(
     let Some(record) = device_from(store, device)? else { return Ok(None) };
     let current = enrolment_from(store, device)?.map(|known| known.installation);
     let current = current.or(record.installation);
-    let mut found = Vec::new();
-    if let Some(id) = current {
-        found.extend(installation_from(store, device, id)?.map(|own| (id, own)));
-    }
-    for (key, value) in store.scan(Table::Installations, device.as_bytes(), &[], SCAN_RECORDS)? {
-        let (_, id) = installation_key(&key)?;
-        if Some(id) != current {
-            let other = codec::decode(&key, &value);
-            found.push((id, other.map_err(corruption_error(Table::Installations))?));
-        }
-    }
-    let (who, domains) = (setting_from(store, "self_service.users")?, user_domains_from(store)?);
+    let mut ids = installation_ids(store, device)?;
+    ids.retain(|id| Some(*id) != current);
+    let who = setting_from(store, "self_service.users")?;
     let trusted = trusted_user_domains_from(store, claim_domains)?;
-    let summary = |(id, Installation { host_name, users, .. }): (InstallationId, Installation)| {
-        let entitled = users.with_self_service(who, &trusted, now);
+    let today = StateMeta::load(store)?.verified_ms() / DAY_MS;
+    let (mut newest_keys, mut found) = (newest_keys(store, &record)?, Vec::new());
+    for id in current.into_iter().chain(ids) {
+        let Some(Installation { host_name, users, .. }) = installation_from(store, device, id)?
+        else {
+            continue;
+        };
+        let entitled: Vec<_> = users.with_self_service(who, now).collect();
         let user = |entry: &InstallationUser| {
             let is_ambiguous = entry.user.domain().is_empty() && trusted.is_bare_name_ambiguous();
-            let is_removed = users.is_removed(entry, &domains);
             UserSummary {
-                entry: InstallationUser { is_removed, ..entry.clone() },
-                is_primary: users.primary(&domains) == Some(entry),
+                entry: entry.clone(),
+                active_days: entry.active_days.count(today),
                 has_self_service: !is_ambiguous && entitled.contains(&entry),
                 is_ambiguous,
             }
         };
         let users = users.entries.iter().map(user).collect();
-        InstallationSummary { id, host_name, is_current: Some(id) == current, users }
-    };
-    Ok(Some(found.into_iter().map(summary).collect()))
+        let (is_current, keys) = (Some(id) == current, newest_keys.remove(&id).unwrap_or_default());
+        found.push(InstallationSummary { id, host_name, is_current, users, keys });
+    }
+    Ok(Some(found))
+}
+
+/// Returns the ids of at most 1000 installations of a device that have reported.
+fn installation_ids(
+    store: &impl Store,
+    device: DeviceId,
+) -> Result<Vec<InstallationId>, StoreError> {
+    let records = store.scan(Table::Installations, device.as_bytes(), &[], SCAN_RECORDS)?;
+    records.iter().map(|(key, _)| Ok(installation_key(key)?.1)).collect()
+}
+
+/// Returns for each installation the newest key that it escrowed for each volume of the device.
+/// At most 1000 key versions are read.
+fn newest_keys(
+    store: &impl Store,
+    device: &Device,
+) -> Result<BTreeMap<InstallationId, Vec<ProtectorId>>, StoreError> {
+    let (mut found, mut scanned) = (BTreeMap::<_, Vec<_>>::new(), 0);
+    for volume in &device.volumes {
+        let (mut next, mut seen) = (volume.key, BTreeSet::new());
+        while let Some(at) = next.filter(|_| scanned < SCAN_RECORDS) {
+            let key = referenced_key(store, at)?;
+            (next, scanned) = (key.previous, scanned + 1);
+            if let Some(id) = key.installation.filter(|id| !key.is_imported() && seen.insert(*id)) {
+                found.entry(id).or_default().push(at.protector);
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// An announced change of an installation's primary user.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PrimaryUserChange {
+    /// The installation whose reports have caused the change.
+    pub installation: InstallationId,
+    /// The user who is due to become the primary user.
+    pub user: User,
+    /// The present primary user, if there is one.
+    pub replaced: Option<User>,
+    /// The time after which the installation's next report completes the change, provided that the
+    /// cluster runs until then. It is the state's time if the delay has passed.
+    pub due_at: Timestamp,
+}
+
+/// Returns the announced changes of the primary user among at most 1000 installations of a device.
+pub fn primary_user_changes(
+    store: &impl Store,
+    device: DeviceId,
+) -> Result<Vec<PrimaryUserChange>, StoreError> {
+    let (meta, mut changes) = (StateMeta::load(store)?, Vec::new());
+    for installation in installation_ids(store, device)? {
+        let Some(found) = installation_from(store, device, installation)? else { continue };
+        if let Some((user, due_ms)) = found.users.announced() {
+            let left_ms = due_ms.saturating_sub(meta.verified_ms());
+            changes.push(PrimaryUserChange {
+                installation,
+                user: user.clone(),
+                replaced: found.users.primary().map(|entry| entry.user.clone()),
+                due_at: Timestamp::from_millis(meta.time.as_millis().saturating_add(left_ms)),
+            });
+        }
+    }
+    Ok(changes)
 }
 
 /// Parses a record key of [`Table::Installations`].
@@ -154,8 +220,9 @@ pub fn installation_users(
 
 /// The tables other than the audit log whose records hold user names, in the order of an erasure.
 /// Installations come first, because the other tables copy their users.
-pub(crate) const TABLES_WITH_USERS: [Table; 6] = [
+pub(crate) const TABLES_WITH_USERS: [Table; 7] = [
     Table::Installations,
+    Table::RemovedUsers,
     Table::Devices,
     Table::Keys,
     Table::Exemptions,
@@ -174,6 +241,8 @@ pub(crate) fn names_user(
     let users = match table {
         Table::Installations => codec::decode(key, value)
             .map(|one: Installation| one.users.entries.into_iter().map(|one| one.user).collect()),
+        Table::RemovedUsers => codec::decode(key, value)
+            .map(|all: RemovedUsers| all.entries.into_iter().map(|one| one.user).collect()),
         Table::Devices => codec::decode(key, value).map(|one: Device| one.users),
         Table::Keys => codec::decode(key, value).map(|one: KeyRecord| one.users),
         Table::Exemptions => codec::decode(key, value)

@@ -18,7 +18,7 @@ pub type InstallationId = Fingerprint;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Installation {
     pub(crate) host_name: Text,
-    /// The users that the installation reported, and that administrators assigned or removed.
+    /// The users that the installation reported, and that administrators assigned.
     pub(crate) users: InstallationUsers,
     /// The ids of the recovery keys that the installation reported on its volumes, including keys
     /// that it did not escrow.

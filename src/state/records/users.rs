@@ -6,10 +6,12 @@
 use std::cmp::Reverse;
 
 use holdfast_core::domain::{
-    DAY_MS, Login, SelfServiceUsers, Text, Timestamp, User, UserDomains, limits,
+    AuditCode, DAY_MS, Login, SelfServiceUsers, Text, Timestamp, User, UserDomains, limits,
 };
 
 use super::Claim;
+use super::primary_user::{ActiveDays, PrimaryUserEvent, delay_ms, qualifies};
+use super::removed_users::RemovedUsers;
 
 /// The domains of the accounts that devices have reported or that have logged in to the portal.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -27,86 +29,179 @@ pub struct InstallationUser {
     pub user: User,
     /// Whether the agent's configuration lists the user.
     pub is_configured: bool,
-    /// Whether an administrator assigned the user.
-    pub is_assigned: bool,
-    /// Whether an administrator removed the user. The device's reports do not undo this.
+    /// The log index at which an administrator last assigned the user.
+    pub(crate) assigned_index: Option<u64>,
+    /// Whether one of the device's removals covers the user. It is derived whenever the
+    /// installation is read.
     pub is_removed: bool,
     /// The user's last console login, never later than the report that contained it.
     pub last_login: Option<Timestamp>,
     /// The last login by the device's clock. Only a change of this value is a new login.
-    pub reported_login: Option<Timestamp>,
-    /// The number of days (UTC) on which the user has logged in.
-    pub login_days: u32,
+    pub(crate) reported_login: Option<Timestamp>,
+    pub(crate) active_days: ActiveDays,
+    /// The value of the device's counter of active days that has been accounted for.
+    pub(crate) reported_days: u32,
+    /// When the user's last active day was counted.
+    pub(crate) last_active: Option<Timestamp>,
+    /// Whether the user is the primary user. That lasts until another user replaces this one.
+    pub is_primary: bool,
+    /// The verified time from which the user is due to be the primary user, in milliseconds.
+    pub(crate) primary_due_ms: Option<u64>,
+    /// The user's self-service covers only the keys that were escrowed after this log index.
+    pub(crate) keys_after_index: u64,
 }
 
 impl InstallationUser {
-    const fn new(user: User) -> Self {
+    fn new(user: User) -> Self {
         Self {
             user,
             is_configured: false,
-            is_assigned: false,
+            assigned_index: None,
             is_removed: false,
             last_login: None,
             reported_login: None,
-            login_days: 0,
+            active_days: ActiveDays::default(),
+            reported_days: 0,
+            last_active: None,
+            is_primary: false,
+            primary_due_ms: None,
+            keys_after_index: 0,
         }
     }
 
-    const fn is_decided(&self) -> bool {
-        self.is_assigned || self.is_removed
+    /// Returns true if an administrator has assigned the user, and has not removed the user since.
+    pub const fn is_assigned(&self) -> bool {
+        self.assigned_index.is_some() && !self.is_removed
     }
 
-    /// Returns true if an administrator who types `named` means this entry. The exact spelling
-    /// always does, so that an ambiguous name can be removed.
+    /// Returns true if an administrator who types `named` means this entry.
     fn is_named(&self, named: &User, domains: &UserDomains) -> bool {
         self.user.is_same(named) || domains.is_same_person(named, &self.user)
     }
 
-    fn note_login(&mut self, reported: Timestamp, now: Timestamp) {
-        if self.reported_login.replace(reported) == Some(reported) {
-            return;
+    /// Merges a reported login, whose new active days must lie between the day `since` and today.
+    /// Returns true if a day was counted.
+    fn note_login(&mut self, login: &Login, since: u64, input: &ReportInput<'_>) -> bool {
+        let now = input.now;
+        if self.reported_login.replace(login.last_login) != Some(login.last_login) {
+            // A login that was recorded while the clocks were ahead must not stay the newest.
+            let at = login.last_login.min(now);
+            self.last_login = self.last_login.filter(|last| *last <= now).max(Some(at));
         }
-        let at = reported.min(now);
-        let day = |time: Timestamp| time.as_millis() / DAY_MS;
-        if self.last_login.is_none_or(|last| day(last) < day(at)) {
-            self.login_days = self.login_days.saturating_add(1);
-        }
-        // A login that was recorded while the clocks were ahead must not stay the newest.
-        self.last_login = self.last_login.filter(|last| *last <= now).max(Some(at));
+        let claimed = login.active_days.saturating_sub(self.reported_days);
+        let counted = self.active_days.add(claimed, since, input.today());
+        // Two days of the device can be reported on one day of the cluster, so one day that does
+        // not fit is kept for the next report. Any others are dropped.
+        self.reported_days = login.active_days.saturating_sub(u32::from(counted < claimed));
+        self.last_active = if counted > 0 { Some(now) } else { self.last_active.min(Some(now)) };
+        counted > 0
     }
 }
 
+/// The users in a report, and the state in which the report is applied.
+pub(crate) struct ReportInput<'a> {
+    pub(crate) configured: &'a [User],
+    pub(crate) logins: &'a [Login],
+    /// The log index of the report.
+    pub(crate) index: u64,
+    pub(crate) now: Timestamp,
+    /// The verified time, in milliseconds.
+    pub(crate) verified_ms: u64,
+    /// The setting `self_service.users`.
+    pub(crate) who: SelfServiceUsers,
+    pub(crate) removals: &'a RemovedUsers,
+    /// The setting `user.domains`.
+    pub(crate) domains: &'a UserDomains,
+}
+
+impl ReportInput<'_> {
+    const fn today(&self) -> u64 {
+        self.verified_ms / DAY_MS
+    }
+}
+
+/// The consequences of a report's users outside the installation's record.
+pub(crate) struct UsersUpdate {
+    /// The events to audit.
+    pub(crate) events: Vec<PrimaryUserEvent>,
+    /// Whether the installation's keys must be rotated.
+    pub(crate) needs_rotation: bool,
+}
+
 /// The users of one installation: at most [`limits::MAX_DEVICE_USERS`] each that are configured,
-/// that an administrator decided on, and that have only logged in.
+/// that an administrator assigned, and that have only logged in.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct InstallationUsers {
     pub(crate) entries: Vec<InstallationUser>,
     /// Whether only assigned users are main users. This is set by the first assignment, and when
-    /// the last main user is removed or erased, so that nobody takes their place unnoticed.
+    /// the last main user is erased, because that user could not be notified of a successor.
     pub(crate) requires_assignment: bool,
     /// The time up to which logins of unknown users are ignored, because a user was erased.
     pub(crate) erased_until: Option<Timestamp>,
     /// The hashes of erased names, for as long as the agent's configuration still lists them.
     pub(crate) erased_names: Vec<Claim>,
+    /// The day of verified time of the first report, or of the last one that added an active day.
+    /// No later report can add an earlier day.
+    pub(crate) counted_until_day: Option<u64>,
+    /// Whether a report has ever left a user with self-service.
+    pub(crate) has_had_self_service: bool,
 }
 
 impl InstallationUsers {
-    /// Merges the configured users and the console logins of a report.
-    pub(crate) fn update(&mut self, configured: &[User], logins: &[Login], now: Timestamp) {
+    /// Applies the users of a report.
+    ///
+    /// A user who gains self-service by a report gets only the keys that are escrowed afterwards.
+    /// The exceptions are the users of the first report, and a primary user before whom no user
+    /// had self-service: no key can then belong to an earlier user.
+    pub(crate) fn update(&mut self, input: &ReportInput<'_>) -> UsersUpdate {
+        let is_first_report = self.counted_until_day.is_none();
+        let entitled = |users: &Self| -> Vec<User> {
+            users.with_self_service(input.who, input.now).map(|one| one.user.clone()).collect()
+        };
+        let before = entitled(self);
+        let active = self.merge(input);
+        self.mark_removed(input.removals, input.domains);
+        let events = self.advance_primary_user(&active, input);
+        self.evict(input.today());
+        let has_event = |code: AuditCode| events.iter().any(|(event, _)| *event == code);
+        let gets_existing_keys =
+            is_first_report || !self.has_had_self_service && has_event(AuditCode::PrimaryUserBegan);
+        let mut needs_rotation = has_event(AuditCode::PrimaryUserEnded);
+        for user in entitled(self) {
+            self.has_had_self_service = true;
+            if !gets_existing_keys && !before.contains(&user) {
+                self.change(&user, false, |entry| entry.keys_after_index = input.index);
+                needs_rotation = true;
+            }
+        }
+        UsersUpdate { events, needs_rotation }
+    }
+
+    /// Merges the configured users and the logins, and returns the users with a new active day.
+    fn merge(&mut self, input: &ReportInput<'_>) -> Vec<User> {
+        let ReportInput { configured, logins, .. } = *input;
         self.erased_names.retain(|name| configured.iter().any(|user| Claim::user(user) == *name));
         self.entries.iter_mut().for_each(|entry| entry.is_configured = false);
         for user in configured {
             let may_add = !self.erased_names.contains(&Claim::user(user));
             self.change(user, may_add, |entry| entry.is_configured = true);
         }
+        let (since, mut active) = (*self.counted_until_day.get_or_insert(input.today()), vec![]);
         for (position, login) in logins.iter().enumerate() {
             // A second login of one account would count as a new login in every report.
             if logins.iter().take(position).all(|newer| !newer.user.is_same(&login.user)) {
                 let may_add = self.erased_until.is_none_or(|until| login.last_login > until);
-                self.change(&login.user, may_add, |entry| entry.note_login(login.last_login, now));
+                self.change(&login.user, may_add, |entry| {
+                    if entry.note_login(login, since, input) {
+                        active.push(entry.user.clone());
+                    }
+                });
             }
         }
-        self.evict();
+        if !active.is_empty() {
+            self.counted_until_day = Some(input.today());
+        }
+        active
     }
 
     fn change(&mut self, user: &User, may_add: bool, change: impl FnOnce(&mut InstallationUser)) {
@@ -118,75 +213,147 @@ impl InstallationUsers {
         }
     }
 
-    /// Forgets entries without a source, and the oldest logins beyond the limit. The primary user
-    /// is never forgotten.
-    fn evict(&mut self) {
-        let is_kept = |entry: &InstallationUser| entry.is_configured || entry.is_decided();
+    /// Announces, withdraws or completes a change of the primary user. Only a new active day of the
+    /// successor announces a change, which limits the audit records and mails that a device causes.
+    fn advance_primary_user(
+        &mut self,
+        active: &[User],
+        input: &ReportInput<'_>,
+    ) -> Vec<PrimaryUserEvent> {
+        let successor = self.successor(input.today()).map(|entry| entry.user.clone());
+        let primary = self.primary().map(|entry| entry.user.clone());
+        let mut events = Vec::new();
+        for entry in &mut self.entries {
+            let is_successor = successor.as_ref() == Some(&entry.user);
+            let (own, replaced) = match entry.primary_due_ms {
+                None if is_successor && active.contains(&entry.user) => {
+                    let delay_ms = delay_ms(primary.is_some());
+                    entry.primary_due_ms = Some(input.verified_ms.saturating_add(delay_ms));
+                    (AuditCode::PrimaryUserAnnounced, Some(AuditCode::PrimaryUserEnding))
+                }
+                Some(_) if !is_successor => {
+                    entry.primary_due_ms = None;
+                    (AuditCode::PrimaryUserWithdrawn, None)
+                }
+                Some(due_ms) if due_ms <= input.verified_ms => {
+                    (entry.primary_due_ms, entry.is_primary) = (None, true);
+                    (AuditCode::PrimaryUserBegan, Some(AuditCode::PrimaryUserEnded))
+                }
+                Some(_) | None => continue,
+            };
+            events.push((own, entry.user.clone()));
+            events.extend(replaced.zip(primary.clone()));
+        }
+        for (_, user) in events.iter().filter(|(code, _)| *code == AuditCode::PrimaryUserEnded) {
+            self.change(user, false, |entry| entry.is_primary = false);
+        }
+        events
+    }
+
+    /// Returns the user who qualifies as the next primary user. The days of removed users count
+    /// against the others, so that an administrator cannot gain the lead by a removal.
+    fn successor(&self, today: u64) -> Option<&InstallationUser> {
+        let days = |entry: &InstallationUser| entry.active_days.count(today);
+        let leader = self.entries.iter().max_by_key(|entry| days(entry))?;
+        let others = self.entries.iter().filter(|entry| entry.user != leader.user);
+        let other_days = others.map(days).max().unwrap_or(0);
+        let is_qualified = qualifies(days(leader), other_days, self.primary().is_some());
+        (is_qualified && self.may_become_primary(leader)).then_some(leader)
+    }
+
+    fn may_become_primary(&self, entry: &InstallationUser) -> bool {
+        !(entry.is_primary || entry.is_removed || self.requires_assignment || self.has_configured())
+    }
+
+    fn has_configured(&self) -> bool {
+        self.entries.iter().any(|entry| entry.is_configured)
+    }
+
+    /// Forgets entries without a source, and the least active users beyond the limit. The primary
+    /// user and an announced successor are never forgotten.
+    fn evict(&mut self, today: u64) {
+        let is_kept = |one: &InstallationUser| one.is_configured || one.assigned_index.is_some();
         self.entries.retain(|entry| is_kept(entry) || entry.last_login.is_some());
-        let candidates = self.entries.iter().filter(|entry| !entry.is_removed);
-        let primary = most_frequent(candidates).map(|entry| entry.user.clone());
         let mut others: Vec<_> = self.entries.iter().filter(|entry| !is_kept(entry)).collect();
-        others.sort_by_key(|one| Reverse((Some(&one.user) == primary.as_ref(), one.last_login)));
+        others.sort_by_key(|one| {
+            let is_chosen = one.is_primary || one.primary_due_ms.is_some();
+            Reverse((is_chosen, one.active_days.count(today), one.last_login))
+        });
         let evicted = others.iter().skip(limits::MAX_DEVICE_USERS);
         let evicted: Vec<_> = evicted.map(|entry| entry.user.clone()).collect();
         self.entries.retain(|entry| !evicted.contains(&entry.user));
     }
 
-    /// Returns the primary user: the most frequent user of those who were not removed.
-    pub(crate) fn primary(&self, domains: &UserDomains) -> Option<&InstallationUser> {
-        most_frequent(self.current(domains))
+    /// Returns the primary user, who may have been removed.
+    pub(crate) fn primary(&self) -> Option<&InstallationUser> {
+        self.entries.iter().find(|entry| entry.is_primary)
     }
 
-    /// Returns true if an administrator removed this person, under any spelling.
-    pub(crate) fn is_removed(&self, entry: &InstallationUser, domains: &UserDomains) -> bool {
-        let mut removed = self.entries.iter().filter(|other| other.is_removed);
-        !entry.is_assigned && removed.any(|other| entry.is_named(&other.user, domains))
+    /// Returns the announced next primary user and the verified time of the change, in
+    /// milliseconds, unless an administrator has prevented the change.
+    pub(crate) fn announced(&self) -> Option<(&User, u64)> {
+        let mut possible = self.entries.iter().filter(|entry| self.may_become_primary(entry));
+        possible.find_map(|entry| Some((&entry.user, entry.primary_due_ms?)))
     }
 
-    fn current(&self, domains: &UserDomains) -> Vec<&InstallationUser> {
-        self.entries.iter().filter(|entry| !self.is_removed(entry, domains)).collect()
+    /// Marks the users that the device's removals cover, unless they were assigned to this
+    /// installation afterwards. `domains` is the setting, without the domains that devices report.
+    pub(crate) fn mark_removed(&mut self, removals: &RemovedUsers, domains: &UserDomains) {
+        let is_removed = |entry: &InstallationUser| {
+            removals.index_of(&entry.user, domains).is_some_and(|index| {
+                let mut later = self.entries.iter().filter(|one| one.assigned_index > Some(index));
+                !later.any(|assigned| entry.is_named(&assigned.user, domains))
+            })
+        };
+        let marks: Vec<_> = self.entries.iter().map(is_removed).collect();
+        self.entries.iter_mut().zip(marks).for_each(|(entry, mark)| entry.is_removed = mark);
     }
 
-    /// Returns the main users: the assigned users if an assignment is required, otherwise the
-    /// configured users, otherwise the primary user.
-    fn main(&self, domains: &UserDomains) -> Vec<&InstallationUser> {
-        let mut users = self.current(domains);
+    /// Returns the assigned users if an assignment is required, otherwise the configured users,
+    /// otherwise the primary user. Removed users are included, so that a removal promotes nobody.
+    fn main(&self) -> impl Iterator<Item = &InstallationUser> {
+        self.entries.iter().filter(|entry| self.is_main(entry))
+    }
+
+    fn is_main(&self, entry: &InstallationUser) -> bool {
         if self.requires_assignment {
-            users.retain(|entry| entry.is_assigned);
-        } else if users.iter().any(|entry| entry.is_configured) {
-            users.retain(|entry| entry.is_configured);
+            entry.assigned_index.is_some()
         } else {
-            let primary = self.primary(domains);
-            users.retain(|entry| Some(*entry) == primary);
+            entry.is_configured || entry.is_primary && !self.has_configured()
         }
-        users
     }
 
-    /// Returns the users who may obtain the installation's keys through self-service.
+    /// Returns the users who may obtain keys of the installation through self-service.
     pub(crate) fn with_self_service(
         &self,
         who: SelfServiceUsers,
-        domains: &UserDomains,
         now: Timestamp,
-    ) -> Vec<&InstallationUser> {
-        if who == SelfServiceUsers::Primary {
-            return self.main(domains);
-        }
+    ) -> impl Iterator<Item = &InstallationUser> {
         let since = now.as_millis().saturating_sub(u64::from(limits::RECENT_LOGIN_DAYS) * DAY_MS);
-        let mut users = self.current(domains);
-        users.retain(|entry| {
-            let is_recent = entry.last_login.is_some_and(|at| at.as_millis() >= since);
-            entry.is_assigned || entry.is_configured || is_recent
-        });
-        users
+        let current = self.entries.iter().filter(|entry| !entry.is_removed);
+        current.filter(move |entry| match who {
+            SelfServiceUsers::Primary => self.is_main(entry),
+            SelfServiceUsers::Recent => {
+                let is_recent = entry.last_active.is_some_and(|at| at.as_millis() >= since);
+                entry.is_assigned() || entry.is_configured || is_recent
+            }
+        })
     }
 
     /// Returns the users to show, each person once and the main users first, and the number of
     /// users after the main users.
+    ///
+    /// While the installation has no main user, its most active user is shown as one, so that the
+    /// user's exemption applies from the first login. That gives no self-service.
     pub(crate) fn listed(&self, domains: &UserDomains) -> (Vec<User>, u32) {
-        let mut others = self.current(domains);
+        let mut others: Vec<_> = self.entries.iter().filter(|entry| !entry.is_removed).collect();
         others.sort_by_key(|entry| Reverse(entry.last_login));
-        let main = self.main(domains).into_iter().map(|entry| (entry, 0));
+        let mut main: Vec<_> = self.main().collect();
+        if main.is_empty() && !self.requires_assignment {
+            let by_activity = |one: &&InstallationUser| Reverse(one.active_days.bits.count_ones());
+            main.extend(others.iter().copied().min_by_key(by_activity));
+        }
+        let main = main.into_iter().filter(|entry| !entry.is_removed).map(|entry| (entry, 0));
         let (mut users, mut occasional) = (Vec::<User>::new(), 0);
         for (entry, count) in main.chain(others.into_iter().map(|entry| (entry, 1))) {
             let is_listed = |user: &User| {
@@ -201,40 +368,29 @@ impl InstallationUsers {
         (users, occasional)
     }
 
-    /// Returns the number of users that administrators have assigned or removed.
-    pub(crate) fn decisions(&self) -> usize {
-        self.entries.iter().filter(|entry| entry.is_decided()).count()
+    /// Returns the number of users that administrators have ever assigned.
+    pub(crate) fn assignments(&self) -> usize {
+        self.entries.iter().filter(|entry| entry.assigned_index.is_some()).count()
     }
 
-    /// Assigns a user, which also undoes a removal.
-    pub(crate) fn assign(&mut self, user: &User, domains: &UserDomains) {
-        for entry in self.entries.iter_mut().filter(|entry| entry.is_named(user, domains)) {
-            entry.is_removed = false;
+    /// Assigns a user at the log index `index`, with access to all keys of the installation.
+    /// Returns false if the user is assigned already.
+    pub(crate) fn assign(&mut self, user: &User, index: u64) -> bool {
+        if self.entries.iter().any(|entry| entry.user.is_same(user) && entry.is_assigned()) {
+            return false;
         }
-        self.change(user, true, |entry| entry.is_assigned = true);
+        self.change(user, true, |entry| {
+            (entry.assigned_index, entry.keys_after_index) = (Some(index), 0);
+        });
         self.requires_assignment = true;
-        self.evict();
-    }
-
-    /// Removes a user under every spelling. Returns false if the installation has no such user.
-    pub(crate) fn remove(&mut self, user: &User, domains: &UserDomains) -> bool {
-        let is_named = |entry: &InstallationUser| entry.is_named(user, domains);
-        // Self-service may take more spellings for one person than `domains` does, so every entry
-        // with a removed account name counts as leaving.
-        let removed = self.entries.iter().filter(|entry| entry.is_removed).map(|entry| &entry.user);
-        let names: Vec<_> = removed.chain([user]).map(Claim::user).collect();
-        self.require_assignment_if_last(|entry| names.contains(&Claim::user(&entry.user)), domains);
-        let mut is_known = false;
-        for entry in self.entries.iter_mut().filter(|entry| is_named(entry)) {
-            (entry.is_assigned, entry.is_removed, is_known) = (false, true, true);
-        }
-        is_known
+        true
     }
 
     /// Forgets a person, and ensures that what the device still reports does not add them again.
     pub(crate) fn erase(&mut self, user: &User, domains: &UserDomains, now: Timestamp) {
         let is_erased = |entry: &InstallationUser| domains.is_same_person(user, &entry.user);
-        self.require_assignment_if_last(is_erased, domains);
+        let is_last = self.main().next().is_some() && self.main().all(is_erased);
+        self.requires_assignment |= is_last;
         for entry in self.entries.iter().filter(|entry| is_erased(entry)) {
             self.erased_until = self.erased_until.max(Some(now)).max(entry.reported_login);
             if entry.is_configured {
@@ -243,22 +399,4 @@ impl InstallationUsers {
         }
         self.entries.retain(|entry| !is_erased(entry));
     }
-
-    fn require_assignment_if_last(
-        &mut self,
-        is_leaving: impl Fn(&InstallationUser) -> bool,
-        domains: &UserDomains,
-    ) {
-        let main = self.main(domains);
-        let is_last = !main.is_empty() && main.into_iter().all(is_leaving);
-        self.requires_assignment |= is_last;
-    }
-}
-
-/// Returns the user who has logged in on the most days, and of several the most recent.
-fn most_frequent<'a>(
-    users: impl IntoIterator<Item = &'a InstallationUser>,
-) -> Option<&'a InstallationUser> {
-    let candidates = users.into_iter().filter(|entry| entry.login_days > 0);
-    candidates.min_by_key(|entry| Reverse((entry.login_days, entry.last_login)))
 }

@@ -195,13 +195,17 @@ fn the_users_of_a_reinstalled_machine_do_not_get_each_others_keys() {
 }
 
 #[test]
-fn a_renewal_continues_the_installation_and_its_new_users_get_its_keys() {
+fn a_renewal_continues_the_installation_and_its_new_users_get_its_next_key() {
     let (mut site, alice) = with_alice();
     site.send(alice, renew_of(1, 0x12, 0x12, 0)).unwrap();
-    site.report((1, issued_certificate(0x12)), "bob", 1);
+    let renewed = (1, issued_certificate(0x12));
+    site.report(renewed, "alice", 1);
     let summary = site.key(1).summary;
     assert_eq!((summary.status, summary.rotation_due), (KeyStatus::NotVerified, false));
-    assert!(site.self_service("bob", 1) && !site.self_service("alice", 1));
+    site.report(renewed, "bob", 1);
+    assert!(site.key(1).summary.rotation_due && !site.self_service("alice", 1));
+    site.send(renewed, CommandBody::Escrow(escrow_of(1, 1, 2, 1, 2))).unwrap();
+    assert!(site.self_service("bob", 2) && !site.self_service("bob", 1));
     let notified = query::users_to_notify(site.rig.store(), protector(1), KeyVersion::NONE);
     assert_eq!(notified.unwrap(), [user("bob"), user("alice")]);
 }
@@ -293,8 +297,8 @@ fn denying_an_attackers_certificate_leaves_the_victims_self_service_alone() {
 #[test]
 fn a_user_name_with_the_kelvin_sign_is_another_user() {
     let (mut site, alice) = with_alice();
-    site.report(alice, "Kim", 1);
-    assert!(site.self_service("kIM", 1) && !site.self_service("\u{212a}im", 1));
+    site.set_up(alice, "Kim", 2);
+    assert!(site.self_service("kIM", 2) && !site.self_service("\u{212a}im", 2));
 }
 
 #[test]

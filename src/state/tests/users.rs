@@ -1,6 +1,8 @@
 //! Tests of the users of an installation: who has self-service, who is notified, and erasure.
 
 mod model;
+mod primary_user;
+mod removal;
 
 use holdfast_core::domain::*;
 
@@ -24,16 +26,23 @@ pub(super) fn assign(account: &str) -> CommandBody {
 }
 
 pub(super) fn remove(account: &str) -> CommandBody {
-    CommandBody::RemoveUser(change(account))
+    CommandBody::RemoveUser(UserRemoval { device: device(1), user: account.parse().unwrap() })
 }
 
 /// Returns a report of device `d` with these configured users, and logins at these times.
 pub(super) fn report(d: u8, configured: &[&str], logins: &[(&str, u64)]) -> CommandBody {
-    let login =
-        |(user, time): &(&str, u64)| Login { user: user.parse().unwrap(), last_login: at(*time) };
+    let logins = logins.iter().map(|(user, time)| login(user, *time, 0));
+    report_with(d, configured, logins.collect())
+}
+
+fn login(account: &str, time: u64, active_days: u32) -> Login {
+    Login { user: account.parse().unwrap(), last_login: at(time), active_days }
+}
+
+fn report_with(d: u8, configured: &[&str], logins: Vec<Login>) -> CommandBody {
     CommandBody::ReportCompliance(ReportCompliance {
         users: configured.iter().map(|user| user.parse().unwrap()).collect(),
-        logins: logins.iter().map(login).collect(),
+        logins,
         ..report_of(d, vec![compliance(d, EncryptionState::Encrypted)])
     })
 }
@@ -53,6 +62,15 @@ fn log_in(rig: &mut Rig, account: &str) {
     rig.accept(agent(1), report(1, &[], &[(account, rig.now)]));
 }
 
+/// Reports four active days on device 1, which make the account its first primary user.
+fn become_primary(rig: &mut Rig, account: &str) {
+    let began = rig.now;
+    for days in 1..=4 {
+        rig.now += DAY_MS;
+        rig.accept(agent(1), report_with(1, &[], vec![login(account, began, days)]));
+    }
+}
+
 /// Proposes a change, which must wait, and has the second administrator approve it.
 fn approve(rig: &mut Rig, body: CommandBody) {
     let Accepted::Held(held) = rig.accept(operator(ROOT), body) else { panic!("did not wait") };
@@ -65,9 +83,13 @@ fn has_key(rig: &Rig, account: &str) -> bool {
 
 /// Returns whether the account has device 1's key if `self_service.claims` lists these domains.
 fn has_key_among(rig: &Rig, account: &str, domains: &[&str]) -> bool {
+    own_keys(rig, account, domains).contains(&protector(1))
+}
+
+fn own_keys(rig: &Rig, account: &str, domains: &[&str]) -> Vec<ProtectorId> {
     let domains: Vec<_> = domains.iter().map(|domain| name(domain)).collect();
     let keys = query::self_service_keys(rig.store(), &[account.parse().unwrap()], &[], &domains);
-    keys.unwrap().iter().any(|key| key.protector == protector(1))
+    keys.unwrap().iter().map(|key| key.protector).collect()
 }
 
 fn shown(rig: &Rig) -> Vec<String> {
@@ -94,8 +116,10 @@ fn single_login_does_not_make_a_technician_or_colleague_the_primary_user() {
     for account in ["CORP\\tech", "CORP\\ivan"] {
         log_in(&mut rig, account);
     }
-    assert!(has_key(&rig, "CORP\\ivan") && !has_key(&rig, "CORP\\tech"));
-    log_in(&mut rig, "CORP\\ivan");
+    assert!(!has_key(&rig, "CORP\\ivan") && !has_key(&rig, "CORP\\tech"));
+    let found = query::device(rig.store(), device(1)).unwrap().unwrap();
+    assert_eq!(found.main_users(), [user("ivan")], "an exemption applies from the first login");
+    become_primary(&mut rig, "CORP\\ivan");
     // A login in the future is clamped, and counts once however often it is reported.
     for _ in 0..3 {
         rig.now += DAY_MS;
@@ -119,10 +143,12 @@ fn single_login_does_not_make_a_technician_or_colleague_the_primary_user() {
 #[test]
 fn recent_logins_have_self_service_for_90_days_if_the_setting_allows_it() {
     let mut rig = rig();
-    for account in ["ivan", "ivan", "maria"] {
-        log_in(&mut rig, account);
-    }
+    become_primary(&mut rig, "ivan");
+    rig.now += DAY_MS;
+    let logins = vec![login("maria", rig.now, 1), login("eve", rig.now, 0)];
+    rig.accept(agent(1), report_with(1, &[], logins));
     approve(&mut rig, super::settings::edit("self_service.users=recent"));
+    assert!(has_key(&rig, "CORP\\ivan") && !has_key(&rig, "CORP\\eve"), "eve was never active");
     rig.now += u64::from(limits::RECENT_LOGIN_DAYS) * DAY_MS;
     rig.accept(agent(1), report(1, &[], &[]));
     assert!(has_key(&rig, "CORP\\maria") && !has_key(&rig, "CORP\\ivan"));
@@ -170,8 +196,7 @@ fn bad_changes_are_refused_and_limits_hold() {
     let other = UserChange { installation: Fingerprint::of(b"other"), ..change("ivan") };
     let refused = rig.refuse(operator(ROOT), CommandBody::AssignUser(other));
     assert_eq!(refused, Rejection::UnknownInstallation);
-    log_in(&mut rig, "ivan");
-    log_in(&mut rig, "ivan");
+    become_primary(&mut rig, "ivan");
     for n in 0..2 * limits::MAX_DEVICE_USERS {
         log_in(&mut rig, &format!("guest{n}"));
     }
@@ -188,7 +213,7 @@ fn bad_changes_are_refused_and_limits_hold() {
 #[test]
 fn domains_that_devices_report_neither_give_nor_end_self_service() {
     let mut rig = rig();
-    log_in(&mut rig, "ivan");
+    become_primary(&mut rig, "ivan");
     let (accounts, domains) = (vec!["OTHER\\ivan".parse().unwrap()], ["CORP", "OTHER"]);
     let own = CommandBody::DiscloseOwn(DiscloseOwn {
         protector: protector(1),
@@ -212,9 +237,8 @@ fn domains_that_devices_report_neither_give_nor_end_self_service() {
 fn removal_promotes_nobody_while_devices_report_several_domains() {
     let mut rig = rig();
     rig.accept(agent(2), report(2, &["OTHER\\x"], &[]));
-    for account in ["CORP\\root", "CORP\\ivan"] {
-        log_in(&mut rig, account);
-    }
+    become_primary(&mut rig, "CORP\\root");
+    log_in(&mut rig, "CORP\\ivan");
     rig.accept(agent(1), report(1, &["ivan"], &[]));
     rig.accept(operator(ROOT), remove("CORP\\ivan"));
     assert!(!has_key(&rig, "CORP\\ivan") && !has_key(&rig, "CORP\\root"));
@@ -223,7 +247,7 @@ fn removal_promotes_nobody_while_devices_report_several_domains() {
 #[test]
 fn bare_name_is_ambiguous_among_several_domains() {
     let mut rig = rig();
-    log_in(&mut rig, "ivan");
+    become_primary(&mut rig, "ivan");
     rig.accept(agent(2), report(2, &["CORP\\olga", "PC-2\\ivan"], &[]));
     assert!(has_key(&rig, "ivan@corp.example"));
     assert!(!has_key(&rig, "PC-2\\ivan") && !has_key(&rig, "OTHER\\ivan"));
@@ -263,6 +287,7 @@ fn erasure_reaches_every_table_and_old_reports_do_not_undo_it() {
     let keep = KeepSession { number: 0, digest: [1; 32], accounts: vec![user("eve")] };
     send_with_roles(&mut rig, person("s-1"), &[], 1, CommandBody::KeepSession(keep)).unwrap();
     rig.accept(operator(HUGO), request_approval(2));
+    rig.accept(operator(ROOT), remove("CORP\\eve"));
     rig.accept(operator(ROOT), assign("CORP\\eve"));
     run_erasure(&mut rig, "eve");
     assert_eq!(tables_with(&rig, "\x03eve"), []);

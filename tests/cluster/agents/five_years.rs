@@ -11,6 +11,10 @@ use crate::support::machine::require_encryption;
 use crate::support::require;
 use laptop::Laptop;
 
+/// Days of use after which the first user of an installation is its primary user: three active
+/// days, the delay, and one more because the test's days are not exactly 24 hours long.
+const DAYS_UNTIL_PRIMARY: u64 = 5;
+
 #[tokio::test(flavor = "multi_thread")]
 async fn every_answer_is_right_throughout_the_life_of_a_laptop() {
     require_encryption();
@@ -75,6 +79,8 @@ async fn first_user(laptop: &mut Laptop) -> String {
     for term in ["PF3ABC12", "nb-0042", &format!("luks-{volume}"), &volume[..8]] {
         assert_prints(laptop.desk(&format!("key find {term}")).await, &[&key, "verified"]);
     }
+    assert_eq!(laptop.disclose_own("ivan", &key).await, None, "a login alone gives no key");
+    laptop.work(DAYS_UNTIL_PRIMARY).await;
     assert_eq!(laptop.own_keys("ivan").await.first(), Some(&key));
     assert_eq!(laptop.disclose_own("maria", &key).await, None);
     for name in ["ivan", "ivan@corp.example", "CORP\\ivan"] {
@@ -118,6 +124,7 @@ async fn new_mainboard(laptop: &mut Laptop, old_key: &str) -> String {
     laptop.boot().await;
     let (key, new) = (id_of(&laptop.verified_key_other_than(old_key).await), laptop.id.clone());
 
+    laptop.work(DAYS_UNTIL_PRIMARY).await;
     let disclose = format!("key disclose {key} --reason LOST_PASSPHRASE --user CORP\\ivan");
     assert!(laptop.desk(&disclose).await.stderr().contains("APPROVAL_REQUIRED"));
     assert_eq!(laptop.disclose_own("ivan", &key).await, None);
@@ -164,6 +171,7 @@ async fn second_user(laptop: &mut Laptop, ivans_key: &str) -> String {
     laptop.encrypt().await;
     let key = id_of(&laptop.verified_key_other_than(ivans_key).await);
 
+    laptop.work(DAYS_UNTIL_PRIMARY).await;
     let own = laptop.own_keys("maria").await;
     assert!(own.first() == Some(&key) && own.iter().all(|one| one != ivans_key), "{own:?}");
     assert_eq!(laptop.disclose_own("maria", ivans_key).await, None);

@@ -1,9 +1,16 @@
-//! End-to-end test of `holdfast device user`, and of the search by user.
+//! End-to-end tests of `holdfast device user`, of the search by user, and of a change of the
+//! primary user.
 
 use holdfast_core::domain::DeviceId;
+use holdfast_devtools::local_cluster::{choose_one, wait_for};
+use holdfast_proto::v1;
+use tokio::process::Command;
 use uuid::Uuid;
 
-use crate::support::harness::{Harness, operator};
+use crate::support::harness::{
+    Harness, WAIT_TIMEOUT, new_escrow, new_key, operator, temporary_dir,
+};
+use crate::support::require;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn users_are_listed_assigned_by_two_administrators_and_removed() {
@@ -44,4 +51,72 @@ async fn users_are_listed_assigned_by_two_administrators_and_removed() {
     let list = ["device", "user", "list", "pc-7", "--installation", &installation[7..19]];
     let text = harness.run(admin, &list).await.assert_code(0).stdout();
     assert!(text.contains("(current) of pc-7") && text.contains("assigned"), "{text}");
+
+    // A second certificate is a second installation, which copies the host name and the users.
+    std::fs::remove_file(&agent.certificate).unwrap();
+    std::fs::remove_file(&agent.private_key).unwrap();
+    let decoy = harness.cluster.agent(device).unwrap();
+    harness.run(&decoy, &[&report[..], &["--user", "CORP\\maria"]].concat()).await.assert_code(0);
+    let asked = harness.run(admin, &["device", "user", "add", "pc-7", "olga"]).await;
+    let asked = asked.assert_code(2).stderr();
+    assert!(asked.contains("--installation") && asked.contains(&installation[7..19]), "{asked}");
+    harness.run(admin, &["device", "user", "remove", "pc-7", "maria"]).await.assert_code(0);
+    let text = harness.run(admin, &["device", "user", "list", "pc-7"]).await.stdout();
+    assert!(text.matches("removed").count() == 4 && !text.contains("yes"), "{text}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replaced_primary_user_is_mailed_before_the_change_and_the_key_is_rotated_after_it() {
+    require::faketime();
+    let (dir, (port, _claim)) = (temporary_dir(), choose_one().unwrap());
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/audit/mail_server.py");
+    let mut server = Command::new(require::python_with("aiosmtpd"));
+    server.arg(script).arg(port.to_string()).arg(dir.path()).kill_on_drop(true);
+    let _server = server.spawn().unwrap();
+    let mut harness = Harness::not_started_with_clocks();
+    harness.begin().await;
+    let mail = "from = 'holdfast@example.org'\naddresses.CORP = '{name}@corp.example'";
+    harness.set_settings(&format!("[mail]\nserver = 'smtp://127.0.0.1:{port}'\n{mail}")).await;
+    let device = DeviceId::new(Uuid::new_v4());
+    let agent = harness.client(&harness.cluster.agent(device).unwrap());
+    agent.escrow(&new_escrow(device), &new_key(), None).await.unwrap();
+    // Reports the counters of Ivan and Eve on a day, and returns whether a rotation is due.
+    let report = async |day: u64, counters: [u32; 2]| {
+        // A few more minutes each day, so that a whole number of days has certainly passed.
+        harness.pass_time_until(day * 86_500);
+        let login = |(name, active_days): (&str, u32)| {
+            let user = Some(v1::User { domain: "CORP".to_owned(), name: name.to_owned() });
+            v1::Login { user, last_login_ms: 1, active_days }
+        };
+        let request = v1::ReportComplianceRequest {
+            request_id: Uuid::new_v4().to_string(),
+            device_id: device.to_string(),
+            host_name: "pc-7".to_owned(),
+            logins: ["ivan", "eve"].into_iter().zip(counters).map(login).collect(),
+            ..Default::default()
+        };
+        !agent.report_compliance(request).await.unwrap().rotation_due_volume_ids.is_empty()
+    };
+    let admin = async |day: u64, args: &[&str]| {
+        let output = harness.run_at(&format!("+{day}d"), &harness.administrator, args).await;
+        output.assert_code(0).stdout()
+    };
+    for (day, counters) in [(0, [0, 0]), (4, [4, 0]), (5, [5, 0]), (5, [5, 99])] {
+        assert!(!report(day, counters).await);
+    }
+    assert!(!admin(5, &["device", "show", "pc-7"]).await.contains("is due to"));
+
+    assert!(!report(16, [5, 110]).await);
+    let shown = admin(16, &["device", "show", "pc-7"]).await;
+    assert!(shown.contains("CORP\\eve is due to replace CORP\\ivan"), "{shown}");
+    let mail = wait_for("the mail to ivan", WAIT_TIMEOUT, || async {
+        let mail = std::fs::read_to_string(dir.path().join("ivan@corp.example"));
+        mail.ok().filter(|mail| mail.contains("help desk")).ok_or_else(|| "no mail".to_owned())
+    });
+    assert!(mail.await.unwrap().contains("taking over your computer \"pc-7\""));
+    assert!(!report(22, [5, 116]).await);
+    assert!(report(23, [5, 117]).await);
+    let listed = admin(23, &["device", "user", "list", "pc-7"]).await;
+    let has_self_service = |line: &&str| line.contains("primary") && line.contains("yes");
+    assert!(listed.lines().find(has_self_service).unwrap().contains("eve"), "{listed}");
 }

@@ -15,9 +15,10 @@ fn documented_portal_setup_on_port_443_works_with_the_shipped_unit() {
 }
 
 #[test]
-fn agent_in_its_sandbox_records_short_console_sessions_of_logind() {
-    let tools = ["systemd", "ip", "openssl", "loginctl", "dbus-daemon"];
+fn agent_in_its_sandbox_records_console_logins_and_active_days_of_logind() {
+    let tools = ["systemd", "ip", "openssl", "loginctl", "busctl", "dbus-daemon"];
     require::root();
+    require::faketime();
     require::tools(&tools);
     run_scenario(&agent_binary(), "logins");
 }

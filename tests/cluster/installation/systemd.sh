@@ -57,6 +57,40 @@ log_in() {
 }
 saved_logins() { sed -n 's/.*"\(domain\|name\)": "\(.*\)".*/\2/p' /var/lib/holdfast-agent/logins.json | paste -sd ' '; }
 has_logins() { [ "$(saved_logins)" = "$1" ]; }
+has_no_note() { holdfast-agent status --output json | grep '"logins_note": *null'; }
+set_locked_hint() {
+    local path
+    path=$(busctl call org.freedesktop.login1 /org/freedesktop/login1 org.freedesktop.login1.Manager GetSession s "$1" | cut -d '"' -f 2)
+    busctl call org.freedesktop.login1 "$path" org.freedesktop.login1.Session SetLockedHint b "$2"
+}
+# Sets the agent's clock to a later minute of a future day, lets the agent observe the sessions, and
+# compares olga's active days: has_active_days DAY COUNT
+has_active_days() {
+    minute=$((${minute:-0} + 16))
+    echo "+$(($1 * 86400 - $(date +%s) % 86400 + minute * 60))" >/test/clock.new && mv /test/clock{.new,}
+    systemd-run --quiet --wait --property=PAMName=test --uid=batch --property=Environment=XDG_SESSION_CLASS=background sleep 0.3
+    grep -B 4 '"olga"' /var/lib/holdfast-agent/logins.json | grep "\"active_days\": $2,"
+}
+
+# An open session gains a day only while it is unlocked and in the foreground.
+active_days() {
+    systemd-run --quiet --property=PAMName=test --uid=olga --property="Environment=$1" sleep infinity
+    wait_for has_logins ' olga corp.example ivan  anna'
+    local session
+    session=$(loginctl list-sessions --no-legend | awk '$3 == "olga" { print $1 }')
+    loginctl activate "$session"
+    wait_for has_active_days 1 1
+    set_locked_hint "$session" true
+    for _ in 1 2 3; do has_active_days 2 1; done
+    set_locked_hint "$session" false
+    wait_for has_active_days 3 2
+    systemd-run --quiet --property=PAMName=test --uid=anna --property="Environment=$1" sleep infinity
+    wait_for has_logins ' anna  olga corp.example ivan'
+    loginctl activate "$(loginctl list-sessions --no-legend | awk '$3 == "anna" { print $1 }')"
+    for _ in 1 2 3; do has_active_days 4 2; done
+    has_no_note
+    loginctl terminate-seat seat0
+}
 
 # Runs set-passphrase with a wrong key, and expects this text:
 #   set_passphrase TEXT [OPTION...] [COMMAND...]
@@ -105,14 +139,17 @@ seats() {
 
 # The agent, in the sandbox of its unit, records the console logins that systemd-logind reports.
 logins() {
-    trap 'journalctl --lines 40; saved_logins' ERR
+    trap 'journalctl --lines 40; cat /var/lib/holdfast-agent/logins.json' ERR
     mkdir -p /etc/holdfast
     openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout /dev/null -out /etc/holdfast/ca.pem -subj /CN=ca 2>/dev/null
     printf '%s\n' 'servers = ["127.0.0.1:1"]' 'node_ca = "/etc/holdfast/ca.pem"' \
         'device_id = "8c9d0e1f-2a3b-4c5d-6e7f-8091a2b3c4d5"' >/etc/holdfast/agent.toml
     sed 's,/usr/bin/,/usr/local/bin/,' /test/holdfast-agent.service >/etc/systemd/system/holdfast-agent.service
     printf '%s\n' 'account required pam_permit.so' 'auth required pam_permit.so' 'session required pam_systemd.so' >/etc/pam.d/test
-    printf '%s:x:%s:100::/:/bin/sh\n' anna 4001 remote 4002 batch 4003 greeter 4004 display 998 ivan@corp.example 1543201107 >>/etc/passwd
+    printf '%s:x:%s:100::/:/bin/sh\n' anna 4001 olga 4005 remote 4002 batch 4003 greeter 4004 display 998 ivan@corp.example 1543201107 >>/etc/passwd
+    echo +0 >/test/clock
+    printf '%s\n' '[Service]' 'Environment=LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1 FAKETIME_NO_CACHE=1' \
+        'Environment=FAKETIME_TIMESTAMP_FILE=/test/clock FAKETIME_DONT_FAKE_MONOTONIC=1' >>/etc/systemd/system/holdfast-agent.service
     systemctl daemon-reload
     systemctl start dbus.socket dbus.service systemd-logind holdfast-agent
 
@@ -126,7 +163,8 @@ logins() {
     systemctl restart holdfast-agent
     log_in 1543201107 "$console"
     wait_for has_logins 'corp.example ivan  anna'
-    holdfast-agent status --output json | grep '"logins_note": *null'
+    wait_for has_no_note
+    active_days "$console"
     seats "$console"
     echo PASSED
 }

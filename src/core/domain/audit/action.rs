@@ -74,8 +74,10 @@ pub enum AuditAction {
     GroupRemove,
     /// A user was assigned to an installation.
     UserAssign,
-    /// A user was removed from an installation.
+    /// A user was removed from a device.
     UserRemove,
+    /// A change of an installation's primary user was announced, was withdrawn or took effect.
+    PrimaryUser,
     /// A user requested approval to disclose a key.
     ApprovalRequest,
     /// A second user approved a disclosure request.
@@ -163,7 +165,7 @@ pub enum AuditAction {
 }
 
 impl AuditAction {
-    pub const ALL: [Self; 74] = [
+    pub const ALL: [Self; 75] = [
         Self::Bootstrap,
         Self::Escrow,
         Self::Find,
@@ -197,6 +199,7 @@ impl AuditAction {
         Self::GroupRemove,
         Self::UserAssign,
         Self::UserRemove,
+        Self::PrimaryUser,
         Self::ApprovalRequest,
         Self::ApprovalGrant,
         Self::ApprovalDeny,
@@ -277,6 +280,7 @@ impl AuditAction {
             Self::GroupRemove => "group-remove",
             Self::UserAssign => "user-assign",
             Self::UserRemove => "user-remove",
+            Self::PrimaryUser => "primary-user",
             Self::ApprovalRequest => "approval-request",
             Self::ApprovalGrant => "approval-grant",
             Self::ApprovalDeny => "approval-deny",

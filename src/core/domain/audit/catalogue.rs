@@ -333,6 +333,13 @@ codes! {
     RetentionExtended = "retention-extended", "the retention period no longer covers the device";
     RetentionEnded = "retention-ended", "the device has been retired";
     NoContact = "no-contact", "no contact";
+    PrimaryUserAnnounced = "primary-user-announced", "the user is due to become the primary user";
+    PrimaryUserEnding = "primary-user-ending",
+        "the user is due to be replaced as the primary user";
+    PrimaryUserWithdrawn = "primary-user-withdrawn",
+        "the user is no longer due to become the primary user";
+    PrimaryUserBegan = "primary-user-began", "the user became the primary user";
+    PrimaryUserEnded = "primary-user-ended", "the user was replaced as the primary user";
     OlderCertificate = "older-certificate", "the device did not present its newest certificate";
     OtherCa = "other-ca", "the device presented a certificate of another CA";
     SharedId = "shared-id", "several machines use one device id";

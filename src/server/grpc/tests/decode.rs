@@ -586,8 +586,8 @@ fn user_change_names_an_installation_and_splits_a_qualified_name() {
     assert!(matches!(assign("a b"), Ok((_, CommandBody::AssignUser(_)))));
     assert_eq!(field(assign("a b<>")), "user.name");
     assert_eq!(field(assign("x@@")), "user.domain");
-    let v1::AssignUserRequest { request_id, device_id, installation_id, .. } = valid;
-    let nobody = v1::RemoveUserRequest { request_id, device_id, installation_id, user: None };
+    let v1::AssignUserRequest { request_id, device_id, .. } = valid;
+    let nobody = v1::RemoveUserRequest { request_id, device_id, user: None };
     assert_eq!(field(read(nobody)), "user.name");
     assert_eq!(field(read(v1::ListDeviceUsersRequest::default())), "device_id");
 }

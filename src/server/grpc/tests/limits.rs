@@ -83,9 +83,6 @@ fn of_keys() -> Vec<(&'static str, String)> {
             MAX_DEVICE_VOLUMES.to_string(),
         ),
         ("Reported but missing keys in a search result", MAX_MISSING_KEYS.to_string()),
-        ("Users of a device", MAX_DEVICE_USERS.to_string()),
-        ("Assigned and removed users of an installation", MAX_DEVICE_USERS.to_string()),
-        ("Days for which a console login is recent", RECENT_LOGIN_DAYS.to_string()),
         (
             "Installations that report the id or host name of an imported key before it needs an approval, if any group does",
             MAX_IMPORT_CLAIMANTS.to_string(),
@@ -224,6 +221,25 @@ fn of_disclosures() -> Vec<(&'static str, String)> {
     ]
 }
 
+fn of_users() -> Vec<(&'static str, String)> {
+    vec![
+        ("Users of a device", MAX_DEVICE_USERS.to_string()),
+        ("Assigned users of an installation", MAX_DEVICE_USERS.to_string()),
+        ("Removed users of a device", MAX_REMOVED_USERS.to_string()),
+        ("Days for which an active day is recent", RECENT_LOGIN_DAYS.to_string()),
+        (
+            "Minutes at the console that make an active day",
+            (MIN_ACTIVE_MS_PER_DAY / 60_000).to_string(),
+        ),
+        ("Days in which active days are counted", ACTIVITY_WINDOW_DAYS.to_string()),
+        ("Active days of the first primary user", MIN_FIRST_PRIMARY_USER_DAYS.to_string()),
+        ("Active days of a later primary user", MIN_NEXT_PRIMARY_USER_DAYS.to_string()),
+        ("Factor by which a new primary user must lead", MIN_PRIMARY_USER_LEAD.to_string()),
+        ("Days for which the first primary user waits", FIRST_PRIMARY_USER_DELAY_DAYS.to_string()),
+        ("Days for which a later primary user waits", NEXT_PRIMARY_USER_DELAY_DAYS.to_string()),
+    ]
+}
+
 fn of_retention() -> Vec<(&'static str, String)> {
     vec![
         ("Shortest retention of audit records, in days", count(MIN_AUDIT_RETENTION_DAYS)),
@@ -312,6 +328,7 @@ fn the_documented_limits_are_those_of_the_program() {
         of_keys(),
         of_identities(),
         of_disclosures(),
+        of_users(),
         of_retention(),
         of_settings(),
         of_compliance(),

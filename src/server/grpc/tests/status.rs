@@ -203,6 +203,7 @@ fn retryable_errors_carry_a_retry_delay() {
                     "TOO_MANY_MERGED",
                     "TOO_MANY_SYNCS",
                     "TOO_MANY_USER_DECISIONS",
+                    "TOO_MANY_REMOVED_USERS",
                     "TOO_MANY_EXEMPTIONS",
                     "TOO_MANY_EXEMPTION_REQUESTS",
                     "COMMAND_TOO_LARGE",

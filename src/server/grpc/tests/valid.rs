@@ -79,7 +79,7 @@ pub(super) fn report() -> v1::ReportComplianceRequest {
         run_id: u64::MAX,
         users: vec![user("u"); limits::MAX_DEVICE_USERS],
         logins: vec![
-            v1::Login { user: Some(user("u")), last_login_ms: 1 };
+            v1::Login { user: Some(user("u")), last_login_ms: 1, active_days: 1 };
             limits::MAX_DEVICE_USERS
         ],
         volumes: (1..=64).map(volume).collect(),

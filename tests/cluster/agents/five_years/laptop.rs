@@ -21,7 +21,7 @@ use uuid::Uuid;
 use crate::agents::shared_id::FAKE_IDS_SCRIPT;
 use crate::certificates::enrolment::Fleet;
 use crate::support::harness::{
-    CommandOutput, FAKETIME, Harness, WAIT_TIMEOUT, operator, write_file,
+    CommandOutput, FAKETIME, Harness, WAIT_TIMEOUT, operator, set_clock, write_file,
 };
 use crate::support::machine::{Machine, PASSPHRASE, agent_binary, configure, machine_of, stop};
 
@@ -65,6 +65,7 @@ impl Laptop {
         let second_administrator = cluster.operator(&operator("ruth")).unwrap();
         cluster.grant(&operator("ruth"), &[Role::Administrator]).await.unwrap();
         std::fs::create_dir(machine.dir.join("sessions")).unwrap();
+        set_clock(&machine.dir.join("date"), "+0d");
         let id = String::new();
         Self { machine, id, second_administrator, provider, token_key, day: 0, agent: None }
     }
@@ -91,8 +92,21 @@ impl Laptop {
         if let Some(agent) = self.agent.take() {
             stop(agent).await;
         }
+        self.set_day(day);
+    }
+
+    fn set_day(&mut self, day: u64) {
         self.day = day;
         self.harness().pass_time_until(day * 86_400);
+        set_clock(&self.machine.dir.join("date"), &self.offset());
+    }
+
+    /// Lets days pass while the laptop runs with its open session, and reports on each of them.
+    pub(super) async fn work(&mut self, days: u64) {
+        for _ in 0..days {
+            self.set_day(self.day + 1);
+            self.machine.run(&["report"], "").await.assert_code(0);
+        }
     }
 
     pub(super) fn install_mainboard(&mut self, serial_number: &str) {
@@ -126,7 +140,8 @@ impl Laptop {
         command.args(["--mount", "sh", "-c", FAKE_IDS_SCRIPT]).arg(dir);
         command.args(["sh", "-c", SERIAL_AND_SESSIONS_SCRIPT]).arg(dir);
         command.args(["env", &format!("LD_PRELOAD={FAKETIME}"), "FAKETIME_DONT_FAKE_MONOTONIC=1"]);
-        command.arg(format!("FAKETIME={}", self.offset()));
+        command.arg(format!("FAKETIME_TIMESTAMP_FILE={}", dir.join("date").display()));
+        command.arg("FAKETIME_NO_CACHE=1");
         command.arg(agent_binary()).arg("--config").arg(dir.join("agent.toml"));
         command
     }

@@ -1,0 +1,38 @@
+//! The users that administrators have removed from a device.
+//!
+//! A removal belongs to the device id, because any token holder can add an installation to it.
+
+use holdfast_core::domain::{User, UserDomains};
+
+/// One removal of a user.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct RemovedUser {
+    /// The account, as the administrator spelled it.
+    pub(crate) user: User,
+    /// The log index of the removal. Only a later assignment overrides the removal.
+    pub(crate) index: u64,
+}
+
+/// The removals of one device.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct RemovedUsers {
+    pub(crate) entries: Vec<RemovedUser>,
+}
+
+impl RemovedUsers {
+    /// Returns the log index of the last removal that may mean `user`. An ambiguous name is
+    /// covered, so that no device can undo a removal by making a name ambiguous.
+    pub(crate) fn index_of(&self, user: &User, domains: &UserDomains) -> Option<u64> {
+        let covering =
+            self.entries.iter().filter(|one| domains.may_be_same_person(&one.user, user));
+        covering.map(|one| one.index).max()
+    }
+
+    /// Adds a removal. Of two removals with the same spelling, the later one is kept.
+    pub(crate) fn add(&mut self, removal: &RemovedUser) {
+        match self.entries.iter_mut().find(|one| one.user.is_same(&removal.user)) {
+            Some(known) => known.index = known.index.max(removal.index),
+            None => self.entries.push(removal.clone()),
+        }
+    }
+}

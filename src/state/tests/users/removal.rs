@@ -1,0 +1,102 @@
+//! Tests that a removal covers all installations of a device, and all ids of a machine.
+
+use super::*;
+
+/// Sends a command of device `d` with a certificate, which identifies an installation.
+fn send(rig: &mut Rig, (d, certificate): (u8, u8), body: CommandBody) {
+    rig.now += 1;
+    rig.send_with(agent(d), issued_certificate(certificate), rig.now, body).outcome.unwrap();
+}
+
+/// Creates an installation with a configured user, and a key with the certificate's number.
+fn install(rig: &mut Rig, (d, certificate): (u8, u8), account: &str) {
+    send(rig, (d, certificate), report(d, &[account], &[]));
+    let escrow = escrow_of(d, certificate, certificate, 0, certificate);
+    send(rig, (d, certificate), CommandBody::Escrow(escrow));
+}
+
+fn keys(rig: &Rig) -> Vec<ProtectorId> {
+    own_keys(rig, "CORP\\ivan", &["CORP"])
+}
+
+#[test]
+fn removal_covers_earlier_and_later_installations_whatever_a_decoy_reports() {
+    // The decoy's second domain makes a name without a domain ambiguous.
+    for (real, typed) in [("CORP\\ivan", "ivan"), ("ivan", "ivan@corp.example")] {
+        let mut rig = rig();
+        install(&mut rig, (1, 2), real);
+        send(&mut rig, (1, 3), report(1, &[typed, "OTHER\\x"], &[]));
+        assert_eq!(keys(&rig), [protector(2)]);
+        assert_eq!(rig.accept(operator(ROOT), remove(typed)), Accepted::Done { changed: true });
+        assert_eq!(shown(&rig), ["OTHER\\x"]);
+        assert_eq!(rig.accept(operator(ROOT), remove(typed)), Accepted::Done { changed: false });
+        install(&mut rig, (1, 4), "corp\\IVAN");
+        assert_eq!(keys(&rig), []);
+    }
+}
+
+#[test]
+fn assignment_undoes_a_removal_for_one_installation_until_the_next_removal() {
+    let mut rig = rig();
+    rig.accept(agent(1), report(1, &["CORP\\ivan"], &[]));
+    install(&mut rig, (1, 2), "CORP\\ivan");
+    rig.accept(operator(ROOT), remove("CORP\\ivan"));
+    approve(&mut rig, assign("ivan@corp.example"));
+    assert_eq!(keys(&rig), [protector(1)]);
+    assert_eq!(rig.accept(operator(ROOT), remove("CORP\\ivan")), Accepted::Done { changed: true });
+    assert!(matches!(rig.accept(operator(ROOT), assign("ivan@corp.example")), Accepted::Held(_)));
+    rig.accept(operator(ROOT), remove("IVAN"));
+    assert_eq!(query::pending_changes(rig.store(), 0, 9).unwrap(), []);
+    assert_eq!(keys(&rig), []);
+}
+
+#[test]
+fn removal_follows_a_merge_in_either_order() {
+    let merge = || CommandBody::MergeDevice { old: device(2), new: device(1) };
+    let from_old = CommandBody::RemoveUser(UserRemoval { device: device(2), user: user("ivan") });
+    for commands in [[merge(), remove("ivan")], [remove("ivan"), merge()], [from_old, merge()]] {
+        let mut rig = rig();
+        install(&mut rig, (1, 2), "CORP\\ivan");
+        install(&mut rig, (2, 3), "CORP\\ivan");
+        assert_eq!(keys(&rig).len(), 2);
+        commands.into_iter().for_each(|body| drop(rig.accept(operator(ROOT), body)));
+        assert_eq!(keys(&rig), []);
+    }
+}
+
+#[test]
+fn removal_follows_a_machine_that_a_decoy_forces_to_take_a_new_id() {
+    let mut rig = Rig::ready();
+    rig.accept(operator(ROOT), agent_ca(1, 0xca));
+    rig.accept(operator(ROOT), issue_for(1, group("berlin", 9)));
+    rig.accept(node(1), enrol_of(1, 1, 2, 2));
+    install(&mut rig, (1, 2), "CORP\\ivan");
+    rig.accept(operator(ROOT), remove("CORP\\ivan"));
+    rig.accept(node(1), enrol_of(1, 1, 3, 3));
+    for certificate in [3, 2, 3] {
+        send(&mut rig, (1, certificate), report(1, &["CORP\\ivan"], &[]));
+    }
+    send(&mut rig, (1, 2), renew_of(2, 4, 4, 0));
+    send(&mut rig, (2, 4), report(2, &["CORP\\ivan", "CORP\\olga"], &[]));
+    send(&mut rig, (2, 4), CommandBody::Escrow(escrow_of(2, 4, 4, 0, 4)));
+    assert_eq!(keys(&rig), []);
+    // A later removal from the shared id reaches the new id too.
+    assert_eq!(own_keys(&rig, "CORP\\olga", &["CORP"]), [protector(4)]);
+    rig.accept(operator(ROOT), remove("CORP\\olga"));
+    assert_eq!(own_keys(&rig, "CORP\\olga", &["CORP"]), []);
+}
+
+#[test]
+fn at_most_256_users_are_removed_from_a_device() {
+    let mut rig = rig();
+    for n in 0..limits::MAX_REMOVED_USERS {
+        let account = format!("CORP\\u{n}");
+        rig.accept(agent(1), report(1, &[&account], &[]));
+        rig.accept(operator(ROOT), remove(&account));
+    }
+    log_in(&mut rig, "CORP\\ivan");
+    let full = Rejection::TooManyRemovedUsers(256);
+    assert_eq!(rig.refuse(operator(ROOT), remove("CORP\\ivan")), full);
+    run_erasure(&mut rig, "u7");
+    rig.accept(operator(ROOT), remove("CORP\\ivan"));
+}
