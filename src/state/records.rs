@@ -13,6 +13,8 @@ pub(super) mod keys;
 mod mark;
 mod pending;
 mod people;
+mod primary_user;
+mod removed_users;
 mod runs;
 mod session;
 mod settings;
@@ -48,6 +50,8 @@ pub(super) use installation::{Claim, Installation, LastUnlockChange};
 pub use mark::{DeviceState, Mark};
 pub use pending::PendingChange;
 pub use people::{Grant, KnownLogin, Person};
+pub(super) use primary_user::ActiveDays;
+pub(super) use removed_users::{RemovedUser, RemovedUsers};
 pub use runs::AgentRun;
 pub(super) use runs::record_run;
 pub(crate) use session::LoginAttempts;
@@ -56,7 +60,7 @@ pub(crate) use settings::{GroupSettings, SettingHistory};
 pub(super) use sync::Syncs;
 pub use sync::{SyncOutcome, SyncReport, SyncStatus};
 pub use users::InstallationUser;
-pub(super) use users::{InstallationUsers, ObservedDomains};
+pub(super) use users::{InstallationUsers, ObservedDomains, ReportInput};
 
 /// The stored record of a device: its reported attributes, its users and its volumes.
 #[derive(Debug, Clone, PartialEq, Eq)]

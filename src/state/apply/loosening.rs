@@ -52,7 +52,7 @@ impl CommandBody {
             }
             Self::LinkCredentials { credentials } => Some(Setting::Link(credentials)),
             Self::Deny { subject, .. } | Self::Allow { subject } => Some(Setting::Denial(subject)),
-            Self::AssignUser(change) | Self::RemoveUser(change) => Some(Setting::User(change)),
+            Self::AssignUser(change) => Some(Setting::User(change)),
             Self::AddToGroup { device, group, .. } | Self::RemoveFromGroup { device, group } => {
                 Some(Setting::GroupMembership(*device, group))
             }

@@ -83,6 +83,7 @@ pub fn exported(
             | Table::Imports
             | Table::Logins
             | Table::Installations
+            | Table::RemovedUsers
             | Table::VolumeHolders
             | Table::Inheritances
             | Table::ClonedVolumes

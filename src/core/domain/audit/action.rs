@@ -78,8 +78,10 @@ pub enum AuditAction {
     GroupRemove,
     /// A user was assigned to an installation.
     UserAssign,
-    /// A user was removed from an installation.
+    /// A user was removed from a device.
     UserRemove,
+    /// A change of an installation's primary user was announced, was withdrawn or took effect.
+    PrimaryUser,
     /// A user requested approval to disclose a key.
     ApprovalRequest,
     /// A second user approved a disclosure request.
@@ -167,7 +169,7 @@ pub enum AuditAction {
 }
 
 impl AuditAction {
-    pub const ALL: [Self; 76] = [
+    pub const ALL: [Self; 77] = [
         Self::Bootstrap,
         Self::Escrow,
         Self::Find,
@@ -203,6 +205,7 @@ impl AuditAction {
         Self::GroupRemove,
         Self::UserAssign,
         Self::UserRemove,
+        Self::PrimaryUser,
         Self::ApprovalRequest,
         Self::ApprovalGrant,
         Self::ApprovalDeny,
@@ -285,6 +288,7 @@ impl AuditAction {
             Self::GroupRemove => "group-remove",
             Self::UserAssign => "user-assign",
             Self::UserRemove => "user-remove",
+            Self::PrimaryUser => "primary-user",
             Self::ApprovalRequest => "approval-request",
             Self::ApprovalGrant => "approval-grant",
             Self::ApprovalDeny => "approval-deny",

@@ -2,7 +2,7 @@
 //! a field name. Also tests that no secret is printed.
 
 use holdfast_core::domain::{
-    ApprovalId, DenialSubject, DeviceId, KeyVersion, OperatorName, ProtectorId, Role, TokenId,
+    ApprovalId, DenialSubject, DeviceId, Grantee, KeyVersion, ProtectorId, Role, TokenId,
 };
 use holdfast_core::testing::survives;
 use holdfast_proto::v1;
@@ -185,7 +185,7 @@ fn page_token_decoder_survives_arbitrary_text() {
     }
     let tokens = [
         token_after(&DeviceId::from_bytes([7; 16])),
-        token_after(&("alice".parse::<OperatorName>().unwrap(), Role::Auditor)),
+        token_after(&("alice".parse::<Grantee>().unwrap(), Role::Auditor)),
         token_after::<DenialSubject>(&"operator/alice".parse().unwrap()),
         token_after(&TokenId::from_bytes([7; 16])),
     ];
@@ -270,7 +270,7 @@ pub(super) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
     let list = |page_token| {
         v1::ListDevicesRequest { page_size: 7, page_token, ..Default::default() }.encode_to_vec()
     };
-    let alice: OperatorName = "alice".parse().unwrap();
+    let alice: Grantee = "alice".parse().unwrap();
     let subject: DenialSubject = "operator/alice".parse().unwrap();
     [
         ("rpc_escrow", "escrow", escrow.encode_to_vec()),
