@@ -105,7 +105,7 @@ pub enum Table {
 
 impl Table {
     /// All tables, in the order of their tags.
-    pub const ALL: [Self; 30] = [
+    pub const ALL: [Self; 31] = [
         Self::Meta,
         Self::Devices,
         Self::Keys,

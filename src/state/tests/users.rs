@@ -111,6 +111,14 @@ fn run_erasure(rig: &mut Rig, account: &str) {
     };
     // A server adds the logins that it knows for the account.
     let person = query::with_known_logins(rig.store(), person).unwrap();
+    if !person.logins.is_empty() {
+        // The approver must be known not to have one of these logins.
+        approve(rig, link(&[operator(ROOT)]));
+        let Accepted::Held(held) = rig.accept(operator(RUTH), link(&[operator(RUTH)])) else {
+            panic!("did not wait")
+        };
+        rig.accept(operator(ROOT), CommandBody::ApproveChange(held.id));
+    }
     approve(rig, CommandBody::EraseUser(EraseUser { person, reason }));
     while rig.accept(node(1), step()) == (Accepted::Done { changed: true }) {}
 }
