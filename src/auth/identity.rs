@@ -11,7 +11,7 @@ use std::sync::Arc;
 use holdfast_core::crypto::{Authority, CertificateError, Leaf, Purpose};
 use holdfast_core::domain::{
     Actor, ClusterId, Fingerprint, LoginClaims, OidcSubject, PresentedCertificate, Role,
-    SpiffeError, Text, Timestamp, User,
+    SpiffeError, Text, Timestamp, User, UserCertificate,
 };
 use holdfast_core::tls::PeerCertificates;
 use parking_lot::RwLock;
@@ -120,6 +120,12 @@ impl Authorities {
         self.0.read().operator.clone()
     }
 
+    /// Returns true if the CA of a user's certificate is still trusted.
+    pub fn trusts(&self, certificate: &UserCertificate) -> bool {
+        let cas = self.0.read();
+        cas.operator.certificates().iter().any(|der| Fingerprint::of(der) == certificate.issuer)
+    }
+
     /// Maps an index into [`Authorities::agent`] to the number of the cluster's own CA, or to 0 for
     /// a configured CA.
     fn agent_ca_number(&self, anchor_index: usize) -> u32 {
@@ -170,6 +176,8 @@ pub struct Caller {
     certificate: Option<PresentedCertificate>,
     /// The certificate's own fingerprint, if it is a renewal.
     renewal: Option<Fingerprint>,
+    /// The fingerprint of the CA's certificate, if the caller is a user with a certificate.
+    issuer: Option<Fingerprint>,
     address: Option<IpAddr>,
     claims: LoginClaims,
     accounts: Vec<User>,
@@ -206,6 +214,7 @@ impl Caller {
             serial,
             certificate,
             renewal,
+            issuer: None,
             address,
             claims,
             accounts,
@@ -226,6 +235,37 @@ impl Caller {
             claims,
             ..Self::authenticated(Actor::Oidc(subject), not_after, String::new())
         }
+    }
+
+    /// Creates the caller of a login link: the user whose certificate created the link.
+    pub fn from_login_link(
+        actor: Actor,
+        certificate: UserCertificate,
+        claims: LoginClaims,
+    ) -> Self {
+        let UserCertificate { first, renewal, issuer, not_before, not_after } = certificate;
+        Self {
+            not_before,
+            certificate: Some(first.into()),
+            renewal,
+            issuer: Some(issuer),
+            claims,
+            ..Self::authenticated(actor, not_after, String::new())
+        }
+    }
+
+    /// Returns the caller as the self-service port knows them: the same person, without roles.
+    #[must_use]
+    pub fn for_self_service_only(self) -> Self {
+        let grants = Default::default();
+        Self { claims: LoginClaims { grants, is_self_service_only: true, ..self.claims }, ..self }
+    }
+
+    /// Returns the facts about a user's certificate; `None` for all other callers.
+    pub fn user_certificate(&self) -> Option<UserCertificate> {
+        let Self { renewal, not_before, not_after, .. } = *self;
+        let (first, issuer) = (self.certificate?.fingerprint, self.issuer?);
+        Some(UserCertificate { first, renewal, issuer, not_before, not_after })
     }
 
     /// Adds the device accounts that the OIDC provider attributes to the user.
@@ -344,6 +384,9 @@ pub fn identify(
     // not be able to claim the fingerprint of another certificate.
     let renews = leaf.renews.filter(|_| agent_ca.is_none());
     let fingerprint = renews.unwrap_or(own);
+    let anchor = authority.certificates().get(anchor_index);
+    let issuer =
+        anchor.filter(|_| matches!(claimed, Actor::Operator(_))).map(|der| Fingerprint::of(der));
     let caller = Caller {
         actor: claimed,
         not_before: leaf.not_before,
@@ -351,6 +394,7 @@ pub fn identify(
         serial: leaf.serial,
         certificate: Some(PresentedCertificate { fingerprint, agent_ca }),
         renewal: renews.map(|_| own),
+        issuer,
         address: None,
         claims: LoginClaims::default(),
         accounts: Vec::new(),

@@ -63,6 +63,7 @@ operations! {
     ReportUnlockChange: OwnAgent;
     RenewCertificate: AnyAgent;
     GetRenewalKey: AnyRole;
+    CreateLoginLink: AnyRole;
 
     SetCompliancePolicy: Has(ChangeCompliance);
     ListCompliancePolicies: Has(ReadDevices);
@@ -117,6 +118,7 @@ operations! {
     ListDenials: Has(ReadDenials);
     DenyCertificate: Has(ChangeDenials);
     AllowCertificate: Has(ChangeDenials);
+    UnlockLogin: Has(ChangeDenials);
     ListAgentCas: Has(ReadEnrolment);
     CreateAgentCa: Has(ChangeEnrolment);
     ListTokens: Has(ReadEnrolment);
@@ -160,6 +162,12 @@ operations! {
 }
 
 impl Operation {
+    /// Returns true if agents may call the operation.
+    pub const fn is_for_devices(self) -> bool {
+        use Rule::{AnyAgent, AnyAgentOr, OwnAgent, OwnAgentOr};
+        matches!(self.rule(), AnyAgent | AnyAgentOr(_) | OwnAgent | OwnAgentOr(_))
+    }
+
     /// Returns the permission that a user needs, or `None` if the operation does not depend on a
     /// permission.
     pub const fn right(self) -> Option<Right> {

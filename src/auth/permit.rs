@@ -115,6 +115,10 @@ pub fn authorize(
 ) -> Result<Permit, Denied> {
     decide(caller.actor(), (operation, device), roles)?;
     let discloses = matches!(operation, Operation::DiscloseKey | Operation::DiscloseOwnKey);
+    if discloses && caller.claims().lacks_second_factor && caller.claims().is_from_login_link {
+        let message = "a login link is no second factor: log in with your second factor, or use your certificate on the command line";
+        return Err(Denied::new("SECOND_FACTOR_REQUIRED", message.to_owned()));
+    }
     if discloses && caller.claims().lacks_second_factor {
         let message = "a recovery key is shown only after a login with a second factor: log out, and log in again with your second factor";
         return Err(Denied::new("SECOND_FACTOR_REQUIRED", message.to_owned()));
@@ -130,6 +134,9 @@ fn describe_operation(operation: Operation) -> String {
         | Rule::OwnAgentOr(right)
         | Rule::OwnServerOr(right) => right.description().to_owned(),
         Rule::Person => "use self-service recovery".to_owned(),
+        Rule::AnyRole if operation == Operation::CreateLoginLink => {
+            "create a login link".to_owned()
+        }
         Rule::AnyRole => "renew a user's certificate".to_owned(),
         Rule::AnyAgent | Rule::OwnAgent | Rule::AnyOperator => format!("call {}", operation.name()),
     }

@@ -1,6 +1,7 @@
 //! `holdfast user`: creates users, manages their roles, and erases personal data.
 
 mod grant;
+mod portal;
 
 use holdfast_client::Client;
 use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput, dash, time};
@@ -25,6 +26,8 @@ pub enum UserCommand {
     Create(CreateArgs),
     #[command(flatten)]
     Role(grant::GrantCommand),
+    #[command(flatten)]
+    Portal(portal::PortalCommand),
     /// Erase the personal data of a user who has left
     ///
     /// The request waits for a second administrator or for 24 hours. The user is then removed from
@@ -73,6 +76,7 @@ pub async fn run(context: &Context, command: UserCommand) -> CommandResult {
             Ok(Exit::Ok)
         }
         UserCommand::Role(command) => grant::run(context, command).await,
+        UserCommand::Portal(command) => portal::run(context, command).await,
         UserCommand::Erase { user, login, reason } => {
             let client = context.connection.client()?;
             client.erase_user(&user, &login, &reason).await.map_err(|error| {

@@ -40,7 +40,7 @@ pub use audit::{
     CallerKind, ChainError, ChainFault, Commitment, Detail, DetailKind, ErasedParts,
     ErasureVerifier, PersonalPart, Salt, address_bytes, verify_chain, verify_hashed_record,
 };
-pub use claims::{LoginClaims, display_name};
+pub use claims::{LoginClaims, UserCertificate, display_name};
 pub use compliance::{
     CipherStrength, EncryptionState, UnlockMethod, VerifiedKey, VolumeCompliance, VolumeFailure,
 };

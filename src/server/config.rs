@@ -113,6 +113,9 @@ pub struct Config {
     /// The TCP proxies whose connections to the client port begin with a PROXY header.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub client_proxies: Vec<IpAddr>,
+    /// The addresses among `client_proxies` through which users may call too.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub client_proxies_for_users: Vec<IpAddr>,
     /// The `host:port` that is advertised to other nodes.
     pub peer_address: String,
     /// File from which the server loads the root key to unseal automatically after a restart;

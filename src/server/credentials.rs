@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use holdfast_auth::Authorities;
 use holdfast_core::crypto::{
-    Authority, Purpose, chain_not_before, read_pem_chain, validity_period,
+    Authority, CertificateError, Purpose, chain_not_before, read_pem_chain, validity_period,
 };
-use holdfast_core::domain::{Actor, Expiry};
+use holdfast_core::domain::{Actor, Expiry, Fingerprint};
 use holdfast_core::settings::invalid_setting;
 use holdfast_core::tls::{Identity, browser_port_config, client_port_config, peer_port_config};
 use rustls::ServerConfig;
@@ -31,6 +31,8 @@ pub(crate) struct PortalTls {
     pub(crate) config: Arc<ServerConfig>,
     /// The expiry of the portal's certificate; `None` unless the portal has one of its own.
     pub(crate) expiry: Option<Expiry>,
+    /// The fingerprint of the certificate that browsers receive.
+    pub(crate) fingerprint: Fingerprint,
 }
 
 impl PortalTls {
@@ -45,12 +47,12 @@ impl PortalTls {
         let cert =
             if is_shared { config.tls.current_cert(&config.data_dir) } else { own.cert.clone() };
         let built = browser_port_config(&authorities.operator(), (&cert, &own.key));
-        let expiry = || {
-            let (begin, end) = validity_period(read_pem_chain(&cert).ok()?.first()?).ok()?;
-            Some(Expiry::of_leaf(begin, end))
-        };
-        let expiry = if is_shared { None } else { expiry() };
-        Ok(Some(Self { config: built.map_err(ServeError::Portal)?, expiry }))
+        let config = built.map_err(ServeError::Portal)?;
+        let chain = read_pem_chain(&cert).map_err(|error| ServeError::Portal(error.into()))?;
+        let leaf = chain.first().ok_or(ServeError::Portal(CertificateError::Missing.into()))?;
+        let period = validity_period(leaf).ok().filter(|_| !is_shared);
+        let expiry = period.map(|(begin, end)| Expiry::of_leaf(begin, end));
+        Ok(Some(Self { config, expiry, fingerprint: Fingerprint::of(leaf) }))
     }
 }
 

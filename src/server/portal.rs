@@ -166,6 +166,7 @@ fn staff() -> Router<Arc<Portal>> {
         .route("/", get(find::search))
         .route("/devices/{id}", get(device::page))
         .route("/login/command", get(login::command::ask).post(login::command::confirm))
+        .route("/login/link", get(login::link::ask).post(login::link::confirm))
         .route("/keys/{id}", get(find::key))
         .route("/keys/{id}/disclose", post(disclose::key))
         .route("/keys/{id}/package", post(disclose::package))

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use holdfast_auth::directory::Directory;
 use holdfast_auth::oidc::TokenVerifier;
 use holdfast_core::domain::SettingGroup;
 use parking_lot::Mutex;
@@ -25,6 +26,8 @@ pub(crate) struct RunningServices {
     pub(crate) backup_location: watch::Sender<Option<BackupConfig>>,
     /// The verifier of the OIDC provider's tokens.
     pub(crate) tokens: watch::Sender<Option<Arc<TokenVerifier>>>,
+    /// The client of Active Directory.
+    pub(crate) directory: watch::Sender<Option<Arc<Directory>>>,
     /// The reason for each group that this server cannot apply.
     pub(crate) problems: Mutex<BTreeMap<SettingGroup, String>>,
 }

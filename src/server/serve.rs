@@ -198,7 +198,8 @@ impl Server {
         let peer = self.peer_routes(&mut background, &renewal);
         let peer = self.peer_server((listeners.peer, peer), peer_port, &renewal);
         background.spawn_on(peer, self.node.runtime());
-        let api = self.api(reporter, descriptors, &renewal)?;
+        let logins = self.login_services(listeners.portal.as_ref(), &renewal, &running);
+        let api = self.api(reporter, descriptors, &renewal, logins)?;
         let bearer = self.bearer(&running, token_metrics);
         let ports = [(listeners.portal, portal_port), (listeners.self_service, self_service_port)];
         let shared = (api.clone(), rpc.clone());

@@ -3,6 +3,7 @@
 mod caller_limits;
 mod checkpoints;
 mod denials;
+mod device_proxy;
 mod enrolment;
 mod forwarding;
 mod groups;
@@ -99,6 +100,7 @@ fn config(bench: &Bench, max_requests: usize) -> Config {
         http_listen: here,
         public_addresses: Vec::new(),
         client_proxies: Vec::new(),
+        client_proxies_for_users: Vec::new(),
         portal_listen: None,
         portal_self_service_listen: None,
         client_address: "localhost:1".into(),

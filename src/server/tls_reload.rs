@@ -11,7 +11,7 @@ use holdfast_auth::Authorities;
 use holdfast_core::bulkhead::Bulkhead;
 use holdfast_core::causes::with_causes;
 use holdfast_core::crypto::{Leaf, NodeSigner, Renewals};
-use holdfast_core::domain::Expiry;
+use holdfast_core::domain::{Expiry, Fingerprint};
 use holdfast_core::faults::Component;
 use holdfast_core::tls::{Identity, client_port_config, peer_port_config};
 use holdfast_replication::raft::Node;
@@ -40,6 +40,8 @@ pub(super) struct TlsReloader {
     peer_port: watch::Sender<Arc<ServerConfig>>,
     /// Publishes the portal's current TLS configuration; `None` if the portal is disabled.
     portal: Option<watch::Sender<Arc<ServerConfig>>>,
+    /// Publishes the fingerprint of the portal's certificate; `None` if the portal is disabled.
+    portal_fingerprint: Option<watch::Sender<Fingerprint>>,
     signer: watch::Sender<Arc<NodeSigner>>,
     leaf: watch::Sender<Leaf>,
     renewals: watch::Sender<Arc<Renewals>>,
@@ -88,6 +90,7 @@ impl TlsReloader {
             authorities: Arc::clone(authorities),
             identity: Mutex::new(identity.clone()),
             portal: portal.as_ref().map(|own| watch::Sender::new(Arc::clone(&own.config))),
+            portal_fingerprint: portal.as_ref().map(|own| watch::Sender::new(own.fingerprint)),
             client_port: watch::Sender::new(first.client_port),
             peer_port: watch::Sender::new(first.peer_port),
             signer: watch::Sender::new(first.signer),
@@ -108,6 +111,10 @@ impl TlsReloader {
 
     pub(super) fn portal_port(&self) -> Option<watch::Receiver<Arc<ServerConfig>>> {
         self.portal.as_ref().map(watch::Sender::subscribe)
+    }
+
+    pub(super) fn portal_fingerprint(&self) -> Option<watch::Receiver<Fingerprint>> {
+        self.portal_fingerprint.as_ref().map(watch::Sender::subscribe)
     }
 
     pub(super) fn signer(&self) -> watch::Receiver<Arc<NodeSigner>> {
@@ -164,8 +171,11 @@ impl TlsReloader {
         self.publish(TlsMaterial::build(config, &read.identity, authorities)?);
         node.renew(authorities.node(), read.identity.clone());
         *identity = read.identity;
-        if let (Some(port), Some(PortalTls { config, expiry })) = (&self.portal, read.portal) {
+        if let Some((port, published)) = self.portal.as_ref().zip(self.portal_fingerprint.as_ref())
+            && let Some(PortalTls { config, expiry, fingerprint }) = read.portal
+        {
             port.send_replace(config);
+            published.send_replace(fingerprint);
             *self.portal_expiry.lock() = expiry;
         }
         Ok(())

@@ -65,6 +65,7 @@ pub struct Context {
     operator_certificates: OperatorCertificates,
     pub(super) record_limiter: RateLimiter,
     pub(super) report_limiter: RateLimiter,
+    pub(super) login_failure_limiter: RateLimiter,
     /// The check-ins that wait for the next batch.
     pub(super) check_ins: Mutex<Vec<WaitingCheckIn>>,
     fault: watch::Sender<Option<String>>,
@@ -109,6 +110,7 @@ impl Context {
             operator_certificates: OperatorCertificates::default(),
             record_limiter: RateLimiter::for_records(limits::DEFAULT_RECORDS_PER_DEVICE),
             report_limiter: RateLimiter::for_reports(limits::DEFAULT_RECORDS_PER_DEVICE),
+            login_failure_limiter: RateLimiter::for_login_failures(),
             check_ins: Mutex::default(),
             fault: watch::Sender::new(None),
             chain: ChainConflict::default(),
@@ -197,7 +199,7 @@ impl Context {
         if !stale {
             self.check_fresh()?;
         }
-        let roles = self.roles_of(caller.actor(), &caller.roles())?;
+        let roles = self.roles_of(caller)?;
         if !roles.is_empty() {
             self.operator_certificates.observe(caller, Usage::Any);
         }

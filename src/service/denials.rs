@@ -100,6 +100,18 @@ impl Context {
         }
     }
 
+    /// Returns the error for a call that a proxy for devices must not carry, and counts the refusal
+    /// for later auditing. `caller` is the holder of the connection's certificate, if any.
+    pub fn refuse_proxied(&self, caller: Option<&Caller>, address: IpAddr) -> ServiceError {
+        let (operation, reason) = ("ProxiedCall", "PROXY_FOR_DEVICES");
+        match caller {
+            Some(caller) => self.count_denied(caller.origin(), operation, reason),
+            None => self.count_unauthenticated(Some(address), operation, reason),
+        }
+        let message = "this address is a proxy for devices, which serves no users: connect to the servers' own addresses";
+        Denied::new(reason, message.to_owned()).into()
+    }
+
     /// Notifies subscribers if the deny-list or the CAs have changed since the last call.
     /// `replaced` is the number of times that the CAs have been replaced.
     pub fn refresh_denials(&self, replaced: u64) {

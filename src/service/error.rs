@@ -34,6 +34,9 @@ pub enum ServiceError {
     /// applied. This is an error so that no client can take it for success.
     #[error("{}", pending_message(.0))]
     ChangePending(Held),
+    /// No domain controller answered. The text has the fault of each.
+    #[error("no domain controller answers: {0}")]
+    Directory(String),
     /// A device was deleted between two reads of the call. A retry succeeds.
     #[error("a device was deleted while it was being read; try again")]
     DeletedMeanwhile,

@@ -43,7 +43,7 @@ impl Export {
         context.check_unlimited(permit)?;
         let slot = Arc::clone(&context.exports).try_acquire_owned();
         let slot = slot.map_err(|_| ServiceError::TooManyExports)?;
-        let roles = context.roles_of(permit.actor(), &permit.caller().roles())?;
+        let roles = context.roles_of(permit.caller())?;
         let with_audit = Right::ReadAudit.roles().iter().any(|role| roles.contains(role));
         if with_audit && !stale {
             let details = AuditDetails::of(Detail::Event, AuditCode::ReportExport);

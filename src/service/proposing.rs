@@ -106,8 +106,12 @@ impl Context {
             (person, CommandBody::KeepSession(keep))
                 if self.unchanged_session(person, &proposer.claims, keep)?.is_none() =>
             {
-                RateLimitKey::Logins(person.clone())
+                match proposer.claims.is_self_service_only {
+                    true => RateLimitKey::SelfServiceLogins(person.clone()),
+                    false => RateLimitKey::Logins(person.clone()),
+                }
             }
+            (person, CommandBody::CreateLoginLink(_)) => RateLimitKey::Logins(person.clone()),
             _ => return Ok(Reservations::default()),
         };
         let is_report = matches!(body, CommandBody::ReportCompliance(_));

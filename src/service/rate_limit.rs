@@ -5,6 +5,7 @@
 //! disk space, not secrets, and costs no Raft log entry.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -31,6 +32,11 @@ pub(super) enum RateLimitKey {
     /// Charges a user's rate limit for portal logins. It is separate, so that logins do not use up
     /// self-service key requests.
     Logins(Actor),
+    /// Charges a user's rate limit for logins at the self-service port, which must not use up the
+    /// logins at the internal port.
+    SelfServiceLogins(Actor),
+    /// Charges the rate limit of a client address at one of the portal's ports, for failed logins.
+    LoginFailures { address: IpAddr, is_self_service: bool },
 }
 
 impl RateLimitKey {
@@ -79,6 +85,12 @@ impl RateLimiter {
         let interval = interval_for_daily_rate(per_day.saturating_mul(limits::REPORTS_PER_RECORD));
         let burst = u32::try_from(per_day.max(1)).unwrap_or(u32::MAX);
         Self::new(interval, interval.saturating_mul(burst))
+    }
+
+    /// Creates the limiter for the failed password logins of each client address.
+    pub(super) fn for_login_failures() -> Self {
+        let interval = Duration::from_millis(limits::LOGIN_FAILURE_INTERVAL_MS);
+        Self::new(interval, interval.saturating_mul(limits::MAX_LOGIN_FAILURES_PER_ADDRESS))
     }
 
     fn new(interval: Duration, window: Duration) -> Self {
@@ -201,6 +213,19 @@ mod tests {
         tokio::time::advance(HOUR / 20).await;
         drop(limiter.reserve(device(1)).unwrap());
         limiter.reserve(device(1)).unwrap_err();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn address_has_twenty_login_failures_at_each_port_and_regains_one_a_minute() {
+        let limiter = RateLimiter::for_login_failures();
+        let admitted = |is_self_service| {
+            let key =
+                RateLimitKey::LoginFailures { address: [192, 0, 2, 1].into(), is_self_service };
+            (0..30).filter(|_| limiter.reserve(key.clone()).is_ok()).count()
+        };
+        assert_eq!([true, false].map(admitted), [20, 20]);
+        tokio::time::advance(HOUR / 60).await;
+        assert_eq!(admitted(true), 1);
     }
 
     #[tokio::test(start_paused = true)]

@@ -93,7 +93,7 @@ impl Context {
         &self,
         permit: &Permit,
     ) -> Result<Vec<(OperatorName, Usage, Expiry)>, ServiceError> {
-        let roles = self.roles_of(permit.actor(), &permit.caller().roles())?;
+        let roles = self.roles_of(permit.caller())?;
         let may_list = Right::ReadGrants.roles().iter().any(|role| roles.contains(role));
         if may_list { self.due_operators() } else { Ok(Vec::new()) }
     }

@@ -6,23 +6,20 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_auth::{Denied, Permit};
+use holdfast_auth::{Caller, Denied, Permit};
 use holdfast_core::domain::{Actor, DeviceId, DeviceScope, Role};
 use holdfast_state::query;
 
 use super::{Context, ServiceError};
 
 impl Context {
-    /// Returns an actor's roles: the granted roles for an operator, or those in this call's token
-    /// for an OIDC user.
-    pub(super) fn roles_of(
-        &self,
-        actor: &Actor,
-        token_roles: &BTreeSet<Role>,
-    ) -> Result<BTreeSet<Role>, ServiceError> {
-        Ok(match actor {
+    /// Returns a caller's roles: the granted roles for an operator, or those in this call's token
+    /// for an OIDC user. A login at the self-service port has none.
+    pub(super) fn roles_of(&self, caller: &Caller) -> Result<BTreeSet<Role>, ServiceError> {
+        Ok(match caller.actor() {
+            _ if caller.claims().is_self_service_only => BTreeSet::new(),
             Actor::Operator(name) => query::roles_of(self.consensus().state_store(), name)?,
-            Actor::Oidc(_) => token_roles.clone(),
+            Actor::Oidc(_) => caller.roles(),
             Actor::Agent(_) | Actor::Node(_) => BTreeSet::new(),
         })
     }
@@ -35,7 +32,7 @@ impl Context {
             query::denial_of(self.consensus().state_store(), actor, permit.caller().certificate())?;
         let checked = match entry {
             Some(entry) => Err(Denied::by_deny_list(actor, &entry)),
-            None => permit.check(&self.roles_of(actor, &permit.caller().roles())?),
+            None => permit.check(&self.roles_of(permit.caller())?),
         };
         checked.map_err(|denied| {
             self.count_denied(permit.caller().origin(), permit.operation().name(), denied.reason);
@@ -47,6 +44,7 @@ impl Context {
     /// been revoked since.
     pub fn scope(&self, permit: &Permit) -> Result<DeviceScope, ServiceError> {
         let granted = match permit.actor() {
+            _ if permit.caller().claims().is_self_service_only => None,
             Actor::Operator(name) => match permit.operation().right() {
                 Some(right) => query::granted(self.consensus().state_store(), name)?.scope(right),
                 None => None,

@@ -5,14 +5,12 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::net::IpAddr;
 use std::str::FromStr;
 
 use holdfast_auth::Caller;
-use holdfast_auth::directory::Lockout;
 use holdfast_core::crypto::system_rng;
 use holdfast_core::domain::{Actor, FieldError, LoginClaims, Role, Timestamp, limits};
-use holdfast_state::{Accepted, CommandBody, KeepSession, LoginAttempt, Session, query};
+use holdfast_state::{Accepted, CommandBody, KeepSession, Session, query};
 use rand::Rng as _;
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
@@ -32,17 +30,38 @@ const CODE_BYTES: usize = 16;
 /// Shortest interval between two log entries that only renew a session, in milliseconds.
 const MIN_RENEWAL_INTERVAL_MS: u64 = 60_000;
 /// The operation name in audit records of refused portal logins and logouts.
-const LOGIN_OPERATION: &str = "Login";
+pub(super) const LOGIN_OPERATION: &str = "Login";
 
 /// The credential that a browser presents to continue a session: the session number and its secret.
 /// Only [`SessionKey::expose_text`] reveals the secret.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SessionKey {
-    number: u64,
+    pub(super) number: u64,
     secret: Zeroizing<[u8; 32]>,
-    /// Whether the key was presented as an access token instead of a cookie. The two have different
-    /// digests, so that neither is valid as the other.
-    is_command_line: bool,
+    pub(super) kind: KeyKind,
+}
+
+/// The way in which a session key was presented. A key is valid only in the way for which it was
+/// issued.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum KeyKind {
+    /// A cookie at the portal's internal port.
+    Internal,
+    /// A cookie at the self-service port.
+    SelfService,
+    /// The access token of `holdfast login`.
+    CommandLine,
+    /// The secret of a login link.
+    LoginLink,
+}
+
+impl KeyKind {
+    /// Returns true if a key of this kind can belong to the record. Access tokens differ from
+    /// cookies by their digest instead.
+    fn fits(self, record: &Session) -> bool {
+        record.is_unused_link == (self == Self::LoginLink)
+            && record.claims.is_self_service_only == (self == Self::SelfService)
+    }
 }
 
 /// Returns the digest of a command-line session. Its secret has two halves, as in PKCE: a code
@@ -60,11 +79,29 @@ fn command_line_digest(code: &[u8], challenge: &[u8]) -> [u8; 32] {
 impl SessionKey {
     /// Parses the access token that `holdfast login` stores; `None` for any other token.
     pub fn from_access_token(token: &str) -> Option<Self> {
-        Some(Self { is_command_line: true, ..token.parse().ok()? })
+        Some(Self { kind: KeyKind::CommandLine, ..token.parse().ok()? })
     }
 
-    fn digest(&self) -> [u8; 32] {
-        if !self.is_command_line {
+    /// Marks a cookie as having been presented at the self-service port.
+    #[must_use]
+    pub fn at_self_service_port(self) -> Self {
+        Self { kind: KeyKind::SelfService, ..self }
+    }
+
+    /// Generates the key of a session that has no number yet.
+    pub(super) fn generate(kind: KeyKind) -> Self {
+        let mut secret = Zeroizing::new([0; 32]);
+        system_rng().fill(secret.as_mut_slice());
+        Self { number: 0, secret, kind }
+    }
+
+    /// Returns the key with the number that the log has assigned to its session.
+    pub(super) fn with_number(self, number: u64) -> Self {
+        Self { number, ..self }
+    }
+
+    pub(super) fn digest(&self) -> [u8; 32] {
+        if self.kind != KeyKind::CommandLine {
             return Sha256::digest(self.secret.as_ref()).into();
         }
         let (code, verifier) = self.secret.split_at(CODE_BYTES);
@@ -93,7 +130,7 @@ impl FromStr for SessionKey {
         hex::decode_to_slice(digits, secret.as_mut()).map_err(|_| bad())?;
         // Number 0 would start a new session with a secret that an attacker has chosen.
         let number = number.parse().ok().filter(|number| *number != 0).ok_or_else(bad)?;
-        Ok(Self { number, secret, is_command_line: false })
+        Ok(Self { number, secret, kind: KeyKind::Internal })
     }
 }
 
@@ -103,6 +140,19 @@ pub struct LoggedIn {
     pub caller: Caller,
     /// When the session's roles were last obtained from the identity provider.
     pub renewed_at: Timestamp,
+}
+
+/// Returns the user of a session. What a provider or a directory has asserted is valid until
+/// `claims_end`. The user of a login link is valid for as long as the certificate is.
+pub(super) fn caller_of(session: Session, claims_end: Timestamp) -> Option<Caller> {
+    let Session { person, claims, accounts, certificate, .. } = session;
+    match person {
+        Actor::Oidc(person) => {
+            Some(Caller::from_token(person, claims_end, claims, None).with_accounts(accounts))
+        }
+        Actor::Operator(_) => Some(Caller::from_login_link(person, certificate?, claims)),
+        Actor::Agent(_) | Actor::Node(_) => None,
+    }
 }
 
 impl Context {
@@ -122,10 +172,12 @@ impl Context {
         {
             return Ok(key);
         }
-        let mut secret = Zeroizing::new([0; 32]);
-        system_rng().fill(secret.as_mut_slice());
-        let key = SessionKey { number: 0, secret, is_command_line: false };
-        Ok(SessionKey { number: self.start_session(caller, key.digest()).await?, ..key })
+        let key = SessionKey::generate(match caller.claims().is_self_service_only {
+            true => KeyKind::SelfService,
+            false => KeyKind::Internal,
+        });
+        let number = self.start_session(caller, key.digest()).await?;
+        Ok(key.with_number(number))
     }
 
     /// Stores the current roles of a session's user. Returns false if the session has ended or
@@ -154,45 +206,6 @@ impl Context {
     async fn start_session(&self, caller: &Caller, digest: [u8; 32]) -> Result<u64, ServiceError> {
         let number = self.propose_session(caller, 0, digest).await?;
         number.ok_or(ServiceError::Unexpected("a new session was refused"))
-    }
-
-    /// Counts a password for `account` on all servers, before it is sent to a domain controller.
-    /// Returns false if the password must not be sent.
-    pub async fn count_login_attempt(
-        &self,
-        account: &Caller,
-        lockout: Lockout,
-    ) -> Result<bool, ServiceError> {
-        let (login, Lockout { limit, window_ms, .. }) = (account.actor().clone(), lockout);
-        // Anybody can send passwords, so attempts beyond the limit must not fill the log.
-        let counted =
-            query::login_attempts(self.consensus().state_store(), &login, self.cluster_time())?;
-        if lockout.is_exhausted || counted >= limit {
-            return Ok(false);
-        }
-        let body = CommandBody::CountLoginAttempt(LoginAttempt { login, limit, window_ms });
-        let answer = self.propose_as(self.node_proposer(), new_request_id(), body).await?;
-        Ok(matches!(answer.accepted, Accepted::Done { changed: true }))
-    }
-
-    /// Resets the count of login attempts after a domain controller has accepted a password.
-    pub async fn clear_login_attempts(&self, account: &Caller) -> Result<(), ServiceError> {
-        let body = CommandBody::ClearLoginAttempts(account.actor().clone());
-        self.propose_as(self.node_proposer(), new_request_id(), body).await.map(drop)
-    }
-
-    /// Counts a refused login for later auditing, under the account if there is one. The name that
-    /// was typed is not recorded, because people type passwords into that field.
-    pub fn count_refused_login(
-        &self,
-        account: Option<&Caller>,
-        address: IpAddr,
-        reason: &'static str,
-    ) {
-        match account {
-            Some(account) => self.count_denied(account.origin(), LOGIN_OPERATION, reason),
-            None => self.count_unauthenticated(Some(address), LOGIN_OPERATION, reason),
-        }
     }
 
     /// Starts or renews a portal session. Returns the command's log index, which is a new session's
@@ -240,7 +253,10 @@ impl Context {
 
     /// Returns the stored session of `key`, whatever its age. A session that is unknown locally may
     /// have just started at another server, so a miss is retried with a linearizable read.
-    async fn stored_session(&self, key: &SessionKey) -> Result<Option<Session>, ServiceError> {
+    pub(super) async fn stored_session(
+        &self,
+        key: &SessionKey,
+    ) -> Result<Option<Session>, ServiceError> {
         let view = self.consensus().state_store();
         let found = match query::session(view, key.number)? {
             Some(session) => Some(session),
@@ -249,7 +265,7 @@ impl Context {
                 query::session(view, key.number)?
             }
         };
-        Ok(found.filter(|session| session.digest == key.digest()))
+        Ok(found.filter(|session| session.digest == key.digest() && key.kind.fits(session)))
     }
 
     /// Returns the user of the session `key`, or `None` if there is no valid session.
@@ -257,37 +273,34 @@ impl Context {
         let found = self.stored_session(key).await?;
         let now = self.cluster_time();
         Ok(found.filter(|session| now < session.ends_at()).and_then(|session| {
-            let Actor::Oidc(person) = session.person.clone() else { return None };
-            let is_short = key.is_command_line || session.claims.grants.is_empty();
+            let is_short = key.kind != KeyKind::Internal || session.claims.grants.is_empty();
             let ttl = if is_short { SHORT_SESSION_MS } else { ROLES_TTL_MS };
             let roles_end = session.renewed_at.as_millis().saturating_add(ttl);
             let end = session.ends_at().min(Timestamp::from_millis(roles_end));
-            let caller = Caller::from_token(person, end, session.claims, None);
-            let caller = caller.with_accounts(session.accounts);
+            let renewed_at = session.renewed_at;
+            let caller = caller_of(session, end)?;
             caller.check_valid(now).ok()?;
-            Some(LoggedIn { caller, renewed_at: session.renewed_at })
+            Some(LoggedIn { caller, renewed_at })
         }))
     }
 
-    /// Ends the session `key` on all servers, if it exists. The age of its roles is ignored,
-    /// because a session with expired roles can still be renewed.
-    pub async fn end_session(&self, key: &SessionKey) -> Result<(), ServiceError> {
-        let Some(session) = self.stored_session(key).await? else { return Ok(()) };
+    /// Ends the session `key` on all servers, if it exists, and returns its user. The age of its
+    /// roles is ignored, because a session with expired roles can still be renewed.
+    pub async fn end_session(&self, key: &SessionKey) -> Result<Option<Actor>, ServiceError> {
+        let Some(session) = self.stored_session(key).await? else { return Ok(None) };
         let end = session.ends_at();
-        let Actor::Oidc(person) = session.person else {
-            return Err(ServiceError::Unexpected("a session does not belong to an OIDC user"));
-        };
-        let caller = Caller::from_token(person, end, session.claims, None);
+        let caller = caller_of(session, end)
+            .ok_or(ServiceError::Unexpected("a session does not belong to a user"))?;
         let body = CommandBody::EndSession(key.number);
         self.propose_as(Proposer::for_caller(&caller, LOGIN_OPERATION), new_request_id(), body)
-            .await
-            .map(drop)
+            .await?;
+        Ok(Some(caller.actor().clone()))
     }
 
     /// Returns the caller's roles from the local state. Use this only to decide what a page offers,
     /// never for authorisation.
     pub fn roles(&self, caller: &Caller) -> Result<BTreeSet<Role>, ServiceError> {
-        self.roles_of(caller.actor(), &caller.roles())
+        self.roles_of(caller)
     }
 
     /// Returns the time until which a mass recovery lifts the disclosure quotas according to the

@@ -32,6 +32,7 @@ mod import;
 mod inheritance;
 mod installation;
 mod keyring;
+mod login_link;
 mod loosening;
 mod mass_recovery;
 mod merge;
@@ -348,6 +349,9 @@ impl<'a, S: Store> Batch<'a, S> {
             CommandBody::EndSession(number) => self.end_session(context, *number),
             CommandBody::CountLoginAttempt(attempt) => self.count_login_attempt(context, attempt),
             CommandBody::ClearLoginAttempts(login) => self.clear_login_attempts(context, login),
+            CommandBody::UnlockLogin(login) => self.unlock_login(context, login),
+            CommandBody::CreateLoginLink(link) => self.create_login_link(context, link),
+            CommandBody::UseLoginLink(link) => self.use_login_link(context, link),
             CommandBody::DiscloseOwn(self_service) => self.disclose_own(context, self_service),
             CommandBody::ImportKeys(keys) => self.import(context, keys),
             CommandBody::ReportSync(report) => self.report_sync(context, report),

@@ -43,7 +43,7 @@ use holdfast_core::domain::{
 pub use import::ImportedKey;
 pub use keyring::{Rekey, RenewSigner, Reseal, ResealedKey, Rotate, Unseal, UnsealedBy};
 pub use retention::{AuditArchive, Destination, RetentionStep};
-pub use session::{DiscloseOwn, KeepSession, LoginAttempt};
+pub use session::{CreateLoginLink, DiscloseOwn, KeepSession, LoginAttempt, UseLoginLink};
 pub use unlock_change::{KeySlot, UnlockChange};
 pub use users::{UserChange, UserRemoval};
 
@@ -289,6 +289,12 @@ pub enum CommandBody {
     CountLoginAttempt(LoginAttempt),
     /// Resets an account's count of login attempts, after a domain controller accepted a password.
     ClearLoginAttempts(Actor),
+    /// Ends the pause that follows wrong passwords for an account; audited.
+    UnlockLogin(Actor),
+    /// Stores a single-use login link for the actor, who has presented a certificate; audited.
+    CreateLoginLink(CreateLoginLink),
+    /// Exchanges a login link of the actor for a portal session; audited.
+    UseLoginLink(UseLoginLink),
     /// Permits the self-service disclosure of a key of the actor's own device; audited.
     DiscloseOwn(DiscloseOwn),
     /// Stores keys from another system, except those that were imported before.

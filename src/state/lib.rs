@@ -39,6 +39,7 @@ pub use command::{
     RetentionStep, Rotate, SetCompliancePolicy, SetDisclosurePolicy, Signer, StateChange,
     StoredFile, Transition, Unseal, UnsealedBy, UserChange, Wrapped,
 };
+pub use command::{CreateLoginLink, UseLoginLink};
 pub use command::{EraseUser, Person, UserRemoval};
 pub use command::{KeySlot, UnlockChange};
 pub use digest::Digest;

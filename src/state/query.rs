@@ -106,7 +106,7 @@ pub use sealed::{is_needed, sealed_key, sealed_keys};
 pub(super) use search::{MatchedDevice, matching_devices};
 pub(super) use self_service::self_service_account;
 pub use self_service::self_service_keys;
-pub use session::{login_attempts, session};
+pub use session::{admits_login_attempt, login_link, session};
 pub(super) use session::{login_attempts_from, session_from};
 pub use settings::{feeds, setting_days, setting_history, settings, settings_revision};
 pub(crate) use settings::{setting_days_from, setting_from, setting_history_from, settings_from};

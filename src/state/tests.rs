@@ -33,6 +33,7 @@ mod identity;
 mod import;
 mod installation;
 mod links;
+mod login_link;
 mod model;
 mod oidc;
 mod operator_renewal;

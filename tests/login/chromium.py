@@ -15,8 +15,7 @@ AXE = rig.TOOLS / "npm/node_modules/axe-core/axe.min.js"
 
 
 class Chromium:
-    def __init__(self, directory, url, screenshots, certificates=False):
-        """With `certificates`, the browser verifies servers and presents the user's certificate."""
+    def __init__(self, directory, url, screenshots):
         self.url, self.screenshots, self.findings = url, screenshots, []
         port, self.downloads = rig.free_port(), directory / "downloads"
         rig.spawn(directory / "chromedriver.log", "chromedriver", f"--port={port}")
@@ -24,9 +23,7 @@ class Chromium:
         self.base = f"http://127.0.0.1:{port}/session"
         flags = ["--headless", "--hide-scrollbars", "--no-proxy-server", "--disable-background-networking", f"--user-data-dir={directory}/chromium"]
         options = {"args": flags + ["--no-sandbox"] * (os.geteuid() == 0), "prefs": {"download.default_directory": str(self.downloads)}}
-        if certificates:
-            options["prefs"]["profile.content_settings.exceptions.auto_select_certificate"] = {"*,*": {"setting": {"filters": [{}]}}}
-        wanted = {"acceptInsecureCerts": not certificates, "goog:chromeOptions": options, "timeouts": {"script": 120_000}}
+        wanted = {"acceptInsecureCerts": True, "goog:chromeOptions": options, "timeouts": {"script": 120_000}}
         self.base += "/" + self.call("", {"capabilities": {"alwaysMatch": wanted}})["sessionId"]
         self.resize(*LAPTOP)
 

@@ -9,6 +9,7 @@ import socket
 import subprocess
 import sys
 import time
+import types
 from pathlib import Path
 
 import glewlwyd
@@ -19,6 +20,7 @@ PEOPLE = json.loads((HERE / "people.json").read_text())
 SECRET = "secret-of-the-portal-at-the-provider-0123456789-0123456789-0123456789"
 DOMAIN_PASSWORD = "Passw0rd-12"
 LOCKOUT_THRESHOLD = 4
+PROXY_SOURCE = "127.0.0.9"
 ROLES = """
 help-desk = ["help-desk", "report-reader"]
 berlin-desk = ["help-desk:berlin", "report-reader:berlin"]
@@ -77,11 +79,15 @@ class Cluster:
         self.ports = [int(re.search(r'portal_listen = ".*:(\d+)"', one.read_text())[1]) for one in self.configs]
         self.url = f"https://localhost:{self.ports[0]}"
         self.ca, self.certificate, self.key = (self.directory / "portal" / name for name in ("ca.pem", "portal.pem", "portal.key"))
+        ports = [free_port() for _ in self.configs]
+        self.self_service = types.SimpleNamespace(ports=ports, url=f"https://localhost:{ports[0]}", ca=self.ca)
+        for config, port in zip(self.configs, ports):
+            config.write_text(f'portal_self_service_listen = "127.0.0.1:{port}"\nclient_proxies = ["{PROXY_SOURCE}"]\n{config.read_text()}')
 
     def start(self, login):
         """Starts the servers, and replaces their logins. `login` continues the [portal] table."""
         self.settings = self.directory.with_name("settings.toml")
-        self.settings.write_text(f'[portal]\nurl = "{self.url}"\n{login}')
+        self.settings.write_text(f'[portal]\nurl = "{self.url}"\nself_service_url = "{self.self_service.url}"\n{login}')
         self.servers = [spawn(one.with_name("server.log"), self.program, "server", "--config", one) for one in self.configs]
         wait_for("the cluster", lambda: self.command("admin", "cluster", "status", "--safe-to-stop").returncode == 0)
         self.apply_settings()
@@ -96,11 +102,28 @@ class Cluster:
         for done in self.command("admin2", "approval", "change", "approve", pending[-1]["change_id"]), self.command("admin", *change):
             assert done.returncode == 0, done
 
-    def command(self, operator, *words):
+    def command(self, operator, *words, address=None):
         """Runs `holdfast` with the certificate of one of the operators of `holdfast dev`."""
         stem = self.directory / f"identities/operator-{operator}"
-        connection = "--addr", self.dev["endpoints"], "--cacert", self.dev["node_ca"], "--cert", f"{stem}.pem", "--key", f"{stem}.key"
+        connection = "--addr", address or self.dev["endpoints"], "--cacert", self.dev["node_ca"], "--cert", f"{stem}.pem", "--key", f"{stem}.key"
         return subprocess.run([*map(str, (self.program, *words, *connection))], capture_output=True, text=True)
+
+
+def start_device_proxy(program, directory, cluster):
+    """Runs haproxy or nginx with its configuration from deploy/proxy, and returns its address."""
+    port, name = free_port(), {"haproxy": "haproxy-devices.cfg", "nginx": "nginx-devices.conf"}[program]
+    text, config = (HERE.parent.parent / "deploy/proxy" / name).read_text(), directory / name
+    for number, address in enumerate(cluster.dev["endpoints"].split(","), 1):
+        text = text.replace(f"10.0.0.{number}:7401", address.replace("localhost", "127.0.0.1"))
+    if program == "haproxy":
+        config.write_text(text.replace(":::443 v4v6", f"127.0.0.1:{port}").replace("default-server ", f"default-server source {PROXY_SOURCE} "))
+        spawn(directory / "haproxy.log", "haproxy", "-db", "-f", config)
+    else:
+        text = text.replace("listen 443;", f"listen 127.0.0.1:{port};").replace("listen [::]:443;", f"proxy_bind {PROXY_SOURCE};")
+        config.write_text(f"load_module /usr/lib/nginx/modules/ngx_stream_module.so; daemon off; pid nginx.pid; error_log stderr; events {{}}\n{text}")
+        spawn(directory / "nginx.log", "nginx", "-p", directory, "-c", config)
+    wait_for_port("127.0.0.1", port)
+    return f"localhost:{port}"
 
 
 class Provider:

@@ -108,6 +108,7 @@ async fn serve(
         reports: Arc::new(ReportService::new(Arc::clone(&context))),
         reserved_paths: Default::default(),
         public_addresses: Vec::new(),
+        logins: Default::default(),
     };
     let connections = (
         incoming(PEER_PORT, Arc::clone(&credentials)).await,

@@ -11,7 +11,7 @@ use super::DirectoryRules;
 use super::connection::{Connection, Entry};
 use crate::Caller;
 
-/// Maximum number of wrong passwords for one account, however many the domain allows.
+/// Maximum number of wrong passwords for one account at one port, however many the domain allows.
 const MAX_ATTEMPTS: u32 = 5;
 /// The number of attempts for an account whose fine-grained password policy cannot be read.
 const ATTEMPTS_UNDER_UNREADABLE_POLICY: u32 = 2;
@@ -82,8 +82,14 @@ pub struct Lockout {
     /// The number of wrong passwords that locks the account; 0 if none does, and `None` if the
     /// account's fine-grained password policy cannot be read.
     pub threshold: Option<u32>,
-    /// The number of passwords that Holdfast may try without a successful login.
+    /// The number of passwords that one port may try without a successful login.
     pub limit: u32,
+    /// The number of wrong passwords from all sources that the account is sure to survive.
+    pub domain_limit: u32,
+    /// The part of `domain_limit` that the self-service port leaves to the internal port.
+    pub reserve: u32,
+    /// The number of wrong passwords that the domain controller counts at present.
+    pub domain_count: u32,
     /// Time after the last attempt at which the count starts again, in milliseconds.
     pub window_ms: u64,
     /// Whether the account is locked, or would be locked by one more wrong password because of
@@ -93,13 +99,25 @@ pub struct Lockout {
 
 impl Lockout {
     fn new(threshold: Option<u32>, domain_window_ms: u64) -> Self {
-        let (limit, window_ms) = match threshold {
-            Some(0) => (MAX_ATTEMPTS, DEFAULT_WINDOW_MS),
-            Some(threshold) => ((threshold - 1).clamp(1, MAX_ATTEMPTS), domain_window_ms),
+        let (domain_limit, window_ms) = match threshold {
+            Some(0) => (u32::MAX, DEFAULT_WINDOW_MS),
+            Some(threshold) => ((threshold - 1).max(1), domain_window_ms),
             None => (ATTEMPTS_UNDER_UNREADABLE_POLICY, domain_window_ms.max(DEFAULT_WINDOW_MS)),
         };
-        let window_ms = window_ms.saturating_add(WINDOW_MARGIN_MS);
-        Self { threshold, limit, window_ms, is_exhausted: false }
+        Self {
+            threshold,
+            limit: domain_limit.min(MAX_ATTEMPTS),
+            domain_limit,
+            reserve: domain_limit.div_ceil(2).min(MAX_ATTEMPTS),
+            domain_count: 0,
+            window_ms: window_ms.saturating_add(WINDOW_MARGIN_MS),
+            is_exhausted: false,
+        }
+    }
+
+    /// Returns the number of passwords that the self-service port may try.
+    pub fn self_service_limit(&self) -> u32 {
+        self.domain_limit.saturating_sub(self.reserve).min(self.limit)
     }
 }
 
@@ -139,7 +157,7 @@ pub(super) async fn read(
     let claims = LoginClaims {
         grants: granted.map(|(role, scope)| (role, scope.clone())).collect(),
         display_name: display_name(entry.text("displayName").unwrap_or_default(), name),
-        lacks_second_factor: false,
+        ..LoginClaims::default()
     };
     let accounts = rules.account_domains.iter().map(|domain| User::new(domain.as_str(), name));
     let accounts = accounts.collect::<Result<_, _>>().map_err(|error| error.to_string())?;
@@ -236,7 +254,9 @@ async fn lockout(
     let flags = account.number("msDS-User-Account-Control-Computed").unwrap_or_default();
     let is_exhausted = flags & LOCKED != 0
         || threshold.is_some_and(|threshold| threshold > 1 && wrong >= i64::from(threshold - 1));
-    Ok(Lockout { is_exhausted, ..Lockout::new(threshold, window_ms) })
+    // Without a known threshold and window, the controller's count has no meaning.
+    let domain_count = threshold.and_then(|_| u32::try_from(wrong).ok()).unwrap_or_default();
+    Ok(Lockout { is_exhausted, domain_count, ..Lockout::new(threshold, window_ms) })
 }
 
 /// Returns a time attribute in milliseconds since the Unix epoch; `None` if it is unset.
@@ -281,6 +301,17 @@ mod tests {
         assert_eq!(limit(None), 2);
         assert_eq!(Lockout::new(Some(3), 1_800_000).window_ms, 1_860_000);
         assert_eq!(Lockout::new(Some(0), 0).window_ms, 960_000);
+    }
+
+    #[test]
+    fn self_service_port_leaves_half_of_the_attempts_to_the_internal_port() {
+        let shares = |threshold| {
+            let lockout = Lockout::new(threshold, 1_800_000);
+            (lockout.self_service_limit(), lockout.reserve)
+        };
+        let found = [0, 1, 2, 3, 4, 5, 10, 50].map(|one| shares(Some(one)));
+        assert_eq!(found, [(5, 5), (0, 1), (0, 1), (1, 1), (1, 2), (2, 2), (4, 5), (5, 5)]);
+        assert_eq!(shares(None), (1, 1));
     }
 
     #[test]

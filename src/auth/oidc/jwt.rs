@@ -210,6 +210,7 @@ impl TokenRules {
             grants: self.grants_of(claims),
             display_name: display_name(full_name, account.unwrap_or_default()),
             lacks_second_factor: self.lacks_second_factor(claims),
+            ..LoginClaims::default()
         };
         let accounts = self.accounts_of(claims);
         ValidatedToken {

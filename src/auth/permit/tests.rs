@@ -21,7 +21,8 @@ fn allowed(caller: &Caller, roles: &[Role]) -> Vec<&'static str> {
 }
 
 /// The operations that an administrator may perform.
-const ADMINISTRATOR: [&str; 69] = [
+const ADMINISTRATOR: [&str; 70] = [
+    "UnlockLogin",
     "ListHostNameMatches",
     "MergeDevice",
     "UnmergeDevice",
@@ -98,7 +99,7 @@ fn each_role_permits_exactly_its_operations() {
     let common = ["ListReasons", "GetStatus", "GetSealStatus", "GiveShare", "GetDisclosureStatus"];
     let expect = |roles: &[Role], own: &[&str]| {
         let mut expected: Vec<&str> = own.iter().chain(&common).copied().collect();
-        expected.extend(["InitCluster", "ListSettings", "GetRenewalKey"]);
+        expected.extend(["InitCluster", "ListSettings", "GetRenewalKey", "CreateLoginLink"]);
         let mut found = allowed(&alice(), roles);
         expected.sort_unstable();
         found.sort_unstable();
@@ -156,6 +157,7 @@ fn data_migration_role_escrows_for_any_device_and_reads_nothing() {
         "ListMissingImports",
         "ReportSync",
         "GetRenewalKey",
+        "CreateLoginLink",
         "InitCluster",
     ];
     assert_eq!(allowed(&alice(), &[Role::DataMigration]), expected);

@@ -23,7 +23,8 @@ pub enum Right {
     /// Permission to change cluster membership, transfer leadership, and back up or restore the
     /// cluster.
     ChangeCluster,
-    /// Permission to add identities and certificates to the deny-list, and to remove them.
+    /// Permission to add identities and certificates to the deny-list, to remove them, and to end
+    /// the pause that follows wrong passwords.
     ChangeDenials,
     /// Permission to read the deny-list.
     ReadDenials,
@@ -109,7 +110,7 @@ impl Right {
             Self::ReadDevices => "view devices and reports",
             Self::ChangeGrants => "grant or revoke roles",
             Self::ChangeCluster => "change, back up or restore the cluster",
-            Self::ChangeDenials => "change the deny-list",
+            Self::ChangeDenials => "change the deny-list or unlock logins",
             Self::ReadDenials => "view the deny-list",
             Self::ChangeKeyring => "seal or unseal the cluster or change its keys",
             Self::SubmitShares => "submit key shares of the root key",

@@ -1,9 +1,9 @@
 //! What an identity provider or a directory asserts about a person who has logged in.
 
-use super::{DeviceScope, Grants, Role, Text, limits};
+use super::{DeviceScope, Fingerprint, Grants, Role, Text, Timestamp, limits};
 
 /// The assertions about a person who has logged in. The server that receives a call verifies them,
-/// and the command carries them. They are empty for every caller with a certificate.
+/// and the command carries them. They are empty for every caller that presents a certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LoginClaims {
     /// The roles that the person's groups grant, each with its device scope.
@@ -13,6 +13,25 @@ pub struct LoginClaims {
     pub display_name: Text,
     /// Whether disclosures require a second factor that this login did not use.
     pub lacks_second_factor: bool,
+    /// Whether the person logged in at the self-service port, which may face the internet. Such a
+    /// caller has no roles, whatever is granted to the person.
+    pub is_self_service_only: bool,
+    /// Whether the caller used a login link instead of presenting the certificate. Such a caller
+    /// cannot obtain another credential.
+    pub is_from_login_link: bool,
+}
+
+/// The facts about a user's certificate on which a login link and its session depend.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UserCertificate {
+    /// The fingerprint of the user's first certificate, by which its renewals are known too.
+    pub first: Fingerprint,
+    /// The certificate's own fingerprint, if it is a renewal.
+    pub renewal: Option<Fingerprint>,
+    /// The fingerprint of the certificate of the CA.
+    pub issuer: Fingerprint,
+    pub not_before: Timestamp,
+    pub not_after: Timestamp,
 }
 
 /// Collects roles that cover all devices.

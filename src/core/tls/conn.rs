@@ -27,6 +27,7 @@ type Memo = (u64, Box<dyn Any + Send + Sync>);
 pub struct PeerCertificates {
     chain: Arc<Vec<Vec<u8>>>,
     remote: SocketAddr,
+    is_via_device_proxy: bool,
     memo: Arc<RwLock<Option<Memo>>>,
     /// The connection's slot among the anonymous connections, if it has one.
     anonymous: Weak<Lease>,
@@ -35,7 +36,17 @@ pub struct PeerCertificates {
 impl PeerCertificates {
     /// Creates a peer from its chain (DER, leaf first) and its address.
     pub fn new(chain: Vec<Vec<u8>>, remote: SocketAddr) -> Self {
-        Self { chain: Arc::new(chain), remote, memo: Arc::default(), anonymous: Weak::new() }
+        let (chain, memo) = (Arc::new(chain), Arc::default());
+        Self { chain, remote, is_via_device_proxy: false, memo, anonymous: Weak::new() }
+    }
+
+    pub(super) fn with_device_proxy(self, is_via_device_proxy: bool) -> Self {
+        Self { is_via_device_proxy, ..self }
+    }
+
+    /// Returns true if the connection came through one of the port's proxies for devices.
+    pub const fn is_via_device_proxy(&self) -> bool {
+        self.is_via_device_proxy
     }
 
     /// Records that the client has authenticated without a certificate. Its connection no longer

@@ -121,6 +121,9 @@ pub struct IncomingOptions {
     /// Whether connections from `proxies` must begin with a PROXY header. The address in the header
     /// then replaces the proxy's, for the limits and for the server.
     pub proxy_protocol: bool,
+    /// The addresses among `proxies` whose connections are marked as coming through a proxy for
+    /// devices. The mark depends on the TCP peer alone, and on nothing that the header states.
+    pub device_proxies: Vec<IpAddr>,
     /// A channel that pauses the port: it stops listening until the time that is sent. Open
     /// connections are not affected. `None` if the port is never paused.
     pub paused_until: Option<watch::Receiver<Instant>>,
@@ -156,6 +159,7 @@ impl Default for IncomingOptions {
             max_per_address: usize::MAX,
             proxies: Vec::new(),
             proxy_protocol: false,
+            device_proxies: Vec::new(),
             paused_until: None,
             anonymous: AnonymousLimits::default(),
             counters: Arc::default(),
@@ -239,6 +243,7 @@ async fn accept_loop(
             slots: slots.clone(),
             anonymous: anonymous.clone(),
             anonymous_max_age: options.anonymous.max_age,
+            is_via_device_proxy: options.device_proxies.contains(&remote.ip()),
             ready: ready.clone(),
         };
         if is_proxy && options.proxy_protocol {
@@ -306,6 +311,7 @@ struct Handshake {
     slots: EvictableSlots,
     anonymous: EvictableSlots,
     anonymous_max_age: Option<Duration>,
+    is_via_device_proxy: bool,
     ready: mpsc::Sender<Conn>,
 }
 
@@ -362,7 +368,8 @@ impl Handshake {
         let is_resumed =
             stream.get_ref().1.handshake_kind() == Some(rustls::HandshakeKind::Resumed);
         let is_anonymous = chain.is_empty();
-        let mut conn = Conn::new(stream, PeerCertificates::new(chain, remote), slot);
+        let peer = PeerCertificates::new(chain, remote).with_device_proxy(self.is_via_device_proxy);
+        let mut conn = Conn::new(stream, peer, slot);
         if is_anonymous {
             match self.anonymous.take(origin(remote), false) {
                 Ok((lease, eviction)) => {

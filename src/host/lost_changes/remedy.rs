@@ -37,7 +37,7 @@ impl<'a> Remedy<'a> {
         let (details, run) = (&record.details, |subcommand| Self::new(record, subcommand));
         Some(match record.action {
             // These change no control, are void after a restore, or have a record of their effect.
-            Find | AuditRead | DeviceEvidence | Login | Logout | ClusterChange | NodeAdmit
+            LoginLink | LoginUnlock | Find | AuditRead | DeviceEvidence | Login | Logout | ClusterChange | NodeAdmit
             | Unseal | TokenRevoke | ApprovalRequest | ApprovalGrant | MassRecoveryPropose
             | ChangePropose | ChangeApprove | ChangeCancel | ChangeDue | DeletionCancel
             | OperatorRenew | UnlockChange

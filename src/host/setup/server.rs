@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use holdfast_cli::pki::{BrowserView, CaKind, NewPassphraseArgs, Pki, Subject, Term};
+use holdfast_cli::pki::{CaKind, NewPassphraseArgs, Pki, Subject, Term};
 use holdfast_cli::{ConnectionArgs, Context};
 use holdfast_client::Client;
 use holdfast_client::console::CommandResult;
@@ -203,12 +203,7 @@ async fn first(
     let node = Subject::Node { id: NodeId::new(1), hosts: vec![args.host.clone()] };
     let issued = pki.issue_in_memory(&node, Term::Default, now)?;
     let administrator = Subject::Operator(args.admin.clone());
-    let (_, browser) = pki.issue_with_browser_file(
-        &administrator,
-        Term::Default,
-        &dir.join("administrator"),
-        now,
-    )?;
+    pki.issue(&administrator, Term::Default, &dir.join("administrator"), now)?;
     let root = RootKey::generate(&mut system_rng());
     let copy = args.custody.write_copy(steps, &root, &pki, passphrase)?;
     let admission = Admission {
@@ -238,7 +233,7 @@ async fn first(
     grant(&client, &args.admin).await?;
     client.create_agent_ca(1).await?;
     let portal = format!("https://{}", host_and_port(&args.host, host::PORTAL_PORT));
-    let first = browser.map(|browser| FirstServerView { portal, browser });
+    let first = Some(FirstServerView { portal });
     Ok(SetupView { node_id: 1, cluster_id: pki.cluster().to_string(), first })
 }
 
@@ -346,19 +341,16 @@ struct SetupView {
 #[derive(Serialize)]
 struct FirstServerView {
     portal: String,
-    #[serde(flatten)]
-    browser: BrowserView,
 }
 
 impl Show for SetupView {
     fn text_output(&self) -> TextOutput {
         let output = TextOutput::new()
             .line(format!("this host is server {} of cluster {}", self.node_id, self.cluster_id));
-        let Some(FirstServerView { portal, browser }) = &self.first else { return output };
+        let Some(FirstServerView { portal }) = &self.first else { return output };
         output
             .line(format!("portal: {portal}"))
-            .line(format!("your certificate for browsers: {}", browser.browser_file.display()))
-            .line(format!("its password, shown this once: {}", browser.browser_password))
+            .line("To log in there, run `holdfast user login-link` on this host.")
             .line("Next:")
             .line("  1. `holdfast cluster invite --host NAME --host NAME`: admits the other two hosts.")
             .line("  2. `holdfast token create --group NAME --count N`: creates the set-up file for your devices.")

@@ -48,9 +48,14 @@ layer! {
         #[arg(long, env = "HOLDFAST_PUBLIC_ADDRESSES", value_delimiter = ',')]
         public_addresses: Vec<String>,
         /// IP addresses of TCP proxies in front of the client port. Connections from these
-        /// addresses, and only those, must begin with a PROXY protocol header. Default: none.
+        /// addresses, and only those, must begin with a PROXY protocol header, and can make only
+        /// the calls of devices. Default: none.
         #[arg(long, env = "HOLDFAST_CLIENT_PROXIES", value_delimiter = ',')]
         client_proxies: Vec<IpAddr>,
+        /// Addresses among client_proxies through which users can call the whole API too. Default:
+        /// none.
+        #[arg(long, env = "HOLDFAST_CLIENT_PROXIES_FOR_USERS", value_delimiter = ',')]
+        client_proxies_for_users: Vec<IpAddr>,
         /// Address (host:port) at which the other servers reach this server. Default: peer_listen.
         /// Required if that is a wildcard address.
         #[arg(long, env = "HOLDFAST_PEER_ADDRESS")]

@@ -85,6 +85,8 @@ fn public_addresses_need_a_port_and_proxies_are_matched_in_canonical_form() {
     let config = load(&dir, &text, &flags).unwrap();
     assert_eq!(config.public_hosts().collect::<Vec<_>>(), ["a.example", "::1"]);
     assert_eq!(config.client_proxies, [std::net::IpAddr::from([10, 0, 0, 1])]);
+    let unlisted = load(&dir, &text, &["--client-proxies-for-users=10.0.0.1"]);
+    assert_eq!(key_at_fault(unlisted), "client_proxies_for_users");
     let found = load(&dir, &text, &["--public-addresses", "a.example"]);
     assert_eq!(key_at_fault(found), "public_addresses");
 }

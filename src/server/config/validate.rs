@@ -1,7 +1,7 @@
 //! Turns a partial layer into a valid configuration by applying defaults and validating each
 //! setting. Every error names its key.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
 use holdfast_core::domain::limits::DEFAULT_RECORDS_PER_DEVICE;
@@ -110,7 +110,8 @@ impl Config {
             &mut taken,
         )?;
         let client_address = advertised("client_address", layer.client_address, client_listen)?;
-        let proxies = layer.client_proxies.into_iter().flatten();
+        let [client_proxies, client_proxies_for_users] =
+            proxies([layer.client_proxies, layer.client_proxies_for_users])?;
         let peer_address = advertised("peer_address", layer.peer_address, peer_listen)?;
         let (auto_unseal_key_file, auto_unseal_command) =
             root_key::source(layer.auto_unseal_key_file, layer.auto_unseal_command, &data_dir)?;
@@ -128,7 +129,8 @@ impl Config {
             portal_self_service_listen: self_service_listen,
             client_address,
             public_addresses: public_addresses(layer.public_addresses.unwrap_or_default())?,
-            client_proxies: proxies.map(|proxy| proxy.to_canonical()).collect(),
+            client_proxies,
+            client_proxies_for_users,
             peer_address,
             auto_unseal_key_file,
             auto_unseal_command,
@@ -143,6 +145,19 @@ impl Config {
             audit,
             portal,
         })
+    }
+}
+
+/// Validates `client_proxies` and `client_proxies_for_users`, and returns them in canonical form.
+fn proxies(lists: [Option<Vec<IpAddr>>; 2]) -> Result<[Vec<IpAddr>; 2], ConfigError> {
+    let [all, for_users]: [Vec<_>; 2] =
+        lists.map(|list| list.iter().flatten().map(IpAddr::to_canonical).collect());
+    match for_users.iter().find(|proxy| !all.contains(proxy)) {
+        Some(proxy) => {
+            let what = format!("{proxy} must be in client_proxies too");
+            Err(invalid_setting("client_proxies_for_users", what))
+        }
+        None => Ok([all, for_users]),
     }
 }
 

@@ -33,6 +33,7 @@ pub(super) struct Api {
     pub(super) cluster: ClusterService,
     pub(super) reports: Arc<ReportService>,
     pub(super) public_addresses: Vec<String>,
+    pub(super) logins: super::LoginServices,
 }
 
 impl Api {

@@ -27,7 +27,7 @@ use tonic::body::Body;
 use tower::{Layer, Service};
 use zeroize::Zeroizing;
 
-use super::status;
+use super::{device_proxy, status};
 use holdfast_service::{Context, ServiceError, SessionKey};
 
 const SCHEME: &str = "bearer ";
@@ -279,6 +279,13 @@ where
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let token = take_token(request.headers_mut());
         let peer = request.extensions().get::<PeerCertificates>().cloned();
+        if let Some(peer) = peer.as_ref().filter(|peer| peer.is_via_device_proxy()) {
+            let BearerAuthLayer { context, authorities, .. } = &self.bearer;
+            let (path, has_token) = (request.uri().path(), token.is_some());
+            if let Err(error) = device_proxy::check(context, authorities, peer, path, has_token) {
+                return Box::pin(std::future::ready(Ok(self.bearer.status(&error).into_http())));
+            }
+        }
         let Some(token) = token else {
             if peer.is_none_or(|peer| peer.chain().is_empty()) {
                 return Box::pin(std::future::ready(Ok(self

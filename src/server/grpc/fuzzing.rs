@@ -10,7 +10,10 @@ pub(crate) use super::root_key::fuzz as root_key;
 
 /// Fuzzes the requests of `AdminService`, `DeviceService` and `SettingsService`.
 pub(crate) fn admin(bytes: &[u8]) -> bool {
-    super::admin::fuzz(bytes) | super::device::fuzz(bytes) | super::settings::fuzz(bytes)
+    super::admin::fuzz(bytes)
+        | super::device::fuzz(bytes)
+        | super::settings::fuzz(bytes)
+        | super::login::fuzz(bytes)
 }
 
 /// Fuzzes the requests of `DisclosureControlService`, `ChangeService` and `ErasureService`.

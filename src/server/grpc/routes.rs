@@ -14,6 +14,7 @@ use tonic::service::Routes;
 use super::api::Api;
 use super::authorizer::RequestAuthorizer;
 use super::dispatch::{self, Handler};
+use super::login::LoginServices;
 use crate::config::ReservedPaths;
 use holdfast_service::{
     AuditService, BackupService, ClusterService, Context, EnrolmentService, EscrowService,
@@ -36,6 +37,7 @@ const HANDLERS: &[&[Handler<Api>]] = &[
     super::enrolment::HANDLERS,
     super::erasure::HANDLERS,
     super::escrow::HANDLERS,
+    super::login::HANDLERS,
     super::root_key::HANDLERS,
     super::policy::HANDLERS,
     super::recovery::HANDLERS,
@@ -61,6 +63,8 @@ pub struct Services {
     pub reserved_paths: ReservedPaths,
     /// The addresses for set-up files. If there are none, those of the members are used.
     pub public_addresses: Vec<String>,
+    /// The portal and the directory, for login links and the end of a login pause.
+    pub logins: LoginServices,
 }
 
 /// Builds the tonic routes for the public gRPC API on the client port, with message size limits.
@@ -74,6 +78,7 @@ pub fn routes(services: Services) -> Routes {
         reports,
         reserved_paths,
         public_addresses,
+        logins,
     } = services;
     let (shared, keys) = (|| Arc::clone(&context), || Arc::clone(&sealing));
     let (node_ca, trusted) = (authorities.node(), Authorities::clone(&authorities));
@@ -93,6 +98,7 @@ pub fn routes(services: Services) -> Routes {
         cluster: ClusterService::new(shared(), keys(), node_ca),
         reports,
         public_addresses,
+        logins,
     };
     dispatch::routes(api, &context, HANDLERS, MAX_MESSAGE_BYTES)
 }

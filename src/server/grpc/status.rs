@@ -145,6 +145,7 @@ fn map_service_error(error: &ServiceError, now: Timestamp) -> StatusBuilder {
         ServiceError::ChangePending(held) => StatusBuilder::precondition("CHANGE_PENDING", "change", error)
             .with("change_id", held.id)
             .with(if held.needs_approval { "expires_ms" } else { "effective_ms" }, held.effective_at),
+        ServiceError::Directory(_) => StatusBuilder::new(Code::Unavailable, "DIRECTORY_UNAVAILABLE", error).retry(SHORT_RETRY_DELAY),
         ServiceError::DeletedMeanwhile => {
             StatusBuilder::new(Code::Unavailable, "DELETED_MEANWHILE", error).retry(SHORT_RETRY_DELAY)
         }

@@ -2,6 +2,7 @@
 //! can handle the callback.
 
 pub(super) mod command;
+pub(super) mod link;
 pub(super) mod password;
 mod shared;
 pub(super) mod unfinished;
@@ -22,7 +23,7 @@ use http::{HeaderMap, StatusCode};
 use serde::Deserialize;
 
 use super::frame::Frame;
-use super::person::{Cookie, CsrfToken, PortalUser, Submitted, cookie, session_key, wants_json};
+use super::person::{Cookie, CsrfToken, PortalUser, Submitted, cookie, wants_json};
 use super::response::{Failure, HandlerResult, NextAction};
 use super::words::words;
 use super::{Portal, Provider};
@@ -50,7 +51,7 @@ impl Portal {
     /// Returns the OIDC provider and its discovery metadata.
     async fn provider(&self, to: &str) -> Result<(&Provider, Metadata), Failure> {
         let off = || {
-            let message = "This portal has no identity provider: use an operator's certificate in your browser.";
+            let message = "This portal has no identity provider: run holdfast user login-link with your certificate, and open the link that it prints.";
             Failure::new(StatusCode::UNAUTHORIZED, "OIDC_OFF", message)
         };
         let provider = self.provider.as_ref().ok_or_else(off)?;
@@ -93,7 +94,7 @@ impl Portal {
         let failed = |error| Failure::from(self.bearer.status(&error));
         let (now, previous) = (self.context.now(), self.renewable(known.as_ref()).await?);
         let caller = match login.caller(found, now) {
-            Ok(caller) => caller.with_address(remote),
+            Ok(caller) => self.caller_at_port(caller, remote),
             Err(rejection) => {
                 // A person who has lost all roles must not keep them in the old session.
                 let actor = rejection.subject.clone().map(Actor::Oidc);
@@ -156,7 +157,7 @@ pub(super) async fn begin(
         return Ok(password::form(&portal, (&headers, &token), to, ("", None)));
     }
     let (provider, metadata) = portal.provider(to).await?;
-    let renews = !again && portal.renewable(session_key(&headers).as_ref()).await?.is_some();
+    let renews = !again && portal.renewable(portal.session_key(&headers).as_ref()).await?.is_some();
     let (reauthentication, now) = (provider.client.reauthentication, portal.context.now());
     if !renews && let Some(page) = unfinished::advice(&headers, reauthentication, now, to) {
         return Ok(page);
@@ -175,7 +176,7 @@ pub(super) async fn finish(
     headers: HeaderMap,
     RawQuery(query): RawQuery,
 ) -> HandlerResult {
-    let (known, query) = (session_key(&headers), query.unwrap_or_default());
+    let (known, query) = (portal.session_key(&headers), query.unwrap_or_default());
     let mut fields = form_urlencoded::parse(query.as_bytes());
     if fields.any(|(name, value)| name == "state" && value.starts_with(LoginSecret::TEST_PREFIX)) {
         let text = "If you have run holdfast server test-login, paste the address of this page into that terminal. Give it to nobody else.";
@@ -235,9 +236,11 @@ pub(super) async fn logout(
     headers: HeaderMap,
     Submitted(EmptyForm {}): Submitted<EmptyForm>,
 ) -> HandlerResult {
-    let key = session_key(&headers);
+    let (key, mut is_link_session) = (portal.session_key(&headers), false);
     if let Some(key) = &key {
-        portal.context.end_session(key).await.map_err(|error| portal.bearer.status(&error))?;
+        let ended = portal.context.end_session(key).await;
+        let person = ended.map_err(|error| portal.bearer.status(&error))?;
+        is_link_session = matches!(person, Some(Actor::Operator(_)));
     }
     // Without the form cookie, the browser's Back button cannot send an old form again.
     let cookies = [Cookie::Session, Cookie::IdToken, Cookie::Form].map(Cookie::forget);
@@ -247,7 +250,8 @@ pub(super) async fn logout(
         return Ok(with_cookies(done.show(true, Frame::default()), cookies));
     }
     let logged_out = |text| StepPage::new(words(&headers).0, "You are logged out", text);
-    let Some(provider) = portal.provider.as_ref().filter(|_| key.is_some()) else {
+    let Some(provider) = portal.provider.as_ref().filter(|_| key.is_some() && !is_link_session)
+    else {
         return Ok(with_cookies(logged_out("").with_link("Log in", "/login").show(), cookies));
     };
     let (metadata, id_token) =

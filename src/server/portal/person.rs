@@ -1,5 +1,6 @@
 //! Authentication of portal requests: cookies, sessions and CSRF protection.
 
+use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
 use axum::Json;
@@ -81,11 +82,6 @@ pub(super) fn cookie(headers: &HeaderMap, which: Cookie) -> Option<String> {
     values.next().filter(|value| !value.is_empty() && values.next().is_none()).map(str::to_owned)
 }
 
-/// Returns the session key from the request's cookie.
-pub(super) fn session_key(headers: &HeaderMap) -> Option<SessionKey> {
-    cookie(headers, Cookie::Session)?.parse().ok()
-}
-
 /// Returns whether the client accepts JSON, which marks it as a program.
 pub(super) fn wants_json(headers: &HeaderMap) -> bool {
     let accept = headers.get(ACCEPT).and_then(|accept| accept.to_str().ok());
@@ -159,19 +155,35 @@ impl FromRequestParts<Arc<Portal>> for PortalUser {
 }
 
 impl Portal {
+    /// Returns the session key from the request's cookie. A session is valid only at the port at
+    /// which it began.
+    pub(super) fn session_key(&self, headers: &HeaderMap) -> Option<SessionKey> {
+        let key: SessionKey = cookie(headers, Cookie::Session)?.parse().ok()?;
+        Some(if self.self_service_only { key.at_self_service_port() } else { key })
+    }
+
+    /// Returns a person whom the provider or the directory has described, as this port knows them.
+    pub(super) fn caller_at_port(&self, caller: Caller, remote: SocketAddr) -> Caller {
+        let caller = caller.with_address(remote);
+        if self.self_service_only { caller.for_self_service_only() } else { caller }
+    }
+
     async fn caller(&self, parts: &mut Parts) -> Result<Arc<Caller>, Failure> {
         let Some(peer) = parts.extensions.get::<PeerCertificates>().cloned() else {
             return Err(Failure::log_in(NextAction::Home, "the client could not be identified"));
         };
-        if let Some(shown) = self.bearer.authenticate_headers(&mut parts.headers, &peer).await {
+        // Tokens and certificates carry roles, so the self-service port accepts only its sessions.
+        if !self.self_service_only
+            && let Some(shown) = self.bearer.authenticate_headers(&mut parts.headers, &peer).await
+        {
             return Ok(shown?);
         }
-        if let Some(key) = session_key(&parts.headers)
+        if let Some(key) = self.session_key(&parts.headers)
             && let Some(caller) = self.logged_in(&key, parts, &peer).await?
         {
             return Ok(caller);
         }
-        if !peer.chain().is_empty() {
+        if !self.self_service_only && !peer.chain().is_empty() {
             let (cluster, now) = (self.context.cluster(), self.context.now());
             let caller = identify_cached(&peer, &self.authorities, cluster, now);
             return caller.map_err(|error| self.bearer.status(&error.into()).into());
@@ -204,6 +216,11 @@ impl Portal {
         let Some(found) = found.map_err(|error| self.bearer.status(&error))? else {
             return Ok(None);
         };
+        // No provider refreshes the session of a login link. Its roles come from the current grants.
+        if let Some(certificate) = found.caller.user_certificate() {
+            let caller = found.caller.with_address(peer.remote());
+            return Ok(self.authorities.trusts(&certificate).then(|| Arc::new(caller)));
+        }
         let age =
             self.context.cluster_time().as_millis().saturating_sub(found.renewed_at.as_millis());
         if let Some(login) = &self.directory {

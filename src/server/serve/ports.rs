@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_core::domain::limits;
+use holdfast_core::net::{host_and_port, host_of};
 use holdfast_core::tls::{AnonymousLimits, ConnectionCounters, IncomingOptions, incoming};
 use prost_types::FileDescriptorSet;
 use tokio::net::TcpListener;
@@ -16,9 +17,10 @@ use tonic_health::server::HealthReporter;
 use super::{KEEPALIVE_INTERVAL, MAX_TOKEN_HEADER_BYTES, Server, TlsReloader};
 use crate::error::ServeError;
 use crate::grpc::{
-    BearerAuthLayer, CallGuardLayer, CallerLimits, EnrolmentLayer, ObserveLayer, RpcMetrics,
-    Services, routes as api_routes,
+    BearerAuthLayer, CallGuardLayer, CallerLimits, EnrolmentLayer, LoginServices, ObserveLayer,
+    RpcMetrics, Services, routes as api_routes,
 };
+use crate::running::RunningServices;
 
 /// Maximum number of connections to the peer port: a handful of nodes with a few each.
 const MAX_PEER_CONNECTIONS: usize = 256;
@@ -77,11 +79,14 @@ impl Server {
         mut drain: watch::Receiver<bool>,
     ) -> impl Future<Output = ()> + Send + use<> {
         let options = self.incoming_options(self.config.limits.max_connections, counters);
+        let mut device_proxies = self.config.client_proxies.clone();
+        device_proxies.retain(|proxy| !self.config.client_proxies_for_users.contains(proxy));
         let options = IncomingOptions {
             max_per_address: self.config.limits.max_connections_per_address,
             anonymous: self.anonymous_limits(),
             proxies: self.config.client_proxies.clone(),
             proxy_protocol: true,
+            device_proxies,
             ..options
         };
         let enrolment = EnrolmentLayer::new(&self.context, Arc::clone(&self.sealing), rpc.clone());
@@ -137,12 +142,29 @@ impl Server {
         }
     }
 
+    /// Returns what the API needs to know about this server's portal and its logins.
+    pub(super) fn login_services(
+        &self,
+        portal: Option<&TcpListener>,
+        renewal: &TlsReloader,
+        running: &RunningServices,
+    ) -> LoginServices {
+        let address = portal.and_then(|listener| listener.local_addr().ok());
+        let host = host_of(&self.config.client_address);
+        let url = address.map(|address| format!("https://{}", host_and_port(host, address.port())));
+        LoginServices {
+            portal: url.zip(renewal.portal_fingerprint()),
+            directory: running.directory.clone(),
+        }
+    }
+
     /// Returns all services of the client port: the API, health checking and reflection.
     pub(super) fn api(
         &self,
         reporter: HealthReporter,
         descriptors: FileDescriptorSet,
         renewal: &TlsReloader,
+        logins: LoginServices,
     ) -> Result<Routes, ServeError> {
         let services = Services {
             context: Arc::clone(&self.context),
@@ -153,6 +175,7 @@ impl Server {
             reports: Arc::clone(&self.reports),
             reserved_paths: crate::config::ReservedPaths::of(&self.config),
             public_addresses: self.config.public_addresses.clone(),
+            logins,
         };
         let describe =
             |error: tonic_reflection::server::Error| ServeError::Descriptors(error.to_string());

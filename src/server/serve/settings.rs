@@ -312,7 +312,9 @@ impl<'a> SettingsApplier<'a> {
             Err(error) => (LoginConfig::default(), Err(error)),
         };
         let tokens = config.tokens.map(Arc::new);
-        let directory = config.directory.map(|directory| Arc::new(PasswordLogin::new(directory)));
+        let directory = config.directory.map(Arc::new);
+        self.running.directory.send_replace(directory.clone());
+        let directory = directory.map(|directory| Arc::new(PasswordLogin::new(directory)));
         let faults = self.server.node.faults();
         if let Some(tokens) = &tokens {
             tasks.spawn(Arc::clone(tokens).refresh_loop(faults.reporter(Component::LoginProvider)));

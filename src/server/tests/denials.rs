@@ -10,7 +10,7 @@ use super::*;
 /// Enough records for a listing of several messages, far more than can be in flight at once.
 const RECORDS: u64 = 5000;
 
-async fn deny(running: &TestServer, subject: &str) {
+pub(super) async fn deny(running: &TestServer, subject: &str) {
     let mut admin = AdminServiceClient::new(running.alice().await);
     let request = v1::DenyCertificateRequest {
         request_id: uuid::Uuid::new_v4().to_string(),

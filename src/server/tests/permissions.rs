@@ -33,6 +33,7 @@ AdminService/AcceptClock              . . . . X . . . .
 AdminService/AddDeviceToGroup         . . . . X . . . .
 AdminService/AllowCertificate         . . . . X . . . .
 AdminService/ConfirmRestore           . . . . X . . . .
+AdminService/CreateLoginLink          H A R U X M . . .
 AdminService/DenyCertificate          . . . . X . . . .
 AdminService/GetDevice                H A R . X . . . .
 AdminService/GrantRole                . . . . X . . . .
@@ -44,6 +45,7 @@ AdminService/ListHostNameMatches      . . . . X . . . .
 AdminService/OrderRotation            . . . . X . . . .
 AdminService/RemoveDeviceFromGroup    . . . . X . . . .
 AdminService/RevokeRole               . . . . X . . . .
+AdminService/UnlockLogin              . . . . X . . . .
 AuditService/GetHead                  . . . U . . . . .
 AuditService/ListRecords              . . . U . . . . .
 BackupService/CreateBackup            . . . . X . . . .
@@ -326,7 +328,7 @@ fn passed_authorisation(status: &Status) -> bool {
 
 /// Builds a request that sets only the device id, if it has that field. An unauthorised caller is
 /// refused before any other field is validated.
-fn request_of(rpc: &str) -> Bytes {
+pub(super) fn request_of(rpc: &str) -> Bytes {
     let descriptors = public_descriptors().unwrap();
     let (_, method) = rpc.split_once('/').unwrap();
     let mut messages = descriptors.file.iter().flat_map(|file| &file.message_type);

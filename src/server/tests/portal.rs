@@ -7,6 +7,7 @@ mod console;
 mod documented;
 mod key_status;
 mod login;
+mod login_link;
 mod ports;
 mod providers;
 mod rights;

@@ -35,6 +35,7 @@ impl<S: Store> Batch<'_, S> {
     ) -> RuleResult<Authorization> {
         let actor = &context.command.actor;
         let grants = match actor {
+            _ if context.command.claims.is_self_service_only => Grants::default(),
             Actor::Operator(operator) => granted_from(&self.txn, operator)?,
             // The roles come from the identity provider, through the node that verified the token.
             Actor::Oidc(_) => context.command.claims.grants.clone(),
@@ -184,7 +185,7 @@ impl<S: Store> Batch<'_, S> {
             Actor::Operator(operator) => !granted_from(&self.txn, operator)?.roles().is_empty(),
             Actor::Oidc(_) | Actor::Agent(_) | Actor::Node(_) => false,
         };
-        if !has_role {
+        if !has_role || context.command.claims.is_from_login_link {
             let action = context.command.body.audit_action();
             return Err(Rejection::NotGranted { actor: actor.clone(), action }.into());
         }

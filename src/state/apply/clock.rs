@@ -189,7 +189,16 @@ impl<S: Store> Batch<'_, S> {
         self.for_each_record(Table::Tallies, &[], |key, value| {
             if key.starts_with(keys::LOGIN_ATTEMPTS_PREFIX) {
                 let mut attempts: LoginAttempts = codec::decode(key, value)?;
-                attempts.until = earlier(attempts.until, step.size_ms);
+                let LoginAttempts { internal, self_service, domain, unlocked_until } =
+                    &mut attempts;
+                for until in [
+                    &mut internal.until,
+                    &mut self_service.until,
+                    &mut domain.until,
+                    unlocked_until,
+                ] {
+                    *until = earlier(*until, step.size_ms);
+                }
                 return Ok(codec::encode(&attempts));
             }
             let mut tallies: Tallies = codec::decode(key, value)?;

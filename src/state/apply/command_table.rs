@@ -75,6 +75,10 @@ table! {
     KeepSession(_) | CountLoginAttempt(_) | ClearLoginAttempts(_) => V1, Action::Login,
         AuditFields::default();
     EndSession(_) => V1, Action::Logout, AuditFields::default();
+    UnlockLogin(login) => V1, Action::LoginUnlock, AuditDetails::of(Detail::Identity, login);
+    CreateLoginLink(link) => V1, Action::LoginLink,
+        AuditDetails::of(Detail::Certificate, link.certificate.first);
+    UseLoginLink(_) => V1, Action::Login, of::event(Code::LoginLinkUsed);
     ApproveChange(id) => V1, Action::ChangeApprove, AuditDetails::of(Detail::Change, id);
     CancelChange(id) => V1, Action::ChangeCancel, AuditDetails::of(Detail::Change, id);
     ApplyDueChanges => V1, Action::ChangeDue, AuditFields::default();

@@ -107,9 +107,7 @@ impl<S: Store> Batch<'_, S> {
             joining_node,
         };
         self.txn.put(Table::Denials, &key, codec::encode(&denial))?;
-        if let DenialSubject::Identity(person) = subject {
-            self.end_sessions_of(person)?;
-        }
+        self.end_denied_sessions(subject)?;
         self.meta.denials += u64::from(is_new);
         self.meta.denial_changes += 1;
         Ok(())

@@ -2,7 +2,8 @@
 //! has verified the user's identity and roles.
 
 use holdfast_core::domain::{
-    Actor, AuditAction, AuditDetails, AuditOutcome, Detail, Grants, Text, Timestamp,
+    Actor, AuditAction, AuditCode, AuditDetails, AuditOutcome, DenialSubject, Detail, Grants,
+    Right, Text, Timestamp,
 };
 
 use super::audit_fields::AuditFields;
@@ -14,6 +15,8 @@ use crate::{Accepted, KeepSession, LoginAttempt, Rejection, Store, StoreError, T
 /// Maximum number of expired sessions that each new session deletes. It is greater than one, so
 /// that the backlog shrinks.
 const MAX_SESSIONS_PER_SWEEP: usize = 2;
+/// How long an administrator's unlock gives the self-service port more attempts, in milliseconds.
+const UNLOCK_TTL_MS: u64 = 3_600_000;
 
 impl<S: Store> Batch<'_, S> {
     /// Creates a portal session, or renews one with the current roles. `changed` in the response
@@ -41,12 +44,15 @@ impl<S: Store> Batch<'_, S> {
                 accounts: keep.accounts.clone(),
                 begun_at: now,
                 renewed_at: now,
+                certificate: None,
+                is_unused_link: false,
             };
             (session, None)
         } else {
             let found = session_from(&self.txn, keep.number)?.filter(|session| {
                 session.digest == keep.digest
                     && session.person == *person
+                    && session.claims.is_self_service_only == claims.is_self_service_only
                     && now < session.ends_at()
             });
             let Some(found) = found else { return Ok(Accepted::Done { changed: false }) };
@@ -57,10 +63,11 @@ impl<S: Store> Batch<'_, S> {
         let key = keys::sequence(session.number);
         self.txn.put(Table::Sessions, &key, codec::encode(&session))?;
         if previous_roles.as_ref() != Some(&claims.grants) {
+            let port = claims.is_self_service_only.then_some(AuditCode::SelfServicePort);
             // The account links the login to the user, so that an erasure finds the login.
             let audit_fields = AuditFields {
                 user: session.accounts.first().cloned(),
-                details: role_details(&claims.grants),
+                details: role_details(&claims.grants).with_all(Detail::Event, port),
                 ..AuditFields::default()
             };
             self.record(context, AuditAction::Login, AuditOutcome::Ok, audit_fields);
@@ -91,15 +98,13 @@ impl<S: Store> Batch<'_, S> {
         attempt: &LoginAttempt,
     ) -> RuleResult<Accepted> {
         require_node(context)?;
-        let now = self.meta.time;
-        let earlier = login_attempts_from(&self.txn, &attempt.login, now)?;
-        let changed = earlier < attempt.limit;
-        if changed {
-            let until = Timestamp::from_millis(now.as_millis().saturating_add(attempt.window_ms));
-            let attempts = codec::encode(&LoginAttempts { count: earlier + 1, until });
-            self.txn.put(Table::Tallies, &keys::login_attempts(&attempt.login), attempts)?;
+        let earlier = login_attempts_from(&self.txn, &attempt.login)?;
+        let counted = earlier.with(attempt, self.meta.time);
+        if let Some(attempts) = &counted {
+            let key = keys::login_attempts(&attempt.login);
+            self.txn.put(Table::Tallies, &key, codec::encode(attempts))?;
         }
-        Ok(Accepted::Done { changed })
+        Ok(Accepted::Done { changed: counted.is_some() })
     }
 
     /// Resets an account's count of login attempts.
@@ -113,7 +118,40 @@ impl<S: Store> Batch<'_, S> {
         Ok(Accepted::Done { changed: true })
     }
 
-    /// Ends all sessions of a denied user, who must log in again if the denial is lifted.
+    /// Discards an account's count of login attempts at an administrator's request.
+    pub(super) fn unlock_login(
+        &mut self,
+        context: &Context<'_>,
+        login: &Actor,
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeDenials)? {
+            return Ok(accepted);
+        }
+        let until_ms = self.meta.time.as_millis().saturating_add(UNLOCK_TTL_MS);
+        let unlocked_until = Timestamp::from_millis(until_ms);
+        let attempts = LoginAttempts { unlocked_until, ..LoginAttempts::default() };
+        self.txn.put(Table::Tallies, &keys::login_attempts(login), codec::encode(&attempts))?;
+        self.finish_change(context, true)
+    }
+
+    /// Ends the sessions and the login links that depend on a denied identity or certificate. Their
+    /// user must log in again if the denial is lifted.
+    pub(super) fn end_denied_sessions(
+        &mut self,
+        subject: &DenialSubject,
+    ) -> Result<(), StoreError> {
+        match subject {
+            DenialSubject::Identity(person) => self.end_sessions_of(person),
+            DenialSubject::Certificate(denied) => self.end_sessions(|session| {
+                session
+                    .certificate
+                    .is_some_and(|own| own.first == *denied || own.renewal == Some(*denied))
+            }),
+            DenialSubject::AgentCa(_) => Ok(()),
+        }
+    }
+
+    /// Ends all sessions and login links of a user.
     pub(super) fn end_sessions_of(&mut self, person: &Actor) -> Result<(), StoreError> {
         self.end_sessions(|session| session.person == *person)
     }
@@ -141,7 +179,7 @@ impl<S: Store> Batch<'_, S> {
 
     /// Deletes the expired sessions among the few oldest portal sessions, which have the lowest
     /// numbers.
-    fn sweep_sessions(&mut self) -> Result<(), StoreError> {
+    pub(super) fn sweep_sessions(&mut self) -> Result<(), StoreError> {
         for (key, _) in self.txn.range(Table::Sessions, &[], &[], MAX_SESSIONS_PER_SWEEP)? {
             let session: Option<Session> = self.txn.record(Table::Sessions, &key)?;
             if session.is_some_and(|session| self.meta.time >= session.ends_at()) {

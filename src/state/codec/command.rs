@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use holdfast_core::domain::{
     ComplianceStatus, DeviceId, Fingerprint, KeyIdPrefix, NodeId, PresentedCertificate, Timestamp,
-    TokenBinding, limits,
+    TokenBinding, UserCertificate, limits,
 };
 use holdfast_proto::store::v1 as pb;
 use sha2::{Digest as _, Sha256};
@@ -18,6 +18,7 @@ use crate::{
     RequestApproval, RequestExemption, Reseal, ResealedKey, Rotate, SetCompliancePolicy,
     SetDisclosurePolicy, Signer, StateChange, StateVersion, StoredFile, Unseal, UnsealedBy,
 };
+use crate::{CreateLoginLink, UseLoginLink};
 
 /// Encodes a command as a log entry.
 pub fn encode_command(command: &Command) -> Bytes {
@@ -193,6 +194,9 @@ choice! { CommandBody = command_body::Body in CommandBody.body {
     EndSession(number) = EndSession,
     CountLoginAttempt(attempt) = CountLoginAttempt,
     ClearLoginAttempts(login) = ClearLoginAttempts,
+    UnlockLogin(login) = UnlockLogin,
+    CreateLoginLink(link) = CreateLoginLink,
+    UseLoginLink(link) = UseLoginLink,
     DiscloseOwn(own) = DiscloseOwn,
     ImportKeys(import) = ImportKeys,
     ReportSync(report) = ReportSync,
@@ -253,7 +257,15 @@ message! {
     };
     Forwarded = Forwarded { file, syslog, webhook, mail, mail_pending };
     KeepSession = KeepSession { number, digest, accounts };
-    LoginAttempt = LoginAttempt { login, limit, window_ms };
+    LoginAttempt = LoginAttempt {
+        login, is_self_service, limit, domain_count, domain_limit, reserve, window_ms,
+    };
+    UserCertificate = UserCertificate {
+        first, renewal, issuer;
+        not_before: not_before_ms, not_after: not_after_ms,
+    };
+    CreateLoginLink = CreateLoginLink { digest, certificate };
+    UseLoginLink = UseLoginLink { number, digest, session_digest };
     DiscloseOwn = DiscloseOwn { reason, accounts, without, domains; protector: protector_id };
     ImportedKey = ImportedKey {
         protector_kind, volume_kind, key, package, host_name, disclosed;

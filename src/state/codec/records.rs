@@ -13,10 +13,11 @@ use super::CodecError;
 use super::fields::*;
 use crate::clock::{ClockReading, ClockStep, ClusterClock, MAX_CLOCK_STEPS};
 use crate::records::{
-    AgentRun, Approval, ApprovalState, BackupFailure, BackupRecord, Decision, Denial, Device,
-    Enrolment, ExemptionRecord, Grant, Inheritance, Installation, KeyRecord, KeyRef, LoginAttempts,
-    Mark, MassRecovery, Membership, PendingChange, PolicyRecord, PolicyVersion, RememberedResponse,
-    Replaced, RequestRecord, Seal, Session, Tallies, Tally, Token, Volume, keys,
+    AgentRun, Approval, ApprovalState, AttemptCounter, BackupFailure, BackupRecord, Decision,
+    Denial, Device, Enrolment, ExemptionRecord, Grant, Inheritance, Installation, KeyRecord,
+    KeyRef, LoginAttempts, Mark, MassRecovery, Membership, PendingChange, PolicyRecord,
+    PolicyVersion, RememberedResponse, Replaced, RequestRecord, Seal, Session, Tallies, Tally,
+    Token, Volume, keys,
 };
 use crate::{
     AgentCa, DayTotal, EpochRecord, Forwarded, RestoreStatus, Signer, StateMeta, StoredFile,
@@ -86,7 +87,7 @@ keyed! {
         token: token_id, enrolled_at: enrolled_at_ms, issued_at: issued_at_ms,
     };
     Session[number: sequence_from] = Session {
-        digest, person, claims, accounts;
+        digest, person, claims, accounts, certificate, is_unused_link;
         begun_at: begun_at_ms, renewed_at: renewed_at_ms,
     };
     PolicyVersion[version: sequence_from] = CompliancePolicy { text, set_by; set_at: set_at_ms };
@@ -149,7 +150,11 @@ message! {
     };
     BackupRecord = BackupRecord { running, stored, failure; node: node_id, begun_at: begun_at_ms };
     BackupFailure = BackupFailure { ; node: node_id, at: at_ms, error: problem };
-    LoginAttempts = LoginAttempts { count; until: until_ms };
+    AttemptCounter = AttemptCounter { count; until: until_ms };
+    LoginAttempts = LoginAttempts {
+        internal, self_service, domain;
+        unlocked_until: unlocked_until_ms,
+    };
     Tallies = Tallies { minutes, hours };
     ExemptionRecord = ExemptionRecord {
         subject, state, by, reason, device_only;

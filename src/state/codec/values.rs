@@ -68,7 +68,7 @@ enums! {
         SettingChange, DeletionSchedule, DeletionCancel, KeyDelete, DeviceDelete, AuditArchive,
         MassRecoveryEnd, RotationOrder, CompliancePolicy, ExemptionRequest, ExemptionGrant,
         UnlockChange,
-        ExemptionDeny, Login, Logout, Import, DeviceMerge, DeviceUnmerge,
+        ExemptionDeny, Login, Logout, LoginLink, LoginUnlock, Import, DeviceMerge, DeviceUnmerge,
         InheritanceBegin, InheritanceEnd, UserErase, Erasure, Unreadable,
         DeviceRetire, DeviceReturn, DeviceLost, DeviceFound, HoldPlace, HoldLift, DeviceEvidence,
         DeviceUnplaced,
@@ -274,6 +274,8 @@ by_hand! {
             }).collect(),
             display_name: claims.display_name.to_string(),
             lacks_second_factor: claims.lacks_second_factor,
+            is_self_service_only: claims.is_self_service_only,
+            is_from_login_link: claims.is_from_login_link,
         }),
         from |claims, field| {
             let claims = claims.unwrap_or_default();
@@ -294,6 +296,8 @@ by_hand! {
                 grants: grants.into_iter().collect(),
                 display_name: Text::name(field, claims.display_name)?,
                 lacks_second_factor: claims.lacks_second_factor,
+                is_self_service_only: claims.is_self_service_only,
+                is_from_login_link: claims.is_from_login_link,
             })
         },
     }

@@ -2,9 +2,9 @@
 
 use holdfast_core::domain::{Actor, Timestamp};
 
-use super::{Source, keys, read_record};
+use super::{SCAN_RECORDS, Source, decode_records, keys, read_record};
 use crate::records::{LoginAttempts, Session};
-use crate::{Store, StoreError, Table};
+use crate::{LoginAttempt, Store, StoreError, Table};
 
 /// Returns the portal session with this number, or `None` if none is stored. Expiry is not checked.
 pub fn session(store: &impl Store, number: u64) -> Result<Option<Session>, StoreError> {
@@ -18,21 +18,37 @@ pub(crate) fn session_from(
     read_record(source, Table::Sessions, &keys::sequence(number))
 }
 
-/// Returns the number of an account's login attempts that still count at `now`.
-pub fn login_attempts(
+/// Returns the unused login link with this digest among those with a number below `before`.
+pub fn login_link(
     store: &impl Store,
-    login: &Actor,
+    digest: &[u8; 32],
+    before: u64,
+) -> Result<Option<Session>, StoreError> {
+    let mut from = 0;
+    while from < before {
+        let records = store.scan(Table::Sessions, &[], &keys::sequence(from), SCAN_RECORDS)?;
+        let sessions: Vec<Session> = decode_records(Table::Sessions, &records)?;
+        from = sessions.last().map_or(before, |last| last.number.saturating_add(1));
+        let link = sessions.into_iter().find(|one| one.is_unused_link && one.digest == *digest);
+        if link.is_some() {
+            return Ok(link);
+        }
+    }
+    Ok(None)
+}
+
+/// Returns true if the limits on wrong passwords admit this attempt at `now`.
+pub fn admits_login_attempt(
+    store: &impl Store,
+    attempt: &LoginAttempt,
     now: Timestamp,
-) -> Result<u32, StoreError> {
-    login_attempts_from(store, login, now)
+) -> Result<bool, StoreError> {
+    Ok(login_attempts_from(store, &attempt.login)?.with(attempt, now).is_some())
 }
 
 pub(crate) fn login_attempts_from(
     source: &impl Source,
     login: &Actor,
-    now: Timestamp,
-) -> Result<u32, StoreError> {
-    let stored: Option<LoginAttempts> =
-        read_record(source, Table::Tallies, &keys::login_attempts(login))?;
-    Ok(stored.filter(|attempts| now < attempts.until).map_or(0, |attempts| attempts.count))
+) -> Result<LoginAttempts, StoreError> {
+    Ok(read_record(source, Table::Tallies, &keys::login_attempts(login))?.unwrap_or_default())
 }

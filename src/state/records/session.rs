@@ -1,8 +1,10 @@
 //! Stored records of portal sessions.
 
-use holdfast_core::domain::{Actor, LoginClaims, Timestamp, User, limits};
+use holdfast_core::domain::{Actor, LoginClaims, Timestamp, User, UserCertificate, limits};
 
-/// A user's login session at the portal.
+use crate::LoginAttempt;
+
+/// A user's login session at the portal, or a login link that can be exchanged for one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Session {
     /// The session number: the log index of the entry that created the session.
@@ -19,19 +21,64 @@ pub struct Session {
     pub begun_at: Timestamp,
     /// The time of the last check with the identity provider.
     pub renewed_at: Timestamp,
+    /// The certificate that created the login link; `None` for any other login.
+    pub certificate: Option<UserCertificate>,
+    /// Whether the record is a login link that has not been used. Such a record is no session.
+    pub is_unused_link: bool,
 }
 
 impl Session {
     /// Returns the time at which the session expires at the latest.
     pub const fn ends_at(&self) -> Timestamp {
-        Timestamp::from_millis(self.begun_at.as_millis().saturating_add(limits::MAX_SESSION_MS))
+        let ttl_ms =
+            if self.is_unused_link { limits::LOGIN_LINK_TTL_MS } else { limits::MAX_SESSION_MS };
+        Timestamp::from_millis(self.begun_at.as_millis().saturating_add(ttl_ms))
     }
 }
 
 /// The passwords that were tried for an Active Directory account since its last successful login.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct LoginAttempts {
+    pub(crate) internal: AttemptCounter,
+    pub(crate) self_service: AttemptCounter,
+    /// The attempts at both ports. As in the domain, an attempt at either port keeps all earlier
+    /// ones counted. A controller's own count is not enough, because it omits the passwords that
+    /// are in flight and those that other controllers have received.
+    pub(crate) domain: AttemptCounter,
+    /// The time until which an administrator's unlock lets the self-service port use the reserve
+    /// of the internal port, except for one attempt.
+    pub(crate) unlocked_until: Timestamp,
+}
+
+/// A count of login attempts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct AttemptCounter {
     pub(crate) count: u32,
     /// The time at which the count starts again.
     pub(crate) until: Timestamp,
+}
+
+impl AttemptCounter {
+    fn at(self, now: Timestamp) -> u32 {
+        if now < self.until { self.count } else { 0 }
+    }
+}
+
+impl LoginAttempts {
+    /// Returns the counts with one more attempt, or `None` if a limit forbids the attempt.
+    pub(crate) fn with(mut self, attempt: &LoginAttempt, now: Timestamp) -> Option<Self> {
+        let (port, reserve) = match attempt.is_self_service {
+            false => (&mut self.internal, 0),
+            true if now < self.unlocked_until => (&mut self.self_service, 1),
+            true => (&mut self.self_service, attempt.reserve),
+        };
+        let (own, all) = (port.at(now), self.domain.at(now).max(attempt.domain_count));
+        if own >= attempt.limit || all >= attempt.domain_limit.saturating_sub(reserve) {
+            return None;
+        }
+        let until = Timestamp::from_millis(now.as_millis().saturating_add(attempt.window_ms));
+        *port = AttemptCounter { count: own + 1, until };
+        self.domain = AttemptCounter { count: all + 1, until };
+        Some(self)
+    }
 }

@@ -78,6 +78,9 @@ fn commands() -> Vec<Command> {
         CommandBody::ApplyDueChanges,
         super::session::attempt(1),
         CommandBody::ClearLoginAttempts(super::session::account(1)),
+        CommandBody::UnlockLogin(super::session::account(1)),
+        super::login_link::create(7),
+        super::login_link::use_link(1, 7),
         super::erasure::erase("eve", &[operator("eve")]),
         super::erasure::step(),
         CommandBody::RetireSilentDevices(vec![device(1)]),
@@ -208,6 +211,9 @@ fn permitted_actor(body: &CommandBody) -> Actor {
         | CommandBody::ChangeDeviceState(_)
         | CommandBody::RemoveFromGroup { .. } => operator(ROOT),
         CommandBody::CountLoginAttempt(_) | CommandBody::ClearLoginAttempts(_) => node(1),
+        CommandBody::UnlockLogin(_)
+        | CommandBody::CreateLoginLink(_)
+        | CommandBody::UseLoginLink(_) => operator(ROOT),
         CommandBody::KeepSession(_) | CommandBody::EndSession(_) | CommandBody::DiscloseOwn(_) => {
             person("1234")
         }

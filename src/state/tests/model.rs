@@ -244,6 +244,9 @@ impl Model {
                 CommandBody::ReportUnlockChange(_) => unreachable!("see tests/unlock_change"),
                 CommandBody::KeepSession(_)
                 | CommandBody::EndSession(_)
+                | CommandBody::UnlockLogin(_)
+                | CommandBody::CreateLoginLink(_)
+                | CommandBody::UseLoginLink(_)
                 | CommandBody::CountLoginAttempt(_)
                 | CommandBody::ClearLoginAttempts(_) => {
                     unreachable!("see tests/session")

@@ -1,6 +1,6 @@
 //! Tests of portal sessions.
 
-use holdfast_core::domain::{Actor, AuditAction, DenialSubject, Role, limits};
+use holdfast_core::domain::{Actor, AuditAction, DenialSubject, LoginClaims, Role, limits};
 
 use super::oidc::{person, send_with_roles};
 use crate::testing::*;
@@ -16,13 +16,83 @@ pub(super) fn account(rid: u32) -> Actor {
     format!("ad/S-1-5-21-1-2-3-{rid}").parse().unwrap()
 }
 
-/// Returns a login attempt for an account that is allowed two attempts a minute.
+/// Returns an attempt at the internal port, for an account that is allowed two attempts a minute.
 pub(super) fn attempt(rid: u32) -> CommandBody {
     CommandBody::CountLoginAttempt(LoginAttempt {
         login: account(rid),
+        is_self_service: false,
         limit: 2,
+        domain_count: 0,
+        domain_limit: u32::MAX,
+        reserve: 0,
         window_ms: 60_000,
     })
+}
+
+/// Returns how many of ten attempts at one port are admitted. `domain` is the controller's count,
+/// the domain's limit and the reserve.
+fn admitted(rig: &mut Rig, is_self_service: bool, domain: (u32, u32, u32)) -> usize {
+    let CommandBody::CountLoginAttempt(base) = attempt(1) else { unreachable!() };
+    let (domain_count, domain_limit, reserve) = domain;
+    let attempt =
+        LoginAttempt { is_self_service, limit: 5, domain_count, domain_limit, reserve, ..base };
+    let results =
+        (0..10).map(|_| rig.accept(node(1), CommandBody::CountLoginAttempt(attempt.clone())));
+    results.filter(|result| *result == Accepted::Done { changed: true }).count()
+}
+
+#[test]
+fn each_port_has_its_own_attempts_and_both_stay_below_the_domains_threshold() {
+    let (unlimited, threshold_of_10) = ((0, u32::MAX, 5), (0, 9, 5));
+    for (domain, ports, expected) in [
+        (unlimited, [true, false], [5, 5]),
+        (unlimited, [false, true], [5, 5]),
+        (threshold_of_10, [true, false], [4, 5]),
+        ((0, 2, 1), [true, false], [1, 1]),
+        // Wrong passwords elsewhere reduce the share of the self-service port first.
+        ((3, 9, 5), [true, false], [1, 5]),
+    ] {
+        let mut rig = Rig::ready();
+        assert_eq!(ports.map(|port| admitted(&mut rig, port, domain)), expected, "{domain:?}");
+    }
+}
+
+#[test]
+fn self_service_port_gets_no_new_attempts_while_the_domain_still_counts_its_old_ones() {
+    let (mut rig, domain) = (Rig::ready(), (0, 9, 5));
+    assert_eq!(admitted(&mut rig, true, domain), 4);
+    rig.now += 59_000;
+    rig.accept(node(1), attempt(1));
+    rig.now += 59_000;
+    assert_eq!([true, false].map(|port| admitted(&mut rig, port, domain)), [0, 4]);
+}
+
+#[test]
+fn unlock_ends_a_pause_and_leaves_one_attempt_to_the_internal_port() {
+    let mut rig = Rig::ready();
+    assert_eq!(admitted(&mut rig, true, (0, 5, 3)), 2);
+    let unlock = || CommandBody::UnlockLogin(account(1));
+    assert!(matches!(rig.refuse(operator(HUGO), unlock()), Rejection::NotGranted { .. }));
+    rig.accept(operator(ROOT), unlock());
+    assert_eq!(rig.last_audit().action, AuditAction::LoginUnlock);
+    assert_eq!([true, false].map(|port| admitted(&mut rig, port, (2, 5, 3))), [2, 1]);
+    rig.now += 3_600_000;
+    assert_eq!(admitted(&mut rig, true, (0, 5, 3)), 2);
+}
+
+#[test]
+fn session_of_the_self_service_port_has_no_roles_and_cannot_change_its_port() {
+    let mut rig = Rig::ready();
+    let claims = LoginClaims { is_self_service_only: true, ..DESK.iter().copied().collect() };
+    let mut send =
+        |actor, body| super::login_link::send_with_claims(&mut rig, actor, &claims, body);
+    for actor in [person("alice"), operator(HUGO)] {
+        let refused = send(actor, CommandBody::FindKeys(crate::FindQuery::Device(device(1))));
+        assert!(matches!(refused.outcome, Err(Rejection::NotGranted { .. })), "{refused:?}");
+    }
+    let number = send(person("alice"), keep(0, 7)).position.index;
+    let renewed = send_with_roles(&mut rig, person("alice"), DESK, 2, keep(number, 7));
+    assert_eq!(renewed, Ok(Accepted::Done { changed: false }));
 }
 
 #[test]

@@ -88,13 +88,25 @@ fn pending_change_is_void_once_its_group_changes_and_outlasts_other_groups() {
 }
 
 #[test]
-fn url_cannot_be_changed_behind_the_approver_of_a_login() {
+fn one_administrator_cannot_send_the_login_links_of_another_to_a_new_url_at_once() {
     let mut rig = rig_with("portal.url=good");
+    held(&mut rig, "portal.url=evil");
+    rig.accept(operator(ROOT), edit("portal.url="));
+    assert_eq!(value(&rig, "portal.url"), "");
+    held(&mut rig, "portal.url=evil");
+}
+
+#[test]
+fn url_cannot_be_changed_behind_the_approver_of_a_login() {
+    let mut rig = rig_with("portal.self_service_url=good");
     let login = held(&mut rig, "oidc.issuer=a");
-    rig.accept(operator(ROOT), edit("portal.url=evil"));
+    rig.accept(operator(ROOT), edit("portal.self_service_url=evil"));
     assert_eq!(rig.refuse(operator(RUTH), ApproveChange(login)), Rejection::UnknownChange(login));
     let login = held(&mut rig, "oidc.issuer=a");
-    assert_eq!(rig.last_audit().details.to_string(), r#"change 2, portal.url stays "evil""#);
+    assert_eq!(
+        rig.last_audit().details.to_string(),
+        r#"change 2, portal.self_service_url stays "evil""#
+    );
     rig.accept(operator(ROOT), edit("portal.notice=x"));
     rig.accept(operator(RUTH), ApproveChange(login));
 }

@@ -320,7 +320,7 @@ async fn destroy_and_restore(hosts: &Hosts) {
 /// Extracts the commands from the manual's pages, counts them, and runs them on hosts with systemd.
 #[test]
 fn the_manual_installs_in_12_commands_and_restores_in_8() {
-    let tools = "cryptsetup chromedriver pk12util openssl";
+    let tools = "cryptsetup chromedriver openssl";
     tools.split(' ').for_each(require::tool);
     run_on_hosts_with_systemd("manual.py", &[]);
 }

@@ -117,6 +117,10 @@ pub enum AuditAction {
     Login,
     /// A user logged out of the portal.
     Logout,
+    /// The holder of a certificate created a login link.
+    LoginLink,
+    /// An administrator ended the pause that follows wrong passwords.
+    LoginUnlock,
     /// Keys were imported from another system.
     Import,
     /// An administrator merged one device record into another.
@@ -165,7 +169,7 @@ pub enum AuditAction {
 }
 
 impl AuditAction {
-    pub const ALL: [Self; 75] = [
+    pub const ALL: [Self; 77] = [
         Self::Bootstrap,
         Self::Escrow,
         Self::Find,
@@ -219,6 +223,8 @@ impl AuditAction {
         Self::UnlockChange,
         Self::Login,
         Self::Logout,
+        Self::LoginLink,
+        Self::LoginUnlock,
         Self::Import,
         Self::DeviceMerge,
         Self::DeviceUnmerge,
@@ -300,6 +306,8 @@ impl AuditAction {
             Self::UnlockChange => "unlock-change",
             Self::Login => "login",
             Self::Logout => "logout",
+            Self::LoginLink => "login-link",
+            Self::LoginUnlock => "login-unlock",
             Self::Import => "import",
             Self::DeviceMerge => "device-merge",
             Self::DeviceUnmerge => "device-unmerge",

@@ -315,6 +315,8 @@ codes! {
     RestoreRehearsed = "restore-rehearsed", "a restore was rehearsed";
     AutoUnseal = "auto-unseal", "nodes may read the root key again";
     RootKeyInFile = "root-key-in-file", "root key in a file";
+    LoginLinkUsed = "login-link-used", "a login link was used";
+    SelfServicePort = "self-service-port", "at the self-service port";
     Comparison = "comparison", "keys were compared with the stored keys";
     SyncStatus = "sync-status", "a sync status was reported";
     SyncForgotten = "sync-forgotten", "a sync source was forgotten";

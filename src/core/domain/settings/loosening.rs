@@ -52,6 +52,11 @@ fn recipients_of(secret: &str) -> &'static [&'static str] {
 }
 
 impl Settings {
+    /// Returns whether a login must prove a second factor.
+    pub fn requires_second_factor(&self) -> bool {
+        SECOND_FACTOR.iter().any(|key| !self.list(key).is_empty())
+    }
+
     /// Returns whether `new` may use the secret of this name with another host.
     pub fn changes_recipient(&self, new: &Self, secret: &str) -> bool {
         let is_new = |key: &&str| new.get(key).is_some() && new.get(key) != self.get(key);
@@ -104,7 +109,11 @@ impl Settings {
             SettingGroup::Mail => self.has_group(group),
             SettingGroup::Login | SettingGroup::Portal => new.has_login(),
         };
-        self.lifts_restriction(new) || self.is_loosened_in(new, is_in_use)
+        // Login links lead to this URL even while no login is configured, and its page can read
+        // their secret.
+        let link_url = new.get("portal.url");
+        let redirects_links = link_url.is_some() && link_url != self.get("portal.url");
+        redirects_links || self.lifts_restriction(new) || self.is_loosened_in(new, is_in_use)
     }
 
     /// Returns whether `new` loosens a setting of the groups that `is_selected` accepts, in the

@@ -209,6 +209,7 @@ async fn with_directory(directory: &Directory, name: &str, printer: Printer) -> 
         ("groups with a role", json!(account.groups)),
         ("lockout threshold", json!(lockout.threshold)),
         ("attempts at the portal", json!(lockout.limit)),
+        ("attempts at the self-service port", json!(lockout.self_service_limit())),
         ("minutes until they are counted anew", json!(lockout.window_ms / 60_000)),
     ]
     .map(|(name, value)| (name.to_owned(), value))

@@ -13,10 +13,11 @@ use crate::setup::host;
 /// Maximum size of a configuration file, a certificate chain or a private key, in bytes.
 const MAX_FILE_BYTES: u64 = 1024 * 1024;
 /// The keys and tables that a new server copies.
-const SHARED_KEYS: [&str; 14] = [
+const SHARED_KEYS: [&str; 15] = [
     "cluster_id",
     "public_addresses",
     "client_proxies",
+    "client_proxies_for_users",
     "portal_listen",
     "portal_self_service_listen",
     "root_key_copy_check",

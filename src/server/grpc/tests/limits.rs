@@ -183,6 +183,14 @@ fn of_identities() -> Vec<(&'static str, String)> {
             ),
         ),
         ("Lifetime of a portal session", time(MAX_SESSION_MS)),
+        ("Lifetime of a login link", time(LOGIN_LINK_TTL_MS)),
+        (
+            "Failed password logins of one address, per port and server",
+            format!(
+                "{MAX_LOGIN_FAILURES_PER_ADDRESS}, and then one in {}",
+                time(LOGIN_FAILURE_INTERVAL_MS)
+            ),
+        ),
     ]
 }
 

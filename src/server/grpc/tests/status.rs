@@ -54,7 +54,8 @@ fn tokens() -> [TokenError; 20] {
     ]
 }
 
-const DENIED_REASONS: [&str; 6] = [
+const DENIED_REASONS: [&str; 7] = [
+    "PROXY_FOR_DEVICES",
     "NOT_AN_AGENT",
     "NOT_AN_OPERATOR",
     "NOT_A_PERSON",
@@ -100,6 +101,7 @@ fn errors() -> Vec<ServiceError> {
             needs_approval: false,
         }),
         ServiceError::DeletedMeanwhile,
+        ServiceError::Directory("no answer".into()),
         ServiceError::NotInitialised,
         ServiceError::AlreadyInitialised,
         ServiceError::NoSuchDevice,

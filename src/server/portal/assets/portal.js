@@ -130,7 +130,24 @@ function keepCurrent(part) {
   }, part.dataset.seconds * 1000);
 }
 
+// Moves the secret of a login link from the address into the form. The person still has to submit
+// the form, so a link scanner that runs scripts does not use the link.
+function takeLoginLink(input) {
+  const take = () => {
+    if (!location.hash) return;
+    Object.assign(input, { type: "hidden", value: location.hash });
+    input.parentElement.hidden = true;
+    history.replaceState(null, "", location.pathname + location.search);
+  };
+  take();
+  // A second link that is opened in the same tab differs only in its fragment.
+  addEventListener("hashchange", take);
+  // The second click of a double click would find the link used.
+  input.form.onsubmit = () => { input.form.querySelector("button").disabled = true; };
+}
+
 localiseTimes();
+if (get("login-link")) takeLoginLink(get("login-link"));
 if (get("pick-all")) selectDevices(get("pick-all"));
 if (get("live")) keepCurrent(get("live"));
 // A confirmation is not shown again when the page is reloaded or bookmarked.

@@ -11,7 +11,7 @@ use axum::extract::State;
 use axum::response::{Redirect, Response};
 use holdfast_auth::Caller;
 use holdfast_auth::directory::{AccountQuery, Directory, FoundAccount, PasswordCheck};
-use holdfast_core::domain::Actor;
+use holdfast_core::domain::{Actor, limits};
 use holdfast_core::faults::FaultReporter;
 use holdfast_core::tls::PeerCertificates;
 use holdfast_service::{ServiceError, SessionKey};
@@ -22,7 +22,7 @@ use zeroize::Zeroizing;
 
 use super::shared::{local_path, with_cookies};
 use crate::portal::Portal;
-use crate::portal::person::{Cookie, CsrfToken, Submitted, session_key, wants_json};
+use crate::portal::person::{Cookie, CsrfToken, Submitted, wants_json};
 use crate::portal::phrases::translate;
 use crate::portal::response::{Failure, HandlerResult, page};
 use crate::portal::words::words;
@@ -30,6 +30,8 @@ use crate::portal::words::words;
 /// Maximum number of logins that one port sends to the domain controllers at a time. Further logins
 /// wait.
 const MAX_CONCURRENT_LOGINS: usize = 16;
+// Logins in progress count as failures of their address, which must leave room for real failures.
+const _: () = assert!(MAX_CONCURRENT_LOGINS < limits::MAX_LOGIN_FAILURES_PER_ADDRESS as usize);
 /// Timeout for that wait. While the controllers hang, logins arrive faster than they fail.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Age of a session's roles from which a request reads the account again, in milliseconds.
@@ -37,8 +39,10 @@ const REFRESH_INTERVAL_MS: u64 = 60_000;
 
 /// The Active Directory domain that people log in with.
 pub(crate) struct PasswordLogin {
-    directory: Directory,
+    directory: Arc<Directory>,
     logins: Semaphore,
+    /// The self-service port has its own queue, so that the internet cannot fill the other one.
+    self_service_logins: Semaphore,
 }
 
 /// The reason why a login was refused, as far as the person may learn it.
@@ -47,6 +51,8 @@ pub(super) enum Fault {
     /// Everything that would otherwise reveal which accounts exist: an unknown name, a wrong
     /// password, a disabled account, and the limit on attempts.
     Refused,
+    /// The client's address has had too many failed logins.
+    AddressLimited,
     PasswordExpired,
     NoRole,
     Unavailable,
@@ -56,6 +62,7 @@ impl Fault {
     const fn status(self) -> StatusCode {
         match self {
             Self::Refused => StatusCode::UNAUTHORIZED,
+            Self::AddressLimited => StatusCode::TOO_MANY_REQUESTS,
             Self::PasswordExpired | Self::NoRole => StatusCode::FORBIDDEN,
             Self::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
         }
@@ -64,6 +71,7 @@ impl Fault {
     const fn reason(self) -> &'static str {
         match self {
             Self::Refused => "LOGIN_REFUSED",
+            Self::AddressLimited => "TOO_MANY_FAILED_LOGINS",
             Self::PasswordExpired => "PASSWORD_EXPIRED",
             Self::NoRole => "DIRECTORY_NO_ROLE",
             Self::Unavailable => "DIRECTORY_UNAVAILABLE",
@@ -74,6 +82,9 @@ impl Fault {
         match self {
             Self::Refused => {
                 "The name or the password is wrong, or the account is disabled. After several wrong passwords, even the right one is refused for a while: wait, or ask the help desk."
+            }
+            Self::AddressLimited => {
+                "Too many logins from your network have failed. Your password was not checked. Try again in a minute."
             }
             Self::PasswordExpired => {
                 "Your password must be changed first. Change it on another computer, or ask the help desk."
@@ -90,6 +101,24 @@ impl Fault {
 
 /// A refused login: what the person is told, and the reason in the audit log.
 type Refusal = (Fault, &'static str);
+
+impl From<Fault> for Refusal {
+    fn from(fault: Fault) -> Self {
+        (fault, fault.reason())
+    }
+}
+
+/// Counts a refused login for the audit log, and returns what the person is told.
+fn refuse(
+    portal: &Portal,
+    account: Option<&Caller>,
+    remote: SocketAddr,
+    refusal: Refusal,
+) -> Fault {
+    let ((fault, reason), address) = (refusal, remote.ip().to_canonical());
+    portal.context.count_refused_login(account, address, portal.self_service_only, reason);
+    fault
+}
 
 /// The fields of the password form.
 #[derive(Deserialize)]
@@ -165,7 +194,7 @@ pub(in crate::portal) async fn submit(
     let failed = |error| Failure::from(portal.bearer.status(&error));
     match login.log_in(&portal, &name, &password, peer.remote()).await.map_err(failed)? {
         Ok(caller) => {
-            let key = portal.context.keep_session(&caller, session_key(&headers)).await;
+            let key = portal.context.keep_session(&caller, portal.session_key(&headers)).await;
             let cookie = Cookie::Session.set(&key.map_err(failed)?.expose_text());
             Ok(with_cookies(Redirect::to(to), [cookie]))
         }
@@ -177,8 +206,9 @@ pub(in crate::portal) async fn submit(
 }
 
 impl PasswordLogin {
-    pub(crate) fn new(directory: Directory) -> Self {
-        Self { directory, logins: Semaphore::new(MAX_CONCURRENT_LOGINS) }
+    pub(crate) fn new(directory: Arc<Directory>) -> Self {
+        let queue = || Semaphore::new(MAX_CONCURRENT_LOGINS);
+        Self { directory, logins: queue(), self_service_logins: queue() }
     }
 
     /// Checks the domain controllers periodically, and records the result in `fault`. Never
@@ -195,26 +225,42 @@ impl PasswordLogin {
         password: &str,
         remote: SocketAddr,
     ) -> Result<Result<Caller, Fault>, ServiceError> {
-        let refuse = |account: Option<&Caller>, (fault, reason): Refusal| {
-            portal.context.count_refused_login(account, remote.ip().to_canonical(), reason);
-            Err(fault)
-        };
         if password.is_empty() {
             return Ok(Err(Fault::Refused));
         }
-        let Ok(_permit) = tokio::time::timeout(QUEUE_TIMEOUT, self.logins.acquire()).await else {
-            return Ok(refuse(None, (Fault::Unavailable, Fault::Unavailable.reason())));
+        let queue = if portal.self_service_only { &self.self_service_logins } else { &self.logins };
+        let Ok(_permit) = tokio::time::timeout(QUEUE_TIMEOUT, queue.acquire()).await else {
+            return Ok(Err(refuse(portal, None, remote, Fault::Unavailable.into())));
         };
+        let Ok(failure) = portal.context.reserve_login_failure(remote, portal.self_service_only)
+        else {
+            return Ok(Err(refuse(portal, None, remote, Fault::AddressLimited.into())));
+        };
+        let checked = self.check(portal, name, password, remote).await;
+        if !matches!(checked, Ok(Err(Fault::Refused))) {
+            failure.refund();
+        }
+        checked
+    }
+
+    /// Looks up an account, and checks its password.
+    async fn check(
+        &self,
+        portal: &Portal,
+        name: &str,
+        password: &str,
+        remote: SocketAddr,
+    ) -> Result<Result<Caller, Fault>, ServiceError> {
+        let refuse =
+            |account: Option<&Caller>, refusal| Err(refuse(portal, account, remote, refusal));
         let mut found =
             match self.directory.find(AccountQuery::Name(name), portal.context.now()).await {
                 Ok(Some(found)) => found,
                 Ok(None) => return Ok(refuse(None, (Fault::Refused, "UNKNOWN_ACCOUNT"))),
                 // The directory has logged the fault of each controller.
-                Err(_) => {
-                    return Ok(refuse(None, (Fault::Unavailable, Fault::Unavailable.reason())));
-                }
+                Err(_) => return Ok(refuse(None, Fault::Unavailable.into())),
             };
-        let caller = found.account.caller.clone().with_address(remote);
+        let caller = portal.caller_at_port(found.account.caller.clone(), remote);
         Ok(match authenticate(portal, &mut found, password).await? {
             Ok(()) => Ok(caller),
             Err(refusal) => refuse(Some(&caller), refusal),
@@ -244,7 +290,7 @@ impl PasswordLogin {
             context.end_session(key).await.map_err(|error| portal.bearer.status(&error))?;
             return Ok(None);
         };
-        let caller = account.caller.with_address(remote);
+        let caller = portal.caller_at_port(account.caller, remote);
         // A session without a role is never renewed. Some pages work without a majority, so a
         // renewal that cannot be stored is repeated by the next request.
         if !stored.roles().is_empty() && context.check_caught_up().await.is_ok() {
@@ -266,11 +312,11 @@ async fn authenticate(
     found: &mut FoundAccount,
     password: &str,
 ) -> Result<Result<(), Refusal>, ServiceError> {
-    let (context, told) = (&portal.context, |fault: Fault| Err((fault, fault.reason())));
+    let (context, told) = (&portal.context, |fault: Fault| Err(fault.into()));
     if !found.account.is_enabled {
         return Ok(Err((Fault::Refused, "ACCOUNT_DISABLED")));
     }
-    if !context.count_login_attempt(&found.account.caller, found.account.lockout).await? {
+    if !context.count_login_attempt(&found.account, portal.self_service_only).await? {
         return Ok(Err((Fault::Refused, "TOO_MANY_ATTEMPTS")));
     }
     Ok(match found.check_password(password).await {

@@ -13,7 +13,7 @@ use crate::{HttpLimits, serve_pages};
 const PROXY: [u8; 4] = [127, 0, 0, 2];
 
 /// Starts a server with a self-service port, and returns a browser for that port.
-async fn with_self_service() -> (Portal, Browser) {
+pub(super) async fn with_self_service() -> (Portal, Browser) {
     let portal = Portal::start_with(&format!("portal.self_service_url = {URL:?}"), |config| {
         config.portal_self_service_listen = Some("127.0.0.1:0".parse().unwrap());
         config.limits.max_connections = 4096;
@@ -180,4 +180,37 @@ async fn requests_retried_by_a_proxy_need_one_approval_and_disclose_once() {
     asked["approval_id"] = 1.into();
     twice(&mut hugo, &format!("/keys/{PROTECTOR}/disclose"), asked).await;
     assert_eq!(disclosures(&portal), ["ok", "repeated"]);
+}
+
+#[tokio::test]
+async fn each_port_accepts_only_its_own_sessions_and_the_public_one_has_no_roles() {
+    let (portal, mut public) = with_self_service().await;
+    let answer = portal.begin_login(&mut public, "bob", &["help-desk", "administrator"]).await;
+    assert_eq!(public.get(&answer).await.status, 303);
+    assert_eq!(public.get("/me").await.status, 200);
+    let cookie = public.cookies["__Host-session"].clone();
+    let context = &portal.running.bench.context;
+    let key = cookie.parse::<holdfast_service::SessionKey>().unwrap().at_self_service_port();
+    let caller = context.session(&key).await.unwrap().unwrap().caller;
+    assert!(context.roles(&caller).unwrap().is_empty());
+
+    let mut inside = Browser { cookies: public.cookies.clone(), ..portal.browser() };
+    let command = format!("/login/command?port=8400&state=s1&challenge={}", "07".repeat(32));
+    for path in ["/me", "/?q=03030303", &command] {
+        assert!(inside.get(path).await.location().starts_with("/login?"), "{path}");
+    }
+    assert_eq!(public.get(&command).await.status, 404);
+    // A login at the internal port does not give the roles to the public port's session.
+    let answer = portal.begin_login(&mut inside, "bob", DESK).await;
+    inside.get(&answer).await;
+    assert_ne!(inside.cookies["__Host-session"], cookie);
+    assert_eq!(inside.get("/?q=03030303").await.status, 200);
+
+    portal.running.bench.grant(60, "hugo", Role::HelpDesk).await;
+    let certificate = portal.running.operators.issue(&CertificateSpec::actor(&operator("hugo")));
+    let (port, cookies) = (public.port, inside.cookies.clone());
+    let mut outside = Browser { port, cookies, ..portal.browser_with(Some(certificate)) };
+    let token = format!("Bearer {}", portal.provider.token(DESK));
+    let request = http::Request::get("/me").header(AUTHORIZATION, token);
+    assert!(outside.send(request, String::new()).await.location().starts_with("/login?"));
 }

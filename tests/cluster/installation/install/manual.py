@@ -5,17 +5,19 @@ Usage, in a mount and a network namespace of its own: manual.py HOLDFAST HOLDFAS
 This process is the administrator's machine. These parts are stand-ins:
 - The packages have the shipped units and scripts, but only link to the programs under test.
 - scp reaches a host through nsenter instead of ssh.
-- certutil and pk12util replace the two import dialogs of the browser.
+- The fingerprint of the portal is compared here, and the browser accepts any certificate.
 - The laptop's disk is a loop device, and the removable medium is an overlay.
 """
 
 import contextlib
+import hashlib
 import json
 import os
 import pty
 import re
 import select
 import signal
+import ssl
 import subprocess
 import sys
 import termios
@@ -224,9 +226,12 @@ def check_status_as_root(*names):
     print(f"root reads the status on {', '.join(names)}\n")
 
 
-def read_key(browser, server, disk):
-    """Obtains the laptop's key in the portal, and checks that it unlocks the disk."""
-    browser.url = f"https://{server}.example.org:7404"
+def read_key(browser, printed, disk):
+    """Follows a printed login link, obtains the laptop's key, and checks that it unlocks the disk."""
+    browser.url, server, path = re.search(r"(https://(\S+):7404)(/login/link\S+)", printed).groups()
+    assert hashlib.sha256(ssl.PEM_cert_to_DER_cert(ssl.get_server_certificate((server, 7404)))).hexdigest() in printed
+    browser.open(path)
+    browser.follow("Log in as alice")
     browser.open("/?q=laptop")
     browser.leave_by("main a[href^='/keys/']")
     browser.submit(reason="LOST_PASSPHRASE", user="CORP\\bob")
@@ -242,16 +247,13 @@ def install(disk):
     steps = commands("install/servers.md", "Create the cluster", "Escrow the first key", "Show the key in the portal")
     print(f"== Installation: {len(steps)} commands")
     assert len(steps) <= MAX_INSTALL_COMMANDS
-    password = re.search(r"shown this once: (\w+)", follow(steps, disk))[1]
+    printed = follow(steps, disk)
+    browser = Chromium(WORK, "", None)
+    read_key(browser, printed, disk)
     check_status_as_root("keys1", "keys2", "keys3")
+    follow(commands("install/servers.md", "Work from your own machine"))
     hosts["keys1"].run("rm -r /etc/holdfast/pki")
     check_status_as_root("keys1")
-    follow(commands("install/servers.md", "Work from your own machine"))
-    sh(f"""mkdir -p .pki/nssdb; certutil -N -d sql:.pki/nssdb --empty-password
-        certutil -A -d sql:.pki/nssdb -n node -t C,, -i pki/node-ca.pem
-        pk12util -d sql:.pki/nssdb -i pki/administrator/operator-alice.p12 -W {password}""")
-    browser = Chromium(WORK, "", None, certificates=True)
-    read_key(browser, "keys3", disk)
     return browser
 
 
@@ -273,7 +275,7 @@ def restore(browser, disk):
     assert status["restored"]["confirmed"], status
     check_status_as_root("keys1", "keys2", "keys3")
     for name in "keys1", "keys2", "keys3":
-        read_key(browser, name, disk)
+        read_key(browser, administer("user login-link", name), disk)
         assert not hosts[name].run("find /etc/holdfast /var/lib/holdfast -name '*-ca.key'")
     feeds = lambda: "".join(hosts[name].run(f"cat {FEED}") for name in ("keys1", "keys2", "keys3"))
     records = lambda: [json.loads(line) for line in feeds().splitlines() if line.endswith("}")]

@@ -75,7 +75,7 @@ def create():
 def install():
     follow(commands("install/servers.md", "Create the cluster")[2:])
     check_voters([1, 2, 3])
-    follow(commands("install/servers.md", "Show the key in the portal", "Work from your own machine")[:2])
+    follow(commands("install/servers.md", "Work from your own machine")[:2])
 
 
 def replace():
