@@ -1,5 +1,5 @@
-//! Login links: the holder of a certificate creates one on the command line, and a browser exchanges
-//! it for a portal session of the same user.
+//! Login links: the holder of a certificate creates one on the command line, and a browser
+//! exchanges it for a portal session of the same user.
 
 use std::net::SocketAddr;
 

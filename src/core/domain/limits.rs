@@ -26,7 +26,7 @@ pub const MAX_ACCESS_TOKEN_AGE_S: u64 = 15 * 60;
 pub const MAX_SESSION_MS: u64 = 8 * 3_600_000;
 /// Time within which a login link must be used, in milliseconds.
 pub const LOGIN_LINK_TTL_MS: u64 = 5 * 60_000;
-/// Number of failed password logins that one address may have in a burst, at one port of one server.
+/// Maximum burst of failed password logins from one address, at one port of one server.
 pub const MAX_LOGIN_FAILURES_PER_ADDRESS: u32 = 20;
 /// Time in which an address regains one of those failures, in milliseconds.
 pub const LOGIN_FAILURE_INTERVAL_MS: u64 = 60_000;

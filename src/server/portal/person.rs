@@ -216,7 +216,7 @@ impl Portal {
         let Some(found) = found.map_err(|error| self.bearer.status(&error))? else {
             return Ok(None);
         };
-        // No provider refreshes the session of a login link. Its roles come from the current grants.
+        // No provider refreshes the session of a login link. Its roles come from the grants.
         if let Some(certificate) = found.caller.user_certificate() {
             let caller = found.caller.with_address(peer.remote());
             return Ok(self.authorities.trusts(&certificate).then(|| Arc::new(caller)));

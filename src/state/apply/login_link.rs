@@ -1,8 +1,8 @@
 //! Login links, with which the holder of a certificate starts a portal session in a browser that
 //! does not have the certificate.
 //!
-//! A link is stored among the sessions, so that a denial, an erasure, a change of the login settings
-//! and a correction of the clock affect it as they affect a session.
+//! A link is stored among the sessions, so that a denial, an erasure, a change of the login
+//! settings and a correction of the clock affect it as they affect a session.
 
 use holdfast_core::domain::{
     Actor, AuditAction, AuditCode, AuditDetails, AuditOutcome, Detail, LoginClaims, SettingGroup,
