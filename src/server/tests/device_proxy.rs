@@ -65,6 +65,7 @@ async fn proxy_for_devices_carries_only_the_calls_of_devices_and_enrolment() {
         "RenewCertificate",
         "CheckIn",
         "ReportCompliance",
+        "ReportUnlockChange",
         "EscrowRecoveryKey",
         "GetEscrowKey",
         "RequestExemption",
