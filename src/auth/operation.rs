@@ -63,6 +63,7 @@ operations! {
     ReportUnlockChange: OwnAgent;
     RenewCertificate: AnyAgent;
     GetRenewalKey: AnyRole;
+    CreateLoginLink: AnyRole;
 
     SetCompliancePolicy: Has(ChangeCompliance);
     ListCompliancePolicies: Has(ReadDevices);
@@ -120,6 +121,7 @@ operations! {
     ListDenials: Has(ReadDenials);
     DenyCertificate: Has(ChangeDenials);
     AllowCertificate: Has(ChangeDenials);
+    UnlockLogin: Has(ChangeDenials);
     ListAgentCas: Has(ReadEnrolment);
     CreateAgentCa: Has(ChangeEnrolment);
     ListTokens: Has(ReadEnrolment);
@@ -172,6 +174,12 @@ impl Operation {
             Self::ListSettingHistory | Self::ListHostNameMatches => false,
             _ => self.right().is_some_and(Right::is_sensitive),
         }
+    }
+
+    /// Returns true if agents may call the operation.
+    pub const fn is_for_devices(self) -> bool {
+        use Rule::{AnyAgent, AnyAgentOr, OwnAgent, OwnAgentOr};
+        matches!(self.rule(), AnyAgent | AnyAgentOr(_) | OwnAgent | OwnAgentOr(_))
     }
 
     /// Returns the permission that a user needs, or `None` if the operation does not depend on a

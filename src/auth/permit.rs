@@ -115,7 +115,11 @@ pub fn authorize(
 ) -> Result<Permit, Denied> {
     decide(caller.actor(), (operation, device), roles)?;
     if caller.claims().lacks_second_factor && operation.needs_second_factor() {
-        let message = "recovery keys, approvals and changes need a login with a second factor: log out, and log in again with your second factor";
+        let message = if caller.claims().is_from_login_link {
+            "a login link is no second factor: log in with your second factor, or use your certificate on the command line"
+        } else {
+            "recovery keys, approvals and changes need a login with a second factor: log out, and log in again with your second factor"
+        };
         return Err(Denied::new("SECOND_FACTOR_REQUIRED", message.to_owned()));
     }
     Ok(Permit { caller: caller.clone(), operation, device })
@@ -129,6 +133,9 @@ fn describe_operation(operation: Operation) -> String {
         | Rule::OwnAgentOr(right)
         | Rule::OwnServerOr(right) => right.description().to_owned(),
         Rule::Person => "use self-service recovery".to_owned(),
+        Rule::AnyRole if operation == Operation::CreateLoginLink => {
+            "create a login link".to_owned()
+        }
         Rule::AnyRole => "renew a user's certificate".to_owned(),
         Rule::AnyAgent | Rule::OwnAgent | Rule::AnyOperator => format!("call {}", operation.name()),
     }

@@ -65,6 +65,7 @@ pub struct Context {
     operator_certificates: OperatorCertificates,
     pub(super) record_limiter: RateLimiter,
     pub(super) report_limiter: RateLimiter,
+    pub(super) login_failure_limiter: RateLimiter,
     /// The check-ins that wait for the next batch.
     pub(super) check_ins: Mutex<Vec<WaitingCheckIn>>,
     fault: watch::Sender<Option<String>>,
@@ -109,6 +110,7 @@ impl Context {
             operator_certificates: OperatorCertificates::default(),
             record_limiter: RateLimiter::for_records(limits::DEFAULT_RECORDS_PER_DEVICE),
             report_limiter: RateLimiter::for_reports(limits::DEFAULT_RECORDS_PER_DEVICE),
+            login_failure_limiter: RateLimiter::for_login_failures(),
             check_ins: Mutex::default(),
             fault: watch::Sender::new(None),
             chain: ChainConflict::default(),

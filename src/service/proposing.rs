@@ -106,9 +106,14 @@ impl Context {
             (person, CommandBody::KeepSession(keep))
                 if self.unchanged_session(person, &proposer.claims, keep)?.is_none() =>
             {
+                match proposer.claims.is_self_service_only {
+                    true => RateLimitKey::SelfServiceLogins(person.clone()),
+                    false => RateLimitKey::Logins(person.clone()),
+                }
+            }
+            (person, CommandBody::RecordLogin | CommandBody::CreateLoginLink(_)) => {
                 RateLimitKey::Logins(person.clone())
             }
-            (person, CommandBody::RecordLogin) => RateLimitKey::Logins(person.clone()),
             _ => return Ok(Reservations::default()),
         };
         let is_report = matches!(body, CommandBody::ReportCompliance(_));

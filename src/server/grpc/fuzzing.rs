@@ -14,6 +14,7 @@ pub(crate) fn admin(bytes: &[u8]) -> bool {
         | super::people::fuzz(bytes)
         | super::device::fuzz(bytes)
         | super::settings::fuzz(bytes)
+        | super::login::fuzz(bytes)
 }
 
 /// Fuzzes the requests of `DisclosureControlService`, `ChangeService` and `ErasureService`.

@@ -97,7 +97,7 @@ impl<S: Store> Batch<'_, S> {
     pub(super) fn renew_operator(&mut self, context: &Context<'_>) -> RuleResult<Accepted> {
         let Command { actor, claims, .. } = context.command;
         let has_role = !granted_from(&self.txn, actor, claims)?.is_empty();
-        if !has_role || !matches!(actor, Actor::Operator(_)) {
+        if !has_role || !matches!(actor, Actor::Operator(_)) || claims.is_from_login_link {
             let action = context.command.body.audit_action();
             return Err(Rejection::NotGranted { actor: actor.clone(), action }.into());
         }

@@ -68,7 +68,7 @@ enums! {
         SettingChange, DeletionSchedule, DeletionCancel, KeyDelete, DeviceDelete, AuditArchive,
         MassRecoveryEnd, RotationOrder, CompliancePolicy, ExemptionRequest, ExemptionGrant,
         UnlockChange,
-        ExemptionDeny, Login, Logout, Import, DeviceMerge, DeviceUnmerge,
+        ExemptionDeny, Login, Logout, LoginLink, LoginUnlock, Import, DeviceMerge, DeviceUnmerge,
         InheritanceBegin, InheritanceEnd, UserErase, Erasure, Unreadable,
         DeviceRetire, DeviceReturn, DeviceLost, DeviceFound, HoldPlace, HoldLift, DeviceEvidence,
         DeviceUnplaced,
@@ -279,6 +279,8 @@ by_hand! {
             account_name: claims.account_name.to_string(),
             display_name: claims.display_name.to_string(),
             lacks_second_factor: claims.lacks_second_factor,
+            is_self_service_only: claims.is_self_service_only,
+            is_from_login_link: claims.is_from_login_link,
         }),
         from |claims, field| {
             let claims = claims.unwrap_or_default();
@@ -287,6 +289,8 @@ by_hand! {
                 account_name: Text::name(field, claims.account_name)?,
                 display_name: Text::name(field, claims.display_name)?,
                 lacks_second_factor: claims.lacks_second_factor,
+                is_self_service_only: claims.is_self_service_only,
+                is_from_login_link: claims.is_from_login_link,
             })
         },
     }

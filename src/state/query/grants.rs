@@ -43,7 +43,7 @@ pub(crate) fn applicable_grants(
     actor: &Actor,
     claims: &LoginClaims,
 ) -> Result<Vec<Grant>, StoreError> {
-    if !actor.is_operator() {
+    if !actor.is_operator() || claims.is_self_service_only {
         return Ok(Vec::new());
     }
     let is_login = matches!(actor, Actor::Oidc(_));

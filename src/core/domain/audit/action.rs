@@ -121,6 +121,10 @@ pub enum AuditAction {
     Login,
     /// A user logged out of the portal.
     Logout,
+    /// The holder of a certificate created a login link.
+    LoginLink,
+    /// An administrator ended the pause that follows wrong passwords.
+    LoginUnlock,
     /// Keys were imported from another system.
     Import,
     /// An administrator merged one device record into another.
@@ -225,6 +229,8 @@ impl AuditAction {
         Self::UnlockChange,
         Self::Login,
         Self::Logout,
+        Self::LoginLink,
+        Self::LoginUnlock,
         Self::Import,
         Self::DeviceMerge,
         Self::DeviceUnmerge,
@@ -308,6 +314,8 @@ impl AuditAction {
             Self::UnlockChange => "unlock-change",
             Self::Login => "login",
             Self::Logout => "logout",
+            Self::LoginLink => "login-link",
+            Self::LoginUnlock => "login-unlock",
             Self::Import => "import",
             Self::DeviceMerge => "device-merge",
             Self::DeviceUnmerge => "device-unmerge",
