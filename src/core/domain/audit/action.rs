@@ -173,7 +173,7 @@ pub enum AuditAction {
 }
 
 impl AuditAction {
-    pub const ALL: [Self; 77] = [
+    pub const ALL: [Self; 79] = [
         Self::Bootstrap,
         Self::Escrow,
         Self::Find,
