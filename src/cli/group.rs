@@ -22,7 +22,8 @@ pub enum GroupCommand {
         args: GroupArgs,
         /// Installation that may renew its certificate after a restore (for one device)
         ///
-        /// Take the id from `holdfast report unknown-certificates`.
+        /// The group then covers only the keys of this installation. Take the id from `holdfast
+        /// report unknown-certificates`.
         #[arg(long, value_name = "sha256:HEX")]
         installation: Option<Fingerprint>,
     },

@@ -1,6 +1,7 @@
 //! `holdfast device merge` and `unmerge`: link two records of the same machine, and undo the link.
 //!
-//! Key ids are not secret and a device can report any name, so a person must confirm each merge.
+//! Key ids are not secret and a device can report any name, so only a merge of two named records
+//! gives access to keys.
 
 use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput};
 use holdfast_client::{Client, ClientError, ErrorReason};
@@ -28,8 +29,8 @@ pub struct MergeArgs {
     /// With --imported, merge all unambiguous matches
     ///
     /// A match is unambiguous if exactly one device reports the imported name together with one of
-    /// its key ids. A device can report any name and key id. A merge gives the help desk of the
-    /// device's group access to the imported keys; they never appear in self-service.
+    /// its key ids. A device can report any name and key id. These merges therefore give no
+    /// group access to any key. To give it, merge the two ids of a machine that you have verified.
     #[arg(long, conflicts_with_all = ["old", "new"])]
     yes: bool,
 }
@@ -105,8 +106,6 @@ enum MatchResult {
     /// An administrator must verify the machine and merge the two ids.
     Ambiguous,
     Merged,
-    /// The merge waits for a second administrator or for the delay.
-    Pending,
     /// The servers refused the merge.
     Refused,
 }
@@ -161,8 +160,6 @@ async fn merge_imported(context: &Context, client: &Client, yes: bool) -> Comman
     let has = |result| view.devices.iter().any(|one| one.result == result);
     let (exit, what) = if has(MatchResult::Refused) {
         (Exit::Partial, "the servers refused some merges: see the column \"result\"")
-    } else if has(MatchResult::Pending) {
-        (Exit::Pending, "some merges are pending changes: see `holdfast approval change list`")
     } else if has(MatchResult::Merged) {
         return Ok(Exit::Ok);
     } else if has(MatchResult::Listed) {
@@ -190,9 +187,8 @@ async fn merge_match(
     found: &v1::HostNameMatch,
 ) -> Result<(MatchResult, String), ClientError> {
     let (old, new) = (response_id(&found.imported_id)?, response_id(&found.device_id)?);
-    match client.merge_device(old, new).await {
-        Ok(()) => Ok((MatchResult::Merged, "merged".to_owned())),
-        Err(error) if error.is_pending() => Ok((MatchResult::Pending, error.to_string())),
+    match client.merge_match(old, new).await {
+        Ok(()) => Ok((MatchResult::Merged, "merged; no group gains access".to_owned())),
         Err(error @ ClientError::Refused(_)) => Ok((MatchResult::Refused, error.to_string())),
         Err(error) => Err(error),
     }

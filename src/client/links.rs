@@ -12,10 +12,29 @@ impl Client {
     /// # Errors
     /// Under dual control, [`ClientError::is_pending`] may be true.
     pub async fn merge_device(&self, old: DeviceId, new: DeviceId) -> Result<(), ClientError> {
+        self.merge(old, new, false).await
+    }
+
+    /// Merges the imported device `old` into a device that reports its name, without giving any
+    /// group access to a key.
+    ///
+    /// # Errors
+    /// Fails if either record is unknown or already merged.
+    pub async fn merge_match(&self, old: DeviceId, new: DeviceId) -> Result<(), ClientError> {
+        self.merge(old, new, true).await
+    }
+
+    async fn merge(
+        &self,
+        old: DeviceId,
+        new: DeviceId,
+        automatic: bool,
+    ) -> Result<(), ClientError> {
         let message = v1::MergeDeviceRequest {
             request_id: new_request_id(),
             old_device_id: old.to_string(),
             new_device_id: new.to_string(),
+            automatic,
         };
         self.call(message).await.map(drop)
     }

@@ -356,7 +356,9 @@ impl<'a, S: Store> Batch<'a, S> {
             CommandBody::ImportKeys(keys) => self.import(context, keys),
             CommandBody::ReportSync(report) => self.report_sync(context, report),
             CommandBody::ForgetSync(source) => self.forget_sync(context, source),
-            CommandBody::MergeDevice { old, new } => self.merge(context, *old, *new),
+            CommandBody::MergeDevice { old, new, automatic } => {
+                self.merge(context, *old, *new, *automatic)
+            }
             CommandBody::UnmergeDevice { old } => self.unmerge(context, *old),
             CommandBody::EndInheritance { volume, device } => {
                 self.end_inheritance(context, *volume, *device)

@@ -212,7 +212,7 @@ pub enum CommandBody {
         /// The device to add to the group, which need not have a record yet.
         device: DeviceId,
         group: GroupName,
-        /// The installation whose certificate is adopted, because a restore has lost its record.
+        /// The installation that is placed after a restore. The group then covers only its keys.
         installation: Option<Fingerprint>,
     },
     /// Removes a device from a group.
@@ -303,12 +303,13 @@ pub enum CommandBody {
     ReportSync(super::SyncReport),
     /// Removes the sync statuses of the source with this name.
     ForgetSync(Text),
-    /// Merges one device record into another, because both describe the same machine.
+    /// Merges the device record `old` into another, because both describe the same machine.
     MergeDevice {
-        /// The record that is merged.
         old: DeviceId,
         /// The record that stands for the machine from now on.
         new: DeviceId,
+        /// Whether the merge rests only on what `new` reports. It then gives no access to any key.
+        automatic: bool,
     },
     /// Undoes a [`CommandBody::MergeDevice`].
     UnmergeDevice {

@@ -77,7 +77,7 @@ pub use evidence::{DeviceEvidence, device_evidence};
 pub use export::{ExportedKey, ExportedRecord, exported};
 pub use grants::{granted, grants, roles_of};
 pub(super) use grants::{granted_from, grants_from};
-pub(super) use groups::{assigned_groups_from, groups_from};
+pub(super) use groups::{assigned_groups_from, device_groups_from, groups_from};
 pub use groups::{devices_in, groups_of};
 pub use imports::{MissingImports, keys_of_device, missing_imports, reports_import, syncs};
 pub(super) use imports::{imports_from, summaries_of_imports, syncs_from};
@@ -101,7 +101,9 @@ pub use renewal::{ExpiredCertificate, expired_renewal_refusal};
 pub use restrictions::{
     RestrictionSource, RestrictionSources, Restrictions, lost_mark, restriction_sources,
 };
-pub(super) use restrictions::{device_restrictions, is_unplaced, needs_approval, restrictions};
+pub(super) use restrictions::{
+    device_restrictions, is_placed, is_unplaced, needs_approval, restrictions, unplaced_since,
+};
 pub use sealed::{is_needed, sealed_key, sealed_keys};
 pub(super) use search::{MatchedDevice, matching_devices};
 pub(super) use self_service::self_service_account;

@@ -6,6 +6,7 @@ mod controls;
 mod deletion;
 mod enrolment;
 mod erasure;
+mod groups;
 mod inheritance;
 mod installation;
 mod key_status;
@@ -43,6 +44,7 @@ pub use deletion::{DeletedKey, Deletion};
 pub(super) use enrolment::Replaced;
 pub use enrolment::{Enrolment, Membership, Token};
 pub use erasure::{Erasure, ErasureStage};
+pub(super) use groups::{DeviceGroups, InstallationGroup, MatchedImport};
 pub(super) use inheritance::{Extent, Inheritance, MarkKind};
 pub use installation::InstallationId;
 pub(super) use installation::{Claim, Installation, LastUnlockChange};
@@ -363,6 +365,9 @@ pub(super) struct KeyRecord {
     /// The token-created group membership of the device that covers this key
     /// ([`Membership::since`]); `None` if none does.
     pub(super) membership: Option<u64>,
+    /// Whether the key came with a certificate whose record a restore has lost. It then needs an
+    /// approval until an administrator has placed its installation.
+    pub(super) awaits_placement: bool,
     /// The device's host name at the time when the key was stored.
     pub(super) host_name: Text,
     /// The device's users at the time when the key was stored. They are notified of every

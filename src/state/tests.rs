@@ -32,6 +32,7 @@ mod hostile;
 mod identity;
 mod import;
 mod installation;
+mod key_access;
 mod links;
 mod login_link;
 mod model;

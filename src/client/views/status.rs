@@ -153,7 +153,7 @@ impl StatusView {
     fn unplaced_devices(&self) -> Option<String> {
         let count = self.restored.as_ref().map(|last| last.unplaced).filter(|count| *count > 0)?;
         Some(format!(
-            "the restore has lost the groups of {count} devices, whose keys need an approval: add each of `holdfast device list --state unplaced` to a group"
+            "the restore has lost the groups of {count} devices, whose new keys need an approval: add each of `holdfast device list --state unplaced` to a group"
         ))
     }
 

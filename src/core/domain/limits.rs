@@ -72,6 +72,9 @@ pub const REPORTS_PER_RECORD: u64 = 20;
 /// Maximum number of installations that are examined for one imported key because they report its
 /// id or its host name. With more than this, the key is treated as being under dual control.
 pub const MAX_IMPORT_CLAIMANTS: usize = 64;
+/// Maximum number of host names and imported key ids that still connect an installation to imported
+/// keys although it no longer reports them. The earliest ones are kept.
+pub const MAX_FORMER_CLAIMS: usize = 64;
 /// Maximum number of other devices that are examined for the restrictions of one key or device.
 /// With more than this, every restriction that is in use in the cluster applies.
 pub const MAX_RELATED_DEVICES: usize = 64;

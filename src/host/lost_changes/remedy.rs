@@ -127,6 +127,8 @@ impl<'a> Remedy<'a> {
                     .lacks_argument("SOURCE", "the file or the system that has the keys")
                     .flag("--yes", true),
             },
+            // Naming the two records would give access that the original merge did not give.
+            DeviceMerge if details.has(Detail::NameMatch) => run("device merge --imported --yes"),
             DeviceMerge => run("device merge").detail(Detail::OtherDevice).device(),
             DeviceUnmerge => run("device unmerge").device(),
             InheritanceEnd => run("device end-inheritance")
@@ -276,8 +278,8 @@ impl<'a> Remedy<'a> {
         }
     }
 
-    /// Adds the group, the device and the installation whose certificate is adopted. A further
-    /// enrolment under the same id may be an impostor's, so its certificate is not named.
+    /// Adds the group, the device and the installation whose certificate is adopted. Without the
+    /// installation, the group of an impostor's token would cover all keys of the device.
     fn placement(self) -> Self {
         let record = self.record;
         let is_enrolment = record.action != AuditAction::GroupAdd;
@@ -286,8 +288,7 @@ impl<'a> Remedy<'a> {
         } else {
             self.detail(Detail::Group)
         };
-        let is_first = record.action == AuditAction::Enrol;
-        let installation = if is_first { Detail::Certificate } else { Detail::Installation };
+        let installation = if is_enrolment { Detail::Certificate } else { Detail::Installation };
         with_group.device().options("--installation", record.details.get(installation))
     }
 

@@ -132,6 +132,16 @@ fn lost_change_to_x_wing_is_repeated_with_its_suite() {
     assert_eq!(command_of(&record), "holdfast escrow-key rotate --suite x-wing");
 }
 
+#[test]
+fn repeated_enrolments_and_automatic_merges_give_no_more_access_than_the_originals() {
+    let merge = CommandBody::MergeDevice { old: device(1), new: device(2), automatic: true };
+    assert_eq!(command_of(&record_of(merge)), "holdfast device merge --imported --yes");
+    let records = accepted_records();
+    let again = records.iter().find(|record| record.action == AuditAction::EnrolAgain).unwrap();
+    let installation = again.details.get(Detail::Certificate).unwrap();
+    assert!(command_of(again).ends_with(&format!("--installation {installation}")));
+}
+
 const HOSTILE: &str = "-it's $(false) \"for\" `x`; of group \\";
 
 /// Returns records of every action that has a command, in every form that the command can take.
@@ -168,7 +178,8 @@ fn repeatable_records() -> Vec<AuditRecord> {
             replaces: 0,
             text: PolicyText::new(String::new()).unwrap(),
         }),
-        Body::MergeDevice { old: device(1), new: device(2) },
+        Body::MergeDevice { old: device(1), new: device(2), automatic: false },
+        Body::MergeDevice { old: device(1), new: device(2), automatic: true },
         Body::UnmergeDevice { old: device(1) },
         Body::EndInheritance { volume: volume(1), device: None },
         Body::EndInheritance { volume: volume(1), device: Some(device(1)) },

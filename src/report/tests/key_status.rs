@@ -189,7 +189,10 @@ fn key_of_a_merged_record_is_superseded_by_the_key_that_the_new_record_reports()
         KeyStatus::NotVerified,
         "a claim is not a key verification"
     );
-    rig.accept(operator(ROOT), CommandBody::MergeDevice { old: device(1), new: device(2) });
+    rig.accept(
+        operator(ROOT),
+        CommandBody::MergeDevice { old: device(1), new: device(2), automatic: false },
+    );
     assert_eq!(summary(&rig, 1).status, KeyStatus::Superseded);
 }
 

@@ -65,7 +65,7 @@ fn devices_of(body: &CommandBody) -> Vec<DeviceId> {
     match body {
         CommandBody::ChangeDeviceState(change) => vec![change.device],
         CommandBody::AssignUser(change) => vec![change.device],
-        CommandBody::MergeDevice { old, new } => vec![*old, *new],
+        CommandBody::MergeDevice { old, new, .. } => vec![*old, *new],
         CommandBody::AddToGroup { device, .. }
         | CommandBody::RemoveFromGroup { device, .. }
         | CommandBody::DeleteDevice { device, .. }

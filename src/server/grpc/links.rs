@@ -13,7 +13,7 @@ parser!(v1::MergeDeviceRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let old = decode::id("old_device_id", &request.old_device_id)?;
     let new = decode::id("new_device_id", &request.new_device_id)?;
-    Ok((id, CommandBody::MergeDevice { old, new }))
+    Ok((id, CommandBody::MergeDevice { old, new, automatic: request.automatic }))
 });
 
 parser!(v1::UnmergeDeviceRequest, ChangeRequest, |request| {

@@ -109,7 +109,8 @@ impl Call<'_> {
     pub(super) async fn merge(&self) -> Result<bool, Failure> {
         let (old_device_id, new_device_id) =
             (self.device_id(), self.merge_target(self.device).await?);
-        Ok(send!(self, MergeDeviceRequest { old_device_id, new_device_id }).changed)
+        Ok(send!(self, MergeDeviceRequest { old_device_id, new_device_id, automatic: false })
+            .changed)
     }
 
     pub(super) async fn unmerge(&self) -> Result<bool, Failure> {

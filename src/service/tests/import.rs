@@ -73,7 +73,8 @@ async fn imported_key_is_decrypted_with_its_original_binding() {
     let host_name = Text::name("host_name", "PC-1").unwrap();
     let report_of = holdfast_state::ReportCompliance { host_name, ..empty_report() };
     bench.context.report(&report, request(30), report_of).await.unwrap();
-    let merge = CommandBody::MergeDevice { old: DeviceId::of_name("pc-1"), new: DEVICE };
+    let merge =
+        CommandBody::MergeDevice { old: DeviceId::of_name("pc-1"), new: DEVICE, automatic: false };
     bench.context.propose(&permit, request(31), merge).await.unwrap();
     let (recovery, _) = bench.recovery();
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();

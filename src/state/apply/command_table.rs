@@ -146,8 +146,8 @@ table! {
     DeleteDevice { device, reason } => V1, Action::DeletionSchedule,
         (*device, AuditDetails::default().with_reason(reason));
     CancelDeletion(device) => V1, Action::DeletionCancel, *device;
-    MergeDevice { old, new } => V1, Action::DeviceMerge,
-        (*new, AuditDetails::of(Detail::OtherDevice, old));
+    MergeDevice { old, new, automatic } => V1, Action::DeviceMerge,
+        (*new, AuditDetails::of(Detail::OtherDevice, old).with_flag(Detail::NameMatch, *automatic));
     UnmergeDevice { old } => V1, Action::DeviceUnmerge, *old;
     EndInheritance { volume, device } => V1, Action::InheritanceEnd,
         AuditFields { device: *device, volume: Some(*volume), ..AuditFields::default() };

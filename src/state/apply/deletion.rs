@@ -189,7 +189,7 @@ impl<S: Store> Batch<'_, S> {
                 (keys.iter().map(|key| key.device).collect(), AuditCode::KeyImported)
             }
             (CommandBody::ChangeDeviceState(_), _) => (named(), AuditCode::StateChanged),
-            (CommandBody::MergeDevice { old, new }, _) => {
+            (CommandBody::MergeDevice { old, new, .. }, _) => {
                 (vec![*old, *new], AuditCode::DeviceMerged)
             }
             (CommandBody::Restore { .. }, _) => {

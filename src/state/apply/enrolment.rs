@@ -4,6 +4,8 @@
 //! the command is applied, so a certificate that no log entry names is unusable. The certificate is
 //! stored with the device, so that a retry receives the same, valid certificate.
 
+use std::collections::BTreeSet;
+
 use holdfast_core::domain::{
     Actor, AuditAction, AuditCode, AuditDetails, AuditOutcome, Detail, DeviceId, Fingerprint,
     GroupName, Right, Timestamp, TokenBinding, TokenId, limits,
@@ -311,9 +313,12 @@ impl<S: Store> Batch<'_, S> {
         known: Option<&Enrolment>,
     ) -> RuleResult<(Option<u64>, Vec<Membership>)> {
         let mut memberships = known.map(|one| one.memberships.clone()).unwrap_or_default();
-        let (assigned, inherited) = self.groups_of_shared_id(enrol)?;
-        for one in inherited {
-            ensure_membership(&mut memberships, &one.group, one.since);
+        let shared = self.inherited_id(enrol)?;
+        let mut inherited = BTreeSet::new();
+        if let Some(shared) = shared {
+            let enrolment = enrolment_from(&self.txn, shared)?;
+            memberships = enrolment.map(|one| one.memberships).unwrap_or_default();
+            inherited = groups_from(&self.txn, shared)?;
         }
         let membership = match &token.binding {
             TokenBinding::Device(_) => None,
@@ -322,12 +327,13 @@ impl<S: Store> Batch<'_, S> {
             }
         };
         let mut groups = groups_from(&self.txn, enrol.device)?;
-        for group in memberships.iter().map(|one| &one.group).chain(&assigned) {
+        for group in memberships.iter().map(|one| &one.group).chain(&inherited) {
             check_group_limit(&groups, group)?;
             groups.insert(group.clone());
         }
-        for group in &assigned {
-            self.assign_group(enrol.device, group)?;
+        if let Some(shared) = shared {
+            let installation = Fingerprint::of(&enrol.certificate.der);
+            self.inherit_groups(context, shared, (enrol.device, installation))?;
         }
         Ok((membership, memberships))
     }

@@ -202,6 +202,7 @@ impl<S: Store> Batch<'_, S> {
             source_volume: None,
             installation,
             membership,
+            awaits_placement: sender.is_some_and(|sender| sender.awaits_placement),
             host_name,
             users,
         };

@@ -2,8 +2,8 @@
 //! token.
 //!
 //! A device leaves a group only when an administrator removes it. A group that an administrator
-//! assigns covers all keys of the device; a token's group covers only some of them
-//! (`query::key_scope`).
+//! assigns covers all keys of the device; the group of a token or of a placement covers only those
+//! of one installation (`query::key_scope`).
 
 use std::collections::BTreeSet;
 
@@ -12,38 +12,47 @@ use holdfast_core::domain::{DeviceId, Fingerprint, GroupName, Right, limits};
 use super::access::Authorization;
 use super::audit_fields::group_addition;
 use super::{Batch, Context, RuleError, RuleResult};
-use crate::query::{assigned_groups_from, enrolment_from, groups_from, is_in_scope, is_unplaced};
-use crate::records::{KeyRecord, keys};
+use crate::query::{device_groups_from, enrolment_from, groups_from, is_in_scope, unplaced_since};
+use crate::records::{DeviceGroups, InstallationGroup, KeyRecord, keys};
 use crate::{Accepted, Rejection, Store, StoreError, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
     /// Adds a device to a group, which also places an unplaced device and adopts the certificate
-    /// of one installation. The device need not have a record yet.
+    /// of one installation. The group covers only the keys of the `named` installation, if there is
+    /// one. The device need not have a record yet.
     pub(super) fn add_to_group(
         &mut self,
         context: &Context<'_>,
         device: DeviceId,
         group: &GroupName,
-        installation: Option<Fingerprint>,
+        named: Option<Fingerprint>,
     ) -> RuleResult<Accepted> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGroups)? {
             return Ok(accepted);
         }
-        let installation = self.installation_to_place(device, installation)?;
-        let changed = !assigned_groups_from(&self.txn, device)?.contains(group)
-            || is_unplaced(&self.txn, device)?
+        let installation = self.installation_to_place(device, named)?;
+        let unplaced_since = unplaced_since(&self.txn, device)?;
+        let old = device_groups_from(&self.txn, device)?;
+        let mut new = old.clone();
+        match named.and(installation) {
+            Some(installation) => {
+                // The group takes over the keys that the lost group has restricted.
+                let since = unplaced_since.unwrap_or(context.position.index);
+                new.add(InstallationGroup { installation, group: group.clone(), since });
+            }
+            None => new.assign(group),
+        }
+        let changed = new != old
+            || unplaced_since.is_some()
             || self.changes_adoption(device, installation)?;
         if changed {
             check_group_limit(&groups_from(&self.txn, device)?, group)?;
             if let Some(held) = self.hold_if_loosening(context)? {
                 return Ok(held);
             }
-            self.assign_group(device, group)?;
+            self.put_groups(device, &new)?;
         }
-        self.place(device)?;
-        if let Some(installation) = installation {
-            self.adopt(device, installation)?;
-        }
+        self.place(device, installation)?;
         let fields = (device, group_addition(group, installation)).into();
         self.finish_change_with(context, changed, fields)
     }
@@ -61,11 +70,7 @@ impl<S: Store> Batch<'_, S> {
         if let Some(held) = self.hold_if_loosening(context)? {
             return Ok(held);
         }
-        let mut assigned = assigned_groups_from(&self.txn, device)?;
-        let mut changed = assigned.remove(group);
-        if changed {
-            self.put_groups(device, &assigned)?;
-        }
+        let mut changed = self.edit_groups(device, |groups| groups.remove(group))?;
         if let Some(mut enrolment) = enrolment_from(&self.txn, device)?
             && enrolment.groups().any(|own| own == *group)
         {
@@ -76,15 +81,19 @@ impl<S: Store> Batch<'_, S> {
         self.finish_change(context, changed)
     }
 
-    /// Adds a group to the device's stored set of assigned groups.
-    pub(super) fn assign_group(
+    /// Edits the groups of a device that do not come from a token. Returns true if they changed.
+    pub(super) fn edit_groups(
         &mut self,
         device: DeviceId,
-        group: &GroupName,
-    ) -> Result<(), StoreError> {
-        let mut assigned = assigned_groups_from(&self.txn, device)?;
-        assigned.insert(group.clone());
-        self.put_groups(device, &assigned)
+        edit: impl FnOnce(&mut DeviceGroups),
+    ) -> Result<bool, StoreError> {
+        let old = device_groups_from(&self.txn, device)?;
+        let mut new = old.clone();
+        edit(&mut new);
+        if new != old {
+            self.put_groups(device, &new)?;
+        }
+        Ok(new != old)
     }
 
     /// Rejects a command about a device outside the scope of the actor's grants. An actor who is
@@ -113,13 +122,9 @@ impl<S: Store> Batch<'_, S> {
         Ok(())
     }
 
-    fn put_groups(
-        &mut self,
-        device: DeviceId,
-        groups: &BTreeSet<GroupName>,
-    ) -> Result<(), StoreError> {
+    fn put_groups(&mut self, device: DeviceId, groups: &DeviceGroups) -> Result<(), StoreError> {
         let key = keys::device(device);
-        if groups.is_empty() {
+        if *groups == DeviceGroups::default() {
             return self.txn.remove(Table::DeviceGroups, &key);
         }
         self.txn.put(Table::DeviceGroups, &key, codec::encode(groups))

@@ -7,17 +7,15 @@
 //! certificate is used after it. Machines that share an id are notified when they enrol or renew,
 //! and each obtains its own id with its existing certificate.
 
-use std::collections::BTreeSet;
-
 use holdfast_core::domain::{
-    Actor, AuditAction, AuditCode, AuditOutcome, Detail, DeviceId, Fingerprint, GroupName, limits,
+    Actor, AuditAction, AuditCode, AuditOutcome, Detail, DeviceId, Fingerprint, limits,
 };
 
 use super::audit_fields::cause;
 use super::enrolment::{earlier_certificates, enrolment_response, issued};
 use super::{Batch, Context, RuleResult};
-use crate::query::{assigned_groups_from, enrolment_from, groups_from};
-use crate::records::{Device, Enrolment, Identity, InstallationId, Membership, Replaced};
+use crate::query::{device_groups_from, enrolment_from, groups_from};
+use crate::records::{Device, Enrolment, Identity, InstallationGroup, InstallationId, Replaced};
 use crate::{Accepted, Enrol, Rejection, Renew, Store, StoreError};
 
 impl<S: Store> Batch<'_, S> {
@@ -49,22 +47,15 @@ impl<S: Store> Batch<'_, S> {
         Ok(self.device(device)?.is_some_and(|device| device.identity == Identity::Shared))
     }
 
-    /// Returns the assigned groups and the token memberships that a machine inherits if it enrols
-    /// under a new id because its usual id is shared. A token holder can make any id shared, and
-    /// that must not end dual control for the real machine.
-    pub(super) fn groups_of_shared_id(
-        &mut self,
-        enrol: &Enrol,
-    ) -> Result<(BTreeSet<GroupName>, Vec<Membership>), StoreError> {
-        let Some(shared) = enrol.shared_id else { return Ok(Default::default()) };
-        // Only a new device inherits. Otherwise the request could add another's keys to a group.
+    /// Returns the id whose groups a machine inherits if it enrols under a new id because its usual
+    /// id is shared. A token holder can make any id shared, and that must not end dual control for
+    /// the real machine.
+    pub(super) fn inherited_id(&mut self, enrol: &Enrol) -> Result<Option<DeviceId>, StoreError> {
+        let Some(shared) = enrol.shared_id else { return Ok(None) };
+        // Only a new device inherits. Otherwise the request could add another's device to a group.
         let is_known = self.device(enrol.device)?.is_some()
             || enrolment_from(&self.txn, enrol.device)?.is_some();
-        if is_known || !self.is_shared(shared)? {
-            return Ok(Default::default());
-        }
-        let memberships = enrolment_from(&self.txn, shared)?.map(|known| known.memberships);
-        Ok((assigned_groups_from(&self.txn, shared)?, memberships.unwrap_or_default()))
+        Ok((!is_known && self.is_shared(shared)?).then_some(shared))
     }
 
     /// Records which certificate reports for a device that has enrolled more than once. Marks the
@@ -132,8 +123,8 @@ impl<S: Store> Batch<'_, S> {
         {
             return Ok(self.repeat_enrolment(context, AuditAction::Renew, before));
         }
-        // An enrolment by token has replaced the enrolment that this certificate obtained.
-        if is_own && before.as_ref().is_some_and(|before| before.token.is_some()) {
+        // Another installation has replaced the enrolment that this certificate obtained.
+        if is_own && before.as_ref().is_some_and(|before| before.installation != own.installation) {
             return Err(Rejection::UnknownCertificate.into());
         }
         let is_taken =
@@ -169,7 +160,7 @@ impl<S: Store> Batch<'_, S> {
         };
         if !is_own {
             self.put_enrolment(&known)?;
-            self.inherit_assigned_groups(shared, renew.device)?;
+            self.inherit_groups(context, shared, (renew.device, enrolment.installation))?;
             self.meta.enrolled += 1;
             self.copy_removed_users(shared, renew.device)?;
         }
@@ -183,13 +174,20 @@ impl<S: Store> Batch<'_, S> {
         Ok(Accepted::Enrolled(enrolment_response(&enrolment, false, false)))
     }
 
-    /// Assigns the groups of a shared device id to the new id of a machine that leaves it, so that
-    /// the machine stays under the same controls and within the scope of the same grants.
-    fn inherit_assigned_groups(&mut self, shared: DeviceId, own: DeviceId) -> RuleResult<()> {
-        for group in assigned_groups_from(&self.txn, shared)? {
-            self.assign_group(own, &group)?;
-        }
-        Ok(())
+    /// Gives the groups of a shared device id to the installation that leaves it, so that the
+    /// machine stays under the same controls and within the scope of the same grants. They are not
+    /// assigned to the new id, because the sender chooses that id and another machine may have it.
+    pub(super) fn inherit_groups(
+        &mut self,
+        context: &Context<'_>,
+        shared: DeviceId,
+        (device, installation): (DeviceId, InstallationId),
+    ) -> Result<(), StoreError> {
+        let (from, since) = (device_groups_from(&self.txn, shared)?, context.position.index);
+        let assigned = from.assigned.into_iter();
+        let assigned = assigned.map(|group| InstallationGroup { installation, group, since });
+        let all = from.of_installations.into_iter().chain(assigned);
+        self.edit_groups(device, |groups| all.for_each(|one| groups.add(one))).map(drop)
     }
 
     /// Checks the group limit for a machine's new device id, which inherits the groups of the

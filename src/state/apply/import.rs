@@ -16,7 +16,9 @@ use crate::query::{
     SCAN_RECORDS, assigned_groups_from, enrolment_from, groups_from, imports_from, key_record,
     referenced_key,
 };
-use crate::records::{Device, Enrolment, KeyRecord, KeyRef, SourceVolume, keys, moves_imports};
+use crate::records::{
+    Device, Enrolment, KeyRecord, KeyRef, MatchedImport, SourceVolume, keys, moves_imports,
+};
 use crate::{Accepted, ImportedKey, Rejection, Store, StoreError, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
@@ -87,6 +89,7 @@ impl<S: Store> Batch<'_, S> {
             source_volume: imported.source_volume.map(source_volume),
             installation: device.installation,
             membership,
+            awaits_placement: false,
             host_name: imported.host_name.clone(),
             users: Vec::new(),
         };
@@ -193,18 +196,25 @@ impl<S: Store> Batch<'_, S> {
         Ok(())
     }
 
-    /// Moves the keys and the assigned groups of a device that an import knew only by its host name
-    /// to `device`. Returns the group membership that the keys receive.
+    /// Moves the keys of a device that an import knew only by its host name to `device`, and
+    /// returns the group membership that they receive. Unless the merge is `automatic`, the two
+    /// devices share their groups from now on.
     pub(super) fn move_imports(
         &mut self,
         imported: DeviceId,
         device: DeviceId,
+        automatic: bool,
     ) -> RuleResult<Option<u64>> {
         let known = self.device(device)?.ok_or(Rejection::UnknownDevice)?;
-        let membership = self.membership_of(&known)?;
-        for group in assigned_groups_from(&self.txn, imported)? {
-            self.assign_group(device, &group)?;
-        }
+        let membership = if automatic {
+            let matched = MatchedImport { imported, groups: Default::default() };
+            self.edit_groups(device, |groups| groups.matches.push(matched))?;
+            None
+        } else {
+            let assigned = assigned_groups_from(&self.txn, imported)?;
+            self.edit_groups(device, |groups| groups.assigned.extend(assigned))?;
+            self.membership_of(&known)?
+        };
         for protector in self.imports_of(imported)? {
             let key =
                 referenced_key(&self.txn, KeyRef { protector, version: KeyVersion::IMPORTED })?;
@@ -219,6 +229,7 @@ impl<S: Store> Batch<'_, S> {
         imported: DeviceId,
         device: DeviceId,
     ) -> RuleResult<()> {
+        self.edit_groups(device, |groups| groups.matches.retain(|one| one.imported != imported))?;
         for protector in self.imports_of(device)? {
             let key =
                 referenced_key(&self.txn, KeyRef { protector, version: KeyVersion::IMPORTED })?;

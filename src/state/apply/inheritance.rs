@@ -13,7 +13,7 @@ use holdfast_core::domain::{
 
 use super::audit_fields::{AuditFields, cause};
 use super::{Batch, Context, RuleResult};
-use crate::query::{is_cloned, key_record, volume_holders};
+use crate::query::{Source as _, is_cloned, key_record, volume_holders};
 use crate::records::{Device, Extent, Inheritance, MarkKind, Volume, keys};
 use crate::{Accepted, Rejection, ReportCompliance, Store, StoreError, Table, codec};
 
@@ -58,7 +58,11 @@ impl<S: Store> Batch<'_, S> {
         }
         let earlier = volume_holders(&self.txn, volume.as_bytes(), MAX_RELATED_DEVICES + 1)?;
         self.txn.insert(Table::VolumeHolders, entry, Default::default());
-        if earlier.is_empty() || is_cloned(&self.txn, volume)? {
+        let kept = keys::inheritance(device.id, Extent::Device, volume);
+        if earlier.is_empty()
+            || is_cloned(&self.txn, volume)?
+            || self.txn.get(Table::Inheritances, &kept)?.is_some()
+        {
             return Ok(());
         }
         let details = match earlier.as_slice() {
@@ -150,14 +154,23 @@ impl<S: Store> Batch<'_, S> {
         Ok(())
     }
 
-    /// Removes a device's claim to a volume that is removed from the device's record.
+    /// Removes a device's claim to a volume that is removed from the device's record. An
+    /// inheritance of the whole device stays, because any installation can push a volume out of
+    /// the record.
     pub(super) fn release_volume(
         &mut self,
         device: DeviceId,
         volume: VolumeId,
     ) -> Result<(), StoreError> {
         self.txn.remove(Table::VolumeHolders, &keys::volume_holder(volume, device))?;
-        self.remove_inheritance(device, volume)
+        self.txn.remove(Table::Inheritances, &keys::inheritance(device, Extent::Volume, volume))
+    }
+
+    /// Removes the inheritances that [`Batch::release_volume`] keeps, for a device that is deleted.
+    pub(super) fn delete_inheritances(&mut self, device: DeviceId) -> Result<(), StoreError> {
+        let prefix = keys::inheritances_of(device, Extent::Device);
+        let all = self.txn.range(Table::Inheritances, &prefix, &[], usize::MAX)?;
+        all.iter().try_for_each(|(key, _)| self.txn.remove(Table::Inheritances, key))
     }
 
     fn remove_inheritance(&mut self, device: DeviceId, volume: VolumeId) -> Result<(), StoreError> {

@@ -2,12 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{DeviceId, Fingerprint};
+use holdfast_core::domain::{DeviceId, Fingerprint, KeyVersion, VolumeId, limits};
 
-use super::placement::cluster_issued_certificate;
 use super::{Batch, Context};
 use crate::query::{enrolment_from, installation_from, key_record};
-use crate::records::{Device, Installation, InstallationId, keys};
+use crate::records::{Claim, Device, Installation, InstallationId, keys};
 use crate::{ReportCompliance, Store, StoreError, Table, codec};
 
 /// The installation of a device that sent a command, as identified by its certificate.
@@ -19,13 +18,16 @@ pub(super) struct Sender {
     pub(super) membership: Option<u64>,
     /// Whether a later enrolment under the same device id has replaced this installation.
     is_replaced: bool,
+    /// Whether a restore has lost the installation's record, and no administrator has placed it.
+    pub(super) awaits_placement: bool,
 }
 
 impl<S: Store> Batch<'_, S> {
     /// Returns the installation that holds the certificate of a device's command.
     ///
-    /// A certificate that the device's enrolment does not list is a separate installation. That
-    /// covers the configured CA, whose renewals cannot be distinguished from a reinstallation.
+    /// A certificate that the device's enrolment does not list is a separate installation, and
+    /// has no membership. Its holder may be the enrolled machine after a renewal by the configured
+    /// CA or after a restore, but also another machine.
     pub(super) fn sender(
         &self,
         context: &Context<'_>,
@@ -34,19 +36,14 @@ impl<S: Store> Batch<'_, S> {
         // Servers attach the certificate to every command of a device.
         let shown = context.command.certificate.map(|shown| shown.fingerprint);
         let shown = shown.unwrap_or_else(|| Fingerprint::of(&[]));
-        let unlisted = Sender { installation: shown, membership: None, is_replaced: false };
-        let Some(known) = enrolment_from(&self.txn, device)? else { return Ok(unlisted) };
-        Ok(match known.holder_of(&shown) {
-            Some((installation, membership)) => {
-                Sender { installation, membership, is_replaced: installation != known.installation }
-            }
-            // The cluster issued this certificate, and a restore has lost the record of it. Its
-            // help desk must still find the keys that the device escrows from now on.
-            None if cluster_issued_certificate(context).is_some() && known.replaced.is_empty() => {
-                Sender { membership: known.membership, ..unlisted }
-            }
-            None => unlisted,
-        })
+        if let Some(known) = enrolment_from(&self.txn, device)?
+            && let Some((installation, membership)) = known.holder_of(&shown)
+        {
+            let is_replaced = installation != known.installation;
+            return Ok(Sender { installation, membership, is_replaced, awaits_placement: false });
+        }
+        let awaits_placement = self.awaits_placement(context, device)?;
+        Ok(Sender { installation: shown, membership: None, is_replaced: false, awaits_placement })
     }
 
     /// Makes `device` show the host name and users of `sender`, if another installation wrote last.
@@ -90,6 +87,7 @@ impl<S: Store> Batch<'_, S> {
             users,
             recovery_keys: recovery_keys.copied().collect(),
             last_unlock_change: old.as_ref().and_then(|old| old.last_unlock_change),
+            former_claims: self.former_claims(old.as_ref(), report)?,
         };
         let is_unchanged = old.as_ref() == Some(&new);
         if !is_unchanged {
@@ -106,11 +104,39 @@ impl<S: Store> Batch<'_, S> {
         if is_unchanged {
             return Ok(is_change_pending);
         }
-        if old.is_none() && !sender.is_replaced {
-            self.rotate_inherited_keys(device, id, report)?;
+        // A rotation before the placement would replace a usable key by one that needs approvals.
+        if old.is_none() && !sender.is_replaced && !sender.awaits_placement {
+            self.rotate_inherited_keys(device, id, report.volumes.iter().map(|one| one.volume))?;
         }
         self.put_installation((device.id, id), old.as_ref(), &new)?;
         Ok(is_change_pending)
+    }
+
+    /// Returns the former claims of an installation once `report` has replaced its last one.
+    fn former_claims(
+        &self,
+        old: Option<&Installation>,
+        report: &ReportCompliance,
+    ) -> Result<BTreeSet<Claim>, StoreError> {
+        let Some(old) = old else { return Ok(BTreeSet::new()) };
+        let mut withdrawn = Vec::new();
+        for key in &old.recovery_keys {
+            if !report.volumes.iter().any(|volume| volume.recovery_keys.contains(key))
+                && key_record(&self.txn, *key, KeyVersion::IMPORTED)?.is_some()
+            {
+                withdrawn.push(Claim::key(*key));
+            }
+        }
+        if old.host_name != report.host_name {
+            withdrawn.extend(Claim::host_name(&old.host_name));
+        }
+        let mut former = old.former_claims.clone();
+        for claim in withdrawn {
+            if former.len() < limits::MAX_FORMER_CLAIMS {
+                former.insert(claim);
+            }
+        }
+        Ok(former)
     }
 
     /// Replaces the record of an installation, and updates the claims index.
@@ -131,18 +157,18 @@ impl<S: Store> Batch<'_, S> {
         self.txn.put(Table::Installations, &keys::installation(device, id), codec::encode(new))
     }
 
-    /// Orders a new key for each reported volume whose newest key another installation escrowed.
+    /// Orders a new key for each of `volumes` whose newest key another installation escrowed.
     ///
     /// This is a machine that enrolled again and kept its disk. Its present users cannot get the
     /// old key through self-service, and its former users still can; a rotation corrects both.
-    fn rotate_inherited_keys(
+    pub(super) fn rotate_inherited_keys(
         &self,
         device: &mut Device,
         id: InstallationId,
-        report: &ReportCompliance,
+        volumes: impl IntoIterator<Item = VolumeId>,
     ) -> Result<(), StoreError> {
-        for reported in &report.volumes {
-            let Some(volume) = device.volume_mut(reported.volume) else { continue };
+        for volume in volumes {
+            let Some(volume) = device.volume_mut(volume) else { continue };
             let Some(newest) = volume.key else { continue };
             let key = key_record(&self.txn, newest.protector, newest.version)?;
             if key.is_some_and(|key| !key.is_imported() && key.installation != Some(id)) {

@@ -13,7 +13,8 @@ use holdfast_core::domain::{
 use super::users::assignment_summary;
 use super::{Batch, RuleResult};
 use crate::query::{
-    Source as _, assigned_groups_from, device_restrictions, granted_from, groups_from, is_unplaced,
+    Source as _, assigned_groups_from, device_groups_from, device_restrictions, granted_from,
+    groups_from,
 };
 use crate::records::{MarkKind, moves_imports};
 use crate::{CommandBody, Person, StateChange, Store, StoreError, Table, Transition, UserChange};
@@ -98,11 +99,13 @@ impl<S: Store> Batch<'_, S> {
             // Grants that are limited to the new group could then request and approve its keys.
             CommandBody::AddToGroup { device, group, .. } => {
                 (device_restrictions(&self.txn, *device)?.lost.is_some()
-                    && !assigned_groups_from(&self.txn, *device)?.contains(group))
+                    && !device_groups_from(&self.txn, *device)?.covers_all_keys(group))
                 .then(|| format!("add lost device {device} to group {group}"))
             }
             // This merge gives each device's groups access to the keys of the other.
-            CommandBody::MergeDevice { old, new } if moves_imports(*old, *new) => {
+            CommandBody::MergeDevice { old, new, automatic: false }
+                if moves_imports(*old, *new) =>
+            {
                 let is_lost = |id| device_restrictions(&self.txn, id).map(|all| all.lost.is_some());
                 ((is_lost(*old)? || is_lost(*new)?)
                     && groups_from(&self.txn, *old)? != groups_from(&self.txn, *new)?)
@@ -147,8 +150,9 @@ impl<S: Store> Batch<'_, S> {
                 && groups_from(&self.txn, *device)?.contains(group))
             .then(|| format!("remove device {device} from dual-control group {group}")),
             // The device may have been under dual control before the restore.
-            CommandBody::AddToGroup { device, group, .. }
-                if !policy.requires_dual_control(group) && is_unplaced(&self.txn, *device)? =>
+            CommandBody::AddToGroup { device, group, installation }
+                if !policy.requires_dual_control(group)
+                    && self.ends_approvals(*device, *installation)? =>
             {
                 Some(format!("place device {device} in group {group}, without dual control"))
             }
@@ -161,7 +165,7 @@ impl<S: Store> Batch<'_, S> {
                 .then(|| format!("add dual-control device {device} to group {group}"))
             }
             // This merge adds the device to the groups that were assigned to the imported name.
-            CommandBody::MergeDevice { old: imported, new: device }
+            CommandBody::MergeDevice { old: imported, new: device, automatic: false }
                 if moves_imports(*imported, *device) =>
             {
                 let mut added = assigned_groups_from(&self.txn, *imported)?;

@@ -3,6 +3,9 @@
 //! The merged records form a tree whose root stands for the machine. Each record has the
 //! restrictions of all of them. Escrowed keys stay with their device, so a merge changes neither
 //! the scope of a key nor its users. Only keys that were imported by host name move.
+//!
+//! An automatic merge rests on a host name and a key id that any device can report, so the keys
+//! that it moves keep their scope too. An administrator confirms it by merging the two records.
 
 use std::sync::Arc;
 
@@ -10,7 +13,7 @@ use holdfast_core::domain::{AuditCode, Detail, DeviceId, Right, Timestamp, limit
 
 use super::audit_fields::cause;
 use super::{Batch, Context, RuleResult};
-use crate::query::{merge_targets_from, with_merged};
+use crate::query::{device_groups_from, merge_targets_from, with_merged};
 use crate::records::{Device, moves_imports};
 use crate::{Accepted, Rejection, Store, StoreError};
 
@@ -21,19 +24,27 @@ impl<S: Store> Batch<'_, S> {
         context: &Context<'_>,
         old: DeviceId,
         new: DeviceId,
+        automatic: bool,
     ) -> RuleResult<Accepted> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ManageDevices)? {
             return Ok(accepted);
         }
         let pair = [self.managed_device(context, old)?, self.managed_device(context, new)?];
-        self.check_mergeable(&pair)?;
-        if moves_imports(old, new) {
+        let confirms = !automatic && device_groups_from(&self.txn, new)?.match_of(old).is_some();
+        if !confirms {
+            self.check_mergeable(&pair)?;
+        }
+        if moves_imports(old, new) && !automatic {
             self.check_groups_for_imports(old, new)?;
         }
         if let Some(held) = self.hold_if_loosening(context)? {
             return Ok(held);
         }
-        let membership = if moves_imports(old, new) { self.move_imports(old, new)? } else { None };
+        if confirms {
+            self.return_imports(old, new)?;
+        }
+        let membership =
+            if moves_imports(old, new) { self.move_imports(old, new, automatic)? } else { None };
         let now = self.meta.time;
         self.edit_device(old, |old| {
             (old.merged_into, old.merged_at, old.merged_membership) = (Some(new), now, membership);

@@ -4,10 +4,10 @@
 //! an administrator adopts it. Several installations can use one device id, so an adoption is for
 //! one certificate.
 //!
-//! If the device enrolled after the backup, it is also *unplaced*: the group of its enrolment token
-//! is lost, and that group may have been under dual control. Its keys therefore need an approval
-//! until an administrator adds it to a group. A new enrolment does not end this, because any holder
-//! of a token could then choose the group.
+//! The group of such an installation is lost too, and may have been under dual control. Its keys
+//! therefore need an approval until an administrator *places* it in a group. Nothing that another
+//! installation does under the same id ends this, because any holder of a token could then choose
+//! the group.
 
 use bytes::Bytes;
 use holdfast_core::domain::{Actor, AuditAction, AuditCode, AuditOutcome, DeviceId, Fingerprint};
@@ -15,11 +15,11 @@ use holdfast_core::domain::{Actor, AuditAction, AuditCode, AuditOutcome, DeviceI
 use super::audit_fields::cause;
 use super::{Batch, Context, RuleResult};
 use crate::query::{
-    MAX_UNKNOWN_CERTIFICATES, adopted_certificate_from, enrolment_from, has_known_installation,
-    is_unplaced, unknown_certificates_from,
+    MAX_UNKNOWN_CERTIFICATES, Source as _, adopted_certificate_from, enrolment_from,
+    has_known_installation, installation_from, is_placed, is_unplaced, unknown_certificates_from,
 };
 use crate::records::keys;
-use crate::{Rejection, Store, StoreError, Table};
+use crate::{CommandBody, Rejection, Store, StoreError, Table};
 
 /// Returns the fingerprint of the device's certificate, if one of the cluster's own CAs signed it.
 pub(super) fn cluster_issued_certificate(context: &Context<'_>) -> Option<Fingerprint> {
@@ -30,9 +30,26 @@ pub(super) fn cluster_issued_certificate(context: &Context<'_>) -> Option<Finger
 }
 
 impl<S: Store> Batch<'_, S> {
+    /// Returns true if a device's command came with a certificate that needs to be placed, provided
+    /// that the device's enrolment does not list it.
+    pub(super) fn awaits_placement(
+        &self,
+        context: &Context<'_>,
+        device: DeviceId,
+    ) -> Result<bool, StoreError> {
+        let (Some(restored), Some(shown)) =
+            (self.meta.restored, cluster_issued_certificate(context))
+        else {
+            return Ok(false);
+        };
+        let placed_after = self.txn.value(Table::MarkedDevices, &keys::placed_device(device))?;
+        Ok(placed_after != Some(keys::sequence(restored.index))
+            && !is_placed(&self.txn, device, shown)?)
+    }
+
     /// Records the certificate of a device's command if the cluster issued it and a restore has
-    /// lost it, and marks the device as unplaced if its enrolment is lost too. A rule calls this
-    /// after its checks.
+    /// lost it. Marks the device as unplaced if the command is an escrow, or if the device has no
+    /// enrolment. A rule calls this after its checks.
     pub(super) fn mark_if_unknown(
         &mut self,
         context: &Context<'_>,
@@ -54,13 +71,17 @@ impl<S: Store> Batch<'_, S> {
             let key = keys::unknown_certificate(device, &shown);
             self.txn.put(Table::MarkedDevices, &key, Bytes::new())?;
         }
-        if enrolment.is_some()
+        // Most unknown certificates of enrolled devices are renewals, which need no attention while
+        // their keys are those in the backup.
+        let is_escrow = matches!(context.command.body, CommandBody::Escrow(_));
+        if enrolment.is_some() && !is_escrow
             || is_unplaced(&self.txn, device)?
-            || self.txn.get(Table::MarkedDevices, &keys::placed_device(device))?.is_some()
+            || !self.awaits_placement(context, device)?
         {
             return Ok(());
         }
-        self.txn.put(Table::MarkedDevices, &keys::unplaced_device(device), Bytes::new())?;
+        let since = keys::sequence(context.position.index);
+        self.txn.put(Table::MarkedDevices, &keys::unplaced_device(device), since)?;
         if let Some(restored) = &mut self.meta.restored {
             restored.unplaced = restored.unplaced.saturating_add(1);
         }
@@ -118,7 +139,7 @@ impl<S: Store> Batch<'_, S> {
         if self.meta.restored.is_none() || is_wrong || is_denied(named)? {
             return Err(Rejection::InstallationNotAdoptable.into());
         }
-        Ok(Some(named))
+        Ok(Some(holder.map_or(named, |(installation, _)| installation)))
     }
 
     /// Returns the certificate that is adopted once `installation` is placed. The installation of
@@ -134,6 +155,24 @@ impl<S: Store> Batch<'_, S> {
         Ok((!is_enrolled).then_some(installation))
     }
 
+    /// Returns true if adding a device to a group may end the need for approvals that a restore has
+    /// caused. Until the restore is confirmed, that holds only for a device that is unplaced, so
+    /// that lost enrolments can be repeated together with the other changes.
+    pub(super) fn ends_approvals(
+        &self,
+        device: DeviceId,
+        named: Option<Fingerprint>,
+    ) -> Result<bool, StoreError> {
+        if let Some(named) = named
+            && self.meta.unconfirmed_restore().is_none()
+            && !enrolment_from(&self.txn, device)?.is_some_and(|known| known.lists(&named))
+            && !is_placed(&self.txn, device, named)?
+        {
+            return Ok(true);
+        }
+        is_unplaced(&self.txn, device)
+    }
+
     /// Returns true if [`Batch::adopt`] would change anything.
     pub(super) fn changes_adoption(
         &self,
@@ -147,17 +186,29 @@ impl<S: Store> Batch<'_, S> {
 
     /// Makes `installation` the only one of a device whose unlisted certificate can be renewed.
     /// Another installation that is still in use is recorded again with its next report.
-    pub(super) fn adopt(
-        &mut self,
-        device: DeviceId,
-        installation: Fingerprint,
-    ) -> Result<(), StoreError> {
+    fn adopt(&mut self, device: DeviceId, installation: Fingerprint) -> Result<(), StoreError> {
         self.remove_unknown_certificates(device)?;
         let Some(adopted) = self.adoption_for(device, installation)? else {
             return self.end_adoption(device);
         };
         let value = Bytes::copy_from_slice(adopted.as_bytes());
-        self.txn.put(Table::MarkedDevices, &keys::adopted_certificate(device), value)
+        self.txn.put(Table::MarkedDevices, &keys::adopted_certificate(device), value)?;
+        if is_placed(&self.txn, device, adopted)? {
+            return Ok(());
+        }
+        let placed = keys::placed_installation(device, &adopted);
+        self.txn.put(Table::MarkedDevices, &placed, Bytes::new())?;
+        // The installation's first report has left this rotation to the placement.
+        if installation_from(&self.txn, device, adopted)?.is_some()
+            && let Some(known) = self.device(device)?
+        {
+            let mut record = self.take_device(known);
+            let present = record.volumes.iter().filter(|volume| !volume.gone);
+            let present: Vec<_> = present.map(|volume| volume.id).collect();
+            self.rotate_inherited_keys(&mut record, adopted, present)?;
+            self.put_device(record);
+        }
+        Ok(())
     }
 
     /// Removes a device's adoption, because an enrolment has taken its place.
@@ -176,14 +227,24 @@ impl<S: Store> Batch<'_, S> {
         Ok(())
     }
 
-    /// Records that an administrator has chosen a group for a device. Until the restore is
-    /// confirmed, this also counts for a device that has not checked in yet, so that lost enrolments
-    /// can be repeated together with the other changes.
-    pub(super) fn place(&mut self, device: DeviceId) -> Result<(), StoreError> {
-        let is_expected = self.meta.unconfirmed_restore().is_some()
-            && enrolment_from(&self.txn, device)?.is_none();
-        if self.remove_unplaced_mark(device)? || is_expected {
-            self.txn.put(Table::MarkedDevices, &keys::placed_device(device), Bytes::new())?;
+    /// Records that an administrator has chosen a group for a device, and places `installation`.
+    /// Until the restore is confirmed, a choice without an installation counts for any certificate
+    /// of a device that has no enrolment and has not checked in.
+    pub(super) fn place(
+        &mut self,
+        device: DeviceId,
+        installation: Option<Fingerprint>,
+    ) -> Result<(), StoreError> {
+        let was_marked = self.remove_unplaced_mark(device)?;
+        if let Some(installation) = installation {
+            return self.adopt(device, installation);
+        }
+        if let Some(restored) = self.meta.unconfirmed_restore()
+            && !was_marked
+            && !has_known_installation(&self.txn, device)?
+        {
+            let index = keys::sequence(restored.index);
+            self.txn.put(Table::MarkedDevices, &keys::placed_device(device), index)?;
         }
         Ok(())
     }
@@ -193,7 +254,10 @@ impl<S: Store> Batch<'_, S> {
         self.remove_unplaced_mark(device)?;
         self.remove_unknown_certificates(device)?;
         self.end_adoption(device)?;
-        self.txn.remove(Table::MarkedDevices, &keys::placed_device(device))
+        // Only administrators create these records, so their number is small.
+        let prefix = keys::placed_device(device);
+        let placed = self.txn.range(Table::MarkedDevices, &prefix, &[], usize::MAX)?;
+        placed.iter().try_for_each(|(key, _)| self.txn.remove(Table::MarkedDevices, key))
     }
 
     /// Removes the mark of an unplaced device, and returns whether the device had it.

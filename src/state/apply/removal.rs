@@ -173,6 +173,7 @@ impl<S: Store> Batch<'_, S> {
         if device.lost.is_some() {
             self.txn.remove(Table::MarkedDevices, &keys::marked_device(MarkKind::Lost, id))?;
         }
+        self.delete_inheritances(id)?;
         self.delete_placement(id)?;
         self.txn.remove(Table::Deletions, &keys::cancelled_deletion(id))?;
         update_search_index(&mut self.txn, id, None)?;

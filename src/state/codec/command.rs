@@ -201,7 +201,7 @@ choice! { CommandBody = command_body::Body in CommandBody.body {
     ImportKeys(import) = ImportKeys,
     ReportSync(report) = ReportSync,
     ForgetSync(source) = ForgetSync,
-    MergeDevice { old: old_id, new: new_id } as MergeDevice = MergeDevice,
+    MergeDevice { old: old_id, new: new_id, automatic: automatic } as MergeDevice = MergeDevice,
     UnmergeDevice { old: old_id } as UnmergeDevice = UnmergeDevice,
     EndInheritance { volume: volume_id, device: device_id } as EndInheritance = EndInheritance,
 } check |body| {

@@ -1,11 +1,9 @@
 //! Encoding of table values.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 use holdfast_core::domain::{
-    ApprovalId, AuditRecord, ClusterId, DenialSubject, DeviceId, FieldError, GroupName,
-    OperatorName, Role, Sealed, ShareSet, Text, Timestamp, TokenBinding, TokenId, limits,
+    ApprovalId, AuditRecord, ClusterId, DenialSubject, DeviceId, FieldError, OperatorName, Role,
+    Sealed, ShareSet, Text, Timestamp, TokenBinding, TokenId, limits,
 };
 use holdfast_proto::store::v1 as pb;
 
@@ -14,10 +12,10 @@ use super::fields::*;
 use crate::clock::{ClockReading, ClockStep, ClusterClock, MAX_CLOCK_STEPS};
 use crate::records::{
     AgentRun, Approval, ApprovalState, AttemptCounter, BackupFailure, BackupRecord, Decision,
-    Denial, Device, Enrolment, ExemptionRecord, Grant, Inheritance, Installation, KeyRecord,
-    KeyRef, LoginAttempts, Mark, MassRecovery, Membership, PendingChange, PolicyRecord,
-    PolicyVersion, RememberedResponse, Replaced, RequestRecord, Seal, Session, Tallies, Tally,
-    Token, Volume, keys,
+    Denial, Device, DeviceGroups, Enrolment, ExemptionRecord, Grant, Inheritance, Installation,
+    InstallationGroup, KeyRecord, KeyRef, LoginAttempts, Mark, MassRecovery, MatchedImport,
+    Membership, PendingChange, PolicyRecord, PolicyVersion, RememberedResponse, Replaced,
+    RequestRecord, Seal, Session, Tallies, Tally, Token, Volume, keys,
 };
 use crate::{
     AgentCa, DayTotal, EpochRecord, Forwarded, RestoreStatus, Signer, StateMeta, StoredFile,
@@ -33,7 +31,7 @@ keyless! {
     Seal = SealRecord;
     Sealed = Sealed "package";
     RequestRecord = Request;
-    BTreeSet<GroupName> = DeviceGroups;
+    DeviceGroups = DeviceGroups;
     PolicyRecord = PolicyRecord;
     MassRecovery = MassRecovery;
     BackupRecord = BackupRecord;
@@ -62,7 +60,7 @@ keyed! {
     KeyRecord[at: key_ref] = Key {
         protector_kind, volume_kind, sealed, has_package, sealed_digest, position, audit,
         request_id, previous, imported_by, sealed_for, source_volume, installation,
-        membership, host_name, users;
+        membership, awaits_placement, host_name, users;
         device: device_id, volume: volume_id, escrowed_at: escrowed_at_ms,
         first_disclosed_at: first_disclosed_at_ms, disclosed_at: disclosed_at_ms,
     };
@@ -137,8 +135,15 @@ message! {
     Inheritance = Inheritance { ; holders: holder_ids };
     AgentRun = AgentRun { id, alternations; reported_at: reported_at_ms };
     Membership = Membership { group, since };
+    DeviceGroups = DeviceGroups { of_installations, matches; assigned: groups } check |groups| {
+        let fit = groups.assigned.len() <= limits::MAX_DEVICE_GROUPS;
+        ensure(fit, "groups", "are more than a device may be in")
+    };
+    InstallationGroup = InstallationGroup { installation, group, since };
+    MatchedImport = MatchedImport { groups; imported: imported_id };
     Installation = Installation {
-        host_name, users, last_unlock_change; recovery_keys: recovery_key_ids,
+        host_name, users, former_claims, last_unlock_change;
+        recovery_keys: recovery_key_ids,
     };
     PolicyRecord = PolicyRecord { revision, policy, set_by; set_at: set_at_ms } check |record| {
         ensure(record.revision < u64::MAX, "revision", "is more than any state comes to")
@@ -200,13 +205,6 @@ by_hand! {
             let cluster = ClusterId::from_slice(&root.cluster_id)?;
             Ok((cluster, Codec::from_stored(root.check, "check")?))
         },
-    }
-    BTreeSet<GroupName> = pb::DeviceGroups {
-        to |groups| pb::DeviceGroups { groups: groups.to_stored() },
-        from |stored, _| checked(Self::from_stored(stored.groups, "groups")?, |groups| {
-            let fit = groups.len() <= limits::MAX_DEVICE_GROUPS;
-            ensure(fit, "groups", "are more than a device may be in")
-        }),
     }
     Tally = Vec<pb::Tally> {
         to |tally| {

@@ -9,7 +9,7 @@ use holdfast_core::domain::{
 };
 
 use super::{codec, corruption_error};
-use crate::records::{Device, Enrolment, ExemptionRecord, KeyRecord, PolicyVersion};
+use crate::records::{Device, DeviceGroups, Enrolment, ExemptionRecord, KeyRecord, PolicyVersion};
 use crate::{DayTotal, StoreError, Table};
 
 /// The decoded content of a state record for the tabular export, without any secrets.
@@ -61,7 +61,8 @@ pub fn exported(
                 ExportedRecord::Groups(enrolment.device, enrolment.groups().collect())
             }
             Table::DeviceGroups => {
-                ExportedRecord::Groups(DeviceId::from_slice(key)?, codec::decode(key, value)?)
+                let groups: DeviceGroups = codec::decode(key, value)?;
+                ExportedRecord::Groups(DeviceId::from_slice(key)?, groups.all())
             }
             Table::Policies => ExportedRecord::Policy(codec::decode(key, value)?),
             Table::Exemptions => ExportedRecord::Exemption(codec::decode(key, value)?),

@@ -9,7 +9,7 @@ use super::{
     SCAN_RECORDS, Source, decode_records, enrolment_from, is_unplaced, key_successor, keys,
     read_record,
 };
-use crate::records::{Device, DeviceState, Enrolment};
+use crate::records::{Device, DeviceGroups, DeviceState, Enrolment};
 use crate::{Store, StoreError, Table};
 
 /// Returns a device's groups: those from its enrolments and those that administrators assigned. An
@@ -23,7 +23,7 @@ pub(crate) fn groups_from(
     source: &impl Source,
     device: DeviceId,
 ) -> Result<BTreeSet<GroupName>, StoreError> {
-    let mut groups = assigned_groups_from(source, device)?;
+    let mut groups = device_groups_from(source, device)?.all();
     groups.extend(enrolment_from(source, device)?.iter().flat_map(Enrolment::groups));
     Ok(groups)
 }
@@ -34,6 +34,14 @@ pub(crate) fn assigned_groups_from(
     source: &impl Source,
     device: DeviceId,
 ) -> Result<BTreeSet<GroupName>, StoreError> {
+    Ok(device_groups_from(source, device)?.assigned)
+}
+
+/// Returns the groups of a device that do not come from an enrolment token.
+pub(crate) fn device_groups_from(
+    source: &impl Source,
+    device: DeviceId,
+) -> Result<DeviceGroups, StoreError> {
     read_record(source, Table::DeviceGroups, &keys::device(device)).map(Option::unwrap_or_default)
 }
 

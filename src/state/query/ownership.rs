@@ -9,12 +9,11 @@ use holdfast_core::domain::{
 };
 
 use super::{
-    Source, assigned_groups_from, enrolment_from, key_record, read_record, referenced_key,
-    restrictions, setting_from, user_domains_from,
+    Source, assigned_groups_from, device_groups_from, enrolment_from, key_record, read_record,
+    referenced_key, restrictions, setting_from, user_domains_from,
 };
 use crate::records::{
-    Claim, Device, Identity, Installation, InstallationId, KeyRecord, KeyRef, Membership,
-    RemovedUsers, keys,
+    Claim, Device, Identity, Installation, InstallationId, KeyRecord, KeyRef, RemovedUsers, keys,
 };
 use crate::{KeySummary, Store, StoreError, Table};
 
@@ -59,8 +58,8 @@ pub(super) fn claimants(
     records.iter().map(|(key, _)| keys::claimant(key).ok_or_else(damaged)).collect()
 }
 
-/// Returns the installations that may have the drive that an imported key opens, because they
-/// report the key's id or its host name, or have escrowed a key with that id. The result has more
+/// Returns the installations that may have the drive that an imported key opens, because they have
+/// reported the key's id or its host name, or have escrowed a key with that id. The result has more
 /// than [`limits::MAX_IMPORT_CLAIMANTS`] entries if it is incomplete.
 pub(super) fn possible_holders(
     source: &impl Source,
@@ -76,26 +75,26 @@ pub(super) fn possible_holders(
     Ok(found)
 }
 
-/// Returns the groups that administrators assigned to the key's device, and the groups of those
-/// token-created memberships of the device for which `applies` is true.
-fn groups_where(
-    source: &impl Source,
-    key: &KeyRecord,
-    applies: impl Fn(&Membership) -> bool,
-) -> Result<BTreeSet<GroupName>, StoreError> {
-    let mut groups = assigned_groups_from(source, key.device)?;
-    let memberships = enrolment_from(source, key.device)?.map(|known| known.memberships);
-    groups.extend(memberships.into_iter().flatten().filter(applies).map(|one| one.group));
-    Ok(groups)
-}
-
 /// Returns the groups that give access to a key: those that administrators assigned to its device,
-/// and the group of its own installation's token. Other installations' tokens never count.
+/// and those of its own installation. The groups of other installations never count, and an
+/// automatic merge adds none.
 pub(crate) fn key_scope(
     source: &impl Source,
     key: &KeyRecord,
 ) -> Result<BTreeSet<GroupName>, StoreError> {
-    groups_where(source, key, |membership| key.membership == Some(membership.since))
+    let stored = device_groups_from(source, key.device)?;
+    if let Some(matched) = key.sealed_for.and_then(|imported| stored.match_of(imported)) {
+        return Ok(&assigned_groups_from(source, matched.imported)? | &matched.groups);
+    }
+    let mut groups = stored.assigned;
+    // The installation of an imported key is only the one that wrote last.
+    let own = key.installation.filter(|_| !key.is_imported());
+    let of_own = stored.of_installations.into_iter().filter(|one| own == Some(one.installation));
+    groups.extend(of_own.map(|one| one.group));
+    let memberships = enrolment_from(source, key.device)?.map(|known| known.memberships);
+    let of_token = memberships.into_iter().flatten().find(|one| key.membership == Some(one.since));
+    groups.extend(of_token.map(|one| one.group));
+    Ok(groups)
 }
 
 /// Returns true if a grant with this scope covers the key.
@@ -118,7 +117,17 @@ pub(super) fn restricting_groups(
     source: &impl Source,
     key: &KeyRecord,
 ) -> Result<BTreeSet<GroupName>, StoreError> {
-    groups_where(source, key, |membership| membership.since < key.position.index)
+    let stored = device_groups_from(source, key.device)?;
+    let mut groups = stored.assigned;
+    for one in stored.of_installations {
+        if one.since < key.position.index || key.installation == Some(one.installation) {
+            groups.insert(one.group);
+        }
+    }
+    let memberships = enrolment_from(source, key.device)?.map(|known| known.memberships);
+    let earlier = memberships.into_iter().flatten().filter(|one| one.since < key.position.index);
+    groups.extend(earlier.map(|one| one.group));
+    Ok(groups)
 }
 
 /// Returns true if the key's device, or a certificate of its installation, is on the deny-list. For
@@ -153,6 +162,18 @@ pub(super) fn is_device_denied(source: &impl Source, key: &KeyRecord) -> Result<
         }
     }
     Ok(false)
+}
+
+/// Returns true if so many enrolments have followed the key's installation that its certificates
+/// are no longer listed. It is then unknown whether one of them is denied.
+pub(super) fn is_installation_forgotten(
+    source: &impl Source,
+    key: &KeyRecord,
+) -> Result<bool, StoreError> {
+    let known = enrolment_from(source, key.device)?.zip(key.installation);
+    Ok(known.is_some_and(|(known, id)| {
+        known.replaced.len() >= limits::MAX_REPLACED_ENROLMENTS && !known.lists(&id)
+    }))
 }
 
 /// Returns the summary of a key that a search shows. The host name and the users are those of the

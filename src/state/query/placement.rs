@@ -20,7 +20,7 @@ pub struct UnknownCertificate {
     pub installation: Fingerprint,
     /// The host name that this installation claims; empty before its first report.
     pub host_name: Text,
-    /// Whether the device's keys need an approval until it is placed.
+    /// Whether the device's new keys need an approval until it is placed.
     pub is_unplaced: bool,
     /// Whether the cluster knows of another installation with the same device id.
     pub has_other_installation: bool,

@@ -11,8 +11,10 @@ use holdfast_core::domain::{Actor, DeviceId, GroupName, Text, limits};
 
 use super::links::{Link, Related, malformed_key};
 use super::ownership::{possible_holders, restricting_groups};
-use super::{Source, device_from, groups_from, keys, policy_from, referenced_key};
-use crate::records::{Device, KeyRecord, KeyRef, Mark, MarkKind};
+use super::{
+    Source, codec, corruption_error, device_from, groups_from, keys, policy_from, referenced_key,
+};
+use crate::records::{Device, InstallationId, KeyRecord, KeyRef, Mark, MarkKind};
 use crate::{Store, StoreError, Table};
 
 /// The reason in a mark that is assumed because not all linked devices could be examined.
@@ -65,9 +67,28 @@ pub(crate) fn restrictions(
         }
     }
     combine(source, related, |device| match device == key.device && !key.is_imported() {
-        true => restricting_groups(source, key),
-        false => groups_from(source, device),
+        true => Ok((restricting_groups(source, key)?, is_key_unplaced(source, key)?)),
+        false => groups_and_placement(source, device),
     })
+}
+
+/// Returns all groups of a device, and whether it is unplaced.
+fn groups_and_placement(
+    source: &impl Source,
+    device: DeviceId,
+) -> Result<(BTreeSet<GroupName>, bool), StoreError> {
+    Ok((groups_from(source, device)?, is_unplaced(source, device)?))
+}
+
+/// Returns true if a group that a restore has lost may restrict an escrowed key. As any group does,
+/// it restricts the keys of its own installation and all later keys of the device.
+fn is_key_unplaced(source: &impl Source, key: &KeyRecord) -> Result<bool, StoreError> {
+    if let Some(installation) = key.installation.filter(|_| key.awaits_placement)
+        && !is_placed(source, key.device, installation)?
+    {
+        return Ok(true);
+    }
+    Ok(unplaced_since(source, key.device)?.is_some_and(|since| since < key.position.index))
 }
 
 /// Returns true if disclosing a key with these restrictions needs a second person's approval,
@@ -86,7 +107,27 @@ pub(crate) fn needs_approval(
 /// Returns true if a restore has lost the device's enrolment, and no administrator has added the
 /// device to a group since.
 pub(crate) fn is_unplaced(source: &impl Source, device: DeviceId) -> Result<bool, StoreError> {
-    Ok(source.value(Table::MarkedDevices, &keys::unplaced_device(device))?.is_some())
+    Ok(unplaced_since(source, device)?.is_some())
+}
+
+/// Returns the log index at which a device became unplaced; `None` if it is not unplaced.
+pub(crate) fn unplaced_since(
+    source: &impl Source,
+    device: DeviceId,
+) -> Result<Option<u64>, StoreError> {
+    let value = source.value(Table::MarkedDevices, &keys::unplaced_device(device))?;
+    let since = value.map(|value| codec::sequence_from(&value)).transpose();
+    since.map_err(corruption_error(Table::MarkedDevices))
+}
+
+/// Returns true if an administrator has placed an installation after a restore.
+pub(crate) fn is_placed(
+    source: &impl Source,
+    device: DeviceId,
+    installation: InstallationId,
+) -> Result<bool, StoreError> {
+    let key = keys::placed_installation(device, &installation);
+    Ok(source.value(Table::MarkedDevices, &key)?.is_some())
 }
 
 /// Returns the lost mark that applies to the stored key version `at`, if any.
@@ -102,21 +143,22 @@ pub(crate) fn device_restrictions(
 ) -> Result<Restrictions, StoreError> {
     let mut related = Related::default();
     related.add(device, None);
-    combine(source, related, |device| groups_from(source, device))
+    combine(source, related, |device| groups_and_placement(source, device))
 }
 
 fn combine(
     source: &impl Source,
     mut related: Related,
-    groups_of: impl Fn(DeviceId) -> Result<BTreeSet<GroupName>, StoreError>,
+    groups_of: impl Fn(DeviceId) -> Result<(BTreeSet<GroupName>, bool), StoreError>,
 ) -> Result<Restrictions, StoreError> {
     related.search(source)?;
     let mut all = Restrictions { truncated: related.truncated, ..Restrictions::default() };
     // A link is only the first step to a device, so it cannot show that all steps are merges.
     let mut merged = BTreeSet::<DeviceId>::new();
     for device in related.devices {
-        all.groups.extend(groups_of(device.id)?);
-        all.unplaced |= is_unplaced(source, device.id)?;
+        let (groups, unplaced) = groups_of(device.id)?;
+        all.groups.extend(groups);
+        all.unplaced |= unplaced;
         let Some(record) = device.record else { continue };
         let (mut lost, hold) = (record.lost, record.hold);
         if device.link.is_none() || merged.contains(&device.id) {

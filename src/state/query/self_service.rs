@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_core::domain::{DeviceId, GroupName, Text, Timestamp, User, UserDomains};
 
-use super::ownership::{claimants, is_device_denied};
+use super::ownership::{claimants, is_device_denied, is_installation_forgotten};
 use super::{
     SCAN_RECORDS, Source, device_from, installation_from, needs_approval, referenced_key,
     restrictions, setting_from, summary_of, trusted_user_domains_from,
@@ -92,7 +92,8 @@ pub(crate) fn self_service_account<'a>(
     let is_withheld = restrictions.excludes_self_service(excluded_groups)
         || restrictions.hold.is_some()
         || needs_approval(source, &restrictions)?
-        || is_device_denied(source, key)?;
+        || is_device_denied(source, key)?
+        || is_installation_forgotten(source, key)?;
     Ok((!is_withheld).then_some(user))
 }
 

@@ -23,6 +23,9 @@ pub(crate) struct Installation {
     /// The ids of the recovery keys that the installation reported on its volumes, including keys
     /// that it did not escrow.
     pub(crate) recovery_keys: BTreeSet<ProtectorId>,
+    /// The host names and the ids of imported keys that the installation no longer reports. They
+    /// stay in the claims index, so that a report cannot end the restrictions of an imported key.
+    pub(crate) former_claims: BTreeSet<Claim>,
     /// The last change of unlock methods that the installation reported.
     pub(crate) last_unlock_change: Option<LastUnlockChange>,
 }
@@ -46,7 +49,8 @@ impl Installation {
     pub(crate) fn claims(&self) -> BTreeSet<Claim> {
         let users = self.users.entries.iter().map(|entry| Claim::user(&entry.user));
         let keys = self.recovery_keys.iter().copied().map(Claim::key);
-        users.chain(keys).chain(Claim::host_name(&self.host_name)).collect()
+        let former = self.former_claims.iter().copied();
+        users.chain(keys).chain(Claim::host_name(&self.host_name)).chain(former).collect()
     }
 }
 

@@ -126,15 +126,22 @@ pub(crate) fn marked_device(kind: MarkKind, device: DeviceId) -> Bytes {
 /// The prefix of the unplaced devices in `Table::MarkedDevices`, which no [`MarkKind`] has.
 pub(crate) const UNPLACED_PREFIX: &[u8] = b"u";
 
-/// Returns the record key that marks a device whose enrolment a restore has lost.
+/// Returns the record key that marks a device whose enrolment a restore has lost. The value is the
+/// log index at which the device was marked.
 pub(crate) fn unplaced_device(device: DeviceId) -> Bytes {
     [UNPLACED_PREFIX, device.as_bytes()].concat().into()
 }
 
 /// Returns the record key in `Table::MarkedDevices` which shows that an administrator has chosen a
-/// group for a device whose enrolment a restore has lost.
+/// group for a device before it checked in after a restore. The value is the restore's log index.
 pub(crate) fn placed_device(device: DeviceId) -> Bytes {
     [b"p".as_slice(), device.as_bytes()].concat().into()
+}
+
+/// Returns the record key in `Table::MarkedDevices` which shows that an administrator has placed an
+/// installation. It starts with [`placed_device`].
+pub(crate) fn placed_installation(device: DeviceId, installation: &Fingerprint) -> Bytes {
+    [&*placed_device(device), installation.as_bytes().as_slice()].concat().into()
 }
 
 /// Returns the prefix in `Table::MarkedDevices` of the certificates that a device has used since a

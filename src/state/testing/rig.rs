@@ -36,6 +36,15 @@ impl Rig {
         rig
     }
 
+    /// Returns an independent copy of the state, such as a backup holds.
+    pub fn fork(&self) -> Self {
+        let records = self.store().records().into_iter();
+        let records = records.map(|(table, (key, value))| ((table, key), Some(value)));
+        let store = MemoryStore::default();
+        store.commit(WriteSet(records.collect())).unwrap();
+        Self { machine: Machine::open(Arc::new(store)).unwrap(), ..*self }
+    }
+
     pub fn remembering(mut self, requests: u64) -> Self {
         self.machine = self.machine.with_max_remembered_requests(requests);
         self

@@ -161,8 +161,9 @@ fn restore(rig: &mut Rig) {
 
 /// Sends a command of device `d` with a certificate of this agent CA; 0 is the configured CA.
 fn check_in(rig: &mut Rig, d: u8, agent_ca: u32, body: CommandBody) {
-    let shown =
-        PresentedCertificate { fingerprint: Fingerprint::of(&[d]), agent_ca: Some(agent_ca) };
+    // Only device 1 has the certificate of its enrolment.
+    let fingerprint = if d == 1 { Fingerprint::of(&[d; 10]) } else { Fingerprint::of(&[d]) };
+    let shown = PresentedCertificate { fingerprint, agent_ca: Some(agent_ca) };
     let id = rig.machine.meta().position.unwrap().index;
     rig.send_with(agent(d), Some(shown), id, body).outcome.unwrap();
 }

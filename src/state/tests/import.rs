@@ -183,7 +183,10 @@ pub(super) fn history() -> Vec<(Actor, CommandBody)> {
         (operator(ROOT), end_inheritance(Some(device(2)))),
         (operator(ROOT), end_inheritance(None)),
         (operator(RUTH), CommandBody::ApproveChange(3)),
-        (operator(ROOT), CommandBody::MergeDevice { old: device(2), new: device(3) }),
+        (
+            operator(ROOT),
+            CommandBody::MergeDevice { old: device(2), new: device(3), automatic: false },
+        ),
         (operator(MIA), CommandBody::ImportKeys(vec![of_source_volume(5, 7, 2)])),
         (operator(MIA), sync_report("dc1", SyncOutcome::Succeeded)),
         (operator(MIA), sync_report("dc2", SyncOutcome::Denied)),
@@ -193,7 +196,11 @@ pub(super) fn history() -> Vec<(Actor, CommandBody)> {
 }
 
 fn merge(device_of: u8) -> CommandBody {
-    CommandBody::MergeDevice { old: DeviceId::of_name("PC-1"), new: device(device_of) }
+    CommandBody::MergeDevice {
+        old: DeviceId::of_name("PC-1"),
+        new: device(device_of),
+        automatic: false,
+    }
 }
 
 #[test]

@@ -96,7 +96,10 @@ impl Site {
 
     fn merge(&mut self, d: u8) {
         let old = DeviceId::of_name("pc-1");
-        self.rig.accept(operator(ROOT), CommandBody::MergeDevice { old, new: device(d) });
+        self.rig.accept(
+            operator(ROOT),
+            CommandBody::MergeDevice { old, new: device(d), automatic: false },
+        );
     }
 
     fn unmerge(&mut self) -> Outcome {
@@ -286,6 +289,18 @@ fn a_denied_device_has_no_self_service_and_the_help_desk_is_warned() {
 }
 
 #[test]
+fn many_enrolments_do_not_hide_the_denial_of_a_renewed_certificate() {
+    let (mut site, alice) = with_alice();
+    site.send(alice, renew_of(1, 0x12, 0x12, 0)).unwrap();
+    let renewed = DenialSubject::Certificate(issued_certificate(0x12).unwrap().fingerprint);
+    site.rig.accept(operator(ROOT), deny(&renewed.to_string()));
+    for _ in 0..=limits::MAX_REPLACED_ENROLMENTS {
+        site.enrol(PARIS, 1, 0x22);
+    }
+    assert!(!site.self_service("alice", 1));
+}
+
+#[test]
 fn denying_an_attackers_certificate_leaves_the_victims_self_service_alone() {
     let (mut site, _) = with_alice();
     let (_, mallory) = site.enrol(PARIS, 1, 0x22);
@@ -347,7 +362,7 @@ fn a_merge_that_gives_dual_control_keys_to_another_group_is_pending() {
         installation: None,
     };
     site.rig.accept(operator(ROOT), mark);
-    let merge = CommandBody::MergeDevice { old: imported, new: device(1) };
+    let merge = CommandBody::MergeDevice { old: imported, new: device(1), automatic: false };
     assert!(matches!(site.rig.accept(operator(ROOT), merge), Accepted::Held(_)));
 }
 
@@ -420,6 +435,21 @@ fn an_imported_key_is_under_dual_control_if_a_device_with_its_name_or_its_id_is(
         let other = ReportCompliance { host_name: name("other"), ..report_of(d, Vec::new()) };
         site.send(mallory, CommandBody::ReportCompliance(other)).unwrap();
         assert_eq!(site.help_desk(HUGO, 6), Err(Rejection::ApprovalRequired));
+    }
+}
+
+#[test]
+fn the_first_64_former_claims_of_an_installation_are_kept() {
+    for (earlier_names, expected) in [(63, Err(Rejection::ApprovalRequired)), (64, Ok(()))] {
+        let mut site = Site::new();
+        site.import(6);
+        let laptop = site.enrol(BOARD, 2, 0x11);
+        let earlier = (0..earlier_names).map(|n| format!("earlier-{n}"));
+        for host in earlier.chain(["pc-1", "later", "last"].map(String::from)) {
+            let report = ReportCompliance { host_name: name(&host), ..report_of(2, Vec::new()) };
+            site.send(laptop, CommandBody::ReportCompliance(report)).unwrap();
+        }
+        assert_eq!(site.help_desk(HUGO, 6), expected);
     }
 }
 

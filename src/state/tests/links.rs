@@ -61,7 +61,7 @@ fn mark(d: u8, transition: Transition) -> CommandBody {
 }
 
 fn merge(old: u8, new: u8) -> CommandBody {
-    CommandBody::MergeDevice { old: device(old), new: device(new) }
+    CommandBody::MergeDevice { old: device(old), new: device(new), automatic: false }
 }
 
 fn unmerge(old: u8) -> CommandBody {

@@ -150,3 +150,25 @@ fn at_most_eight_unknown_certificates_are_recorded_for_a_device() {
     (0x40..0x50).for_each(|certificate| report(&mut rig, 2, certificate));
     assert_eq!(listed(&rig, 2).len(), 8);
 }
+
+#[test]
+fn renewed_device_rotates_its_key_only_once_it_is_placed() {
+    let mut rig = restored();
+    send(&mut rig, 1, 0x11, CommandBody::Escrow(escrow_of(1, 1, 1, 0, 1))).unwrap();
+    let report = report_of(1, vec![compliance(1, EncryptionState::Encrypted)]);
+    send(&mut rig, 1, GENUINE, CommandBody::ReportCompliance(report)).unwrap();
+    let due = |rig: &Rig| query::device(rig.store(), device(1)).unwrap().unwrap().rotation_due();
+    assert_eq!((due(&rig), rig.machine.meta().restored.unwrap().unplaced), (vec![], 0));
+    rig.accept(operator(ROOT), place(1, GENUINE));
+    assert_eq!(due(&rig), [volume(1)]);
+}
+
+#[test]
+fn placing_an_installation_outside_dual_control_waits_even_before_it_checks_in() {
+    let mut rig = restored();
+    rig.accept(operator(ROOT), set_policy(0, |all| all.dual_control = [group_name("vip")].into()));
+    rig.escrow(escrow_of(9, 9, 9, 0, 9));
+    assert_eq!(rig.accept(operator(ROOT), place(2, GENUINE)), Accepted::Done { changed: true });
+    rig.accept(operator(ROOT), CommandBody::ConfirmRestore);
+    assert!(matches!(rig.accept(operator(ROOT), place(3, GENUINE)), Accepted::Held(_)));
+}

@@ -166,6 +166,8 @@ details! {
     DetectedMs = "detected_ms", Number, "detected at Unix time {} ms";
     /// The number of this notification of the users among the installation's on that day.
     Notification = "notification", Number, "notification {} of the day";
+    /// Set if a merge rests only on what the device reports about itself.
+    NameMatch = "name_match", Flag, "automatic match";
     /// The number of keys that were sent.
     Keys = "keys", Number, "{} keys";
     /// An epoch of the escrow key.

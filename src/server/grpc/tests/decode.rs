@@ -381,7 +381,12 @@ fn a_change_of_a_group_names_a_device_and_a_group() {
 fn requests_that_link_devices_name_their_invalid_field() {
     let merge = |old: &str, new: &str| {
         let (old_device_id, new_device_id) = (old.into(), new.into());
-        read(v1::MergeDeviceRequest { request_id: ID.into(), old_device_id, new_device_id })
+        read(v1::MergeDeviceRequest {
+            request_id: ID.into(),
+            old_device_id,
+            new_device_id,
+            automatic: false,
+        })
     };
     assert!(merge(ID, ID).is_ok());
     assert_eq!([field(merge("", ID)), field(merge(ID, "pc"))], ["old_device_id", "new_device_id"]);

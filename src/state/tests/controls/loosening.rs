@@ -96,7 +96,7 @@ fn a_merge_is_held_if_it_adds_a_device_under_dual_control_to_a_group() {
         operator(ROOT),
         CommandBody::AddToGroup { device: imported, group: group.clone(), installation: None },
     );
-    let merge = CommandBody::MergeDevice { old: imported, new: device };
+    let merge = CommandBody::MergeDevice { old: imported, new: device, automatic: false };
     let expected = format!("add dual-control device {device} to the groups of {imported}");
     assert_eq!(summary(&mut rig, merge.clone()), expected);
     rig.accept(operator(ROOT), CommandBody::RemoveFromGroup { device: imported, group });

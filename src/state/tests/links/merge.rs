@@ -57,7 +57,7 @@ fn a_merge_that_adds_a_lost_device_to_a_group_waits() {
     );
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
     rig.accept(operator(ROOT), mark(1, Transition::MarkLost));
-    assert_pending(&mut rig, CommandBody::MergeDevice { old, new: device(1) });
+    assert_pending(&mut rig, CommandBody::MergeDevice { old, new: device(1), automatic: false });
 }
 
 #[test]

@@ -78,12 +78,8 @@ impl Model {
     ) -> (Fingerprint, Option<GroupName>, bool) {
         let shown = command.certificate.map_or(Fingerprint::of(&[]), |shown| shown.fingerprint);
         let Some(known) = self.enrolments.get(&d) else { return (shown, None, false) };
-        let issued_here = command.certificate.is_some_and(|shown| shown.agent_ca > Some(0));
         match known.holder(shown) {
             Some(one) => (one.id, one.group.clone(), one.id != known.current.id),
-            None if issued_here && known.replaced.is_empty() => {
-                (shown, known.current.group.clone(), false)
-            }
             None => (shown, None, false),
         }
     }

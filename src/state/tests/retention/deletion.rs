@@ -129,7 +129,7 @@ fn a_deletion_needs_a_retired_device_and_two_established_administrators() {
 #[test]
 fn merged_records_are_deleted_together_and_share_a_hold() {
     let mut rig = rig_with_keys();
-    let merge = CommandBody::MergeDevice { old: device(1), new: device(2) };
+    let merge = CommandBody::MergeDevice { old: device(1), new: device(2), automatic: false };
     if let Accepted::Held(held) = rig.accept(operator(ROOT), merge) {
         rig.accept(operator(RUTH), ApproveChange(held.id));
     }
@@ -225,7 +225,7 @@ fn no_deletion_is_scheduled_beyond_the_limit() {
 }
 
 fn merge(rig: &mut Rig, old: u8, new: u8) {
-    let merge = CommandBody::MergeDevice { old: device(old), new: device(new) };
+    let merge = CommandBody::MergeDevice { old: device(old), new: device(new), automatic: false };
     assert_eq!(rig.accept(operator(ROOT), merge), CHANGED);
 }
 

@@ -52,7 +52,7 @@ fn assignment_undoes_a_removal_for_one_installation_until_the_next_removal() {
 
 #[test]
 fn removal_follows_a_merge_in_either_order() {
-    let merge = || CommandBody::MergeDevice { old: device(2), new: device(1) };
+    let merge = || CommandBody::MergeDevice { old: device(2), new: device(1), automatic: false };
     let from_old = CommandBody::RemoveUser(UserRemoval { device: device(2), user: user("ivan") });
     for commands in [[merge(), remove("ivan")], [remove("ivan"), merge()], [from_old, merge()]] {
         let mut rig = rig();

@@ -1,0 +1,459 @@
+//! The reference model of who may obtain a key. It knows what the state machine cannot: which
+//! machine holds which certificate, and which token that machine used, whatever a restore has lost.
+//! After each step, it asks a copy of the state machine for every key as every person.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use holdfast_core::domain::*;
+
+use crate::testing::*;
+use crate::tests::enrolment::issued_certificate;
+use crate::*;
+
+pub(super) const BERLIN: &str = "berlin";
+pub(super) const PARIS: &str = "paris";
+/// The group under dual control.
+pub(super) const BOARD: &str = "board";
+/// The members of the help desk. All but the first are limited to the group of their name.
+const HELP_DESKS: [&str; 4] = ["all", BERLIN, BOARD, PARIS];
+
+type Group = &'static str;
+
+/// An operation. Agents are counted from the one that was created last.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Step {
+    /// A new machine enrols with a token for a group, or for the device if `token` is `None`.
+    Enrol {
+        token: Option<Group>,
+        device: u8,
+        shared: Option<u8>,
+    },
+    /// A new machine uses a certificate of the CA in `tls.agent_ca`.
+    UseConfiguredCa(u8),
+    /// An agent reports the host name `pc-HOST` and a volume, with the imported keys if `claims`.
+    Report {
+        agent: usize,
+        host: u8,
+        volume: u8,
+        claims: bool,
+    },
+    Escrow {
+        agent: usize,
+        volume: u8,
+    },
+    /// Every machine sends its keys again.
+    Resend,
+    Renew(usize),
+    /// Two new machines enrol under a device id and report, which makes the id shared.
+    Share(u8),
+    /// An agent leaves its shared id for another one.
+    Leave {
+        agent: usize,
+        device: u8,
+    },
+    /// An agent reports as many new volumes as a device can have.
+    Flood(usize),
+    /// `device merge --imported --yes` merges a match.
+    MergeMatch {
+        host: u8,
+        device: u8,
+    },
+    /// A day passes.
+    Wait,
+    Backup,
+    Restore,
+    // The remaining steps are decisions of an administrator.
+    Import(u8),
+    Merge {
+        host: u8,
+        device: u8,
+    },
+    Assign {
+        device: u8,
+        group: Group,
+    },
+    AssignImported {
+        host: u8,
+        group: Group,
+    },
+    Remove {
+        device: u8,
+        group: Group,
+    },
+    Place {
+        agent: usize,
+        group: Group,
+    },
+}
+
+/// How a member of the help desk can obtain a key, from the least to the most access.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Access {
+    WithApproval,
+    Direct,
+}
+
+/// The people who can obtain one key.
+#[derive(Debug, Clone, Default)]
+struct People {
+    help_desks: BTreeMap<&'static str, Access>,
+    /// The machines whose users have self-service.
+    users: BTreeSet<usize>,
+}
+
+/// A machine. It reports one user, who has the machine's number.
+struct Computer {
+    /// The groups that its token, its shared id or a placement gave it.
+    groups: BTreeSet<Group>,
+    /// Whether it enrolled under dual control, and no administrator has decided otherwise since.
+    needs_approval: bool,
+}
+
+/// One certificate of a machine.
+#[derive(Clone, Copy)]
+struct Agent {
+    machine: usize,
+    device: u8,
+    certificate: PresentedCertificate,
+}
+
+struct Key {
+    at: KeyRef,
+    /// The agent that escrowed the key, and its request; `None` for an imported key.
+    origin: Option<(Agent, Escrow)>,
+}
+
+pub(super) struct Model {
+    rig: Rig,
+    /// The people who can obtain each stored key, by its position in `keys`.
+    people: BTreeMap<usize, People>,
+    backup: (Rig, BTreeMap<usize, People>),
+    machines: Vec<Computer>,
+    agents: Vec<Agent>,
+    keys: Vec<Key>,
+    /// The groups that an administrator has ever assigned to each device id.
+    assigned: BTreeMap<DeviceId, BTreeSet<Group>>,
+    /// The last number that was used for a token, a certificate or a key.
+    serial: u8,
+    requests: u64,
+}
+
+fn imported_id(host: u8) -> DeviceId {
+    DeviceId::of_name(&format!("pc-{host}"))
+}
+
+fn user_of(machine: usize) -> User {
+    user(&format!("user{machine}"))
+}
+
+impl Model {
+    pub(super) fn new() -> Self {
+        let mut rig = Rig::ready();
+        rig.accept(operator(ROOT), grant(RUTH, Role::Administrator));
+        rig.accept(operator(ROOT), agent_ca(1, 0xca));
+        rig.accept(operator(ROOT), grant(HELP_DESKS[0], Role::HelpDesk));
+        for group in &HELP_DESKS[1..] {
+            rig.accept(operator(ROOT), grant_for(group, Role::HelpDesk, &[group]));
+        }
+        let policy = set_policy(0, |parts| {
+            parts.dual_control = [group_name(BOARD)].into();
+            (parts.requester_hour, parts.requester_day, parts.cluster_hour) = (999, 9999, 9999);
+        });
+        rig.accept(operator(ROOT), policy);
+        Self {
+            backup: (rig.fork(), BTreeMap::new()),
+            rig,
+            people: BTreeMap::new(),
+            machines: Vec::new(),
+            agents: Vec::new(),
+            keys: Vec::new(),
+            assigned: BTreeMap::new(),
+            serial: 0,
+            requests: 0,
+        }
+    }
+
+    /// Applies the steps, and checks the property after each of them.
+    pub(super) fn run(&mut self, steps: &[Step]) -> &mut Self {
+        for step in steps {
+            let is_decision = self.decide(*step);
+            if !is_decision {
+                self.act(*step);
+            }
+            let now = self.ask();
+            for (key, people) in now.iter().filter(|_| !is_decision) {
+                self.check(*key, people, *step);
+            }
+            self.people = now;
+        }
+        self
+    }
+
+    /// Returns the members of the help desk who can obtain the key that was created `key`th.
+    pub(super) fn help_desks(&self, key: usize) -> Vec<(&'static str, Access)> {
+        self.people[&key].help_desks.clone().into_iter().collect()
+    }
+
+    /// Returns the number of certificates that were issued.
+    pub(super) fn agents(&self) -> usize {
+        self.agents.len()
+    }
+
+    fn check(&self, key: usize, now: &People, step: Step) {
+        let origin = self.keys[key].origin.as_ref().map(|(agent, _)| agent);
+        // The exception: the key's own installation decides who its primary user is.
+        for machine in &now.users {
+            assert_eq!(Some(*machine), origin.map(|agent| agent.machine), "{step:?}, key {key}");
+            assert_eq!(now.help_desks.get("all"), Some(&Access::Direct), "{step:?}, key {key}");
+        }
+        for (who, access) in &now.help_desks {
+            let allowed = match (self.people.get(&key), origin) {
+                (Some(before), _) => before.help_desks.get(who).copied(),
+                // The key is new, or a restore has lost it and its machine has sent it again.
+                (None, Some(agent)) => self.entitlement(agent, who),
+                (None, None) => None,
+            };
+            assert!(Some(*access) <= allowed, "{step:?} gave {who} {access:?} to key {key}");
+        }
+    }
+
+    /// Returns the most access that a member of the help desk may have to a key of this agent.
+    fn entitlement(&self, agent: &Agent, who: &str) -> Option<Access> {
+        let machine = &self.machines[agent.machine];
+        let is_assigned = self.assigned_to(device(agent.device)).contains(who);
+        let access = if machine.needs_approval { Access::WithApproval } else { Access::Direct };
+        (who == "all" || is_assigned || machine.groups.contains(who)).then_some(access)
+    }
+
+    fn assigned_to(&self, id: DeviceId) -> BTreeSet<Group> {
+        self.assigned.get(&id).cloned().unwrap_or_default()
+    }
+
+    /// Returns the state machine's answers for all stored keys.
+    fn ask(&self) -> BTreeMap<usize, People> {
+        let store = self.rig.store();
+        let is_stored = |key: &Key| query::sealed_key(store, key.at).unwrap().is_some();
+        let stored: Vec<_> = self.keys.iter().enumerate().filter(|one| is_stored(one.1)).collect();
+        if stored.is_empty() {
+            return BTreeMap::new();
+        }
+        let CommandBody::Disclose(any) = disclose_of(0, 0, Some("eve")) else { unreachable!() };
+        let questions = || stored.iter().flat_map(|key| HELP_DESKS.map(|who| (*key, who)));
+        let answers = self.rig.fork().batch(questions().flat_map(|((_, Key { at, .. }), who)| {
+            let disclose = Disclose { protector: at.protector, version: at.version, ..any.clone() };
+            let find = CommandBody::FindKeys(FindQuery::Protector(at.protector));
+            [find, CommandBody::Disclose(disclose)].map(|body| (operator(who), body))
+        }));
+        let mut all = BTreeMap::<usize, People>::new();
+        for (((number, _), who), answers) in questions().zip(answers.chunks(2)) {
+            let access = match &answers[1] {
+                Ok(_) => Some(Access::Direct),
+                Err(Rejection::ApprovalRequired) => Some(Access::WithApproval),
+                Err(Rejection::OutsideGroups) => None,
+                Err(other) => panic!("{other}"),
+            };
+            let found = matches!(&answers[0], Ok(Accepted::Found { keys, .. }) if !keys.is_empty());
+            assert_eq!(found, access.is_some(), "the search and the disclosure disagree");
+            all.entry(number).or_default().help_desks.extend(access.map(|access| (who, access)));
+        }
+        for machine in 0..self.machines.len() {
+            for key in query::self_service_keys(store, &[user_of(machine)], &[], &[]).unwrap() {
+                let number = self.keys.iter().position(|one| one.at.protector == key.protector);
+                all.entry(number.unwrap()).or_default().users.insert(machine);
+            }
+        }
+        all
+    }
+
+    /// Applies a decision of an administrator. Returns false if the step is none.
+    fn decide(&mut self, step: Step) -> bool {
+        let add = |device, group, installation| CommandBody::AddToGroup {
+            device,
+            group: group_name(group),
+            installation,
+        };
+        let body = match step {
+            Step::Import(host) => {
+                let (p, host_name) = (self.next_serial(), name(&format!("pc-{host}")));
+                let key = ImportedKey { host_name, ..imported(imported_id(host), p, p) };
+                self.rig.accept(operator(MIA), CommandBody::ImportKeys(vec![key]));
+                let at = KeyRef { protector: protector(p), version: KeyVersion::IMPORTED };
+                self.keys.push(Key { at, origin: None });
+                return true;
+            }
+            Step::Merge { host, device: d } => {
+                let groups = self.assigned_to(imported_id(host));
+                self.assigned.entry(device(d)).or_default().extend(groups);
+                CommandBody::MergeDevice {
+                    old: imported_id(host),
+                    new: device(d),
+                    automatic: false,
+                }
+            }
+            Step::Assign { device: d, group } => {
+                self.assigned.entry(device(d)).or_default().insert(group);
+                // The command places an unplaced device that has only one installation.
+                if query::unknown_certificates(self.rig.store(), device(d)).unwrap().len() == 1 {
+                    self.waive_approvals(d);
+                }
+                add(device(d), group, None)
+            }
+            Step::AssignImported { host, group } => {
+                self.assigned.entry(imported_id(host)).or_default().insert(group);
+                add(imported_id(host), group, None)
+            }
+            Step::Remove { device, group } => {
+                if group == BOARD {
+                    self.waive_approvals(device);
+                }
+                remove_from_group(device, group)
+            }
+            Step::Place { agent, group } => {
+                let Some(agent) = self.agent(agent) else { return true };
+                let machine = &mut self.machines[agent.machine];
+                machine.groups.insert(group);
+                machine.needs_approval &= group == BOARD;
+                add(device(agent.device), group, Some(agent.certificate.fingerprint))
+            }
+            _ => return false,
+        };
+        if let Ok(Accepted::Held(held)) = self.rig.run(operator(ROOT), body).outcome {
+            self.rig.accept(operator(RUTH), CommandBody::ApproveChange(held.id));
+        }
+        true
+    }
+
+    fn waive_approvals(&mut self, device: u8) {
+        for agent in self.agents.iter().filter(|agent| agent.device == device) {
+            self.machines[agent.machine].needs_approval = false;
+        }
+    }
+
+    /// Applies a step that must not widen the access to any key.
+    fn act(&mut self, step: Step) {
+        match step {
+            Step::Enrol { token, device, shared } => self.enrol(token, device, shared),
+            Step::UseConfiguredCa(device) => {
+                let certificate = certificate_by(0, self.next_serial()).unwrap();
+                self.add_machine(device, certificate, BTreeSet::new(), false);
+            }
+            Step::Report { agent, host, volume, claims } => {
+                let imported = self.keys.iter().filter(|key| claims && key.origin.is_none());
+                let recovery_keys = imported.map(|key| key.at.protector).take(4).collect();
+                let plain = compliance(volume, EncryptionState::Encrypted);
+                self.report(agent, host, vec![VolumeCompliance { recovery_keys, ..plain }]);
+            }
+            Step::Escrow { agent, volume } => self.escrow(agent, volume),
+            Step::Resend => {
+                let all: Vec<_> = self.keys.iter().filter_map(|key| key.origin.clone()).collect();
+                for (agent, escrow) in all {
+                    drop(self.send(agent, CommandBody::Escrow(escrow)));
+                }
+            }
+            Step::Renew(agent) => self.renew(agent, None),
+            Step::Share(device) => {
+                (0..2).for_each(|_| self.enrol(None, device, None));
+                [1, 0].into_iter().for_each(|agent| self.report(agent, 3, Vec::new()));
+            }
+            Step::Leave { agent, device } => self.renew(agent, Some(device)),
+            Step::Flood(agent) => {
+                let serial = u128::from(self.next_serial());
+                let volumes = (0..limits::MAX_DEVICE_VOLUMES as u128).map(|n| VolumeCompliance {
+                    volume: VolumeId::new(uuid::Uuid::from_u128((serial << 8) + n)),
+                    recovery_keys: BTreeSet::new(),
+                    ..compliance(0, EncryptionState::Encrypted)
+                });
+                self.report(agent, 3, volumes.collect());
+            }
+            Step::MergeMatch { host, device: d } => {
+                let (old, new) = (imported_id(host), device(d));
+                self.rig
+                    .run(operator(ROOT), CommandBody::MergeDevice { old, new, automatic: true });
+            }
+            Step::Wait => self.rig.now += DAY_MS,
+            Step::Backup => self.backup = (self.rig.fork(), self.people.clone()),
+            Step::Restore => self.restore(),
+            _ => unreachable!("{step:?} is a decision"),
+        }
+    }
+
+    fn restore(&mut self) {
+        let now = self.rig.now;
+        (self.rig, self.people) = (self.backup.0.fork(), self.backup.1.clone());
+        self.rig.now = now;
+        let (details, state_time) = (note("from a backup"), self.rig.machine.meta().time);
+        self.rig.accept(operator(ROOT), CommandBody::Restore { details, state_time, devices: 0 });
+        self.rig.accept(operator(ROOT), CommandBody::ConfirmRestore);
+    }
+
+    fn enrol(&mut self, token: Option<Group>, d: u8, shared: Option<u8>) {
+        let n = self.next_serial();
+        let binding = token.map_or(TokenBinding::Device(device(d)), |name| group(name, 1));
+        self.rig.accept(operator(ROOT), issue_for(n, binding));
+        let CommandBody::Enrol(enrol) = enrol_of(n, d, n, n) else { unreachable!() };
+        let shared_id = shared.map(device);
+        if self.rig.run(node(1), CommandBody::Enrol(Enrol { shared_id, ..enrol })).outcome.is_ok() {
+            let mut groups = shared_id.map(|id| self.assigned_to(id)).unwrap_or_default();
+            groups.extend(token);
+            self.add_machine(d, issued_certificate(n).unwrap(), groups, token == Some(BOARD));
+        }
+    }
+
+    fn add_machine(
+        &mut self,
+        device: u8,
+        certificate: PresentedCertificate,
+        groups: BTreeSet<Group>,
+        needs_approval: bool,
+    ) {
+        self.agents.push(Agent { machine: self.machines.len(), device, certificate });
+        self.machines.push(Computer { groups, needs_approval });
+    }
+
+    /// Renews an agent's certificate, for its own device id or for the one in `to`.
+    fn renew(&mut self, agent: usize, to: Option<u8>) {
+        let Some(old) = self.agent(agent) else { return };
+        let (n, d) = (self.next_serial(), to.unwrap_or(old.device));
+        if self.send(old, renew_of(d, n, n, 0)).is_ok() {
+            if d != old.device {
+                let inherited = self.assigned_to(device(old.device));
+                self.machines[old.machine].groups.extend(inherited);
+            }
+            let certificate = issued_certificate(n).unwrap();
+            self.agents.push(Agent { machine: old.machine, device: d, certificate });
+        }
+    }
+
+    fn report(&mut self, agent: usize, host: u8, volumes: Vec<VolumeCompliance>) {
+        let Some(agent) = self.agent(agent) else { return };
+        let (host_name, users) = (name(&format!("pc-{host}")), vec![user_of(agent.machine)]);
+        let report = ReportCompliance { host_name, users, ..report_of(agent.device, volumes) };
+        self.send(agent, CommandBody::ReportCompliance(report)).unwrap();
+    }
+
+    fn escrow(&mut self, agent: usize, v: u8) {
+        let Some(agent) = self.agent(agent) else { return };
+        let known = query::device(self.rig.store(), device(agent.device)).unwrap();
+        let newest = known.and_then(|known| known.volume(volume(v))?.key);
+        let (p, expected) = (self.next_serial(), newest.map_or(0, |key| key.version.get()));
+        let escrow = escrow_of(agent.device, v, p, expected, p);
+        if self.send(agent, CommandBody::Escrow(escrow.clone())).is_ok() {
+            let at = KeyRef { protector: protector(p), version: version(expected + 1) };
+            self.keys.push(Key { at, origin: Some((agent, escrow)) });
+        }
+    }
+
+    fn send(&mut self, by: Agent, body: CommandBody) -> Outcome {
+        self.requests += 1;
+        self.rig.send_with(agent(by.device), Some(by.certificate), self.requests, body).outcome
+    }
+
+    fn agent(&self, from_last: usize) -> Option<Agent> {
+        self.agents.iter().rev().cycle().nth(from_last).copied()
+    }
+
+    const fn next_serial(&mut self) -> u8 {
+        self.serial += 1;
+        self.serial
+    }
+}
