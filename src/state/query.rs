@@ -87,7 +87,7 @@ pub(super) use grants::{
     applicable_grants, granted_from, grants_from, is_still_administrator, last_known_grants,
 };
 pub use grants::{granted, granted_groups, grants, roles_of};
-pub(super) use groups::{assigned_groups_from, groups_from};
+pub(super) use groups::{assigned_groups_from, device_groups_from, groups_from};
 pub use groups::{devices_in, groups_of};
 pub use imports::{MissingImports, keys_of_device, missing_imports, reports_import, syncs};
 pub(super) use imports::{imports_from, summaries_of_imports, syncs_from};
@@ -115,7 +115,9 @@ pub use renewal::{ExpiredCertificate, expired_renewal_refusal};
 pub use restrictions::{
     RestrictionSource, RestrictionSources, Restrictions, lost_mark, restriction_sources,
 };
-pub(super) use restrictions::{device_restrictions, is_unplaced, needs_approval, restrictions};
+pub(super) use restrictions::{
+    device_restrictions, is_placed, is_unplaced, needs_approval, restrictions, unplaced_since,
+};
 pub use sealed::{is_needed, sealed_key, sealed_keys};
 pub(super) use search::{MatchedDevice, matching_devices};
 pub(super) use self_service::self_service_account;
