@@ -334,6 +334,7 @@ impl<S: Store> Batch<'_, S> {
         if let Some(shared) = shared {
             let installation = Fingerprint::of(&enrol.certificate.der);
             self.inherit_groups(context, shared, (enrol.device, installation))?;
+            self.copy_removed_users(shared, enrol.device)?;
         }
         Ok((membership, memberships))
     }

@@ -68,7 +68,7 @@ set_locked_hint() {
 has_active_days() {
     minute=$((${minute:-0} + 16))
     echo "+$(($1 * 86400 - $(date +%s) % 86400 + minute * 60))" >/test/clock.new && mv /test/clock{.new,}
-    systemd-run --quiet --wait --property=PAMName=test --uid=batch --property=Environment=XDG_SESSION_CLASS=background sleep 0.3
+    touch /run/systemd/sessions/.event && rm /run/systemd/sessions/.event && sleep 0.3
     grep -B 4 '"olga"' /var/lib/holdfast-agent/logins.json | grep "\"active_days\": $2,"
 }
 

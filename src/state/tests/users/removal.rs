@@ -80,6 +80,11 @@ fn removal_follows_a_machine_that_a_decoy_forces_to_take_a_new_id() {
     send(&mut rig, (2, 4), report(2, &["CORP\\ivan", "CORP\\olga"], &[]));
     send(&mut rig, (2, 4), CommandBody::Escrow(escrow_of(2, 4, 4, 0, 4)));
     assert_eq!(keys(&rig), []);
+    let CommandBody::Enrol(enrol) = enrol_of(1, 3, 5, 5) else { unreachable!() };
+    let by_token = CommandBody::Enrol(Enrol { shared_id: Some(device(1)), ..enrol });
+    rig.accept(node(1), by_token);
+    install(&mut rig, (3, 5), "CORP\\ivan");
+    assert_eq!(keys(&rig), []);
     // A later removal from the shared id reaches the new id too.
     assert_eq!(own_keys(&rig, "CORP\\olga", &["CORP"]), [protector(4)]);
     rig.accept(operator(ROOT), remove("CORP\\olga"));
