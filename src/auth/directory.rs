@@ -238,7 +238,6 @@ mod tests {
             controllers: vec!["ldaps://127.0.0.1:1".to_owned()],
             user: String::new(),
             password: Zeroizing::default(),
-            roles: BTreeMap::new(),
             account_domains: Vec::new(),
         };
         let trust = directory::Trust::Pinned(Fingerprint::from_slice(&[0; 32]).unwrap());

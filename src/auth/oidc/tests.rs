@@ -65,7 +65,7 @@ fn algorithm(name: &str) -> TokenError {
     TokenError::Algorithm(format!("{name:?}"))
 }
 
-fn groups_of(caller: &Caller) -> Vec<&str> {
+fn groups_of(caller: &crate::Caller) -> Vec<&str> {
     caller.claims().groups.iter().map(|group| group.as_str()).collect()
 }
 

@@ -178,9 +178,9 @@ async fn node_that_is_catching_up_does_not_deny_a_device_outside_the_callers_gro
 #[tokio::test]
 async fn lagging_node_rechecks_permits_after_catching_up() {
     let Ok(Actor::Oidc(zoe)) = "oidc/https://idp.example#zoe".parse() else { panic!() };
-    let (shown, roles) =
-        (Fingerprint::from_bytes([7; 32]), [Role::Administrator].into_iter().collect());
-    let by_token = Caller::from_token(zoe, days_from_now(1), roles, Some(shown));
+    let shown = Fingerprint::from_bytes([7; 32]);
+    let claims = holdfast_core::domain::LoginClaims::new("", "zoe", ["admins"]);
+    let by_token = Caller::from_token(zoe, days_from_now(1), claims, Some(shown));
     let deny = CommandBody::Deny {
         subject: DenialSubject::Certificate(shown),
         reason: Text::name("reason", "stolen").unwrap(),
@@ -190,6 +190,7 @@ async fn lagging_node_rechecks_permits_after_catching_up() {
         [(caller(operator("zoe")), revoke, "ROLE_MISSING"), (by_token, deny, "CERTIFICATE_DENIED")]
     {
         let bench = Bench::ready().await;
+        bench.grant(49, "group/admins", Role::Administrator).await;
         bench.grant(50, "zoe", Role::Administrator).await;
         let permit = |action| bench.permit(&zoe, action).unwrap();
         let (grants, denials) = (permit(Operation::ListGrants), permit(Operation::ListDenials));

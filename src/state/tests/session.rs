@@ -83,7 +83,8 @@ fn unlock_ends_a_pause_and_leaves_one_attempt_to_the_internal_port() {
 #[test]
 fn session_of_the_self_service_port_has_no_roles_and_cannot_change_its_port() {
     let mut rig = Rig::ready();
-    let claims = LoginClaims { is_self_service_only: true, ..DESK.iter().copied().collect() };
+    rig.accept(operator(ROOT), grant_to_group(Role::HelpDesk));
+    let claims = LoginClaims { is_self_service_only: true, ..in_groups(DESK.iter().copied()) };
     let mut send =
         |actor, body| super::login_link::send_with_claims(&mut rig, actor, &claims, body);
     for actor in [person("alice"), operator(HUGO)] {
