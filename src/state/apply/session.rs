@@ -9,7 +9,8 @@ use holdfast_core::domain::{
 use super::audit_fields::AuditFields;
 use super::{Batch, Context, RuleResult, require_node};
 use crate::query::{
-    SCAN_RECORDS, Source as _, credentials_from, granted_from, key_successor, login_attempts_from, session_from,
+    SCAN_RECORDS, Source as _, credentials_from, granted_from, key_successor, login_attempts_from,
+    session_from,
 };
 use crate::records::{LoginAttempts, Session, keys};
 use crate::{Accepted, KeepSession, LoginAttempt, Rejection, Store, StoreError, Table, codec};

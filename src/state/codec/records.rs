@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use holdfast_core::domain::{
-    ApprovalId, AuditRecord, ClusterId, DenialSubject, DeviceId, FieldError, Grantee, Role,
-    Sealed, ShareSet, Text, Timestamp, TokenBinding, TokenId, limits,
+    ApprovalId, AuditRecord, ClusterId, DenialSubject, DeviceId, FieldError, Grantee, Role, Sealed,
+    ShareSet, Text, Timestamp, TokenBinding, TokenId, limits,
 };
 use holdfast_proto::store::v1 as pb;
 
